@@ -7,6 +7,7 @@ pub(crate) fn replace_functions(instruction: &str) {
         "rust_io_uring_prep_timeout",
         "io_uring_wait_cqes",
         "syscall",
+        "realpath",
     ] {
         println!("cargo:{instruction}=-Wl,--wrap={name}");
     }

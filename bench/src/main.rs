@@ -81,6 +81,10 @@ fn main() -> ExitCode {
     if matches!(cli.command, Command::Echo { bare: true }) {
         narad_wire::runtime::rings::make_as_asked();
     }
+    if let Err(refused) = narad_storage::uring::check() {
+        eprintln!("narad-bench: {refused}");
+        return ExitCode::FAILURE;
+    }
     let executor = glommio::LocalExecutorBuilder::new(glommio::Placement::Unbound)
         .io_memory(256 << 10)
         .name("bench")

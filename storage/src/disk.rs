@@ -8,9 +8,7 @@
 use crate::error::StorageError;
 use crate::fault::{self, Op};
 use crate::files::Counted;
-use crate::limits::{
-    IO_CHUNK_BYTES, MIN_BLOCK_BYTES, SPARE_BUFFERS, SPARE_MIN_BYTES, TRIM_BLOCK_BYTES,
-};
+use crate::limits::{IO_CHUNK_BYTES, SPARE_BUFFERS, SPARE_MIN_BYTES};
 use futures::future::join_all;
 use glommio::GlommioError;
 use glommio::io::{DmaBuffer, DmaFile, OpenOptions, ReadResult};
@@ -49,7 +47,7 @@ const SUBMIT_WAIT: Duration = Duration::from_micros(1);
 /// the truth.
 ///
 /// # Errors
-/// When no file can be written in `dir`.
+/// When no file can be written in `dir`, or the disk's blocks are too large.
 pub async fn prepare_executor(dir: &Path) -> Result<()> {
     let path = dir.join(format!(
         ".probe-{}-{}",
@@ -71,8 +69,10 @@ pub async fn prepare_executor(dir: &Path) -> Result<()> {
     let probe = DmaFile::open(&path)
         .await
         .map_err(|e| StorageError::io("open", &path, system_error(e)))?;
+    let block = crate::block_bytes(&probe);
     let _ = probe.close().await;
-    remove_file(&path).await
+    remove_file(&path).await?;
+    block.map(drop).map_err(|e| StorageError::io("use", dir, e))
 }
 
 /// Keeps the system's error number, which the runtime's own conversion loses.
@@ -99,6 +99,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
 #[derive(Debug)]
 pub(crate) struct DiskFile {
     file: DmaFile,
+    block_bytes: u64,
     /// Every write is durable when it ends.
     synced: bool,
     /// The same file opened so that a write is durable when it ends; opened with the first such write.
@@ -136,8 +137,10 @@ impl DiskFile {
             .await
             .map_err(|e| fail(system_error(e)))?;
         fault::after(&Op::Open { path, create });
+        let block_bytes = crate::block_bytes(&file).map_err(fail)?;
         let path = path.to_path_buf();
         Ok(Rc::new(Self {
+            block_bytes,
             file,
             synced,
             durable: RefCell::default(),
@@ -180,9 +183,7 @@ impl DiskFile {
 
     /// Bytes to which positions and lengths of writes must be aligned.
     pub(crate) fn block(&self) -> u64 {
-        self.file
-            .alignment()
-            .clamp(MIN_BLOCK_BYTES, TRIM_BLOCK_BYTES)
+        self.block_bytes
     }
 
     /// Writes the whole buffer at `pos`; both must be aligned.

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
     /// The operating system refused an operation.
-    #[error("{op} {}: {source}{}", path.display(), hint(source))]
+    #[error("{op} {}: {source}{}", path.display(), hint(path, source))]
     Io {
         /// What was being done.
         op: &'static str,
@@ -80,15 +80,16 @@ pub enum StorageError {
     },
 }
 
-fn hint(error: &io::Error) -> &'static str {
-    match error.raw_os_error() {
+fn hint(path: &Path, error: &io::Error) -> String {
+    let hint = match error.raw_os_error() {
         Some(code) if code == nix::libc::ENOSPC => " (free space on this disk; no data was lost)",
         Some(code) if code == nix::libc::EINVAL => {
             " (does the file system support O_DIRECT? tmpfs does not)"
         }
         Some(code) if code == nix::libc::EIO => " (the disk reports a fault: check its health)",
-        _ => "",
-    }
+        _ => return crate::access::explain(path, error),
+    };
+    hint.to_owned()
 }
 
 impl StorageError {

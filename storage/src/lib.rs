@@ -8,6 +8,7 @@
 #[cfg(test)]
 narad_wire::runtime_hooks!();
 
+pub mod access;
 pub mod error;
 pub mod fault;
 mod files;
@@ -22,14 +23,17 @@ pub mod options;
 pub mod readers;
 pub mod scan;
 pub mod staging;
+pub mod uring;
 pub mod wal;
 
 mod aligned;
+mod block;
 mod disk;
 mod extents;
 mod removal;
 mod store;
 
+pub use block::block_bytes;
 pub use disk::{
     appends_first, behind_appends, copies_go_on, prepare_executor, share_disk, urgently,
 };

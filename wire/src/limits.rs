@@ -91,6 +91,8 @@ pub const CLOSE_GRACE_MS: u64 = 1_000;
 
 /// Ranges of the bulk channel start and end at multiples of this, in bytes: what O_DIRECT needs.
 pub const BULK_ALIGN: u64 = 512;
+/// Largest block of a disk from which ranges are sent, in bytes: a page.
+pub const BULK_BLOCK_MAX_BYTES: usize = 4 << 10;
 /// Bytes of one splice, and the size asked of a pipe: larger reads have hung on old kernels, and a
 /// pipe of 64 KiB halves the throughput.
 pub const BULK_CHUNK_BYTES: usize = 1 << 20;
@@ -120,6 +122,7 @@ pub const BULK_MAX_SESSIONS: usize = 256;
 
 const _: () = {
     assert!((BULK_CHUNK_BYTES as u64).is_multiple_of(BULK_ALIGN));
+    assert!(PIPE_MIN_BYTES.is_multiple_of(BULK_BLOCK_MAX_BYTES));
     assert!(narad_core::throttle::UNDER_WAY_STEP_BYTES.is_multiple_of(BULK_ALIGN));
     assert!((BULK_QUANTUM_MIN_BYTES as u64).is_multiple_of(BULK_ALIGN));
     assert!(BULK_BURST_US <= narad_core::defaults::FREEZE_BUDGET_MS * 1_000);

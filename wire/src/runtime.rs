@@ -11,6 +11,7 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 pub mod barrier;
+pub mod devices;
 mod glommio_runtime;
 mod hooks;
 pub mod parking;

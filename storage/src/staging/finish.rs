@@ -14,7 +14,7 @@ use crate::format::list::{ListEntry, Marks, SegmentList, Totals};
 use crate::format::meta::{Meta, decode_file};
 use crate::format::segment::Owner;
 use crate::layout;
-use crate::limits::{MAX_LIST_BYTES, META_SLOT_BYTES};
+use crate::limits::{MAX_LIST_BYTES, META_SLOT_BYTES, MIN_BLOCK_BYTES};
 use crate::store::append::note_mark;
 use crate::store::keep::LIST_FILE;
 use crate::store::meta::{META_FILE, open_meta, write_slot};
@@ -260,7 +260,8 @@ impl Staging {
     ) -> Result<Totals, StageError> {
         let whole = segment.scanner.totals();
         if promote {
-            let edge = pad(*segment.scanner.edge(), segment.file.block());
+            // The source's block counts, not this disk's: behind the smallest one its next group may begin.
+            let edge = pad(*segment.scanner.edge(), MIN_BLOCK_BYTES);
             return Ok(if edge.len <= whole.len { edge } else { whole });
         }
         // The source counts records that are lost at the end of a damaged segment.

@@ -269,6 +269,32 @@ impl Sender {
     }
 }
 
+/// Sends up to `len` bytes from `from` on, as far as they are in one block; returns how many. Ranges begin and end on
+/// the blocks of the disk that a segment was written on, and this disk may read only larger ones.
+pub(super) fn send_in_block(
+    file: &File,
+    block: usize,
+    from: u64,
+    len: usize,
+    mut socket: &TcpStream,
+) -> Result<usize, SendError> {
+    #[repr(align(4096))]
+    struct Page([u8; limits::BULK_BLOCK_MAX_BYTES]);
+    const _: () = assert!(align_of::<Page>() == limits::BULK_BLOCK_MAX_BYTES);
+
+    let mut page = Page([0; _]);
+    let skip = (from % block as u64) as usize;
+    let got = retry(|| file.read_at(&mut page.0[..block], from - skip as u64));
+    let end = got.map_err(SendError::Read)?.min(skip + len);
+    if end <= skip {
+        return Err(SendError::Read(io::ErrorKind::UnexpectedEof.into()));
+    }
+    socket
+        .write_all(&page.0[skip..end])
+        .map_err(SendError::Socket)?;
+    Ok(end - skip)
+}
+
 /// Where a range broke off. After either, the stream is of no more use.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SendError {

@@ -5,7 +5,7 @@
 //! each chunk, so a closed session stops a range under way.
 
 use super::header::{BulkStatus, HeaderError, REQUEST_BYTES, RangeRequest, Response};
-use super::sender::{Reads, SendError, Sender, open_direct};
+use super::sender::{Reads, SendError, Sender, open_direct, send_in_block};
 use super::server::Shared;
 use crate::limits;
 use crate::runtime::{Behind, stand};
@@ -85,6 +85,7 @@ pub(super) fn refuse_busy(stream: &TcpStream) {
 struct Opened {
     path: Arc<PathBuf>,
     file: File,
+    block_bytes: usize,
 }
 
 /// Serves a stream until the receiver closes it, something breaks, or it is idle for too long.
@@ -183,18 +184,20 @@ fn ready<'a>(
     path: &Arc<PathBuf>,
     opened: &'a mut Option<Opened>,
     sender: &'a mut Option<Sender>,
-) -> io::Result<(&'a File, &'a mut Sender)> {
+) -> io::Result<(&'a Opened, &'a mut Sender)> {
     if opened.as_ref().is_none_or(|open| open.path != *path) {
+        let file = open_direct(path)?;
         *opened = Some(Opened {
             path: path.clone(),
-            file: open_direct(path)?,
+            block_bytes: (shared.block_bytes)(&file)? as usize,
+            file,
         });
     }
     if sender.is_none() {
         *sender = Some(Sender::new(shared.path, &shared.pipes)?);
     }
     match (opened, sender) {
-        (Some(opened), Some(sender)) => Ok((&opened.file, sender)),
+        (Some(opened), Some(sender)) => Ok((opened, sender)),
         _ => unreachable!("both were set above"),
     }
 }
@@ -203,14 +206,20 @@ fn send_range(
     shared: &Shared,
     stream: &TcpStream,
     request: &RangeRequest,
-    file: &File,
+    opened: &Opened,
     sender: &mut Sender,
 ) -> Result<(), StreamEnd> {
+    let (file, block) = (&opened.file, opened.block_bytes);
+    let whole_blocks = |bytes: usize| (bytes - bytes % block).max(block);
     let len = request.len;
     let mut sent = 0;
     while sent < len {
         let left = usize::try_from(len - sent).unwrap_or(usize::MAX);
-        let mut chunk = left.min(sender.chunk());
+        let from = request.from + sent;
+        let mut chunk = match (from % block as u64) as usize {
+            0 => left.min(sender.chunk()),
+            inside => left.min(block - inside),
+        };
         let mut piece = chunk;
         if !request.drain {
             piece = shared.piece(chunk);
@@ -221,17 +230,20 @@ fn send_range(
         if sent > 0 && (shared.is_stopping() || shared.sessions.grant(request).is_err()) {
             return Err(StreamEnd::Closed { sent, len });
         }
-        let more = chunk < left;
         let reads = Reads {
-            piece,
+            piece: whole_blocks(piece),
             gate: (!request.drain).then(|| shared.read_gate()),
         };
         stand((!request.drain && shared.gives_way()).then_some(Behind::Much));
-        let from = request.from + sent;
-        let outcome = sender.send(file, from, chunk, more, stream, &reads);
+        let outcome = if chunk < block {
+            send_in_block(file, block, from, chunk, stream)
+        } else {
+            let chunk = whole_blocks(chunk);
+            sender.send(file, from, chunk, chunk < left, stream, &reads)
+        };
         let n = outcome.map_err(|error| {
             if matches!(error, SendError::Read(_)) {
-                tracing::warn!(%error, at = from, "a range broke off");
+                tracing::warn!(%error, path = %opened.path.display(), at = from, "a range broke off");
             }
             StreamEnd::Interrupted { sent, len, error }
         })? as u64;

@@ -40,6 +40,8 @@ pub struct BulkOptions {
     /// Called with the turn in hand, for each such read: runs it when nobody does anything more urgent at that disk, and waits
     /// for some milliseconds at most.
     pub sparing: Sparing,
+    /// Tells the block size of a segment's file. The default is the largest, which suits every disk.
+    pub block_bytes: fn(&std::fs::File) -> io::Result<u64>,
 }
 
 impl BulkOptions {
@@ -53,6 +55,7 @@ impl BulkOptions {
             idle: Duration::from_millis(limits::BULK_IDLE_MS),
             turn: Arc::default(),
             sparing: |read| read(),
+            block_bytes: |_| Ok(limits::BULK_BLOCK_MAX_BYTES as u64),
         }
     }
 }
@@ -78,6 +81,7 @@ pub(super) struct Shared {
     pub(super) path: CopyPath,
     pub(super) idle: Duration,
     pub(super) pipes: PipePool,
+    pub(super) block_bytes: fn(&std::fs::File) -> io::Result<u64>,
     pub(super) sent_bytes: AtomicU64,
     pub(super) ranges: AtomicU64,
     pub(super) refused: AtomicU64,
@@ -162,6 +166,7 @@ impl BulkServer {
             path,
             idle: options.idle.max(Duration::from_millis(1)),
             pipes,
+            block_bytes: options.block_bytes,
             sent_bytes: AtomicU64::new(0),
             ranges: AtomicU64::new(0),
             refused: AtomicU64::new(0),

@@ -5,13 +5,13 @@
 //! place of a name: `io_uring_queue_init_params` makes a ring ([`super::rings`]);
 //! `rust_io_uring_prep_timeout` and `io_uring_wait_cqes` are called at a look at the rings and before a
 //! sleep ([`super::parking`]); `syscall` of the C library is what a barrier before each sleep is asked for with
-//! ([`super::barrier`]).
+//! ([`super::barrier`]); `realpath` begins the look-up of a disk ([`super::devices`]).
 //!
 //! What this file keeps true: each hook ends in the function that it stands for, or refuses as that
 //! function may.
 //!
 //! Use: [`runtime_hooks!`](crate::runtime_hooks) once in a program, and for its linker `-Wl,--wrap=` with each of
-//! the four names; `link.rs` beside this crate's manifest has them. What is linked without is as glommio made it.
+//! the five names; `link.rs` beside this crate's manifest has them. What is linked without is as glommio made it.
 //! What is linked so needs the macro, also where nothing of it uses glommio: the standard library calls `syscall`.
 
 /// Defines what the linker puts in the place of liburing's functions; see `runtime/hooks.rs`.
@@ -38,6 +38,10 @@ macro_rules! runtime_hooks {
                 time: *const ::std::ffi::c_void,
                 signals: *const ::std::ffi::c_void,
             ) -> ::std::ffi::c_int;
+            fn __real_realpath(
+                path: *const ::std::ffi::c_char,
+                resolved: *mut ::std::ffi::c_char,
+            ) -> *mut ::std::ffi::c_char;
             fn __real_syscall(
                 number: ::std::ffi::c_long,
                 first: ::std::ffi::c_long,
@@ -107,6 +111,23 @@ macro_rules! runtime_hooks {
             }
             // SAFETY: the caller's call, with its arguments.
             unsafe { __real_syscall(number, first, second, third, fourth, fifth, sixth) }
+        }
+
+        // SAFETY: nothing else has this name; it is called as the C library's function would be.
+        #[unsafe(no_mangle)]
+        unsafe extern "C" fn __wrap_realpath(
+            path: *const ::std::ffi::c_char,
+            resolved: *mut ::std::ffi::c_char,
+        ) -> *mut ::std::ffi::c_char {
+            // SAFETY: the caller's call; its path is null or a C string.
+            unsafe {
+                if !path.is_null()
+                    && $crate::runtime::devices::hides(::std::ffi::CStr::from_ptr(path))
+                {
+                    return ::std::ptr::null_mut();
+                }
+                __real_realpath(path, resolved)
+            }
         }
     };
 }

@@ -1,0 +1,88 @@
+//! The block size of a file: what positions and lengths of its direct reads and writes are multiples of.
+//!
+//! What this file keeps true: the answer is about the file itself, not about another device of its kind, and logs,
+//! copies and the offline check all use it.
+
+use crate::limits::{MIN_BLOCK_BYTES, TRIM_BLOCK_BYTES};
+use nix::libc;
+use std::io;
+use std::os::fd::{AsRawFd, RawFd};
+use std::path::Path;
+
+/// The block size of an open file: what `statx` says (Linux 6.1), else what sysfs says of its device, else 4096, which
+/// suits every smaller size too.
+///
+/// # Errors
+/// The block is larger than the 4096 bytes in which the format lays out its files.
+pub fn block_bytes(file: &impl AsRawFd) -> io::Result<u64> {
+    let told = stat(file.as_raw_fd()).and_then(|stat| {
+        if stat.stx_mask & libc::STATX_DIOALIGN != 0 && stat.stx_dio_offset_align != 0 {
+            return Some(u64::from(stat.stx_dio_offset_align));
+        }
+        let device = format!(
+            "/sys/dev/block/{}:{}",
+            stat.stx_dev_major, stat.stx_dev_minor
+        );
+        of_device(Path::new(&device))
+    });
+    usable(told)
+}
+
+fn usable(told: Option<u64>) -> io::Result<u64> {
+    let block = told.unwrap_or(TRIM_BLOCK_BYTES).max(MIN_BLOCK_BYTES);
+    if TRIM_BLOCK_BYTES.is_multiple_of(block) {
+        return Ok(block);
+    }
+    let why = format!(
+        "the disk has blocks of {block} bytes; use one with blocks of {TRIM_BLOCK_BYTES} bytes or less"
+    );
+    Err(io::Error::new(io::ErrorKind::Unsupported, why))
+}
+
+fn stat(fd: RawFd) -> Option<libc::statx> {
+    let mut stat = std::mem::MaybeUninit::<libc::statx>::zeroed();
+    let (flags, mask) = (libc::AT_EMPTY_PATH, libc::STATX_DIOALIGN);
+    // SAFETY: the path is a C string, and the kernel writes one `statx`, for which zeros are valid too.
+    unsafe {
+        (libc::statx(fd, c"".as_ptr(), flags, mask, stat.as_mut_ptr()) == 0)
+            .then(|| stat.assume_init())
+    }
+}
+
+/// A partition has no queue of its own; its directory lies in that of its disk.
+fn of_device(device: &Path) -> Option<u64> {
+    ["queue", "../queue"].into_iter().find_map(|queue| {
+        let size = device.join(queue).join("logical_block_size");
+        std::fs::read_to_string(size).ok()?.trim().parse().ok()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_partition_has_the_block_of_its_disk() {
+        let sys = std::env::temp_dir().join(format!("narad-sysfs-{}", std::process::id()));
+        for dir in ["nvme1n1/queue", "nvme1n1/nvme1n1p2"] {
+            std::fs::create_dir_all(sys.join(dir)).unwrap();
+        }
+        std::fs::write(sys.join("nvme1n1/queue/logical_block_size"), "2048\n").unwrap();
+        std::os::unix::fs::symlink("nvme1n1/nvme1n1p2", sys.join("259:0")).unwrap();
+        let found = ["nvme1n1", "259:0", "0:31"].map(|name| of_device(&sys.join(name)));
+        std::fs::remove_dir_all(sys).unwrap();
+        assert_eq!(found, [Some(2048), Some(2048), None]);
+    }
+
+    #[test]
+    fn an_unknown_block_is_the_largest_and_a_larger_one_is_refused() {
+        assert_eq!(usable(None).unwrap(), 4096);
+        assert_eq!(usable(Some(1)).unwrap(), 512);
+        assert!(
+            usable(Some(16384))
+                .unwrap_err()
+                .to_string()
+                .contains("16384")
+        );
+    }
+}

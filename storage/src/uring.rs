@@ -1,0 +1,71 @@
+//! What a process needs to know of io_uring before it makes an executor.
+//!
+//! What this file keeps true: the runtime, which panics where io_uring is refused, is not the first to find out.
+
+use io_uring::IoUring;
+use nix::libc;
+use std::io;
+
+/// Why no ring can be made.
+#[derive(Debug, thiserror::Error)]
+pub enum Refused {
+    /// The kernel's setting forbids it.
+    #[error(
+        "io_uring is switched off on this machine (kernel.io_uring_disabled = {0}): run `sysctl -w \
+         kernel.io_uring_disabled=0`, or set it to 1 and put this user into kernel.io_uring_group"
+    )]
+    Disabled(u8),
+    /// A filter or a security module forbids it, or the kernel has none.
+    #[error(
+        "io_uring is forbidden to this process ({0}), as in Docker's default seccomp profile: on Linux 5.8 or newer \
+         allow io_uring_setup, io_uring_enter and io_uring_register (`--security-opt seccomp=PROFILE` or \
+         `seccomp=unconfined`; under systemd `SystemCallFilter=@aio`)"
+    )]
+    Forbidden(io::Error),
+    /// The limit of locked memory is reached.
+    #[error("io_uring finds no locked memory left for this user: raise the limit (ulimit -l)")]
+    LockedMemory,
+    /// Anything else.
+    #[error("io_uring cannot be used: {0}; look at the limits of this process (ulimit -a)")]
+    Other(io::Error),
+}
+
+/// Tries each of io_uring's three system calls.
+///
+/// # Errors
+/// [`Refused`], with the cure.
+pub fn check() -> Result<(), Refused> {
+    let tried = IoUring::new(2).and_then(|ring| {
+        ring.submitter()
+            .register_probe(&mut io_uring::Probe::new())?;
+        ring.submit().map(drop)
+    });
+    tried.map_err(|error| match (error.raw_os_error(), disabled()) {
+        (Some(libc::EPERM), Some(level @ 1..)) => Refused::Disabled(level),
+        (Some(libc::EPERM | libc::EACCES | libc::ENOSYS | libc::EINVAL), _) => {
+            Refused::Forbidden(error)
+        }
+        (Some(libc::ENOMEM), _) => Refused::LockedMemory,
+        _ => Refused::Other(error),
+    })
+}
+
+fn disabled() -> Option<u8> {
+    let level = std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled");
+    level.ok()?.trim().parse().ok()
+}
+
+/// Keeps the kernel's io_uring workers of the calling thread on these CPUs: they do not inherit an affinity.
+///
+/// # Errors
+/// The system's; before Linux 5.14 there is no such setting.
+pub fn confine_workers(cpus: &[usize]) -> io::Result<()> {
+    // SAFETY: a set of CPUs is plain bits, and `CPU_SET` checks its index.
+    let set = unsafe {
+        let mut set: libc::cpu_set_t = std::mem::zeroed();
+        cpus.iter().for_each(|cpu| libc::CPU_SET(*cpu, &mut set));
+        set
+    };
+    // The workers belong to the thread, so any ring of it will do.
+    IoUring::new(2)?.submitter().register_iowq_aff(&set)
+}
