@@ -4,6 +4,7 @@
 //! each one connection at a time that ends in bounded time; every error is JSON with what to do
 //! next, under a status that says whether to try again.
 
+mod exposition;
 mod http;
 mod orders;
 pub(crate) mod ready;
@@ -86,10 +87,7 @@ fn serve(shared: &Shared) {
 fn answer(ctx: &Arc<NodeContext>, stream: TcpStream) {
     let mut connection = Connection::new(stream);
     let (reply, head_only) = match connection.request() {
-        Ok(asked) => (
-            routes::route(ctx, &asked.method, &asked.url),
-            asked.method == "HEAD",
-        ),
+        Ok(asked) => (routes::route(ctx, &asked), asked.method == "HEAD"),
         Err(Rejected::Answer(reply)) => (reply, false),
         Err(Rejected::Gone(error)) => {
             tracing::debug!(%error, "an admin request did not come whole");

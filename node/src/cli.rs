@@ -24,29 +24,29 @@ pub mod rescue;
 pub mod screen;
 pub mod topic;
 pub mod totals;
-pub mod units;
 pub mod when;
 
+use crate::process::memlock::Budget;
+use crate::{typed, units};
 use args::{Cli, Command, GlobalArgs};
-use clap::{CommandFactory, Parser};
+use clap::{CommandFactory, FromArgMatches};
 use connect::Session;
 pub use error::{CliError, CliResult};
 use interrupt::Interrupt;
 use std::process::ExitCode;
 
-/// Locked memory of a client command's rings, in bytes: it does no file I/O on them, and the least
-/// that works lets many commands run beside a node under a small RLIMIT_MEMLOCK.
-const IO_MEMORY_BYTES: usize = 256 << 10;
-
 /// Runs the program with the arguments of the process.
 #[must_use]
 pub fn run() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let matches = without_blank_variables(Cli::command()).try_get_matches();
+    let mut cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => return not_understood(&error),
     };
+    cli.global.server = typed::list(&cli.global.server);
     match cli.command {
-        Command::Serve(args) => serve(*args),
+        Command::Serve { args, check: true } => check(*args, cli.global.json),
+        Command::Serve { args, .. } => serve(*args),
         Command::Completions { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "narad", &mut std::io::stdout());
             ExitCode::SUCCESS
@@ -66,6 +66,17 @@ pub fn run() -> ExitCode {
             finish(client(cli.global, command), json)
         }
     }
+}
+
+/// A variable that is set but empty is not set: container files leave them so.
+fn without_blank_variables(command: clap::Command) -> clap::Command {
+    let unset = |arg: clap::Arg| match arg.get_env().map(std::env::var) {
+        Some(Ok(value)) if value.trim().is_empty() => arg.env(None),
+        _ => arg,
+    };
+    command
+        .mut_args(unset)
+        .mut_subcommands(without_blank_variables)
 }
 
 /// A wrong command line says so and ends with 2; `--help` and `--version` print and end with 0.
@@ -92,6 +103,30 @@ fn serve(args: crate::config::ServeArgs) -> ExitCode {
     }
 }
 
+/// `narad serve --check`.
+fn check(args: crate::config::ServeArgs, as_json: bool) -> ExitCode {
+    let checked = crate::serve::check(args).map_err(|error| CliError {
+        usage: error.exit_code() == 2,
+        ..CliError::new(
+            "config",
+            error.to_string(),
+            "correct that and check again; nothing was changed",
+        )
+    });
+    let told = checked.and_then(|config| {
+        let (node, dir) = (&config.node_id, config.data_dir.display().to_string());
+        let (addr, bulk, shards) = (&config.addr, &config.bulk_addr, config.shards);
+        let mut out = output::Out::new();
+        if as_json {
+            out.json(&serde_json::json!({"node": node, "data_dir": dir, "addr": addr, "bulk_addr": bulk, "shards": shards}))?;
+        } else {
+            out.line(format_args!("the configuration can be used: node {node} at {addr}, bulk {bulk}, data in {dir}, shards {shards}"))?;
+        }
+        out.flush()
+    });
+    finish(told, as_json)
+}
+
 fn finish(result: CliResult, as_json: bool) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -102,39 +137,59 @@ fn finish(result: CliResult, as_json: bool) -> ExitCode {
     }
 }
 
-/// Runs a command that talks to a node, on an executor of its own.
+/// Runs a command that talks to a node. It runs on tokio, so it works where io_uring is forbidden.
 fn client(global: GlobalArgs, command: Command) -> CliResult {
     if let Command::Replay(args) = &command {
         replay::check(args)?;
     }
-    let interrupt = Interrupt::install();
-    executor("client")?.run(dispatch(global, command, interrupt))
+    let interrupt = Interrupt::install(global.json);
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let runtime = runtime.map_err(no_executor)?;
+    let result =
+        tokio::task::LocalSet::new().block_on(&runtime, dispatch(global, command, interrupt));
+    // A name that is still being looked up is not waited for.
+    runtime.shutdown_background();
+    result
 }
 
-/// An executor for a command.
+/// The locked memory of a command that opens a node's files, which takes io_uring.
+fn uring() -> CliResult<Budget> {
+    Budget::for_executors(1).map_err(no_executor)
+}
+
+/// An executor for such a command.
 fn executor(name: &str) -> CliResult<glommio::LocalExecutor> {
+    let memory = uring()?;
     glommio::LocalExecutorBuilder::new(glommio::Placement::Unbound)
-        .io_memory(IO_MEMORY_BYTES)
+        .io_memory(memory.calls_bytes())
         .name(name)
         .make()
-        .map_err(|error| {
-            CliError::new(
-                "executor",
-                format!("io_uring cannot be used: {error}"),
-                "Linux 5.8 or newer with io_uring allowed is needed; raise the locked memory limit (ulimit -l) to 512 KiB or more",
-            )
-        })
+        .map_err(|error| no_executor(format!("{error}; {memory}")))
+}
+
+fn no_executor(why: impl ToString) -> CliError {
+    CliError::new(
+        "executor",
+        why.to_string(),
+        "run it again when the system allows that",
+    )
 }
 
 async fn dispatch(global: GlobalArgs, command: Command, mut interrupt: Interrupt) -> CliResult {
-    let session = Session::open(&global).await?;
+    let session = interrupt.asking(Session::open(&global)).await?;
     match command {
-        Command::Topic(command) => topic::run(&session, command).await,
+        Command::Topic(command) => interrupt.ordering(topic::run(&session, command)).await,
         Command::Produce(args) => produce::run(&session, args, &mut interrupt).await,
         Command::Consume(args) => consume::run(&session, args, &mut interrupt).await,
         Command::Replay(args) => replay::run(&session, args, &mut interrupt).await,
-        Command::Cluster(command) => cluster::run(&session, command, &mut interrupt).await,
-        Command::Serve(_)
+        Command::Cluster(command) => {
+            interrupt
+                .ordering(cluster::run(&session, command, &mut interrupt.clone()))
+                .await
+        }
+        Command::Serve { .. }
         | Command::Completions { .. }
         | Command::Verify(_)
         | Command::Dump(_)

@@ -4,6 +4,7 @@
 //! passed; every problem is told at once; timings that fence each other hold their order
 //! (heartbeat, lease plus drift, dead-after, force-promote-after), whatever an operator sets.
 
+mod advertise;
 mod args;
 mod check;
 mod place;
@@ -27,10 +28,22 @@ pub enum Start {
     Restart,
 }
 
+impl Start {
+    /// Every address that is named.
+    #[must_use]
+    pub fn addresses(&self) -> Vec<&str> {
+        match self {
+            Self::Found(founders) => founders.iter().map(|(_, addr)| addr.as_str()).collect(),
+            Self::Join(addrs) => addrs.iter().map(String::as_str).collect(),
+            Self::Restart => Vec::new(),
+        }
+    }
+}
+
 /// Which CPUs the executors run on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cpus {
-    /// Pinned to the CPUs that the process may use, control core first.
+    /// Pinned to the CPUs that the process may use and no other node has, control core first.
     Auto,
     /// Pinned to these, control core first.
     List(Vec<usize>),

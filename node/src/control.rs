@@ -211,6 +211,11 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
             tracing::info!("{left}");
             Ok(())
         }
+        // The disk of a member that left in order. An empty one under its id is a mistake, and ends as one.
+        Some(removed @ ControlError::Removed(_)) if core.heritage().has_log => {
+            tracing::info!("{removed}");
+            Ok(())
+        }
         Some(error) => Err(error),
     };
     core.raft.shutdown().await;

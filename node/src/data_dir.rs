@@ -5,7 +5,10 @@
 //! share a directory; a directory keeps its node id and its disk identity for ever, so a wiped
 //! disk under an old id is recognised; once it is known which cluster it belongs to, that stays as well.
 
+mod lasting;
 mod ports;
+
+pub use lasting::warn_unless_lasting;
 
 use crate::clock::wall_ms;
 use crate::config::{Config, Start};
@@ -102,7 +105,7 @@ pub enum DataDirError {
         source: std::io::Error,
     },
     /// The file system refused.
-    #[error("cannot {action} {path}: {source}")]
+    #[error("cannot {action} {path}: {source}{}", narad_storage::access::explain(.path, .source))]
     Io {
         /// What was tried.
         action: &'static str,
@@ -223,6 +226,17 @@ pub fn open(config: &Config) -> Result<DataDir, DataDirError> {
         fresh,
         _lock: lock,
     })
+}
+
+/// Whether [`open`] would take the directory once nobody else holds it. Changes nothing.
+///
+/// # Errors
+/// [`DataDirError`].
+pub fn check(config: &Config) -> Result<(), DataDirError> {
+    let path = config.data_dir.as_path();
+    inspect(path, config)?;
+    let nearest = path.ancestors().find(|at| at.exists()).unwrap_or(path);
+    narad_storage::access::check(nearest).map_err(io("write to", path))
 }
 
 /// Takes the directory of a node that does not run, whichever it is, and makes nothing.

@@ -28,3 +28,5 @@ mod rpc;
 pub mod salvage;
 pub mod serve;
 pub mod shard;
+pub mod typed;
+pub mod units;

@@ -127,3 +127,6 @@ const _: () = {
     assert!(BARRIER_RETRY_MS > narad_core::defaults::ELECTION_MAX_MS * 3);
     assert!(CONTROL_QUEUE >= 64 && SHARD_QUEUE >= 64);
 };
+
+/// Numbers below this are exact in every JSON reader; identities that show in JSON are drawn from them.
+pub const JSON_EXACT_BELOW: u64 = 1 << 53;

@@ -11,6 +11,7 @@ pub use crate::config::ServeArgs;
 use crate::config::{Config, ConfigErrors};
 use crate::context::Farewell;
 use crate::data_dir::{self, DataDir, DataDirError};
+use crate::process::memlock::{Budget, NoExecutor};
 use crate::process::{files, notify, panics, signals};
 use crate::salvage::{self, SalvageError, What};
 use parts::{Event, Parts};
@@ -26,6 +27,9 @@ pub enum ServeError {
     /// The data directory or a port cannot be used.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
+    /// io_uring cannot be used.
+    #[error(transparent)]
+    Executor(#[from] NoExecutor),
     /// Something of the system that every process needs.
     #[error("cannot {action}: {message}")]
     System {
@@ -64,6 +68,7 @@ impl ServeError {
         match self {
             Self::Config(_) => 2,
             Self::DataDir(_)
+            | Self::Executor(_)
             | Self::System { .. }
             | Self::Part { .. }
             | Self::Salvage(_)
@@ -72,15 +77,27 @@ impl ServeError {
     }
 }
 
-/// A data directory in memory breaks every promise at the first power cut.
-fn warn_of_memory(dir: &std::path::Path) {
-    use nix::sys::statfs::{TMPFS_MAGIC, statfs};
-    if statfs(dir).is_ok_and(|fs| fs.filesystem_type() == TMPFS_MAGIC) {
-        tracing::warn!(
-            data_dir = %dir.display(),
-            "the data directory is on tmpfs, in memory: all records are lost with the machine; use a disk (ext4, XFS)"
-        );
+/// What is checked before anything is touched: the settings, and that the machine allows their executors.
+fn prepare(args: ServeArgs) -> Result<(Config, Budget), ServeError> {
+    start_log();
+    let config = Config::resolve(args)?;
+    // The control core and the mover beside the shards.
+    let memory = Budget::for_executors(config.shards + 2)?;
+    if memory.is_short() {
+        tracing::warn!("{memory}");
     }
+    data_dir::warn_unless_lasting(&config.data_dir);
+    Ok((config, memory))
+}
+
+/// `narad serve --check`: everything that can be checked beside a running node. Binds and changes nothing.
+///
+/// # Errors
+/// The [`ServeError`] that a start would end with.
+pub fn check(args: ServeArgs) -> Result<Config, ServeError> {
+    let (config, _) = prepare(args)?;
+    data_dir::check(&config)?;
+    Ok(config)
 }
 
 /// Runs a node until it is told to stop (SIGTERM, SIGINT) or cannot go on. Call it from a process
@@ -89,11 +106,9 @@ fn warn_of_memory(dir: &std::path::Path) {
 /// # Errors
 /// [`ServeError`]; its text says what to do.
 pub fn run(args: ServeArgs) -> Result<(), ServeError> {
-    start_log();
-    let config = Config::resolve(args)?;
+    let (config, memory) = prepare(args)?;
     let listeners = data_dir::bind_ports(&config)?;
     let dir = data_dir::open(&config)?;
-    warn_of_memory(&config.data_dir);
     files::raise_limit();
     panics::abort_on_panic();
     let set = signals::block().map_err(|error| ServeError::System {
@@ -120,7 +135,7 @@ pub fn run(args: ServeArgs) -> Result<(), ServeError> {
         shards = config.shards,
         "starting"
     );
-    let mut parts = Parts::start(config, &dir, listeners, &events)?;
+    let mut parts = Parts::start(config, &dir, listeners, memory, &events)?;
     drop(events);
     let ended = match received.recv() {
         Ok(Event::Signal(signal)) => {
@@ -146,8 +161,14 @@ pub fn run(args: ServeArgs) -> Result<(), ServeError> {
     let stopped = parts.stop(&received, Instant::now() + timeout, timeout);
     let farewell = parts.farewell().filter(|_| stopped.is_ok());
     if let Some(farewell) = farewell
-        && take_leave(&dir, farewell)?
+        && (take_leave(&dir, farewell)? || ended.is_none())
     {
+        // To a service manager an end without this word is a failed start.
+        notify::tell(
+            notify::State::Ready,
+            "out of the cluster; nothing is left to do",
+        );
+        tracing::info!("stopped");
         return Ok(());
     }
     // The directory's lock goes with the process, after everything that writes into it.
@@ -187,7 +208,12 @@ fn start_log() {
     use tracing_subscriber::EnvFilter;
     // Raft's library logs every step of an election and every message that a dead peer does not
     // take; whoever wants that asks for it by name.
-    let asked = std::env::var("NARAD_LOG").unwrap_or_else(|_| "info".into());
+    let asked = std::env::var("NARAD_LOG").unwrap_or_default();
+    let asked = if asked.trim().is_empty() {
+        "info"
+    } else {
+        asked.trim()
+    };
     let filter = EnvFilter::try_new(format!("{QUIET},{asked}"))
         .unwrap_or_else(|_| EnvFilter::new(format!("{QUIET},info")));
     // Fails only when a subscriber is set already, which is then the one that is wanted.

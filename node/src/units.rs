@@ -54,12 +54,52 @@ pub fn parse_rate(text: &str) -> Result<u64, String> {
     if trimmed.eq_ignore_ascii_case("unlimited") || trimmed.eq_ignore_ascii_case("none") {
         return Ok(0);
     }
-    let size = trimmed
-        .strip_suffix("/s")
-        .or_else(|| trimmed.strip_suffix("ps"))
-        .unwrap_or(trimmed);
-    parse_size(size)
+    parse_speed(trimmed)
         .map_err(|_| format!("'{text}' is not a rate; write 50MiB/s, 500KB/s or unlimited"))
+}
+
+/// As [`parse_rate`], where 0 does not stand for `unlimited`.
+///
+/// # Errors
+/// A sentence for the user when it is no rate.
+pub fn parse_speed(text: &str) -> Result<u64, String> {
+    let text = text.trim();
+    parse_size(
+        text.strip_suffix("/s")
+            .or_else(|| text.strip_suffix("ps"))
+            .unwrap_or(text),
+    )
+}
+
+/// Parses a length of time as `500ms`, `30s`, `1h30m` or `7d`, in ms. A bare number counts in `bare_ms`.
+fn parse_duration(text: &str, bare_ms: u64) -> Result<u64, String> {
+    let text = text.trim();
+    let ms = match text.parse::<u64>() {
+        Ok(number) => number.checked_mul(bare_ms),
+        // To the library `5M` is five months; people also write it for minutes.
+        Err(_) if text.contains('M') => None,
+        // Rounded up: 0 often means "no limit".
+        Err(_) => humantime::parse_duration(text)
+            .ok()
+            .and_then(|time| time.as_nanos().div_ceil(1_000_000).try_into().ok()),
+    };
+    ms.ok_or_else(|| format!("'{text}' is not a length of time; write 500ms, 30s, 15m, 2h or 7d"))
+}
+
+/// Parses a length of time with a unit, or a number of ms; ms.
+///
+/// # Errors
+/// A sentence for the user when it is none or does not fit.
+pub fn parse_ms<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
+    T::try_from(parse_duration(text, 1)?).map_err(|_| format!("'{text}' is too long"))
+}
+
+/// Parses a length of time with a unit, or a number of seconds.
+///
+/// # Errors
+/// A sentence for the user when it is none.
+pub fn parse_seconds(text: &str) -> Result<std::time::Duration, String> {
+    parse_duration(text, 1_000).map(std::time::Duration::from_millis)
 }
 
 /// Bytes in at most four digits and a binary unit: `0 B`, `999 B`, `1.5 KiB`, `12.3 GiB`.
@@ -133,6 +173,23 @@ pub fn count(number: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lengths_of_time_take_units_and_bare_numbers_keep_theirs() {
+        for (text, ms) in [
+            ("250", 250),
+            ("7d", 604_800_000),
+            ("1h30m", 5_400_000),
+            (" 1.5 s", 1_500),
+            ("1us", 1),
+        ] {
+            assert_eq!(parse_ms::<u64>(text), Ok(ms), "{text}");
+        }
+        assert_eq!(parse_seconds("90"), parse_seconds("1m30s"));
+        for text in ["", "5M", "-1s", "1.5", "7 apples", "50d"] {
+            assert!(parse_ms::<u32>(text).is_err(), "{text}");
+        }
+    }
 
     #[test]
     fn sizes_are_parsed_by_their_unit() {

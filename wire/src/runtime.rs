@@ -18,11 +18,13 @@ pub mod parking;
 pub mod rings;
 mod slices;
 mod socket;
+mod tokio_runtime;
 
 pub use glommio_runtime::Glommio;
 pub(crate) use glommio_runtime::{connect, tune};
 pub use slices::{Behind, SHORT_SLICE_US, short_slices, stand};
 pub use socket::Socket;
+pub use tokio_runtime::Tokio;
 
 /// An executor, as this crate uses it. Implementations are handles: cheap to clone, used from the
 /// thread of their executor only.

@@ -14,6 +14,10 @@ use std::time::{Duration, Instant};
 pub(super) struct Asked {
     pub(super) method: String,
     pub(super) url: String,
+    /// The media types that are wanted; empty: any.
+    pub(super) accept: String,
+    /// A browser sent it for a page of another origin.
+    pub(super) cross_origin: bool,
 }
 
 /// Why nothing is carried out.
@@ -208,6 +212,8 @@ fn parse(bytes: &[u8]) -> std::result::Result<Option<Head>, Rejected> {
     let asked = Asked {
         method: request.method.unwrap_or_default().to_owned(),
         url: request.path.unwrap_or_default().to_owned(),
+        accept: header(request.headers, "accept"),
+        cross_origin: is_cross_origin(request.headers),
     };
     Ok(Some(Head {
         asked,
@@ -217,11 +223,39 @@ fn parse(bytes: &[u8]) -> std::result::Result<Option<Head>, Rejected> {
     }))
 }
 
+/// All values of a header as one list, in lower case.
+fn header(headers: &[httparse::Header<'_>], name: &str) -> String {
+    let named = headers
+        .iter()
+        .filter(|one| one.name.eq_ignore_ascii_case(name));
+    let values: Vec<_> = named
+        .map(|one| String::from_utf8_lossy(one.value.trim_ascii()))
+        .collect();
+    values.join(",").to_ascii_lowercase()
+}
+
+/// A page can set neither header; programs send none of them. Browsers send the first to secure origins only, but it
+/// is right also behind a proxy that rewrites `Host`.
+fn is_cross_origin(headers: &[httparse::Header<'_>]) -> bool {
+    match header(headers, "sec-fetch-site").as_str() {
+        "same-origin" => false,
+        "" | "none" => {
+            let (origin, host) = (header(headers, "origin"), header(headers, "host"));
+            !origin.is_empty()
+                && origin
+                    .split_once("://")
+                    .is_none_or(|(_, from)| from != host)
+        }
+        _ => true,
+    }
+}
+
 fn reason(status: u16) -> &'static str {
     match status {
         200 => "OK",
         202 => "Accepted",
         400 => "Bad Request",
+        403 => "Forbidden",
         404 => "Not Found",
         405 => "Method Not Allowed",
         409 => "Conflict",

@@ -36,6 +36,19 @@ pub(super) fn decommission(ctx: &Arc<NodeContext>, id: &str, url: &str) -> Reply
         Ok(id) => id,
         Err(reply) => return *reply,
     };
+    let reply = start_drain(ctx, id.clone(), url);
+    // What is done already counts as done. A node that was given up has not left in order.
+    let state = ctx.state();
+    if reply.status >= 400 && state.removed.contains_key(&id) && !state.forgotten.contains(&id) {
+        return json(
+            200,
+            &json!({ "id": id, "draining": false, "removed": true }),
+        );
+    }
+    reply
+}
+
+fn start_drain(ctx: &Arc<NodeContext>, id: NodeId, url: &str) -> Reply {
     if asks(url, IF_POSSIBLE) {
         let planned = ctx.control.ask_blocking(|answer| ControlRequest::Plan {
             draining: Some(id.clone()),

@@ -3,6 +3,8 @@
 //! What this file keeps true: paths and JSON fields are stable (additions only); a change of the
 //! cluster (in [`super::orders`]) is answered after it is applied on this node.
 
+use super::exposition;
+use super::http::Asked;
 use super::orders;
 use super::ready;
 use crate::context::{NodeContext, Stopping};
@@ -26,8 +28,6 @@ pub(super) struct Reply {
 }
 
 const JSON: &str = "application/json";
-/// OpenMetrics, which Prometheus asks for and understands.
-const METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 pub(super) fn json<T: Serialize>(status: u16, value: &T) -> Reply {
     let mut body = serde_json::to_string(value).expect("a view is JSON");
@@ -72,7 +72,17 @@ pub(super) fn stopping() -> Reply {
 }
 
 /// Answers one request.
-pub(super) fn route(ctx: &Arc<NodeContext>, method: &str, url: &str) -> Reply {
+pub(super) fn route(ctx: &Arc<NodeContext>, asked: &Asked) -> Reply {
+    let (method, url) = (asked.method.as_str(), asked.url.as_str());
+    if asked.cross_origin && !matches!(method, "GET" | "HEAD") {
+        let message = "a web page of another origin may not change anything here";
+        return problem(
+            403,
+            "crossOrigin",
+            message,
+            "use narad, curl or another program",
+        );
+    }
     let path = url.split(['?', '#']).next().unwrap_or("");
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
     match parts.as_slice() {
@@ -93,10 +103,10 @@ pub(super) fn route(ctx: &Arc<NodeContext>, method: &str, url: &str) -> Reply {
             "GET" | "HEAD" => json(200, &json!({ "paused": ctx.state().rebalance_paused })),
             _ => not_allowed("GET, HEAD, POST, DELETE"),
         },
-        known if get(ctx, known).is_some() && !matches!(method, "GET" | "HEAD") => {
+        known if get(ctx, known, &asked.accept).is_some() && !matches!(method, "GET" | "HEAD") => {
             not_allowed("GET, HEAD")
         }
-        known => match get(ctx, known) {
+        known => match get(ctx, known, &asked.accept) {
             Some(answer) => answer(),
             None => problem(
                 404,
@@ -121,6 +131,7 @@ fn not_allowed(allowed: &'static str) -> Reply {
 fn get<'a>(
     ctx: &'a Arc<NodeContext>,
     parts: &[&'a str],
+    accept: &'a str,
 ) -> Option<Box<dyn FnOnce() -> Reply + 'a>> {
     Some(match *parts {
         ["healthz"] => Box::new(|| json(200, &json!({ "status": "ok" }))),
@@ -128,11 +139,14 @@ fn get<'a>(
             Ok(()) => json(200, &json!({ "status": "ready" })),
             Err(reason) => problem(503, "notReady", &reason, "wait, or look at the node's log"),
         }),
-        ["metrics"] => Box::new(|| Reply {
-            status: 200,
-            content_type: METRICS,
-            body: ctx.metrics.render(),
-            allow: None,
+        ["metrics"] => Box::new(|| {
+            let (content_type, body) = exposition::negotiate(accept, ctx.metrics.render());
+            Reply {
+                status: 200,
+                content_type,
+                body,
+                allow: None,
+            }
         }),
         ["v1", "cluster", "members"] => Box::new(|| {
             view(

@@ -3,11 +3,13 @@
 //! What this file keeps true: names and meanings here are an interface that scripts rely on; they
 //! are only added to. Nothing here talks to a node.
 
-use super::units::{parse_rate, parse_size};
+use super::units::{parse_ms, parse_rate, parse_seconds, parse_size};
 use super::when::parse_time;
 use crate::config::ServeArgs;
+use crate::typed::path_parser;
 use clap::{Args, Parser, Subcommand};
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// Narad: a durable work queue whose partitions move between machines while it runs.
 #[derive(Debug, Parser)]
@@ -44,17 +46,35 @@ pub struct GlobalArgs {
     /// Machine-readable output: JSON, one document or one line a record
     #[arg(long, global = true)]
     pub json: bool,
-    /// Seconds to wait for the answer to one call
-    #[arg(long, global = true, default_value_t = 15, value_name = "SECONDS",
-          value_parser = clap::value_parser!(u64).range(1..=600))]
-    pub timeout: u64,
+    /// How long to wait for the answer to one call: seconds, or as in 500ms or 2m
+    #[arg(long, global = true, default_value = "15", value_name = "SECONDS", value_parser = parse_timeout)]
+    pub timeout: Duration,
+}
+
+fn parse_timeout(text: &str) -> Result<Duration, String> {
+    let time = parse_seconds(text)?;
+    let allowed = Duration::from_millis(100)..=Duration::from_secs(600);
+    allowed
+        .contains(&time)
+        .then_some(time)
+        .ok_or_else(|| "it can be 100ms to 10m".into())
 }
 
 /// The commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Run a node
-    Serve(Box<ServeArgs>),
+    #[command(
+        after_help = "MS is ms or a time with a unit (30s, 7d); BYTES is bytes or a size with a unit (256MiB)."
+    )]
+    Serve {
+        /// Check the settings, the data directory and io_uring, and start nothing
+        #[arg(long)]
+        check: bool,
+        /// Its settings
+        #[command(flatten)]
+        args: Box<ServeArgs>,
+    },
     /// Create, list, describe and delete topics
     #[command(subcommand)]
     Topic(TopicCommand),
@@ -133,11 +153,11 @@ pub struct TopicAlterArgs {
 /// Settings of a topic; 0 or none takes one back to its default.
 #[derive(Debug, Args)]
 pub struct TopicSettingArgs {
-    /// How long a delivered record stays invisible, in ms (default: 30000)
-    #[arg(long, value_name = "MS")]
+    /// How long a delivered record stays invisible: ms, or as in 5m (default: 30000)
+    #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>)]
     pub visibility_ms: Option<u64>,
-    /// Delete records older than this, in ms (default: keep all)
-    #[arg(long, value_name = "MS")]
+    /// Delete records older than this: ms, or as in 7d (default: keep all)
+    #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>)]
     pub retention_ms: Option<u64>,
     /// Keep at most so much a partition, as in 10GiB (default: keep all)
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
@@ -165,7 +185,7 @@ pub struct ProduceArgs {
     /// The topic
     pub topic: String,
     /// Read records from this file instead of standard input, one a line
-    #[arg(long, value_name = "FILE", conflicts_with = "count")]
+    #[arg(long, value_name = "FILE", value_parser = path_parser(), conflicts_with = "count")]
     pub file: Option<PathBuf>,
     /// Key of every record; records of one key go to one partition
     #[arg(long, value_name = "KEY", conflicts_with = "partition")]
@@ -198,8 +218,8 @@ pub struct ConsumeArgs {
     /// Go on waiting for new records
     #[arg(long)]
     pub follow: bool,
-    /// How long the leases last, in ms (default: the topic's)
-    #[arg(long, value_name = "MS")]
+    /// How long the leases last: ms, or as in 5m (default: the topic's)
+    #[arg(long, value_name = "MS", value_parser = parse_ms::<u32>)]
     pub visibility_ms: Option<u32>,
 }
 
@@ -214,7 +234,7 @@ pub struct ReplayArgs {
     /// First offset
     #[arg(long, value_name = "N", required_unless_present = "from_time")]
     pub from: Option<u64>,
-    /// First record time: as 2026-11-29T14:30:00Z, as ms since 1970, or as an age like 15m or 2h
+    /// First record time: as 2026-11-29T14:30:00Z, as seconds or ms since 1970, or as an age like 15m or 2h
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub from_time: Option<u64>,
     /// Offset before which to stop (default: the end as it is when reached)
@@ -246,14 +266,17 @@ pub enum ClusterCommand {
     },
     /// Drain a node off and remove it from the cluster
     Decommission(DecommissionArgs),
-    /// Give up a dead node that never comes back; without --accept-loss only show what is lost
+    /// Give up a dead node that never comes back; --dry-run shows what is lost, --accept-loss does it
     Forget {
         /// The node's id
         node: String,
         /// Do it: its partitions begin anew, empty, on other nodes
         #[arg(long)]
         accept_loss: bool,
-        /// Only while it has been marked dead this many times, as the list without --accept-loss said
+        /// Only show what would be lost, and end with 0
+        #[arg(long, conflicts_with = "accept_loss")]
+        dry_run: bool,
+        /// Only while it has been marked dead this many times, as --dry-run said
         #[arg(long, requires = "accept_loss", value_name = "N")]
         deaths: Option<u64>,
     },
@@ -263,7 +286,7 @@ pub enum ClusterCommand {
     Resume,
     /// Show or set how fast copies are
     Throttle {
-        /// A rate of each node as in 50MiB/s, unlimited, or adaptive (the default: copies yield while produce
+        /// A rate of each node as in 50MiB/s, unlimited (also 0), or adaptive (the default: copies yield while produce
         /// suffers and take the rest); without it the limit is shown
         #[arg(value_name = "RATE|unlimited|adaptive", value_parser = parse_limit)]
         rate: Option<Limit>,
@@ -306,9 +329,9 @@ pub struct MovesArgs {
     /// End when nothing moves and the planner wants to move nothing
     #[arg(long)]
     pub wait: bool,
-    /// With --wait: give up after so many seconds
-    #[arg(long, value_name = "SECONDS", requires = "wait")]
-    pub for_seconds: Option<u64>,
+    /// With --wait: give up after so many seconds, or a time as in 10m
+    #[arg(long, value_name = "SECONDS", requires = "wait", value_parser = parse_seconds)]
+    pub for_seconds: Option<Duration>,
 }
 
 /// `narad cluster decommission`.
@@ -337,6 +360,7 @@ pub struct DecommissionArgs {
 #[derive(Debug, Args)]
 pub struct RecoverQuorumArgs {
     /// The data directory of the survivor
+    #[arg(value_parser = path_parser())]
     pub dir: PathBuf,
     /// Do it: changes of the metadata that only the lost voters had are lost
     #[arg(long)]
@@ -347,6 +371,7 @@ pub struct RecoverQuorumArgs {
 #[derive(Debug, Args)]
 pub struct SalvageArgs {
     /// The data directory of the node that was given up
+    #[arg(value_parser = path_parser())]
     pub dir: PathBuf,
 }
 
@@ -354,6 +379,7 @@ pub struct SalvageArgs {
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
     /// A node's data directory, or any directory inside it
+    #[arg(value_parser = path_parser())]
     pub dir: PathBuf,
 }
 
@@ -361,6 +387,7 @@ pub struct VerifyArgs {
 #[derive(Debug, Args)]
 pub struct DumpArgs {
     /// A segment (.seg) or WAL file
+    #[arg(value_parser = path_parser())]
     pub file: PathBuf,
 }
 

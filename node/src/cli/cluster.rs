@@ -71,8 +71,15 @@ pub async fn run(
         ClusterCommand::Forget {
             node,
             accept_loss,
+            dry_run,
             deaths,
-        } => forget::run(session, &node, accept_loss, deaths, &mut out).await?,
+        } => {
+            forget::run(session, &node, accept_loss, deaths, &mut out).await?;
+            if !accept_loss && !dry_run {
+                out.flush()?;
+                return Err(forget::not_accepted(&node));
+            }
+        }
         ClusterCommand::Pause | ClusterCommand::Resume => {
             let wanted = matches!(command, ClusterCommand::Pause);
             let paused = session.pause_rebalance(Some(wanted)).await?;
@@ -90,6 +97,11 @@ pub async fn run(
                 Limit::Fixed(rate) => (rate, false),
             });
             let (bytes_per_s, adaptive) = session.copy_limit(set).await?;
+            if rate == Some(Limit::Fixed(0)) && !session.json {
+                eprintln!(
+                    "narad: 0 and unlimited let copies run at full speed; narad cluster pause holds moves back"
+                );
+            }
             if session.json {
                 out.json(&json!({"bytes_per_s": bytes_per_s, "adaptive": adaptive}))?;
             } else if adaptive {

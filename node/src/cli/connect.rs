@@ -5,23 +5,22 @@
 
 use super::args::GlobalArgs;
 use super::error::{CliError, CliResult};
+use crate::typed;
 use narad_wire::client::{Client, ClientOptions};
-use narad_wire::error::WireError;
-use narad_wire::runtime::Glommio;
+use narad_wire::runtime::Tokio;
 use std::ops::Deref;
-use std::time::Duration;
 
 /// What a client command works with: the client, and how to print.
 pub struct Session {
-    client: Client,
+    client: Client<Tokio>,
     /// Machine-readable output is wanted.
     pub json: bool,
 }
 
 impl Deref for Session {
-    type Target = Client;
+    type Target = Client<Tokio>;
 
-    fn deref(&self) -> &Client {
+    fn deref(&self) -> &Self::Target {
         &self.client
     }
 }
@@ -32,82 +31,66 @@ impl Session {
     /// # Errors
     /// [`CliError`] when none can be, or an address makes no sense.
     pub async fn open(global: &GlobalArgs) -> CliResult<Self> {
-        for server in &global.server {
-            check_address(server)?;
-        }
+        let servers = &global.server;
+        check_addresses(servers)?;
         let options = ClientOptions {
-            deadline: Duration::from_secs(global.timeout),
-            ..ClientOptions::new(global.server.clone())
+            deadline: global.timeout,
+            ..ClientOptions::new(servers.clone())
         };
-        let client = Client::with(Glommio, options);
-        let mut last: Option<WireError> = None;
-        for server in &global.server {
+        let client = Client::with(Tokio, options);
+        let mut last = None;
+        for server in servers {
             match client.pool().node(server).await {
                 Ok(_) => {
-                    last = None;
-                    break;
+                    return Ok(Self {
+                        client,
+                        json: global.json,
+                    });
                 }
                 Err(error) => last = Some(error),
             }
         }
-        if let Some(error) = last {
-            return Err(unreachable(&global.server, error));
+        let mut error = CliError::from(last.expect("a server is named"));
+        if servers.len() > 1 {
+            error.message = format!(
+                "none of {} can be reached; the last: {}",
+                servers.join(", "),
+                error.message
+            );
         }
-        Ok(Self {
-            client,
-            json: global.json,
-        })
+        if let Some(hint) = other_family(&client, &servers[0]).await {
+            error.hint = hint;
+        }
+        Err(error)
     }
 }
 
 /// Refuses what can never be connected to.
-fn check_address(server: &str) -> CliResult {
-    let port = server
-        .rsplit_once(':')
-        .map(|(host, port)| (host, port.parse::<u16>()));
-    match port {
-        Some((host, Ok(port))) if !host.is_empty() && port > 0 => Ok(()),
-        _ => Err(CliError::usage(
-            format!("'{server}' is not HOST:PORT"),
+pub(super) fn check_addresses(servers: &[String]) -> CliResult {
+    let wrong = |why: String| {
+        CliError::usage(
+            why,
             "name a node's --listen address, as in --server 10.0.0.1:7420",
-        )),
+        )
+    };
+    if servers.is_empty() {
+        return Err(wrong("--server is empty, not HOST:PORT".into()));
     }
+    servers
+        .iter()
+        .try_for_each(|server| typed::host_and_port(server).map(drop).map_err(wrong))
 }
 
-fn unreachable(servers: &[String], error: WireError) -> CliError {
-    let error = CliError::from(error);
-    if servers.len() < 2 {
-        return error;
-    }
-    CliError {
-        message: format!(
-            "none of {} can be reached; the last: {}",
-            servers.join(", "),
-            error.message
-        ),
-        ..error
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn addresses_are_checked_before_anything_else() {
-        for right in ["127.0.0.1:7420", "[::1]:7420", "node-1.example:80"] {
-            assert!(check_address(right).is_ok(), "{right}");
-        }
-        for wrong in [
-            "",
-            "7420",
-            "host:",
-            ":7420",
-            "host:99999",
-            "host:0",
-            "host:x",
-        ] {
-            assert!(check_address(wrong).is_err(), "{wrong}");
-        }
-    }
+/// `localhost` has two addresses, and a node serves one of them: says so if it is the other one.
+async fn other_family(client: &Client<Tokio>, server: &str) -> Option<String> {
+    let (host, port) = typed::host_and_port(server).ok()?;
+    let (other, family) = match host {
+        "127.0.0.1" | "localhost" => (format!("[::1]:{port}"), "IPv6"),
+        "[::1]" => (format!("127.0.0.1:{port}"), "IPv4"),
+        _ => return None,
+    };
+    client.pool().node(&other).await.ok()?;
+    Some(format!(
+        "a node serves this port on {family} only: use --server {other}"
+    ))
 }

@@ -7,7 +7,7 @@
 use super::args::DecommissionArgs;
 use super::cluster;
 use super::connect::Session;
-use super::departure::{end_of, left};
+use super::departure::{end_of, left, left_before};
 use super::draining;
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
@@ -33,10 +33,9 @@ pub async fn run(
     if !args.cancel {
         // What will hold it is said before anything is set in motion.
         let checked = match session.decommission(node, false, true).await {
-            Err(error) if args.wait => match end_of(node, error) {
-                Ok(()) => return left(session, node, 0, out),
-                Err(error) => return Err(error),
-            },
+            Err(error) if !args.dry_run => {
+                return end_of(node, error).and_then(|()| left_before(session, node, out));
+            }
             checked => checked?,
         };
         let limit = session.throttle(None).await?;
@@ -61,7 +60,9 @@ pub async fn run(
     let plan = match session.decommission(node, args.cancel, false).await {
         Err(error) if error.outcome_unknown() => found_out(session, &args, error).await?,
         // An empty node may leave between two looks.
-        Err(error) if args.wait => end_of(node, error).map(|()| PlanView::default())?,
+        Err(error) if !args.cancel => {
+            return end_of(node, error).and_then(|()| left_before(session, node, out));
+        }
         plan => plan?,
     };
     if args.wait {

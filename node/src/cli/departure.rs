@@ -24,6 +24,14 @@ pub(super) fn left(session: &Session, node: &str, took_ms: u64, out: &mut Out) -
     }
 }
 
+/// Says that the node was out before this command: what is done already counts as done.
+pub(super) fn left_before(session: &Session, node: &str, out: &mut Out) -> CliResult {
+    if session.json {
+        return left(session, node, 0, out);
+    }
+    out.line(format_args!("{node} is out of the cluster already"))
+}
+
 /// What it means that the cluster does not call the node a member: it has left, which is what `--wait`
 /// waits for, or something else that is no reason to empty its disk.
 pub(super) fn end_of(node: &str, error: WireError) -> CliResult {

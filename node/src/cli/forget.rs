@@ -62,6 +62,15 @@ pub(super) async fn run(
     }
 }
 
+/// The end of a command that has only listed the loss, and was not asked for just that.
+pub(super) fn not_accepted(node: &str) -> CliError {
+    CliError::new(
+        "notForgotten",
+        format!("{node} is not forgotten"),
+        "--accept-loss gives it up; --dry-run only lists the loss and ends with 0",
+    )
+}
+
 /// Whether the cluster says that the node was given up before.
 fn given_up(error: &WireError) -> bool {
     error

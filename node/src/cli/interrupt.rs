@@ -1,22 +1,30 @@
 //! Ctrl-c and SIGTERM for client commands: the first asks the command to finish what it holds and
-//! print its totals, the second ends the process at once.
+//! print its totals, within three seconds; the second ends the process at once.
 //!
 //! What this file keeps true: signals are blocked before any thread or executor starts and taken by
 //! one thread only, so no system call of the command is interrupted half-way.
 
+use super::error::{CliError, CliResult};
+use futures::future::{Either, select};
 use nix::sys::signal::{SigSet, Signal};
+use std::pin::pin;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// Signals within this time of the first are the same wish: `timeout` signals a process and its group.
 const ONE_WISH: Duration = Duration::from_secs(1);
+/// How long after the signal calls under way are waited for: a poll of `consume` and the ack behind it fit.
+pub(super) const GRACE: Duration = Duration::from_secs(2);
+/// How long after the signal the process ends, even if it hangs in a write to a reader that does not read.
+const LAST: Duration = GRACE.saturating_add(Duration::from_secs(1));
 /// Exit code after the second signal: failed.
 const EXIT_AT_ONCE: i32 = 1;
 
 /// Whether the person wants the command to end.
 #[derive(Clone)]
 pub struct Interrupt {
-    wanted: watch::Receiver<bool>,
+    /// Since when.
+    wanted: watch::Receiver<Option<Instant>>,
 }
 
 impl Interrupt {
@@ -25,19 +33,21 @@ impl Interrupt {
     /// # Panics
     /// When the kernel refuses to block signals or no thread can be made.
     #[must_use]
-    pub fn install() -> Self {
+    pub fn install(as_json: bool) -> Self {
         let mut signals = SigSet::empty();
         signals.add(Signal::SIGINT);
         signals.add(Signal::SIGTERM);
         signals.thread_block().expect("signals can be blocked");
-        let (sender, wanted) = watch::channel(false);
+        let (sender, wanted) = watch::channel(None);
         std::thread::Builder::new()
             .name("signals".into())
             .spawn(move || {
                 let mut first: Option<Instant> = None;
                 while signals.wait().is_ok() {
                     let first = *first.get_or_insert_with(Instant::now);
-                    if sender.send_replace(true) && first.elapsed() >= ONE_WISH {
+                    if sender.send_replace(Some(first)).is_none() {
+                        std::thread::spawn(move || end_at_last(as_json));
+                    } else if first.elapsed() >= ONE_WISH {
                         std::process::exit(EXIT_AT_ONCE);
                     }
                 }
@@ -49,29 +59,83 @@ impl Interrupt {
     /// Whether it was asked for.
     #[must_use]
     pub fn wanted(&self) -> bool {
-        *self.wanted.borrow()
+        self.wanted.borrow().is_some()
     }
 
     /// Waits for the signal.
     pub async fn signalled(&mut self) {
         // The sender lives in its thread until the process ends, so an error cannot be seen; were
         // it seen, nobody could interrupt any more, and that is an interrupt as well.
-        let _ = self.wanted.wait_for(|wanted| *wanted).await;
+        let _ = self.wanted.wait_for(Option::is_some).await;
     }
 
     /// Sleeps; true when it was cut short by a signal.
     pub async fn pause(&mut self, time: Duration) -> bool {
-        self.unless(glommio::timer::sleep(time)).await.is_none()
+        self.unless(tokio::time::sleep(time)).await.is_none()
     }
 
     /// Runs something until it ends (Some) or a signal comes first (None, and it is dropped).
     pub async fn unless<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
-        use futures::future::{Either, select};
-        let work = std::pin::pin!(work);
-        let signal = std::pin::pin!(self.signalled());
-        match select(work, signal).await {
-            Either::Left((result, _)) => Some(result),
-            Either::Right(((), _)) => None,
-        }
+        until(work, self.signalled()).await
     }
+
+    /// As [`Self::unless`], for a call whose outcome matters: after a signal it has a moment to end.
+    pub async fn with_grace<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let mut interrupt = self.clone();
+        let over = async {
+            interrupt.signalled().await;
+            let since = interrupt.wanted.borrow().unwrap_or_else(Instant::now);
+            tokio::time::sleep_until((since + GRACE).into()).await;
+        };
+        until(work, over).await
+    }
+
+    /// Runs a question before anything was changed; a signal ends it at once.
+    ///
+    /// # Errors
+    /// Its own, or that it was interrupted.
+    pub async fn asking<T, E: Into<CliError>>(
+        &mut self,
+        work: impl Future<Output = Result<T, E>>,
+    ) -> CliResult<T> {
+        let stopped = || CliError::interrupted("nothing was changed", "run it again");
+        self.unless(work)
+            .await
+            .ok_or_else(stopped)?
+            .map_err(Into::into)
+    }
+
+    /// Runs a command that holds no records; a signal ends it at once, in its own words if it has any.
+    ///
+    /// # Errors
+    /// Its own, or that it was interrupted.
+    pub async fn ordering(&self, work: impl Future<Output = CliResult>) -> CliResult {
+        let mut work = pin!(work);
+        let ended = self.clone().unless(&mut work).await;
+        // The signal may have come just after the command looked for it.
+        let ended = ended.or_else(|| futures::FutureExt::now_or_never(work));
+        ended.unwrap_or_else(|| Err(unanswered()))
+    }
+}
+
+async fn until<T>(work: impl Future<Output = T>, end: impl Future<Output = ()>) -> Option<T> {
+    match select(pin!(work), pin!(end)).await {
+        Either::Left((result, _)) => Some(result),
+        Either::Right(((), _)) => None,
+    }
+}
+
+fn unanswered() -> CliError {
+    CliError::interrupted(
+        "what was under way was not waited for",
+        "a change may have happened all the same: look before repeating it",
+    )
+}
+
+fn end_at_last(as_json: bool) {
+    std::thread::sleep(LAST);
+    // Standard error may be the very pipe that is full.
+    std::thread::spawn(move || unanswered().report(as_json));
+    std::thread::sleep(Duration::from_millis(100));
+    std::process::exit(EXIT_AT_ONCE);
 }

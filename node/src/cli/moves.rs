@@ -95,7 +95,7 @@ fn history(view: &MovesView) -> String {
 
 async fn wait(
     session: &Session,
-    for_seconds: Option<u64>,
+    patience: Option<Duration>,
     interrupt: &mut Interrupt,
     out: &mut Out,
 ) -> CliResult {
@@ -116,7 +116,7 @@ async fn wait(
             quiet = 0;
         }
         progress.say(summary(&view, planned));
-        if for_seconds.is_some_and(|seconds| began.elapsed() >= Duration::from_secs(seconds)) {
+        if patience.is_some_and(|patience| began.elapsed() >= patience) {
             return Err(CliError::new(
                 "still_moving",
                 format!("not at rest yet: {}", summary(&view, planned)),

@@ -2,6 +2,7 @@
 //!
 //! What this file keeps true: standard output carries results only; everything else goes to
 //! standard error. Tables stay within 100 columns. A reader that goes away ends the command quietly.
+//! On a terminal a record is text: its control characters are shown, not obeyed.
 
 use super::error::CliResult;
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
@@ -19,6 +20,7 @@ const MIN_WIDTH: u16 = 60;
 /// Standard output, buffered.
 pub struct Out {
     writer: BufWriter<StdoutLock<'static>>,
+    terminal: bool,
 }
 
 impl Out {
@@ -27,6 +29,7 @@ impl Out {
     pub fn new() -> Self {
         Self {
             writer: BufWriter::with_capacity(64 << 10, io::stdout().lock()),
+            terminal: io::stdout().is_terminal(),
         }
     }
 
@@ -39,11 +42,14 @@ impl Out {
         Ok(())
     }
 
-    /// Bytes as they are, then a newline.
+    /// A record's bytes, then a newline: as they are, but escaped on a terminal.
     ///
     /// # Errors
     /// As [`Out::line`].
     pub fn raw_line(&mut self, bytes: &[u8]) -> CliResult {
+        if self.terminal {
+            return self.line(as_text(bytes));
+        }
         self.writer.write_all(bytes)?;
         self.writer.write_all(b"\n")?;
         Ok(())
@@ -63,6 +69,11 @@ impl Out {
     /// # Errors
     /// As [`Out::line`].
     pub fn json(&mut self, value: &impl Serialize) -> CliResult {
+        if self.terminal {
+            // JSON lets DEL and the C1 controls stand as they are.
+            let text = serde_json::to_string(value)?;
+            return self.line(escaped(&text, |c| format!("\\u{:04x}", u32::from(c))));
+        }
         serde_json::to_writer(&mut self.writer, value)?;
         self.writer.write_all(b"\n")?;
         Ok(())
@@ -81,6 +92,27 @@ impl Out {
         self.writer.flush()?;
         Ok(())
     }
+}
+
+/// Bytes with control characters and what is not UTF-8 written as `\x1b`.
+fn as_text(bytes: &[u8]) -> String {
+    let escape = |c: char| c.to_string().as_bytes().escape_ascii().to_string();
+    let parts = bytes
+        .utf8_chunks()
+        .map(|part| escaped(part.valid(), escape) + &part.invalid().escape_ascii().to_string());
+    parts.collect()
+}
+
+fn escaped(text: &str, escape: impl Fn(char) -> String) -> String {
+    let mut out = String::with_capacity(text.len());
+    for c in text.chars() {
+        if c.is_control() && c != '\t' {
+            out.push_str(&escape(c));
+        } else {
+            out.push(c);
+        }
+    }
+    out
 }
 
 impl Default for Out {

@@ -38,6 +38,7 @@ struct Tally {
     committed: u64,
     accepted: u64,
     sent_again: u64,
+    in_doubt_from: Option<u64>,
 }
 
 /// Runs the command.
@@ -54,7 +55,9 @@ pub async fn run(session: &Session, args: ProduceArgs, interrupt: &mut Interrupt
         _ => Source::Stdin,
     };
     // Wrong topics are found before anything is read.
-    let topic = session.describe_topic(&args.topic).await?;
+    let topic = interrupt
+        .asking(session.describe_topic(&args.topic))
+        .await?;
     if let Some(partition) = args.partition
         && partition as usize >= topic.partitions.len()
     {
@@ -67,7 +70,7 @@ pub async fn run(session: &Session, args: ProduceArgs, interrupt: &mut Interrupt
             ),
         ));
     }
-    let info = session.info().await?;
+    let info = interrupt.asking(session.info()).await?;
     let record_max = match topic.settings.max_record_bytes {
         0 => info.max_record_bytes,
         limit => limit.min(info.max_record_bytes),
@@ -105,7 +108,7 @@ async fn pump(
         match next_event(room, early, &mut batches, &mut running, interrupt).await {
             Event::Read(Ok(batch)) => {
                 read_bytes += batch.bytes(bounds.key_bytes) as u64;
-                running.push(send(session, args, batch).boxed_local());
+                running.push(send(session, args, batch, interrupt.clone()).boxed_local());
             }
             Event::Read(Err(error)) => {
                 failure.get_or_insert(error);
@@ -126,6 +129,19 @@ async fn pump(
             "{} records acknowledged, {}",
             units::count(tally.records),
             units::rate(speed)
+        ));
+    }
+    if let Some(first) = tally.in_doubt_from
+        && failure
+            .as_ref()
+            .is_none_or(|failure| failure.code == "interrupted")
+    {
+        let so_far = format!(
+            "what is counted above is durable; from record {first} on some may not be stored"
+        );
+        return Err(CliError::interrupted(
+            &so_far,
+            format!("go on with record {first}; some may be stored twice"),
         ));
     }
     failure.map_or(Ok(()), Err)
@@ -152,7 +168,12 @@ fn settle(done: Sent, tally: &mut Tally, failure: &mut Option<CliError>) -> bool
         failure.get_or_insert(error);
         return false;
     }
-    true
+    tally.in_doubt_from = tally
+        .in_doubt_from
+        .into_iter()
+        .chain(done.in_doubt_from)
+        .min();
+    done.in_doubt_from.is_none()
 }
 
 /// What happens next to a command that reads and sends.
@@ -182,7 +203,7 @@ async fn next_event<F: Future<Output = Sent>>(
         }
         let next = async {
             if !early.is_zero() {
-                glommio::timer::sleep(early).await;
+                tokio::time::sleep(early).await;
             }
             batches.recv().await
         };
@@ -220,9 +241,16 @@ struct Sent {
     bytes: u64,
     sent_again: u64,
     failure: Option<CliError>,
+    /// A signal ended it, and this is its first record without an acknowledgement.
+    in_doubt_from: Option<u64>,
 }
 
-async fn send(session: &Session, args: &ProduceArgs, batch: Batch) -> Sent {
+async fn send(
+    session: &Session,
+    args: &ProduceArgs,
+    batch: Batch,
+    mut interrupt: Interrupt,
+) -> Sent {
     let mut sent = Sent::default();
     let first = batch.first;
     let key = args.key.as_deref().map(|key| key.as_bytes().to_vec());
@@ -240,10 +268,11 @@ async fn send(session: &Session, args: &ProduceArgs, batch: Batch) -> Sent {
     let mut pause = PAUSE.0;
     loop {
         let calls: Vec<Record> = records.iter().map(|(_, record)| record.clone()).collect();
-        let error = match session
-            .produce_once(&args.topic, &calls, args.partition.map(PartitionIndex))
-            .await
-        {
+        let call = session.produce_once(&args.topic, &calls, args.partition.map(PartitionIndex));
+        let Some(answer) = interrupt.with_grace(call).await else {
+            break;
+        };
+        let error = match answer {
             Ok(results) => {
                 let refused = take_results(&mut records, results, &mut sent);
                 if records.is_empty() {
@@ -263,12 +292,16 @@ async fn send(session: &Session, args: &ProduceArgs, batch: Batch) -> Sent {
             sent.failure = Some(not_acknowledged(lines, error));
             return sent;
         }
+        if interrupt.pause(pause).await {
+            break;
+        }
         if error.outcome_unknown() {
             sent.sent_again += records.len() as u64;
         }
-        glommio::timer::sleep(pause).await;
         pause = (pause * 2).min(PAUSE.1);
     }
+    sent.in_doubt_from = Some(records[0].0);
+    sent
 }
 
 /// Takes acknowledged records out; what is left was refused, and the first reason is returned.

@@ -142,6 +142,8 @@ fn text(id: &str, standing: &Standing, done: bool) -> String {
 /// # Errors
 /// [`CliError`]; what was not handed over is still on the disk.
 pub fn salvage(args: &SalvageArgs, servers: Vec<String>, as_json: bool) -> CliResult {
+    super::connect::check_addresses(&servers)?;
+    super::uring()?;
     let dir = hold(&args.dir)?;
     let handed = salvage::run(&dir, servers, What::Everything).map_err(|error| {
         let hint = match &error {

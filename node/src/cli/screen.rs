@@ -132,8 +132,8 @@ pub async fn watch(
     let live = !json && std::io::stdout().is_terminal();
     let mut screen = Screen::default();
     let mut seen: Option<Seen> = None;
-    loop {
-        let (fresh, text) = match (look().await, &seen) {
+    while let Some(looked) = interrupt.unless(look()).await {
+        let (fresh, text) = match (looked, &seen) {
             (Ok(text), _) => (true, text),
             (Err(error), Some(seen)) if error.transient && live => (false, seen.since(&error)),
             (Err(error), Some(_)) if error.transient => {
@@ -154,13 +154,13 @@ pub async fn watch(
         }
         out.flush()?;
         if interrupt.pause(LOOK_EVERY).await {
-            if !json {
-                out.line("watching ends here; the cluster goes on by itself")?;
-                out.flush()?;
-            }
-            return Ok(());
+            break;
         }
     }
+    if !json {
+        out.line("watching ends here; the cluster goes on by itself")?;
+    }
+    out.flush()
 }
 
 #[cfg(test)]

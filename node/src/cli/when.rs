@@ -1,19 +1,14 @@
 //! Points in time as people write them.
 //!
-//! What this file keeps true: a time is never guessed. A bare number is milliseconds since 1970, a
+//! What this file keeps true: a bare number counts from 1970, in seconds or ms, which differ by their digits; a
 //! number with a unit is an age, and a date carries its `Z`: nobody's time zone is assumed.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-const AGES: [(&str, u64); 5] = [
-    ("ms", 1),
-    ("s", 1_000),
-    ("m", 60_000),
-    ("h", 3_600_000),
-    ("d", 86_400_000),
-];
+/// Numbers that count as seconds: as such they are the years 2001 to 5138, as ms they would be 1970 to 1973.
+const SECONDS: std::ops::Range<u64> = 1_000_000_000..100_000_000_000;
 
-/// Parses `2026-11-29T14:30:00Z`, ms since 1970, or an age as `15m`; ms since 1970.
+/// Parses `2026-11-29T14:30:00Z`, seconds or ms since 1970, or an age as `15m`; ms since 1970.
 ///
 /// # Errors
 /// A sentence for the user when it is none of these.
@@ -24,19 +19,22 @@ pub fn parse_time(text: &str) -> Result<u64, String> {
     });
     parse_at(text.trim(), now).ok_or_else(|| {
         format!(
-            "'{text}' is no time; write 2026-11-29T14:30:00Z, an age as 15m or 2h, or ms since 1970"
+            "'{text}' is no time; write 2026-11-29T14:30:00Z, an age as 15m or 2h, or seconds or ms since 1970"
         )
     })
 }
 
 fn parse_at(text: &str, now: u64) -> Option<u64> {
-    if let Ok(ms) = text.parse::<u64>() {
-        return Some(ms);
+    if let Ok(number) = text.parse::<u64>() {
+        let ms = if SECONDS.contains(&number) {
+            number * 1_000
+        } else {
+            number
+        };
+        // Microseconds and nanoseconds would find nothing, in silence.
+        return (ms < SECONDS.end * 1_000).then_some(ms);
     }
-    let split = text.find(|c: char| !c.is_ascii_digit())?;
-    let (number, unit) = text.split_at(split);
-    if let Some((_, factor)) = AGES.iter().find(|(name, _)| *name == unit) {
-        let age = number.parse::<u64>().ok()?.checked_mul(*factor)?;
+    if let Ok(age) = crate::units::parse_ms(text) {
         return Some(now.saturating_sub(age));
     }
     date(text)
@@ -92,6 +90,13 @@ fn numbers(text: &str, separator: char) -> Option<[u64; 3]> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn seconds_and_ms_since_1970_name_the_same_time() {
+        assert_eq!(parse_at("1700000000", 0), Some(1_700_000_000_000));
+        assert_eq!(parse_at("1700000000000", 0), Some(1_700_000_000_000));
+        assert_eq!(parse_at("1700000000000000", 0), None);
+    }
 
     #[test]
     fn times_are_taken_as_they_are_meant() {

@@ -3,9 +3,10 @@
 //! What this file keeps true: no default hides a mistake (unknown keys, a node that is missing
 //! from its own list of founders, ports that collide are told), and each problem says what to do.
 
-use super::place::{advertised, binds, executors, start};
+use super::advertise::advertised;
+use super::place::{binds, executors, start};
 use super::{Config, MoveSettings, ServeArgs, StorageSettings, Timings};
-use crate::limits;
+use crate::{limits, typed, units};
 use narad_core::defaults;
 use narad_core::ids::NodeId;
 use narad_wire::bulk::CopyPath;
@@ -76,10 +77,13 @@ pub(super) fn resolve(args: ServeArgs) -> Result<Config, ConfigErrors> {
     let node_id = node_id(&args, &mut problems);
     // What is opened below it is opened without a current directory.
     let data_dir = args.data_dir.as_ref().map(|dir| {
-        std::path::absolute(dir).unwrap_or_else(|error| {
-            problems.add("--data-dir", format!("is not a usable path: {error}"));
-            dir.clone()
-        })
+        let absolute = |dir| std::path::absolute(dir).map_err(|error| error.to_string());
+        typed::path(dir.clone())
+            .and_then(absolute)
+            .unwrap_or_else(|error| {
+                problems.add("--data-dir", format!("is not a usable path: {error}"));
+                dir.clone()
+            })
     });
     if data_dir.is_none() {
         problems.add(
@@ -136,7 +140,8 @@ fn read_file(path: &Path, problems: &mut Problems) -> Option<ServeArgs> {
     let text = match text {
         Ok(text) => text,
         Err(error) => {
-            problems.add("--config", format!("cannot read {name}: {error}"));
+            let why = narad_storage::access::explain(path, &error);
+            problems.add("--config", format!("cannot read {name}: {error}{why}"));
             return None;
         }
     };
@@ -149,16 +154,30 @@ fn read_file(path: &Path, problems: &mut Problems) -> Option<ServeArgs> {
     };
     let mut all = ServeArgs::default();
     for (key, value) in table {
-        let one = toml::Table::from_iter([(key.clone(), value)]);
-        match one.try_into::<ServeArgs>() {
+        match setting(&key, value) {
             Ok(one) => all = all.or(one),
-            Err(error) => {
-                let why = error.message().to_owned();
-                problems.add("--config", format!("{name}: {key}: {why}"));
-            }
+            Err(why) => problems.add("--config", format!("{name}: {key}: {why}")),
         }
     }
     Some(all)
+}
+
+/// One key of the file. Its name ends in its unit, which says what a text in the place of a number means.
+fn setting(key: &str, value: toml::Value) -> Result<ServeArgs, String> {
+    let number = |n: u64| {
+        i64::try_from(n)
+            .map(toml::Value::from)
+            .map_err(|_| format!("{n} is too large"))
+    };
+    let value = match value.as_str() {
+        Some(text) if key.ends_with("_ms") => number(units::parse_ms(text)?)?,
+        Some(text) if key.ends_with("_bytes") => number(units::parse_size(text)?)?,
+        Some(text) if key.ends_with("_bytes_per_s") => number(units::parse_speed(text)?)?,
+        _ => value,
+    };
+    let one = toml::Table::from_iter([(key.to_owned(), value)]);
+    one.try_into()
+        .map_err(|error: toml::de::Error| error.message().to_owned())
 }
 
 fn node_id(args: &ServeArgs, problems: &mut Problems) -> Option<NodeId> {

@@ -1,11 +1,10 @@
 //! Where a node lives: its addresses, its cluster, its CPUs.
 //!
-//! What this file keeps true: an address that others are told can be reached by its form; ports do
-//! not collide; nothing binds beyond loopback unless the operator said so.
+//! What this file keeps true: ports do not collide; nothing binds beyond loopback unless the operator said so.
 
 use super::check::Problems;
 use super::{Cpus, ServeArgs, Start};
-use crate::limits;
+use crate::{limits, typed};
 use narad_core::ids::NodeId;
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -15,7 +14,8 @@ pub(super) fn start(
     node_id: &Option<NodeId>,
     problems: &mut Problems,
 ) -> Option<Start> {
-    match (&args.peers, &args.join) {
+    let list = |items: &Option<Vec<String>>| items.as_deref().map(typed::list);
+    match (&list(&args.peers), &list(&args.join)) {
         (Some(_), Some(_)) => {
             problems.add(
                 "--peers",
@@ -86,12 +86,9 @@ fn founders(
 }
 
 fn check_addr(flag: &'static str, addr: &str, problems: &mut Problems) {
-    let good = addr
-        .rsplit_once(':')
-        .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok_and(|p| p > 0));
-    problems.check(good, flag, || {
-        format!("{addr:?} is not of the form HOST:PORT with a port of 1 to 65535")
-    });
+    if let Err(why) = typed::host_and_port(addr) {
+        problems.add(flag, why);
+    }
 }
 
 pub(super) struct Binds {
@@ -101,8 +98,15 @@ pub(super) struct Binds {
 }
 
 fn bind_addr(flag: &'static str, text: &str, problems: &mut Problems) -> Option<SocketAddr> {
+    let text = text.trim();
     match text.to_socket_addrs().map(|mut addrs| addrs.next()) {
-        Ok(Some(addr)) if addr.port() != 0 => Some(addr),
+        Ok(Some(addr)) if addr.port() != 0 => {
+            if text.parse::<SocketAddr>().is_err() {
+                let family = if addr.is_ipv4() { "IPv4" } else { "IPv6" };
+                tracing::info!("{flag} {text} is served at {addr} only ({family})");
+            }
+            Some(addr)
+        }
         Ok(Some(_)) => {
             problems.add(
                 flag,
@@ -111,10 +115,8 @@ fn bind_addr(flag: &'static str, text: &str, problems: &mut Problems) -> Option<
             None
         }
         Ok(None) | Err(_) => {
-            problems.add(
-                flag,
-                format!("{text:?} is not a HOST:PORT that this machine can resolve"),
-            );
+            let unknown = format!("{text:?} is not a HOST:PORT that this machine can resolve");
+            problems.add(flag, typed::host_and_port(text).err().unwrap_or(unknown));
             None
         }
     }
@@ -174,79 +176,8 @@ pub(super) fn binds(args: &ServeArgs, problems: &mut Problems) -> Option<Binds> 
     Some(Binds { listen, bulk, http })
 }
 
-pub(super) fn advertised(
-    args: &ServeArgs,
-    binds: &Binds,
-    start: &Option<Start>,
-    node_id: Option<&NodeId>,
-    problems: &mut Problems,
-) -> Option<(String, String, String)> {
-    let own = match start {
-        Some(Start::Found(founders)) => founders
-            .iter()
-            .find(|(id, _)| Some(id) == node_id)
-            .map(|(_, addr)| addr.clone()),
-        _ => None,
-    };
-    let host = match (&args.advertise, &own) {
-        (Some(host), _) => bracket(host),
-        (None, Some(addr)) => addr.rsplit_once(':')?.0.to_owned(),
-        (None, None) if binds.listen.ip().is_unspecified() => {
-            problems.add(
-                "--advertise",
-                format!(
-                    "is missing: --listen {} binds every interface, so say by which host others \
-                     reach this node",
-                    binds.listen
-                ),
-            );
-            return None;
-        }
-        (None, None) => bracket(&binds.listen.ip().to_string()),
-    };
-    let addr = format!("{host}:{}", binds.listen.port());
-    if let Some(own) = own
-        && args.advertise.is_none()
-        && !leads_to(&own, binds.listen)
-    {
-        problems.add(
-            "--peers",
-            format!(
-                "names this node at {own}, but it listens at {}: make them agree, or say by which host others \
-                 reach it (--advertise)",
-                binds.listen
-            ),
-        );
-    }
-    let at = |bind: SocketAddr| {
-        let host = if bind.ip() == binds.listen.ip() || bind.ip().is_unspecified() {
-            host.clone()
-        } else {
-            bracket(&bind.ip().to_string())
-        };
-        format!("{host}:{}", bind.port())
-    };
-    Some((addr, at(binds.bulk), binds.http.map(at).unwrap_or_default()))
-}
-
-/// Whether who connects to `addr` can reach `listen`, as far as their text tells: a name may stand for any host.
-fn leads_to(addr: &str, listen: SocketAddr) -> bool {
-    match addr.parse::<SocketAddr>() {
-        Ok(addr) if !listen.ip().is_unspecified() => addr == listen,
-        _ => addr.rsplit_once(':').map(|(_, port)| port) == Some(&listen.port().to_string()),
-    }
-}
-
-fn bracket(host: &str) -> String {
-    if host.contains(':') && !host.starts_with('[') {
-        format!("[{host}]")
-    } else {
-        host.to_owned()
-    }
-}
-
 pub(super) fn executors(args: &ServeArgs, problems: &mut Problems) -> (u32, Cpus) {
-    let cpus = match args.cpus.as_deref() {
+    let cpus = match args.cpus.as_deref().map(str::trim) {
         None => Cpus::Auto,
         Some("none") => Cpus::None,
         Some(list) => match parse_cpus(list) {
@@ -272,8 +203,7 @@ pub(super) fn executors(args: &ServeArgs, problems: &mut Problems) -> (u32, Cpus
 }
 
 fn parse_cpus(text: &str) -> Result<Vec<usize>, String> {
-    let allowed = nix::sched::sched_getaffinity(nix::unistd::Pid::from_raw(0))
-        .map_err(|error| format!("cannot ask which CPUs this process may use: {error}"))?;
+    let allowed = crate::process::cpus::allowed();
     let mut list = Vec::new();
     for part in text.split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
@@ -288,7 +218,7 @@ fn parse_cpus(text: &str) -> Result<Vec<usize>, String> {
             if list.contains(&cpu) {
                 return Err(format!("CPU {cpu} is named twice"));
             }
-            if !allowed.is_set(cpu).unwrap_or(false) {
+            if !allowed.contains(&cpu) {
                 return Err(format!(
                     "CPU {cpu} does not exist or is not allowed to this process"
                 ));

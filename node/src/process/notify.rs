@@ -12,7 +12,7 @@ use std::time::Duration;
 /// What the manager is told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// The node serves: caught up, admitted, every shard answers.
+    /// The node serves: caught up, admitted, every shard answers. Or it is out of its cluster and ends in order.
     Ready,
     /// The node is stopping in order.
     Stopping,
@@ -44,7 +44,7 @@ pub fn while_busy<T>(status: &str, work: impl FnOnce() -> T) -> T {
 
 /// Tells the manager, if there is one.
 pub fn tell(state: State, status: &str) {
-    let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else {
+    let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else {
         return;
     };
     let state = match state {

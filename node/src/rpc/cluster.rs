@@ -164,7 +164,7 @@ pub(crate) async fn forget(
             let fault = refusal::fault(&Refusal::TargetHoldsOldCopy);
             Err(match views::heirless(&ctx.state(), &node) {
                 Some(why) => WireFault::new(fault.code, why)
-                    .hint("see narad cluster forget without --accept-loss")
+                    .hint("see narad cluster forget ID --dry-run")
                     .detail(fault.detail),
                 None => fault.hint("try again: it has changed since"),
             })
@@ -175,7 +175,7 @@ pub(crate) async fn forget(
             let fault = refusal::fault(&Refusal::OtherDeath);
             let why = format!("{node} was heard since its loss was listed: nothing was changed");
             Err(WireFault::new(fault.code, why)
-                .hint("list what would be lost now: narad cluster forget without --accept-loss")
+                .hint("list what would be lost now: narad cluster forget ID --dry-run")
                 .detail(fault.detail))
         }
         reply => done(reply).map(|_| (loss, true)),

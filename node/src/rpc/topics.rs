@@ -16,13 +16,14 @@ use crate::shard::{faults, peers};
 use futures::future::join_all;
 use narad_core::ids::{ClusterId, NodeId, RecoveryId, TopicId};
 use narad_core::meta::{
-    Assignment, Command, Member, MemberStatus, MetaState, Setting, Topic, TopicSettings,
+    Assignment, Command, Member, MemberStatus, MetaState, Refusal, Reply, Setting, Topic,
+    TopicSettings,
 };
 use narad_schema::client_capnp::node;
 use narad_wire::convert::{
     read_settings_view, setting_from_wire, settings_from_view, settings_to_view,
 };
-use narad_wire::error::WireFault;
+use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::{FarewellView, LocationView, MemberView, PartitionView, TopicView};
 use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
@@ -142,7 +143,20 @@ pub(crate) async fn create(
     let _permit = server.gate.enter().await?;
     let command = read_create(params)?;
     let ctx = &server.shard.ctx;
+    let starting = !*ctx.confirmed.borrow();
     let (_, reply) = ctx.propose(command).await.map_err(|e| unproposed(&e))?;
+    // A cluster has a leader a moment before its members have registered.
+    if starting
+        && matches!(
+            reply,
+            Reply::Refused {
+                refusal: Refusal::NoReceiver
+            }
+        )
+    {
+        let fault = WireFault::new(ErrorCode::Unavailable, "the cluster is starting");
+        return Err(fault.hint("try again in a moment").retry_after_ms(100));
+    }
     let index = done(reply)?;
     let state = ctx.state();
     let topic = state

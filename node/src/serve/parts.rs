@@ -13,7 +13,9 @@ use crate::limits;
 use crate::messages::{ControlRequest, MoverRequest, ShardRequest};
 use crate::metrics::Metrics;
 use crate::pace::Pace;
-use crate::process::executors::{self, Placements, Work};
+use crate::process::cpus::Placements;
+use crate::process::executors::{self, Work};
+use crate::process::memlock::Budget;
 use crate::process::notify;
 use narad_core::ids::{NodeIncarnation, ShardIndex};
 use narad_core::meta::MetaState;
@@ -48,6 +50,8 @@ pub(super) struct Parts {
     data: Vec<String>,
     /// The control core has not ended.
     control_runs: bool,
+    /// Holds this node's CPUs against other nodes.
+    _placements: Placements,
     ctx: Arc<NodeContext>,
 }
 
@@ -60,6 +64,7 @@ impl Parts {
         config: Config,
         dir: &DataDir,
         listeners: Listeners,
+        memory: Budget,
         events: &Sender<Event>,
     ) -> Result<Self, ServeError> {
         narad_wire::runtime::barrier::before_sleep(narad_storage::copies_go_on);
@@ -85,6 +90,7 @@ impl Parts {
                 path: config.moves.copy_path,
                 turn: pace.turn.clone(),
                 sparing: |read| narad_storage::behind_appends(read),
+                block_bytes: narad_storage::block_bytes,
                 ..BulkOptions::new(dir.path())
             },
         )
@@ -94,7 +100,7 @@ impl Parts {
         })?;
         let ctx = Arc::new(NodeContext {
             id: config.node_id.clone(),
-            incarnation: NodeIncarnation(rand::random::<u64>().max(1)),
+            incarnation: NodeIncarnation(rand::random_range(1..limits::JSON_EXACT_BELOW)),
             disk: dir.disk(),
             cluster: ClusterCell::new(dir.cluster()),
             config,
@@ -119,11 +125,18 @@ impl Parts {
             requests,
             stop: control_stopping,
         };
-        spawn(events, CONTROL, placements.control(), {
+        spawn(events, CONTROL, placements.control(), memory, {
             let ctx = ctx.clone();
             move || control::run(ctx, setup)
         })?;
-        let data = start_data(&ctx, &placements, shard_receivers, mover_receiver, events)?;
+        let data = start_data(
+            &ctx,
+            &placements,
+            memory,
+            shard_receivers,
+            mover_receiver,
+            events,
+        )?;
         let admin = listeners
             .http
             .map(|listener| AdminServer::start(listener, ctx.clone()))
@@ -140,6 +153,7 @@ impl Parts {
             admin,
             data,
             control_runs: true,
+            _placements: placements,
             ctx,
         })
     }
@@ -229,6 +243,7 @@ impl Parts {
 fn start_data(
     ctx: &Arc<NodeContext>,
     placements: &Placements,
+    memory: Budget,
     shards: Vec<mpsc::Receiver<ShardRequest>>,
     mover: mpsc::Receiver<MoverRequest>,
     events: &Sender<Event>,
@@ -238,13 +253,15 @@ fn start_data(
         let name = format!("shard {index}");
         let ctx = ctx.clone();
         let shard = ShardIndex(u32::try_from(index).expect("shards fit u32"));
-        spawn(events, &name, placements.shard(index), move || {
+        spawn(events, &name, placements.shard(index), memory, move || {
             crate::shard::run(ctx, shard, requests)
         })?;
         names.push(name);
     }
     let ctx = ctx.clone();
-    spawn(events, MOVER, None, move || crate::mover::run(ctx, mover))?;
+    spawn(events, MOVER, None, memory, move || {
+        crate::mover::run(ctx, mover)
+    })?;
     names.push("mover".into());
     Ok(names)
 }
@@ -254,6 +271,7 @@ fn spawn<F, E>(
     events: &Sender<Event>,
     name: &str,
     cpu: Option<usize>,
+    memory: Budget,
     run: impl FnOnce() -> F + Send + 'static,
 ) -> Result<(), ServeError>
 where
@@ -262,17 +280,14 @@ where
 {
     let system = |message: String| ServeError::System {
         action: "start an executor",
-        message: format!(
-            "{name}: {message}; narad needs io_uring (Linux 5.8 or newer, not disabled by \
-             kernel.io_uring_disabled or a container's seccomp profile)"
-        ),
+        message: format!("{name}: {message}"),
     };
     let part = name.to_owned();
     let work = match name {
         MOVER => Work::Copies,
         _ => Work::Calls,
     };
-    let handle = executors::start(name, cpu, work, move || async move {
+    let handle = executors::start(name, cpu, work, memory, move || async move {
         let ended = run().await;
         ended.err().map(|error| error.to_string())
     })
@@ -285,10 +300,7 @@ where
             let message = match handle.join() {
                 Ok(None) => String::new(),
                 Ok(Some(message)) => message,
-                Err(error) => format!(
-                    "its executor cannot run: {error}; narad needs io_uring and 512 KiB of locked memory \
-                     an executor (ulimit -l)"
-                ),
+                Err(error) => format!("its executor cannot run: {error}; {memory}"),
             };
             let _ = events.send(Event::Ended { part, message });
         })

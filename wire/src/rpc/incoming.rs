@@ -70,6 +70,10 @@ fn head(bytes: &[u8], options: &ReaderOptions) -> Result<Head> {
     }
     let count = u32_at(bytes, 0).saturating_add(1);
     if count > limits::MESSAGE_MAX_SEGMENTS {
+        if bytes.starts_with(b"HTTP/") {
+            let why = "it answers in HTTP, as a node's admin port (--http) does; name the node's --listen address";
+            return Err(Error::failed(why.into()));
+        }
         return Err(Error::failed(format!(
             "a message of {count} segments; {} are allowed",
             limits::MESSAGE_MAX_SEGMENTS

@@ -74,10 +74,10 @@ pub(crate) async fn connect(addr: &str, deadline: Duration) -> io::Result<TcpStr
 }
 
 /// No delay for small messages, and an end to connections whose other side has vanished.
-pub(crate) fn tune(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
+pub(crate) fn tune(stream: &impl AsRawFd) -> io::Result<()> {
     // SAFETY: the descriptor belongs to `stream`, which is borrowed for longer than `fd` is used.
     let fd = unsafe { BorrowedFd::borrow_raw(stream.as_raw_fd()) };
+    setsockopt(&fd, sockopt::TcpNoDelay, &true)?;
     setsockopt(&fd, sockopt::KeepAlive, &true)?;
     setsockopt(&fd, sockopt::TcpKeepIdle, &limits::KEEPALIVE_IDLE_S)?;
     setsockopt(&fd, sockopt::TcpKeepInterval, &limits::KEEPALIVE_INTERVAL_S)?;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// The operating system refused an operation.
-    #[error("{path}: {action}: {source}", path = .path.display())]
+    #[error("{path}: {action}: {source}{why}", path = .path.display(), why = narad_storage::access::explain(.path, .source))]
     Io {
         /// The file or directory.
         path: PathBuf,

@@ -7,8 +7,6 @@
 //! thread of the kernel's. A leader and a voter make both trips before an entry is committed, and the owner
 //! of a partition that moves is frozen meanwhile.
 
-use nix::sched::{CpuSet, sched_setaffinity};
-use nix::unistd::Pid;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
@@ -35,8 +33,7 @@ impl Writer {
         let (jobs, asked) = channel::<Job>();
         let thread = std::thread::Builder::new().name("raft-log".into());
         thread.spawn(move || {
-            // A new thread inherits the CPU of its maker's, which may be pinned.
-            reset_affinity();
+            crate::process::cpus::unpin();
             while let Ok(job) = asked.recv() {
                 // The owner of a partition that is handed over is frozen until its flip is durable.
                 let synced = narad_storage::urgently(|| {
@@ -64,18 +61,6 @@ impl Writer {
         };
         self.jobs.send(job).map_err(|_| gone())?;
         answer.await.unwrap_or_else(|_| Err(gone()))
-    }
-}
-
-fn reset_affinity() {
-    let mut cpus = CpuSet::new();
-    for cpu in 0..CpuSet::count() {
-        // In range by construction.
-        let _ = cpus.set(cpu);
-    }
-    // The kernel keeps to those that the process may use.
-    if let Err(error) = sched_setaffinity(Pid::from_raw(0), &cpus) {
-        tracing::debug!(%error, "cannot reset the CPU affinity of the thread of the Raft log");
     }
 }
 

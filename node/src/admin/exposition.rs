@@ -1,0 +1,94 @@
+//! The two text formats of `/metrics`.
+//!
+//! What this file keeps true: both have the same samples; who does not prefer Prometheus' text format gets OpenMetrics.
+
+use std::collections::BTreeSet;
+
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+/// Content type and body for an `Accept` header in lower case.
+pub(super) fn negotiate(accept: &str, open_metrics: String) -> (&'static str, String) {
+    let plain = weight(accept, ["*/*", "text/*", "text/plain"]);
+    let open = weight(
+        accept,
+        ["*/*", "application/*", "application/openmetrics-text"],
+    );
+    if plain.0 > 0.0 && plain > open {
+        (PROMETHEUS, prometheus(&open_metrics))
+    } else {
+        (OPEN_METRICS, open_metrics)
+    }
+}
+
+/// The `q` of the most specific of these ranges that is named, and how specific that is.
+fn weight(accept: &str, ranges: [&str; 3]) -> (f32, usize) {
+    let named = accept.split(',').filter_map(|entry| {
+        let mut parts = entry.split(';').map(str::trim);
+        let range = parts.next()?;
+        let specific = ranges.iter().position(|known| *known == range)?;
+        let q = parts.find_map(|part| part.strip_prefix("q=")?.parse::<f32>().ok());
+        Some((q.unwrap_or(1.0), specific))
+    });
+    named
+        .max_by(|a, b| a.1.cmp(&b.1).then(a.0.total_cmp(&b.0)))
+        .unwrap_or_default()
+}
+
+/// Version 0.0.4 describes a counter under the name of its samples, and knows neither units nor an end mark.
+fn prometheus(open_metrics: &str) -> String {
+    let counters: BTreeSet<&str> = open_metrics
+        .lines()
+        .filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter"))
+        .collect();
+    let lines =
+        open_metrics
+            .lines()
+            .filter_map(|line| match line.splitn(4, ' ').collect::<Vec<_>>()[..] {
+                ["#", "UNIT" | "EOF", ..] => None,
+                ["#", what, name, rest] if counters.contains(name) => {
+                    Some(format!("# {what} {name}_total {rest}\n"))
+                }
+                _ => Some(format!("{line}\n")),
+            });
+    lines.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_preferred_format_is_chosen() {
+        for (accept, chosen) in [
+            ("", OPEN_METRICS),
+            ("*/*", OPEN_METRICS),
+            ("text/plain;q=0", OPEN_METRICS),
+            (
+                "application/openmetrics-text;version=1.0.0,text/plain;q=0.5,*/*;q=0.1",
+                OPEN_METRICS,
+            ),
+            ("text/plain, */*", PROMETHEUS),
+            (
+                "application/openmetrics-text;q=0.2, text/plain; version=0.0.4; q=0.3",
+                PROMETHEUS,
+            ),
+            ("application/openmetrics-text;q=0,*/*", PROMETHEUS),
+        ] {
+            assert_eq!(negotiate(accept, String::new()).0, chosen, "{accept}");
+        }
+    }
+
+    #[test]
+    fn every_metric_has_a_type_that_the_older_format_knows() {
+        let text = prometheus(&crate::metrics::Metrics::new().render());
+        assert!(text.contains("# TYPE narad_heartbeats_failed_total counter\n"));
+        for line in text
+            .lines()
+            .filter(|line| line.starts_with('#') && !line.starts_with("# HELP"))
+        {
+            let known = ["_total counter", " gauge", " histogram"];
+            assert!(known.iter().any(|end| line.ends_with(end)), "{line}");
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! The addresses that other nodes and clients are told.
+//!
+//! What this file keeps true: an address that cannot lead to this node is refused before anybody is told it.
+
+use super::check::Problems;
+use super::place::Binds;
+use super::{ServeArgs, Start};
+use crate::typed;
+use narad_core::ids::NodeId;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
+
+/// `host:port` of the listener, the bulk channel and the admin port (or empty).
+pub(super) fn advertised(
+    args: &ServeArgs,
+    binds: &Binds,
+    start: &Option<Start>,
+    node_id: Option<&NodeId>,
+    problems: &mut Problems,
+) -> Option<(String, String, String)> {
+    let listen = binds.listen;
+    let (own, others) = members(start, node_id);
+    let (host, port) = match (&args.advertise, own) {
+        (Some(text), _) => given("--advertise", text, listen.port(), problems)?,
+        (None, Some(own)) => {
+            problems.check(leads_to(own, listen), "--peers", || {
+                format!(
+                    "names this node at {own}, but it listens at {listen}: make them agree, or say by which host \
+                     others reach it (--advertise)"
+                )
+            });
+            (own.rsplit_once(':')?.0.to_owned(), listen.port())
+        }
+        (None, None) if listen.ip().is_unspecified() => {
+            let why = format!(
+                "is missing: --listen {listen} binds every interface, so say by which host others reach this node"
+            );
+            problems.add("--advertise", why);
+            return None;
+        }
+        (None, None) => (bracket(&listen.ip().to_string()), listen.port()),
+    };
+    // Forwarded ports are taken to keep their distances.
+    let at = |bind: SocketAddr| {
+        if bind.ip() != listen.ip() && !bind.ip().is_unspecified() {
+            return Some((bracket(&bind.ip().to_string()), bind.port()));
+        }
+        let shifted = i32::from(port) + i32::from(bind.port()) - i32::from(listen.port());
+        Some((
+            host.clone(),
+            u16::try_from(shifted).ok().filter(|port| *port > 0)?,
+        ))
+    };
+    let bulk = match &args.advertise_bulk {
+        Some(text) => given("--advertise-bulk", text, binds.bulk.port(), problems)?,
+        None => at(binds.bulk).or_else(|| {
+            problems.add(
+                "--advertise-bulk",
+                "is missing, and no port follows from --advertise's",
+            );
+            None
+        })?,
+    };
+    check_reach("--advertise", &host, listen, &others, problems);
+    if bulk.0 != host {
+        check_reach("--advertise-bulk", &bulk.0, binds.bulk, &others, problems);
+    }
+    let text = |(host, port): (String, u16)| format!("{host}:{port}");
+    let http = binds.http.and_then(at).map(text).unwrap_or_default();
+    Some((text((host, port)), text(bulk), http))
+}
+
+/// This node's address among the founders, and those of the other nodes that are named.
+fn members<'a>(
+    start: &'a Option<Start>,
+    node_id: Option<&NodeId>,
+) -> (Option<&'a str>, Vec<&'a str>) {
+    let Some(start) = start else {
+        return (None, Vec::new());
+    };
+    let own = match start {
+        Start::Found(founders) => founders.iter().find(|(id, _)| Some(id) == node_id),
+        Start::Join(_) | Start::Restart => None,
+    };
+    let own = own.map(|(_, addr)| addr.as_str());
+    let mut others = start.addresses();
+    others.retain(|addr| Some(*addr) != own);
+    (own, others)
+}
+
+/// `HOST` or `HOST:PORT`; without a port it is the `bound` one.
+fn given(
+    flag: &'static str,
+    text: &str,
+    bound: u16,
+    problems: &mut Problems,
+) -> Option<(String, u16)> {
+    let text = text.trim();
+    let parsed = if text.is_empty() {
+        Err("is empty".to_owned())
+    } else if text
+        .strip_prefix(':')
+        .unwrap_or(text)
+        .parse::<u32>()
+        .is_ok()
+    {
+        Err(format!("{text:?} is only a port"))
+    } else if typed::is_host(text) {
+        Ok((text, bound))
+    } else {
+        typed::host_and_port(text)
+    };
+    let why = match parsed {
+        Ok((host, _))
+            if typed::ip(host).is_some_and(|ip| ip.is_unspecified() || ip.is_multicast()) =>
+        {
+            format!("{host} is no address that others can connect to")
+        }
+        Ok((host, port)) => return Some((bracket(host), port)),
+        Err(why) => why,
+    };
+    problems.add(
+        flag,
+        format!("{why}; it takes the host by which others reach this node, as HOST or HOST:PORT"),
+    );
+    None
+}
+
+/// Nodes on other machines reach neither a loopback address nor a port that is bound to one.
+fn check_reach(
+    flag: &'static str,
+    host: &str,
+    bind: SocketAddr,
+    others: &[&str],
+    problems: &mut Problems,
+) {
+    let local = |ip: IpAddr| ip.to_canonical().is_loopback() || ip.is_unspecified();
+    let told_local = host.eq_ignore_ascii_case("localhost") || typed::ip(host).is_some_and(local);
+    if !told_local && !bind.ip().is_loopback() {
+        return;
+    }
+    match others.iter().find(|addr| is_elsewhere(addr)) {
+        Some(other) if told_local => problems.add(
+            flag,
+            format!(
+                "others would be told {host}, which leads to their own loopback, and {other} is on another machine: \
+                 listen on an address that it can reach, and advertise that"
+            ),
+        ),
+        Some(other) => tracing::warn!("{other} is on another machine and cannot reach {bind} as {host} unless the port is forwarded"),
+        None => {}
+    }
+}
+
+/// Whether an address is certainly another machine's: only this machine's can be bound. Nothing is sent.
+fn is_elsewhere(addr: &str) -> bool {
+    let foreign = |addr: SocketAddr| {
+        let bound = UdpSocket::bind((addr.ip(), 0));
+        !addr.ip().is_loopback()
+            && bound.is_err_and(|error| error.kind() == std::io::ErrorKind::AddrNotAvailable)
+    };
+    addr.to_socket_addrs().is_ok_and(|mut all| all.all(foreign))
+}
+
+/// Whether who connects to `addr` can reach `listen`, as far as their text tells: a name may stand for any host.
+fn leads_to(addr: &str, listen: SocketAddr) -> bool {
+    match addr.parse::<SocketAddr>() {
+        Ok(addr) if !listen.ip().is_unspecified() => addr == listen,
+        _ => addr.rsplit_once(':').map(|(_, port)| port) == Some(&listen.port().to_string()),
+    }
+}
+
+fn bracket(host: &str) -> String {
+    if host.contains(':') && !host.starts_with('[') {
+        format!("[{host}]")
+    } else {
+        host.to_owned()
+    }
+}

@@ -1,0 +1,152 @@
+//! Which CPU each executor gets.
+//!
+//! What this file keeps true: every thread stays on the CPUs that the process was given. Unless the operator names
+//! CPUs, a node pins itself only to those that no other node has claimed, and to none under a quota.
+
+use crate::config::{Config, Cpus};
+use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
+use nix::unistd::Pid;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+
+/// Which CPU each executor gets.
+#[derive(Debug)]
+pub struct Placements {
+    /// The control core's first; empty: nothing is pinned.
+    cpus: Vec<usize>,
+    _claims: Vec<UnixDatagram>,
+}
+
+impl Placements {
+    /// From the configuration. The CPUs are this node's until the value is dropped.
+    #[must_use]
+    pub fn of(config: &Config) -> Self {
+        let (cpus, _claims) = match &config.cpus {
+            Cpus::None => Default::default(),
+            Cpus::List(list) => (
+                list.clone(),
+                list.iter().copied().filter_map(claim).collect(),
+            ),
+            Cpus::Auto => automatic(config),
+        };
+        Self { cpus, _claims }
+    }
+
+    /// CPU of the control core; `None` is unpinned.
+    #[must_use]
+    pub fn control(&self) -> Option<usize> {
+        self.cpus.first().copied()
+    }
+
+    /// CPU of one shard: the others in turn, the control core's only where there is no other.
+    #[must_use]
+    pub fn shard(&self, shard: usize) -> Option<usize> {
+        let other = self.cpus.iter().skip(1).cycle().nth(shard);
+        other.copied().or(self.control())
+    }
+}
+
+fn automatic(config: &Config) -> (Vec<usize>, Vec<UnixDatagram>) {
+    let allowed = allowed();
+    let quota = std::thread::available_parallelism().map_or(1, usize::from);
+    if quota < allowed.len() {
+        tracing::info!(
+            quota,
+            "executors are not pinned: under a CPU quota the processors are shared"
+        );
+        return Default::default();
+    }
+    let spread = crc32c::crc32c(config.node_id.as_str().as_bytes());
+    let (cpus, claims) = choose(&allowed, config.shards as usize + 1, spread as usize, claim);
+    if cpus.is_empty() {
+        tracing::info!(
+            "executors are not pinned: other nodes have these CPUs; give each its own with --cpus"
+        );
+    } else {
+        tracing::info!(?cpus, "executors are pinned, the control core first");
+    }
+    (cpus, claims)
+}
+
+/// A CPU for each executor, or all that are allowed; none if so many cannot be claimed. Nodes in containers do not see
+/// each other's claims, so `spread` says where to begin.
+fn choose<C>(
+    allowed: &[usize],
+    executors: usize,
+    spread: usize,
+    claim: impl Fn(usize) -> Option<C>,
+) -> (Vec<usize>, Vec<C>) {
+    let wanted = executors.min(allowed.len());
+    let groups = (allowed.len() / executors).max(1);
+    let (before, from) = allowed.split_at(spread % groups * wanted);
+    let free = from
+        .iter()
+        .chain(before)
+        .filter_map(|cpu| Some((*cpu, claim(*cpu)?)));
+    let chosen: (Vec<usize>, Vec<C>) = free.take(wanted).unzip();
+    if chosen.0.len() == wanted {
+        chosen
+    } else {
+        Default::default()
+    }
+}
+
+/// An abstract socket's name: it needs no file and no common user, and ends with the process.
+fn claim(cpu: usize) -> Option<UnixDatagram> {
+    let name = SocketAddr::from_abstract_name(format!("narad-cpu-{cpu}")).ok()?;
+    UnixDatagram::bind_addr(&name).ok()
+}
+
+/// The CPUs that the process was given: those of its main thread, which is never pinned.
+#[must_use]
+pub fn allowed() -> Vec<usize> {
+    let set = sched_getaffinity(Pid::this()).unwrap_or_default();
+    (0..CpuSet::count())
+        .filter(|&cpu| set.is_set(cpu).unwrap_or(false))
+        .collect()
+}
+
+/// Lets the calling thread use all CPUs of the process: it has inherited its maker's, which may be pinned.
+pub fn unpin() {
+    let set = sched_getaffinity(Pid::this());
+    if let Err(error) = set.and_then(|set| sched_setaffinity(Pid::from_raw(0), &set)) {
+        tracing::debug!(%error, "a helper thread keeps the CPU of its maker");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shards_share_the_control_core_s_cpu_only_where_there_is_no_other() {
+        let of = |cpus: &[usize]| {
+            let placed = Placements {
+                cpus: cpus.to_vec(),
+                _claims: Vec::new(),
+            };
+            [
+                placed.control(),
+                placed.shard(0),
+                placed.shard(1),
+                placed.shard(2),
+            ]
+        };
+        assert_eq!(of(&[4, 5, 6]), [4, 5, 6, 5].map(Some));
+        assert_eq!(of(&[2]), [Some(2); 4]);
+        assert_eq!(of(&[]), [None; 4]);
+    }
+
+    #[test]
+    fn a_node_takes_free_cpus_or_none() {
+        let chosen = |executors, spread, taken: &[usize]| {
+            let claim = |cpu| (!taken.contains(&cpu)).then_some(());
+            choose(&[2, 3, 4, 5, 6], executors, spread, claim).0
+        };
+        assert_eq!(chosen(2, 0, &[]), [2, 3]);
+        assert_eq!(chosen(2, 1, &[]), [4, 5]);
+        assert_eq!(chosen(2, 1, &[4, 5]), [6, 2]);
+        assert_eq!(chosen(9, 7, &[]), [2, 3, 4, 5, 6]);
+        assert!(chosen(4, 0, &[2, 3]).is_empty());
+    }
+}

@@ -1,0 +1,149 @@
+//! Locked memory: what io_uring pins for a node's executors, and how much of it the process may have.
+//!
+//! What this file keeps true: buffers are registered only where the rings of all executors have room beside them; a
+//! shortage is told with the total for this node.
+
+use crate::units;
+use narad_storage::uring::{self, Refused};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use std::fmt;
+
+/// An executor registers its buffers with each of its rings, and each counts them.
+const RINGS: u64 = 3;
+/// The rings of one executor themselves, which some kernels count as well, with room to spare.
+const RINGS_BYTES: u64 = 256 << 10;
+/// Buffers of an executor for calls; beyond them, buffers come from the heap.
+const CALLS_BYTES: u64 = 256 << 10;
+/// The least that glommio registers.
+const LEAST_BYTES: u64 = 64 << 10;
+/// Buffers of the mover: enough for what four copies into a node receive and write at once.
+const COPIES_BYTES: u64 = 32 << 20;
+/// The mover takes at most this share of the limit, which all processes of a user have together.
+const COPIES_SHARE: u64 = 16;
+/// Under a lower limit glommio makes no executor, whoever asks.
+const RUNTIME_MIN_BYTES: u64 = 512 << 10;
+/// `CAP_IPC_LOCK`: the limit does not apply. Root has it, but not in a container.
+const MAY_LOCK: u64 = 1 << 14;
+
+const _: () = assert!(COPIES_BYTES >= narad_storage::limits::HUGE_PAGES_FROM_BYTES as u64);
+
+/// Why no executor can be made.
+#[derive(Debug, thiserror::Error)]
+pub enum NoExecutor {
+    /// io_uring is refused.
+    #[error(transparent)]
+    Refused(Refused),
+    /// Too little memory may be locked.
+    #[error("{0}")]
+    Memory(Budget),
+}
+
+/// The locked memory of a process. Shown as a sentence that says what is needed and how to allow it.
+#[derive(Clone, Copy, Debug)]
+pub struct Budget {
+    executors: u64,
+    limit_bytes: u64,
+    exempt: bool,
+}
+
+impl Budget {
+    /// Raises the soft limit to the hard one, and checks that io_uring works.
+    ///
+    /// # Errors
+    /// [`NoExecutor`], with the cure.
+    pub fn for_executors(executors: u32) -> Result<Self, NoExecutor> {
+        let (soft, hard) = getrlimit(Resource::RLIMIT_MEMLOCK).unwrap_or_default();
+        let raised = setrlimit(Resource::RLIMIT_MEMLOCK, hard, hard);
+        let budget = Self {
+            executors: executors.into(),
+            limit_bytes: if raised.is_ok() { hard } else { soft },
+            exempt: capabilities().is_some_and(|has| has & MAY_LOCK != 0),
+        };
+        match uring::check() {
+            Ok(()) if budget.limit_bytes >= RUNTIME_MIN_BYTES => Ok(budget),
+            Ok(()) | Err(Refused::LockedMemory) => Err(NoExecutor::Memory(budget)),
+            Err(refused) => Err(NoExecutor::Refused(refused)),
+        }
+    }
+
+    const fn needed_bytes(self) -> u64 {
+        self.executors * (RINGS_BYTES + RINGS * CALLS_BYTES)
+    }
+
+    /// Whether less is allowed than is needed. The executors then register the least, and may still fit.
+    #[must_use]
+    pub const fn is_short(self) -> bool {
+        !self.exempt && self.limit_bytes < self.needed_bytes()
+    }
+
+    /// What an executor for calls registers.
+    #[must_use]
+    pub const fn calls_bytes(self) -> usize {
+        (if self.is_short() {
+            LEAST_BYTES
+        } else {
+            CALLS_BYTES
+        }) as usize
+    }
+
+    /// What the mover registers.
+    #[must_use]
+    pub fn copies_bytes(self) -> usize {
+        let limit = if self.exempt {
+            u64::MAX
+        } else {
+            self.limit_bytes
+        };
+        let left = limit.saturating_sub(self.needed_bytes()) / RINGS;
+        let bytes = COPIES_BYTES.min(limit / COPIES_SHARE).min(left);
+        (bytes as usize).max(self.calls_bytes())
+    }
+}
+
+impl fmt::Display for Budget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let needed = self.needed_bytes();
+        write!(
+            f,
+            "this node needs {} of locked memory for io_uring in total, and all processes of its user together may lock {}: \
+             allow more with LimitMEMLOCK=infinity under systemd, `--ulimit memlock=-1` in a container, or \
+             `ulimit -l {}` or more in a shell",
+            units::size(needed),
+            units::size(self.limit_bytes),
+            needed >> 10
+        )
+    }
+}
+
+fn capabilities() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let bits = status
+        .lines()
+        .find_map(|line| line.strip_prefix("CapEff:"))?;
+    u64::from_str_radix(bits.trim(), 16).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_registered_leaves_room_for_all_rings() {
+        for executors in [3, 8, 17, 66] {
+            for limit_bytes in (executors..600).map(|mib| mib << 20) {
+                let budget = Budget {
+                    executors,
+                    limit_bytes,
+                    exempt: false,
+                };
+                let buffers =
+                    (executors - 1) * budget.calls_bytes() as u64 + budget.copies_bytes() as u64;
+                assert!(!budget.is_short());
+                assert!(
+                    RINGS * buffers + executors * RINGS_BYTES <= limit_bytes,
+                    "{budget:?}"
+                );
+            }
+        }
+    }
+}

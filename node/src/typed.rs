@@ -1,0 +1,133 @@
+//! Addresses, lists and paths as people type them, for nodes and clients alike.
+//!
+//! What this file keeps true: blanks do not matter, and a usual mistake is named as what it is.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+/// The items of a list, parted by commas or blanks. Blanks around `=` part nothing.
+#[must_use]
+pub fn list(items: &[String]) -> Vec<String> {
+    let all = items.join(",");
+    let all = all.split('=').map(str::trim).collect::<Vec<_>>().join("=");
+    let items = all.split(|c: char| c == ',' || c.is_whitespace());
+    items
+        .filter(|item| !item.is_empty())
+        .map(str::to_owned)
+        .collect()
+}
+
+/// Splits `HOST:PORT`.
+///
+/// # Errors
+/// A sentence for the user.
+pub fn host_and_port(text: &str) -> Result<(&str, u16), String> {
+    if let Some((scheme, _)) = text.split_once("://") {
+        return Err(format!(
+            "{text:?} is a URL: write HOST:PORT without {}://; only the admin port speaks HTTP",
+            scheme.escape_debug()
+        ));
+    }
+    match text
+        .rsplit_once(':')
+        .map(|(host, port)| (host, port.parse()))
+    {
+        Some((host, Ok(port @ 1..))) if is_host(host) => Ok((host, port)),
+        _ => Err(format!(
+            "{text:?} is not HOST:PORT with a port of 1 to 65535"
+        )),
+    }
+}
+
+/// Whether this is an IP address or can be a name.
+#[must_use]
+pub fn is_host(host: &str) -> bool {
+    let in_name = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_');
+    ip(host).is_some() || (!host.is_empty() && host.chars().all(in_name))
+}
+
+/// The IP address that a host is written as, with or without brackets and zone.
+#[must_use]
+pub fn ip(host: &str) -> Option<IpAddr> {
+    let bare = host
+        .strip_prefix('[')
+        .map_or(Some(host), |rest| rest.strip_suffix(']'))?;
+    bare.split('%').next()?.parse().ok()
+}
+
+/// A path whose leading `~` is the home directory: no shell expands it in a file, a variable or behind `=`.
+///
+/// # Errors
+/// A sentence for the user when it is unclear what the tilde stands for.
+pub fn path(given: PathBuf) -> Result<PathBuf, String> {
+    let Some(name) = given.to_str().filter(|name| name.starts_with('~')) else {
+        return Ok(given);
+    };
+    // A file such as `~orders.txt`.
+    if !given.starts_with("~") && given.exists() {
+        return Ok(given);
+    }
+    if given.exists() {
+        return Err(format!(
+            "a directory named ~ is here: write ./{name} for it, or the full path of the home directory"
+        ));
+    }
+    let home = std::env::home_dir().filter(|home| home.is_absolute() && home.is_dir());
+    match (Path::new(name).strip_prefix("~"), home) {
+        (Ok(below), Some(home)) => Ok(home.join(below)),
+        _ => Err(format!(
+            "no home directory is known for the ~ in {name}: write the full path"
+        )),
+    }
+}
+
+/// [`path`] for an argument.
+#[must_use]
+pub fn path_parser() -> impl clap::builder::TypedValueParser<Value = PathBuf> {
+    use clap::builder::{PathBufValueParser, TypedValueParser};
+    PathBufValueParser::new().try_map(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blanks_in_lists_do_not_matter() {
+        let typed = [" a = x:1", "", "b=y:2 c=z:3\r\n", "d=w:4, "].map(String::from);
+        assert_eq!(list(&typed), ["a=x:1", "b=y:2", "c=z:3", "d=w:4"]);
+    }
+
+    #[test]
+    fn an_address_has_a_host_and_a_port() {
+        for good in [
+            "10.0.0.1:7420",
+            "[::1]:1",
+            "[fe80::1%2]:7420",
+            "narad_1.example:65535",
+        ] {
+            assert!(host_and_port(good).is_ok(), "{good}");
+        }
+        for bad in [
+            "",
+            "host",
+            ":7420",
+            "host:0",
+            "host:65536",
+            "::1",
+            "a=host:1",
+            "h:1:2",
+            "h:1/",
+        ] {
+            assert!(
+                host_and_port(bad).unwrap_err().contains("not HOST:PORT"),
+                "{bad}"
+            );
+        }
+        assert!(
+            host_and_port("http://h:1")
+                .unwrap_err()
+                .contains("without http://")
+        );
+    }
+}

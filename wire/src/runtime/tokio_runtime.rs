@@ -1,0 +1,38 @@
+//! [`Runtime`] on tokio, for clients: it needs neither io_uring nor locked memory.
+
+use super::{Runtime, tune};
+use futures::future::{FutureExt, LocalBoxFuture};
+use std::io;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio_util::compat::{Compat, TokioAsyncReadCompatExt};
+
+/// The `LocalSet` that runs on the current thread.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Tokio;
+
+impl Runtime for Tokio {
+    type Stream = Compat<TcpStream>;
+
+    fn connect(
+        &self,
+        addr: &str,
+        deadline: Duration,
+    ) -> LocalBoxFuture<'static, io::Result<Self::Stream>> {
+        let addr = addr.to_owned();
+        async move {
+            let stream = tokio::time::timeout(deadline, TcpStream::connect(addr)).await??;
+            tune(&stream)?;
+            Ok(stream.compat())
+        }
+        .boxed_local()
+    }
+
+    fn sleep(&self, time: Duration) -> LocalBoxFuture<'static, ()> {
+        tokio::time::sleep(time).boxed_local()
+    }
+
+    fn spawn(&self, task: LocalBoxFuture<'static, ()>) {
+        tokio::task::spawn_local(task);
+    }
+}
