@@ -18,6 +18,7 @@ pub(crate) mod pacing;
 mod peers;
 mod plans;
 mod propose;
+mod reach;
 pub(crate) mod registration;
 mod requests;
 mod transport;
@@ -174,11 +175,17 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
     let pool = PeerPool::new(ctx.id.clone(), ctx.incarnation).in_cluster(ctx.tell_cluster());
     let peers =
         PeerPool::of_control(ctx.id.clone(), ctx.incarnation).in_cluster(ctx.tell_cluster());
-    let transport = Rc::new(PeerTransport::new(ctx.clone(), peers.clone()));
+    let reach = Rc::<reach::Reach>::default();
+    let transport = Rc::new(PeerTransport::new(
+        ctx.clone(),
+        peers.clone(),
+        reach.clone(),
+    ));
     let raft = RaftNode::start(raft_options(&ctx), machine, transport)
         .await
         .map_err(|error| ControlError::Raft(error.to_string()))?;
-    let (core, mut fatal) = Core::new(ctx, raft, (pool, peers), confirmed);
+    let (core, mut fatal) = Core::new(ctx, raft, (pool, peers), reach, confirmed);
+    reach::start(core.clone());
     requests::start(core.clone(), requests);
     registration::start(core.clone());
     heartbeat::start(core.clone());

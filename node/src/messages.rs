@@ -10,6 +10,7 @@ use narad_core::ids::{
 use narad_core::meta::{Command, Heritage, Reply};
 use narad_wire::error::WireFault;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 mod shard;
@@ -116,6 +117,8 @@ pub struct JoinRequest {
 pub enum ControlRequest {
     /// A Raft message of a peer.
     Raft {
+        /// Whose it is.
+        sender: Arc<Sender>,
         /// Kind, as the Raft layer numbers them.
         kind: u16,
         /// Body.
@@ -161,6 +164,8 @@ pub enum ControlRequest {
     Beat {
         /// The beat.
         beat: Beat,
+        /// Whose it is.
+        sender: Arc<Sender>,
         /// Answer.
         answer: Answer<Result<BeatAnswer, ProposeError>>,
     },
@@ -226,4 +231,13 @@ pub enum MoverRequest {
             Vec<narad_wire::client::MoveView>,
         )>,
     },
+}
+
+/// The process at the other end of a connection between nodes; it lives as long as the connection.
+#[derive(Debug)]
+pub struct Sender {
+    /// Its id.
+    pub node: NodeId,
+    /// Which life of it.
+    pub incarnation: NodeIncarnation,
 }

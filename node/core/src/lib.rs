@@ -19,6 +19,7 @@ pub mod liveness;
 pub mod meta;
 pub mod moves;
 pub mod planner;
+pub mod reach;
 pub mod routing;
 pub mod throttle;
 

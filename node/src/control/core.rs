@@ -7,6 +7,7 @@ use super::ControlError;
 use super::beats::{Beats, Clock};
 use super::heartbeat::Hearing;
 use super::machine::MetaMachine;
+use super::reach::Reach;
 use crate::context::NodeContext;
 use crate::limits;
 use crate::raft::RaftNode;
@@ -27,6 +28,8 @@ pub(super) struct Core {
     pub(super) pool: PeerPool,
     /// Connections to other nodes' control cores, past their shards.
     pub(super) peers: PeerPool,
+    /// Where members are reached, and which process speaks for each.
+    pub(super) reach: Rc<Reach>,
     /// The leader's clock over the members.
     pub(super) clock: RefCell<Clock>,
     /// What the members have told this leader.
@@ -59,6 +62,7 @@ impl Core {
         ctx: Arc<NodeContext>,
         raft: RaftNode<MetaMachine>,
         (pool, peers): (PeerPool, PeerPool),
+        reach: Rc<Reach>,
         confirmed: watch::Sender<bool>,
     ) -> (Rc<Self>, mpsc::Receiver<ControlError>) {
         let (fatal, received) = mpsc::channel(1);
@@ -68,6 +72,7 @@ impl Core {
             raft,
             pool,
             peers,
+            reach,
             clock,
             beats: RefCell::default(),
             open: Cell::new(false),
@@ -160,9 +165,9 @@ impl Core {
         let _ = self.fatal.try_send(error);
     }
 
-    /// Where a member is reached now: the address that it registered, else the one that Raft knows.
+    /// Where a member is reached now; `known` is the address that Raft has.
     pub(super) fn addr_of(&self, id: &str, known: &str) -> String {
-        addr_of(&self.state(), id, known)
+        self.reach.addr(&self.state(), id, known)
     }
 
     /// The leader, if one is known, with its address.
@@ -176,12 +181,4 @@ impl Core {
     pub(super) fn leads(&self) -> bool {
         self.raft.is_leader()
     }
-}
-
-/// As [`Core::addr_of`], over a state.
-pub(super) fn addr_of(state: &MetaState, id: &str, known: &str) -> String {
-    state
-        .members
-        .get(&NodeId(id.to_owned()))
-        .map_or_else(|| known.to_owned(), |member| member.addr.clone())
 }

@@ -65,6 +65,7 @@ impl Core {
         self: &Rc<Self>,
         request: JoinRequest,
     ) -> Result<RaftIndex, WireFault> {
+        self.note_offer(&request);
         // Decided on a current state: the checks below are about what must not be done to Raft.
         self.raft
             .read_barrier()

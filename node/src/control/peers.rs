@@ -85,13 +85,7 @@ impl Core {
         addr: &str,
         request: &JoinRequest,
     ) -> Result<(RaftIndex, Option<ClusterId>), WireError> {
-        // Reaching the node has a bound of its own: there are others to ask.
-        let reach = Duration::from_millis(limits::JOIN_REACH_MS);
-        let reached = rpc::with_deadline(reach, async {
-            let node = self.call_identity(addr).await?;
-            self.peer(&node, addr).await
-        });
-        let peer = noted(&self.peers, addr, reached.await)?;
+        let (_, peer) = self.whoever_is_at(addr).await?;
         let mut call = peer.join_request();
         write_join(call.get().init_request(), request);
         // A join whose answer is late is asked for again, which changes nothing.
@@ -103,6 +97,19 @@ impl Core {
             Ok((RaftIndex(results.get_index()), cluster))
         });
         noted(&self.peers, addr, answer.await)
+    }
+
+    /// The node at `addr`, unless it is of another cluster. The wait is short: there are others to ask.
+    pub(super) async fn whoever_is_at(
+        &self,
+        addr: &str,
+    ) -> Result<(NodeId, peer::Client), WireError> {
+        let reach = Duration::from_millis(limits::JOIN_REACH_MS);
+        let reached = rpc::with_deadline(reach, async {
+            let node = self.call_identity(addr).await?;
+            self.peer(&node, addr).await.map(|peer| (node, peer))
+        });
+        noted(&self.peers, addr, reached.await)
     }
 
     /// What a founder has on its disk; see [`super::founding`].

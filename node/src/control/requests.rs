@@ -100,11 +100,17 @@ async fn reply<T>(answer: Answer<T>, value: impl Future<Output = T>) {
 
 async fn answer(core: &Rc<Core>, request: ControlRequest) {
     match request {
+        ControlRequest::Raft { sender, answer, .. } if !core.hear(&sender) => {
+            let why = format!("another process speaks as node {}", sender.node);
+            let fault = WireFault::new(ErrorCode::Unavailable, why).hint("stop one of the two");
+            send(answer, Err(fault));
+        }
         ControlRequest::Raft {
             kind,
             body,
             cluster,
             answer,
+            ..
         } => reply(answer, raft_message(core, kind, body, cluster)).await,
         ControlRequest::Propose { command, answer } => reply(answer, core.propose(command)).await,
         ControlRequest::ProposeHere { command, answer } => {
@@ -112,8 +118,16 @@ async fn answer(core: &Rc<Core>, request: ControlRequest) {
         }
         ControlRequest::Barrier { answer } => reply(answer, core.barrier()).await,
         ControlRequest::ReadIndexHere { answer } => reply(answer, core.read_index_here()).await,
-        ControlRequest::Beat { beat, answer } => match core.foreign(beat.cluster) {
-            None => reply(answer, core.take_beat(beat)).await,
+        ControlRequest::Beat {
+            sender,
+            beat,
+            answer,
+        } => match core.foreign(beat.cluster) {
+            None => {
+                // Answered in any case: that is how a replaced process finds out.
+                core.hear(&sender);
+                reply(answer, core.take_beat(beat)).await;
+            }
             Some(fault) => send(
                 answer,
                 Err(ProposeError::Unavailable {

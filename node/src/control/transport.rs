@@ -3,7 +3,7 @@
 //! What this file keeps true: a message goes to the node that it is for or to nobody (the pool
 //! checks who answers), each within Raft's own deadline, and none is retried here.
 
-use super::core::addr_of;
+use super::reach::Reach;
 use crate::context::NodeContext;
 use crate::raft::{RaftMessage, RaftTransport, TransportError};
 use futures::FutureExt;
@@ -13,6 +13,7 @@ use narad_wire::convert::check;
 use narad_wire::error::WireError;
 use narad_wire::pool::PeerPool;
 use narad_wire::rpc::{self, records_room, with_room};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,11 +21,12 @@ use std::time::Duration;
 pub(super) struct PeerTransport {
     ctx: Arc<NodeContext>,
     pool: PeerPool,
+    reach: Rc<Reach>,
 }
 
 impl PeerTransport {
-    pub(super) fn new(ctx: Arc<NodeContext>, pool: PeerPool) -> Self {
-        Self { ctx, pool }
+    pub(super) fn new(ctx: Arc<NodeContext>, pool: PeerPool, reach: Rc<Reach>) -> Self {
+        Self { ctx, pool, reach }
     }
 
     async fn send(
@@ -53,21 +55,44 @@ impl PeerTransport {
     }
 }
 
+/// Reports a member as missed unless it has answered: Raft drops a call to a silent address before it fails.
+struct Awaited<'a> {
+    transport: &'a PeerTransport,
+    target: &'a str,
+    known: &'a str,
+    answered: bool,
+}
+
+impl Drop for Awaited<'_> {
+    fn drop(&mut self) {
+        if !self.answered {
+            self.transport
+                .reach
+                .missed(&self.transport.ctx.state(), self.target, self.known);
+        }
+    }
+}
+
 impl RaftTransport for PeerTransport {
     fn call<'a>(
         &'a self,
         target: &'a str,
-        addr: &'a str,
+        known: &'a str,
         request: RaftMessage,
         deadline: Duration,
     ) -> LocalBoxFuture<'a, Result<Vec<u8>, TransportError>> {
-        // A member that came back elsewhere has registered its new address before Raft's
-        // membership follows.
-        let addr = addr_of(&self.ctx.state(), target, addr);
+        let addr = self.reach.addr(&self.ctx.state(), target, known);
         async move {
+            let mut awaited = Awaited {
+                transport: self,
+                target,
+                known,
+                answered: false,
+            };
             // The deadline covers the connection too.
             rpc::with_deadline(deadline, self.send(target, &addr, request, deadline))
                 .await
+                .inspect(|_| awaited.answered = true)
                 .map_err(|error| match error {
                     WireError::Timeout { .. } => TransportError::Timeout,
                     WireError::Connect { .. } | WireError::Disconnected { .. } => {

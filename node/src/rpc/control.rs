@@ -6,7 +6,7 @@
 //! a connection of their own never for a shard; every body is bounded before it is copied.
 
 use crate::context::NodeContext;
-use crate::messages::{Beat, ControlRequest, JoinRequest};
+use crate::messages::{Beat, ControlRequest, JoinRequest, Sender};
 use crate::rpc::reply::{answer, malformed, stopping, text, unproposed};
 use crate::shard::{faults, task};
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, RaftIndex, RaftTerm, RecoveryId};
@@ -48,12 +48,14 @@ pub(crate) fn foreign(ctx: &NodeContext, cluster: Option<ClusterId>) -> Option<W
 }
 
 /// Whether a node may have the interface between nodes.
-pub(crate) fn admit(ctx: &NodeContext, node: &str, of: u64) -> Result<NodeId, WireFault> {
-    let id = NodeId::parse(node).map_err(|error| {
+pub(crate) fn admit(ctx: &NodeContext, params: &node::PeerParams) -> Result<Sender, WireFault> {
+    let params = params.get().map_err(malformed)?;
+    let node = text(params.get_node())?;
+    let id = NodeId::parse(&node).map_err(|error| {
         WireFault::new(ErrorCode::Invalid, format!("the node id {node:?} {error}"))
             .hint("a node names itself when it asks for the interface between nodes")
     })?;
-    if let Some(fault) = foreign(ctx, cluster(of)) {
+    if let Some(fault) = foreign(ctx, cluster(params.get_cluster())) {
         return Err(fault);
     }
     let state = ctx.state();
@@ -71,18 +73,25 @@ pub(crate) fn admit(ctx: &NodeContext, node: &str, of: u64) -> Result<NodeId, Wi
         })
         .hint("start it under a new id with an empty data directory to join again"));
     }
-    Ok(id)
+    Ok(Sender {
+        node: id,
+        incarnation: NodeIncarnation(params.get_incarnation()),
+    })
 }
 
 /// The control core's part of the interface between nodes.
 pub(crate) struct ControlCalls {
     ctx: Arc<NodeContext>,
+    pub(super) sender: Arc<Sender>,
 }
 
 impl ControlCalls {
-    /// Of this node.
-    pub(crate) fn new(ctx: Arc<NodeContext>) -> Self {
-        Self { ctx }
+    /// Of this node, for one connection.
+    pub(crate) fn new(ctx: Arc<NodeContext>, sender: Sender) -> Self {
+        Self {
+            ctx,
+            sender: Arc::new(sender),
+        }
     }
 
     pub(crate) async fn raft_call(&self, params: &peer::RaftParams) -> Result<Vec<u8>, WireFault> {
@@ -96,6 +105,7 @@ impl ControlCalls {
         self.ctx
             .control
             .ask(|answer| ControlRequest::Raft {
+                sender: self.sender.clone(),
                 kind,
                 body,
                 cluster,
@@ -147,7 +157,11 @@ impl ControlCalls {
         let beat = read_beat(params)?;
         self.ctx
             .control
-            .ask(|answer| ControlRequest::Beat { beat, answer })
+            .ask(|answer| ControlRequest::Beat {
+                sender: self.sender.clone(),
+                beat,
+                answer,
+            })
             .await
             .map_err(stopping)?
             .map_err(|error| unproposed(&error))
@@ -370,16 +384,9 @@ impl node::Server for ControlDoor {
         params: node::PeerParams,
         mut results: node::PeerResults,
     ) -> Result<(), capnp::Error> {
-        let outcome = match params.get().map_err(malformed) {
-            Ok(p) => {
-                let of = p.get_cluster();
-                text(p.get_node()).and_then(|node| admit(&self.ctx, &node, of))
-            }
-            Err(fault) => Err(fault),
-        };
-        answer!(results, outcome, |node| {
-            tracing::debug!(%node, "a peer connects to the control core");
-            let calls = ControlCalls::new(self.ctx.clone());
+        answer!(results, admit(&self.ctx, &params), |sender| {
+            tracing::debug!(?sender, "a peer connects to the control core");
+            let calls = ControlCalls::new(self.ctx.clone(), sender);
             let server = ControlPeer { calls };
             results.get().set_peer(narad_wire::rpc::new_client(server));
         });

@@ -9,12 +9,10 @@ use crate::rpc::peer::PeerServer;
 use crate::rpc::reply::{answer, malformed, text};
 use crate::rpc::{cluster, consume, leases, moves, produce, topics};
 use crate::shard::shard::Shard;
-use narad_core::ids::NodeIncarnation;
 use narad_schema::client_capnp::node;
 use narad_wire::convert::{
     list_len, write_member, write_move, write_node, write_plan_steps, write_topic,
 };
-use narad_wire::error::WireFault;
 use narad_wire::rpc::{Line, outcomes_room, with_room};
 use std::rc::Rc;
 
@@ -25,18 +23,6 @@ pub(crate) struct NodeServer {
     pub(crate) line: Line,
     /// Those of the shard, for all its connections.
     pub(crate) polls: Rc<consume::RemotePolls>,
-}
-
-impl NodeServer {
-    fn peer_of(
-        &self,
-        node: &str,
-        incarnation: NodeIncarnation,
-        cluster: u64,
-    ) -> Result<PeerServer, WireFault> {
-        let id = crate::rpc::control::admit(&self.shard.ctx, node, cluster)?;
-        Ok(PeerServer::new(self.shard.clone(), id, incarnation))
-    }
 }
 
 impl node::Server for NodeServer {
@@ -402,15 +388,8 @@ impl node::Server for NodeServer {
         params: node::PeerParams,
         mut results: node::PeerResults,
     ) -> Result<(), capnp::Error> {
-        let outcome = match params.get().map_err(malformed) {
-            Ok(p) => match text(p.get_node()) {
-                Ok(node) => {
-                    self.peer_of(&node, NodeIncarnation(p.get_incarnation()), p.get_cluster())
-                }
-                Err(fault) => Err(fault),
-            },
-            Err(fault) => Err(fault),
-        };
+        let admitted = crate::rpc::control::admit(&self.shard.ctx, &params);
+        let outcome = admitted.map(|sender| PeerServer::new(self.shard.clone(), sender));
         answer!(results, outcome, |server| results
             .get()
             .set_peer(narad_wire::rpc::new_client(server)));

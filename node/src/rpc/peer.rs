@@ -3,7 +3,7 @@
 //! What this file keeps true: every body and batch is bounded before it is copied. What the control core
 //! answers is in [`super::control`].
 
-use crate::messages::ShardRequest;
+use crate::messages::{Sender, ShardRequest};
 use crate::metrics::Call;
 use crate::rpc::control::{ControlCalls, bounded, control_methods};
 use crate::rpc::gate::Gate;
@@ -13,9 +13,7 @@ use crate::shard::limits::RECORD_COST_BYTES;
 use crate::shard::partition::record_bytes;
 use crate::shard::shard::Shard;
 use crate::shard::{faults, peers, task};
-use narad_core::ids::{
-    CopyId, Epoch, NodeId, NodeIncarnation, Offset, PartitionKey, WalId, WalSeq,
-};
+use narad_core::ids::{CopyId, Epoch, Offset, PartitionKey, WalId, WalSeq};
 use narad_schema::peer_capnp::peer;
 use narad_storage::Record;
 use narad_wire::convert::{list_len, read_partition_key};
@@ -28,21 +26,16 @@ pub(crate) struct PeerServer {
     pub(crate) shard: Rc<Shard>,
     pub(crate) gate: Gate,
     calls: ControlCalls,
-    /// Who asked for it.
-    node: NodeId,
-    incarnation: NodeIncarnation,
 }
 
 impl PeerServer {
     /// For this peer.
-    pub(crate) fn new(shard: Rc<Shard>, node: NodeId, incarnation: NodeIncarnation) -> Self {
-        tracing::debug!(%node, %incarnation, "a peer connects");
+    pub(crate) fn new(shard: Rc<Shard>, sender: Sender) -> Self {
+        tracing::debug!(?sender, "a peer connects");
         Self {
-            calls: ControlCalls::new(shard.ctx.clone()),
+            calls: ControlCalls::new(shard.ctx.clone(), sender),
             shard,
             gate: Gate::new(),
-            node,
-            incarnation,
         }
     }
 
@@ -130,7 +123,7 @@ fn read_append(params: &peer::AppendParams) -> Result<Batch, WireFault> {
 
 impl Drop for PeerServer {
     fn drop(&mut self) {
-        tracing::debug!(node = %self.node, incarnation = %self.incarnation, "a peer's connection ended");
+        tracing::debug!(sender = ?self.calls.sender, "a peer's connection ended");
     }
 }
 

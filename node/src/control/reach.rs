@@ -1,0 +1,136 @@
+//! Finding members by id when their registered addresses fail; [`narad_core::reach`] decides.
+//!
+//! What this file keeps true: nobody is asked while all members answer; only a node of this cluster is believed.
+
+use super::core::Core;
+use crate::limits;
+use crate::messages::{JoinRequest, Sender};
+use futures::future::join_all;
+use narad_core::ids::NodeId;
+use narad_core::meta::MetaState;
+use narad_core::reach::{Detours, may_speak};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+use tokio::sync::Notify;
+
+/// What this process has found out about the others; each map has at most one entry a member.
+#[derive(Default)]
+pub(super) struct Reach {
+    detours: RefCell<Detours>,
+    /// Members that did not answer since the last search, with their registered addresses.
+    missed: RefCell<BTreeMap<NodeId, String>>,
+    wanted: Notify,
+    /// Addresses with which members have tried to register: nobody's `--peers` names those that joined later.
+    offered: RefCell<BTreeMap<NodeId, String>>,
+    /// The connection of each member that was heard last, and when.
+    speakers: RefCell<BTreeMap<NodeId, (Weak<Sender>, Instant)>>,
+}
+
+/// The address that a member registered, else the one that Raft knows, whose membership follows later.
+fn registered<'a>(state: &'a MetaState, id: &NodeId, known: &'a str) -> &'a str {
+    state.members.get(id).map_or(known, |member| &member.addr)
+}
+
+impl Reach {
+    /// Where a member is reached now.
+    pub(super) fn addr(&self, state: &MetaState, id: &str, known: &str) -> String {
+        let id = NodeId(id.to_owned());
+        self.detours
+            .borrow()
+            .addr(&id, registered(state, &id, known))
+            .to_owned()
+    }
+
+    /// A message to a member has failed.
+    pub(super) fn missed(&self, state: &MetaState, id: &str, known: &str) {
+        let id = NodeId(id.to_owned());
+        let addr = registered(state, &id, known).to_owned();
+        self.missed.borrow_mut().insert(id, addr);
+        self.wanted.notify_one();
+    }
+}
+
+/// Searches for members that are missed, for as long as the process runs.
+pub(super) fn start(core: Rc<Core>) {
+    glommio::spawn_local(async move {
+        loop {
+            core.reach.wanted.notified().await;
+            core.search().await;
+            glommio::timer::sleep(Duration::from_millis(core.ctx.config.timings.heartbeat_ms))
+                .await;
+        }
+    })
+    .detach();
+}
+
+impl Core {
+    async fn search(&self) {
+        let offered = self.reach.offered.borrow().clone();
+        let mut addrs: BTreeSet<&str> = offered.values().map(String::as_str).collect();
+        addrs.extend(self.ctx.config.start.addresses());
+        addrs.remove(self.ctx.config.addr.as_str());
+        let asked = addrs
+            .into_iter()
+            .map(async |addr| Some((self.whoever_is_at(addr).await.ok()?.0, addr)));
+        let answers = join_all(asked).await;
+        let mut detours = self.reach.detours.borrow_mut();
+        for (id, registered) in self.reach.missed.take() {
+            let answering = answers.iter().flatten().filter(|(who, _)| *who == id);
+            let answering: Vec<&str> = answering.map(|(_, addr)| *addr).collect();
+            if detours.searched(&id, &registered, &answering) {
+                tracing::info!(%id, registered, now = detours.addr(&id, &registered), "a member is tried at another address");
+            }
+        }
+    }
+
+    /// Notes where a member says that it is, also while nobody can register it.
+    pub(super) fn note_offer(&self, request: &JoinRequest) {
+        if request.heritage.has_log
+            && request.addr.len() <= narad_core::defaults::MEMBER_TEXT_MAX
+            && self.raft.membership().contains(request.node.as_str())
+        {
+            let mut offered = self.reach.offered.borrow_mut();
+            let state = self.state();
+            // Who is registered there needs no second way.
+            offered.retain(|id, addr| {
+                !state.removed.contains_key(id) && registered(&state, id, "") != addr
+            });
+            if offered.len() < limits::ADDRESSES_MAX {
+                offered.insert(request.node.clone(), request.addr.clone());
+            }
+        }
+    }
+
+    /// Notes that a process is heard; false while another one speaks for its id.
+    pub(super) fn hear(&self, sender: &Arc<Sender>) -> bool {
+        let timings = &self.ctx.config.timings;
+        // A living process sends a heartbeat or asks for votes within this time.
+        let quiet = Duration::from_millis(timings.election_max_ms + timings.heartbeat_ms);
+        let mut speakers = self.reach.speakers.borrow_mut();
+        let speaker = speakers
+            .get(&sender.node)
+            .filter(|(_, heard)| heard.elapsed() < quiet);
+        let speaker = speaker.and_then(|(connection, _)| Some(connection.upgrade()?.incarnation));
+        let registered = self
+            .state()
+            .members
+            .get(&sender.node)
+            .map(|member| member.incarnation);
+        if !may_speak(sender.incarnation, speaker, registered) {
+            return false;
+        }
+        if speakers
+            .insert(
+                sender.node.clone(),
+                (Arc::downgrade(sender), Instant::now()),
+            )
+            .is_none()
+        {
+            speakers.retain(|_, (connection, _)| connection.strong_count() > 0);
+        }
+        true
+    }
+}
