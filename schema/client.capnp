@@ -29,24 +29,28 @@ interface Node {
       -> (results :List(LeaseResult), error :Common.Error);
   # One result a lease, in order. Each lease goes to its partition's owner; localOnly: a lease of
   # another node's partition is answered notOwner instead.
-  nack @4 (topic :Text, leases :List(Lease), delayMs :UInt32 = 0, localOnly :Bool = false)
+  nack @4 (topic :Text, leases :List(Lease), delayMs :UInt32 = 0, localOnly :Bool = false,
+           unread :Bool = false)
       -> (results :List(LeaseResult), error :Common.Error);
   # Gives records back for delivery after delayMs: at most 43200000 (12 h), more is invalid.
+  # unread: nobody has looked at them, so the delivery does not count; it takes no delay.
   extend @5 (topic :Text, leases :List(Lease), visibilityMs :UInt32, localOnly :Bool = false)
       -> (results :List(LeaseResult), error :Common.Error);
   # Keeps leases for visibilityMs from now: 1 to 43200000 (12 h), anything else is invalid.
 
   replay @6 (topic :Text, partition :UInt32, from :UInt64, to :UInt64 = 0xffffffffffffffff,
              maxRecords :UInt32 = 1000, maxBytes :UInt32 = 1048576, localOnly :Bool = false,
-             fromTimeMs :UInt64 = 0)
+             fromTimeMs :UInt64 = 0, waitingOnly :Bool = false)
       -> (records :List(Replayed), next :UInt64, start :UInt64, hwm :UInt64, skipped :UInt64,
           error :Common.Error);
   # Reads without leases. `next` is where the next call goes on; done when next >= min(to, hwm).
   # fromTimeMs > 0: begins at the first record whose time is that or later, if that is behind `from`.
+  # waitingOnly: leaves out what is acked or out with a consumer.
 
   createTopic @7 (name :Text, partitions :UInt32, parent :Text, settings :TopicSettings)
       -> (topic :Topic, error :Common.Error);
-  listTopics @8 () -> (topics :List(Topic), error :Common.Error);
+  listTopics @8 (figures :Bool = false) -> (topics :List(Topic), error :Common.Error);
+  # figures: the owners are asked, as for describeTopic.
   describeTopic @9 (name :Text) -> (topic :Topic, error :Common.Error);
   deleteTopic @10 (name :Text) -> (error :Common.Error);
 
@@ -162,7 +166,7 @@ struct TopicSettings {
   maxDeliveries @4 :UInt32;      # 0: no limit; a limit needs a deadLetter
   deadLetter @5 :Text;           # empty: none
   maxLeases @6 :UInt32;          # records of a partition that are out at a time; 0: default
-  maxAckedAhead @7 :UInt32;      # records of a partition acked out of order; 0: default
+  maxAckedAhead @7 :UInt32;      # separate ranges of a partition acked out of order; 0: default
 }
 
 enum Setting {
@@ -197,6 +201,8 @@ struct PartitionInfo {
   frontier @8 :UInt64;
   bytes @9 :UInt64;
   known @10 :Bool;         # whether they were asked
+  backlog @11 :Common.Backlog;
+  failure @12 :Text;         # why its owner cannot open, write or read it; empty when it can
 }
 
 struct Member {
@@ -218,6 +224,7 @@ struct Member {
   held @15 :Text;          # what holds its removal back; empty when nothing does
   incarnation @16 :UInt64;
   untold @17 :Bool;        # it has told the present leader nothing yet: disk bytes and undispatched are not known
+  failedPartitions @18 :UInt32;  # that it owns and cannot open, write or read, as last told
 }
 
 struct Move {

@@ -50,3 +50,13 @@ struct Partition {
   topic @0 :UInt64;       # topic incarnation
   index @1 :UInt32;
 }
+
+struct Backlog {
+  # The records between a partition's frontier and its high-watermark that a consumer does not get now.
+  ackedAhead @0 :UInt64;     # acked out of order
+  inFlight @1 :UInt64;       # out with consumers
+  inFlightForMs @2 :UInt64;  # until the last of their leases ends
+  delayed @3 :UInt64;        # given back with a delay that is not over
+  delayedForMs @4 :UInt64;   # until the last of them is due
+  blocked @5 :UInt64;        # behind those, because the partition is at maxLeases or maxAckedAhead
+}

@@ -54,7 +54,9 @@ interface Peer {
   localMoves @13 () -> (moves :Data, error :Common.Error);
   # JSON: the running and latest finished moves whose target is this node.
 
-  localPartitions @14 (topic :UInt64) -> (partitions :List(PartitionStat), error :Common.Error);
+  localPartitions @14 (topic :UInt64) 
+    -> (partitions :List(PartitionStat), error :Common.Error, unopened :List(PartitionStat));
+  # topic 0: of all topics. unopened: those that cannot be opened; they have a failure and no figures.
 
   transferLeader @15 (to :Text) -> (error :Common.Error);
 }
@@ -70,6 +72,7 @@ struct Heartbeat {
   partitionBytes @7 :List(PartitionBytes);  # owned partitions, for the planner; bounded: others in turn
   cluster @8 :UInt64;          # the sender's; 0: not known
   waitingFor @9 :List(WaitingRecords);      # of the undispatched ones, those that can go to a dead owner only
+  failedPartitions @10 :UInt32;  # owned partitions that cannot be opened, written or read
 }
 
 struct WaitingRecords {
@@ -118,6 +121,12 @@ struct Manifest {
   fenceEnd @6 :UInt64;         # 0: no fence
   writeBytesPerS @7 :UInt64;   # W, as the owner measures it
   bulkToken @8 :UInt64;        # what the bulk channel wants to see for this session
+  acked @9 :List(Range);     # above the frontier: in order, apart, below hwm, at most 1024
+}
+
+struct Range {
+  from @0 :UInt64;
+  to @1 :UInt64;
 }
 
 struct Mark {
@@ -132,4 +141,7 @@ struct PartitionStat {
   hwm @3 :UInt64;
   frontier @4 :UInt64;
   bytes @5 :UInt64;
+  topic @6 :UInt64;          # 0: the one that was asked for
+  backlog @7 :Common.Backlog;
+  failure @8 :Text;
 }

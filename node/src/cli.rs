@@ -17,8 +17,11 @@ pub mod lines;
 pub mod moves;
 pub mod offline;
 pub mod output;
+mod peek;
+mod pipe;
 mod precheck;
 pub mod produce;
+mod remaining;
 pub mod replay;
 pub mod rescue;
 pub mod screen;
@@ -183,6 +186,7 @@ async fn dispatch(global: GlobalArgs, command: Command, mut interrupt: Interrupt
         Command::Topic(command) => interrupt.ordering(topic::run(&session, command)).await,
         Command::Produce(args) => produce::run(&session, args, &mut interrupt).await,
         Command::Consume(args) => consume::run(&session, args, &mut interrupt).await,
+        Command::Peek(args) => interrupt.asking(peek::run(&session, args)).await,
         Command::Replay(args) => replay::run(&session, args, &mut interrupt).await,
         Command::Cluster(command) => {
             interrupt

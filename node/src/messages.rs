@@ -4,9 +4,7 @@
 //! core only; everybody else sends one of these, over a bounded channel, and waits for the answer.
 //! Dropping the receiver of an answer never undoes work that has begun.
 
-use narad_core::ids::{
-    ClusterId, NodeId, NodeIncarnation, PartitionKey, RaftIndex, RaftTerm, TopicName,
-};
+use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, PartitionKey, RaftIndex, RaftTerm};
 use narad_core::meta::{Command, Heritage, Reply};
 use narad_wire::error::WireFault;
 use std::os::fd::OwnedFd;
@@ -16,8 +14,8 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 mod shard;
 
 pub use shard::{
-    CaptureView, Delivered, LeaseRef, LocalCopies, PartitionStat, ReplayBatch, ReplayRange,
-    SessionView, Settle, ShardRequest, ShardSummary, Unappended,
+    CaptureView, Delivered, Figures, LeaseRef, LocalCopies, PartitionStat, ReplayBatch,
+    ReplayRange, SessionView, Settle, ShardRequest, ShardSummary, Unappended,
 };
 
 /// Where an answer goes.
@@ -66,6 +64,8 @@ pub struct Beat {
     pub disk_free_bytes: u64,
     /// Used bytes on its disk.
     pub disk_used_bytes: u64,
+    /// Owned partitions that cannot be opened, written or read.
+    pub failed_partitions: u32,
     /// Bytes of owned partitions, for the planner.
     pub partition_bytes: Vec<(PartitionKey, u64)>,
     /// The sender's cluster, if it knows.
@@ -199,13 +199,6 @@ pub enum ControlRequest {
     Moves {
         /// Answer.
         answer: Answer<Result<narad_wire::client::MovesView, WireFault>>,
-    },
-    /// One topic, with the figures of every owner that can be reached (for the admin port).
-    Topic {
-        /// Its name.
-        name: TopicName,
-        /// Answer.
-        answer: Answer<Result<narad_wire::client::TopicView, WireFault>>,
     },
     /// The node is about to stop: leadership goes to any other voter, if it is here.
     HandOver {

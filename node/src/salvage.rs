@@ -227,6 +227,7 @@ impl Salvage {
             let records: Vec<Record> = batch
                 .records
                 .iter()
+                .filter(|(offset, _)| !log.is_acked_ahead(*offset))
                 .map(|(_, record)| to_wire(record.to_record()))
                 .collect();
             *handed += self

@@ -31,6 +31,9 @@ pub const FRAME_HEADER_BYTES: usize = 72;
 /// Frames start at multiples of this.
 pub const FRAME_ALIGN_BYTES: usize = 8;
 
+/// One of the two slots of the file of acked ranges: whole pages, with room for all that are kept.
+pub const ACKED_SLOT_BYTES: usize = 5 * TRIM_BLOCK_BYTES as usize;
+
 /// Bytes of a segment header (it is padded to a whole block).
 pub const SEGMENT_HEADER_BYTES: usize = 64;
 

@@ -21,6 +21,7 @@ use crate::store::state::{LogStats, OnDurable, State};
 use futures::channel::oneshot;
 use narad_core::copy::{InstallMark, Manifest, SegmentId, SegmentState};
 use narad_core::ids::{CopyId, Offset, Origin, PartitionKey, WalId, WalSeq, WallMs};
+use narad_core::leases::{Run, in_order};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -232,6 +233,32 @@ impl Log {
         }
     }
 
+    /// The ranges acked above the frontier, as last set or found.
+    #[must_use]
+    pub fn acked(&self) -> Vec<Run> {
+        self.0.state.borrow().acked.clone()
+    }
+
+    /// Whether a record is in one of those ranges.
+    #[must_use]
+    pub fn is_acked_ahead(&self, offset: Offset) -> bool {
+        let acked = &self.0.state.borrow().acked;
+        acked
+            .get(acked.partition_point(|run| run.to <= offset))
+            .is_some_and(|run| run.from <= offset)
+    }
+
+    /// Replaces them; durable with the next [`Self::persist_meta`].
+    pub fn set_acked(&self, ranges: Vec<Run>) {
+        let mut state = self.0.state.borrow_mut();
+        assert!(
+            in_order(&ranges, state.hwm()),
+            "only visible records are acked"
+        );
+        state.meta_dirty |= state.acked != ranges;
+        state.acked = ranges;
+    }
+
     /// Something waits for [`Self::persist_meta`].
     #[must_use]
     pub fn meta_dirty(&self) -> bool {
@@ -342,6 +369,7 @@ impl Log {
             start: state.start,
             hwm: state.hwm(),
             frontier: state.frontier,
+            acked: state.acked.clone(),
             marks: state
                 .durable_marks
                 .iter()

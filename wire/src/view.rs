@@ -3,6 +3,7 @@
 //! What this file keeps true: a view is printed as it was sent; its JSON field names are stable
 //! (fields are only added) and carry their units.
 
+pub use narad_core::leases::Backlog;
 use serde::{Deserialize, Serialize, Serializer};
 
 /// Who answers a connection.
@@ -42,7 +43,7 @@ pub struct TopicSettingsView {
     /// Records of a partition that are out at a time; 0: default.
     #[serde(default)]
     pub max_leases: u32,
-    /// Records of a partition acked out of order; 0: default.
+    /// Separate ranges of a partition acked out of order; 0: default.
     #[serde(default)]
     pub max_acked_ahead: u32,
 }
@@ -72,6 +73,23 @@ pub struct PartitionView {
     pub bytes: u64,
     /// Whether the owner could be asked for these figures.
     pub known: bool,
+    /// Why records above the frontier are not delivered now.
+    #[serde(flatten)]
+    pub backlog: Backlog,
+    /// Why its owner cannot open, write or read it; empty when it can.
+    #[serde(default)]
+    pub failure: String,
+}
+
+impl PartitionView {
+    /// Records that are neither acked nor out with a consumer.
+    #[must_use]
+    pub const fn waiting(&self) -> u64 {
+        self.hwm
+            .saturating_sub(self.frontier)
+            .saturating_sub(self.backlog.acked_ahead)
+            .saturating_sub(self.backlog.in_flight)
+    }
 }
 
 /// One topic.
@@ -124,6 +142,9 @@ pub struct MemberView {
     pub undispatched: Option<u64>,
     /// What holds its removal back; empty when nothing does.
     pub held: String,
+    /// Partitions that it owns and cannot open, write or read, as last told.
+    #[serde(default)]
+    pub failed_partitions: u32,
     /// Which life of the process.
     pub incarnation: u64,
 }

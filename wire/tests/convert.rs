@@ -46,6 +46,10 @@ fn manifest() -> Manifest {
         sealed,
     };
     Manifest {
+        acked: vec![narad_core::leases::Run {
+            from: Offset(7),
+            to: Offset(9),
+        }],
         segments: vec![segment(0, 10, true), segment(10, 25, false)],
         start: Offset(3),
         hwm: Offset(24),
@@ -263,6 +267,15 @@ fn keys_views_and_settings_survive() {
         parent: "p".into(),
         settings: convert::settings_to_view(&settings),
         partitions: vec![PartitionView {
+            backlog: narad_wire::view::Backlog {
+                acked_ahead: 1,
+                in_flight: 2,
+                in_flight_for_ms: 3,
+                delayed: 4,
+                delayed_for_ms: 5,
+                blocked: 6,
+            },
+            failure: "a bad disk".into(),
             index: 2,
             owner: "a".into(),
             epoch: 3,
@@ -281,6 +294,7 @@ fn keys_views_and_settings_survive() {
     });
     assert_eq!(back, topic);
     let member = MemberView {
+        failed_partitions: 2,
         id: "a".into(),
         addr: "b:1".into(),
         bulk_addr: "b:2".into(),

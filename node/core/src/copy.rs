@@ -5,6 +5,7 @@
 //! bytes below that length.
 
 use crate::ids::{Epoch, HandoffId, MoveId, Offset, Origin};
+use crate::leases::Run;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
@@ -44,6 +45,9 @@ pub struct Manifest {
     pub hwm: Offset,
     /// The consumers' committed offset.
     pub frontier: Offset,
+    /// What is acked above it. Releases that do not know this deliver those records again.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub acked: Vec<Run>,
     /// Highest dispatched sequence appended, by ingress WAL.
     pub marks: Vec<Origin>,
     /// Visibility fence still standing at the owner: records from `.0` up to `.1` are hidden until

@@ -26,7 +26,7 @@ pub const MAX_VOTERS: usize = 5;
 pub const VISIBILITY_MS: u64 = 30_000;
 /// Leases a partition.
 pub const LEASES_MAX: usize = 1_024;
-/// Records acked above the frontier, a partition.
+/// Separate ranges acked above the frontier, a partition; also how many of them are saved and moved.
 pub const ACKED_AHEAD_MAX: usize = 1_024;
 /// Most that a topic may set for either of the two: what one partition's lease table may cost in memory.
 pub const LEASE_BOUND_MAX: u32 = 65_536;

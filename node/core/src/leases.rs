@@ -4,8 +4,9 @@
 //! every record at or above it that is visible is delivered again and again until it is acked, so
 //! none is lost; a record has at most one lease at a time, and a nonce is never used twice; memory
 //! is bounded: at most [`LEASES_MAX`] records are out, and nothing fresh goes out while
-//! [`ACKED_AHEAD_MAX`] records are acked above the frontier (leases that are out then may still be
-//! acked, so at most the sum of both is remembered). A topic may set other bounds
+//! [`ACKED_AHEAD_MAX`] separate ranges are acked above the frontier (leases that are out then may still be
+//! acked, so at most the sum of both is remembered). A range may have any length, so one record that is
+//! stuck holds no other back. A topic may set other bounds
 //! ([`LeaseTable::set_bounds`]).
 //!
 //! Reading a record takes time, so delivery has two steps: [`LeaseTable::take`] reserves offsets,
@@ -17,6 +18,11 @@ use crate::ids::{MonoMs, Nonce, Offset};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::fmt;
+use serde::{Deserialize, Serialize};
+
+mod backlog;
+
+pub use backlog::{Backlog, in_order};
 
 /// The lease has ended: by its timeout, an ack, a nack, or because another owner gave it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,8 +43,8 @@ impl fmt::Display for StaleLease {
 
 impl core::error::Error for StaleLease {}
 
-/// Offsets `from..to`, reserved for reading.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Offsets `from..to`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Run {
     /// First.
     pub from: Offset,
@@ -346,7 +352,10 @@ impl LeaseTable {
 
     /// How many fresh records may go out now.
     fn fresh_room(&self, hwm: Offset) -> u64 {
-        if self.acked_ahead >= self.max_acked_ahead {
+        // Gaps between restored ranges are always delivered: only their acks make the ranges fewer.
+        if self.done.len() as u64 >= self.max_acked_ahead
+            && self.done.range(self.fresh..).next().is_none()
+        {
             return 0;
         }
         let room = self.max_out.saturating_sub(self.out.len()) as u64;

@@ -5,6 +5,7 @@
 
 use narad_core::copy::{InstallMark, Manifest, SegmentId, SegmentState};
 use narad_core::ids::{Epoch, MoveId, Offset, Origin, WalId, WalSeq};
+use narad_core::leases::{LeaseTable, Run};
 use std::collections::BTreeMap;
 
 /// A record.
@@ -103,6 +104,8 @@ pub struct Copy {
     pub hwm: u64,
     /// The frontier on the disk.
     pub frontier: u64,
+    /// The ranges acked above it, on the disk.
+    pub acked: Vec<Run>,
     /// Records from the first up to the second stay hidden until an append passes them.
     pub fence: Option<(u64, u64)>,
     /// Highest dispatched sequence, by WAL.
@@ -148,14 +151,15 @@ impl Copy {
             .map(|(_, record)| record)
     }
 
-    /// As the owner tells it, with the frontier of its memory.
+    /// As the owner tells it, with the acks of its memory.
     #[must_use]
-    pub fn manifest(&self, frontier: u64, unit: u64, blind: bool) -> Manifest {
+    pub fn manifest(&self, leases: &LeaseTable, unit: u64, blind: bool) -> Manifest {
         Manifest {
             segments: self.segments.states(unit, blind),
             start: Offset(self.start),
             hwm: Offset(self.hwm),
-            frontier: Offset(frontier),
+            frontier: leases.frontier(),
+            acked: leases.acked_ranges(),
             marks: self
                 .marks
                 .iter()
@@ -214,4 +218,11 @@ pub struct WalRecord {
     pub p: usize,
     /// The client named the partition.
     pub pinned: bool,
+}
+
+/// A frontier, then the bounds of the ranges acked above it.
+#[must_use]
+pub fn acks(frontier: u64, acked: &[Run]) -> Vec<u64> {
+    let bounds = acked.iter().flat_map(|run| [run.from.0, run.to.0]);
+    std::iter::once(frontier).chain(bounds).collect()
 }

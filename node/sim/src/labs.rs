@@ -43,6 +43,8 @@ pub fn lab(mutation: Mutation) -> Lab {
         | Mutation::ForgetFreeze
         | Mutation::R5 => Lab::Explore(Box::new(models::complete(1, 1)), 600_000),
         Mutation::PromoteWithoutGate
+        | Mutation::AckedRangesJoined
+        | Mutation::AckedRangesStay
         | Mutation::UnknownIsRejected
         | Mutation::R3
         | Mutation::DeposedLeaderAnswers

@@ -47,6 +47,10 @@ mutations! {
     DeposedLeaderAnswers = "a deposed leader answers heartbeats",
     /// The lease is not looked at before the ack.
     NoLeaseBeforeAck = "the lease is not checked again before the ack",
+    /// What is between two acked ranges counts as acked when they are restored.
+    AckedRangesJoined = "acked ranges are restored without their gaps",
+    /// Only the frontier of a capture is installed.
+    AckedRangesStay = "acked ranges stay behind in a move",
     /// R1.
     R1 = "R1: a session and an install beside an old copy",
     /// R2.

@@ -10,6 +10,18 @@ use crate::play::{At, Play, Scenario};
 /// All of them.
 pub const ALL: &[Scenario] = &[
     Scenario {
+        name: "acks behind stuck records move with the partition",
+        about: &[Mutation::AckedRangesJoined, Mutation::AckedRangesStay],
+        script: |play| {
+            for stuck in 1..=2 {
+                play.append(0).act(Action::Deliver(0, 0));
+                play.append(0).act(Action::Deliver(0, 0));
+                play.act(Action::AckLease(0, stuck));
+            }
+            play.until(1, At::Serve).act(Action::Work(1, 0, How::Ok));
+        },
+    },
+    Scenario {
         name: "flip committed, its reply lost",
         about: &[Mutation::UnknownIsRejected],
         script: |play| {

@@ -164,7 +164,7 @@ pub struct Ghost {
     pub captures: BTreeMap<HandoffId, Manifest>,
     /// The frontiers of all the answers: consume is never frozen, so one that is asked for twice is told twice,
     /// and either may be the one that arrives.
-    pub captured_frontiers: BTreeMap<HandoffId, BTreeSet<u64>>,
+    pub captured_frontiers: BTreeMap<HandoffId, BTreeSet<Vec<u64>>>,
     /// Who acked under an epoch.
     pub appenders: BTreeMap<(usize, Epoch), usize>,
     /// Records that an owner has shown.

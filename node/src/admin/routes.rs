@@ -8,11 +8,9 @@ use super::http::Asked;
 use super::orders;
 use super::ready;
 use crate::context::{NodeContext, Stopping};
-use crate::messages::ControlRequest;
-use narad_core::ids::TopicName;
-use narad_core::meta::{MetaState, Topic};
-use narad_wire::client::{PartitionView, TopicView};
-use narad_wire::convert::settings_to_view;
+use crate::messages::{ControlRequest, ShardRequest};
+use narad_core::ids::{TopicId, TopicName};
+use narad_wire::client::TopicView;
 use narad_wire::error::{ErrorCode, WireFault, code_name};
 use serde::Serialize;
 use serde_json::json;
@@ -166,7 +164,7 @@ fn get<'a>(
                 answer,
             }))
         }),
-        ["v1", "topics"] => Box::new(|| json(200, &topics(&ctx.state()))),
+        ["v1", "topics"] => Box::new(|| topics(ctx)),
         ["v1", "topics", name] => Box::new(move || topic(ctx, name)),
         _ => return None,
     })
@@ -180,55 +178,32 @@ pub(super) fn view<T: Serialize>(answer: Result<Result<T, WireFault>, Stopping>)
     }
 }
 
-fn topics(state: &MetaState) -> serde_json::Value {
-    let list: Vec<TopicView> = state
-        .topics
-        .values()
-        .map(|topic| topic_view(topic))
-        .collect();
-    json!({ "topics": list })
+fn describe(ctx: &NodeContext, topic: Option<TopicId>) -> Result<Vec<TopicView>, Stopping> {
+    ctx.shards[0].ask_blocking(|answer| ShardRequest::Describe { topic, answer })
 }
 
-fn topic_view(topic: &Topic) -> TopicView {
-    let partitions = (0..).zip(&topic.partitions).map(|(index, assignment)| {
-        let target = assignment.target.as_ref();
-        PartitionView {
-            index,
-            owner: assignment.owner.0.clone(),
-            epoch: assignment.epoch.0,
-            target: target.map(|t| t.node.0.clone()).unwrap_or_default(),
-            move_id: target.map_or(0, |t| t.move_id.0),
-            handoff_id: target.and_then(|t| t.handoff).map_or(0, |id| id.0),
-            ..PartitionView::default()
-        }
-    });
-    TopicView {
-        id: topic.id.0,
-        name: topic.name.0.clone(),
-        parent: topic
-            .parent
-            .as_ref()
-            .map(|p| p.0.clone())
-            .unwrap_or_default(),
-        settings: settings_to_view(&topic.settings),
-        partitions: partitions.collect(),
-    }
+fn topics(ctx: &NodeContext) -> Reply {
+    let Ok(mut list) = describe(ctx, None) else {
+        return stopping();
+    };
+    list.sort_by_key(|topic| topic.id);
+    json(200, &json!({ "topics": list }))
 }
 
 fn topic(ctx: &NodeContext, name: &str) -> Reply {
     let Ok(name) = TopicName::parse(name) else {
         return problem(400, "invalid", "this is not a topic name", "see /v1/topics");
     };
-    if ctx.state().topic_by_name(&name).is_none() {
-        return problem(
+    let id = ctx.state().topic_by_name(&name).map(|topic| topic.id);
+    let described = id.map_or(Ok(Vec::new()), |id| describe(ctx, Some(id)));
+    match described.as_deref() {
+        Ok([topic]) => json(200, topic),
+        Ok(_) => problem(
             404,
             "unknownTopic",
             &format!("there is no topic {name}"),
             "see /v1/topics",
-        );
+        ),
+        Err(Stopping) => stopping(),
     }
-    view(
-        ctx.control
-            .ask_blocking(|answer| ControlRequest::Topic { name, answer }),
-    )
 }

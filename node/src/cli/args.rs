@@ -81,7 +81,13 @@ pub enum Command {
     /// Append records: standard input, one a line, unless --file or --count says otherwise
     Produce(ProduceArgs),
     /// Lease records, print them one a line, and acknowledge what was printed
+    ///
+    /// Into a pipe, records go one at a time, and only those that its reader has read are acknowledged:
+    /// `| head -n 1` takes one. A program in between, such as grep or jq, reads ahead and takes more. To
+    /// look without taking, use peek.
     Consume(ConsumeArgs),
+    /// Print the records that wait, without leasing them or counting a delivery
+    Peek(PeekArgs),
     /// Print a partition's records from an offset, without leases
     Replay(ReplayArgs),
     /// See and change the cluster
@@ -174,7 +180,7 @@ pub struct TopicSettingArgs {
     /// Records of a partition that are out at a time (default: 1024)
     #[arg(long, value_name = "N")]
     pub max_leases: Option<u32>,
-    /// Records of a partition acked out of order before nothing fresh follows (default: 1024)
+    /// Separate ranges of a partition acked out of order before nothing fresh follows (default: 1024)
     #[arg(long, value_name = "N")]
     pub max_acked_ahead: Option<u32>,
 }
@@ -218,9 +224,25 @@ pub struct ConsumeArgs {
     /// Go on waiting for new records
     #[arg(long)]
     pub follow: bool,
+    /// Fill a pipe as a file: faster, but what its reader leaves unread is acknowledged too
+    #[arg(long)]
+    pub buffered: bool,
     /// How long the leases last: ms, or as in 5m (default: the topic's)
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u32>)]
     pub visibility_ms: Option<u32>,
+}
+
+/// `narad peek`.
+#[derive(Debug, Args)]
+pub struct PeekArgs {
+    /// The topic
+    pub topic: String,
+    /// Stop after so many records
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub count: Option<u64>,
+    /// Only this partition
+    #[arg(long, value_name = "P")]
+    pub partition: Option<u32>,
 }
 
 /// `narad replay`.

@@ -219,6 +219,12 @@ fn members(view: &MembersView) -> String {
             )
         })
         .collect();
+    let failed: String = view
+        .members
+        .iter()
+        .filter(|member| member.failed_partitions > 0)
+        .map(failures)
+        .collect();
     let unconfirmed = if view.local {
         "\nnot confirmed: the leader could not be asked. This is what the node that answered knows; it may be old"
     } else {
@@ -233,7 +239,14 @@ fn members(view: &MembersView) -> String {
             view.leader, view.term, view.applied
         )
     };
-    format!("{}\n{held}\n{leader}{unconfirmed}", render(&rows))
+    format!("{}\n{held}{failed}\n{leader}{unconfirmed}", render(&rows))
+}
+
+fn failures(member: &MemberView) -> String {
+    let (id, count) = (&member.id, member.failed_partitions);
+    format!(
+        "\n{id} cannot serve {count} of its partitions (failed): its /readyz and its log name them"
+    )
 }
 
 /// The steps and notes of a plan, for people.

@@ -1,7 +1,7 @@
 //! `narad consume`: leases records, prints them one a line, and acknowledges what was printed.
 //!
-//! What this file keeps true: nothing is acknowledged before it has left for the reader; when the
-//! reader goes away or the person interrupts, what was not printed is given back. Only with --follow is
+//! What this file keeps true: nothing is acknowledged before it is written, or, of a pipe, read; when the
+//! reader goes away or the person interrupts, the rest is given back. What stays in the topic is told. Only with --follow is
 //! an interrupt the end that was wanted.
 
 use super::args::ConsumeArgs;
@@ -9,12 +9,14 @@ use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
 use super::output::{Out, Progress};
-use super::replay::put_bytes;
+use super::pipe::{Pipe, reader_is_gone};
+use super::remaining::{self, Remaining};
+use super::replay::record_json;
 use super::totals::Totals;
 use super::units;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{Delivery, Lease};
-use serde_json::{Map, Value};
+use serde_json::Value;
 use std::time::{Duration, Instant};
 
 /// Records asked for at a time.
@@ -27,8 +29,12 @@ const PARK_MS: u32 = 1_000;
 /// Leases kept for giving back with --no-ack; older ones end by their time.
 const HELD_MAX: usize = 65_536;
 
-/// Giving back at once.
-const GIVE_BACK: Settle = Settle::Nack { delay_ms: 0 };
+/// Records asked for at first for a pipe; then as many as its reader keeps up with, so that a slow one holds few.
+const PIPE_RECORDS: u32 = 16;
+/// How long a pipe's reader is waited for before what it has read is acknowledged and signals are looked at.
+const PIPE_TURN: Duration = Duration::from_millis(100);
+
+const _: () = assert!((PARK_MS as u128) < super::interrupt::GRACE.as_millis());
 
 #[derive(Default)]
 struct Tally {
@@ -38,24 +44,83 @@ struct Tally {
     again: u64,
 }
 
+/// One run of the command.
+struct Run<'a> {
+    session: &'a Session,
+    args: ConsumeArgs,
+    interrupt: Interrupt,
+    out: Out,
+    pipe: Option<Pipe>,
+    /// How long leases last.
+    visibility_ms: u32,
+    tally: Tally,
+    /// Printed with --no-ack.
+    held: Vec<Lease>,
+    /// Leased, and never got to the reader.
+    unread: Vec<Lease>,
+}
+
 /// Runs the command.
 ///
 /// # Errors
 /// [`CliError`] of a call or of the output.
 pub async fn run(session: &Session, args: ConsumeArgs, interrupt: &mut Interrupt) -> CliResult {
     let began = Instant::now();
-    let mut tally = Tally::default();
-    let mut held = Vec::new();
-    let result = pump(session, &args, interrupt, &mut tally, &mut held).await;
-    if !held.is_empty() {
-        give_back(session, &args.topic, &held).await;
+    let visibility_ms = match args.visibility_ms {
+        Some(ms @ 1..) => ms,
+        _ => {
+            let topic = interrupt.asking(session.locate(&args.topic)).await?.topic;
+            u32::try_from(topic.settings.visibility_ms).unwrap_or(u32::MAX)
+        }
+    };
+    let pipe = if args.buffered || args.no_ack {
+        None
+    } else {
+        Pipe::of_stdout()
+    };
+    let mut run = Run {
+        session,
+        args,
+        interrupt: interrupt.clone(),
+        out: Out::new(),
+        pipe,
+        visibility_ms,
+        tally: Tally::default(),
+        held: Vec::new(),
+        unread: Vec::new(),
+    };
+    let result = interrupt
+        .with_grace(run.pump())
+        .await
+        .unwrap_or_else(|| run.interrupted());
+    run.pipe = None;
+    if !matches!(interrupt.with_grace(run.give_back()).await, Some(Ok(()))) {
+        eprintln!(
+            "narad: some records could not be given back; they come again when their leases end"
+        );
     }
-    report(session.json, args.no_ack, &tally, began.elapsed());
+    let took = began.elapsed();
+    let remaining = match &result {
+        Err(error) if !error.quiet => None,
+        _ => {
+            interrupt
+                .unless(remaining::describe(session, &run.args.topic))
+                .await
+        }
+    };
+    let remaining = remaining.map(|asked| asked.map(|topic| Remaining::of(&topic.partitions)));
+    report(session.json, run.args.no_ack, &run.tally, took, remaining);
     result
 }
 
 /// The totals, beside the records: on standard error.
-fn report(as_json: bool, no_ack: bool, tally: &Tally, took: Duration) {
+fn report(
+    as_json: bool,
+    no_ack: bool,
+    tally: &Tally,
+    took: Duration,
+    remaining: Option<CliResult<Remaining>>,
+) {
     let totals = Totals {
         records: tally.printed,
         bytes: tally.bytes,
@@ -66,7 +131,9 @@ fn report(as_json: bool, no_ack: bool, tally: &Tally, took: Duration) {
             ("acknowledged", tally.acked),
             ("delivered_again", tally.again),
         ];
-        eprintln!("{}", totals.json(&own));
+        let mut totals = totals.json(&own);
+        totals["remaining"] = serde_json::json!(remaining.and_then(Result::ok));
+        eprintln!("{totals}");
         return;
     }
     let mut text = format!("{} records printed", units::count(tally.printed));
@@ -81,99 +148,167 @@ fn report(as_json: bool, no_ack: bool, tally: &Tally, took: Duration) {
         ));
     }
     eprintln!("narad: {text}");
-}
-
-async fn pump(
-    session: &Session,
-    args: &ConsumeArgs,
-    interrupt: &mut Interrupt,
-    tally: &mut Tally,
-    held: &mut Vec<Lease>,
-) -> CliResult {
-    let mut out = Out::new();
-    let progress = Progress::beside_results(session.json);
-    let began = Instant::now();
-    loop {
-        let left = args.count.map_or(u64::MAX, |count| count - tally.printed);
-        if left == 0 {
-            return Ok(());
-        }
-        if interrupt.wanted() {
-            return if args.follow {
-                Ok(())
-            } else {
-                Err(cut_short())
-            };
-        }
-        let max_records = u32::try_from(left).unwrap_or(u32::MAX).min(BATCH_RECORDS);
-        let visibility_ms = args.visibility_ms.unwrap_or(0);
-        // The call is not dropped on ctrl-c: it may just be bringing leases.
-        let ask = ConsumeRequest {
-            max_records,
-            max_bytes: BATCH_BYTES,
-            wait_ms: PARK_MS,
-            visibility_ms,
-            local_only: false,
-        };
-        let deliveries = session.consume_once(&args.topic, ask).await?;
-        if deliveries.is_empty() {
-            if args.follow {
-                continue;
-            }
-            return Ok(());
-        }
-        let printed = print(&mut out, session.json, &deliveries);
-        let (shown, unseen) =
-            deliveries.split_at(if printed.is_ok() { deliveries.len() } else { 0 });
-        let leases = |of: &[Delivery]| of.iter().map(|one| one.lease).collect::<Vec<_>>();
-        held.extend(leases(unseen));
-        printed?;
-        tally.printed += shown.len() as u64;
-        tally.bytes += shown
-            .iter()
-            .map(|one| one.record.bytes() as u64)
-            .sum::<u64>();
-        progress.show(format!(
-            "{} records printed, {}",
-            units::count(tally.printed),
-            units::rate(units::per_second(tally.bytes, began.elapsed()))
-        ));
-        if args.no_ack {
-            held.extend(leases(shown));
-            let surplus = held.len().saturating_sub(HELD_MAX);
-            held.drain(..surplus);
-            continue;
-        }
-        ack(session, &args.topic, &leases(shown), tally).await?;
+    match remaining {
+        Some(Ok(remaining)) => remaining.tell(),
+        Some(Err(error)) => eprintln!("narad: whether records still wait is not known: {error}"),
+        None => {}
     }
 }
 
-fn cut_short() -> CliError {
-    CliError::interrupted(
-        "there may be more than what is counted above",
-        "run it again for the rest",
-    )
-}
-
-fn print(out: &mut Out, as_json: bool, deliveries: &[Delivery]) -> CliResult {
-    for one in deliveries {
-        if as_json {
-            out.json(&delivery_json(one))?;
+impl Run<'_> {
+    async fn pump(&mut self) -> CliResult {
+        let progress = Progress::beside_results(self.session.json);
+        let began = Instant::now();
+        let mut batch = if self.pipe.is_some() {
+            PIPE_RECORDS
         } else {
-            out.raw_line(&one.record.value)?;
+            BATCH_RECORDS
+        };
+        loop {
+            let left = self
+                .args
+                .count
+                .map_or(u64::MAX, |count| count - self.tally.printed);
+            if left == 0 {
+                return Ok(());
+            }
+            if self.interrupt.wanted() {
+                return self.interrupted();
+            }
+            if reader_is_gone() {
+                return Err(CliError::reader_gone());
+            }
+            let ask = ConsumeRequest {
+                max_records: u32::try_from(left).unwrap_or(u32::MAX).min(batch),
+                max_bytes: BATCH_BYTES,
+                wait_ms: PARK_MS,
+                visibility_ms: self.args.visibility_ms.unwrap_or(0),
+                local_only: false,
+            };
+            let deliveries = self.session.consume_once(&self.args.topic, ask).await?;
+            if deliveries.is_empty() {
+                if self.args.follow {
+                    continue;
+                }
+                return Ok(());
+            }
+            let turns = self.hand_over(&deliveries).await?;
+            batch = (4 * batch / turns.max(1)).clamp(1, BATCH_RECORDS);
+            progress.show(format!(
+                "{} records printed, {}",
+                units::count(self.tally.printed),
+                units::rate(units::per_second(self.tally.bytes, began.elapsed()))
+            ));
         }
     }
-    out.flush()
+
+    fn interrupted(&self) -> CliResult {
+        if self.args.follow {
+            return Ok(());
+        }
+        Err(CliError::interrupted(
+            "there may be more than what is counted above",
+            "run it again for the rest",
+        ))
+    }
+
+    /// Prints and acknowledges a batch, and keeps the leases of what a slow reader has not got to. In how many turns.
+    async fn hand_over(&mut self, mut rest: &[Delivery]) -> CliResult<u32> {
+        self.unread = rest.iter().map(|one| one.lease).collect();
+        let visibility_ms = self.visibility_ms;
+        let renew_after = Duration::from_millis(visibility_ms.into()) / 3;
+        let (mut turns, mut renewed) = (0_u32, Instant::now());
+        while !rest.is_empty() && !self.interrupt.wanted() {
+            if renewed.elapsed() >= renew_after {
+                renewed = Instant::now();
+                let extend = Settle::Extend { visibility_ms };
+                self.session
+                    .settle_once(&self.args.topic, &self.unread, extend)
+                    .await?;
+            }
+            let mut count = 0;
+            let printed = self.print(
+                rest,
+                Instant::now() + PIPE_TURN.min(renew_after),
+                &mut count,
+            );
+            let shown;
+            (shown, rest) = rest.split_at(count);
+            self.tally.printed += count as u64;
+            self.tally.bytes += shown
+                .iter()
+                .map(|one| one.record.bytes() as u64)
+                .sum::<u64>();
+            let leases: Vec<Lease> = self.unread.drain(..count).collect();
+            if self.args.no_ack {
+                self.held.extend(leases);
+                self.held.drain(..self.held.len().saturating_sub(HELD_MAX));
+            } else if count > 0 {
+                ack(self.session, &self.args.topic, &leases, &mut self.tally).await?;
+            }
+            printed?;
+            turns = turns.saturating_add(1);
+        }
+        Ok(turns)
+    }
+
+    /// Prints from the front, for a pipe no longer than `until`; `count` says how many, also after an error.
+    fn print(&mut self, deliveries: &[Delivery], until: Instant, count: &mut usize) -> CliResult {
+        let as_json = self.session.json;
+        if let Some(mut pipe) = self.pipe.take_if(|pipe| pipe.is_read_after_exit()) {
+            pipe.finish_line()?;
+            *count = 1;
+        } else if let Some(pipe) = &mut self.pipe {
+            for one in deliveries {
+                let line = || {
+                    if as_json {
+                        delivery_json(one).to_string().into_bytes()
+                    } else {
+                        one.record.value.clone()
+                    }
+                };
+                if !pipe.hand(line, until)? {
+                    break;
+                }
+                *count += 1;
+                if Instant::now() >= until {
+                    break;
+                }
+            }
+        } else {
+            for one in deliveries {
+                if as_json {
+                    self.out.json(&delivery_json(one))?;
+                } else {
+                    self.out.raw_line(&one.record.value)?;
+                }
+            }
+            self.out.flush()?;
+            *count = deliveries.len();
+        }
+        Ok(())
+    }
+
+    /// Gives leases back at once instead of letting them run out.
+    async fn give_back(&self) -> CliResult {
+        let topic = &self.args.topic;
+        for part in self.held.chunks(BATCH_RECORDS as usize) {
+            self.session
+                .settle_once(topic, part, Settle::Nack { delay_ms: 0 })
+                .await?;
+        }
+        if !self.unread.is_empty() {
+            self.session.return_unread(topic, &self.unread).await?;
+        }
+        Ok(())
+    }
 }
 
 fn delivery_json(one: &Delivery) -> Value {
-    let mut line = Map::new();
-    line.insert("partition".into(), one.lease.partition.0.into());
-    line.insert("offset".into(), one.lease.offset.0.into());
-    line.insert("deliveries".into(), one.deliveries.into());
-    put_bytes(&mut line, one.record.key.as_deref(), &one.record.value);
-    line.insert("time_ms".into(), one.record.time.0.into());
-    Value::Object(line)
+    let mut line = record_json(one.lease.offset.0, &one.record);
+    line["partition"] = one.lease.partition.0.into();
+    line["deliveries"] = one.deliveries.into();
+    line
 }
 
 async fn ack(session: &Session, topic: &str, leases: &[Lease], tally: &mut Tally) -> CliResult {
@@ -196,17 +331,5 @@ async fn ack(session: &Session, topic: &str, leases: &[Lease], tally: &mut Tally
             Err(CliError::from(fault))
         }
         _ => Ok(()),
-    }
-}
-
-/// Gives leases back at once instead of letting them run out.
-async fn give_back(session: &Session, topic: &str, leases: &[Lease]) {
-    for part in leases.chunks(BATCH_RECORDS as usize) {
-        if session.settle_once(topic, part, GIVE_BACK).await.is_err() {
-            eprintln!(
-                "narad: some records could not be given back; they come again when their leases end"
-            );
-            return;
-        }
     }
 }

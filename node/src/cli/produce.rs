@@ -58,18 +58,7 @@ pub async fn run(session: &Session, args: ProduceArgs, interrupt: &mut Interrupt
     let topic = interrupt
         .asking(session.describe_topic(&args.topic))
         .await?;
-    if let Some(partition) = args.partition
-        && partition as usize >= topic.partitions.len()
-    {
-        return Err(CliError::new(
-            "unknownPartition",
-            format!("topic {} has no partition {partition}", args.topic),
-            format!(
-                "its partitions are 0 to {}",
-                topic.partitions.len().saturating_sub(1)
-            ),
-        ));
-    }
+    super::topic::check_partition(&topic, args.partition)?;
     let info = interrupt.asking(session.info()).await?;
     let record_max = match topic.settings.max_record_bytes {
         0 => info.max_record_bytes,

@@ -59,12 +59,17 @@ pub async fn run(session: &Session, args: ReplayArgs, interrupt: &mut Interrupt)
     let result = pump(session, &args, interrupt, &mut tally).await;
     report(session.json, &tally, began.elapsed());
     result?;
-    if tally.skipped > 0 {
+    all_readable(tally.skipped)
+}
+
+/// Fails if records were skipped.
+pub(super) fn all_readable(skipped: u64) -> CliResult {
+    if skipped > 0 {
         return Err(CliError::new(
             "corrupt",
             format!(
                 "{} records could not be read (checksum)",
-                units::count(tally.skipped)
+                units::count(skipped)
             ),
             "narad verify on the owner's data directory names the damaged frames",
         ));
@@ -155,7 +160,7 @@ fn report(as_json: bool, tally: &Tally, took: Duration) {
 }
 
 /// A record as a JSON line.
-fn record_json(offset: u64, record: &Record) -> Value {
+pub(super) fn record_json(offset: u64, record: &Record) -> Value {
     let mut line = Map::new();
     line.insert("offset".into(), offset.into());
     put_bytes(&mut line, record.key.as_deref(), &record.value);

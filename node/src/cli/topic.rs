@@ -5,7 +5,8 @@
 use super::args::{TopicAlterArgs, TopicCommand, TopicCreateArgs, TopicSettingArgs};
 use super::connect::Session;
 use super::error::{CliError, CliResult};
-use super::output::{Out, render, table};
+use super::output::{Out, render, table, wrap};
+use super::remaining::Remaining;
 use super::units;
 use narad_core::meta::Setting;
 use narad_wire::client::{PartitionView, TopicSettingsView, TopicView};
@@ -108,6 +109,19 @@ fn named(args: TopicSettingArgs) -> CliResult<(TopicSettingsView, Vec<Setting>)>
     Ok((view, change.map(|(_, setting)| setting).collect()))
 }
 
+/// Refuses a partition that the topic does not have.
+pub(super) fn check_partition(topic: &TopicView, partition: Option<u32>) -> CliResult {
+    let count = topic.partitions.len();
+    match partition {
+        Some(partition) if partition as usize >= count => Err(CliError::new(
+            "unknownPartition",
+            format!("topic {} has no partition {partition}", topic.name),
+            format!("its partitions are 0 to {}", count.saturating_sub(1)),
+        )),
+        _ => Ok(()),
+    }
+}
+
 /// Partitions by owner, as `n1 4, n2 4`.
 fn spread(topic: &TopicView) -> String {
     let mut owners: BTreeMap<&str, u32> = BTreeMap::new();
@@ -119,10 +133,10 @@ fn spread(topic: &TopicView) -> String {
 }
 
 async fn list(session: &Session, out: &mut Out) -> CliResult {
-    let topics = session.list_topics().await?;
     if session.json {
-        return out.json(&json!({"topics": topics}));
+        return out.json(&json!({"topics": session.describe_topics().await?}));
     }
+    let topics = session.list_topics().await?;
     if topics.is_empty() {
         return out.line("no topics; narad topic create NAME --partitions N makes one");
     }
@@ -160,13 +174,21 @@ fn describe(topic: &TopicView, out: &mut Out) -> CliResult {
         ">hwm",
         ">waiting",
         ">bytes",
+        ">out",
     ];
     let mut rows = table(&heads);
     for partition in &topic.partitions {
         rows.add_row(partition_row(partition));
     }
     out.line(render(&rows))?;
-    if topic.partitions.iter().any(|partition| !partition.known) {
+    for reason in Remaining::of(&topic.partitions).held_back() {
+        out.line(wrap(&reason))?;
+    }
+    if topic
+        .partitions
+        .iter()
+        .any(|one| !one.known && one.failure.is_empty())
+    {
         out.line(
             "\n?: the owner could not be asked now; narad cluster members shows who is alive",
         )?;
@@ -201,7 +223,7 @@ fn settings(settings: &TopicSettingsView, out: &mut Out) -> CliResult {
     let record = or_default(record, units::size(record), "default");
     out.line(format_args!("record max  {record}"))?;
     out.line(format_args!(
-        "out         {} a partition at a time, {} acked ahead",
+        "out         {} a partition at a time, {} ranges acked ahead",
         units::count(settings.max_leases.into()),
         units::count(settings.max_acked_ahead.into())
     ))?;
@@ -240,8 +262,9 @@ fn partition_row(partition: &PartitionView) -> Vec<String> {
         figure(partition.start),
         figure(partition.frontier),
         figure(partition.hwm),
-        figure(partition.hwm.saturating_sub(partition.frontier)),
+        figure(partition.waiting()),
         bytes,
+        figure(partition.backlog.in_flight),
     ]
 }
 

@@ -266,3 +266,46 @@ fn the_sample_file_names_every_knob_with_its_default_and_is_valid() {
         (plain.min_voters, plain.max_voters, plain.bulk)
     );
 }
+
+#[test]
+fn what_is_advertised_is_a_host_with_or_without_a_port() {
+    let told = |more: &[&str]| {
+        Config::resolve(args(&with(more)))
+            .map(|config| format!("{} {}", config.addr, config.bulk_addr))
+    };
+    for (given, addrs) in [
+        ("h", "h:7000 h:7001"),
+        (" h:9000", "h:9000 h:9001"),
+        ("::1", "[::1]:7000 [::1]:7001"),
+        ("[::1]:80", "[::1]:80 [::1]:81"),
+    ] {
+        assert_eq!(told(&["--advertise", given]).unwrap(), addrs);
+    }
+    assert_eq!(
+        told(&["--advertise=h:9", "--advertise-bulk=g:5"]).unwrap(),
+        "h:9 g:5"
+    );
+    for given in [
+        "",
+        "7000",
+        ":7000",
+        "0.0.0.0",
+        "[::]:7000",
+        "http://h",
+        "h:",
+        "h:0",
+        "a b",
+    ] {
+        assert_eq!(
+            flags(&with(&["--advertise", given])),
+            ["--advertise"],
+            "{given}"
+        );
+    }
+    // An address for documentation; nothing is sent there.
+    assert_eq!(
+        flags(&with(&["--join", "203.0.113.9:7000"])),
+        ["--advertise"]
+    );
+    assert!(told(&["--join", "127.0.0.2:7000"]).is_ok());
+}

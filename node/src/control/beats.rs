@@ -29,6 +29,7 @@ pub(super) struct Told {
     pub(super) drain: DrainTold,
     pub(super) disk_free_bytes: u64,
     pub(super) disk_used_bytes: u64,
+    pub(super) failed_partitions: u32,
 }
 
 /// The leader's memory of beats; empty while this node follows.
@@ -141,6 +142,7 @@ impl Beats {
                 drain: drain.clone(),
                 disk_free_bytes: beat.disk_free_bytes,
                 disk_used_bytes: beat.disk_used_bytes,
+                failed_partitions: beat.failed_partitions,
             },
         );
         let mut news = News {
@@ -435,6 +437,7 @@ mod tests {
             held_copies: 0,
             disk_free_bytes,
             disk_used_bytes: 0,
+            failed_partitions: 0,
             partition_bytes: Vec::new(),
             cluster: None,
             waiting_for: Vec::new(),

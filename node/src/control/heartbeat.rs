@@ -103,9 +103,15 @@ fn publish(core: &Core, summaries: &[ShardSummary]) {
     metrics
         .undispatched_records
         .set(gauge(summaries.iter().map(|s| s.undispatched).sum()));
+    metrics.failed_partitions.set(failed(summaries).into());
     metrics
         .held_copies
         .set(summaries.iter().map(|s| i64::from(s.held_copies)).sum());
+}
+
+fn failed(summaries: &[ShardSummary]) -> u32 {
+    let count: usize = summaries.iter().map(|s| s.failures.len()).sum();
+    u32::try_from(count).unwrap_or(u32::MAX)
 }
 
 fn collect(core: &Core, summaries: &[ShardSummary]) -> Beat {
@@ -140,6 +146,7 @@ fn collect(core: &Core, summaries: &[ShardSummary]) -> Beat {
         disk_free_bytes,
         disk_used_bytes,
         partition_bytes,
+        failed_partitions: failed(summaries),
         cluster: core.ctx.cluster(),
         waiting_for: waiting_for.into_iter().take(MEMBERS_MAX).collect(),
     }

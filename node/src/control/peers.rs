@@ -6,12 +6,12 @@
 use super::core::Core;
 use crate::limits;
 use crate::messages::{Beat, BeatAnswer, JoinRequest};
-use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm, TopicName};
+use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm};
 use narad_core::meta::{Command, Reply};
 use narad_schema::client_capnp::{move_, plan_step};
 use narad_schema::peer_capnp::{heartbeat, join_request, peer};
 use narad_wire::client::{
-    LossView, MemberView, MembersView, MoveView, MovesView, PlanStepView, PlanView, TopicView,
+    LossView, MemberView, MembersView, MoveView, MovesView, PlanStepView, PlanView,
 };
 use narad_wire::convert;
 use narad_wire::error::WireError;
@@ -227,18 +227,6 @@ impl Core {
         noted(&self.pool, &addr, answer.await)
     }
 
-    /// One topic with its owners' figures, as this node's own client interface tells it.
-    pub(super) async fn call_own_topic(&self, name: &TopicName) -> Result<TopicView, WireError> {
-        let addr = self.own_addr();
-        let mut call = self.pool.node(&addr).await?.describe_topic_request();
-        call.get().set_name(name.as_str());
-        let answer = rpc::call(deadline(), call.send(), |results| {
-            convert::check(results.has_error(), results.get_error())?;
-            convert::read_topic(results.get_topic()?)
-        });
-        noted(&self.pool, &addr, answer.await)
-    }
-
     /// Where this node's own listener is reached from here.
     fn own_addr(&self) -> String {
         let mut addr = self.ctx.config.listen;
@@ -284,6 +272,7 @@ fn write_beat(mut builder: heartbeat::Builder<'_>, beat: &Beat) {
     builder.set_applied(beat.applied.0);
     builder.set_undispatched(beat.undispatched);
     builder.set_held_copies(beat.held_copies);
+    builder.set_failed_partitions(beat.failed_partitions);
     builder.set_disk_free_bytes(beat.disk_free_bytes);
     builder.set_disk_used_bytes(beat.disk_used_bytes);
     builder.set_cluster(beat.cluster.map_or(0, |cluster| cluster.0));

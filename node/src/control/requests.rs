@@ -35,7 +35,6 @@ pub(super) fn start(core: Rc<Core>, mut requests: mpsc::Receiver<ControlRequest>
                 | ControlRequest::Plan { .. }
                 | ControlRequest::Loss { .. }
                 | ControlRequest::Moves { .. }
-                | ControlRequest::Topic { .. }
                 | ControlRequest::TransferLeader { .. }
                 | ControlRequest::Connection { .. } => &calls,
             };
@@ -82,7 +81,6 @@ fn refuse(request: ControlRequest) {
         ControlRequest::Plan { answer, .. } => send(answer, Err(busy())),
         ControlRequest::Loss { answer, .. } => send(answer, Err(busy())),
         ControlRequest::Moves { answer } => send(answer, Err(busy())),
-        ControlRequest::Topic { answer, .. } => send(answer, Err(busy())),
         ControlRequest::HandOver { answer } => send(answer, ()),
         ControlRequest::TransferLeader { answer, .. } => send(answer, Err(busy())),
         ControlRequest::Connection { .. } => {}
@@ -144,12 +142,6 @@ async fn answer(core: &Rc<Core>, request: ControlRequest) {
         ControlRequest::Moves { answer } => {
             reply(answer, async {
                 core.call_own_moves().await.map_err(|e| e.into_fault())
-            })
-            .await;
-        }
-        ControlRequest::Topic { name, answer } => {
-            reply(answer, async {
-                core.call_own_topic(&name).await.map_err(|e| e.into_fault())
             })
             .await;
         }

@@ -127,6 +127,7 @@ impl Core {
             disk_free_bytes: told.map(|told| told.disk_free_bytes),
             disk_used_bytes: told.map(|told| told.disk_used_bytes),
             undispatched: told.map(|told| told.drain.undispatched),
+            failed_partitions: told.map_or(0, |told| told.failed_partitions),
             held,
             incarnation: member.incarnation.0,
             ..MemberView::default()
@@ -319,7 +320,7 @@ pub(super) fn shown(holds: &[DrainHold]) -> Vec<String> {
 }
 
 /// The name of a partition's topic, or its incarnation when it is gone.
-pub(super) fn topic_name(state: &MetaState, key: PartitionKey) -> String {
+pub(crate) fn topic_name(state: &MetaState, key: PartitionKey) -> String {
     state
         .topics
         .get(&key.topic)

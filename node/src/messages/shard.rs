@@ -8,8 +8,10 @@ use narad_core::ids::{
     CopyId, Epoch, HandoffId, MoveId, NodeId, Nonce, Offset, PartitionIndex, PartitionKey,
     RaftIndex, TopicId, WalId, WalSeq, WallMs,
 };
+use narad_core::leases::Backlog;
 use narad_storage::{Installed, Record, StoredRecord};
 use narad_wire::error::WireFault;
+use narad_wire::view::TopicView;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
@@ -58,6 +60,8 @@ pub struct ReplayRange {
     pub max_records: usize,
     /// Most bytes.
     pub max_bytes: usize,
+    /// Leaves out what is acked or out with a consumer.
+    pub waiting_only: bool,
 }
 
 /// One record on its way to a consumer.
@@ -86,11 +90,22 @@ pub struct ReplayBatch {
     pub skipped: u64,
 }
 
-/// Counters of one open partition.
-#[derive(Clone, Copy, Debug)]
+/// What an owner says of one partition.
+#[derive(Clone, Debug)]
 pub struct PartitionStat {
     /// The partition and epoch.
     pub copy: CopyId,
+    /// Its counters; `None` while it cannot be opened.
+    pub figures: Option<Figures>,
+    /// Why it cannot be opened, written or read; empty when it can.
+    pub failure: String,
+}
+
+/// Counters of one open partition.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Figures {
+    /// Why records are not delivered now.
+    pub backlog: Backlog,
     /// First offset kept.
     pub start: Offset,
     /// High-watermark.
@@ -180,6 +195,10 @@ pub struct ShardSummary {
     pub waiting_for: BTreeMap<NodeId, u64>,
     /// Ended copies still here.
     pub held_copies: u32,
+    /// Every partition that it owned at the start has been opened, or has failed to.
+    pub started: bool,
+    /// Owned partitions that cannot be opened, written or read, and why.
+    pub failures: Vec<(PartitionKey, String)>,
     /// Owned partitions and their bytes.
     pub partition_bytes: Vec<(PartitionKey, u64)>,
 }
@@ -246,10 +265,17 @@ pub enum ShardRequest {
         /// The batch.
         answer: Answer<Result<ReplayBatch, WireFault>>,
     },
-    /// Counters of this shard's open partitions of a topic.
+    /// Topics with the figures of every owner that answers.
+    Describe {
+        /// The topic, or all.
+        topic: Option<TopicId>,
+        /// By name.
+        answer: Answer<Vec<TopicView>>,
+    },
+    /// What this shard says of its partitions.
     Stats {
-        /// The topic.
-        topic: TopicId,
+        /// The topic, or all.
+        topic: Option<TopicId>,
         /// Counters.
         answer: Answer<Vec<PartitionStat>>,
     },

@@ -130,7 +130,7 @@ impl Metrics {
         );
         r.register(
             "failed_partitions",
-            "Partitions whose log stopped after a failed write or sync",
+            "Owned partitions that cannot be opened, written or read",
             self.failed_partitions.clone(),
         );
         r.register(

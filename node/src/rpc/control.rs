@@ -243,6 +243,7 @@ fn read_beat(params: &peer::HeartbeatParams) -> Result<Beat, WireFault> {
         applied: RaftIndex(beat.get_applied()),
         undispatched: beat.get_undispatched(),
         held_copies: beat.get_held_copies(),
+        failed_partitions: beat.get_failed_partitions(),
         disk_free_bytes: beat.get_disk_free_bytes(),
         disk_used_bytes: beat.get_disk_used_bytes(),
         partition_bytes,

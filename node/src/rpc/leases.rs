@@ -110,7 +110,16 @@ pub(crate) async fn nack(
         let delay_ms = bounded("delayMs", params.get_delay_ms(), 0)?;
         Asked {
             topic: text(params.get_topic())?,
-            settle: Settle::Nack { delay_ms },
+            settle: match (params.get_unread(), delay_ms) {
+                (false, _) => Settle::Nack { delay_ms },
+                (true, 0) => Settle::Undeliver,
+                (true, _) => {
+                    return Err(faults::invalid(
+                        "unread records take no delay",
+                        "set delayMs to 0",
+                    ));
+                }
+            },
             leases: read_leases(params.get_leases().map_err(malformed)?)?,
             local_only: params.get_local_only(),
         }
@@ -275,6 +284,7 @@ pub(crate) async fn replay(
             from: Offset(params.get_from()),
             from_time: WallMs(params.get_from_time_ms()),
             to: Offset(params.get_to()),
+            waiting_only: params.get_waiting_only(),
             max_records: (params.get_max_records() as usize).clamp(1, BATCH_MAX_RECORDS),
             max_bytes: (params.get_max_bytes() as usize).clamp(1, READ_MAX_BYTES),
         };

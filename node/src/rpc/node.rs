@@ -138,14 +138,16 @@ impl node::Server for NodeServer {
 
     async fn list_topics(
         self: Rc<Self>,
-        _: node::ListTopicsParams,
+        params: node::ListTopicsParams,
         mut results: node::ListTopicsResults,
     ) -> Result<(), capnp::Error> {
-        let all = topics::list(&self.shard.ctx);
-        let mut list = results.get().init_topics(list_len(all.len()));
-        for (index, topic) in (0u32..).zip(&all) {
-            write_topic(list.reborrow().get(index), topic);
-        }
+        let outcome = topics::list(&self, params.get()?.get_figures()).await;
+        answer!(results, outcome, |all| {
+            let mut list = results.get().init_topics(list_len(all.len()));
+            for (index, topic) in (0u32..).zip(&all) {
+                write_topic(list.reborrow().get(index), topic);
+            }
+        });
         Ok(())
     }
 

@@ -3,20 +3,21 @@
 //! What this file keeps true: every body and batch is bounded before it is copied. What the control core
 //! answers is in [`super::control`].
 
-use crate::messages::{Sender, ShardRequest};
+use crate::messages::{PartitionStat, Sender, ShardRequest};
 use crate::metrics::Call;
 use crate::rpc::control::{ControlCalls, bounded, control_methods};
 use crate::rpc::gate::Gate;
 use crate::rpc::reply::{answer, malformed, stopping};
-use crate::rpc::{copies, moves, topics};
+use crate::rpc::{copies, moves};
+use crate::shard::describe::local_stats;
 use crate::shard::limits::RECORD_COST_BYTES;
 use crate::shard::partition::record_bytes;
 use crate::shard::shard::Shard;
 use crate::shard::{faults, peers, task};
 use narad_core::ids::{CopyId, Epoch, Offset, PartitionKey, WalId, WalSeq};
-use narad_schema::peer_capnp::peer;
+use narad_schema::peer_capnp::{partition_stat, peer};
 use narad_storage::Record;
-use narad_wire::convert::{list_len, read_partition_key};
+use narad_wire::convert::{list_len, read_partition_key, write_backlog};
 use narad_wire::error::WireFault;
 use narad_wire::limits::{BATCH_MAX_BYTES, BATCH_MAX_RECORDS};
 use std::rc::Rc;
@@ -241,17 +242,33 @@ impl peer::Server for PeerServer {
         mut results: peer::LocalPartitionsResults,
     ) -> Result<(), capnp::Error> {
         let topic = narad_core::ids::TopicId(params.get()?.get_topic());
-        let stats = topics::local_stats(&self.shard.ctx, topic).await;
-        let mut list = results.get().init_partitions(list_len(stats.len()));
-        for (index, stat) in (0u32..).zip(&stats) {
-            let mut one = list.reborrow().get(index);
-            one.set_index(stat.copy.key.partition.0);
-            one.set_epoch(stat.copy.epoch.0);
-            one.set_start(stat.start.0);
-            one.set_hwm(stat.hwm.0);
-            one.set_frontier(stat.frontier.0);
-            one.set_bytes(stat.bytes);
-        }
+        let stats = local_stats(&self.shard.ctx, (topic.0 != 0).then_some(topic)).await;
+        let (open, unopened): (Vec<_>, Vec<_>) =
+            stats.into_iter().partition(|stat| stat.figures.is_some());
+        write_stats(results.get().init_partitions(list_len(open.len())), &open);
+        write_stats(
+            results.get().init_unopened(list_len(unopened.len())),
+            &unopened,
+        );
         Ok(())
+    }
+}
+
+fn write_stats(
+    mut list: capnp::struct_list::Builder<'_, partition_stat::Owned>,
+    stats: &[PartitionStat],
+) {
+    for (index, stat) in (0u32..).zip(stats) {
+        let mut one = list.reborrow().get(index);
+        let figures = stat.figures.unwrap_or_default();
+        one.set_topic(stat.copy.key.topic.0);
+        one.set_index(stat.copy.key.partition.0);
+        one.set_epoch(stat.copy.epoch.0);
+        one.set_start(figures.start.0);
+        one.set_hwm(figures.hwm.0);
+        one.set_frontier(figures.frontier.0);
+        one.set_bytes(figures.bytes);
+        one.set_failure(&stat.failure);
+        write_backlog(one.init_backlog(), &figures.backlog);
     }
 }

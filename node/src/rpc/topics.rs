@@ -1,73 +1,25 @@
 //! Topics: create, list, describe, locate, delete.
 //!
 //! What this file keeps true: what is listed is the metadata applied on this node, behind a barrier
-//! where things are given up for not being listed; figures of partitions are asked from their owners with a short deadline, and marked as unknown where the
-//! owner did not answer.
+//! where things are given up for not being listed.
 
 use crate::context::NodeContext;
-use crate::messages::{PartitionStat, ShardRequest};
 use crate::rpc::node::NodeServer;
 use crate::rpc::refusal::done;
 use crate::rpc::reply::{malformed, text, unproposed};
-use crate::shard::limits::{PEER_STATS_MS, SETTINGS_MAX};
+use crate::shard::describe::{by_name, view};
+use crate::shard::faults;
+use crate::shard::limits::SETTINGS_MAX;
 use crate::shard::lookup::{lookup, topic_name};
-use crate::shard::shard::Shard;
-use crate::shard::{faults, peers};
-use futures::future::join_all;
-use narad_core::ids::{ClusterId, NodeId, RecoveryId, TopicId};
+use narad_core::ids::{ClusterId, NodeId, RecoveryId};
 use narad_core::meta::{
-    Assignment, Command, Member, MemberStatus, MetaState, Refusal, Reply, Setting, Topic,
-    TopicSettings,
+    Command, Member, MemberStatus, MetaState, Refusal, Reply, Setting, TopicSettings,
 };
 use narad_schema::client_capnp::node;
-use narad_wire::convert::{
-    read_settings_view, setting_from_wire, settings_from_view, settings_to_view,
-};
+use narad_wire::convert::{read_settings_view, setting_from_wire, settings_from_view};
 use narad_wire::error::{ErrorCode, WireFault};
-use narad_wire::view::{FarewellView, LocationView, MemberView, PartitionView, TopicView};
-use std::collections::{BTreeSet, HashMap};
-use std::rc::Rc;
-use std::time::Duration;
-
-/// A topic as clients see it, with what is known of its partitions.
-fn view(topic: &Topic, stats: &HashMap<u32, PartitionStat>) -> TopicView {
-    TopicView {
-        id: topic.id.0,
-        name: topic.name.0.clone(),
-        parent: topic
-            .parent
-            .as_ref()
-            .map_or_else(String::new, |parent| parent.0.clone()),
-        settings: settings_to_view(&topic.settings),
-        partitions: (0u32..)
-            .zip(&topic.partitions)
-            .map(|(index, assignment)| partition_view(index, assignment, stats.get(&index)))
-            .collect(),
-    }
-}
-
-fn partition_view(
-    index: u32,
-    assignment: &Assignment,
-    stat: Option<&PartitionStat>,
-) -> PartitionView {
-    // A figure of another epoch says nothing about this one.
-    let stat = stat.filter(|stat| stat.copy.epoch == assignment.epoch);
-    let target = assignment.target.as_ref();
-    PartitionView {
-        index,
-        owner: assignment.owner.0.clone(),
-        epoch: assignment.epoch.0,
-        target: target.map_or_else(String::new, |t| t.node.0.clone()),
-        move_id: target.map_or(0, |t| t.move_id.0),
-        handoff_id: target.and_then(|t| t.handoff).map_or(0, |id| id.0),
-        start: stat.map_or(0, |s| s.start.0),
-        hwm: stat.map_or(0, |s| s.hwm.0),
-        frontier: stat.map_or(0, |s| s.frontier.0),
-        bytes: stat.map_or(0, |s| s.bytes),
-        known: stat.is_some(),
-    }
-}
+use narad_wire::view::{FarewellView, LocationView, MemberView, TopicView};
+use std::collections::BTreeSet;
 
 /// A member from the metadata alone.
 fn member_view(state: &MetaState, member: &Member) -> MemberView {
@@ -93,19 +45,18 @@ fn member_view(state: &MetaState, member: &Member) -> MemberView {
     }
 }
 
-/// All topics, without figures, as applied here: before a start has caught up, that may be fewer than
+/// All topics as applied here: before a start has caught up, that may be fewer than
 /// there are. Nothing may be given up because it is not among them; see [`farewell`].
-pub(crate) fn list(ctx: &NodeContext) -> Vec<TopicView> {
-    all(&ctx.state())
+pub(crate) async fn list(server: &NodeServer, figures: bool) -> Result<Vec<TopicView>, WireFault> {
+    if !figures {
+        return Ok(all(&server.shard.ctx.state()));
+    }
+    let _permit = server.gate.enter().await?;
+    Ok(server.shard.describe(None).await)
 }
 
 fn all(state: &MetaState) -> Vec<TopicView> {
-    let none = HashMap::new();
-    state
-        .names
-        .values()
-        .filter_map(|id| state.topics.get(id).map(|topic| view(topic, &none)))
-        .collect()
+    by_name(state).map(|topic| view(topic)).collect()
 }
 
 /// Whether a node was removed, and all topics, both behind a barrier: whoever asks throws away what
@@ -163,7 +114,7 @@ pub(crate) async fn create(
         .topics
         .get(&state.topic_id_at(index))
         .ok_or_else(|| faults::internal("create", "the topic was deleted at once"))?;
-    Ok(view(topic, &HashMap::new()))
+    Ok(view(topic))
 }
 
 fn read_create(params: &node::CreateTopicParams) -> Result<Command, WireFault> {
@@ -202,7 +153,7 @@ pub(crate) async fn alter(
     let state = ctx.state();
     let topic = state.topics.get(&topic);
     let topic = topic.ok_or_else(|| faults::unknown_topic(&name))?;
-    Ok(view(topic, &HashMap::new()))
+    Ok(view(topic))
 }
 
 fn read_alter(
@@ -250,8 +201,8 @@ pub(crate) async fn delete(server: &NodeServer, name: &str) -> Result<(), WireFa
 pub(crate) async fn describe(server: &NodeServer, name: &str) -> Result<TopicView, WireFault> {
     let _permit = server.gate.enter().await?;
     let topic = lookup(&server.shard.ctx, name).await?;
-    let stats = stats(&server.shard, &topic).await;
-    Ok(view(&topic, &stats))
+    let described = server.shard.describe(Some(topic.id)).await.pop();
+    described.ok_or_else(|| faults::unknown_topic(name))
 }
 
 /// Where a topic's partitions are.
@@ -264,70 +215,11 @@ pub(crate) async fn locate(ctx: &NodeContext, name: &str) -> Result<LocationView
         .flat_map(|a| std::iter::once(&a.owner).chain(a.target.iter().map(|t| &t.node)))
         .collect();
     Ok(LocationView {
-        topic: view(&topic, &HashMap::new()),
+        topic: view(&topic),
         nodes: ids
             .into_iter()
             .filter_map(|id| state.members.get(id))
             .map(|member| member_view(&state, member))
             .collect(),
     })
-}
-
-async fn stats(shard: &Rc<Shard>, topic: &Topic) -> HashMap<u32, PartitionStat> {
-    let state = shard.ctx.state();
-    let owners: BTreeSet<&NodeId> = topic.partitions.iter().map(|a| &a.owner).collect();
-    let asked = owners.into_iter().map(|owner| {
-        let member = state.members.get(owner).cloned();
-        async move {
-            if *owner == shard.ctx.id {
-                return local_stats(&shard.ctx, topic.id).await;
-            }
-            let Some(member) = member.filter(|m| m.status == MemberStatus::Alive) else {
-                return Vec::new();
-            };
-            let deadline = Duration::from_millis(PEER_STATS_MS);
-            peers::local_partitions(&shard.pool, &member, topic.id, deadline)
-                .await
-                .unwrap_or_default()
-        }
-    });
-    let mut stats: HashMap<u32, PartitionStat> = join_all(asked)
-        .await
-        .into_iter()
-        .flatten()
-        .map(|stat| (stat.copy.key.partition.0, stat))
-        .collect();
-    // A partition that was never appended to has no log, and that is known.
-    for (index, assignment) in (0u32..).zip(&topic.partitions) {
-        if !narad_core::copies::has_log(assignment) {
-            stats.entry(index).or_insert_with(|| PartitionStat {
-                copy: narad_core::ids::CopyId {
-                    key: narad_core::ids::PartitionKey {
-                        topic: topic.id,
-                        partition: narad_core::ids::PartitionIndex(index),
-                    },
-                    epoch: assignment.epoch,
-                },
-                start: narad_core::ids::Offset(0),
-                hwm: narad_core::ids::Offset(0),
-                frontier: narad_core::ids::Offset(0),
-                bytes: 0,
-            });
-        }
-    }
-    stats
-}
-
-/// The figures of this node's open partitions of a topic.
-pub(crate) async fn local_stats(ctx: &NodeContext, topic: TopicId) -> Vec<PartitionStat> {
-    let asked = ctx
-        .shards
-        .iter()
-        .map(|shard| shard.ask(|answer| ShardRequest::Stats { topic, answer }));
-    join_all(asked)
-        .await
-        .into_iter()
-        .filter_map(Result::ok)
-        .flatten()
-        .collect()
 }

@@ -314,7 +314,8 @@ fn announce_ready(ctx: Arc<NodeContext>) {
         .name("ready".into())
         .spawn(move || {
             while !*ctx.stop.borrow() {
-                if crate::admin::ready::check(&ctx).is_ok() {
+                // A failed partition does not keep `systemctl start` waiting: the others are served.
+                if crate::admin::ready::started(&ctx).is_ok() {
                     tracing::info!(node = %ctx.id, listen = %ctx.config.addr, "ready");
                     notify::tell(notify::State::Ready, "serving");
                     return;

@@ -94,11 +94,17 @@ impl Partition {
     /// The frontier follows what was acked or skipped.
     pub(crate) fn frontier_moved(&self) {
         let frontier = self.leases.borrow().frontier();
-        if frontier > self.log.frontier() {
+        let ahead = self.leases.borrow().acked_ahead();
+        if self.acked_ahead.replace(ahead) != ahead || frontier > self.log.frontier() {
             self.log.set_frontier(frontier);
             self.unwritten.moved();
             self.wakes.flush.notify_one();
         }
+    }
+
+    /// Tells the log the acked ranges: before they are written or captured, since each ack would pay for all of them.
+    pub(crate) fn tell_acked(&self) {
+        self.log.set_acked(self.leases.borrow().acked_ranges());
     }
 
     /// Passes over records that cannot be read.

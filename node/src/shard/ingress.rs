@@ -72,6 +72,8 @@ impl Shard {
             .count();
         ShardSummary {
             applied: state.applied,
+            started: self.has_started(),
+            failures: self.failures(),
             undispatched: self.dispatchers.pending_records() + self.entering.get(),
             waiting_for: self.dispatchers.waiting_for_dead(),
             held_copies: u32::try_from(held).unwrap_or(u32::MAX),

@@ -8,10 +8,12 @@
 mod dead_letter;
 mod deliver;
 mod delivery;
+pub(crate) mod describe;
 pub(crate) mod direct;
 mod dispatcher;
 mod executor;
 pub(crate) mod faults;
+mod health;
 mod incoming;
 mod ingress;
 pub(crate) mod limits;

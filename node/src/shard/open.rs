@@ -154,7 +154,8 @@ impl Shard {
         if exists {
             self.clear_install_mark(&log);
         }
-        let leases = LeaseTable::new(log.frontier(), Self::first_nonce());
+        let leases = LeaseTable::new(log.frontier(), Self::first_nonce()).with_acked(&log.acked());
+        log.set_frontier(leases.frontier());
         Ok(Rc::new(Partition::new(
             self.ctx.clone(),
             log,
@@ -291,6 +292,7 @@ impl Shard {
         self.ctx.metrics.open_partitions.dec();
         partition.retire();
         partition.settle().await;
+        partition.tell_acked();
         if let Err(error) = partition.log.clone().close().await {
             tracing::warn!(%copy, %error, "the log did not close cleanly; it is recovered when it is opened again");
         }

@@ -7,7 +7,7 @@
 
 use crate::clock::{mono_ms, wall_ms};
 use crate::context::NodeContext;
-use crate::messages::{PartitionStat, ReplayBatch, ReplayRange, Unappended};
+use crate::messages::{Figures, ReplayBatch, ReplayRange, Unappended};
 use crate::shard::faults;
 use crate::shard::rate::RateMeter;
 use crate::shard::reconcile::Due;
@@ -16,7 +16,7 @@ use crate::shard::unread::Unread;
 use crate::shard::unwritten::Unwritten;
 use narad_core::dispatch::is_new;
 use narad_core::ids::{CopyId, Offset, Origin, PartitionKey, RaftIndex, WalId, WalSeq, WallMs};
-use narad_core::leases::LeaseTable;
+use narad_core::leases::{LeaseTable, Run};
 use narad_core::moves::{AckRefusal, AppendRefusal, SourceInput, SourcePartition, StopReason};
 use narad_storage::{Age, AppendError, Appended, Batch, Log, Record};
 use narad_wire::error::WireFault;
@@ -54,6 +54,8 @@ pub(crate) struct Partition {
     pub(crate) wakes: Wakes,
     /// A frontier that acks have moved.
     pub(crate) unwritten: Unwritten,
+    /// Records acked above the frontier when a write was last asked for.
+    pub(super) acked_ahead: Cell<u64>,
     /// Raft knows that this epoch's log was opened; before that nothing is acknowledged.
     pub(crate) marked: Cell<bool>,
     /// Set once, when this copy is not served any more.
@@ -119,6 +121,7 @@ impl Partition {
             log,
             opened: Instant::now(),
             source: RefCell::new(source),
+            acked_ahead: Cell::new(leases.acked_ahead()),
             leases: RefCell::new(leases),
             delivery: Mutex::new(()),
             sessions: RefCell::default(),
@@ -301,7 +304,14 @@ impl Partition {
             from = from.max(found.map_err(|error| faults::read_failed(self.key(), &error))?);
         }
         let hwm = self.log.hwm();
-        let upper = range.to.min(hwm);
+        let mut upper = range.to.min(hwm);
+        if range.waiting_only {
+            let waiting = self
+                .leases
+                .borrow()
+                .first_waiting(Run { from, to: upper }, mono_ms());
+            (from, upper) = (waiting.from, waiting.to);
+        }
         let mut batch = ReplayBatch {
             next: from,
             start: self.log.start(),
@@ -335,9 +345,9 @@ impl Partition {
     }
 
     /// Counters.
-    pub(crate) fn stat(&self) -> PartitionStat {
-        PartitionStat {
-            copy: self.copy,
+    pub(crate) fn figures(&self) -> Figures {
+        Figures {
+            backlog: self.leases.borrow().backlog(mono_ms(), self.log.hwm()),
             start: self.log.start(),
             hwm: self.log.hwm(),
             frontier: self.log.frontier(),

@@ -3,7 +3,9 @@
 //! What this file keeps true: every call has a deadline; a connection that is seen broken is
 //! dropped from the pool; an answer that was lost is reported as unknown, never as a refusal.
 
-use crate::messages::{Delivered, LeaseRef, PartitionStat, ReplayBatch, ReplayRange, Settle};
+use crate::messages::{
+    Delivered, Figures, LeaseRef, PartitionStat, ReplayBatch, ReplayRange, Settle,
+};
 use crate::shard::produce::Placed;
 use narad_core::ids::{
     CopyId, Epoch, Nonce, Offset, PartitionIndex, PartitionKey, TopicId, WalId, WalSeq,
@@ -14,7 +16,8 @@ use narad_schema::peer_capnp::peer;
 use narad_storage::{Record, RecordRef as StoredRef};
 use narad_wire::client::MovesView;
 use narad_wire::convert::{
-    RecordRef, check, list_len, read_fault, record_ref, write_partition_key, write_record,
+    RecordRef, check, list_len, read_backlog, read_fault, record_ref, text, write_partition_key,
+    write_record,
 };
 use narad_wire::error::{WireError, WireFault};
 use narad_wire::pool::PeerPool;
@@ -182,31 +185,52 @@ pub(crate) fn as_wire(record: StoredRef<'_>) -> RecordRef<'_> {
     }
 }
 
-/// Figures of a node's open partitions of a topic.
+fn read_stat(
+    stat: narad_schema::peer_capnp::partition_stat::Reader<'_>,
+    asked: Option<TopicId>,
+    open: bool,
+) -> Result<PartitionStat, WireError> {
+    let key = PartitionKey {
+        topic: asked.unwrap_or(TopicId(stat.get_topic())),
+        partition: PartitionIndex(stat.get_index()),
+    };
+    let figures = Figures {
+        start: Offset(stat.get_start()),
+        hwm: Offset(stat.get_hwm()),
+        frontier: Offset(stat.get_frontier()),
+        bytes: stat.get_bytes(),
+        backlog: read_backlog(stat.get_backlog()?),
+    };
+    Ok(PartitionStat {
+        copy: CopyId {
+            key,
+            epoch: Epoch(stat.get_epoch()),
+        },
+        figures: open.then_some(figures),
+        failure: text(stat.get_failure()?)?,
+    })
+}
+
+/// What a node says of its partitions of a topic, or of all.
 pub(crate) async fn local_partitions(
     pool: &PeerPool,
     member: &Member,
-    topic: TopicId,
+    topic: Option<TopicId>,
     deadline: Duration,
 ) -> Result<Vec<PartitionStat>, WireError> {
     let mut request = peer_of(pool, member).await?.local_partitions_request();
-    request.get().set_topic(topic.0);
+    request.get().set_topic(topic.map_or(0, |topic| topic.0));
     let result = call(deadline, request.send(), |answer| {
         check(answer.has_error(), answer.get_error())?;
-        let stats = answer.get_partitions()?.iter().map(|stat| PartitionStat {
-            copy: CopyId {
-                key: PartitionKey {
-                    topic,
-                    partition: PartitionIndex(stat.get_index()),
-                },
-                epoch: Epoch(stat.get_epoch()),
-            },
-            start: Offset(stat.get_start()),
-            hwm: Offset(stat.get_hwm()),
-            frontier: Offset(stat.get_frontier()),
-            bytes: stat.get_bytes(),
-        });
-        Ok(stats.collect())
+        let open = answer
+            .get_partitions()?
+            .iter()
+            .map(|stat| read_stat(stat, topic, true));
+        let unopened = answer
+            .get_unopened()?
+            .iter()
+            .map(|stat| read_stat(stat, topic, false));
+        open.chain(unopened).collect()
     })
     .await;
     note(pool, member, result)
@@ -347,6 +371,7 @@ pub(crate) async fn settle(
             params.set_topic(topic);
             params.set_local_only(true);
             params.set_delay_ms(narrow(delay_ms));
+            params.set_unread(matches!(settle, Settle::Undeliver));
             write_leases(params.init_leases(count), leases);
             call(deadline, request.send(), |answer| {
                 check(answer.has_error(), answer.get_error())?;
@@ -387,6 +412,7 @@ pub(crate) async fn replay(
         params.set_from(range.from.0);
         params.set_from_time_ms(range.from_time.0);
         params.set_to(range.to.0);
+        params.set_waiting_only(range.waiting_only);
         params.set_max_records(u32::try_from(range.max_records).unwrap_or(u32::MAX));
         params.set_max_bytes(u32::try_from(range.max_bytes).unwrap_or(u32::MAX));
         params.set_local_only(true);

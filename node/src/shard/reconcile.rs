@@ -116,13 +116,9 @@ fn look_at(shard: &Rc<Shard>, state: &MetaState, key: PartitionKey) {
 /// All partitions.
 fn pass(shard: &Rc<Shard>) {
     // Before the lease or anything else is looked at: the machines learn what is applied.
-    let mut stopped = 0;
     for partition in shard.open_partitions() {
         partition.follow();
-        stopped += i64::from(partition.log.failed().is_some());
     }
-    let told = shard.stopped_logs.replace(stopped);
-    shard.ctx.metrics.failed_partitions.inc_by(stopped - told);
     for partition in shard.open_partitions() {
         shard.retire_if_stopped(&partition);
     }

@@ -127,10 +127,7 @@ impl Shard {
                     .is_some_and(|open| open.copy == copy && open.may_consume());
                 let _ = answer.send(serves);
             }
-            ShardRequest::Stats { topic, answer } => {
-                let stats = self.open_of_topic(topic);
-                let _ = answer.send(stats.iter().map(|open| open.stat()).collect());
-            }
+            ShardRequest::Stats { topic, answer } => drop(answer.send(self.stats(topic))),
             ShardRequest::Summary { answer } => drop(answer.send(self.summary())),
             ShardRequest::Installed { copy, installed } => {
                 let mut known = self.installed.borrow_mut();
@@ -200,6 +197,9 @@ impl Shard {
                 let result = self.replay(key, range).await;
                 let _ = answer.send(result);
             }
+            ShardRequest::Describe { topic, answer } => {
+                drop(answer.send(self.describe(topic).await))
+            }
             other => self.in_time_for_move(other).await,
         }
     }
@@ -245,6 +245,7 @@ impl Shard {
             | ShardRequest::RenewFreeze { .. }
             | ShardRequest::CloseCopy { .. }
             | ShardRequest::Serves { .. }
+            | ShardRequest::Describe { .. }
             | ShardRequest::Stats { .. }
             | ShardRequest::Summary { .. }
             | ShardRequest::Installed { .. } => unreachable!("answered at once"),

@@ -261,6 +261,7 @@ impl Shard {
             let entries: Vec<WalEntry> = batch
                 .records
                 .iter()
+                .filter(|(offset, _)| !log.is_acked_ahead(*offset))
                 .map(|(_, record)| WalEntry {
                     topic: copy.key.topic,
                     partition: copy.key.partition,

@@ -181,6 +181,7 @@ impl Partition {
     }
 
     fn session_view(&self, move_id: MoveId) -> Result<SessionView, WireFault> {
+        self.tell_acked();
         let manifest = self.log.manifest();
         let bulk_token = self.publish(move_id, &manifest)?;
         Ok(SessionView {
@@ -221,6 +222,7 @@ impl Partition {
             }
             return;
         }
+        self.tell_acked();
         let manifest = self.log.manifest();
         let (move_id, settle_us) = {
             let sessions = self.sessions.borrow();

@@ -97,8 +97,8 @@ pub(crate) struct Shard {
     pub(crate) damaged: RefCell<HashSet<CopyId>>,
     /// Copies that the metadata does not account for, told once.
     pub(crate) strays: RefCell<HashSet<CopyId>>,
-    /// Logs of this shard that have stopped, as told to the metrics.
-    pub(crate) stopped_logs: Cell<i64>,
+    /// Every owned log has been tried since the start.
+    pub(super) started: Cell<bool>,
     /// Where records without a key go now, by topic.
     pub(crate) sticky: RefCell<HashMap<TopicId, Sticky>>,
     /// Background work on copies that runs now or waits out its pause.
@@ -140,7 +140,7 @@ impl Shard {
             salvage_at: RefCell::default(),
             damaged: RefCell::default(),
             strays: RefCell::default(),
-            stopped_logs: Cell::new(0),
+            started: Cell::new(false),
             sticky: RefCell::default(),
             busy: RefCell::default(),
             opens: Semaphore::new(OPENS_AT_ONCE),
@@ -211,6 +211,17 @@ impl Shard {
             .collect();
         open.sort_by_key(|partition| partition.key());
         open
+    }
+
+    /// The slots of a topic, or all.
+    pub(super) fn slots_of(&self, topic: Option<TopicId>) -> Vec<Rc<Slot>> {
+        let wanted = |slot: &&Rc<Slot>| topic.is_none_or(|topic| slot.key.topic == topic);
+        self.slots
+            .borrow()
+            .values()
+            .filter(wanted)
+            .cloned()
+            .collect()
     }
 
     /// All open partitions.

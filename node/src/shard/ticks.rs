@@ -29,7 +29,7 @@ pub(crate) async fn flush_frontiers(shard: Rc<Shard>) {
             .for_each_concurrent(FLUSHES_AT_ONCE, |partition| {
                 let flush = shard.flush.clone();
                 async move {
-                    let writing = partition.unwritten.begin();
+                    let writing = partition.unwritten.begin(); partition.tell_acked();
                     match partition.log.persist_meta().await {
                         Ok(()) => writing.durable(),
                         // Whoever closes one writes it, if the disk takes it.

@@ -45,6 +45,14 @@ impl Unread {
         new
     }
 
+    /// The latest cause, while reads are being refused.
+    pub(crate) fn cause(&self, now: MonoMs) -> Option<String> {
+        self.places
+            .values()
+            .any(|place| place.lasts(now))
+            .then(|| self.cause.clone())
+    }
+
     /// Whether it has been waited long enough for what a read at `at` is refused.
     pub(crate) fn is_lost(&self, now: MonoMs, at: Offset) -> bool {
         let place = self.places.get(&at);

@@ -58,6 +58,26 @@ async def expect(code: str, what: str):
         raise Wrong(f"{what}: expected {code}, but it was done")
 
 
+async def wrong_types(client: narad.Client, topic: str) -> None:
+    repeated = sum(client.repeated.values())
+    mistakes = {
+        "text as a value": lambda: client.produce(topic, [Record("abcd")]),
+        "text as a key": lambda: client.produce(topic, [Record(b"x", key="abcd")]),
+        "a fraction as a time": lambda: client.produce(topic, [Record(b"x", time_ms=time.time())]),
+        "bytes as a record": lambda: client.produce(topic, [b"x"]),
+        "a number as a topic": lambda: client.consume(7),
+        "text as a number": lambda: client.consume(topic, max_records="ten"),
+        "text as a setting": lambda: client.alter_topic(topic, retentionMs="7d"),
+        "a record as a delivery": lambda: client.ack(topic, [Record(b"x")]),
+        "text as a list of servers": lambda: narad.Client("127.0.0.1:1"),
+    }
+    for what, mistake in mistakes.items():
+        with contextlib.suppress(TypeError):
+            await mistake()
+            raise Wrong(f"{what} is no TypeError")
+    check(sum(client.repeated.values()) == repeated, "a call with a wrong type was sent again")
+
+
 async def errors(client: narad.Client, topic: str) -> None:
     one = [Record(b"x")]
     async with expect("unknownTopic", "produce to a topic that is not there"):
@@ -380,6 +400,7 @@ async def run(servers: list[str], count: int) -> None:
             altered = (await client.alter_topic(name, visibilityMs=10_000)).settings
             check(altered.visibilityMs == 10_000, "a setting was not changed")
             check(altered.retentionMs == DAY_MS, "a setting was changed that was not named")
+            await wrong_types(client, name)
             await errors(client, name)
             await leases(client, name)
             await busy(client, name)

@@ -24,7 +24,7 @@ import os
 import time
 from dataclasses import dataclass
 from pathlib import Path
-from typing import AsyncIterator, Callable, Optional, Sequence
+from typing import AsyncIterator, Awaitable, Callable, Optional, Sequence
 
 import capnp
 
@@ -96,6 +96,12 @@ class Record:
     key: Optional[bytes] = None  # records of one key go to one partition; None is not the empty key
     time_ms: int = 0  # since 1970; 0: the node's clock decides
 
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "value", _bytes("value", self.value))
+        if self.key is not None:
+            object.__setattr__(self, "key", _bytes("key", self.key))
+        _expect(int, time_ms=self.time_ms)
+
 
 @dataclass(frozen=True)
 class Placed:
@@ -129,7 +135,11 @@ class Client:
     """Talks to one of `servers` ("host:port"). Any number of calls may run at the same time."""
 
     def __init__(self, servers: Sequence[str], call_s: float = 10.0, give_up_s: float = 60.0):
+        if isinstance(servers, (str, bytes)):
+            raise TypeError('servers must be a list, as in ["127.0.0.1:7420"]')
         self._servers = list(servers)
+        for server in self._servers:
+            _expect(str, server=server)
         self._call_s = call_s  # one attempt, on top of what a long poll waits
         self._give_up_s = give_up_s  # all attempts together
         self._next = 0
@@ -163,6 +173,7 @@ class Client:
                 return Placed(result.committed.partition, result.committed.offset)
             return Placed() if result.which == "accepted" else NaradError.read(result.error)
 
+        _expect(int, partition=partition)
         results = await self._each(
             [_to_capnp(record) for record in records],
             lambda node, batch: node.produce(topic=topic, records=batch, partition=partition),
@@ -303,6 +314,9 @@ class Client:
     # ---- underneath
 
     async def _settle(self, deliveries, send) -> list[tuple[Delivery, NaradError]]:
+        deliveries = list(deliveries)
+        if not all(hasattr(one, "lease") for one in deliveries):
+            raise TypeError("deliveries must be what consume has returned")
         leases = [
             {"partition": one.lease.partition, "offset": one.lease.offset, "nonce": one.lease.nonce}
             for one in deliveries
@@ -352,7 +366,7 @@ class Client:
             node = None
             try:
                 node = await self.connected()
-                answer = await asyncio.wait_for(send(node), self._call_s + wait_s)
+                answer = await asyncio.wait_for(_request(send, node), self._call_s + wait_s)
                 if not (hasattr(answer, "error") and answer._has("error")):
                     return answer
                 error = NaradError.read(answer.error)
@@ -384,7 +398,34 @@ class Client:
                 self._stream.close()
 
 
+def _bytes(name: str, value: object) -> bytes:
+    """pycapnp would take a `str` for base64, and store what that decodes to."""
+    if not isinstance(value, (bytes, bytearray, memoryview)):
+        raise TypeError(f"{name} must be bytes, not {type(value).__name__}; text needs .encode()")
+    return bytes(value)
+
+
+def _expect(kind: type, **named: object) -> None:
+    for name, value in named.items():
+        if not isinstance(value, kind):
+            raise TypeError(f"{name} must be {kind.__name__}, not {type(value).__name__}")
+
+
+def _request(send: Callable, node: object) -> Awaitable:
+    """Builds and sends a call. An argument that does not fit is no lost answer, and is not tried again."""
+    try:
+        return send(node)
+    except capnp.KjException as cause:
+        if cause.type == "DISCONNECTED":
+            raise
+        raise TypeError(f"an argument does not fit: {cause.description}") from None
+
+
 def _to_capnp(record: Record) -> dict:
+    if not isinstance(record, Record):
+        if not all(hasattr(record, field) for field in ("value", "key", "time_ms")):
+            raise TypeError(f"a record must be a Record, not {type(record).__name__}")
+        record = Record(record.value, record.key, record.time_ms)
     fields = {"value": record.value, "timeMs": record.time_ms}
     if record.key is not None:
         fields["key"] = record.key

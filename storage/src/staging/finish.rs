@@ -10,16 +10,18 @@ use super::saved::Saved;
 use super::segment::StagedSegment;
 use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
+use crate::format::acked::Acked;
 use crate::format::list::{ListEntry, Marks, SegmentList, Totals};
 use crate::format::meta::{Meta, decode_file};
 use crate::format::segment::Owner;
 use crate::layout;
-use crate::limits::{MAX_LIST_BYTES, META_SLOT_BYTES, MIN_BLOCK_BYTES};
+use crate::limits::{ACKED_SLOT_BYTES, MAX_LIST_BYTES, META_SLOT_BYTES, MIN_BLOCK_BYTES};
+use crate::store::acked::{ACKED_FILE, write_acked};
 use crate::store::append::note_mark;
 use crate::store::keep::LIST_FILE;
 use crate::store::meta::{META_FILE, open_meta, write_slot};
 use crate::store::recover::pad;
-use futures::future::{join, join_all};
+use futures::future::{join, join_all, join3};
 use narad_core::copy::{InstallMark, Manifest, SegmentState};
 use narad_core::ids::{CopyId, MoveId, Offset, Origin};
 use std::path::Path;
@@ -56,6 +58,8 @@ impl Staging {
             let file = open_meta(&self.dir).await?;
             disk::write_whole(&file, &[], 2 * META_SLOT_BYTES as u64).await?;
             self.meta_file = Some(file);
+            let file = self.open_acked().await?;
+            disk::write_whole(&file, &[], ACKED_SLOT_BYTES as u64).await?;
         }
         let list = SegmentList {
             owner: Owner::Partition(self.key),
@@ -81,6 +85,15 @@ impl Staging {
         self.dir_dirty = true;
         self.list_file = Some(file.clone());
         Ok(file)
+    }
+
+    async fn open_acked(&mut self) -> Result<Rc<DiskFile>, StorageError> {
+        if let Some(file) = &self.acked_file {
+            return Ok(file.clone());
+        }
+        let file = DiskFile::create_synced(&self.dir.join(ACKED_FILE)).await?;
+        self.dir_dirty = true;
+        Ok(self.acked_file.insert(file).clone())
     }
 
     /// What is staged by now, as the list will name it: of the right size, if not the last word.
@@ -163,15 +176,27 @@ impl Staging {
             install: Some(mark),
         };
         let (list_file, room, bytes) = (self.open_list().await?, self.list_room, list.encode());
+        // Always the first slot: nothing counts before the rename.
+        let acked = Acked {
+            generation: 1,
+            ranges: capture.acked.clone(),
+        };
+        let acked_file = self.open_acked().await?;
+        let acks = async {
+            if acked.ranges.is_empty() {
+                return Ok(());
+            }
+            write_acked(&acked_file, &acked, meta.owner, meta.epoch).await
+        };
         let data = join_all(self.segments.iter_mut().map(StagedSegment::complete));
         let listing = disk::write_whole(&list_file, &bytes, room);
-        let facts = join(listing, write_slot(&file, &meta));
+        let facts = join3(listing, write_slot(&file, &meta), acks);
         // All of it has ended before a failure is told: the same files may be opened again then.
-        let (data, (listed, slot)) = join(data, facts).await;
+        let (data, (listed, slot, acks)) = join(data, facts).await;
         data.into_iter().collect::<Result<(), _>>()?;
         self.list_room = listed?;
-        slot?;
-        self.end_state = Some((bytes, meta));
+        slot.and(acks)?;
+        self.end_state = Some((bytes, meta, acked));
         if std::mem::take(&mut self.dir_dirty) {
             disk::sync_dir(&self.dir).await?;
         }
@@ -316,8 +341,8 @@ impl Staging {
             return Err(StageError::RealCopyExists { copy });
         }
         let segments = self.segments.iter().map(|s| (s.id(), s.len())).collect();
-        let (list, meta) = end_state;
-        Ok(Installed::new(next, segments, list, &meta))
+        let (list, meta, acked) = end_state;
+        Ok(Installed::new(next, segments, list, &meta, &acked))
     }
 }
 
@@ -343,7 +368,9 @@ pub async fn installed_manifest(
     let list = disk::read_small(&dir.join(LIST_FILE), MAX_LIST_BYTES).await?;
     let list = list.and_then(|bytes| SegmentList::decode(&bytes).ok());
     let marks = list.map(|list| list.marks).unwrap_or_default();
+    let acked = disk::read_small(&dir.join(ACKED_FILE), 2 * ACKED_SLOT_BYTES).await?;
     Ok(Some(Manifest {
+        acked: Acked::decode_file(&acked.unwrap_or_default(), meta.owner, meta.epoch).ranges,
         segments: Vec::new(),
         start: meta.start,
         hwm: meta.hwm,
@@ -399,6 +426,7 @@ pub async fn roll_back_install(root: &Path, copy: CopyId, to: MoveId) -> Result<
     }
     disk::rename(&from, &dir).await?;
     disk::remove_file(&dir.join(META_FILE)).await?;
+    disk::remove_file(&dir.join(ACKED_FILE)).await?;
     disk::remove_file(&dir.join(LIST_FILE)).await?;
     disk::sync_dir(&dir).await
 }

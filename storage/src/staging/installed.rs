@@ -3,6 +3,7 @@
 //! What this file keeps true: it says of a directory what a look into it would find, so that opening a
 //! copy right after its install asks nothing of the disk; it is plain data and may cross executors.
 
+use crate::format::acked::Acked;
 use crate::format::meta::Meta;
 use crate::limits::META_SLOT_BYTES;
 use narad_core::copy::SegmentId;
@@ -17,6 +18,7 @@ pub struct Installed {
     pub(crate) segments: Vec<(SegmentId, u64)>,
     pub(crate) list: Vec<u8>,
     pub(crate) meta: Vec<u8>,
+    pub(crate) acked: Vec<u8>,
 }
 
 impl Installed {
@@ -25,6 +27,7 @@ impl Installed {
         mut segments: Vec<(SegmentId, u64)>,
         list: Vec<u8>,
         meta: &Meta,
+        acked: &Acked,
     ) -> Self {
         segments.sort_unstable();
         let mut slots = vec![0; 2 * META_SLOT_BYTES];
@@ -35,6 +38,7 @@ impl Installed {
             segments,
             list,
             meta: slots,
+            acked: acked.encode(meta.owner, meta.epoch),
         }
     }
 

@@ -20,12 +20,14 @@ pub use installed::Installed;
 
 use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
+use crate::format::acked::Acked;
 use crate::format::list::Marks;
 use crate::format::meta::Meta;
 use crate::format::segment::{Owner, SegmentIdent, file_name, parse_file_name};
 use crate::layout;
 use crate::limits::MAX_SEGMENTS;
 use crate::options::Options;
+use crate::store::acked::ACKED_FILE;
 use crate::store::keep::LIST_FILE;
 use crate::store::meta::META_FILE;
 use checkpoint::Checkpoint;
@@ -58,14 +60,15 @@ pub struct Staging {
     checkpoint: Option<Checkpoint>,
     meta_file: Option<Rc<DiskFile>>,
     meta_generation: u64,
+    acked_file: Option<Rc<DiskFile>>,
     list_file: Option<Rc<DiskFile>>,
     /// Bytes that the list's file holds.
     list_room: u64,
     /// The directory into which the copy will be renamed is there.
     prepared: bool,
     finished: Option<CopyId>,
-    /// The list's bytes and the meta slot that were written last.
-    end_state: Option<(Vec<u8>, Meta)>,
+    /// The list's bytes and the slots that were written last.
+    end_state: Option<(Vec<u8>, Meta, Acked)>,
     failed: bool,
     dir_dirty: bool,
 }
@@ -103,6 +106,7 @@ impl Staging {
             checkpoint: None,
             meta_file: None,
             meta_generation: 0,
+            acked_file: None,
             list_file: None,
             list_room: 0,
             prepared: false,
@@ -369,6 +373,7 @@ impl Staging {
             let own = parse_file_name(name).is_some()
                 || name == LIST_FILE
                 || name == META_FILE
+                || name == ACKED_FILE
                 || Path::new(name).extension().is_some_and(|e| e == "tmp");
             if own && !known {
                 disk::remove_file(&self.dir.join(name)).await?;

@@ -44,7 +44,7 @@ impl Store {
         Ok(file)
     }
 
-    /// Makes frontier, start, fence, install mark and the known durable end durable. A failure leaves
+    /// Makes frontier, acked ranges, start, fence, install mark and the known durable end durable. A failure leaves
     /// the old slot intact and may be tried again.
     pub(crate) async fn persist_meta(&self) -> Result<(), StorageError> {
         let Ok(_permit) = self.meta_lock.acquire_permit(1).await else {
@@ -66,12 +66,15 @@ impl Store {
                 install: state.install,
             }
         };
-        let result = write_slot(&file, &meta).await;
-        let mut state = self.state.borrow_mut();
-        match result {
-            Ok(()) => state.meta_generation = meta.generation,
-            Err(_) => state.meta_dirty = true,
+        let acked = self.unsaved_acked();
+        let mut result = write_slot(&file, &meta).await;
+        if result.is_ok() {
+            self.state.borrow_mut().meta_generation = meta.generation;
+            if let Some(slot) = acked {
+                result = self.save_acked(slot).await;
+            }
         }
+        self.state.borrow_mut().meta_dirty |= result.is_err();
         result
     }
 }

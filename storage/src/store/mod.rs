@@ -3,6 +3,7 @@
 //! What this module keeps true: all of it runs on one executor, so state changes between two awaits
 //! are atomic; no borrow of the state is held across an await. What is visible is durable.
 
+pub(crate) mod acked;
 pub(crate) mod ahead;
 pub(crate) mod append;
 mod around;

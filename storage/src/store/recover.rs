@@ -4,19 +4,22 @@
 //! recovered bytes are synced before anyone sees them; a hole below the highest durable end known is
 //! damage and stays where it is, one at or above it is a torn tail and cannot come back.
 
+use super::acked::ACKED_FILE;
 use super::keep::LIST_FILE;
 use super::meta::META_FILE;
 use super::opening::Opening;
 use super::state::{State, Store};
+use crate::access;
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
 use crate::extents;
+use crate::format::acked::Acked;
 use crate::format::list::{Marks, Totals};
 use crate::format::segment::{Owner, SegmentIdent, parse_file_name};
 use crate::layout::DAMAGED;
 use crate::limits::{
-    FORMAT_VERSION, IO_CHUNK_BYTES, IO_DEPTH, MAX_HOLES, MAX_LIST_BYTES, META_SLOT_BYTES,
-    TRIM_BLOCK_BYTES,
+    ACKED_SLOT_BYTES, FORMAT_VERSION, IO_CHUNK_BYTES, IO_DEPTH, MAX_HOLES, MAX_LIST_BYTES,
+    META_SLOT_BYTES, TRIM_BLOCK_BYTES,
 };
 use crate::options::Options;
 use crate::scan::{FrameScanner, ScanError, ScanEvent};
@@ -83,6 +86,7 @@ struct Found {
     strangers: Vec<String>,
     meta: Option<Vec<u8>>,
     list: Option<Vec<u8>>,
+    acked: Option<Vec<u8>>,
 }
 
 impl From<Installed> for Found {
@@ -92,29 +96,42 @@ impl From<Installed> for Found {
             strangers: Vec::new(),
             meta: Some(known.meta),
             list: Some(known.list),
+            acked: Some(known.acked),
         }
     }
 }
 
-fn look(dir: &Path) -> std::io::Result<Found> {
+/// A file that could not be used later fails the opening now, where it shows, and with its name.
+fn look(dir: &Path) -> Result<Found, StorageError> {
+    let read = |name: &str, limit| {
+        let path = dir.join(name);
+        disk::read_small_now(&path, limit).map_err(|e| StorageError::io("read", &path, e))
+    };
+    let usable = |path: &Path| {
+        access::check(path)
+            .and_then(|()| path.metadata())
+            .map_err(|e| StorageError::io("open", path, e))
+    };
+    usable(dir)?;
     let mut found = Found {
         segments: Vec::new(),
         strangers: Vec::new(),
-        meta: disk::read_small_now(&dir.join(META_FILE), 2 * META_SLOT_BYTES)?,
-        list: disk::read_small_now(&dir.join(LIST_FILE), MAX_LIST_BYTES)?,
+        meta: read(META_FILE, 2 * META_SLOT_BYTES)?,
+        list: read(LIST_FILE, MAX_LIST_BYTES)?,
+        acked: read(ACKED_FILE, 2 * ACKED_SLOT_BYTES)?,
     };
-    for name in disk::list_dir_now(dir)? {
-        if let Some(id) = parse_file_name(&name) {
-            let len = std::fs::metadata(dir.join(&name))?.len();
+    for name in disk::list_dir_now(dir).map_err(|e| StorageError::io("list", dir, e))? {
+        if name == META_FILE || name == ACKED_FILE {
+            usable(&dir.join(&name))?;
+        } else if let Some(id) = parse_file_name(&name) {
+            let len = usable(&dir.join(&name))?.len();
             found.segments.push((id, len));
         } else if std::path::Path::new(&name)
             .extension()
             .is_some_and(|e| e == "tmp")
         {
             let _ = std::fs::remove_file(dir.join(&name));
-        } else if ![META_FILE, LIST_FILE, "staged.json", "identity", DAMAGED]
-            .contains(&name.as_str())
-        {
+        } else if ![LIST_FILE, "staged.json", "identity", DAMAGED].contains(&name.as_str()) {
             found.strangers.push(name);
         }
     }
@@ -210,7 +227,7 @@ impl Store {
         let path = dir.to_path_buf();
         let found = match known {
             Some(known) => known.into(),
-            None => disk::blocking("look into", dir, move || look(&path)).await?,
+            None => disk::blocking("look into", dir, move || Ok(look(&path))).await??,
         };
         let mut opening = Opening {
             dir,
@@ -269,6 +286,8 @@ impl Store {
         state.extents_from = opening.allocated;
         let relist = report.scanned_segments > 0;
         let store = Self::new(dir, owner, epoch, options, state);
+        let acked = Acked::decode_file(&found.acked.unwrap_or_default(), owner, epoch);
+        store.restore_acked(acked).await?;
         if relist {
             store.list_later();
         }

@@ -9,6 +9,7 @@ use super::cache::Cache;
 use super::wait::Waiters;
 use crate::disk::DiskFile;
 use crate::error::AppendError;
+use crate::format::acked::Acked;
 use crate::format::list::{IndexPoint, Marks, Totals};
 use crate::format::segment::{Owner, SegmentIdent, file_name};
 use crate::limits::OPEN_SEGMENTS;
@@ -16,6 +17,7 @@ use crate::options::Options;
 use glommio::sync::Semaphore;
 use narad_core::copy::{InstallMark, SegmentId};
 use narad_core::ids::{Epoch, Offset};
+use narad_core::leases::Run;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -95,6 +97,9 @@ pub(crate) struct State {
     pub(crate) durable: Offset,
     pub(crate) start: Offset,
     pub(crate) frontier: Offset,
+    /// What is acked above it, and what of that the disk has.
+    pub(crate) acked: Vec<Run>,
+    pub(crate) acked_saved: Acked,
     pub(crate) fence: Option<(Offset, Offset)>,
     pub(crate) install: Option<InstallMark>,
     /// Marks of everything queued.
@@ -165,6 +170,8 @@ impl State {
             durable: Offset(0),
             start: Offset(0),
             frontier: Offset(0),
+            acked: Vec::new(),
+            acked_saved: Acked::default(),
             fence: None,
             install: None,
             marks: Marks::new(),

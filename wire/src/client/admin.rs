@@ -104,13 +104,26 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// All topics.
+    /// All topics, without the figures of their partitions.
     ///
     /// # Errors
     /// [`WireError`].
     pub async fn list_topics(&self) -> Result<Vec<TopicView>, WireError> {
+        self.topics(false).await
+    }
+
+    /// All topics, with the figures of every owner that answers.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn describe_topics(&self) -> Result<Vec<TopicView>, WireError> {
+        self.topics(true).await
+    }
+
+    async fn topics(&self, figures: bool) -> Result<Vec<TopicView>, WireError> {
         self.question(async |node, _, time| {
-            let request = node.list_topics_request();
+            let mut request = node.list_topics_request();
+            request.get().set_figures(figures);
             call_on(self.runtime(), time, request.send(), |r| {
                 check(r.has_error(), r.get_error())?;
                 r.get_topics()?.iter().map(read_topic).collect()

@@ -205,16 +205,7 @@ pub async fn settle<R: Runtime>(
             .await
         }
         Settle::Nack { delay_ms } => {
-            let mut request = node.nack_request();
-            let mut params = request.get();
-            params.set_topic(topic);
-            params.set_delay_ms(delay_ms);
-            write_leases(params.init_leases(list_len(count)), leases);
-            call_on(runtime, deadline, request.send(), |r| {
-                check(r.has_error(), r.get_error())?;
-                read_settled(r.get_results()?, count)
-            })
-            .await
+            nack(runtime, node, deadline, topic, leases, Some(delay_ms)).await
         }
         Settle::Extend { visibility_ms } => {
             let mut request = node.extend_request();
@@ -229,6 +220,28 @@ pub async fn settle<R: Runtime>(
             .await
         }
     }
+}
+
+/// Gives records back after a delay; `None`: at once and unread, so that their delivery does not count.
+pub(super) async fn nack<R: Runtime>(
+    runtime: &R,
+    node: &node::Client,
+    deadline: Duration,
+    topic: &str,
+    leases: &[Lease],
+    delay_ms: Option<u32>,
+) -> Result<Vec<Result<(), WireFault>>, WireError> {
+    let mut request = node.nack_request();
+    let mut params = request.get();
+    params.set_topic(topic);
+    params.set_delay_ms(delay_ms.unwrap_or(0));
+    params.set_unread(delay_ms.is_none());
+    write_leases(params.init_leases(list_len(leases.len())), leases);
+    call_on(runtime, deadline, request.send(), |r| {
+        check(r.has_error(), r.get_error())?;
+        read_settled(r.get_results()?, leases.len())
+    })
+    .await
 }
 
 /// What to replay.
@@ -260,8 +273,21 @@ pub async fn replay<R: Runtime>(
     topic: &str,
     ask: ReplayRequest,
 ) -> Result<ReplayBatch, WireError> {
+    read(runtime, node, deadline, topic, ask, false).await
+}
+
+/// As [`replay`], perhaps without what is acked or out with a consumer.
+pub(super) async fn read<R: Runtime>(
+    runtime: &R,
+    node: &node::Client,
+    deadline: Duration,
+    topic: &str,
+    ask: ReplayRequest,
+    waiting_only: bool,
+) -> Result<ReplayBatch, WireError> {
     let mut request = node.replay_request();
     let mut params = request.get();
+    params.set_waiting_only(waiting_only);
     params.set_topic(topic);
     params.set_partition(ask.partition.0);
     params.set_from(ask.from.0);

@@ -309,6 +309,36 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
+    /// Gives back records that nobody has looked at: they are due at once, and their delivery does not count.
+    ///
+    /// # Errors
+    /// As [`Self::settle_once`].
+    pub async fn return_unread(
+        &self,
+        topic: &str,
+        leases: &[Lease],
+    ) -> Result<Vec<Result<(), crate::error::WireFault>>, WireError> {
+        self.question(async |node, _, time| {
+            calls::nack(self.runtime(), &node, time, topic, leases, None).await
+        })
+        .await
+    }
+
+    /// As [`Self::replay_once`], without the records that are acked or out with a consumer. Nothing is leased.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn peek_once(
+        &self,
+        topic: &str,
+        ask: ReplayRequest,
+    ) -> Result<ReplayBatch, WireError> {
+        self.question(async |node, _, time| {
+            calls::read(self.runtime(), &node, time, topic, ask, true).await
+        })
+        .await
+    }
+
     /// One batch of a replay, from any one node.
     ///
     /// # Errors

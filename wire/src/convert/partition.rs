@@ -7,9 +7,10 @@ use narad_core::defaults;
 use narad_core::ids::{
     Epoch, Offset, Origin, PartitionIndex, PartitionKey, TopicId, TopicName, WalId, WalSeq,
 };
+use narad_core::leases::{Backlog, Run, in_order};
 use narad_core::meta::{Setting, TopicSettings};
 use narad_schema::client_capnp::{Setting as WireSetting, topic_settings};
-use narad_schema::common_capnp::partition;
+use narad_schema::common_capnp::{backlog, partition};
 use narad_schema::peer_capnp::{manifest, segment};
 
 /// Length of something as a list length.
@@ -42,6 +43,29 @@ pub fn read_partition_key(reader: partition::Reader<'_>) -> PartitionKey {
 pub fn write_partition_key(mut builder: partition::Builder<'_>, key: PartitionKey) {
     builder.set_topic(key.topic.0);
     builder.set_index(key.partition.0);
+}
+
+/// Reads why records are not delivered.
+#[must_use]
+pub fn read_backlog(reader: backlog::Reader<'_>) -> Backlog {
+    Backlog {
+        acked_ahead: reader.get_acked_ahead(),
+        in_flight: reader.get_in_flight(),
+        in_flight_for_ms: reader.get_in_flight_for_ms(),
+        delayed: reader.get_delayed(),
+        delayed_for_ms: reader.get_delayed_for_ms(),
+        blocked: reader.get_blocked(),
+    }
+}
+
+/// Writes why records are not delivered.
+pub fn write_backlog(mut builder: backlog::Builder<'_>, backlog: &Backlog) {
+    builder.set_acked_ahead(backlog.acked_ahead);
+    builder.set_in_flight(backlog.in_flight);
+    builder.set_in_flight_for_ms(backlog.in_flight_for_ms);
+    builder.set_delayed(backlog.delayed);
+    builder.set_delayed_for_ms(backlog.delayed_for_ms);
+    builder.set_blocked(backlog.blocked);
 }
 
 /// Reads a segment's description.
@@ -120,9 +144,22 @@ pub fn read_manifest(reader: manifest::Reader<'_>) -> Result<Manifest, WireError
             message: "a manifest of more bytes than a number holds".into(),
         });
     }
+    let acked = reader.get_acked()?.iter().take(defaults::ACKED_AHEAD_MAX);
+    let acked: Vec<Run> = acked
+        .map(|run| Run {
+            from: Offset(run.get_from()),
+            to: Offset(run.get_to()),
+        })
+        .collect();
+    if !in_order(&acked, Offset(reader.get_hwm())) {
+        return Err(WireError::Protocol {
+            message: "a manifest with impossible acked ranges".into(),
+        });
+    }
     let fence_end = reader.get_fence_end();
     Ok(Manifest {
         segments,
+        acked,
         start: Offset(reader.get_start()),
         hwm: Offset(reader.get_hwm()),
         frontier: Offset(reader.get_frontier()),
@@ -153,6 +190,14 @@ pub fn write_manifest(mut builder: manifest::Builder<'_>, manifest: &Manifest) {
         let mut mark = marks.reborrow().get(index);
         mark.set_wal(origin.wal.0);
         mark.set_seq(origin.seq.0);
+    }
+    let mut acked = builder
+        .reborrow()
+        .init_acked(list_len(manifest.acked.len()));
+    for (index, run) in (0u32..).zip(&manifest.acked) {
+        let mut range = acked.reborrow().get(index);
+        range.set_from(run.from.0);
+        range.set_to(run.to.0);
     }
     builder.set_start(manifest.start.0);
     builder.set_hwm(manifest.hwm.0);

@@ -3,8 +3,8 @@
 use super::{list_len, text};
 use crate::error::WireError;
 use crate::view::{
-    FreezeSplitView, LossView, LostCopyView, LostPartitionView, MemberView, MoveView, NodeView,
-    PartitionView, PlanStepView, TopicSettingsView, TopicView,
+    Backlog, FreezeSplitView, LossView, LostCopyView, LostPartitionView, MemberView, MoveView,
+    NodeView, PartitionView, PlanStepView, TopicSettingsView, TopicView,
 };
 use narad_schema::client_capnp::{
     freeze_split, loss, member, move_, node_info, partition_info, plan_step, topic, topic_settings,
@@ -85,6 +85,8 @@ pub fn read_partition(reader: partition_info::Reader<'_>) -> Result<PartitionVie
         frontier: reader.get_frontier(),
         bytes: reader.get_bytes(),
         known: reader.get_known(),
+        backlog: super::read_backlog(reader.get_backlog()?),
+        failure: text(reader.get_failure()?)?,
     })
 }
 
@@ -101,6 +103,13 @@ pub fn write_partition(mut builder: partition_info::Builder<'_>, view: &Partitio
     builder.set_frontier(view.frontier);
     builder.set_bytes(view.bytes);
     builder.set_known(view.known);
+    // Most partitions have neither, and a list has up to 100,000 of them.
+    if !view.failure.is_empty() {
+        builder.set_failure(&view.failure);
+    }
+    if view.backlog != Backlog::default() {
+        super::write_backlog(builder.init_backlog(), &view.backlog);
+    }
 }
 
 /// Reads a topic.
@@ -156,6 +165,7 @@ pub fn read_member(reader: member::Reader<'_>) -> Result<MemberView, WireError> 
         disk_used_bytes: told(reader.get_disk_used_bytes()),
         undispatched: told(reader.get_undispatched()),
         held: text(reader.get_held()?)?,
+        failed_partitions: reader.get_failed_partitions(),
         incarnation: reader.get_incarnation(),
     })
 }
@@ -179,6 +189,7 @@ pub fn write_member(mut builder: member::Builder<'_>, view: &MemberView) {
     builder.set_undispatched(view.undispatched.unwrap_or(0));
     builder.set_untold(view.disk_free_bytes.is_none());
     builder.set_held(&view.held);
+    builder.set_failed_partitions(view.failed_partitions);
     builder.set_incarnation(view.incarnation);
 }
 

@@ -177,7 +177,7 @@ fn a_record_delivered_often_enough_is_for_the_dead_letter_topic() {
 }
 
 #[test]
-fn memory_is_bounded_by_leases_and_by_acks_ahead() {
+fn one_stuck_record_holds_no_other_back_and_costs_one_range() {
     let mut t = table();
     let got = deliver(&mut t, 0, u64::MAX, usize::MAX);
     assert_eq!(got.len(), LEASES_MAX);
@@ -191,11 +191,16 @@ fn memory_is_bounded_by_leases_and_by_acks_ahead() {
     for (offset, grant) in &more {
         t.ack(*offset, grant.nonce, MonoMs(1)).unwrap();
     }
-    assert!(
-        deliver(&mut t, 1, u64::MAX, usize::MAX).is_empty(),
-        "too far ahead"
+    assert_eq!(
+        deliver(&mut t, 1, u64::MAX, usize::MAX).len(),
+        LEASES_MAX - 1
     );
-    assert!(t.acked_ahead() < (LEASES_MAX + ACKED_AHEAD_MAX) as u64);
+    let backlog = t.backlog(MonoMs(1), Offset(10_000));
+    assert_eq!(
+        (backlog.in_flight, backlog.in_flight_for_ms),
+        (1_024, VISIBLE)
+    );
+    assert_eq!((backlog.acked_ahead, backlog.blocked), (2_046, 6_930));
     assert_eq!(t.done.len(), 1, "neighbours are one range");
     t.ack(got[0].0, got[0].1.nonce, MonoMs(1)).unwrap();
     assert_eq!(t.frontier(), Offset(2 * LEASES_MAX as u64 - 1));
@@ -210,8 +215,8 @@ fn bounds_change_while_records_are_out() {
     assert_eq!(got.len(), 4);
     t.set_bounds(2, 2);
     assert!(deliver(&mut t, 0, u64::MAX, usize::MAX).is_empty());
-    // The first is never acked: two are ahead, and nothing fresh follows.
-    for (offset, grant) in &got[1..3] {
+    // The first is never acked: two ranges are ahead, and nothing fresh follows.
+    for (offset, grant) in [&got[1], &got[3]] {
         t.ack(*offset, grant.nonce, MonoMs(1)).unwrap();
     }
     t.set_bounds(100, 2);
@@ -226,6 +231,30 @@ fn a_record_never_has_two_leases() {
     let mut t = table();
     deliver(&mut t, 0, 1, 1);
     let _ = t.grant(Offset(0), MonoMs(0), VISIBLE);
+}
+
+#[test]
+fn the_longest_ranges_are_kept_and_every_gap_between_them_is_delivered() {
+    let mut t = table();
+    (0..2_000).for_each(|n| t.skip(run(2 * n + 1, 2 * n + 2)));
+    t.skip(run(5_000, 9_000));
+    let saved = t.acked_ranges();
+    assert!(in_order(&saved, Offset(9_000)) && !in_order(&saved, Offset(8_999)));
+    assert_eq!(
+        (saved.len(), saved.last()),
+        (ACKED_AHEAD_MAX, Some(&run(5_000, 9_000)))
+    );
+    let mut t = table().with_acked(&saved);
+    t.set_bounds(10, 1);
+    let mut delivered = 0;
+    while let [(offset, grant)] = deliver(&mut t, 0, 9_001, 1)[..] {
+        t.ack(offset, grant.nonce, MonoMs(0)).unwrap();
+        delivered += 1;
+    }
+    assert_eq!(
+        (delivered, t.frontier()),
+        (9_001 - 4_000 - 1_023, Offset(9_001))
+    );
 }
 
 /// What a record is to the model.
@@ -332,6 +361,40 @@ impl History {
         }
     }
 
+    /// A restart or a move: acks stay, leases end.
+    fn reopen(&mut self) {
+        let nonce = Nonce(self.table.next_nonce);
+        self.table =
+            LeaseTable::new(self.table.frontier(), nonce).with_acked(&self.table.acked_ranges());
+        self.model
+            .iter_mut()
+            .filter(|m| **m != Model::Done)
+            .for_each(|m| *m = Model::Free);
+    }
+
+    fn look(&self) {
+        let (now, end) = (MonoMs(self.now), self.model.len() as u64);
+        let out = |m: &Model| matches!(m, Model::Leased(_, until) if *until > self.now);
+        let (mut at, mut runs) = (0, Vec::new());
+        while at < end {
+            let found = self.table.first_waiting(run(at, end), now);
+            at = found.to.0;
+            runs.push(found);
+        }
+        let waiting = (0..)
+            .zip(&self.model)
+            .filter(|(_, m)| **m != Model::Done && !out(m));
+        assert_eq!(
+            offsets(&runs),
+            waiting.map(|(at, _)| Offset(at)).collect::<Vec<_>>()
+        );
+        let in_flight = self.model.iter().filter(|m| out(m)).count();
+        assert_eq!(
+            self.table.backlog(now, Offset(end)).in_flight,
+            in_flight as u64
+        );
+    }
+
     fn step(&mut self) {
         match self.rng.below(10) {
             0 | 1 => self.model.extend(vec![Model::Free; self.rng.below(4)]),
@@ -353,8 +416,10 @@ impl History {
                     self.model[from..to].fill(Model::Done);
                 }
             }
+            8 if self.rng.chance(10) => self.reopen(),
             _ => self.settle(),
         }
+        self.look();
         let first_open = self.model.iter().position(|m| *m != Model::Done);
         let expected = first_open.unwrap_or(self.model.len()) as u64;
         assert_eq!(self.table.frontier(), Offset(expected));

@@ -27,7 +27,7 @@ impl World {
             return;
         };
         let (hwm, end, records) = (new.hwm, new.end(), new.segments.clone());
-        let frontier = new.frontier;
+        let acks = crate::disk::acks(new.frontier, &new.acked);
         let old = self.nodes[self.index_of(&ended.owner)].parts[p]
             .copies
             .get(&ended.epoch);
@@ -43,7 +43,7 @@ impl World {
         }
         let told = handoff.and_then(|id| self.ghost.captured_frontiers.get(&id));
         if let Some(told) = told.cloned() {
-            self.check_moved_frontier(p, &told, frontier);
+            self.check_moved_frontier(p, &told, &acks);
         }
         let capture = handoff.and_then(|id| self.ghost.captures.get(&id));
         let wrong = capture.filter(|capture| capture.hwm.0 != hwm || capture.end().0 != end);

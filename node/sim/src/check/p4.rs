@@ -1,6 +1,6 @@
 //! P4: the frontier never passes an unacked record, and moves along.
 //!
-//! What this file keeps true: every record below the frontier of an owner was acked by a consumer
+//! What this file keeps true: every record below the frontier of an owner, or in a saved range, was acked by a consumer
 //! (or taken by retention); a new owner starts at the frontier that was captured or told; no lease
 //! has another's proof; at rest every record that nobody acked is delivered again.
 
@@ -14,12 +14,11 @@ impl World {
     pub(crate) fn check_moved_frontier(
         &mut self,
         p: usize,
-        captured: &BTreeSet<u64>,
-        installed: u64,
+        captured: &BTreeSet<Vec<u64>>,
+        installed: &[u64],
     ) {
-        if !captured.contains(&installed) {
-            let what =
-                format!("p{p} moves with frontier {captured:?} and arrives with {installed}");
+        if !captured.contains(installed) {
+            let what = format!("p{p} moves with acks {captured:?} and arrives with {installed:?}");
             self.violate(Check::P4, what);
         }
     }
@@ -56,11 +55,18 @@ impl World {
                 .map_or(copy.frontier, |source| source.leases.frontier().0);
             let frontier = memory.max(copy.frontier);
             let passed = copy.segments.iter().find(|(at, record)| {
-                *at < frontier && *at >= copy.start && !self.ghost.consumed.contains(record)
+                let saved = copy
+                    .acked
+                    .iter()
+                    .any(|run| (run.from.0..run.to.0).contains(at));
+                (*at < frontier || saved)
+                    && *at >= copy.start
+                    && !self.ghost.consumed.contains(record)
             });
             if let Some((at, record)) = passed {
-                let what =
-                    format!("frontier {frontier} of p{p} passes record {record} at {at}, unacked");
+                let what = format!(
+                    "p{p}, with frontier {frontier}, passes record {record} at {at}, unacked"
+                );
                 self.violate(Check::P4, what);
                 return;
             }

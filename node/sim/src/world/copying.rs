@@ -329,6 +329,7 @@ impl World {
         if self.nodes[n].parts[p].copies.contains_key(&epoch) {
             return failed("occupied by this very epoch");
         }
+        let left_behind = self.off(Mutation::AckedRangesStay);
         let occupied = !self.nodes[n].parts[p].copies.is_empty();
         if occupied && !self.off(Mutation::R1) {
             self.violate(
@@ -356,6 +357,11 @@ impl World {
                 segments: staging.segments,
                 hwm,
                 frontier: capture.frontier.0,
+                acked: if left_behind {
+                    Vec::new()
+                } else {
+                    capture.acked.clone()
+                },
                 fence: (hwm < end).then_some((hwm, end)),
                 marks: capture.marks.iter().map(|o| (o.wal, o.seq)).collect(),
                 mark: Some(mark),

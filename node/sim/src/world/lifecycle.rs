@@ -463,6 +463,7 @@ fn crashed(key: PartitionKey, part: &mut Part, source: &Source, left: Left, most
                 copy.segments.push(copy.start, *record, most);
             }
             copy.frontier = source.leases.frontier().0;
+            copy.acked = source.leases.acked_ranges();
         }
         Left::Torn(blocks) => {
             let found = bytes::recovered(key, copy, unsynced, blocks);

@@ -5,6 +5,7 @@
 
 use super::{Source, World};
 use crate::action::How;
+use crate::disk::acks;
 use crate::mutation::Mutation;
 use narad_core::copies::has_log;
 use narad_core::copy::Manifest;
@@ -50,11 +51,15 @@ impl World {
         let copy = self.copy_id(p, epoch);
         let side = SourcePartition::open(me, copy, index, Some(&shown), self.now);
         let nonce = self.first_nonce();
+        let joined = self.off(Mutation::AckedRangesJoined);
         let part = self.part(n, p);
         let held = part.copies.get_mut(&epoch).expect("looked at above");
         held.mark = None;
         held.recover();
-        let frontier = Offset(held.frontier);
+        if joined && let Some(last) = held.acked.last().copied() {
+            held.acked[0].to = last.to;
+        }
+        let leases = LeaseTable::new(Offset(held.frontier), nonce).with_acked(&held.acked);
         part.source = Some(Source {
             side,
             in_flight: Vec::new(),
@@ -62,7 +67,7 @@ impl World {
             settling: None,
             stopped: false,
             failed: false,
-            leases: LeaseTable::new(frontier, nonce),
+            leases,
             marked,
         });
         self.note_shown(n, p);
@@ -127,7 +132,7 @@ impl World {
                     if let Some(capture) = self.manifest(n, p) {
                         let ghost = self.ghost();
                         let told = ghost.captured_frontiers.entry(handoff_id).or_default();
-                        told.insert(capture.frontier.0);
+                        told.insert(acks(capture.frontier.0, &capture.acked));
                         ghost.captures.insert(handoff_id, capture.clone());
                         self.freeze_answered(n, p, handoff_id, &TargetInput::Frozen { capture });
                     }
@@ -225,7 +230,7 @@ impl World {
         let source = part.source.as_ref()?;
         let copy = part.copies.get(&source.side.copy().epoch)?;
         Some(copy.manifest(
-            source.leases.frontier().0,
+            &source.leases,
             self.setup.record_bytes,
             self.off(Mutation::R4),
         ))

@@ -145,6 +145,7 @@ impl TargetMove {
             manifest: Manifest {
                 segments: Vec::new(),
                 marks: manifest.marks.clone(),
+                acked: manifest.acked.clone(),
                 ..*manifest
             },
         });
@@ -251,6 +252,7 @@ impl TargetMove {
                 .copied()
                 .collect(),
             marks: told.manifest.marks.clone(),
+            acked: told.manifest.acked.clone(),
             fence: hidden,
             ..told.manifest
         };

@@ -1,0 +1,126 @@
+//! What a lease table says without being changed, and what of it outlives its owner.
+//!
+//! What this file keeps true: a saved range holds only records that are done. Leaving one out costs deliveries, never
+//! a record.
+
+use super::{LeaseTable, Run, State};
+use crate::defaults::ACKED_AHEAD_MAX;
+use crate::ids::{MonoMs, Offset};
+use alloc::vec::Vec;
+use core::cmp::Reverse;
+use serde::{Deserialize, Serialize};
+
+/// The records between frontier and high-watermark that a consumer does not get now, by reason.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Backlog {
+    /// Acked out of order.
+    pub acked_ahead: u64,
+    /// Out with consumers.
+    pub in_flight: u64,
+    /// Until the last of their leases ends, in ms.
+    pub in_flight_for_ms: u64,
+    /// Given back with a delay that is not over.
+    pub delayed: u64,
+    /// Until the last of them is due, in ms.
+    pub delayed_for_ms: u64,
+    /// Behind those, because the partition is at one of its bounds.
+    pub blocked: u64,
+}
+
+/// Whether these can be the [`LeaseTable::acked_ranges`] of a log that ends at `end`.
+#[must_use]
+pub fn in_order(ranges: &[Run], end: Offset) -> bool {
+    ranges.len() <= ACKED_AHEAD_MAX
+        && ranges.iter().all(|run| run.from < run.to && run.to <= end)
+        && ranges.windows(2).all(|pair| pair[0].to < pair[1].from)
+}
+
+impl LeaseTable {
+    /// What is done above the frontier, in offset order: the longest [`ACKED_AHEAD_MAX`] ranges.
+    #[must_use]
+    pub fn acked_ranges(&self) -> Vec<Run> {
+        let mut ranges: Vec<Run> = self
+            .done
+            .iter()
+            .map(|(&from, &to)| Run { from, to })
+            .collect();
+        if ranges.len() > ACKED_AHEAD_MAX {
+            ranges
+                .select_nth_unstable_by_key(ACKED_AHEAD_MAX, |run| Reverse(run.to.0 - run.from.0));
+            ranges.truncate(ACKED_AHEAD_MAX);
+            ranges.sort_unstable_by_key(|run| run.from);
+        }
+        ranges
+    }
+
+    /// Goes on from the ranges that an earlier table of this log had.
+    #[must_use]
+    pub fn with_acked(mut self, ranges: &[Run]) -> Self {
+        ranges.iter().for_each(|run| self.skip(*run));
+        self
+    }
+
+    /// Why records below `hwm` are not delivered now.
+    #[must_use]
+    pub fn backlog(&self, now: MonoMs, hwm: Offset) -> Backlog {
+        let mut backlog = Backlog {
+            acked_ahead: self.acked_ahead,
+            ..Backlog::default()
+        };
+        for entry in self.out.values() {
+            let (count, for_ms, until) = match entry.state {
+                State::Leased(_, until) if until > now => {
+                    (&mut backlog.in_flight, &mut backlog.in_flight_for_ms, until)
+                }
+                State::Waiting(until) if until > now => {
+                    (&mut backlog.delayed, &mut backlog.delayed_for_ms, until)
+                }
+                State::Reserved | State::Leased(..) | State::Waiting(_) => continue,
+            };
+            *count += 1;
+            *for_ms = until.since(now).max(*for_ms);
+        }
+        if !self.has_work(now, hwm, None) {
+            backlog.blocked = hwm
+                .0
+                .saturating_sub(self.frontier.0 + self.acked_ahead + self.out.len() as u64);
+        }
+        backlog
+    }
+
+    /// The first run of records in `within` that are neither done nor out with a consumer; an empty one at its end
+    /// when there is none.
+    #[must_use]
+    pub fn first_waiting(&self, within: Run, now: MonoMs) -> Run {
+        let leased = |state: State| matches!(state, State::Leased(_, until) if until > now);
+        let mut from = within.from.max(self.frontier);
+        while from < within.to {
+            match self.done.range(..=from).next_back() {
+                Some((_, end)) if *end > from => from = *end,
+                _ if self.out.get(&from).is_some_and(|entry| leased(entry.state)) => {
+                    from = from.plus(1)
+                }
+                _ => {
+                    let to = self
+                        .done
+                        .range(from..within.to)
+                        .next()
+                        .map_or(within.to, |(at, _)| *at);
+                    let out = self
+                        .out
+                        .range(from..to)
+                        .find(|(_, entry)| leased(entry.state));
+                    return Run {
+                        from,
+                        to: out.map_or(to, |(at, _)| *at),
+                    };
+                }
+            }
+        }
+        Run {
+            from: within.to.max(within.from),
+            to: within.to.max(within.from),
+        }
+    }
+}

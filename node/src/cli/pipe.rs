@@ -1,0 +1,160 @@
+//! Standard output as a pipe whose reader gets one line at a time.
+//!
+//! A write to a pipe succeeds whether or not anybody will read it, and `head` reads all that is there. So a line is
+//! written only when the one before has been read. The pipe is shrunk to one page meanwhile: "writable" then means
+//! "empty", which can be waited for.
+//!
+//! What this file keeps true: a line counts as read only when its last byte has left the pipe.
+
+use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use std::io::{self, Write, stdout};
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::time::{Duration, Instant};
+
+/// How long the process that started this one may leave the first line unread; see [`Pipe::is_read_after_exit`].
+const FIRST_READ: Duration = Duration::from_secs(2);
+/// Between two looks at a pipe that could not be kept small.
+const LOOK_EVERY: Duration = Duration::from_micros(200);
+
+/// See the file's description.
+pub(super) struct Pipe {
+    usual_bytes: i32,
+    /// The line that is being handed over, and how much of it is written.
+    line: Vec<u8>,
+    written: usize,
+    /// When the first line was offered, until it is read.
+    unread_since: Option<Instant>,
+    was_read: bool,
+}
+
+impl Pipe {
+    /// `None` where standard output is no pipe.
+    pub(super) fn of_stdout() -> Option<Self> {
+        let usual_bytes = fcntl(stdout(), FcntlArg::F_GETPIPE_SZ).ok()?;
+        resize(1);
+        Some(Self {
+            usual_bytes,
+            line: Vec::new(),
+            written: 0,
+            unread_since: None,
+            was_read: false,
+        })
+    }
+
+    /// Hands a line over; whether it was read before `until`. If not, the next call goes on with the same line.
+    pub(super) fn hand(
+        &mut self,
+        line: impl FnOnce() -> Vec<u8>,
+        until: Instant,
+    ) -> io::Result<bool> {
+        if self.line.is_empty() {
+            self.line = line();
+            self.line.push(b'\n');
+            self.unread_since.get_or_insert_with(Instant::now);
+        }
+        while emptied(until)? {
+            self.was_read |= self.written > 0;
+            let rest = &self.line[self.written..];
+            if rest.is_empty() {
+                self.line.clear();
+                self.written = 0;
+                return Ok(true);
+            }
+            match nix::unistd::write(stdout(), &rest[..rest.len().min(libc::PIPE_BUF)]) {
+                Ok(bytes) => self.written += bytes,
+                Err(Errno::EAGAIN | Errno::EINTR) => {}
+                Err(errno) => return Err(errno.into()),
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether the process that started this one holds the other end and does not read: some programs wait for the
+    /// exit first, and would wait for ever.
+    pub(super) fn is_read_after_exit(&self) -> bool {
+        !self.was_read
+            && self.written > 0
+            && self
+                .unread_since
+                .is_some_and(|since| since.elapsed() >= FIRST_READ)
+            && parent_reads().unwrap_or(false)
+    }
+
+    /// Writes the rest of a line that was begun, without waiting until it is read.
+    pub(super) fn finish_line(&mut self) -> io::Result<()> {
+        if self.written == 0 {
+            return Ok(());
+        }
+        let rest = self.line.split_off(self.written);
+        resize(self.usual_bytes.max((rest.len() + libc::PIPE_BUF) as i32));
+        stdout().write_all(&rest)
+    }
+}
+
+impl Drop for Pipe {
+    fn drop(&mut self) {
+        // Half a record must not pass for one. An error means that nobody reads it.
+        let _ = self.finish_line();
+        resize(self.usual_bytes);
+    }
+}
+
+/// Refused while more is in the pipe, or beyond the user's limit; everything works at any size.
+fn resize(bytes: i32) {
+    let _ = fcntl(stdout(), FcntlArg::F_SETPIPE_SZ(bytes));
+}
+
+/// Waits until the pipe is empty; false when `until` came first.
+fn emptied(until: Instant) -> io::Result<bool> {
+    loop {
+        let left = until.saturating_duration_since(Instant::now());
+        let events = events(left + Duration::from_millis(1))?;
+        if unread_bytes()? == 0 {
+            return Ok(true);
+        } else if events.contains(PollFlags::POLLERR) {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        } else if Instant::now() >= until {
+            return Ok(false);
+        }
+        resize(1);
+        std::thread::sleep(LOOK_EVERY);
+    }
+}
+
+/// Whether nobody can read standard output any more.
+pub(super) fn reader_is_gone() -> bool {
+    events(Duration::ZERO).is_ok_and(|events| events.contains(PollFlags::POLLERR))
+}
+
+fn events(wait: Duration) -> io::Result<PollFlags> {
+    let out = stdout();
+    let mut fds = [PollFd::new(out.as_fd(), PollFlags::POLLOUT)];
+    match poll(
+        &mut fds,
+        PollTimeout::try_from(wait).unwrap_or(PollTimeout::MAX),
+    ) {
+        Ok(_) | Err(Errno::EINTR) => Ok(fds[0].revents().unwrap_or(PollFlags::empty())),
+        Err(errno) => Err(errno.into()),
+    }
+}
+
+fn unread_bytes() -> io::Result<libc::c_int> {
+    let mut bytes: libc::c_int = 0;
+    // SAFETY: this request writes one int.
+    Errno::result(unsafe { libc::ioctl(libc::STDOUT_FILENO, libc::FIONREAD, &raw mut bytes) })?;
+    Ok(bytes)
+}
+
+fn parent_reads() -> io::Result<bool> {
+    let pipe = std::fs::read_link("/proc/self/fd/1")?;
+    let mut open = std::fs::read_dir(format!("/proc/{}/fd", nix::unistd::getppid()))?.flatten();
+    // The mode of such a link says how its file was opened.
+    Ok(open.any(|fd| {
+        fd.path().read_link().is_ok_and(|to| to == pipe)
+            && fd.metadata().is_ok_and(|link| link.mode() & 0o400 != 0)
+    }))
+}

@@ -1,0 +1,152 @@
+//! What is left in a topic, and why a consumer does not get it.
+//!
+//! What this file keeps true: a partition of which nothing is known is named, never counted as empty.
+
+use super::connect::Session;
+use super::error::CliResult;
+use super::units;
+use narad_wire::client::PartitionView;
+use serde::Serialize;
+use std::time::{Duration, SystemTime};
+
+/// Partitions that a sentence names; JSON has all.
+const NAMED_MAX: usize = 10;
+
+/// Sums over partitions; the names are those of `topic describe --json`.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Remaining {
+    /// A consumer would get these now.
+    ready: u64,
+    in_flight: u64,
+    in_flight_for_ms: u64,
+    delayed: u64,
+    delayed_for_ms: u64,
+    blocked: u64,
+    failed: Vec<Absent>,
+    unreachable: Vec<Absent>,
+}
+
+#[derive(Debug, Serialize)]
+struct Absent {
+    partition: u32,
+    owner: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    failure: String,
+}
+
+/// A topic's partitions with their figures. That one has no log yet says nothing while its owner is dead: its records
+/// wait on other nodes.
+pub(super) async fn describe(
+    session: &Session,
+    topic: &str,
+) -> CliResult<narad_wire::client::TopicView> {
+    let (mut topic, located) =
+        futures::try_join!(session.describe_topic(topic), session.locate(topic))?;
+    for dead in located.nodes.iter().filter(|node| node.status == "dead") {
+        topic
+            .partitions
+            .iter_mut()
+            .filter(|one| one.owner == dead.id)
+            .for_each(|one| one.known = false);
+    }
+    Ok(topic)
+}
+
+impl Remaining {
+    pub(super) fn of(partitions: &[PartitionView]) -> Self {
+        let mut sum = Self::default();
+        for one in partitions {
+            let absent = || Absent {
+                partition: one.index,
+                owner: one.owner.clone(),
+                failure: one.failure.clone(),
+            };
+            if !one.failure.is_empty() {
+                sum.failed.push(absent());
+            } else if !one.known {
+                sum.unreachable.push(absent());
+            }
+            let backlog = one.backlog;
+            let ready = one
+                .waiting()
+                .saturating_sub(backlog.delayed)
+                .saturating_sub(backlog.blocked);
+            sum.ready = sum.ready.saturating_add(ready);
+            sum.in_flight = sum.in_flight.saturating_add(backlog.in_flight);
+            sum.delayed = sum.delayed.saturating_add(backlog.delayed);
+            sum.blocked = sum.blocked.saturating_add(backlog.blocked);
+            sum.in_flight_for_ms = sum.in_flight_for_ms.max(backlog.in_flight_for_ms);
+            sum.delayed_for_ms = sum.delayed_for_ms.max(backlog.delayed_for_ms);
+        }
+        sum
+    }
+
+    /// What owners say that they do not deliver now, a sentence for each reason.
+    pub(super) fn held_back(&self) -> Vec<String> {
+        let reasons = [
+            (
+                self.in_flight,
+                format!("still out with consumers, {}", until(self.in_flight_for_ms)),
+            ),
+            (
+                self.delayed,
+                format!("given back with a delay, {}", until(self.delayed_for_ms)),
+            ),
+            (
+                self.blocked,
+                "waiting behind those: their partition is at --max-leases or --max-acked-ahead"
+                    .into(),
+            ),
+        ];
+        let mut lines: Vec<String> = reasons
+            .iter()
+            .filter_map(|(count, why)| counted(*count, why))
+            .collect();
+        lines.extend(named(&self.failed, "has failed, and its records wait: "));
+        lines
+    }
+
+    /// Says all of it on standard error; nothing where nothing is left.
+    pub(super) fn tell(&self) {
+        let ready = counted(self.ready, "waiting for a consumer");
+        let unreachable = named(
+            &self.unreachable,
+            "cannot be reached; records may wait there (narad cluster members)",
+        );
+        for line in ready.into_iter().chain(self.held_back()).chain(unreachable) {
+            eprintln!("narad: {line}");
+        }
+    }
+}
+
+fn counted(count: u64, why: &str) -> Option<String> {
+    let are = if count == 1 {
+        "record is"
+    } else {
+        "records are"
+    };
+    (count > 0).then(|| format!("{} {are} {why}", units::count(count)))
+}
+
+fn named(partitions: &[Absent], what: &str) -> Vec<String> {
+    let line = |one: &Absent| {
+        format!(
+            "partition {} on {} {what}{}",
+            one.partition, one.owner, one.failure
+        )
+    };
+    let more = partitions.len().saturating_sub(NAMED_MAX);
+    let more = (more > 0).then(|| format!("and {more} more partitions; --json lists all"));
+    partitions
+        .iter()
+        .take(NAMED_MAX)
+        .map(line)
+        .chain(more)
+        .collect()
+}
+
+fn until(ms: u64) -> String {
+    let ms = ms.min(narad_core::defaults::VISIBILITY_MAX_MS);
+    let at = humantime::format_rfc3339_seconds(SystemTime::now() + Duration::from_millis(ms));
+    format!("until {at} ({} from now)", units::millis(ms))
+}

@@ -1,0 +1,125 @@
+//! Topics as clients see them, over RPC and HTTP alike.
+//!
+//! What this file keeps true: each owner is asked once, with a short deadline; figures that it does not tell are marked
+//! as unknown.
+
+use crate::context::NodeContext;
+use crate::messages::{PartitionStat, ShardRequest};
+use crate::shard::limits::PEER_STATS_MS;
+use crate::shard::peers;
+use crate::shard::shard::Shard;
+use futures::future::join_all;
+use narad_core::copies::has_log;
+use narad_core::ids::{CopyId, Epoch, NodeId, PartitionIndex, PartitionKey, TopicId};
+use narad_core::meta::{MetaState, Topic};
+use narad_wire::convert::settings_to_view;
+use narad_wire::view::{PartitionView, TopicView};
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A topic from the metadata alone.
+pub(crate) fn view(topic: &Topic) -> TopicView {
+    let partitions = (0..).zip(&topic.partitions).map(|(index, assignment)| {
+        let target = assignment.target.as_ref();
+        PartitionView {
+            index,
+            owner: assignment.owner.0.clone(),
+            epoch: assignment.epoch.0,
+            target: target.map(|t| t.node.0.clone()).unwrap_or_default(),
+            move_id: target.map_or(0, |t| t.move_id.0),
+            handoff_id: target.and_then(|t| t.handoff).map_or(0, |id| id.0),
+            ..PartitionView::default()
+        }
+    });
+    TopicView {
+        id: topic.id.0,
+        name: topic.name.0.clone(),
+        parent: topic
+            .parent
+            .as_ref()
+            .map(|p| p.0.clone())
+            .unwrap_or_default(),
+        settings: settings_to_view(&topic.settings),
+        partitions: partitions.collect(),
+    }
+}
+
+/// All topics, by name.
+pub(crate) fn by_name(state: &MetaState) -> impl Iterator<Item = &Arc<Topic>> {
+    state.names.values().filter_map(|id| state.topics.get(id))
+}
+
+impl Shard {
+    /// A topic, or all, with what the owners say.
+    pub(crate) async fn describe(&self, topic: Option<TopicId>) -> Vec<TopicView> {
+        let state = self.ctx.state();
+        let topics: Vec<&Arc<Topic>> = match topic {
+            Some(id) => state.topics.get(&id).into_iter().collect(),
+            None => by_name(&state).collect(),
+        };
+        let owners: BTreeSet<&NodeId> = topics
+            .iter()
+            .flat_map(|topic| &topic.partitions)
+            .map(|a| &a.owner)
+            .collect();
+        let asked = owners
+            .into_iter()
+            .map(async |owner| match state.members.get(owner) {
+                _ if *owner == self.ctx.id => local_stats(&self.ctx, topic).await,
+                Some(member) if state.is_alive(owner) => {
+                    let deadline = Duration::from_millis(PEER_STATS_MS);
+                    peers::local_partitions(&self.pool, member, topic, deadline)
+                        .await
+                        .unwrap_or_default()
+                }
+                _ => Vec::new(),
+            });
+        let stats = join_all(asked)
+            .await
+            .into_iter()
+            .flatten()
+            .map(|stat| (stat.copy, stat))
+            .collect();
+        topics
+            .into_iter()
+            .map(|topic| with_figures(topic, &stats))
+            .collect()
+    }
+}
+
+fn with_figures(topic: &Topic, stats: &HashMap<CopyId, PartitionStat>) -> TopicView {
+    let mut view = view(topic);
+    for (one, assignment) in view.partitions.iter_mut().zip(&topic.partitions) {
+        let key = PartitionKey {
+            topic: topic.id,
+            partition: PartitionIndex(one.index),
+        };
+        let stat = stats.get(&CopyId {
+            key,
+            epoch: Epoch(one.epoch),
+        });
+        let figures = stat.and_then(|stat| stat.figures);
+        // A partition that was never appended to has no log, and that is known.
+        one.known = figures.is_some() || !has_log(assignment);
+        one.failure = stat.map(|stat| stat.failure.clone()).unwrap_or_default();
+        let figures = figures.unwrap_or_default();
+        (one.start, one.frontier, one.hwm) = (figures.start.0, figures.frontier.0, figures.hwm.0);
+        (one.bytes, one.backlog) = (figures.bytes, figures.backlog);
+    }
+    view
+}
+
+/// What this node says of its partitions of a topic, or of all.
+pub(crate) async fn local_stats(ctx: &NodeContext, topic: Option<TopicId>) -> Vec<PartitionStat> {
+    let asked = ctx
+        .shards
+        .iter()
+        .map(|shard| shard.ask(|answer| ShardRequest::Stats { topic, answer }));
+    join_all(asked)
+        .await
+        .into_iter()
+        .filter_map(Result::ok)
+        .flatten()
+        .collect()
+}

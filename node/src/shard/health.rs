@@ -1,0 +1,78 @@
+//! How this shard's partitions are: their counters, and which of them fail.
+//!
+//! What this file keeps true: readiness, metrics, heartbeats and descriptions have one rule for "failed"; it follows from
+//! the present state, so it ends with its cause.
+
+use crate::clock::mono_ms;
+use crate::messages::PartitionStat;
+use crate::shard::shard::{Shard, Slot, SlotState};
+use narad_core::copies::has_log;
+use narad_core::ids::{CopyId, PartitionKey, TopicId};
+use std::rc::Rc;
+
+/// Why a partition cannot be opened, written or read.
+fn failure(slot: &Slot) -> Option<String> {
+    match &*slot.state.borrow() {
+        SlotState::Idle => None,
+        SlotState::Failed(fault) => Some(fault.message.clone()),
+        SlotState::Open(open) => open
+            .log
+            .failed()
+            .or_else(|| open.unread.borrow().cause(mono_ms())),
+    }
+}
+
+impl Shard {
+    fn owned_slots(&self, topic: Option<TopicId>) -> impl Iterator<Item = (CopyId, Rc<Slot>)> {
+        let state = self.ctx.state();
+        self.slots_of(topic).into_iter().filter_map(move |slot| {
+            let epoch = state
+                .assignment(slot.key)
+                .filter(|now| self.owns(now))?
+                .epoch;
+            Some((
+                CopyId {
+                    key: slot.key,
+                    epoch,
+                },
+                slot,
+            ))
+        })
+    }
+
+    /// The partitions that fail, and why.
+    pub(crate) fn failures(&self) -> Vec<(PartitionKey, String)> {
+        self.owned_slots(None)
+            .filter_map(|(copy, slot)| Some((copy.key, failure(&slot)?)))
+            .collect()
+    }
+
+    /// The partitions of a topic, or of all, that are open or cannot be opened.
+    pub(crate) fn stats(&self, topic: Option<TopicId>) -> Vec<PartitionStat> {
+        let stats = self.owned_slots(topic).map(|(copy, slot)| PartitionStat {
+            copy,
+            figures: slot
+                .open()
+                .filter(|open| open.copy == copy)
+                .map(|open| open.figures()),
+            failure: failure(&slot).unwrap_or_default(),
+        });
+        stats
+            .filter(|stat| stat.figures.is_some() || !stat.failure.is_empty())
+            .collect()
+    }
+
+    /// Whether every owned log has been tried since the start. Partitions that arrive later do not take that back.
+    pub(crate) fn has_started(&self) -> bool {
+        if !self.started.get() && *self.ctx.confirmed.borrow() {
+            let state = self.ctx.state();
+            let tried = |slot: Rc<Slot>| !matches!(*slot.state.borrow(), SlotState::Idle);
+            let mut logs = state
+                .owned_by(&self.ctx.id)
+                .filter(|(key, now)| self.is_mine(*key) && has_log(now));
+            self.started
+                .set(logs.all(|(key, _)| self.known_slot(key).is_some_and(tried)));
+        }
+        self.started.get()
+    }
+}
