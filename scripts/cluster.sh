@@ -68,32 +68,11 @@ address() {
   done <"$CLUSTER/nodes/$1/ports"
 }
 
-# port_is_free PORT: nobody listens on it and no socket of this machine uses it.
-port_is_free() {
-  local hex
-  printf -v hex ':%04X ' "$1"
-  ! cat /proc/net/tcp /proc/net/tcp6 2>/dev/null | awk '{print $2" "}' | grep -q "$hex"
-}
-
-# Three free ports below the range from which the kernel takes ports by itself.
-pick_ports() {
-  local try base
-  for try in {1..200}; do
-    base=$((20000 + (RANDOM % 4000) * 3))
-    if port_is_free "$base" && port_is_free $((base + 1)) && port_is_free $((base + 2)) &&
-      ! grep -qrs ":$base$" "$CLUSTER/nodes"; then
-      printf '%s\n' "$base"
-      return 0
-    fi
-  done
-  die "no free ports were found"
-}
-
 # make_node ID: its directory and ports.
 make_node() {
   local base dir="$CLUSTER/nodes/$1"
-  base="$(pick_ports)"
   mkdir -p "$dir"
+  base="$("$ROOT/scripts/ports.sh" "$dir")"
   printf 'listen=127.0.0.1:%s\nbulk=127.0.0.1:%s\nhttp=127.0.0.1:%s\n' \
     "$base" $((base + 1)) $((base + 2)) >"$dir/ports"
 }

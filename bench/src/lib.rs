@@ -15,6 +15,8 @@ pub mod lines;
 pub mod load;
 pub mod node;
 pub mod plot;
+#[path = "../../scripts/ports.rs"]
+mod ports;
 pub mod produce;
 mod raw;
 pub mod replay;

@@ -5,7 +5,6 @@
 
 use crate::admin;
 use std::fs::File;
-use std::net::TcpListener;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -70,20 +69,6 @@ pub struct Cluster {
     pub keep: bool,
 }
 
-/// Three ports that nobody uses now; held together while they are probed, so that they differ.
-fn free_ports() -> std::io::Result<[u16; 3]> {
-    let probes = [
-        TcpListener::bind("127.0.0.1:0")?,
-        TcpListener::bind("127.0.0.1:0")?,
-        TcpListener::bind("127.0.0.1:0")?,
-    ];
-    let mut ports = [0; 3];
-    for (port, probe) in ports.iter_mut().zip(&probes) {
-        *port = probe.local_addr()?.port();
-    }
-    Ok(ports)
-}
-
 impl Cluster {
     /// Starts `count` founding members with their data below `dir` and waits until they are ready.
     ///
@@ -116,7 +101,8 @@ impl Cluster {
         };
         let mut ports = Vec::new();
         for _ in 0..count {
-            ports.push(free_ports().map_err(|error| at(&dir, error))?);
+            let first = crate::ports::claim().map_err(|error| at(&dir, error))?;
+            ports.push([first, first + 1, first + 2]);
         }
         let name = |index: usize| format!("b{}", index + 1);
         let peers: Vec<String> = (0..count)

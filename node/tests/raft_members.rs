@@ -164,7 +164,9 @@ fn a_learner_can_be_removed_and_a_member_can_move() {
 #[test]
 fn long_entries_to_a_follower_that_lags_stay_within_a_message() {
     run(async {
-        let cluster = Cluster::new("long");
+        let mut cluster = Cluster::new("long");
+        // Three nodes encode megabytes on one thread, unoptimised, and a message has one heartbeat's time.
+        cluster.slowness = 8;
         let mut nodes = cluster.found(&THREE).await;
         write(&nodes, "x").await;
         let lead = leader(&nodes).await;

@@ -44,9 +44,7 @@ fn a_plain_connection_calls_and_serves() {
 #[test]
 fn nothing_listens_is_a_connect_error_with_nothing_done() {
     run(async {
-        let unused = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let addr = unused.local_addr().unwrap().to_string();
-        drop(unused);
+        let addr = common::unused_addr();
         let Err(error) = rpc::connect(&addr, DEADLINE).await else {
             panic!("connected to nobody");
         };

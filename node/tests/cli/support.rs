@@ -12,12 +12,14 @@
 
 use std::fs::File;
 use std::io::Write;
-use std::net::TcpListener;
 use std::os::fd::FromRawFd;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
+
+#[path = "../../../scripts/ports.rs"]
+mod ports;
 
 /// How long anything may take before a test gives up; far beyond what a busy machine needs.
 pub const PATIENCE: Duration = Duration::from_secs(120);
@@ -55,11 +57,11 @@ impl Drop for Dir {
     }
 }
 
-/// Ports that are free now and differ.
+/// Ports that nobody else gets.
 pub fn free_ports<const N: usize>() -> [u16; N] {
-    let probes: [TcpListener; N] =
-        std::array::from_fn(|_| TcpListener::bind("127.0.0.1:0").expect("a free port"));
-    std::array::from_fn(|at| probes[at].local_addr().expect("an address").port())
+    const { assert!(N <= 4) };
+    let first = ports::claim().expect("free ports");
+    std::array::from_fn(|at| first + at as u16)
 }
 
 /// How a node is started.

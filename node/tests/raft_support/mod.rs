@@ -188,6 +188,8 @@ pub(crate) struct Cluster {
     pub(crate) dir: Dir,
     pub(crate) snapshot_every: u64,
     pub(crate) keep_entries: u64,
+    /// Multiplies every timeout.
+    pub(crate) slowness: u64,
 }
 
 impl Cluster {
@@ -197,18 +199,19 @@ impl Cluster {
             dir: Dir::new(name),
             snapshot_every: 100_000,
             keep_entries: 100_000,
+            slowness: 1,
         }
     }
 
     pub(crate) fn options(&self, id: &str) -> RaftOptions {
         RaftOptions {
-            election_timeout_min_ms: 600,
-            election_timeout_max_ms: 1_200,
-            heartbeat_ms: 150,
+            election_timeout_min_ms: 600 * self.slowness,
+            election_timeout_max_ms: 1_200 * self.slowness,
+            heartbeat_ms: 150 * self.slowness,
             snapshot_every: self.snapshot_every,
             keep_entries: self.keep_entries,
-            propose_timeout_ms: 4_000,
-            barrier_timeout_ms: 2_000,
+            propose_timeout_ms: 4_000 * self.slowness,
+            barrier_timeout_ms: 2_000 * self.slowness,
             ..RaftOptions::new(id, addr(id), self.dir.0.join(id).join("raft"))
         }
     }

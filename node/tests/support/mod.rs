@@ -9,11 +9,13 @@
 use serde_json::Value;
 use std::fs::File;
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
+
+#[path = "../../../scripts/ports.rs"]
+mod ports;
 
 // As `build.rs` asks the linker to.
 narad_wire::runtime_hooks!();
@@ -67,21 +69,9 @@ pub fn limit_files(pid: i32, bytes: &str) {
     assert!(done.success());
 }
 
-/// Three neighbouring ports that nobody listens on, below the range from which the kernel takes
-/// ports for outgoing connections. Each process of the test run begins at another place.
+/// The first of four neighbouring ports that nobody else gets.
 pub fn free_ports() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    for _ in 0..2_000 {
-        let step = NEXT.fetch_add(1, Ordering::SeqCst);
-        let seed = std::process::id() as u16;
-        let slot = seed.wrapping_mul(37).wrapping_add(step) % 5_000;
-        let base = 12_000 + slot * 4;
-        let free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
-        if (0..3).all(|n| free(base + n)) {
-            return base;
-        }
-    }
-    panic!("no free ports");
+    ports::claim().expect("free ports")
 }
 
 /// One node: its place, its arguments, and its process while it runs.
@@ -95,6 +85,7 @@ pub struct Node {
     pub next_env: Vec<(String, String)>,
     /// A program, with its arguments, that becomes the node in the end.
     pub starter: Vec<String>,
+    pub program: String,
     child: Option<Child>,
 }
 
@@ -116,9 +107,27 @@ impl Node {
 
     /// Changes an argument (`--name=value`) of its next start.
     pub fn set(&mut self, name: &str, value: &str) {
+        self.unset(name);
+        self.args.push(format!("{name}={value}"));
+    }
+
+    /// Leaves an argument out from now on.
+    pub fn unset(&mut self, name: &str) {
         let prefix = format!("{name}=");
         self.args.retain(|word| !word.starts_with(&prefix));
-        self.args.push(format!("{prefix}{value}"));
+    }
+
+    /// What its next start runs.
+    pub fn command(&mut self) -> Command {
+        let mut words = self.starter.iter().chain([&self.program]);
+        let mut command = Command::new(words.next().expect("the program at least"));
+        command
+            .args(words)
+            .args(&self.args)
+            .env_remove("NARAD_CONFIG")
+            .envs(self.next_env.drain(..))
+            .stdin(Stdio::null());
+        command
     }
 
     pub fn start(&mut self) {
@@ -128,14 +137,8 @@ impl Node {
             .append(true)
             .open(&self.log)
             .expect("the log can be written");
-        let program = env!("CARGO_BIN_EXE_narad").to_owned();
-        let mut words = self.starter.iter().chain([&program]);
-        let child = Command::new(words.next().expect("the program at least"))
-            .args(words)
-            .args(&self.args)
-            .env_remove("NARAD_CONFIG")
-            .envs(self.next_env.drain(..))
-            .stdin(Stdio::null())
+        let child = self
+            .command()
             .stdout(Stdio::null())
             .stderr(log)
             .spawn()
@@ -191,6 +194,11 @@ impl Node {
 
     /// Status and body of a request to its admin port; `None` while nobody answers.
     pub fn http(&self, method: &str, path: &str) -> Option<(u16, String)> {
+        self.http_with(method, path, "")
+    }
+
+    /// The same with more headers, each with its line end.
+    pub fn http_with(&self, method: &str, path: &str, headers: &str) -> Option<(u16, String)> {
         let addr = std::net::SocketAddr::from(([127, 0, 0, 1], self.port + 2));
         let mut stream = TcpStream::connect_timeout(&addr, Duration::from_secs(5)).ok()?;
         stream
@@ -198,7 +206,7 @@ impl Node {
             .ok()?;
         write!(
             stream,
-            "{method} {path} HTTP/1.1\r\nHost: narad\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
+            "{method} {path} HTTP/1.1\r\nHost: narad\r\n{headers}Content-Length: 0\r\nConnection: close\r\n\r\n"
         )
         .ok()?;
         let mut answer = String::new();
@@ -280,6 +288,7 @@ impl Cluster {
             args,
             next_env: Vec::new(),
             starter: Vec::new(),
+            program: env!("CARGO_BIN_EXE_narad").to_owned(),
             child: None,
         });
         self.nodes.len() - 1

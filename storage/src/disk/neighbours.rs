@@ -361,7 +361,8 @@ mod tests {
                         let turn = seat.turn();
                         let others = at_it.fetch_add(1, Ordering::SeqCst);
                         together.fetch_add(others.min(1), Ordering::SeqCst);
-                        std::thread::yield_now();
+                        // A yield would give a busy machine's other processes more time than a turn may take.
+                        std::thread::sleep(std::time::Duration::from_micros(20));
                         at_it.fetch_sub(1, Ordering::SeqCst);
                         drop(turn);
                     }

@@ -27,33 +27,69 @@ pub fn small_disk(image: &Path, at: &Path, bytes: u64) -> Option<Mount> {
 
 /// The same on a disk whose logical blocks are so long.
 pub fn disk_with_blocks(image: &Path, at: &Path, bytes: u64, block: u64) -> Option<Mount> {
-    match make(image, at, bytes, block) {
+    or_not_run(make(image, at, bytes, block, false))
+}
+
+/// The same in the first partition of such a disk.
+pub fn partition_with_blocks(image: &Path, at: &Path, bytes: u64, block: u64) -> Option<Mount> {
+    or_not_run(make(image, at, bytes, block, true))
+}
+
+/// Any other file system, by the arguments of `mount`.
+pub fn mount(args: &[&str], at: &Path) -> Option<Mount> {
+    std::fs::create_dir_all(at).expect("the target directory can be written");
+    or_not_run(run(Command::new("mount").args(args).arg(at)).map(|_| Mount(at.to_path_buf())))
+}
+
+fn or_not_run(mounted: Result<Mount, String>) -> Option<Mount> {
+    match mounted {
         Ok(mount) => Some(mount),
         Err(reason) => {
             let test = std::thread::current().name().unwrap_or("a test").to_owned();
             let mut out = std::io::stderr();
             let _ = writeln!(
                 out,
-                "NOT RUN: {test}: no loop device can be mounted here: {reason}"
+                "NOT RUN: {test}: nothing can be mounted here: {reason}"
             );
             None
         }
     }
 }
 
-fn make(image: &Path, at: &Path, bytes: u64, block: u64) -> Result<Mount, String> {
+fn make(image: &Path, at: &Path, bytes: u64, block: u64, parted: bool) -> Result<Mount, String> {
     std::fs::create_dir_all(at).expect("the target directory can be written");
     let file = std::fs::File::create(image).expect("the image can be made");
     file.set_len(bytes).expect("it is sparse");
     let block = block.to_string();
     let device = run(Command::new("losetup")
         .args(["--find", "--show", "--sector-size", &block])
+        .args(parted.then_some("--partscan"))
         .arg(image))?;
-    let mounted = run(Command::new("mkfs.ext4").args(["-q", "-F", &device]))
-        .and_then(|_| run(Command::new("mount").arg(&device).arg(at)));
+    let holder = if parted {
+        partition(&device, image, bytes)
+    } else {
+        Ok(device.clone())
+    };
+    let mounted = holder.and_then(|holder| {
+        run(Command::new("mkfs.ext4").args(["-q", "-F", &holder]))?;
+        run(Command::new("mount").arg(&holder).arg(at))
+    });
     // The system lets go of the device once it is unmounted, or now.
     let _ = run(Command::new("losetup").args(["--detach", &device]));
     mounted.map(|_| Mount(at.to_path_buf()))
+}
+
+/// Adds a partition, and makes its device file beside the image: nothing may do that in /dev.
+fn partition(device: &str, image: &Path, bytes: u64) -> Result<String, String> {
+    let sectors = (bytes / 512 - 2048).to_string();
+    run(Command::new("addpart").args([device, "1", "2048", &sectors]))?;
+    let numbers = std::fs::read_to_string(device.replace("/dev", "/sys/class/block") + "p1/dev");
+    let numbers = numbers.map_err(|error| error.to_string())?;
+    let file = image.with_extension("p1").display().to_string();
+    run(Command::new("mknod")
+        .args([&file, "b"])
+        .args(numbers.trim().split(':')))?;
+    Ok(file)
 }
 
 fn run(command: &mut Command) -> Result<String, String> {

@@ -110,7 +110,7 @@ impl Cluster {
     /// Starts a node's listener, at its old address when it had one.
     pub fn revive(self: &Rc<Self>, index: usize) {
         let old = self.addr(index);
-        let bind = if old.is_empty() { "127.0.0.1:0" } else { &old };
+        let bind = if old.is_empty() { unused_addr() } else { old };
         let listener = TcpListener::bind(bind).unwrap();
         self.addrs.borrow_mut()[index] = listener.local_addr().unwrap().to_string();
         let cluster = Rc::downgrade(self);
@@ -277,4 +277,12 @@ pub fn client_on<R: Runtime>(runtime: R, cluster: &Cluster, servers: &[usize]) -
         ..ClientOptions::new(servers)
     };
     Client::with(runtime, options)
+}
+
+#[path = "../../../scripts/ports.rs"]
+mod ports;
+
+/// An address that nobody else gets, also while nothing listens there.
+pub fn unused_addr() -> String {
+    format!("127.0.0.1:{}", ports::claim().expect("free ports"))
 }
