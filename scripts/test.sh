@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # All checks and all tests: formatting, lints, documentation, the tests of every crate, the scripts,
-# the example clients.
+# the example clients, the handbook's commands.
 # Needs Rust, a C compiler, git and apt; installs what is missing. Long runs (chaos,
 # benchmarks) are scripts of their own. Stops at the first step that fails and says which.
 set -Eeuo pipefail
@@ -13,7 +13,7 @@ case "${1:-}" in
 usage: scripts/test.sh
 
 Runs every check and test of the workspace. Output is that of the tools themselves.
-  NARAD_TEST_JOBS=N   tests that run at once within one test program (default: 2)
+  NARAD_TEST_JOBS=N   tests that run at once (default: 5)
 USAGE
   exit 0
   ;;
@@ -45,16 +45,13 @@ scripts_lint() {
 }
 
 tests() {
-  # Nodes are processes with several threads each, so few tests at once are enough for the machine.
-  RUST_TEST_THREADS="${NARAD_TEST_JOBS:-2}" RUST_BACKTRACE=1 \
-    cargo test --workspace --locked --no-fail-fast
+  scripts/each-test.sh
+  cargo test --workspace --locked --doc
 }
 
-examples() {
-  # The tests have just built it.
-  local built="$TARGET_DIR/debug/narad"
-  [[ ! -x "$built" ]] || local -x NARAD="$built"
-  scripts/examples.sh
+# with_program SCRIPT: with the program that the tests have just built.
+with_program() {
+  NARAD="$TARGET_DIR/debug/narad" "$1"
 }
 
 documentation() {
@@ -67,5 +64,6 @@ step "format" cargo fmt --all --check
 step "lints" cargo clippy --workspace --all-targets --locked -- -D warnings
 step "documentation" documentation
 step "tests" tests
-step "example clients" examples
+step "example clients" with_program scripts/examples.sh
+step "handbook" with_program scripts/handbook.sh
 printf '\nall checks passed in %d s\n' $((SECONDS - BEGAN))

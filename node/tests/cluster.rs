@@ -128,7 +128,7 @@ fn a_fourth_node_joins_votes_and_can_be_drained_off_again() {
     });
     // It is told so when it comes back.
     cluster.nodes[fourth].start();
-    assert!(!cluster.nodes[fourth].wait_end().success());
+    assert!(cluster.nodes[fourth].wait_end().success());
 }
 
 #[test]

@@ -34,7 +34,11 @@ const PIPE_RECORDS: u32 = 16;
 /// How long a pipe's reader is waited for before what it has read is acknowledged and signals are looked at.
 const PIPE_TURN: Duration = Duration::from_millis(100);
 
-const _: () = assert!((PARK_MS as u128) < super::interrupt::GRACE.as_millis());
+/// How long the line that is in the pipe is waited for after a signal. If it is read later, it is delivered again.
+const LAST_TURN: Duration = Duration::from_millis(500);
+
+const _: () =
+    assert!(PARK_MS as u128 + LAST_TURN.as_millis() < super::interrupt::GRACE.as_millis());
 
 #[derive(Default)]
 struct Tally {
@@ -218,7 +222,16 @@ impl Run<'_> {
         let visibility_ms = self.visibility_ms;
         let renew_after = Duration::from_millis(visibility_ms.into()) / 3;
         let (mut turns, mut renewed) = (0_u32, Instant::now());
-        while !rest.is_empty() && !self.interrupt.wanted() {
+        let mut last = false;
+        while !rest.is_empty() && !last {
+            last = self.interrupt.wanted();
+            let (offered, turn) = match last {
+                false => (rest, PIPE_TURN),
+                true if self.pipe.as_ref().is_some_and(Pipe::holds_a_line) => {
+                    (&rest[..1], LAST_TURN)
+                }
+                true => break,
+            };
             if renewed.elapsed() >= renew_after {
                 renewed = Instant::now();
                 let extend = Settle::Extend { visibility_ms };
@@ -227,11 +240,7 @@ impl Run<'_> {
                     .await?;
             }
             let mut count = 0;
-            let printed = self.print(
-                rest,
-                Instant::now() + PIPE_TURN.min(renew_after),
-                &mut count,
-            );
+            let printed = self.print(offered, Instant::now() + turn.min(renew_after), &mut count);
             let shown;
             (shown, rest) = rest.split_at(count);
             self.tally.printed += count as u64;

@@ -73,6 +73,11 @@ impl Pipe {
         Ok(false)
     }
 
+    /// Whether a line was written, at least in part, that is not known to be read.
+    pub(super) fn holds_a_line(&self) -> bool {
+        self.written > 0
+    }
+
     /// Whether the process that started this one holds the other end and does not read: some programs wait for the
     /// exit first, and would wait for ever.
     pub(super) fn is_read_after_exit(&self) -> bool {

@@ -346,15 +346,13 @@ fn readers_that_go_away_end_a_command_and_signals_fail_it_and_nothing_is_lost() 
         interrupted(&server, &["consume", "t", "--count", "60000", "--json"]);
     assert_eq!(code, Some(1), "{told}");
     let told = json_lines(&told);
-    assert_eq!(told[0]["acknowledged"], printed, "{told:?}");
+    // The line in the pipe is not acknowledged if it is read late.
+    let acknowledged = told[0]["acknowledged"].as_u64().expect("a number") as usize;
+    assert!((printed - 1..=printed).contains(&acknowledged), "{told:?}");
     assert_eq!(told[1]["error"]["code"], "interrupted");
     // Every record that was not acknowledged comes again; what was printed before was acknowledged.
     let rest = json_lines(&ok(&server, &["consume", "t", "--json"])).len();
-    let taken = all - rest;
-    assert!(
-        rest > 0 && taken >= printed && taken.is_multiple_of(1_000),
-        "batches are acknowledged as a whole: {taken}"
-    );
+    assert_eq!(rest, all - 1 - acknowledged);
 }
 
 #[test]

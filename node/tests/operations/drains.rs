@@ -28,11 +28,8 @@ fn a_dead_node_says_what_holds_it_and_leaves_when_it_is_back() {
     // Once more: it is out, which is all that was asked.
     let again = ok(&server, &["cluster", "decommission", dead, "--wait"]);
     assert!(again.contains("is out of the cluster"), "{again}");
-    let refused = fails(&server, &["cluster", "decommission", dead]);
-    assert!(
-        refused.contains("has left the cluster already"),
-        "{refused}"
-    );
+    let again = ok(&server, &["cluster", "decommission", dead]);
+    assert!(again.contains("is out of the cluster already"), "{again}");
     wait_consumed(&server, "t", &lines);
     // Without a majority nobody is told of the disks, and no plan is made up of nothing.
     // That holds for one that still takes itself for the leader, too.

@@ -6,17 +6,23 @@ mod client;
 #[path = "../support/mod.rs"]
 mod support;
 
+#[path = "../../../storage/tests/common/small_disk.rs"]
+mod small_disk;
+
+mod addresses;
 mod asked;
 mod cancelled;
+mod containers;
 mod controller;
 mod disk_errors;
+mod disks;
 mod drains;
 mod forwarding;
 mod founding;
-mod handbook;
 mod removed;
 mod service;
 mod session;
+mod silence;
 mod snapshots;
 mod strangers;
 mod watching;
@@ -58,6 +64,67 @@ fn fails(server: &str, args: &[&str]) -> String {
         text(&output)
     );
     text(&output)
+}
+
+/// Runs a command that must succeed; the JSON that it printed.
+fn json(server: &str, args: &[&str]) -> serde_json::Value {
+    serde_json::from_str(&ok(server, &[args, &["--json"]].concat())).expect("JSON")
+}
+
+/// Runs a command that must succeed; its lines, and what it said beside them.
+fn lines_and_notes(server: &str, args: &[&str]) -> (Vec<String>, String) {
+    let output = narad(server, args).output().expect("narad runs");
+    assert!(output.status.success(), "narad {args:?}: {}", text(&output));
+    let lines = String::from_utf8_lossy(&output.stdout)
+        .lines()
+        .map(String::from)
+        .collect();
+    (lines, String::from_utf8_lossy(&output.stderr).into_owned())
+}
+
+#[track_caller]
+fn says(told: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(told.contains(part), "{part:?} is missing:\n{told}");
+    }
+}
+
+/// Starts all nodes, and makes a topic `t` of one partition that moves only by hand; the first node's address.
+fn with_topic(cluster: &mut Cluster) -> String {
+    cluster.start_all();
+    cluster.wait_ready();
+    let server = cluster.nodes[0].addr();
+    ok(&server, &["cluster", "pause"]);
+    ok(&server, &["topic", "create", "t", "--partitions", "1"]);
+    move_to(&server, "n1");
+    server
+}
+
+/// The one partition of `t`.
+fn partition(server: &str) -> serde_json::Value {
+    json(server, &["topic", "describe", "t"])["partitions"][0].take()
+}
+
+/// Waits until this node serves the one partition of `t`.
+fn move_to(server: &str, id: &str) {
+    wait_for(&format!("t/0 is at {id}"), || {
+        let now = partition(server);
+        if now["owner"] != id && now["target"] == "" {
+            // Refused while the node still has an old copy.
+            let _ = narad(server, &["cluster", "move", "t/0", "--to", id]).output();
+        }
+        (now["owner"] == id && now["known"] == true).then_some(())
+    });
+}
+
+fn wait_metric(node: &support::Node, sample: &str) {
+    wait_for(sample, || {
+        node.http("GET", "/metrics")?
+            .1
+            .lines()
+            .any(|line| line == sample)
+            .then_some(())
+    });
 }
 
 /// Starts to produce these lines; further arguments as given.

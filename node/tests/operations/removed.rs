@@ -33,6 +33,16 @@ fn a_removed_node_is_told_so_and_does_nothing() {
     ok(&server, &["cluster", "decommission", gone, "--wait"]);
     assert!(cluster.node(gone).wait_end().success());
 
+    // What is done already counts as done.
+    assert!(ok(&server, &["cluster", "decommission", gone]).contains("already"));
+    for query in ["", "?if_possible=true"] {
+        let path = format!("/v1/cluster/members/{gone}/decommission{query}");
+        let (status, body) = cluster.node(&leader).http("POST", &path).unwrap();
+        assert!(
+            status == 200 && body.contains(r#""removed":true"#),
+            "{status} {body}"
+        );
+    }
     let dir = cluster.node(gone).dir.clone();
     let left = files(&dir);
     let copies = |files: &BTreeMap<PathBuf, u64>| {
@@ -58,7 +68,10 @@ fn a_removed_node_is_told_so_and_does_nothing() {
         }
         (!node.runs()).then_some(())
     });
-    assert!(!cluster.node(gone).wait_end().success());
+    assert!(
+        cluster.node(gone).wait_end().success(),
+        "a supervisor would start it again"
+    );
     let log = cluster.node(gone).log().split_off(since);
     for part in [
         "was removed from the cluster",

@@ -41,7 +41,8 @@ fn a_dead_node_is_given_up_and_hands_over_what_it_has_when_it_comes_back() {
     let refused = fails(&server, &["salvage", &dir]);
     assert!(refused.contains("has not removed node n3"), "{refused}");
 
-    let shown = ok(&server, &["cluster", "forget", "n3"]);
+    assert!(fails(&server, &["cluster", "forget", "n3"]).contains("n3 is not forgotten"));
+    let shown = ok(&server, &["cluster", "forget", "n3", "--dry-run"]);
     for part in [
         "2 partitions",
         "t/",
@@ -66,7 +67,7 @@ fn a_dead_node_is_given_up_and_hands_over_what_it_has_when_it_comes_back() {
     // Who repeats it until it is done, because an answer was lost, gets to an end.
     let again = ok(&server, &["cluster", "forget", "n3", "--accept-loss"]);
     assert!(again.contains("given up already"), "{again}");
-    fails(&server, &["cluster", "forget", "n3"]);
+    fails(&server, &["cluster", "forget", "n3", "--dry-run"]);
     assert!(cluster.nodes[0].member("n3").is_none());
     // Nobody takes that for a drain that has ended, and empties the disk.
     let refused = fails(&server, &["cluster", "decommission", "n3", "--wait"]);
@@ -160,7 +161,7 @@ fn a_survivor_becomes_the_only_voter_and_the_lost_ones_are_given_up() {
     });
     for id in ["n1", "n2"] {
         wait_dead(&mut cluster, 2, id);
-        let shown = ok(&server, &["cluster", "forget", id]);
+        let shown = ok(&server, &["cluster", "forget", id, "--dry-run"]);
         assert!(shown.contains("2 partitions, size not known"), "{shown}");
         ok(&server, &["cluster", "forget", id, "--accept-loss"]);
     }

@@ -1,0 +1,149 @@
+//! What a container takes away: io_uring, locked memory, processors.
+
+use crate::support::{Cluster, Node};
+use crate::{narad, numbered, produce, says, text, with_topic};
+use nix::libc;
+use std::collections::BTreeMap;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Output};
+
+/// Runs a command to which one system call is answered with an error.
+fn without(call: libc::c_long, errno: i32, mut command: Command) -> Output {
+    let step = |code: u32, jf, k| libc::sock_filter {
+        code: code as u16,
+        jt: 0,
+        jf,
+        k,
+    };
+    let mut filter = [
+        step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0),
+        step(libc::BPF_JMP | libc::BPF_JEQ, 1, call as u32),
+        step(libc::BPF_RET, 0, libc::SECCOMP_RET_ERRNO | errno as u32),
+        step(libc::BPF_RET, 0, libc::SECCOMP_RET_ALLOW),
+    ];
+    // SAFETY: between fork and exec there are two system calls, with a filter that outlives them.
+    unsafe {
+        command.pre_exec(move || {
+            let program = libc::sock_fprog {
+                len: 4,
+                filter: filter.as_mut_ptr(),
+            };
+            nix::sys::prctl::set_no_new_privs()?;
+            nix::errno::Errno::result(libc::prctl(
+                libc::PR_SET_SECCOMP,
+                libc::SECCOMP_MODE_FILTER,
+                &raw const program,
+            ))?;
+            Ok(())
+        });
+    }
+    command.output().expect("it runs")
+}
+
+#[test]
+fn without_io_uring_a_node_says_the_cure_and_clients_work() {
+    let mut cluster = Cluster::founders("no-uring", 1, &[]);
+    for (call, errno) in [
+        (libc::SYS_io_uring_setup, libc::EPERM),
+        (libc::SYS_io_uring_setup, libc::ENOSYS),
+        (libc::SYS_io_uring_enter, libc::EPERM),
+        (libc::SYS_io_uring_register, libc::EPERM),
+    ] {
+        let ended = without(call, errno, cluster.nodes[0].command());
+        says(&text(&ended), &["io_uring is forbidden", "seccomp"]);
+        assert_eq!(
+            (ended.status.code(), text(&ended).lines().count()),
+            (Some(1), 1)
+        );
+        assert!(!cluster.nodes[0].dir.exists());
+    }
+    let server = with_topic(&mut cluster);
+    let dir = cluster.nodes[0].dir.display().to_string();
+    let commands = [
+        "topic list",
+        "produce t --count 3 --size 10 --rate 1KiB/s",
+        "peek t",
+        "replay t --partition 0 --from 0",
+        "consume t",
+        "cluster moves --wait",
+    ];
+    for words in commands
+        .iter()
+        .map(|line| line.split(' ').collect())
+        .chain([vec!["verify", &dir]])
+    {
+        let ended = without(
+            libc::SYS_io_uring_setup,
+            libc::EPERM,
+            narad(&server, &words),
+        );
+        assert!(ended.status.success(), "{words:?}: {}", text(&ended));
+    }
+}
+
+#[test]
+fn too_little_locked_memory_is_told_with_the_total() {
+    let mut cluster = Cluster::founders("memlock", 1, &["--shards=5"]);
+    cluster.nodes[0].starter = ["prlimit", "--memlock=65536"].map(String::from).into();
+    let ended = cluster.nodes[0].command().output().unwrap();
+    says(
+        &text(&ended),
+        &["7.0 MiB", "64.0 KiB", "LimitMEMLOCK", "--ulimit memlock"],
+    );
+    assert_eq!(ended.status.code(), Some(1));
+}
+
+/// The CPUs of each thread, by its name.
+fn threads(node: &Node) -> BTreeMap<String, String> {
+    let tasks = std::fs::read_dir(format!("/proc/{}/task", node.pid())).unwrap();
+    let threads = tasks.filter_map(|task| {
+        let status = std::fs::read_to_string(task.ok()?.path().join("status")).ok()?;
+        let field = |name| {
+            status
+                .lines()
+                .find_map(|line| line.strip_prefix(name))
+                .map(str::trim)
+        };
+        Some((
+            format!("{} {}", field("Name:")?, field("Pid:")?),
+            field("Cpus_allowed_list:")?.to_owned(),
+        ))
+    });
+    threads.collect()
+}
+
+#[test]
+fn threads_keep_to_the_cpus_given_and_two_nodes_do_not_pin_the_same() {
+    let [.., other, last] = narad::process::cpus::allowed()[..] else {
+        return;
+    };
+    let mut cluster = Cluster::founders("taskset", 2, &[]);
+    let give =
+        |node: &mut Node, cpus: String| node.starter = vec!["taskset".into(), "-c".into(), cpus];
+    cluster.nodes[0].unset("--cpus");
+    cluster
+        .nodes
+        .iter_mut()
+        .for_each(|node| give(node, last.to_string()));
+    let server = with_topic(&mut cluster);
+    produce(&server, "t", &numbered("a", 100));
+    crate::move_to(&server, "n2");
+    for node in &mut cluster.nodes {
+        let threads = threads(node);
+        assert!(
+            threads.values().all(|cpus| *cpus == last.to_string()),
+            "{threads:#?}"
+        );
+        node.kill();
+        node.unset("--cpus");
+        give(node, format!("{other},{last}"));
+    }
+    cluster.start_all();
+    cluster.wait_ready();
+    let pinned = |node: &&Node| {
+        threads(node)
+            .values()
+            .any(|cpus| cpus.parse::<usize>().is_ok())
+    };
+    assert!(cluster.nodes.iter().filter(pinned).count() < 2);
+}

@@ -1,0 +1,141 @@
+//! Disks as users have them: partitions, other block sizes, overlays, files of another owner.
+
+use crate::support::{Cluster, Node, wait_for};
+use crate::{
+    lines_and_notes, move_to, numbered, ok, partition, produce, says, small_disk, wait_metric,
+    with_topic,
+};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+pub(crate) fn put_on(node: &mut Node, disk: &Path) {
+    node.dir = disk.join("data");
+    node.set("--data-dir", &node.dir.display().to_string());
+}
+
+/// The directory of a node's only partition, and its segments in order.
+pub(crate) fn segments(node: &Node) -> (PathBuf, Vec<PathBuf>) {
+    let within = |dir: &Path| dir.read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let dir = within(&node.dir.join("partitions")).next().unwrap();
+    let mut files: Vec<_> = within(&dir)
+        .filter(|file| file.extension().is_some_and(|end| end == "seg"))
+        .collect();
+    files.sort();
+    (dir, files)
+}
+
+#[test]
+fn a_partition_moves_between_block_sizes_both_ways_and_off_again() {
+    let mut cluster = Cluster::founders("block-sizes", 3, &[]);
+    let mut mounts = Vec::new();
+    for (node, (block, way)) in
+        cluster
+            .nodes
+            .iter_mut()
+            .zip([(512, "splice"), (4096, "splice"), (4096, "read-send")])
+    {
+        let (image, at) = (node.dir.with_extension("image"), node.dir.clone());
+        let Some(mount) = small_disk::partition_with_blocks(&image, &at, 2 << 30, block) else {
+            return;
+        };
+        mounts.push(mount);
+        put_on(node, &at);
+        node.set("--copy-path", way);
+    }
+    let server = with_topic(&mut cluster);
+    let mut all = Vec::new();
+    for (round, to) in ["n2", "n1", "n3", "n2", "n1"].into_iter().enumerate() {
+        // A large group, then small ones: the segment ends inside a larger block.
+        for count in [20_000, 1, 2] {
+            let lines = numbered(&format!("{round}-{count}"), count);
+            produce(&server, "t", &lines);
+            all.extend(lines);
+            wait_for("they are appended", || {
+                (partition(&server)["hwm"] == all.len()).then_some(())
+            });
+        }
+        move_to(&server, to);
+    }
+    let (mut got, _) = lines_and_notes(&server, &["peek", "t"]);
+    got.sort();
+    all.sort();
+    assert!(got == all, "{} of {}", got.len(), all.len());
+    move_to(&server, "n2");
+    assert!(cluster.nodes[1].stop().success());
+    ok(
+        &server,
+        &["verify", &cluster.nodes[1].dir.display().to_string()],
+    );
+}
+
+#[test]
+fn a_partition_that_cannot_be_opened_shows_everywhere_and_heals() {
+    let mut cluster = Cluster::founders("not-readable", 1, &[]);
+    let root = nix::unistd::geteuid().is_root();
+    if root {
+        cluster.nodes[0].starter = ["setpriv", "--inh-caps=-all", "--bounding-set=-dac_override"]
+            .map(String::from)
+            .into();
+    }
+    cluster.nodes[0].set("--segment-bytes", "1MiB");
+    let server = with_topic(&mut cluster);
+    ok(
+        &server,
+        &["produce", "t", "--count", "60", "--size", "100KiB"],
+    );
+    let node = &mut cluster.nodes[0];
+    let (dir, files) = segments(node);
+    assert!(files.len() > 1);
+    for path in [&files[0], &files[files.len() - 1], &dir.join("meta"), &dir] {
+        assert!(node.stop().success());
+        let allow = |allowed: bool| match root {
+            true => std::os::unix::fs::chown(path, Some(if allowed { 0 } else { 4321 }), None),
+            false => std::fs::set_permissions(
+                path,
+                PermissionsExt::from_mode(if allowed { 0o700 } else { 0o500 }),
+            ),
+        };
+        allow(false).unwrap();
+        node.start();
+        let told = wait_for("it is named", || {
+            let (status, body) = node.http("GET", "/readyz")?;
+            assert_eq!(status, 503);
+            body.contains("t/0").then_some(body)
+        });
+        let cause = [
+            path.to_str().unwrap(),
+            if root { "uid 4321" } else { "chmod" },
+        ];
+        says(&told, &cause);
+        says(&lines_and_notes(&server, &["consume", "t"]).1, &cause);
+        says(&ok(&server, &["topic", "describe", "t"]), &cause[..1]);
+        wait_metric(node, "narad_failed_partitions 1");
+        wait_for("members says so", || {
+            ok(&server, &["cluster", "members"]).find("n1 cannot serve 1")
+        });
+        allow(true).unwrap();
+        node.wait_ready();
+        wait_metric(node, "narad_failed_partitions 0");
+    }
+    assert_eq!(ok(&server, &["consume", "t"]).lines().count(), 60);
+}
+
+#[test]
+fn data_on_an_overlay_gets_a_warning() {
+    let mut cluster = Cluster::founders("overlay", 1, &[]);
+    let layers = ["lowerdir", "upperdir", "workdir"].map(|layer| {
+        std::fs::create_dir(cluster.dir.join(layer)).unwrap();
+        format!("{layer}={}", cluster.dir.join(layer).display())
+    });
+    let args = ["-t", "overlay", "-o", &layers.join(","), "none"];
+    let Some(mount) = small_disk::mount(&args, &cluster.dir.join("layer")) else {
+        return;
+    };
+    put_on(&mut cluster.nodes[0], &mount.0);
+    let server = with_topic(&mut cluster);
+    produce(&server, "t", &numbered("a", 1));
+    says(
+        &cluster.nodes[0].log(),
+        &["WARN", "on an overlay", "volume"],
+    );
+}

@@ -1,0 +1,223 @@
+//! Nothing is taken or left in silence.
+
+use crate::client::{ask, with_client};
+use crate::support::{Cluster, wait_for};
+use crate::{
+    lines_and_notes, move_to, narad, numbered, ok, partition, produce, says, text, wait_metric,
+    with_topic,
+};
+use narad_wire::client::calls::ConsumeRequest;
+use nix::sys::signal::{Signal, kill};
+use std::process::{Command, Stdio};
+
+/// A consumer takes one record for ten minutes and is not heard of again.
+fn strand_one(server: &str) {
+    with_client(vec![server.to_owned()], |client| async move {
+        let ask = ConsumeRequest {
+            visibility_ms: 600_000,
+            ..ask(1, 1_000)
+        };
+        while client.consume_once("t", ask).await.unwrap().is_empty() {}
+        // Behind this call the node knows that the answer has arrived.
+        client.describe_topic("t").await.unwrap();
+    });
+}
+
+/// What a line of the shell prints; `$NARAD` is the program.
+fn shell(server: &str, line: &str) -> String {
+    let mut command = Command::new("bash");
+    command
+        .args(["-o", "pipefail", "-c", line])
+        .env("NARAD", env!("CARGO_BIN_EXE_narad"))
+        .env("NARAD_SERVER", server);
+    let ended = command.stdin(Stdio::null()).output().unwrap();
+    assert!(ended.status.success(), "{line}: {}", text(&ended));
+    String::from_utf8_lossy(&ended.stdout).into_owned()
+}
+
+#[test]
+fn one_stuck_record_holds_nothing_back_and_only_it_comes_again() {
+    let mut cluster = Cluster::founders("stuck", 2, &[]);
+    let server = with_topic(&mut cluster);
+    produce(&server, "t", &["stuck".to_owned()]);
+    for event in ["kill", "stop", "move"] {
+        strand_one(&server);
+        produce(&server, "t", &numbered(event, 5_000));
+        wait_for("all wait", || {
+            (lines_and_notes(&server, &["peek", "t"]).0.len() == 5_000).then_some(())
+        });
+        let (lines, notes) =
+            lines_and_notes(&server, &["consume", "t", "--count", "5000", "--follow"]);
+        assert_eq!(lines.len(), 5_000);
+        says(&notes, &["1 record is still out with consumers, until 2"]);
+        assert_eq!(partition(&server)["in_flight"], 1);
+        let node = &mut cluster.nodes[usize::from(event == "move")];
+        match event {
+            "kill" => {
+                wait_metric(node, "narad_unwritten_frontiers 0");
+                node.kill();
+            }
+            "stop" => assert!(node.stop().success()),
+            _ => {
+                move_to(&server, "n2");
+                assert_eq!(partition(&node.addr())["acked_ahead"], 15_000);
+                node.kill();
+            }
+        }
+        node.start();
+        node.wait_ready();
+        assert_eq!(
+            ok(&node.addr(), &["peek", "t"]),
+            "stuck\n",
+            "after a {event}"
+        );
+    }
+}
+
+#[test]
+fn consume_says_what_waits_behind_a_bound_and_at_an_owner_that_is_away() {
+    let mut cluster = Cluster::founders("left", 3, &[]);
+    let server = with_topic(&mut cluster);
+    ok(&server, &["topic", "alter", "t", "--max-leases", "1"]);
+    produce(&server, "t", &numbered("a", 8));
+    strand_one(&server);
+    says(
+        &lines_and_notes(&server, &["consume", "t"]).1,
+        &["7 records are waiting behind", "--max-leases"],
+    );
+    says(
+        &lines_and_notes(&server, &["consume", "t", "--json"]).1,
+        &[r#""blocked":7"#, r#""in_flight":1"#],
+    );
+    cluster.nodes[0].kill();
+    let (_, notes) = lines_and_notes(&cluster.nodes[1].addr(), &["consume", "t"]);
+    says(&notes, &["partition 0 on n1 cannot be reached"]);
+}
+
+#[test]
+fn looking_is_not_taking_and_a_pipe_takes_what_is_read() {
+    let mut cluster = Cluster::founders("pipes", 1, &[]);
+    let server = with_topic(&mut cluster);
+    let mut lines = numbered("a", 500);
+    lines[2] = "long".repeat(50_000);
+    produce(&server, "t", &lines);
+    wait_for("all wait", || {
+        (partition(&server)["hwm"] == 500).then_some(())
+    });
+    let mut left = &lines[..];
+    for (line, count) in [
+        (r#""$NARAD" consume t | head -n 1"#, 1),
+        (r#""$NARAD" consume t --follow | head -n 100"#, 100),
+        // Slower than the leases last.
+        (
+            r#""$NARAD" consume t --visibility-ms 4s | { sleep 6; read -r one; echo "$one"; }"#,
+            1,
+        ),
+    ] {
+        assert!(shell(&server, line).lines().eq(&left[..count]), "{line}");
+        left = &left[count..];
+        assert!(lines_and_notes(&server, &["peek", "t"]).0 == left, "{line}");
+    }
+    // A program that reads only after the exit.
+    let mut child = narad(&server, &["consume", "t", "--json", "--count", "30"])
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    wait_for("it ends", || child.try_wait().unwrap());
+    let got = text(&child.wait_with_output().unwrap());
+    assert_eq!(got.matches(r#""deliveries":1,"#).count(), 30, "{got}");
+}
+
+#[test]
+fn a_terminal_shows_the_escapes_of_a_record_and_a_pipe_gets_them() {
+    let mut cluster = Cluster::founders("escapes", 1, &[]);
+    let server = with_topic(&mut cluster);
+    let record = "é\u{1b}[2J\u{9b}0m".to_owned();
+    produce(&server, "t", std::slice::from_ref(&record));
+    assert_eq!(
+        ok(
+            &server,
+            &["consume", "t", "--no-ack", "--follow", "--count", "1"]
+        ),
+        record + "\n"
+    );
+    for command in [
+        "peek t",
+        "peek t --json",
+        "replay t --partition 0 --from-time 1700000000",
+        "consume t",
+    ] {
+        let shown = shell(
+            &server,
+            &format!(r#"script -qec '"$NARAD" {command} 2>/dev/null' /dev/null"#),
+        );
+        assert!(
+            shown.contains("é\\") && !shown.contains(['\u{1b}', '\u{9b}']),
+            "{command}: {shown:?}"
+        );
+    }
+}
+
+#[test]
+fn one_signal_ends_a_command_that_would_wait_for_ten_minutes() {
+    let mut cluster = Cluster::founders("signals", 1, &[]);
+    let server = with_topic(&mut cluster);
+    let commands = [
+        ("produce t --count 1000000 --size 10 --rate 1KiB/s", 1),
+        ("consume t --follow", 0),
+        ("cluster members --watch", 0),
+    ];
+    let running = commands.map(|(line, code)| {
+        let path = cluster.dir.join(&line[..7]);
+        let mut command = narad(&server, &["--timeout", "10m"]);
+        command
+            .args(line.split(' '))
+            .stdout(std::fs::File::create(&path).unwrap())
+            .stderr(Stdio::piped());
+        let child = command.spawn().unwrap();
+        wait_for("it is at work", || {
+            (code == 1 || path.metadata().ok()?.len() > 0).then_some(())
+        });
+        (child, code)
+    });
+    cluster.nodes[0].signal(Signal::SIGSTOP);
+    std::thread::sleep(std::time::Duration::from_secs(2));
+    for (mut child, code) in running {
+        kill(
+            nix::unistd::Pid::from_raw(child.id() as i32),
+            Signal::SIGTERM,
+        )
+        .unwrap();
+        wait_for("it ends", || child.try_wait().unwrap());
+        let ended = child.wait_with_output().unwrap();
+        assert_eq!(ended.status.code(), Some(code), "{}", text(&ended));
+        assert_eq!(text(&ended).contains("may not be stored"), code == 1);
+    }
+}
+
+#[test]
+fn the_admin_port_minds_the_format_and_the_origin() {
+    let mut cluster = Cluster::founders("origins", 1, &[]);
+    with_topic(&mut cluster);
+    let node = &cluster.nodes[0];
+    let (_, plain) = node
+        .http_with("GET", "/metrics", "Accept: text/plain;version=0.0.4\r\n")
+        .unwrap();
+    says(&plain, &["# TYPE narad_heartbeats_failed_total counter"]);
+    says(&node.http("GET", "/metrics").unwrap().1, &["# EOF"]);
+    let resume = |header| {
+        node.http_with("DELETE", "/v1/cluster/pause", &format!("{header}\r\n"))
+            .unwrap()
+            .0
+    };
+    for header in [
+        "Origin: http://other.example",
+        "origin: null",
+        "Origin: http://narad:81",
+        "Sec-Fetch-Site: same-site",
+    ] {
+        assert_eq!(resume(header), 403, "{header}");
+    }
+    assert_eq!(node.get("/v1/cluster/pause").unwrap()["paused"], true);
+    assert_eq!(resume("Origin: http://narad"), 200);
+}
