@@ -8,8 +8,8 @@ using Common = import "common.capnp";
 using Peer = import "peer.capnp";
 
 interface Node {
-  info @0 () -> (info :NodeInfo);
-  # Who answers: id, version, limits.
+  info @0 () -> (info :NodeInfo, timeMs :UInt64);
+  # Who answers: id, version, limits; and its wall clock (0: not told).
 
   produce @1 (topic :Text, records :List(Common.Record), partition :Int32 = -1, hops :UInt8 = 0)
       -> (results :List(ProduceResult), error :Common.Error);

@@ -59,6 +59,10 @@ interface Peer {
   # topic 0: of all topics. unopened: those that cannot be opened; they have a failure and no figures.
 
   transferLeader @15 (to :Text) -> (error :Common.Error);
+
+  restored @16 (disk :UInt64) -> (term :UInt64, error :Common.Error);
+  # At the leader: the caller runs on a restored copy of its directory, and is out of Raft's membership when
+  # this is answered. Refused while the original is heard.
 }
 
 struct Heartbeat {

@@ -141,6 +141,8 @@ pub struct Config {
     pub http_addr: String,
     /// How it becomes a member.
     pub start: Start,
+    /// Whether the data directory is a restored copy, if the operator says so.
+    pub restored: Option<bool>,
     /// Shard executors.
     pub shards: u32,
     /// CPU placement.

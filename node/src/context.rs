@@ -142,6 +142,8 @@ pub struct NodeContext {
     pub incarnation: NodeIncarnation,
     /// Identity of its data directory.
     pub disk: u64,
+    /// The data directory was a restored copy at this start.
+    pub restored: bool,
     /// The cluster that the data directory belongs to.
     pub cluster: ClusterCell,
     /// Its configuration, validated.

@@ -21,6 +21,7 @@ mod propose;
 mod reach;
 pub(crate) mod registration;
 mod requests;
+mod restore;
 mod transport;
 pub(crate) mod views;
 
@@ -33,6 +34,7 @@ use crate::messages::ControlRequest;
 use crate::raft::{RaftNode, RaftOptions};
 use crate::salvage::What;
 use core::Core;
+use futures::FutureExt;
 use futures::future::Either;
 use narad_core::meta::MetaState;
 use narad_wire::bulk::BulkServer;
@@ -150,6 +152,14 @@ pub enum ControlError {
         /// How many voters there are.
         voters: usize,
     },
+    /// A restored copy finds no leader.
+    #[error(
+        "{dir} is a restored copy, and the other voters have no majority without it. Start them first. If they are lost, \
+         stop every node, run `narad recover-quorum DIR` on each, add --accept-loss on the one with the highest term and \
+         index, and start that one first. If the original never ran after it was copied, start once with --restored=false",
+        dir = .0.display()
+)]
+    RestoredAlone(std::path::PathBuf),
     /// The cluster refuses this node.
     #[error("the cluster refuses this node: {0}")]
     Refused(String),
@@ -165,7 +175,7 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
         meta,
         confirmed,
         bulk,
-        requests,
+        mut requests,
         mut stop,
     } = setup;
     narad_storage::prepare_executor(&ctx.config.data_dir)
@@ -181,10 +191,19 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
         peers.clone(),
         reach.clone(),
     ));
-    let raft = RaftNode::start(raft_options(&ctx), machine, transport)
+    let standing = futures::select_biased! {
+        standing = restore::rejoin(&ctx, &peers).fuse() => standing?,
+        () = requests::refuse_all(&mut requests).fuse() => return Ok(()),
+        _ = stop.wait_for(|stop| *stop).fuse() => return Ok(()),
+    };
+    let options = RaftOptions {
+        stands: standing.0.votes(),
+        ..raft_options(&ctx)
+    };
+    let raft = RaftNode::start(options, machine, transport)
         .await
         .map_err(|error| ControlError::Raft(error.to_string()))?;
-    let (core, mut fatal) = Core::new(ctx, raft, (pool, peers), reach, confirmed);
+    let (core, mut fatal) = Core::new(ctx, raft, (pool, peers), reach, standing, confirmed);
     reach::start(core.clone());
     requests::start(core.clone(), requests);
     registration::start(core.clone());
@@ -202,13 +221,18 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
             Either::Right((error, _)) => error,
         }
     };
+    end(&core, ended).await
+}
+
+/// Stops Raft, and notes what a node that is no member any more has to hand over.
+async fn end(core: &Core, ended: Option<ControlError>) -> Result<(), ControlError> {
     let what = match &ended {
         Some(ControlError::Left(_) | ControlError::Removed(_)) => Some(What::Undispatched),
         Some(ControlError::Forgotten(_)) => Some(What::Everything),
         _ => None,
     };
     if let Some(what) = what {
-        let servers = registration::candidates(&core);
+        let servers = registration::candidates(core);
         // Set once, here.
         let _ = core.ctx.farewell.set(Farewell { what, servers });
     }

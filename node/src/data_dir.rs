@@ -7,6 +7,7 @@
 
 mod lasting;
 mod ports;
+pub mod restored;
 
 pub use lasting::warn_unless_lasting;
 
@@ -138,6 +139,7 @@ pub struct DataDir {
     path: PathBuf,
     node: NodeFile,
     fresh: bool,
+    restored: bool,
     // The lock lives as long as this handle.
     _lock: File,
 }
@@ -174,6 +176,12 @@ impl DataDir {
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {
         self.node.cluster
+    }
+
+    /// Whether it is a restored copy.
+    #[must_use]
+    pub fn restored(&self) -> bool {
+        self.restored
     }
 
     /// Whether this start made it.
@@ -224,6 +232,7 @@ pub fn open(config: &Config) -> Result<DataDir, DataDirError> {
         path: path.to_path_buf(),
         node,
         fresh,
+        restored: restored::prepare(path, config.restored.filter(|_| !fresh))?,
         _lock: lock,
     })
 }
@@ -254,6 +263,7 @@ pub fn hold(path: &Path) -> Result<DataDir, DataDirError> {
         path: path.to_path_buf(),
         node: read_node_file(path)?,
         fresh: false,
+        restored: false,
         _lock: lock,
     })
 }
@@ -369,10 +379,10 @@ fn lock(path: &Path) -> Result<File, DataDirError> {
         }
         Err(TryLockError::Error(source)) => return Err(io("lock", &lock_path)(source)),
     }
-    // For the message of whoever comes second; the lock itself is the kernel's.
-    file.set_len(0)
-        .and_then(|()| write!(file, "{}", std::process::id()))
-        .map_err(io("write", &lock_path))?;
+    // For the message of whoever comes second; the lock itself is the kernel's, also on a full disk.
+    let _ = file
+        .set_len(0)
+        .and_then(|()| write!(file, "{}", std::process::id()));
     Ok(file)
 }
 
@@ -413,18 +423,27 @@ pub fn remember_cluster(path: &Path, cluster: ClusterId) -> Result<(), DataDirEr
 
 /// Replaces `node.json` as a whole.
 fn save_node(path: &Path, node: &NodeFile) -> Result<(), DataDirError> {
-    let text = serde_json::to_string_pretty(node).expect("a node file is JSON");
-    let new = path.join(temporary(NODE));
-    let file_path = path.join(NODE);
+    replace(path, NODE, |_| Ok(node))
+}
+
+/// Replaces a small JSON file of the directory as a whole, durably; `content` sees the new file.
+pub(crate) fn replace<T: Serialize>(
+    path: &Path,
+    name: &str,
+    content: impl FnOnce(&File) -> std::io::Result<T>,
+) -> Result<(), DataDirError> {
+    let new = path.join(temporary(name));
+    let file_path = path.join(name);
     let mut file = File::create(&new).map_err(io("create", &new))?;
-    file.write_all(text.as_bytes())
+    content(&file)
+        .and_then(|value| file.write_all(&serde_json::to_vec_pretty(&value)?))
         .and_then(|()| file.sync_all())
         .map_err(io("write", &new))?;
     std::fs::rename(&new, &file_path).map_err(io("rename", &new))?;
     sync_dir(path)
 }
 
-fn sync_dir(path: &Path) -> Result<(), DataDirError> {
+pub(crate) fn sync_dir(path: &Path) -> Result<(), DataDirError> {
     File::open(path)
         .and_then(|dir| dir.sync_all())
         .map_err(io("sync", path))

@@ -200,6 +200,15 @@ pub enum ControlRequest {
         /// Answer.
         answer: Answer<Result<narad_wire::client::MovesView, WireFault>>,
     },
+    /// A peer runs on a restored copy and wants to be taken out of Raft; at the leader.
+    Restored {
+        /// Which.
+        sender: Arc<Sender>,
+        /// Identity of its data directory.
+        disk: u64,
+        /// The leader's term.
+        answer: Answer<Result<u64, WireFault>>,
+    },
     /// The node is about to stop: leadership goes to any other voter, if it is here.
     HandOver {
         /// Answered when it is away, or cannot go.

@@ -170,7 +170,7 @@ fn a_failed_write_stops_raft_and_a_restart_recovers() {
 }
 
 #[test]
-fn a_full_disk_is_waited_for() {
+fn a_full_disk_refuses_entries_before_raft_sees_them() {
     let dir = Dir::new("small-disk");
     let disk = dir.0.join("disk");
     let Some(mount) = small_disk::small_disk(&dir.0.join("image"), &disk, 48 << 20) else {
@@ -187,24 +187,25 @@ fn a_full_disk_is_waited_for() {
         while file.write_all(&[1; 4096]).is_ok() {}
         file.sync_all().unwrap();
         drop(file);
-        // The segment in use has its room; the next one has none.
-        let mut stuck = false;
-        for _ in 0..40 {
-            match lead.propose(vec![b'x'; 200_000]).await {
-                Ok(_) => assert!(!stuck, "nothing overtakes what waits for room"),
-                Err(error) => {
-                    assert!(error.is_unknown(), "{error}");
-                    stuck = true;
-                    break;
-                }
+        // The segment in use and the spare have their room; the next one has none.
+        let mut taken = 0;
+        let refused = loop {
+            match lead.propose_within(vec![b'x'; 200_000], HANG).await {
+                Ok(_) => taken += 1,
+                Err(error) => break error,
             }
-        }
-        assert!(stuck, "the disk never filled");
+        };
+        assert!(
+            !refused.is_unknown() && refused.to_string().contains("no room"),
+            "{refused}"
+        );
+        assert!(taken * 200_000 > 4 << 20, "the spare was not used: {taken}");
         assert_eq!(lead.fatal(), None);
         assert!(lead.confirm_leadership().await.is_ok());
         std::fs::remove_file(&filler).unwrap();
         lead.propose_within(b"after".to_vec(), HANG).await.unwrap();
         assert_eq!(texts(&lead).last().unwrap(), "after");
+        assert_eq!(texts(&lead).len(), taken + 2);
         cluster.stop(lead).await;
     });
     std::mem::forget(cluster);

@@ -28,12 +28,14 @@ pub mod wal;
 
 mod aligned;
 mod block;
+mod direct;
 mod disk;
 mod extents;
 mod removal;
 mod store;
 
 pub use block::block_bytes;
+pub use direct::read_durable;
 pub use disk::{
     appends_first, behind_appends, copies_go_on, prepare_executor, share_disk, urgently,
 };

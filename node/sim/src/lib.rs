@@ -9,6 +9,7 @@ pub mod bytes;
 pub mod check;
 pub mod disk;
 pub mod explore;
+pub mod forgetting;
 pub mod hash;
 pub mod labs;
 pub mod limits;

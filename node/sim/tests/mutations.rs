@@ -16,3 +16,23 @@ fn every_rule_that_is_switched_off_is_noticed() {
     }
     assert!(missed.is_empty(), "nothing notices {missed:?}");
 }
+
+#[test]
+fn votes_and_sequences_survive_a_restore_and_each_of_their_rules_is_needed() {
+    use narad_sim::forgetting::{Mutation, check};
+    report::say(&format!(
+        "votes and sequences: {} states",
+        check(None).unwrap()
+    ));
+    for (off, what) in [
+        (Mutation::VoteOvertakesEntry, "lacks a committed entry"),
+        (Mutation::CopyVotesAtOnce, "leader"),
+        (Mutation::LearnerVotes, "lacks a committed entry"),
+        (Mutation::WalKeepsItsId, "dispatched record"),
+    ] {
+        assert!(
+            check(Some(off)).is_err_and(|found| found.contains(what)),
+            "{off:?}"
+        );
+    }
+}

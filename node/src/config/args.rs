@@ -74,6 +74,10 @@ serve_args! {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
           value_name = "BOOL", value_parser = BoolishValueParser::new(), env = "NARAD_INSECURE")]
     insecure: Option<bool>,
+    /// For one start: the data directory is older than what this node has done (a disk snapshot), or, with =false,
+    /// a copy that is as new as its original. Default: copies of files are noticed.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", value_parser = BoolishValueParser::new(), env = "NARAD_RESTORED")]
+    restored: Option<bool>,
     /// Interval of heartbeats to the leader, in ms.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Timing", env = "NARAD_HEARTBEAT_MS")]
     heartbeat_ms: Option<u64>,

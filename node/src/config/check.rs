@@ -116,6 +116,7 @@ pub(super) fn resolve(args: ServeArgs) -> Result<Config, ConfigErrors> {
             bulk_addr,
             http_addr,
             start,
+            restored: args.restored,
             shards,
             cpus,
             timings,

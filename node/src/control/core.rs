@@ -13,6 +13,7 @@ use crate::limits;
 use crate::raft::RaftNode;
 use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm};
 use narad_core::meta::{Heritage, LogPoint, MetaState, Stranger};
+use narad_core::restore::Part;
 use narad_wire::error::WireFault;
 use narad_wire::pool::PeerPool;
 use std::cell::{Cell, RefCell};
@@ -37,6 +38,10 @@ pub(super) struct Core {
     /// Raft messages are taken: it is certain that this data directory is the one that the
     /// cluster knows under this id (or that there is no cluster yet).
     pub(super) open: Cell<bool>,
+    /// How far this node takes part in Raft: wholly, except after a restore.
+    pub(super) part: Cell<Part>,
+    /// Addresses of members from the log of a restored copy.
+    pub(super) remembered: Vec<String>,
     /// This incarnation is registered, as far as this node knows.
     pub(super) registered: watch::Sender<bool>,
     /// A barrier of this start was applied.
@@ -63,6 +68,7 @@ impl Core {
         raft: RaftNode<MetaMachine>,
         (pool, peers): (PeerPool, PeerPool),
         reach: Rc<Reach>,
+        (part, remembered): (Part, Vec<String>),
         confirmed: watch::Sender<bool>,
     ) -> (Rc<Self>, mpsc::Receiver<ControlError>) {
         let (fatal, received) = mpsc::channel(1);
@@ -76,6 +82,8 @@ impl Core {
             clock,
             beats: RefCell::default(),
             open: Cell::new(false),
+            part: Cell::new(part),
+            remembered,
             registered: watch::Sender::new(false),
             confirmed,
             replan: Rc::new(tokio::sync::Notify::new()),

@@ -175,7 +175,7 @@ impl Core {
         Ok(())
     }
 
-    async fn expel(&self, id: &NodeId) -> Result<(), MembershipError> {
+    pub(super) async fn expel(&self, id: &NodeId) -> Result<(), MembershipError> {
         if self.raft.membership().voters.contains_key(id.as_str()) {
             self.raft.remove_voter(id.as_str()).await
         } else {

@@ -173,8 +173,8 @@ impl Core {
     }
 
     async fn ask_founder(&self, id: &NodeId, addr: &str) -> Option<FounderDisk> {
-        let answered = match self.call_identity(addr).await {
-            Ok(answered) => answered,
+        let answered = match super::peers::call_identity(&self.peers, addr).await {
+            Ok((answered, _)) => answered,
             Err(error) => {
                 tracing::debug!(%id, addr, %error, "this founder does not answer yet");
                 return None;

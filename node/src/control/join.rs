@@ -18,7 +18,7 @@ const DIVERGED_HINT: &str = "give it up with narad cluster forget if it is liste
     salvage, and only then empty the disk and join under a new id";
 
 /// A proposal without an answer, for a peer.
-fn unproposed(error: ProposeError) -> WireFault {
+pub(super) fn unproposed(error: ProposeError) -> WireFault {
     match error {
         ProposeError::NotLeader { leader } => {
             WireFault::new(ErrorCode::NotLeader, "this node does not lead")

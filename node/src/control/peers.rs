@@ -6,7 +6,7 @@
 use super::core::Core;
 use crate::limits;
 use crate::messages::{Beat, BeatAnswer, JoinRequest};
-use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm};
+use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm, WallMs};
 use narad_core::meta::{Command, Reply};
 use narad_schema::client_capnp::{move_, plan_step};
 use narad_schema::peer_capnp::{heartbeat, join_request, peer};
@@ -31,6 +31,38 @@ fn noted<T>(pool: &PeerPool, addr: &str, result: Result<T, WireError>) -> Result
         pool.failed(addr);
     }
     result
+}
+
+/// Who answers at `addr`, and the time of its clock; older releases do not tell that.
+pub(super) async fn call_identity(
+    peers: &PeerPool,
+    addr: &str,
+) -> Result<(NodeId, Option<WallMs>), WireError> {
+    let call = peers.node(addr).await?.info_request();
+    let answer = rpc::call(deadline(), call.send(), |results| {
+        let info = convert::read_node(results.get_info()?)?;
+        let id = NodeId::parse(&info.id).map_err(|error| WireError::Protocol {
+            message: format!("node id {:?} {error}", info.id),
+        })?;
+        Ok((
+            id,
+            Some(WallMs(results.get_time_ms())).filter(|time| time.0 != 0),
+        ))
+    });
+    noted(peers, addr, answer.await)
+}
+
+/// The node at `addr`, unless it is of another cluster. The wait is short: there are others to ask.
+pub(super) async fn whoever_is_at(
+    peers: &PeerPool,
+    addr: &str,
+) -> Result<(NodeId, peer::Client), WireError> {
+    let reach = Duration::from_millis(limits::JOIN_REACH_MS);
+    let reached = rpc::with_deadline(reach, async {
+        let (node, _) = call_identity(peers, addr).await?;
+        peers.peer(&node, addr).await.map(|peer| (node, peer))
+    });
+    noted(peers, addr, reached.await)
 }
 
 impl Core {
@@ -85,7 +117,7 @@ impl Core {
         addr: &str,
         request: &JoinRequest,
     ) -> Result<(RaftIndex, Option<ClusterId>), WireError> {
-        let (_, peer) = self.whoever_is_at(addr).await?;
+        let (_, peer) = whoever_is_at(&self.peers, addr).await?;
         let mut call = peer.join_request();
         write_join(call.get().init_request(), request);
         // A join whose answer is late is asked for again, which changes nothing.
@@ -99,19 +131,6 @@ impl Core {
         noted(&self.peers, addr, answer.await)
     }
 
-    /// The node at `addr`, unless it is of another cluster. The wait is short: there are others to ask.
-    pub(super) async fn whoever_is_at(
-        &self,
-        addr: &str,
-    ) -> Result<(NodeId, peer::Client), WireError> {
-        let reach = Duration::from_millis(limits::JOIN_REACH_MS);
-        let reached = rpc::with_deadline(reach, async {
-            let node = self.call_identity(addr).await?;
-            self.peer(&node, addr).await.map(|peer| (node, peer))
-        });
-        noted(&self.peers, addr, reached.await)
-    }
-
     /// What a founder has on its disk; see [`super::founding`].
     pub(super) async fn call_founding(
         &self,
@@ -123,18 +142,6 @@ impl Core {
         let answer = rpc::call(deadline(), call.send(), |results| {
             convert::check(results.has_error(), results.get_error())?;
             Ok(results.get_body()?.to_vec())
-        });
-        noted(&self.peers, addr, answer.await)
-    }
-
-    /// Who answers at `addr`.
-    pub(super) async fn call_identity(&self, addr: &str) -> Result<NodeId, WireError> {
-        let call = self.peers.node(addr).await?.info_request();
-        let answer = rpc::call(deadline(), call.send(), |results| {
-            let info = convert::read_node(results.get_info()?)?;
-            NodeId::parse(&info.id).map_err(|error| WireError::Protocol {
-                message: format!("node id {:?} {error}", info.id),
-            })
         });
         noted(&self.peers, addr, answer.await)
     }

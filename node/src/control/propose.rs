@@ -162,9 +162,11 @@ impl Core {
                     (NodeId(id), addr)
                 }),
             }),
-            Err(error @ RaftProposeError::TooLarge(_)) => Err(ProposeError::Unavailable {
-                reason: error.to_string(),
-            }),
+            Err(error @ (RaftProposeError::TooLarge(_) | RaftProposeError::NoRoom(_))) => {
+                Err(ProposeError::Unavailable {
+                    reason: error.to_string(),
+                })
+            }
             Err(RaftProposeError::Unknown(reason)) => Err(ProposeError::Unknown { reason }),
             Err(RaftProposeError::Fatal(reason)) => {
                 self.fail(super::ControlError::Stopped(reason.clone()));

@@ -72,9 +72,12 @@ impl Core {
         let mut addrs: BTreeSet<&str> = offered.values().map(String::as_str).collect();
         addrs.extend(self.ctx.config.start.addresses());
         addrs.remove(self.ctx.config.addr.as_str());
-        let asked = addrs
-            .into_iter()
-            .map(async |addr| Some((self.whoever_is_at(addr).await.ok()?.0, addr)));
+        let asked = addrs.into_iter().map(async |addr| {
+            Some((
+                super::peers::whoever_is_at(&self.peers, addr).await.ok()?.0,
+                addr,
+            ))
+        });
         let answers = join_all(asked).await;
         let mut detours = self.reach.detours.borrow_mut();
         for (id, registered) in self.reach.missed.take() {

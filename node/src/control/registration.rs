@@ -76,6 +76,10 @@ enum Entry {
 
 /// Decides whether Raft's messages may be taken.
 async fn enter(core: &Rc<Core>) -> Result<Entry, ControlError> {
+    // A restored node founds nothing, and hears Raft once it is registered.
+    if !core.part.get().votes() {
+        return Ok(Entry::Member);
+    }
     let status = core.raft.status();
     if status.last_log.is_some() || status.snapshot.is_some() {
         core.open.set(true);
@@ -231,6 +235,7 @@ pub(super) fn candidates(core: &Core) -> Vec<String> {
         Start::Join(addrs) => list.extend(addrs.iter().cloned()),
         Start::Restart => {}
     }
+    list.extend(core.remembered.iter().cloned());
     let mut seen = BTreeSet::from([core.ctx.config.addr.clone()]);
     list.retain(|addr| seen.insert(addr.clone()));
     list.truncate(limits::ADDRESSES_MAX);
@@ -269,6 +274,9 @@ async fn confirm(core: &Rc<Core>, registered: RaftIndex) {
         let limit = Duration::from_millis(limits::BARRIER_RETRY_MS);
         // A joiner receives the log only now.
         let caught_up = core.raft.wait_applied(registered.0, limit).await;
+        if caught_up.is_ok() {
+            core.caught_up().await;
+        }
         match caught_up.map_err(|error| core.unconfirmed(error)) {
             Ok(_) => match core.barrier().await {
                 Ok(index) => {

@@ -31,6 +31,7 @@ pub(super) fn start(core: Rc<Core>, mut requests: mpsc::Receiver<ControlRequest>
                 | ControlRequest::ProposeHere { .. }
                 | ControlRequest::Barrier { .. }
                 | ControlRequest::Join { .. }
+                | ControlRequest::Restored { .. }
                 | ControlRequest::Members { .. }
                 | ControlRequest::Plan { .. }
                 | ControlRequest::Loss { .. }
@@ -51,6 +52,13 @@ pub(super) fn start(core: Rc<Core>, mut requests: mpsc::Receiver<ControlRequest>
         }
     })
     .detach();
+}
+
+/// Refuses all requests, while there is no Raft to ask.
+pub(super) async fn refuse_all(requests: &mut mpsc::Receiver<ControlRequest>) {
+    while let Some(request) = requests.recv().await {
+        refuse(request);
+    }
 }
 
 fn busy() -> WireFault {
@@ -77,6 +85,7 @@ fn refuse(request: ControlRequest) {
         }
         ControlRequest::Beat { answer, .. } => send(answer, Err(overloaded())),
         ControlRequest::Join { answer, .. } => send(answer, Err(busy())),
+        ControlRequest::Restored { answer, .. } => send(answer, Err(busy())),
         ControlRequest::Members { answer } => send(answer, Err(busy())),
         ControlRequest::Plan { answer, .. } => send(answer, Err(busy())),
         ControlRequest::Loss { answer, .. } => send(answer, Err(busy())),
@@ -134,6 +143,11 @@ async fn answer(core: &Rc<Core>, request: ControlRequest) {
             ),
         },
         ControlRequest::Join { request, answer } => reply(answer, core.take_join(request)).await,
+        ControlRequest::Restored {
+            sender,
+            disk,
+            answer,
+        } => reply(answer, core.take_out(&sender, disk)).await,
         ControlRequest::Members { answer } => reply(answer, core.members()).await,
         ControlRequest::Plan { draining, answer } => {
             reply(answer, core.plan_view(draining)).await;
@@ -174,7 +188,15 @@ async fn raft_message(
     if let Some(fault) = core.foreign(cluster) {
         return Err(fault);
     }
-    if !core.open.get() {
+    let allowed = match kind {
+        RaftMessageKind::AppendEntries
+        | RaftMessageKind::SnapshotChunk
+        | RaftMessageKind::ReadIndex => core.part.get().follows(),
+        RaftMessageKind::Vote | RaftMessageKind::PreVote | RaftMessageKind::TransferLeader => {
+            core.part.get().votes()
+        }
+    };
+    if !core.open.get() || !allowed {
         // A node whose disk was wiped has forgotten its votes: it must not vote before the cluster
         // has said that it knows this directory, or that it does not know this node.
         return Err(WireFault::new(

@@ -49,6 +49,8 @@ pub struct RaftOptions {
     pub propose_timeout_ms: u64,
     /// How long a read barrier is waited for.
     pub barrier_timeout_ms: u64,
+    /// Whether it stands for election from the start; see [`RaftNode::stand_for_election`].
+    pub stands: bool,
 }
 
 impl RaftOptions {
@@ -69,6 +71,7 @@ impl RaftOptions {
             keep_entries: 1_024,
             propose_timeout_ms: 10_000,
             barrier_timeout_ms: 5_000,
+            stands: true,
         }
     }
 
@@ -87,6 +90,7 @@ impl RaftOptions {
             replication_lag_threshold: self.snapshot_every + self.keep_entries,
             api_channel_size: Some(CORE_CHANNEL),
             enable_pre_vote: Some(true),
+            enable_elect: self.stands,
             // A restarted leader asks for votes like anyone else: what it had applied is not known to be current.
             enable_leader_restore: Some(false),
             ..Config::default()
@@ -145,6 +149,9 @@ pub enum ProposeError {
     /// Nothing was appended, and never will be as it is.
     #[error("a proposal has at most {MAX_PROPOSAL_BYTES} bytes, this one has {0}: split it")]
     TooLarge(usize),
+    /// The log has no room; nothing was proposed.
+    #[error("the leader's disk has no room for metadata, free some space there: {0}")]
+    NoRoom(String),
     /// Raft has stopped on this node, which must be restarted. Whether the proposal was applied is unknown.
     #[error("Raft has stopped on this node, restart it: {0}")]
     Fatal(String),
@@ -272,7 +279,8 @@ impl<M: Machine> RaftNode<M> {
     /// A cluster of one needs nobody's silence before it elects itself.
     async fn elect_if_alone(&self) {
         let members = self.membership();
-        if members.voters.len() == 1
+        if self.inner.options.stands
+            && members.voters.len() == 1
             && members.voters.contains_key(self.id())
             && let Err(error) = self.inner.raft.trigger().elect(false).await
         {
@@ -345,6 +353,8 @@ impl<M: Machine> RaftNode<M> {
         if proposal.len() > MAX_PROPOSAL_BYTES {
             return Err(ProposeError::TooLarge(proposal.len()));
         }
+        let room = self.inner.log.admit(proposal.len()).await;
+        let _room = room.map_err(|error| ProposeError::NoRoom(error.to_string()))?;
         let writing = self.inner.raft.client_write(Proposal(proposal));
         let Ok(outcome) = GlommioRuntime::timeout(limit, writing).await else {
             return Err(ProposeError::Unknown(format!(
@@ -435,6 +445,11 @@ impl<M: Machine> RaftNode<M> {
     /// Index of the last entry that is applied here.
     pub fn last_applied(&self) -> Option<u64> {
         *self.inner.applied.borrow()
+    }
+
+    /// From now on it stands for election when it hears no leader.
+    pub fn stand_for_election(&self) {
+        self.inner.raft.runtime_config().elect(true);
     }
 
     /// Leaves Raft: waits for what is being written, then closes the log. Peers notice by silence; transfer

@@ -24,6 +24,9 @@ pub enum RaftHandleError {
     /// Raft has stopped here: this node has to be restarted.
     #[error("Raft has stopped on this node: {0}")]
     Stopped(String),
+    /// The log has no room; Raft has not seen the message.
+    #[error("this node's disk has no room for metadata, free some space: {0}")]
+    NoRoom(String),
     /// Nothing can be taken from this leader: this node must not go on.
     #[error(transparent)]
     Unfit(#[from] Unfit),
@@ -63,6 +66,13 @@ impl<M: Machine> RaftNode<M> {
                     &request.vote,
                     request.prev_log_id.into_iter().chain(entries),
                 )?;
+                let room = match request.entries.is_empty() {
+                    true => None,
+                    false => Some(self.inner.log.admit(body.len()).await),
+                };
+                let _room = room
+                    .transpose()
+                    .map_err(|error| RaftHandleError::NoRoom(error.to_string()))?;
                 let answer = raft.append_entries(request).await.map_err(stopped)?;
                 Ok(to_bytes(&answer))
             }

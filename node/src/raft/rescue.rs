@@ -169,3 +169,21 @@ async fn add_entries(
         .map_err(std::io::Error::other)?;
     Ok(before)
 }
+
+/// Makes a directory with an empty log whose node has voted for `leader` in `term`, so that it follows no earlier one.
+///
+/// # Errors
+/// [`RescueError`] of the disk.
+pub async fn begin_empty(
+    dir: &Path,
+    node_id: &str,
+    term: u64,
+    leader: &str,
+) -> Result<(), RescueError> {
+    let mut opened = store::open(dir, node_id).await?;
+    opened
+        .log
+        .save_vote(&Vote::new(term, RaftNodeId::from(leader)))
+        .await?;
+    Ok(opened.log.close().await?)
+}

@@ -15,6 +15,7 @@ mod fuzz;
 pub mod log;
 mod memory;
 pub mod recover;
+mod room;
 mod segments;
 pub mod slots;
 pub mod snapshot;

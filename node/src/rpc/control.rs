@@ -23,8 +23,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 
-/// Who this node is.
-pub(crate) fn who(ctx: &NodeContext) -> NodeView {
+/// Answers `info`.
+pub(crate) fn fill_info(mut results: node::info_results::Builder<'_>, ctx: &NodeContext) {
+    results.set_time_ms(crate::clock::wall_ms().0);
+    write_node(results.init_info(), &who(ctx));
+}
+
+fn who(ctx: &NodeContext) -> NodeView {
     NodeView {
         id: ctx.id.0.clone(),
         version: env!("CARGO_PKG_VERSION").into(),
@@ -179,6 +184,19 @@ impl ControlCalls {
             .await
             .map_err(stopping)??;
         Ok((index, self.ctx.cluster()))
+    }
+
+    pub(crate) async fn restored_call(&self, disk: u64) -> Result<u64, WireFault> {
+        let sender = self.sender.clone();
+        self.ctx
+            .control
+            .ask(|answer| ControlRequest::Restored {
+                sender,
+                disk,
+                answer,
+            })
+            .await
+            .map_err(stopping)?
     }
 
     pub(crate) async fn transfer_call(
@@ -352,6 +370,16 @@ macro_rules! control_methods {
             Ok(())
         }
 
+        async fn restored(
+            self: Rc<Self>,
+            params: peer::RestoredParams,
+            mut results: peer::RestoredResults,
+        ) -> Result<(), capnp::Error> {
+            let outcome = self.calls.restored_call(params.get()?.get_disk()).await;
+            answer!(results, outcome, |term| results.get().set_term(term));
+            Ok(())
+        }
+
         async fn transfer_leader(
             self: Rc<Self>,
             params: peer::TransferLeaderParams,
@@ -376,7 +404,7 @@ impl node::Server for ControlDoor {
         _: node::InfoParams,
         mut results: node::InfoResults,
     ) -> Result<(), capnp::Error> {
-        write_node(results.get().init_info(), &who(&self.ctx));
+        fill_info(results.get(), &self.ctx);
         Ok(())
     }
 

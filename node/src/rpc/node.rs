@@ -10,9 +10,7 @@ use crate::rpc::reply::{answer, malformed, text};
 use crate::rpc::{cluster, consume, leases, moves, produce, topics};
 use crate::shard::shard::Shard;
 use narad_schema::client_capnp::node;
-use narad_wire::convert::{
-    list_len, write_member, write_move, write_node, write_plan_steps, write_topic,
-};
+use narad_wire::convert::{list_len, write_member, write_move, write_plan_steps, write_topic};
 use narad_wire::rpc::{Line, outcomes_room, with_room};
 use std::rc::Rc;
 
@@ -31,10 +29,7 @@ impl node::Server for NodeServer {
         _: node::InfoParams,
         mut results: node::InfoResults,
     ) -> Result<(), capnp::Error> {
-        write_node(
-            results.get().init_info(),
-            &crate::rpc::control::who(&self.shard.ctx),
-        );
+        crate::rpc::control::fill_info(results.get(), &self.shard.ctx);
         Ok(())
     }
 

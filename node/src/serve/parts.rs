@@ -102,6 +102,7 @@ impl Parts {
             id: config.node_id.clone(),
             incarnation: NodeIncarnation(rand::random_range(1..limits::JSON_EXACT_BELOW)),
             disk: dir.disk(),
+            restored: dir.restored(),
             cluster: ClusterCell::new(dir.cluster()),
             config,
             meta: meta_applied,
@@ -316,6 +317,12 @@ fn announce_ready(ctx: Arc<NodeContext>) {
             while !*ctx.stop.borrow() {
                 // A failed partition does not keep `systemctl start` waiting: the others are served.
                 if crate::admin::ready::started(&ctx).is_ok() {
+                    if ctx.restored
+                        && let Err(error) =
+                            crate::data_dir::restored::note(&ctx.config.data_dir, false)
+                    {
+                        tracing::warn!(%error, "the next start counts as a restore again");
+                    }
                     tracing::info!(node = %ctx.id, listen = %ctx.config.addr, "ready");
                     notify::tell(notify::State::Ready, "serving");
                     return;

@@ -149,6 +149,11 @@ impl Dispatcher {
     /// Records have become durable in the WAL, from this sequence on; they came at `at`.
     pub(crate) fn arrived(&self, first: WalSeq, at: MonoMs) {
         self.ages.borrow_mut().arrived(first, at);
+        self.grew();
+    }
+
+    /// There is more to read in the WAL.
+    pub(crate) fn grew(&self) {
         self.arrived.set(true);
         self.wake.notify_one();
     }
@@ -191,9 +196,9 @@ impl Dispatcher {
                 });
             }
             DispatchEffect::Reroute { key, to, seqs } => {
-                let this = self.clone();
+                let (this, shard) = (self.clone(), shard.clone());
                 task::spawn("a rerouting", async move {
-                    let durable = this.reroute(key, to, &seqs).await;
+                    let durable = this.reroute(&shard, key, to, &seqs).await;
                     this.answer(DispatchInput::Rerouted { key, durable });
                 });
             }
@@ -296,8 +301,15 @@ impl Dispatcher {
         Ok(found.into_iter().collect())
     }
 
-    /// Puts records of a dead owner's partition into the WAL again, for another partition.
-    async fn reroute(&self, key: PartitionKey, to: PartitionIndex, seqs: &[WalSeq]) -> bool {
+    /// Puts records of a dead owner's partition into the shard's own WAL, for another partition. An adopted WAL takes
+    /// nothing: it may be of a restored copy, whose next sequences have been used.
+    async fn reroute(
+        &self,
+        shard: &Shard,
+        key: PartitionKey,
+        to: PartitionIndex,
+        seqs: &[WalSeq],
+    ) -> bool {
         let records = match self.fetch(seqs).await {
             Ok(records) => records,
             Err(error) => {
@@ -318,11 +330,11 @@ impl Dispatcher {
             return true;
         }
         let count = entries.len();
-        // They are in this WAL already; room is kept for saying so once more.
-        match self.wal.append_rerouted(entries).await {
+        // They are in a WAL already; room is kept for saying so once more.
+        match shard.wal().append_rerouted(entries).await {
             Ok(_) => {
                 tracing::info!(%key, %to, records = count, "records of a dead owner's partition go to another one");
-                self.arrived.set(true);
+                shard.dispatchers.rerouted();
                 true
             }
             Err(error) => {

@@ -1,7 +1,7 @@
 //! Opening the log of a partition that this node owns, and telling Raft that it was opened.
 //!
 //! What this file keeps true: nothing is opened before a barrier of this start was applied; an
-//! empty log is made only for an epoch of which Raft says that it never had one; nothing of a new
+//! empty log is made only for an epoch of which Raft says that it never had one, or after a restore; nothing of a new
 //! log is acknowledged before Raft knows that it exists.
 
 use crate::clock::mono_ms;
@@ -142,9 +142,12 @@ impl Shard {
                 .map_err(|error| faults::open_failed(copy, &error.to_string()))?;
             tracing::info!(%copy, ?report, elapsed_us = began.elapsed().as_micros(), "log opened");
             log
-        } else if has_log(assignment) {
+        } else if has_log(assignment) && !self.is_lost_to_a_restore(assignment) {
             return Err(faults::missing(copy));
         } else {
+            if has_log(assignment) {
+                tracing::error!(%copy, "this partition is younger than the restored copy: its records are lost, it begins anew");
+            }
             let log = Log::create(&self.root, copy, &self.options)
                 .await
                 .map_err(|error| faults::open_failed(copy, &error.to_string()))?;
@@ -164,6 +167,14 @@ impl Shard {
             // Only an epoch that never had a log waits for Raft before it acknowledges.
             has_log(assignment),
         )))
+    }
+
+    /// Whether a missing log came after the restored copy was made, and no other node can still have its records.
+    fn is_lost_to_a_restore(&self, assignment: &Assignment) -> bool {
+        self.ctx.restored
+            && !self.started.get()
+            && assignment.ended.is_empty()
+            && assignment.target.is_none()
     }
 
     /// The flip is known, so the mark of the install has done its work (R3). Not waited for: after

@@ -204,6 +204,11 @@ impl Dispatchers {
         self.all[0].borrow().dispatcher.arrived(first, at);
     }
 
+    /// Records that had come earlier were put into the shard's own WAL.
+    pub(crate) fn rerouted(&self) {
+        self.all[0].borrow().dispatcher.grew();
+    }
+
     /// The metadata has changed: what waits for another owner is looked at again.
     pub(crate) fn metadata_changed(&self) {
         for running in &self.all {

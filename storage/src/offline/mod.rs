@@ -9,28 +9,13 @@ mod verify;
 pub use dump::dump;
 pub use verify::{LogReport, Report, verify};
 
-use crate::aligned::Aligned;
+use crate::direct::Pieces;
 use crate::error::StorageError;
 use crate::format::list::Totals;
 use crate::format::segment::{Owner, SegmentIdent};
-use crate::limits::IO_CHUNK_BYTES;
 use crate::scan::{FrameScanner, ScanEvent};
 use crate::store::recover::scan_error;
-use std::fs::File;
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
-
-/// A segment and its block size. It is read past the page cache, which may hold what the disk has lost; a copy on a
-/// file system without direct reads is read as any file.
-fn open(path: &Path) -> std::io::Result<(File, usize)> {
-    let direct = File::options()
-        .read(true)
-        .custom_flags(nix::libc::O_DIRECT)
-        .open(path);
-    let direct =
-        direct.and_then(|file| crate::block_bytes(&file).map(|block| (file, block as usize)));
-    direct.or_else(|_| Ok((File::open(path)?, 1)))
-}
 
 /// Scans the first `upto` bytes of a segment's file.
 fn scan(
@@ -40,25 +25,12 @@ fn scan(
     sink: &mut dyn FnMut(ScanEvent),
 ) -> Result<FrameScanner, StorageError> {
     let fail = |e| StorageError::io("read", path, e);
-    let (file, block) = open(path).map_err(fail)?;
+    let mut pieces = Pieces::open(path, upto).map_err(fail)?;
     let mut scanner = FrameScanner::resume(ident, Totals::empty(ident.id.base));
-    let mut buffer = Aligned::new(IO_CHUNK_BYTES);
-    let buffer = buffer.bytes_mut();
-    let mut at = 0;
-    while at < upto {
-        let want = (upto - at).min(buffer.len() as u64) as usize;
-        let blocks = &mut buffer[..want.next_multiple_of(block)];
-        let got = file.read_at(blocks, at).map_err(fail)?.min(want);
-        if got == 0 {
-            break;
-        }
+    while let Some(piece) = pieces.next().map_err(fail)? {
         scanner
-            .feed(&buffer[..got], sink)
+            .feed(piece, sink)
             .map_err(|e| scan_error(path, ident, &e))?;
-        at += got as u64;
-        if !got.is_multiple_of(block) {
-            break;
-        }
     }
     Ok(scanner)
 }

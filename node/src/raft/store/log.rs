@@ -1,12 +1,14 @@
 //! The durable log: appending with group sync, reading, truncating, purging, vote and commit mark.
 //!
 //! Keeps true: an append is confirmed only after its bytes are synced; appends that arrive while a sync runs share the
-//! next one; the first failed write or sync stops the log for good, and nothing is confirmed after it.
+//! next one; the first failed write or sync stops the log for good, and nothing is confirmed after it. A vote is written behind every
+//! entry that came before it: openraft takes a saved vote as proof that those are durable.
 
 use super::error::StoreError;
 use super::files::Closing;
 use super::memory::{Batch, Encoded, Memory, Place, Record};
 use super::recover::{Located, Recovered};
+use super::room::{Admitted, Room};
 use super::segments::Segments;
 use super::slots::SlotFile;
 use crate::raft::limits::MAX_ENTRY_BYTES;
@@ -22,6 +24,7 @@ use tokio::sync::Mutex;
 /// The files, used by one operation at a time.
 struct Disk {
     segments: Segments,
+    vote: SlotFile,
     purged: SlotFile,
 }
 
@@ -36,8 +39,7 @@ struct Mark {
 pub struct LogStore {
     pub(super) memory: Rc<RefCell<Memory>>,
     disk: Rc<Mutex<Disk>>,
-    /// Apart from `disk`, so that a vote never waits for a log that waits for room.
-    vote: Rc<Mutex<SlotFile>>,
+    room: Rc<Room>,
     /// Apart from `disk`, so that a commit mark never waits for a sync.
     committed: Rc<Mutex<Mark>>,
     closing: Closing,
@@ -79,20 +81,25 @@ impl LogStore {
         let disk = Disk {
             segments: Segments::open(dir, found.segments, closing.clone()).await?,
             purged: SlotFile::open(&dir.join("purged"), found.purged_sequence).await?,
+            vote: SlotFile::open(&dir.join("vote"), found.vote_sequence).await?,
         };
-        let vote = SlotFile::open(&dir.join("vote"), found.vote_sequence).await?;
         let committed = Mark {
             file: SlotFile::open(&dir.join("committed"), found.committed_sequence).await?,
             written: found.committed,
         };
         Ok(LogStore {
             memory: Rc::new(RefCell::new(memory)),
+            room: disk.segments.room.clone(),
             disk: Rc::new(Mutex::new(disk)),
-            vote: Rc::new(Mutex::new(vote)),
             committed: Rc::new(Mutex::new(committed)),
             closing,
             dir: Rc::new(dir.to_owned()),
         })
+    }
+
+    /// Holds room for the entries of a proposal or message of so many bytes; in the log they take at most twice that.
+    pub(in crate::raft) async fn admit(&self, bytes: usize) -> Result<Admitted, StoreError> {
+        self.room.admit(2 * bytes as u64).await
     }
 
     /// The directory of the log.
@@ -415,9 +422,9 @@ impl LogStore {
     }
 
     pub(super) async fn save_vote_synced(&self, vote: &Vote) -> Result<(), StoreError> {
-        let mut file = self.vote.lock().await;
-        self.memory.borrow().check()?;
-        let saved = file.save_synced(vote).await;
+        let mut disk = self.disk.lock().await;
+        self.flush_locked(&mut disk).await?;
+        let saved = disk.vote.save_synced(vote).await;
         self.or_stop(saved)?;
         self.memory.borrow_mut().vote = Some(vote.clone());
         Ok(())

@@ -1,4 +1,4 @@
-//! What a Raft directory holds at start-up: read, checked, and its torn tail cut, with ordinary blocking I/O.
+//! What a Raft directory holds at start-up: read, checked, and its torn tail cut, with blocking I/O past the page cache.
 //!
 //! Keeps true: the entries handed on are exactly those between the purge mark and the end of the log, without a hole;
 //! a torn tail is cut physically, so that its bytes can never be taken for entries later; damage to anything that was
@@ -166,7 +166,7 @@ fn read_segment(
     next_first: Option<u64>,
     keep_from: u64,
 ) -> Result<(), StoreError> {
-    let bytes = fs::read(path).map_err(StoreError::io(path, "read"))?;
+    let bytes = narad_storage::read_durable(path).map_err(StoreError::io(path, "read"))?;
     let header = match SegmentHeader::decode(&bytes) {
         Ok(header) if header.first_index == first => header,
         Ok(_) => {

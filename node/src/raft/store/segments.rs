@@ -9,6 +9,7 @@ use super::files::{Closing, sync_dir, wait_for_room, write_all};
 use super::frame::{self, SegmentHeader};
 use super::memory::{Encoded, Place};
 use super::recover::{FoundSegment, segment_path};
+use super::room::Room;
 use super::writer::{self, Writer};
 use crate::raft::limits::SEGMENT_BYTES;
 use glommio::io::{BufferedFile, OpenOptions};
@@ -71,9 +72,10 @@ pub(super) struct Segments {
     list: VecDeque<Segment>,
     closing: Closing,
     writer: Writer,
+    pub(super) room: Rc<Room>,
 }
 
-async fn open_file(path: &Path) -> Result<BufferedFile, StoreError> {
+pub(super) async fn open_file(path: &Path) -> Result<BufferedFile, StoreError> {
     let file = OpenOptions::new()
         .read(true)
         .write(true)
@@ -90,19 +92,14 @@ async fn remove(segment: Segment, dir: &Path) -> Result<(), StoreError> {
     sync_dir(dir).await
 }
 
-async fn new_segment(dir: &Path, first_index: u64) -> Result<Segment, StoreError> {
+async fn new_segment(dir: &Path, room: &Room, first_index: u64) -> Result<Segment, StoreError> {
     let path = segment_path(dir, first_index);
     let header = SegmentHeader {
         first_index,
         segment_id: rand::rng().random(),
     };
+    room.take_spare(&path).await?;
     let file = open_file(&path).await?;
-    file.truncate(0)
-        .await
-        .map_err(StoreError::io(&path, "empty"))?;
-    file.pre_allocate(SEGMENT_BYTES, false)
-        .await
-        .map_err(StoreError::io(&path, "allocate"))?;
     // Zeros to the end: a sync behind an append then writes the appended block and nothing else. Into space
     // that is only reserved, each one would have the file system record as well what is written by now.
     let mut whole = header.encode().to_vec();
@@ -157,12 +154,31 @@ impl Segments {
                 end,
             });
         }
-        Ok(Segments {
+        let segments = Segments {
             dir: dir.to_owned(),
             list,
             closing,
             writer: Writer::start().map_err(StoreError::io(dir, "start the thread of"))?,
-        })
+            room: Rc::new(Room::new(dir)),
+        };
+        segments.provide().await;
+        Ok(segments)
+    }
+
+    /// Makes the next segment ahead of need.
+    async fn provide(&self) {
+        self.tell_room();
+        if let Err(error) = self.room.make_spare().await {
+            tracing::warn!(%error, "no spare segment: entries are refused when the last one is full");
+        }
+    }
+
+    fn tell_room(&self) {
+        let left = self
+            .list
+            .back()
+            .map_or(0, |last| SEGMENT_BYTES.saturating_sub(last.end));
+        self.room.left_bytes.set(left);
     }
 
     /// A reader for the segment that starts at `first_index`, if it is still there.
@@ -182,9 +198,12 @@ impl Segments {
     /// Makes the next segment, waiting for room if there is none: nothing is lost by trying again.
     async fn create(&mut self, first_index: u64) -> Result<(), StoreError> {
         let dir = &self.dir;
-        let made =
-            wait_for_room(&self.closing, async || new_segment(dir, first_index).await).await?;
+        let made = wait_for_room(&self.closing, async || {
+            new_segment(dir, &self.room, first_index).await
+        })
+        .await?;
         self.list.push_back(made);
+        self.provide().await;
         Ok(())
     }
 
@@ -235,6 +254,7 @@ impl Segments {
         let written = self.writer.append(&segment.out, bytes, segment.end).await;
         written.map_err(StoreError::io(&segment.path, "write and sync"))?;
         segment.end += len;
+        self.tell_room();
         Ok(())
     }
 
@@ -270,6 +290,7 @@ impl Segments {
             .await
             .map_err(StoreError::io(&segment.path, "allocate"))?;
         segment.end = from.offset;
+        self.tell_room();
         Ok(())
     }
 
@@ -283,6 +304,7 @@ impl Segments {
             let next_first = self.list.get(1).map(|segment| segment.header.first_index);
             let gone = next_first.map_or(empty, |first| first <= keep_from);
             let Some(segment) = gone.then(|| self.list.pop_front()).flatten() else {
+                self.tell_room();
                 return Ok(());
             };
             remove(segment, &self.dir).await?;

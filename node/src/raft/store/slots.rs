@@ -72,7 +72,7 @@ fn decode(path: &Path, slot: &[u8]) -> Result<Found, StoreError> {
 
 /// Reads a slot file with ordinary blocking I/O. `None`: it was never saved.
 pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<Slot<T>>, StoreError> {
-    let bytes = match std::fs::read(path) {
+    let bytes = match narad_storage::read_durable(path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(StoreError::io(path, "read")(error)),

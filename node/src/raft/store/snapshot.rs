@@ -120,7 +120,7 @@ pub(super) fn check(dir: &Path) -> Result<Option<SnapshotMeta>, StoreError> {
         }
         _ => {}
     }
-    match std::fs::read(&path) {
+    match narad_storage::read_durable(&path) {
         Ok(bytes) => decode(&path, &bytes).map(|snapshot| Some(snapshot.meta)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(StoreError::io(&path, "read")(error)),

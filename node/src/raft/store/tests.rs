@@ -430,3 +430,21 @@ fn a_missing_segment_is_noticed() {
         assert_eq!(indexes(&mut open(&dir.0).await.unwrap()).await.len(), 60);
     });
 }
+
+#[test]
+fn a_vote_is_saved_behind_the_entries_before_it() {
+    let dir = Dir::new("vote-order");
+    GlommioRuntime::run(async {
+        let mut log = filled(&dir.0, 1).await;
+        // Over several segments: a vote on a path of its own is long done before them.
+        let entries: Vec<Entry> = (1..=60).map(|index| entry(1, index, 200_000)).collect();
+        log.append(entries, openraft::storage::IOFlushed::noop())
+            .await
+            .unwrap();
+        log.save_vote(&Vote::new(2, RaftNodeId::from("n2")))
+            .await
+            .unwrap();
+        let written: usize = segments(&dir.0).iter().map(|file| frames(file).len()).sum();
+        assert_eq!(written, 61);
+    });
+}

@@ -1,0 +1,255 @@
+//! What a node has confirmed and then no longer has: two small models, each explored to its end.
+//!
+//! The world of the move takes Raft's log as given. Here three voters commit one entry, crash and are restored from a
+//! copy; and one ingress WAL dispatches to one partition across a restore.
+//!
+//! What this file keeps true: a restored node's part and a partition's duplicates are decided by the code that a node
+//! runs; elections are a model of Raft.
+
+use narad_core::dispatch::is_new;
+use narad_core::ids::WalSeq;
+use narad_core::restore::Part;
+use std::collections::BTreeSet;
+
+/// One rule that does not hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mutation {
+    /// A vote is saved before an entry that came first.
+    VoteOvertakesEntry,
+    /// A copy starts as any node.
+    CopyVotesAtOnce,
+    /// A copy votes as soon as it has been taken out.
+    LearnerVotes,
+    /// A copy's WAL takes records under its old id.
+    WalKeepsItsId,
+}
+
+/// Terms that are explored: the entry's, and two elections after it.
+const TERMS: u8 = 3;
+/// Records that are produced.
+const RECORDS: u8 = 4;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Voter {
+    term: u8,
+    voted_for: usize,
+    /// The entry is in its memory, on its disk, and confirmed to the first leader.
+    has: bool,
+    durable: bool,
+    confirmed: bool,
+    part: Part,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Votes {
+    nodes: [Voter; 3],
+    /// Term, node, and whether it had the entry.
+    leaders: BTreeSet<(u8, usize, bool)>,
+}
+
+/// As every copy was made: node 0 has just been elected.
+const AT_FIRST: Voter = Voter {
+    term: 1,
+    voted_for: 0,
+    has: false,
+    durable: false,
+    confirmed: false,
+    part: Part::Whole,
+};
+
+impl Votes {
+    fn next(&self, off: Option<Mutation>) -> Vec<Self> {
+        let mut all = Vec::new();
+        for (n, node) in self.nodes.into_iter().enumerate() {
+            let mut becomes = |voter| {
+                let mut next = self.clone();
+                next.nodes[n] = voter;
+                all.push(next);
+            };
+            if node.part.follows() && node.term == 1 && self.nodes[0].durable | (n == 0) {
+                becomes(Voter { has: true, ..node });
+            }
+            if node.has && !node.durable {
+                becomes(Voter {
+                    durable: true,
+                    confirmed: true,
+                    ..node
+                });
+            }
+            // A crash, and a restore.
+            becomes(Voter {
+                has: node.durable,
+                ..node
+            });
+            let part = Part::at_start(off != Some(Mutation::CopyVotesAtOnce), false);
+            becomes(Voter {
+                part,
+                confirmed: node.confirmed,
+                ..AT_FIRST
+            });
+            match (node.part, self.leader_without(n)) {
+                (Part::Silent, Some(leader)) => {
+                    let part = if off == Some(Mutation::LearnerVotes) {
+                        Part::Whole
+                    } else {
+                        Part::Learning
+                    };
+                    becomes(Voter {
+                        term: leader.term,
+                        voted_for: leader.voted_for,
+                        part,
+                        ..node
+                    });
+                }
+                (Part::Learning, Some(leader)) => becomes(Voter {
+                    durable: leader.has,
+                    confirmed: node.confirmed,
+                    ..leader
+                }),
+                _ => {}
+            }
+            all.extend((0..3).filter_map(|by| self.elected(n, by, off)));
+        }
+        all
+    }
+
+    /// A leader that both other voters confirm.
+    fn leader_without(&self, n: usize) -> Option<Voter> {
+        let &(term, leader, _) = self
+            .leaders
+            .iter()
+            .rfind(|(term, leader, _)| *leader != n && self.nodes[*leader].term == *term)?;
+        let mut others = (0..3)
+            .filter(|other| *other != n)
+            .map(|other| self.nodes[other]);
+        others
+            .all(|other| other.part.votes() && other.term <= term)
+            .then_some(self.nodes[leader])
+    }
+
+    fn elected(&self, n: usize, by: usize, off: Option<Mutation>) -> Option<Self> {
+        let (candidate, voter) = (self.nodes[n], self.nodes[by]);
+        let term = candidate.term.max(voter.term) + 1;
+        if n == by
+            || term > TERMS
+            || !candidate.part.votes()
+            || !voter.part.votes()
+            || voter.has && !candidate.has
+        {
+            return None;
+        }
+        let mut next = self.clone();
+        for at in [n, by] {
+            let node = &mut next.nodes[at];
+            (node.term, node.voted_for) = (term, n);
+            // Raft takes the saved vote as proof of the entries before it.
+            node.confirmed |= node.has && !node.durable;
+            node.durable |= node.has && off != Some(Mutation::VoteOvertakesEntry);
+        }
+        next.leaders.insert((term, n, candidate.has));
+        Some(next)
+    }
+
+    fn broken(&self) -> Option<&'static str> {
+        let committed = self.nodes.iter().filter(|node| node.confirmed).count() >= 2;
+        let terms: BTreeSet<u8> = self.leaders.iter().map(|leader| leader.0).collect();
+        if committed && self.leaders.iter().any(|leader| !leader.2) {
+            return Some("a leader lacks a committed entry");
+        }
+        (terms.len() < self.leaders.len()).then_some("two leaders in one term")
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Sequences {
+    /// The records of each WAL, by sequence from 1. The second is made at the restore.
+    wals: [Vec<u8>; 2],
+    dispatched: [usize; 2],
+    marks: [u64; 2],
+    copy: Option<(Vec<u8>, usize)>,
+    restored: bool,
+    produced: u8,
+    partition: Vec<u8>,
+}
+
+impl Sequences {
+    fn next(&self, off: Option<Mutation>) -> Vec<Self> {
+        let mut all = Vec::new();
+        if self.produced < RECORDS {
+            let mut next = self.clone();
+            next.wals[usize::from(self.restored && off != Some(Mutation::WalKeepsItsId))]
+                .push(self.produced);
+            next.produced += 1;
+            all.push(next);
+        }
+        for wal in (0..2).filter(|wal| self.dispatched[*wal] < self.wals[*wal].len()) {
+            let mut next = self.clone();
+            next.dispatched[wal] += 1;
+            let seq = next.dispatched[wal] as u64;
+            if is_new(WalSeq(seq), WalSeq(self.marks[wal])) {
+                next.partition.push(self.wals[wal][self.dispatched[wal]]);
+                next.marks[wal] = seq;
+            }
+            all.push(next);
+        }
+        let mut next = self.clone();
+        match self.copy.clone() {
+            None => next.copy = Some((self.wals[0].clone(), self.dispatched[0])),
+            Some(copy) if !self.restored => {
+                ((next.wals[0], next.dispatched[0]), next.restored) = (copy, true)
+            }
+            Some(_) => {}
+        }
+        all.push(next);
+        all
+    }
+
+    fn broken(&self) -> Option<&'static str> {
+        let mut dispatched = (0..2).flat_map(|wal| &self.wals[wal][..self.dispatched[wal]]);
+        let once = |record: &u8| {
+            self.partition
+                .iter()
+                .filter(|stored| *stored == record)
+                .count()
+                == 1
+        };
+        (!dispatched.all(once)).then_some("a dispatched record is not in its partition once")
+    }
+}
+
+fn explore<S: Clone + Ord + std::fmt::Debug>(
+    first: S,
+    next: impl Fn(&S) -> Vec<S>,
+    broken: impl Fn(&S) -> Option<&'static str>,
+) -> Result<usize, String> {
+    let (mut seen, mut open) = (BTreeSet::from([first.clone()]), vec![first]);
+    while let Some(state) = open.pop() {
+        if let Some(what) = broken(&state) {
+            return Err(format!("{what}: {state:?}"));
+        }
+        open.extend(
+            next(&state)
+                .into_iter()
+                .filter(|state| seen.insert(state.clone())),
+        );
+    }
+    Ok(seen.len())
+}
+
+/// Explores both models; the number of their states.
+///
+/// # Errors
+/// What is broken, and in which state.
+pub fn check(off: Option<Mutation>) -> Result<usize, String> {
+    let votes = Votes {
+        nodes: [AT_FIRST; 3],
+        leaders: BTreeSet::from([(1, 0, true)]),
+    };
+    let votes = explore(votes, |state| state.next(off), Votes::broken)?;
+    Ok(votes
+        + explore(
+            Sequences::default(),
+            |state| state.next(off),
+            Sequences::broken,
+        )?)
+}

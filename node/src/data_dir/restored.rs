@@ -1,0 +1,102 @@
+//! Whether a data directory is a restored copy.
+//!
+//! At each start a new small file is made that names its own inode and time of birth. A copy of it has others, and so has
+//! a later one that a copy was written over. A snapshot of the whole disk keeps both: then the operator has to say it.
+//!
+//! What this file keeps true: a copy counts as one until its node has come back, over any number of starts; no ingress
+//! WAL of a copy takes another record.
+
+use super::{DataDirError, io, replace, sync_dir};
+use crate::limits::{NODE_FILE_MAX_BYTES, SHARDS_MAX};
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File};
+use std::io::{ErrorKind, Read};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::UNIX_EPOCH;
+
+const WITNESS: &str = "start.json";
+
+#[derive(PartialEq, Serialize, Deserialize)]
+struct Witness {
+    inode: u64,
+    born_ms: Option<u128>,
+    restored: bool,
+}
+
+impl Witness {
+    fn of(file: &File, restored: bool) -> std::io::Result<Self> {
+        let found = file.metadata()?;
+        let born = found
+            .created()
+            .ok()
+            .and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+        Ok(Self {
+            inode: found.ino(),
+            born_ms: born.map(|since| since.as_millis()),
+            restored,
+        })
+    }
+}
+
+/// Finds out, unless the operator has `said` it, and prepares a copy's WALs.
+pub(super) fn prepare(dir: &Path, said: Option<bool>) -> Result<bool, DataDirError> {
+    let path = dir.join(WITNESS);
+    let restored = said
+        .map_or_else(|| is_copy(&path), Ok)
+        .map_err(io("read", &path))?;
+    match note(dir, restored) {
+        // A full disk; the file that is there says the same.
+        Err(error) if said.is_none() => tracing::warn!(%error, "this start is not noted"),
+        noted => noted?,
+    }
+    if restored {
+        tracing::warn!(
+            "the data directory is a restored copy: what was stored on this node since it was made is lost"
+        );
+        let shards = dir.join("shards");
+        if shards.exists() {
+            retire_wals(&shards).map_err(io("renew the WALs in", &shards))?;
+            sync_dir(&shards)?;
+        }
+    }
+    Ok(restored)
+}
+
+fn is_copy(path: &Path) -> std::io::Result<bool> {
+    let file = match File::open(path) {
+        // A new directory, or one of a release that noted nothing.
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
+        file => file?,
+    };
+    let noted: Option<Witness> = serde_json::from_reader((&file).take(NODE_FILE_MAX_BYTES)).ok();
+    Ok(noted != Some(Witness::of(&file, false)?))
+}
+
+/// Notes durably whether the directory is a copy whose node has not come back yet.
+///
+/// # Errors
+/// [`DataDirError`]; the earlier note stands then.
+pub fn note(dir: &Path, restored: bool) -> Result<(), DataDirError> {
+    replace(dir, WITNESS, |file| Witness::of(file, restored))
+}
+
+/// The original has used their next sequences, so partitions would drop new records as duplicates. They get numbers that
+/// no shard has: what they hold is delivered under their old ids, and the shards make new ones.
+fn retire_wals(shards: &Path) -> std::io::Result<()> {
+    let dir = |index: u32| shards.join(index.to_string());
+    let mut unused = (SHARDS_MAX..).map(dir).filter(|to| !to.exists());
+    for from in (0..SHARDS_MAX)
+        .map(dir)
+        .filter(|from| from.join("wal").exists())
+    {
+        if fs::read_dir(from.join("wal"))?
+            .all(|file| file.is_ok_and(|file| file.file_name() == "identity"))
+        {
+            fs::remove_dir_all(&from)?;
+        } else {
+            fs::rename(&from, unused.next().expect("not all numbers are taken"))?;
+        }
+    }
+    Ok(())
+}
