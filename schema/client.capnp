@@ -51,7 +51,9 @@ interface Node {
       -> (topic :Topic, error :Common.Error);
   listTopics @8 (figures :Bool = false) -> (topics :List(Topic), error :Common.Error);
   # figures: the owners are asked, as for describeTopic.
-  describeTopic @9 (name :Text) -> (topic :Topic, error :Common.Error);
+  describeTopic @9 (name :Text, retentionMs :UInt64, retentionBytes :UInt64)
+    -> (topic :Topic, error :Common.Error);
+  # With a retention that is not 0, each partition says what that would delete. Nothing is changed.
   deleteTopic @10 (name :Text) -> (error :Common.Error);
 
   members @11 () -> (members :List(Member), leader :Text, term :UInt64, applied :UInt64,
@@ -104,6 +106,9 @@ interface Node {
   # that node, and all topics, without figures. Both as a leader has just confirmed them; unavailable
   # where none has. lost: it was a member only in what a replaced quorum alone knew, as the cluster that the
   # disk names and the latest replacement in its log say (each 0: none).
+
+  confirmClock @24 () -> (timeMs :UInt64, error :Common.Error);
+  # The operator says that the clock of this very node is right, after it has leapt; answers its time.
 }
 
 interface Receipt {
@@ -203,6 +208,7 @@ struct PartitionInfo {
   known @10 :Bool;         # whether they were asked
   backlog @11 :Common.Backlog;
   failure @12 :Text;         # why its owner cannot open, write or read it; empty when it can
+  expiring @13 :Common.Expiring;
 }
 
 struct Member {
@@ -254,6 +260,8 @@ struct Move {
   tails @18 :List(UInt64); # bytes left at the end of each pass
   manual @19 :Bool;
   frozenForUs @20 :UInt64; # while the source is frozen: since it was asked to freeze; else 0
+  damagedRecords @21 :UInt64;  # that the source's disk has lost; the rest moves
+  damage @22 :Text;          # the segments and offsets, for people; empty: none
 }
 
 struct FreezeSplit {

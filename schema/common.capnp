@@ -60,3 +60,10 @@ struct Backlog {
   delayedForMs @4 :UInt64;   # until the last of them is due
   blocked @5 :UInt64;        # behind those, because the partition is at maxLeases or maxAckedAhead
 }
+
+struct Expiring {
+  # What a retention would delete of a partition now. Null where it was not asked for, or is not known.
+  records @0 :UInt64;
+  unread @1 :UInt64;         # of them, those that nobody has acked
+  bytes @2 :UInt64;
+}

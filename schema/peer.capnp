@@ -54,7 +54,7 @@ interface Peer {
   localMoves @13 () -> (moves :Data, error :Common.Error);
   # JSON: the running and latest finished moves whose target is this node.
 
-  localPartitions @14 (topic :UInt64) 
+  localPartitions @14 (topic :UInt64, retentionMs :UInt64, retentionBytes :UInt64) 
     -> (partitions :List(PartitionStat), error :Common.Error, unopened :List(PartitionStat));
   # topic 0: of all topics. unopened: those that cannot be opened; they have a failure and no figures.
 
@@ -63,6 +63,11 @@ interface Peer {
   restored @16 (disk :UInt64) -> (term :UInt64, error :Common.Error);
   # At the leader: the caller runs on a restored copy of its directory, and is out of Raft's membership when
   # this is answered. Refused while the original is heard.
+
+  recheck @17 (partition :Common.Partition, moveId :UInt64, segment :Segment)
+    -> (damaged :List(Range), changed :Bool, error :Common.Error);
+  # At the owner: reads a segment from the disk again, and describes it as it is there from now on. damaged: offsets
+  # that cannot be read; a range is empty where the damage costs no record. changed: its digest is another one now.
 }
 
 struct Heartbeat {
@@ -126,6 +131,7 @@ struct Manifest {
   writeBytesPerS @7 :UInt64;   # W, as the owner measures it
   bulkToken @8 :UInt64;        # what the bulk channel wants to see for this session
   acked @9 :List(Range);     # above the frontier: in order, apart, below hwm, at most 1024
+  storedMs @10 :List(UInt64);  # when each segment's last record was stored; empty: not told
 }
 
 struct Range {
@@ -148,4 +154,5 @@ struct PartitionStat {
   topic @6 :UInt64;          # 0: the one that was asked for
   backlog @7 :Common.Backlog;
   failure @8 :Text;
+  expiring @9 :Common.Expiring;  # under the retention that the call names
 }

@@ -63,6 +63,7 @@ step "scripts" scripts_lint
 step "format" cargo fmt --all --check
 step "lints" cargo clippy --workspace --all-targets --locked -- -D warnings
 step "documentation" documentation
+step "first release" scripts/first-release.sh
 step "tests" tests
 step "example clients" with_program scripts/examples.sh
 step "handbook" with_program scripts/handbook.sh

@@ -24,6 +24,7 @@ pub mod produce;
 mod remaining;
 pub mod replay;
 pub mod rescue;
+mod retention;
 pub mod screen;
 pub mod topic;
 pub mod totals;

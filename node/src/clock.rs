@@ -4,7 +4,9 @@
 //! What this file keeps true: `narad-core` is handed time from here and from nowhere else.
 
 use narad_core::ids::{MonoMs, WallMs};
+use narad_core::retention::BootTime;
 use nix::time::{ClockId, clock_gettime};
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Milliseconds of CLOCK_BOOTTIME.
@@ -25,5 +27,45 @@ pub fn wall_ms() -> WallMs {
     let since = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
-    WallMs(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+    let ms = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
+    WallMs(ms.saturating_add_signed(crate::failpoint::clock_leap_ms()))
+}
+
+/// When the machine booted, as the wall clock has it now.
+#[must_use]
+pub fn boot_time() -> BootTime {
+    BootTime::of(wall_ms(), mono_ms())
+}
+
+/// The wall clock as far as retention may believe it. Every reading is checked, so a leap is never acted upon before
+/// somebody has noticed it.
+#[derive(Debug)]
+pub struct TrustedClock(AtomicI64);
+
+impl Default for TrustedClock {
+    fn default() -> Self {
+        Self(AtomicI64::new(BootTime::UNKNOWN.0))
+    }
+}
+
+impl TrustedClock {
+    /// The time, unless the clock has leapt.
+    #[must_use]
+    pub fn now(&self) -> Option<WallMs> {
+        let now = wall_ms();
+        self.trusted()
+            .agrees(BootTime::of(now, mono_ms()))
+            .then_some(now)
+    }
+
+    /// The setting of the clock that is believed.
+    #[must_use]
+    pub fn trusted(&self) -> BootTime {
+        BootTime(self.0.load(Ordering::Relaxed))
+    }
+
+    /// Believes this one from now on.
+    pub fn trust(&self, boot: BootTime) {
+        self.0.store(boot.0, Ordering::Relaxed);
+    }
 }

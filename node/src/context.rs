@@ -155,6 +155,8 @@ pub struct NodeContext {
     pub confirmed: watch::Receiver<bool>,
     /// Lease of moving partitions.
     pub lease: LeaseCell,
+    /// The time, for retention.
+    pub clock: crate::clock::TrustedClock,
     /// The control core.
     pub control: Handle<ControlRequest>,
     /// The shards, by index.

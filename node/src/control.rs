@@ -6,6 +6,7 @@
 //! decisions (who is dead, what moves where) are made in the core crate.
 
 mod beats;
+mod clock_watch;
 mod controller;
 mod core;
 mod decommission;
@@ -208,6 +209,7 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
     requests::start(core.clone(), requests);
     registration::start(core.clone());
     heartbeat::start(core.clone());
+    clock_watch::start(core.clone());
     pacing::start(core.clone(), bulk.clone());
     leader::start(core.clone(), bulk);
     let ended = {

@@ -90,3 +90,21 @@ pub(crate) fn loses_reply(command: &Command) -> bool {
     }
     lost
 }
+
+/// By how much a test has set the wall clock, in ms: the number in the file that `NARAD_CLOCK_FILE` names.
+pub(crate) fn clock_leap_ms() -> i64 {
+    static FILE: std::sync::LazyLock<Option<std::ffi::OsString>> =
+        std::sync::LazyLock::new(|| std::env::var_os("NARAD_CLOCK_FILE"));
+    let read = || {
+        std::fs::read_to_string(FILE.as_ref()?)
+            .ok()?
+            .trim()
+            .parse()
+            .ok()
+    };
+    if cfg!(debug_assertions) {
+        read().unwrap_or(0)
+    } else {
+        0
+    }
+}

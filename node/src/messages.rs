@@ -14,7 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 mod shard;
 
 pub use shard::{
-    CaptureView, Delivered, Figures, LeaseRef, LocalCopies, PartitionStat, ReplayBatch,
+    CaptureView, Delivered, Figures, LeaseRef, LocalCopies, PartitionStat, Rechecked, ReplayBatch,
     ReplayRange, SessionView, Settle, ShardRequest, ShardSummary, Unappended,
 };
 

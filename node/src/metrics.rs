@@ -73,6 +73,10 @@ pub struct Metrics {
     pub open_partitions: Gauge,
     /// Partitions whose log stopped after a failed write or sync.
     pub failed_partitions: Gauge,
+    /// 1 while retention does not believe the clock.
+    pub clock_doubted: Gauge,
+    /// Records that were damaged at the source of a move into this node.
+    pub arrived_damaged_records: Counter,
     /// Ended copies that are not reclaimed yet.
     pub held_copies: Gauge,
     /// Moves whose target or source is this node, as applied here.
@@ -164,6 +168,8 @@ impl Metrics {
             owned_partitions: Gauge::default(),
             open_partitions: Gauge::default(),
             failed_partitions: Gauge::default(),
+            clock_doubted: Gauge::default(),
+            arrived_damaged_records: Counter::default(),
             held_copies: Gauge::default(),
             moves_running: Family::default(),
             moves_ended: Family::default(),

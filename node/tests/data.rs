@@ -389,7 +389,7 @@ fn what_cannot_be_served_is_refused_with_a_code_and_a_hint() {
         assert_eq!(results[1].as_ref().unwrap_err().code, ErrorCode::TooLarge);
         results[2].as_ref().unwrap();
 
-        // Neither does one whose time is in s or in µs: retention would go by it.
+        // Neither does one whose time is in s or in µs.
         let timed = |time: u64| Record {
             time: WallMs(time),
             ..text("timed")

@@ -60,12 +60,17 @@ pub async fn prepare_executor(dir: &Path) -> Result<()> {
         move || fs::create_dir_all(dir)
     })
     .await?;
-    blocking("write", &path, move || {
+    let written = blocking("write", &path, move || {
         let mut out = fs::File::create(file)?;
         out.write_all(&[0x5a; 4096])?;
         out.sync_all()
     })
-    .await?;
+    .await;
+    match written {
+        // A node must start on a full disk, so that retention can make room. Linked with its hooks it never polls.
+        Err(error) if error.is_full() => return remove_file(&path).await,
+        written => written?,
+    }
     let probe = DmaFile::open(&path)
         .await
         .map_err(|e| StorageError::io("open", &path, system_error(e)))?;

@@ -50,7 +50,6 @@ pub use removal::{removals_spare, removed_bytes};
 pub use scan::{FrameScanner, ScanEvent};
 pub use staging::{Installed, StageBuf, Staging, WriteGate, installed_manifest, roll_back_install};
 pub use store::append::Appended;
-pub use store::keep::Age;
 pub use store::read::ReadBatch;
 pub use store::recover::{Cut, Damage, RecoveryReport};
 pub use store::scrub::ScrubReport;

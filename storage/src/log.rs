@@ -13,10 +13,8 @@ use crate::options::Options;
 use crate::staging::Installed;
 use crate::store::Store;
 use crate::store::append::Appended;
-use crate::store::keep::Age;
 use crate::store::read::{ReadBatch, Refused};
 use crate::store::recover::{RecoveryReport, scan_file};
-use crate::store::scrub::ScrubReport;
 use crate::store::state::{LogStats, OnDurable, State};
 use futures::channel::oneshot;
 use narad_core::copy::{InstallMark, Manifest, SegmentId, SegmentState};
@@ -24,6 +22,8 @@ use narad_core::ids::{CopyId, Offset, Origin, PartitionKey, WalId, WalSeq, WallM
 use narad_core::leases::{Run, in_order};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+
+mod upkeep;
 
 /// An open partition log. Clones share it; it lives on one executor.
 #[derive(Clone, Debug)]
@@ -370,6 +370,11 @@ impl Log {
             hwm: state.hwm(),
             frontier: state.frontier,
             acked: state.acked.clone(),
+            stored: state
+                .segments
+                .iter()
+                .map(|s| (s.id, state.stored_at(s)))
+                .collect(),
             marks: state
                 .durable_marks
                 .iter()
@@ -455,20 +460,6 @@ impl Log {
         self.0.state.borrow().closed.clone()
     }
 
-    /// Deletes whole sealed segments from the front: those that are too old, and the oldest while
-    /// the log is larger than `max_bytes`. Pinned and hidden records stay. Returns how many offsets went.
-    ///
-    /// # Errors
-    /// The disk's error; what is left over is removed at the next open. [`StorageError::Closed`]: the log has
-    /// been closed or has stopped, and nothing was deleted.
-    pub async fn retain(
-        &self,
-        age: Option<Age>,
-        max_bytes: Option<u64>,
-    ) -> Result<u64, StorageError> {
-        self.0.retain(age, max_bytes).await
-    }
-
     /// The flip of this copy is known: from now on it is an ordinary copy.
     ///
     /// # Errors
@@ -487,16 +478,6 @@ impl Log {
         // Also beside a close that came meanwhile: what is done here twice is as if it had been done once.
         disk::remove_file(&self.0.dir.join(layout::STAGED_FILE)).await?;
         self.0.trim_copied().await
-    }
-
-    /// Reads every sealed segment once, at no more than `bytes_per_s`, and compares it with its digest. A
-    /// segment that has decayed is described as it is from then on: its damaged records count as
-    /// missing, and a move copies it as it is. May be dropped at any time.
-    ///
-    /// # Errors
-    /// The disk's error; [`StorageError::Closed`] when the log has been closed or has stopped meanwhile.
-    pub async fn scrub(&self, bytes_per_s: u64) -> Result<ScrubReport, StorageError> {
-        self.0.scrub(bytes_per_s).await
     }
 
     /// Gives back space reserved ahead and memory, and closes files, for a partition that is idle. Appends and reads

@@ -32,7 +32,7 @@ fn bytes_of(log: &Log, id: SegmentId, from: u64, to: u64) -> Vec<u8> {
 }
 
 /// Copies what the manifest names and is not staged; how many bytes that were. Bytes that are refused
-/// are asked for once more: should they be the same again, it is the source that has them so.
+/// are asked for once more, after the source has declared its damage.
 async fn pass(log: &Log, staging: &mut Staging, manifest: &Manifest) -> u64 {
     let have = |staging: &Staging, id| {
         let staged = staging.progress().into_iter().find(|have| have.id == id);
@@ -48,7 +48,10 @@ async fn pass(log: &Log, staging: &mut Staging, manifest: &Manifest) -> u64 {
             let chunk = StageBuf::copy_of(&bytes);
             match staging.write(s.id, at, chunk).await {
                 Ok(_) => {}
-                Err(StageError::BadBytes { .. }) if refused == 0 => refused += 1,
+                Err(StageError::BadBytes { .. }) if refused == 0 => {
+                    refused += 1;
+                    declare(log, staging, s.id).await;
+                }
                 Err(error) => panic!("{error}"),
             }
         }

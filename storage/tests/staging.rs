@@ -294,12 +294,20 @@ fn damage_that_the_source_has_moves_as_it_is() {
         let manifest = log.manifest();
         let mut staging = open_staging(&b).await;
         let s = manifest.segments[0];
-        let all = bytes_of(&log, s.id, 0, s.durable_len);
-        let refused = staging.write(s.id, 0, StageBuf::copy_of(&all)).await;
-        assert!(
-            matches!(refused, Err(StageError::BadBytes { .. })),
-            "{refused:?}"
-        );
+        // However often it comes: the wire may do the same twice.
+        for _ in 0..3 {
+            let at = staging
+                .progress()
+                .first()
+                .map_or(0, |staged| staged.durable_len);
+            let rest = bytes_of(&log, s.id, at, s.durable_len);
+            let refused = staging.write(s.id, at, StageBuf::copy_of(&rest)).await;
+            assert!(
+                matches!(refused, Err(StageError::BadBytes { .. })),
+                "{refused:?}"
+            );
+        }
+        declare(&log, &mut staging, s.id).await;
         pass(&log, &mut staging, &manifest, 1 << 20).await;
         assert_eq!(staging.damaged_records(), 1);
         staging.finish(&manifest, mark(), copy(2)).await.unwrap();

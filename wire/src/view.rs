@@ -4,6 +4,7 @@
 //! (fields are only added) and carry their units.
 
 pub use narad_core::leases::Backlog;
+pub use narad_core::retention::{Expiring, Retention};
 use serde::{Deserialize, Serialize, Serializer};
 
 /// Who answers a connection.
@@ -30,7 +31,7 @@ pub struct NodeView {
 pub struct TopicSettingsView {
     /// How long a delivered record stays invisible, in ms; 0: default.
     pub visibility_ms: u64,
-    /// Oldest record kept, in ms by record time; 0 keeps all.
+    /// Oldest record kept, in ms since it was stored; 0 keeps all.
     pub retention_ms: u64,
     /// Most bytes kept a partition; 0 keeps all.
     pub retention_bytes: u64,
@@ -79,6 +80,9 @@ pub struct PartitionView {
     /// Why its owner cannot open, write or read it; empty when it can.
     #[serde(default)]
     pub failure: String,
+    /// What a retention that was asked about would delete; `None` where the owner has not said.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expiring: Option<Expiring>,
 }
 
 impl PartitionView {
@@ -149,10 +153,34 @@ pub struct MemberView {
     pub incarnation: u64,
 }
 
+impl MemberView {
+    /// Features that the cluster does not use until this member is upgraded.
+    #[must_use]
+    pub fn holds_back(&self) -> Vec<&'static str> {
+        narad_core::features::Feature::unknown_to(&self.version)
+            .map(|(_, name)| name)
+            .collect()
+    }
+}
+
+fn with_features<S: Serializer>(members: &[MemberView], to: S) -> Result<S::Ok, S::Error> {
+    #[derive(Serialize)]
+    struct Shown<'a> {
+        #[serde(flatten)]
+        one: &'a MemberView,
+        holds_back: Vec<&'static str>,
+    }
+    to.collect_seq(members.iter().map(|one| Shown {
+        one,
+        holds_back: one.holds_back(),
+    }))
+}
+
 /// The members and Raft's standing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembersView {
-    /// Members by id.
+    /// Members by id; in JSON each has `holds_back` as well.
+    #[serde(serialize_with = "with_features")]
     pub members: Vec<MemberView>,
     /// The leader's id; empty while there is none.
     pub leader: String,
@@ -234,6 +262,12 @@ pub struct MoveView {
     /// 0 otherwise.
     #[serde(default)]
     pub frozen_for_us: u64,
+    /// Records that the source's disk has lost; the rest moves.
+    #[serde(default)]
+    pub damaged_records: u64,
+    /// The damaged segments and offsets, for people; empty: none.
+    #[serde(default)]
+    pub damage: String,
 }
 
 impl MoveView {

@@ -46,6 +46,7 @@ fn manifest() -> Manifest {
         sealed,
     };
     Manifest {
+        stored: Vec::new(),
         acked: vec![narad_core::leases::Run {
             from: Offset(7),
             to: Offset(9),
@@ -186,6 +187,8 @@ fn keys_views_and_settings_survive() {
     });
     assert_eq!(back, key);
     let view = MoveView {
+        damaged_records: 3,
+        damage: "a segment".into(),
         topic: "orders".into(),
         partition: 3,
         source: "a".into(),
@@ -276,6 +279,11 @@ fn keys_views_and_settings_survive() {
                 blocked: 6,
             },
             failure: "a bad disk".into(),
+            expiring: Some(narad_wire::view::Expiring {
+                records: 3,
+                unread: 2,
+                bytes: 1,
+            }),
             index: 2,
             owner: "a".into(),
             epoch: 3,

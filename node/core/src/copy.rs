@@ -4,7 +4,7 @@
 //! offset order without a gap; two nodes that agree on (segment, length, digest) hold the same
 //! bytes below that length.
 
-use crate::ids::{Epoch, HandoffId, MoveId, Offset, Origin};
+use crate::ids::{Epoch, HandoffId, MoveId, Offset, Origin, WallMs};
 use crate::leases::Run;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -48,6 +48,9 @@ pub struct Manifest {
     /// What is acked above it. Releases that do not know this deliver those records again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub acked: Vec<Run>,
+    /// When the last record of each segment was stored. Where it is not told, a segment counts as stored on arrival.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stored: Vec<(SegmentId, WallMs)>,
     /// Highest dispatched sequence appended, by ingress WAL.
     pub marks: Vec<Origin>,
     /// Visibility fence still standing at the owner: records from `.0` up to `.1` are hidden until

@@ -12,6 +12,7 @@ pub mod copies;
 pub mod copy;
 pub mod defaults;
 pub mod dispatch;
+pub mod features;
 pub mod founding;
 pub mod ids;
 pub mod leases;
@@ -21,6 +22,7 @@ pub mod moves;
 pub mod planner;
 pub mod reach;
 pub mod restore;
+pub mod retention;
 pub mod routing;
 pub mod throttle;
 

@@ -160,6 +160,7 @@ impl Copy {
             hwm: Offset(self.hwm),
             frontier: leases.frontier(),
             acked: leases.acked_ranges(),
+            stored: Vec::new(),
             marks: self
                 .marks
                 .iter()

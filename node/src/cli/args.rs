@@ -151,6 +151,9 @@ pub struct TopicCreateArgs {
 pub struct TopicAlterArgs {
     /// The topic
     pub name: String,
+    /// Set a shorter or smaller retention although it deletes records now
+    #[arg(long)]
+    pub accept_loss: bool,
     /// Its settings
     #[command(flatten)]
     pub settings: TopicSettingArgs,
@@ -162,7 +165,7 @@ pub struct TopicSettingArgs {
     /// How long a delivered record stays invisible: ms, or as in 5m (default: 30000)
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>)]
     pub visibility_ms: Option<u64>,
-    /// Delete records older than this: ms, or as in 7d (default: keep all)
+    /// Delete records stored longer ago than this: ms, or as in 7d (default: keep all)
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>)]
     pub retention_ms: Option<u64>,
     /// Keep at most so much a partition, as in 10GiB (default: keep all)
@@ -301,6 +304,11 @@ pub enum ClusterCommand {
         /// Only while it has been marked dead this many times, as --dry-run said
         #[arg(long, requires = "accept_loss", value_name = "N")]
         deaths: Option<u64>,
+    },
+    /// Say that a node's clock is right after it has leapt, so that retention goes on there
+    ConfirmClock {
+        /// The node's id
+        node: String,
     },
     /// Start no more moves; running ones go on
     Pause,

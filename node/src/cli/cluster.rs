@@ -80,6 +80,9 @@ pub async fn run(
                 return Err(forget::not_accepted(&node));
             }
         }
+        ClusterCommand::ConfirmClock { node } => {
+            super::retention::confirm_clock(session, &node, &mut out).await?
+        }
         ClusterCommand::Pause | ClusterCommand::Resume => {
             let wanted = matches!(command, ClusterCommand::Pause);
             let paused = session.pause_rebalance(Some(wanted)).await?;
@@ -219,12 +222,7 @@ fn members(view: &MembersView) -> String {
             )
         })
         .collect();
-    let failed: String = view
-        .members
-        .iter()
-        .filter(|member| member.failed_partitions > 0)
-        .map(failures)
-        .collect();
+    let notes: String = view.members.iter().map(notes).collect();
     let unconfirmed = if view.local {
         "\nnot confirmed: the leader could not be asked. This is what the node that answered knows; it may be old"
     } else {
@@ -239,14 +237,24 @@ fn members(view: &MembersView) -> String {
             view.leader, view.term, view.applied
         )
     };
-    format!("{}\n{held}{failed}\n{leader}{unconfirmed}", render(&rows))
+    format!("{}\n{held}{notes}\n{leader}{unconfirmed}", render(&rows))
 }
 
-fn failures(member: &MemberView) -> String {
-    let (id, count) = (&member.id, member.failed_partitions);
-    format!(
-        "\n{id} cannot serve {count} of its partitions (failed): its /readyz and its log name them"
-    )
+/// What is to be said of a member below the table.
+fn notes(member: &MemberView) -> String {
+    let (id, count, features) = (
+        &member.id,
+        member.failed_partitions,
+        member.holds_back().join(", "),
+    );
+    let failed = (count > 0).then(|| format!("{id} cannot serve {count} of its partitions (failed): its /readyz and its log name them"));
+    let older =
+        (!features.is_empty()).then(|| format!("{id} holds back until it is upgraded: {features}"));
+    failed
+        .into_iter()
+        .chain(older)
+        .map(|note| format!("\n{}", wrap(&note)))
+        .collect()
 }
 
 /// The steps and notes of a plan, for people.

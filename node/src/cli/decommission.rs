@@ -34,7 +34,8 @@ pub async fn run(
         // What will hold it is said before anything is set in motion.
         let checked = match session.decommission(node, false, true).await {
             Err(error) if !args.dry_run => {
-                return end_of(node, error).and_then(|()| left_before(session, node, out));
+                end_of(node, error)?;
+                return left_before(session, node, out).await;
             }
             checked => checked?,
         };
@@ -61,7 +62,8 @@ pub async fn run(
         Err(error) if error.outcome_unknown() => found_out(session, &args, error).await?,
         // An empty node may leave between two looks.
         Err(error) if !args.cancel => {
-            return end_of(node, error).and_then(|()| left_before(session, node, out));
+            end_of(node, error)?;
+            return left_before(session, node, out).await;
         }
         plan => plan?,
     };
@@ -163,9 +165,9 @@ async fn wait(
 ) -> CliResult {
     let progress = Progress::new(session.json);
     let began = Instant::now();
-    draining::watch(session, node, interrupt, &progress).await?;
+    let damaged = draining::watch(session, node, interrupt, &progress).await?;
     let took = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-    left(session, node, took, out)
+    left(session, node, took, &damaged, out)
 }
 
 #[cfg(test)]

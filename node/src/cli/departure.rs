@@ -10,26 +10,69 @@ use super::output::Out;
 use super::units;
 use crate::control::registration::refused;
 use narad_wire::error::WireError;
+use narad_wire::view::{MoveView, MovesView};
 use serde_json::json;
+use std::collections::BTreeMap;
 
-/// Says that the node is out.
-pub(super) fn left(session: &Session, node: &str, took_ms: u64, out: &mut Out) -> CliResult {
-    if session.json {
-        out.json(&json!({"node": node, "removed": true, "elapsed_ms": took_ms}))
-    } else {
-        out.line(format_args!(
-            "{node} is out of the cluster after {}",
-            units::millis(took_ms)
-        ))
+/// The moves off a node that have found its disk damaged: the latest of each partition.
+#[derive(Default)]
+pub(super) struct Damaged(BTreeMap<(String, u32), MoveView>);
+
+impl Damaged {
+    pub(super) fn add(&mut self, node: &str, view: &MovesView) {
+        for one in view.finished.iter().rev().chain(&view.moves) {
+            if one.source == node && !one.damage.is_empty() {
+                self.0
+                    .insert((one.topic.clone(), one.partition), one.clone());
+            }
+        }
+    }
+
+    /// With what the targets remember now. The node has left whether or not they can be asked.
+    pub(super) async fn and_latest(mut self, session: &Session, node: &str) -> Self {
+        if let Ok(view) = session.moves().await {
+            self.add(node, &view);
+        }
+        self
+    }
+
+    fn tell(&self, out: &mut Out) -> CliResult {
+        self.0
+            .values()
+            .filter_map(super::moves::damage)
+            .try_for_each(|line| out.line(line))
     }
 }
 
-/// Says that the node was out before this command: what is done already counts as done.
-pub(super) fn left_before(session: &Session, node: &str, out: &mut Out) -> CliResult {
+/// Says that the node is out, and what was damaged on it.
+pub(super) fn left(
+    session: &Session,
+    node: &str,
+    took_ms: u64,
+    damaged: &Damaged,
+    out: &mut Out,
+) -> CliResult {
     if session.json {
-        return left(session, node, 0, out);
+        let damaged: Vec<&MoveView> = damaged.0.values().collect();
+        return out.json(
+            &json!({"node": node, "removed": true, "elapsed_ms": took_ms, "damaged": damaged}),
+        );
     }
-    out.line(format_args!("{node} is out of the cluster already"))
+    out.line(format_args!(
+        "{node} is out of the cluster after {}",
+        units::millis(took_ms)
+    ))?;
+    damaged.tell(out)
+}
+
+/// Says that the node was out before this command: what is done already counts as done.
+pub(super) async fn left_before(session: &Session, node: &str, out: &mut Out) -> CliResult {
+    let damaged = Damaged::default().and_latest(session, node).await;
+    if session.json {
+        return left(session, node, 0, &damaged, out);
+    }
+    out.line(format_args!("{node} is out of the cluster already"))?;
+    damaged.tell(out)
 }
 
 /// What it means that the cluster does not call the node a member: it has left, which is what `--wait`

@@ -6,7 +6,7 @@
 //! does not count.
 
 use super::connect::Session;
-use super::departure::confirmed_out;
+use super::departure::{Damaged, confirmed_out};
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
 use super::moves::interrupted;
@@ -234,7 +234,7 @@ impl<'a> Drain<'a> {
     }
 }
 
-/// Returns when the node is out of the cluster.
+/// Returns when the node is out of the cluster, with the moves that have found its disk damaged.
 ///
 /// # Errors
 /// [`CliError`] of a call; what holds the removal; that it was cancelled, or the user does not want to wait any more.
@@ -243,7 +243,9 @@ pub(super) async fn watch(
     node: &str,
     interrupt: &mut Interrupt,
     progress: &Progress,
-) -> CliResult {
+) -> CliResult<Damaged> {
+    // Gathered at every look: a node remembers only its latest moves.
+    let mut damaged = Damaged::default();
     let mut drain = Drain::of(node);
     let mut told = Instant::now();
     loop {
@@ -254,6 +256,7 @@ pub(super) async fn watch(
             progress.show(format!("{node}: no leader confirms how far it is"));
         } else if let Some(member) = member {
             let moves = session.moves().await?;
+            damaged.add(node, &moves);
             let text = message(member, &moves);
             let news = drain.look(member, &moves, Instant::now());
             if matches!(news, Ok(true)) || told.elapsed() >= TELL_EVERY {
@@ -263,7 +266,7 @@ pub(super) async fn watch(
             progress.show(text);
             news?;
         } else if confirmed_out(session, node).await? {
-            return Ok(());
+            return Ok(damaged.and_latest(session, node).await);
         }
         if interrupt.pause(LOOK_EVERY).await {
             return Err(interrupted());

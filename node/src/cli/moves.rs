@@ -51,7 +51,24 @@ pub async fn run(
 }
 
 /// Finished moves with the parts of their freezes.
+/// What a move has found damaged at its source, if anything.
+pub(super) fn damage(one: &MoveView) -> Option<String> {
+    let MoveView {
+        topic,
+        partition,
+        source,
+        damage,
+        ..
+    } = one;
+    (!damage.is_empty()).then(|| format!("{topic}/{partition} was damaged on {source}: {damage}"))
+}
+
 fn history(view: &MovesView) -> String {
+    let lines = std::iter::once(history_table(view)).chain(view.finished.iter().filter_map(damage));
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+fn history_table(view: &MovesView) -> String {
     if view.finished.is_empty() {
         return "no move has ended yet, as far as the nodes that run remember".to_owned();
     }

@@ -68,6 +68,7 @@ async fn alter(session: &Session, args: TopicAlterArgs, out: &mut Out) -> CliRes
             "name a setting; narad topic alter --help lists them",
         ));
     }
+    super::retention::check_loss(session, &args.name, &wanted, args.accept_loss).await?;
     let topic = session.alter_topic(&args.name, &wanted, &change).await?;
     if session.json {
         return out.json(&topic);

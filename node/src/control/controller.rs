@@ -8,7 +8,9 @@ use super::core::Core;
 use crate::limits;
 use futures::future::{Either, select};
 use narad_core::copies::has_log;
-use narad_core::ids::ClusterId;
+use narad_core::defaults::{APPEND_RESERVE_BYTES, SEGMENT_BYTES};
+use narad_core::features::Feature;
+use narad_core::ids::{ClusterId, NodeId};
 use narad_core::meta::{Command, MetaState, Refusal, Reply};
 use narad_core::planner::{self, Plan, PlanLimits};
 use std::pin::pin;
@@ -188,5 +190,38 @@ impl Core {
             }
             _ => {}
         }
+    }
+}
+
+impl Core {
+    /// The command that keeps a new topic off the disks without room for a segment; only the leader knows them.
+    pub(super) fn off_full_disks(&self, command: &Command) -> Option<Command> {
+        let Command::CreateTopic {
+            name,
+            partitions,
+            parent,
+            settings,
+        } = command
+        else {
+            return None;
+        };
+        let (state, beats, group) = (self.state(), self.beats.borrow(), self.group());
+        let is_full = |id: &&NodeId| {
+            beats
+                .told(id, &state)
+                .is_some_and(|told| told.disk_free_bytes <= APPEND_RESERVE_BYTES + SEGMENT_BYTES)
+        };
+        let full: Vec<NodeId> = state.members.keys().filter(is_full).cloned().collect();
+        // A founder that has not registered has not said what it knows.
+        let registered = group.voters.iter().all(|id| state.members.contains_key(id));
+        (!full.is_empty() && registered && state.all_know(Feature::PlacementByRoom)).then(|| {
+            Command::CreateTopicAvoiding {
+                name: name.clone(),
+                partitions: *partitions,
+                parent: parent.clone(),
+                settings: settings.clone(),
+                full,
+            }
+        })
     }
 }

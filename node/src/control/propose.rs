@@ -151,7 +151,12 @@ impl Core {
             return Ok((self.state().applied, Reply::Refused { refusal }));
         }
         self.note_room(command);
-        match self.raft.propose(encode(command)).await {
+        let placed = self.off_full_disks(command);
+        match self
+            .raft
+            .propose(encode(placed.as_ref().unwrap_or(command)))
+            .await
+        {
             Ok((index, answer)) => {
                 let reply = decode(&answer).map_err(|reason| ProposeError::Unknown { reason })?;
                 Ok((RaftIndex(index), reply))

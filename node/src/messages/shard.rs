@@ -3,12 +3,13 @@
 //! What this file keeps true: a partition is touched by its shard only.
 
 use super::Answer;
-use narad_core::copy::{Manifest, SegmentState};
+use narad_core::copy::{Manifest, SegmentId, SegmentState};
 use narad_core::ids::{
     CopyId, Epoch, HandoffId, MoveId, NodeId, Nonce, Offset, PartitionIndex, PartitionKey,
     RaftIndex, TopicId, WalId, WalSeq, WallMs,
 };
-use narad_core::leases::Backlog;
+use narad_core::leases::{Backlog, Run};
+use narad_core::retention::{Expiring, Retention};
 use narad_storage::{Installed, Record, StoredRecord};
 use narad_wire::error::WireFault;
 use narad_wire::view::TopicView;
@@ -106,6 +107,8 @@ pub struct PartitionStat {
 pub struct Figures {
     /// Why records are not delivered now.
     pub backlog: Backlog,
+    /// What the retention that was asked about would delete.
+    pub expiring: Option<Expiring>,
     /// First offset kept.
     pub start: Offset,
     /// High-watermark.
@@ -125,6 +128,15 @@ pub struct SessionView {
     pub write_bytes_per_s: u64,
     /// For the bulk channel.
     pub bulk_token: u64,
+}
+
+/// What an owner has found when it read a segment from its disk again.
+#[derive(Clone, Debug, Default)]
+pub struct Rechecked {
+    /// Offsets that cannot be read, in order.
+    pub damaged: Vec<Run>,
+    /// Its bytes are not those that it was described with until now.
+    pub changed: bool,
 }
 
 /// A frozen partition's final capture.
@@ -276,6 +288,8 @@ pub enum ShardRequest {
     Stats {
         /// The topic, or all.
         topic: Option<TopicId>,
+        /// A retention to ask about.
+        retention: Retention,
         /// Counters.
         answer: Answer<Vec<PartitionStat>>,
     },
@@ -316,6 +330,17 @@ pub enum ShardRequest {
         segment: SegmentState,
         /// Whether they match.
         answer: Answer<Result<bool, WireFault>>,
+    },
+    /// Read a segment from the disk again: the target has found it damaged.
+    Recheck {
+        /// The partition.
+        key: PartitionKey,
+        /// The move.
+        move_id: MoveId,
+        /// Which.
+        segment: SegmentId,
+        /// What the disk has.
+        answer: Answer<Result<Rechecked, WireFault>>,
     },
     /// Freeze, settle and capture.
     Freeze {
@@ -375,4 +400,31 @@ pub enum ShardRequest {
         /// Since when it is served, or why not.
         answer: Answer<Result<Instant, WireFault>>,
     },
+}
+
+impl Rechecked {
+    /// Records that are lost.
+    #[must_use]
+    pub fn records(&self) -> u64 {
+        self.damaged.iter().fold(0, |sum, run| {
+            sum.saturating_add(run.to.0.saturating_sub(run.from.0))
+        })
+    }
+
+    /// The damage in words, if there is any.
+    #[must_use]
+    pub fn named(&self, segment: SegmentId) -> Option<String> {
+        let file = narad_storage::format::segment::file_name(segment);
+        let mut lost = self.damaged.iter().filter(|run| run.from < run.to);
+        let Some(first) = lost.next() else {
+            return (self.changed || !self.damaged.is_empty())
+                .then(|| format!("{file}: no record is lost"));
+        };
+        let last = lost.next_back().unwrap_or(first).to.0 - 1;
+        Some(format!(
+            "{file}: {} records are lost from offset {} to {last}",
+            self.records(),
+            first.from
+        ))
+    }
 }

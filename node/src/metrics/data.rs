@@ -134,6 +134,16 @@ impl Metrics {
             self.failed_partitions.clone(),
         );
         r.register(
+            "clock_doubted",
+            "1 while retention by age waits, because the clock has leapt",
+            self.clock_doubted.clone(),
+        );
+        r.register(
+            "arrived_damaged_records",
+            "Records that were damaged at the source of a move into this node",
+            self.arrived_damaged_records.clone(),
+        );
+        r.register(
             "connections",
             "Client and peer connections open now",
             self.connections.clone(),

@@ -151,6 +151,7 @@ pub(super) fn view(progress: &MoveProgress, facts: &Facts<'_>) -> MoveView {
         tails: progress.tails.clone(),
         manual: target.is_some_and(|t| t.manual),
         frozen_for_us: frozen_for_us(progress.phase, &facts.freeze),
+        ..MoveView::default()
     }
 }
 

@@ -72,3 +72,6 @@ const _: () = {
     assert!(CHUNK_BYTES.is_multiple_of(CHUNK_MIN_BYTES));
     assert!(CHUNK_BYTES as u64 == narad_core::throttle::UNDER_WAY_BESIDE_BYTES);
 };
+
+/// How long a source may take to read a segment again, in ms: the largest one, from a slow disk.
+pub(super) const RECHECK_CALL_MS: u64 = 600_000;

@@ -38,6 +38,9 @@ pub(super) enum CopyError {
         /// Bytes asked for.
         want: usize,
     },
+    /// A whole segment is not as the source has described it.
+    #[error("a segment is not as its source describes it; the source reads it again")]
+    Differs,
     /// The worker does not want it any more.
     #[error("the copy was stopped")]
     Interrupted,

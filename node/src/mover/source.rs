@@ -4,15 +4,19 @@
 //! gave; everything else (no connection, no answer in time, an answer that cannot be understood)
 //! is "unreachable", never a refusal.
 
-use super::limits::{CHECK_CALL_MS, FREEZE_CALL_MS, SESSION_CALL_MS, SMALL_CALL_MS};
+use super::limits::{
+    CHECK_CALL_MS, FREEZE_CALL_MS, RECHECK_CALL_MS, SESSION_CALL_MS, SMALL_CALL_MS,
+};
 use crate::context::NodeContext;
-use narad_core::copy::{Manifest, SegmentState};
+use crate::messages::Rechecked;
+use narad_core::copy::{Manifest, SegmentId, SegmentState};
 use narad_core::ids::{Epoch, HandoffId, MoveId, NodeId, PartitionKey, RaftIndex};
 use narad_core::moves::SourceRefusal;
 use narad_core::moves::target::TargetInput;
 use narad_schema::peer_capnp::peer;
 use narad_wire::convert::{
-    CopyManifest, check, read_copy_manifest, read_manifest, write_partition_key, write_segment,
+    CopyManifest, check, read_copy_manifest, read_manifest, read_ranges, write_partition_key,
+    write_segment,
 };
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::pool::PeerPool;
@@ -119,6 +123,40 @@ impl Source {
             read_copy_manifest(answer.get_manifest()?)
         })
         .await;
+        self.judge(&addr, result)
+    }
+
+    /// Has the source read a segment from its disk again.
+    pub(super) async fn recheck(&self, segment: SegmentId) -> Result<Rechecked, CallError> {
+        let (peer, addr) = self.peer().await?;
+        let mut request = peer.recheck_request();
+        write_partition_key(request.get().init_partition(), self.key);
+        request.get().set_move_id(self.move_id.0);
+        let mut named = request.get().init_segment();
+        named.set_base(segment.base.0);
+        named.set_epoch(segment.epoch.0);
+        let result = call(
+            Duration::from_millis(RECHECK_CALL_MS),
+            request.send(),
+            |answer| {
+                check(answer.has_error(), answer.get_error())?;
+                // The holes within it, and what is missing at its end.
+                let damaged =
+                    read_ranges(answer.get_damaged()?, narad_storage::limits::MAX_HOLES + 1);
+                Ok(Rechecked {
+                    damaged,
+                    changed: answer.get_changed(),
+                })
+            },
+        )
+        .await;
+        if result
+            .as_ref()
+            .is_err_and(|error| error.code() == Some(ErrorCode::Unsupported))
+        {
+            tracing::warn!(key = %self.key, source = %self.owner, "a segment arrives damaged; if that goes on, upgrade its source, which cannot declare damage");
+            return Ok(Rechecked::default());
+        }
         self.judge(&addr, result)
     }
 

@@ -121,7 +121,12 @@ fn look(mover: &Mover, machine: &TargetMove, work: &Work, began: Instant) -> Mov
         copied: work.copied(),
         freeze: work.freeze.get(),
     };
-    view(&machine.progress(), &facts)
+    let (damaged_records, damage) = work.damage.borrow().summary();
+    MoveView {
+        damaged_records,
+        damage,
+        ..view(&machine.progress(), &facts)
+    }
 }
 
 async fn finish(

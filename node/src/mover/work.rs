@@ -4,6 +4,7 @@
 //! node's disk, a failure of the wire and a refusal are told apart; what a source told is durable
 //! before the worker builds on it.
 
+mod damage;
 mod staged;
 
 use super::Mover;
@@ -38,6 +39,7 @@ pub(super) struct Work {
     staging: RefCell<Option<Staging>>,
     streams: RefCell<Vec<BulkStream>>,
     token: Cell<u64>,
+    pub(super) damage: RefCell<damage::Damage>,
     saved: RefCell<Saved>,
     /// What the source told before the copy that was made last.
     heard: RefCell<Option<Told>>,
@@ -91,6 +93,7 @@ impl Work {
             staging: RefCell::new(None),
             streams: RefCell::new(Vec::new()),
             token: Cell::new(0),
+            damage: RefCell::default(),
             saved: RefCell::default(),
             heard: RefCell::new(None),
             saved_at: Cell::new(None),
@@ -176,9 +179,17 @@ impl Work {
     }
 
     async fn open_source(&self) -> TargetInput {
-        match self.interrupt.race(self.source.open(self.epoch)).await {
+        let opening = async {
+            let copy = self.source.open(self.epoch).await?;
+            if self.recheck_suspects().await? {
+                return self.source.refresh().await;
+            }
+            Ok(copy)
+        };
+        match self.interrupt.race(opening).await {
             Ok(Ok(copy)) => {
                 self.token.set(copy.bulk_token);
+                self.damage.borrow_mut().told(&copy.manifest);
                 TargetInput::SourceOpened {
                     manifest: copy.manifest,
                     write_bytes_per_s: copy.write_bytes_per_s,
@@ -193,6 +204,7 @@ impl Work {
         match self.interrupt.race(self.source.refresh()).await {
             Ok(Ok(copy)) => {
                 self.token.set(copy.bulk_token);
+                self.damage.borrow_mut().told(&copy.manifest);
                 TargetInput::Refreshed {
                     manifest: copy.manifest,
                     write_bytes_per_s: copy.write_bytes_per_s,
@@ -274,6 +286,7 @@ impl Work {
                 let mut freeze = self.freeze.get();
                 freeze.split.settle_us = capture.settle_us;
                 self.freeze.set(freeze);
+                self.damage.borrow_mut().told(&capture.manifest);
                 TargetInput::Frozen {
                     capture: capture.manifest,
                 }

@@ -147,7 +147,20 @@ pub(crate) async fn call(
     params: node::ConsumeParams,
 ) -> Result<Got, WireFault> {
     let began = Instant::now();
-    let answer = lease(server, params).await;
+    let came = crate::clock::mono_ms();
+    let answer = lease(server, params).await.and_then(|got| {
+        if got.records.is_empty() || came >= server.shard.standstill.look(crate::clock::mono_ms()) {
+            return Ok(got);
+        }
+        // Dropped, the records are given back. Who still waits asks again.
+        let fault = WireFault::new(
+            narad_wire::error::ErrorCode::Busy,
+            "this node stood still, and the call may be old",
+        );
+        Err(fault
+            .hint("ask again")
+            .retry_after_ms(crate::shard::standstill::BACKLOG_MS))
+    });
     let outcome = match &answer {
         Ok(got) if got.records.is_empty() => ConsumeOutcome::Empty,
         Ok(_) => ConsumeOutcome::Delivered,

@@ -3,7 +3,7 @@
 //! What this file keeps true: each call goes to the shard of its partition; nothing is decided here.
 
 use crate::context::NodeContext;
-use crate::messages::{CaptureView, SessionView, ShardRequest};
+use crate::messages::{CaptureView, Rechecked, SessionView, ShardRequest};
 use crate::rpc::reply::{malformed, stopping, text};
 use crate::shard::faults;
 use narad_core::ids::{Epoch, HandoffId, MoveId, NodeId, PartitionKey};
@@ -175,4 +175,23 @@ pub(crate) fn fill(builder: manifest::Builder<'_>, view: SessionView) {
 pub(crate) fn fill_capture(mut builder: peer::freeze_results::Builder<'_>, capture: &CaptureView) {
     builder.set_settle_us(capture.settle_us);
     write_manifest(builder.init_capture(), &capture.manifest);
+}
+
+/// `recheck`.
+pub(crate) async fn recheck(
+    ctx: &NodeContext,
+    params: &peer::RecheckParams,
+) -> Result<Rechecked, WireFault> {
+    let params = params.get().map_err(malformed)?;
+    let (key, move_id) = (key(params.get_partition())?, MoveId(params.get_move_id()));
+    let segment = read_segment(params.get_segment().map_err(malformed)?).id;
+    ctx.shard(key)
+        .ask(|answer| ShardRequest::Recheck {
+            key,
+            move_id,
+            segment,
+            answer,
+        })
+        .await
+        .map_err(stopping)?
 }

@@ -153,7 +153,13 @@ impl node::Server for NodeServer {
     ) -> Result<(), capnp::Error> {
         let name = params.get().and_then(|p| p.get_name());
         let outcome = match text(name) {
-            Ok(name) => topics::describe(&self, &name).await,
+            Ok(name) => {
+                let retention = narad_core::retention::Retention {
+                    ms: params.get()?.get_retention_ms(),
+                    bytes: params.get()?.get_retention_bytes(),
+                };
+                topics::describe(&self, &name, retention).await
+            }
             Err(fault) => Err(fault),
         };
         answer!(results, outcome, |topic| write_topic(
@@ -357,6 +363,17 @@ impl node::Server for NodeServer {
                 write_topic(list.reborrow().get(index), topic);
             }
         });
+        Ok(())
+    }
+
+    async fn confirm_clock(
+        self: Rc<Self>,
+        _: node::ConfirmClockParams,
+        mut results: node::ConfirmClockResults,
+    ) -> Result<(), capnp::Error> {
+        tracing::info!("the operator confirms this node's clock");
+        self.shard.ctx.clock.trust(crate::clock::boot_time());
+        results.get().set_time_ms(crate::clock::wall_ms().0);
         Ok(())
     }
 

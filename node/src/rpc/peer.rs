@@ -15,9 +15,12 @@ use crate::shard::partition::record_bytes;
 use crate::shard::shard::Shard;
 use crate::shard::{faults, peers, task};
 use narad_core::ids::{CopyId, Epoch, Offset, PartitionKey, WalId, WalSeq};
+use narad_core::retention::Retention;
 use narad_schema::peer_capnp::{partition_stat, peer};
 use narad_storage::Record;
-use narad_wire::convert::{list_len, read_partition_key, write_backlog};
+use narad_wire::convert::{
+    list_len, read_partition_key, write_backlog, write_expiring, write_ranges,
+};
 use narad_wire::error::WireFault;
 use narad_wire::limits::{BATCH_MAX_BYTES, BATCH_MAX_RECORDS};
 use std::rc::Rc;
@@ -182,6 +185,22 @@ impl peer::Server for PeerServer {
         Ok(())
     }
 
+    async fn recheck(
+        self: Rc<Self>,
+        params: peer::RecheckParams,
+        mut results: peer::RecheckResults,
+    ) -> Result<(), capnp::Error> {
+        let outcome = copies::recheck(&self.shard.ctx, &params).await;
+        answer!(results, outcome, |found| {
+            results.get().set_changed(found.changed);
+            write_ranges(
+                results.get().init_damaged(list_len(found.damaged.len())),
+                &found.damaged,
+            );
+        });
+        Ok(())
+    }
+
     async fn freeze(
         self: Rc<Self>,
         params: peer::FreezeParams,
@@ -242,7 +261,11 @@ impl peer::Server for PeerServer {
         mut results: peer::LocalPartitionsResults,
     ) -> Result<(), capnp::Error> {
         let topic = narad_core::ids::TopicId(params.get()?.get_topic());
-        let stats = local_stats(&self.shard.ctx, (topic.0 != 0).then_some(topic)).await;
+        let retention = Retention {
+            ms: params.get()?.get_retention_ms(),
+            bytes: params.get()?.get_retention_bytes(),
+        };
+        let stats = local_stats(&self.shard.ctx, (topic.0 != 0).then_some(topic), retention).await;
         let (open, unopened): (Vec<_>, Vec<_>) =
             stats.into_iter().partition(|stat| stat.figures.is_some());
         write_stats(results.get().init_partitions(list_len(open.len())), &open);
@@ -269,6 +292,9 @@ fn write_stats(
         one.set_frontier(figures.frontier.0);
         one.set_bytes(figures.bytes);
         one.set_failure(&stat.failure);
+        if let Some(expiring) = figures.expiring {
+            write_expiring(one.reborrow().init_expiring(), expiring);
+        }
         write_backlog(one.init_backlog(), &figures.backlog);
     }
 }

@@ -18,7 +18,7 @@ use narad_core::meta::{
 use narad_schema::client_capnp::node;
 use narad_wire::convert::{read_settings_view, setting_from_wire, settings_from_view};
 use narad_wire::error::{ErrorCode, WireFault};
-use narad_wire::view::{FarewellView, LocationView, MemberView, TopicView};
+use narad_wire::view::{FarewellView, LocationView, MemberView, Retention, TopicView};
 use std::collections::BTreeSet;
 
 /// A member from the metadata alone.
@@ -52,7 +52,7 @@ pub(crate) async fn list(server: &NodeServer, figures: bool) -> Result<Vec<Topic
         return Ok(all(&server.shard.ctx.state()));
     }
     let _permit = server.gate.enter().await?;
-    Ok(server.shard.describe(None).await)
+    Ok(server.shard.describe(None, Retention::default()).await)
 }
 
 fn all(state: &MetaState) -> Vec<TopicView> {
@@ -198,10 +198,14 @@ pub(crate) async fn delete(server: &NodeServer, name: &str) -> Result<(), WireFa
 }
 
 /// A topic with the figures of its partitions.
-pub(crate) async fn describe(server: &NodeServer, name: &str) -> Result<TopicView, WireFault> {
+pub(crate) async fn describe(
+    server: &NodeServer,
+    name: &str,
+    retention: Retention,
+) -> Result<TopicView, WireFault> {
     let _permit = server.gate.enter().await?;
     let topic = lookup(&server.shard.ctx, name).await?;
-    let described = server.shard.describe(Some(topic.id)).await.pop();
+    let described = server.shard.describe(Some(topic.id), retention).await.pop();
     described.ok_or_else(|| faults::unknown_topic(name))
 }
 

@@ -108,6 +108,7 @@ impl Parts {
             meta: meta_applied,
             confirmed: confirmed_seen,
             lease: LeaseCell::default(),
+            clock: Default::default(),
             control: control_handle,
             shards,
             mover,

@@ -13,7 +13,7 @@ use narad_core::copies::has_log;
 use narad_core::ids::{CopyId, Epoch, NodeId, PartitionIndex, PartitionKey, TopicId};
 use narad_core::meta::{MetaState, Topic};
 use narad_wire::convert::settings_to_view;
-use narad_wire::view::{PartitionView, TopicView};
+use narad_wire::view::{PartitionView, Retention, TopicView};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +52,11 @@ pub(crate) fn by_name(state: &MetaState) -> impl Iterator<Item = &Arc<Topic>> {
 
 impl Shard {
     /// A topic, or all, with what the owners say.
-    pub(crate) async fn describe(&self, topic: Option<TopicId>) -> Vec<TopicView> {
+    pub(crate) async fn describe(
+        &self,
+        topic: Option<TopicId>,
+        retention: Retention,
+    ) -> Vec<TopicView> {
         let state = self.ctx.state();
         let topics: Vec<&Arc<Topic>> = match topic {
             Some(id) => state.topics.get(&id).into_iter().collect(),
@@ -66,10 +70,10 @@ impl Shard {
         let asked = owners
             .into_iter()
             .map(async |owner| match state.members.get(owner) {
-                _ if *owner == self.ctx.id => local_stats(&self.ctx, topic).await,
+                _ if *owner == self.ctx.id => local_stats(&self.ctx, topic, retention).await,
                 Some(member) if state.is_alive(owner) => {
                     let deadline = Duration::from_millis(PEER_STATS_MS);
-                    peers::local_partitions(&self.pool, member, topic, deadline)
+                    peers::local_partitions(&self.pool, member, topic, retention, deadline)
                         .await
                         .unwrap_or_default()
                 }
@@ -106,16 +110,24 @@ fn with_figures(topic: &Topic, stats: &HashMap<CopyId, PartitionStat>) -> TopicV
         let figures = figures.unwrap_or_default();
         (one.start, one.frontier, one.hwm) = (figures.start.0, figures.frontier.0, figures.hwm.0);
         (one.bytes, one.backlog) = (figures.bytes, figures.backlog);
+        one.expiring = figures.expiring;
     }
     view
 }
 
 /// What this node says of its partitions of a topic, or of all.
-pub(crate) async fn local_stats(ctx: &NodeContext, topic: Option<TopicId>) -> Vec<PartitionStat> {
-    let asked = ctx
-        .shards
-        .iter()
-        .map(|shard| shard.ask(|answer| ShardRequest::Stats { topic, answer }));
+pub(crate) async fn local_stats(
+    ctx: &NodeContext,
+    topic: Option<TopicId>,
+    retention: Retention,
+) -> Vec<PartitionStat> {
+    let asked = ctx.shards.iter().map(|shard| {
+        shard.ask(|answer| ShardRequest::Stats {
+            topic,
+            retention,
+            answer,
+        })
+    });
     join_all(asked)
         .await
         .into_iter()

@@ -8,6 +8,7 @@ use crate::messages::PartitionStat;
 use crate::shard::shard::{Shard, Slot, SlotState};
 use narad_core::copies::has_log;
 use narad_core::ids::{CopyId, PartitionKey, TopicId};
+use narad_core::retention::Retention;
 use std::rc::Rc;
 
 /// Why a partition cannot be opened, written or read.
@@ -48,13 +49,13 @@ impl Shard {
     }
 
     /// The partitions of a topic, or of all, that are open or cannot be opened.
-    pub(crate) fn stats(&self, topic: Option<TopicId>) -> Vec<PartitionStat> {
+    pub(crate) fn stats(&self, topic: Option<TopicId>, retention: Retention) -> Vec<PartitionStat> {
         let stats = self.owned_slots(topic).map(|(copy, slot)| PartitionStat {
             copy,
             figures: slot
                 .open()
                 .filter(|open| open.copy == copy)
-                .map(|open| open.figures()),
+                .map(|open| open.figures(retention)),
             failure: failure(&slot).unwrap_or_default(),
         });
         stats

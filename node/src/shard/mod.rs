@@ -32,6 +32,7 @@ mod session;
     reason = "the module is the data plane, the file its state"
 )]
 pub(crate) mod shard;
+pub(crate) mod standstill;
 pub(crate) mod task;
 mod ticks;
 mod times;

@@ -18,7 +18,8 @@ use narad_core::dispatch::is_new;
 use narad_core::ids::{CopyId, Offset, Origin, PartitionKey, RaftIndex, WalId, WalSeq, WallMs};
 use narad_core::leases::{LeaseTable, Run};
 use narad_core::moves::{AckRefusal, AppendRefusal, SourceInput, SourcePartition, StopReason};
-use narad_storage::{Age, AppendError, Appended, Batch, Log, Record};
+use narad_core::retention::Retention;
+use narad_storage::{AppendError, Appended, Batch, Log, Record};
 use narad_wire::error::WireFault;
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -345,8 +346,20 @@ impl Partition {
     }
 
     /// Counters.
-    pub(crate) fn figures(&self) -> Figures {
+    pub(crate) fn figures(&self, asked: Retention) -> Figures {
+        let expiring = (asked != Retention::default()).then(|| {
+            self.tell_acked();
+            // What would go at the next look of retention counts as going now.
+            self.ctx.clock.now().inspect(|now| self.log.stamp(*now));
+            let next = wall_ms()
+                .0
+                .saturating_add(crate::shard::limits::RETENTION_TICK_MS);
+            let before = (asked.ms > 0).then(|| WallMs(next.saturating_sub(asked.ms)));
+            self.log
+                .expiring(before, (asked.bytes > 0).then_some(asked.bytes))
+        });
         Figures {
+            expiring,
             backlog: self.leases.borrow().backlog(mono_ms(), self.log.hwm()),
             start: self.log.start(),
             hwm: self.log.hwm(),
@@ -362,15 +375,17 @@ impl Partition {
             return Ok(());
         };
         let settings = &topic.settings;
+        // Also without a retention: one may be set later.
+        let now = self.ctx.clock.now().inspect(|now| self.log.stamp(*now));
         if settings.retention_ms.is_none() && settings.retention_bytes.is_none() {
             return Ok(());
         }
-        let now = wall_ms();
-        let age = settings.retention_ms.map(|ms| Age {
-            min: WallMs(now.0.saturating_sub(ms)),
-            now,
-        });
-        self.log.retain(age, settings.retention_bytes).await?;
+        let stored_before = now
+            .zip(settings.retention_ms)
+            .map(|(now, ms)| WallMs(now.0.saturating_sub(ms)));
+        self.log
+            .retain(stored_before, settings.retention_bytes)
+            .await?;
         self.retained();
         Ok(())
     }

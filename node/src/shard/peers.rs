@@ -16,8 +16,8 @@ use narad_schema::peer_capnp::peer;
 use narad_storage::{Record, RecordRef as StoredRef};
 use narad_wire::client::MovesView;
 use narad_wire::convert::{
-    RecordRef, check, list_len, read_backlog, read_fault, record_ref, text, write_partition_key,
-    write_record,
+    RecordRef, check, list_len, read_backlog, read_expiring, read_fault, record_ref, text,
+    write_partition_key, write_record,
 };
 use narad_wire::error::{WireError, WireFault};
 use narad_wire::pool::PeerPool;
@@ -195,6 +195,9 @@ fn read_stat(
         partition: PartitionIndex(stat.get_index()),
     };
     let figures = Figures {
+        expiring: stat
+            .has_expiring()
+            .then_some(read_expiring(stat.get_expiring()?)),
         start: Offset(stat.get_start()),
         hwm: Offset(stat.get_hwm()),
         frontier: Offset(stat.get_frontier()),
@@ -216,10 +219,13 @@ pub(crate) async fn local_partitions(
     pool: &PeerPool,
     member: &Member,
     topic: Option<TopicId>,
+    retention: narad_core::retention::Retention,
     deadline: Duration,
 ) -> Result<Vec<PartitionStat>, WireError> {
     let mut request = peer_of(pool, member).await?.local_partitions_request();
     request.get().set_topic(topic.map_or(0, |topic| topic.0));
+    request.get().set_retention_ms(retention.ms);
+    request.get().set_retention_bytes(retention.bytes);
     let result = call(deadline, request.send(), |answer| {
         check(answer.has_error(), answer.get_error())?;
         let open = answer

@@ -127,7 +127,11 @@ impl Shard {
                     .is_some_and(|open| open.copy == copy && open.may_consume());
                 let _ = answer.send(serves);
             }
-            ShardRequest::Stats { topic, answer } => drop(answer.send(self.stats(topic))),
+            ShardRequest::Stats {
+                topic,
+                retention,
+                answer,
+            } => drop(answer.send(self.stats(topic, retention))),
             ShardRequest::Summary { answer } => drop(answer.send(self.summary())),
             ShardRequest::Installed { copy, installed } => {
                 let mut known = self.installed.borrow_mut();
@@ -198,7 +202,7 @@ impl Shard {
                 let _ = answer.send(result);
             }
             ShardRequest::Describe { topic, answer } => {
-                drop(answer.send(self.describe(topic).await))
+                drop(answer.send(self.describe(topic, Default::default()).await))
             }
             other => self.in_time_for_move(other).await,
         }
@@ -228,6 +232,15 @@ impl Shard {
                     Err(fault) => Err(fault),
                 };
                 let _ = answer.send(result);
+            }
+            ShardRequest::Recheck {
+                key,
+                move_id,
+                segment,
+                answer,
+            } => {
+                let rechecked = async { self.opened(key)?.recheck(move_id, segment).await };
+                let _ = answer.send(rechecked.await);
             }
             ShardRequest::CheckLocal { key, answer } => {
                 let _ = answer.send(self.check_local(key).await);

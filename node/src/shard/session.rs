@@ -5,11 +5,13 @@
 //! session's pin on retention lives exactly as long as the session.
 
 use crate::clock::mono_ms;
-use crate::messages::{Answer, CaptureView, SessionView};
+use crate::messages::{Answer, CaptureView, Rechecked, SessionView};
 use crate::shard::faults;
 use crate::shard::partition::Partition;
-use narad_core::copy::{Manifest, SegmentState};
+use narad_core::copy::{Manifest, SegmentId, SegmentState};
+use narad_core::features::Feature;
 use narad_core::ids::{Epoch, HandoffId, MoveId, NodeId};
+use narad_core::leases::Run;
 use narad_core::meta::{Command, Reply};
 use narad_core::moves::{SourceEffect, SourceInput, SourceRefusal};
 use narad_storage::Pin;
@@ -180,9 +182,21 @@ impl Partition {
         Ok(token)
     }
 
-    fn session_view(&self, move_id: MoveId) -> Result<SessionView, WireFault> {
+    /// The partition now, without what some member's release does not know.
+    fn manifest(&self) -> Manifest {
         self.tell_acked();
-        let manifest = self.log.manifest();
+        let (mut manifest, state) = (self.log.manifest(), self.ctx.state());
+        if !state.all_know(Feature::AckedRanges) {
+            manifest.acked.clear();
+        }
+        if !state.all_know(Feature::StoredTimes) {
+            manifest.stored.clear();
+        }
+        manifest
+    }
+
+    fn session_view(&self, move_id: MoveId) -> Result<SessionView, WireFault> {
+        let manifest = self.manifest();
         let bulk_token = self.publish(move_id, &manifest)?;
         Ok(SessionView {
             manifest,
@@ -222,8 +236,7 @@ impl Partition {
             }
             return;
         }
-        self.tell_acked();
-        let manifest = self.log.manifest();
+        let manifest = self.manifest();
         let (move_id, settle_us) = {
             let sessions = self.sessions.borrow();
             (
@@ -341,6 +354,38 @@ impl Partition {
             .await
             .map_err(|error| faults::read_failed(self.key(), &error))?;
         Ok(digest == Some(segment.digest))
+    }
+
+    /// `recheck`.
+    pub(crate) async fn recheck(
+        self: &Rc<Self>,
+        move_id: MoveId,
+        segment: SegmentId,
+    ) -> Result<Rechecked, WireFault> {
+        self.follow();
+        let session = self.source.borrow().in_session(move_id);
+        session.map_err(|refusal| self.refused(&refusal))?;
+        let report = self
+            .log
+            .recheck(segment)
+            .await
+            .map_err(|error| faults::read_failed(self.key(), &error))?;
+        let damaged = report.damage.iter().map(|hole| Run {
+            from: hole.from,
+            to: hole.until,
+        });
+        let found = Rechecked {
+            damaged: damaged.collect(),
+            changed: !report.changed.is_empty(),
+        };
+        self.ctx
+            .metrics
+            .decayed_segments
+            .inc_by(found.changed.into());
+        if let Some(damage) = found.named(segment) {
+            tracing::error!(copy = %self.copy, records = found.records(), damage, "this disk has damaged a segment; it moves as it is");
+        }
+        Ok(found)
     }
 
     /// `freeze`.

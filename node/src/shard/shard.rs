@@ -99,6 +99,7 @@ pub(crate) struct Shard {
     pub(crate) strays: RefCell<HashSet<CopyId>>,
     /// Every owned log has been tried since the start.
     pub(super) started: Cell<bool>,
+    pub(crate) standstill: super::standstill::Standstill,
     /// Where records without a key go now, by topic.
     pub(crate) sticky: RefCell<HashMap<TopicId, Sticky>>,
     /// Background work on copies that runs now or waits out its pause.
@@ -141,6 +142,7 @@ impl Shard {
             damaged: RefCell::default(),
             strays: RefCell::default(),
             started: Cell::new(false),
+            standstill: Default::default(),
             sticky: RefCell::default(),
             busy: RefCell::default(),
             opens: Semaphore::new(OPENS_AT_ONCE),

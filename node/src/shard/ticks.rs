@@ -51,6 +51,7 @@ pub(crate) async fn flush_frontiers(shard: Rc<Shard>) {
 pub(crate) async fn tick_sources(shard: Rc<Shard>) {
     loop {
         // Only a partition with a handoff has anything due; without one this is a look at a map.
+        shard.standstill.look(crate::clock::mono_ms());
         pause(SOURCE_TICK_MS).await;
         for partition in shard.open_partitions() {
             partition.tick();

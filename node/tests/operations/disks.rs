@@ -2,8 +2,7 @@
 
 use crate::support::{Cluster, Node, wait_for};
 use crate::{
-    lines_and_notes, move_to, numbered, ok, partition, produce, says, small_disk, wait_metric,
-    with_topic,
+    lines_and_notes, move_to, numbered, ok, produce, says, small_disk, wait_metric, with_topic,
 };
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -11,6 +10,13 @@ use std::path::{Path, PathBuf};
 pub(crate) fn put_on(node: &mut Node, disk: &Path) {
     node.dir = disk.join("data");
     node.set("--data-dir", &node.dir.display().to_string());
+}
+
+/// Gives a node a disk of its own, whose image is beside the mount point.
+pub(crate) fn on_small_disk(node: &mut Node, bytes: u64) -> Option<small_disk::Mount> {
+    let mount = small_disk::small_disk(&node.dir.with_extension("image"), &node.dir, bytes)?;
+    put_on(node, &mount.0);
+    Some(mount)
 }
 
 /// The directory of a node's only partition, and its segments in order.
@@ -50,9 +56,7 @@ fn a_partition_moves_between_block_sizes_both_ways_and_off_again() {
             let lines = numbered(&format!("{round}-{count}"), count);
             produce(&server, "t", &lines);
             all.extend(lines);
-            wait_for("they are appended", || {
-                (partition(&server)["hwm"] == all.len()).then_some(())
-            });
+            crate::wait_appended(&server, all.len());
         }
         move_to(&server, to);
     }

@@ -12,19 +12,24 @@ mod small_disk;
 mod addresses;
 mod asked;
 mod cancelled;
+mod clocks;
 mod containers;
 mod controller;
+mod damage;
 mod disk_errors;
 mod disks;
 mod drains;
 mod forwarding;
 mod founding;
+mod load;
 mod removed;
+mod restore;
 mod service;
 mod session;
 mod silence;
 mod snapshots;
 mod strangers;
+mod upgrade;
 mod watching;
 mod worst_day;
 
@@ -115,6 +120,19 @@ fn move_to(server: &str, id: &str) {
         }
         (now["owner"] == id && now["known"] == true).then_some(())
     });
+}
+
+/// Waits until so many records of `t` are in its one partition.
+fn wait_appended(server: &str, records: usize) {
+    wait_for("they are appended", || {
+        (partition(server)["hwm"] == records).then_some(())
+    });
+}
+
+fn restart(node: &mut support::Node) {
+    assert!(node.stop().success());
+    node.start();
+    node.wait_ready();
 }
 
 fn wait_metric(node: &support::Node, sample: &str) {

@@ -221,3 +221,28 @@ fn the_admin_port_minds_the_format_and_the_origin() {
     assert_eq!(node.get("/v1/cluster/pause").unwrap()["paused"], true);
     assert_eq!(resume("Origin: http://narad"), 200);
 }
+
+#[test]
+fn a_node_that_stood_still_gives_no_records_to_calls_that_were_given_up() {
+    let mut cluster = Cluster::founders("standstill", 1, &[]);
+    let server = with_topic(&mut cluster);
+    ok(&server, &["topic", "alter", "t", "--visibility-ms", "1h"]);
+    let lines = numbered("a", 1_000);
+    produce(&server, "t", &lines);
+    let pid = nix::unistd::Pid::from_raw(cluster.nodes[0].pid());
+    with_client(vec![server], async move |client| {
+        client.describe_topic("t").await.unwrap();
+        let first = client.consume_once("t", ask(1, 1_000)).await.unwrap();
+        kill(pid, Signal::SIGSTOP).unwrap();
+        // The connection stays, and is used again afterwards.
+        for _ in 0..4 {
+            let call = client.consume_once("t", ask(200, 0));
+            narad_wire::rpc::with_deadline(std::time::Duration::from_secs(3), call)
+                .await
+                .unwrap_err();
+        }
+        kill(pid, Signal::SIGCONT).unwrap();
+        let rest = lines.into_iter().skip(first.len()).collect();
+        crate::client::drain(&client, "t", &rest).await;
+    });
+}

@@ -80,6 +80,8 @@ pub struct ListEntry {
     pub totals: Totals,
     /// Still written to: the file may hold more.
     pub active: bool,
+    /// When its last record was stored, at the latest; 0: a release wrote the list that did not note it.
+    pub stored: WallMs,
 }
 
 /// Highest dispatched sequence by WAL, and the offset after the batch that set it (the age of a mark).
@@ -139,6 +141,7 @@ impl SegmentList {
             put(&mut bytes, at + 64, &t.digest.to_le_bytes());
             let flags = if entry.active { FLAG_ACTIVE } else { 0 };
             put(&mut bytes, at + 68, &flags.to_le_bytes());
+            put(&mut bytes, at + 72, &entry.stored.0.to_le_bytes());
             at += ENTRY;
         }
         for (wal, (seq, end)) in &self.marks {
@@ -225,6 +228,7 @@ fn decode_entry(bytes: &[u8]) -> ListEntry {
             last_time: WallMs(word(7)),
         },
         active: u32_at(bytes, 68) & FLAG_ACTIVE != 0,
+        stored: WallMs(u64_at(bytes, 72)),
     }
 }
 
@@ -326,6 +330,7 @@ mod tests {
                     ..Totals::empty(Offset(4))
                 },
                 active: true,
+                stored: WallMs(11),
             }],
             marks: [(WalId(1), (WalSeq(2), Offset(3)))].into(),
         };

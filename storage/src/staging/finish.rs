@@ -17,6 +17,7 @@ use crate::format::segment::Owner;
 use crate::layout;
 use crate::limits::{ACKED_SLOT_BYTES, MAX_LIST_BYTES, META_SLOT_BYTES, MIN_BLOCK_BYTES};
 use crate::store::acked::{ACKED_FILE, write_acked};
+use crate::store::age::JUST_STORED;
 use crate::store::append::note_mark;
 use crate::store::keep::LIST_FILE;
 use crate::store::meta::{META_FILE, open_meta, write_slot};
@@ -103,6 +104,7 @@ impl Staging {
             .map(|segment| ListEntry {
                 id: segment.id(),
                 totals: segment.scanner.totals(),
+                stored: JUST_STORED,
                 active: false,
             })
             .collect()
@@ -254,6 +256,7 @@ impl Staging {
 
     fn entries(&self, capture: &Manifest, promote: bool) -> Result<Vec<ListEntry>, StageError> {
         let mut entries: Vec<ListEntry> = Vec::new();
+        let stored: std::collections::BTreeMap<_, _> = capture.stored.iter().copied().collect();
         for segment in self.segments.iter().filter(|s| s.len() > 0) {
             let want = capture.segments.iter().find(|s| s.id == segment.id());
             let totals = self.end_totals(segment, want, promote)?;
@@ -272,6 +275,7 @@ impl Staging {
                 id: segment.id(),
                 totals,
                 active: false,
+                stored: stored.get(&segment.id()).copied().unwrap_or(JUST_STORED),
             });
         }
         Ok(entries)
@@ -367,11 +371,14 @@ pub async fn installed_manifest(
     }
     let list = disk::read_small(&dir.join(LIST_FILE), MAX_LIST_BYTES).await?;
     let list = list.and_then(|bytes| SegmentList::decode(&bytes).ok());
+    let entries = list.iter().flat_map(|list| &list.entries);
+    let stored = entries.map(|entry| (entry.id, entry.stored)).collect();
     let marks = list.map(|list| list.marks).unwrap_or_default();
     let acked = disk::read_small(&dir.join(ACKED_FILE), 2 * ACKED_SLOT_BYTES).await?;
     Ok(Some(Manifest {
         acked: Acked::decode_file(&acked.unwrap_or_default(), meta.owner, meta.epoch).ranges,
         segments: Vec::new(),
+        stored,
         start: meta.start,
         hwm: meta.hwm,
         frontier: meta.frontier,

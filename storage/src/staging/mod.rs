@@ -33,10 +33,11 @@ use crate::store::meta::META_FILE;
 use checkpoint::Checkpoint;
 use narad_core::copy::{SegmentId, SegmentState};
 use narad_core::ids::{CopyId, MoveId, PartitionKey};
+use narad_core::leases::Run;
 use narad_core::moves::target::Told;
 pub(crate) use saved::Saved;
 use segment::{StagedSegment, Taken};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -52,8 +53,8 @@ pub struct Staging {
     told: Option<Told>,
     pending: VecDeque<glommio::Task<Result<(), StorageError>>>,
     gate: Option<Rc<WriteGate>>,
-    /// Places at which damaged frames arrived once; the second time they are taken as the source's own.
-    known_damage: BTreeSet<(SegmentId, u64)>,
+    /// What the source has found damaged on its own disk, in offset order.
+    declared: BTreeMap<SegmentId, Vec<Run>>,
     /// Writes sent to the disk, and those of them that have ended.
     queued: u64,
     written: u64,
@@ -100,7 +101,7 @@ impl Staging {
             told: None,
             pending: VecDeque::new(),
             gate: None,
-            known_damage: BTreeSet::new(),
+            declared: BTreeMap::new(),
             queued: 0,
             written: 0,
             checkpoint: None,
@@ -200,6 +201,11 @@ impl Staging {
         self.segments.iter().map(|s| s.scanner.edge().missing).sum()
     }
 
+    /// The source has read a segment from its disk again and found these offsets damaged. Not saved.
+    pub fn declare(&mut self, segment: SegmentId, damaged: &[Run]) {
+        self.declared.insert(segment, damaged.to_vec());
+    }
+
     /// From now on writes share this bound with other copies; none with `None`.
     pub fn set_gate(&mut self, gate: Option<Rc<WriteGate>>) {
         self.gate = gate;
@@ -214,8 +220,8 @@ impl Staging {
     /// Takes the next bytes of a segment. `at` must be the staged length. They are verified, digested and
     /// on their way to the disk when this returns; [`Self::sync`] makes them durable. Lengths that are
     /// multiples of 4096 are fastest. After dropping the future midway the staging must be opened again.
-    /// Frames with wrong checksums are refused once, in case the wire did it; when the same place comes
-    /// again they are taken as what the source has, and counted in [`Self::damaged_records`].
+    /// Frames with wrong checksums are refused, since the wire may have done it, unless they are
+    /// [declared](Self::declare): then they are taken, and counted in [`Self::damaged_records`].
     ///
     /// # Errors
     /// [`StageError::NotContiguous`]: nothing was taken. [`StageError::Full`]: the disk would be left with
@@ -247,7 +253,8 @@ impl Staging {
         self.failed |= matches!(&room, Err(e) if !matches!(e, StageError::Full { .. }));
         room?;
         let staged = &mut self.segments[i];
-        let Taken { bad, marks } = staged.verify(bytes.as_ref(), &mut self.known_damage);
+        let declared = self.declared.get(&segment).map_or(&[][..], Vec::as_slice);
+        let Taken { bad, marks } = staged.verify(bytes.as_ref(), declared);
         if let Some((at, what)) = bad {
             // What was on its way may lie where the segment goes on now.
             self.drain().await?;

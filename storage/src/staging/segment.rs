@@ -7,7 +7,7 @@ use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
 use crate::format::list::{IndexPoint, Totals, encode_footer};
 use crate::format::segment::SegmentIdent;
-use crate::limits::{FIRST_EXTENT_BYTES, MIN_BLOCK_BYTES, TRIM_BLOCK_BYTES};
+use crate::limits::{FIRST_EXTENT_BYTES, MAX_HOLES, MIN_BLOCK_BYTES, TRIM_BLOCK_BYTES};
 use crate::options::Options;
 use crate::scan::{FrameScanner, ScanEvent};
 use crate::staging::StageBuf;
@@ -17,7 +17,7 @@ use crate::store::recover::scan_file;
 use glommio::io::DmaBuffer;
 use narad_core::copy::{SegmentId, SegmentState};
 use narad_core::ids::{Offset, Origin};
-use std::collections::BTreeSet;
+use narad_core::leases::Run;
 use std::path::Path;
 use std::rc::Rc;
 
@@ -116,16 +116,11 @@ impl StagedSegment {
 
     /// Scans the next bytes. When it reports something bad, the segment went back to the last safe
     /// place before them: a damaged frame may have begun in an earlier chunk.
-    pub(super) fn verify(
-        &mut self,
-        bytes: &[u8],
-        known_damage: &mut BTreeSet<(SegmentId, u64)>,
-    ) -> Taken {
+    pub(super) fn verify(&mut self, bytes: &[u8], declared: &[Run]) -> Taken {
         let mut taken = Taken {
             bad: None,
             marks: Vec::new(),
         };
-        let id = self.ident.id;
         let before = self.safe;
         let index = &mut self.index;
         let mut sink = |event| match event {
@@ -145,8 +140,9 @@ impl StagedSegment {
                 taken.marks.extend(header.origin.map(|o| (o, header.end())));
             }
             ScanEvent::Hole(hole) => {
-                // Once may be the wire; the same place again is what the source has.
-                if known_damage.insert((id, hole.before.len)) {
+                // A declaration that is as long as it may be says nothing of what is behind it.
+                let at = declared.binary_search_by_key(&hole.from, |run| run.from);
+                if at.is_err_and(|at| at < MAX_HOLES) {
                     taken.bad.get_or_insert_with(|| {
                         (hole.before.len, "frames with a wrong checksum".into())
                     });

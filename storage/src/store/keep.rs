@@ -5,7 +5,7 @@
 //! record keeps what stands behind it for ever, whatever time its producer gave it.
 
 use super::index::{footer_at, write_footer};
-use super::state::{State, Store};
+use super::state::{Segment, State, Store};
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
 use crate::format::list::{ListEntry, SegmentList};
@@ -16,18 +16,8 @@ use narad_core::copy::SegmentId;
 use narad_core::ids::{Offset, WallMs};
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
-use std::time::UNIX_EPOCH;
 
 pub(crate) const LIST_FILE: &str = "segments.list";
-
-/// What is too old to be kept.
-#[derive(Clone, Copy, Debug)]
-pub struct Age {
-    /// Records of earlier times are.
-    pub min: WallMs,
-    /// The time now. A segment with a record of a later one goes by when its file was last written.
-    pub now: WallMs,
-}
 
 impl State {
     pub(crate) fn list(&self, store: &Store) -> SegmentList {
@@ -43,6 +33,7 @@ impl State {
                     id: s.id,
                     totals: s.totals,
                     active: self.active && i == last,
+                    stored: self.stored_at(s),
                 })
                 .collect(),
             marks: self.durable_marks.clone(),
@@ -285,35 +276,27 @@ impl Store {
     /// how many records went.
     pub(crate) async fn retain(
         self: &Rc<Self>,
-        age: Option<Age>,
+        stored_before: Option<WallMs>,
         max_bytes: Option<u64>,
     ) -> Result<u64, StorageError> {
         let keeping = self.keeping().await;
         self.still_open()?;
-        self.seal_if_old(age).await;
-        let written_long_ago = self.written_long_ago(age).await;
+        self.seal_if_old(stored_before).await;
         let (start, gone, before) = {
             let mut state = self.state.borrow_mut();
             let floor = state
                 .pins
                 .first_key_value()
                 .map_or(state.hwm(), |(pin, _)| (*pin).min(state.hwm()));
-            let mut total: u64 = state.segments.iter().map(|s| s.totals.len).sum();
             let sealed = state.segments.len() - usize::from(state.active);
-            let mut gone: Vec<SegmentId> = Vec::new();
-            let mut start = state.start;
-            for segment in &state.segments[..sealed] {
-                let t = &segment.totals;
-                let old = age.is_some_and(|age| t.last_time < age.min)
-                    || written_long_ago.contains(&segment.id);
-                let large = max_bytes.is_some_and(|max| total > max);
-                if t.end > floor || !(old || large) {
-                    break;
-                }
-                total -= t.len;
-                start = start.max(t.end);
-                gone.push(segment.id);
-            }
+            let going = state
+                .expiring(stored_before, max_bytes, floor)
+                .iter()
+                .take(sealed);
+            let start = going
+                .clone()
+                .fold(state.start, |start, s| start.max(s.totals.end));
+            let gone: Vec<SegmentId> = going.map(|s| s.id).collect();
             let before = state.start;
             if !gone.is_empty() {
                 state.start = start;
@@ -328,75 +311,48 @@ impl Store {
         self.persist_meta().await?;
         let gone = self.forget(&gone);
         let rests = self.take_names(gone).await?;
-        self.persist_list().await?;
+        // On a full disk the list finds no room before the segments have given theirs back; it may lag.
+        let listed = self
+            .persist_list()
+            .await
+            .or_else(|error| if error.is_full() { Ok(()) } else { Err(error) });
         // What is left has no name that anybody knows.
         drop(keeping);
         remove_rests(rests).await?;
-        Ok(start.0 - before.0)
+        listed.map(|()| start.0 - before.0)
     }
 
     /// An idle log whose newest records are too old lets them go as well.
-    async fn seal_if_old(self: &Rc<Self>, age: Option<Age>) {
-        let Some(age) = age else { return };
+    async fn seal_if_old(self: &Rc<Self>, stored_before: Option<WallMs>) {
+        if let Some(min) = stored_before {
+            self.seal_if(|state, active| state.stored_at(active) < min)
+                .await;
+        }
+    }
+
+    /// Seals the active segment, between two writes, if it is `wanted` then.
+    pub(super) async fn seal_if(self: &Rc<Self>, wanted: impl Fn(&State, &Segment) -> bool) {
         let Ok(_permit) = self.writing.acquire_permit(1).await else {
             return;
         };
         self.prepared().await;
-        let active = {
-            let state = self.state.borrow();
-            let last = state.segments.last().filter(|_| state.active);
-            last.map(|s| (s.id, s.totals.last_time))
-        };
-        // Nothing is written to it meanwhile: the writer's lock is held.
-        if let Some((id, last_time)) = active
-            && self.is_old(id, last_time, age).await
+        let mut state = self.state.borrow_mut();
+        if state.active
+            && state.closed.is_none()
+            && state
+                .segments
+                .last()
+                .is_some_and(|active| wanted(&state, active))
         {
-            self.state.borrow_mut().seal_active();
+            state.seal_active();
+            drop(state);
             self.after_seal();
         }
     }
 
-    /// Sealed segments from the front that are too old although a record in them has a time to come.
-    async fn written_long_ago(&self, age: Option<Age>) -> Vec<SegmentId> {
-        let Some(age) = age else { return Vec::new() };
-        let sealed: Vec<_> = {
-            let state = self.state.borrow();
-            let sealed = state.segments.len() - usize::from(state.active);
-            let sealed = state.segments[..sealed].iter();
-            sealed.map(|s| (s.id, s.totals.last_time)).collect()
-        };
-        let mut old = Vec::new();
-        // No further than the first that stays: the files of the others need no look.
-        for (id, last_time) in sealed {
-            if !self.is_old(id, last_time, age).await {
-                break;
-            }
-            if last_time >= age.min {
-                old.push(id);
-            }
-        }
-        old
-    }
-
-    /// Whether all records of a segment are too old, the latest of which has `last_time`. A producer
-    /// may say any time; no record came later than the file was last written.
-    async fn is_old(&self, id: SegmentId, last_time: WallMs, age: Age) -> bool {
-        if last_time <= age.now {
-            return last_time < age.min;
-        }
-        let path = self.path_of(id);
-        let look = path.clone();
-        let look = move || std::fs::metadata(look)?.modified();
-        let written = disk::blocking("look at", &path, look).await;
-        // What the system cannot tell is kept.
-        written
-            .ok()
-            .and_then(|at| at.duration_since(UNIX_EPOCH).ok())
-            .is_some_and(|at| at.as_millis() < u128::from(age.min.0))
-    }
-
     fn forget(&self, gone: &[SegmentId]) -> Vec<Gone> {
         let mut state = self.state.borrow_mut();
+        state.stored.retain(|id, _| !gone.contains(id));
         let forgotten = state.segments.extract_if(.., |s| gone.contains(&s.id));
         let gone = forgotten
             .map(|segment| (segment.id, segment.file.as_ref().map(Rc::downgrade)))

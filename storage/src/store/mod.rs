@@ -4,6 +4,7 @@
 //! are atomic; no borrow of the state is held across an await. What is visible is durable.
 
 pub(crate) mod acked;
+pub(crate) mod age;
 pub(crate) mod ahead;
 pub(crate) mod append;
 mod around;

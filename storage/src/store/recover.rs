@@ -26,8 +26,10 @@ use crate::scan::{FrameScanner, ScanError, ScanEvent};
 use crate::staging::Installed;
 use futures::StreamExt as _;
 use narad_core::copy::SegmentId;
-use narad_core::ids::{Epoch, Offset};
+use narad_core::ids::{Epoch, Offset, WallMs};
+use std::collections::BTreeMap;
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::rc::Rc;
 
@@ -83,6 +85,9 @@ impl RecoveryReport {
 /// Everything that one look at the directory tells.
 struct Found {
     segments: Vec<(SegmentId, u64)>,
+
+    /// When their files were last written.
+    written: BTreeMap<SegmentId, WallMs>,
     strangers: Vec<String>,
     meta: Option<Vec<u8>>,
     list: Option<Vec<u8>>,
@@ -93,6 +98,7 @@ impl From<Installed> for Found {
     fn from(known: Installed) -> Self {
         Self {
             segments: known.segments,
+            written: BTreeMap::new(),
             strangers: Vec::new(),
             meta: Some(known.meta),
             list: Some(known.list),
@@ -115,6 +121,7 @@ fn look(dir: &Path) -> Result<Found, StorageError> {
     usable(dir)?;
     let mut found = Found {
         segments: Vec::new(),
+        written: BTreeMap::new(),
         strangers: Vec::new(),
         meta: read(META_FILE, 2 * META_SLOT_BYTES)?,
         list: read(LIST_FILE, MAX_LIST_BYTES)?,
@@ -124,8 +131,13 @@ fn look(dir: &Path) -> Result<Found, StorageError> {
         if name == META_FILE || name == ACKED_FILE {
             usable(&dir.join(&name))?;
         } else if let Some(id) = parse_file_name(&name) {
-            let len = usable(&dir.join(&name))?.len();
-            found.segments.push((id, len));
+            let file = usable(&dir.join(&name))?;
+            found.segments.push((id, file.len()));
+            if let Ok(seconds @ 1..) = u64::try_from(file.mtime()) {
+                found
+                    .written
+                    .insert(id, WallMs((seconds + 1).saturating_mul(1_000)));
+            }
         } else if std::path::Path::new(&name)
             .extension()
             .is_some_and(|e| e == "tmp")
@@ -245,6 +257,7 @@ impl Store {
                 .report
                 .note(format!("{name}: unknown file, left alone"));
         }
+        let stored = super::age::listed(list.as_ref(), &found.written);
         opening
             .segments(&found.segments, list, &meta, epoch)
             .await?;
@@ -281,6 +294,7 @@ impl Store {
         state.durable_marks = opening.marks;
         state.listed_len = opening.segments.last().map_or(0, |s| s.totals.len);
         state.segments = opening.segments;
+        state.stored = stored;
         state.active = opening.active;
         state.allocated = opening.allocated;
         state.extents_from = opening.allocated;

@@ -52,19 +52,40 @@ impl Store {
         self: &Rc<Self>,
         bytes_per_s: u64,
     ) -> Result<ScrubReport, StorageError> {
+        let sealed: Vec<SegmentId> = {
+            let state = self.state.borrow();
+            let count = state.segments.len() - usize::from(state.active);
+            state.segments[..count].iter().map(|s| s.id).collect()
+        };
+        let mut report = self.read_again(&sealed, bytes_per_s).await?;
+        report
+            .damage
+            .retain(|damage| report.changed.contains(&damage.segment));
+        Ok(report)
+    }
+
+    /// See [`crate::Log::recheck`].
+    pub(crate) async fn recheck(
+        self: &Rc<Self>,
+        id: SegmentId,
+    ) -> Result<ScrubReport, StorageError> {
+        self.seal_if(|_, active| active.id == id).await;
+        self.read_again(&[id], u64::MAX).await
+    }
+
+    async fn read_again(
+        self: &Rc<Self>,
+        sealed: &[SegmentId],
+        bytes_per_s: u64,
+    ) -> Result<ScrubReport, StorageError> {
         let mut report = ScrubReport::default();
         let mut pace = Pace {
             since: Instant::now(),
             bytes: 0,
             bytes_per_s: bytes_per_s.max(1),
         };
-        let sealed: Vec<SegmentId> = {
-            let state = self.state.borrow();
-            let count = state.segments.len() - usize::from(state.active);
-            state.segments[..count].iter().map(|s| s.id).collect()
-        };
         for id in sealed {
-            self.scrub_one(id, &mut pace, &mut report).await?;
+            self.scrub_one(*id, &mut pace, &mut report).await?;
         }
         self.still_open()?;
         if !report.changed.is_empty() {
@@ -124,6 +145,18 @@ impl Store {
         scanner.finish(&mut sink);
         self.still_open()?;
         report.segments += 1;
+        // Records that are missing at the end, whether garbage or zeros stand there.
+        let edge = scanner.edge();
+        damage.retain(|hole| hole.from < edge.end);
+        if edge.end < known.end {
+            damage.push(Damage {
+                segment: id,
+                at: edge.len,
+                from: edge.end,
+                until: known.end,
+            });
+        }
+        report.damage.append(&mut damage);
         if scanner.fed() == known.len && scanner.digest() == known.digest {
             return Ok(());
         }
@@ -131,7 +164,6 @@ impl Store {
         let lost = known.end.0.saturating_sub(found.end.0);
         tracing::error!(segment = %ident, missing = found.missing + lost, "segment has decayed");
         report.changed.push(id);
-        report.damage.append(&mut damage);
         let mut state = self.state.borrow_mut();
         if let Some(i) = state.position_of(id) {
             // Offsets and times stay what they were; so does the length, where the file still has it.

@@ -100,6 +100,7 @@ pub(crate) struct State {
     /// What is acked above it, and what of that the disk has.
     pub(crate) acked: Vec<Run>,
     pub(crate) acked_saved: Acked,
+    pub(crate) stored: super::age::Stored,
     pub(crate) fence: Option<(Offset, Offset)>,
     pub(crate) install: Option<InstallMark>,
     /// Marks of everything queued.
@@ -172,6 +173,7 @@ impl State {
             frontier: Offset(0),
             acked: Vec::new(),
             acked_saved: Acked::default(),
+            stored: BTreeMap::new(),
             fence: None,
             install: None,
             marks: Marks::new(),

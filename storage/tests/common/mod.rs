@@ -157,3 +157,17 @@ pub fn patch(file: &Path, at: u64, bytes: &[u8]) {
     file.write_all_at(bytes, at).unwrap();
     file.sync_all().unwrap();
 }
+
+/// The source reads a segment again and tells the target what is damaged.
+pub async fn declare(
+    source: &Log,
+    target: &mut narad_storage::Staging,
+    segment: narad_core::copy::SegmentId,
+) {
+    let damage = source.recheck(segment).await.unwrap().damage;
+    let runs = damage.iter().map(|hole| narad_core::leases::Run {
+        from: hole.from,
+        to: hole.until,
+    });
+    target.declare(segment, &runs.collect::<Vec<_>>());
+}

@@ -13,7 +13,7 @@ use crate::rpc::call_on;
 use crate::runtime::Runtime;
 use crate::view::{
     FarewellView, LocationView, LossView, MembersView, MoveView, MovesView, NodeView, PlanStepView,
-    PlanView, TopicSettingsView, TopicView,
+    PlanView, Retention, TopicSettingsView, TopicView,
 };
 use narad_core::ids::{ClusterId, PartitionIndex, RecoveryId};
 use narad_core::meta::Setting;
@@ -170,8 +170,40 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`].
     pub async fn describe_topic(&self, name: &str) -> Result<TopicView, WireError> {
+        self.preview_retention(name, Retention::default()).await
+    }
+
+    /// Says that the clock of the node at `addr` is right, after it has leapt; answers its time in ms since 1970.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn confirm_clock(&self, addr: &str) -> Result<u64, WireError> {
+        let request = self.pool().node(addr).await?.confirm_clock_request();
+        call_on(
+            self.runtime(),
+            self.options().deadline,
+            request.send(),
+            |r| {
+                check(r.has_error(), r.get_error())?;
+                Ok(r.get_time_ms())
+            },
+        )
+        .await
+    }
+
+    /// As [`Self::describe_topic`]; each partition also says what this retention would delete. Nothing is changed.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn preview_retention(
+        &self,
+        name: &str,
+        retention: Retention,
+    ) -> Result<TopicView, WireError> {
         self.question(async |node, _, time| {
             let mut request = node.describe_topic_request();
+            request.get().set_retention_ms(retention.ms);
+            request.get().set_retention_bytes(retention.bytes);
             request.get().set_name(name);
             call_on(self.runtime(), time, request.send(), |r| {
                 check(r.has_error(), r.get_error())?;

@@ -5,13 +5,14 @@ use crate::view::TopicSettingsView;
 use narad_core::copy::{Manifest, SegmentId, SegmentState};
 use narad_core::defaults;
 use narad_core::ids::{
-    Epoch, Offset, Origin, PartitionIndex, PartitionKey, TopicId, TopicName, WalId, WalSeq,
+    Epoch, Offset, Origin, PartitionIndex, PartitionKey, TopicId, TopicName, WalId, WalSeq, WallMs,
 };
 use narad_core::leases::{Backlog, Run, in_order};
 use narad_core::meta::{Setting, TopicSettings};
+use narad_core::retention::Expiring;
 use narad_schema::client_capnp::{Setting as WireSetting, topic_settings};
-use narad_schema::common_capnp::{backlog, partition};
-use narad_schema::peer_capnp::{manifest, segment};
+use narad_schema::common_capnp::{backlog, expiring, partition};
+use narad_schema::peer_capnp::{manifest, range, segment};
 
 /// Length of something as a list length.
 ///
@@ -66,6 +67,44 @@ pub fn write_backlog(mut builder: backlog::Builder<'_>, backlog: &Backlog) {
     builder.set_delayed(backlog.delayed);
     builder.set_delayed_for_ms(backlog.delayed_for_ms);
     builder.set_blocked(backlog.blocked);
+}
+
+/// Reads what a retention would delete.
+#[must_use]
+pub fn read_expiring(reader: expiring::Reader<'_>) -> Expiring {
+    Expiring {
+        records: reader.get_records(),
+        unread: reader.get_unread(),
+        bytes: reader.get_bytes(),
+    }
+}
+
+/// Writes what a retention would delete.
+pub fn write_expiring(mut builder: expiring::Builder<'_>, expiring: Expiring) {
+    builder.set_records(expiring.records);
+    builder.set_unread(expiring.unread);
+    builder.set_bytes(expiring.bytes);
+}
+
+/// Reads the first `most` ranges of offsets.
+#[must_use]
+pub fn read_ranges(list: capnp::struct_list::Reader<'_, range::Owned>, most: usize) -> Vec<Run> {
+    list.iter()
+        .take(most)
+        .map(|run| Run {
+            from: Offset(run.get_from()),
+            to: Offset(run.get_to()),
+        })
+        .collect()
+}
+
+/// Writes ranges of offsets into a list of their number.
+pub fn write_ranges(mut list: capnp::struct_list::Builder<'_, range::Owned>, ranges: &[Run]) {
+    for (index, run) in (0u32..).zip(ranges) {
+        let mut range = list.reborrow().get(index);
+        range.set_from(run.from.0);
+        range.set_to(run.to.0);
+    }
 }
 
 /// Reads a segment's description.
@@ -144,12 +183,11 @@ pub fn read_manifest(reader: manifest::Reader<'_>) -> Result<Manifest, WireError
             message: "a manifest of more bytes than a number holds".into(),
         });
     }
-    let acked = reader.get_acked()?.iter().take(defaults::ACKED_AHEAD_MAX);
-    let acked: Vec<Run> = acked
-        .map(|run| Run {
-            from: Offset(run.get_from()),
-            to: Offset(run.get_to()),
-        })
+    let acked = read_ranges(reader.get_acked()?, defaults::ACKED_AHEAD_MAX);
+    let stored = segments
+        .iter()
+        .map(|s| s.id)
+        .zip(reader.get_stored_ms()?.iter().map(WallMs))
         .collect();
     if !in_order(&acked, Offset(reader.get_hwm())) {
         return Err(WireError::Protocol {
@@ -160,6 +198,7 @@ pub fn read_manifest(reader: manifest::Reader<'_>) -> Result<Manifest, WireError
     Ok(Manifest {
         segments,
         acked,
+        stored,
         start: Offset(reader.get_start()),
         hwm: Offset(reader.get_hwm()),
         frontier: Offset(reader.get_frontier()),
@@ -191,13 +230,22 @@ pub fn write_manifest(mut builder: manifest::Builder<'_>, manifest: &Manifest) {
         mark.set_wal(origin.wal.0);
         mark.set_seq(origin.seq.0);
     }
-    let mut acked = builder
-        .reborrow()
-        .init_acked(list_len(manifest.acked.len()));
-    for (index, run) in (0u32..).zip(&manifest.acked) {
-        let mut range = acked.reborrow().get(index);
-        range.set_from(run.from.0);
-        range.set_to(run.to.0);
+    write_ranges(
+        builder
+            .reborrow()
+            .init_acked(list_len(manifest.acked.len())),
+        &manifest.acked,
+    );
+    let stored = |segment: &SegmentState| {
+        let at = manifest
+            .stored
+            .binary_search_by_key(&segment.id, |(id, _)| *id);
+        Some(manifest.stored[at.ok()?].1)
+    };
+    let times: Vec<WallMs> = manifest.segments.iter().map_while(stored).collect();
+    let mut list = builder.reborrow().init_stored_ms(list_len(times.len()));
+    for (index, time) in (0u32..).zip(times) {
+        list.set(index, time.0);
     }
     builder.set_start(manifest.start.0);
     builder.set_hwm(manifest.hwm.0);

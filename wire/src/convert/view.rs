@@ -87,6 +87,9 @@ pub fn read_partition(reader: partition_info::Reader<'_>) -> Result<PartitionVie
         known: reader.get_known(),
         backlog: super::read_backlog(reader.get_backlog()?),
         failure: text(reader.get_failure()?)?,
+        expiring: reader
+            .has_expiring()
+            .then_some(super::read_expiring(reader.get_expiring()?)),
     })
 }
 
@@ -103,6 +106,9 @@ pub fn write_partition(mut builder: partition_info::Builder<'_>, view: &Partitio
     builder.set_frontier(view.frontier);
     builder.set_bytes(view.bytes);
     builder.set_known(view.known);
+    if let Some(expiring) = view.expiring {
+        super::write_expiring(builder.reborrow().init_expiring(), expiring);
+    }
     // Most partitions have neither, and a list has up to 100,000 of them.
     if !view.failure.is_empty() {
         builder.set_failure(&view.failure);
@@ -231,6 +237,8 @@ pub fn read_move(reader: move_::Reader<'_>) -> Result<MoveView, WireError> {
         tails: reader.get_tails()?.iter().collect(),
         manual: reader.get_manual(),
         frozen_for_us: reader.get_frozen_for_us(),
+        damaged_records: reader.get_damaged_records(),
+        damage: text(reader.get_damage()?)?,
     })
 }
 
@@ -266,6 +274,8 @@ pub fn write_move(mut builder: move_::Builder<'_>, view: &MoveView) {
     }
     builder.set_manual(view.manual);
     builder.set_frozen_for_us(view.frozen_for_us);
+    builder.set_damaged_records(view.damaged_records);
+    builder.set_damage(&view.damage);
 }
 
 /// Reads a plan's step.

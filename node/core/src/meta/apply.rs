@@ -40,6 +40,7 @@ impl MetaState {
             | Command::RemoveMember { .. }
             | Command::ForgetMember { .. } => self.apply_member(index, command),
             Command::CreateTopic { .. }
+            | Command::CreateTopicAvoiding { .. }
             | Command::SetTopicSettings { .. }
             | Command::DeleteTopic { .. }
             | Command::MarkOpened { .. }

@@ -24,7 +24,14 @@ impl MetaState {
                 partitions,
                 parent,
                 settings,
-            } => self.create_topic(index, name, *partitions, parent.as_ref(), settings),
+            } => self.create_topic(index, name, *partitions, parent.as_ref(), settings, &[]),
+            Command::CreateTopicAvoiding {
+                name,
+                partitions,
+                parent,
+                settings,
+                full,
+            } => self.create_topic(index, name, *partitions, parent.as_ref(), settings, full),
             Command::SetTopicSettings {
                 topic,
                 settings,
@@ -67,6 +74,7 @@ impl MetaState {
         partitions: u32,
         parent: Option<&TopicName>,
         settings: &TopicSettings,
+        full: &[NodeId],
     ) -> Applied {
         check_topic_name(name)?;
         if self.names.contains_key(name) {
@@ -92,7 +100,7 @@ impl MetaState {
             )));
         }
         self.check_settings(name, settings)?;
-        let owners = placement::place(self, partitions as usize, parent);
+        let owners = placement::place(self, partitions as usize, parent, full);
         if owners.is_empty() {
             return Err(Refusal::NoReceiver);
         }

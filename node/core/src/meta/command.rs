@@ -93,6 +93,20 @@ pub enum Command {
         /// Its settings.
         settings: TopicSettings,
     },
+    /// As [`Command::CreateTopic`], off the nodes whose disks have no room. A kind of its own, so that an older release
+    /// stops at it and does not place the topic otherwise.
+    CreateTopicAvoiding {
+        /// Its name.
+        name: TopicName,
+        /// Number of partitions, 1 or more.
+        partitions: u32,
+        /// The topic that feeds it.
+        parent: Option<TopicName>,
+        /// Its settings.
+        settings: TopicSettings,
+        /// Members that get none of its partitions, unless no other can.
+        full: Vec<NodeId>,
+    },
     /// Change some settings of a topic. Which ones is part of the command, so that two changes at
     /// the same time do not undo each other.
     SetTopicSettings {

@@ -12,12 +12,20 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 /// The owner of each of `count` partitions of a new topic; empty when nobody can receive.
-pub(super) fn place(state: &MetaState, count: usize, parent: Option<&TopicName>) -> Vec<NodeId> {
-    let receivers: Vec<&NodeId> = state
+pub(super) fn place(
+    state: &MetaState,
+    count: usize,
+    parent: Option<&TopicName>,
+    full: &[NodeId],
+) -> Vec<NodeId> {
+    let mut receivers: Vec<&NodeId> = state
         .members
         .keys()
         .filter(|id| state.can_receive(id))
         .collect();
+    if receivers.iter().any(|id| !full.contains(id)) {
+        receivers.retain(|id| !full.contains(id));
+    }
     if receivers.is_empty() {
         return Vec::new();
     }

@@ -311,8 +311,16 @@ impl Work {
             metrics: &self.mover.ctx.metrics,
             vouched: &|| self.vouched(),
         };
+        self.damage.borrow().declare_to(staging);
         let result = receive.run(&mut streams, staging, ranges).await;
         self.streams.replace(streams);
+        let mut damage = self.damage.borrow_mut();
+        if let Err(CopyError::Stage(StageError::BadBytes { segment, .. })) = &result {
+            damage.suspects.insert(*segment);
+        }
+        if damage.finds_suspects(&staging.progress()) {
+            return result.and(Err(CopyError::Differs));
+        }
         result
     }
 

@@ -146,6 +146,7 @@ impl TargetMove {
                 segments: Vec::new(),
                 marks: manifest.marks.clone(),
                 acked: manifest.acked.clone(),
+                stored: manifest.stored.clone(),
                 ..*manifest
             },
         });
@@ -253,6 +254,7 @@ impl TargetMove {
                 .collect(),
             marks: told.manifest.marks.clone(),
             acked: told.manifest.acked.clone(),
+            stored: told.manifest.stored.clone(),
             fence: hidden,
             ..told.manifest
         };

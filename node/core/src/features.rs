@@ -1,0 +1,70 @@
+//! What a release may write only when every member can read it.
+//!
+//! Members say what they know by the version with which they register, which every release stores and passes on. So a
+//! new feature comes with a new version of the workspace.
+//!
+//! What this file keeps true: a version that cannot be read knows nothing; a dead member counts, since it may come back.
+
+use crate::meta::MetaState;
+
+/// Something new in metadata, manifests or files that move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Feature {
+    /// Manifests carry the ranges acked above the frontier.
+    AckedRanges,
+    /// Manifests carry the times at which segments were stored, and members tell their clocks.
+    StoredTimes,
+    /// [`crate::meta::Command::CreateTopicAvoiding`].
+    PlacementByRoom,
+}
+
+impl Feature {
+    /// Each with the name that operators see and the first version that knows it.
+    const ALL: [(Self, &str, [u32; 3]); 3] = [
+        (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
+        (Self::StoredTimes, "stored_times", [0, 2, 0]),
+        (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
+    ];
+
+    /// Those that a version does not know, with their names.
+    pub fn unknown_to(version: &str) -> impl Iterator<Item = (Self, &'static str)> + use<> {
+        let mut parts = version
+            .split(['.', '-', '+'])
+            .map_while(|part| part.parse::<u32>().ok())
+            .fuse();
+        let version = [(); 3].map(|()| parts.next().unwrap_or(0));
+        Self::ALL
+            .into_iter()
+            .filter(move |(_, _, since)| version < *since)
+            .map(|(feature, name, _)| (feature, name))
+    }
+}
+
+impl MetaState {
+    /// Whether every member knows a feature.
+    #[must_use]
+    pub fn all_know(&self, feature: Feature) -> bool {
+        self.members.values().all(|member| {
+            Feature::unknown_to(&member.version).all(|(unknown, _)| unknown != feature)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn this_release_knows_every_feature_and_the_first_none() {
+        for version in [env!("CARGO_PKG_VERSION"), "0.100.0", "99.0.0-rc.1"] {
+            assert_eq!(Feature::unknown_to(version).count(), 0, "{version}");
+        }
+        for version in ["0.1.0", "", "x.9.9"] {
+            assert_eq!(
+                Feature::unknown_to(version).count(),
+                Feature::ALL.len(),
+                "{version}"
+            );
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! The operator's word before retention deletes: for a lower retention, and for a clock that has leapt.
+//!
+//! What this file keeps true: what a lower retention would delete is said first; not knowing it counts as a loss.
+
+use super::connect::Session;
+use super::error::{CliError, CliResult};
+use super::output::{Out, Progress};
+use super::units;
+use narad_wire::view::{Expiring, Retention, TopicSettingsView};
+use serde_json::json;
+use std::time::{Duration, UNIX_EPOCH};
+
+/// Fails if the `wanted` settings would delete records now and that is not accepted.
+pub(super) async fn check_loss(
+    session: &Session,
+    name: &str,
+    wanted: &TopicSettingsView,
+    accepted: bool,
+) -> CliResult {
+    let retention = Retention {
+        ms: wanted.retention_ms,
+        bytes: wanted.retention_bytes,
+    };
+    if retention == Retention::default() {
+        return Ok(());
+    }
+    let topic = session.preview_retention(name, retention).await?;
+    let lowers = |new: u64, old: u64| new != 0 && (old == 0 || new < old);
+    if !lowers(retention.ms, topic.settings.retention_ms)
+        && !lowers(retention.bytes, topic.settings.retention_bytes)
+    {
+        return Ok(());
+    }
+    let sum = |of: fn(Expiring) -> u64| {
+        topic
+            .partitions
+            .iter()
+            .filter_map(|one| one.expiring)
+            .map(of)
+            .fold(0, u64::saturating_add)
+    };
+    let silent = topic
+        .partitions
+        .iter()
+        .filter(|one| one.expiring.is_none() && !(one.known && one.start == one.hwm))
+        .count();
+    if sum(|of| of.records) == 0 && silent == 0 {
+        return Ok(());
+    }
+    let mut loss = format!(
+        "this retention deletes {} records ({}) now, {} of them unread",
+        units::count(sum(|of| of.records)),
+        units::size(sum(|of| of.bytes)),
+        units::count(sum(|of| of.unread))
+    );
+    if silent > 0 {
+        loss.push_str(&format!(
+            ", and perhaps more in {silent} partitions whose owners do not tell"
+        ));
+    }
+    if !accepted {
+        return Err(CliError::new(
+            "wouldDelete",
+            loss,
+            "nothing was changed; --accept-loss does it",
+        ));
+    }
+    Progress::new(session.json).note(&loss);
+    Ok(())
+}
+
+/// `narad cluster confirm-clock`.
+pub(super) async fn confirm_clock(session: &Session, node: &str, out: &mut Out) -> CliResult {
+    /// The last second of the year 9999, beyond which no date is written.
+    const LAST_MS: u64 = 253_402_300_799_000;
+    let members = session.members().await?.members;
+    let unknown = || {
+        CliError::new(
+            "notMember",
+            format!("there is no member {node}"),
+            "see narad cluster members for the ids",
+        )
+    };
+    let member = members
+        .iter()
+        .find(|member| member.id == node)
+        .ok_or_else(unknown)?;
+    let time_ms = session.confirm_clock(&member.addr).await?;
+    if session.json {
+        return out.json(&json!({"node": node, "time_ms": time_ms}));
+    }
+    let time =
+        humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(time_ms.min(LAST_MS)));
+    out.line(format_args!(
+        "{node} believes its clock, which says {time}; retention goes by it"
+    ))
+}

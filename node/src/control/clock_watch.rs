@@ -1,0 +1,105 @@
+//! Watches the wall clock for retention; [`narad_core::retention`] has the rules.
+//!
+//! What this file keeps true: a member of a cluster believes its clock after a start or a leap only when most members
+//! agree; a restart ends no doubt; while there is none, nobody is asked and nothing is written.
+
+use super::core::Core;
+use super::peers::call_identity;
+use crate::clock::{boot_time, mono_ms};
+use narad_core::features::Feature;
+use narad_core::retention::{BootTime, NotedClock, most_agree, trusted_at_start};
+use serde::{Deserialize, Serialize};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+const FILE: &str = "clock.json";
+/// Between two warnings while the doubt lasts.
+const WARN_EVERY: Duration = Duration::from_secs(600);
+
+#[derive(Serialize, Deserialize)]
+struct Saved {
+    boot_id: String,
+    clock: NotedClock,
+}
+
+/// Watches for as long as the process runs.
+pub(super) fn start(core: Rc<Core>) {
+    glommio::spawn_local(async move {
+        if core.confirmed.subscribe().wait_for(|is| *is).await.is_ok() {
+            watch(&core).await;
+        }
+    })
+    .detach();
+}
+
+async fn watch(core: &Core) {
+    let (clock, dir) = (&core.ctx.clock, &core.ctx.config.data_dir);
+    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    if core.state().members.len() == 1 || !core.state().all_know(Feature::StoredTimes) {
+        let saved = std::fs::read(dir.join(FILE))
+            .ok()
+            .and_then(|bytes| serde_json::from_slice::<Saved>(&bytes).ok());
+        let now = boot_time();
+        clock.trust(saved.map_or(now, |saved| {
+            trusted_at_start(saved.clock, saved.boot_id == boot_id, now)
+        }));
+    }
+    let (mut noted, mut warned) = (None::<NotedClock>, None::<Instant>);
+    loop {
+        let now = boot_time();
+        let doubted = !clock.trusted().agrees(now) && !others_agree(core, now).await;
+        if !doubted {
+            clock.trust(now);
+            if warned.take().is_some() {
+                tracing::info!("the clock is believed again; retention goes on");
+            }
+        } else if warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
+            warned = Some(Instant::now());
+            tracing::warn!(
+                "the clock has leapt by more than a minute, or most members do not confirm it: nothing is deleted for its \
+                 age. Set it right, or if it is right, run narad cluster confirm-clock {}",
+                core.id()
+            );
+        }
+        core.ctx.metrics.clock_doubted.set(doubted.into());
+        let is = NotedClock {
+            trusted: clock.trusted(),
+            doubted,
+        };
+        if noted.is_none_or(|was| was.doubted != doubted || !was.trusted.agrees(is.trusted)) {
+            let (dir, saved) = (
+                dir.clone(),
+                Saved {
+                    boot_id: boot_id.clone(),
+                    clock: is,
+                },
+            );
+            let write = move || crate::data_dir::replace(&dir, FILE, |_| Ok(saved));
+            // A full disk is tried again.
+            noted = glommio::executor()
+                .spawn_blocking(write)
+                .await
+                .ok()
+                .map(|()| is);
+        }
+        glommio::timer::sleep(Duration::from_millis(core.ctx.config.timings.heartbeat_ms)).await;
+    }
+}
+
+async fn others_agree(core: &Core, own: BootTime) -> bool {
+    let state = core.state();
+    let others = state
+        .members
+        .values()
+        .filter(|member| member.id != *core.id());
+    let asked = others.map(async |member| {
+        let (id, time) = call_identity(&core.peers, &member.addr).await.ok()?;
+        (id == member.id).then_some(BootTime::of(time?, mono_ms()))
+    });
+    let told: Vec<BootTime> = futures::future::join_all(asked)
+        .await
+        .into_iter()
+        .flatten()
+        .collect();
+    most_agree(own, &told, state.members.len())
+}

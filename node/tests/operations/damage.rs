@@ -1,0 +1,190 @@
+//! Disks that are damaged or full.
+
+use crate::disks::{on_small_disk, segments};
+use crate::support::{Cluster, wait_for};
+use crate::{
+    json, load, move_to, numbered, ok, partition, produce, says, wait_appended, wait_consumed,
+    wait_metric, with_topic,
+};
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+fn flip(path: &Path, at: usize) {
+    let file = File::options().read(true).write(true).open(path).unwrap();
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, at as u64).unwrap();
+    file.write_all_at(&[!byte[0]], at as u64).unwrap();
+    file.sync_all().unwrap();
+}
+
+fn places(bytes: &[u8], word: &str) -> Vec<usize> {
+    (0..bytes.len())
+        .filter(|at| bytes[*at] == word.as_bytes()[0] && bytes[*at..].starts_with(word.as_bytes()))
+        .collect()
+}
+
+/// Damages the record of a segment that is so many percent into it; its line.
+fn damage_record(path: &Path, percent: usize) -> String {
+    let bytes = fs::read(path).unwrap();
+    let all = places(&bytes, "record");
+    let at = all[(all.len() - 1) * percent / 100];
+    flip(path, at + 100);
+    String::from_utf8(bytes[at..at + 1_007].to_vec()).unwrap()
+}
+
+/// Nodes with several segments of `t` on n1; the second node's address, and the lines.
+fn filled(name: &str, nodes: usize) -> (Cluster, String, Vec<String>) {
+    let mut cluster = Cluster::founders(name, nodes, &[]);
+    cluster.nodes[0].set("--segment-bytes", "1MiB");
+    let server = with_topic(&mut cluster);
+    let lines = numbered(&format!("{:.<1000}", "record"), 6_500);
+    for part in lines.chunks(250) {
+        produce(&server, "t", part);
+    }
+    wait_appended(&server, lines.len());
+    let other = cluster.nodes[1].addr();
+    (cluster, other, lines)
+}
+
+#[test]
+fn a_node_with_damaged_segments_leaves_under_load_and_the_report_names_them() {
+    let (mut cluster, server, mut lines) = filled("damaged-drain", 4);
+    let (_, files) = segments(&cluster.nodes[0]);
+    let hit = [(0, 50), (0, 70), (1, 100), (2, 0), (files.len() - 1, 50)];
+    let lost = hit.map(|(file, percent)| damage_record(&files[file], percent));
+    // A header's fields, and the zeros behind them.
+    flip(&files[3], 20);
+    flip(&files[4], 400);
+    lines.retain(|line| !lost.contains(line));
+    ok(&server, &["cluster", "resume"]);
+    lines.extend(load::during(&server, || {
+        let report = ok(&server, &["cluster", "decommission", "n1", "--wait"]);
+        says(
+            &report,
+            &["n1 is out of the cluster", "t/0 was damaged on n1"],
+        );
+        for file in files[..5].iter().chain(files.last()) {
+            let name = [file.file_name().unwrap().to_str().unwrap()];
+            says(&report, &name);
+            says(&cluster.nodes[0].log(), &name);
+        }
+    }));
+    assert!(cluster.nodes[0].wait_end().success());
+    assert_eq!(
+        json(&server, &["cluster", "decommission", "n1"])["damaged"][0]["damaged_records"],
+        5
+    );
+    let owner = cluster.node(partition(&server)["owner"].as_str().unwrap());
+    wait_metric(owner, "narad_arrived_damaged_records_total 5");
+    // It is no trap for the next owner either.
+    crate::restart(owner);
+    move_to(&server, if owner.id == "n2" { "n3" } else { "n2" });
+    wait_consumed(&server, "t", &lines);
+}
+
+#[test]
+fn damage_from_before_a_start_moves_too() {
+    let (mut cluster, server, mut lines) = filled("damaged-stopped", 2);
+    assert!(cluster.nodes[0].stop().success());
+    let (_, files) = segments(&cluster.nodes[0]);
+    let last = files.len() - 1;
+    let lost = [(0, 50), (last, 30)].map(|(file, percent)| damage_record(&files[file], percent));
+    flip(&files[1], 0);
+    flip(&files[2], 8);
+    flip(&files[last], 20);
+    // The header of a frame.
+    flip(
+        &files[3],
+        places(&fs::read(&files[3]).unwrap(), "record")[0] - 1,
+    );
+    let first = fs::read(&files[3]).unwrap();
+    let first = &first[places(&first, "record")[0]..][..1_007];
+    lines.retain(|line| !lost.contains(line) && line.as_bytes() != first);
+    cluster.nodes[0].start();
+    cluster.wait_ready();
+    move_to(&server, "n2");
+    wait_consumed(&server, "t", &lines);
+}
+
+#[test]
+fn a_node_starts_on_a_disk_without_a_free_byte_and_retention_makes_room() {
+    let mut cluster = Cluster::founders("full-start", 1, &[]);
+    let Some(mount) = on_small_disk(&mut cluster.nodes[0], 500 << 20) else {
+        return;
+    };
+    let server = with_topic(&mut cluster);
+    ok(
+        &server,
+        &["produce", "t", "--count", "100", "--size", "500KiB"],
+    );
+    let node = &mut cluster.nodes[0];
+    for round in ["killed", "stopped"] {
+        match round {
+            "killed" => node.kill(),
+            _ => drop(node.stop()),
+        }
+        let mut filler = File::create(mount.0.join(round)).unwrap();
+        for bytes in [4 << 20, 1 << 10, 1 << 10] {
+            let end = |file: &File| file.metadata().unwrap().len() as i64;
+            while nix::fcntl::posix_fallocate(&filler, end(&filler), bytes).is_ok() {}
+            nix::unistd::syncfs(&filler).unwrap();
+        }
+        filler = File::create(mount.0.join("byte")).unwrap();
+        assert!(filler.write_all(b"x").is_err());
+        node.start();
+        node.wait_ready();
+        assert_eq!(partition(&server)["hwm"], 100);
+    }
+    ok(
+        &server,
+        &[
+            "topic",
+            "alter",
+            "t",
+            "--retention-ms",
+            "1s",
+            "--accept-loss",
+        ],
+    );
+    wait_for("retention makes room", || {
+        let disk = nix::sys::statvfs::statvfs(&mount.0).unwrap();
+        (disk.blocks_free() * disk.fragment_size() > 48 << 20).then_some(())
+    });
+}
+
+/// As after a failed sync: the page cache holds, as clean, what the disk does not have.
+#[test]
+fn a_start_reads_raft_files_from_the_disk_and_not_from_the_page_cache() {
+    let mut cluster = Cluster::founders("past-the-cache", 1, &[]);
+    let node = &mut cluster.nodes[0];
+    let Some(mount) = on_small_disk(node, 32 << 20) else {
+        return;
+    };
+    node.start();
+    node.wait_ready();
+    for topic in ["only-in-the-cache", "later", "last"] {
+        ok(
+            &node.addr(),
+            &["topic", "create", topic, "--partitions", "1"],
+        );
+    }
+    node.kill();
+    nix::unistd::syncfs(File::open(&mount.0).unwrap()).unwrap();
+    let cached = || {
+        node.dir
+            .join("raft")
+            .read_dir()
+            .unwrap()
+            .any(|file| !places(&fs::read(file.unwrap().path()).unwrap(), "only-in").is_empty())
+    };
+    assert!(cached());
+    let image = mount.0.with_extension("image");
+    for at in places(&fs::read(&image).unwrap(), "only-in") {
+        flip(&image, at);
+    }
+    node.start();
+    assert!(!node.wait_end().success());
+    says(&node.log(), &["raft/", "damaged"]);
+}

@@ -1,0 +1,180 @@
+//! Nodes that start on a copy of their directory.
+
+use crate::support::{Cluster, Node, free_ports, votes, wait_for};
+use crate::{
+    move_to, numbered, ok, produce, produce_everywhere, restart, says, wait_appended,
+    wait_consumed, with_topic,
+};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+fn copy(from: &Path, to: &Path) {
+    assert!(
+        Command::new("cp")
+            .arg("-aT")
+            .args([from, to])
+            .status()
+            .unwrap()
+            .success()
+    );
+}
+
+/// Stops the node, copies its directory, and starts it again.
+fn back_up(node: &mut Node) -> PathBuf {
+    assert!(node.stop().success());
+    let backup = node.dir.with_extension("backup");
+    copy(&node.dir, &backup);
+    node.start();
+    backup
+}
+
+fn restore(node: &Node, backup: &Path) {
+    fs::remove_dir_all(&node.dir).unwrap();
+    copy(backup, &node.dir);
+}
+
+fn is_refused(node: &mut Node, words: &[&str]) {
+    node.start();
+    assert!(!node.wait_end().success());
+    says(&node.log(), words);
+}
+
+#[test]
+fn a_restored_voter_comes_back_and_no_new_record_is_taken_for_a_duplicate() {
+    let mut cluster = Cluster::founders("restored", 3, &[]);
+    let server = with_topic(&mut cluster);
+    let through = cluster.nodes[2].addr();
+    ok(&server, &["topic", "create", "spread", "--partitions", "6"]);
+    let spread = produce_everywhere(&server, "spread", 6, 10);
+    // These wait in the WAL of n3 when it is copied.
+    assert!(cluster.nodes[0].stop().success());
+    let mut lines = numbered("waiting", 100);
+    produce(&through, "t", &lines);
+    let backup = back_up(&mut cluster.nodes[2]);
+    cluster.nodes[0].start();
+    cluster.wait_ready();
+    for way in ["files", "snapshot", "end"] {
+        let more = numbered(way, 100);
+        through_the_wal(&through, &more);
+        lines.extend(more);
+        wait_appended(&server, lines.len());
+        if way == "end" {
+            break;
+        }
+        ok(&server, &["topic", "create", way, "--partitions", "3"]);
+        let node = &mut cluster.nodes[2];
+        node.kill();
+        restore(node, &backup);
+        if way == "snapshot" {
+            // Nothing shows that it is a copy.
+            fs::remove_file(node.dir.join("start.json")).unwrap();
+            node.next_env.push(("NARAD_RESTORED".into(), "true".into()));
+        }
+        node.start();
+        node.wait_ready();
+        wait_for("it votes again", || node.member("n3").filter(votes));
+        wait_consumed(&through, way, &produce_everywhere(&through, way, 3, 5));
+    }
+    restart(&mut cluster.nodes[2]);
+    assert_eq!(cluster.nodes[2].log().matches("joins it anew").count(), 2);
+    wait_consumed(&server, "spread", &spread);
+    // Its vote is needed now.
+    cluster.nodes[1].kill();
+    move_to(&server, "n3");
+    wait_consumed(&server, "t", &lines);
+}
+
+/// Gives records to this very node, which does not own `t`.
+fn through_the_wal(addr: &str, lines: &[String]) {
+    let (addr, records) = (
+        addr.to_owned(),
+        lines
+            .iter()
+            .map(|line| crate::client::text(line))
+            .collect::<Vec<_>>(),
+    );
+    crate::client::with_client(vec![addr], async move |client| {
+        for placed in client.produce_once("t", &records, None).await.unwrap() {
+            placed.unwrap();
+        }
+    });
+}
+
+#[test]
+fn a_restored_voter_elects_no_leader_that_lacks_what_it_had_confirmed() {
+    let mut cluster = Cluster::founders("restored-vote", 3, &[]);
+    let server = with_topic(&mut cluster);
+    assert!(cluster.nodes[1].stop().success());
+    let backup = back_up(&mut cluster.nodes[2]);
+    cluster.nodes[2].wait_ready();
+    ok(
+        &server,
+        &["topic", "create", "committed", "--partitions", "1"],
+    );
+    cluster.nodes[0].kill();
+    cluster.nodes[2].kill();
+    restore(&cluster.nodes[2], &backup);
+    cluster.nodes[1].start();
+    is_refused(&mut cluster.nodes[2], &["no majority", "recover-quorum"]);
+    cluster.nodes[0].start();
+    cluster.nodes[1].wait_ready();
+    cluster.nodes[2].start();
+    cluster.wait_ready();
+    for node in &cluster.nodes {
+        ok(&node.addr(), &["topic", "describe", "committed"]);
+    }
+}
+
+#[test]
+fn a_copy_beside_its_original_is_refused() {
+    let mut cluster = Cluster::founders("restored-beside", 3, &[]);
+    let server = with_topic(&mut cluster);
+    let backup = back_up(&mut cluster.nodes[2]);
+    cluster.wait_ready();
+    let twin = cluster.add("twin", &[&format!("--join={server}")]);
+    let twin = &mut cluster.nodes[twin];
+    twin.set("--node-id", "n3");
+    copy(&backup, &twin.dir);
+    is_refused(twin, &["whose original is running"]);
+    assert!(
+        cluster.nodes[0]
+            .member("n3")
+            .is_some_and(|member| votes(&member))
+    );
+    move_to(&server, "n3");
+}
+
+#[test]
+fn a_whole_cluster_is_restored_by_way_of_one_sole_voter() {
+    let mut cluster = Cluster::founders("restored-all", 3, &[]);
+    let server = with_topic(&mut cluster);
+    ok(&server, &["topic", "create", "spread", "--partitions", "6"]);
+    let lines = produce_everywhere(&server, "spread", 6, 10);
+    for as_new_as_the_original in [true, false] {
+        cluster.nodes.iter_mut().for_each(Node::kill);
+        for node in &mut cluster.nodes {
+            let backup = node.dir.with_extension(as_new_as_the_original.to_string());
+            copy(&node.dir, &backup);
+            restore(node, &backup);
+            if as_new_as_the_original {
+                node.next_env
+                    .push(("NARAD_RESTORED".into(), "false".into()));
+            }
+        }
+        if !as_new_as_the_original {
+            ok(
+                &server,
+                &[
+                    "recover-quorum",
+                    cluster.nodes[0].dir.to_str().unwrap(),
+                    "--accept-loss",
+                ],
+            );
+            cluster.nodes[2].relocate(free_ports());
+        }
+        cluster.start_all();
+        cluster.wait_ready();
+    }
+    wait_consumed(&server, "spread", &lines);
+}

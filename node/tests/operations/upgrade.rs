@@ -1,0 +1,129 @@
+//! The first release, built from history, beside this one.
+
+use crate::support::{Cluster, wait_for};
+use crate::{
+    load, move_to, numbered, ok, produce, restart, says, text, wait_consumed, wait_metric,
+    with_topic,
+};
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::process::Command;
+
+fn first_release() -> Option<String> {
+    let built = Command::new(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../scripts/first-release.sh"
+    ))
+    .output()
+    .unwrap();
+    assert!(built.status.success(), "{}", text(&built));
+    // Past the test harness: it may say that there is no history.
+    std::io::stderr().write_all(&built.stderr).unwrap();
+    String::from_utf8(built.stdout)
+        .unwrap()
+        .lines()
+        .next()
+        .map(String::from)
+}
+
+#[test]
+fn nodes_are_upgraded_one_by_one_under_load_with_moves_both_ways() {
+    let Some(old) = first_release() else {
+        return;
+    };
+    let mut cluster = Cluster::founders("upgrade", 3, &[]);
+    for node in &mut cluster.nodes {
+        node.program.clone_from(&old);
+    }
+    with_topic(&mut cluster);
+    let servers: Vec<String> = cluster.nodes.iter().map(|node| node.addr()).collect();
+    let servers = servers.join(",");
+    let mut produced = numbered("before", 5_000);
+    produce(&servers, "t", &produced);
+    let mut consumed = BTreeSet::new();
+    produced.extend(load::during(&servers, || {
+        for (id, moves) in [
+            ("n1", ["n2", "n1"]),
+            ("n2", ["n3", "n2"]),
+            ("n3", ["n3", "n1"]),
+        ] {
+            says(
+                &ok(&servers, &["cluster", "members"]),
+                &[&format!("{id} holds back"), "stored_times"],
+            );
+            cluster.node(id).program = env!("CARGO_BIN_EXE_narad").to_owned();
+            restart(cluster.node(id));
+            // Led by an old node first, then by new ones.
+            cluster.lead(if id == "n1" { "n2" } else { "n1" });
+            ok(&servers, &["topic", "create", id, "--partitions", "3"]);
+            for (to, client) in moves
+                .into_iter()
+                .zip([old.as_str(), env!("CARGO_BIN_EXE_narad")])
+            {
+                move_to(&servers, to);
+                let got = Command::new(client)
+                    .args([
+                        "consume",
+                        "t",
+                        "--follow",
+                        "--count=500",
+                        "--server",
+                        &servers,
+                    ])
+                    .output()
+                    .unwrap();
+                assert!(got.status.success(), "{}", text(&got));
+                consumed.extend(
+                    String::from_utf8_lossy(&got.stdout)
+                        .lines()
+                        .map(String::from),
+                );
+            }
+            cluster.wait_ready();
+        }
+    }));
+    wait_for("nothing is held back", || {
+        (!ok(&servers, &["cluster", "members"]).contains("holds back")).then_some(())
+    });
+    produced.retain(|line| !consumed.contains(line));
+    wait_consumed(&servers, "t", &produced);
+    for node in &cluster.nodes {
+        wait_metric(node, "narad_clock_doubted 0");
+    }
+}
+
+#[test]
+fn a_new_kind_of_entry_waits_for_the_last_old_member() {
+    let Some(old) = first_release() else {
+        return;
+    };
+    let mut cluster = Cluster::founders("held-back", 3, &[]);
+    // Too small for a partition from the start.
+    let Some(_mount) = crate::disks::on_small_disk(cluster.node("n2"), 400 << 20) else {
+        return;
+    };
+    let new = std::mem::replace(&mut cluster.node("n3").program, old);
+    cluster.start_all();
+    cluster.wait_ready();
+    let server = cluster.nodes[0].addr();
+    ok(&server, &["cluster", "pause"]);
+    for (topic, avoided) in [("mixed", false), ("upgraded", true)] {
+        cluster.lead("n1");
+        wait_for("the leader knows the disk", || {
+            cluster.nodes[0].member("n2")?["disk_free_bytes"].as_u64()
+        });
+        ok(&server, &["topic", "create", topic, "--partitions", "6"]);
+        let placed = crate::json(&cluster.node("n3").addr(), &["topic", "describe", topic]);
+        assert_eq!(
+            placed["partitions"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .all(|one| one["owner"] != "n2"),
+            avoided,
+            "{placed}"
+        );
+        cluster.node("n3").program.clone_from(&new);
+        restart(cluster.node("n3"));
+    }
+}
