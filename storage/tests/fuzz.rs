@@ -210,7 +210,7 @@ fn segment_bytes(block: usize, groups: &[&[(u64, usize)]]) -> Vec<u8> {
 
 fn lists_of(segments: u64, marks: u64) -> Vec<u8> {
     let entry = |n: u64| ListEntry {
-        stored: WallMs(n),
+        stored: WallMs(0),
         id: SegmentId {
             base: Offset(n * 100),
             epoch: Epoch(1 + n / 2),

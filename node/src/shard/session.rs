@@ -370,6 +370,16 @@ impl Partition {
             .recheck(segment)
             .await
             .map_err(|error| faults::read_failed(self.key(), &error))?;
+        if report.unreadable {
+            // Both give up the same blocks, or the digests would never match.
+            const _: () = assert!(
+                narad_storage::limits::TRIM_BLOCK_BYTES
+                    == narad_wire::limits::BULK_BLOCK_MAX_BYTES as u64
+            );
+            self.ctx
+                .sessions
+                .declare_unreadable(self.key(), move_id, segment);
+        }
         let damaged = report.damage.iter().map(|hole| Run {
             from: hole.from,
             to: hole.until,

@@ -1,8 +1,7 @@
 //! Which times a record may bring along.
 //!
-//! What this file keeps true: retention goes by the times of records, so what is taken has one that
-//! can be meant: not so far ahead that nothing would ever outlive it, and not so long ago that
-//! retention would delete the record, acked to its producer, before anybody has read it.
+//! What this file keeps true: what is taken has a time that can be meant. One in another unit would mislead a replay
+//! by time, and on an owner of release 0.1.0 retention as well.
 
 use crate::shard::faults;
 use crate::shard::limits::TIME_AHEAD_MAX_MS;
@@ -51,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_in_another_unit_is_refused_where_retention_would_go_by_it() {
+    fn a_time_in_another_unit_is_refused() {
         let (kept, forever) = (settings(Some(7 * 86_400_000)), settings(None));
         let (in_s, in_us) = (WallMs(NOW.0 / 1_000), WallMs(NOW.0 * 1_000));
         for settings in [&kept, &forever] {

@@ -25,18 +25,34 @@ fn places(bytes: &[u8], word: &str) -> Vec<usize> {
         .collect()
 }
 
-/// Damages the record of a segment that is so many percent into it; its line.
-fn damage_record(path: &Path, percent: usize) -> String {
+/// The lines in a segment, with their positions.
+fn records(path: &Path) -> Vec<(usize, String)> {
     let bytes = fs::read(path).unwrap();
-    let all = places(&bytes, "record");
-    let at = all[(all.len() - 1) * percent / 100];
-    flip(path, at + 100);
-    String::from_utf8(bytes[at..at + 1_007].to_vec()).unwrap()
+    places(&bytes, "record")
+        .into_iter()
+        .map(|at| {
+            (
+                at,
+                String::from_utf8_lossy(&bytes[at..at + 1_007]).into_owned(),
+            )
+        })
+        .collect()
+}
+
+/// Damages a byte so far from the record that is so many percent into a segment; the lines of its frame.
+fn damage(path: &Path, percent: usize, distance: isize) -> Vec<String> {
+    let (all, frames) = (records(path), places(&fs::read(path).unwrap(), "NRF1"));
+    let frame = |at: usize| frames.partition_point(|begin| *begin < at);
+    let hit = all[(all.len() - 1) * percent / 100].0;
+    flip(path, hit.strict_add_signed(distance));
+    all.into_iter()
+        .filter(|(at, _)| frame(*at) == frame(hit))
+        .map(|(_, line)| line)
+        .collect()
 }
 
 /// Nodes with several segments of `t` on n1; the second node's address, and the lines.
-fn filled(name: &str, nodes: usize) -> (Cluster, String, Vec<String>) {
-    let mut cluster = Cluster::founders(name, nodes, &[]);
+fn filled(mut cluster: Cluster) -> (Cluster, String, Vec<String>) {
     cluster.nodes[0].set("--segment-bytes", "1MiB");
     let server = with_topic(&mut cluster);
     let lines = numbered(&format!("{:.<1000}", "record"), 6_500);
@@ -50,10 +66,12 @@ fn filled(name: &str, nodes: usize) -> (Cluster, String, Vec<String>) {
 
 #[test]
 fn a_node_with_damaged_segments_leaves_under_load_and_the_report_names_them() {
-    let (mut cluster, server, mut lines) = filled("damaged-drain", 4);
+    let (mut cluster, server, mut lines) = filled(Cluster::founders("damaged-drain", 4, &[]));
     let (_, files) = segments(&cluster.nodes[0]);
-    let hit = [(0, 50), (0, 70), (1, 100), (2, 0), (files.len() - 1, 50)];
-    let lost = hit.map(|(file, percent)| damage_record(&files[file], percent));
+    let hit = [(0, 10), (0, 70), (1, 100), (2, 0), (files.len() - 1, 50)];
+    let lost = hit
+        .map(|(file, percent)| damage(&files[file], percent, 100))
+        .concat();
     // A header's fields, and the zeros behind them.
     flip(&files[3], 20);
     flip(&files[4], 400);
@@ -74,10 +92,13 @@ fn a_node_with_damaged_segments_leaves_under_load_and_the_report_names_them() {
     assert!(cluster.nodes[0].wait_end().success());
     assert_eq!(
         json(&server, &["cluster", "decommission", "n1"])["damaged"][0]["damaged_records"],
-        5
+        lost.len()
     );
     let owner = cluster.node(partition(&server)["owner"].as_str().unwrap());
-    wait_metric(owner, "narad_arrived_damaged_records_total 5");
+    wait_metric(
+        owner,
+        &format!("narad_arrived_damaged_records_total {}", lost.len()),
+    );
     // It is no trap for the next owner either.
     crate::restart(owner);
     move_to(&server, if owner.id == "n2" { "n3" } else { "n2" });
@@ -86,26 +107,59 @@ fn a_node_with_damaged_segments_leaves_under_load_and_the_report_names_them() {
 
 #[test]
 fn damage_from_before_a_start_moves_too() {
-    let (mut cluster, server, mut lines) = filled("damaged-stopped", 2);
+    let (mut cluster, server, mut lines) = filled(Cluster::founders("damaged-stopped", 2, &[]));
     assert!(cluster.nodes[0].stop().success());
     let (_, files) = segments(&cluster.nodes[0]);
     let last = files.len() - 1;
-    let lost = [(0, 50), (last, 30)].map(|(file, percent)| damage_record(&files[file], percent));
+    let lost = [(0, 50), (last, 30)]
+        .map(|(file, percent)| damage(&files[file], percent, 100))
+        .concat();
     flip(&files[1], 0);
     flip(&files[2], 8);
     flip(&files[last], 20);
     // The header of a frame.
-    flip(
-        &files[3],
-        places(&fs::read(&files[3]).unwrap(), "record")[0] - 1,
-    );
-    let first = fs::read(&files[3]).unwrap();
-    let first = &first[places(&first, "record")[0]..][..1_007];
-    lines.retain(|line| !lost.contains(line) && line.as_bytes() != first);
+    let lost = [lost, damage(&files[3], 0, -40)].concat();
+    lines.retain(|line| !lost.contains(line));
     cluster.nodes[0].start();
     cluster.wait_ready();
     move_to(&server, "n2");
     wait_consumed(&server, "t", &lines);
+}
+
+#[test]
+fn a_bad_sector_and_files_that_are_short_or_gone_cost_their_records_and_no_others() {
+    let mut cluster = Cluster::founders("bad-sector", 2, &[]);
+    let Some(mount) = on_small_disk(&mut cluster.nodes[0], 1 << 30) else {
+        return;
+    };
+    let (mut cluster, server, lines) = filled(cluster);
+    assert!(cluster.nodes[0].stop().success());
+    let (_, files) = segments(&cluster.nodes[0]);
+    let cut = |file: usize| {
+        File::options()
+            .write(true)
+            .open(&files[file])
+            .unwrap()
+            .set_len(700_001)
+            .unwrap()
+    };
+    let whole: usize = files[..4].iter().map(|file| records(file).len()).sum();
+    crate::small_disk::break_block(&mount, &mount.0.with_extension("image"), &files[0], 100);
+    cut(1);
+    fs::remove_file(&files[2]).unwrap();
+    cluster.nodes[0].start();
+    cluster.wait_ready();
+    cut(3);
+    move_to(&server, "n2");
+    let lost = json(&server, &["cluster", "moves", "--history"])["finished"][0]["damaged_records"]
+        .as_u64()
+        .unwrap() as usize;
+    assert!(lost < whole * 3 / 4, "{lost} of {whole}");
+    assert_eq!(
+        ok(&server, &["consume", "t"]).lines().count() + lost,
+        lines.len()
+    );
+    drop(mount);
 }
 
 #[test]
@@ -120,11 +174,8 @@ fn a_node_starts_on_a_disk_without_a_free_byte_and_retention_makes_room() {
         &["produce", "t", "--count", "100", "--size", "500KiB"],
     );
     let node = &mut cluster.nodes[0];
-    for round in ["killed", "stopped"] {
-        match round {
-            "killed" => node.kill(),
-            _ => drop(node.stop()),
-        }
+    for round in ["first", "second"] {
+        node.kill();
         let mut filler = File::create(mount.0.join(round)).unwrap();
         for bytes in [4 << 20, 1 << 10, 1 << 10] {
             let end = |file: &File| file.metadata().unwrap().len() as i64;
@@ -186,5 +237,5 @@ fn a_start_reads_raft_files_from_the_disk_and_not_from_the_page_cache() {
     }
     node.start();
     assert!(!node.wait_end().success());
-    says(&node.log(), &["raft/", "damaged"]);
+    says(&node.log(), &["raft/", "corrupt"]);
 }

@@ -47,6 +47,9 @@ fn a_restored_voter_comes_back_and_no_new_record_is_taken_for_a_duplicate() {
     let through = cluster.nodes[2].addr();
     ok(&server, &["topic", "create", "spread", "--partitions", "6"]);
     let spread = produce_everywhere(&server, "spread", 6, 10);
+    wait_for("none is on its way", || {
+        (ok(&server, &["peek", "spread"]).lines().count() == spread.len()).then_some(())
+    });
     // These wait in the WAL of n3 when it is copied.
     assert!(cluster.nodes[0].stop().success());
     let mut lines = numbered("waiting", 100);

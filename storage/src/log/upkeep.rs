@@ -57,6 +57,7 @@ impl Log {
     }
 
     /// The same for one segment, at full speed; the active one is sealed for it. Damage that was known is reported too.
+    /// Blocks that the disk refuses, while it answers for others, count as zeros.
     ///
     /// # Errors
     /// As [`Self::scrub`].

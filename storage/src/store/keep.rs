@@ -1,8 +1,7 @@
 //! Housekeeping beside the append path: the segment list, footers, trimming, retention, closing.
 //!
 //! What this file keeps true: nothing here delays an append for longer than a trim of an idle log; the
-//! list may lag behind the segments (recovery scans what it does not name) but never runs ahead of them; no
-//! record keeps what stands behind it for ever, whatever time its producer gave it.
+//! list may lag behind the segments (recovery scans what it does not name) but never runs ahead of them.
 
 use super::index::{footer_at, write_footer};
 use super::state::{Segment, State, Store};

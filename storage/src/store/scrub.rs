@@ -5,6 +5,7 @@
 //! it is; it stays below the given rate; about a log that was closed meanwhile it says nothing and writes nothing,
 //! since whoever closed it may be removing its files, or have opened them anew.
 
+use super::around::read_blocks;
 use super::recover::{Damage, scan_error};
 use super::state::Store;
 use crate::error::StorageError;
@@ -12,6 +13,7 @@ use crate::format::list::Totals;
 use crate::limits::{MAX_HOLES, TRIM_BLOCK_BYTES};
 use crate::scan::{FrameScanner, ScanEvent};
 use narad_core::copy::SegmentId;
+use std::borrow::Cow;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -26,6 +28,15 @@ pub struct ScrubReport {
     pub changed: Vec<SegmentId>,
     /// Damage in those segments.
     pub damage: Vec<Damage>,
+    /// Some bytes could not be read, or a file ends too early: zeros stand for them.
+    pub unreadable: bool,
+}
+
+/// What becomes of blocks that the disk refuses.
+#[derive(Clone, Copy, PartialEq)]
+enum Refused {
+    Fail,
+    GiveUp,
 }
 
 /// Keeps reading below a rate.
@@ -57,7 +68,7 @@ impl Store {
             let count = state.segments.len() - usize::from(state.active);
             state.segments[..count].iter().map(|s| s.id).collect()
         };
-        let mut report = self.read_again(&sealed, bytes_per_s).await?;
+        let mut report = self.read_again(&sealed, bytes_per_s, Refused::Fail).await?;
         report
             .damage
             .retain(|damage| report.changed.contains(&damage.segment));
@@ -70,13 +81,14 @@ impl Store {
         id: SegmentId,
     ) -> Result<ScrubReport, StorageError> {
         self.seal_if(|_, active| active.id == id).await;
-        self.read_again(&[id], u64::MAX).await
+        self.read_again(&[id], u64::MAX, Refused::GiveUp).await
     }
 
     async fn read_again(
         self: &Rc<Self>,
         sealed: &[SegmentId],
         bytes_per_s: u64,
+        refused: Refused,
     ) -> Result<ScrubReport, StorageError> {
         let mut report = ScrubReport::default();
         let mut pace = Pace {
@@ -85,7 +97,7 @@ impl Store {
             bytes_per_s: bytes_per_s.max(1),
         };
         for id in sealed {
-            self.scrub_one(*id, &mut pace, &mut report).await?;
+            self.scrub_one(*id, refused, &mut pace, &mut report).await?;
         }
         self.still_open()?;
         if !report.changed.is_empty() {
@@ -97,6 +109,7 @@ impl Store {
     async fn scrub_one(
         self: &Rc<Self>,
         id: SegmentId,
+        refused: Refused,
         pace: &mut Pace,
         report: &mut ScrubReport,
     ) -> Result<(), StorageError> {
@@ -130,12 +143,25 @@ impl Store {
             let want = (known.len - begin).min(self.options.io_chunk_bytes as u64);
             let want = want.next_multiple_of(TRIM_BLOCK_BYTES) as usize;
             self.still_open()?;
-            let bytes = file.read(begin, want).await?;
-            let upto = bytes.len().min((known.len - begin) as usize);
-            let skip = (at - begin) as usize;
-            if skip >= upto {
-                break;
+            let read;
+            let mut bytes: Cow<'_, [u8]> = match file.read(begin, want).await {
+                Ok(whole) => {
+                    read = whole;
+                    Cow::Borrowed(&read)
+                }
+                Err(error) if refused == Refused::GiveUp => {
+                    read_blocks(&file, begin, want as u64, error).await?.into()
+                }
+                Err(error) => return Err(error),
+            };
+            let (skip, upto) = (
+                (at - begin) as usize,
+                want.min((known.len - begin) as usize),
+            );
+            if bytes.len() < upto {
+                bytes.to_mut().resize(upto, 0);
             }
+            report.unreadable |= matches!(bytes, Cow::Owned(_));
             scanner
                 .feed(&bytes[skip..upto], &mut sink)
                 .map_err(|e| scan_error(file.path(), ident, &e))?;
@@ -157,24 +183,26 @@ impl Store {
             });
         }
         report.damage.append(&mut damage);
-        if scanner.fed() == known.len && scanner.digest() == known.digest {
-            return Ok(());
+        if scanner.digest() != known.digest {
+            report.changed.push(id);
+            self.describe_as(id, known, scanner.totals());
         }
-        let found = scanner.totals();
+        Ok(())
+    }
+
+    fn describe_as(&self, id: SegmentId, known: Totals, found: Totals) {
+        let ident = self.ident(id);
         let lost = known.end.0.saturating_sub(found.end.0);
         tracing::error!(segment = %ident, missing = found.missing + lost, "segment has decayed");
-        report.changed.push(id);
         let mut state = self.state.borrow_mut();
         if let Some(i) = state.position_of(id) {
-            // Offsets and times stay what they were; so does the length, where the file still has it.
+            // Offsets, times and the length stay what they were.
             state.segments[i].totals = Totals {
-                len: found.len,
                 digest: found.digest,
                 records: found.records,
                 missing: found.missing + lost,
                 ..known
             };
         }
-        Ok(())
     }
 }

@@ -12,7 +12,7 @@ use crate::format::segment::{Owner, SegmentHeader, parse_file_name};
 use crate::format::{FormatError, put, u32_at, u64_at};
 use crate::limits::FORMAT_VERSION;
 use narad_core::ids::{PartitionIndex, TopicId, WalId};
-use std::io::Read as _;
+use std::io::{Read as _, Write as _};
 use std::path::Path;
 
 const IDENTITY_FILE: &str = "identity";
@@ -136,10 +136,24 @@ pub(super) async fn identity(dir: &Path) -> Result<WalId, StorageError> {
                 Ok(WalId(u64::from_le_bytes(bytes).max(1)))
             })
             .await?;
-            disk::replace_file(&file, encode_identity(id)).await?;
+            match disk::replace_file(&file, encode_identity(id)).await {
+                Err(error) if error.is_full() => overwrite(&file, id).await.map_err(|_| error)?,
+                replaced => replaced?,
+            }
             Ok(id)
         }
     }
+}
+
+/// Needs no room. Nothing was stored under either identity, so a torn write only means that another is drawn.
+async fn overwrite(file: &Path, id: WalId) -> Result<(), StorageError> {
+    let path = file.to_path_buf();
+    disk::blocking("write", file, move || {
+        let mut file = std::fs::File::options().write(true).open(path)?;
+        file.write_all(&encode_identity(id))?;
+        file.sync_data()
+    })
+    .await
 }
 
 #[cfg(test)]

@@ -101,3 +101,24 @@ fn run(command: &mut Command) -> Result<String, String> {
         Err(error) => Err(error.to_string()),
     }
 }
+
+/// Makes the disk refuse the 4096-byte block `nth` of a file, as it does a bad sector: the block is mapped to the end of the
+/// file system, and the device then ends before it. Nothing on the disk may be open.
+pub fn break_block(mount: &Mount, image: &Path, file: &Path, nth: u64) {
+    let script = r#"set -e
+        umount "$1"
+        last=$(($(stat -c %s "$2") / 4096 - 1))
+        printf 'setb %s\nbmap %s %s %s\n' $last "${3#"$1"}" "$4" $last | debugfs -w -f - "$2"
+        mount -o loop "$2" "$1"
+        truncate -s -4096 "$2"
+        losetup --set-capacity "$(findmnt -no SOURCE "$1")""#;
+    run(Command::new("sh")
+        .args(["-c", script, "sh"])
+        .args([&mount.0, image, file])
+        .arg(nth.to_string()))
+    .unwrap();
+    assert_eq!(
+        std::fs::read(file).map(drop).unwrap_err().raw_os_error(),
+        Some(nix::libc::EIO)
+    );
+}

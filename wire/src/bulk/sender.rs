@@ -270,12 +270,14 @@ impl Sender {
 }
 
 /// Sends up to `len` bytes from `from` on, as far as they are in one block; returns how many. Ranges begin and end on
-/// the blocks of the disk that a segment was written on, and this disk may read only larger ones.
+/// the blocks of the disk that a segment was written on, and this disk may read only larger ones. With `or_zeros`, zeros
+/// stand for what cannot be read.
 pub(super) fn send_in_block(
     file: &File,
     block: usize,
     from: u64,
     len: usize,
+    or_zeros: bool,
     mut socket: &TcpStream,
 ) -> Result<usize, SendError> {
     #[repr(align(4096))]
@@ -285,7 +287,13 @@ pub(super) fn send_in_block(
     let mut page = Page([0; _]);
     let skip = (from % block as u64) as usize;
     let got = retry(|| file.read_at(&mut page.0[..block], from - skip as u64));
-    let end = got.map_err(SendError::Read)?.min(skip + len);
+    let got = if or_zeros {
+        page.0[got.unwrap_or(0)..].fill(0);
+        block
+    } else {
+        got.map_err(SendError::Read)?
+    };
+    let end = got.min(skip + len);
     if end <= skip {
         return Err(SendError::Read(io::ErrorKind::UnexpectedEof.into()));
     }

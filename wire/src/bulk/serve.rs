@@ -168,7 +168,7 @@ fn answer(
             durable_len: grant.durable_len,
         },
     )?;
-    let sent = send_range(shared, stream, &request, file, sender);
+    let sent = send_range(shared, stream, &request, file, sender, grant.unreadable);
     // The next request may be one that somebody waits for.
     stand(None);
     match &sent {
@@ -208,8 +208,14 @@ fn send_range(
     request: &RangeRequest,
     opened: &Opened,
     sender: &mut Sender,
+    unreadable: bool,
 ) -> Result<(), StreamEnd> {
-    let (file, block) = (&opened.file, opened.block_bytes);
+    let file = &opened.file;
+    let block = if unreadable {
+        limits::BULK_BLOCK_MAX_BYTES
+    } else {
+        opened.block_bytes
+    };
     let whole_blocks = |bytes: usize| (bytes - bytes % block).max(block);
     let len = request.len;
     let mut sent = 0;
@@ -217,7 +223,7 @@ fn send_range(
         let left = usize::try_from(len - sent).unwrap_or(usize::MAX);
         let from = request.from + sent;
         let mut chunk = match (from % block as u64) as usize {
-            0 => left.min(sender.chunk()),
+            0 if !unreadable => left.min(sender.chunk()),
             inside => left.min(block - inside),
         };
         let mut piece = chunk;
@@ -235,8 +241,8 @@ fn send_range(
             gate: (!request.drain).then(|| shared.read_gate()),
         };
         stand((!request.drain && shared.gives_way()).then_some(Behind::Much));
-        let outcome = if chunk < block {
-            send_in_block(file, block, from, chunk, stream)
+        let outcome = if chunk < block || unreadable {
+            send_in_block(file, block, from, chunk, unreadable, stream)
         } else {
             let chunk = whole_blocks(chunk);
             sender.send(file, from, chunk, chunk < left, stream, &reads)

@@ -8,7 +8,7 @@ use super::header::{BulkStatus, RangeRequest};
 use crate::limits;
 use narad_core::copy::SegmentId;
 use narad_core::ids::{MoveId, PartitionKey};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -23,6 +23,7 @@ struct Offered {
 struct Session {
     token: u64,
     segments: HashMap<SegmentId, Offered>,
+    unreadable: HashSet<SegmentId>,
 }
 
 /// What a shard publishes of one segment: which, where, and how many bytes are durable.
@@ -38,6 +39,8 @@ pub struct TableFull(pub usize);
 pub(crate) struct Grant {
     pub(crate) path: Arc<PathBuf>,
     pub(crate) durable_len: u64,
+    /// Zeros are sent for blocks that cannot be read.
+    pub(crate) unreadable: bool,
 }
 
 /// The copy sessions of one node. Shared by `Arc`; every method takes a short lock and does no I/O.
@@ -78,6 +81,7 @@ impl SessionTable {
             Session {
                 token,
                 segments: HashMap::new(),
+                unreadable: HashSet::new(),
             },
         );
         Ok(())
@@ -103,6 +107,13 @@ impl SessionTable {
             );
         }
         true
+    }
+
+    /// The owner describes this segment with zeros for what cannot be read: it is sent so, block by block.
+    pub fn declare_unreadable(&self, key: PartitionKey, move_id: MoveId, segment: SegmentId) {
+        if let Some(session) = self.lock().get_mut(&(key, move_id)) {
+            session.unreadable.insert(segment);
+        }
     }
 
     /// Ends a session: no range that starts after this call is granted, and a range under way
@@ -157,6 +168,7 @@ impl SessionTable {
         Ok(Grant {
             path: offered.path.clone(),
             durable_len: offered.durable_len,
+            unreadable: session.unreadable.contains(&request.segment),
         })
     }
 }

@@ -69,7 +69,7 @@ pub struct Member {
 pub struct TopicSettings {
     /// How long a delivered record stays invisible before it is delivered again, in ms.
     pub visibility_ms: u64,
-    /// Oldest record kept, in ms by record time; `None` keeps all.
+    /// Oldest record kept, in ms since it was stored; `None` keeps all.
     pub retention_ms: Option<u64>,
     /// Most bytes kept a partition; `None` keeps all.
     pub retention_bytes: Option<u64>,
@@ -82,7 +82,7 @@ pub struct TopicSettings {
     /// Records of a partition that are out at a time.
     #[serde(default = "default_leases")]
     pub max_leases: u32,
-    /// Records of a partition acked above its frontier, beyond which no fresh one goes out.
+    /// Separate ranges of a partition acked above its frontier, beyond which no fresh one goes out.
     #[serde(default = "default_acked_ahead")]
     pub max_acked_ahead: u32,
 }

@@ -7,25 +7,50 @@
 
 use super::Work;
 use crate::messages::Rechecked;
+use crate::mover::receive::CopyError;
 use crate::mover::source::CallError;
 use narad_core::copy::{Manifest, SegmentId, SegmentState};
-use narad_storage::Staging;
+use narad_storage::{StageError, Staging};
+use narad_wire::bulk::BulkError;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Segments that a move's view names; the logs name all.
 const NAMED_MAX: usize = 8;
+/// A range that breaks off so often in a row, with growing pauses, may hold blocks that its disk cannot read.
+const BREAKS: u32 = 8;
 
 #[derive(Default)]
 pub(in crate::mover) struct Damage {
     /// As the source told them last.
     described: Vec<SegmentState>,
-    pub(super) suspects: BTreeSet<SegmentId>,
+    suspects: BTreeSet<SegmentId>,
+    /// Segment and position of the range that broke off last, and how often in a row.
+    broke_off: Option<((SegmentId, u64), u32)>,
     declared: BTreeMap<SegmentId, Rechecked>,
 }
 
 impl Damage {
     pub(super) fn told(&mut self, manifest: &Manifest) {
         self.described.clone_from(&manifest.segments);
+    }
+
+    pub(super) fn copy_failed(&mut self, error: &CopyError) {
+        match error {
+            CopyError::Stage(StageError::BadBytes { segment, .. }) => {
+                self.suspects.extend([*segment])
+            }
+            CopyError::Bulk(BulkError::Interrupted { request, .. }) => {
+                let place = (request.segment, request.from);
+                let times = 1 + self
+                    .broke_off
+                    .filter(|(last, _)| *last == place)
+                    .map_or(0, |(_, times)| times);
+                self.broke_off = Some((place, times % BREAKS));
+                self.suspects
+                    .extend((times == BREAKS).then_some(request.segment));
+            }
+            _ => {}
+        }
     }
 
     pub(super) fn declare_to(&self, staging: &mut Staging) {

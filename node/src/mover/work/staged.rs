@@ -315,8 +315,8 @@ impl Work {
         let result = receive.run(&mut streams, staging, ranges).await;
         self.streams.replace(streams);
         let mut damage = self.damage.borrow_mut();
-        if let Err(CopyError::Stage(StageError::BadBytes { segment, .. })) = &result {
-            damage.suspects.insert(*segment);
+        if let Err(error) = &result {
+            damage.copy_failed(error);
         }
         if damage.finds_suspects(&staging.progress()) {
             return result.and(Err(CopyError::Differs));
