@@ -54,6 +54,14 @@ with_program() {
   NARAD="$TARGET_DIR/debug/narad" "$1"
 }
 
+# In the environment that the examples have made.
+python_lint() {
+  local python="$TARGET_DIR/examples/python/bin/python"
+  "$python" -m pip install --quiet --disable-pip-version-check --no-input ruff==0.14.0 mypy==1.18.2
+  "$python" -m ruff check --no-cache schema/examples/python
+  "$python" -m mypy --cache-dir /dev/null --no-site-packages --ignore-missing-imports schema/examples/python/narad.py
+}
+
 documentation() {
   RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
 }
@@ -66,5 +74,6 @@ step "documentation" documentation
 step "first release" scripts/first-release.sh
 step "tests" tests
 step "example clients" with_program scripts/examples.sh
+step "Python lints" python_lint
 step "handbook" with_program scripts/handbook.sh
 printf '\nall checks passed in %d s\n' $((SECONDS - BEGAN))

@@ -155,7 +155,8 @@ pub enum ControlError {
     },
     /// A restored copy finds no leader.
     #[error(
-        "{dir} is a restored copy, and the other voters have no majority without it. Start them first. If they are lost, \
+        "{dir} is a restored copy, and finds no majority of the other voters. Start them first; name one with --join if they have \
+         joined or moved since the copy was made. If they are lost, \
          stop every node, run `narad recover-quorum DIR` on each, add --accept-loss on the one with the highest term and \
          index, and start that one first. If the original never ran after it was copied, start once with --restored=false",
         dir = .0.display()
@@ -192,9 +193,10 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
         peers.clone(),
         reach.clone(),
     ));
+    let called = std::cell::Cell::new(false);
     let standing = futures::select_biased! {
-        standing = restore::rejoin(&ctx, &peers).fuse() => standing?,
-        () = requests::refuse_all(&mut requests).fuse() => return Ok(()),
+        standing = restore::rejoin(&ctx, &peers, &called).fuse() => standing?,
+        () = requests::refuse_all(&mut requests, &called).fuse() => return Ok(()),
         _ = stop.wait_for(|stop| *stop).fuse() => return Ok(()),
     };
     let options = RaftOptions {

@@ -443,7 +443,7 @@ pub(crate) fn replace<T: Serialize>(
     sync_dir(path)
 }
 
-pub(crate) fn sync_dir(path: &Path) -> Result<(), DataDirError> {
+fn sync_dir(path: &Path) -> Result<(), DataDirError> {
     File::open(path)
         .and_then(|dir| dir.sync_all())
         .map_err(io("sync", path))

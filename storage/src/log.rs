@@ -413,8 +413,12 @@ impl Log {
         };
         let ident = self.0.ident(segment);
         let from = Totals::empty(segment.base);
-        let (scanner, _) = scan_file(&file, ident, from, len, &mut |_| {}).await?;
-        Ok((scanner.fed() == len).then(|| scanner.digest()))
+        match scan_file(&file, ident, from, len, &mut |_| {}).await {
+            Ok((scanner, _)) => Ok((scanner.fed() == len).then(|| scanner.digest())),
+            // Asking again would never end; a new copy gets around the block.
+            Err(error) if crate::store::around::is_of_a_block(&error) => Ok(None),
+            Err(error) => Err(error),
+        }
     }
 
     /// Path of a segment's file, for sending it below its durable length.

@@ -5,6 +5,25 @@
 //! What this file keeps true: such a node hears Raft only after the others have taken it out, and votes only after it
 //! has caught up with everything that was committed before.
 
+use crate::copies::{Standing, standing};
+use crate::ids::{CopyId, NodeId};
+use crate::meta::{Assignment, MetaState};
+
+/// Whether a partition on the restored disk has moved away since, and was reclaimed on the original.
+#[must_use]
+pub fn moved_away(me: &NodeId, state: &MetaState, copy: CopyId) -> bool {
+    standing(me, state, copy, None) == Standing::Stray
+        && state
+            .assignment(copy.key)
+            .is_some_and(|now| copy.epoch < now.epoch)
+}
+
+/// Whether a partition that the restored disk lacks begins empty: no other node can still have its records.
+#[must_use]
+pub fn begins_anew(assignment: &Assignment) -> bool {
+    assignment.ended.is_empty() && assignment.target.is_none()
+}
+
 /// How far a node takes part in Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Part {

@@ -72,6 +72,15 @@ pub fn recover_quorum(args: &RecoverQuorumArgs, as_json: bool) -> CliResult {
         };
         done.map_err(refused)
     })?;
+    if accept {
+        data_dir::restored::drop_set_aside(&root).map_err(|error| {
+            CliError::new(
+                "dataDir",
+                error.to_string(),
+                "remove that directory before the node starts",
+            )
+        })?;
+    }
     let mut out = Out::new();
     if as_json {
         out.json(&json!({

@@ -149,7 +149,13 @@ fn read_file(path: &Path, problems: &mut Problems) -> Option<ServeArgs> {
     let table: toml::Table = match toml::from_str(&text) {
         Ok(table) => table,
         Err(error) => {
-            problems.add("--config", format!("{name}: {error}"));
+            // Pasted from a page, it looks like any blank.
+            let blank = if text.contains('\u{a0}') {
+                "the file has a no-break space (U+00A0); use plain ones"
+            } else {
+                ""
+            };
+            problems.add("--config", format!("{name}: {error}{blank}"));
             return None;
         }
     };

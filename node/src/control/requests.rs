@@ -54,9 +54,13 @@ pub(super) fn start(core: Rc<Core>, mut requests: mpsc::Receiver<ControlRequest>
     .detach();
 }
 
-/// Refuses all requests, while there is no Raft to ask.
-pub(super) async fn refuse_all(requests: &mut mpsc::Receiver<ControlRequest>) {
+/// Refuses all requests, while there is no Raft to ask; notes whether it was `called`.
+pub(super) async fn refuse_all(
+    requests: &mut mpsc::Receiver<ControlRequest>,
+    called: &std::cell::Cell<bool>,
+) {
     while let Some(request) = requests.recv().await {
+        called.update(|before| before || matches!(request, ControlRequest::Raft { .. }));
         refuse(request);
     }
 }

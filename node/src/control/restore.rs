@@ -9,6 +9,7 @@ use super::join::{not_changed, unproposed};
 use super::peers::whoever_is_at;
 use crate::clock::mono_ms;
 use crate::context::NodeContext;
+use crate::data_dir::restored::{SET_ASIDE, drop_set_aside};
 use crate::limits;
 use crate::messages::Sender;
 use crate::raft::rescue::{self, RescueError};
@@ -17,17 +18,17 @@ use narad_core::restore::Part;
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::pool::PeerPool;
 use narad_wire::{convert, rpc};
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Where the copy's own Raft directory is kept.
-const SET_ASIDE: &str = "raft.restored";
-
-/// How far this node takes part in Raft when it starts, and addresses of members that its log no longer names.
+/// How far this node takes part in Raft when it starts, and addresses of members that its log no longer names. `called`
+/// becomes true when a Raft message arrives meanwhile.
 pub(super) async fn rejoin(
     ctx: &NodeContext,
     peers: &PeerPool,
+    called: &Cell<bool>,
 ) -> Result<(Part, Vec<String>), ControlError> {
     let failed = |error: RescueError| ControlError::Raft(error.to_string());
     let (root, id) = (&ctx.config.data_dir, ctx.id.as_str());
@@ -40,7 +41,12 @@ pub(super) async fn rejoin(
         Err(RescueError::Empty) => Default::default(),
         Err(error) => return Err(failed(error)),
     };
-    if Part::at_start(true, members.voters.keys().eq([id])) == Part::Whole {
+    let sole_voter = members.voters.keys().eq([id]);
+    if sole_voter {
+        // Voters that have joined since the copy was made call it, as leader or as candidates.
+        glommio::timer::sleep(2 * Duration::from_millis(ctx.config.timings.election_max_ms)).await;
+    }
+    if Part::at_start(true, sole_voter && !called.get()) == Part::Whole {
         return Ok((Part::Whole, Vec::new()));
     }
     let known = members
@@ -170,18 +176,9 @@ impl Core {
             return;
         }
         let root = self.ctx.config.data_dir.clone();
-        let removed = glommio::executor().spawn_blocking(move || {
-            // Renamed first: half of a directory must never be put back.
-            let gone = root.join("raft.gone");
-            let _ = std::fs::remove_dir_all(&gone);
-            std::fs::rename(root.join(SET_ASIDE), &gone)?;
-            crate::data_dir::sync_dir(&root).map_err(std::io::Error::other)?;
-            std::fs::remove_dir_all(gone)
-        });
+        let removed = glommio::executor().spawn_blocking(move || drop_set_aside(&root));
         if let Err(error) = removed.await {
-            return self.fail(ControlError::Raft(format!(
-                "{SET_ASIDE} cannot be removed: {error}"
-            )));
+            return self.fail(ControlError::Raft(error.to_string()));
         }
         self.part.set(Part::Whole);
         self.raft.stand_for_election();

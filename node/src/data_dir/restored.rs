@@ -16,6 +16,8 @@ use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 const WITNESS: &str = "start.json";
+/// Where the copy's own Raft directory is kept until its node has caught up.
+pub(crate) const SET_ASIDE: &str = "raft.restored";
 
 #[derive(PartialEq, Serialize, Deserialize)]
 struct Witness {
@@ -42,23 +44,30 @@ impl Witness {
 /// Finds out, unless the operator has `said` it, and prepares a copy's WALs.
 pub(super) fn prepare(dir: &Path, said: Option<bool>) -> Result<bool, DataDirError> {
     let path = dir.join(WITNESS);
-    let restored = said
-        .map_or_else(|| is_copy(&path), Ok)
-        .map_err(io("read", &path))?;
+    let copy = is_copy(&path).map_err(io("read", &path))?;
+    let restored = said.unwrap_or(copy);
+    // Whatever was said, which may be left over from an earlier start: it harms no exact copy.
+    let shards = dir.join("shards");
+    if (copy || restored) && shards.exists() {
+        retire_wals(&shards).map_err(io("renew the WALs in", &shards))?;
+        sync_dir(&shards)?;
+    }
+    if said.is_some() {
+        tracing::warn!(
+            restored,
+            copy,
+            "`restored` is meant for one start: take it out of the settings now"
+        );
+    }
     match note(dir, restored) {
         // A full disk; the file that is there says the same.
-        Err(error) if said.is_none() => tracing::warn!(%error, "this start is not noted"),
+        Err(error) if restored == copy => tracing::warn!(%error, "this start is not noted"),
         noted => noted?,
     }
     if restored {
         tracing::warn!(
             "the data directory is a restored copy: what was stored on this node since it was made is lost"
         );
-        let shards = dir.join("shards");
-        if shards.exists() {
-            retire_wals(&shards).map_err(io("renew the WALs in", &shards))?;
-            sync_dir(&shards)?;
-        }
     }
     Ok(restored)
 }
@@ -79,6 +88,19 @@ fn is_copy(path: &Path) -> std::io::Result<bool> {
 /// [`DataDirError`]; the earlier note stands then.
 pub fn note(dir: &Path, restored: bool) -> Result<(), DataDirError> {
     replace(dir, WITNESS, |file| Witness::of(file, restored))
+}
+
+/// The Raft directory that is in place counts from now on.
+pub(crate) fn drop_set_aside(dir: &Path) -> Result<(), DataDirError> {
+    let (aside, gone) = (dir.join(SET_ASIDE), dir.join("raft.gone"));
+    if !aside.exists() {
+        return Ok(());
+    }
+    // Renamed first: half of a directory must never be put back.
+    let _ = fs::remove_dir_all(&gone);
+    fs::rename(&aside, &gone).map_err(io("rename", &aside))?;
+    sync_dir(dir)?;
+    fs::remove_dir_all(&gone).map_err(io("remove", &gone))
 }
 
 /// The original has used their next sequences, so partitions would drop new records as duplicates. They get numbers that

@@ -139,7 +139,7 @@ pub(crate) fn missing(copy: CopyId) -> WireFault {
         ErrorCode::Closed,
         format!("the log of partition {copy} is missing from this node's data directory"),
     )
-    .hint("restore the data directory, or delete the topic; an empty log is never put in its place")
+    .hint("restore the data directory, or delete the topic; an empty log is never put in its place (handbook: Copying and restoring)")
 }
 
 /// The log could not be opened.

@@ -169,12 +169,9 @@ impl Shard {
         )))
     }
 
-    /// Whether a missing log came after the restored copy was made, and no other node can still have its records.
+    /// Whether a missing log came after the restored copy was made, and is given up.
     fn is_lost_to_a_restore(&self, assignment: &Assignment) -> bool {
-        self.ctx.restored
-            && !self.started.get()
-            && assignment.ended.is_empty()
-            && assignment.target.is_none()
+        self.ctx.restored && !self.started.get() && narad_core::restore::begins_anew(assignment)
     }
 
     /// The flip is known, so the mark of the install has done its work (R3). Not waited for: after

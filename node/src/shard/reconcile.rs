@@ -39,6 +39,9 @@ pub(crate) async fn run(shard: Rc<Shard>) {
         return;
     }
     find_copies(&shard).await;
+    if shard.ctx.restored {
+        shard.set_moved_aside().await;
+    }
     let mut meta = shard.ctx.meta.clone();
     let tick = Duration::from_millis(RECONCILE_TICK_MS);
     // The version that was looked at last, and when everything is due again.

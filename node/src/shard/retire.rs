@@ -77,6 +77,26 @@ impl Shard {
         }
     }
 
+    /// After a restore: copies that the original had reclaimed would hold up every move to this node, and its drain.
+    pub(crate) async fn set_moved_aside(&self) {
+        let state = self.ctx.state();
+        let copies: Vec<CopyId> = self.copies.borrow().keys().copied().collect();
+        for copy in copies
+            .into_iter()
+            .filter(|copy| narad_core::restore::moved_away(&self.ctx.id, &state, *copy))
+        {
+            match layout::set_copy_aside(&self.root, copy).await {
+                Ok(path) => {
+                    tracing::warn!(%copy, kept = %path.display(), "this partition has moved away since the restored copy was made; what is kept may be deleted");
+                    self.forget_copy(copy);
+                }
+                Err(error) => {
+                    tracing::error!(%copy, %error, "an outdated copy stays; start with --restored to try again")
+                }
+            }
+        }
+    }
+
     /// The mover may have rolled an install back.
     fn forget_moved_away(&self, copy: CopyId) {
         if !layout::partition_dir(&self.root, copy).exists() {

@@ -188,6 +188,9 @@ fn a_node_starts_on_a_disk_without_a_free_byte_and_retention_makes_room() {
         node.wait_ready();
         assert_eq!(partition(&server)["hwm"], 100);
     }
+    // Acks behind a record that is out want a file of their own.
+    crate::silence::strand_one(&server);
+    ok(&server, &["consume", "t", "--count", "1"]);
     ok(
         &server,
         &[

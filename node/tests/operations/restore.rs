@@ -181,3 +181,41 @@ fn a_whole_cluster_is_restored_by_way_of_one_sole_voter() {
     }
     wait_consumed(&server, "spread", &lines);
 }
+
+#[test]
+fn a_copy_from_before_the_cluster_grew_founds_no_second_one_and_its_moved_partition_can_return() {
+    let mut cluster = Cluster::founders("restored-grown", 1, &[]);
+    let server = with_topic(&mut cluster);
+    let lines = numbered("a", 10);
+    produce(&server, "t", &lines);
+    let backup = back_up(&mut cluster.nodes[0]);
+    for id in ["n2", "n3"] {
+        cluster.add(id, &[&format!("--join={server}")]);
+        cluster.node(id).start();
+        wait_for("it votes", || cluster.node(id).member(id).filter(votes));
+    }
+    move_to(&server, "n2");
+    let other = cluster.nodes[1].addr();
+    let node = &mut cluster.nodes[0];
+    wait_for("the old copy is gone", || node.log().find("copy reclaimed"));
+    assert!(node.stop().success());
+    restore(node, &backup);
+    is_refused(node, &["name one with --join"]);
+    node.unset("--peers");
+    node.set("--join", &other);
+    node.start();
+    node.wait_ready();
+    move_to(&other, "n1");
+    wait_consumed(&other, "t", &lines);
+
+    // The partition is younger than the copy now.
+    wait_for("no other node has it", || {
+        cluster.nodes[1].log().find("copy reclaimed")
+    });
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    restore(node, &backup);
+    node.start();
+    node.wait_ready();
+    says(&node.log(), &["it begins anew"]);
+}

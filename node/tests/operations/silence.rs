@@ -11,7 +11,7 @@ use nix::sys::signal::{Signal, kill};
 use std::process::{Command, Stdio};
 
 /// A consumer takes one record for ten minutes and is not heard of again.
-fn strand_one(server: &str) {
+pub(crate) fn strand_one(server: &str) {
     with_client(vec![server.to_owned()], |client| async move {
         let ask = ConsumeRequest {
             visibility_ms: 600_000,

@@ -145,7 +145,7 @@ class Client:
         self._next = 0
         self._node = None
         self._rpc = None
-        self._stream = None
+        self._stream: capnp.AsyncIoStream = None
         self._connecting = asyncio.Lock()
         #: What was sent again, and why: codes and how often, of calls and of single records.
         self.repeated: collections.Counter = collections.Counter()

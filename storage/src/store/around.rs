@@ -48,7 +48,7 @@ pub(super) async fn read_blocks(
 
 /// Whether an error says that the medium cannot give a block back: what the kernel makes of a failed, an
 /// unreadable and a badly checksummed one.
-fn is_of_a_block(error: &StorageError) -> bool {
+pub(crate) fn is_of_a_block(error: &StorageError) -> bool {
     let code = error.os_error().and_then(std::io::Error::raw_os_error);
     code.is_some_and(|code| [EIO, ENODATA, EILSEQ].contains(&code))
 }

@@ -71,7 +71,11 @@ impl Store {
         if result.is_ok() {
             self.state.borrow_mut().meta_generation = meta.generation;
             if let Some(slot) = acked {
-                result = self.save_acked(slot).await;
+                match self.save_acked(slot).await {
+                    // Retention must go on to make room; without the ranges records only come again.
+                    Err(error) if error.is_full() => self.state.borrow_mut().meta_dirty = true,
+                    saved => result = saved,
+                }
             }
         }
         self.state.borrow_mut().meta_dirty |= result.is_err();

@@ -7,7 +7,7 @@ pub(crate) mod acked;
 pub(crate) mod age;
 pub(crate) mod ahead;
 pub(crate) mod append;
-mod around;
+pub(crate) mod around;
 pub(crate) mod cache;
 pub(crate) mod fill;
 pub(crate) mod group;

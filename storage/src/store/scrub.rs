@@ -100,8 +100,11 @@ impl Store {
             self.scrub_one(*id, refused, &mut pace, &mut report).await?;
         }
         self.still_open()?;
-        if !report.changed.is_empty() {
-            self.persist_list().await?;
+        // A bad disk may refuse this too; the damage is then found again after a restart.
+        if !report.changed.is_empty()
+            && let Err(error) = self.persist_list().await
+        {
+            tracing::warn!(%error, "segment list not written");
         }
         Ok(report)
     }
