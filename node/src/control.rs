@@ -22,7 +22,7 @@ mod propose;
 mod reach;
 pub(crate) mod registration;
 mod requests;
-mod restore;
+pub(crate) mod restore;
 mod transport;
 pub(crate) mod views;
 
@@ -156,7 +156,7 @@ pub enum ControlError {
     /// A restored copy finds no leader.
     #[error(
         "{dir} is a restored copy, and finds no majority of the other voters. Start them first; name one with --join if they have \
-         joined or moved since the copy was made. If they are lost, \
+         joined or moved since the copy was made. If they are lost, or too few (one of two), \
          stop every node, run `narad recover-quorum DIR` on each, add --accept-loss on the one with the highest term and \
          index, and start that one first. If the original never ran after it was copied, start once with --restored=false",
         dir = .0.display()

@@ -260,7 +260,8 @@ pub fn hold(path: &Path) -> Result<DataDir, DataDirError> {
     }
     let lock = lock(path)?;
     Ok(DataDir {
-        path: path.to_path_buf(),
+        // The runtime opens no directory by a relative path.
+        path: std::path::absolute(path).map_err(io("find", path))?,
         node: read_node_file(path)?,
         fresh: false,
         restored: false,

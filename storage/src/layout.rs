@@ -136,9 +136,7 @@ pub struct Found {
 /// The disk's error, or [`StorageError::NewerVersion`] for a copy of a newer program.
 pub async fn scan(root: &Path) -> Result<Found, StorageError> {
     let base = root.to_path_buf();
-    disk::blocking("scan", root, move || scan_now(&base))
-        .await?
-        .map_err(newer)
+    disk::blocking("scan", root, move || Ok(scan_now(&base))).await?
 }
 
 /// The real copies of one partition: by the names of the directories, reading those of the partition
@@ -192,20 +190,30 @@ fn copy_now(path: &Path, key: PartitionKey, epoch: Epoch) -> io::Result<Scan<Fou
     }))
 }
 
-fn scan_now(root: &Path) -> io::Result<Scan<Found>> {
+fn scan_now(root: &Path) -> Result<Found, StorageError> {
+    let list =
+        |dir: &Path| disk::list_dir_now(dir).map_err(|error| StorageError::io("list", dir, error));
     let mut found = Found::default();
-    for name in disk::list_dir_now(&partitions_root(root))? {
+    for name in list(&partitions_root(root))? {
         let path = partitions_root(root).join(&name);
         let Some((key, epoch)) = parse(&name, 'e') else {
             found.unknown.push(path);
             continue;
         };
-        match copy_now(&path, key, Epoch(epoch))? {
-            Ok(copy) => found.copies.push(copy),
-            Err(newer) => return Ok(Err(newer)),
-        }
+        let epoch = Epoch(epoch);
+        found.copies.push(match copy_now(&path, key, epoch) {
+            Ok(copy) => copy.map_err(newer)?,
+            // It fails alone, when it is opened; without its mark nobody rolls it back.
+            Err(_) => FoundCopy {
+                copy: CopyId { key, epoch },
+                path,
+                install: None,
+                hwm: Offset(0),
+                end: Offset(0),
+            },
+        });
     }
-    for name in disk::list_dir_now(&staging_root(root))? {
+    for name in list(&staging_root(root))? {
         let path = staging_root(root).join(&name);
         match parse(&name, 'm') {
             Some((key, id)) => found.stagings.push(FoundStaging {
@@ -217,11 +225,8 @@ fn scan_now(root: &Path) -> io::Result<Scan<Found>> {
         }
     }
     let aside = root.join(ASIDE);
-    found.asides = disk::list_dir_now(&aside)?
-        .iter()
-        .map(|name| aside.join(name))
-        .collect();
-    Ok(Ok(found))
+    found.asides = list(&aside)?.iter().map(|name| aside.join(name)).collect();
+    Ok(found)
 }
 
 /// Deletes what was set aside of a partition, durably: its owner serves again.

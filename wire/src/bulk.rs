@@ -21,6 +21,7 @@ mod server;
 mod session;
 mod stream;
 
+pub(crate) use header::RESPONSE_MAGIC;
 pub use header::{BulkStatus, RangeRequest};
 pub use reads::Sparing;
 pub use sender::CopyPath;

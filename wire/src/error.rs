@@ -181,7 +181,9 @@ pub enum WireError {
     #[error(transparent)]
     Fault(#[from] WireFault),
     /// The answer could not be understood, or the other side failed without a typed error.
-    #[error("unexpected answer: {message}; the two programs may be of different versions")]
+    #[error(
+        "unexpected answer: {message}; if the address is right, the two programs may be of different versions"
+    )]
     Protocol {
         /// What was wrong.
         message: String,

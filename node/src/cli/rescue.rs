@@ -12,8 +12,6 @@ use crate::control;
 use crate::data_dir::{self, DataDir, DataDirError};
 use crate::raft::rescue::{self, RescueError, Standing};
 use crate::salvage::{self, SalvageError, What};
-use narad_core::ids::{RaftIndex, RaftTerm, RecoveryId};
-use narad_core::meta::{Command, LogPoint, Recovery};
 use serde_json::json;
 use std::path::Path;
 
@@ -66,7 +64,7 @@ pub fn recover_quorum(args: &RecoverQuorumArgs, as_json: bool) -> CliResult {
             .await
             .map_err(|error| CliError::new("storage", error.to_string(), "look at the disk"))?;
         let done = if accept {
-            rescue::make_only_voter(&raft, &id, recovered).await
+            rescue::make_only_voter(&raft, &id, control::restore::recovered).await
         } else {
             rescue::look(&raft, &id).await
         };
@@ -95,18 +93,6 @@ pub fn recover_quorum(args: &RecoverQuorumArgs, as_json: bool) -> CliResult {
         out.line(text(&id, &standing, accept))?;
     }
     out.flush()
-}
-
-/// What the log says about its being cut.
-fn recovered(standing: &Standing) -> Vec<u8> {
-    let kept = LogPoint {
-        term: RaftTerm(standing.last_term),
-        index: RaftIndex(standing.last_index),
-    };
-    let id = RecoveryId(rand::random::<u64>().max(1));
-    control::encode(&Command::Recovered {
-        recovery: Recovery { id, kept },
-    })
 }
 
 fn refused(error: RescueError) -> CliError {
@@ -139,7 +125,7 @@ fn text(id: &str, standing: &Standing, done: bool) -> String {
     }
     format!(
         "{facts}\nnothing was changed. A quorum needs {needed} of these {} voters: if so many can be started, \
-         start them instead.\nOtherwise look at every survivor like this, take the one with the highest term, \
+         start them instead (a restored copy does not count).\nOtherwise look at every survivor like this, take the one with the highest term, \
          then index, and on it alone\nadd --accept-loss: changes of the metadata that only the lost voters had \
          are lost",
         voters.len()

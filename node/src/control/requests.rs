@@ -60,7 +60,12 @@ pub(super) async fn refuse_all(
     called: &std::cell::Cell<bool>,
 ) {
     while let Some(request) = requests.recv().await {
-        called.update(|before| before || matches!(request, ControlRequest::Raft { .. }));
+        if let ControlRequest::Raft { kind, .. } = &request
+            && RaftMessageKind::from_number(*kind)
+                .is_some_and(|kind| kind != RaftMessageKind::ReadIndex)
+        {
+            called.set(true);
+        }
         refuse(request);
     }
 }

@@ -12,8 +12,9 @@ use crate::context::NodeContext;
 use crate::data_dir::restored::{SET_ASIDE, drop_set_aside};
 use crate::limits;
 use crate::messages::Sender;
-use crate::raft::rescue::{self, RescueError};
-use narad_core::ids::NodeId;
+use crate::raft::rescue::{self, RescueError, Standing};
+use narad_core::ids::{NodeId, RaftIndex, RaftTerm, RecoveryId};
+use narad_core::meta::{Command, LogPoint, Recovery};
 use narad_core::restore::Part;
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::pool::PeerPool;
@@ -24,7 +25,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// How far this node takes part in Raft when it starts, and addresses of members that its log no longer names. `called`
-/// becomes true when a Raft message arrives meanwhile.
+/// becomes true when a leader or a candidate calls meanwhile.
 pub(super) async fn rejoin(
     ctx: &NodeContext,
     peers: &PeerPool,
@@ -47,6 +48,10 @@ pub(super) async fn rejoin(
         glommio::timer::sleep(2 * Duration::from_millis(ctx.config.timings.election_max_ms)).await;
     }
     if Part::at_start(true, sole_voter && !called.get()) == Part::Whole {
+        // As after a lost quorum: new topics get other ids, and a node that knows more does not follow.
+        rescue::go_on_from_copy(&root.join("raft"), id, recovered)
+            .await
+            .map_err(failed)?;
         return Ok((Part::Whole, Vec::new()));
     }
     let known = members
@@ -71,6 +76,18 @@ pub(super) async fn rejoin(
     Ok((Part::Learning, addrs.into_iter().collect()))
 }
 
+/// What a log says about its being cut.
+pub(crate) fn recovered(standing: &Standing) -> Vec<u8> {
+    let kept = LogPoint {
+        term: RaftTerm(standing.last_term),
+        index: RaftIndex(standing.last_index),
+    };
+    let id = RecoveryId(rand::random::<u64>().max(1));
+    super::encode(&Command::Recovered {
+        recovery: Recovery { id, kept },
+    })
+}
+
 /// A return that was cut short begins again: its log may end anywhere in the cluster's history.
 fn put_back(root: &Path) -> std::io::Result<()> {
     let (aside, raft) = (root.join(SET_ASIDE), root.join("raft"));
@@ -89,6 +106,9 @@ async fn be_taken_out(
     peers: &PeerPool,
     addrs: &mut BTreeSet<String>,
 ) -> Result<Option<(NodeId, u64)>, ControlError> {
+    tracing::info!(
+        "the restored node waits for a leader among the other voters, and for its original to be silent"
+    );
     // Time for an election, and for the original's silence to be noticed after it.
     let until = Instant::now() + 3 * Duration::from_millis(ctx.config.timings.dead_after_ms);
     loop {

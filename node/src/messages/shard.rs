@@ -420,9 +420,9 @@ impl Rechecked {
             return (self.changed || !self.damaged.is_empty())
                 .then(|| format!("{file}: no record is lost"));
         };
-        let last = lost.next_back().unwrap_or(first).to.0 - 1;
+        let last = lost.next_back().unwrap_or(first).to;
         Some(format!(
-            "{file}: {} records are lost from offset {} to {last}",
+            "{file}: {} records are lost from offset {} to before {last}",
             self.records(),
             first.from
         ))

@@ -129,7 +129,39 @@ pub async fn make_only_voter(
     note: impl FnOnce(&Standing) -> Vec<u8>,
 ) -> Result<Standing, RescueError> {
     let mut opened = store::open(dir, node_id).await?;
-    let done = add_entries(&mut opened, node_id, note).await;
+    let done = async {
+        let before = read(&mut opened).await?;
+        if before.members.voters.keys().eq([node_id]) {
+            return Err(RescueError::Alone);
+        }
+        add_entries(&mut opened, node_id, before, 1, note).await
+    }
+    .await;
+    opened.log.close().await?;
+    done
+}
+
+/// The same for the restored copy of a sole voter, whose original may have gone on.
+///
+/// # Errors
+/// As [`make_only_voter`].
+pub async fn go_on_from_copy(
+    dir: &Path,
+    node_id: &str,
+    note: impl FnOnce(&Standing) -> Vec<u8>,
+) -> Result<Standing, RescueError> {
+    let mut opened = store::open(dir, node_id).await?;
+    let before = read(&mut opened).await?;
+    // The original has used the next terms, and another restore of this copy may have: equal ones would hide from a
+    // learner that its entries are others.
+    let done = add_entries(
+        &mut opened,
+        node_id,
+        before,
+        rand::random_range(1 << 16..1 << 30),
+        note,
+    )
+    .await;
     opened.log.close().await?;
     done
 }
@@ -137,22 +169,20 @@ pub async fn make_only_voter(
 async fn add_entries(
     opened: &mut store::Opened,
     node_id: &str,
+    before: Standing,
+    terms_ahead: u64,
     note: impl FnOnce(&Standing) -> Vec<u8>,
 ) -> Result<Standing, RescueError> {
-    let before = read(opened).await?;
     let peer = before
         .members
         .peer(node_id)
         .ok_or_else(|| RescueError::NotMember(node_id.to_owned()))?
         .clone();
-    if before.members.voters.len() == 1 && before.members.voters.contains_key(node_id) {
-        return Err(RescueError::Alone);
-    }
     let id = RaftNodeId::from(node_id);
     let nodes = BTreeMap::from([(id.clone(), peer)]);
     let membership = Membership::new(vec![BTreeSet::from([id.clone()])], nodes)
         .expect("one voter with its address is a membership");
-    let term = before.last_term.max(before.vote_term) + 1;
+    let term = before.last_term.max(before.vote_term) + terms_ahead;
     // The vote first: a log may not be ahead of it.
     opened.log.save_vote(&Vote::new(term, id)).await?;
     let at = |index| LogId::new_term_index(term, index);

@@ -77,9 +77,13 @@ fn a_partition_that_cannot_be_opened_shows_everywhere_and_heals() {
     let mut cluster = Cluster::founders("not-readable", 1, &[]);
     let root = nix::unistd::geteuid().is_root();
     if root {
-        cluster.nodes[0].starter = ["setpriv", "--inh-caps=-all", "--bounding-set=-dac_override"]
-            .map(String::from)
-            .into();
+        cluster.nodes[0].starter = [
+            "setpriv",
+            "--inh-caps=-all",
+            "--bounding-set=-dac_override,-dac_read_search",
+        ]
+        .map(String::from)
+        .into();
     }
     cluster.nodes[0].set("--segment-bytes", "1MiB");
     let server = with_topic(&mut cluster);
@@ -99,6 +103,7 @@ fn a_partition_that_cannot_be_opened_shows_everywhere_and_heals() {
                 PermissionsExt::from_mode(if allowed { 0o700 } else { 0o500 }),
             ),
         };
+        std::fs::set_permissions(path, PermissionsExt::from_mode(0o700)).unwrap();
         allow(false).unwrap();
         node.start();
         let told = wait_for("it is named", || {

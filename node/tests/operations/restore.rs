@@ -219,3 +219,38 @@ fn a_copy_from_before_the_cluster_grew_founds_no_second_one_and_its_moved_partit
     node.wait_ready();
     says(&node.log(), &["it begins anew"]);
 }
+
+#[test]
+fn a_restored_sole_voter_reuses_no_topic_id_and_a_learner_that_knows_more_does_not_follow() {
+    let mut cluster = Cluster::founders("restored-sole", 1, &["--max-voters=1", "--min-voters=1"]);
+    let join = format!("--join={}", cluster.nodes[0].addr());
+    cluster.add("n2", &[&join]);
+    let server = with_topic(&mut cluster);
+    let backup = back_up(&mut cluster.nodes[0]);
+    cluster.wait_ready();
+    let mut ids = Vec::new();
+    let mut create = |name: &str| {
+        ids.push(
+            crate::json(&server, &["topic", "create", name, "--partitions", "2"])["id"].to_string(),
+        )
+    };
+    ["a", "b", "c"].into_iter().for_each(&mut create);
+    ok(&cluster.nodes[1].addr(), &["topic", "describe", "c"]);
+    let node = &mut cluster.nodes[0];
+    assert!(node.stop().success());
+    // Over the files that are there.
+    copy(&backup, &node.dir);
+    node.start();
+    node.wait_ready();
+    ["d", "e", "f"].into_iter().for_each(&mut create);
+    assert_eq!(
+        ids.iter().collect::<std::collections::BTreeSet<_>>().len(),
+        6,
+        "{ids:?}"
+    );
+    assert!(!cluster.nodes[1].wait_end().success());
+    says(
+        &cluster.nodes[1].log(),
+        &["cannot go on with the cluster's metadata"],
+    );
+}

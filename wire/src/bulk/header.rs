@@ -30,7 +30,7 @@ pub const RESPONSE_BYTES: usize = 48;
 pub const VERSION: u16 = 1;
 
 const REQUEST_MAGIC: [u8; 4] = *b"NRDQ";
-const RESPONSE_MAGIC: [u8; 4] = *b"NRDA";
+pub(crate) const RESPONSE_MAGIC: [u8; 4] = *b"NRDA";
 const KIND_RANGE: u16 = 1;
 const FLAG_DRAIN: u32 = 1;
 
