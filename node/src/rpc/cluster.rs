@@ -65,7 +65,11 @@ pub(crate) async fn decommission(
             draining: !cancel,
         };
         let (_, reply) = ctx.propose(command).await.map_err(|e| unproposed(&e))?;
-        done(reply)?;
+        if let Err(fault) = done(reply) {
+            // It may have left meanwhile, which callers take for done.
+            views::known(ctx, &id, ctx.barrier()).await?;
+            return Err(fault);
+        }
     }
     // The flag is set: a plan that cannot be shown now must not make it look as if it were not.
     match ask_plan(server, (!cancel).then_some(id)).await {
