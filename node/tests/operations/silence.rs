@@ -234,6 +234,8 @@ fn a_node_that_stood_still_gives_no_records_to_calls_that_were_given_up() {
         client.describe_topic("t").await.unwrap();
         let first = client.consume_once("t", ask(1, 1_000)).await.unwrap();
         kill(pid, Signal::SIGSTOP).unwrap();
+        // Until all of its threads stand, it may still begin an answer.
+        nix::sys::wait::waitpid(pid, Some(nix::sys::wait::WaitPidFlag::WUNTRACED)).unwrap();
         // The connection stays, and is used again afterwards.
         for _ in 0..4 {
             let call = client.consume_once("t", ask(200, 0));
