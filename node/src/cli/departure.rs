@@ -20,7 +20,7 @@ pub(super) struct Damaged(BTreeMap<(String, u32), MoveView>);
 
 impl Damaged {
     pub(super) fn add(&mut self, node: &str, view: &MovesView) {
-        for one in view.finished.iter().rev().chain(&view.moves) {
+        for one in view.finished.iter().chain(&view.moves) {
             if one.source == node && !one.damage.is_empty() {
                 self.0
                     .insert((one.topic.clone(), one.partition), one.clone());

@@ -7,7 +7,9 @@
 use super::error::{CliError, CliResult};
 use futures::future::{Either, select};
 use nix::sys::signal::{SigSet, Signal};
+use std::future::poll_fn;
 use std::pin::pin;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
@@ -64,9 +66,18 @@ impl Interrupt {
 
     /// Waits for the signal.
     pub async fn signalled(&mut self) {
-        // The sender lives in its thread until the process ends, so an error cannot be seen; were
-        // it seen, nobody could interrupt any more, and that is an interrupt as well.
-        let _ = self.wanted.wait_for(Option::is_some).await;
+        // Waiters are woken one after the other, so each looks at the value too: what one has seen, all see.
+        let seen = self.clone();
+        let mut woken = pin!(self.wanted.wait_for(Option::is_some));
+        // Without a sender nobody could interrupt any more, and that is an interrupt as well.
+        poll_fn(|cx| {
+            if seen.wanted() {
+                Poll::Ready(())
+            } else {
+                woken.as_mut().poll(cx).map(drop)
+            }
+        })
+        .await;
     }
 
     /// Sleeps; true when it was cut short by a signal.

@@ -50,7 +50,6 @@ pub async fn run(
     .await
 }
 
-/// Finished moves with the parts of their freezes.
 /// What a move has found damaged at its source, if anything.
 pub(super) fn damage(one: &MoveView) -> Option<String> {
     let MoveView {
@@ -68,6 +67,7 @@ fn history(view: &MovesView) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
+/// Finished moves with the parts of their freezes.
 fn history_table(view: &MovesView) -> String {
     if view.finished.is_empty() {
         return "no move has ended yet, as far as the nodes that run remember".to_owned();

@@ -358,10 +358,11 @@ mod tests {
                 scope.spawn(|| {
                     let seat = place.seat();
                     for _ in 0..ROUNDS {
-                        let turn = seat.turn();
+                        // Nobody loses a turn to a busy machine.
+                        let turn =
+                            seat.take_turn(&seat.board.turn, std::time::Duration::from_secs(600));
                         let others = at_it.fetch_add(1, Ordering::SeqCst);
                         together.fetch_add(others.min(1), Ordering::SeqCst);
-                        // A yield would give a busy machine's other processes more time than a turn may take.
                         std::thread::sleep(std::time::Duration::from_micros(20));
                         at_it.fetch_sub(1, Ordering::SeqCst);
                         drop(turn);
@@ -369,9 +370,7 @@ mod tests {
                 });
             }
         });
-        // One that a busy machine has stopped in the middle loses its turn.
-        let together = together.into_inner();
-        assert!(together < ROUNDS / 2, "{together} of {}", 3 * ROUNDS);
+        assert_eq!(together.into_inner(), 0);
     }
 
     #[test]

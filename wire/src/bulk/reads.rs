@@ -205,7 +205,9 @@ mod tests {
             }
         }
         drop(first);
-        let order: Vec<usize> = heard.iter().take(4).collect();
+        // To the channel's end: then every thread has given its bytes back.
+        drop(said);
+        let order: Vec<usize> = heard.iter().collect();
         assert_eq!(order, [0, 1, 2, 3]);
         assert_eq!(gate.lock().under_way_bytes, 0);
     }
