@@ -1,16 +1,16 @@
 //! Notes the commit that is built, so that every report can name it; links the program with its own
-//! versions of some functions of glommio's liburing (see `runtime/hooks.rs` of the wire crate).
+//! versions of some functions of glommio's liburing (see `narad-hooks`).
 //!
 //! What this file keeps true: a build outside a repository works; its reports say `unknown`.
 
 use std::process::Command;
 
-#[path = "../wire/link.rs"]
+#[path = "../node/hooks/link.rs"]
 mod link;
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
-    println!("cargo:rerun-if-changed=../wire/link.rs");
+    println!("cargo:rerun-if-changed=../node/hooks/link.rs");
     link::replace_functions("rustc-link-arg-bins");
     // Written at every commit and checkout.
     let log = "../.git/logs/HEAD";

@@ -10,11 +10,16 @@ use std::path::{Path, PathBuf};
 narad_wire::runtime_hooks!();
 
 /// Crate directory, its package name, and what of this workspace it may depend on.
-const ARROWS: [(&str, &str, &[&str]); 7] = [
+const ARROWS: [(&str, &str, &[&str]); 8] = [
+    ("node/hooks", "narad-hooks", &[]),
     ("node/core", "narad-core", &[]),
     ("storage", "narad-storage", &["narad-core"]),
     ("schema", "narad-schema", &[]),
-    ("wire", "narad-wire", &["narad-core", "narad-schema"]),
+    (
+        "wire",
+        "narad-wire",
+        &["narad-core", "narad-hooks", "narad-schema"],
+    ),
     (
         "node",
         "narad",

@@ -4,8 +4,8 @@
 //! its checksums made right, so that harm also reaches what the checksums guard; a reader never panics,
 //! never returns more than its input can hold, and what it returns is written and read back as it was.
 
-use narad_core::copy::SegmentId;
 use narad_core::ids::{Epoch, Offset, PartitionIndex, PartitionKey, TopicId, WallMs};
+use narad_core::manifest::SegmentId;
 use narad_storage::format::frame::{FRAME_MAGIC, FrameHeader};
 use narad_storage::format::list::{SegmentList, Totals, decode_footer, encode_footer, footer_len};
 use narad_storage::format::meta::{self, Meta};

@@ -176,7 +176,7 @@ pub enum StageError {
     #[error("chunk at {at} of segment {segment:?} does not continue the {staged} bytes staged")]
     NotContiguous {
         /// Which segment.
-        segment: narad_core::copy::SegmentId,
+        segment: narad_core::manifest::SegmentId,
         /// Position of the chunk.
         at: u64,
         /// Bytes staged.
@@ -198,7 +198,7 @@ pub enum StageError {
     #[error("segment {segment:?} at byte {at}: {what}")]
     BadBytes {
         /// Which segment.
-        segment: narad_core::copy::SegmentId,
+        segment: narad_core::manifest::SegmentId,
         /// Position in the segment.
         at: u64,
         /// What is wrong.

@@ -10,8 +10,8 @@ use crate::format::meta;
 use crate::format::segment::file_name;
 use crate::limits::{FORMAT_VERSION, META_SLOT_BYTES};
 use crate::removal;
-use narad_core::copy::{InstallMark, SegmentId};
 use narad_core::ids::{CopyId, Epoch, MoveId, Offset, PartitionIndex, PartitionKey, TopicId};
+use narad_core::manifest::{InstallMark, SegmentId};
 use std::io;
 use std::path::{Path, PathBuf};
 

@@ -6,7 +6,7 @@
 //! opened it; nothing is `Send` but records and batches of them. `FORMAT.md` has the bytes of every file.
 
 #[cfg(test)]
-narad_wire::runtime_hooks!();
+narad_hooks::runtime_hooks!();
 
 pub mod access;
 pub mod error;

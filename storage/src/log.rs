@@ -17,9 +17,9 @@ use crate::store::read::{ReadBatch, Refused};
 use crate::store::recover::{RecoveryReport, scan_file};
 use crate::store::state::{LogStats, OnDurable, State};
 use futures::channel::oneshot;
-use narad_core::copy::{InstallMark, Manifest, SegmentId, SegmentState};
 use narad_core::ids::{CopyId, Offset, Origin, PartitionKey, WalId, WalSeq, WallMs};
 use narad_core::leases::{Run, in_order};
+use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 

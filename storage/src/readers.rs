@@ -8,8 +8,8 @@ use crate::format::list::{Marks, Totals};
 use crate::format::record::Record;
 use crate::staging::Saved;
 use crate::wal::{self, WalEntry};
-use narad_core::copy::SegmentId;
 use narad_core::ids::WalId;
+use narad_core::manifest::SegmentId;
 use std::path::Path;
 
 /// Reads the identity file of a WAL.

@@ -13,18 +13,18 @@
 
 mod arrival;
 pub mod header;
+mod listener;
 mod pacer;
 mod reads;
+mod requests;
 mod sender;
-mod serve;
-mod server;
 mod session;
 mod stream;
 
 pub(crate) use header::RESPONSE_MAGIC;
 pub use header::{BulkStatus, RangeRequest};
+pub use listener::{BulkOptions, BulkServer, BulkStats};
 pub use reads::Sparing;
 pub use sender::CopyPath;
-pub use server::{BulkOptions, BulkServer, BulkStats};
 pub use session::{Published, SessionTable, TableFull};
 pub use stream::{BulkError, BulkStream};

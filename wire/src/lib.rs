@@ -17,3 +17,5 @@ pub mod pool;
 pub mod rpc;
 pub mod runtime;
 pub mod view;
+
+pub use narad_hooks::runtime_hooks;

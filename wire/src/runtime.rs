@@ -10,18 +10,14 @@ use std::future::Future;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-pub mod barrier;
-pub mod devices;
 mod glommio_runtime;
-mod hooks;
-pub mod parking;
-pub mod rings;
 mod slices;
 mod socket;
 mod tokio_runtime;
 
 pub use glommio_runtime::Glommio;
 pub(crate) use glommio_runtime::{connect, tune};
+pub use narad_hooks::{barrier, devices, parking, rings};
 pub use slices::{Behind, SHORT_SLICE_US, short_slices, stand};
 pub use socket::Socket;
 pub use tokio_runtime::Tokio;

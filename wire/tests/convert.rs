@@ -1,10 +1,10 @@
 //! What goes out comes back the same, and damaged or newer messages give errors, not panics.
 
 use capnp::message::{Builder, ReaderOptions};
-use narad_core::copy::{Manifest, SegmentId, SegmentState};
 use narad_core::ids::{
     Epoch, Offset, Origin, PartitionIndex, PartitionKey, TopicId, WalId, WalSeq,
 };
+use narad_core::manifest::{Manifest, SegmentId, SegmentState};
 use narad_core::meta::TopicSettings;
 use narad_schema::client_capnp::{member, move_, topic, topic_settings};
 use narad_schema::common_capnp::{error, partition, record};

@@ -8,8 +8,6 @@
 
 extern crate alloc;
 
-pub mod copies;
-pub mod copy;
 pub mod defaults;
 pub mod dispatch;
 pub mod features;
@@ -17,10 +15,12 @@ pub mod founding;
 pub mod ids;
 pub mod leases;
 pub mod liveness;
+pub mod manifest;
 pub mod meta;
 pub mod moves;
 pub mod planner;
 pub mod reach;
+pub mod reclaim;
 pub mod restore;
 pub mod retention;
 pub mod routing;
@@ -28,3 +28,7 @@ pub mod throttle;
 
 #[cfg(test)]
 mod testing;
+
+// The client crate's signatures name these types, so programs import them by this path.
+#[doc(hidden)]
+pub use manifest as copy;

@@ -5,9 +5,9 @@
 //! What this file keeps true: such a node hears Raft only after the others have taken it out, and votes only after it
 //! has caught up with everything that was committed before.
 
-use crate::copies::{Standing, standing};
 use crate::ids::{CopyId, NodeId};
 use crate::meta::{Assignment, MetaState};
+use crate::reclaim::{Standing, standing};
 
 /// Whether a partition on the restored disk has moved away since, and was reclaimed on the original.
 #[must_use]

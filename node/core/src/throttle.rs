@@ -1,20 +1,18 @@
-//! How fast a node copies while others want its disk and its network: the adaptive throttle.
+//! The adaptive throttle: limits copies so that clients (the foreground) keep their latency.
 //!
-//! What this file keeps true: with nobody to disturb, copies take everything; when the foreground's p99
-//! rises above its own baseline (what it is while nothing is copied) copies yield, the more the further it has
-//! risen, and take back as it falls; what the foreground bore is where the next copy begins; copies get half
-//! of what they reach here when nothing holds them back, or more, so a move always ends (less only for the
-//! few windows in which it is tried whether they can do with a shorter queue, and where the machine has become slow).
+//! Without foreground load, copies are unlimited. They slow down as the foreground's p99 rises above its
+//! baseline (the p99 while nothing is copied) and speed up as it falls. The next copy starts at the last
+//! limit that the foreground tolerated. Copies keep at least half of their unthrottled rate, so a move always
+//! ends. They get less only while a shorter queue is being probed, or if the machine has become slower.
 //!
-//! There are two limits. One is on the bytes under way to the disk: it serves in the order of arrival, so they are what a
-//! foreground's sync waits behind. Beside others there are as few of them as copies can do with, which depends on the
-//! disk and is found out; more have to show that they bring more (`queue.rs`). The other one is the rate. Where that is at
-//! its least and the foreground still suffers, the queue is made shorter step by step, for as long as copies reach that
-//! rate with it.
+//! There are two limits:
+//! - In-flight bytes. The disk serves requests in order, so a foreground sync waits behind these bytes.
+//!   `queue.rs` probes for the shortest queue that sustains the copies on this disk.
+//! - The rate. If it is at its minimum and the p99 is still high, the queue shrinks step by step for as long
+//!   as copies reach that rate.
 //!
-//! Besides, while somebody may be disturbed, the threads that copy stand behind others that want the processor.
-//! Where others want all of it all the time that could hold a copy up, so it is given up for a while when copies
-//! get far less than they are allowed.
+//! Under foreground load, copy threads also run at a lower priority. A saturated CPU could starve them, so
+//! they return to normal priority for a while when copies fall far below their allowed rate.
 
 use alloc::collections::VecDeque;
 use peak::{Held, Peak};

@@ -7,8 +7,8 @@
 //! tails, and by nothing here.
 
 use crate::disk::{Copy, Record};
-use narad_core::copy::SegmentId;
 use narad_core::ids::{Epoch, Offset, PartitionKey, WallMs};
+use narad_core::manifest::SegmentId;
 use narad_storage::format::frame::{FrameHeader, frame_len};
 use narad_storage::format::record::{self, Records};
 use narad_storage::format::segment::{Owner, SegmentHeader, SegmentIdent};

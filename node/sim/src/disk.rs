@@ -3,9 +3,9 @@
 //! What this file keeps true: what a crash takes is what was not synced; a record is a number that
 //! no other record has.
 
-use narad_core::copy::{InstallMark, Manifest, SegmentId, SegmentState};
 use narad_core::ids::{Epoch, MoveId, Offset, Origin, WalId, WalSeq};
 use narad_core::leases::{LeaseTable, Run};
+use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use std::collections::BTreeMap;
 
 /// A record.

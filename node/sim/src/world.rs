@@ -24,7 +24,6 @@ use crate::check::Violation;
 use crate::disk::{Copy, Record, Staging, WalRecord};
 use crate::mutation::Mutation;
 use crate::setup::Setup;
-use narad_core::copy::Manifest;
 use narad_core::dispatch::{Dispatch, DispatchEffect};
 use narad_core::ids::{
     Epoch, HandoffId, MonoMs, NodeId, Nonce, Offset, PartitionIndex, PartitionKey, RaftIndex,
@@ -32,6 +31,7 @@ use narad_core::ids::{
 };
 use narad_core::leases::LeaseTable;
 use narad_core::liveness::Liveness;
+use narad_core::manifest::Manifest;
 use narad_core::meta::{Assignment, Command, EpochEnd, MetaState};
 use narad_core::moves::target::{TargetEffect, Told};
 use narad_core::moves::{MoveLease, OwnerWatch, SourceInput, SourcePartition, TargetMove};

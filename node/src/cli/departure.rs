@@ -1,8 +1,8 @@
-//! What it means that a node which was drained is in no list of members any more.
+//! Finds out why a draining node is missing from the member list.
 //!
-//! What this file keeps true: it is out only when the cluster has said, behind a barrier, that it left in
-//! order. A node that answers may be behind and never have heard of it, and somebody may have given it up: then its
-//! disk still holds what nobody else has.
+//! The node counts as decommissioned only when a read behind a Raft barrier says so. Its absence proves nothing:
+//! the answering node may be stale, or an operator may have forgotten the node, whose disk then still holds
+//! the only copy of its records.
 
 use super::connect::Session;
 use super::error::{CliError, CliResult};

@@ -7,12 +7,12 @@
 use super::core::Core;
 use crate::limits;
 use futures::future::{Either, select};
-use narad_core::copies::has_log;
 use narad_core::defaults::{APPEND_RESERVE_BYTES, SEGMENT_BYTES};
 use narad_core::features::Feature;
 use narad_core::ids::{ClusterId, NodeId};
 use narad_core::meta::{Command, MetaState, Refusal, Reply};
 use narad_core::planner::{self, Plan, PlanLimits};
+use narad_core::reclaim::has_log;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;

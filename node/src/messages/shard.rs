@@ -3,12 +3,12 @@
 //! What this file keeps true: a partition is touched by its shard only.
 
 use super::Answer;
-use narad_core::copy::{Manifest, SegmentId, SegmentState};
 use narad_core::ids::{
     CopyId, Epoch, HandoffId, MoveId, NodeId, Nonce, Offset, PartitionIndex, PartitionKey,
     RaftIndex, TopicId, WalId, WalSeq, WallMs,
 };
 use narad_core::leases::{Backlog, Run};
+use narad_core::manifest::{Manifest, SegmentId, SegmentState};
 use narad_core::retention::{Expiring, Retention};
 use narad_storage::{Installed, Record, StoredRecord};
 use narad_wire::error::WireFault;

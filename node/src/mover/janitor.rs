@@ -7,9 +7,9 @@
 use super::limits::KEEP_STAGING_MS;
 use super::source::Source;
 use super::{Mover, told};
-use narad_core::copies::{StagingFate, staging_fate};
 use narad_core::ids::{Epoch, MoveId, NodeId, PartitionIndex, PartitionKey, TopicId};
 use narad_core::meta::MetaState;
+use narad_core::reclaim::{StagingFate, staging_fate};
 use narad_storage::layout;
 use std::path::Path;
 use std::rc::Rc;

@@ -1,8 +1,8 @@
 //! Copies over real sockets and real files: bulk server, streams, staging, install.
 
 use super::*;
-use narad_core::copy::{InstallMark, Manifest, SegmentId, SegmentState};
 use narad_core::ids::{CopyId, Epoch, Offset, PartitionIndex, TopicId, WallMs};
+use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use narad_storage::{Log, Options, Record, layout};
 use narad_wire::bulk::{BulkOptions, BulkServer, SessionTable};
 use std::net::TcpListener;

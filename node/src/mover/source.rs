@@ -9,8 +9,8 @@ use super::limits::{
 };
 use crate::context::NodeContext;
 use crate::messages::Rechecked;
-use narad_core::copy::{Manifest, SegmentId, SegmentState};
 use narad_core::ids::{Epoch, HandoffId, MoveId, NodeId, PartitionKey, RaftIndex};
+use narad_core::manifest::{Manifest, SegmentId, SegmentState};
 use narad_core::moves::SourceRefusal;
 use narad_core::moves::target::TargetInput;
 use narad_schema::peer_capnp::peer;

@@ -189,8 +189,8 @@ pub(super) async fn forget_others(root: &Path, running: Vec<(PartitionKey, MoveI
 #[cfg(test)]
 mod tests {
     use super::*;
-    use narad_core::copy::Manifest;
     use narad_core::ids::{Offset, Origin, WalId, WalSeq};
+    use narad_core::manifest::Manifest;
 
     fn told(hwm: u64, marks: u64) -> Told {
         Told {

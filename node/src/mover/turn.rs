@@ -100,12 +100,12 @@ mod tests {
     use super::*;
     use futures::FutureExt as _;
     use glommio::LocalExecutor;
-    use narad_core::copy::Manifest;
     use narad_core::ids::{Epoch, MoveId, Offset};
+    use narad_core::manifest::Manifest;
     use narad_core::moves::target::Told;
 
     fn pass(bytes: u64) -> TargetEffect {
-        use narad_core::copy::SegmentId;
+        use narad_core::manifest::SegmentId;
         use narad_core::moves::target::CopyRange;
         let range = CopyRange {
             segment: SegmentId {

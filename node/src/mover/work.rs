@@ -16,8 +16,8 @@ use super::told::Saved;
 use super::turn::Turn;
 use crate::messages::{LocalCopies, ProposeError, ShardRequest};
 use futures::future::join;
-use narad_core::copy::SegmentState;
 use narad_core::ids::{CopyId, Epoch, HandoffId, MoveId, NodeId, PartitionKey};
+use narad_core::manifest::SegmentState;
 use narad_core::meta::{Command, Reply};
 use narad_core::moves::target::{
     Confirmed, OwnerLife, ProposeOutcome, TargetEffect, TargetInput, Told,

@@ -4,7 +4,7 @@
 //! threads of a pinned executor are not pinned with it.
 //!
 //! No queue has `Latency::Matters`: every wake of such a queue writes an eventfd, asleep or not. That an executor
-//! does not sleep while it has work is the matter of `wire/src/runtime/parking.rs`.
+//! does not sleep while it has work is the matter of `node/hooks/src/parking.rs`.
 
 use super::cpus;
 use super::memlock::Budget;

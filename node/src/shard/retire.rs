@@ -8,13 +8,13 @@
 use crate::shard::faults;
 use crate::shard::limits::{PEER_CALL_MS, RECONCILE_RETRY_MS, SALVAGE_BYTES, SALVAGE_RECORDS};
 use crate::shard::shard::Shard;
-use narad_core::copies::{
-    RetireStep, Retiring, Standing, retire, salvage_point, standing, unreported,
-};
-use narad_core::copy::InstallMark;
 use narad_core::ids::{CopyId, Epoch, Offset, PartitionKey};
+use narad_core::manifest::InstallMark;
 use narad_core::meta::EpochEnd;
 use narad_core::meta::{Assignment, Command, MetaState, Reply};
+use narad_core::reclaim::{
+    RetireStep, Retiring, Standing, retire, salvage_point, standing, unreported,
+};
 use narad_storage::{Log, WalEntry, layout};
 use narad_wire::error::{WireError, WireFault};
 use std::rc::Rc;

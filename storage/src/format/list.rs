@@ -10,8 +10,8 @@ use crate::limits::{
     FORMAT_VERSION, MAX_FRAME_RECORDS, MAX_LIST_BYTES, MAX_MARKS, MAX_OFFSET, MAX_SEGMENT_SUM,
     MAX_SEGMENTS,
 };
-use narad_core::copy::SegmentId;
 use narad_core::ids::{Epoch, Offset, WalId, WalSeq, WallMs};
+use narad_core::manifest::SegmentId;
 use std::collections::BTreeMap;
 
 const LIST_MAGIC: &[u8; 8] = b"NARADLST";

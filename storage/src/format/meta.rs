@@ -7,8 +7,8 @@ use super::list::MAX_END;
 use super::segment::Owner;
 use super::{FormatError, put, u32_at, u64_at};
 use crate::limits::{FORMAT_VERSION, META_SLOT_BYTES};
-use narad_core::copy::InstallMark;
 use narad_core::ids::{Epoch, HandoffId, MoveId, Offset};
+use narad_core::manifest::InstallMark;
 
 const MAGIC: &[u8; 8] = b"NARADMET";
 const CRC_AT: usize = META_SLOT_BYTES - 4;

@@ -6,8 +6,8 @@
 
 use super::{FormatError, put, u32_at, u64_at};
 use crate::limits::{FORMAT_VERSION, MAX_OFFSET, MAX_SEGMENTS, SEGMENT_HEADER_BYTES};
-use narad_core::copy::SegmentId;
 use narad_core::ids::{Epoch, Offset, PartitionIndex, PartitionKey, TopicId, WalId};
+use narad_core::manifest::SegmentId;
 use std::fmt;
 
 const MAGIC: &[u8; 8] = b"NARADSEG";

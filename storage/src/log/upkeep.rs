@@ -3,8 +3,8 @@
 use super::Log;
 use crate::error::StorageError;
 use crate::store::scrub::ScrubReport;
-use narad_core::copy::SegmentId;
 use narad_core::ids::WallMs;
+use narad_core::manifest::SegmentId;
 use narad_core::retention::Expiring;
 
 impl Log {

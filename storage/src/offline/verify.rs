@@ -15,8 +15,8 @@ use crate::scan::{Hole, ScanEvent};
 use crate::store::keep::LIST_FILE;
 use crate::store::meta::META_FILE;
 use crate::wal::DAMAGED;
-use narad_core::copy::SegmentId;
 use narad_core::ids::Offset;
+use narad_core::manifest::SegmentId;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 

@@ -23,8 +23,8 @@ use crate::store::keep::LIST_FILE;
 use crate::store::meta::{META_FILE, open_meta, write_slot};
 use crate::store::recover::pad;
 use futures::future::{join, join_all, join3};
-use narad_core::copy::{InstallMark, Manifest, SegmentState};
 use narad_core::ids::{CopyId, MoveId, Offset, Origin};
+use narad_core::manifest::{InstallMark, Manifest, SegmentState};
 use std::path::Path;
 use std::rc::Rc;
 

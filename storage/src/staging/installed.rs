@@ -6,8 +6,8 @@
 use crate::format::acked::Acked;
 use crate::format::meta::Meta;
 use crate::limits::META_SLOT_BYTES;
-use narad_core::copy::SegmentId;
 use narad_core::ids::CopyId;
+use narad_core::manifest::SegmentId;
 
 /// A copy that was installed a moment ago: hand it to [`crate::Log::open_installed`]. It holds as long as
 /// nobody has opened, rolled back or deleted the copy.

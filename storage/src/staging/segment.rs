@@ -15,9 +15,9 @@ use crate::store::append::push_point;
 use crate::store::index::{footer_at, write_footer};
 use crate::store::recover::scan_file;
 use glommio::io::DmaBuffer;
-use narad_core::copy::{SegmentId, SegmentState};
 use narad_core::ids::{Offset, Origin};
 use narad_core::leases::Run;
+use narad_core::manifest::{SegmentId, SegmentState};
 use std::path::Path;
 use std::rc::Rc;
 

@@ -7,8 +7,8 @@
 
 use super::state::{Segment, State, Store};
 use crate::format::list::SegmentList;
-use narad_core::copy::SegmentId;
 use narad_core::ids::{Offset, WallMs};
+use narad_core::manifest::SegmentId;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 

@@ -16,8 +16,8 @@ use crate::limits::{
     TRIM_BLOCK_BYTES,
 };
 use glommio::io::ReadResult;
-use narad_core::copy::SegmentId;
 use narad_core::ids::Offset;
+use narad_core::manifest::SegmentId;
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::rc::Rc;

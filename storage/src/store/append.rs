@@ -17,8 +17,8 @@ use crate::limits::{
     MAX_FRAME_RECORDS, TRIM_BLOCK_BYTES,
 };
 use futures::channel::oneshot;
-use narad_core::copy::SegmentId;
 use narad_core::ids::{Offset, Origin};
+use narad_core::manifest::SegmentId;
 use std::rc::Rc;
 use std::sync::Arc;
 

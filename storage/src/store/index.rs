@@ -11,8 +11,8 @@ use crate::error::StorageError;
 use crate::format::list::{IndexPoint, Totals, decode_footer, encode_footer, footer_len};
 use crate::limits::{IO_CHUNK_BYTES, TRIM_BLOCK_BYTES};
 use crate::scan::ScanEvent;
-use narad_core::copy::SegmentId;
 use narad_core::ids::{Offset, WallMs};
+use narad_core::manifest::SegmentId;
 
 /// Where a sealed segment's footer begins.
 pub(crate) const fn footer_at(durable_len: u64) -> u64 {

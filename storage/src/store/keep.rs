@@ -1,7 +1,7 @@
-//! Housekeeping beside the append path: the segment list, footers, trimming, retention, closing.
+//! Housekeeping outside the append path: the segment list, footers, trimming, retention and closing.
 //!
-//! What this file keeps true: nothing here delays an append for longer than a trim of an idle log; the
-//! list may lag behind the segments (recovery scans what it does not name) but never runs ahead of them.
+//! Nothing here delays an append for longer than it takes to trim an idle log. The segment list may lag behind
+//! the segment files, because recovery scans unlisted ones, but it is never ahead of them.
 
 use super::index::{footer_at, write_footer};
 use super::state::{Segment, State, Store};
@@ -11,8 +11,8 @@ use crate::format::list::{ListEntry, SegmentList};
 use crate::format::segment::file_name;
 use crate::removal::{self, Rest};
 use glommio::sync::Permit;
-use narad_core::copy::SegmentId;
 use narad_core::ids::{Offset, WallMs};
+use narad_core::manifest::SegmentId;
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
 

@@ -17,8 +17,8 @@ use crate::format::meta::{self, MetaFile};
 use crate::format::segment::{Owner, SegmentIdent, file_name};
 use crate::limits::{FORMAT_VERSION, MAX_HOLES};
 use crate::scan::{Hole, ScanEvent, torn_tail};
-use narad_core::copy::SegmentId;
 use narad_core::ids::{Epoch, Offset, Origin};
+use narad_core::manifest::SegmentId;
 use std::path::Path;
 use std::rc::Rc;
 

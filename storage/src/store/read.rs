@@ -9,8 +9,8 @@ use super::state::Store;
 use crate::error::StorageError;
 use crate::format::batch::{StoredRecord, release_neighbours};
 use crate::limits::{OPEN_SEGMENTS, READ_AHEAD_BYTES};
-use narad_core::copy::SegmentId;
 use narad_core::ids::{Offset, WallMs};
+use narad_core::manifest::SegmentId;
 
 /// Records read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use crate::error::StorageError;
 use crate::format::list::Totals;
 use crate::limits::{MAX_HOLES, TRIM_BLOCK_BYTES};
 use crate::scan::{FrameScanner, ScanEvent};
-use narad_core::copy::SegmentId;
+use narad_core::manifest::SegmentId;
 use std::borrow::Cow;
 use std::rc::Rc;
 use std::time::{Duration, Instant};

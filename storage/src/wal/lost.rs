@@ -10,8 +10,8 @@ use crate::disk;
 use crate::error::StorageError;
 use crate::store::read::ReadBatch;
 use crate::store::state::Segment;
-use narad_core::copy::SegmentId;
 use narad_core::ids::Offset;
+use narad_core::manifest::SegmentId;
 
 /// Directory of segments with lost entries, in the directory of their WAL.
 pub(crate) const DAMAGED: &str = "damaged";

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 // As `build.rs` asks the linker to.
-narad_wire::runtime_hooks!();
+narad_hooks::runtime_hooks!();
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
@@ -162,7 +162,7 @@ pub fn patch(file: &Path, at: u64, bytes: &[u8]) {
 pub async fn declare(
     source: &Log,
     target: &mut narad_storage::Staging,
-    segment: narad_core::copy::SegmentId,
+    segment: narad_core::manifest::SegmentId,
 ) {
     let damage = source.recheck(segment).await.unwrap().damage;
     let runs = damage.iter().map(|hole| narad_core::leases::Run {

@@ -19,8 +19,8 @@
 //! | zero | 4 | | | |
 //! | CRC32C of bytes 0..76 | 4 | | | |
 
-use narad_core::copy::SegmentId;
 use narad_core::ids::{Epoch, MoveId, Offset, PartitionIndex, PartitionKey, TopicId};
+use narad_core::manifest::SegmentId;
 
 /// Bytes of a request header.
 pub const REQUEST_BYTES: usize = 80;

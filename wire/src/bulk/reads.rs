@@ -21,9 +21,9 @@ pub(super) struct ReadGate {
     most_bytes: AtomicU64,
     /// Others are to be spared.
     spares: AtomicBool,
-    /// See [`BulkOptions::turn`](super::server::BulkOptions::turn).
+    /// See [`BulkOptions::turn`](super::listener::BulkOptions::turn).
     turn: Arc<Mutex<()>>,
-    /// See [`BulkOptions::sparing`](super::server::BulkOptions::sparing).
+    /// See [`BulkOptions::sparing`](super::listener::BulkOptions::sparing).
     sparing: Sparing,
     state: Mutex<State>,
 }

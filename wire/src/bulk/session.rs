@@ -6,8 +6,8 @@
 
 use super::header::{BulkStatus, RangeRequest};
 use crate::limits;
-use narad_core::copy::SegmentId;
 use narad_core::ids::{MoveId, PartitionKey};
+use narad_core::manifest::SegmentId;
 use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -2,12 +2,12 @@
 
 use crate::error::WireError;
 use crate::view::TopicSettingsView;
-use narad_core::copy::{Manifest, SegmentId, SegmentState};
 use narad_core::defaults;
 use narad_core::ids::{
     Epoch, Offset, Origin, PartitionIndex, PartitionKey, TopicId, TopicName, WalId, WalSeq, WallMs,
 };
 use narad_core::leases::{Backlog, Run, in_order};
+use narad_core::manifest::{Manifest, SegmentId, SegmentState};
 use narad_core::meta::{Setting, TopicSettings};
 use narad_core::retention::Expiring;
 use narad_schema::client_capnp::{Setting as WireSetting, topic_settings};

@@ -3,8 +3,8 @@
 #![allow(dead_code, unreachable_pub)]
 
 use glommio::LocalExecutor;
-use narad_core::copy::SegmentId;
 use narad_core::ids::{Epoch, MoveId, Offset, PartitionIndex, PartitionKey, TopicId};
+use narad_core::manifest::SegmentId;
 use narad_wire::bulk::{
     BulkError, BulkOptions, BulkServer, BulkStatus, BulkStream, RangeRequest, SessionTable,
 };

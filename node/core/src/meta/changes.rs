@@ -1,7 +1,7 @@
-//! What of the partitions is another between two versions of the metadata.
+//! Finds the partitions whose assignment may differ between two versions of the metadata.
 //!
-//! What this file keeps true: a partition that is left out has the same assignment in both; where topics came
-//! or went, nothing is left out.
+//! A partition that is not reported has the same assignment in both. If a topic was created or deleted,
+//! every partition is reported.
 
 use super::MetaState;
 use crate::ids::{PartitionIndex, PartitionKey};

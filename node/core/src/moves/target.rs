@@ -27,8 +27,8 @@ use steps::{
 };
 pub use verdict::{Confirmed, OwnerLife, Verdict, flip_verdict};
 
-use crate::copy::{InstallMark, Manifest, SegmentId, SegmentState};
 use crate::ids::{CopyId, DeathGeneration, Epoch, MoveId, NodeId, Offset, PartitionKey, RaftIndex};
+use crate::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use crate::meta::Assignment;
 use crate::moves::convergence::{CatchUpLimits, Convergence, Stall};
 use alloc::format;

@@ -6,10 +6,10 @@
 //! its way to it; what is not told fits nowhere.
 
 use super::{CancelReason, CancelWhat, Disks, MoveReason, PlanNote, PlannedCancel};
-use crate::copies::has_log;
 use crate::defaults::STAGING_RESERVE_BYTES;
 use crate::ids::{Epoch, MoveId, NodeId, PartitionIndex, PartitionKey, RaftIndex, TopicId};
 use crate::meta::{Assignment, MetaState, MoveTarget};
+use crate::reclaim::has_log;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec;

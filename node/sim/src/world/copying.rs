@@ -10,8 +10,8 @@ use crate::check::Check;
 use crate::disk::{Copy, Staging, len};
 use crate::mutation::Mutation;
 use crate::world::LateCall;
-use narad_core::copy::{InstallMark, Manifest, SegmentId, SegmentState};
 use narad_core::ids::{Epoch, HandoffId, MoveId};
+use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use narad_core::moves::target::{CopyRange, TargetInput, Told};
 use narad_core::moves::{SourceEffect, SourceInput};
 

@@ -174,7 +174,7 @@ impl World {
     fn may_open(&self, n: usize, p: usize) -> bool {
         let lazy = self
             .view(p)
-            .is_some_and(|a| !narad_core::copies::has_log(a));
+            .is_some_and(|a| !narad_core::reclaim::has_log(a));
         self.may_append(n, p) || (lazy && self.nodes[n].confirmed)
     }
 

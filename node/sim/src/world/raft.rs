@@ -271,7 +271,7 @@ impl World {
     /// The salvage point that the log has of an ended epoch.
     #[must_use]
     pub fn salvage_from(end: EpochEnd, copy: &Copy) -> u64 {
-        narad_core::copies::salvage_point(end, Offset(copy.frontier)).0
+        narad_core::reclaim::salvage_point(end, Offset(copy.frontier)).0
     }
 }
 

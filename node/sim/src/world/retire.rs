@@ -6,9 +6,9 @@
 use super::World;
 use crate::action::How;
 use crate::mutation::Mutation;
-use narad_core::copies::{RetireStep, Retiring, Standing, retire, standing, unreported};
 use narad_core::ids::Epoch;
 use narad_core::meta::Command;
+use narad_core::reclaim::{RetireStep, Retiring, Standing, retire, standing, unreported};
 
 impl World {
     /// What a copy on a disk is, by what the node has applied.

@@ -7,13 +7,13 @@ use super::{Source, World};
 use crate::action::How;
 use crate::disk::acks;
 use crate::mutation::Mutation;
-use narad_core::copies::has_log;
-use narad_core::copy::Manifest;
 use narad_core::ids::{CopyId, Epoch, HandoffId, MonoMs, Offset};
 use narad_core::leases::LeaseTable;
+use narad_core::manifest::Manifest;
 use narad_core::meta::{Assignment, Command};
 use narad_core::moves::target::{ProposeOutcome, TargetEffect, TargetInput};
 use narad_core::moves::{SourceEffect, SourceInput, SourcePartition};
+use narad_core::reclaim::has_log;
 
 impl World {
     /// The identity of a copy.

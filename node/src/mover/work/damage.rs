@@ -9,7 +9,7 @@ use super::Work;
 use crate::messages::Rechecked;
 use crate::mover::receive::CopyError;
 use crate::mover::source::CallError;
-use narad_core::copy::{Manifest, SegmentId, SegmentState};
+use narad_core::manifest::{Manifest, SegmentId, SegmentState};
 use narad_storage::{StageError, Staging};
 use narad_wire::bulk::BulkError;
 use std::collections::{BTreeMap, BTreeSet};

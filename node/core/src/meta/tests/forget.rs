@@ -1,8 +1,8 @@
 //! Giving up a dead node.
 
 use super::*;
-use crate::copies::has_log;
 use crate::meta::EpochEnd;
+use crate::reclaim::has_log;
 
 fn forget(world: &World, number: u64) -> Command {
     Command::ForgetMember {

@@ -1,8 +1,8 @@
 //! Calls of the target to the source of a walk, and the copy: they get lost, late, doubled and cut.
 
 use super::world::{World, manifest, segment};
-use crate::copy::SegmentState;
 use crate::ids::HandoffId;
+use crate::manifest::SegmentState;
 use crate::moves::source::{SourceEffect, SourceInput};
 use crate::moves::target::{CopyRange, TargetEffect, TargetInput, Told};
 use alloc::vec::Vec;

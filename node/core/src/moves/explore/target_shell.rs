@@ -281,8 +281,8 @@ impl World {
     fn finish(
         &mut self,
         at: usize,
-        capture: &crate::copy::Manifest,
-        mark: crate::copy::InstallMark,
+        capture: &crate::manifest::Manifest,
+        mark: crate::manifest::InstallMark,
     ) -> TargetInput {
         let bad = self.faults && self.rng.percent(3);
         let staging = self.nodes[at].staging.as_mut().expect("open");

@@ -1,11 +1,11 @@
 //! The world of a walk: clocks, nodes, the log of metadata versions, the faults, the checks.
 
-use crate::copy::{InstallMark, Manifest, SegmentId, SegmentState};
 use crate::defaults::{DEAD_AFTER_MS, FORCE_PROMOTE_AFTER_MS, MOVE_LEASE_MS};
 use crate::ids::{
     CopyId, Epoch, MonoMs, MoveId, NodeId, NodeIncarnation, Offset, PartitionIndex, PartitionKey,
     RaftIndex, TopicId, TopicName,
 };
+use crate::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use crate::meta::{Assignment, Command, EpochEnd, MemberStatus, MetaState, Reply, TopicSettings};
 use crate::moves::lease::MoveLease;
 use crate::moves::source::SourceInput;

@@ -9,8 +9,8 @@ use super::{
     Attempt, NOT_YET_QUIET, Report, SOURCE_RETRY_MS, Step, TargetEffect, TargetInput, TargetMove,
     Told, backoff,
 };
-use crate::copy::{Manifest, SegmentId, SegmentState};
 use crate::ids::RaftIndex;
+use crate::manifest::{Manifest, SegmentId, SegmentState};
 use crate::moves::convergence::Decision;
 use crate::moves::source::SourceRefusal;
 use alloc::format;

@@ -9,8 +9,8 @@ use super::{
     Attempt, FREEZE_AGAIN_MS, FREEZE_ASKS_MAX, HANDOFF_RETRY_MS, MoveOutcome, ProposeOutcome, Step,
     TargetEffect, TargetInput, TargetMove, Told, backoff,
 };
-use crate::copy::{InstallMark, Manifest};
 use crate::ids::{HandoffId, Offset};
+use crate::manifest::{InstallMark, Manifest};
 use crate::meta::{Command, MemberStatus};
 use crate::moves::source::SourceRefusal;
 use alloc::string::String;

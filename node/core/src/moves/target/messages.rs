@@ -4,8 +4,8 @@
 //! input, named at the effect; an answer that was lost is an input too.
 
 use super::verdict::Confirmed;
-use crate::copy::{InstallMark, Manifest, SegmentId, SegmentState};
 use crate::ids::{CopyId, DeathGeneration, HandoffId, MoveId, Offset, RaftIndex};
+use crate::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use crate::meta::{Assignment, Command, Refusal};
 use crate::moves::convergence::Stall;
 use crate::moves::source::SourceRefusal;

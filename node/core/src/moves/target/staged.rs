@@ -4,8 +4,8 @@
 //! identity, at least as long, and with the same digest at the same length.
 
 use super::CopyRange;
-use crate::copy::{Manifest, SegmentId, SegmentState};
 use crate::ids::Offset;
+use crate::manifest::{Manifest, SegmentId, SegmentState};
 use alloc::vec::Vec;
 
 /// How the staged bytes relate to the source's, as far as its manifest tells.

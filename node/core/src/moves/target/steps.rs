@@ -4,8 +4,8 @@
 //! What this file keeps true: a step asks for exactly one effect; every pause is bounded.
 
 use super::{TargetEffect, TargetMove, Told, staged};
-use crate::copy::Manifest;
 use crate::ids::{CopyId, DeathGeneration, HandoffId, Offset};
+use crate::manifest::Manifest;
 use crate::meta::Command;
 use alloc::vec::Vec;
 

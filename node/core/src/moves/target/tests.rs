@@ -6,8 +6,8 @@ mod promote;
 mod room;
 
 use super::*;
-use crate::copy::SegmentId;
 use crate::ids::{HandoffId, PartitionIndex, TopicId};
+use crate::manifest::SegmentId;
 use crate::meta::{Command, MemberStatus, MoveTarget, Refusal};
 use crate::moves::source::SourceRefusal;
 use alloc::vec;

@@ -3,8 +3,8 @@
 //! What this file keeps true: a flip counts as refused only when its guard can never become true
 //! again; everything else is not known yet.
 
-use crate::copy::InstallMark;
 use crate::ids::{CopyId, DeathGeneration, NodeId};
+use crate::manifest::InstallMark;
 use crate::meta::{Assignment, MemberStatus};
 
 /// The owner's life as a confirmed version of the metadata shows it.

@@ -1,0 +1,14 @@
+//! What the build scripts of this project tell the linker; see `src/lib.rs`.
+
+/// Asks for these functions, which glommio calls, to be replaced in what `instruction` of Cargo speaks of.
+pub(crate) fn replace_functions(instruction: &str) {
+    for name in [
+        "io_uring_queue_init_params",
+        "rust_io_uring_prep_timeout",
+        "io_uring_wait_cqes",
+        "syscall",
+        "realpath",
+    ] {
+        println!("cargo:{instruction}=-Wl,--wrap={name}");
+    }
+}

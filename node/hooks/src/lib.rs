@@ -1,0 +1,137 @@
+//! Link-time fixes for glommio 0.9, which has no settings for them.
+//!
+//! The linker wraps five C functions. Each wrapper calls the real function, or fails as that function may.
+//!
+//! | function | fix |
+//! | --- | --- |
+//! | `io_uring_queue_init_params` | completions interrupt no thread ([`rings`]) |
+//! | `rust_io_uring_prep_timeout`, `io_uring_wait_cqes` | an executor never sleeps while a task can run ([`parking`]) |
+//! | `syscall` | going to sleep interrupts no other processor ([`barrier`]) |
+//! | `realpath` | glommio does not look up the wrong disk ([`devices`]) |
+//!
+//! A program calls [`runtime_hooks!`] once and passes `-Wl,--wrap=` for each name (see `link.rs`). With those arguments it
+//! needs the macro even if it does not use glommio, because the standard library calls `syscall`.
+
+pub mod barrier;
+pub mod devices;
+pub mod parking;
+pub mod rings;
+
+/// Defines the wrappers that the linker puts in place of the five functions.
+#[macro_export]
+macro_rules! runtime_hooks {
+    () => {
+        // SAFETY: the linker's names for liburing's own functions.
+        unsafe extern "C" {
+            fn __real_io_uring_queue_init_params(
+                entries: ::std::ffi::c_uint,
+                ring: *mut ::std::ffi::c_void,
+                params: *mut $crate::rings::Params,
+            ) -> ::std::ffi::c_int;
+            fn __real_rust_io_uring_prep_timeout(
+                entry: *mut ::std::ffi::c_void,
+                time: *mut ::std::ffi::c_void,
+                events: ::std::ffi::c_uint,
+                flags: ::std::ffi::c_uint,
+            );
+            fn __real_io_uring_wait_cqes(
+                ring: *mut ::std::ffi::c_void,
+                completion: *mut *mut ::std::ffi::c_void,
+                count: ::std::ffi::c_uint,
+                time: *const ::std::ffi::c_void,
+                signals: *const ::std::ffi::c_void,
+            ) -> ::std::ffi::c_int;
+            fn __real_realpath(
+                path: *const ::std::ffi::c_char,
+                resolved: *mut ::std::ffi::c_char,
+            ) -> *mut ::std::ffi::c_char;
+            fn __real_syscall(
+                number: ::std::ffi::c_long,
+                first: ::std::ffi::c_long,
+                second: ::std::ffi::c_long,
+                third: ::std::ffi::c_long,
+                fourth: ::std::ffi::c_long,
+                fifth: ::std::ffi::c_long,
+                sixth: ::std::ffi::c_long,
+            ) -> ::std::ffi::c_long;
+        }
+
+        // SAFETY: nothing else has this name; it is called as liburing's function would be.
+        #[unsafe(no_mangle)]
+        unsafe extern "C" fn __wrap_io_uring_queue_init_params(
+            entries: ::std::ffi::c_uint,
+            ring: *mut ::std::ffi::c_void,
+            params: *mut $crate::rings::Params,
+        ) -> ::std::ffi::c_int {
+            let real = __real_io_uring_queue_init_params;
+            // SAFETY: glommio's call, with its ring and its parameters.
+            unsafe { $crate::rings::init(real, entries, ring, params) }
+        }
+
+        // SAFETY: nothing else has this name; it is called as glommio's function would be.
+        #[unsafe(no_mangle)]
+        unsafe extern "C" fn __wrap_rust_io_uring_prep_timeout(
+            entry: *mut ::std::ffi::c_void,
+            time: *mut ::std::ffi::c_void,
+            events: ::std::ffi::c_uint,
+            flags: ::std::ffi::c_uint,
+        ) {
+            $crate::parking::timer_is_made(events);
+            // SAFETY: glommio's call, with its entry and its time.
+            unsafe { __real_rust_io_uring_prep_timeout(entry, time, events, flags) }
+        }
+
+        // SAFETY: nothing else has this name; it is called as liburing's function would be.
+        #[unsafe(no_mangle)]
+        unsafe extern "C" fn __wrap_io_uring_wait_cqes(
+            ring: *mut ::std::ffi::c_void,
+            completion: *mut *mut ::std::ffi::c_void,
+            count: ::std::ffi::c_uint,
+            time: *const ::std::ffi::c_void,
+            signals: *const ::std::ffi::c_void,
+        ) -> ::std::ffi::c_int {
+            if let Some(refused) = $crate::parking::refusal() {
+                return refused;
+            }
+            // SAFETY: glommio's call, with its ring and what it waits for.
+            unsafe { __real_io_uring_wait_cqes(ring, completion, count, time, signals) }
+        }
+
+        // SAFETY: nothing else has this name; it is called as the C library's function would be. That one takes any number
+        // of arguments, and reads as many as these of whatever its caller has put there.
+        #[unsafe(no_mangle)]
+        unsafe extern "C" fn __wrap_syscall(
+            number: ::std::ffi::c_long,
+            first: ::std::ffi::c_long,
+            second: ::std::ffi::c_long,
+            third: ::std::ffi::c_long,
+            fourth: ::std::ffi::c_long,
+            fifth: ::std::ffi::c_long,
+            sixth: ::std::ffi::c_long,
+        ) -> ::std::ffi::c_long {
+            if $crate::barrier::instead_of(number, first) {
+                return 0;
+            }
+            // SAFETY: the caller's call, with its arguments.
+            unsafe { __real_syscall(number, first, second, third, fourth, fifth, sixth) }
+        }
+
+        // SAFETY: nothing else has this name; it is called as the C library's function would be.
+        #[unsafe(no_mangle)]
+        unsafe extern "C" fn __wrap_realpath(
+            path: *const ::std::ffi::c_char,
+            resolved: *mut ::std::ffi::c_char,
+        ) -> *mut ::std::ffi::c_char {
+            // SAFETY: the caller's call; its path is null or a C string.
+            unsafe {
+                if !path.is_null() && $crate::devices::hides(::std::ffi::CStr::from_ptr(path)) {
+                    return ::std::ptr::null_mut();
+                }
+                __real_realpath(path, resolved)
+            }
+        }
+    };
+}
+
+#[cfg(test)]
+runtime_hooks!();

@@ -1,0 +1,15 @@
+//! Producing and consuming on real processes.
+
+#[path = "../support/client.rs"]
+mod client;
+#[path = "../../../storage/tests/common/small_disk.rs"]
+mod small_disk;
+#[path = "../support/mod.rs"]
+mod support;
+
+mod disk;
+mod dispatch;
+mod nodes;
+mod receipts;
+mod records;
+mod settings;

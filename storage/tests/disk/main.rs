@@ -1,0 +1,28 @@
+//! Storage on real files. The tests share one program because each program compiles the executor again.
+
+#[path = "../common/mod.rs"]
+mod common;
+#[path = "../common/small_disk.rs"]
+mod small_disk;
+
+mod acked;
+mod faults;
+mod fixtures;
+mod freeze_cost;
+mod full_disk;
+mod fuzz;
+mod fuzz_dirs;
+mod integrity;
+mod large;
+mod log;
+mod model;
+mod other_disks;
+mod power;
+mod power_moves;
+mod readers;
+mod recovery;
+mod recovery_cost;
+mod retention;
+mod segment_order;
+mod staging;
+mod wal;
