@@ -26,6 +26,7 @@ pub mod replay;
 pub mod rescue;
 mod retention;
 pub mod screen;
+mod settings;
 pub mod topic;
 pub mod totals;
 pub mod when;

@@ -9,6 +9,7 @@ mod args;
 mod check;
 mod place;
 
+pub use crate::process::cpus::Cpus;
 pub use args::ServeArgs;
 pub use check::{ConfigErrors, ConfigProblem};
 
@@ -38,17 +39,6 @@ impl Start {
             Self::Restart => Vec::new(),
         }
     }
-}
-
-/// Which CPUs the executors run on.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Cpus {
-    /// Pinned to the CPUs that the process may use and no other node has, control core first.
-    Auto,
-    /// Pinned to these, control core first.
-    List(Vec<usize>),
-    /// Not pinned: several nodes share a machine.
-    None,
 }
 
 /// Timings, in ms.

@@ -9,6 +9,7 @@ use narad_core::ids::{
     ClusterId, MonoMs, NodeId, NodeIncarnation, PartitionKey, RaftIndex, ShardIndex,
 };
 use narad_core::meta::{Command, MetaState};
+use narad_wire::error::WireFault;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -17,6 +18,12 @@ use tokio::sync::{mpsc, oneshot, watch};
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the node is shutting down")]
 pub struct Stopping;
+
+impl From<Stopping> for WireFault {
+    fn from(_: Stopping) -> Self {
+        crate::faults::shutting_down()
+    }
+}
 
 /// A bounded way to ask one executor.
 pub struct Handle<R> {
@@ -64,18 +71,6 @@ impl<R> Handle<R> {
     #[must_use]
     pub fn try_send(&self, request: R) -> bool {
         self.sender.try_send(request).is_ok()
-    }
-
-    /// As [`Handle::ask`], from a plain thread.
-    ///
-    /// # Errors
-    /// [`Stopping`] when the executor is gone.
-    pub fn ask_blocking<T>(&self, request: impl FnOnce(Answer<T>) -> R) -> Result<T, Stopping> {
-        let (answer, receiver) = oneshot::channel();
-        self.sender
-            .blocking_send(request(answer))
-            .map_err(|_| Stopping)?;
-        receiver.blocking_recv().map_err(|_| Stopping)
     }
 }
 
@@ -179,7 +174,7 @@ pub struct NodeContext {
 #[derive(Clone, Debug)]
 pub struct Farewell {
     /// What of its disk the cluster is to get.
-    pub what: crate::salvage::What,
+    pub what: What,
     /// Whom to give it to.
     pub servers: Vec<String>,
 }
@@ -247,4 +242,14 @@ impl NodeContext {
                 })
             })
     }
+}
+
+/// What to hand over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum What {
+    /// Accepted records that were not delivered yet. All that a node can hold which left in order.
+    Undispatched,
+    /// Those, and every record of its partitions that no consumer has acknowledged: the node was given
+    /// up, and nobody else has them.
+    Everything,
 }

@@ -6,6 +6,7 @@
 //! decisions (who is dead, what moves where) are made in the core crate.
 
 mod beats;
+pub(crate) mod calls;
 mod clock_watch;
 mod controller;
 mod core;
@@ -29,11 +30,11 @@ pub(crate) mod views;
 pub use machine::MetaMachine;
 pub(crate) use machine::{encode, latest_recovery};
 
+use crate::context::What;
 use crate::context::{Farewell, NodeContext};
 use crate::limits;
 use crate::messages::ControlRequest;
 use crate::raft::{RaftNode, RaftOptions};
-use crate::salvage::What;
 use core::Core;
 use futures::FutureExt;
 use futures::future::Either;

@@ -149,8 +149,8 @@ pub struct DataDir {
 pub struct Listeners {
     /// Of the bulk channel.
     pub bulk: TcpListener,
-    /// Of the admin port.
-    pub http: Option<TcpListener>,
+    /// Of the HTTP port, one for each shard; empty without that port.
+    pub http: Vec<TcpListener>,
 }
 
 impl DataDir {
@@ -207,7 +207,16 @@ pub fn bind_ports(config: &Config) -> Result<Listeners, DataDirError> {
     })?;
     Ok(Listeners {
         bulk: bind("--bulk", config.bulk)?,
-        http: config.http.map(|addr| bind("--http", addr)).transpose()?,
+        http: match config.http {
+            Some(addr) => {
+                ports::shared(addr, config.shards).map_err(|source| DataDirError::Port {
+                    flag: "--http",
+                    addr,
+                    source,
+                })?
+            }
+            None => Vec::new(),
+        },
     })
 }
 

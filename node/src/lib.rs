@@ -9,24 +9,32 @@
 #[cfg(test)]
 narad_wire::runtime_hooks!();
 
-pub mod admin;
+mod accept;
+mod api;
 pub mod cli;
 pub mod clock;
 pub mod config;
+mod consumers;
 pub mod context;
 pub mod control;
 pub mod data_dir;
 mod failpoint;
+mod faults;
+mod http;
 pub mod limits;
+mod lookup;
 pub mod messages;
+mod methods;
 pub mod metrics;
 pub mod mover;
 pub mod pace;
 pub mod process;
 pub mod raft;
+mod ready;
 mod rpc;
 pub mod salvage;
 pub mod serve;
 pub mod shard;
+mod task;
 pub mod typed;
 pub mod units;

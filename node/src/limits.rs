@@ -2,6 +2,9 @@
 //!
 //! What this file keeps true: nothing in this crate grows with load or with a peer's wishes.
 
+use narad_core::defaults::ELECTION_MAX_MS;
+use narad_wire::limits::CLIENT_ATTEMPT_MS;
+
 /// Requests that may wait for the control core: a burst of proposals of all shards and of a
 /// peer's Raft messages; more than that means the core is stuck, and senders should wait.
 pub const CONTROL_QUEUE: usize = 1_024;
@@ -22,25 +25,6 @@ pub const CONFIG_FILE_MAX_BYTES: u64 = 1 << 20;
 /// Largest `node.json` that is read, in bytes.
 pub const NODE_FILE_MAX_BYTES: u64 = 64 << 10;
 
-/// Threads that answer the admin port, each one connection at a time: a scrape and a few people,
-/// with room for some clients that are slow.
-pub const HTTP_THREADS: usize = 16;
-/// Largest head of a request to the admin port, in bytes; browsers send a few KiB.
-pub const HTTP_HEAD_MAX_BYTES: usize = 8 << 10;
-/// Most headers of a request to the admin port.
-pub const HTTP_HEADERS_MAX: usize = 64;
-/// Largest body that is read, in bytes, and not looked at: no path takes one.
-pub const HTTP_BODY_MAX_BYTES: usize = 4 << 10;
-/// How long a client of the admin port may take to send its whole request, in ms.
-pub const HTTP_READ_MS: u64 = 3_000;
-/// How long it may take to read the whole answer, in ms; a large `/metrics` is some MiB.
-pub const HTTP_WRITE_MS: u64 = 10_000;
-/// How long an answered connection may stay until the client closes it, in ms.
-pub const HTTP_LINGER_MS: u64 = 500;
-/// Reads (of at most 1 KiB) from an answered connection before it is closed all the same.
-pub const HTTP_LINGER_READS: usize = 256;
-/// Pause after a connection could not be taken, in ms.
-pub const HTTP_ACCEPT_PAUSE_MS: u64 = 50;
 /// How long one call to another node's control core may take, in ms.
 pub const PEER_CALL_MS: u64 = 5_000;
 /// How long a proposal that was handed to the leader is waited for, in ms; then it is unknown.
@@ -130,3 +114,8 @@ const _: () = {
 
 /// Numbers below this are exact in every JSON reader; identities that show in JSON are drawn from them.
 pub const JSON_EXACT_BELOW: u64 = 1 << 53;
+
+/// Longest that the look-up of a topic that is not known here waits for a leader, in ms: longer than an
+/// election takes, shorter than a client's patience with one node.
+pub(crate) const LOOKUP_WAIT_MS: u64 = 3_000;
+const _: () = assert!(ELECTION_MAX_MS < LOOKUP_WAIT_MS && LOOKUP_WAIT_MS < CLIENT_ATTEMPT_MS);

@@ -6,7 +6,7 @@
 
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, PartitionKey, RaftIndex, RaftTerm};
 use narad_core::meta::{Command, Heritage, Reply};
-use narad_wire::error::WireFault;
+use narad_wire::error::{ErrorCode, WireFault};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -195,11 +195,6 @@ pub enum ControlRequest {
         /// Answer.
         answer: Answer<Result<narad_wire::client::LossView, WireFault>>,
     },
-    /// Running and finished moves of the whole cluster (for the admin port).
-    Moves {
-        /// Answer.
-        answer: Answer<Result<narad_wire::client::MovesView, WireFault>>,
-    },
     /// A peer runs on a restored copy and wants to be taken out of Raft; at the leader.
     Restored {
         /// Which.
@@ -242,4 +237,30 @@ pub struct Sender {
     pub node: NodeId,
     /// Which life of it.
     pub incarnation: NodeIncarnation,
+}
+
+impl From<ProposeError> for WireFault {
+    fn from(error: ProposeError) -> Self {
+        match &error {
+            ProposeError::Unavailable { .. } => {
+                WireFault::new(ErrorCode::Unavailable, error.to_string())
+                    .hint("a majority of the voters must be reachable; try again shortly")
+                    .retry_after_ms(500)
+            }
+            ProposeError::Unknown { .. } => {
+                WireFault::new(ErrorCode::UnknownOutcome, error.to_string())
+                    .hint("it may still be applied; look at the state before doing it again")
+            }
+            ProposeError::NotLeader { leader } => {
+                let fault =
+                    WireFault::new(ErrorCode::NotLeader, error.to_string()).hint("ask the leader");
+                match leader {
+                    Some((id, addr)) => fault
+                        .node(addr.clone())
+                        .detail(format!(r#"{{"leader":"{id}"}}"#)),
+                    None => fault.retry_after_ms(200),
+                }
+            }
+        }
+    }
 }

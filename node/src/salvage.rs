@@ -6,6 +6,7 @@
 //! lost it with a quorum gets nothing, because it may be another one; what is cut short is still on the disk and goes on at the
 //! next attempt, where some may be sent twice.
 
+pub use crate::context::What;
 use crate::control;
 use crate::data_dir::DataDir;
 use crate::limits::{SALVAGE_GIVE_UP_MS, SALVAGE_PAUSE_MS};
@@ -20,16 +21,6 @@ use narad_wire::view::FarewellView;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-
-/// What to hand over.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum What {
-    /// Accepted records that were not delivered yet. All that a node can hold which left in order.
-    Undispatched,
-    /// Those, and every record of its partitions that no consumer has acknowledged: the node was given
-    /// up, and nobody else has them.
-    Everything,
-}
 
 /// What was handed over.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

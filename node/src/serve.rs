@@ -5,6 +5,7 @@
 //! the process never lives on with a part missing.
 
 mod parts;
+mod shard;
 
 pub use crate::config::ServeArgs;
 

@@ -90,9 +90,69 @@ fn no_arrow_outside_the_table() {
     }
 }
 
-/// What is read of a watched value is copied out in a statement that does nothing else. The value's lock is held
-/// to the end of the statement; a task that is spawned runs at once, up to where it waits; and whoever reads a
-/// second time while the writer waits for the first never gets on, nor does anybody else: a node hung like that.
+/// The top-level modules that a source names after `crate::`.
+fn imported(text: &str) -> Vec<String> {
+    let code: String = text
+        .lines()
+        .filter(|line| !line.trim_start().starts_with("//"))
+        .collect();
+    let paths = code
+        .split("crate::")
+        .skip(1)
+        .flat_map(|rest| match rest.strip_prefix('{') {
+            Some(list) => list.split(';').next().unwrap().split(',').collect(),
+            None => vec![rest],
+        });
+    paths
+        .map(|path| {
+            path.trim()
+                .chars()
+                .take_while(|c| c.is_alphanumeric() || *c == '_')
+                .collect()
+        })
+        .collect()
+}
+
+#[test]
+fn modules_of_the_node_import_only_earlier_ones() {
+    assert_eq!(
+        imported("use crate::{a, b::C};\n// crate::x\ncrate::d::e();"),
+        ["a", "b", "d"]
+    );
+    let page = include_str!("../docs/ARCHITECTURE.md");
+    let section = page
+        .split("\n## ")
+        .find(|part| part.starts_with("Inside `node`"))
+        .unwrap();
+    let cells = section
+        .lines()
+        .rev()
+        .filter_map(|row| row.split('|').nth(1));
+    let order: Vec<&str> = cells
+        .flat_map(|cell| cell.split('`').skip(1).step_by(2))
+        .chain(["lib"])
+        .collect();
+    let rank = |name: &str| order.iter().position(|known| *known == name);
+    let source = root().join("node/src");
+    each_source(&source, &mut |path, text| {
+        let first = path.strip_prefix(&source).unwrap().iter().next().unwrap();
+        let module = first.to_str().unwrap().trim_end_matches(".rs");
+        assert!(
+            rank(module).is_some(),
+            "{module} is missing in ARCHITECTURE.md"
+        );
+        for other in imported(text) {
+            assert!(
+                rank(&other) <= rank(module),
+                "{} imports {other}",
+                path.display()
+            );
+        }
+    });
+}
+
+/// A watched value stays locked to the end of the statement that reads it, and a spawned task runs at once. A second read
+/// behind a waiting writer deadlocks, so such a statement must do nothing else.
 #[test]
 fn no_lock_of_a_watched_value_is_held_while_anything_else_happens() {
     let harmless = |line: &str| {

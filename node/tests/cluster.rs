@@ -232,8 +232,6 @@ fn what_a_client_of_the_admin_port_claims_or_leaves_out_harms_nobody() {
     let path = "/v1/cluster/members/n1/decommission";
     for header in [
         "Content-Length: 99999999999999",
-        "Content-Length: 18446744073709551615",
-        "Content-Length: 9999999999999999999999999",
         "Content-Length: 5000",
         "Transfer-Encoding: chunked",
     ] {
@@ -243,9 +241,28 @@ fn what_a_client_of_the_admin_port_claims_or_leaves_out_harms_nobody() {
             assert!(answer.starts_with("HTTP/1.1 413 "), "{header}: {answer}");
         }
     }
-    let long = format!("GET /{} HTTP/1.1\r\n", "x".repeat(9000));
-    let answer = raw_http(node, long.as_bytes());
-    assert!(answer.starts_with("HTTP/1.1 431 "), "{answer}");
+    for length in [
+        "18446744073709551615",
+        "9999999999999999999999999",
+        "-1",
+        "+1",
+        "",
+        "1\r\nContent-Length: 2",
+    ] {
+        let answer = raw_http(
+            node,
+            format!("POST {path} HTTP/1.1\r\nContent-Length: {length}\r\n\r\nabc").as_bytes(),
+        );
+        assert!(answer.starts_with("HTTP/1.1 4"), "{length}: {answer}");
+    }
+    for long in [
+        format!("GET /{} HTTP/1.1\r\n\r\n", "x".repeat(9000)),
+        format!("GET / HTTP/1.1\r\n{}\r\n", "A: b\r\n".repeat(65)),
+        format!("GET / HTTP/1.1\r\nEndless: {}", "x".repeat(140_000)),
+    ] {
+        let answer = raw_http(node, long.as_bytes());
+        assert!(answer.starts_with("HTTP/1.1 431 "), "{answer}");
+    }
     let answer = raw_http(node, b"\x16\x03\x01 no http\r\n\r\n");
     assert!(answer.starts_with("HTTP/1.1 400 "), "{answer}");
 
@@ -262,7 +279,7 @@ fn what_a_client_of_the_admin_port_claims_or_leaves_out_harms_nobody() {
     let answer = raw_http(node, b"PUT /v1/topics HTTP/1.1\r\n\r\n");
     assert!(answer.contains("\r\nAllow: GET, HEAD\r\n"), "{answer}");
 
-    // More silent clients than there are threads only take their bounded time.
+    // Silent clients keep nobody out.
     let silent: Vec<_> = (0..40)
         .map(|_| std::net::TcpStream::connect(("127.0.0.1", node.port + 2)).unwrap())
         .collect();

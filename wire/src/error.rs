@@ -121,6 +121,16 @@ impl WireFault {
         }
     }
 
+    /// The answer to a request that cannot be read.
+    #[must_use]
+    pub fn malformed(error: impl Into<WireError>) -> Self {
+        Self::new(
+            ErrorCode::Invalid,
+            format!("malformed request: {}", error.into()),
+        )
+        .hint("check the client against the interface files of this version")
+    }
+
     /// Adds what to do next.
     #[must_use]
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
@@ -299,5 +309,17 @@ impl From<capnp::NotInSchema> for WireError {
         Self::Protocol {
             message: format!("unknown union member or code {}", error.0),
         }
+    }
+}
+
+impl From<capnp::Error> for WireFault {
+    fn from(error: capnp::Error) -> Self {
+        Self::malformed(error)
+    }
+}
+
+impl From<std::str::Utf8Error> for WireFault {
+    fn from(error: std::str::Utf8Error) -> Self {
+        Self::malformed(error)
     }
 }

@@ -26,28 +26,15 @@ pub struct NodeView {
     pub incarnation: u64,
 }
 
-/// Settings of a topic. 0 or empty means the default, or no limit.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TopicSettingsView {
-    /// How long a delivered record stays invisible, in ms; 0: default.
-    pub visibility_ms: u64,
-    /// Oldest record kept, in ms since it was stored; 0 keeps all.
-    pub retention_ms: u64,
-    /// Most bytes kept a partition; 0 keeps all.
-    pub retention_bytes: u64,
-    /// Largest record, in bytes; 0: default.
-    pub max_record_bytes: u32,
-    /// Deliveries before a record goes to the dead-letter topic; 0: no limit.
-    pub max_deliveries: u32,
-    /// The dead-letter topic; empty: none.
-    pub dead_letter: String,
-    /// Records of a partition that are out at a time; 0: default.
-    #[serde(default)]
-    pub max_leases: u32,
-    /// Separate ranges of a partition acked out of order; 0: default.
-    #[serde(default)]
-    pub max_acked_ahead: u32,
+macro_rules! settings_view {
+    ($($(#[$doc:meta])* $variant:ident $field:ident: $stored:ty = $default:expr, $sent:ty, $unit:ident;)*) => {
+        /// Settings of a topic. 0 or empty means the default.
+        #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+        #[serde(default)]
+        pub struct TopicSettingsView { $($(#[$doc])* pub $field: $sent,)* }
+    };
 }
+narad_core::topic_settings!(settings_view);
 
 /// One partition of a topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

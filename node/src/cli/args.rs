@@ -3,6 +3,7 @@
 //! What this file keeps true: names and meanings here are an interface that scripts rely on; they
 //! are only added to. Nothing here talks to a node.
 
+pub use super::settings::TopicSettingArgs;
 use super::units::{parse_ms, parse_rate, parse_seconds, parse_size};
 use super::when::parse_time;
 use crate::config::ServeArgs;
@@ -157,35 +158,6 @@ pub struct TopicAlterArgs {
     /// Its settings
     #[command(flatten)]
     pub settings: TopicSettingArgs,
-}
-
-/// Settings of a topic; 0 or none takes one back to its default.
-#[derive(Debug, Args)]
-pub struct TopicSettingArgs {
-    /// How long a delivered record stays invisible: ms, or as in 5m (default: 30000)
-    #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>)]
-    pub visibility_ms: Option<u64>,
-    /// Delete records stored longer ago than this: ms, or as in 7d (default: keep all)
-    #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>)]
-    pub retention_ms: Option<u64>,
-    /// Keep at most so much a partition, as in 10GiB (default: keep all)
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
-    pub retention_bytes: Option<u64>,
-    /// Largest record, key and value, as in 64KiB (1MiB is the default and the most; it can only be lowered)
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
-    pub max_record_bytes: Option<u64>,
-    /// Deliveries after which a record goes to the dead-letter topic (default: no limit)
-    #[arg(long, value_name = "N")]
-    pub max_deliveries: Option<u32>,
-    /// The dead-letter topic; "" for none
-    #[arg(long, value_name = "TOPIC")]
-    pub dead_letter: Option<String>,
-    /// Records of a partition that are out at a time (default: 1024)
-    #[arg(long, value_name = "N")]
-    pub max_leases: Option<u32>,
-    /// Separate ranges of a partition acked out of order before nothing fresh follows (default: 1024)
-    #[arg(long, value_name = "N")]
-    pub max_acked_ahead: Option<u32>,
 }
 
 /// `narad produce`.

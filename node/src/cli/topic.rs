@@ -2,13 +2,12 @@
 //!
 //! What this file keeps true: figures that no owner could tell are shown as unknown, not as zero.
 
-use super::args::{TopicAlterArgs, TopicCommand, TopicCreateArgs, TopicSettingArgs};
+use super::args::{TopicAlterArgs, TopicCommand, TopicCreateArgs};
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::output::{Out, render, table, wrap};
 use super::remaining::Remaining;
 use super::units;
-use narad_core::meta::Setting;
 use narad_wire::client::{PartitionView, TopicSettingsView, TopicView};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -44,7 +43,7 @@ pub async fn run(session: &Session, command: TopicCommand) -> CliResult {
 }
 
 async fn create(session: &Session, args: TopicCreateArgs, out: &mut Out) -> CliResult {
-    let (settings, _) = named(args.settings)?;
+    let (settings, _) = args.settings.named();
     let parent = args.parent.as_deref();
     let topic = session
         .create_topic(&args.name, args.partitions, parent, &settings)
@@ -61,7 +60,7 @@ async fn create(session: &Session, args: TopicCreateArgs, out: &mut Out) -> CliR
 }
 
 async fn alter(session: &Session, args: TopicAlterArgs, out: &mut Out) -> CliResult {
-    let (wanted, change) = named(args.settings)?;
+    let (wanted, change) = args.settings.named();
     if change.is_empty() {
         return Err(CliError::usage(
             "nothing to change",
@@ -75,39 +74,6 @@ async fn alter(session: &Session, args: TopicAlterArgs, out: &mut Out) -> CliRes
     }
     out.line(format_args!("topic {} is changed", topic.name))?;
     settings(&topic.settings, out)
-}
-
-/// The settings that a person has named, and which these are.
-fn named(args: TopicSettingArgs) -> CliResult<(TopicSettingsView, Vec<Setting>)> {
-    let max_record_bytes = args.max_record_bytes.map(u32::try_from).transpose();
-    let max_record_bytes = max_record_bytes.map_err(|_| {
-        CliError::usage(
-            "--max-record-bytes is too large",
-            "1MiB is the default and the most",
-        )
-    })?;
-    let change = [
-        (args.visibility_ms.is_some(), Setting::VisibilityMs),
-        (args.retention_ms.is_some(), Setting::RetentionMs),
-        (args.retention_bytes.is_some(), Setting::RetentionBytes),
-        (max_record_bytes.is_some(), Setting::MaxRecordBytes),
-        (args.max_deliveries.is_some(), Setting::MaxDeliveries),
-        (args.dead_letter.is_some(), Setting::DeadLetter),
-        (args.max_leases.is_some(), Setting::MaxLeases),
-        (args.max_acked_ahead.is_some(), Setting::MaxAckedAhead),
-    ];
-    let change = change.into_iter().filter(|(named, _)| *named);
-    let view = TopicSettingsView {
-        visibility_ms: args.visibility_ms.unwrap_or(0),
-        retention_ms: args.retention_ms.unwrap_or(0),
-        retention_bytes: args.retention_bytes.unwrap_or(0),
-        max_record_bytes: max_record_bytes.unwrap_or(0),
-        max_deliveries: args.max_deliveries.unwrap_or(0),
-        dead_letter: args.dead_letter.unwrap_or_default(),
-        max_leases: args.max_leases.unwrap_or(0),
-        max_acked_ahead: args.max_acked_ahead.unwrap_or(0),
-    };
-    Ok((view, change.map(|(_, setting)| setting).collect()))
 }
 
 /// Refuses a partition that the topic does not have.

@@ -125,7 +125,7 @@ impl Core {
 
     /// The refusal for a node of another cluster, told once each in the log.
     pub(super) fn foreign(&self, cluster: Option<ClusterId>) -> Option<WireFault> {
-        let fault = crate::rpc::control::foreign(&self.ctx, cluster)?;
+        let fault = crate::control::calls::foreign(&self.ctx, cluster)?;
         if self.foreign.replace(cluster) != cluster {
             tracing::error!("{fault}");
         }

@@ -8,16 +8,13 @@ use crate::limits;
 use crate::messages::{Beat, BeatAnswer, JoinRequest};
 use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm, WallMs};
 use narad_core::meta::{Command, Reply};
-use narad_schema::client_capnp::{move_, plan_step};
 use narad_schema::peer_capnp::{heartbeat, join_request, peer};
-use narad_wire::client::{
-    LossView, MemberView, MembersView, MoveView, MovesView, PlanStepView, PlanView,
-};
+use narad_wire::client::{LossView, MembersView, PlanView};
 use narad_wire::convert;
 use narad_wire::error::WireError;
 use narad_wire::pool::PeerPool;
+use narad_wire::read_fields;
 use narad_wire::rpc;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 /// How long one call may take.
@@ -152,18 +149,7 @@ impl Core {
         let limit = Duration::from_millis(limits::VIEW_CALL_MS);
         let answer = rpc::call(limit, call.send(), |results| {
             convert::check(results.has_error(), results.get_error())?;
-            let members = results
-                .get_members()?
-                .iter()
-                .map(convert::read_member)
-                .collect::<Result<Vec<MemberView>, WireError>>()?;
-            Ok(MembersView {
-                members,
-                leader: convert::text(results.get_leader()?)?,
-                term: results.get_term(),
-                applied: results.get_applied(),
-                local: results.get_local(),
-            })
+            Ok(read_fields!(results, MembersView; members[member], leader, term, applied, local))
         });
         noted(&self.pool, addr, answer.await)
     }
@@ -180,9 +166,7 @@ impl Core {
             None => {
                 rpc::call(limit, node.plan_request().send(), |results| {
                     convert::check(results.has_error(), results.get_error())?;
-                    let (steps, later) = (results.get_steps()?, results.get_later()?);
-                    let total = (results.get_total_steps(), results.get_total_bytes());
-                    read_plan((steps, later), total, results.get_notes()?, None)
+                    Ok(read_fields!(results, PlanView; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes))
                 })
                 .await
             }
@@ -192,10 +176,7 @@ impl Core {
                 call.get().set_dry_run(true);
                 rpc::call(limit, call.send(), |results| {
                     convert::check(results.has_error(), results.get_error())?;
-                    let (steps, later) = (results.get_steps()?, results.get_later()?);
-                    let total = (results.get_total_steps(), results.get_total_bytes());
-                    let blocked = Some(results.get_blocked()?);
-                    read_plan((steps, later), total, results.get_notes()?, blocked)
+                    Ok(read_fields!(results, PlanView; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes, blocked[]))
                 })
                 .await
             }
@@ -214,63 +195,6 @@ impl Core {
         });
         noted(&self.pool, addr, answer.await)
     }
-
-    /// All moves, as this node's own client interface tells them.
-    pub(super) async fn call_own_moves(&self) -> Result<MovesView, WireError> {
-        let addr = self.own_addr();
-        let call = self.pool.node(&addr).await?.moves_request();
-        let read = |list: capnp::struct_list::Reader<'_, move_::Owned>| {
-            list.iter().map(convert::read_move).collect()
-        };
-        let answer = rpc::call(deadline(), call.send(), |results| {
-            convert::check(results.has_error(), results.get_error())?;
-            let moves: Result<Vec<MoveView>, WireError> = read(results.get_moves()?);
-            let finished: Result<Vec<MoveView>, WireError> = read(results.get_finished()?);
-            Ok(MovesView {
-                moves: moves?,
-                finished: finished?,
-            })
-        });
-        noted(&self.pool, &addr, answer.await)
-    }
-
-    /// Where this node's own listener is reached from here.
-    fn own_addr(&self) -> String {
-        let mut addr = self.ctx.config.listen;
-        if addr.ip().is_unspecified() {
-            addr.set_ip(match addr.ip() {
-                IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::LOCALHOST),
-                IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::LOCALHOST),
-            });
-        }
-        addr.to_string()
-    }
-}
-
-type Steps<'a> = capnp::struct_list::Reader<'a, plan_step::Owned>;
-
-fn read_plan(
-    (steps, later): (Steps<'_>, Steps<'_>),
-    (total_steps, total_bytes): (u64, u64),
-    notes: capnp::text_list::Reader<'_>,
-    blocked: Option<capnp::text_list::Reader<'_>>,
-) -> Result<PlanView, WireError> {
-    let texts = |list: capnp::text_list::Reader<'_>| {
-        let texts = list.iter().map(|text| convert::text(text?));
-        texts.collect::<Result<Vec<String>, WireError>>()
-    };
-    let list = |steps: Steps<'_>| {
-        let steps = steps.iter().map(convert::read_plan_step);
-        steps.collect::<Result<Vec<PlanStepView>, WireError>>()
-    };
-    Ok(PlanView {
-        steps: list(steps)?,
-        later: list(later)?,
-        total_steps,
-        total_bytes,
-        notes: texts(notes)?,
-        blocked: blocked.map_or(Ok(Vec::new()), texts)?,
-    })
 }
 
 fn write_beat(mut builder: heartbeat::Builder<'_>, beat: &Beat) {

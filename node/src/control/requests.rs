@@ -35,7 +35,6 @@ pub(super) fn start(core: Rc<Core>, mut requests: mpsc::Receiver<ControlRequest>
                 | ControlRequest::Members { .. }
                 | ControlRequest::Plan { .. }
                 | ControlRequest::Loss { .. }
-                | ControlRequest::Moves { .. }
                 | ControlRequest::TransferLeader { .. }
                 | ControlRequest::Connection { .. } => &calls,
             };
@@ -98,7 +97,6 @@ fn refuse(request: ControlRequest) {
         ControlRequest::Members { answer } => send(answer, Err(busy())),
         ControlRequest::Plan { answer, .. } => send(answer, Err(busy())),
         ControlRequest::Loss { answer, .. } => send(answer, Err(busy())),
-        ControlRequest::Moves { answer } => send(answer, Err(busy())),
         ControlRequest::HandOver { answer } => send(answer, ()),
         ControlRequest::TransferLeader { answer, .. } => send(answer, Err(busy())),
         ControlRequest::Connection { .. } => {}
@@ -162,18 +160,12 @@ async fn answer(core: &Rc<Core>, request: ControlRequest) {
             reply(answer, core.plan_view(draining)).await;
         }
         ControlRequest::Loss { node, answer } => reply(answer, core.loss_view(node)).await,
-        ControlRequest::Moves { answer } => {
-            reply(answer, async {
-                core.call_own_moves().await.map_err(|e| e.into_fault())
-            })
-            .await;
-        }
         ControlRequest::HandOver { answer } => reply(answer, hand_over(core)).await,
         ControlRequest::TransferLeader { to, answer } => {
             reply(answer, transfer(core, &to)).await;
         }
         ControlRequest::Connection { socket, permit } => {
-            crate::rpc::control::serve(core.ctx.clone(), socket, permit);
+            crate::control::calls::serve(core.ctx.clone(), socket, permit);
         }
     }
 }

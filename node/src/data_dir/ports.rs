@@ -22,9 +22,37 @@ const PAUSE: Duration = Duration::from_millis(50);
 
 /// As [`look`], but gives what a process has left behind some time to go away.
 pub(super) fn probe(addr: SocketAddr) -> Result<()> {
+    patiently(|| look(addr))
+}
+
+/// `count` listeners that share a port which nobody else has.
+pub(super) fn shared(addr: SocketAddr, count: u32) -> Result<Vec<std::net::TcpListener>> {
+    let addr = patiently(|| std::net::TcpListener::bind(addr))?.local_addr()?;
+    let listener = |_| {
+        let socket = sharing(addr)?;
+        setsockopt(&socket, sockopt::ReuseAddr, &true)?;
+        bind(socket.as_raw_fd(), &SockaddrStorage::from(addr))?;
+        nix::sys::socket::listen(&socket, nix::sys::socket::Backlog::MAXCONN)?;
+        Ok(socket.into())
+    };
+    (0..count).map(listener).collect()
+}
+
+fn sharing(addr: SocketAddr) -> Result<std::os::fd::OwnedFd> {
+    let family = if addr.is_ipv4() {
+        AddressFamily::Inet
+    } else {
+        AddressFamily::Inet6
+    };
+    let socket = socket(family, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
+    setsockopt(&socket, sockopt::ReusePort, &true)?;
+    Ok(socket)
+}
+
+fn patiently<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
     let until = Instant::now() + LEFT_BEHIND;
     loop {
-        match look(addr) {
+        match attempt() {
             Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < until => {
                 std::thread::sleep(PAUSE);
             }
@@ -36,14 +64,9 @@ pub(super) fn probe(addr: SocketAddr) -> Result<()> {
 /// Refuses `addr` when it is not this machine's, when somebody holds it alone, or when somebody
 /// listens there, even one who would share it (SO_REUSEPORT).
 fn look(addr: SocketAddr) -> Result<()> {
-    let family = match addr {
-        SocketAddr::V4(_) => AddressFamily::Inet,
-        SocketAddr::V6(_) => AddressFamily::Inet6,
-    };
-    let probe = socket(family, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
     // As the shards' listeners: without it, what is left of an ended process's connections would
     // refuse the port for a minute.
-    setsockopt(&probe, sockopt::ReusePort, &true)?;
+    let probe = sharing(addr)?;
     bind(probe.as_raw_fd(), &SockaddrStorage::from(addr))?;
     let mut reached = addr;
     if addr.ip().is_unspecified() {

@@ -12,7 +12,6 @@ use narad_core::manifest::{Manifest, SegmentId, SegmentState};
 use narad_core::retention::{Expiring, Retention};
 use narad_storage::{Installed, Record, StoredRecord};
 use narad_wire::error::WireFault;
-use narad_wire::view::TopicView;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
@@ -89,6 +88,17 @@ pub struct ReplayBatch {
     pub hwm: Offset,
     /// Unreadable records passed over.
     pub skipped: u64,
+}
+
+impl ReplayBatch {
+    /// Bytes of its keys and values.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.records
+            .iter()
+            .map(|(_, record)| record.content_len())
+            .sum()
+    }
 }
 
 /// What an owner says of one partition.
@@ -276,13 +286,6 @@ pub enum ShardRequest {
         range: ReplayRange,
         /// The batch.
         answer: Answer<Result<ReplayBatch, WireFault>>,
-    },
-    /// Topics with the figures of every owner that answers.
-    Describe {
-        /// The topic, or all.
-        topic: Option<TopicId>,
-        /// By name.
-        answer: Answer<Vec<TopicView>>,
     },
     /// What this shard says of its partitions.
     Stats {

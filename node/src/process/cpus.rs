@@ -3,7 +3,6 @@
 //! What this file keeps true: every thread stays on the CPUs that the process was given. Unless the operator names
 //! CPUs, a node pins itself only to those that no other node has claimed, and to none under a quota.
 
-use crate::config::{Config, Cpus};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 use std::os::linux::net::SocketAddrExt;
@@ -20,14 +19,14 @@ pub struct Placements {
 impl Placements {
     /// From the configuration. The CPUs are this node's until the value is dropped.
     #[must_use]
-    pub fn of(config: &Config) -> Self {
-        let (cpus, _claims) = match &config.cpus {
+    pub fn of(cpus: &Cpus, node: &str, shards: u32) -> Self {
+        let (cpus, _claims) = match cpus {
             Cpus::None => Default::default(),
             Cpus::List(list) => (
                 list.clone(),
                 list.iter().copied().filter_map(claim).collect(),
             ),
-            Cpus::Auto => automatic(config),
+            Cpus::Auto => automatic(node, shards),
         };
         Self { cpus, _claims }
     }
@@ -46,7 +45,7 @@ impl Placements {
     }
 }
 
-fn automatic(config: &Config) -> (Vec<usize>, Vec<UnixDatagram>) {
+fn automatic(node: &str, shards: u32) -> (Vec<usize>, Vec<UnixDatagram>) {
     let allowed = allowed();
     let quota = std::thread::available_parallelism().map_or(1, usize::from);
     if quota < allowed.len() {
@@ -56,8 +55,8 @@ fn automatic(config: &Config) -> (Vec<usize>, Vec<UnixDatagram>) {
         );
         return Default::default();
     }
-    let spread = crc32c::crc32c(config.node_id.as_str().as_bytes());
-    let (cpus, claims) = choose(&allowed, config.shards as usize + 1, spread as usize, claim);
+    let spread = crc32c::crc32c(node.as_bytes());
+    let (cpus, claims) = choose(&allowed, shards as usize + 1, spread as usize, claim);
     if cpus.is_empty() {
         tracing::info!(
             "executors are not pinned: other nodes have these CPUs; give each its own with --cpus"
@@ -112,6 +111,17 @@ pub fn unpin() {
     if let Err(error) = set.and_then(|set| sched_setaffinity(Pid::from_raw(0), &set)) {
         tracing::debug!(%error, "a helper thread keeps the CPU of its maker");
     }
+}
+
+/// Which CPUs the executors run on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Cpus {
+    /// Pinned to the CPUs that the process may use and no other node has, control core first.
+    Auto,
+    /// Pinned to these, control core first.
+    List(Vec<usize>),
+    /// Not pinned: several nodes share a machine.
+    None,
 }
 
 #[cfg(test)]

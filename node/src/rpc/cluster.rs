@@ -1,187 +1,140 @@
-//! Members, plan, decommission, forgetting, pause and throttle: the control core's answers, handed on.
-//!
-//! What this file keeps true: changes go through Raft and are answered when they are applied here;
-//! a dry run changes nothing.
+//! Operators' questions and orders on the wire.
 
-use crate::control::pacing::UNLIMITED;
-use crate::control::views;
-use crate::messages::ControlRequest;
-use crate::rpc::node::NodeServer;
-use crate::rpc::refusal::{self, done};
-use crate::rpc::reply::{malformed, stopping, text, unproposed};
-use narad_core::ids::{DeathGeneration, NodeId};
-use narad_core::meta::{Command, Refusal, Reply};
+use crate::api::Api;
+use crate::faults::node_id;
+use crate::methods::Handled;
 use narad_schema::client_capnp::node;
-use narad_wire::client::{LossView, MembersView, PlanView};
-use narad_wire::error::WireFault;
+use narad_wire::client::PlanView;
+use narad_wire::convert::write_loss;
+use narad_wire::write_fields;
 
-/// The members and Raft's standing.
-pub(crate) async fn members(server: &NodeServer) -> Result<MembersView, WireFault> {
-    let _permit = server.gate.enter().await?;
-    server
-        .shard
-        .ctx
-        .control
-        .ask(|answer| ControlRequest::Members { answer })
-        .await
-        .map_err(stopping)?
+pub(super) async fn members(
+    api: &Api,
+    _: node::MembersParams,
+    results: &mut node::MembersResults,
+) -> Handled {
+    let view = api.members().await?;
+    write_fields!(results.get(), view; members[member], leader, term, applied, local);
+    Ok(())
 }
 
-/// What the planner would do now; as if `draining` were draining.
-pub(crate) async fn plan(
-    server: &NodeServer,
-    draining: Option<NodeId>,
-) -> Result<PlanView, WireFault> {
-    let _permit = server.gate.enter().await?;
-    ask_plan(server, draining).await
+pub(super) async fn moves(
+    api: &Api,
+    _: node::MovesParams,
+    results: &mut node::MovesResults,
+) -> Handled {
+    let view = api.moves().await?;
+    write_fields!(results.get(), view; moves[move], finished[move]);
+    Ok(())
 }
 
-async fn ask_plan(server: &NodeServer, draining: Option<NodeId>) -> Result<PlanView, WireFault> {
-    server
-        .shard
-        .ctx
-        .control
-        .ask(|answer| ControlRequest::Plan { draining, answer })
-        .await
-        .map_err(stopping)?
+pub(super) async fn plan(
+    api: &Api,
+    _: node::PlanParams,
+    results: &mut node::PlanResults,
+) -> Handled {
+    let plan = api.plan(None).await?;
+    write_fields!(results.get(), plan; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes);
+    Ok(())
 }
 
-/// Sets or clears the drain flag, or only shows what would follow.
-pub(crate) async fn decommission(
-    server: &NodeServer,
-    params: &node::DecommissionParams,
-) -> Result<PlanView, WireFault> {
-    let _permit = server.gate.enter().await?;
-    let (id, cancel, dry_run) = {
-        let params = params.get().map_err(malformed)?;
-        let id = node_id(&text(params.get_node())?)?;
-        (id, params.get_cancel(), params.get_dry_run())
-    };
-    let ctx = &server.shard.ctx;
-    views::known(ctx, &id, ctx.barrier()).await?;
+pub(super) async fn move_to(
+    api: &Api,
+    params: node::MoveToParams,
+    results: &mut node::MoveToResults,
+) -> Handled {
+    let params = params.get()?;
+    let topic = params.get_topic()?.to_str()?;
+    let to = node_id(params.get_to()?.to_str()?)?;
+    let id = api
+        .move_partition(topic, params.get_partition(), to)
+        .await?;
+    results.get().set_move_id(id.0);
+    Ok(())
+}
+
+pub(super) async fn cancel_move(
+    api: &Api,
+    params: node::CancelMoveParams,
+    _: &mut node::CancelMoveResults,
+) -> Handled {
+    let params = params.get()?;
+    let topic = params.get_topic()?.to_str()?;
+    api.cancel_move(topic, params.get_partition()).await
+}
+
+pub(super) async fn decommission(
+    api: &Api,
+    params: node::DecommissionParams,
+    results: &mut node::DecommissionResults,
+) -> Handled {
+    let params = params.get()?;
+    let id = node_id(params.get_node()?.to_str()?)?;
+    let (draining, dry_run) = (!params.get_cancel(), params.get_dry_run());
     if !dry_run {
-        let command = Command::SetDraining {
-            id: id.clone(),
-            draining: !cancel,
-        };
-        let (_, reply) = ctx.propose(command).await.map_err(|e| unproposed(&e))?;
-        if let Err(fault) = done(reply) {
-            // It may have left meanwhile, which callers take for done.
-            views::known(ctx, &id, ctx.barrier()).await?;
-            return Err(fault);
-        }
+        api.set_draining(&id, draining).await?;
     }
-    // The flag is set: a plan that cannot be shown now must not make it look as if it were not.
-    match ask_plan(server, (!cancel).then_some(id)).await {
-        Ok(plan) => Ok(plan),
-        Err(fault) if dry_run => Err(fault),
-        Err(fault) => Ok(PlanView {
+    let plan = match api.plan_for(&id, draining).await {
+        Ok(plan) => plan,
+        Err(fault) if dry_run => return Err(fault),
+        // The order is carried out, so the call must not look failed.
+        Err(fault) => PlanView {
             notes: vec![format!("done; the plan cannot be shown now: {fault}")],
             ..PlanView::default()
-        }),
-    }
-}
-
-/// The limit on copies as clients see it: bytes/s (0: no fixed one) and whether it is adaptive.
-pub(crate) type Limit = (u64, bool);
-
-/// Reads the limit on copies, after setting it where one is given.
-pub(crate) async fn throttle(server: &NodeServer, set: Option<Limit>) -> Result<Limit, WireFault> {
-    let _permit = server.gate.enter().await?;
-    let ctx = &server.shard.ctx;
-    if let Some((rate, adaptive)) = set {
-        let bytes_per_s = match (rate, adaptive) {
-            (_, true) => None,
-            (0, false) => Some(UNLIMITED),
-            (rate, false) => Some(rate),
-        };
-        let command = Command::SetThrottle { bytes_per_s };
-        let (_, reply) = ctx.propose(command).await.map_err(|e| unproposed(&e))?;
-        done(reply)?;
-    }
-    Ok(match ctx.state().throttle_bytes_per_s {
-        None => (0, true),
-        Some(UNLIMITED) => (0, false),
-        Some(rate) => (rate, false),
-    })
-}
-
-fn node_id(text: &str) -> Result<NodeId, WireFault> {
-    NodeId::parse(text).map_err(|error| {
-        crate::shard::faults::invalid(
-            format!("the node id {text:?} {error}"),
-            "see narad cluster members for the ids",
-        )
-    })
-}
-
-/// Whether rebalancing is paused, after setting it where that is wanted.
-pub(crate) async fn pause(server: &NodeServer, set: Option<bool>) -> Result<bool, WireFault> {
-    let _permit = server.gate.enter().await?;
-    let ctx = &server.shard.ctx;
-    if let Some(paused) = set {
-        let command = Command::SetRebalancePaused { paused };
-        let (_, reply) = ctx.propose(command).await.map_err(|e| unproposed(&e))?;
-        done(reply)?;
-    }
-    Ok(ctx.state().rebalance_paused)
-}
-
-/// What giving up a dead node loses; with `acceptLoss` it is given up.
-pub(crate) async fn forget(
-    server: &NodeServer,
-    params: &node::ForgetParams,
-) -> Result<(LossView, bool), WireFault> {
-    let _permit = server.gate.enter().await?;
-    let ctx = &server.shard.ctx;
-    let (id, accept, seen) = {
-        let params = params.get().map_err(malformed)?;
-        (
-            node_id(&text(params.get_node())?)?,
-            params.get_accept_loss(),
-            params.get_deaths(),
-        )
+        },
     };
-    let node = id.clone();
-    let loss = ctx
-        .control
-        .ask(|answer| ControlRequest::Loss {
-            node: node.clone(),
-            answer,
-        })
-        .await
-        .map_err(stopping)??;
-    if !accept {
-        return Ok((loss, false));
-    }
-    // The list comes from the leader, so this node's own state, which may be older, is not asked.
-    let command = Command::ForgetMember {
-        id,
-        deaths: DeathGeneration(if seen == 0 { loss.deaths } else { seen }),
+    write_fields!(results.get(), plan; steps[plan_step], later[plan_step], notes[], blocked[], total_steps, total_bytes);
+    Ok(())
+}
+
+pub(super) async fn throttle(
+    api: &Api,
+    params: node::ThrottleParams,
+    results: &mut node::ThrottleResults,
+) -> Handled {
+    let params = params.get()?;
+    let limit = (params.get_bytes_per_s(), params.get_adaptive());
+    let (bytes_per_s, adaptive) = api.throttle(params.get_set().then_some(limit)).await?;
+    results.get().set_bytes_per_s(bytes_per_s);
+    results.get().set_adaptive(adaptive);
+    Ok(())
+}
+
+pub(super) async fn pause(
+    api: &Api,
+    params: node::PauseRebalanceParams,
+    results: &mut node::PauseRebalanceResults,
+) -> Handled {
+    let params = params.get()?;
+    let set = params.get_set().then(|| params.get_paused());
+    let paused = api.pause(set).await?;
+    results.get().set_paused(paused);
+    Ok(())
+}
+
+pub(super) async fn forget(
+    api: &Api,
+    params: node::ForgetParams,
+    results: &mut node::ForgetResults,
+) -> Handled {
+    let params = params.get()?;
+    let id = node_id(params.get_node()?.to_str()?)?;
+    let deaths = Some(params.get_deaths()).filter(|deaths| *deaths != 0);
+    let loss = match params.get_accept_loss() {
+        true => api.forget(&id, deaths).await?,
+        false => api.loss(&id).await?,
     };
-    let (_, reply) = ctx.propose(command).await.map_err(|e| unproposed(&e))?;
-    match reply {
-        // Waiting, which is what else to do about an old copy, does not help here.
-        Reply::Refused {
-            refusal: Refusal::TargetHoldsOldCopy,
-        } => {
-            let fault = refusal::fault(&Refusal::TargetHoldsOldCopy);
-            Err(match views::heirless(&ctx.state(), &node) {
-                Some(why) => WireFault::new(fault.code, why)
-                    .hint("see narad cluster forget ID --dry-run")
-                    .detail(fault.detail),
-                None => fault.hint("try again: it has changed since"),
-            })
-        }
-        Reply::Refused {
-            refusal: Refusal::OtherDeath,
-        } => {
-            let fault = refusal::fault(&Refusal::OtherDeath);
-            let why = format!("{node} was heard since its loss was listed: nothing was changed");
-            Err(WireFault::new(fault.code, why)
-                .hint("list what would be lost now: narad cluster forget ID --dry-run")
-                .detail(fault.detail))
-        }
-        reply => done(reply).map(|_| (loss, true)),
-    }
+    results.get().set_done(params.get_accept_loss());
+    write_loss(results.get().init_loss(), &loss);
+    Ok(())
+}
+
+pub(super) async fn confirm_clock(
+    api: &Api,
+    _: node::ConfirmClockParams,
+    results: &mut node::ConfirmClockResults,
+) -> Handled {
+    let now = api.confirm_clock().await?;
+    results.get().set_time_ms(now.0);
+    Ok(())
 }

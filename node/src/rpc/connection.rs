@@ -1,25 +1,14 @@
-//! The listener of one shard and the connections on it.
-//!
-//! What this file keeps true: the number of connections is bounded; each has its own bounds on
-//! calls; and the node stops accepting as soon as it is told to stop.
+//! A shard's Cap'n Proto connections. The shards share a port, and the kernel spreads connections over them.
 
+use crate::api::Api;
+use crate::consumers::Router;
 use crate::messages::ControlRequest;
-use crate::rpc::gate::Gate;
-use crate::rpc::node::NodeServer;
-use crate::shard::limits::CONNECTIONS_MAX;
 use crate::shard::shard::Shard;
-use crate::shard::task;
 use glommio::net::{TcpListener, TcpStream};
-use narad_schema::client_capnp;
-use narad_wire::rpc::{Door, Line};
+use narad_wire::rpc::Door;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 use std::rc::Rc;
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
-/// Pause after an accept that failed (descriptors are used up), in ms.
-const ACCEPT_PAUSE_MS: u64 = 50;
+use tokio::sync::OwnedSemaphorePermit;
 
 /// Counts a connection as long as it lives.
 struct Counted(Rc<Shard>);
@@ -54,54 +43,25 @@ async fn hand_on(shard: &Rc<Shard>, stream: &TcpStream, permit: OwnedSemaphorePe
     }
 }
 
-/// Accepts connections until the node stops. The listener shares its port with the other shards';
-/// the kernel spreads connections over them.
-pub(crate) async fn listen(shard: Rc<Shard>, listener: TcpListener) {
-    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let mut stop = shard.ctx.stop.clone();
-    let polls = Rc::default();
-    loop {
-        let Ok(permit) = room.clone().acquire_owned().await else {
-            return;
-        };
-        let accepted = futures::select_biased! {
-            _ = futures::FutureExt::fuse(Box::pin(stop.wait_for(|stop| *stop))) => return,
-            accepted = futures::FutureExt::fuse(Box::pin(listener.accept())) => accepted,
-        };
-        let stream = match accepted {
-            Ok(stream) => stream,
-            Err(error) => {
-                tracing::warn!(%error, "a connection could not be accepted");
-                glommio::timer::sleep(Duration::from_millis(ACCEPT_PAUSE_MS)).await;
-                continue;
-            }
-        };
-        let (shard, polls) = (shard.clone(), Rc::clone(&polls));
-        task::spawn("a connection", async move {
-            let mut stream = stream;
-            match Door::hear(&mut stream).await {
-                Ok(Door::Shard) => {}
-                Ok(Door::Control) => {
-                    hand_on(&shard, &stream, permit).await;
-                    return;
-                }
-                Err(error) => {
-                    tracing::debug!(%error, "a connection ended before it began");
-                    return;
-                }
-            }
-            let _permit = permit;
-            let _counted = Counted::new(shard.clone());
-            let line = Line::default();
-            let bootstrap: client_capnp::node::Client = narad_wire::rpc::new_client(NodeServer {
-                shard,
-                gate: Gate::new(),
-                line: line.clone(),
-                polls,
-            });
-            if let Err(error) = narad_wire::rpc::serve(stream, bootstrap, line).await {
-                tracing::debug!(%error, "a connection ended");
-            }
-        });
+/// Accepts connections until the future is dropped.
+pub(crate) async fn listen(router: Router, listener: TcpListener) {
+    crate::accept::each(listener, |stream, permit| {
+        serve(router.clone(), stream, permit)
+    })
+    .await;
+}
+
+async fn serve(router: Router, mut stream: TcpStream, permit: OwnedSemaphorePermit) {
+    match Door::hear(&mut stream).await {
+        Ok(Door::Shard) => {}
+        Ok(Door::Control) => return hand_on(&router.shard, &stream, permit).await,
+        Err(error) => return tracing::debug!(%error, "a connection ended before it began"),
+    }
+    let _counted = Counted::new(router.shard.clone());
+    let api = Api::new(router);
+    let line = api.line.clone();
+    if let Err(error) = narad_wire::rpc::serve(stream, narad_wire::rpc::new_client(api), line).await
+    {
+        tracing::debug!(%error, "a connection ended");
     }
 }

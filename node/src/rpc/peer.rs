@@ -1,26 +1,26 @@
 //! The interface between nodes: Raft, metadata, dispatch and views.
 //!
 //! What this file keeps true: every body and batch is bounded before it is copied. What the control core
-//! answers is in [`super::control`].
+//! answers is in [`crate::control::calls`].
 
+use crate::api::gate::Gate;
+use crate::api::moves;
+use crate::control::calls::{ControlCalls, control_methods};
+use crate::faults::bounded;
 use crate::messages::{PartitionStat, Sender, ShardRequest};
-use crate::metrics::Call;
-use crate::rpc::control::{ControlCalls, bounded, control_methods};
-use crate::rpc::gate::Gate;
-use crate::rpc::reply::{answer, malformed, stopping};
-use crate::rpc::{copies, moves};
+use crate::methods::{Handled, methods};
+use crate::rpc::copy_session;
 use crate::shard::describe::local_stats;
 use crate::shard::limits::RECORD_COST_BYTES;
 use crate::shard::partition::record_bytes;
+use crate::shard::peers;
 use crate::shard::shard::Shard;
-use crate::shard::{faults, peers, task};
-use narad_core::ids::{CopyId, Epoch, Offset, PartitionKey, WalId, WalSeq};
+use crate::{faults, task};
+use narad_core::ids::{CopyId, Epoch, PartitionKey, TopicId, WalId, WalSeq};
 use narad_core::retention::Retention;
 use narad_schema::peer_capnp::{partition_stat, peer};
 use narad_storage::Record;
-use narad_wire::convert::{
-    list_len, read_partition_key, write_backlog, write_expiring, write_ranges,
-};
+use narad_wire::convert::{list_len, read_partition_key, write_backlog, write_expiring};
 use narad_wire::error::WireFault;
 use narad_wire::limits::{BATCH_MAX_BYTES, BATCH_MAX_RECORDS};
 use std::rc::Rc;
@@ -43,7 +43,11 @@ impl PeerServer {
         }
     }
 
-    async fn append_call(&self, params: peer::AppendParams) -> Result<(Offset, u32), WireFault> {
+    async fn append_call(
+        &self,
+        params: peer::AppendParams,
+        results: &mut peer::AppendResults,
+    ) -> Handled {
         let (key, epoch, wal, records) = read_append(&params)?;
         drop(params);
         let bytes: usize = records.iter().map(|(_, one)| record_bytes(one)).sum();
@@ -62,38 +66,24 @@ impl PeerServer {
                     records,
                     answer,
                 })
-                .await
-                .map_err(stopping)?
+                .await?
         });
-        appended
+        let (end, duplicates) = appended
             .await
-            .unwrap_or_else(|| Err(faults::internal("append", "its task ended early")))
-    }
-
-    async fn serves_call(&self, params: &peer::ServesParams) -> Result<bool, WireFault> {
-        let copy = {
-            let params = params.get().map_err(malformed)?;
-            CopyId {
-                key: read_partition_key(params.get_partition().map_err(malformed)?),
-                epoch: Epoch(params.get_epoch()),
-            }
-        };
-        self.shard
-            .ctx
-            .shard(copy.key)
-            .ask(|answer| ShardRequest::Serves { copy, answer })
-            .await
-            .map_err(stopping)
+            .unwrap_or_else(|| Err(faults::internal("append", "its task ended early")))?;
+        results.get().set_end(end.0);
+        results.get().set_duplicates(duplicates);
+        Ok(())
     }
 }
 
 type Batch = (PartitionKey, Epoch, WalId, Vec<(WalSeq, Record)>);
 
 fn read_append(params: &peer::AppendParams) -> Result<Batch, WireFault> {
-    let params = params.get().map_err(malformed)?;
-    let key = read_partition_key(params.get_partition().map_err(malformed)?);
-    let seqs = params.get_seqs().map_err(malformed)?;
-    let list = params.get_records().map_err(malformed)?;
+    let params = params.get()?;
+    let key = read_partition_key(params.get_partition()?);
+    let seqs = params.get_seqs()?;
+    let list = params.get_records()?;
     bounded("records in a batch", list.len() as usize, BATCH_MAX_RECORDS)?;
     if seqs.len() != list.len() {
         return Err(faults::invalid(
@@ -112,7 +102,7 @@ fn read_append(params: &peer::AppendParams) -> Result<Batch, WireFault> {
             ));
         }
         last = WalSeq(seq);
-        let record = peers::read_stored(reader).map_err(malformed)?;
+        let record = peers::read_stored(reader).map_err(WireFault::malformed)?;
         bytes = bytes.saturating_add(record_bytes(&record));
         bounded("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
         records.push((last, record));
@@ -131,150 +121,79 @@ impl Drop for PeerServer {
     }
 }
 
+impl std::ops::Deref for PeerServer {
+    type Target = ControlCalls;
+
+    fn deref(&self) -> &ControlCalls {
+        &self.calls
+    }
+}
+
 impl peer::Server for PeerServer {
     control_methods!();
 
-    async fn append(
-        self: Rc<Self>,
-        params: peer::AppendParams,
-        mut results: peer::AppendResults,
-    ) -> Result<(), capnp::Error> {
-        let outcome = self.append_call(params).await;
-        self.shard.ctx.metrics.called(Call::Append, &outcome);
-        answer!(results, outcome, |(end, duplicates)| {
-            let mut builder = results.get();
-            builder.set_end(end.0);
-            builder.set_duplicates(duplicates);
-        });
-        Ok(())
+    methods! { peer:
+        append [Append] => Self::append_call,
+        open_copy => copy_session::open,
+        refresh_copy => copy_session::refresh,
+        check_prefix => copy_session::check_prefix,
+        recheck => copy_session::recheck,
+        freeze => copy_session::freeze,
+        renew_freeze => copy_session::renew,
+        close_copy => copy_session::close,
+        serves => serves,
+        local_moves => local_moves,
+        local_partitions => local_partitions,
     }
+}
 
-    async fn open_copy(
-        self: Rc<Self>,
-        params: peer::OpenCopyParams,
-        mut results: peer::OpenCopyResults,
-    ) -> Result<(), capnp::Error> {
-        let outcome = copies::open(&self.shard.ctx, &params).await;
-        answer!(results, outcome, |view| copies::fill(
-            results.get().init_manifest(),
-            view
-        ));
-        Ok(())
-    }
+async fn serves(
+    server: &PeerServer,
+    params: peer::ServesParams,
+    results: &mut peer::ServesResults,
+) -> Handled {
+    let params = params.get()?;
+    let copy = CopyId {
+        key: read_partition_key(params.get_partition()?),
+        epoch: Epoch(params.get_epoch()),
+    };
+    let request = |answer| ShardRequest::Serves { copy, answer };
+    let serves = server.ctx().shard(copy.key).ask(request).await?;
+    results.get().set_serves(serves);
+    Ok(())
+}
 
-    async fn refresh_copy(
-        self: Rc<Self>,
-        params: peer::RefreshCopyParams,
-        mut results: peer::RefreshCopyResults,
-    ) -> Result<(), capnp::Error> {
-        let outcome = copies::refresh(&self.shard.ctx, &params).await;
-        answer!(results, outcome, |view| copies::fill(
-            results.get().init_manifest(),
-            view
-        ));
-        Ok(())
-    }
+async fn local_moves(
+    server: &PeerServer,
+    _: peer::LocalMovesParams,
+    results: &mut peer::LocalMovesResults,
+) -> Handled {
+    let view = moves::local(server.ctx()).await;
+    let json = serde_json::to_vec(&view).map_err(|e| faults::internal("moves", e))?;
+    results.get().set_moves(&json);
+    Ok(())
+}
 
-    async fn check_prefix(
-        self: Rc<Self>,
-        params: peer::CheckPrefixParams,
-        mut results: peer::CheckPrefixResults,
-    ) -> Result<(), capnp::Error> {
-        let outcome = copies::check_prefix(&self.shard.ctx, &params).await;
-        answer!(results, outcome, |same| results.get().set_match(same));
-        Ok(())
-    }
-
-    async fn recheck(
-        self: Rc<Self>,
-        params: peer::RecheckParams,
-        mut results: peer::RecheckResults,
-    ) -> Result<(), capnp::Error> {
-        let outcome = copies::recheck(&self.shard.ctx, &params).await;
-        answer!(results, outcome, |found| {
-            results.get().set_changed(found.changed);
-            write_ranges(
-                results.get().init_damaged(list_len(found.damaged.len())),
-                &found.damaged,
-            );
-        });
-        Ok(())
-    }
-
-    async fn freeze(
-        self: Rc<Self>,
-        params: peer::FreezeParams,
-        mut results: peer::FreezeResults,
-    ) -> Result<(), capnp::Error> {
-        let outcome = copies::freeze(&self.shard.ctx, &params).await;
-        answer!(results, outcome, |capture| copies::fill_capture(
-            results.get(),
-            &capture
-        ));
-        Ok(())
-    }
-
-    async fn renew_freeze(
-        self: Rc<Self>,
-        params: peer::RenewFreezeParams,
-        mut results: peer::RenewFreezeResults,
-    ) -> Result<(), capnp::Error> {
-        let outcome = copies::renew(&self.shard.ctx, &params).await;
-        answer!(results, outcome, |()| ());
-        Ok(())
-    }
-
-    async fn close_copy(
-        self: Rc<Self>,
-        params: peer::CloseCopyParams,
-        mut results: peer::CloseCopyResults,
-    ) -> Result<(), capnp::Error> {
-        let outcome = copies::close(&self.shard.ctx, &params).await;
-        answer!(results, outcome, |()| ());
-        Ok(())
-    }
-
-    async fn serves(
-        self: Rc<Self>,
-        params: peer::ServesParams,
-        mut results: peer::ServesResults,
-    ) -> Result<(), capnp::Error> {
-        let outcome = self.serves_call(&params).await;
-        answer!(results, outcome, |serves| results.get().set_serves(serves));
-        Ok(())
-    }
-
-    async fn local_moves(
-        self: Rc<Self>,
-        _: peer::LocalMovesParams,
-        mut results: peer::LocalMovesResults,
-    ) -> Result<(), capnp::Error> {
-        let view = moves::local(&self.shard.ctx).await;
-        let outcome = serde_json::to_vec(&view).map_err(|e| faults::internal("moves", e));
-        answer!(results, outcome, |json| results.get().set_moves(&json));
-        Ok(())
-    }
-
-    async fn local_partitions(
-        self: Rc<Self>,
-        params: peer::LocalPartitionsParams,
-        mut results: peer::LocalPartitionsResults,
-    ) -> Result<(), capnp::Error> {
-        let topic = narad_core::ids::TopicId(params.get()?.get_topic());
-        let retention = Retention {
-            ms: params.get()?.get_retention_ms(),
-            bytes: params.get()?.get_retention_bytes(),
-        };
-        let stats = local_stats(&self.shard.ctx, (topic.0 != 0).then_some(topic), retention).await;
-        let (open, unopened): (Vec<_>, Vec<_>) =
-            stats.into_iter().partition(|stat| stat.figures.is_some());
-        write_stats(results.get().init_partitions(list_len(open.len())), &open);
-        write_stats(
-            results.get().init_unopened(list_len(unopened.len())),
-            &unopened,
-        );
-        Ok(())
-    }
+async fn local_partitions(
+    server: &PeerServer,
+    params: peer::LocalPartitionsParams,
+    results: &mut peer::LocalPartitionsResults,
+) -> Handled {
+    let params = params.get()?;
+    let topic = TopicId(params.get_topic());
+    let retention = Retention {
+        ms: params.get_retention_ms(),
+        bytes: params.get_retention_bytes(),
+    };
+    let stats = local_stats(server.ctx(), (topic.0 != 0).then_some(topic), retention).await;
+    let (open, unopened): (Vec<_>, Vec<_>) =
+        stats.into_iter().partition(|stat| stat.figures.is_some());
+    write_stats(results.get().init_partitions(list_len(open.len())), &open);
+    write_stats(
+        results.get().init_unopened(list_len(unopened.len())),
+        &unopened,
+    );
+    Ok(())
 }
 
 fn write_stats(

@@ -4,7 +4,6 @@
 //! is waited for without a bound.
 
 use super::ServeError;
-use crate::admin::AdminServer;
 use crate::config::Config;
 use crate::context::{ClusterCell, Farewell, Handle, LeaseCell, NodeContext};
 use crate::control::{self, ControlSetup};
@@ -45,7 +44,6 @@ pub(super) struct Parts {
     stop: watch::Sender<bool>,
     stop_control: watch::Sender<bool>,
     bulk: Option<Arc<BulkServer>>,
-    admin: Option<AdminServer>,
     /// Names of the shards and the mover that have not ended.
     data: Vec<String>,
     /// The control core has not ended.
@@ -71,7 +69,7 @@ impl Parts {
         if let Err(error) = narad_storage::share_disk(dir.path()) {
             tracing::info!(%error, "copies let only this node's own durable writes go first, not those of others on its disk");
         }
-        let placements = Placements::of(&config);
+        let placements = Placements::of(&config.cpus, config.node_id.as_str(), config.shards);
         let (stop, stopping) = watch::channel(false);
         let (stop_control, control_stopping) = watch::channel(false);
         let (meta, meta_applied) = watch::channel(Arc::new(MetaState::default()));
@@ -137,22 +135,14 @@ impl Parts {
             memory,
             shard_receivers,
             mover_receiver,
+            listeners.http,
             events,
         )?;
-        let admin = listeners
-            .http
-            .map(|listener| AdminServer::start(listener, ctx.clone()))
-            .transpose()
-            .map_err(|error| ServeError::System {
-                action: "start the admin port",
-                message: error.to_string(),
-            })?;
         announce_ready(ctx.clone());
         Ok(Self {
             stop,
             stop_control,
             bulk: Some(bulk),
-            admin,
             data,
             control_runs: true,
             _placements: placements,
@@ -177,7 +167,7 @@ impl Parts {
         self.data.retain(|name| name != part);
     }
 
-    /// Stops them: leadership away, shards and mover, bulk and admin, Raft.
+    /// Stops them: leadership away, shards and mover, bulk, Raft.
     pub(super) fn stop(
         &mut self,
         events: &Receiver<Event>,
@@ -207,9 +197,6 @@ impl Parts {
                     });
                 }
             }
-        }
-        if let Some(admin) = self.admin.take() {
-            admin.stop();
         }
         // The control core has ended, so this is the last handle: its threads end here.
         self.bulk = None;
@@ -248,15 +235,17 @@ fn start_data(
     memory: Budget,
     shards: Vec<mpsc::Receiver<ShardRequest>>,
     mover: mpsc::Receiver<MoverRequest>,
+    mut http: Vec<std::net::TcpListener>,
     events: &Sender<Event>,
 ) -> Result<Vec<String>, ServeError> {
     let mut names = Vec::new();
     for (index, requests) in shards.into_iter().enumerate() {
         let name = format!("shard {index}");
         let ctx = ctx.clone();
+        let http = http.pop();
         let shard = ShardIndex(u32::try_from(index).expect("shards fit u32"));
         spawn(events, &name, placements.shard(index), memory, move || {
-            crate::shard::run(ctx, shard, requests)
+            super::shard::run(ctx, shard, requests, http)
         })?;
         names.push(name);
     }
@@ -315,9 +304,12 @@ fn announce_ready(ctx: Arc<NodeContext>) {
     let spawned = std::thread::Builder::new()
         .name("ready".into())
         .spawn(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .build()
+                .expect("a runtime without I/O needs no resources");
             while !*ctx.stop.borrow() {
                 // A failed partition does not keep `systemctl start` waiting: the others are served.
-                if crate::admin::ready::started(&ctx).is_ok() {
+                if runtime.block_on(crate::ready::started(&ctx)).is_ok() {
                     if ctx.restored
                         && let Err(error) =
                             crate::data_dir::restored::note(&ctx.config.data_dir, false)

@@ -10,7 +10,8 @@ use crate::shard::limits::{
     AGES_MAX, DISPATCH_READ_BYTES, DISPATCH_WINDOW_BYTES, PARK_SLICE_MS, WAL_CHECKPOINT_MS,
 };
 use crate::shard::shard::Shard;
-use crate::shard::{deliver, task};
+use crate::shard::wal_send;
+use crate::task;
 use futures::FutureExt;
 use narad_core::dispatch::{Dispatch, DispatchEffect, DispatchInput, Entry};
 use narad_core::ids::{MonoMs, NodeId, PartitionIndex, PartitionKey, WalSeq};
@@ -185,13 +186,13 @@ impl Dispatcher {
             } => {
                 let (this, shard) = (self.clone(), shard.clone());
                 task::spawn("a dispatch", async move {
-                    let batch = deliver::Batch {
+                    let batch = wal_send::Batch {
                         key,
                         to,
                         epoch,
                         seqs,
                     };
-                    let end = deliver::send(&this, &shard, batch).await;
+                    let end = wal_send::send(&this, &shard, batch).await;
                     this.answer(DispatchInput::Sent { key, end });
                 });
             }

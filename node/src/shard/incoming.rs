@@ -4,7 +4,7 @@
 //! What this file keeps true: its bytes are bounded, whatever the number of connections; what
 //! finds no room is refused at once, in words, and never waits in memory.
 
-use crate::shard::faults;
+use crate::faults;
 use crate::shard::limits::{CALLS_PENDING_BYTES, DISPATCHED_PENDING_BYTES, PRODUCE_PENDING_BYTES};
 use narad_wire::error::WireFault;
 use std::cell::Cell;

@@ -6,8 +6,8 @@
 //! may have taken is never offered to a second one.
 
 use crate::clock::mono_ms;
+use crate::faults;
 use crate::messages::ShardSummary;
-use crate::shard::faults;
 use crate::shard::limits::{FORWARD_HOPS_MAX, FORWARDS_MAX, PEER_APPEND_MS};
 use crate::shard::peers;
 use crate::shard::produce::Placed;

@@ -6,18 +6,15 @@
 //! does not own any more is saved before it goes.
 
 mod dead_letter;
-mod deliver;
-mod delivery;
 pub(crate) mod describe;
 pub(crate) mod direct;
 mod dispatcher;
-mod executor;
-pub(crate) mod faults;
 mod health;
 mod incoming;
 mod ingress;
+mod leasing;
+pub(crate) mod lifecycle;
 pub(crate) mod limits;
-pub(crate) mod lookup;
 mod open;
 pub(crate) mod partition;
 pub(crate) mod peers;
@@ -33,12 +30,10 @@ mod session;
 )]
 pub(crate) mod shard;
 pub(crate) mod standstill;
-pub(crate) mod task;
 mod ticks;
 mod times;
 mod unread;
 mod unwritten;
 mod upkeep;
+mod wal_send;
 mod wals;
-
-pub use executor::{ShardError, run};

@@ -5,11 +5,11 @@
 //! log is acknowledged before Raft knows that it exists.
 
 use crate::clock::mono_ms;
-use crate::shard::faults;
+use crate::faults;
 use crate::shard::limits::{OPEN_WAIT_MS, RECONCILE_RETRY_MS};
 use crate::shard::partition::Partition;
 use crate::shard::shard::{Shard, Slot, SlotState};
-use crate::shard::task;
+use crate::task;
 use futures::future::Either;
 use narad_core::ids::{CopyId, PartitionKey};
 use narad_core::leases::LeaseTable;

@@ -7,8 +7,8 @@
 
 use crate::clock::{mono_ms, wall_ms};
 use crate::context::NodeContext;
+use crate::faults;
 use crate::messages::{Figures, ReplayBatch, ReplayRange, Unappended};
-use crate::shard::faults;
 use crate::shard::rate::RateMeter;
 use crate::shard::reconcile::Due;
 use crate::shard::session::Sessions;

@@ -7,11 +7,11 @@
 //! with an unknown outcome is reported as such. The caller runs this in a task of its own.
 
 use crate::clock::wall_ms;
+use crate::faults;
+use crate::lookup::lookup;
 use crate::messages::{ShardRequest, Unappended};
 use crate::metrics::{ProduceLabel, ProduceOutcome};
-use crate::shard::faults;
 use crate::shard::limits::{PUT_BYTES, REROUTES_MAX};
-use crate::shard::lookup::lookup;
 use crate::shard::partition::record_bytes;
 use crate::shard::shard::Shard;
 use crate::shard::times;

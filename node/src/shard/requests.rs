@@ -5,11 +5,11 @@
 //! requests, and nothing waits for room before it has been looked at; what is short and ordered (renewing a freeze,
 //! refreshing a session) is answered at once.
 
+use crate::faults;
 use crate::messages::{LocalCopies, ReplayRange, ShardRequest};
-use crate::shard::faults;
 use crate::shard::limits::{FLIP_WAIT_MS, PARKED_MAX, SHARD_TASKS_MAX};
 use crate::shard::shard::Shard;
-use crate::shard::task;
+use crate::task;
 use narad_core::ids::{CopyId, PartitionKey};
 use narad_core::reclaim::{Standing, has_log, standing};
 use narad_storage::layout;
@@ -179,7 +179,7 @@ impl Shard {
                 local_only,
                 answer,
             } => {
-                let wanted = crate::shard::delivery::Wanted {
+                let wanted = crate::shard::leasing::Wanted {
                     topic,
                     max_records,
                     max_bytes,
@@ -200,9 +200,6 @@ impl Shard {
             ShardRequest::Replay { key, range, answer } => {
                 let result = self.replay(key, range).await;
                 let _ = answer.send(result);
-            }
-            ShardRequest::Describe { topic, answer } => {
-                drop(answer.send(self.describe(topic, Default::default()).await))
             }
             other => self.in_time_for_move(other).await,
         }
@@ -258,7 +255,6 @@ impl Shard {
             | ShardRequest::RenewFreeze { .. }
             | ShardRequest::CloseCopy { .. }
             | ShardRequest::Serves { .. }
-            | ShardRequest::Describe { .. }
             | ShardRequest::Stats { .. }
             | ShardRequest::Summary { .. }
             | ShardRequest::Installed { .. } => unreachable!("answered at once"),

@@ -5,7 +5,7 @@
 //! ingress WAL (R9) and the new owner has said that it serves, or kept aside when some of those are
 //! damaged; an installed copy whose flip is not known is left to the mover (R3).
 
-use crate::shard::faults;
+use crate::faults;
 use crate::shard::limits::{PEER_CALL_MS, RECONCILE_RETRY_MS, SALVAGE_BYTES, SALVAGE_RECORDS};
 use crate::shard::shard::Shard;
 use narad_core::ids::{CopyId, Epoch, Offset, PartitionKey};

@@ -5,8 +5,8 @@
 //! session's pin on retention lives exactly as long as the session.
 
 use crate::clock::mono_ms;
+use crate::faults;
 use crate::messages::{Answer, CaptureView, Rechecked, SessionView};
-use crate::shard::faults;
 use crate::shard::partition::Partition;
 use narad_core::features::Feature;
 use narad_core::ids::{Epoch, HandoffId, MoveId, NodeId};

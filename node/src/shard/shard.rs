@@ -4,7 +4,7 @@
 //! and deleting a partition's copies exclude each other through the slot's gate.
 
 use crate::context::NodeContext;
-use crate::shard::faults;
+use crate::faults;
 use crate::shard::incoming::Rooms;
 use crate::shard::limits::OPENS_AT_ONCE;
 use crate::shard::partition::{Partition, Wakes};
@@ -38,18 +38,18 @@ pub(crate) enum SlotState {
 
 /// The place of one partition on this shard.
 pub(crate) struct Slot {
-    pub(crate) key: PartitionKey,
+    pub(super) key: PartitionKey,
     /// Held while the partition's copies are opened, retired or deleted.
-    pub(crate) gate: Mutex<()>,
-    pub(crate) state: RefCell<SlotState>,
+    pub(super) gate: Mutex<()>,
+    pub(super) state: RefCell<SlotState>,
     /// When it could not be opened last.
-    pub(crate) failed_at: Cell<MonoMs>,
+    pub(super) failed_at: Cell<MonoMs>,
     /// Somebody who wants to append has it opened now.
-    pub(crate) attempting: Cell<bool>,
+    pub(super) attempting: Cell<bool>,
     /// Why the last such attempt failed.
-    pub(crate) refused: RefCell<Option<WireFault>>,
+    pub(super) refused: RefCell<Option<WireFault>>,
     /// Wakes who waits for an attempt.
-    pub(crate) attempt_ended: Notify,
+    pub(super) attempt_ended: Notify,
 }
 
 impl Slot {
@@ -80,40 +80,40 @@ pub(crate) struct Shard {
     pub(crate) ctx: Arc<NodeContext>,
     pub(crate) index: ShardIndex,
     /// The data directory.
-    pub(crate) root: PathBuf,
-    pub(crate) options: Options,
+    pub(super) root: PathBuf,
+    pub(super) options: Options,
     pub(crate) pool: PeerPool,
-    pub(crate) dispatchers: Dispatchers,
+    pub(super) dispatchers: Dispatchers,
     /// Real copies of this shard's partitions on the disk, as found at the start and changed since.
-    pub(crate) copies: RefCell<BTreeMap<CopyId, Option<InstallMark>>>,
+    pub(super) copies: RefCell<BTreeMap<CopyId, Option<InstallMark>>>,
     /// What the mover has installed and nobody has opened yet.
-    pub(crate) installed: RefCell<BTreeMap<CopyId, Installed>>,
+    pub(super) installed: RefCell<BTreeMap<CopyId, Installed>>,
     /// Ended copies whose records above the salvage point are in the WAL already, with how they ended
     /// then.
-    pub(crate) salvaged: RefCell<HashMap<CopyId, EpochEnd>>,
+    pub(super) salvaged: RefCell<HashMap<CopyId, EpochEnd>>,
     /// Where the salvage of an ended copy goes on, when it was cut short, while it ended so.
-    pub(crate) salvage_at: RefCell<BTreeMap<CopyId, (EpochEnd, Offset)>>,
+    pub(super) salvage_at: RefCell<BTreeMap<CopyId, (EpochEnd, Offset)>>,
     /// Ended copies of which records could not be salvaged, because they are damaged.
-    pub(crate) damaged: RefCell<HashSet<CopyId>>,
+    pub(super) damaged: RefCell<HashSet<CopyId>>,
     /// Copies that the metadata does not account for, told once.
-    pub(crate) strays: RefCell<HashSet<CopyId>>,
+    pub(super) strays: RefCell<HashSet<CopyId>>,
     /// Every owned log has been tried since the start.
     pub(super) started: Cell<bool>,
     pub(crate) standstill: super::standstill::Standstill,
     /// Where records without a key go now, by topic.
-    pub(crate) sticky: RefCell<HashMap<TopicId, Sticky>>,
+    pub(super) sticky: RefCell<HashMap<TopicId, Sticky>>,
     /// Background work on copies that runs now or waits out its pause.
-    pub(crate) busy: RefCell<HashSet<CopyId>>,
+    pub(super) busy: RefCell<HashSet<CopyId>>,
     /// Bounds the logs that are opened at once.
-    pub(crate) opens: Semaphore,
+    pub(super) opens: Semaphore,
     /// Partitions that the reconcile loop is to look at.
-    pub(crate) due: Rc<Due>,
+    pub(super) due: Rc<Due>,
     /// Wakes the flush of frontiers.
-    pub(crate) flush: Rc<Notify>,
+    pub(super) flush: Rc<Notify>,
     /// Rotates starting points, so that no partition is always served first.
-    pub(crate) turn: Cell<usize>,
+    pub(super) turn: Cell<usize>,
     /// Records on their way into the WAL that it does not count yet.
-    pub(crate) entering: Cell<u64>,
+    pub(super) entering: Cell<u64>,
     /// Room for records of produce calls.
     pub(crate) rooms: Rooms,
     slots: RefCell<HashMap<PartitionKey, Rc<Slot>>>,

@@ -3,7 +3,7 @@
 //! What this file keeps true: what is taken has a time that can be meant. One in another unit would mislead a replay
 //! by time, and on an owner of release 0.1.0 retention as well.
 
-use crate::shard::faults;
+use crate::faults;
 use crate::shard::limits::TIME_AHEAD_MAX_MS;
 use narad_core::ids::WallMs;
 use narad_core::meta::TopicSettings;

@@ -6,7 +6,7 @@
 
 use crate::context::NodeContext;
 use crate::shard::dispatcher::Dispatcher;
-use crate::shard::executor::ShardError;
+use crate::shard::lifecycle::ShardError;
 use crate::shard::limits::WAL_REPAIR_MS;
 use crate::shard::shard::Shard;
 use narad_core::defaults::WAL_CAP_PERCENT;

@@ -29,6 +29,7 @@ mod session;
 mod silence;
 mod snapshots;
 mod strangers;
+mod surface;
 mod upgrade;
 mod watching;
 mod worst_day;

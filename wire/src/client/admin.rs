@@ -4,34 +4,20 @@
 //! orders are not, once they may have been carried out.
 
 use super::handle::Client;
+use super::handle::answer;
 use crate::convert::{
-    check, list_len, read_loss, read_member, read_move, read_node, read_plan_step, read_topic,
-    setting_to_wire, text, write_settings_view,
+    check, list_len, read_loss, read_node, read_topic, setting_to_wire, write_settings_view,
 };
 use crate::error::WireError;
+use crate::read_fields;
 use crate::rpc::call_on;
 use crate::runtime::Runtime;
 use crate::view::{
-    FarewellView, LocationView, LossView, MembersView, MoveView, MovesView, NodeView, PlanStepView,
-    PlanView, Retention, TopicSettingsView, TopicView,
+    FarewellView, LocationView, LossView, MembersView, MovesView, NodeView, PlanView, Retention,
+    TopicSettingsView, TopicView,
 };
 use narad_core::ids::{ClusterId, PartitionIndex, RecoveryId};
 use narad_core::meta::Setting;
-use narad_schema::client_capnp::{move_, plan_step};
-
-fn steps(
-    list: capnp::struct_list::Reader<'_, plan_step::Owned>,
-) -> Result<Vec<PlanStepView>, WireError> {
-    list.iter().map(read_plan_step).collect()
-}
-
-fn notes(list: capnp::text_list::Reader<'_>) -> Result<Vec<String>, WireError> {
-    list.iter().map(|note| text(note?)).collect()
-}
-
-fn moves(list: capnp::struct_list::Reader<'_, move_::Owned>) -> Result<Vec<MoveView>, WireError> {
-    list.iter().map(read_move).collect()
-}
 
 impl<R: Runtime> Client<R> {
     /// Who answers.
@@ -67,11 +53,7 @@ impl<R: Runtime> Client<R> {
             params.set_partitions(partitions);
             params.set_parent(parent.unwrap_or_default());
             write_settings_view(params.init_settings(), settings);
-            call_on(self.runtime(), time, request.send(), |r| {
-                check(r.has_error(), r.get_error())?;
-                read_topic(r.get_topic()?)
-            })
-            .await
+            answer!(self, time, request, |r| read_topic(r.get_topic()?))
         })
         .await
     }
@@ -95,11 +77,7 @@ impl<R: Runtime> Client<R> {
             for (index, setting) in (0u32..).zip(change) {
                 list.set(index, setting_to_wire(*setting));
             }
-            call_on(self.runtime(), time, request.send(), |r| {
-                check(r.has_error(), r.get_error())?;
-                read_topic(r.get_topic()?)
-            })
-            .await
+            answer!(self, time, request, |r| read_topic(r.get_topic()?))
         })
         .await
     }
@@ -124,11 +102,11 @@ impl<R: Runtime> Client<R> {
         self.question(async |node, _, time| {
             let mut request = node.list_topics_request();
             request.get().set_figures(figures);
-            call_on(self.runtime(), time, request.send(), |r| {
-                check(r.has_error(), r.get_error())?;
-                r.get_topics()?.iter().map(read_topic).collect()
-            })
-            .await
+            answer!(self, time, request, |r| r
+                .get_topics()?
+                .iter()
+                .map(read_topic)
+                .collect())
         })
         .await
     }
@@ -151,16 +129,9 @@ impl<R: Runtime> Client<R> {
                 request.get().set_cluster(cluster.0);
                 request.get().set_recovery(recovery.map_or(0, |id| id.0));
             }
-            call_on(self.runtime(), time, request.send(), |r| {
-                check(r.has_error(), r.get_error())?;
-                let topics = r.get_topics()?.iter().map(read_topic);
-                Ok(FarewellView {
-                    removed: r.get_removed(),
-                    lost: r.get_lost(),
-                    topics: topics.collect::<Result<_, WireError>>()?,
-                })
+            answer!(self, time, request, |r| {
+                Ok(read_fields!(r, FarewellView; removed, lost, topics[topic]))
             })
-            .await
         })
         .await
     }
@@ -205,11 +176,7 @@ impl<R: Runtime> Client<R> {
             request.get().set_retention_ms(retention.ms);
             request.get().set_retention_bytes(retention.bytes);
             request.get().set_name(name);
-            call_on(self.runtime(), time, request.send(), |r| {
-                check(r.has_error(), r.get_error())?;
-                read_topic(r.get_topic()?)
-            })
-            .await
+            answer!(self, time, request, |r| read_topic(r.get_topic()?))
         })
         .await
     }
@@ -222,10 +189,7 @@ impl<R: Runtime> Client<R> {
         self.change(async |node, _, time| {
             let mut request = node.delete_topic_request();
             request.get().set_name(name);
-            call_on(self.runtime(), time, request.send(), |r| {
-                check(r.has_error(), r.get_error())
-            })
-            .await
+            answer!(self, time, request, |r| Ok(()))
         })
         .await
     }
@@ -238,18 +202,9 @@ impl<R: Runtime> Client<R> {
         let view = self
             .question(async |node, _, time| {
                 let request = node.members_request();
-                call_on(self.runtime(), time, request.send(), |r| {
-                    check(r.has_error(), r.get_error())?;
-                    let members = r.get_members()?.iter().map(read_member);
-                    Ok(MembersView {
-                        members: members.collect::<Result<_, _>>()?,
-                        leader: text(r.get_leader()?)?,
-                        term: r.get_term(),
-                        applied: r.get_applied(),
-                        local: r.get_local(),
-                    })
+                answer!(self, time, request, |r| {
+                    Ok(read_fields!(r, MembersView; members[member], leader, term, applied, local))
                 })
-                .await
             })
             .await?;
         self.learn(&view.members);
@@ -263,14 +218,9 @@ impl<R: Runtime> Client<R> {
     pub async fn moves(&self) -> Result<MovesView, WireError> {
         self.question(async |node, _, time| {
             let request = node.moves_request();
-            call_on(self.runtime(), time, request.send(), |r| {
-                check(r.has_error(), r.get_error())?;
-                Ok(MovesView {
-                    moves: moves(r.get_moves()?)?,
-                    finished: moves(r.get_finished()?)?,
-                })
+            answer!(self, time, request, |r| {
+                Ok(read_fields!(r, MovesView; moves[move], finished[move]))
             })
-            .await
         })
         .await
     }
@@ -282,18 +232,9 @@ impl<R: Runtime> Client<R> {
     pub async fn plan(&self) -> Result<PlanView, WireError> {
         self.question(async |node, _, time| {
             let request = node.plan_request();
-            call_on(self.runtime(), time, request.send(), |r| {
-                check(r.has_error(), r.get_error())?;
-                Ok(PlanView {
-                    steps: steps(r.get_steps()?)?,
-                    later: steps(r.get_later()?)?,
-                    total_steps: r.get_total_steps(),
-                    total_bytes: r.get_total_bytes(),
-                    notes: notes(r.get_notes()?)?,
-                    blocked: Vec::new(),
-                })
+            answer!(self, time, request, |r| {
+                Ok(read_fields!(r, PlanView; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes))
             })
-            .await
         })
         .await
     }
@@ -314,11 +255,7 @@ impl<R: Runtime> Client<R> {
             params.set_topic(topic);
             params.set_partition(partition.0);
             params.set_to(to);
-            call_on(self.runtime(), time, request.send(), |r| {
-                check(r.has_error(), r.get_error())?;
-                Ok(r.get_move_id())
-            })
-            .await
+            answer!(self, time, request, |r| Ok(r.get_move_id()))
         })
         .await
     }
@@ -337,10 +274,7 @@ impl<R: Runtime> Client<R> {
             let mut params = request.get();
             params.set_topic(topic);
             params.set_partition(partition.0);
-            call_on(self.runtime(), time, request.send(), |r| {
-                check(r.has_error(), r.get_error())
-            })
-            .await
+            answer!(self, time, request, |r| Ok(()))
         })
         .await
     }
@@ -361,18 +295,11 @@ impl<R: Runtime> Client<R> {
             params.set_node(member);
             params.set_cancel(cancel);
             params.set_dry_run(dry_run);
-            call_on(self.runtime(), time, request.send(), |r| {
-                check(r.has_error(), r.get_error())?;
-                Ok(PlanView {
-                    steps: steps(r.get_steps()?)?,
-                    later: steps(r.get_later()?)?,
-                    total_steps: r.get_total_steps(),
-                    total_bytes: r.get_total_bytes(),
-                    notes: notes(r.get_notes()?)?,
-                    blocked: notes(r.get_blocked()?)?,
-                })
+            answer!(self, time, request, |r| {
+                Ok(
+                    read_fields!(r, PlanView; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes, blocked[]),
+                )
             })
-            .await
         };
         if dry_run {
             self.question(op).await
@@ -403,11 +330,10 @@ impl<R: Runtime> Client<R> {
             params.set_bytes_per_s(rate);
             params.set_adaptive(adaptive);
             params.set_set(set.is_some());
-            call_on(self.runtime(), time, request.send(), |r| {
-                check(r.has_error(), r.get_error())?;
-                Ok((r.get_bytes_per_s(), r.get_adaptive()))
-            })
-            .await
+            answer!(self, time, request, |r| Ok((
+                r.get_bytes_per_s(),
+                r.get_adaptive()
+            )))
         };
         match set {
             Some(_) => self.change(op).await,
@@ -425,11 +351,7 @@ impl<R: Runtime> Client<R> {
             let mut params = request.get();
             params.set_paused(set.unwrap_or(false));
             params.set_set(set.is_some());
-            call_on(self.runtime(), time, request.send(), |r| {
-                check(r.has_error(), r.get_error())?;
-                Ok(r.get_paused())
-            })
-            .await
+            answer!(self, time, request, |r| Ok(r.get_paused()))
         };
         match set {
             Some(_) => self.change(op).await,
@@ -455,11 +377,10 @@ impl<R: Runtime> Client<R> {
             params.set_node(member);
             params.set_accept_loss(accept_loss);
             params.set_deaths(deaths);
-            call_on(self.runtime(), time, request.send(), |r| {
-                check(r.has_error(), r.get_error())?;
-                Ok((read_loss(r.get_loss()?)?, r.get_done()))
-            })
-            .await
+            answer!(self, time, request, |r| Ok((
+                read_loss(r.get_loss()?)?,
+                r.get_done()
+            )))
         };
         if accept_loss {
             self.change(op).await

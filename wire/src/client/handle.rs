@@ -365,3 +365,15 @@ fn whole(error: WireError, until: Instant, deadline: Duration) -> WireError {
         other => other,
     }
 }
+
+/// Sends a request, fails with the `error` of its results if there is one, and else reads them.
+macro_rules! answer {
+    ($client:expr, $time:expr, $request:expr, |$results:ident| $read:expr) => {
+        $crate::rpc::call_on($client.runtime(), $time, $request.send(), |$results| {
+            $crate::convert::check($results.has_error(), $results.get_error())?;
+            $read
+        })
+        .await
+    };
+}
+pub(super) use answer;

@@ -1,16 +1,13 @@
 //! Partitions, segments, manifests and topic settings on the wire.
 
 use crate::error::WireError;
-use crate::view::TopicSettingsView;
 use narad_core::defaults;
 use narad_core::ids::{
-    Epoch, Offset, Origin, PartitionIndex, PartitionKey, TopicId, TopicName, WalId, WalSeq, WallMs,
+    Epoch, Offset, Origin, PartitionIndex, PartitionKey, TopicId, WalId, WalSeq, WallMs,
 };
 use narad_core::leases::{Backlog, Run, in_order};
 use narad_core::manifest::{Manifest, SegmentId, SegmentState};
-use narad_core::meta::{Setting, TopicSettings};
 use narad_core::retention::Expiring;
-use narad_schema::client_capnp::{Setting as WireSetting, topic_settings};
 use narad_schema::common_capnp::{backlog, expiring, partition};
 use narad_schema::peer_capnp::{manifest, range, segment};
 
@@ -253,102 +250,4 @@ pub fn write_manifest(mut builder: manifest::Builder<'_>, manifest: &Manifest) {
     let (fence_hwm, fence_end) = manifest.fence.map_or((0, 0), |(hwm, end)| (hwm.0, end.0));
     builder.set_fence_hwm(fence_hwm);
     builder.set_fence_end(fence_end);
-}
-
-/// Settings as the metadata keeps them, from what a client asked for (0 and empty: default).
-///
-/// # Errors
-/// [`WireError::Protocol`] when the dead-letter topic's name is not a valid one.
-pub fn settings_from_view(view: &TopicSettingsView) -> Result<TopicSettings, WireError> {
-    let dead_letter = if view.dead_letter.is_empty() {
-        None
-    } else {
-        let name = TopicName::parse(&view.dead_letter).map_err(|error| WireError::Protocol {
-            message: format!("dead-letter topic name {error}"),
-        })?;
-        Some(name)
-    };
-    Ok(TopicSettings {
-        visibility_ms: match view.visibility_ms {
-            0 => defaults::VISIBILITY_MS,
-            ms => ms,
-        },
-        retention_ms: (view.retention_ms != 0).then_some(view.retention_ms),
-        retention_bytes: (view.retention_bytes != 0).then_some(view.retention_bytes),
-        max_record_bytes: match view.max_record_bytes {
-            0 => defaults::RECORD_MAX_BYTES,
-            bytes => bytes,
-        },
-        max_deliveries: (view.max_deliveries != 0).then_some(view.max_deliveries),
-        dead_letter,
-        max_leases: match view.max_leases {
-            0 => TopicSettings::default().max_leases,
-            bound => bound,
-        },
-        max_acked_ahead: match view.max_acked_ahead {
-            0 => TopicSettings::default().max_acked_ahead,
-            bound => bound,
-        },
-    })
-}
-
-/// The name of a setting as it is sent.
-#[must_use]
-pub const fn setting_to_wire(setting: Setting) -> WireSetting {
-    match setting {
-        Setting::VisibilityMs => WireSetting::VisibilityMs,
-        Setting::RetentionMs => WireSetting::RetentionMs,
-        Setting::RetentionBytes => WireSetting::RetentionBytes,
-        Setting::MaxRecordBytes => WireSetting::MaxRecordBytes,
-        Setting::MaxDeliveries => WireSetting::MaxDeliveries,
-        Setting::DeadLetter => WireSetting::DeadLetter,
-        Setting::MaxLeases => WireSetting::MaxLeases,
-        Setting::MaxAckedAhead => WireSetting::MaxAckedAhead,
-    }
-}
-
-/// The setting of a name that was sent.
-#[must_use]
-pub const fn setting_from_wire(setting: WireSetting) -> Setting {
-    match setting {
-        WireSetting::VisibilityMs => Setting::VisibilityMs,
-        WireSetting::RetentionMs => Setting::RetentionMs,
-        WireSetting::RetentionBytes => Setting::RetentionBytes,
-        WireSetting::MaxRecordBytes => Setting::MaxRecordBytes,
-        WireSetting::MaxDeliveries => Setting::MaxDeliveries,
-        WireSetting::DeadLetter => Setting::DeadLetter,
-        WireSetting::MaxLeases => Setting::MaxLeases,
-        WireSetting::MaxAckedAhead => Setting::MaxAckedAhead,
-    }
-}
-
-/// Settings as a client sees them.
-#[must_use]
-pub fn settings_to_view(settings: &TopicSettings) -> TopicSettingsView {
-    TopicSettingsView {
-        visibility_ms: settings.visibility_ms,
-        retention_ms: settings.retention_ms.unwrap_or(0),
-        retention_bytes: settings.retention_bytes.unwrap_or(0),
-        max_record_bytes: settings.max_record_bytes,
-        max_deliveries: settings.max_deliveries.unwrap_or(0),
-        dead_letter: settings
-            .dead_letter
-            .as_ref()
-            .map_or_else(String::new, |name| name.0.clone()),
-        max_leases: settings.max_leases,
-        max_acked_ahead: settings.max_acked_ahead,
-    }
-}
-
-/// Reads settings.
-///
-/// # Errors
-/// As [`settings_from_view`], or when the bytes are no valid settings.
-pub fn read_settings(reader: topic_settings::Reader<'_>) -> Result<TopicSettings, WireError> {
-    settings_from_view(&super::read_settings_view(reader)?)
-}
-
-/// Writes settings.
-pub fn write_settings(builder: topic_settings::Builder<'_>, settings: &TopicSettings) {
-    super::write_settings_view(builder, &settings_to_view(settings));
 }

@@ -15,6 +15,7 @@ mod command;
 mod heritage;
 mod invariants;
 mod placement;
+mod settings;
 mod state;
 
 #[cfg(test)]
@@ -22,7 +23,7 @@ pub(crate) mod tests;
 
 pub use command::{Command, Refusal, Reply};
 pub use heritage::{Heritage, LogPoint, Recovery, Stranger};
+pub use settings::{Setting, TopicSettings};
 pub use state::{
-    Assignment, EndedEpoch, EpochEnd, Holdings, Member, MemberStatus, MetaState, MoveTarget,
-    Setting, Topic, TopicSettings,
+    Assignment, EndedEpoch, EpochEnd, Holdings, Member, MemberStatus, MetaState, MoveTarget, Topic,
 };

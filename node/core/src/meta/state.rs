@@ -4,7 +4,7 @@
 //! change), because every applied version is handed to all shards; a state with parts that this release does not
 //! know is refused as a whole, not read without them (see [`Command`](crate::meta::Command)).
 
-use super::heritage::Recovery;
+use super::{TopicSettings, heritage::Recovery};
 use crate::ids::{
     ClusterId, DeathGeneration, Epoch, HandoffId, MoveId, NodeId, NodeIncarnation, Offset,
     PartitionIndex, PartitionKey, RaftIndex, TopicId, TopicName,
@@ -61,91 +61,6 @@ pub struct Member {
     /// a late one.
     #[serde(default)]
     pub past: Vec<NodeIncarnation>,
-}
-
-/// Settings of a topic.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct TopicSettings {
-    /// How long a delivered record stays invisible before it is delivered again, in ms.
-    pub visibility_ms: u64,
-    /// Oldest record kept, in ms since it was stored; `None` keeps all.
-    pub retention_ms: Option<u64>,
-    /// Most bytes kept a partition; `None` keeps all.
-    pub retention_bytes: Option<u64>,
-    /// Largest record (key and value), in bytes.
-    pub max_record_bytes: u32,
-    /// Deliveries after which a record goes to the dead-letter topic; `None` retries for ever.
-    pub max_deliveries: Option<u32>,
-    /// Where such records go.
-    pub dead_letter: Option<TopicName>,
-    /// Records of a partition that are out at a time.
-    #[serde(default = "default_leases")]
-    pub max_leases: u32,
-    /// Separate ranges of a partition acked above its frontier, beyond which no fresh one goes out.
-    #[serde(default = "default_acked_ahead")]
-    pub max_acked_ahead: u32,
-}
-
-const fn default_leases() -> u32 {
-    crate::defaults::LEASES_MAX as u32
-}
-
-const fn default_acked_ahead() -> u32 {
-    crate::defaults::ACKED_AHEAD_MAX as u32
-}
-
-/// One of the [`TopicSettings`], by name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Setting {
-    /// [`TopicSettings::visibility_ms`].
-    VisibilityMs,
-    /// [`TopicSettings::retention_ms`].
-    RetentionMs,
-    /// [`TopicSettings::retention_bytes`].
-    RetentionBytes,
-    /// [`TopicSettings::max_record_bytes`].
-    MaxRecordBytes,
-    /// [`TopicSettings::max_deliveries`].
-    MaxDeliveries,
-    /// [`TopicSettings::dead_letter`].
-    DeadLetter,
-    /// [`TopicSettings::max_leases`].
-    MaxLeases,
-    /// [`TopicSettings::max_acked_ahead`].
-    MaxAckedAhead,
-}
-
-impl TopicSettings {
-    /// Takes one setting over from `from`.
-    pub fn adopt(&mut self, setting: Setting, from: &Self) {
-        match setting {
-            Setting::VisibilityMs => self.visibility_ms = from.visibility_ms,
-            Setting::RetentionMs => self.retention_ms = from.retention_ms,
-            Setting::RetentionBytes => self.retention_bytes = from.retention_bytes,
-            Setting::MaxRecordBytes => self.max_record_bytes = from.max_record_bytes,
-            Setting::MaxDeliveries => self.max_deliveries = from.max_deliveries,
-            Setting::DeadLetter => self.dead_letter.clone_from(&from.dead_letter),
-            Setting::MaxLeases => self.max_leases = from.max_leases,
-            Setting::MaxAckedAhead => self.max_acked_ahead = from.max_acked_ahead,
-        }
-    }
-}
-
-impl Default for TopicSettings {
-    fn default() -> Self {
-        Self {
-            visibility_ms: crate::defaults::VISIBILITY_MS,
-            retention_ms: None,
-            retention_bytes: None,
-            max_record_bytes: crate::defaults::RECORD_MAX_BYTES,
-            max_deliveries: None,
-            dead_letter: None,
-            max_leases: default_leases(),
-            max_acked_ahead: default_acked_ahead(),
-        }
-    }
 }
 
 /// Where a partition should end up.

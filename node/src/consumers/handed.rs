@@ -13,7 +13,7 @@ use crate::messages::{Delivered, LeaseRef, Settle, ShardRequest};
 use crate::shard::limits::PEER_CALL_MS;
 use crate::shard::peers;
 use crate::shard::shard::Shard;
-use crate::shard::task;
+use crate::task;
 use narad_core::ids::TopicId;
 use narad_core::meta::Member;
 use narad_schema::client_capnp::receipt;

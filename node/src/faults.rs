@@ -3,7 +3,9 @@
 //! What this file keeps true: one situation has one code and one wording, whichever interface it
 //! is answered through.
 
-use narad_core::ids::{CopyId, PartitionIndex, PartitionKey, TopicId};
+pub(crate) mod refusal;
+
+use narad_core::ids::{CopyId, NodeId, PartitionIndex, PartitionKey, TopicId};
 use narad_core::meta::{Member, MetaState};
 use narad_storage::{AppendError, StorageError};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
@@ -69,6 +71,24 @@ pub(crate) fn too_large(what: &str, size: usize, limit: usize) -> WireFault {
     .detail(format!(
         r#"{{"what":"{what}","size":{size},"limit":{limit}}}"#
     ))
+}
+
+/// Refuses a size over its limit.
+pub(crate) fn bounded(what: &str, size: usize, limit: usize) -> Result<(), WireFault> {
+    if size > limit {
+        return Err(too_large(what, size, limit));
+    }
+    Ok(())
+}
+
+/// A node id that a caller named, checked.
+pub(crate) fn node_id(text: &str) -> Result<NodeId, WireFault> {
+    NodeId::parse(text).map_err(|error| {
+        invalid(
+            format!("the node id {text:?} {error}"),
+            "see narad cluster members for the ids",
+        )
+    })
 }
 
 /// A bounded queue is full.

@@ -1,7 +1,4 @@
-//! Asking several, one after the other, without waiting long for one that hangs.
-//!
-//! What this file keeps true: where all answer soon, one is asked at a time; one that does not holds the
-//! next up for a moment only; and what is bounded in number is bounded in time.
+//! Hedged requests: asks one node at a time, and starts on the next early if an answer is slow.
 
 use futures::future::{Either, select};
 use futures::stream::{FuturesUnordered, StreamExt};

@@ -1,49 +1,59 @@
-//! `consume`: local partitions first, then other owners, then parking.
+//! Routes consumers to records: this node's shards first, then other owners, then a parked wait at all of them.
 //!
-//! What this file keeps true: from the moment a record is leased until its caller has the answer,
-//! something holds it that gives it back ([`Handed`]): the branch that another one beat, the call
-//! that was dropped, the receipt of the answer; a poll of another node is never cut off while it
-//! may have leased something; one node that hangs keeps no caller from what the others have.
+//! A [`Handed`] holds every lease until its consumer has the answer, and gives it back when dropped. A poll of another node
+//! is never cut off while it may have leased something. A node that hangs does not hold back the others' records.
 
+pub(crate) mod handed;
+mod hedge;
+pub(crate) mod owners;
+mod polls;
+
+use crate::consumers::handed::Handed;
+use crate::consumers::hedge::first_of;
+use crate::consumers::polls::{Poll, Polls};
 use crate::messages::{Delivered, ShardRequest};
-use crate::metrics::{ConsumeLabel, ConsumeOutcome};
-use crate::rpc::handed::{Handed, Receipt};
-use crate::rpc::hedge::first_of;
-use crate::rpc::leases;
-use crate::rpc::node::NodeServer;
-use crate::rpc::polls::{Poll, Polls};
-use crate::rpc::reply::{malformed, stopping, text};
 use crate::shard::limits::{
-    ANSWERS_OWED_MAX, CALL_COST_BYTES, PEER_CALL_MS, REMOTE_HURRY_MS, REMOTE_NOW_MS,
-    REMOTE_PARK_MS, REMOTE_POLLS_MAX,
+    PEER_CALL_MS, REMOTE_HURRY_MS, REMOTE_NOW_MS, REMOTE_PARK_MS, REMOTE_POLLS_MAX,
 };
-use crate::shard::lookup::lookup;
-use crate::shard::peers::{self, RemoteConsume, as_wire};
+use crate::shard::peers::{self, RemoteConsume};
 use crate::shard::shard::Shard;
-use crate::shard::task;
+use crate::task;
 use futures::future::Either;
 use futures::stream::{FuturesUnordered, StreamExt};
 use narad_core::ids::{NodeId, TopicId};
 use narad_core::meta::{Member, MemberStatus};
-use narad_schema::client_capnp::node;
-use narad_wire::convert::{list_len, write_record};
 use narad_wire::error::WireFault;
-use narad_wire::limits::{BATCH_MAX_RECORDS, READ_MAX_BYTES, WAIT_MAX_MS};
-use narad_wire::rpc::{Line, deliveries_room};
+use narad_wire::rpc::deliveries_room;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
-/// What was leased, of which incarnation of the topic, and what gives it back.
-pub(crate) struct Got {
-    topic: TopicId,
-    records: Vec<Delivered>,
-    handed: Handed,
+/// A shard with the polls of other nodes that all its connections share.
+#[derive(Clone)]
+pub(crate) struct Router {
+    pub(crate) shard: Rc<Shard>,
+    polls: Rc<RemotePolls>,
 }
 
-impl Got {
+impl Router {
+    pub(crate) fn new(shard: Rc<Shard>) -> Self {
+        Self {
+            shard,
+            polls: Rc::default(),
+        }
+    }
+}
+
+/// What was leased, of which incarnation of the topic, and what gives it back.
+pub(crate) struct Leased {
+    pub(crate) topic: TopicId,
+    pub(crate) records: Vec<Delivered>,
+    pub(crate) handed: Handed,
+}
+
+impl Leased {
     fn nothing(shard: &Rc<Shard>, topic: TopicId) -> Self {
         Self {
             topic,
@@ -57,7 +67,7 @@ impl Got {
         self.handed.join(other.handed);
     }
 
-    fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         let sizes = self.records.iter();
         sizes.map(|one| one.record.content_len()).sum()
     }
@@ -71,11 +81,11 @@ impl Got {
 /// What a call asks for.
 #[derive(Clone, PartialEq)]
 pub(crate) struct Want {
-    name: String,
-    topic: TopicId,
-    max_records: usize,
-    max_bytes: usize,
-    visibility_ms: u32,
+    pub(crate) name: String,
+    pub(crate) topic: TopicId,
+    pub(crate) max_records: usize,
+    pub(crate) max_bytes: usize,
+    pub(crate) visibility_ms: u32,
 }
 
 /// A consume that waits at one shard of this node. Dropped early, it gives back what it holds.
@@ -104,8 +114,7 @@ impl Branch {
                 local_only,
                 answer,
             })
-            .await
-            .map_err(stopping)?;
+            .await?;
         Ok(Self {
             shard: shard.clone(),
             topic: want.topic,
@@ -114,16 +123,16 @@ impl Branch {
         })
     }
 
-    async fn wait(mut self) -> Result<Got, WireFault> {
+    async fn wait(mut self) -> Result<Leased, WireFault> {
         match (&mut self.receiver).await {
             Ok(Ok(records)) => Ok(self.got(records)),
             Ok(Err(fault)) => Err(fault),
-            Err(_) => Err(crate::shard::faults::shutting_down()),
+            Err(_) => Err(crate::faults::shutting_down()),
         }
     }
 
-    fn got(&self, records: Vec<Delivered>) -> Got {
-        Got {
+    fn got(&self, records: Vec<Delivered>) -> Leased {
+        Leased {
             topic: self.topic,
             handed: Handed::by_shard(&self.shard, self.topic, self.at, &records),
             records,
@@ -141,86 +150,25 @@ impl Drop for Branch {
     }
 }
 
-/// Answers one call.
-pub(crate) async fn call(
-    server: &NodeServer,
-    params: node::ConsumeParams,
-) -> Result<Got, WireFault> {
-    let began = Instant::now();
-    let came = crate::clock::mono_ms();
-    let answer = lease(server, params).await.and_then(|got| {
-        if got.records.is_empty() || came >= server.shard.standstill.look(crate::clock::mono_ms()) {
-            return Ok(got);
-        }
-        // Dropped, the records are given back. Who still waits asks again.
-        let fault = WireFault::new(
-            narad_wire::error::ErrorCode::Busy,
-            "this node stood still, and the call may be old",
-        );
-        Err(fault
-            .hint("ask again")
-            .retry_after_ms(crate::shard::standstill::BACKLOG_MS))
-    });
-    let outcome = match &answer {
-        Ok(got) if got.records.is_empty() => ConsumeOutcome::Empty,
-        Ok(_) => ConsumeOutcome::Delivered,
-        Err(_) => ConsumeOutcome::Refused,
-    };
-    let seconds = &server.shard.ctx.metrics.consume_seconds;
-    seconds
-        .get_or_create(&ConsumeLabel { outcome })
-        .observe(began.elapsed().as_secs_f64());
-    answer
-}
-
-async fn lease(server: &NodeServer, params: node::ConsumeParams) -> Result<Got, WireFault> {
-    let (mut want, wait_ms, local_only) = read(&params)?;
-    // What waits for its turn is counted, and has let go of its message.
-    drop(params);
-    let rooms = &server.shard.rooms;
-    let room = rooms.calls.enter(want.name.len() + CALL_COST_BYTES)?;
-    let permit = server.gate.enter().await?;
-    server.line.room(ANSWERS_OWED_MAX).await;
-    drop(room);
-    let shard = &server.shard;
-    want.topic = lookup(&shard.ctx, &want.name).await?.id;
-    let until = Instant::now() + Duration::from_millis(u64::from(wait_ms));
-    let mut got = local_now(shard, &want).await?;
-    if got.records.is_empty()
-        && !local_only
-        && let Some(elsewhere) = remote_now(server, &want, wait_ms > 0).await
-    {
-        got = elsewhere;
+/// Leases what is there now. `waits`: the caller parks afterwards.
+pub(crate) async fn at_once(
+    router: &Router,
+    want: &Want,
+    local_only: bool,
+    waits: bool,
+) -> Result<Leased, WireFault> {
+    let local = local_now(&router.shard, want).await?;
+    if !local.records.is_empty() || local_only {
+        return Ok(local);
     }
-    if got.records.is_empty() && wait_ms > 0 {
-        drop(permit);
-        let _parked = server.gate.park()?;
-        got = parked(server, &want, until, local_only).await?;
-    }
-    Ok(got)
+    Ok(remote_now(router, want, waits).await.unwrap_or(local))
 }
 
-fn read(params: &node::ConsumeParams) -> Result<(Want, u32, bool), WireFault> {
-    let params = params.get().map_err(malformed)?;
-    let want = Want {
-        name: text(params.get_topic())?,
-        topic: TopicId(0),
-        max_records: (params.get_max_records() as usize).clamp(1, BATCH_MAX_RECORDS),
-        max_bytes: (params.get_max_bytes() as usize).clamp(1, READ_MAX_BYTES),
-        visibility_ms: leases::visibility(params.get_visibility_ms())?,
-    };
-    Ok((
-        want,
-        params.get_wait_ms().min(WAIT_MAX_MS),
-        params.get_local_only(),
-    ))
-}
-
-/// Every shard of this node in turn, each time from another one on.
-async fn local_now(shard: &Rc<Shard>, want: &Want) -> Result<Got, WireFault> {
+/// Asks this node's shards in rotating order.
+async fn local_now(shard: &Rc<Shard>, want: &Want) -> Result<Leased, WireFault> {
     let count = shard.ctx.shards.len();
     let first = shard.next_turn();
-    let mut all = Got::nothing(shard, want.topic);
+    let mut all = Leased::nothing(shard, want.topic);
     let (mut bytes, mut fault) = (0usize, None);
     for step in 0..count {
         let mut part = want.clone();
@@ -283,7 +231,7 @@ pub(crate) struct PollKey {
 }
 
 /// Polls of other nodes, of one shard.
-pub(crate) type RemotePolls = Polls<PollKey, Got>;
+pub(crate) type RemotePolls = Polls<PollKey, Leased>;
 
 fn key(member: &Member, want: &Want) -> PollKey {
     PollKey {
@@ -293,17 +241,17 @@ fn key(member: &Member, want: &Want) -> PollKey {
 }
 
 /// Polls another node, in a task of its own.
-fn poll(server: &NodeServer, member: Arc<Member>, want: &Want, wait_ms: u32) -> Poll<PollKey, Got> {
+fn poll(router: &Router, member: Arc<Member>, want: &Want, wait_ms: u32) -> Poll<PollKey, Leased> {
     let ends = Instant::now() + Duration::from_millis(u64::from(wait_ms));
-    let (poll, asking) = server.polls.begin(key(&member, want), ends);
-    let (shard, want) = (server.shard.clone(), want.clone());
+    let (poll, asking) = router.polls.begin(key(&member, want), ends);
+    let (shard, want) = (router.shard.clone(), want.clone());
     task::spawn("a poll of another node", async move {
         let deadline = Duration::from_millis(u64::from(wait_ms) + PEER_CALL_MS);
         let asked = remote(&want, wait_ms);
         match peers::consume(&shard.pool, &member, &asked, deadline).await {
             Ok((records, receipt)) if !records.is_empty() => {
                 let from = (&member, want.name.as_str());
-                asking.found(Got {
+                asking.found(Leased {
                     topic: want.topic,
                     handed: Handed::by_node(&shard, want.topic, from, &records, receipt),
                     records,
@@ -318,21 +266,21 @@ fn poll(server: &NodeServer, member: Arc<Member>, want: &Want, wait_ms: u32) -> 
     poll
 }
 
-/// Asks the other owners for what they have now. A caller who waits for more is soon let go on to that:
-/// whoever has not answered is asked there as well, and whoever is asked by a poll that stands by only there.
-async fn remote_now(server: &NodeServer, want: &Want, waits: bool) -> Option<Got> {
-    let owners = remote_owners(&server.shard, want.topic);
+/// Asks the other owners for what they have now. A caller that parks next waits only briefly, and skips owners that
+/// a standby poll is asking already.
+async fn remote_now(router: &Router, want: &Want, waits: bool) -> Option<Leased> {
+    let owners = remote_owners(&router.shard, want.topic);
     let mut kept = owners
         .iter()
-        .map(|member| server.polls.kept(&key(member, want)));
+        .map(|member| router.polls.kept(&key(member, want)));
     if let Some(got) = kept.find_map(|got| got) {
         return Some(got);
     }
     let polls = owners
         .into_iter()
-        .filter(|member| !(waits && server.polls.stands_by(&key(member, want))))
+        .filter(|member| !(waits && router.polls.stands_by(&key(member, want))))
         .take(REMOTE_POLLS_MAX)
-        .map(|member| async move { poll(server, member, want, 0).await });
+        .map(|member| async move { poll(router, member, want, 0).await });
     let hurry = Duration::from_millis(REMOTE_HURRY_MS);
     let patience = match waits {
         true => hurry,
@@ -342,13 +290,13 @@ async fn remote_now(server: &NodeServer, want: &Want, waits: bool) -> Option<Got
 }
 
 /// Waits for the first record anywhere.
-async fn parked(
-    server: &NodeServer,
+pub(crate) async fn parked(
+    router: &Router,
     want: &Want,
     until: Instant,
     local_only: bool,
-) -> Result<Got, WireFault> {
-    let shard = &server.shard;
+) -> Result<Leased, WireFault> {
+    let shard = &router.shard;
     let left = until.saturating_duration_since(Instant::now());
     let wait_ms = u64::try_from(left.as_millis()).unwrap_or(0).max(1);
     let mut branches = FuturesUnordered::new();
@@ -365,12 +313,12 @@ async fn parked(
                 Err(error) => fault = Some(error),
             }
         }
-        fault.map_or_else(|| Ok(Got::nothing(shard, want.topic)), Err)
+        fault.map_or_else(|| Ok(Leased::nothing(shard, want.topic)), Err)
     };
     if local_only {
         return local.await;
     }
-    let elsewhere = parked_elsewhere(server, want, until);
+    let elsewhere = parked_elsewhere(router, want, until);
     match futures::future::select(std::pin::pin!(local), std::pin::pin!(elsewhere)).await {
         Either::Left((Ok(got), _)) => Ok(got),
         Either::Left((Err(fault), elsewhere)) => elsewhere.await.ok_or(fault),
@@ -381,7 +329,7 @@ async fn parked(
 
 /// Short polls of the other owners, who are looked up anew each time: partitions move. Each is asked
 /// again when its own poll has ended, however long another one's takes.
-async fn parked_elsewhere(server: &NodeServer, want: &Want, until: Instant) -> Option<Got> {
+async fn parked_elsewhere(router: &Router, want: &Want, until: Instant) -> Option<Leased> {
     let mut polls = FuturesUnordered::new();
     let mut asked = BTreeSet::new();
     loop {
@@ -390,9 +338,9 @@ async fn parked_elsewhere(server: &NodeServer, want: &Want, until: Instant) -> O
             return None;
         }
         let slice = left.min(Duration::from_millis(u64::from(REMOTE_PARK_MS)));
-        for member in remote_owners(&server.shard, want.topic) {
+        for member in remote_owners(&router.shard, want.topic) {
             if asked.len() < REMOTE_POLLS_MAX && asked.insert(member.id.clone()) {
-                polls.push(parked_poll(server, member, want, slice));
+                polls.push(parked_poll(router, member, want, slice));
             }
         }
         let sleep = Box::pin(glommio::timer::sleep(slice));
@@ -406,49 +354,27 @@ async fn parked_elsewhere(server: &NodeServer, want: &Want, until: Instant) -> O
     }
 }
 
-/// One of those polls, one that stands by where there is one, and whom it asked; one that is answered early with nothing (an error)
-/// takes its time all the same, so that there is no busy loop.
+/// Polls one owner, through a standby poll if there is one. An early empty answer still takes its time, to avoid a busy loop.
 async fn parked_poll(
-    server: &NodeServer,
+    router: &Router,
     member: Arc<Member>,
     want: &Want,
     slice: Duration,
-) -> (NodeId, Option<Got>) {
+) -> (NodeId, Option<Leased>) {
     let (id, key) = (member.id.clone(), key(&member, want));
     // What came since they were last looked for.
-    if let Some(got) = server.polls.kept(&key) {
+    if let Some(got) = router.polls.kept(&key) {
         return (id, Some(got));
     }
     let wait_ms = u32::try_from(slice.as_millis())
         .unwrap_or(REMOTE_PARK_MS)
         .max(1);
-    let standing_by = server.polls.take_over(&key);
-    let poll = standing_by.unwrap_or_else(|| poll(server, member, want, wait_ms));
+    let standing_by = router.polls.take_over(&key);
+    let poll = standing_by.unwrap_or_else(|| poll(router, member, want, wait_ms));
     let ends = poll.ends();
     let got = poll.await;
     if got.is_none() {
         glommio::timer::sleep(ends.saturating_duration_since(Instant::now())).await;
     }
     (id, got)
-}
-
-/// Writes what was leased. Until the caller releases the receipt, or with it the answer, the leases
-/// may come back.
-pub(crate) fn fill(mut builder: node::consume_results::Builder<'_>, got: Got, line: &Line) {
-    line.owe(got.bytes() as u64);
-    if !got.handed.is_empty() {
-        let receipt = Receipt::new(got.handed, line.clone());
-        builder.set_receipt(narad_wire::rpc::new_client(receipt));
-    }
-    let mut list = builder.init_records(list_len(got.records.len()));
-    for (index, one) in (0u32..).zip(&got.records) {
-        let mut delivery = list.reborrow().get(index);
-        delivery.set_deliveries(one.deliveries);
-        delivery.set_topic_id(got.topic.0);
-        let mut lease = delivery.reborrow().init_lease();
-        lease.set_partition(one.lease.partition.0);
-        lease.set_offset(one.lease.offset.0);
-        lease.set_nonce(one.lease.nonce.0);
-        write_record(delivery.init_record(), as_wire(one.record.get()));
-    }
 }

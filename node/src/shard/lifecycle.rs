@@ -6,12 +6,10 @@
 
 use crate::context::NodeContext;
 use crate::messages::ShardRequest;
-use crate::rpc;
 use crate::shard::limits::STOP_GRACE_MS;
 use crate::shard::shard::Shard;
 use crate::shard::wals::Dispatchers;
 use crate::shard::{reconcile, requests, ticks, upkeep};
-use glommio::net::TcpListener;
 use narad_core::ids::ShardIndex;
 use narad_storage::{Options, StorageError};
 use narad_wire::pool::PeerPool;
@@ -23,7 +21,7 @@ use tokio::sync::mpsc;
 
 /// Why a shard could not start or had to end.
 #[derive(Debug, thiserror::Error)]
-pub enum ShardError {
+pub(crate) enum ShardError {
     /// The disk or a file of the WAL.
     #[error("{0}")]
     Storage(#[from] StorageError),
@@ -58,27 +56,21 @@ fn options(ctx: &NodeContext) -> Options {
     options.bounded()
 }
 
-/// Runs a shard until the node stops.
-///
-/// # Errors
-/// [`ShardError`] when the shard cannot start.
-pub async fn run(
+/// Opens a shard's ingress WALs.
+pub(crate) async fn open(
     ctx: Arc<NodeContext>,
     index: ShardIndex,
-    requests: mpsc::Receiver<ShardRequest>,
-) -> Result<(), ShardError> {
+) -> Result<Rc<Shard>, ShardError> {
     narad_storage::prepare_executor(&ctx.config.data_dir).await?;
     let options = options(&ctx);
     let pool = PeerPool::new(ctx.id.clone(), ctx.incarnation).in_cluster(ctx.tell_cluster());
     let dispatchers = Dispatchers::open(&ctx, index).await?;
-    let shard = Rc::new(Shard::new(ctx.clone(), index, options, pool, dispatchers));
-    let listener = TcpListener::bind(ctx.config.listen).map_err(|error| ShardError::Listen {
-        addr: ctx.config.listen.to_string(),
-        message: error.to_string(),
-    })?;
-    tracing::info!(shard = %index, listen = %ctx.config.listen, "shard started");
+    Ok(Rc::new(Shard::new(ctx, index, options, pool, dispatchers)))
+}
+
+/// Answers requests and runs the background tasks until the node stops.
+pub(crate) async fn run(shard: Rc<Shard>, requests: mpsc::Receiver<ShardRequest>) {
     let background = [
-        glommio::spawn_local(rpc::listen(shard.clone(), listener)),
         glommio::spawn_local(reconcile::run(shard.clone())),
         glommio::spawn_local(ticks::flush_frontiers(shard.clone())),
         glommio::spawn_local(ticks::tick_sources(shard.clone())),
@@ -92,12 +84,10 @@ pub async fn run(
     for task in background {
         task.cancel().await;
     }
-    close(&shard).await;
-    Ok(())
 }
 
 /// Closes what is open. Appends under way are waited for; consumers' leases end with the process.
-async fn close(shard: &Rc<Shard>) {
+pub(crate) async fn close(shard: &Rc<Shard>) {
     let closing = async {
         for partition in shard.open_partitions() {
             let slot = shard.slot(partition.key());

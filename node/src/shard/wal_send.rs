@@ -3,9 +3,9 @@
 //! What this file keeps true: only a definite "durable" ends the batch; a refusal, a lost answer and
 //! an unreachable owner all mean "again", which the owner recognises by WAL and sequence.
 
+use crate::faults;
 use crate::messages::ShardRequest;
 use crate::shard::dispatcher::Dispatcher;
-use crate::shard::faults;
 use crate::shard::limits::PEER_APPEND_MS;
 use crate::shard::peers;
 use crate::shard::shard::Shard;

@@ -12,8 +12,8 @@ use narad_core::ids::PartitionKey;
 const NAMED_MAX: usize = 10;
 
 /// `Ok` when the node serves, else what it waits for.
-pub(crate) fn check(ctx: &NodeContext) -> Result<(), String> {
-    let mut failures = started(ctx)?;
+pub(crate) async fn check(ctx: &NodeContext) -> Result<(), String> {
+    let mut failures = started(ctx).await?;
     if failures.is_empty() {
         return Ok(());
     }
@@ -31,7 +31,7 @@ pub(crate) fn check(ctx: &NodeContext) -> Result<(), String> {
 }
 
 /// `Ok` when the start is over, with the partitions that fail; else what it waits for.
-pub(crate) fn started(ctx: &NodeContext) -> Result<Vec<(PartitionKey, String)>, String> {
+pub(crate) async fn started(ctx: &NodeContext) -> Result<Vec<(PartitionKey, String)>, String> {
     if *ctx.stop.borrow() {
         return Err("the node is stopping".into());
     }
@@ -43,7 +43,8 @@ pub(crate) fn started(ctx: &NodeContext) -> Result<Vec<(PartitionKey, String)>, 
     let mut failures = Vec::new();
     for (index, shard) in ctx.shards.iter().enumerate() {
         let summary = shard
-            .ask_blocking(|answer| ShardRequest::Summary { answer })
+            .ask(|answer| ShardRequest::Summary { answer })
+            .await
             .map_err(|_| format!("shard {index} does not answer"))?;
         if !summary.started {
             return Err(format!("shard {index} is opening its partitions"));

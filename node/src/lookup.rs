@@ -5,8 +5,8 @@
 //! is no such topic, for which producers give records up, is said only where a leader confirmed it.
 
 use crate::context::NodeContext;
-use crate::shard::faults;
-use crate::shard::limits::LOOKUP_WAIT_MS;
+use crate::faults;
+use crate::limits::LOOKUP_WAIT_MS;
 use futures::future::{Either, select};
 use glommio::timer::sleep;
 use narad_core::ids::TopicName;

@@ -7,8 +7,8 @@
 //! a partition that arrives.
 
 use crate::clock::{mono_ms, wall_ms};
+use crate::faults;
 use crate::messages::{Answer, Delivered, LeaseRef, Settle};
-use crate::shard::faults;
 use crate::shard::limits::{PARK_MIN_MS, PARK_SLICE_MS, RECONCILE_RETRY_MS};
 use crate::shard::partition::Partition;
 use crate::shard::shard::Shard;

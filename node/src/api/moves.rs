@@ -5,18 +5,16 @@
 //! what happened since.
 
 use crate::context::NodeContext;
+use crate::faults;
+use crate::faults::refusal::{self};
+use crate::lookup::topic_of;
 use crate::messages::MoverRequest;
-use crate::rpc::node::NodeServer;
-use crate::rpc::refusal::{self, done};
-use crate::rpc::reply::{malformed, text, unproposed};
 use crate::shard::limits::PEER_STATS_MS;
-use crate::shard::lookup::topic_of;
+use crate::shard::peers;
 use crate::shard::shard::Shard;
-use crate::shard::{faults, peers};
 use futures::future::join_all;
 use narad_core::ids::{MoveId, NodeId, PartitionIndex, PartitionKey};
 use narad_core::meta::{Assignment, Command, MemberStatus, MetaState, Refusal, Reply};
-use narad_schema::client_capnp::node;
 use narad_wire::client::{MoveView, MovesView};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::collections::HashSet;
@@ -35,7 +33,7 @@ pub(crate) async fn local(ctx: &NodeContext) -> MovesView {
 }
 
 /// The moves of the whole cluster: every living node is asked for those into it.
-pub(crate) async fn all(shard: &Rc<Shard>) -> MovesView {
+async fn all(shard: &Rc<Shard>) -> MovesView {
     let state = shard.ctx.state();
     let asked = state.members.values().map(|member| async move {
         if member.id == shard.ctx.id {
@@ -104,9 +102,8 @@ struct Named {
 }
 
 /// The partition that an operator names, as it is after a barrier.
-async fn named(server: &NodeServer, topic: &str, partition: u32) -> Result<Named, WireFault> {
-    let ctx = &server.shard.ctx;
-    ctx.barrier().await.map_err(|e| unproposed(&e))?;
+async fn named(ctx: &NodeContext, topic: &str, partition: u32) -> Result<Named, WireFault> {
+    ctx.barrier().await?;
     let state = ctx.state();
     let found = topic_of(&state, topic)?;
     let index = PartitionIndex(partition);
@@ -158,48 +155,7 @@ fn may_begin(named: &Named, topic: &str, target: &NodeId) -> Result<(), WireFaul
     Ok(())
 }
 
-/// An operator's own move.
-pub(crate) async fn move_to(
-    server: &NodeServer,
-    params: &node::MoveToParams,
-) -> Result<MoveId, WireFault> {
-    let _permit = server.gate.enter().await?;
-    let (topic, partition, to) = {
-        let params = params.get().map_err(malformed)?;
-        (
-            text(params.get_topic())?,
-            params.get_partition(),
-            text(params.get_to())?,
-        )
-    };
-    let target = NodeId::parse(&to).map_err(|error| {
-        faults::invalid(
-            format!("the node id {to:?} {error}"),
-            "see narad cluster members for the ids",
-        )
-    })?;
-    let named = named(server, &topic, partition).await?;
-    may_begin(&named, &topic, &target)?;
-    let command = Command::SetTarget {
-        key: named.key,
-        owner: named.assignment.owner.clone(),
-        epoch: named.assignment.epoch,
-        replaces: named.assignment.target.as_ref().map(|t| t.move_id),
-        seen: named.state.applied,
-        target,
-        manual: true,
-    };
-    let ctx = &server.shard.ctx;
-    let (_, reply) = ctx.propose(command).await.map_err(|e| unproposed(&e))?;
-    match reply {
-        Reply::Done { index } => Ok(MoveId(index.0)),
-        Reply::Refused { refusal } => Err(overtaken(&ctx.state(), &topic, named.key, &refusal)
-            .unwrap_or_else(|| refusal::fault(&refusal))),
-    }
-}
-
-/// The one answer to an operator's move that something else was faster than, whatever that was: the planner,
-/// the end of a move, another operator. `None` when it was refused for another reason.
+/// The answer when the planner, the end of a move or another operator was faster. `None` for other refusals.
 fn overtaken(
     state: &MetaState,
     topic: &str,
@@ -231,40 +187,65 @@ fn overtaken(
     )
 }
 
-/// Ends the running move of a partition without a flip; takes a recorded handoff back first, which
-/// can only cost a retry.
-pub(crate) async fn cancel(
-    server: &NodeServer,
-    params: &node::CancelMoveParams,
-) -> Result<(), WireFault> {
-    let _permit = server.gate.enter().await?;
-    let (topic, partition) = {
-        let params = params.get().map_err(malformed)?;
-        (text(params.get_topic())?, params.get_partition())
-    };
-    let named = named(server, &topic, partition).await?;
-    let ctx = &server.shard.ctx;
-    let key = named.key;
-    let Some(target) = named.assignment.target else {
-        return Err(WireFault::new(
-            ErrorCode::Refused,
-            format!("no move of {topic}/{partition} is running"),
-        )
-        .hint("see narad cluster moves"));
-    };
-    if let Some(handoff_id) = target.handoff {
-        let command = Command::CancelHandoff { key, handoff_id };
-        // Refused: it is over already, one way or the other; the next command tells which.
-        ctx.propose(command).await.map_err(|e| unproposed(&e))?;
+impl super::Api {
+    /// Running and latest finished moves.
+    pub(crate) async fn moves(&self) -> Result<MovesView, WireFault> {
+        let _permit = self.gate.enter().await?;
+        Ok(all(self.shard()).await)
     }
-    let command = Command::ClearTarget {
-        key,
-        move_id: target.move_id,
-        no_room: false,
-    };
-    let (_, reply) = ctx.propose(command).await.map_err(|e| unproposed(&e))?;
-    done(reply)?;
-    Ok(())
+
+    /// Starts a move by hand.
+    pub(crate) async fn move_partition(
+        &self,
+        topic: &str,
+        partition: u32,
+        target: NodeId,
+    ) -> Result<MoveId, WireFault> {
+        let _permit = self.gate.enter().await?;
+        let ctx = self.ctx();
+        let named = named(ctx, topic, partition).await?;
+        may_begin(&named, topic, &target)?;
+        let command = Command::SetTarget {
+            key: named.key,
+            owner: named.assignment.owner.clone(),
+            epoch: named.assignment.epoch,
+            replaces: named.assignment.target.as_ref().map(|t| t.move_id),
+            seen: named.state.applied,
+            target,
+            manual: true,
+        };
+        match ctx.propose(command).await?.1 {
+            Reply::Done { index } => Ok(MoveId(index.0)),
+            Reply::Refused { refusal } => Err(overtaken(&ctx.state(), topic, named.key, &refusal)
+                .unwrap_or_else(|| refusal::fault(&refusal))),
+        }
+    }
+
+    /// Ends a running move without a flip. A recorded handoff is cancelled first.
+    pub(crate) async fn cancel_move(&self, topic: &str, partition: u32) -> Result<(), WireFault> {
+        let _permit = self.gate.enter().await?;
+        let ctx = self.ctx();
+        let named = named(ctx, topic, partition).await?;
+        let key = named.key;
+        let Some(target) = named.assignment.target else {
+            return Err(WireFault::new(
+                ErrorCode::Refused,
+                format!("no move of {topic}/{partition} is running"),
+            )
+            .hint("see narad cluster moves"));
+        };
+        if let Some(handoff_id) = target.handoff {
+            let command = Command::CancelHandoff { key, handoff_id };
+            // Refused: it is over already, one way or the other; the next command tells which.
+            ctx.propose(command).await?;
+        }
+        let command = Command::ClearTarget {
+            key,
+            move_id: target.move_id,
+            no_room: false,
+        };
+        self.change(command).await.map(drop)
+    }
 }
 
 #[cfg(test)]

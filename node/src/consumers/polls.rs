@@ -1,15 +1,12 @@
 //! Polls of other nodes, shared by the consumers of a shard.
 //!
-//! A poll of another node is never cut off while it may have leased something. A consumer that found records elsewhere
-//! would leave one behind with every call, first in the other node's line, and each would take a record
-//! to give it back. So a poll that nobody waits for any more stands by for whoever asks for the same next, who needs no
-//! new one; and what a poll brings goes to whoever waits for the same now.
+//! A poll is never cut off while it may have leased something. If its consumer finds records elsewhere, the poll goes on
+//! standby for the next consumer with the same request. Otherwise abandoned polls would pile up at the other node.
 //!
-//! What this file keeps true: what a poll brought goes to one waiter, or is kept for the next one for
-//! [`POLL_HOLD`] at most and dropped then, which gives it back; polls that stand by, and results that are kept, are bounded in number.
+//! A result goes to one waiter, or is kept for [`POLL_HOLD`] and then given back. Standby polls and kept results are bounded.
 
 use crate::shard::limits::{POLL_HOLD_MS, POLLS_STAND_BY_MAX};
-use crate::shard::task;
+use crate::task;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::Future;

@@ -3,7 +3,7 @@
 //! What this file keeps true: calls wait for their turn in the order they came, a bounded number of
 //! them; parked consumers have a bound of their own, so that they never keep other calls out.
 
-use crate::shard::faults;
+use crate::faults;
 use crate::shard::limits::{
     CALLS_PER_CONNECTION, CALLS_WAITING_PER_CONNECTION, PARKED_PER_CONNECTION,
 };

@@ -1,0 +1,72 @@
+//! The settings of a topic, defined once for metadata, the wire, JSON and the command line.
+
+use crate::defaults::{ACKED_AHEAD_MAX, LEASES_MAX, RECORD_MAX_BYTES, VISIBILITY_MS};
+use crate::ids::TopicName;
+use serde::{Deserialize, Serialize};
+
+/// Calls a macro with one row a setting: help, names, stored type and default, type on the wire, unit of the flag.
+#[macro_export]
+macro_rules! topic_settings {
+    ($then:ident) => {
+        $then! {
+            /// How long a delivered record stays invisible: ms, or as in 5m (default: 30000)
+            VisibilityMs visibility_ms: u64 = VISIBILITY_MS, u64, MS;
+            /// Delete records stored longer ago than this: ms, or as in 7d (default: keep all)
+            RetentionMs retention_ms: Option<u64> = None, u64, MS;
+            /// Keep at most so much a partition, as in 10GiB (default: keep all)
+            RetentionBytes retention_bytes: Option<u64> = None, u64, SIZE;
+            /// Largest record, key and value, as in 64KiB (1MiB is the default and the most; it can only be lowered)
+            MaxRecordBytes max_record_bytes: u32 = RECORD_MAX_BYTES, u32, SIZE;
+            /// Deliveries after which a record goes to the dead-letter topic (default: no limit)
+            MaxDeliveries max_deliveries: Option<u32> = None, u32, N;
+            /// The dead-letter topic; "" for none
+            DeadLetter dead_letter: Option<TopicName> = None, String, TOPIC;
+            /// Records of a partition that are out at a time (default: 1024)
+            MaxLeases max_leases: u32 = LEASES_MAX as u32, u32, N;
+            /// Separate ranges of a partition acked out of order before nothing fresh follows (default: 1024)
+            MaxAckedAhead max_acked_ahead: u32 = ACKED_AHEAD_MAX as u32, u32, N;
+        }
+    };
+}
+
+/// The rows that every release knows. Later ones are stored only when set, since older releases refuse unknown fields.
+const ALWAYS_STORED: usize = 8;
+
+macro_rules! stored {
+    ($($(#[$doc:meta])* $variant:ident $field:ident: $stored:ty = $default:expr, $sent:ty, $unit:ident;)*) => {
+        /// Settings of a topic.
+        #[derive(Clone, Debug, PartialEq, Eq, Hash, Deserialize)]
+        #[serde(default, deny_unknown_fields)]
+        pub struct TopicSettings { $($(#[$doc])* pub $field: $stored,)* }
+
+        /// One of the [`TopicSettings`], by name.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+        #[serde(rename_all = "snake_case")]
+        pub enum Setting { $($(#[$doc])* $variant,)* }
+
+        impl TopicSettings {
+            /// Takes one setting over from `from`.
+            pub fn adopt(&mut self, setting: Setting, from: &Self) {
+                match setting { $(Setting::$variant => self.$field.clone_from(&from.$field),)* }
+            }
+        }
+
+        impl Default for TopicSettings {
+            fn default() -> Self {
+                Self { $($field: $default,)* }
+            }
+        }
+
+        impl Serialize for TopicSettings {
+            fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+                use serde::ser::SerializeMap;
+                let mut map = to.serialize_map(None)?;
+                $(if (Setting::$variant as usize) < ALWAYS_STORED || self.$field != $default {
+                    map.serialize_entry(stringify!($field), &self.$field)?;
+                })*
+                map.end()
+            }
+        }
+    };
+}
+topic_settings!(stored);

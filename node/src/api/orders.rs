@@ -1,0 +1,145 @@
+//! Operators' orders and the views that go with them. Moves by hand are in [`super::moves`].
+
+use super::Api;
+use crate::control::pacing::UNLIMITED;
+use crate::control::views;
+use crate::faults::refusal;
+use crate::messages::ControlRequest;
+use narad_core::ids::{DeathGeneration, NodeId, WallMs};
+use narad_core::meta::{Command, Refusal, Reply};
+use narad_wire::client::{LossView, MembersView, PlanView};
+use narad_wire::error::WireFault;
+
+/// The limit on copies: bytes/s (0: no fixed limit) and whether it is adaptive.
+pub(crate) type Limit = (u64, bool);
+
+impl Api {
+    pub(crate) async fn members(&self) -> Result<MembersView, WireFault> {
+        let _permit = self.gate.enter().await?;
+        let request = |answer| ControlRequest::Members { answer };
+        self.ctx().control.ask(request).await?
+    }
+
+    /// What the planner would do now, or if `draining` were draining.
+    pub(crate) async fn plan(&self, draining: Option<NodeId>) -> Result<PlanView, WireFault> {
+        let _permit = self.gate.enter().await?;
+        let request = |answer| ControlRequest::Plan { draining, answer };
+        self.ctx().control.ask(request).await?
+    }
+
+    /// The plan that goes with [`Self::set_draining`].
+    pub(crate) async fn plan_for(
+        &self,
+        id: &NodeId,
+        draining: bool,
+    ) -> Result<PlanView, WireFault> {
+        let plan = self.plan(draining.then(|| id.clone())).await?;
+        if !draining {
+            self.known(id).await?;
+        }
+        Ok(plan)
+    }
+
+    async fn known(&self, id: &NodeId) -> Result<(), WireFault> {
+        views::known(self.ctx(), id, self.ctx().barrier()).await
+    }
+
+    /// Starts or cancels a decommission.
+    pub(crate) async fn set_draining(&self, id: &NodeId, draining: bool) -> Result<(), WireFault> {
+        let _permit = self.gate.enter().await?;
+        self.known(id).await?;
+        let (_, reply) = self
+            .ctx()
+            .propose(Command::SetDraining {
+                id: id.clone(),
+                draining,
+            })
+            .await?;
+        if let Err(fault) = refusal::done(reply) {
+            // The node may have left meanwhile, which callers count as done.
+            self.known(id).await?;
+            return Err(fault);
+        }
+        Ok(())
+    }
+
+    /// Reads the limit on copies, after setting it if one is given.
+    pub(crate) async fn throttle(&self, set: Option<Limit>) -> Result<Limit, WireFault> {
+        let _permit = self.gate.enter().await?;
+        if let Some(limit) = set {
+            let bytes_per_s = match limit {
+                (_, true) => None,
+                (0, false) => Some(UNLIMITED),
+                (rate, false) => Some(rate),
+            };
+            self.change(Command::SetThrottle { bytes_per_s }).await?;
+        }
+        Ok(match self.ctx().state().throttle_bytes_per_s {
+            None => (0, true),
+            Some(UNLIMITED) => (0, false),
+            Some(rate) => (rate, false),
+        })
+    }
+
+    /// Whether rebalancing is paused, after setting that if it is given.
+    pub(crate) async fn pause(&self, set: Option<bool>) -> Result<bool, WireFault> {
+        let _permit = self.gate.enter().await?;
+        if let Some(paused) = set {
+            self.change(Command::SetRebalancePaused { paused }).await?;
+        }
+        Ok(self.ctx().state().rebalance_paused)
+    }
+
+    /// What giving up a dead node would lose, as the leader sees it.
+    pub(crate) async fn loss(&self, id: &NodeId) -> Result<LossView, WireFault> {
+        let _permit = self.gate.enter().await?;
+        self.ask_loss(id.clone()).await
+    }
+
+    async fn ask_loss(&self, node: NodeId) -> Result<LossView, WireFault> {
+        let request = |answer| ControlRequest::Loss { node, answer };
+        self.ctx().control.ask(request).await?
+    }
+
+    /// Gives a dead node up. With `deaths`, only if it was not heard since that loss was listed.
+    pub(crate) async fn forget(
+        &self,
+        id: &NodeId,
+        deaths: Option<u64>,
+    ) -> Result<LossView, WireFault> {
+        let _permit = self.gate.enter().await?;
+        let loss = self.ask_loss(id.clone()).await?;
+        let command = Command::ForgetMember {
+            id: id.clone(),
+            deaths: DeathGeneration(deaths.unwrap_or(loss.deaths)),
+        };
+        let (_, Reply::Refused { refusal }) = self.ctx().propose(command).await? else {
+            return Ok(loss);
+        };
+        let fault = refusal::fault(&refusal);
+        Err(match refusal {
+            // The usual advice for an old copy is to wait, which does not help here.
+            Refusal::TargetHoldsOldCopy => match views::heirless(&self.ctx().state(), id) {
+                Some(message) => {
+                    WireFault { message, ..fault }.hint("see narad cluster forget ID --dry-run")
+                }
+                None => fault.hint("try again: it has changed since"),
+            },
+            Refusal::OtherDeath => {
+                let message =
+                    format!("{id} was heard since its loss was listed: nothing was changed");
+                WireFault { message, ..fault }
+                    .hint("list what would be lost now: narad cluster forget ID --dry-run")
+            }
+            _ => fault,
+        })
+    }
+
+    /// Trusts this node's clock again after a leap, and answers its time.
+    pub(crate) async fn confirm_clock(&self) -> Result<WallMs, WireFault> {
+        let _permit = self.gate.enter().await?;
+        tracing::info!("the operator confirms this node's clock");
+        self.ctx().clock.trust(crate::clock::boot_time());
+        Ok(crate::clock::wall_ms())
+    }
+}

@@ -1,0 +1,242 @@
+//! Produce, consume, settle and replay.
+//!
+//! A waiting call counts against its shard's memory bound, and is answered `busy` beyond it. A batch goes into one log in
+//! one piece, or is placed in a task of its own, so a client that goes away never cuts it in half.
+
+use super::Api;
+use crate::clock::{mono_ms, wall_ms};
+use crate::consumers::{
+    self, Leased, Want,
+    owners::{self, Settled},
+};
+use crate::faults::{self, bounded};
+use crate::lookup::lookup;
+use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle};
+use crate::metrics::{ConsumeLabel, ConsumeOutcome};
+use crate::shard::direct::direct;
+use crate::shard::limits::{ANSWERS_OWED_MAX, CALL_COST_BYTES, RECORD_COST_BYTES};
+use crate::shard::produce::{Placed, produce};
+use crate::shard::standstill::BACKLOG_MS;
+use crate::task;
+use narad_core::defaults::VISIBILITY_MAX_MS;
+use narad_core::ids::{PartitionIndex, WallMs};
+use narad_storage::{Batch, Record, RecordRef};
+use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::limits::{BATCH_MAX_BYTES, BATCH_MAX_RECORDS, READ_MAX_BYTES, WAIT_MAX_MS};
+use std::time::{Duration, Instant};
+
+enum Records {
+    /// They go into one partition.
+    Together(Batch),
+    /// Their keys may lead to several.
+    Apart(Vec<Record>),
+}
+
+/// A produce call, copied out of its message.
+pub(crate) struct Produce {
+    topic: String,
+    records: Records,
+    partition: Option<PartitionIndex>,
+    /// Nodes that have passed the records on.
+    hops: u8,
+    cost_bytes: usize,
+}
+
+impl Produce {
+    /// Checks the bounds of a batch, and gives a time to records without one.
+    pub(crate) fn new<'a>(
+        topic: String,
+        sent: impl ExactSizeIterator<Item = Result<RecordRef<'a>, WireFault>>,
+        partition: Option<PartitionIndex>,
+        hops: u8,
+    ) -> Result<Self, WireFault> {
+        let count = sent.len();
+        bounded("records in a batch", count, BATCH_MAX_RECORDS)?;
+        let now = wall_ms();
+        let mut records = Vec::with_capacity(count);
+        let (mut bytes, mut keyed) = (0usize, false);
+        for record in sent {
+            let mut record = record?;
+            bytes = bytes.saturating_add(record.content_len());
+            bounded("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
+            keyed |= record.key.is_some();
+            if record.time == WallMs(0) {
+                record.time = now;
+            }
+            records.push(record);
+        }
+        let records = if partition.is_some() || !keyed || count == 1 {
+            let mut batch = Batch::with_capacity(count, bytes);
+            records.into_iter().for_each(|record| batch.push(record));
+            Records::Together(batch)
+        } else {
+            Records::Apart(records.iter().map(RecordRef::to_record).collect())
+        };
+        Ok(Self {
+            topic,
+            records,
+            partition,
+            hops,
+            cost_bytes: bytes + (count + 1) * RECORD_COST_BYTES,
+        })
+    }
+}
+
+/// A consume call. Sizes and the wait are cut to their limits.
+pub(crate) struct Consume {
+    pub(crate) topic: String,
+    pub(crate) max_records: usize,
+    pub(crate) max_bytes: usize,
+    /// 0: the topic's.
+    pub(crate) visibility_ms: u32,
+    pub(crate) wait_ms: u32,
+    pub(crate) local_only: bool,
+}
+
+fn check_lease_time(name: &str, ms: u64, least_ms: u64) -> Result<(), WireFault> {
+    if (least_ms..=VISIBILITY_MAX_MS).contains(&ms) {
+        return Ok(());
+    }
+    Err(faults::invalid(
+        format!("{name} must be {least_ms} to {VISIBILITY_MAX_MS}, not {ms}"),
+        "name a length of time in ms; a record that is out longer is better left to come again",
+    ))
+}
+
+impl Api {
+    /// Stores records durably. Answers one outcome a record.
+    pub(crate) async fn produce(&self, request: Produce) -> Result<Vec<Placed>, WireFault> {
+        let Produce {
+            topic,
+            records,
+            partition,
+            hops,
+            cost_bytes,
+        } = request;
+        let shard = self.shard().clone();
+        let room = shard.rooms.produced.enter(cost_bytes)?;
+        let _permit = self.gate.enter().await?;
+        let records = match records {
+            Records::Together(batch) => match direct(&shard, &topic, batch, partition).await {
+                Ok(placed) => return Ok(placed),
+                Err(records) => records,
+            },
+            Records::Apart(records) => records,
+        };
+        let placed = task::run("a produce", async move {
+            let _room = room;
+            produce(&shard, &topic, records, partition, hops).await
+        });
+        placed
+            .await
+            .unwrap_or_else(|| Err(faults::internal("produce", "its task ended early")))
+    }
+
+    /// Leases records. They are given back if the answer is dropped before the caller has it.
+    pub(crate) async fn consume(&self, request: Consume) -> Result<Leased, WireFault> {
+        let (began, came) = (Instant::now(), mono_ms());
+        let answer = self.lease(request).await.and_then(|leased| {
+            if leased.records.is_empty() || came >= self.shard().standstill.look(mono_ms()) {
+                return Ok(leased);
+            }
+            let fault = WireFault::new(
+                ErrorCode::Busy,
+                "this node stood still, and the call may be old",
+            );
+            Err(fault.hint("ask again").retry_after_ms(BACKLOG_MS))
+        });
+        let outcome = match &answer {
+            Ok(leased) if leased.records.is_empty() => ConsumeOutcome::Empty,
+            Ok(_) => ConsumeOutcome::Delivered,
+            Err(_) => ConsumeOutcome::Refused,
+        };
+        let seconds = &self.ctx().metrics.consume_seconds;
+        seconds
+            .get_or_create(&ConsumeLabel { outcome })
+            .observe(began.elapsed().as_secs_f64());
+        answer
+    }
+
+    async fn lease(&self, request: Consume) -> Result<Leased, WireFault> {
+        check_lease_time("visibilityMs", request.visibility_ms.into(), 0)?;
+        let room = self
+            .shard()
+            .rooms
+            .calls
+            .enter(request.topic.len() + CALL_COST_BYTES)?;
+        let permit = self.gate.enter().await?;
+        self.line.room(ANSWERS_OWED_MAX).await;
+        drop(room);
+        let want = Want {
+            topic: lookup(self.ctx(), &request.topic).await?.id,
+            name: request.topic,
+            max_records: request.max_records.clamp(1, BATCH_MAX_RECORDS),
+            max_bytes: request.max_bytes.clamp(1, READ_MAX_BYTES),
+            visibility_ms: request.visibility_ms,
+        };
+        let until = Instant::now() + Duration::from_millis(request.wait_ms.min(WAIT_MAX_MS).into());
+        let waits = request.wait_ms > 0;
+        let leased = consumers::at_once(&self.router, &want, request.local_only, waits).await?;
+        if !leased.records.is_empty() || !waits {
+            return Ok(leased);
+        }
+        drop(permit);
+        let _parked = self.gate.park()?;
+        consumers::parked(&self.router, &want, until, request.local_only).await
+    }
+
+    /// Acks, nacks or extends leases.
+    pub(crate) async fn settle(
+        &self,
+        topic: &str,
+        how: Settle,
+        leases: Vec<LeaseRef>,
+        local_only: bool,
+    ) -> Result<Settled, WireFault> {
+        match how {
+            Settle::Nack { delay_ms } => check_lease_time("delayMs", delay_ms, 0)?,
+            Settle::Extend { visibility_ms } => check_lease_time("visibilityMs", visibility_ms, 1)?,
+            Settle::Ack | Settle::Undeliver => {}
+        }
+        let cost_bytes = topic.len() + size_of_val(leases.as_slice()) + CALL_COST_BYTES;
+        let _room = self.shard().rooms.calls.enter(cost_bytes)?;
+        let _permit = self.gate.enter().await?;
+        owners::settle(self.shard(), topic, how, &leases, local_only).await
+    }
+
+    /// Reads without leases.
+    pub(crate) async fn replay(
+        &self,
+        topic: &str,
+        mut range: ReplayRange,
+        local_only: bool,
+    ) -> Result<ReplayBatch, WireFault> {
+        range.max_records = range.max_records.clamp(1, BATCH_MAX_RECORDS);
+        range.max_bytes = range.max_bytes.clamp(1, READ_MAX_BYTES);
+        let _room = self
+            .shard()
+            .rooms
+            .calls
+            .enter(topic.len() + CALL_COST_BYTES)?;
+        let _permit = self.gate.enter().await?;
+        self.line.room(ANSWERS_OWED_MAX).await;
+        owners::replay(self.shard(), topic, range, local_only).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lease_times_are_bounded_at_both_ends() {
+        for (ms, least_ms) in [(0, 0), (1, 1), (VISIBILITY_MAX_MS, 1)] {
+            assert_eq!(check_lease_time("t", ms, least_ms), Ok(()));
+        }
+        for (ms, least_ms) in [(0, 1), (VISIBILITY_MAX_MS + 1, 0), (u32::MAX.into(), 0)] {
+            let fault = check_lease_time("delayMs", ms, least_ms).unwrap_err();
+            assert_eq!(fault.code, ErrorCode::Invalid);
+            assert!(fault.message.contains("delayMs") && fault.message.contains("43200000"));
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! Topics: create, list, describe, alter, delete and locate.
+
+use super::Api;
+use crate::faults::{self, refusal};
+use crate::lookup::lookup;
+use crate::shard::describe::{by_name, view};
+use narad_core::ids::{ClusterId, NodeId, RecoveryId, TopicName};
+use narad_core::meta::{Command, Refusal, Reply};
+use narad_core::meta::{Member, MemberStatus, MetaState, Setting, TopicSettings};
+use narad_core::retention::Retention;
+use narad_wire::client::MemberView;
+use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::view::{FarewellView, LocationView, TopicView};
+use std::collections::BTreeSet;
+
+impl Api {
+    /// The topics applied here, which may be too few while the node starts. See [`Self::farewell`] for a confirmed list.
+    pub(crate) async fn topics(&self, figures: bool) -> Result<Vec<TopicView>, WireFault> {
+        let _permit = self.gate.enter().await?;
+        Ok(match figures {
+            true => self.shard().describe(None, Retention::default()).await,
+            false => all(&self.ctx().state()),
+        })
+    }
+
+    /// Whether a node was removed, and all topics. A barrier comes first because the caller discards records of other topics.
+    pub(crate) async fn farewell(
+        &self,
+        node: &NodeId,
+        cluster: Option<ClusterId>,
+        recovery: Option<RecoveryId>,
+    ) -> Result<FarewellView, WireFault> {
+        let _permit = self.gate.enter().await?;
+        self.ctx().barrier().await?;
+        let state = self.ctx().state();
+        Ok(FarewellView {
+            removed: state.removed.contains_key(node),
+            lost: state.joined_in_lost(node, cluster, recovery),
+            topics: all(&state),
+        })
+    }
+
+    pub(crate) async fn create_topic(
+        &self,
+        name: TopicName,
+        partitions: u32,
+        parent: Option<TopicName>,
+        settings: TopicSettings,
+    ) -> Result<TopicView, WireFault> {
+        let _permit = self.gate.enter().await?;
+        let ctx = self.ctx();
+        let starting = !*ctx.confirmed.borrow();
+        let command = Command::CreateTopic {
+            name,
+            partitions,
+            parent,
+            settings,
+        };
+        let index = match ctx.propose(command).await?.1 {
+            // A cluster has a leader a moment before its members have registered.
+            Reply::Refused {
+                refusal: Refusal::NoReceiver,
+            } if starting => {
+                let fault = WireFault::new(ErrorCode::Unavailable, "the cluster is starting");
+                return Err(fault.hint("try again in a moment").retry_after_ms(100));
+            }
+            reply => refusal::done(reply)?,
+        };
+        let state = ctx.state();
+        let topic = state.topics.get(&state.topic_id_at(index));
+        topic
+            .map(|topic| view(topic))
+            .ok_or_else(|| faults::internal("create", "the topic was deleted at once"))
+    }
+
+    /// Takes the settings that `change` names from `settings`.
+    pub(crate) async fn alter_topic(
+        &self,
+        name: &str,
+        settings: TopicSettings,
+        change: Vec<Setting>,
+    ) -> Result<TopicView, WireFault> {
+        let _permit = self.gate.enter().await?;
+        let topic = lookup(self.ctx(), name).await?.id;
+        self.change(Command::SetTopicSettings {
+            topic,
+            settings,
+            change,
+        })
+        .await?;
+        let altered = self
+            .ctx()
+            .state()
+            .topics
+            .get(&topic)
+            .map(|topic| view(topic));
+        altered.ok_or_else(|| faults::unknown_topic(name))
+    }
+
+    pub(crate) async fn delete_topic(&self, name: &str) -> Result<(), WireFault> {
+        let _permit = self.gate.enter().await?;
+        let topic = lookup(self.ctx(), name).await?.id;
+        self.change(Command::DeleteTopic { topic }).await.map(drop)
+    }
+
+    /// A topic with the figures of its partitions, and what `retention` would delete.
+    pub(crate) async fn topic(
+        &self,
+        name: &str,
+        retention: Retention,
+    ) -> Result<TopicView, WireFault> {
+        let _permit = self.gate.enter().await?;
+        let topic = lookup(self.ctx(), name).await?;
+        let described = self.shard().describe(Some(topic.id), retention).await.pop();
+        described.ok_or_else(|| faults::unknown_topic(name))
+    }
+
+    /// Where a topic's partitions are.
+    pub(crate) async fn locate(&self, name: &str) -> Result<LocationView, WireFault> {
+        let topic = lookup(self.ctx(), name).await?;
+        let state = self.ctx().state();
+        let ids: BTreeSet<&NodeId> = topic
+            .partitions
+            .iter()
+            .flat_map(|a| std::iter::once(&a.owner).chain(a.target.iter().map(|t| &t.node)))
+            .collect();
+        let members = ids.into_iter().filter_map(|id| state.members.get(id));
+        Ok(LocationView {
+            topic: view(&topic),
+            nodes: members.map(|member| member_view(&state, member)).collect(),
+        })
+    }
+}
+
+fn all(state: &MetaState) -> Vec<TopicView> {
+    by_name(state).map(|topic| view(topic)).collect()
+}
+
+/// A member from the metadata alone.
+fn member_view(state: &MetaState, member: &Member) -> MemberView {
+    let holdings = state.holdings().remove(&member.id).unwrap_or_default();
+    let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+    MemberView {
+        id: member.id.0.clone(),
+        addr: member.addr.clone(),
+        bulk_addr: member.bulk_addr.clone(),
+        http_addr: member.http_addr.clone(),
+        status: match member.status {
+            MemberStatus::Alive => "alive".into(),
+            MemberStatus::Dead => "dead".into(),
+        },
+        draining: member.draining,
+        owned: count(holdings.owned),
+        inbound: count(holdings.inbound),
+        outbound: count(holdings.outbound),
+        shards: member.shards,
+        version: member.version.clone(),
+        incarnation: member.incarnation.0,
+        ..MemberView::default()
+    }
+}

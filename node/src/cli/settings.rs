@@ -1,0 +1,45 @@
+//! The flags for a topic's settings.
+
+use crate::units::{parse_ms, parse_size};
+use narad_core::meta::Setting;
+use narad_wire::view::TopicSettingsView;
+
+fn size<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
+    parse_size(text)?
+        .try_into()
+        .map_err(|_| "it is too large".into())
+}
+
+macro_rules! parser {
+    (MS, $sent:ty) => {
+        parse_ms::<$sent>
+    };
+    (SIZE, $sent:ty) => {
+        size::<$sent>
+    };
+    ($plain:ident, $sent:ty) => {
+        clap::value_parser!($sent)
+    };
+}
+
+macro_rules! flags {
+    ($($(#[$doc:meta])* $variant:ident $field:ident: $stored:ty = $default:expr, $sent:ty, $unit:ident;)*) => {
+        /// Settings of a topic; 0 or none takes one back to its default.
+        #[derive(Debug, clap::Args)]
+        pub struct TopicSettingArgs { $(
+            $(#[$doc])*
+            #[arg(long, value_name = stringify!($unit), value_parser = parser!($unit, $sent))]
+            pub $field: Option<$sent>,
+        )* }
+
+        impl TopicSettingArgs {
+            /// The values that were given, and which settings these are.
+            pub(super) fn named(self) -> (TopicSettingsView, Vec<Setting>) {
+                let named = [$(self.$field.is_some().then_some(Setting::$variant)),*];
+                let view = TopicSettingsView { $($field: self.$field.unwrap_or_default()),* };
+                (view, named.into_iter().flatten().collect())
+            }
+        }
+    };
+}
+narad_core::topic_settings!(flags);

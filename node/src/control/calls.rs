@@ -1,0 +1,351 @@
+//! The peer calls that the control core answers: Raft, proposals, heartbeats and joins.
+//!
+//! Peers ask for a connection to the control core in their first bytes, so these calls wait for no shard. A shard's
+//! connection offers them too. Every body is bounded before it is copied.
+
+use crate::context::NodeContext;
+use crate::faults::{self, bounded, node_id};
+use crate::messages::{Beat, ControlRequest, JoinRequest, Sender};
+use crate::methods::{Handled, methods};
+use crate::task;
+use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, RaftIndex, RaftTerm, RecoveryId};
+use narad_core::meta::{Command, Heritage, LogPoint, Stranger};
+use narad_schema::client_capnp::node;
+use narad_schema::peer_capnp::peer;
+use narad_wire::convert::{read_partition_key, write_node};
+use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::limits::RAFT_BODY_MAX_BYTES;
+use narad_wire::rpc::Line;
+use narad_wire::view::NodeView;
+use std::os::fd::{FromRawFd as _, IntoRawFd as _, OwnedFd};
+use std::rc::Rc;
+use std::sync::Arc;
+use tokio::sync::OwnedSemaphorePermit;
+
+/// Answers `info`.
+pub(crate) fn fill_info(mut results: node::info_results::Builder<'_>, ctx: &NodeContext) {
+    results.set_time_ms(crate::clock::wall_ms().0);
+    write_node(results.init_info(), &who(ctx));
+}
+
+fn who(ctx: &NodeContext) -> NodeView {
+    NodeView {
+        id: ctx.id.0.clone(),
+        version: env!("CARGO_PKG_VERSION").into(),
+        shards: ctx.config.shards,
+        max_record_bytes: narad_core::defaults::RECORD_MAX_BYTES,
+        max_batch_bytes: u32::try_from(narad_wire::limits::BATCH_MAX_BYTES).unwrap_or(u32::MAX),
+        max_batch_records: u32::try_from(narad_wire::limits::BATCH_MAX_RECORDS).unwrap_or(u32::MAX),
+        incarnation: ctx.incarnation.0,
+    }
+}
+
+/// The refusal for a node of another cluster, which has this node's address by mistake.
+pub(crate) fn foreign(ctx: &NodeContext, cluster: Option<ClusterId>) -> Option<WireFault> {
+    let (theirs, ours) = (cluster?, ctx.cluster()?);
+    (theirs != ours).then(|| {
+        let stranger = Stranger::OtherCluster { theirs, ours };
+        WireFault::new(ErrorCode::Refused, format!("a node is refused: {stranger}"))
+            .detail(crate::control::registration::refused::OTHER_CLUSTER)
+            .hint("correct the address that leads here instead of to the node's own cluster")
+    })
+}
+
+/// Whether a node may have the interface between nodes.
+pub(crate) fn admit(ctx: &NodeContext, params: &node::PeerParams) -> Result<Sender, WireFault> {
+    let params = params.get()?;
+    let node = params.get_node()?.to_string()?;
+    let id = NodeId::parse(&node).map_err(|error| {
+        WireFault::new(ErrorCode::Invalid, format!("the node id {node:?} {error}"))
+            .hint("a node names itself when it asks for the interface between nodes")
+    })?;
+    if let Some(fault) = foreign(ctx, cluster(params.get_cluster())) {
+        return Err(fault);
+    }
+    let state = ctx.state();
+    if state.removed.contains_key(&id) {
+        use crate::control::registration::refused;
+        let forgotten = state.forgotten.contains(&id);
+        return Err(WireFault::new(
+            ErrorCode::NotMember,
+            format!("node {id} was removed from this cluster"),
+        )
+        .detail(if forgotten {
+            refused::FORGOTTEN
+        } else {
+            refused::REMOVED
+        })
+        .hint("start it under a new id with an empty data directory to join again"));
+    }
+    Ok(Sender {
+        node: id,
+        incarnation: NodeIncarnation(params.get_incarnation()),
+    })
+}
+
+/// The control core's part of the interface between nodes.
+pub(crate) struct ControlCalls {
+    ctx: Arc<NodeContext>,
+    pub(crate) sender: Arc<Sender>,
+}
+
+impl ControlCalls {
+    /// Of this node, for one connection.
+    pub(crate) fn new(ctx: Arc<NodeContext>, sender: Sender) -> Self {
+        Self {
+            ctx,
+            sender: Arc::new(sender),
+        }
+    }
+
+    pub(crate) fn ctx(&self) -> &NodeContext {
+        &self.ctx
+    }
+
+    pub(crate) async fn raft_call(
+        &self,
+        params: peer::RaftParams,
+        results: &mut peer::RaftResults,
+    ) -> Handled {
+        let params = params.get()?;
+        let body = params.get_body()?;
+        bounded("bytes of a Raft message", body.len(), RAFT_BODY_MAX_BYTES)?;
+        let request = |answer| ControlRequest::Raft {
+            sender: self.sender.clone(),
+            kind: params.get_kind(),
+            body: body.to_vec(),
+            cluster: cluster(params.get_cluster()),
+            answer,
+        };
+        let body = self.ctx.control.ask(request).await??;
+        results.get().set_body(&body);
+        Ok(())
+    }
+
+    pub(crate) async fn propose_call(
+        &self,
+        params: peer::ProposeParams,
+        results: &mut peer::ProposeResults,
+    ) -> Handled {
+        let bytes = params.get()?.get_command()?;
+        bounded("bytes of a command", bytes.len(), RAFT_BODY_MAX_BYTES)?;
+        let command: Command = serde_json::from_slice(bytes).map_err(|error| {
+            faults::invalid(
+                format!("a command that cannot be read: {error}"),
+                "the other node may run a newer version; upgrade this one",
+            )
+        })?;
+        let request = |answer| ControlRequest::ProposeHere { command, answer };
+        let (index, reply) = self.ctx.control.ask(request).await??;
+        let reply = serde_json::to_vec(&reply).map_err(|e| faults::internal("propose", e))?;
+        results.get().set_index(index.0);
+        results.get().set_reply(&reply);
+        Ok(())
+    }
+
+    pub(crate) async fn read_index_call(
+        &self,
+        _: peer::ReadIndexParams,
+        results: &mut peer::ReadIndexResults,
+    ) -> Handled {
+        let request = |answer| ControlRequest::ReadIndexHere { answer };
+        let index = self.ctx.control.ask(request).await??;
+        results.get().set_index(index.0);
+        Ok(())
+    }
+
+    pub(crate) async fn beat_call(
+        &self,
+        params: peer::HeartbeatParams,
+        results: &mut peer::HeartbeatResults,
+    ) -> Handled {
+        let (beat, sender) = (read_beat(&params)?, self.sender.clone());
+        let request = |answer| ControlRequest::Beat {
+            sender,
+            beat,
+            answer,
+        };
+        let beat = self.ctx.control.ask(request).await??;
+        let mut results = results.get();
+        results.set_commit_index(beat.commit.0);
+        results.set_lease_ms(beat.lease_ms);
+        results.set_term(beat.term.0);
+        results.set_registered(beat.registered);
+        Ok(())
+    }
+
+    pub(crate) async fn join_call(
+        &self,
+        params: peer::JoinParams,
+        results: &mut peer::JoinResults,
+    ) -> Handled {
+        let request = read_join(&params)?;
+        let request = |answer| ControlRequest::Join { request, answer };
+        let index = self.ctx.control.ask(request).await??;
+        let mut results = results.get();
+        results.set_index(index.0);
+        results.set_cluster(self.ctx.cluster().map_or(0, |cluster| cluster.0));
+        Ok(())
+    }
+
+    pub(crate) async fn restored_call(
+        &self,
+        params: peer::RestoredParams,
+        results: &mut peer::RestoredResults,
+    ) -> Handled {
+        let (disk, sender) = (params.get()?.get_disk(), self.sender.clone());
+        let request = |answer| ControlRequest::Restored {
+            sender,
+            disk,
+            answer,
+        };
+        let term = self.ctx.control.ask(request).await??;
+        results.get().set_term(term);
+        Ok(())
+    }
+
+    pub(crate) async fn transfer_call(
+        &self,
+        params: peer::TransferLeaderParams,
+        _: &mut peer::TransferLeaderResults,
+    ) -> Handled {
+        let to = node_id(params.get()?.get_to()?.to_str()?)?;
+        let request = |answer| ControlRequest::TransferLeader { to, answer };
+        self.ctx.control.ask(request).await?
+    }
+}
+
+/// The control core's methods of `peer::Server`, for a server that dereferences to [`ControlCalls`].
+macro_rules! control_methods {
+    () => {
+        methods! { peer:
+            raft => ControlCalls::raft_call,
+            propose => ControlCalls::propose_call,
+            read_index => ControlCalls::read_index_call,
+            heartbeat => ControlCalls::beat_call,
+            join => ControlCalls::join_call,
+            restored => ControlCalls::restored_call,
+            transfer_leader => ControlCalls::transfer_call,
+        }
+    };
+}
+pub(crate) use control_methods;
+
+fn read_beat(params: &peer::HeartbeatParams) -> Result<Beat, WireFault> {
+    let beat = params.get().and_then(|p| p.get_beat())?;
+    let partitions = beat.get_partition_bytes()?;
+    bounded(
+        "partitions in a heartbeat",
+        partitions.len() as usize,
+        crate::limits::BEAT_PARTITIONS_MAX,
+    )?;
+    let mut partition_bytes = Vec::with_capacity(partitions.len() as usize);
+    for one in partitions.iter() {
+        let key = read_partition_key(one.get_partition()?);
+        partition_bytes.push((key, one.get_bytes()));
+    }
+    let waiting = beat.get_waiting_for()?;
+    bounded(
+        "nodes in a heartbeat",
+        waiting.len() as usize,
+        narad_core::defaults::MEMBERS_MAX,
+    )?;
+    let mut waiting_for = Vec::with_capacity(waiting.len() as usize);
+    for one in waiting.iter() {
+        waiting_for.push((node_id(one.get_node()?.to_str()?)?, one.get_records()));
+    }
+    Ok(Beat {
+        waiting_for,
+        node: node_id(beat.get_node()?.to_str()?)?,
+        incarnation: NodeIncarnation(beat.get_incarnation()),
+        applied: RaftIndex(beat.get_applied()),
+        undispatched: beat.get_undispatched(),
+        held_copies: beat.get_held_copies(),
+        failed_partitions: beat.get_failed_partitions(),
+        disk_free_bytes: beat.get_disk_free_bytes(),
+        disk_used_bytes: beat.get_disk_used_bytes(),
+        partition_bytes,
+        cluster: cluster(beat.get_cluster()),
+    })
+}
+
+fn cluster(id: u64) -> Option<ClusterId> {
+    (id != 0).then_some(ClusterId(id))
+}
+
+fn read_join(params: &peer::JoinParams) -> Result<JoinRequest, WireFault> {
+    let request = params.get().and_then(|p| p.get_request())?;
+    Ok(JoinRequest {
+        node: node_id(request.get_node()?.to_str()?)?,
+        addr: request.get_addr()?.to_string()?,
+        bulk_addr: request.get_bulk_addr()?.to_string()?,
+        http_addr: request.get_http_addr()?.to_string()?,
+        incarnation: NodeIncarnation(request.get_incarnation()),
+        disk: request.get_disk(),
+        shards: request.get_shards(),
+        version: request.get_version()?.to_string()?,
+        founder: request.get_founder(),
+        heritage: Heritage {
+            cluster: cluster(request.get_cluster()),
+            has_log: request.get_has_log(),
+            recovery: match request.get_recovery() {
+                0 => None,
+                id => Some(RecoveryId(id)),
+            },
+            applied: LogPoint {
+                term: RaftTerm(request.get_applied_term()),
+                index: RaftIndex(request.get_applied_index()),
+            },
+        },
+    })
+}
+
+/// The bootstrap of a connection of the control core's own.
+struct ControlDoor {
+    ctx: Arc<NodeContext>,
+}
+
+impl node::Server for ControlDoor {
+    async fn info(
+        self: Rc<Self>,
+        _: node::InfoParams,
+        mut results: node::InfoResults,
+    ) -> Result<(), capnp::Error> {
+        fill_info(results.get(), &self.ctx);
+        Ok(())
+    }
+
+    methods! { node: peer => control_peer, }
+}
+
+async fn control_peer(
+    door: &ControlDoor,
+    params: node::PeerParams,
+    results: &mut node::PeerResults,
+) -> Handled {
+    let sender = admit(&door.ctx, &params)?;
+    tracing::debug!(?sender, "a peer connects to the control core");
+    let calls = ControlCalls::new(door.ctx.clone(), sender);
+    results.get().set_peer(narad_wire::rpc::new_client(calls));
+    Ok(())
+}
+
+impl peer::Server for ControlCalls {
+    control_methods!();
+}
+
+/// Serves, on the calling executor, a connection that a shard has accepted and whose first bytes asked for
+/// the control core.
+pub(crate) fn serve(ctx: Arc<NodeContext>, socket: OwnedFd, permit: OwnedSemaphorePermit) {
+    task::spawn("a connection to the control core", async move {
+        let _permit = permit;
+        ctx.metrics.connections.inc();
+        // SAFETY: the descriptor is a connected socket that nobody else owns from here on.
+        let stream = unsafe { glommio::net::TcpStream::from_raw_fd(socket.into_raw_fd()) };
+        let bootstrap: node::Client = narad_wire::rpc::new_client(ControlDoor { ctx: ctx.clone() });
+        if let Err(error) = narad_wire::rpc::serve(stream, bootstrap, Line::default()).await {
+            tracing::debug!(%error, "a connection to the control core ended");
+        }
+        ctx.metrics.connections.dec();
+    });
+}

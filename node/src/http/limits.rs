@@ -1,0 +1,20 @@
+//! The bounds of the HTTP server.
+
+use std::time::Duration;
+
+/// Largest request head. Browsers send a few KiB.
+pub(super) const HEAD_MAX_BYTES: usize = 8 << 10;
+/// Most headers of a request.
+pub(super) const HEADERS_MAX: usize = 64;
+/// Largest read buffer of a connection, and so the most of an endless head that is read.
+pub(super) const BUFFER_MAX_BYTES: usize = 64 << 10;
+/// Largest body that is ignored by a route which takes none.
+pub(super) const IGNORED_BODY_MAX_BYTES: usize = 4 << 10;
+/// How long a new connection may take to send its first request.
+pub(super) const FIRST_REQUEST: Duration = Duration::from_secs(3);
+/// How long a client may take to read an answer and send its next request. Client pools close idle connections after 90 s.
+pub(super) const IDLE: Duration = Duration::from_secs(100);
+/// How long input is discarded before a close. Unread input would reset the connection and could lose the answer.
+pub(super) const LINGER: Duration = Duration::from_millis(500);
+
+const _: () = assert!(HEAD_MAX_BYTES < BUFFER_MAX_BYTES);

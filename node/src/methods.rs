@@ -1,0 +1,27 @@
+//! Generates the methods of a Cap'n Proto server from a list of handlers.
+//!
+//! A handler's fault goes into the result's `error` field, so no call ends its connection.
+
+/// What a handler returns. It has written its results if it returns `Ok`.
+pub(crate) type Handled = Result<(), narad_wire::error::WireFault>;
+
+/// Each `method => handler` calls `handler(&server, params, &mut results)`. `[Label]` counts the call in the metrics.
+macro_rules! methods {
+    ($interface:ident: $($method:ident $([$call:ident])? => $handler:path,)*) => {
+        pastey::paste! { $(
+            async fn $method(
+                self: std::rc::Rc<Self>,
+                params: $interface::[<$method:camel Params>],
+                mut results: $interface::[<$method:camel Results>],
+            ) -> Result<(), capnp::Error> {
+                let handled = $handler(&self, params, &mut results).await;
+                $(self.ctx().metrics.called($crate::metrics::Call::$call, &handled);)?
+                if let Err(fault) = handled {
+                    narad_wire::convert::write_fault(results.get().init_error(), &fault);
+                }
+                Ok(())
+            }
+        )* }
+    };
+}
+pub(crate) use methods;

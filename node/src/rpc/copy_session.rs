@@ -1,0 +1,147 @@
+//! The owner's side of a copy session on the wire. Each call goes to the shard of its partition.
+
+use super::peer::PeerServer;
+use crate::faults::node_id;
+use crate::messages::{SessionView, ShardRequest};
+use crate::methods::Handled;
+use narad_core::ids::{Epoch, HandoffId, MoveId};
+use narad_schema::peer_capnp::{manifest, peer};
+use narad_wire::convert::{
+    CopyManifest, list_len, read_partition_key, read_segment, write_copy_manifest, write_manifest,
+    write_ranges,
+};
+
+pub(super) async fn open(
+    server: &PeerServer,
+    params: peer::OpenCopyParams,
+    results: &mut peer::OpenCopyResults,
+) -> Handled {
+    let params = params.get()?;
+    let key = read_partition_key(params.get_partition()?);
+    let target = node_id(params.get_target()?.to_str()?)?;
+    let request = |answer| ShardRequest::OpenCopy {
+        key,
+        epoch: Epoch(params.get_epoch()),
+        move_id: MoveId(params.get_move_id()),
+        target,
+        answer,
+    };
+    let view = server.ctx().shard(key).ask(request).await??;
+    fill(results.get().init_manifest(), view);
+    Ok(())
+}
+
+pub(super) async fn refresh(
+    server: &PeerServer,
+    params: peer::RefreshCopyParams,
+    results: &mut peer::RefreshCopyResults,
+) -> Handled {
+    let params = params.get()?;
+    let key = read_partition_key(params.get_partition()?);
+    let request = |answer| ShardRequest::RefreshCopy {
+        key,
+        move_id: MoveId(params.get_move_id()),
+        answer,
+    };
+    let view = server.ctx().shard(key).ask(request).await??;
+    fill(results.get().init_manifest(), view);
+    Ok(())
+}
+
+fn fill(builder: manifest::Builder<'_>, view: SessionView) {
+    let copy = CopyManifest {
+        manifest: view.manifest,
+        write_bytes_per_s: view.write_bytes_per_s,
+        bulk_token: view.bulk_token,
+    };
+    write_copy_manifest(builder, &copy);
+}
+
+pub(super) async fn check_prefix(
+    server: &PeerServer,
+    params: peer::CheckPrefixParams,
+    results: &mut peer::CheckPrefixResults,
+) -> Handled {
+    let params = params.get()?;
+    let key = read_partition_key(params.get_partition()?);
+    let segment = read_segment(params.get_segment()?);
+    let request = |answer| ShardRequest::CheckPrefix {
+        key,
+        move_id: MoveId(params.get_move_id()),
+        segment,
+        answer,
+    };
+    let same = server.ctx().shard(key).ask(request).await??;
+    results.get().set_match(same);
+    Ok(())
+}
+
+pub(super) async fn recheck(
+    server: &PeerServer,
+    params: peer::RecheckParams,
+    results: &mut peer::RecheckResults,
+) -> Handled {
+    let params = params.get()?;
+    let key = read_partition_key(params.get_partition()?);
+    let segment = read_segment(params.get_segment()?).id;
+    let request = |answer| ShardRequest::Recheck {
+        key,
+        move_id: MoveId(params.get_move_id()),
+        segment,
+        answer,
+    };
+    let found = server.ctx().shard(key).ask(request).await??;
+    results.get().set_changed(found.changed);
+    let list = results.get().init_damaged(list_len(found.damaged.len()));
+    write_ranges(list, &found.damaged);
+    Ok(())
+}
+
+pub(super) async fn freeze(
+    server: &PeerServer,
+    params: peer::FreezeParams,
+    results: &mut peer::FreezeResults,
+) -> Handled {
+    let params = params.get()?;
+    let key = read_partition_key(params.get_partition()?);
+    let request = |answer| ShardRequest::Freeze {
+        key,
+        move_id: MoveId(params.get_move_id()),
+        handoff_id: HandoffId(params.get_handoff_id()),
+        answer,
+    };
+    let capture = server.ctx().shard(key).ask(request).await??;
+    results.get().set_settle_us(capture.settle_us);
+    write_manifest(results.get().init_capture(), &capture.manifest);
+    Ok(())
+}
+
+pub(super) async fn renew(
+    server: &PeerServer,
+    params: peer::RenewFreezeParams,
+    _: &mut peer::RenewFreezeResults,
+) -> Handled {
+    let params = params.get()?;
+    let key = read_partition_key(params.get_partition()?);
+    let request = |answer| ShardRequest::RenewFreeze {
+        key,
+        handoff_id: HandoffId(params.get_handoff_id()),
+        answer,
+    };
+    server.ctx().shard(key).ask(request).await?
+}
+
+pub(super) async fn close(
+    server: &PeerServer,
+    params: peer::CloseCopyParams,
+    _: &mut peer::CloseCopyResults,
+) -> Handled {
+    let params = params.get()?;
+    let key = read_partition_key(params.get_partition()?);
+    let request = |answer| ShardRequest::CloseCopy {
+        key,
+        move_id: MoveId(params.get_move_id()),
+        answer,
+    };
+    server.ctx().shard(key).ask(request).await?
+}

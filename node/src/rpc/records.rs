@@ -1,0 +1,255 @@
+//! Produce, consume, settle and replay on the wire.
+//!
+//! A handler drops its message before it waits, so that only counted memory is held.
+
+use crate::api::Api;
+use crate::api::records::{Consume, Produce};
+use crate::consumers::{Leased, handed::Receipt, owners::Settled};
+use crate::faults;
+use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle};
+use crate::methods::Handled;
+use crate::shard::peers::as_wire;
+use crate::shard::produce::Placed;
+use narad_core::ids::{Nonce, Offset, PartitionIndex, WallMs};
+use narad_schema::client_capnp::{lease, lease_result, node};
+use narad_storage::RecordRef;
+use narad_wire::convert::record_ref;
+use narad_wire::convert::{list_len, write_fault, write_record};
+use narad_wire::error::WireFault;
+use narad_wire::limits::BATCH_MAX_RECORDS;
+use narad_wire::rpc::{Line, outcomes_room};
+use narad_wire::rpc::{deliveries_room, with_room};
+
+pub(super) async fn produce(
+    api: &Api,
+    params: node::ProduceParams,
+    results: &mut node::ProduceResults,
+) -> Handled {
+    let request = read_produce(params)?;
+    let placed = api.produce(request).await?;
+    fill_placed(
+        with_room(outcomes_room(placed.len()), || results.get()),
+        &placed,
+    );
+    Ok(())
+}
+
+fn read_produce(params: node::ProduceParams) -> Result<Produce, WireFault> {
+    let params = params.get()?;
+    let partition = match params.get_partition() {
+        -1 => None,
+        index => Some(PartitionIndex(u32::try_from(index).map_err(|_| {
+            faults::invalid(
+                format!("partition {index} is negative"),
+                "name an index from 0, or -1 to let the node choose",
+            )
+        })?)),
+    };
+    let records = params.get_records()?.iter().map(|reader| {
+        let record = record_ref(reader).map_err(WireFault::malformed)?;
+        Ok(RecordRef {
+            time: record.time,
+            key: record.key,
+            value: record.value,
+        })
+    });
+    Produce::new(
+        params.get_topic()?.to_string()?,
+        records,
+        partition,
+        params.get_hops(),
+    )
+}
+
+pub(super) async fn consume(
+    api: &Api,
+    message: node::ConsumeParams,
+    results: &mut node::ConsumeResults,
+) -> Handled {
+    let params = message.get()?;
+    let request = Consume {
+        topic: params.get_topic()?.to_string()?,
+        max_records: params.get_max_records() as usize,
+        max_bytes: params.get_max_bytes() as usize,
+        visibility_ms: params.get_visibility_ms(),
+        wait_ms: params.get_wait_ms(),
+        local_only: params.get_local_only(),
+    };
+    drop(message);
+    let leased = api.consume(request).await?;
+    api.line.owe(leased.bytes() as u64);
+    fill_leased(
+        with_room(leased.room(), || results.get()),
+        leased,
+        &api.line,
+    );
+    Ok(())
+}
+
+/// The three calls that settle leases have the same fields in different types.
+macro_rules! settle {
+    ($api:ident, $message:ident, $results:ident, $how:expr) => {{
+        let params = $message.get()?;
+        let topic = params.get_topic()?.to_string()?;
+        let leases = read_leases(params.get_leases()?)?;
+        let local_only = params.get_local_only();
+        drop($message);
+        let settled = $api.settle(&topic, $how, leases, local_only).await?;
+        let list = $results.get().init_results(list_len(settled.len()));
+        fill_settled(list, &settled);
+        Ok(())
+    }};
+}
+
+pub(super) async fn ack(
+    api: &Api,
+    params: node::AckParams,
+    results: &mut node::AckResults,
+) -> Handled {
+    settle!(api, params, results, Settle::Ack)
+}
+
+pub(super) async fn nack(
+    api: &Api,
+    params: node::NackParams,
+    results: &mut node::NackResults,
+) -> Handled {
+    let how = match (
+        params.get()?.get_unread(),
+        params.get()?.get_delay_ms().into(),
+    ) {
+        (false, delay_ms) => Settle::Nack { delay_ms },
+        (true, 0) => Settle::Undeliver,
+        (true, _) => {
+            return Err(faults::invalid(
+                "unread records take no delay",
+                "set delayMs to 0",
+            ));
+        }
+    };
+    settle!(api, params, results, how)
+}
+
+pub(super) async fn extend(
+    api: &Api,
+    params: node::ExtendParams,
+    results: &mut node::ExtendResults,
+) -> Handled {
+    let visibility_ms = params.get()?.get_visibility_ms().into();
+    settle!(api, params, results, Settle::Extend { visibility_ms })
+}
+
+pub(super) async fn replay(
+    api: &Api,
+    message: node::ReplayParams,
+    results: &mut node::ReplayResults,
+) -> Handled {
+    let params = message.get()?;
+    let range = ReplayRange {
+        partition: PartitionIndex(params.get_partition()),
+        from: Offset(params.get_from()),
+        from_time: WallMs(params.get_from_time_ms()),
+        to: Offset(params.get_to()),
+        waiting_only: params.get_waiting_only(),
+        max_records: params.get_max_records() as usize,
+        max_bytes: params.get_max_bytes() as usize,
+    };
+    let (topic, local_only) = (params.get_topic()?.to_string()?, params.get_local_only());
+    drop(message);
+    let batch = api.replay(&topic, range, local_only).await?;
+    let bytes = batch.bytes();
+    api.line.owe(bytes as u64);
+    fill_replay(
+        with_room(deliveries_room(batch.records.len(), bytes), || {
+            results.get()
+        }),
+        &batch,
+    );
+    Ok(())
+}
+
+/// Writes one result a record.
+fn fill_placed(builder: node::produce_results::Builder<'_>, placed: &[Placed]) {
+    let mut results = builder.init_results(list_len(placed.len()));
+    for (index, one) in (0u32..).zip(placed) {
+        let mut result = results.reborrow().get(index);
+        match one {
+            Placed::Committed { partition, offset } => {
+                let mut committed = result.init_committed();
+                committed.set_partition(partition.0);
+                committed.set_offset(offset.0);
+            }
+            Placed::Accepted => result.set_accepted(()),
+            Placed::Refused(fault) => write_fault(result.init_error(), fault),
+        }
+    }
+}
+
+/// Writes what was leased. Until the caller releases the receipt, or with it the answer, the leases
+/// may come back.
+fn fill_leased(mut builder: node::consume_results::Builder<'_>, got: Leased, line: &Line) {
+    if !got.handed.is_empty() {
+        let receipt = Receipt::new(got.handed, line.clone());
+        builder.set_receipt(narad_wire::rpc::new_client(receipt));
+    }
+    let mut list = builder.init_records(list_len(got.records.len()));
+    for (index, one) in (0u32..).zip(&got.records) {
+        let mut delivery = list.reborrow().get(index);
+        delivery.set_deliveries(one.deliveries);
+        delivery.set_topic_id(got.topic.0);
+        let mut lease = delivery.reborrow().init_lease();
+        lease.set_partition(one.lease.partition.0);
+        lease.set_offset(one.lease.offset.0);
+        lease.set_nonce(one.lease.nonce.0);
+        write_record(delivery.init_record(), as_wire(one.record.get()));
+    }
+}
+
+fn read_leases(
+    list: capnp::struct_list::Reader<'_, lease::Owned>,
+) -> Result<Vec<LeaseRef>, WireFault> {
+    let count = list.len() as usize;
+    if count > BATCH_MAX_RECORDS {
+        return Err(faults::too_large(
+            "leases in a call",
+            count,
+            BATCH_MAX_RECORDS,
+        ));
+    }
+    Ok(list
+        .iter()
+        .map(|lease| LeaseRef {
+            partition: PartitionIndex(lease.get_partition()),
+            offset: Offset(lease.get_offset()),
+            nonce: Nonce(lease.get_nonce()),
+        })
+        .collect())
+}
+
+/// Writes one result a lease.
+fn fill_settled(
+    mut builder: capnp::struct_list::Builder<'_, lease_result::Owned>,
+    settled: &Settled,
+) {
+    for (index, result) in (0u32..).zip(settled) {
+        let mut one = builder.reborrow().get(index);
+        match result {
+            Ok(()) => one.set_ok(()),
+            Err(fault) => write_fault(one.init_error(), fault),
+        }
+    }
+}
+
+/// Writes a replayed batch.
+fn fill_replay(mut builder: node::replay_results::Builder<'_>, batch: &ReplayBatch) {
+    builder.set_next(batch.next.0);
+    builder.set_start(batch.start.0);
+    builder.set_hwm(batch.hwm.0);
+    builder.set_skipped(batch.skipped);
+    let mut list = builder.init_records(list_len(batch.records.len()));
+    for (index, (offset, record)) in (0u32..).zip(&batch.records) {
+        let mut one = list.reborrow().get(index);
+        one.set_offset(offset.0);
+        write_record(one.init_record(), as_wire(record.get()));
+    }
+}

@@ -1,0 +1,44 @@
+//! One shard executor: its data plane and the two servers in front of it.
+
+use crate::consumers::Router;
+use crate::context::NodeContext;
+use crate::messages::ShardRequest;
+use crate::shard::lifecycle::{self, ShardError};
+use crate::{http, rpc};
+use futures::FutureExt;
+use futures::channel::oneshot;
+use glommio::net::TcpListener;
+use narad_core::ids::ShardIndex;
+use std::os::fd::{FromRawFd, IntoRawFd};
+use std::sync::Arc;
+use tokio::sync::mpsc;
+
+/// Runs until the node stops.
+pub(super) async fn run(
+    ctx: Arc<NodeContext>,
+    index: ShardIndex,
+    requests: mpsc::Receiver<ShardRequest>,
+    http: Option<std::net::TcpListener>,
+) -> Result<(), ShardError> {
+    // HTTP starts first and ends last: health probes get answers during a long recovery and a slow stop.
+    let (opened, opening) = oneshot::channel();
+    let _http = http.map(|listener| {
+        // SAFETY: the descriptor is a listening socket, and its owner gives it up here.
+        let listener = unsafe { TcpListener::from_raw_fd(listener.into_raw_fd()) };
+        glommio::spawn_local(http::listen(ctx.clone(), opening.shared(), listener))
+    });
+    let listen = ctx.config.listen;
+    let shard = lifecycle::open(ctx, index).await?;
+    let listener = TcpListener::bind(listen).map_err(|error| ShardError::Listen {
+        addr: listen.to_string(),
+        message: error.to_string(),
+    })?;
+    tracing::info!(shard = %index, %listen, "shard started");
+    let router = Router::new(shard.clone());
+    let _ = opened.send(router.clone());
+    let rpc = glommio::spawn_local(rpc::listen(router, listener));
+    lifecycle::run(shard.clone(), requests).await;
+    rpc.cancel().await;
+    lifecycle::close(&shard).await;
+    Ok(())
+}

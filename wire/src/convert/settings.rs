@@ -1,0 +1,99 @@
+//! Topic settings on the wire, where 0 or empty stands for the default.
+
+use super::fields::mirror;
+use crate::error::WireError;
+use crate::view::TopicSettingsView;
+use narad_core::ids::TopicName;
+use narad_core::meta::{Setting, TopicSettings};
+use narad_schema::client_capnp::{Setting as WireSetting, topic_settings};
+
+/// The stored form of a setting that is sent as `T`.
+trait Stored<T>: Sized {
+    fn store(sent: &T) -> Result<Self, WireError>;
+    fn sent(&self) -> T;
+}
+
+impl<T: Copy> Stored<T> for T {
+    fn store(sent: &T) -> Result<Self, WireError> {
+        Ok(*sent)
+    }
+
+    fn sent(&self) -> T {
+        *self
+    }
+}
+
+impl<T: Copy + Default> Stored<T> for Option<T> {
+    fn store(sent: &T) -> Result<Self, WireError> {
+        Ok(Some(*sent))
+    }
+
+    fn sent(&self) -> T {
+        self.unwrap_or_default()
+    }
+}
+
+impl Stored<String> for Option<TopicName> {
+    fn store(sent: &String) -> Result<Self, WireError> {
+        TopicName::parse(sent)
+            .map(Some)
+            .map_err(|error| WireError::Protocol {
+                message: format!("dead-letter topic name {error}"),
+            })
+    }
+
+    fn sent(&self) -> String {
+        self.as_ref()
+            .map_or_else(String::new, |name| name.0.clone())
+    }
+}
+
+macro_rules! conversions {
+    ($($(#[$doc:meta])* $variant:ident $field:ident: $stored:ty = $default:expr, $sent:ty, $unit:ident;)*) => {
+        mirror!(settings_view, topic_settings, TopicSettingsView; $($field),*);
+
+        /// Settings with their defaults filled in.
+        ///
+        /// # Errors
+        /// [`WireError::Protocol`] for a topic name that is not valid.
+        pub fn settings_from_view(view: &TopicSettingsView) -> Result<TopicSettings, WireError> {
+            let mut settings = TopicSettings::default();
+            $(if view.$field != <$sent>::default() {
+                settings.$field = Stored::store(&view.$field)?;
+            })*
+            Ok(settings)
+        }
+
+        /// Settings as clients see them.
+        #[must_use]
+        pub fn settings_to_view(settings: &TopicSettings) -> TopicSettingsView {
+            TopicSettingsView { $($field: settings.$field.sent(),)* }
+        }
+
+        /// A setting's name on the wire.
+        #[must_use]
+        pub const fn setting_to_wire(setting: Setting) -> WireSetting {
+            match setting { $(Setting::$variant => WireSetting::$variant,)* }
+        }
+
+        /// The setting that the wire names.
+        #[must_use]
+        pub const fn setting_from_wire(setting: WireSetting) -> Setting {
+            match setting { $(WireSetting::$variant => Setting::$variant,)* }
+        }
+    };
+}
+narad_core::topic_settings!(conversions);
+
+/// Reads settings and fills in their defaults.
+///
+/// # Errors
+/// [`WireError::Protocol`] when the bytes are not valid.
+pub fn read_settings(reader: topic_settings::Reader<'_>) -> Result<TopicSettings, WireError> {
+    settings_from_view(&read_settings_view(reader)?)
+}
+
+/// Writes settings.
+pub fn write_settings(builder: topic_settings::Builder<'_>, settings: &TopicSettings) {
+    write_settings_view(builder, &settings_to_view(settings));
+}
