@@ -15,7 +15,8 @@ interface Node {
       -> (results :List(ProduceResult), error :Common.Error);
   # Appends a batch durably before it answers. partition -1: keys hash, unkeyed records stick to an
   # open local partition. One result a record, in order. At most 10000 records and 4 MiB a call.
-  # hops: how many nodes have passed the records on already; 0 for clients. A node that is leaving
+  # hops: how many nodes have passed the records on already; 0 for clients, whom a delay child refuses.
+  # A node that is leaving
   # passes records on, and refuses (unavailable) those that were passed on often enough.
 
   consume @2 (topic :Text, maxRecords :UInt32 = 100, maxBytes :UInt32 = 1048576, waitMs :UInt32 = 0,
@@ -49,6 +50,7 @@ interface Node {
 
   createTopic @7 (name :Text, partitions :UInt32, parent :Text, settings :TopicSettings)
       -> (topic :Topic, error :Common.Error);
+  # parent: the topic whose nodes it is kept off. No record comes from there; for that, see createChild.
   listTopics @8 (figures :Bool = false) -> (topics :List(Topic), error :Common.Error);
   # figures: the owners are asked, as for describeTopic.
   describeTopic @9 (name :Text, retentionMs :UInt64, retentionBytes :UInt64)
@@ -109,6 +111,19 @@ interface Node {
 
   confirmClock @24 () -> (timeMs :UInt64, error :Common.Error);
   # The operator says that the clock of this very node is right, after it has leapt; answers its time.
+
+  createChild @25 (name :Text, partitions :UInt32, settings :TopicSettings, attach :Attach)
+      -> (attached :Attached, error :Common.Error);
+  # Creates a topic and attaches it, or does neither. partitions 0: as many as the parent has.
+
+  attachChild @26 (name :Text, attach :Attach) -> (attached :Attached, error :Common.Error);
+  # The topic receives every record that the parent commits after the answer. describeTopic of the parent tells the lag.
+
+  detachChild @27 (name :Text) -> (error :Common.Error);
+  # The topic keeps what it has. Records that it has not received yet, delayed ones too, never come.
+
+  growTopic @28 (name :Text, partitions :UInt32) -> (topic :Topic, error :Common.Error);
+  # partitions: how many it has afterwards. Keys then hash over all of them; stored records stay where they are.
 }
 
 interface Receipt {
@@ -192,6 +207,35 @@ struct Topic {
   parent @2 :Text;
   settings @3 :TopicSettings;
   partitions @4 :List(PartitionInfo);
+  attached @5 :Bool;       # the parent feeds it; otherwise that one counts for placement only
+  delayMs @6 :UInt64;      # of an attached topic; 0: none
+  children @7 :List(Child);
+}
+
+struct Attach {
+  parent @0 :Text;
+  delayMs @1 :UInt64;      # 0, or 1 s to 365 days
+  fromStart @2 :Bool;      # the child also gets what the parent still holds
+}
+
+struct Attached {
+  topic @0 :Topic;         # the child
+  epoch @1 :UInt64;        # identity of this attachment
+  begins @2 :List(UInt64); # first offset in each partition of the parent; empty with fromStart
+  unanswered @3 :List(UInt64);  # partitions whose owners did not answer: they begin a minute before the attach
+}
+
+struct Child {
+  id @0 :UInt64;
+  name @1 :Text;
+  epoch @2 :UInt64;
+  delayMs @3 :UInt64;
+  owedSinceMs @4 :UInt64;  # it is owed no record that was stored before this time
+  lagRecords @5 :UInt64;   # not received yet, due or not
+  lagBytes @6 :UInt64;     # an estimate
+  lagMs @7 :UInt64;        # how long the oldest has been due
+  droppedRecords @8 :UInt64;  # taken by retention or damage first, since the parent's logs were opened
+  lagComplete @9 :Bool;    # every owner answered; otherwise the figures are lower bounds
 }
 
 struct PartitionInfo {

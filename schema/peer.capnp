@@ -18,7 +18,9 @@ interface Peer {
   # At the leader: confirmed by a quorum round that started after this call arrived.
 
   heartbeat @3 (beat :Heartbeat) -> (commitIndex :UInt64, leaseMs :UInt32, term :UInt64,
-                                      registered :Bool, error :Common.Error);
+                                      registered :Bool,
+          error :Common.Error, timeMs :UInt64);
+  # timeMs: the leader's wall clock; 0: not told.
   # At the leader. leaseMs 0: this answer renews no lease (the node is marked dead, or unknown).
   # A lease counts from the sending of the beat, once commitIndex is applied at the sender.
 
@@ -132,6 +134,25 @@ struct Manifest {
   bulkToken @8 :UInt64;        # what the bulk channel wants to see for this session
   acked @9 :List(Range);     # above the frontier: in order, apart, below hwm, at most 1024
   storedMs @10 :List(UInt64);  # when each segment's last record was stored; empty: not told
+  cursors @11 :List(Cursor);   # at most 108
+}
+
+struct Cursor {
+  # How far a child has received a partition.
+  child @0 :UInt64;
+  epoch @1 :UInt64;
+  next @2 :UInt64;
+  streamEnd @3 :UInt64;
+  stream @4 :UInt32;
+}
+
+struct Lag {
+  # As in Child of the client interface.
+  epoch @0 :UInt64;
+  records @1 :UInt64;
+  bytes @2 :UInt64;
+  overdueMs @3 :UInt64;
+  dropped @4 :UInt64;
 }
 
 struct Range {
@@ -155,4 +176,5 @@ struct PartitionStat {
   backlog @7 :Common.Backlog;
   failure @8 :Text;
   expiring @9 :Common.Expiring;  # under the retention that the call names
+  lags @10 :List(Lag);
 }

@@ -2,6 +2,7 @@
 //!
 //! A change goes through Raft and is answered once it is applied on this node.
 
+mod children;
 pub(crate) mod gate;
 pub(crate) mod moves;
 mod orders;

@@ -4,6 +4,7 @@
 //! everything else on standard error; client commands see a cluster as any client does.
 
 pub mod args;
+pub mod children;
 pub mod cluster;
 pub mod connect;
 pub mod consume;
@@ -185,7 +186,11 @@ fn no_executor(why: impl ToString) -> CliError {
 async fn dispatch(global: GlobalArgs, command: Command, mut interrupt: Interrupt) -> CliResult {
     let session = interrupt.asking(Session::open(&global)).await?;
     match command {
-        Command::Topic(command) => interrupt.ordering(topic::run(&session, command)).await,
+        Command::Topic(command) => {
+            interrupt
+                .ordering(topic::run(&session, command, &mut interrupt.clone()))
+                .await
+        }
         Command::Produce(args) => produce::run(&session, args, &mut interrupt).await,
         Command::Consume(args) => consume::run(&session, args, &mut interrupt).await,
         Command::Peek(args) => interrupt.asking(peek::run(&session, args)).await,

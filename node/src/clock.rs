@@ -58,6 +58,17 @@ impl TrustedClock {
             .then_some(now)
     }
 
+    /// The time to note with a record: the later of the clock and the believed one, so that no leap shortens a delay.
+    #[must_use]
+    pub fn latest(&self) -> WallMs {
+        let (now, mono, trusted) = (wall_ms(), mono_ms(), self.trusted());
+        if trusted.agrees(BootTime::of(now, mono)) {
+            now
+        } else {
+            now.max(WallMs(mono.0.saturating_add_signed(trusted.0)))
+        }
+    }
+
     /// The setting of the clock that is believed.
     #[must_use]
     pub fn trusted(&self) -> BootTime {

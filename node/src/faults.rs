@@ -280,3 +280,12 @@ pub(crate) fn shutting_down() -> WireFault {
 pub(crate) fn internal(what: &str, error: impl std::fmt::Display) -> WireFault {
     WireFault::new(ErrorCode::Internal, format!("{what}: {error}")).hint("see the node's log")
 }
+
+/// A partition that the metadata applied here does not have. If its topic stands, that has just grown.
+pub(crate) fn unassigned(state: &MetaState, key: PartitionKey) -> WireFault {
+    if state.topics.contains_key(&key.topic) {
+        opening(key)
+    } else {
+        topic_gone(key)
+    }
+}

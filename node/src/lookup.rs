@@ -9,7 +9,7 @@ use crate::faults;
 use crate::limits::LOOKUP_WAIT_MS;
 use futures::future::{Either, select};
 use glommio::timer::sleep;
-use narad_core::ids::TopicName;
+use narad_core::ids::{PartitionIndex, TopicName};
 use narad_core::meta::{MetaState, Topic};
 use narad_wire::error::WireFault;
 use std::pin::pin;
@@ -51,4 +51,18 @@ pub(crate) async fn lookup(ctx: &NodeContext, name: &str) -> Result<Arc<Topic>, 
             }
         },
     }
+}
+
+/// The same for a call that may name a partition: one that is not known here may have been added through another node.
+pub(crate) async fn lookup_for(
+    ctx: &NodeContext,
+    name: &str,
+    partition: Option<PartitionIndex>,
+) -> Result<Arc<Topic>, WireFault> {
+    let topic = lookup(ctx, name).await?;
+    if partition.is_none_or(|index| (index.0 as usize) < topic.partitions.len()) {
+        return Ok(topic);
+    }
+    select(pin!(ctx.barrier()), pin!(sleep(WAIT))).await;
+    topic_of(&ctx.state(), name)
 }

@@ -15,7 +15,7 @@ mod shard;
 
 pub use shard::{
     CaptureView, Delivered, Figures, LeaseRef, LocalCopies, PartitionStat, Rechecked, ReplayBatch,
-    ReplayRange, SessionView, Settle, ShardRequest, ShardSummary, Unappended,
+    ReplayRange, Sequenced, SessionView, Settle, ShardRequest, ShardSummary, Unappended,
 };
 
 /// Where an answer goes.
@@ -85,6 +85,8 @@ pub struct BeatAnswer {
     pub term: RaftTerm,
     /// Whether this incarnation is registered; if not, the sender registers again.
     pub registered: bool,
+    /// The leader's wall clock; 0 from releases that do not tell it.
+    pub time: narad_core::ids::WallMs,
 }
 
 /// A process that registers or joins.

@@ -1,11 +1,14 @@
 //! Counters, gauges and histograms of one node, in the form that Prometheus reads.
 //!
 //! What this file keeps true: base units (seconds, bytes), `_total` on counters, and labels out of
-//! closed lists only, so the number of series does not grow with topics, partitions or peers.
+//! closed lists only, so the number of series does not grow with topics, partitions or peers. Children are the
+//! exception: each has four.
 
+mod children;
 mod data;
 mod labels;
 
+pub use children::{ChildLabel, ChildMetrics};
 pub use labels::{
     Call, CallLabel, ConsumeLabel, ConsumeOutcome, Direction, DirectionLabel, FreezeLabel,
     FreezePart, MoveLabel, MoveOutcome, PathLabel, ProduceLabel, ProduceOutcome,
@@ -75,6 +78,8 @@ pub struct Metrics {
     pub failed_partitions: Gauge,
     /// 1 while retention does not believe the clock.
     pub clock_doubted: Gauge,
+    /// Fan-out.
+    pub children: ChildMetrics,
     /// Records that were damaged at the source of a move into this node.
     pub arrived_damaged_records: Counter,
     /// Ended copies that are not reclaimed yet.
@@ -169,6 +174,7 @@ impl Metrics {
             open_partitions: Gauge::default(),
             failed_partitions: Gauge::default(),
             clock_doubted: Gauge::default(),
+            children: ChildMetrics::default(),
             arrived_damaged_records: Counter::default(),
             held_copies: Gauge::default(),
             moves_running: Family::default(),
@@ -193,6 +199,7 @@ impl Metrics {
             connections: Gauge::default(),
         };
         made.register_data();
+        made.children.register(&mut made.registry);
         made.register_moves();
         made.register_cluster();
         made

@@ -12,14 +12,17 @@ use crate::data_dir::DataDir;
 use crate::limits::{SALVAGE_GIVE_UP_MS, SALVAGE_PAUSE_MS};
 use crate::raft::rescue;
 use crate::shard::limits::{SALVAGE_BYTES, SALVAGE_RECORDS};
-use narad_core::ids::{ClusterId, NodeId, Offset, PartitionIndex, TopicId, WalSeq, WallMs};
+use narad_core::ids::{
+    AttachEpoch, ClusterId, NodeId, Offset, PartitionIndex, TopicId, WalSeq, WallMs,
+};
 use narad_storage::{Log, Options, StorageError, Wal, WalEntry, WalOptions, layout};
 use narad_wire::client::{Client, ClientOptions, Record};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::runtime::Glommio;
-use narad_wire::view::FarewellView;
+use narad_wire::view::{FarewellView, TopicView};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 /// What was handed over.
@@ -145,7 +148,7 @@ struct Salvage {
     root: PathBuf,
     /// Living topics by incarnation, as a leader confirmed them after this node had left; so one that
     /// this disk knows and that is not among them is gone for good. None before somebody has asked.
-    topics: Option<BTreeMap<TopicId, String>>,
+    topics: Option<BTreeMap<TopicId, Rc<TopicView>>>,
 }
 
 impl Salvage {
@@ -211,6 +214,19 @@ impl Salvage {
 
     async fn unacked(&mut self, log: &Log, handed: &mut Handed) -> Result<(), SalvageError> {
         let key = log.copy().key;
+        let until = Instant::now() + Duration::from_millis(SALVAGE_GIVE_UP_MS);
+        if log.start() < log.hwm()
+            && let Some(topic) = self.topic(key.topic, until).await?
+        {
+            let children = topic.children.iter().map(|child| {
+                (
+                    TopicId(child.id),
+                    AttachEpoch(child.epoch),
+                    WallMs(child.owed_since_ms),
+                )
+            });
+            log.unack_for_children(children).await?;
+        }
         let mut at: Offset = log.frontier().max(log.start());
         while at < log.hwm() {
             let batch = log.read(at, SALVAGE_RECORDS, SALVAGE_BYTES).await?;
@@ -232,6 +248,11 @@ impl Salvage {
             }
             at = batch.next;
             log.set_frontier(at);
+            let mut cursors = log.cursors();
+            cursors
+                .iter_mut()
+                .for_each(|cursor| cursor.next = cursor.next.max(at));
+            log.set_cursors(cursors);
         }
         Ok(())
     }
@@ -249,11 +270,15 @@ impl Salvage {
             ..Handed::default()
         };
         let until = Instant::now() + Duration::from_millis(SALVAGE_GIVE_UP_MS);
-        let Some(name) = self.topic(topic, until).await? else {
+        let Some(name) = self
+            .topic(topic, until)
+            .await?
+            .map(|topic| topic.name.clone())
+        else {
             return Ok(unwanted);
         };
         while !records.is_empty() {
-            let produced = self.client.produce_once(&name, &records, named).await;
+            let produced = self.client.hand_over(&name, &records, named).await;
             let error = match produced {
                 Ok(outcomes) => match keep_untaken(&mut records, outcomes) {
                     None => break,
@@ -289,7 +314,7 @@ impl Salvage {
         &mut self,
         topic: TopicId,
         until: Instant,
-    ) -> Result<Option<String>, SalvageError> {
+    ) -> Result<Option<Rc<TopicView>>, SalvageError> {
         loop {
             if let Some(topics) = &self.topics {
                 return Ok(topics.get(&topic).cloned());
@@ -321,13 +346,16 @@ impl Salvage {
 }
 
 /// The topics of the cluster that this node was removed from, or lost with its quorum.
-fn confirmed(node: &NodeId, view: FarewellView) -> Result<BTreeMap<TopicId, String>, SalvageError> {
+fn confirmed(
+    node: &NodeId,
+    view: FarewellView,
+) -> Result<BTreeMap<TopicId, Rc<TopicView>>, SalvageError> {
     if !view.removed && !view.lost {
         return Err(SalvageError::NotRemoved { node: node.clone() });
     }
     let topics = view.topics.into_iter();
     Ok(topics
-        .map(|topic| (TopicId(topic.id), topic.name))
+        .map(|topic| (TopicId(topic.id), Rc::new(topic)))
         .collect())
 }
 

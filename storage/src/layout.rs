@@ -184,8 +184,8 @@ fn copy_now(path: &Path, key: PartitionKey, epoch: Epoch) -> io::Result<Scan<Fou
     Ok(Ok(FoundCopy {
         copy: CopyId { key, epoch },
         path: path.to_path_buf(),
-        install: meta.and_then(|m| m.install),
-        hwm: meta.map_or(Offset(0), |m| m.hwm),
+        install: meta.as_ref().and_then(|m| m.install),
+        hwm: meta.as_ref().map_or(Offset(0), |m| m.hwm),
         end: meta.map_or(Offset(0), |m| m.durable_end),
     }))
 }

@@ -23,6 +23,7 @@ use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+mod cursors;
 mod upkeep;
 
 /// An open partition log. Clones share it; it lives on one executor.
@@ -370,6 +371,7 @@ impl Log {
             hwm: state.hwm(),
             frontier: state.frontier,
             acked: state.acked.clone(),
+            cursors: state.cursors.clone(),
             stored: state
                 .segments
                 .iter()

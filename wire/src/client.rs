@@ -26,6 +26,7 @@
 
 mod admin;
 pub mod calls;
+mod children;
 mod consumer;
 mod deliver;
 mod handle;
@@ -36,9 +37,9 @@ mod replayer;
 
 pub use crate::convert::Record;
 pub use crate::view::{
-    FreezeSplitView, LocationView, LossView, LostCopyView, LostPartitionView, MemberView,
-    MembersView, MoveView, MovesView, NodeView, PartitionView, PlanStepView, PlanView,
-    TopicSettingsView, TopicView,
+    Attach, AttachedView, ChildView, FreezeSplitView, LocationView, LossView, LostCopyView,
+    LostPartitionView, MemberView, MembersView, MoveView, MovesView, NodeView, PartitionView,
+    PlanStepView, PlanView, TopicSettingsView, TopicView,
 };
 pub use consumer::{Consumer, ConsumerOptions, Settled};
 pub use handle::{Client, ClientOptions};

@@ -4,6 +4,7 @@
 //! give a value or a [`WireError`](crate::error::WireError), never a panic; conversions to the wire cannot fail for values
 //! that this program makes.
 
+mod children;
 mod fault;
 mod fields;
 mod partition;
@@ -11,6 +12,7 @@ mod record;
 mod settings;
 mod view;
 
+pub use children::*;
 pub use fault::{check, read_fault, write_fault};
 pub use fields::{FromWire, ToWire, write_each};
 pub use partition::*;

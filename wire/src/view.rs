@@ -3,6 +3,9 @@
 //! What this file keeps true: a view is printed as it was sent; its JSON field names are stable
 //! (fields are only added) and carry their units.
 
+mod children;
+
+pub use children::{Attach, AttachedView, ChildView};
 pub use narad_core::leases::Backlog;
 pub use narad_core::retention::{Expiring, Retention};
 use serde::{Deserialize, Serialize, Serializer};
@@ -90,8 +93,17 @@ pub struct TopicView {
     pub id: u64,
     /// Name.
     pub name: String,
-    /// The topic that feeds it; empty: none.
+    /// The topic whose nodes it is kept off; empty: none.
     pub parent: String,
+    /// Whether that topic feeds it.
+    #[serde(default)]
+    pub attached: bool,
+    /// How long records from there are held back.
+    #[serde(default)]
+    pub delay_ms: u64,
+    /// The topics that it feeds.
+    #[serde(default)]
+    pub children: Vec<ChildView>,
     /// Settings.
     pub settings: TopicSettingsView,
     /// Partitions by index.

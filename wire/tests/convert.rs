@@ -46,6 +46,11 @@ fn manifest() -> Manifest {
         sealed,
     };
     Manifest {
+        cursors: vec![narad_core::fanout::Cursor {
+            next: Offset(3),
+            stream_end: Offset(4),
+            ..Default::default()
+        }],
         stored: Vec::new(),
         acked: vec![narad_core::leases::Run {
             from: Offset(7),
@@ -265,6 +270,12 @@ fn keys_views_and_settings_survive() {
     };
     assert!(convert::settings_from_view(&bad).is_err());
     let topic = TopicView {
+        attached: true,
+        delay_ms: 5,
+        children: vec![narad_wire::view::ChildView {
+            lag_ms: 6,
+            ..Default::default()
+        }],
         id: 1,
         name: "t".into(),
         parent: "p".into(),

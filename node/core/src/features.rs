@@ -16,14 +16,17 @@ pub enum Feature {
     StoredTimes,
     /// [`crate::meta::Command::CreateTopicAvoiding`].
     PlacementByRoom,
+    /// Children, their cursors, and topics that grow.
+    FanOut,
 }
 
 impl Feature {
     /// Each with the name that operators see and the first version that knows it.
-    const ALL: [(Self, &str, [u32; 3]); 3] = [
+    const ALL: [(Self, &str, [u32; 3]); 4] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
         (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
+        (Self::FanOut, "fan_out", [0, 3, 0]),
     ];
 
     /// Those that a version does not know, with their names.

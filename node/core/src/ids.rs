@@ -51,6 +51,14 @@ number!(
     HandoffId(u64)
 );
 number!(
+    /// Identity of one attachment of a child to its parent; made from the log index as a [`TopicId`] is.
+    AttachEpoch(u64)
+);
+number!(
+    /// Identity of one opening of a parent's log, drawn at random; see [`crate::fanout`].
+    StreamId(u32)
+);
+number!(
     /// A Raft log index.
     RaftIndex(u64)
 );

@@ -10,6 +10,7 @@ extern crate alloc;
 
 pub mod defaults;
 pub mod dispatch;
+pub mod fanout;
 pub mod features;
 pub mod founding;
 pub mod ids;

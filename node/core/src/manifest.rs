@@ -4,6 +4,7 @@
 //! offset order without a gap; two nodes that agree on (segment, length, digest) hold the same
 //! bytes below that length.
 
+use crate::fanout::Cursor;
 use crate::ids::{Epoch, HandoffId, MoveId, Offset, Origin, WallMs};
 use crate::leases::Run;
 use alloc::vec::Vec;
@@ -51,6 +52,9 @@ pub struct Manifest {
     /// When the last record of each segment was stored. Where it is not told, a segment counts as stored on arrival.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stored: Vec<(SegmentId, WallMs)>,
+    /// How far each child has received the partition.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cursors: Vec<Cursor>,
     /// Highest dispatched sequence appended, by ingress WAL.
     pub marks: Vec<Origin>,
     /// Visibility fence still standing at the owner: records from `.0` up to `.1` are hidden until

@@ -34,7 +34,7 @@ pub fn standing(
     let Some(assignment) = state.assignment(copy.key) else {
         // Topic ids are log indices: one above what is applied is not gone but not known yet. One
         // that only a lost quorum knew was never deleted by anybody.
-        return if state.covers(copy.key.topic) {
+        return if state.is_deleted(copy.key.topic) {
             Standing::TopicGone
         } else if state.lost(copy.key.topic) {
             Standing::Stray
@@ -157,7 +157,7 @@ pub enum StagingFate {
 #[must_use]
 pub fn staging_fate(me: &NodeId, state: &MetaState, key: PartitionKey) -> StagingFate {
     let Some(assignment) = state.assignment(key) else {
-        return if state.covers(key.topic) {
+        return if state.is_deleted(key.topic) {
             StagingFate::Delete
         } else {
             StagingFate::Keep
@@ -204,6 +204,7 @@ mod tests {
             id: TopicId(3),
             name: crate::ids::TopicName("t".into()),
             parent: None,
+            children: vec![],
             settings: TopicSettings::default(),
             partitions: vec![Assignment {
                 owner: node(owner),

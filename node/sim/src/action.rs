@@ -110,8 +110,16 @@ pub enum Action {
     AckLease(usize, usize),
     /// It gives the record back, at `n`.
     Nack(usize, usize),
-    /// Retention takes the oldest segment.
+    /// Retention takes the oldest segment, on a disk so full that children do not hold it back.
     Retain(usize, usize),
+    /// Retention takes the oldest segment, which the children have.
+    Expire(usize, usize),
+    /// `n` sends a batch of `p` to the child of this number.
+    Feed(usize, usize, usize, How),
+    /// An operator detaches the child of this number, or attaches it.
+    ToggleChild(usize, How),
+    /// The children get one more partition.
+    GrowChildren,
     /// `n` applies the next entry of the log.
     Apply(usize),
     /// `n`, started again, confirms its ownership by a barrier.
@@ -224,6 +232,7 @@ impl Action {
             | Self::Reclaim(_, _, how)
             | Self::Dispatch(_, how)
             | Self::Beat(_, _, how)
+            | Self::Feed(_, _, _, how)
             | Self::Plan(how) => *how,
             Self::SyncFails(..) => return Some(FaultKind::DiskFails),
             Self::Redo | Self::DeleteAgain(..) => return Some(FaultKind::Duplicate),

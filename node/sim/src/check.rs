@@ -3,6 +3,7 @@
 //! What this file keeps true: a checker only looks; the first promise that is broken ends the run.
 
 mod p1;
+mod p10;
 mod p2;
 mod p3;
 mod p4;
@@ -37,6 +38,8 @@ pub enum Check {
     P8,
     /// Nothing is deleted while it is the only copy.
     P9,
+    /// A child gets every record, none early.
+    P10,
     /// The metadata's own invariants.
     Metadata,
 }
@@ -68,6 +71,7 @@ impl World {
         self.check_kept();
         self.check_frontiers();
         self.check_ways();
+        self.check_cursors();
     }
 
     /// What must hold at rest.
@@ -76,6 +80,7 @@ impl World {
         self.check_deliverable();
         self.check_ended();
         self.check_plan_rests();
+        self.check_received();
     }
 
     /// What must hold between two versions of the metadata.

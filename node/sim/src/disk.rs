@@ -3,6 +3,7 @@
 //! What this file keeps true: what a crash takes is what was not synced; a record is a number that
 //! no other record has.
 
+use narad_core::fanout::Cursor;
 use narad_core::ids::{Epoch, MoveId, Offset, Origin, WalId, WalSeq};
 use narad_core::leases::{LeaseTable, Run};
 use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
@@ -106,6 +107,8 @@ pub struct Copy {
     pub frontier: u64,
     /// The ranges acked above it, on the disk.
     pub acked: Vec<Run>,
+    /// The children's cursors on the disk.
+    pub cursors: Vec<Cursor>,
     /// Records from the first up to the second stay hidden until an append passes them.
     pub fence: Option<(u64, u64)>,
     /// Highest dispatched sequence, by WAL.
@@ -153,7 +156,13 @@ impl Copy {
 
     /// As the owner tells it, with the acks of its memory.
     #[must_use]
-    pub fn manifest(&self, leases: &LeaseTable, unit: u64, blind: bool) -> Manifest {
+    pub fn manifest(
+        &self,
+        leases: &LeaseTable,
+        cursors: &[Cursor],
+        unit: u64,
+        blind: bool,
+    ) -> Manifest {
         Manifest {
             segments: self.segments.states(unit, blind),
             start: Offset(self.start),
@@ -161,6 +170,7 @@ impl Copy {
             frontier: leases.frontier(),
             acked: leases.acked_ranges(),
             stored: Vec::new(),
+            cursors: cursors.to_vec(),
             marks: self
                 .marks
                 .iter()

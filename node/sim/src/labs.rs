@@ -42,7 +42,21 @@ pub fn lab(mutation: Mutation) -> Lab {
         | Mutation::ReclaimOnLocalView
         | Mutation::ForgetFreeze
         | Mutation::R5 => Lab::Explore(Box::new(models::complete(1, 1)), 600_000),
+        Mutation::CursorsStay | Mutation::CursorsBeginAgain => {
+            Lab::Explore(Box::new(models::fed_complete(0, 1)), 200_000)
+        }
         Mutation::PromoteWithoutGate
+        | Mutation::CursorAheadOfChild
+        | Mutation::BeginsWhenApplied
+        | Mutation::SilentOwnerBeginsAtTail
+        | Mutation::BeginningNotCut
+        | Mutation::TailOfOtherEpoch
+        | Mutation::OneStreamForEver
+        | Mutation::OriginWithoutHome
+        | Mutation::OriginWithoutCount
+        | Mutation::DelayFromAttach
+        | Mutation::RetentionPassesCursors
+        | Mutation::SalvageSkipsAcked
         | Mutation::AckedRangesJoined
         | Mutation::AckedRangesStay
         | Mutation::UnknownIsRejected

@@ -23,3 +23,5 @@ pub const WALK_STEPS: usize = 400;
 pub const BEATS_WAITING: usize = 1;
 /// Steps of a scenario until a worker gets where it is wanted.
 pub const PLAY_STEPS_MAX: usize = 60;
+/// Attachments of a run: children that change all the time would be owed little.
+pub const ATTACHMENTS_MAX: usize = 5;

@@ -137,6 +137,20 @@ pub fn crossing(faults: u8, records: u32) -> Setup {
     }
 }
 
+/// A child is fed between all steps of a flip. No freeze runs out, which keeps it small.
+#[must_use]
+pub fn fed_complete(faults: u8, records: u32) -> Setup {
+    Setup {
+        advances: 0,
+        ..feeding("fed-complete", complete(faults, records))
+    }
+}
+
+fn feeding(name: &'static str, mut setup: Setup) -> Setup {
+    setup.allow.feed = vec![0];
+    Setup { name, ..setup }
+}
+
 /// Walks with a partition that is written to as fast as it is copied: tails that take passes.
 #[must_use]
 pub fn walk_hot() -> Setup {
@@ -170,6 +184,8 @@ pub fn walk_unknown() -> Setup {
         allow: Allow {
             plan: true,
             drain: vec![1],
+            feed: Vec::new(),
+            attach: false,
             crash: vec![1],
             cut: vec![0, 1],
             mute: vec![1],
@@ -196,6 +212,8 @@ pub fn walk_moves() -> Setup {
             written: true,
             consume: true,
             retain: true,
+            feed: vec![0, 1],
+            attach: true,
             crash: vec![0, 1, 2],
             cut: vec![0, 1, 2],
             loss: true,
@@ -258,6 +276,8 @@ pub fn walk_promotions() -> Setup {
             advance: vec![Span::Lease, Span::Ttl, Span::Promote],
             move_to: vec![0, 1, 2],
             give_up: vec![0, 1, 2],
+            feed: vec![0, 1],
+            attach: true,
             reclaim: true,
             beat: vec![0, 1, 2],
             ..Allow::default()
@@ -314,9 +334,14 @@ pub fn explored(wide: bool) -> Vec<(Setup, Limits)> {
             (leaders(1, 1), limits(STATES_MAX)),
             (leaders(2, 0), limits(STATES_MAX)),
             (crossing(2, 0), limits(STATES_MAX)),
+            (fed_complete(1, 1), limits(STATES_MAX)),
+            (feeding("fed-promote", promote(1, 1)), limits(STATES_MAX)),
+            (feeding("fed-return", return_trip(1, 0)), limits(STATES_MAX)),
         ]
     } else {
         vec![
+            (fed_complete(0, 1), limits(200_000)),
+            (fed_complete(1, 0), limits(200_000)),
             (complete(0, 1), limits(200_000)),
             (complete(1, 0), limits(200_000)),
             (promote(1, 1), limits(2_000_000)),

@@ -51,6 +51,32 @@ mutations! {
     AckedRangesJoined = "acked ranges are restored without their gaps",
     /// Only the frontier of a capture is installed.
     AckedRangesStay = "acked ranges stay behind in a move",
+    /// A new owner's cursors begin at the tail.
+    CursorsStay = "cursors stay behind in a move",
+    /// A new owner's cursors begin where the children were attached.
+    CursorsBeginAgain = "cursors begin again after a move",
+    /// A cursor moves although a part of its batch was not answered.
+    CursorAheadOfChild = "a cursor moves before its batch is durable",
+    /// A new cursor ignores the beginning in the metadata.
+    BeginsWhenApplied = "a child begins when the owner applies its attach",
+    /// An owner that did not answer at the attach takes its tail.
+    SilentOwnerBeginsAtTail = "an owner that was away at the attach begins at its tail",
+    /// A forced promotion leaves the children's beginnings.
+    BeginningNotCut = "a child's beginning is not cut by a promotion",
+    /// An attach does not compare epochs.
+    TailOfOtherEpoch = "an attach takes a tail of an earlier epoch",
+    /// All openings of a log share a stream id.
+    OneStreamForEver = "reused offsets are sent under the old stream id",
+    /// A sibling gets a dead owner's records under its own origin.
+    OriginWithoutHome = "rerouted records take the sibling's origin",
+    /// Origins stay when the child grows.
+    OriginWithoutCount = "origins stay when a child grows",
+    /// Stored times are not read.
+    DelayFromAttach = "a delay ignores when the record was stored",
+    /// Cursors hold nothing back.
+    RetentionPassesCursors = "retention passes a cursor while the disk has room",
+    /// A salvage goes by the parent's consumers alone.
+    SalvageSkipsAcked = "a salvage skips acked records that a child lacks",
     /// R1.
     R1 = "R1: a session and an install beside an old copy",
     /// R2.

@@ -70,6 +70,8 @@ pub fn stage() -> Setup {
             written: true,
             consume: true,
             retain: true,
+            feed: vec![0, 1],
+            attach: true,
             crash: vec![0, 1, 2],
             cut: vec![0, 1, 2],
             mute: vec![0, 1, 2],
@@ -224,6 +226,12 @@ impl Play {
     /// A record is produced and acked.
     pub fn append(&mut self, n: usize) -> &mut Self {
         self.act(Action::Produce(n, 0)).act(Action::Ack(n, 0))
+    }
+
+    /// The first child is detached, and attached at the tail.
+    pub fn attach_again(&mut self, how: How) -> &mut Self {
+        self.act(Action::ToggleChild(0, How::Ok))
+            .act(Action::ToggleChild(0, how))
     }
 
     /// The node is cut off and marked dead, and its death is waited out.

@@ -10,6 +10,113 @@ use crate::play::{At, Play, Scenario};
 /// All of them.
 pub const ALL: &[Scenario] = &[
     Scenario {
+        name: "half a batch arrives, then a sibling takes the rest",
+        about: &[Mutation::CursorAheadOfChild, Mutation::OriginWithoutHome],
+        script: |play| {
+            for _ in 0..8 {
+                play.append(0)
+                    .append(0)
+                    .append(0)
+                    .act(Action::Feed(0, 0, 0, How::Half))
+                    .act(Action::Feed(0, 0, 0, How::Fail));
+            }
+        },
+    },
+    Scenario {
+        name: "half a batch arrives, then the child grows",
+        about: &[Mutation::OriginWithoutCount],
+        script: |play| {
+            for _ in 0..9 {
+                play.append(0).append(0).append(0);
+            }
+            for _ in 0..9 {
+                play.act(Action::Feed(0, 0, 0, How::Half))
+                    .act(Action::GrowChildren)
+                    .act(Action::Feed(0, 0, 0, How::Ok));
+            }
+        },
+    },
+    Scenario {
+        name: "the owner applies an attach late",
+        about: &[Mutation::BeginsWhenApplied, Mutation::DelayFromAttach],
+        script: |play| {
+            play.act(Action::Advance(Span::Lease))
+                .attach_again(How::Ok)
+                .append(0);
+        },
+    },
+    Scenario {
+        name: "the owner is cut off at an attach and goes on appending",
+        about: &[Mutation::SilentOwnerBeginsAtTail],
+        script: |play| {
+            play.act(Action::Cut(0)).attach_again(How::Ok).append(0);
+        },
+    },
+    Scenario {
+        name: "a promotion cuts the log below a child's beginning",
+        about: &[Mutation::BeginningNotCut],
+        script: |play| {
+            play.until(1, At::Refresh)
+                .append(0)
+                .attach_again(How::Ok)
+                .die(0);
+            play.until(1, At::Serve)
+                .act(Action::Work(1, 0, How::Ok))
+                .append(1)
+                .act(Action::Crash(1, Left::Nothing));
+        },
+    },
+    Scenario {
+        name: "a promotion overtakes an attach",
+        about: &[Mutation::TailOfOtherEpoch],
+        script: |play| {
+            play.until(1, At::Refresh)
+                .append(0)
+                .attach_again(How::Late)
+                .die(0);
+            play.until(1, At::Serve)
+                .act(Action::Work(1, 0, How::Ok))
+                .act(Action::Commit(0))
+                .append(1);
+        },
+    },
+    Scenario {
+        name: "a promotion reuses offsets that a child has seen",
+        about: &[Mutation::OneStreamForEver],
+        script: |play| {
+            play.act(Action::Feed(0, 0, 0, How::Ok))
+                .until(1, At::Refresh);
+            play.append(0)
+                .append(0)
+                .append(0)
+                .act(Action::Feed(0, 0, 0, How::Ok))
+                .die(0);
+            play.until(1, At::Serve)
+                .act(Action::Work(1, 0, How::Ok))
+                .append(1)
+                .append(1);
+        },
+    },
+    Scenario {
+        name: "retention comes before a delay is over",
+        about: &[Mutation::RetentionPassesCursors],
+        script: |play| {
+            std::sync::Arc::make_mut(&mut play.world.setup).segment = 1;
+            play.append(0).may(Action::Expire(0, 0));
+        },
+    },
+    Scenario {
+        name: "an owner is given up with acked records that its children lack",
+        about: &[Mutation::SalvageSkipsAcked],
+        script: |play| {
+            play.act(Action::Deliver(0, 0))
+                .act(Action::AckLease(0, 0))
+                .act(Action::Crash(0, Left::All))
+                .waited_out()
+                .act(Action::GiveUp(0));
+        },
+    },
+    Scenario {
         name: "acks behind stuck records move with the partition",
         about: &[Mutation::AckedRangesJoined, Mutation::AckedRangesStay],
         script: |play| {

@@ -17,6 +17,10 @@ pub struct Allow {
     pub consume: bool,
     /// Retention.
     pub retain: bool,
+    /// Children whose batches are steps of their own; the others are fed in the fair continuation.
+    pub feed: Vec<usize>,
+    /// An operator detaches, attaches and grows those children.
+    pub attach: bool,
     /// Nodes that may crash.
     pub crash: Vec<usize>,
     /// Nodes that may be cut off.

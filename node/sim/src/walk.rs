@@ -60,7 +60,7 @@ fn weight(action: Action) -> usize {
         Action::Apply(_) | Action::Ack(..) | Action::Confirm(_) | Action::Restart(_) => 12,
         Action::Salvage(..) | Action::Reclaim(_, _, How::Ok) | Action::Interrupted(..) => 8,
         Action::Produce(..) | Action::Deliver(..) | Action::Dispatch(_, How::Ok) => 6,
-        Action::AckLease(..) => 3,
+        Action::AckLease(..) | Action::Feed(_, _, _, How::Ok) => 3,
         Action::Advance(_) | Action::Beat(_, _, How::Ok) | Action::Heal(_) => 4,
         Action::Plan(How::Ok) | Action::Report(..) | Action::Reopen(..) => 4,
         Action::Tick(..) | Action::CreateTopic | Action::Remove(_) | Action::Call(_) => 4,

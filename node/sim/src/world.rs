@@ -5,6 +5,7 @@
 //! out as the node's shells do.
 
 mod canonical;
+mod children;
 mod clients;
 mod consumers;
 mod control;
@@ -25,9 +26,10 @@ use crate::disk::{Copy, Record, Staging, WalRecord};
 use crate::mutation::Mutation;
 use crate::setup::Setup;
 use narad_core::dispatch::{Dispatch, DispatchEffect};
+use narad_core::fanout::Cursor;
 use narad_core::ids::{
-    Epoch, HandoffId, MonoMs, NodeId, Nonce, Offset, PartitionIndex, PartitionKey, RaftIndex,
-    TopicId, WalSeq,
+    AttachEpoch, Epoch, HandoffId, MonoMs, NodeId, Nonce, Offset, PartitionIndex, PartitionKey,
+    RaftIndex, TopicId, WalSeq, WallMs,
 };
 use narad_core::leases::LeaseTable;
 use narad_core::liveness::Liveness;
@@ -55,6 +57,8 @@ pub struct Source {
     pub failed: bool,
     /// The consumers' leases, and the frontier in memory.
     pub leases: LeaseTable,
+    /// The children's cursors in memory.
+    pub cursors: Vec<Cursor>,
     /// The metadata knows that the log exists.
     pub marked: bool,
 }
@@ -179,6 +183,8 @@ pub struct Ghost {
     pub openings: u64,
     /// A node was given up: what consumers had acked of its partitions went with their logs.
     pub given_up: bool,
+    /// The children, by attachment.
+    pub sinks: BTreeMap<AttachEpoch, children::Sink>,
 }
 
 /// A lease in the hands of a consumer.
@@ -251,6 +257,8 @@ pub struct World {
     pub term: u64,
     /// For the checkers.
     pub ghost: Arc<Ghost>,
+    /// When each record was first stored. Not in the fingerprint: models feed the delay child only at their end.
+    pub stored: Arc<BTreeMap<Record, WallMs>>,
     /// Faults that are left.
     pub faults: u8,
     /// Commands that are left.

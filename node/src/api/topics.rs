@@ -69,7 +69,7 @@ impl Api {
         let state = ctx.state();
         let topic = state.topics.get(&state.topic_id_at(index));
         topic
-            .map(|topic| view(topic))
+            .map(|topic| view(&state, topic))
             .ok_or_else(|| faults::internal("create", "the topic was deleted at once"))
     }
 
@@ -88,12 +88,8 @@ impl Api {
             change,
         })
         .await?;
-        let altered = self
-            .ctx()
-            .state()
-            .topics
-            .get(&topic)
-            .map(|topic| view(topic));
+        let state = self.ctx().state();
+        let altered = state.topics.get(&topic).map(|topic| view(&state, topic));
         altered.ok_or_else(|| faults::unknown_topic(name))
     }
 
@@ -126,14 +122,14 @@ impl Api {
             .collect();
         let members = ids.into_iter().filter_map(|id| state.members.get(id));
         Ok(LocationView {
-            topic: view(&topic),
+            topic: view(&state, &topic),
             nodes: members.map(|member| member_view(&state, member)).collect(),
         })
     }
 }
 
 fn all(state: &MetaState) -> Vec<TopicView> {
-    by_name(state).map(|topic| view(topic)).collect()
+    by_name(state).map(|topic| view(state, topic)).collect()
 }
 
 /// A member from the metadata alone.

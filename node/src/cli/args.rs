@@ -3,6 +3,7 @@
 //! What this file keeps true: names and meanings here are an interface that scripts rely on; they
 //! are only added to. Nothing here talks to a node.
 
+use super::children::FeedArgs;
 pub use super::settings::TopicSettingArgs;
 use super::units::{parse_ms, parse_rate, parse_seconds, parse_size};
 use super::when::parse_time;
@@ -124,6 +125,30 @@ pub enum TopicCommand {
     /// Change settings of a topic while it is used; what is not named stays
     #[command(visible_alias = "set")]
     Alter(TopicAlterArgs),
+    /// Have a topic receive every record of a parent
+    Attach {
+        /// The child
+        name: String,
+        /// The parent
+        #[arg(long = "to", value_name = "TOPIC")]
+        parent: String,
+        /// How it is fed
+        #[command(flatten)]
+        feed: FeedArgs,
+    },
+    /// Stop feeding a child; records that it has not received, delayed ones too, never come
+    Detach {
+        /// The child
+        name: String,
+    },
+    /// Show a topic's children and how far they are behind
+    Children {
+        /// The parent
+        name: String,
+        /// Show them anew every second until interrupted
+        #[arg(long)]
+        watch: bool,
+    },
     /// Delete a topic and all its records
     Delete {
         /// The topic
@@ -136,12 +161,15 @@ pub enum TopicCommand {
 pub struct TopicCreateArgs {
     /// Name of the new topic
     pub name: String,
-    /// Number of partitions, fixed for its life
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    pub partitions: u32,
+    /// Number of partitions (default for a child: as its parent)
+    #[arg(long, value_name = "N", required_unless_present = "parent", value_parser = clap::value_parser!(u32).range(1..))]
+    pub partitions: Option<u32>,
     /// Topic that feeds this one
     #[arg(long, value_name = "TOPIC")]
     pub parent: Option<String>,
+    /// How it is fed
+    #[command(flatten)]
+    pub feed: FeedArgs,
     /// Its settings
     #[command(flatten)]
     pub settings: TopicSettingArgs,
@@ -152,6 +180,9 @@ pub struct TopicCreateArgs {
 pub struct TopicAlterArgs {
     /// The topic
     pub name: String,
+    /// Grow to so many partitions; keys then hash over all of them
+    #[arg(long, value_name = "N")]
+    pub partitions: Option<u32>,
     /// Set a shorter or smaller retention although it deletes records now
     #[arg(long)]
     pub accept_loss: bool,

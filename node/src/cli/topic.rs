@@ -5,9 +5,10 @@
 use super::args::{TopicAlterArgs, TopicCommand, TopicCreateArgs};
 use super::connect::Session;
 use super::error::{CliError, CliResult};
-use super::output::{Out, render, table, wrap};
+use super::interrupt::Interrupt;
+use super::output::{Out, Progress, render, table, wrap};
 use super::remaining::Remaining;
-use super::units;
+use super::{children, units};
 use narad_wire::client::{PartitionView, TopicSettingsView, TopicView};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -16,7 +17,7 @@ use std::collections::BTreeMap;
 ///
 /// # Errors
 /// [`CliError`] of the call or of the output.
-pub async fn run(session: &Session, command: TopicCommand) -> CliResult {
+pub async fn run(session: &Session, command: TopicCommand, interrupt: &mut Interrupt) -> CliResult {
     let mut out = Out::new();
     match command {
         TopicCommand::Create(args) => create(session, args, &mut out).await?,
@@ -27,9 +28,25 @@ pub async fn run(session: &Session, command: TopicCommand) -> CliResult {
                 out.json(&topic)?;
             } else {
                 describe(&topic, &mut out)?;
+                let mut fed = topic.children;
+                if topic.attached {
+                    fed = session.describe_topic(&topic.parent).await?.children;
+                    fed.retain(|child| child.id == topic.id);
+                }
+                if !fed.is_empty() {
+                    out.line(format_args!("\n{}", children::lags(&fed)))?;
+                }
             }
         }
         TopicCommand::Alter(args) => alter(session, args, &mut out).await?,
+        TopicCommand::Attach { name, parent, feed } => {
+            let attached = session.attach_child(&name, &feed.by(parent)).await?;
+            children::attached(session, &attached, &mut out)?;
+        }
+        TopicCommand::Detach { name } => children::detach(session, &name, &mut out).await?,
+        TopicCommand::Children { name, watch } => {
+            children::list(session, &name, watch, interrupt, &mut out).await?
+        }
         TopicCommand::Delete { name } => {
             session.delete_topic(&name).await?;
             if session.json {
@@ -44,35 +61,64 @@ pub async fn run(session: &Session, command: TopicCommand) -> CliResult {
 
 async fn create(session: &Session, args: TopicCreateArgs, out: &mut Out) -> CliResult {
     let (settings, _) = args.settings.named();
-    let parent = args.parent.as_deref();
+    let partitions = args.partitions.unwrap_or(0);
+    if let Some(parent) = args.parent {
+        let attached = session
+            .create_child(&args.name, partitions, &settings, &args.feed.by(parent))
+            .await?;
+        if !session.json {
+            created(&attached.topic, out)?;
+        }
+        return children::attached(session, &attached, out);
+    }
     let topic = session
-        .create_topic(&args.name, args.partitions, parent, &settings)
+        .create_topic(&args.name, partitions, None, &settings)
         .await?;
     if session.json {
-        return out.json(&topic);
+        out.json(&topic)
+    } else {
+        created(&topic, out)
     }
+}
+
+fn created(topic: &TopicView, out: &mut Out) -> CliResult {
     out.line(format_args!(
         "topic {} is created: {} partitions, {}",
         topic.name,
         topic.partitions.len(),
-        spread(&topic)
+        spread(topic)
     ))
 }
 
 async fn alter(session: &Session, args: TopicAlterArgs, out: &mut Out) -> CliResult {
     let (wanted, change) = args.settings.named();
-    if change.is_empty() {
-        return Err(CliError::usage(
+    super::retention::check_loss(session, &args.name, &wanted, args.accept_loss).await?;
+    let mut topic = None;
+    if !change.is_empty() {
+        topic = Some(session.alter_topic(&args.name, &wanted, &change).await?);
+    }
+    // Last, because it cannot be undone.
+    if let Some(partitions) = args.partitions {
+        Progress::new(session.json).note(&format!(
+            "keys will hash over {partitions} partitions; stored records stay where they are"
+        ));
+        topic = Some(session.grow_topic(&args.name, partitions).await?);
+    }
+    let topic = topic.ok_or_else(|| {
+        CliError::usage(
             "nothing to change",
             "name a setting; narad topic alter --help lists them",
-        ));
-    }
-    super::retention::check_loss(session, &args.name, &wanted, args.accept_loss).await?;
-    let topic = session.alter_topic(&args.name, &wanted, &change).await?;
+        )
+    })?;
     if session.json {
         return out.json(&topic);
     }
     out.line(format_args!("topic {} is changed", topic.name))?;
+    out.line(format_args!(
+        "partitions  {}: {}",
+        topic.partitions.len(),
+        spread(&topic)
+    ))?;
     settings(&topic.settings, out)
 }
 
@@ -127,7 +173,12 @@ fn describe(topic: &TopicView, out: &mut Out) -> CliResult {
         topic.name, topic.id
     ))?;
     if !topic.parent.is_empty() {
-        out.line(format_args!("parent      {}", topic.parent))?;
+        let role = if topic.attached {
+            ""
+        } else {
+            " (for placement only; narad topic attach has it feed this topic)"
+        };
+        out.line(format_args!("parent      {}{role}", topic.parent))?;
     }
     settings(&topic.settings, out)?;
     out.line("")?;

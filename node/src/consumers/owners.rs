@@ -4,7 +4,7 @@
 //! once (`localOnly`), so that nodes with different views never send it in circles.
 
 use crate::faults;
-use crate::lookup::lookup;
+use crate::lookup::lookup_for;
 use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle, ShardRequest};
 use crate::shard::limits::{PEER_APPEND_MS, PEER_CALL_MS};
 use crate::shard::peers::{self};
@@ -36,7 +36,12 @@ pub(crate) async fn settle(
     leases: &[LeaseRef],
     local_only: bool,
 ) -> Result<Settled, WireFault> {
-    let topic = lookup(&shard.ctx, name).await?;
+    let topic = lookup_for(
+        &shard.ctx,
+        name,
+        leases.iter().map(|lease| lease.partition).max(),
+    )
+    .await?;
     let state = shard.ctx.state();
     let mut results: Vec<Option<Result<(), WireFault>>> = vec![None; leases.len()];
     let mut groups: BTreeMap<Place, Vec<usize>> = BTreeMap::new();
@@ -139,7 +144,7 @@ pub(crate) async fn replay(
     range: ReplayRange,
     local_only: bool,
 ) -> Result<ReplayBatch, WireFault> {
-    let topic = lookup(&shard.ctx, name).await?;
+    let topic = lookup_for(&shard.ctx, name, Some(range.partition)).await?;
     let key = PartitionKey {
         topic: topic.id,
         partition: range.partition,

@@ -294,6 +294,7 @@ impl Core {
                 } => self.answer(
                     beat,
                     Ok(BeatAnswer {
+                        time: crate::clock::wall_ms(),
                         commit,
                         lease_ms: u32::try_from(lease_ms).unwrap_or(u32::MAX),
                         term,

@@ -170,6 +170,7 @@ impl ControlCalls {
         results.set_commit_index(beat.commit.0);
         results.set_lease_ms(beat.lease_ms);
         results.set_term(beat.term.0);
+        results.set_time_ms(beat.time.0);
         results.set_registered(beat.registered);
         Ok(())
     }

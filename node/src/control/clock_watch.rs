@@ -5,8 +5,10 @@
 
 use super::core::Core;
 use super::peers::call_identity;
-use crate::clock::{boot_time, mono_ms};
+use crate::clock::{boot_time, mono_ms, wall_ms};
+use narad_core::fanout::{CLOCK_SKEW_WARN_MS, clock_skew_ms};
 use narad_core::features::Feature;
+use narad_core::ids::WallMs;
 use narad_core::retention::{BootTime, NotedClock, most_agree, trusted_at_start};
 use serde::{Deserialize, Serialize};
 use std::rc::Rc;
@@ -83,6 +85,28 @@ async fn watch(core: &Core) {
                 .map(|()| is);
         }
         glommio::timer::sleep(Duration::from_millis(core.ctx.config.timings.heartbeat_ms)).await;
+    }
+}
+
+/// Compares the clock with the leader's, which answered a heartbeat that was `sent` then. Warns when they drift apart.
+pub(super) fn compare(core: &Core, sent: WallMs, leader: WallMs) {
+    if leader == WallMs(0) {
+        return;
+    }
+    let skew_ms = clock_skew_ms(sent, leader, wall_ms());
+    let before = core
+        .ctx
+        .metrics
+        .children
+        .clock_skew_seconds
+        .set(skew_ms as f64 / 1e3);
+    if skew_ms.unsigned_abs() > CLOCK_SKEW_WARN_MS
+        && before.abs() * 1e3 <= CLOCK_SKEW_WARN_MS as f64
+    {
+        tracing::warn!(
+            skew_ms,
+            "this clock differs from the leader's: delayed records can be early or late by as much. Synchronize the clocks"
+        );
     }
 }
 

@@ -194,14 +194,26 @@ impl Core {
 }
 
 impl Core {
-    /// The command that keeps a new topic off the disks without room for a segment; only the leader knows them.
+    /// The command that keeps new partitions off the disks without room for a segment; only the leader knows them.
     pub(super) fn off_full_disks(&self, command: &Command) -> Option<Command> {
-        let Command::CreateTopic {
-            name,
-            partitions,
-            parent,
-            settings,
-        } = command
+        let mut command = match command.clone() {
+            Command::CreateTopic {
+                name,
+                partitions,
+                parent,
+                settings,
+            } => Command::CreateTopicAvoiding {
+                name,
+                partitions,
+                parent,
+                settings,
+                full: Vec::new(),
+            },
+            other => other,
+        };
+        let (Command::CreateTopicAvoiding { full, .. }
+        | Command::CreateChild { full, .. }
+        | Command::GrowTopic { full, .. }) = &mut command
         else {
             return None;
         };
@@ -211,17 +223,10 @@ impl Core {
                 .told(id, &state)
                 .is_some_and(|told| told.disk_free_bytes <= APPEND_RESERVE_BYTES + SEGMENT_BYTES)
         };
-        let full: Vec<NodeId> = state.members.keys().filter(is_full).cloned().collect();
+        *full = state.members.keys().filter(is_full).cloned().collect();
         // A founder that has not registered has not said what it knows.
         let registered = group.voters.iter().all(|id| state.members.contains_key(id));
-        (!full.is_empty() && registered && state.all_know(Feature::PlacementByRoom)).then(|| {
-            Command::CreateTopicAvoiding {
-                name: name.clone(),
-                partitions: *partitions,
-                parent: parent.clone(),
-                settings: settings.clone(),
-                full,
-            }
-        })
+        (!full.is_empty() && registered && state.all_know(Feature::PlacementByRoom))
+            .then_some(command)
     }
 }

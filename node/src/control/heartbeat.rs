@@ -6,7 +6,7 @@
 //! a slow answer or a slow shard never delays the next beat.
 
 use super::core::Core;
-use crate::clock::mono_ms;
+use crate::clock::{mono_ms, wall_ms};
 use crate::limits;
 use crate::messages::{Beat, BeatAnswer, ShardRequest, ShardSummary};
 use narad_core::defaults::MEMBERS_MAX;
@@ -105,6 +105,9 @@ fn publish(core: &Core, summaries: &[ShardSummary]) {
         .set(gauge(summaries.iter().map(|s| s.undispatched).sum()));
     metrics.failed_partitions.set(failed(summaries).into());
     metrics
+        .children
+        .publish(&core.state(), summaries.iter().flat_map(|s| &s.lags));
+    metrics
         .held_copies
         .set(summaries.iter().map(|s| i64::from(s.held_copies)).sum());
 }
@@ -169,10 +172,11 @@ fn disk(core: &Core) -> (u64, u64) {
 
 async fn beat_once(core: &Rc<Core>, lease: &Lease, summaries: &Summaries) {
     let beat = collect(core, &summaries.borrow());
-    let sent = mono_ms();
+    let (sent, sent_wall) = (mono_ms(), wall_ms());
     match send(core, beat).await {
         Ok(answer) => {
             core.hearing.set(core.hearing.get().heard(sent));
+            super::clock_watch::compare(core, sent_wall, answer.time);
             take_answer(core, lease, sent, answer);
         }
         Err(reason) => {

@@ -103,6 +103,7 @@ impl Core {
                 lease_ms: results.get_lease_ms(),
                 term: RaftTerm(results.get_term()),
                 registered: results.get_registered(),
+                time: narad_core::ids::WallMs(results.get_time_ms()),
             })
         });
         noted(&self.peers, addr, answer.await)

@@ -55,6 +55,7 @@ fn words(refusal: &Refusal) -> (String, &'static str) {
         Refusal::BadName { detail } | Refusal::BadSettings { detail } => {
             (detail.clone(), "correct it and try again")
         }
+        Refusal::Conflict { detail } => (detail.clone(), "see narad topic describe"),
         Refusal::WrongStatus => (
             "the member is not in the state that this needs".into(),
             "see narad cluster members",

@@ -3,6 +3,7 @@
 //! What this file keeps true: a partition is touched by its shard only.
 
 use super::Answer;
+use narad_core::fanout::Lag;
 use narad_core::ids::{
     CopyId, Epoch, HandoffId, MoveId, NodeId, Nonce, Offset, PartitionIndex, PartitionKey,
     RaftIndex, TopicId, WalId, WalSeq, WallMs,
@@ -10,7 +11,7 @@ use narad_core::ids::{
 use narad_core::leases::{Backlog, Run};
 use narad_core::manifest::{Manifest, SegmentId, SegmentState};
 use narad_core::retention::{Expiring, Retention};
-use narad_storage::{Installed, Record, StoredRecord};
+use narad_storage::{Batch, Installed, Record, RecordRef, StoredRecord};
 use narad_wire::error::WireFault;
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -110,6 +111,8 @@ pub struct PartitionStat {
     pub figures: Option<Figures>,
     /// Why it cannot be opened, written or read; empty when it can.
     pub failure: String,
+    /// How far its topic's children are behind it.
+    pub lags: Vec<Lag>,
 }
 
 /// Counters of one open partition.
@@ -205,6 +208,25 @@ impl Unappended {
     }
 }
 
+/// Dispatched records, ready to be appended.
+pub struct Sequenced {
+    /// The sequence of each, ascending.
+    pub seqs: Vec<WalSeq>,
+    /// The records.
+    pub batch: Batch,
+}
+
+impl Sequenced {
+    /// A copy of these.
+    #[must_use]
+    pub fn of(records: &[(WalSeq, RecordRef<'_>)]) -> Self {
+        Self {
+            seqs: records.iter().map(|(seq, _)| *seq).collect(),
+            batch: records.iter().map(|(_, record)| *record).collect(),
+        }
+    }
+}
+
 /// Totals of one shard, for heartbeats and metrics.
 #[derive(Clone, Debug, Default)]
 pub struct ShardSummary {
@@ -223,6 +245,8 @@ pub struct ShardSummary {
     pub failures: Vec<(PartitionKey, String)>,
     /// Owned partitions and their bytes.
     pub partition_bytes: Vec<(PartitionKey, u64)>,
+    /// How far each child is behind each open partition.
+    pub lags: Vec<Lag>,
 }
 
 /// What a shard is asked.
@@ -245,7 +269,7 @@ pub enum ShardRequest {
         /// Their WAL.
         wal: WalId,
         /// Records by sequence, ascending.
-        records: Vec<(WalSeq, Record)>,
+        records: Sequenced,
         /// (end, duplicates).
         answer: Answer<Result<(Offset, u32), WireFault>>,
     },

@@ -2,6 +2,7 @@
 //!
 //! Nothing is decided here. Handlers translate between messages and [`crate::api`], or a shard for peer calls.
 
+mod children;
 mod cluster;
 mod connection;
 mod copy_session;

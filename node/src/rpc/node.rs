@@ -1,7 +1,7 @@
 //! The client interface: which handler answers which method.
 
 use super::peer::PeerServer;
-use super::{cluster, records, topics};
+use super::{children, cluster, records, topics};
 use crate::api::Api;
 use crate::control::calls;
 use crate::methods::{Handled, methods};
@@ -30,6 +30,10 @@ impl node::Server for Api {
         describe_topic => topics::describe,
         alter_topic => topics::alter,
         delete_topic => topics::delete,
+        create_child => children::create,
+        attach_child => children::attach,
+        detach_child => children::detach,
+        grow_topic => children::grow,
         locate => topics::locate,
         farewell => topics::farewell,
         members => cluster::members,

@@ -7,20 +7,20 @@ use crate::api::gate::Gate;
 use crate::api::moves;
 use crate::control::calls::{ControlCalls, control_methods};
 use crate::faults::bounded;
-use crate::messages::{PartitionStat, Sender, ShardRequest};
+use crate::messages::{PartitionStat, Sender, Sequenced, ShardRequest};
 use crate::methods::{Handled, methods};
 use crate::rpc::copy_session;
 use crate::shard::describe::local_stats;
 use crate::shard::limits::RECORD_COST_BYTES;
-use crate::shard::partition::record_bytes;
-use crate::shard::peers;
 use crate::shard::shard::Shard;
 use crate::{faults, task};
 use narad_core::ids::{CopyId, Epoch, PartitionKey, TopicId, WalId, WalSeq};
 use narad_core::retention::Retention;
 use narad_schema::peer_capnp::{partition_stat, peer};
-use narad_storage::Record;
-use narad_wire::convert::{list_len, read_partition_key, write_backlog, write_expiring};
+use narad_storage::RecordRef;
+use narad_wire::convert::{
+    list_len, read_partition_key, record_ref, write_backlog, write_expiring,
+};
 use narad_wire::error::WireFault;
 use narad_wire::limits::{BATCH_MAX_BYTES, BATCH_MAX_RECORDS};
 use std::rc::Rc;
@@ -50,8 +50,7 @@ impl PeerServer {
     ) -> Handled {
         let (key, epoch, wal, records) = read_append(&params)?;
         drop(params);
-        let bytes: usize = records.iter().map(|(_, one)| record_bytes(one)).sum();
-        let cost = bytes + (records.len() + 1) * RECORD_COST_BYTES;
+        let cost = records.batch.content_len() + (records.seqs.len() + 1) * RECORD_COST_BYTES;
         let room = self.shard.rooms.dispatched.enter(cost)?;
         let _permit = self.gate.enter().await?;
         let ctx = self.shard.ctx.clone();
@@ -77,7 +76,7 @@ impl PeerServer {
     }
 }
 
-type Batch = (PartitionKey, Epoch, WalId, Vec<(WalSeq, Record)>);
+type Batch = (PartitionKey, Epoch, WalId, Sequenced);
 
 fn read_append(params: &peer::AppendParams) -> Result<Batch, WireFault> {
     let params = params.get()?;
@@ -102,8 +101,13 @@ fn read_append(params: &peer::AppendParams) -> Result<Batch, WireFault> {
             ));
         }
         last = WalSeq(seq);
-        let record = peers::read_stored(reader).map_err(WireFault::malformed)?;
-        bytes = bytes.saturating_add(record_bytes(&record));
+        let sent = record_ref(reader).map_err(WireFault::malformed)?;
+        let record = RecordRef {
+            time: sent.time,
+            key: sent.key,
+            value: sent.value,
+        };
+        bytes = bytes.saturating_add(record.content_len());
         bounded("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
         records.push((last, record));
     }
@@ -111,7 +115,7 @@ fn read_append(params: &peer::AppendParams) -> Result<Batch, WireFault> {
         key,
         Epoch(params.get_epoch()),
         WalId(params.get_wal()),
-        records,
+        Sequenced::of(&records),
     ))
 }
 
@@ -210,7 +214,7 @@ fn write_stats(
         one.set_hwm(figures.hwm.0);
         one.set_frontier(figures.frontier.0);
         one.set_bytes(figures.bytes);
-        one.set_failure(&stat.failure);
+        narad_wire::write_fields!(one.reborrow(), stat; failure, lags[lag]);
         if let Some(expiring) = figures.expiring {
             write_expiring(one.reborrow().init_expiring(), expiring);
         }

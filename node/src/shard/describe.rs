@@ -9,17 +9,18 @@ use crate::shard::limits::PEER_STATS_MS;
 use crate::shard::peers;
 use crate::shard::shard::Shard;
 use futures::future::join_all;
+use narad_core::fanout::Lag;
 use narad_core::ids::{CopyId, Epoch, NodeId, PartitionIndex, PartitionKey, TopicId};
 use narad_core::meta::{MetaState, Topic};
 use narad_core::reclaim::has_log;
 use narad_wire::convert::settings_to_view;
-use narad_wire::view::{PartitionView, Retention, TopicView};
+use narad_wire::view::{ChildView, PartitionView, Retention, TopicView};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// A topic from the metadata alone.
-pub(crate) fn view(topic: &Topic) -> TopicView {
+pub(crate) fn view(state: &MetaState, topic: &Topic) -> TopicView {
     let partitions = (0..).zip(&topic.partitions).map(|(index, assignment)| {
         let target = assignment.target.as_ref();
         PartitionView {
@@ -32,7 +33,23 @@ pub(crate) fn view(topic: &Topic) -> TopicView {
             ..PartitionView::default()
         }
     });
+    let children = topic.children.iter().map(|child| ChildView {
+        id: child.topic.0,
+        name: state
+            .topics
+            .get(&child.topic)
+            .map(|child| child.name.0.clone())
+            .unwrap_or_default(),
+        epoch: child.epoch.0,
+        delay_ms: child.delay_ms,
+        owed_since_ms: child.owed_since().0,
+        ..ChildView::default()
+    });
+    let fed = state.feeding(topic);
     TopicView {
+        attached: fed.is_some(),
+        delay_ms: fed.map_or(0, |(_, child)| child.delay_ms),
+        children: children.collect(),
         id: topic.id.0,
         name: topic.name.0.clone(),
         parent: topic
@@ -87,13 +104,20 @@ impl Shard {
             .collect();
         topics
             .into_iter()
-            .map(|topic| with_figures(topic, &stats))
+            .map(|topic| with_figures(&state, topic, &stats))
             .collect()
     }
 }
 
-fn with_figures(topic: &Topic, stats: &HashMap<CopyId, PartitionStat>) -> TopicView {
-    let mut view = view(topic);
+fn with_figures(
+    state: &MetaState,
+    topic: &Topic,
+    stats: &HashMap<CopyId, PartitionStat>,
+) -> TopicView {
+    let mut view = view(state, topic);
+    // By attachment: the sum, and of how many partitions.
+    let mut lags: HashMap<u64, (Lag, usize)> = HashMap::new();
+    let mut logs = 0;
     for (one, assignment) in view.partitions.iter_mut().zip(&topic.partitions) {
         let key = PartitionKey {
             topic: topic.id,
@@ -107,10 +131,22 @@ fn with_figures(topic: &Topic, stats: &HashMap<CopyId, PartitionStat>) -> TopicV
         // A partition that was never appended to has no log, and that is known.
         one.known = figures.is_some() || !has_log(assignment);
         one.failure = stat.map(|stat| stat.failure.clone()).unwrap_or_default();
+        logs += usize::from(figures.is_some() || has_log(assignment));
+        for lag in stat.iter().flat_map(|stat| &stat.lags) {
+            let (sum, told) = lags.entry(lag.epoch.0).or_default();
+            *sum += *lag;
+            *told += 1;
+        }
         let figures = figures.unwrap_or_default();
         (one.start, one.frontier, one.hwm) = (figures.start.0, figures.frontier.0, figures.hwm.0);
         (one.bytes, one.backlog) = (figures.bytes, figures.backlog);
         one.expiring = figures.expiring;
+    }
+    for child in &mut view.children {
+        let (lag, told) = lags.remove(&child.epoch).unwrap_or_default();
+        (child.lag_records, child.lag_bytes, child.lag_ms) =
+            (lag.records, lag.bytes, lag.overdue_ms);
+        (child.dropped_records, child.lag_complete) = (lag.dropped, told == logs);
     }
     view
 }

@@ -64,6 +64,7 @@ fn place(
 ) -> Option<Rc<crate::shard::partition::Partition>> {
     let state = shard.ctx.state();
     let topic = state.topics.get(state.names.get(name)?)?;
+    super::children::check_produce(&state, topic).ok()?;
     let bytes = batch.content_len();
     if bytes > PUT_BYTES || batch.largest() > topic.settings.max_record_bytes as usize {
         return None;

@@ -57,6 +57,7 @@ impl Shard {
                 .filter(|open| open.copy == copy)
                 .map(|open| open.figures(retention)),
             failure: failure(&slot).unwrap_or_default(),
+            lags: slot.open().map(|open| open.lags()).unwrap_or_default(),
         });
         stats
             .filter(|stat| stat.figures.is_some() || !stat.failure.is_empty())

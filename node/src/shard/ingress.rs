@@ -74,6 +74,11 @@ impl Shard {
             applied: state.applied,
             started: self.has_started(),
             failures: self.failures(),
+            lags: self
+                .open_partitions()
+                .iter()
+                .flat_map(|open| open.lags())
+                .collect(),
             undispatched: self.dispatchers.pending_records() + self.entering.get(),
             waiting_for: self.dispatchers.waiting_for_dead(),
             held_copies: u32::try_from(held).unwrap_or(u32::MAX),

@@ -196,3 +196,26 @@ const _: () = {
     assert!((REMOTE_PARK_MS as u64) < PEER_CALL_MS);
     assert!(REMOTE_HURRY_MS < REMOTE_NOW_MS && REMOTE_NOW_MS < PEER_CALL_MS);
 };
+
+/// Bytes of a batch for a child: what a log writes from where it lies, in one request.
+pub(crate) const FEED_BYTES: usize = narad_storage::limits::IO_CHUNK_BYTES;
+/// Records of such a batch, well within what a peer takes in a call.
+pub(crate) const FEED_RECORDS: usize = 4_096;
+/// Records that are read while a child does not answer, or few are due.
+pub(crate) const FEED_RECORDS_MIN: usize = 64;
+/// Pause of a feeder that has caught up, so that a child costs fewer syncs than its parent.
+pub(crate) const FEED_LINGER_MS: u64 = 25;
+/// Batches that a shard has on their way to children; bounds their memory.
+pub(crate) const FEEDS_MAX: usize = 64;
+/// Of those, to one child: one whose owner hangs leaves room for the others.
+pub(crate) const FEEDS_PER_CHILD: usize = 8;
+/// Partitions that one batch is sent to at a time: a child's batches fit the calls of one connection.
+pub(crate) const FEED_SENDS_MAX: usize = CALLS_PER_CONNECTION / FEEDS_PER_CHILD;
+/// How long a due record waits for others to share its batch; well within the second that it may be late.
+pub(crate) const DELAY_STEP_MS: u64 = 200;
+/// A feeder that waits for a delay looks at the clock this often, since it may have been set.
+pub(crate) const DELAY_LOOK_MS: u64 = 60_000;
+/// How often an attach asks the parent's owners: one that is taking a partition over answers a moment later.
+pub(crate) const ATTACH_TRIES: u32 = 4;
+/// Pause between those tries, longer than a takeover.
+pub(crate) const ATTACH_PAUSE_MS: u64 = 100;

@@ -5,10 +5,12 @@
 //! capture exclude each other without locks; everything acknowledged is durable; what this node
 //! does not own any more is saved before it goes.
 
+mod children;
 mod dead_letter;
 pub(crate) mod describe;
 pub(crate) mod direct;
 mod dispatcher;
+mod feeder;
 mod health;
 mod incoming;
 mod ingress;

@@ -33,7 +33,7 @@ impl Shard {
         }
         let state = self.ctx.state();
         match state.assignment(key) {
-            None => return Err(faults::topic_gone(key)),
+            None => return Err(faults::unassigned(&state, key)),
             Some(assignment) if !self.owns(assignment) => {
                 return Err(faults::not_owner(&state, key));
             }
@@ -110,6 +110,7 @@ impl Shard {
                 self.ctx.metrics.open_partitions.inc();
                 partition.wakes.arrivals.notify_waiters();
                 self.dispatchers.metadata_changed();
+                self.feed_children(&partition);
                 Ok(partition)
             }
             Err(fault) => {
@@ -154,6 +155,11 @@ impl Shard {
             tracing::info!(%copy, "log made");
             log
         };
+        if super::children::converge_cursors(&self.ctx.state(), &log) {
+            log.persist_meta()
+                .await
+                .map_err(|error| faults::open_failed(copy, &error.to_string()))?;
+        }
         if exists {
             self.clear_install_mark(&log);
         }
@@ -246,6 +252,7 @@ impl Shard {
         match open {
             Some(partition) if partition.copy == copy => {
                 partition.follow();
+                self.feed_children(&partition);
                 if assignment.opened && partition.log.failed().is_none() {
                     return;
                 }
@@ -299,6 +306,7 @@ impl Shard {
         slot.state.replace(SlotState::Idle);
         self.ctx.metrics.open_partitions.dec();
         partition.retire();
+        partition.feeders.take();
         partition.settle().await;
         partition.tell_acked();
         if let Err(error) = partition.log.clone().close().await {

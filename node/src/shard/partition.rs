@@ -8,14 +8,14 @@
 use crate::clock::{mono_ms, wall_ms};
 use crate::context::NodeContext;
 use crate::faults;
-use crate::messages::{Figures, ReplayBatch, ReplayRange, Unappended};
+use crate::messages::{Figures, ReplayBatch, ReplayRange, Sequenced, Unappended};
 use crate::shard::rate::RateMeter;
 use crate::shard::reconcile::Due;
 use crate::shard::session::Sessions;
 use crate::shard::unread::Unread;
 use crate::shard::unwritten::Unwritten;
 use narad_core::dispatch::is_new;
-use narad_core::ids::{CopyId, Offset, Origin, PartitionKey, RaftIndex, WalId, WalSeq, WallMs};
+use narad_core::ids::{CopyId, Offset, Origin, PartitionKey, RaftIndex, WalId, WallMs};
 use narad_core::leases::{LeaseTable, Run};
 use narad_core::moves::{AckRefusal, AppendRefusal, SourceInput, SourcePartition, StopReason};
 use narad_core::retention::Retention;
@@ -53,6 +53,7 @@ pub(crate) struct Partition {
     pub(crate) sessions: RefCell<Sessions>,
     pub(crate) writes: Rc<RefCell<RateMeter>>,
     pub(crate) wakes: Wakes,
+    pub(super) feeders: super::children::Feeders,
     /// A frontier that acks have moved.
     pub(crate) unwritten: Unwritten,
     /// Records acked above the frontier when a write was last asked for.
@@ -126,6 +127,7 @@ impl Partition {
             leases: RefCell::new(leases),
             delivery: Mutex::new(()),
             sessions: RefCell::default(),
+            feeders: RefCell::default(),
             writes,
             unwritten: Unwritten::new(ctx.clone()),
             wakes,
@@ -226,6 +228,8 @@ impl Partition {
             }
             Unappended::gone(faults::append_failed(self.key(), &error))
         };
+        // Also without children: one may be attached that this node does not know of yet.
+        let batch = batch.stamped(self.ctx.clock.latest());
         let ticket = self.log.submit(batch, origin).map_err(failed)?;
         let began = Instant::now();
         let appended = ticket.durable().await.map_err(failed)?;
@@ -245,7 +249,7 @@ impl Partition {
     pub(crate) async fn append_dispatched(
         self: &Rc<Self>,
         wal: WalId,
-        records: Vec<(WalSeq, Record)>,
+        Sequenced { seqs, batch }: Sequenced,
     ) -> Result<(Offset, u32), WireFault> {
         let turn = {
             let mut dispatching = self.dispatching.borrow_mut();
@@ -259,21 +263,21 @@ impl Partition {
             return Err(faults::open_failed(self.copy, &reason));
         }
         let mark = self.log.mark(wal);
-        let all = records.len();
-        let last = records.last().map_or(WalSeq(0), |(seq, _)| *seq);
-        let fresh: Vec<Record> = records
-            .into_iter()
-            .filter(|(seq, _)| is_new(*seq, mark))
-            .map(|(_, record)| record)
-            .collect();
-        let duplicates = u32::try_from(all - fresh.len()).unwrap_or(u32::MAX);
+        let last = seqs.last().copied().unwrap_or_default();
+        let known = seqs.partition_point(|seq| !is_new(*seq, mark));
+        let fresh = if known == 0 {
+            batch
+        } else {
+            batch.iter().skip(known).collect()
+        };
+        let duplicates = u32::try_from(known).unwrap_or(u32::MAX);
         if fresh.is_empty() {
             self.check_ack()?;
             return Ok((self.log.end(), duplicates));
         }
         let origin = Origin { wal, seq: last };
         let appended = self
-            .append(fresh.into(), Some(origin))
+            .append(fresh, Some(origin))
             .await
             .map_err(|unappended| *unappended.fault)?;
         Ok((appended.end, duplicates))
@@ -383,9 +387,15 @@ impl Partition {
         let stored_before = now
             .zip(settings.retention_ms)
             .map(|(now, ms)| WallMs(now.0.saturating_sub(ms)));
-        self.log
+        let _held = self.hold_for_children(topic).await?;
+        if self
+            .log
             .retain(stored_before, settings.retention_bytes)
-            .await?;
+            .await?
+            > 0
+        {
+            self.wake_feeders();
+        }
         self.retained();
         Ok(())
     }

@@ -16,13 +16,12 @@ use narad_schema::peer_capnp::peer;
 use narad_storage::{Record, RecordRef as StoredRef};
 use narad_wire::client::MovesView;
 use narad_wire::convert::{
-    RecordRef, check, list_len, read_backlog, read_expiring, read_fault, record_ref, text,
-    write_partition_key, write_record,
+    RecordRef, check, list_len, read_backlog, read_expiring, read_fault, read_lag, record_ref,
+    text, write_partition_key, write_record,
 };
 use narad_wire::error::{WireError, WireFault};
 use narad_wire::pool::PeerPool;
 use narad_wire::rpc::{call, records_room, with_room};
-use std::sync::Arc;
 use std::time::Duration;
 
 /// What a consumer asks another node for.
@@ -81,12 +80,10 @@ pub(crate) async fn append(
     member: &Member,
     copy: CopyId,
     wal: WalId,
-    records: &[(WalSeq, Arc<Record>)],
+    records: &[(WalSeq, StoredRef<'_>)],
     deadline: Duration,
 ) -> Result<(Offset, u32), WireError> {
-    let bytes = records
-        .iter()
-        .map(|(_, record)| Record::as_ref(record).content_len());
+    let bytes = records.iter().map(|(_, record)| record.content_len());
     // The sequences' numbers lie beside the records.
     let room = records_room(records.len(), bytes.sum::<usize>() + 8 * records.len());
     let peer = peer_of(pool, member).await?;
@@ -102,7 +99,7 @@ pub(crate) async fn append(
         }
         let mut list = params.init_records(list_len(records.len()));
         for (index, (_, record)) in (0u32..).zip(records) {
-            write_record(list.reborrow().get(index), as_wire(Record::as_ref(record)));
+            write_record(list.reborrow().get(index), as_wire(*record));
         }
     }
     let result = call(deadline, request.send(), |answer| {
@@ -211,6 +208,11 @@ fn read_stat(
         },
         figures: open.then_some(figures),
         failure: text(stat.get_failure()?)?,
+        lags: stat
+            .get_lags()?
+            .iter()
+            .map(read_lag)
+            .collect::<Result<_, _>>()?,
     })
 }
 

@@ -8,7 +8,7 @@
 
 use crate::clock::wall_ms;
 use crate::faults;
-use crate::lookup::lookup;
+use crate::lookup::lookup_for;
 use crate::messages::{ShardRequest, Unappended};
 use crate::metrics::{ProduceLabel, ProduceOutcome};
 use crate::shard::limits::{PUT_BYTES, REROUTES_MAX};
@@ -69,7 +69,10 @@ pub(crate) async fn produce(
     hops: u8,
 ) -> Result<Vec<Placed>, WireFault> {
     let began = Instant::now();
-    let topic = lookup(&shard.ctx, name).await?;
+    let topic = lookup_for(&shard.ctx, name, named).await?;
+    if hops == 0 {
+        super::children::check_produce(&shard.ctx.state(), &topic)?;
+    }
     if let Some(index) = named
         && index.0 as usize >= topic.partitions.len()
     {

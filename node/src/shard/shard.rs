@@ -5,6 +5,7 @@
 
 use crate::context::NodeContext;
 use crate::faults;
+use crate::shard::children::FeedRoom;
 use crate::shard::incoming::Rooms;
 use crate::shard::limits::OPENS_AT_ONCE;
 use crate::shard::partition::{Partition, Wakes};
@@ -116,6 +117,7 @@ pub(crate) struct Shard {
     pub(super) entering: Cell<u64>,
     /// Room for records of produce calls.
     pub(crate) rooms: Rooms,
+    pub(super) feed_room: FeedRoom,
     slots: RefCell<HashMap<PartitionKey, Rc<Slot>>>,
     arrivals: RefCell<HashMap<TopicId, Rc<Notify>>>,
 }
@@ -151,6 +153,7 @@ impl Shard {
             turn: Cell::new(0),
             entering: Cell::new(0),
             rooms: Rooms::default(),
+            feed_room: FeedRoom::new(),
             slots: RefCell::default(),
             arrivals: RefCell::default(),
             ctx,
@@ -272,7 +275,7 @@ impl Shard {
         }
         let state = self.ctx.state();
         match state.assignment(key) {
-            None => Err(faults::topic_gone(key)),
+            None => Err(faults::unassigned(&state, key)),
             Some(assignment) if self.owns(assignment) => Err(faults::opening(key)),
             Some(_) => Err(faults::not_owner(&state, key)),
         }

@@ -4,17 +4,16 @@
 //! an unreachable owner all mean "again", which the owner recognises by WAL and sequence.
 
 use crate::faults;
-use crate::messages::ShardRequest;
+use crate::messages::{Sequenced, ShardRequest};
 use crate::shard::dispatcher::Dispatcher;
 use crate::shard::limits::PEER_APPEND_MS;
 use crate::shard::peers;
 use crate::shard::shard::Shard;
 use narad_core::dispatch::SendEnd;
-use narad_core::ids::{CopyId, Epoch, NodeId, Offset, PartitionKey, WalSeq};
-use narad_storage::Record;
-use narad_wire::error::{WireError, WireFault};
+use narad_core::ids::{CopyId, Epoch, NodeId, Offset, PartitionKey, WalId, WalSeq};
+use narad_storage::{Record, RecordRef};
+use narad_wire::error::WireError;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// What is sent where.
@@ -28,8 +27,6 @@ pub(crate) struct Batch {
     /// Which records.
     pub(crate) seqs: Vec<WalSeq>,
 }
-
-type Records = Vec<(WalSeq, Arc<Record>)>;
 
 /// Sends a batch.
 pub(crate) async fn send(dispatcher: &Dispatcher, shard: &Rc<Shard>, batch: Batch) -> SendEnd {
@@ -46,12 +43,18 @@ pub(crate) async fn send(dispatcher: &Dispatcher, shard: &Rc<Shard>, batch: Batc
     }
     let count = records.len() as u64;
     let oldest = batch.seqs.first().copied();
-    let sent = if batch.to == shard.ctx.id {
-        here(dispatcher, shard, &batch, records).await
-    } else {
-        there(dispatcher, shard, &batch, records).await
+    let records: Vec<_> = records
+        .iter()
+        .map(|(seq, record)| (*seq, Record::as_ref(record)))
+        .collect();
+    let copy = CopyId {
+        key: batch.key,
+        epoch: batch.epoch,
     };
-    match sent {
+    match shard
+        .append_at(&batch.to, copy, dispatcher.wal.id(), &records)
+        .await
+    {
         Ok((_, duplicates)) => {
             let fresh = count.saturating_sub(u64::from(duplicates));
             let metrics = &shard.ctx.metrics;
@@ -72,54 +75,42 @@ pub(crate) async fn send(dispatcher: &Dispatcher, shard: &Rc<Shard>, batch: Batc
     }
 }
 
-async fn here(
-    dispatcher: &Dispatcher,
-    shard: &Rc<Shard>,
-    batch: &Batch,
-    records: Records,
-) -> Result<(Offset, u32), WireError> {
-    let records = records
-        .into_iter()
-        .map(|(seq, record)| (seq, Record::clone(&record)))
-        .collect();
-    let answered: Result<(Offset, u32), WireFault> = shard
-        .ctx
-        .shard(batch.key)
-        .ask(|answer| ShardRequest::Dispatched {
-            key: batch.key,
-            epoch: batch.epoch,
-            wal: dispatcher.wal.id(),
+impl Shard {
+    /// Appends records of one origin at a partition's owner, which drops those that it has: (end, duplicates).
+    pub(super) async fn append_at(
+        &self,
+        owner: &NodeId,
+        copy: CopyId,
+        wal: WalId,
+        records: &[(WalSeq, RecordRef<'_>)],
+    ) -> Result<(Offset, u32), WireError> {
+        let CopyId { key, epoch } = copy;
+        if *owner == self.ctx.id {
+            let request = |answer| ShardRequest::Dispatched {
+                key,
+                epoch,
+                wal,
+                records: Sequenced::of(records),
+                answer,
+            };
+            let answered = self.ctx.shard(key).ask(request).await;
+            return answered
+                .unwrap_or_else(|_| Err(faults::shutting_down()))
+                .map_err(WireError::Fault);
+        }
+        let state = self.ctx.state();
+        let member = state
+            .members
+            .get(owner)
+            .ok_or_else(|| WireError::Fault(faults::not_owner(&state, key)))?;
+        peers::append(
+            &self.pool,
+            member,
+            copy,
+            wal,
             records,
-            answer,
-        })
+            Duration::from_millis(PEER_APPEND_MS),
+        )
         .await
-        .unwrap_or_else(|_| Err(faults::shutting_down()));
-    answered.map_err(WireError::Fault)
-}
-
-async fn there(
-    dispatcher: &Dispatcher,
-    shard: &Rc<Shard>,
-    batch: &Batch,
-    records: Records,
-) -> Result<(Offset, u32), WireError> {
-    let state = shard.ctx.state();
-    let member = state
-        .members
-        .get(&batch.to)
-        .ok_or_else(|| WireError::Fault(faults::not_owner(&state, batch.key)))?;
-    let copy = CopyId {
-        key: batch.key,
-        epoch: batch.epoch,
-    };
-    let deadline = Duration::from_millis(PEER_APPEND_MS);
-    peers::append(
-        &shard.pool,
-        member,
-        copy,
-        dispatcher.wal.id(),
-        &records,
-        deadline,
-    )
-    .await
+    }
 }

@@ -14,6 +14,9 @@ use crate::limits::{
 use narad_core::ids::WallMs;
 use std::sync::Arc;
 
+/// Bytes of the time behind the last record.
+const STAMP_BYTES: usize = 8;
+
 /// Records in the order in which they will be in the log. Made record by record, or from a vector.
 #[derive(Debug, Default)]
 pub struct Batch {
@@ -25,6 +28,7 @@ pub struct Batch {
     count: usize,
     first_time: WallMs,
     earliest: WallMs,
+    stored: Option<WallMs>,
     last_time: WallMs,
     content: usize,
     largest: usize,
@@ -54,9 +58,9 @@ impl Batch {
     pub fn with_capacity(records: usize, content: usize) -> Self {
         let payload = content + records * RECORD_HEAD_BYTES;
         let bytes = if payload < DIRECT_MIN_BYTES {
-            Bytes::Heap(Vec::with_capacity(payload))
+            Bytes::Heap(Vec::with_capacity(payload + STAMP_BYTES))
         } else {
-            Bytes::Aligned(Aligned::new(room(payload)))
+            Bytes::Aligned(Aligned::new(room(payload + STAMP_BYTES)))
         };
         Self {
             bytes,
@@ -81,6 +85,11 @@ impl Batch {
         loop {
             let start = payload.len() - records.rest_len();
             let Some(record) = records.next() else {
+                let stamp = payload[start..]
+                    .try_into()
+                    .ok()
+                    .filter(|_| batch.count == count as usize);
+                batch.stored = stamp.map(u64::from_le_bytes).map(WallMs);
                 return batch;
             };
             batch.note(start, &record);
@@ -92,6 +101,7 @@ impl Batch {
     /// # Panics
     /// When the batch grows beyond 4 GiB; whoever takes records from others bounds them far below.
     pub fn push(&mut self, record: RecordRef<'_>) {
+        assert!(self.stored.is_none(), "a stamped batch is complete");
         if self.count == 0 {
             self.first_time = record.time;
         }
@@ -110,6 +120,18 @@ impl Batch {
             let step = &self.payload()[self.crc_at..next];
             (self.crc, self.crc_at) = (crc32c::crc32c_append(self.crc, step), next);
         }
+    }
+
+    /// Completes the batch with the time at which it is stored.
+    #[must_use]
+    pub fn stamped(mut self, now: WallMs) -> Self {
+        assert!(
+            self.stored.replace(now).is_none(),
+            "a batch is stamped once"
+        );
+        self.reserve(STAMP_BYTES);
+        self.put(&now.0.to_le_bytes());
+        self
     }
 
     /// Whether its checksum is made while it is filled.
@@ -350,6 +372,12 @@ impl StoredRecord {
             .expect("a shared batch does not change")
     }
 
+    /// When its partition stored it; releases before 0.3.0 did not note that.
+    #[must_use]
+    pub fn stored(&self) -> Option<WallMs> {
+        self.batch.stored
+    }
+
     /// A copy with memory of its own.
     #[must_use]
     pub fn to_record(&self) -> Record {
@@ -395,7 +423,10 @@ pub(crate) fn release_neighbours<K>(records: &mut [(K, StoredRecord)]) {
         let (run, after) = rest.split_at_mut(count);
         let held: usize = run.iter().map(|(_, record)| record.content_len()).sum();
         if 4 * (held + run.len() * RECORD_HEAD_BYTES) < batch.payload_len() {
-            let own: Arc<Batch> = Arc::new(run.iter().map(|(_, record)| record.get()).collect());
+            let own = Arc::new(Batch {
+                stored: batch.stored,
+                ..run.iter().map(|(_, record)| record.get()).collect()
+            });
             for (index, (_, record)) in (0..).zip(run.iter_mut()) {
                 *record = StoredRecord {
                     batch: own.clone(),

@@ -7,7 +7,8 @@ use super::list::MAX_END;
 use super::segment::Owner;
 use super::{FormatError, put, u32_at, u64_at};
 use crate::limits::{FORMAT_VERSION, META_SLOT_BYTES};
-use narad_core::ids::{Epoch, HandoffId, MoveId, Offset};
+use narad_core::fanout::{CHILDREN_MAX, Cursor};
+use narad_core::ids::{AttachEpoch, Epoch, HandoffId, MoveId, Offset, StreamId, TopicId};
 use narad_core::manifest::InstallMark;
 
 const MAGIC: &[u8; 8] = b"NARADMET";
@@ -15,9 +16,12 @@ const CRC_AT: usize = META_SLOT_BYTES - 4;
 const FLAG_FENCE: u32 = 1;
 const FLAG_INSTALLED: u32 = 2;
 const FLAG_HANDOFF: u32 = 4;
+const CURSORS_AT: usize = 116;
+const CURSOR_BYTES: usize = 36;
+const _: () = assert!(CURSORS_AT + CHILDREN_MAX * CURSOR_BYTES <= CRC_AT);
 
 /// What a partition (or WAL) remembers besides its records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Meta {
     /// Whose it is.
     pub owner: Owner,
@@ -37,6 +41,8 @@ pub struct Meta {
     pub fence: Option<(Offset, Offset)>,
     /// How the copy was installed, until its flip is known.
     pub install: Option<InstallMark>,
+    /// How far each child has received the partition.
+    pub cursors: Vec<Cursor>,
 }
 
 impl Meta {
@@ -73,6 +79,18 @@ impl Meta {
                 put(&mut bytes, 104, &handoff.0.to_le_bytes());
             }
         }
+        put(&mut bytes, 112, &(self.cursors.len() as u32).to_le_bytes());
+        for (cursor, entry) in self
+            .cursors
+            .iter()
+            .zip(bytes[CURSORS_AT..].chunks_exact_mut(CURSOR_BYTES))
+        {
+            put(entry, 0, &cursor.child.0.to_le_bytes());
+            put(entry, 8, &cursor.epoch.0.to_le_bytes());
+            put(entry, 16, &cursor.next.0.to_le_bytes());
+            put(entry, 24, &cursor.stream_end.0.to_le_bytes());
+            put(entry, 32, &cursor.stream.0.to_le_bytes());
+        }
         put(&mut bytes, 12, &flags.to_le_bytes());
         let crc = crc32c::crc32c(&bytes[..CRC_AT]);
         put(&mut bytes, CRC_AT, &crc.to_le_bytes());
@@ -97,7 +115,18 @@ impl Meta {
         let flags = u32_at(bytes, 12);
         let offset = |at| Offset(u64_at(bytes, at));
         let offsets = [48, 56, 64, 72, 80, 88].map(|at| u64_at(bytes, at));
-        if offsets.iter().any(|at| *at > MAX_END) || u64_at(bytes, 40) == u64::MAX {
+        let cursors = u32_at(bytes, 112) as usize;
+        let cursor = |entry: &[u8]| Cursor {
+            child: TopicId(u64_at(entry, 0)),
+            epoch: AttachEpoch(u64_at(entry, 8)),
+            next: Offset(u64_at(entry, 16)),
+            stream_end: Offset(u64_at(entry, 24)),
+            stream: StreamId(u32_at(entry, 32)),
+        };
+        if offsets.iter().any(|at| *at > MAX_END)
+            || cursors > CHILDREN_MAX
+            || u64_at(bytes, 40) == u64::MAX
+        {
             return Err(FormatError::Damaged("meta slot has impossible numbers"));
         }
         Ok(Self {
@@ -108,6 +137,11 @@ impl Meta {
             hwm: offset(56),
             durable_end: offset(64),
             frontier: offset(72),
+            cursors: bytes[CURSORS_AT..]
+                .chunks_exact(CURSOR_BYTES)
+                .take(cursors)
+                .map(cursor)
+                .collect(),
             fence: (flags & FLAG_FENCE != 0).then(|| (offset(80), offset(88))),
             install: (flags & FLAG_INSTALLED != 0).then(|| InstallMark {
                 move_id: MoveId(u64_at(bytes, 96)),
@@ -137,7 +171,11 @@ pub fn decode_file(bytes: &[u8]) -> Result<MetaFile, FormatError> {
         let bytes = &bytes[..bytes.len().min(META_SLOT_BYTES)];
         match Meta::decode(bytes) {
             Ok(meta) => {
-                if out.newest.is_none_or(|n| n.generation < meta.generation) {
+                if out
+                    .newest
+                    .as_ref()
+                    .is_none_or(|n| n.generation < meta.generation)
+                {
                     out.newest = Some(meta);
                 }
             }
@@ -167,6 +205,7 @@ mod tests {
             hwm: Offset(9),
             durable_end: Offset(12),
             frontier: Offset(5),
+            cursors: vec![Cursor::new(TopicId(8), AttachEpoch(9), Offset(7)); CHILDREN_MAX],
             fence: Some((Offset(9), Offset(12))),
             install: Some(InstallMark {
                 move_id: MoveId(6),
@@ -180,12 +219,12 @@ mod tests {
         let (old, new) = (meta(8), meta(9));
         let mut file = old.encode();
         file.extend(new.encode());
-        assert_eq!(decode_file(&file).unwrap().newest, Some(new));
+        assert_eq!(decode_file(&file).unwrap().newest, Some(new.clone()));
         for torn in (META_SLOT_BYTES..2 * META_SLOT_BYTES).step_by(512) {
             let mut bad = file.clone();
             bad[torn..].fill(0xa5);
             let got = decode_file(&bad).unwrap();
-            assert_eq!((got.newest, got.damaged), (Some(old), 1), "{torn}");
+            assert_eq!((got.newest, got.damaged), (Some(old.clone()), 1), "{torn}");
         }
         assert_eq!(decode_file(&[]).unwrap(), MetaFile::default());
         assert_eq!(decode_file(&file[..5000]).unwrap().newest, Some(old));

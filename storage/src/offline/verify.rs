@@ -146,6 +146,7 @@ fn one(dir: &Path) -> Result<LogReport, StorageError> {
         ..LogReport::default()
     };
     let meta = read_meta(dir, &mut out)?;
+    let meta = meta.as_ref();
     let list = read_list(dir, &mut out)?;
     let names = list_dir_now(dir).map_err(|e| StorageError::io("list", dir, e))?;
     let mut ids: Vec<SegmentId> = names.iter().filter_map(|n| parse_file_name(n)).collect();

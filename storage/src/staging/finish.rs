@@ -176,6 +176,7 @@ impl Staging {
             frontier: capture.frontier,
             fence: (capture.hwm < end).then_some((capture.hwm, end)),
             install: Some(mark),
+            cursors: capture.cursors.clone(),
         };
         let (list_file, room, bytes) = (self.open_list().await?, self.list_room, list.encode());
         // Always the first slot: nothing counts before the rename.
@@ -387,6 +388,7 @@ pub async fn installed_manifest(
             .map(|(wal, (seq, _))| Origin { wal, seq })
             .collect(),
         fence: meta.fence,
+        cursors: meta.cursors,
     }))
 }
 

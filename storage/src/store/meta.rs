@@ -44,7 +44,7 @@ impl Store {
         Ok(file)
     }
 
-    /// Makes frontier, acked ranges, start, fence, install mark and the known durable end durable. A failure leaves
+    /// Makes frontier, acked ranges, cursors, start, fence, install mark and the known durable end durable. A failure leaves
     /// the old slot intact and may be tried again.
     pub(crate) async fn persist_meta(&self) -> Result<(), StorageError> {
         let Ok(_permit) = self.meta_lock.acquire_permit(1).await else {
@@ -64,6 +64,7 @@ impl Store {
                 frontier: state.frontier,
                 fence: state.fence,
                 install: state.install,
+                cursors: state.cursors.clone(),
             }
         };
         let acked = self.unsaved_acked();

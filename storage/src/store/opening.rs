@@ -71,7 +71,7 @@ impl Opening<'_> {
             Err(FormatError::Newer(found)) => return Err(self.newer(META_FILE, found)),
             Err(FormatError::Damaged(_)) => MetaFile::default(),
         };
-        if let Some(meta) = file.newest
+        if let Some(meta) = &file.newest
             && meta.owner != self.owner
         {
             return Err(self.foreign(META_FILE, meta.owner));
@@ -120,7 +120,7 @@ impl Opening<'_> {
         meta: &MetaFile,
         epoch: Epoch,
     ) -> Result<(), StorageError> {
-        let start = meta.newest.map_or(Offset(0), |m| m.start);
+        let start = meta.newest.as_ref().map_or(Offset(0), |m| m.start);
         let (entries, marks) = list.map_or_else(Default::default, |l| (l.entries, l.marks));
         self.marks = marks;
         self.note_lost(&entries, files, start);
@@ -142,7 +142,7 @@ impl Opening<'_> {
                     self.believe(e);
                 }
                 _ if newest => {
-                    let known = meta.newest.map_or(Offset(0), |m| m.durable_end);
+                    let known = meta.newest.as_ref().map_or(Offset(0), |m| m.durable_end);
                     self.newest(*id, *len, entry, known, epoch).await?;
                 }
                 _ => self.inner(*id, *len, entry, files[i + 1].0.base).await?,

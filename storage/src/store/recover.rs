@@ -265,7 +265,7 @@ impl Store {
         let mut report = opening.report;
         report.segments = opening.segments.len();
         let mut state = State::empty(options.cache_bytes);
-        let newest = meta.newest;
+        let newest = meta.newest.as_ref();
         let first_base = opening.segments.first().map_or(Offset(0), |s| s.id.base);
         let last_end = opening.segments.last().map_or(Offset(0), |s| s.totals.end);
         state.start = newest.map_or(first_base, |m| m.start);
@@ -288,6 +288,8 @@ impl Store {
             .map_or(state.start, |m| m.frontier)
             .max(state.start)
             .min(hwm.max(state.start));
+        let cursors = newest.iter().flat_map(|m| &m.cursors);
+        state.cursors = cursors.map(|cursor| cursor.cut(hwm)).collect();
         state.install = newest.and_then(|m| m.install);
         state.meta_generation = newest.map_or(0, |m| m.generation);
         state.marks = opening.marks.clone();

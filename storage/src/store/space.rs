@@ -14,7 +14,7 @@ use std::rc::Rc;
 
 impl Store {
     /// Bytes that may be taken without touching the reserve.
-    async fn spare_bytes(&self) -> Result<u64, StorageError> {
+    pub(crate) async fn spare_bytes(&self) -> Result<u64, StorageError> {
         let free = disk::available_bytes(&self.dir).await?;
         Ok(free.saturating_sub(self.options.reserve_bytes))
     }

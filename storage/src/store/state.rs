@@ -15,6 +15,7 @@ use crate::format::segment::{Owner, SegmentIdent, file_name};
 use crate::limits::OPEN_SEGMENTS;
 use crate::options::Options;
 use glommio::sync::Semaphore;
+use narad_core::fanout::Cursor;
 use narad_core::ids::{Epoch, Offset};
 use narad_core::leases::Run;
 use narad_core::manifest::{InstallMark, SegmentId};
@@ -100,6 +101,7 @@ pub(crate) struct State {
     /// What is acked above it, and what of that the disk has.
     pub(crate) acked: Vec<Run>,
     pub(crate) acked_saved: Acked,
+    pub(crate) cursors: Vec<Cursor>,
     pub(crate) stored: super::age::Stored,
     pub(crate) fence: Option<(Offset, Offset)>,
     pub(crate) install: Option<InstallMark>,
@@ -173,6 +175,7 @@ impl State {
             frontier: Offset(0),
             acked: Vec::new(),
             acked_saved: Acked::default(),
+            cursors: Vec::new(),
             stored: BTreeMap::new(),
             fence: None,
             install: None,

@@ -245,6 +245,7 @@ fn metas_of(generation: u64, full: bool) -> Vec<u8> {
         hwm: Offset(9),
         durable_end: Offset(12),
         frontier: Offset(5),
+        cursors: Vec::new(),
         fence: full.then_some((Offset(9), Offset(12))),
         install: full.then_some(InstallMark {
             move_id: MoveId(6),

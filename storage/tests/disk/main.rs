@@ -6,6 +6,7 @@ mod common;
 mod small_disk;
 
 mod acked;
+mod cursors;
 mod faults;
 mod fixtures;
 mod freeze_cost;

@@ -35,7 +35,7 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Creates a topic. `parent` is the topic that feeds it, for placement.
+    /// Creates a topic. It is kept off the nodes of `parent`, which does not feed it: see [`Client::create_child`].
     ///
     /// # Errors
     /// [`WireError`]; when its outcome is unknown, look with [`Client::describe_topic`].

@@ -76,11 +76,25 @@ pub async fn produce<'a, R: Runtime>(
     records: impl ExactSizeIterator<Item = RecordRef<'a>> + Clone,
     partition: Option<PartitionIndex>,
 ) -> Result<Vec<Result<Produced, WireFault>>, WireError> {
+    pass_on(runtime, node, deadline, topic, records, partition, 0).await
+}
+
+/// As [`produce`], of records that `hops` nodes have passed on.
+pub(super) async fn pass_on<'a, R: Runtime>(
+    runtime: &R,
+    node: &node::Client,
+    deadline: Duration,
+    topic: &str,
+    records: impl ExactSizeIterator<Item = RecordRef<'a>> + Clone,
+    partition: Option<PartitionIndex>,
+    hops: u8,
+) -> Result<Vec<Result<Produced, WireFault>>, WireError> {
     let count = records.len();
     let bytes = records.clone().map(|record| record.bytes()).sum();
     let mut request = with_room(records_room(count, bytes), || node.produce_request());
     let mut params = request.get();
     params.set_topic(topic);
+    params.set_hops(hops);
     params.set_partition(partition.map_or(-1, |p| i32::try_from(p.0).unwrap_or(i32::MAX)));
     write_records(params.init_records(list_len(count)), records);
     call_on(runtime, deadline, request.send(), |r| {

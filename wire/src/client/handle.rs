@@ -274,6 +274,31 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
+    /// As [`Self::produce_once`], for records from the disk of a former member. A delay child takes them too.
+    ///
+    /// # Errors
+    /// As [`Self::produce_once`].
+    pub async fn hand_over(
+        &self,
+        topic: &str,
+        records: &[Record],
+        partition: Option<PartitionIndex>,
+    ) -> Result<Vec<Result<Produced, crate::error::WireFault>>, WireError> {
+        self.change(async |node, _, time| {
+            calls::pass_on(
+                self.runtime(),
+                &node,
+                time,
+                topic,
+                calls::refs(records),
+                partition,
+                1,
+            )
+            .await
+        })
+        .await
+    }
+
     /// Leases records at any one node, which asks the owners. For throughput use
     /// the consumer.
     ///

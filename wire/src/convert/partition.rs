@@ -2,6 +2,7 @@
 
 use crate::error::WireError;
 use narad_core::defaults;
+use narad_core::fanout::CHILDREN_MAX;
 use narad_core::ids::{
     Epoch, Offset, Origin, PartitionIndex, PartitionKey, TopicId, WalId, WalSeq, WallMs,
 };
@@ -196,6 +197,12 @@ pub fn read_manifest(reader: manifest::Reader<'_>) -> Result<Manifest, WireError
         segments,
         acked,
         stored,
+        cursors: reader
+            .get_cursors()?
+            .iter()
+            .take(CHILDREN_MAX)
+            .map(super::read_cursor)
+            .collect::<Result<_, _>>()?,
         start: Offset(reader.get_start()),
         hwm: Offset(reader.get_hwm()),
         frontier: Offset(reader.get_frontier()),
@@ -244,6 +251,7 @@ pub fn write_manifest(mut builder: manifest::Builder<'_>, manifest: &Manifest) {
     for (index, time) in (0u32..).zip(times) {
         list.set(index, time.0);
     }
+    crate::write_fields!(builder.reborrow(), manifest; cursors[cursor]);
     builder.set_start(manifest.start.0);
     builder.set_hwm(manifest.hwm.0);
     builder.set_frontier(manifest.frontier.0);

@@ -15,7 +15,8 @@ use narad_schema::client_capnp::{
 
 mirror!(node, node_info, NodeView;
     id, version, shards, max_record_bytes, max_batch_bytes, max_batch_records, incarnation);
-mirror!(topic, topic, TopicView; id, name, parent, settings(settings_view), partitions[partition]);
+mirror!(topic, topic, TopicView;
+    id, name, parent, attached, delay_ms, children[child], settings(settings_view), partitions[partition]);
 mirror!(split, freeze_split, FreezeSplitView;
     settle_us, drain_us, persist_us, install_us, flip_us, takeover_us);
 mirror!(move, move_, MoveView;

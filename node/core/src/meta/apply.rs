@@ -42,9 +42,13 @@ impl MetaState {
             Command::CreateTopic { .. }
             | Command::CreateTopicAvoiding { .. }
             | Command::SetTopicSettings { .. }
+            | Command::GrowTopic { .. }
             | Command::DeleteTopic { .. }
             | Command::MarkOpened { .. }
             | Command::MarkReclaimed { .. } => self.apply_topic(index, command),
+            Command::CreateChild { .. }
+            | Command::AttachChild { .. }
+            | Command::DetachChild { .. } => self.apply_child(index, command),
             Command::SetTarget { .. }
             | Command::ClearTarget { .. }
             | Command::BeginHandoff { .. }

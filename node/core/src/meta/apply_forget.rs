@@ -6,7 +6,7 @@
 //! life can be taken for a member's any more.
 
 use super::apply::Applied;
-use crate::ids::{DeathGeneration, NodeId, PartitionKey, RaftIndex};
+use crate::ids::{DeathGeneration, NodeId, Offset, PartitionKey, RaftIndex};
 use crate::meta::{Assignment, EpochEnd, MemberStatus, MetaState, Refusal};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -78,6 +78,9 @@ impl MetaState {
                     }
                 }
             });
+        }
+        for key in owners.keys() {
+            self.cut_beginnings(*key, Offset(0));
         }
         self.members.remove(id);
         self.removed.insert(id.clone(), index);

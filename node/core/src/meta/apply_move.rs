@@ -72,6 +72,7 @@ impl MetaState {
             }
             Command::ForcePromote { key, told_hwm, .. } => {
                 self.guard_promote(command)?;
+                self.cut_beginnings(*key, *told_hwm);
                 let end = EpochEnd::Promoted {
                     told_hwm: *told_hwm,
                 };

@@ -5,12 +5,13 @@
 //! a copy counts as reclaimed only for the owner and the ended epoch that it belonged to.
 
 use super::apply::{Applied, bad_settings};
+use super::children::check_retention;
 use super::placement;
 use crate::defaults::{
     ALL_PARTITIONS_MAX, LEASE_BOUND_MAX, PARTITIONS_MAX, RECORD_MAX_BYTES, TOPICS_MAX,
     VISIBILITY_MAX_MS,
 };
-use crate::ids::{Epoch, NodeId, PartitionKey, RaftIndex, TopicName};
+use crate::ids::{Epoch, NodeId, PartitionKey, RaftIndex, TopicId, TopicName};
 use crate::meta::{Assignment, Command, MetaState, Refusal, Topic, TopicSettings};
 use alloc::format;
 use alloc::sync::Arc;
@@ -43,11 +44,19 @@ impl MetaState {
                     new.adopt(*setting, settings);
                 }
                 self.check_settings(&now.name, &new)?;
-                let topic = self.topics.get_mut(topic).expect("found above");
-                Arc::make_mut(topic).settings = new;
+                now.children
+                    .iter()
+                    .try_for_each(|child| check_retention(&new, child.delay_ms))?;
+                self.change_topic(*topic, |topic| topic.settings = new);
                 Ok(index)
             }
+            Command::GrowTopic {
+                topic,
+                partitions,
+                full,
+            } => self.grow_topic(index, *topic, *partitions, full),
             Command::DeleteTopic { topic } => {
+                self.unlink(*topic);
                 let topic = self.topics.remove(topic).ok_or(Refusal::UnknownTopic)?;
                 self.names.remove(&topic.name);
                 Ok(index)
@@ -67,7 +76,7 @@ impl MetaState {
         }
     }
 
-    fn create_topic(
+    pub(super) fn create_topic(
         &mut self,
         index: RaftIndex,
         name: &TopicName,
@@ -80,18 +89,7 @@ impl MetaState {
         if self.names.contains_key(name) {
             return Err(Refusal::TopicExists);
         }
-        if partitions == 0 || partitions > PARTITIONS_MAX {
-            return Err(bad_settings(format!(
-                "a topic has 1 to {PARTITIONS_MAX} partitions, not {partitions}"
-            )));
-        }
-        let all: usize = self.topics.values().map(|t| t.partitions.len()).sum();
-        if self.topics.len() >= TOPICS_MAX || all + partitions as usize > ALL_PARTITIONS_MAX {
-            return Err(bad_settings(format!(
-                "the cluster holds at most {TOPICS_MAX} topics and {ALL_PARTITIONS_MAX} partitions; \
-                 delete some first"
-            )));
-        }
+        self.check_partitions(0, partitions)?;
         if let Some(parent) = parent
             && !self.names.contains_key(parent)
         {
@@ -100,14 +98,77 @@ impl MetaState {
             )));
         }
         self.check_settings(name, settings)?;
-        let owners = placement::place(self, partitions as usize, parent, full);
+        let id = self.topic_id_at(index);
+        let topic = Topic {
+            id,
+            name: name.clone(),
+            parent: parent.cloned(),
+            children: Vec::new(),
+            settings: settings.clone(),
+            partitions: Vec::new(),
+        };
+        self.store_grown(index, topic, partitions, full)?;
+        self.names.insert(name.clone(), id);
+        Ok(index)
+    }
+
+    fn grow_topic(
+        &mut self,
+        index: RaftIndex,
+        id: TopicId,
+        partitions: u32,
+        full: &[NodeId],
+    ) -> Applied {
+        let topic = self.topics.get(&id).ok_or(Refusal::UnknownTopic)?;
+        if topic.partitions.len() == partitions as usize {
+            return Ok(index);
+        }
+        self.check_partitions(topic.partitions.len(), partitions)?;
+        self.store_grown(index, Topic::clone(topic), partitions, full)
+    }
+
+    /// Whether a topic that `has` some partitions, or is new, may have `partitions`.
+    fn check_partitions(&self, has: usize, partitions: u32) -> Result<(), Refusal> {
+        if partitions == 0 || partitions > PARTITIONS_MAX {
+            return Err(bad_settings(format!(
+                "a topic has 1 to {PARTITIONS_MAX} partitions, not {partitions}"
+            )));
+        }
+        let Some(more) = (partitions as usize).checked_sub(has) else {
+            return Err(bad_settings(format!(
+                "the topic has {has} partitions and can only grow"
+            )));
+        };
+        let all: usize = self.topics.values().map(|t| t.partitions.len()).sum();
+        if (has == 0 && self.topics.len() >= TOPICS_MAX) || all + more > ALL_PARTITIONS_MAX {
+            return Err(bad_settings(format!(
+                "the cluster holds at most {TOPICS_MAX} topics and {ALL_PARTITIONS_MAX} partitions; \
+                 delete some first"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Places the partitions that a topic lacks, and stores it.
+    fn store_grown(
+        &mut self,
+        index: RaftIndex,
+        mut topic: Topic,
+        partitions: u32,
+        full: &[NodeId],
+    ) -> Applied {
+        let owners = placement::place(
+            self,
+            &topic,
+            partitions as usize - topic.partitions.len(),
+            full,
+        );
         if owners.is_empty() {
             return Err(Refusal::NoReceiver);
         }
-        let id = self.topic_id_at(index);
-        let partitions: Vec<Assignment> = owners
-            .into_iter()
-            .map(|owner| Assignment {
+        topic
+            .partitions
+            .extend(owners.into_iter().map(|owner| Assignment {
                 owner,
                 epoch: Epoch(1),
                 target: None,
@@ -115,17 +176,8 @@ impl MetaState {
                 ended: Vec::new(),
                 changed: index,
                 born: Assignment::first_epoch(),
-            })
-            .collect();
-        let topic = Topic {
-            id,
-            name: name.clone(),
-            parent: parent.cloned(),
-            settings: settings.clone(),
-            partitions,
-        };
-        self.topics.insert(id, Arc::new(topic));
-        self.names.insert(name.clone(), id);
+            }));
+        self.topics.insert(topic.id, Arc::new(topic));
         Ok(index)
     }
 

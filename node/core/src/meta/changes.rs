@@ -9,7 +9,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 impl MetaState {
-    /// The partitions whose assignments differ from those in `old`, in key order; `None` when topics were made
+    /// The partitions whose assignments or children differ from those in `old`, in key order; `None` when topics were made
     /// or deleted in between, and everything has to be looked at. The cost is that of comparing the topics that
     /// changed.
     #[must_use]
@@ -25,9 +25,10 @@ impl MetaState {
             if new.partitions.len() != old.partitions.len() {
                 return None;
             }
+            let same_children = new.children == old.children;
             let both = new.partitions.iter().zip(&old.partitions);
             for (index, (new_one, old_one)) in (0u32..).zip(both) {
-                if new_one != old_one {
+                if new_one != old_one || !same_children {
                     changed.push(PartitionKey {
                         topic: new.id,
                         partition: PartitionIndex(index),

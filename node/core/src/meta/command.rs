@@ -4,10 +4,10 @@
 //! means the same whenever it is applied.
 
 use crate::ids::{
-    ClusterId, DeathGeneration, Epoch, HandoffId, MoveId, NodeId, NodeIncarnation, Offset,
-    PartitionKey, RaftIndex, TopicId, TopicName,
+    AttachEpoch, ClusterId, DeathGeneration, Epoch, HandoffId, MoveId, NodeId, NodeIncarnation,
+    Offset, PartitionKey, RaftIndex, TopicId, TopicName,
 };
-use crate::meta::{Recovery, Setting, TopicSettings};
+use crate::meta::{Attachment, Recovery, Setting, TopicSettings};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
@@ -88,7 +88,7 @@ pub enum Command {
         name: TopicName,
         /// Number of partitions, 1 or more.
         partitions: u32,
-        /// The topic that feeds it.
+        /// The topic whose nodes it is kept off.
         parent: Option<TopicName>,
         /// Its settings.
         settings: TopicSettings,
@@ -100,11 +100,47 @@ pub enum Command {
         name: TopicName,
         /// Number of partitions, 1 or more.
         partitions: u32,
-        /// The topic that feeds it.
+        /// The topic whose nodes it is kept off.
         parent: Option<TopicName>,
         /// Its settings.
         settings: TopicSettings,
         /// Members that get none of its partitions, unless no other can.
+        full: Vec<NodeId>,
+    },
+    /// Make a topic and attach it, or do neither.
+    CreateChild {
+        /// Its name.
+        name: TopicName,
+        /// Number of partitions, 1 or more.
+        partitions: u32,
+        /// Its settings.
+        settings: TopicSettings,
+        /// Members that get none of its partitions, unless no other can.
+        full: Vec<NodeId>,
+        /// What feeds it.
+        attachment: Attachment,
+    },
+    /// Have a parent feed a topic. Moves nothing.
+    AttachChild {
+        /// The topic.
+        child: TopicId,
+        /// What feeds it.
+        attachment: Attachment,
+    },
+    /// Stop feeding a child; it keeps what it has.
+    DetachChild {
+        /// The topic.
+        child: TopicId,
+        /// The attachment that ends.
+        epoch: AttachEpoch,
+    },
+    /// Add partitions to a topic.
+    GrowTopic {
+        /// The incarnation.
+        topic: TopicId,
+        /// How many it has afterwards.
+        partitions: u32,
+        /// Members that get none of the new ones, unless no other can.
         full: Vec<NodeId>,
     },
     /// Change some settings of a topic. Which ones is part of the command, so that two changes at
@@ -292,6 +328,11 @@ pub enum Refusal {
         /// What is wrong and what is allowed.
         detail: String,
     },
+    /// The roles of the topics as parents and children do not allow it.
+    Conflict {
+        /// What is in the way and what to do.
+        detail: String,
+    },
     /// No member can take partitions.
     NoReceiver,
     /// The owner is another one, or has another epoch (final for that epoch).
@@ -363,6 +404,7 @@ impl Refusal {
             | Self::StillHolds
             | Self::TopicExists
             | Self::BadSettings { .. }
+            | Self::Conflict { .. }
             | Self::NoReceiver
             | Self::HandoffRecorded
             | Self::OwnerDead
@@ -388,7 +430,9 @@ impl fmt::Display for Refusal {
             Self::OldIncarnation => {
                 f.write_str("a newer process of the node has registered; stop this one or restart it")
             }
-            Self::BadName { detail } | Self::BadSettings { detail } => f.write_str(detail),
+            Self::BadName { detail } | Self::BadSettings { detail } | Self::Conflict { detail } => {
+                f.write_str(detail)
+            }
             Self::WrongStatus => {
                 f.write_str("the member is not in the state that this needs; see `narad cluster members`")
             }

@@ -153,6 +153,12 @@ impl MetaState {
         }
     }
 
+    /// Whether a topic was deleted. A missing partition does not say so: its topic may have grown since this state.
+    #[must_use]
+    pub fn is_deleted(&self, topic: TopicId) -> bool {
+        self.covers(topic) && !self.topics.contains_key(&topic)
+    }
+
     /// Whether only a lost quorum can have known a topic with this identity.
     #[must_use]
     pub fn lost(&self, topic: TopicId) -> bool {

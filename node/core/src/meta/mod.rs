@@ -11,6 +11,7 @@ mod apply_member;
 mod apply_move;
 mod apply_topic;
 mod changes;
+mod children;
 mod command;
 mod heritage;
 mod invariants;
@@ -21,6 +22,7 @@ mod state;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub use children::{Attachment, Child};
 pub use command::{Command, Refusal, Reply};
 pub use heritage::{Heritage, LogPoint, Recovery, Stranger};
 pub use settings::{Setting, TopicSettings};

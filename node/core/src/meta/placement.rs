@@ -1,21 +1,21 @@
-//! Where the partitions of a new topic go.
+//! Where new partitions go.
 //!
 //! What this file keeps true: only living, non-draining members receive; the topic is spread with
 //! counts within one; what is left over goes to the nodes with the smallest load, so a balanced
 //! cluster stays balanced; a child partition is off its parent's node wherever the counts allow it;
 //! the same state gives the same placement on every node.
 
-use crate::ids::{NodeId, TopicName};
-use crate::meta::MetaState;
+use crate::ids::NodeId;
+use crate::meta::{MetaState, Topic};
 use alloc::collections::BTreeMap;
 use alloc::vec;
 use alloc::vec::Vec;
 
-/// The owner of each of `count` partitions of a new topic; empty when nobody can receive.
+/// The owner of each of `count` more partitions of a topic; empty when nobody can receive.
 pub(super) fn place(
     state: &MetaState,
+    topic: &Topic,
     count: usize,
-    parent: Option<&TopicName>,
     full: &[NodeId],
 ) -> Vec<NodeId> {
     let mut receivers: Vec<&NodeId> = state
@@ -34,7 +34,7 @@ pub(super) fn place(
         .enumerate()
         .map(|(i, id)| (*id, i))
         .collect();
-    let avoid = parent_slots(state, count, parent, &slot_of);
+    let avoid = related_slots(state, topic, count, &slot_of);
     let quota = quotas(state, count, &slot_of, &avoid);
     assign(&quota, &avoid)
         .into_iter()
@@ -42,20 +42,29 @@ pub(super) fn place(
         .collect()
 }
 
-/// For each new partition the receiver that holds the parent partition feeding it, if one does.
-fn parent_slots(
+/// For each new partition the receiver that holds the parent partition feeding it, or else that of the first
+/// child that it feeds.
+fn related_slots(
     state: &MetaState,
+    topic: &Topic,
     count: usize,
-    parent: Option<&TopicName>,
     slot_of: &BTreeMap<&NodeId, usize>,
 ) -> Vec<Option<usize>> {
-    let Some(parent) = parent.and_then(|name| state.topic_by_name(name)) else {
-        return vec![None; count];
-    };
-    (0..count)
+    let parent = topic
+        .parent
+        .as_ref()
+        .and_then(|name| state.topic_by_name(name));
+    (topic.partitions.len()..)
+        .take(count)
         .map(|i| {
-            let feeding = &parent.partitions[i % parent.partitions.len()];
-            let node = feeding.target.as_ref().map_or(&feeding.owner, |t| &t.node);
+            let related = match parent {
+                Some(parent) => &parent.partitions[i % parent.partitions.len()],
+                None => topic
+                    .children
+                    .iter()
+                    .find_map(|child| state.topics.get(&child.topic)?.partitions.get(i))?,
+            };
+            let node = related.target.as_ref().map_or(&related.owner, |t| &t.node);
             slot_of.get(node).copied()
         })
         .collect()

@@ -4,7 +4,7 @@
 //! change), because every applied version is handed to all shards; a state with parts that this release does not
 //! know is refused as a whole, not read without them (see [`Command`](crate::meta::Command)).
 
-use super::{TopicSettings, heritage::Recovery};
+use super::{Child, TopicSettings, heritage::Recovery};
 use crate::ids::{
     ClusterId, DeathGeneration, Epoch, HandoffId, MoveId, NodeId, NodeIncarnation, Offset,
     PartitionIndex, PartitionKey, RaftIndex, TopicId, TopicName,
@@ -148,9 +148,11 @@ pub struct Topic {
     pub id: TopicId,
     /// Its name.
     pub name: TopicName,
-    /// The topic that feeds it, for placement: a child is kept off its parent's node where a
-    /// balanced alternative exists.
+    /// The topic whose nodes it is kept off where balance allows. That one feeds it only if it lists it as a child.
     pub parent: Option<TopicName>,
+    /// The topics that it feeds, in the order of their attachment.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub children: Vec<Arc<Child>>,
     /// Its settings.
     pub settings: TopicSettings,
     /// Assignments by partition index.

@@ -64,7 +64,7 @@ impl World {
                 source.side.rebased(self.now).hash(hash);
                 (&source.in_flight, source.settling, source.stopped).hash(hash);
                 (source.failed, source.marked, source.written).hash(hash);
-                source.leases.hash(hash);
+                (&source.leases, &source.cursors).hash(hash);
             }
         }
         match &part.worker {

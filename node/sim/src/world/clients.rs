@@ -6,7 +6,8 @@
 use super::World;
 use crate::disk::Record;
 use crate::mutation::Mutation;
-use narad_core::ids::{MonoMs, Offset};
+use narad_core::ids::{MonoMs, Offset, WallMs};
+use std::sync::Arc;
 
 const FOREVER: MonoMs = MonoMs(u64::MAX);
 
@@ -180,6 +181,8 @@ impl World {
             .map(|(_, record)| record)
             .collect();
         if !new.is_empty() {
+            Arc::make_mut(&mut self.stored)
+                .extend(new.iter().map(|record| (*record, WallMs(self.now.0))));
             self.ghost().shown.extend(new);
         }
     }

@@ -178,7 +178,9 @@ impl World {
         }
         for p in 0..self.keys.len() {
             for copy in std::mem::take(&mut self.part(n, p).copies).into_values() {
-                let records: Vec<_> = copy.shown_from(copy.frontier.max(copy.start)).collect();
+                let records: Vec<_> = copy
+                    .shown_from(self.unacked_for_children(to, p, &copy).0)
+                    .collect();
                 self.produce_again(to, p, &records, true);
             }
         }

@@ -330,6 +330,7 @@ impl World {
             return failed("occupied by this very epoch");
         }
         let left_behind = self.off(Mutation::AckedRangesStay);
+        let mutation = self.setup.mutation;
         let occupied = !self.nodes[n].parts[p].copies.is_empty();
         if occupied && !self.off(Mutation::R1) {
             self.violate(
@@ -350,6 +351,14 @@ impl World {
         part.copies.clear();
         let end = staging.segments.end(capture.start.0);
         let hwm = capture.hwm.0;
+        let mut cursors = capture.cursors;
+        match mutation {
+            Some(Mutation::CursorsStay) => cursors
+                .iter_mut()
+                .for_each(|cursor| cursor.next = capture.hwm),
+            Some(Mutation::CursorsBeginAgain) => cursors.clear(),
+            _ => {}
+        }
         part.copies.insert(
             epoch,
             Copy {
@@ -357,6 +366,7 @@ impl World {
                 segments: staging.segments,
                 hwm,
                 frontier: capture.frontier.0,
+                cursors,
                 acked: if left_behind {
                     Vec::new()
                 } else {

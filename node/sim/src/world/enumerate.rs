@@ -7,7 +7,7 @@
 use super::World;
 use super::step::allowed;
 use crate::action::{Action, How, Left};
-use crate::limits::BEATS_WAITING;
+use crate::limits::{ATTACHMENTS_MAX, BEATS_WAITING};
 use narad_core::meta::Command;
 use narad_core::moves::target::TargetEffect;
 
@@ -15,6 +15,7 @@ const REMOTE: &[How] = &[How::Ok, How::Lost, How::NoReply, How::Twice];
 const STREAM: &[How] = &[How::Ok, How::Half, How::Lost, How::Corrupt, How::NoRoom];
 const PROPOSAL: &[How] = &[How::Ok, How::NoReply, How::Late, How::Twice, How::Lost];
 const DELIVERY: &[How] = &[How::Ok, How::NoReply, How::Lost];
+const FEED: &[How] = &[How::Ok, How::NoReply, How::Half, How::Fail];
 const LOCAL: &[How] = &[How::Ok, How::Fail];
 /// Ways to tear a group: its beginning, its end, every other block, over zeros or old bytes.
 const TORN: &[u8] = &[0b0000_0011, 0b0111_1110, 0b1101_0101];
@@ -34,6 +35,19 @@ impl World {
         }
         self.raft_actions(&mut out);
         self.operator_actions(&mut out);
+        let allow = &self.setup.allow;
+        if allow.attach
+            && self.faults > 0
+            && self.ghost.sinks.len() < ATTACHMENTS_MAX
+            && self.has_leader()
+        {
+            for c in &allow.feed {
+                self.push_all(&mut out, &[How::Ok, How::Late], |how| {
+                    Action::ToggleChild(*c, how)
+                });
+            }
+            out.push(Action::GrowChildren);
+        }
         out
     }
 
@@ -154,7 +168,15 @@ impl World {
             let copy = node.parts[p].copies.get(&source.side.copy().epoch);
             if copy.is_some_and(crate::disk::Copy::may_retain) {
                 out.push(Action::Retain(n, p));
+                out.extend(self.may_expire(n, p).then_some(Action::Expire(n, p)));
             }
+        }
+        for c in allow
+            .feed
+            .iter()
+            .filter(|c| self.batch(n, p, **c).is_some())
+        {
+            self.push_all(out, FEED, |how| Action::Feed(n, p, *c, how));
         }
     }
 

@@ -4,6 +4,7 @@
 //! what is still on its way arrives first, so that a continuation is no easier than it may be.
 
 use super::World;
+use super::children::DELAYS_MS;
 use crate::action::{Action, How, Span};
 use crate::check::Check;
 use crate::limits::FAIR_ROUNDS;
@@ -136,6 +137,11 @@ impl World {
             };
             self.step(action);
         }
+        for c in 0..DELAYS_MS.len() {
+            while self.violation.is_none() && self.batch(n, p, c).is_some() {
+                self.step(Action::Feed(n, p, c, How::Ok));
+            }
+        }
         self.step(Action::Salvage(n, p));
         self.step(Action::Reclaim(n, p, How::Ok));
         self.step(Action::Report(n, p));
@@ -167,7 +173,7 @@ impl World {
             .iter()
             .all(|node| node.removed || node.parts.iter().all(|part| part.worker.is_none()));
         let handed = (0..self.nodes.len()).all(|n| self.taker(n).is_none());
-        owners && wals && workers && handed && !self.plan_wanted()
+        owners && wals && workers && handed && self.children_rest() && !self.plan_wanted()
     }
 
     /// Appends are taken, or would be by a log that was never needed.

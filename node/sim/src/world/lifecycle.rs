@@ -3,6 +3,7 @@
 //! What this file keeps true: versions are applied in order; a node that starts appends nothing
 //! before a barrier; heartbeats and deaths are decided by the real leader's clocks.
 
+use super::children::DELAYS_MS;
 use super::{Ghost, Node, Part, Source, Version, World};
 use crate::action::{How, Left, Span};
 use crate::bytes;
@@ -42,6 +43,7 @@ impl World {
             nodes,
             keys: Vec::new(),
             held: Vec::new(),
+            stored: Arc::default(),
             leader: setup.leader,
             term: 1,
             ghost: Arc::new(Ghost {
@@ -61,6 +63,9 @@ impl World {
             world.register(n);
         }
         world.create_topic();
+        for c in 0..DELAYS_MS.len() {
+            world.toggle_child(c, true, How::Ok);
+        }
         for n in 0..world.nodes.len() {
             world.node(n).confirmed = true;
         }
@@ -162,6 +167,7 @@ impl World {
                 self.feed_source(n, p, SourceInput::AssignmentApplied { index, assignment });
             }
             self.open_source(n, p);
+            self.converge_cursors(n, p);
             self.follow_worker(n, p);
         }
         // Every partition has been told before the lease counts.
@@ -464,6 +470,7 @@ fn crashed(key: PartitionKey, part: &mut Part, source: &Source, left: Left, most
             }
             copy.frontier = source.leases.frontier().0;
             copy.acked = source.leases.acked_ranges();
+            copy.cursors.clone_from(&source.cursors);
         }
         Left::Torn(blocks) => {
             let found = bytes::recovered(key, copy, unsynced, blocks);

@@ -89,10 +89,35 @@ impl World {
     }
 
     fn apply(&self, state: &mut MetaState, index: RaftIndex, command: &Command) -> Reply {
-        let Some(mutation) = self.setup.mutation else {
-            return state.apply(index, command);
+        let command = match self.setup.mutation {
+            Some(mutation) => self.bent(state, command.clone(), mutation),
+            None => command.clone(),
         };
-        let command = self.bent(state, command.clone(), mutation);
+        match (&command, self.setup.mutation) {
+            (Command::AttachChild { child, .. } | Command::DetachChild { child, .. }, _) => {
+                super::children::with_child(state, index, *child, &command)
+            }
+            (Command::ForcePromote { key, .. }, Some(Mutation::BeginningNotCut)) => {
+                let uncut = state.children(key.topic).to_vec();
+                let reply = state.apply(index, &command);
+                state
+                    .topics
+                    .entry(key.topic)
+                    .and_modify(|topic| Arc::make_mut(topic).children = uncut);
+                reply
+            }
+            (_, Some(mutation)) => self.apply_without(state, index, command, mutation),
+            (_, None) => state.apply(index, &command),
+        }
+    }
+
+    fn apply_without(
+        &self,
+        state: &mut MetaState,
+        index: RaftIndex,
+        command: Command,
+        mutation: Mutation,
+    ) -> Reply {
         match (mutation, &command) {
             (Mutation::R14, Command::SetTarget { owner, .. }) => {
                 revived(state, owner, |s| s.apply(index, &command))
@@ -163,6 +188,11 @@ impl World {
     /// The command as a machine without the rule would read it.
     fn bent(&self, state: &MetaState, mut command: Command, mutation: Mutation) -> Command {
         match (mutation, &mut command) {
+            (Mutation::TailOfOtherEpoch, Command::AttachChild { attachment, .. }) => {
+                for (tail, (_, now)) in attachment.tails.iter_mut().zip(state.assignments()) {
+                    *tail = tail.map(|(_, hwm)| (now.epoch, hwm));
+                }
+            }
             (
                 Mutation::FlipWithoutHandoffId,
                 Command::CompleteMove {
@@ -232,6 +262,7 @@ impl World {
                 self.check_flip(p, None);
             }
             Command::CancelHandoff { .. } => self.count.cancels += 1,
+            Command::AttachChild { attachment, .. } => self.attached(attachment.parent),
             Command::CreateTopic { .. } => {
                 let topic = self.last().topic_id_at(self.last().applied);
                 self.add_topic(topic);

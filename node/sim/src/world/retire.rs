@@ -8,7 +8,9 @@ use crate::action::How;
 use crate::mutation::Mutation;
 use narad_core::ids::Epoch;
 use narad_core::meta::Command;
-use narad_core::reclaim::{RetireStep, Retiring, Standing, retire, standing, unreported};
+use narad_core::reclaim::{
+    RetireStep, Retiring, Standing, retire, salvage_point, standing, unreported,
+};
 
 impl World {
     /// What a copy on a disk is, by what the node has applied.
@@ -58,7 +60,7 @@ impl World {
             return;
         };
         let copy = &self.nodes[n].parts[p].copies[&epoch];
-        let from = Self::salvage_from(end, copy);
+        let from = salvage_point(end, self.unacked_for_children(n, p, copy)).0;
         let records: Vec<_> = copy.shown_from(from.max(copy.start)).collect();
         self.check_salvage(p, &records, epoch);
         self.wal_append(n, p, &records, false);

@@ -68,9 +68,11 @@ impl World {
             stopped: false,
             failed: false,
             leases,
+            cursors: held.cursors.clone(),
             marked,
         });
         self.note_shown(n, p);
+        self.converge_cursors(n, p);
     }
 
     /// Whether the metadata is still to learn that a log exists.
@@ -231,6 +233,7 @@ impl World {
         let copy = part.copies.get(&source.side.copy().epoch)?;
         Some(copy.manifest(
             &source.leases,
+            &source.cursors,
             self.setup.record_bytes,
             self.off(Mutation::R4),
         ))

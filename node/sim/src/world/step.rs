@@ -81,6 +81,17 @@ impl World {
             Action::AckLease(n, at) => self.ack_lease(n, at),
             Action::Nack(n, at) => self.nack_lease(n, at),
             Action::Retain(n, p) => self.retain(n, p),
+            Action::Expire(n, p) => {
+                self.check_expiry(n, p);
+                self.retain(n, p);
+            }
+            Action::Feed(n, p, c, how) => self.feed(n, p, c, how),
+            Action::ToggleChild(c, how) => self.toggle_child(c, false, how),
+            Action::GrowChildren => self
+                .ghost()
+                .sinks
+                .values_mut()
+                .for_each(|sink| sink.grown += 1),
             Action::Apply(n) => self.apply_next(n),
             Action::Confirm(n) => self.confirm(n),
             Action::Work(n, p, how) => self.work(n, p, how),
@@ -156,6 +167,7 @@ pub(super) fn cost(action: Action) -> u8 {
         | Action::Reclaim(_, _, how)
         | Action::Dispatch(_, how)
         | Action::Beat(_, _, how)
+        | Action::Feed(_, _, _, how)
         | Action::Plan(how) => how.cost(),
         Action::SyncFails(..)
         | Action::Redo
@@ -178,6 +190,9 @@ pub(super) fn cost(action: Action) -> u8 {
         | Action::AckLease(..)
         | Action::Nack(..)
         | Action::Retain(..)
+        | Action::Expire(..)
+        | Action::ToggleChild(..)
+        | Action::GrowChildren
         | Action::Apply(_)
         | Action::Confirm(_)
         | Action::Interrupted(..)

@@ -1,5 +1,6 @@
 //! Tests of the metadata machine: each guard by a case, all of them together by random commands.
 
+mod children;
 mod forget;
 mod heritage;
 mod members;
@@ -33,9 +34,11 @@ impl World {
         let reply = self.state.apply(RaftIndex(before.applied.0 + 1), command);
         self.state.check_invariants().expect("invariants");
         before.check_successor(&self.state).expect("successor");
-        let same_topics = before.topics.keys().eq(self.state.topics.keys());
+        let same_topics = before.topics.keys().eq(self.state.topics.keys())
+            && before.assignments().count() == self.state.assignments().count();
         let differs = |(key, now): (PartitionKey, &Assignment)| {
-            (before.assignment(key) != Some(now)).then_some(key)
+            let same_children = before.children(key.topic) == self.state.children(key.topic);
+            (before.assignment(key) != Some(now) || !same_children).then_some(key)
         };
         let changed = self.state.assignments().filter_map(differs).collect();
         assert_eq!(

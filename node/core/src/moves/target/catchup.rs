@@ -147,6 +147,7 @@ impl TargetMove {
                 marks: manifest.marks.clone(),
                 acked: manifest.acked.clone(),
                 stored: manifest.stored.clone(),
+                cursors: manifest.cursors.clone(),
                 ..*manifest
             },
         });
@@ -255,6 +256,12 @@ impl TargetMove {
             marks: told.manifest.marks.clone(),
             acked: told.manifest.acked.clone(),
             stored: told.manifest.stored.clone(),
+            cursors: told
+                .manifest
+                .cursors
+                .iter()
+                .map(|cursor| cursor.cut(told_hwm))
+                .collect(),
             fence: hidden,
             ..told.manifest
         };

@@ -1,0 +1,289 @@
+//! Fan-out: where a child's cursor begins, which records are due, and where they go.
+//!
+//! A cursor sends records as a dispatcher does, with their offsets as sequences, so the child drops what it gets twice.
+//! Offsets can be reused after a forced promotion or a restore. So each opening of a log draws a new stream id, and
+//! uses an earlier one only for the offsets that were saved with it.
+//!
+//! What this file keeps true: a cursor never passes a record that its child is owed and does not have.
+
+use crate::ids::{AttachEpoch, Offset, PartitionIndex, StreamId, TopicId, WalId, WalSeq, WallMs};
+use crate::meta::{Child, MetaState, Topic};
+use crate::retention::LEAP_MS;
+use crate::routing;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use serde::{Deserialize, Serialize};
+
+/// Most children of a topic: their cursors fit one slot of a partition's meta file.
+pub const CHILDREN_MAX: usize = 108;
+/// Shortest delay: records may be up to a second late.
+pub const DELAY_MIN_MS: u64 = 1_000;
+/// Longest delay, a year.
+pub const DELAY_MAX_MS: u64 = 365 * 24 * RETENTION_MARGIN_MS;
+/// How much longer than a delay the parent must keep records, so that a short outage on a full disk loses none.
+pub const RETENTION_MARGIN_MS: u64 = 60 * 60 * 1_000;
+/// Clocks that differ by more are warned about: after a move, delayed records can be early by as much.
+pub const CLOCK_SKEW_WARN_MS: u64 = 500;
+/// Consecutive records without a key that go to one partition, so that appends stay large.
+const UNKEYED_RUN: u64 = 1_024;
+
+/// How far one child has received one partition of its parent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Cursor {
+    /// The child.
+    pub child: TopicId,
+    /// Which attachment of it.
+    pub epoch: AttachEpoch,
+    /// The first record that is not known to be durable in the child.
+    pub next: Offset,
+    /// Under which id records are sent.
+    pub stream: StreamId,
+    /// The offset up to which that id may be used.
+    pub stream_end: Offset,
+}
+
+impl Cursor {
+    /// A cursor that has sent nothing.
+    #[must_use]
+    pub fn new(child: TopicId, epoch: AttachEpoch, next: Offset) -> Self {
+        Self {
+            child,
+            epoch,
+            next,
+            ..Self::default()
+        }
+    }
+
+    /// The same in a log whose offsets from `hwm` on may go to other records.
+    #[must_use]
+    pub fn cut(self, hwm: Offset) -> Self {
+        Self {
+            next: self.next.min(hwm),
+            stream_end: self.stream_end.min(hwm),
+            ..self
+        }
+    }
+
+    /// Ready for a batch, which must end by `stream_end`. `own` was drawn when the log was opened.
+    #[must_use]
+    pub fn for_batch(self, own: StreamId, hwm: Offset) -> Self {
+        if self.stream != own && self.next < self.stream_end {
+            return self;
+        }
+        Self {
+            stream: own,
+            stream_end: hwm,
+            ..self
+        }
+    }
+}
+
+/// The cursor of an attachment.
+#[must_use]
+pub fn find(cursors: &[Cursor], epoch: AttachEpoch) -> Option<Cursor> {
+    cursors.iter().find(|cursor| cursor.epoch == epoch).copied()
+}
+
+/// The cursors that a partition should have. A child without a known beginning gets none here: it begins at the first
+/// record stored since [`Child::owed_since`].
+#[must_use]
+pub fn converge(
+    cursors: &[Cursor],
+    children: &[Arc<Child>],
+    partition: PartitionIndex,
+    hwm: Offset,
+) -> Vec<Cursor> {
+    let begin = |child: &Child| {
+        Some(Cursor::new(child.topic, child.epoch, child.begin(partition)?).cut(hwm))
+    };
+    children
+        .iter()
+        .filter_map(|child| find(cursors, child.epoch).or_else(|| begin(child)))
+        .collect()
+}
+
+/// The first offset that retention must leave for the children.
+#[must_use]
+pub fn held_from(cursors: &[Cursor], children: &[Arc<Child>]) -> Option<Offset> {
+    children
+        .iter()
+        .map(|child| find(cursors, child.epoch).map_or(Offset(0), |cursor| cursor.next))
+        .min()
+}
+
+/// The sequence under which a record is sent.
+#[must_use]
+pub const fn sequence(offset: Offset) -> WalSeq {
+    WalSeq(offset.0 + 1)
+}
+
+/// How one partition of a parent is spread over a child.
+#[derive(Clone, Copy, Debug)]
+pub struct Spread {
+    /// The parent's partition.
+    pub from: PartitionIndex,
+    /// Partitions of the parent.
+    pub parent_partitions: u32,
+    /// Partitions of the child.
+    pub child_partitions: u32,
+}
+
+impl Spread {
+    /// The child's partition for a record. Without a key it is one of those that placement keeps off this one's node.
+    #[must_use]
+    pub fn home(self, offset: Offset, key: Option<&[u8]>) -> PartitionIndex {
+        if let Some(key) = key {
+            return routing::partition_of(key, self.child_partitions);
+        }
+        let first = self.from.0 % self.child_partitions;
+        let choices = (self.child_partitions - first).div_ceil(self.parent_partitions);
+        let turn = offset.0 / UNKEYED_RUN % u64::from(choices);
+        PartitionIndex(first + turn as u32 * self.parent_partitions)
+    }
+
+    /// The origin of the records of one `home`. It covers all that decides a home: a partition drops sequences below the
+    /// highest that it has seen of an origin, so records that are new to it must not come under an old one.
+    #[must_use]
+    pub fn origin(self, cursor: &Cursor, home: PartitionIndex) -> WalId {
+        let parts = [
+            cursor.stream.0,
+            self.from.0,
+            self.parent_partitions,
+            self.child_partitions,
+            home.0,
+        ];
+        let bytes = parts
+            .into_iter()
+            .flat_map(u32::to_le_bytes)
+            .chain(cursor.epoch.0.to_le_bytes());
+        WalId(routing::hash(&bytes.collect::<Vec<u8>>()))
+    }
+}
+
+/// Where the records of `home` go now: to a live sibling while its owner is dead, and nowhere if there is none.
+#[must_use]
+pub fn destination(
+    state: &MetaState,
+    child: &Topic,
+    home: PartitionIndex,
+) -> Option<PartitionIndex> {
+    if state.is_alive(&child.partitions.get(home.0 as usize)?.owner) {
+        return Some(home);
+    }
+    routing::live_sibling(state, child, home, routing::hash(&home.0.to_le_bytes()))
+}
+
+/// When the records of one open log are due in a child.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Schedule {
+    /// The records below this offset existed at this time.
+    seen: (Offset, WallMs),
+}
+
+impl Schedule {
+    /// When the record at `offset` is due. Releases that noted no `stored` time ran before the attach. A time far in the
+    /// future is of a wrong clock and would hold up all records behind it, so it counts from when it was first seen.
+    pub fn due(
+        &mut self,
+        child: &Child,
+        offset: Offset,
+        stored: Option<WallMs>,
+        hwm: Offset,
+        now: WallMs,
+    ) -> WallMs {
+        let mut stored = stored.unwrap_or(child.attached);
+        if stored.0 > now.0.saturating_add(LEAP_MS) && offset >= self.seen.0 {
+            self.seen = (hwm, now);
+        }
+        if offset < self.seen.0 {
+            stored = stored.min(self.seen.1);
+        }
+        WallMs(stored.0.saturating_add(child.delay_ms))
+    }
+}
+
+/// How far a child is behind.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Lag {
+    /// Of which attachment.
+    pub epoch: AttachEpoch,
+    /// Records that it has not received, due or not.
+    pub records: u64,
+    /// About how much of the parent's log they take.
+    pub bytes: u64,
+    /// How long the oldest has been due.
+    pub overdue_ms: u64,
+    /// Records that retention or damage took first, since the parent's log was opened.
+    pub dropped: u64,
+}
+
+impl core::ops::AddAssign for Lag {
+    fn add_assign(&mut self, other: Self) {
+        self.records = self.records.saturating_add(other.records);
+        self.bytes = self.bytes.saturating_add(other.bytes);
+        self.overdue_ms = self.overdue_ms.max(other.overdue_ms);
+        self.dropped = self.dropped.saturating_add(other.dropped);
+    }
+}
+
+/// By how much at least another clock is ahead, if it showed `theirs` between `sent` and `received` on ours.
+#[must_use]
+pub fn clock_skew_ms(sent: WallMs, theirs: WallMs, received: WallMs) -> i64 {
+    theirs.0.wrapping_sub(theirs.max(sent).min(received).0) as i64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloc::collections::BTreeSet;
+
+    #[test]
+    fn records_without_keys_reach_every_partition_that_is_placed_for_them() {
+        for (from, parent_partitions, child_partitions, homes) in
+            [(1, 3, 3, &[1][..]), (1, 3, 8, &[1, 4, 7]), (5, 6, 2, &[1])]
+        {
+            let spread = Spread {
+                from: PartitionIndex(from),
+                parent_partitions,
+                child_partitions,
+            };
+            let found: BTreeSet<u32> = (0..9 * UNKEYED_RUN)
+                .map(|at| spread.home(Offset(at), None).0)
+                .collect();
+            assert!(found.iter().eq(homes), "{spread:?}: {found:?}");
+        }
+    }
+
+    #[test]
+    fn a_wrong_or_missing_time_holds_nothing_up() {
+        let child = Child {
+            delay_ms: 1_000,
+            attached: WallMs(7),
+            ..Child::default()
+        };
+        let mut schedule = Schedule::default();
+        let mut due = |at, stored: Option<u64>, now| {
+            schedule
+                .due(
+                    &child,
+                    Offset(at),
+                    stored.map(WallMs),
+                    Offset(9),
+                    WallMs(now),
+                )
+                .0
+        };
+        assert_eq!(due(0, None, 50), 1_007);
+        assert_eq!(due(1, Some(60), 50), 1_060);
+        assert_eq!(due(2, Some(u64::MAX), 70), 1_070);
+        assert_eq!(due(8, Some(u64::MAX), 2_000), 1_070);
+        assert_eq!(due(9, Some(1_900), 2_000), 2_900);
+    }
+
+    #[test]
+    fn a_slow_answer_is_no_skew() {
+        let skews = [400, 3_000, 5_700]
+            .map(|theirs| clock_skew_ms(WallMs(1_000), WallMs(theirs), WallMs(5_000)));
+        assert_eq!(skews, [-600, 0, 700]);
+    }
+}

@@ -1,0 +1,255 @@
+//! Parents and their children: attaching and detaching.
+//!
+//! What this file keeps true: a child has one parent and no children; a parent keeps records for longer than its
+//! children's delays; a child's beginning is never above a record that was committed after its attach.
+
+use super::apply::{Applied, bad_settings};
+use super::{Command, MetaState, Refusal, Topic, TopicSettings};
+use crate::fanout::{CHILDREN_MAX, DELAY_MAX_MS, DELAY_MIN_MS, RETENTION_MARGIN_MS};
+use crate::ids::{
+    AttachEpoch, Epoch, Offset, PartitionIndex, PartitionKey, RaftIndex, TopicId, WallMs,
+};
+use crate::retention::LEAP_MS;
+use alloc::format;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use serde::{Deserialize, Serialize};
+
+/// How a child is to be attached.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Attachment {
+    /// The topic that feeds it.
+    pub parent: TopicId,
+    /// How long each record is held back; 0 for not at all.
+    pub delay_ms: u64,
+    /// When it was asked for.
+    pub at: WallMs,
+    /// Epoch and high-watermark of each partition, where its owner answered. They are asked for before the command is
+    /// proposed, so it does not matter when an owner applies it. Empty: the child gets all that the parent holds.
+    pub tails: Vec<Option<(Epoch, Offset)>>,
+}
+
+/// A topic that is attached to a parent.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Child {
+    /// Which.
+    pub topic: TopicId,
+    /// Identity of this attachment.
+    pub epoch: AttachEpoch,
+    /// How long each record is held back; 0 for not at all.
+    pub delay_ms: u64,
+    /// When it was attached.
+    pub attached: WallMs,
+    /// See [`Self::begin`].
+    pub begins: Vec<Option<Offset>>,
+}
+
+impl Child {
+    /// Where it begins in a partition of the parent, unless that one's owner did not answer.
+    #[must_use]
+    pub fn begin(&self, partition: PartitionIndex) -> Option<Offset> {
+        self.begins
+            .get(partition.0 as usize)
+            .copied()
+            .unwrap_or(Some(Offset(0)))
+    }
+
+    /// It is owed no record that was stored before this time, on any clock that agrees with the cluster's.
+    #[must_use]
+    pub fn owed_since(&self) -> WallMs {
+        if self.begins.is_empty() {
+            WallMs(0)
+        } else {
+            WallMs(self.attached.0.saturating_sub(LEAP_MS))
+        }
+    }
+}
+
+impl MetaState {
+    /// The children of a topic; none if it is gone.
+    #[must_use]
+    pub fn children(&self, parent: TopicId) -> &[Arc<Child>] {
+        self.topics
+            .get(&parent)
+            .map_or(&[], |parent| &parent.children)
+    }
+
+    /// The parent that feeds a topic, and how.
+    #[must_use]
+    pub fn feeding(&self, topic: &Topic) -> Option<(&Topic, &Child)> {
+        let parent = self.topic_by_name(topic.parent.as_ref()?)?;
+        Some((
+            parent,
+            parent
+                .children
+                .iter()
+                .find(|child| child.topic == topic.id)?,
+        ))
+    }
+
+    pub(super) fn apply_child(&mut self, index: RaftIndex, command: &Command) -> Applied {
+        match command {
+            Command::CreateChild {
+                name,
+                partitions,
+                settings,
+                full,
+                attachment,
+            } => {
+                let parent = self.guard_parent(attachment)?.name.clone();
+                self.create_topic(index, name, *partitions, Some(&parent), settings, full)?;
+                self.attach(index, self.topic_id_at(index), attachment);
+            }
+            Command::AttachChild { child, attachment } => {
+                self.guard_child(*child, attachment.parent)?;
+                self.guard_parent(attachment)?;
+                self.attach(index, *child, attachment);
+            }
+            Command::DetachChild { child, epoch } => {
+                let topic = self.topics.get(child).ok_or(Refusal::UnknownTopic)?;
+                if self
+                    .feeding(topic)
+                    .is_none_or(|(_, now)| now.epoch != *epoch)
+                {
+                    return Err(conflict(format!("{} was detached meanwhile", topic.name)));
+                }
+                self.unlink(*child);
+            }
+            _ => unreachable!("not a command about children"),
+        }
+        Ok(index)
+    }
+
+    fn guard_child(&self, child: TopicId, parent: TopicId) -> Result<(), Refusal> {
+        let topic = self.topics.get(&child).ok_or(Refusal::UnknownTopic)?;
+        if child == parent {
+            return Err(bad_settings("a topic cannot be its own child"));
+        }
+        if let Some((parent, _)) = self.feeding(topic) {
+            return Err(conflict(format!(
+                "{} is attached to {} already; detach it first",
+                topic.name, parent.name
+            )));
+        }
+        if !topic.children.is_empty() {
+            return Err(conflict(format!(
+                "{} has children and cannot be a child; detach them first",
+                topic.name
+            )));
+        }
+        Ok(())
+    }
+
+    fn guard_parent(&self, attachment: &Attachment) -> Result<&Topic, Refusal> {
+        let parent = self
+            .topics
+            .get(&attachment.parent)
+            .ok_or(Refusal::UnknownTopic)?;
+        if let Some((above, _)) = self.feeding(parent) {
+            return Err(conflict(format!(
+                "{} is a child and cannot have children; attach to {}",
+                parent.name, above.name
+            )));
+        }
+        if parent.children.len() >= CHILDREN_MAX {
+            return Err(conflict(format!(
+                "a topic has at most {CHILDREN_MAX} children; detach one first"
+            )));
+        }
+        if attachment.delay_ms != 0 && !(DELAY_MIN_MS..=DELAY_MAX_MS).contains(&attachment.delay_ms)
+        {
+            return Err(bad_settings(format!(
+                "a delay is 1 s to 365 days, not {} ms",
+                attachment.delay_ms
+            )));
+        }
+        check_retention(&parent.settings, attachment.delay_ms)?;
+        if attachment.tails.len() > parent.partitions.len() {
+            return Err(bad_settings(
+                "more beginnings than the parent has partitions",
+            ));
+        }
+        for (tail, now) in attachment.tails.iter().zip(&parent.partitions) {
+            // A forced promotion may have cut the log below that tail.
+            if tail.is_some_and(|(epoch, _)| epoch != now.epoch) {
+                return Err(Refusal::ChangedSince {
+                    changed: now.changed,
+                });
+            }
+        }
+        Ok(parent)
+    }
+
+    fn attach(&mut self, index: RaftIndex, topic: TopicId, attachment: &Attachment) {
+        let child = Child {
+            topic,
+            epoch: AttachEpoch(self.topic_id_at(index).0),
+            delay_ms: attachment.delay_ms,
+            attached: attachment.at,
+            begins: attachment
+                .tails
+                .iter()
+                .map(|tail| tail.map(|(_, hwm)| hwm))
+                .collect(),
+        };
+        let name = self.topics[&attachment.parent].name.clone();
+        self.change_topic(attachment.parent, |parent| {
+            parent.children.push(Arc::new(child))
+        });
+        self.change_topic(topic, |topic| topic.parent = Some(name));
+    }
+
+    /// Parts a topic from the parent that feeds it, and from its children.
+    pub(super) fn unlink(&mut self, id: TopicId) {
+        let Some(topic) = self.topics.get(&id).cloned() else {
+            return;
+        };
+        if let Some(parent) = self.feeding(&topic).map(|(parent, _)| parent.id) {
+            self.change_topic(parent, |parent| {
+                parent.children.retain(|child| child.topic != id)
+            });
+            self.change_topic(id, |topic| topic.parent = None);
+        }
+        topic
+            .children
+            .iter()
+            .for_each(|child| self.unlink(child.topic));
+    }
+
+    /// The offsets of a partition from `hwm` on go to other records.
+    pub(super) fn cut_beginnings(&mut self, key: PartitionKey, hwm: Offset) {
+        self.change_topic(key.topic, |parent| {
+            for child in parent
+                .children
+                .iter_mut()
+                .filter(|child| child.begin(key.partition) > Some(hwm))
+            {
+                Arc::make_mut(child).begins[key.partition.0 as usize] = Some(hwm);
+            }
+        });
+    }
+
+    pub(super) fn change_topic(&mut self, id: TopicId, change: impl FnOnce(&mut Topic)) {
+        if let Some(topic) = self.topics.get_mut(&id) {
+            change(Arc::make_mut(topic));
+        }
+    }
+}
+
+/// Refuses a parent's retention that is too short for a delay.
+pub(super) fn check_retention(parent: &TopicSettings, delay_ms: u64) -> Result<(), Refusal> {
+    let needed_ms = delay_ms + RETENTION_MARGIN_MS;
+    match parent.retention_ms {
+        Some(kept_ms) if delay_ms > 0 && kept_ms < needed_ms => Err(bad_settings(format!(
+            "a parent must keep records an hour longer than its child's delay: its retention must be {needed_ms} ms or more, not {kept_ms}"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+const fn conflict(detail: String) -> Refusal {
+    Refusal::Conflict { detail }
+}

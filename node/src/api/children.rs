@@ -1,0 +1,182 @@
+//! Attaching and detaching children, and growing topics. [`Api::topic`] lists a parent's children with their lag.
+
+use super::Api;
+use crate::clock::wall_ms;
+use crate::faults::{self, refusal};
+use crate::lookup::{lookup, topic_of};
+use crate::shard::describe::view;
+use crate::shard::limits::{ATTACH_PAUSE_MS, ATTACH_TRIES};
+use narad_core::features::Feature;
+use narad_core::ids::{Epoch, Offset, TopicName, WallMs};
+use narad_core::meta::{Attachment, Command, Refusal, Reply, Topic, TopicSettings};
+use narad_core::retention::Retention;
+use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::view::{Attach, AttachedView, TopicView};
+use std::time::Duration;
+
+impl Api {
+    /// Creates a topic and attaches it, or does neither. With 0 `partitions` it gets as many as its parent has.
+    pub(crate) async fn create_child(
+        &self,
+        name: TopicName,
+        partitions: u32,
+        settings: TopicSettings,
+        attach: &Attach,
+    ) -> Result<AttachedView, WireFault> {
+        let _permit = self.gate.enter().await?;
+        self.attach(name.as_str(), attach, |parent, attachment| {
+            Command::CreateChild {
+                name: name.clone(),
+                partitions: if partitions == 0 {
+                    parent.partitions.len() as u32
+                } else {
+                    partitions
+                },
+                settings: settings.clone(),
+                full: Vec::new(),
+                attachment,
+            }
+        })
+        .await
+    }
+
+    pub(crate) async fn attach_child(
+        &self,
+        name: &str,
+        attach: &Attach,
+    ) -> Result<AttachedView, WireFault> {
+        let _permit = self.gate.enter().await?;
+        let child = lookup(self.ctx(), name).await?.id;
+        self.attach(name, attach, |_, attachment| Command::AttachChild {
+            child,
+            attachment,
+        })
+        .await
+    }
+
+    pub(crate) async fn detach_child(&self, name: &str) -> Result<(), WireFault> {
+        let _permit = self.gate.enter().await?;
+        self.ctx().barrier().await?;
+        let state = self.ctx().state();
+        let topic = topic_of(&state, name)?;
+        let unattached = || {
+            refusal::fault(&Refusal::Conflict {
+                detail: format!("{name} is not attached to a parent"),
+            })
+        };
+        let epoch = state.feeding(&topic).ok_or_else(unattached)?.1.epoch;
+        self.change(Command::DetachChild {
+            child: topic.id,
+            epoch,
+        })
+        .await
+        .map(drop)
+    }
+
+    /// Grows a topic to so many partitions.
+    pub(crate) async fn grow_topic(
+        &self,
+        name: &str,
+        partitions: u32,
+    ) -> Result<TopicView, WireFault> {
+        let _permit = self.gate.enter().await?;
+        self.confirm_fan_out().await?;
+        let topic = topic_of(&self.ctx().state(), name)?.id;
+        self.change(Command::GrowTopic {
+            topic,
+            partitions,
+            full: Vec::new(),
+        })
+        .await?;
+        let state = self.ctx().state();
+        topic_of(&state, name).map(|topic| view(&state, &topic))
+    }
+
+    /// Catches up with the leader, and refuses while a member could not apply these commands.
+    async fn confirm_fan_out(&self) -> Result<(), WireFault> {
+        self.ctx().barrier().await?;
+        if self.ctx().state().all_know(Feature::FanOut) {
+            return Ok(());
+        }
+        let fault = WireFault::new(
+            ErrorCode::Unsupported,
+            "children and more partitions need release 0.3.0 on every member",
+        );
+        Err(fault.hint("upgrade the members that hold back fan_out in narad cluster members"))
+    }
+
+    /// Asks the parent's owners for their tails and proposes the command; again if a partition changes hands meanwhile.
+    async fn attach(
+        &self,
+        name: &str,
+        attach: &Attach,
+        command: impl Fn(&Topic, Attachment) -> Command,
+    ) -> Result<AttachedView, WireFault> {
+        let ctx = self.ctx();
+        for tries_left in (0..ATTACH_TRIES).rev() {
+            self.confirm_fan_out().await?;
+            let parent = topic_of(&ctx.state(), &attach.parent)?;
+            let described = match attach.from_start {
+                true => None,
+                false => self
+                    .shard()
+                    .describe(Some(parent.id), Retention::default())
+                    .await
+                    .pop(),
+            };
+            let partitions = described.iter().flat_map(|parent| &parent.partitions);
+            let tails: Vec<_> = partitions
+                .map(|one| one.known.then_some((Epoch(one.epoch), Offset(one.hwm))))
+                .collect();
+            let all_answered = !tails.contains(&None);
+            if !all_answered && tries_left > 0 {
+                glommio::timer::sleep(Duration::from_millis(ATTACH_PAUSE_MS)).await;
+                continue;
+            }
+            // Owners that did not answer go by this time, and would skip records if it were ahead.
+            let at = if all_answered {
+                wall_ms()
+            } else {
+                ctx.clock.now().unwrap_or(WallMs(0))
+            };
+            let attachment = Attachment {
+                parent: parent.id,
+                delay_ms: attach.delay_ms,
+                at,
+                tails,
+            };
+            match ctx.propose(command(&parent, attachment)).await?.1 {
+                Reply::Refused {
+                    refusal: Refusal::ChangedSince { .. },
+                } => {}
+                reply => return refusal::done(reply).and_then(|_| self.attached(name)),
+            }
+        }
+        Err(WireFault::new(
+            ErrorCode::Unavailable,
+            "the parent's partitions keep changing hands",
+        )
+        .hint("try again in a moment"))
+    }
+
+    fn attached(&self, name: &str) -> Result<AttachedView, WireFault> {
+        let state = self.ctx().state();
+        let topic = topic_of(&state, name)?;
+        let (_, child) = state
+            .feeding(&topic)
+            .ok_or_else(|| faults::internal("attach", "the child was detached at once"))?;
+        Ok(AttachedView {
+            topic: view(&state, &topic),
+            epoch: child.epoch.0,
+            begins: child
+                .begins
+                .iter()
+                .map(|begin| begin.unwrap_or_default().0)
+                .collect(),
+            unanswered: (0..)
+                .zip(&child.begins)
+                .filter_map(|(index, begin)| begin.is_none().then_some(index))
+                .collect(),
+        })
+    }
+}

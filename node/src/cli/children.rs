@@ -1,0 +1,141 @@
+//! `narad topic`: attach, detach and children.
+
+use super::connect::Session;
+use super::error::CliResult;
+use super::interrupt::Interrupt;
+use super::output::{Out, render, table, wrap};
+use super::{screen, units};
+use clap::{Args, ValueEnum};
+use narad_wire::view::{Attach, AttachedView, ChildView};
+use serde_json::json;
+
+/// Where a child begins in its parent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Begin {
+    /// With the next record
+    Tail,
+    /// With the oldest record that the parent still holds
+    Start,
+}
+
+/// How a child is fed.
+#[derive(Debug, Args)]
+pub struct FeedArgs {
+    /// Hold each record back for so long after the parent stored it: 1s to 365d
+    #[arg(long, value_name = "TIME", requires = "parent", value_parser = units::parse_ms::<u64>)]
+    pub delay: Option<u64>,
+    /// Where the child begins (default: tail)
+    #[arg(long, value_name = "WHERE", requires = "parent")]
+    pub from: Option<Begin>,
+}
+
+impl FeedArgs {
+    pub(super) fn by(&self, parent: String) -> Attach {
+        Attach {
+            parent,
+            delay_ms: self.delay.unwrap_or(0),
+            from_start: self.from == Some(Begin::Start),
+        }
+    }
+}
+
+/// Says where a child begins.
+pub(super) fn attached(session: &Session, view: &AttachedView, out: &mut Out) -> CliResult {
+    if session.json {
+        return out.json(view);
+    }
+    let offset = |(index, begin): (u64, &u64)| {
+        if view.unanswered.contains(&index) {
+            "?".to_owned()
+        } else {
+            begin.to_string()
+        }
+    };
+    let offsets: Vec<String> = (0..).zip(&view.begins).map(offset).collect();
+    let begins = if offsets.is_empty() {
+        "with the oldest records there".to_owned()
+    } else {
+        format!("at offsets {}", offsets.join(", "))
+    };
+    out.line(wrap(&format!(
+        "topic {} is attached to {} (epoch {}) and begins {begins}",
+        view.topic.name, view.topic.parent, view.epoch
+    )))?;
+    if !view.unanswered.is_empty() {
+        out.line("?: the owner did not answer; it begins with what it stored in the last minute")?;
+    }
+    Ok(())
+}
+
+pub(super) async fn detach(session: &Session, name: &str, out: &mut Out) -> CliResult {
+    session.detach_child(name).await?;
+    if session.json {
+        return out.json(&json!({"detached": name}));
+    }
+    out.line(format_args!(
+        "topic {name} is detached and keeps what it has received"
+    ))
+}
+
+pub(super) async fn list(
+    session: &Session,
+    parent: &str,
+    watch: bool,
+    interrupt: &mut Interrupt,
+    out: &mut Out,
+) -> CliResult {
+    let look = async || {
+        let children = session.describe_topic(parent).await?.children;
+        Ok(if session.json {
+            json!({"parent": parent, "children": children}).to_string()
+        } else if children.is_empty() {
+            format!("no children; narad topic create NAME --parent {parent} makes one")
+        } else {
+            lags(&children)
+        })
+    };
+    if watch {
+        screen::watch(session.json, interrupt, out, look).await
+    } else {
+        out.line(look().await?)
+    }
+}
+
+/// The table of children.
+pub(super) fn lags(children: &[ChildView]) -> String {
+    let mut rows = table(&[
+        "child",
+        ">epoch",
+        ">delay",
+        ">lag records",
+        ">lag bytes",
+        ">overdue",
+        ">dropped",
+    ]);
+    for child in children {
+        let more = if child.lag_complete { "" } else { "+" };
+        let time = |ms| {
+            if ms == 0 {
+                "-".to_owned()
+            } else {
+                units::millis(ms)
+            }
+        };
+        rows.add_row(vec![
+            child.name.clone(),
+            child.epoch.to_string(),
+            time(child.delay_ms),
+            units::count(child.lag_records) + more,
+            units::size(child.lag_bytes) + more,
+            time(child.lag_ms),
+            units::count(child.dropped_records),
+        ]);
+    }
+    let complete = children.iter().all(|child| child.lag_complete);
+    render(&rows)
+        + if complete {
+            ""
+        } else {
+            "\n+: at least; an owner of the parent did not answer"
+        }
+}

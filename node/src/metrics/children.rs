@@ -1,0 +1,110 @@
+//! The metrics of fan-out. A node tells of the parent partitions that it owns.
+//!
+//! What this file keeps true: a child has series only while it is attached.
+
+use narad_core::fanout::Lag;
+use narad_core::ids::AttachEpoch;
+use narad_core::meta::MetaState;
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
+use prometheus_client::registry::{Registry, Unit};
+use std::collections::{HashMap, HashSet};
+use std::sync::atomic::AtomicU64;
+use std::sync::{Mutex, PoisonError};
+
+type Seconds = Gauge<f64, AtomicU64>;
+
+/// Names a child.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub struct ChildLabel {
+    parent: String,
+    child: String,
+}
+
+impl ChildLabel {
+    /// Of a topic that is attached.
+    #[must_use]
+    pub fn of(state: &MetaState, child: narad_core::ids::TopicId) -> Option<Self> {
+        let child = state.topics.get(&child)?;
+        Some(Self {
+            parent: child.parent.clone()?.0,
+            child: child.name.0.clone(),
+        })
+    }
+}
+
+/// The metrics of fan-out.
+#[derive(Default)]
+pub struct ChildMetrics {
+    lag_records: Family<ChildLabel, Gauge>,
+    lag_bytes: Family<ChildLabel, Gauge>,
+    lag_seconds: Family<ChildLabel, Seconds>,
+    /// Records that retention or damage took before a child had them.
+    pub dropped_records: Family<ChildLabel, Counter>,
+    /// How far the leader's clock is ahead.
+    pub clock_skew_seconds: Seconds,
+    shown: Mutex<HashSet<ChildLabel>>,
+}
+
+impl ChildMetrics {
+    pub(super) fn register(&self, r: &mut Registry) {
+        r.register(
+            "fanout_lag_records",
+            "Records that a child has not received, due or not",
+            self.lag_records.clone(),
+        );
+        r.register_with_unit(
+            "fanout_lag",
+            "About how much of the parent's logs a child has not received",
+            Unit::Bytes,
+            self.lag_bytes.clone(),
+        );
+        r.register_with_unit(
+            "fanout_lag",
+            "How long the oldest record that a child lacks has been due",
+            Unit::Seconds,
+            self.lag_seconds.clone(),
+        );
+        r.register(
+            "fanout_dropped_records",
+            "Records that retention or damage took before a child had them",
+            self.dropped_records.clone(),
+        );
+        r.register_with_unit(
+            "clock_skew",
+            "By how much at least the leader's clock is ahead of this node's",
+            Unit::Seconds,
+            self.clock_skew_seconds.clone(),
+        );
+    }
+
+    /// Shows the lag behind this node's partitions.
+    pub fn publish<'a>(&self, state: &MetaState, lags: impl Iterator<Item = &'a Lag>) {
+        let mut sums: HashMap<AttachEpoch, Lag> = HashMap::new();
+        lags.for_each(|lag| *sums.entry(lag.epoch).or_default() += *lag);
+        let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = std::mem::take(&mut *shown);
+        for child in state.topics.values().flat_map(|topic| &topic.children) {
+            let Some(label) = ChildLabel::of(state, child.topic) else {
+                continue;
+            };
+            let lag = sums.remove(&child.epoch).unwrap_or_default();
+            self.lag_records
+                .get_or_create(&label)
+                .set(lag.records as i64);
+            self.lag_bytes.get_or_create(&label).set(lag.bytes as i64);
+            self.lag_seconds
+                .get_or_create(&label)
+                .set(lag.overdue_ms as f64 / 1e3);
+            // An alert on its increase needs the zero.
+            self.dropped_records.get_or_create(&label).inc_by(0);
+            shown.insert(label);
+        }
+        for gone in before.difference(&shown) {
+            self.lag_records.remove(gone);
+            self.lag_bytes.remove(gone);
+            self.lag_seconds.remove(gone);
+            self.dropped_records.remove(gone);
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! The calls about children and growing topics on the wire.
+
+use crate::api::Api;
+use crate::lookup::topic_name;
+use crate::methods::Handled;
+use narad_schema::client_capnp::node;
+use narad_wire::convert::{read_attach, read_settings, write_attached, write_topic};
+use narad_wire::error::WireFault;
+
+pub(super) async fn create(
+    api: &Api,
+    params: node::CreateChildParams,
+    results: &mut node::CreateChildResults,
+) -> Handled {
+    let params = params.get()?;
+    let name = topic_name(params.get_name()?.to_str()?)?;
+    let settings = read_settings(params.get_settings()?).map_err(WireFault::malformed)?;
+    let attach = read_attach(params.get_attach()?).map_err(WireFault::malformed)?;
+    let attached = api
+        .create_child(name, params.get_partitions(), settings, &attach)
+        .await?;
+    write_attached(results.get().init_attached(), &attached);
+    Ok(())
+}
+
+pub(super) async fn attach(
+    api: &Api,
+    params: node::AttachChildParams,
+    results: &mut node::AttachChildResults,
+) -> Handled {
+    let params = params.get()?;
+    let attach = read_attach(params.get_attach()?).map_err(WireFault::malformed)?;
+    let attached = api
+        .attach_child(params.get_name()?.to_str()?, &attach)
+        .await?;
+    write_attached(results.get().init_attached(), &attached);
+    Ok(())
+}
+
+pub(super) async fn detach(
+    api: &Api,
+    params: node::DetachChildParams,
+    _: &mut node::DetachChildResults,
+) -> Handled {
+    api.detach_child(params.get()?.get_name()?.to_str()?).await
+}
+
+pub(super) async fn grow(
+    api: &Api,
+    params: node::GrowTopicParams,
+    results: &mut node::GrowTopicResults,
+) -> Handled {
+    let params = params.get()?;
+    let topic = api
+        .grow_topic(params.get_name()?.to_str()?, params.get_partitions())
+        .await?;
+    write_topic(results.get().init_topic(), &topic);
+    Ok(())
+}

@@ -1,0 +1,268 @@
+//! Copies one partition into one child: the shell around [`narad_core::fanout`].
+//!
+//! What this file keeps true: the cursor moves only after a whole batch is durable in the child; no batch begins under
+//! a freeze, so a capture knows the stream of all that was sent; without records a feeder sets no timer.
+
+use super::limits::{
+    DELAY_LOOK_MS, DELAY_STEP_MS, FEED_BYTES, FEED_LINGER_MS, FEED_RECORDS, FEED_RECORDS_MIN,
+    FEED_SENDS_MAX, RECONCILE_RETRY_MS,
+};
+use super::partition::Partition;
+use super::shard::Shard;
+use crate::clock::wall_ms;
+use crate::faults;
+use crate::metrics::ChildLabel;
+use futures::{StreamExt, future::select, stream};
+use glommio::timer::sleep;
+use narad_core::fanout::{self, Cursor, Schedule, Spread};
+use narad_core::ids::{CopyId, Offset, PartitionKey, StreamId, WallMs};
+use narad_core::meta::Child;
+use narad_storage::{StorageError, StoredRecord};
+use narad_wire::error::WireError;
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, Semaphore};
+
+/// What a feeder shares with its partition.
+#[derive(Default)]
+pub(super) struct Progress {
+    /// When the record at the cursor is due, once it has been read.
+    pub(super) due: Cell<Option<WallMs>>,
+    pub(super) dropped: Cell<u64>,
+    /// Retention has deleted something.
+    pub(super) retained: Notify,
+}
+
+/// Why a batch is tried again.
+#[derive(Debug, thiserror::Error)]
+enum Stalled {
+    #[error("{0}")]
+    Disk(#[from] StorageError),
+    #[error("{0}")]
+    Call(#[from] WireError),
+    #[error("no owner of the child is alive")]
+    NoOwner,
+    #[error("the clock has leapt")]
+    Clock,
+}
+
+/// What follows a batch.
+enum Then {
+    GoOn,
+    Linger,
+    WaitUntil(WallMs),
+}
+
+struct Feeder {
+    shard: Rc<Shard>,
+    partition: Rc<Partition>,
+    child: Arc<Child>,
+    progress: Rc<Progress>,
+    room: Rc<Semaphore>,
+    stream: StreamId,
+    schedule: Schedule,
+    /// How many records to read next: few while most would be read in vain.
+    want: usize,
+}
+
+/// Runs until the log stops.
+pub(super) async fn run(
+    shard: Rc<Shard>,
+    partition: Rc<Partition>,
+    child: Arc<Child>,
+    progress: Rc<Progress>,
+) {
+    let mut feeder = Feeder {
+        room: shard.feed_room.of(child.topic),
+        shard,
+        partition,
+        child,
+        progress,
+        stream: StreamId(rand::random()),
+        schedule: Schedule::default(),
+        want: FEED_RECORDS_MIN,
+    };
+    let mut retry_ms = 0;
+    while feeder.partition.log.failed().is_none() {
+        let fed = feeder.batch().await;
+        retry_ms = if fed.is_ok() {
+            0
+        } else {
+            (2 * retry_ms).clamp(FEED_LINGER_MS, RECONCILE_RETRY_MS)
+        };
+        match fed {
+            Ok(Then::GoOn) => {}
+            Ok(Then::Linger) => sleep(Duration::from_millis(FEED_LINGER_MS)).await,
+            Ok(Then::WaitUntil(due)) => feeder.wait_until(due).await,
+            Err(why) => {
+                tracing::debug!(copy = %feeder.partition.copy, child = %feeder.child.topic, %why, "a batch for a child is tried again");
+                feeder.want = FEED_RECORDS_MIN;
+                sleep(Duration::from_millis(retry_ms)).await;
+            }
+        }
+    }
+}
+
+impl Feeder {
+    /// The cursor, once there is a record at it or the log has stopped.
+    async fn pending(&self) -> Result<Cursor, StorageError> {
+        let (log, child) = (&self.partition.log, &self.child);
+        let mut cursor = match log.cursor(child.epoch) {
+            Some(cursor) => cursor,
+            None => Cursor::new(
+                child.topic,
+                child.epoch,
+                log.stored_since(child.owed_since()).await?,
+            ),
+        };
+        // A child that begins at the start is not owed what was gone by then.
+        if child.begins.is_empty() && cursor.stream_end == Offset(0) {
+            cursor.next = cursor.next.max(log.start());
+        }
+        let cursor = self.advance(cursor, cursor.next.max(log.start()), 0);
+        if cursor.next >= log.hwm() {
+            self.progress.due.set(None);
+        }
+        log.wait_past(cursor.next).await;
+        Ok(cursor)
+    }
+
+    async fn batch(&mut self) -> Result<Then, Stalled> {
+        let cursor = self.pending().await?;
+        let _room = (
+            self.room.acquire().await,
+            self.shard.feed_room.all.acquire().await,
+        );
+        let (partition, delayed) = (&self.partition, self.child.delay_ms > 0);
+        partition.check_append().map_err(WireError::Fault)?;
+        let hwm = partition.log.hwm();
+        let cursor = cursor.for_batch(self.stream, hwm);
+        partition.log.set_cursor(cursor);
+        let read = partition.read(cursor.next, self.want, FEED_BYTES).await;
+        let mut read = read.inspect_err(|error| partition.unread(cursor.next, error))?;
+        read.records
+            .retain(|(offset, _)| *offset < cursor.stream_end);
+
+        let now = wall_ms();
+        let mut due = |(offset, record): &(Offset, StoredRecord)| {
+            self.schedule
+                .due(&self.child, *offset, record.stored(), hwm, now)
+        };
+        self.progress.due.set(read.records.first().map(&mut due));
+        if delayed && self.shard.ctx.clock.now().is_none() {
+            return Err(Stalled::Clock);
+        }
+        let count = read
+            .records
+            .iter()
+            .take_while(|record| !delayed || due(record) <= now)
+            .count();
+        let (next, then) = match read.records.get(count) {
+            Some(early) => (early.0, Then::WaitUntil(due(early))),
+            None => {
+                let next = read.next.min(cursor.stream_end);
+                (next, if next < hwm { Then::GoOn } else { Then::Linger })
+            }
+        };
+        self.send(&cursor, &read.records[..count]).await?;
+        self.advance(cursor, next, count as u64);
+        self.want = if delayed {
+            (4 * count).clamp(FEED_RECORDS_MIN, FEED_RECORDS)
+        } else {
+            FEED_RECORDS
+        };
+        Ok(then)
+    }
+
+    /// Makes records durable in the child.
+    async fn send(
+        &self,
+        cursor: &Cursor,
+        records: &[(Offset, StoredRecord)],
+    ) -> Result<(), Stalled> {
+        let (state, from) = (self.shard.ctx.state(), self.partition.key());
+        let topic = |id| {
+            state
+                .topics
+                .get(&id)
+                .ok_or_else(|| WireError::Fault(faults::topic_gone(from)))
+        };
+        let child = topic(cursor.child)?;
+        let spread = Spread {
+            from: from.partition,
+            parent_partitions: topic(from.topic)?.partitions.len() as u32,
+            child_partitions: child.partitions.len() as u32,
+        };
+        let mut parts: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (offset, record) in records {
+            let record = record.get();
+            parts
+                .entry(spread.home(*offset, record.key))
+                .or_default()
+                .push((fanout::sequence(*offset), record));
+        }
+        let sends = stream::iter(parts).map(async |(home, part)| {
+            let partition = fanout::destination(&state, child, home).ok_or(Stalled::NoOwner)?;
+            let to = &child.partitions[partition.0 as usize];
+            let copy = CopyId {
+                key: PartitionKey {
+                    topic: child.id,
+                    partition,
+                },
+                epoch: to.epoch,
+            };
+            self.shard
+                .append_at(&to.owner, copy, spread.origin(cursor, home), &part)
+                .await?;
+            Ok(())
+        });
+        sends
+            .buffer_unordered(FEED_SENDS_MAX)
+            .fold(Ok(()), async |all, one| all.and(one))
+            .await
+    }
+
+    /// Moves the cursor over `sent` records, and counts the others that it passes as dropped.
+    fn advance(&self, cursor: Cursor, next: Offset, sent: u64) -> Cursor {
+        let dropped = next.0 - cursor.next.0 - sent;
+        let ctx = &self.shard.ctx;
+        if dropped > 0
+            && let Some(child) = ChildLabel::of(&ctx.state(), cursor.child)
+        {
+            ctx.metrics
+                .children
+                .dropped_records
+                .get_or_create(&child)
+                .inc_by(dropped);
+            if self
+                .progress
+                .dropped
+                .replace(self.progress.dropped.get() + dropped)
+                == 0
+            {
+                tracing::warn!(copy = %self.partition.copy, ?child, dropped, "a child loses records: retention took them on a full disk, or they are damaged. narad topic children counts further ones");
+            }
+        }
+        let cursor = Cursor { next, ..cursor };
+        self.partition.log.set_cursor(cursor);
+        if self.partition.log.meta_dirty() {
+            self.partition.wakes.flush.notify_one();
+        }
+        cursor
+    }
+
+    async fn wait_until(&self, due: WallMs) {
+        self.progress.due.set(Some(due));
+        let time = async {
+            while let left_ms @ 1.. = due.0.saturating_sub(wall_ms().0) {
+                sleep(Duration::from_millis(left_ms.min(DELAY_LOOK_MS))).await;
+            }
+            sleep(Duration::from_millis(DELAY_STEP_MS)).await;
+        };
+        select(pin!(time), pin!(self.progress.retained.notified())).await;
+    }
+}

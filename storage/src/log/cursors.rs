@@ -1,0 +1,120 @@
+//! What a log keeps for the children of its topic.
+//!
+//! What this file keeps true: cursors are saved in one slot with a durable end that covers them.
+
+use super::Log;
+use crate::error::StorageError;
+use narad_core::fanout::{self, CHILDREN_MAX, Cursor};
+use narad_core::ids::{AttachEpoch, Offset, TopicId, WallMs};
+
+impl Log {
+    /// How far each child has received this log.
+    #[must_use]
+    pub fn cursors(&self) -> Vec<Cursor> {
+        self.0.state.borrow().cursors.clone()
+    }
+
+    /// The cursor of one attachment.
+    #[must_use]
+    pub fn cursor(&self, epoch: AttachEpoch) -> Option<Cursor> {
+        fanout::find(&self.0.state.borrow().cursors, epoch)
+    }
+
+    /// Replaces all cursors; durable with the next [`Self::persist_meta`].
+    pub fn set_cursors(&self, cursors: Vec<Cursor>) {
+        assert!(
+            cursors.len() <= CHILDREN_MAX,
+            "more cursors than a slot holds"
+        );
+        let mut state = self.0.state.borrow_mut();
+        state.meta_dirty |= state.cursors != cursors;
+        state.cursors = cursors;
+    }
+
+    /// Replaces or adds one.
+    pub fn set_cursor(&self, cursor: Cursor) {
+        let mut cursors = self.cursors();
+        match cursors.iter_mut().find(|old| old.epoch == cursor.epoch) {
+            Some(old) => *old = cursor,
+            None => cursors.push(cursor),
+        }
+        self.set_cursors(cursors);
+    }
+
+    /// The first offset that may have been stored at `time` or later.
+    ///
+    /// # Errors
+    /// The disk's error.
+    pub async fn stored_since(&self, time: WallMs) -> Result<Offset, StorageError> {
+        let (mut low, mut high) = (self.start(), self.hwm());
+        while low < high {
+            let middle = Offset(low.0.midpoint(high.0));
+            match self.read(middle, 1, 1).await?.records.first() {
+                Some((at, record)) if record.stored().unwrap_or_default() < time => {
+                    low = at.plus(1)
+                }
+                _ => high = middle,
+            }
+        }
+        Ok(low)
+    }
+
+    /// Takes back the acks of records that a child still lacks, so that a salvage does not skip them. Each child comes
+    /// with the time since which it is owed records, which counts where this copy has no cursor for it.
+    ///
+    /// # Errors
+    /// The disk's error.
+    pub async fn unack_for_children(
+        &self,
+        children: impl IntoIterator<Item = (TopicId, AttachEpoch, WallMs)>,
+    ) -> Result<(), StorageError> {
+        let mut cursors = Vec::new();
+        for (child, epoch, since) in children.into_iter().take(CHILDREN_MAX) {
+            cursors.push(match self.cursor(epoch) {
+                Some(cursor) => cursor,
+                None => Cursor::new(child, epoch, self.stored_since(since).await?),
+            });
+        }
+        if let Some(from) = cursors.iter().map(|cursor| cursor.next).min() {
+            let mut state = self.0.state.borrow_mut();
+            state.frontier = state.frontier.min(from).max(state.start);
+            state.acked.retain_mut(|run| {
+                run.to = run.to.min(from);
+                run.from < run.to
+            });
+        }
+        self.set_cursors(cursors);
+        Ok(())
+    }
+
+    /// About how many bytes the records from an offset on take: those of one segment count as equally large.
+    #[must_use]
+    pub fn bytes_from(&self, from: Offset) -> u64 {
+        let state = self.0.state.borrow();
+        let behind = state
+            .segments
+            .iter()
+            .rev()
+            .take_while(|segment| segment.totals.end > from);
+        behind
+            .map(|segment| {
+                let all = segment
+                    .totals
+                    .end
+                    .0
+                    .saturating_sub(segment.id.base.0)
+                    .max(1);
+                let left = all.min(segment.totals.end.0 - from.0);
+                (u128::from(segment.totals.len) * u128::from(left) / u128::from(all)) as u64
+            })
+            .sum()
+    }
+
+    /// Whether the disk is within one extent of its reserve, at which appends are refused.
+    ///
+    /// # Errors
+    /// The disk's error.
+    pub async fn is_near_reserve(&self) -> Result<bool, StorageError> {
+        Ok(self.0.spare_bytes().await? < self.0.options.extent_bytes)
+    }
+}
