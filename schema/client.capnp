@@ -20,11 +20,11 @@ interface Node {
   # passes records on, and refuses (unavailable) those that were passed on often enough.
 
   consume @2 (topic :Text, maxRecords :UInt32 = 100, maxBytes :UInt32 = 1048576, waitMs :UInt32 = 0,
-              visibilityMs :UInt32 = 0, localOnly :Bool = false)
+              visibilityMs :UInt32 = 0, localOnly :Bool = false, partition :Int32 = -1)
       -> (records :List(Delivery), error :Common.Error, receipt :Receipt);
   # Leases up to maxRecords. waitMs > 0 parks until something is there (at most 60000). visibilityMs
   # 0: the topic's setting; at most 43200000 (12 h), more is invalid. localOnly: only partitions that
-  # this node owns. receipt: see there; null when nothing was leased.
+  # this node owns. receipt: see there; null when nothing was leased. partition: only this one; -1: any.
 
   ack @3 (topic :Text, leases :List(Lease), localOnly :Bool = false)
       -> (results :List(LeaseResult), error :Common.Error);
@@ -124,6 +124,29 @@ interface Node {
 
   growTopic @28 (name :Text, partitions :UInt32) -> (topic :Topic, error :Common.Error);
   # partitions: how many it has afterwards. Keys then hash over all of them; stored records stay where they are.
+
+  login @29 (user :Text, secret :Text) -> (session :Node, error :Common.Error);
+  # secret: the user's password, or a token (which needs no user). The session does what the user's grants
+  # allow at the time of each call. A client certificate needs no login. Calls that are not allowed are
+  # `refused`, with the detail tls_required, no_login, wrong_secret, login_ended or missing_grant.
+
+  listUsers @30 () -> (users :List(User), error :Common.Error);
+  addUser @31 (name :Text, grants :List(Text), password :Text, token :Bool)
+      -> (user :User, token :Text, error :Common.Error);
+  # grants: as in "produce:orders.*". token: a random one is made and answered, this once. With neither
+  # password nor token, only a certificate logs in.
+  changeGrants @32 (name :Text, grant :List(Text), revoke :List(Text)) -> (user :User, error :Common.Error);
+  setSecret @33 (name :Text, password :Text, token :Bool) -> (token :Text, error :Common.Error);
+  # Replaces the password or token, and ends the logins made with it.
+  deleteUser @34 (name :Text) -> (error :Common.Error);
+}
+
+struct User {
+  name @0 :Text;
+  login @1 :Text;            # password | token | certificate
+  grants @2 :List(Text);
+  createdMs @3 :UInt64;
+  updatedMs @4 :UInt64;
 }
 
 interface Receipt {
@@ -253,6 +276,7 @@ struct PartitionInfo {
   backlog @11 :Common.Backlog;
   failure @12 :Text;         # why its owner cannot open, write or read it; empty when it can
   expiring @13 :Common.Expiring;
+  segments @14 :UInt64;
 }
 
 struct Member {

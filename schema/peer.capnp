@@ -177,4 +177,5 @@ struct PartitionStat {
   failure @8 :Text;
   expiring @9 :Common.Expiring;  # under the retention that the call names
   lags @10 :List(Lag);
+  segments @11 :UInt64;
 }

@@ -18,6 +18,9 @@ use crate::stop::Stop;
 use crate::units::parse_bytes;
 use crate::{cpu, raw};
 use bare::{Copied, Way};
+use narad_core::access::Principal;
+use narad_core::ids::NodeId;
+use narad_wire::tls::{Tls, TlsMode};
 use outcome::Round;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -30,7 +33,7 @@ pub struct CopyArgs {
     /// The narad program (default: the one beside this program)
     #[arg(long, value_name = "PATH")]
     pub narad: Option<PathBuf>,
-    /// Where data goes; a directory on a real disk with room for six times --size
+    /// Where data goes; a directory on a real disk with room for eight times --size
     #[arg(long, default_value = "/var/tmp", value_name = "DIR")]
     pub dir: PathBuf,
     /// Bytes of a copy
@@ -146,16 +149,31 @@ pub async fn run(args: &CopyArgs, stop: &Stop) -> Result<Outcome, CopyError> {
     let dir = splice.dir().to_owned();
     let mut read_send = Cluster::start_with(&narad, &dir, 2, &["--copy-path", "read-send"])?;
     read_send.keep = args.keep;
+    let certs = dir.join("certs");
+    let tls = at(&certs, certificates(&narad, &certs))?;
+    // Nodes dial each other with TLS, while this program may stay in clear text.
+    let flags = [
+        "--certs-dir",
+        &certs.to_string_lossy(),
+        "--tls",
+        "optional",
+        "--access",
+        "off",
+    ];
+    let mut encrypted = Cluster::start_with(&narad, read_send.dir(), 2, &flags)?;
+    encrypted.keep = args.keep;
     narad_storage::prepare_executor(&dir).await?;
     let source = dir.join("raw-source");
     at(&source, raw::source_file(&source, args.size))?;
     let movers = [
         mover(args, &splice, stop).await?,
         mover(args, &read_send, stop).await?,
+        mover(args, &encrypted, stop).await?,
     ];
     let mut sides = [
         Side::new(&splice, &movers[0], args.size),
         Side::new(&read_send, &movers[1], args.size),
+        Side::new(&encrypted, &movers[2], args.size),
     ];
     for side in &mut sides {
         // The first one fills the partition; it does not count.
@@ -165,13 +183,27 @@ pub async fn run(args: &CopyArgs, stop: &Stop) -> Result<Outcome, CopyError> {
     for round in 0..args.rounds {
         eprintln!("copy: round {} of {}", round + 1, args.rounds);
         movers[0].go_on()?;
-        rounds.push(one_round(args, &dir, &source, &mut sides).await?);
+        rounds.push(one_round(args, &dir, &source, &mut sides, &tls).await?);
     }
     let mut lost = 0;
     for side in sides {
         lost += side.partition.end().await?.lost;
     }
     Ok(Outcome::new(args, machine, rounds, lost))
+}
+
+fn certificates(narad: &Path, dir: &Path) -> std::io::Result<std::sync::Arc<Tls>> {
+    for args in [&["ca"][..], &["node", "b1", "b2"]] {
+        Command::new(narad)
+            .arg("--certs-dir")
+            .arg(dir)
+            .arg("cert")
+            .args(args)
+            .stdout(Stdio::null())
+            .status()?;
+    }
+    Tls::load(dir, Principal::Node(NodeId("b1".into())), TlsMode::Required)
+        .map_err(std::io::Error::other)
 }
 
 fn at<T>(path: &Path, result: std::io::Result<T>) -> Result<T, CopyError> {
@@ -185,16 +217,19 @@ async fn one_round(
     args: &CopyArgs,
     dir: &Path,
     source: &Path,
-    sides: &mut [Side<'_>; 2],
+    sides: &mut [Side<'_>; 3],
+    tls: &Tls,
 ) -> Result<Round, CopyError> {
     let target = dir.join("raw-target");
     let (size, streams) = (args.size, usize::from(args.streams));
-    let [splice, read_send] = sides;
+    let [splice, read_send, encrypted] = sides;
     Ok(Round {
         splice: splice.copy().await?,
         bare_splice: bare::copy(source, &target, size, streams, Way::Splice).await?,
         read_send: read_send.copy().await?,
         bare_read_send: bare::copy(source, &target, size, streams, Way::ReadSend).await?,
+        tls: encrypted.copy().await?,
+        bare_tls: bare::copy(source, &target, size, streams, Way::Tls(tls.current())).await?,
         disk_read: at(source, raw::disk_read(source, size))?,
         disk_write: at(&target, raw::disk_write(&target, size))?,
         loopback: at(dir, raw::loopback(streams, size))?,

@@ -9,6 +9,7 @@ pub mod copy;
 mod cpu;
 pub mod flow;
 pub mod freeze;
+pub mod http;
 pub mod ledger;
 pub mod limits;
 pub mod lines;

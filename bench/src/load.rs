@@ -175,6 +175,14 @@ impl Load {
         self.failure.borrow().is_some()
     }
 
+    /// Tells the first, second, fourth failure and so on.
+    fn count_failed(&self, call: &str, error: &WireError) {
+        self.failed_calls.update(|count| count + 1);
+        if self.failed_calls.get().is_power_of_two() {
+            eprintln!("{call} failed: {error}");
+        }
+    }
+
     fn fail(&self, error: LoadError) {
         self.failure.borrow_mut().get_or_insert(error);
         self.stop.set(true);
@@ -292,7 +300,7 @@ async fn send(load: &Load, servers: &Servers, mut numbers: Vec<usize>, mut recor
             Err(error) => error,
         };
         failures += 1;
-        load.failed_calls.set(load.failed_calls.get() + 1);
+        load.count_failed("produce", &error);
         if error.outcome_unknown() {
             load.sent_again
                 .set(load.sent_again.get() + records.len() as u64);
@@ -327,8 +335,8 @@ pub async fn consume(load: &Rc<Load>, servers: &Rc<Servers>) {
         let call = servers.consume(&load.topic, CONSUME_RECORDS, CONSUME_BYTES, wait_ms);
         let deliveries = match call.await {
             Ok(deliveries) => deliveries,
-            Err(_) => {
-                load.failed_calls.set(load.failed_calls.get() + 1);
+            Err(error) => {
+                load.count_failed("consume", &error);
                 glommio::timer::sleep(RETRY_PAUSE).await;
                 continue;
             }
@@ -352,8 +360,8 @@ pub async fn consume(load: &Rc<Load>, servers: &Rc<Servers>) {
             }
         }
         // A lost or refused acknowledgement means a duplicate later, nothing else.
-        if servers.ack(&load.topic, &leases).await.is_err() {
-            load.failed_calls.set(load.failed_calls.get() + 1);
+        if let Err(error) = servers.ack(&load.topic, &leases).await {
+            load.count_failed("ack", &error);
         }
     }
 }

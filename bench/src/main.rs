@@ -50,6 +50,9 @@ enum Command {
             default_value = "127.0.0.1:7420"
         )]
         server: Vec<String>,
+        /// Produce, consume and ack over the members' HTTP ports
+        #[arg(long)]
+        http: bool,
         #[command(flatten)]
         args: CheckArgs,
     },
@@ -100,8 +103,11 @@ fn main() -> ExitCode {
     };
     executor.run(async move {
         match cli.command {
-            Command::Check { server, args } => {
-                let servers = Rc::new(Servers::new(&server));
+            Command::Check { server, http, args } => {
+                let servers = match Servers::from_env(&server, http).await {
+                    Ok(servers) => Rc::new(servers),
+                    Err(error) => return failed(&*error),
+                };
                 match check::run(&args, servers, &stop).await {
                     Ok(outcome) => {
                         print(cli.json, &outcome.json(), || outcome.text());

@@ -5,6 +5,7 @@
 //! pair warms up and is not counted; a run in which a call failed has no figures.
 
 pub mod bars;
+mod http;
 pub mod matrix;
 
 use crate::limits::PAIRS_MIN;
@@ -139,6 +140,7 @@ pub async fn run(args: &ProduceArgs, stop: &Stop) -> Result<Outcome, RigError> {
         };
         if turn == 0 {
             bars.extend(bars::all(&bench, &mut figures).await?);
+            bars.extend(http::bars(&bench, &mut figures).await?);
         }
         if args.wants("matrix") {
             rows.extend(matrix::measure(&bench, nodes).await?);

@@ -7,6 +7,7 @@ use crate::limits::CALL_DEADLINE;
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{Client, ClientOptions, Delivery, Lease, Produced, Record};
+use narad_wire::credentials::Credentials;
 use narad_wire::error::{WireError, WireFault};
 use narad_wire::runtime::Glommio;
 use std::cell::Cell;
@@ -17,6 +18,7 @@ pub struct Servers {
     clients: Vec<Client>,
     addresses: Vec<String>,
     turn: Cell<usize>,
+    http: Option<crate::http::Http>,
     preferred: Cell<Option<usize>>,
 }
 
@@ -27,6 +29,26 @@ impl Servers {
     /// When there is none.
     #[must_use]
     pub fn new(addresses: &[String]) -> Self {
+        Self::secure(addresses, &Credentials::default())
+    }
+
+    /// For a running cluster, with the TLS and login of the `NARAD_*` variables. With `http`, records go that way.
+    ///
+    /// # Errors
+    /// The credentials cannot be read, or there is no HTTP port.
+    pub async fn from_env(
+        addresses: &[String],
+        http: bool,
+    ) -> Result<Self, Box<dyn std::error::Error>> {
+        let credentials = Credentials::from_env()?;
+        let mut servers = Self::secure(addresses, &credentials);
+        if http {
+            servers.http = Some(crate::http::Http::of(servers.next(), credentials).await?);
+        }
+        Ok(servers)
+    }
+
+    fn secure(addresses: &[String], credentials: &Credentials) -> Self {
         assert!(
             !addresses.is_empty(),
             "the command line has a default server"
@@ -38,12 +60,13 @@ impl Servers {
                 deadline: CALL_DEADLINE,
                 ..ClientOptions::new(order)
             };
-            Client::with(Glommio, options)
+            Client::secure(Glommio, options, credentials.clone())
         });
         Self {
             clients: clients.collect(),
             addresses: addresses.to_vec(),
             turn: Cell::new(0),
+            http: None,
             preferred: Cell::new(None),
         }
     }
@@ -79,6 +102,9 @@ impl Servers {
         records: &[Record],
         partition: Option<u32>,
     ) -> Result<Vec<Result<Produced, WireFault>>, WireError> {
+        if let (Some(http), None) = (&self.http, partition) {
+            return http.produce(topic, records).await;
+        }
         let partition = partition.map(PartitionIndex);
         self.next().produce_once(topic, records, partition).await
     }
@@ -94,6 +120,9 @@ impl Servers {
         max_bytes: u32,
         wait_ms: u32,
     ) -> Result<Vec<Delivery>, WireError> {
+        if let Some(http) = &self.http {
+            return http.consume(topic, max_records, wait_ms).await;
+        }
         let ask = ConsumeRequest {
             max_records,
             max_bytes,
@@ -113,6 +142,9 @@ impl Servers {
         topic: &str,
         leases: &[Lease],
     ) -> Result<Vec<Result<(), WireFault>>, WireError> {
+        if let Some(http) = &self.http {
+            return http.ack(topic, leases).await;
+        }
         self.next().settle_once(topic, leases, Settle::Ack).await
     }
 }

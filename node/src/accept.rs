@@ -1,15 +1,47 @@
-//! The accept loop of a shard's listeners.
+//! New connections: the accept loop, the TLS handshake, and the bounds for strangers.
+//!
+//! Where TLS or a login is needed, a caller is a stranger until it has given them. Strangers get few bytes and little
+//! time, and the oldest is closed when there are too many.
 
+use crate::caller::Caller;
+use crate::config::AccessMode;
+use crate::context::NodeContext;
+use crate::security::audit;
 use crate::task;
+use futures::future::select;
+use futures::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use glommio::net::{TcpListener, TcpStream};
+use glommio::timer::sleep;
+use narad_core::access::Principal;
+use narad_wire::rpc::Line;
+use narad_wire::runtime::Socket;
+use narad_wire::tls::{Stream, starts_handshake};
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Connections that one listener of a shard serves at once. Further ones wait in the kernel's backlog.
 const CONNECTIONS_MAX: usize = 4_096;
 /// Pause after a failed accept, which usually means that descriptors are used up.
 const PAUSE: Duration = Duration::from_millis(50);
+/// Strangers of one executor. They leave room for everybody else.
+const STRANGERS_MAX: usize = 512;
+const _: () = assert!(STRANGERS_MAX <= CONNECTIONS_MAX / 4);
+/// Time for a handshake and a login, also behind a full queue of passwords.
+const STRANGER_TIME: Duration = Duration::from_secs(10);
+/// Bytes of messages before a login.
+const STRANGER_BYTES: usize = 64 << 10;
+/// How long input is discarded before a close. Unread input would reset the connection and could lose the answer.
+const LINGER: Duration = Duration::from_millis(500);
+
+thread_local! {
+    /// Oldest first. Dropping an entry ends the stranger's time.
+    static STRANGERS: RefCell<VecDeque<(Line, oneshot::Sender<()>)>> = RefCell::default();
+}
 
 /// Serves each connection in a task of its own, until this future is dropped. A connection counts while its permit lives.
 pub(crate) async fn each<F: Future<Output = ()> + 'static>(
@@ -25,5 +57,101 @@ pub(crate) async fn each<F: Future<Output = ()> + 'static>(
                 glommio::timer::sleep(PAUSE).await;
             }
         }
+    }
+}
+
+/// Runs a connection, and cuts it if its caller stays a stranger. Lifting the line's allowance ends that state.
+pub(crate) async fn bounded(ctx: &NodeContext, line: &Line, connection: impl Future<Output = ()>) {
+    if ctx.security.tls.is_none() {
+        return connection.await;
+    }
+    line.allow(Some(STRANGER_BYTES));
+    let (place, evicted) = oneshot::channel();
+    STRANGERS.with_borrow_mut(|all| {
+        all.retain(|(line, place)| line.allowance().is_some() && !place.is_closed());
+        if all.len() >= STRANGERS_MAX {
+            all.pop_front();
+        }
+        all.push_back((line.clone(), place));
+    });
+    let cut = async {
+        select(evicted, pin!(sleep(STRANGER_TIME))).await;
+        if line.allowance().is_none() {
+            std::future::pending::<()>().await;
+        }
+    };
+    select(pin!(connection), pin!(cut)).await;
+}
+
+/// Shakes hands if the caller begins TLS. `None`: the connection is over.
+pub(crate) async fn greet(
+    ctx: &NodeContext,
+    port: &'static str,
+    stream: TcpStream,
+    line: &Line,
+) -> Option<(Stream<Socket>, Caller)> {
+    let from = stream.peer_addr().ok()?;
+    let tls = ctx.security.tls.as_deref();
+    let hello = tls.is_some() && starts_handshake(&stream).await.ok()?;
+    let socket = Socket::tuned(stream).ok()?;
+    let stream = match tls {
+        None => Stream::Clear(socket),
+        Some(_) if !hello => {
+            audit::unproven(&ctx.metrics.access, port, from, None);
+            Stream::Clear(socket)
+        }
+        // Boxed, so that connections in clear text do not pay for its state.
+        Some(tls) => match Box::pin(Stream::accept(tls, socket)).await {
+            Ok(stream) => stream,
+            Err((why, socket)) => {
+                audit::unproven(&ctx.metrics.access, port, from, Some(why));
+                close(socket).await;
+                return None;
+            }
+        },
+    };
+    let caller = Caller {
+        from,
+        encrypted: hello,
+        who: stream.peer().unwrap_or_default(),
+    };
+    let needs_login =
+        ctx.config.security.access == AccessMode::Required && caller.who == Principal::Nobody;
+    if !needs_login && !caller.lacks_tls(ctx) {
+        line.allow(None);
+    }
+    Some((stream, caller))
+}
+
+/// Closes a connection so that its last answer arrives.
+pub(crate) async fn close(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
+    let drained = async {
+        stream.close().await?;
+        futures::io::copy(stream, &mut futures::io::sink()).await
+    };
+    select(pin!(drained), pin!(sleep(LINGER))).await;
+}
+
+/// Serves Cap'n Proto after [`greet`].
+pub(crate) async fn rpc(
+    ctx: &NodeContext,
+    port: &'static str,
+    stream: TcpStream,
+    line: &Line,
+    bootstrap: impl FnOnce(Caller) -> narad_schema::client_capnp::node::Client,
+) {
+    struct Counted<'a>(&'a NodeContext);
+    impl Drop for Counted<'_> {
+        fn drop(&mut self) {
+            self.0.metrics.connections.dec();
+        }
+    }
+    let Some((stream, caller)) = greet(ctx, port, stream, line).await else {
+        return;
+    };
+    ctx.metrics.connections.inc();
+    let _counted = Counted(ctx);
+    if let Err(error) = narad_wire::rpc::serve_over(stream, bootstrap(caller), line.clone()).await {
+        tracing::debug!(port, %error, "a connection ended");
     }
 }

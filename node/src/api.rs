@@ -1,38 +1,54 @@
 //! Everything that a client can ask of a node, with its rules. RPC and HTTP only translate to it.
 //!
-//! A change goes through Raft and is answered once it is applied on this node.
+//! An [`Api`] is a capability: every call begins with [`Api::enter`], which asks whether its caller may. A change goes
+//! through Raft, is audited, and is answered once it is applied on this node.
 
 mod children;
 pub(crate) mod gate;
+mod login;
 pub(crate) mod moves;
 mod orders;
 pub(crate) mod records;
 mod topics;
+pub(crate) mod users;
 
+use crate::caller::Caller;
 use crate::consumers::Router;
 use crate::context::NodeContext;
+use crate::faults::{self, refusal};
+use crate::messages::ProposeError;
+use crate::security::audit;
 use crate::shard::shard::Shard;
-use gate::Gate;
+use gate::{Gate, Permit};
+use narad_core::access::Operation;
+use narad_core::features::Feature;
 use narad_core::ids::RaftIndex;
-use narad_core::meta::Command;
-use narad_wire::error::WireFault;
+use narad_core::meta::{Command, Reply};
+use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::rpc::Line;
+use std::cell::Cell;
 use std::rc::Rc;
 
-/// One connection's way into the node.
+/// One caller's way into the node. The sessions of a connection share its bounds.
+#[derive(Clone)]
 pub(crate) struct Api {
     router: Router,
     gate: Gate,
+    /// Logins of the connection that failed or still run.
+    attempts: Rc<Cell<u32>>,
+    pub(crate) caller: Caller,
     /// Whether the connection stands, and how many bytes it is owed.
     pub(crate) line: Line,
 }
 
 impl Api {
-    pub(crate) fn new(router: Router) -> Self {
+    pub(crate) fn new(router: Router, caller: Caller, line: Line) -> Self {
         Self {
             router,
             gate: Gate::new(),
-            line: Line::default(),
+            attempts: Rc::default(),
+            caller,
+            line,
         }
     }
 
@@ -44,8 +60,71 @@ impl Api {
         &self.shard().ctx
     }
 
+    /// Waits for the call's turn and checks that the caller may make it. `name` is its topic or user.
+    async fn enter(&self, operation: Operation, name: &str) -> Result<Permit, WireFault> {
+        let permit = self.gate.enter().await?;
+        self.authorize(operation, name).await?;
+        Ok(permit)
+    }
+
+    async fn authorize(&self, operation: Operation, name: &str) -> Result<(), WireFault> {
+        if self.caller.who.user().is_some() && self.caller.is_denied(self.ctx(), operation, name) {
+            Box::pin(self.catch_up()).await?;
+        }
+        self.caller.check(self.ctx(), operation, name)
+    }
+
+    /// Comes before a refusal, since the user or grant may just have been made through another node.
+    async fn catch_up(&self) -> Result<(), WireFault> {
+        match crate::lookup::short_barrier(self.ctx()).await {
+            Err(_) if !*self.ctx().confirmed.borrow() => {
+                let fault = WireFault::new(
+                    ErrorCode::Unavailable,
+                    "this node is starting and does not know all users yet",
+                );
+                Err(fault
+                    .hint("try again shortly, or at another node")
+                    .retry_after_ms(200))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Refuses what some member's release does not know.
+    fn require(&self, feature: Feature) -> Result<(), WireFault> {
+        if self.ctx().state().all_know(feature) {
+            return Ok(());
+        }
+        Err(WireFault::new(
+            ErrorCode::Unsupported,
+            "not every member's release knows this",
+        )
+        .hint("upgrade them first; narad cluster members shows the versions"))
+    }
+
+    /// Proposes a command. It has a task of its own, so a caller who hangs up is audited too.
+    async fn propose(&self, command: Command) -> Result<Reply, WireFault> {
+        let (ctx, caller) = (self.shard().ctx.clone(), self.caller.clone());
+        let proposed = crate::task::run("a change", async move {
+            let what = serde_json::to_value(&command).unwrap_or_default();
+            let proposed = ctx.propose(command).await;
+            let outcome = match &proposed {
+                Ok((_, Reply::Done { .. })) => "done",
+                Ok(_) => "refused",
+                Err(ProposeError::Unknown { .. }) => "unknown",
+                Err(_) => "unavailable",
+            };
+            audit::log("change", &caller.who, caller.from, what, outcome);
+            proposed
+        });
+        Ok(proposed
+            .await
+            .ok_or_else(|| faults::internal("a change", "its task ended early"))??
+            .1)
+    }
+
     /// Proposes a command. A refusal becomes a fault.
     async fn change(&self, command: Command) -> Result<RaftIndex, WireFault> {
-        crate::faults::refusal::done(self.ctx().propose(command).await?.1)
+        refusal::done(self.propose(command).await?)
     }
 }

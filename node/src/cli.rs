@@ -4,15 +4,19 @@
 //! everything else on standard error; client commands see a cluster as any client does.
 
 pub mod args;
+pub mod cert;
 pub mod children;
 pub mod cluster;
 pub mod connect;
 pub mod consume;
+pub mod contexts;
 pub mod decommission;
 mod departure;
 mod draining;
 pub mod error;
+mod files;
 mod forget;
+pub mod import;
 pub mod interrupt;
 pub mod lines;
 pub mod moves;
@@ -30,10 +34,11 @@ pub mod screen;
 mod settings;
 pub mod topic;
 pub mod totals;
+pub mod user;
 pub mod when;
 
 use crate::process::memlock::Budget;
-use crate::{typed, units};
+use crate::units;
 use args::{Cli, Command, GlobalArgs};
 use clap::{CommandFactory, FromArgMatches};
 use connect::Session;
@@ -45,11 +50,10 @@ use std::process::ExitCode;
 #[must_use]
 pub fn run() -> ExitCode {
     let matches = without_blank_variables(Cli::command()).try_get_matches();
-    let mut cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
+    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => return not_understood(&error),
     };
-    cli.global.server = typed::list(&cli.global.server);
     match cli.command {
         Command::Serve { args, check: true } => check(*args, cli.global.json),
         Command::Serve { args, .. } => serve(*args),
@@ -63,10 +67,9 @@ pub fn run() -> ExitCode {
             let json = cli.global.json;
             finish(rescue::recover_quorum(&args, json), json)
         }
-        Command::Salvage(args) => {
-            let GlobalArgs { server, json, .. } = cli.global;
-            finish(rescue::salvage(&args, server, json), json)
-        }
+        Command::Salvage(args) => finish(rescue::salvage(&args, &cli.global), cli.global.json),
+        Command::Cert(command) => finish(cert::run(command, &cli.global), cli.global.json),
+        Command::Context(command) => finish(contexts::run(command, &cli.global), cli.global.json),
         command => {
             let json = cli.global.json;
             finish(client(cli.global, command), json)
@@ -191,6 +194,8 @@ async fn dispatch(global: GlobalArgs, command: Command, mut interrupt: Interrupt
                 .ordering(topic::run(&session, command, &mut interrupt.clone()))
                 .await
         }
+        Command::User(command) => interrupt.ordering(user::run(&session, command)).await,
+        Command::Import(args) => interrupt.ordering(import::run(&session, args)).await,
         Command::Produce(args) => produce::run(&session, args, &mut interrupt).await,
         Command::Consume(args) => consume::run(&session, args, &mut interrupt).await,
         Command::Peek(args) => interrupt.asking(peek::run(&session, args)).await,
@@ -203,6 +208,8 @@ async fn dispatch(global: GlobalArgs, command: Command, mut interrupt: Interrupt
         Command::Serve { .. }
         | Command::Completions { .. }
         | Command::Verify(_)
+        | Command::Cert(_)
+        | Command::Context(_)
         | Command::Dump(_)
         | Command::RecoverQuorum(_)
         | Command::Salvage(_) => unreachable!("handled before an executor is made"),

@@ -8,10 +8,12 @@ mod advertise;
 mod args;
 mod check;
 mod place;
+mod security;
 
 pub use crate::process::cpus::Cpus;
 pub use args::ServeArgs;
 pub use check::{ConfigErrors, ConfigProblem};
+pub use security::{AccessMode, SecuritySettings};
 
 use narad_core::ids::NodeId;
 use narad_wire::bulk::CopyPath;
@@ -133,6 +135,8 @@ pub struct Config {
     pub start: Start,
     /// Whether the data directory is a restored copy, if the operator says so.
     pub restored: Option<bool>,
+    /// TLS and access.
+    pub security: SecuritySettings,
     /// Shard executors.
     pub shards: u32,
     /// CPU placement.

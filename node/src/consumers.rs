@@ -20,7 +20,7 @@ use crate::shard::shard::Shard;
 use crate::task;
 use futures::future::Either;
 use futures::stream::{FuturesUnordered, StreamExt};
-use narad_core::ids::{NodeId, TopicId};
+use narad_core::ids::{NodeId, PartitionIndex, TopicId};
 use narad_core::meta::{Member, MemberStatus};
 use narad_wire::error::WireFault;
 use narad_wire::rpc::deliveries_room;
@@ -86,6 +86,7 @@ pub(crate) struct Want {
     pub(crate) max_records: usize,
     pub(crate) max_bytes: usize,
     pub(crate) visibility_ms: u32,
+    pub(crate) partition: Option<PartitionIndex>,
 }
 
 /// A consume that waits at one shard of this node. Dropped early, it gives back what it holds.
@@ -108,6 +109,7 @@ impl Branch {
             .send(ShardRequest::Consume {
                 topic: want.topic,
                 max_records: want.max_records,
+                partition: want.partition,
                 max_bytes: want.max_bytes,
                 visibility_ms: (want.visibility_ms != 0).then_some(u64::from(want.visibility_ms)),
                 wait_ms,
@@ -193,12 +195,16 @@ async fn local_now(shard: &Rc<Shard>, want: &Want) -> Result<Leased, WireFault> 
 }
 
 /// The other living owners of the topic's partitions, each time from another one on.
-fn remote_owners(shard: &Rc<Shard>, topic: TopicId) -> Vec<Arc<Member>> {
+fn remote_owners(shard: &Rc<Shard>, want: &Want) -> Vec<Arc<Member>> {
     let state = shard.ctx.state();
-    let Some(topic) = state.topics.get(&topic) else {
+    let Some(topic) = state.topics.get(&want.topic) else {
         return Vec::new();
     };
-    let ids: BTreeSet<_> = topic.partitions.iter().map(|a| &a.owner).collect();
+    let ids: BTreeSet<_> = (0..)
+        .zip(&topic.partitions)
+        .filter(|(index, _)| want.partition.is_none_or(|only| only.0 == *index))
+        .map(|(_, a)| &a.owner)
+        .collect();
     let mut members: Vec<_> = ids
         .into_iter()
         .filter(|id| **id != shard.ctx.id)
@@ -217,6 +223,7 @@ fn remote(want: &Want, wait_ms: u32) -> RemoteConsume {
     RemoteConsume {
         topic: want.name.clone(),
         max_records: want.max_records,
+        partition: want.partition,
         max_bytes: want.max_bytes,
         wait_ms,
         visibility_ms: want.visibility_ms,
@@ -269,7 +276,7 @@ fn poll(router: &Router, member: Arc<Member>, want: &Want, wait_ms: u32) -> Poll
 /// Asks the other owners for what they have now. A caller that parks next waits only briefly, and skips owners that
 /// a standby poll is asking already.
 async fn remote_now(router: &Router, want: &Want, waits: bool) -> Option<Leased> {
-    let owners = remote_owners(&router.shard, want.topic);
+    let owners = remote_owners(&router.shard, want);
     let mut kept = owners
         .iter()
         .map(|member| router.polls.kept(&key(member, want)));
@@ -338,7 +345,7 @@ async fn parked_elsewhere(router: &Router, want: &Want, until: Instant) -> Optio
             return None;
         }
         let slice = left.min(Duration::from_millis(u64::from(REMOTE_PARK_MS)));
-        for member in remote_owners(&router.shard, want.topic) {
+        for member in remote_owners(&router.shard, want) {
             if asked.len() < REMOTE_POLLS_MAX && asked.insert(member.id.clone()) {
                 polls.push(parked_poll(router, member, want, slice));
             }

@@ -10,6 +10,9 @@ use narad_core::ids::{
 };
 use narad_core::meta::{Command, MetaState};
 use narad_wire::error::WireFault;
+use narad_wire::pool::{PeerPool, PoolOptions};
+use narad_wire::rpc::Door;
+use narad_wire::runtime::Glommio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -143,6 +146,8 @@ pub struct NodeContext {
     pub cluster: ClusterCell,
     /// Its configuration, validated.
     pub config: Config,
+    /// Certificates and password hashing.
+    pub security: crate::security::Security,
     /// The applied metadata; a new value a batch of applied entries.
     pub meta: watch::Receiver<Arc<MetaState>>,
     /// Set once a barrier after this start has been applied: before it, no partition is opened
@@ -164,6 +169,8 @@ pub struct NodeContext {
     pub metrics: crate::metrics::Metrics,
     /// How long the foreground waits, and how fast copies may be.
     pub pace: Arc<crate::pace::Pace>,
+    /// Set shortly before the stop. Producers are then sent elsewhere.
+    pub closing: std::sync::atomic::AtomicBool,
     /// Becomes true when the node is to stop.
     pub stop: watch::Receiver<bool>,
     /// Set when the node has found out that it is no member any more.
@@ -193,10 +200,16 @@ impl NodeContext {
         self.cluster.get().or_else(|| self.meta.borrow().cluster)
     }
 
-    /// The same, for those who ask again and again.
-    pub fn tell_cluster(self: &Arc<Self>) -> impl Fn() -> Option<ClusterId> + use<> {
+    /// Connections to one part of other nodes, for the calling executor.
+    pub(crate) fn peer_pool(self: &Arc<Self>, door: Door) -> PeerPool {
         let ctx = self.clone();
-        move || ctx.cluster()
+        let options = PoolOptions {
+            door,
+            ..PoolOptions::default()
+        };
+        PeerPool::with(Glommio, options, self.id.clone(), self.incarnation)
+            .in_cluster(move || ctx.cluster())
+            .with_tls(self.security.tls.clone())
     }
 
     /// Which shard owns a partition on this node.

@@ -40,7 +40,7 @@ use futures::FutureExt;
 use futures::future::Either;
 use narad_core::meta::MetaState;
 use narad_wire::bulk::BulkServer;
-use narad_wire::pool::PeerPool;
+use narad_wire::rpc::Door;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -185,9 +185,8 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
         .await
         .map_err(|error| ControlError::Raft(error.to_string()))?;
     let machine = Rc::new(RefCell::new(MetaMachine::new(meta)));
-    let pool = PeerPool::new(ctx.id.clone(), ctx.incarnation).in_cluster(ctx.tell_cluster());
-    let peers =
-        PeerPool::of_control(ctx.id.clone(), ctx.incarnation).in_cluster(ctx.tell_cluster());
+    let pool = ctx.peer_pool(Door::Shard);
+    let peers = ctx.peer_pool(Door::Control);
     let reach = Rc::<reach::Reach>::default();
     let transport = Rc::new(PeerTransport::new(
         ctx.clone(),

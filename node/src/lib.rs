@@ -11,6 +11,7 @@ narad_wire::runtime_hooks!();
 
 mod accept;
 mod api;
+mod caller;
 pub mod cli;
 pub mod clock;
 pub mod config;
@@ -33,6 +34,7 @@ pub mod raft;
 mod ready;
 mod rpc;
 pub mod salvage;
+pub mod security;
 pub mod serve;
 pub mod shard;
 mod task;

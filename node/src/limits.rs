@@ -43,6 +43,10 @@ pub const RETRY_MAX_MS: u64 = 500;
 pub const APPLY_WAIT_MS: u64 = 10_000;
 /// How long a stopping node waits for leadership to go away, in ms.
 pub const HAND_OVER_MS: u64 = 3_000;
+/// How long a stopping node turns producers away, in ms: a busy client calls within that time and goes elsewhere.
+pub const CLOSING_MS: u64 = 250;
+/// How long it waits for the produce calls that had begun, in ms.
+pub const CLOSING_MAX_MS: u64 = 5_000;
 /// How often the start looks whether the node is ready, in ms.
 pub const READY_POLL_MS: u64 = 50;
 /// Heartbeats of this node that may wait for their answers at once: one slow answer must not

@@ -42,14 +42,20 @@ pub(crate) async fn lookup(ctx: &NodeContext, name: &str) -> Result<Arc<Topic>, 
     topic_name(name)?;
     match topic_of(&ctx.state(), name) {
         Ok(topic) => Ok(topic),
-        Err(_) => match select(pin!(ctx.barrier()), pin!(sleep(WAIT))).await {
-            Either::Left((Ok(_), _)) => topic_of(&ctx.state(), name),
-            Either::Left((Err(error), _)) => Err(faults::unconfirmed_topic(name, error)),
-            Either::Right(_) => {
-                let why = format!("no answer within {LOOKUP_WAIT_MS} ms");
-                Err(faults::unconfirmed_topic(name, why))
-            }
-        },
+        Err(_) => {
+            short_barrier(ctx)
+                .await
+                .map_err(|why| faults::unconfirmed_topic(name, why))?;
+            topic_of(&ctx.state(), name)
+        }
+    }
+}
+
+/// A barrier that gives up before a client does.
+pub(crate) async fn short_barrier(ctx: &NodeContext) -> Result<(), String> {
+    match select(pin!(ctx.barrier()), pin!(sleep(WAIT))).await {
+        Either::Left((confirmed, _)) => confirmed.map(drop).map_err(|error| error.to_string()),
+        Either::Right(_) => Err(format!("no answer within {LOOKUP_WAIT_MS} ms")),
     }
 }
 

@@ -239,6 +239,21 @@ pub struct Sender {
     pub node: NodeId,
     /// Which life of it.
     pub incarnation: NodeIncarnation,
+    /// The node that its certificate names; `None` in clear text.
+    pub certified: Option<NodeId>,
+}
+
+impl Sender {
+    /// Refuses a message in the name of another node than the certificate's.
+    pub(crate) fn may_speak_as(&self, named: &str) -> Result<(), WireFault> {
+        match &self.certified {
+            Some(id) if id.as_str() != named => Err(crate::faults::invalid(
+                format!("wrong name: the certificate of node {id} cannot speak as {named:?}"),
+                "give each node its own certificate",
+            )),
+            _ => Ok(()),
+        }
+    }
 }
 
 impl From<ProposeError> for WireFault {

@@ -4,10 +4,12 @@
 //! closed lists only, so the number of series does not grow with topics, partitions or peers. Children are the
 //! exception: each has four.
 
+mod access;
 mod children;
 mod data;
 mod labels;
 
+pub use access::AccessMetrics;
 pub use children::{ChildLabel, ChildMetrics};
 pub use labels::{
     Call, CallLabel, ConsumeLabel, ConsumeOutcome, Direction, DirectionLabel, FreezeLabel,
@@ -124,6 +126,8 @@ pub struct Metrics {
     pub planned_moves: Counter,
     /// Client and peer connections open now.
     pub connections: Gauge,
+    /// TLS and logins.
+    pub access: AccessMetrics,
 }
 
 fn durations() -> Histogram {
@@ -197,9 +201,11 @@ impl Metrics {
             controller_ticks: Counter::default(),
             planned_moves: Counter::default(),
             connections: Gauge::default(),
+            access: AccessMetrics::default(),
         };
         made.register_data();
         made.children.register(&mut made.registry);
+        made.access.register(&mut made.registry);
         made.register_moves();
         made.register_cluster();
         made

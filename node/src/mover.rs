@@ -28,6 +28,7 @@ use narad_core::moves::target::TargetMove;
 use narad_core::moves::{CatchUpLimits, FoundInstalled};
 use narad_storage::{Options, StorageError, layout};
 use narad_wire::pool::PeerPool;
+use narad_wire::rpc::Door;
 use narad_wire::view::MoveView;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,7 +84,7 @@ pub async fn run(
     };
     let found = installed(&root).await?;
     let mover = Rc::new(Mover {
-        pool: PeerPool::new(ctx.id.clone(), ctx.incarnation).in_cluster(ctx.tell_cluster()),
+        pool: ctx.peer_pool(Door::Shard),
         root,
         options,
         throttle: Throttle::new(ctx.pace.clone()),

@@ -17,6 +17,7 @@ use narad_core::ids::{
 };
 use narad_storage::{Log, Options, StorageError, Wal, WalEntry, WalOptions, layout};
 use narad_wire::client::{Client, ClientOptions, Record};
+use narad_wire::credentials::Credentials;
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::runtime::Glommio;
 use narad_wire::view::{FarewellView, TopicView};
@@ -91,7 +92,12 @@ impl From<WireError> for SalvageError {
 ///
 /// # Errors
 /// [`SalvageError`]; what was not handed over stays on the disk.
-pub fn run(dir: &DataDir, servers: Vec<String>, what: What) -> Result<Handed, SalvageError> {
+pub fn run(
+    dir: &DataDir,
+    servers: Vec<String>,
+    credentials: Credentials,
+    what: What,
+) -> Result<Handed, SalvageError> {
     let root = dir.path().to_path_buf();
     let (node, cluster) = (dir.node_id().clone(), dir.cluster());
     let executor = glommio::LocalExecutorBuilder::new(glommio::Placement::Unbound)
@@ -101,7 +107,7 @@ pub fn run(dir: &DataDir, servers: Vec<String>, what: What) -> Result<Handed, Sa
     executor.run(async move {
         narad_storage::prepare_executor(&root).await?;
         let wals = wals(&root)?;
-        let client = Client::with(Glommio, ClientOptions::new(servers));
+        let client = Client::secure(Glommio, ClientOptions::new(servers), credentials);
         let mut salvage = Salvage {
             client,
             node,

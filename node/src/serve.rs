@@ -15,6 +15,8 @@ use crate::data_dir::{self, DataDir, DataDirError};
 use crate::process::memlock::{Budget, NoExecutor};
 use crate::process::{files, notify, panics, signals};
 use crate::salvage::{self, SalvageError, What};
+use crate::security::Security;
+use narad_wire::credentials::Credentials;
 use parts::{Event, Parts};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -79,7 +81,7 @@ impl ServeError {
 }
 
 /// What is checked before anything is touched: the settings, and that the machine allows their executors.
-fn prepare(args: ServeArgs) -> Result<(Config, Budget), ServeError> {
+fn prepare(args: ServeArgs) -> Result<(Config, Security, Budget), ServeError> {
     start_log();
     let config = Config::resolve(args)?;
     // The control core and the mover beside the shards.
@@ -88,7 +90,8 @@ fn prepare(args: ServeArgs) -> Result<(Config, Budget), ServeError> {
         tracing::warn!("{memory}");
     }
     data_dir::warn_unless_lasting(&config.data_dir);
-    Ok((config, memory))
+    let security = Security::load(&config)?;
+    Ok((config, security, memory))
 }
 
 /// `narad serve --check`: everything that can be checked beside a running node. Binds and changes nothing.
@@ -96,7 +99,7 @@ fn prepare(args: ServeArgs) -> Result<(Config, Budget), ServeError> {
 /// # Errors
 /// The [`ServeError`] that a start would end with.
 pub fn check(args: ServeArgs) -> Result<Config, ServeError> {
-    let (config, _) = prepare(args)?;
+    let (config, ..) = prepare(args)?;
     data_dir::check(&config)?;
     Ok(config)
 }
@@ -107,7 +110,8 @@ pub fn check(args: ServeArgs) -> Result<Config, ServeError> {
 /// # Errors
 /// [`ServeError`]; its text says what to do.
 pub fn run(args: ServeArgs) -> Result<(), ServeError> {
-    let (config, memory) = prepare(args)?;
+    let (config, security, memory) = prepare(args)?;
+    let tls = security.tls.clone();
     let listeners = data_dir::bind_ports(&config)?;
     let dir = data_dir::open(&config)?;
     files::raise_limit();
@@ -136,7 +140,7 @@ pub fn run(args: ServeArgs) -> Result<(), ServeError> {
         shards = config.shards,
         "starting"
     );
-    let mut parts = Parts::start(config, &dir, listeners, memory, &events)?;
+    let mut parts = Parts::start(config, security, &dir, listeners, memory, &events)?;
     drop(events);
     let ended = match received.recv() {
         Ok(Event::Signal(signal)) => {
@@ -162,7 +166,7 @@ pub fn run(args: ServeArgs) -> Result<(), ServeError> {
     let stopped = parts.stop(&received, Instant::now() + timeout, timeout);
     let farewell = parts.farewell().filter(|_| stopped.is_ok());
     if let Some(farewell) = farewell
-        && (take_leave(&dir, farewell)? || ended.is_none())
+        && (take_leave(&dir, farewell, Credentials { tls, login: None })? || ended.is_none())
     {
         // To a service manager an end without this word is a failed start.
         notify::tell(
@@ -182,9 +186,13 @@ pub fn run(args: ServeArgs) -> Result<(), ServeError> {
 
 /// Hands what is left on the disk of a node that is no member any more to the cluster. True when the
 /// node was given up and this was what it had come back for.
-fn take_leave(dir: &DataDir, farewell: Farewell) -> Result<bool, ServeError> {
+fn take_leave(
+    dir: &DataDir,
+    farewell: Farewell,
+    credentials: Credentials,
+) -> Result<bool, ServeError> {
     let Farewell { what, servers } = farewell;
-    let handing = || salvage::run(dir, servers, what);
+    let handing = || salvage::run(dir, servers, credentials, what);
     let handed = notify::while_busy("handing over what only this disk holds", handing)
         .map_err(ServeError::Salvage)?;
     if handed.records > 0 || handed.damaged > 0 {
@@ -203,7 +211,7 @@ fn take_leave(dir: &DataDir, farewell: Farewell) -> Result<bool, ServeError> {
 }
 
 /// What Raft's library may log unasked: errors, without those of its own orderly end.
-const QUIET: &str = "openraft=error,openraft::raft::raft_inner=off";
+const QUIET: &str = "audit=info,openraft=error,openraft::raft::raft_inner=off";
 
 fn start_log() {
     use tracing_subscriber::EnvFilter;

@@ -277,7 +277,10 @@ fn what_a_client_of_the_admin_port_claims_or_leaves_out_harms_nobody() {
     let answer = raw_http(node, b"HEAD /healthz HTTP/1.0\r\n\r\n");
     assert!(answer.ends_with("\r\n\r\n"), "no body: {answer}");
     let answer = raw_http(node, b"PUT /v1/topics HTTP/1.1\r\n\r\n");
-    assert!(answer.contains("\r\nAllow: GET, HEAD\r\n"), "{answer}");
+    assert!(
+        answer.contains("\r\nAllow: GET, HEAD, POST\r\n"),
+        "{answer}"
+    );
 
     // Silent clients keep nobody out.
     let silent: Vec<_> = (0..40)

@@ -28,7 +28,14 @@ fn main() {
         std::process::exit(2);
     }
     let executor = glommio::LocalExecutor::default();
-    let done = executor.run(async { run(&Client::new(servers), "example-jobs").await });
+    // TLS and a login, if NARAD_CERTS_DIR and NARAD_TOKEN or NARAD_USER are set.
+    let credentials = narad_wire::client::Credentials::from_env().unwrap_or_else(|error| {
+        eprintln!("{error}");
+        std::process::exit(2)
+    });
+    let options = narad_wire::client::ClientOptions::new(servers);
+    let client = Client::secure(narad_wire::runtime::Glommio, options, credentials);
+    let done = executor.run(async move { run(&client, "example-jobs").await });
     match done {
         Ok(jobs) => println!("{jobs} jobs were done"),
         Err(error) => {

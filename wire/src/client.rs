@@ -34,8 +34,10 @@ mod locator;
 mod model;
 mod producer;
 mod replayer;
+mod users;
 
 pub use crate::convert::Record;
+pub use crate::credentials::Credentials;
 pub use crate::view::{
     Attach, AttachedView, ChildView, FreezeSplitView, LocationView, LossView, LostCopyView,
     LostPartitionView, MemberView, MembersView, MoveView, MovesView, NodeView, PartitionView,
@@ -46,3 +48,4 @@ pub use handle::{Client, ClientOptions};
 pub use model::{Delivery, Lease, Produced, ReplayBatch, Replayed};
 pub use producer::{Producer, ProducerOptions, Receipt};
 pub use replayer::Replay;
+pub use users::NewSecret;

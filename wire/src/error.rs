@@ -8,6 +8,22 @@ use std::time::Duration;
 
 pub use narad_schema::common_capnp::ErrorCode;
 
+/// The `detail` of a call that is `refused` because of who asks, or how.
+pub mod denied {
+    /// The connection is in clear text.
+    pub const TLS_REQUIRED: &str = "tls_required";
+    /// There was neither a login nor a certificate.
+    pub const NO_LOGIN: &str = "no_login";
+    /// The user, password or token is wrong.
+    pub const WRONG_SECRET: &str = "wrong_secret";
+    /// The user is gone, or has another password or token now.
+    pub const LOGIN_ENDED: &str = "login_ended";
+    /// The user lacks a grant, which the message names.
+    pub const MISSING_GRANT: &str = "missing_grant";
+    /// There were too many logins; the code is `busy`.
+    pub const TOO_MANY_LOGINS: &str = "too_many_logins";
+}
+
 /// The name of a code, as in the interface files.
 #[must_use]
 pub fn code_name(code: ErrorCode) -> &'static str {

@@ -11,11 +11,13 @@ crate::runtime_hooks!();
 pub mod bulk;
 pub mod client;
 pub mod convert;
+pub mod credentials;
 pub mod error;
 pub mod limits;
 pub mod pool;
 pub mod rpc;
 pub mod runtime;
+pub mod tls;
 pub mod view;
 
 pub use narad_hooks::runtime_hooks;

@@ -70,6 +70,20 @@ impl<R: Runtime> PeerPool<R> {
         }
     }
 
+    /// Connects with this node's certificate, if it has one.
+    #[must_use]
+    pub fn with_tls(self, tls: Option<std::sync::Arc<crate::tls::Tls>>) -> Self {
+        let credentials = crate::credentials::Credentials { tls, login: None };
+        Self {
+            nodes: NodePool::secure(
+                self.nodes.runtime().clone(),
+                *self.nodes.options(),
+                credentials,
+            ),
+            ..self
+        }
+    }
+
     /// Tells the nodes that it connects to from now on of which cluster this one is, as far as it knows by
     /// then: a node of another cluster that has got the address refuses.
     #[must_use]

@@ -25,6 +25,7 @@ pub use room::{deliveries_room, outcomes_room, records_room, with_room};
 
 use crate::error::WireError;
 use crate::runtime::{Glommio, Runtime, Socket, tune, within};
+use crate::tls::Stream;
 use narad_schema::client_capnp::node;
 use std::future::Future;
 use std::time::Duration;
@@ -51,6 +52,17 @@ pub async fn connect_door<R: Runtime>(
     deadline: Duration,
     door: Door,
 ) -> Result<Link, WireError> {
+    Ok(dial(runtime, addr, deadline, door, None).await?.0)
+}
+
+/// As [`connect_door`], and whom the node's certificate names. A failed handshake is [`WireError::Disconnected`].
+pub(crate) async fn dial<R: Runtime>(
+    runtime: &R,
+    addr: &str,
+    deadline: Duration,
+    door: Door,
+    tls: Option<&crate::tls::Tls>,
+) -> Result<(Link, Option<narad_core::access::Principal>), WireError> {
     let failed = |message: String| WireError::Connect {
         addr: addr.to_owned(),
         message,
@@ -62,15 +74,24 @@ pub async fn connect_door<R: Runtime>(
             door.say(&mut stream).await?;
             Ok::<_, std::io::Error>(stream)
         };
-        connected.await.map_err(|error| failed(error.to_string()))
+        let stream = connected.await.map_err(|error| failed(error.to_string()))?;
+        match tls {
+            None => Ok(Stream::Clear(stream)),
+            Some(tls) => Stream::dial(tls, stream)
+                .await
+                .map_err(|error| WireError::Disconnected {
+                    message: error.to_string(),
+                }),
+        }
     });
     let stream = attempt.await.map_err(|error| match error {
         WireError::Timeout { after_ms } => failed(format!("no answer within {after_ms} ms")),
         other => other,
     })?;
+    let peer = stream.peer();
     let (link, driver) = Link::over(runtime.clone(), stream);
     runtime.spawn(Box::pin(driver));
-    Ok(link)
+    Ok((link, peer))
 }
 
 /// Connects on the glommio executor of this thread. The connection lives until the node goes

@@ -6,12 +6,15 @@
 mod children;
 
 pub use children::{Attach, AttachedView, ChildView};
+mod schemas;
+
 pub use narad_core::leases::Backlog;
 pub use narad_core::retention::{Expiring, Retention};
-use serde::{Deserialize, Serialize, Serializer};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 /// Who answers a connection.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NodeView {
     /// Its id.
     pub id: String,
@@ -32,7 +35,7 @@ pub struct NodeView {
 macro_rules! settings_view {
     ($($(#[$doc:meta])* $variant:ident $field:ident: $stored:ty = $default:expr, $sent:ty, $unit:ident;)*) => {
         /// Settings of a topic. 0 or empty means the default.
-        #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+        #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
         #[serde(default)]
         pub struct TopicSettingsView { $($(#[$doc])* pub $field: $sent,)* }
     };
@@ -40,7 +43,7 @@ macro_rules! settings_view {
 narad_core::topic_settings!(settings_view);
 
 /// One partition of a topic.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PartitionView {
     /// Index inside the topic.
     pub index: u32,
@@ -62,16 +65,21 @@ pub struct PartitionView {
     pub frontier: u64,
     /// Bytes on disk.
     pub bytes: u64,
+    /// Segment files.
+    #[serde(default)]
+    pub segments: u64,
     /// Whether the owner could be asked for these figures.
     pub known: bool,
     /// Why records above the frontier are not delivered now.
     #[serde(flatten)]
+    #[schemars(with = "schemas::Backlog")]
     pub backlog: Backlog,
     /// Why its owner cannot open, write or read it; empty when it can.
     #[serde(default)]
     pub failure: String,
     /// What a retention that was asked about would delete; `None` where the owner has not said.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(skip)]
     pub expiring: Option<Expiring>,
 }
 
@@ -87,7 +95,7 @@ impl PartitionView {
 }
 
 /// One topic.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TopicView {
     /// Incarnation.
     pub id: u64,
@@ -110,8 +118,23 @@ pub struct TopicView {
     pub partitions: Vec<PartitionView>,
 }
 
+/// One user. It has no secret in it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct UserView {
+    /// Name.
+    pub name: String,
+    /// `password`, `token` or `certificate`.
+    pub login: String,
+    /// Each as in `produce:orders.*`.
+    pub grants: Vec<String>,
+    /// When the user was added.
+    pub created_ms: u64,
+    /// When the user was last changed.
+    pub updated_ms: u64,
+}
+
 /// One member of the cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MemberView {
     /// Node id.
     pub id: String,
@@ -162,24 +185,12 @@ impl MemberView {
     }
 }
 
-fn with_features<S: Serializer>(members: &[MemberView], to: S) -> Result<S::Ok, S::Error> {
-    #[derive(Serialize)]
-    struct Shown<'a> {
-        #[serde(flatten)]
-        one: &'a MemberView,
-        holds_back: Vec<&'static str>,
-    }
-    to.collect_seq(members.iter().map(|one| Shown {
-        one,
-        holds_back: one.holds_back(),
-    }))
-}
-
 /// The members and Raft's standing.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MembersView {
     /// Members by id; in JSON each has `holds_back` as well.
-    #[serde(serialize_with = "with_features")]
+    #[serde(serialize_with = "schemas::members")]
+    #[schemars(with = "Vec<schemas::Member>")]
     pub members: Vec<MemberView>,
     /// The leader's id; empty while there is none.
     pub leader: String,
@@ -193,7 +204,7 @@ pub struct MembersView {
 }
 
 /// Parts of one freeze, in microseconds.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FreezeSplitView {
     /// Waiting for appends in flight at the source.
     pub settle_us: u64,
@@ -210,7 +221,7 @@ pub struct FreezeSplitView {
 }
 
 /// One move.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct MoveView {
     /// Topic name.
     pub topic: String,
@@ -300,35 +311,19 @@ impl MoveView {
     }
 }
 
-/// A running move as JSON: with what its figures amount to, so that no reader has to work that out again.
-#[derive(Serialize)]
-struct RunningView<'a> {
-    #[serde(flatten)]
-    one: &'a MoveView,
-    percent: Option<u8>,
-    eta_ms: Option<u64>,
-}
-
-fn running<S: Serializer>(moves: &[MoveView], to: S) -> Result<S::Ok, S::Error> {
-    to.collect_seq(moves.iter().map(|one| RunningView {
-        one,
-        percent: one.percent(),
-        eta_ms: one.eta_ms(),
-    }))
-}
-
 /// Running and latest finished moves.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct MovesView {
     /// Running; in JSON each has `percent` and `eta_ms` as well, `null` while they are not known.
-    #[serde(serialize_with = "running")]
+    #[serde(serialize_with = "schemas::running")]
+    #[schemars(with = "Vec<schemas::RunningMove>")]
     pub moves: Vec<MoveView>,
     /// Finished, latest last; a bounded history.
     pub finished: Vec<MoveView>,
 }
 
 /// One move that the planner would start.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PlanStepView {
     /// Topic name.
     pub topic: String,
@@ -346,7 +341,7 @@ pub struct PlanStepView {
 }
 
 /// What the planner would do now, and why not more.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PlanView {
     /// Moves to start now.
     pub steps: Vec<PlanStepView>,
@@ -367,7 +362,7 @@ pub struct PlanView {
 }
 
 /// Where a topic's partitions are.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LocationView {
     /// The topic with its partitions.
     pub topic: TopicView,
@@ -376,7 +371,7 @@ pub struct LocationView {
 }
 
 /// What the cluster says to whoever hands over the disk of a node, confirmed by a leader.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FarewellView {
     /// Whether it has removed that node, or given it up.
     pub removed: bool,
@@ -388,7 +383,7 @@ pub struct FarewellView {
 }
 
 /// A partition that giving up its dead owner loses.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LostPartitionView {
     /// Topic name.
     pub topic: String,
@@ -404,7 +399,7 @@ pub struct LostPartitionView {
 }
 
 /// An old copy on a disk that is given up.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LostCopyView {
     /// Topic name.
     pub topic: String,
@@ -420,7 +415,7 @@ pub struct LostCopyView {
 }
 
 /// What giving up a dead node loses.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LossView {
     /// Its partitions.
     pub partitions: Vec<LostPartitionView>,

@@ -8,9 +8,12 @@
 use super::CopyError;
 use crate::cpu;
 use crate::raw::{Aligned, CHUNK_BYTES, open, reserved};
+use futures::future::Either;
 use futures::io::AsyncReadExt as _;
 use glommio::io::{DmaFile, OpenOptions};
 use glommio::net::TcpStream as Inward;
+use narad_wire::bulk::TLS_BUFFER_BYTES;
+use narad_wire::tls::{Certificates, NODE_NAME, rustls};
 use nix::fcntl::{FcntlArg, OFlag, SpliceFFlags, fcntl, splice};
 use std::collections::VecDeque;
 use std::fs::File;
@@ -28,12 +31,14 @@ const RANGE_BYTES: u64 = 4 << 20;
 const WRITES: usize = 8;
 
 /// How the bytes get from the file into the socket.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone)]
 pub(super) enum Way {
     /// splice(2) through a pipe.
     Splice,
     /// pread(2) and send(2).
     ReadSend,
+    /// The same through rustls, with the product's cipher and buffer sizes.
+    Tls(std::sync::Arc<Certificates>),
 }
 
 /// What a copy came to.
@@ -56,12 +61,21 @@ fn ranges(stream: usize, streams: usize, bytes: u64) -> impl Iterator<Item = (u6
 enum Sender {
     Splice { read: OwnedFd, write: OwnedFd },
     ReadSend(Aligned),
+    Tls(Aligned, Box<rustls::ServerConnection>),
 }
 
 impl Sender {
     fn new(way: Way) -> io::Result<Self> {
-        if way == Way::ReadSend {
-            return Ok(Self::ReadSend(Aligned::new()));
+        match way {
+            Way::Splice => {}
+            Way::ReadSend => return Ok(Self::ReadSend(Aligned::new())),
+            Way::Tls(certificates) => {
+                let config = certificates.server.clone().expect("a node's certificate");
+                let mut session =
+                    rustls::ServerConnection::new(config).map_err(io::Error::other)?;
+                session.set_buffer_limit(Some(TLS_BUFFER_BYTES));
+                return Ok(Self::Tls(Aligned::new(), Box::new(session)));
+            }
         }
         let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC)?;
         let size = i32::try_from(CHUNK_BYTES).map_err(io::Error::other)?;
@@ -71,6 +85,13 @@ impl Sender {
 
     fn send(&mut self, file: &File, at: u64, len: usize, mut out: &TcpStream) -> io::Result<()> {
         match self {
+            Self::Tls(buffer, session) => {
+                let bytes = &mut buffer.bytes()[..len];
+                file.read_exact_at(bytes, at)?;
+                let mut out = rustls::Stream::new(&mut **session, &mut out);
+                out.write_all(bytes)?;
+                out.flush()
+            }
             Self::ReadSend(buffer) => {
                 let bytes = &mut buffer.bytes()[..len];
                 file.read_exact_at(bytes, at)?;
@@ -120,11 +141,25 @@ fn send(
 
 /// Receives one stream and writes it, with some of the writes in flight.
 async fn receive(
-    mut inward: Inward,
+    inward: Inward,
+    way: Way,
     file: Rc<DmaFile>,
     in_flight: usize,
     of: impl Iterator<Item = (u64, u64)>,
 ) -> io::Result<()> {
+    let mut of = of.peekable();
+    let mut inward = match way {
+        Way::Tls(certificates) if of.peek().is_some() => {
+            let name = NODE_NAME.try_into().expect("a DNS name");
+            let buffered = futures::io::BufReader::with_capacity(TLS_BUFFER_BYTES, inward);
+            Either::Left(
+                futures_rustls::TlsConnector::from(certificates.client.clone())
+                    .connect(name, buffered)
+                    .await?,
+            )
+        }
+        _ => Either::Right(inward),
+    };
     let mut pending: VecDeque<glommio::Task<io::Result<()>>> = VecDeque::new();
     for (begin, len) in of {
         for at in (begin..begin + len).step_by(CHUNK_BYTES) {
@@ -213,9 +248,9 @@ fn start(
         let inward = unsafe { Inward::from_raw_fd(inward.into_raw_fd()) };
         let of = ranges(stream, streams, bytes);
         let in_flight = (WRITES / streams).max(1);
-        let received = receive(inward, target.clone(), in_flight, of);
+        let received = receive(inward, way.clone(), target.clone(), in_flight, of);
         receivers.push(glommio::spawn_local(received));
-        let file = file.try_clone()?;
+        let (file, way) = (file.try_clone()?, way.clone());
         let thread = std::thread::Builder::new().name("bare-sender".into());
         senders.push(thread.spawn(move || send(&file, &out, way, ranges(stream, streams, bytes)))?);
     }

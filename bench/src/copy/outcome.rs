@@ -17,6 +17,8 @@ pub(super) struct Round {
     pub(super) bare_splice: Copied,
     pub(super) read_send: Copied,
     pub(super) bare_read_send: Copied,
+    pub(super) tls: Copied,
+    pub(super) bare_tls: Copied,
     /// Bytes/s.
     pub(super) disk_read: f64,
     pub(super) disk_write: f64,
@@ -29,11 +31,13 @@ pub(super) struct Round {
 type Of<T> = fn(&Round) -> T;
 
 /// The copies: what each is called.
-const COPIES: [(&str, Of<Copied>); 4] = [
+const COPIES: [(&str, Of<Copied>); 6] = [
     ("narad, splice", |r| r.splice),
     ("bare splice loop", |r| r.bare_splice),
     ("narad, read + send", |r| r.read_send),
     ("bare read + send loop", |r| r.bare_read_send),
+    ("narad, TLS", |r| r.tls),
+    ("bare TLS loop", |r| r.bare_tls),
 ];
 
 /// The limits.
@@ -75,6 +79,11 @@ fn bars(rounds: &[Round], lost: u64) -> Vec<Bar> {
             Bound::AtMost(1.25),
         ));
     }
+    bars.push(Bar::paired(
+        "B / bare TLS loop, TLS",
+        &ratios(&|r| r.tls.bytes_per_s / r.bare_tls.bytes_per_s),
+        Bound::AtLeast(0.9),
+    ));
     let lost = Bar::single("records lost", "count", lost as f64, Bound::AtMost(0.0));
     bars.push(lost);
     bars
@@ -97,6 +106,8 @@ impl Outcome {
                 "bare_splice": copied(r.bare_splice),
                 "read_send": copied(r.read_send),
                 "bare_read_send": copied(r.bare_read_send),
+                "tls": copied(r.tls),
+                "bare_tls": copied(r.bare_tls),
                 "disk_read_bytes_per_s": r.disk_read,
                 "disk_write_bytes_per_s": r.disk_write,
                 "loopback_bytes_per_s": r.loopback,

@@ -10,6 +10,8 @@ use crate::meta::MetaState;
 /// Something new in metadata, manifests or files that move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Feature {
+    /// Users in the metadata, and consuming from one partition.
+    Access,
     /// Manifests carry the ranges acked above the frontier.
     AckedRanges,
     /// Manifests carry the times at which segments were stored, and members tell their clocks.
@@ -22,11 +24,12 @@ pub enum Feature {
 
 impl Feature {
     /// Each with the name that operators see and the first version that knows it.
-    const ALL: [(Self, &str, [u32; 3]); 4] = [
+    const ALL: [(Self, &str, [u32; 3]); 5] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
         (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
         (Self::FanOut, "fan_out", [0, 3, 0]),
+        (Self::Access, "access", [0, 3, 0]),
     ];
 
     /// Those that a version does not know, with their names.

@@ -8,6 +8,7 @@
 
 extern crate alloc;
 
+pub mod access;
 pub mod defaults;
 pub mod dispatch;
 pub mod fanout;

@@ -6,8 +6,9 @@ use crate::faults::{self, refusal};
 use crate::lookup::{lookup, topic_of};
 use crate::shard::describe::view;
 use crate::shard::limits::{ATTACH_PAUSE_MS, ATTACH_TRIES};
+use narad_core::access::Operation;
 use narad_core::features::Feature;
-use narad_core::ids::{Epoch, Offset, TopicName, WallMs};
+use narad_core::ids::{Epoch, Offset, TopicId, TopicName, WallMs};
 use narad_core::meta::{Attachment, Command, Refusal, Reply, Topic, TopicSettings};
 use narad_core::retention::Retention;
 use narad_wire::error::{ErrorCode, WireFault};
@@ -23,21 +24,27 @@ impl Api {
         settings: TopicSettings,
         attach: &Attach,
     ) -> Result<AttachedView, WireFault> {
-        let _permit = self.gate.enter().await?;
-        self.attach(name.as_str(), attach, |parent, attachment| {
-            Command::CreateChild {
-                name: name.clone(),
-                partitions: if partitions == 0 {
-                    parent.partitions.len() as u32
-                } else {
-                    partitions
-                },
-                settings: settings.clone(),
-                full: Vec::new(),
-                attachment,
-            }
-        })
-        .await
+        let _permit = self.enter(Operation::CreateTopic, name.as_str()).await?;
+        self.may_dead_letter(name.as_str(), &settings).await?;
+        let attached = self
+            .attach(name.as_str(), attach, |parent, attachment| {
+                Command::CreateChild {
+                    name: name.clone(),
+                    partitions: if partitions == 0 {
+                        parent.partitions.len() as u32
+                    } else {
+                        partitions
+                    },
+                    settings: settings.clone(),
+                    full: Vec::new(),
+                    attachment,
+                }
+            })
+            .await?;
+        if self.caller.who.user().is_some() {
+            self.note_creation(TopicId(attached.topic.id)).await?;
+        }
+        Ok(attached)
     }
 
     pub(crate) async fn attach_child(
@@ -45,7 +52,7 @@ impl Api {
         name: &str,
         attach: &Attach,
     ) -> Result<AttachedView, WireFault> {
-        let _permit = self.gate.enter().await?;
+        let _permit = self.enter(Operation::ChangeTopic, name).await?;
         let child = lookup(self.ctx(), name).await?.id;
         self.attach(name, attach, |_, attachment| Command::AttachChild {
             child,
@@ -54,17 +61,27 @@ impl Api {
         .await
     }
 
-    pub(crate) async fn detach_child(&self, name: &str) -> Result<(), WireFault> {
-        let _permit = self.gate.enter().await?;
+    /// With `parent`, only from that topic.
+    pub(crate) async fn detach_child(
+        &self,
+        name: &str,
+        parent: Option<&str>,
+    ) -> Result<(), WireFault> {
+        let _permit = self.enter(Operation::ChangeTopic, name).await?;
         self.ctx().barrier().await?;
         let state = self.ctx().state();
         let topic = topic_of(&state, name)?;
         let unattached = || {
             refusal::fault(&Refusal::Conflict {
-                detail: format!("{name} is not attached to a parent"),
+                detail: format!("{name} is not attached to {}", parent.unwrap_or("a parent")),
             })
         };
-        let epoch = state.feeding(&topic).ok_or_else(unattached)?.1.epoch;
+        let epoch = state
+            .feeding(&topic)
+            .filter(|(from, _)| parent.is_none_or(|parent| parent == from.name.as_str()))
+            .ok_or_else(unattached)?
+            .1
+            .epoch;
         self.change(Command::DetachChild {
             child: topic.id,
             epoch,
@@ -79,7 +96,7 @@ impl Api {
         name: &str,
         partitions: u32,
     ) -> Result<TopicView, WireFault> {
-        let _permit = self.gate.enter().await?;
+        let _permit = self.enter(Operation::ChangeTopic, name).await?;
         self.confirm_fan_out().await?;
         let topic = topic_of(&self.ctx().state(), name)?.id;
         self.change(Command::GrowTopic {
@@ -112,6 +129,10 @@ impl Api {
         attach: &Attach,
         command: impl Fn(&Topic, Attachment) -> Command,
     ) -> Result<AttachedView, WireFault> {
+        // A child reads all of its parent and holds its retention back.
+        self.authorize(Operation::ChangeTopic, &attach.parent)
+            .await?;
+        self.authorize(Operation::Consume, &attach.parent).await?;
         let ctx = self.ctx();
         for tries_left in (0..ATTACH_TRIES).rev() {
             self.confirm_fan_out().await?;
@@ -145,7 +166,7 @@ impl Api {
                 at,
                 tails,
             };
-            match ctx.propose(command(&parent, attachment)).await?.1 {
+            match self.propose(command(&parent, attachment)).await? {
                 Reply::Refused {
                     refusal: Refusal::ChangedSince { .. },
                 } => {}

@@ -13,6 +13,7 @@ use crate::shard::limits::PEER_STATS_MS;
 use crate::shard::peers;
 use crate::shard::shard::Shard;
 use futures::future::join_all;
+use narad_core::access::Operation;
 use narad_core::ids::{MoveId, NodeId, PartitionIndex, PartitionKey};
 use narad_core::meta::{Assignment, Command, MemberStatus, MetaState, Refusal, Reply};
 use narad_wire::client::{MoveView, MovesView};
@@ -190,7 +191,7 @@ fn overtaken(
 impl super::Api {
     /// Running and latest finished moves.
     pub(crate) async fn moves(&self) -> Result<MovesView, WireFault> {
-        let _permit = self.gate.enter().await?;
+        let _permit = self.enter(Operation::Look, "").await?;
         Ok(all(self.shard()).await)
     }
 
@@ -201,7 +202,7 @@ impl super::Api {
         partition: u32,
         target: NodeId,
     ) -> Result<MoveId, WireFault> {
-        let _permit = self.gate.enter().await?;
+        let _permit = self.enter(Operation::Order, "").await?;
         let ctx = self.ctx();
         let named = named(ctx, topic, partition).await?;
         may_begin(&named, topic, &target)?;
@@ -214,7 +215,7 @@ impl super::Api {
             target,
             manual: true,
         };
-        match ctx.propose(command).await?.1 {
+        match self.propose(command).await? {
             Reply::Done { index } => Ok(MoveId(index.0)),
             Reply::Refused { refusal } => Err(overtaken(&ctx.state(), topic, named.key, &refusal)
                 .unwrap_or_else(|| refusal::fault(&refusal))),
@@ -223,7 +224,7 @@ impl super::Api {
 
     /// Ends a running move without a flip. A recorded handoff is cancelled first.
     pub(crate) async fn cancel_move(&self, topic: &str, partition: u32) -> Result<(), WireFault> {
-        let _permit = self.gate.enter().await?;
+        let _permit = self.enter(Operation::Order, "").await?;
         let ctx = self.ctx();
         let named = named(ctx, topic, partition).await?;
         let key = named.key;
@@ -237,7 +238,7 @@ impl super::Api {
         if let Some(handoff_id) = target.handoff {
             let command = Command::CancelHandoff { key, handoff_id };
             // Refused: it is over already, one way or the other; the next command tells which.
-            ctx.propose(command).await?;
+            self.propose(command).await?;
         }
         let command = Command::ClearTarget {
             key,

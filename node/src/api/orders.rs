@@ -5,6 +5,7 @@ use crate::control::pacing::UNLIMITED;
 use crate::control::views;
 use crate::faults::refusal;
 use crate::messages::ControlRequest;
+use narad_core::access::Operation;
 use narad_core::ids::{DeathGeneration, NodeId, WallMs};
 use narad_core::meta::{Command, Refusal, Reply};
 use narad_wire::client::{LossView, MembersView, PlanView};
@@ -15,14 +16,14 @@ pub(crate) type Limit = (u64, bool);
 
 impl Api {
     pub(crate) async fn members(&self) -> Result<MembersView, WireFault> {
-        let _permit = self.gate.enter().await?;
+        let _permit = self.enter(Operation::Look, "").await?;
         let request = |answer| ControlRequest::Members { answer };
         self.ctx().control.ask(request).await?
     }
 
     /// What the planner would do now, or if `draining` were draining.
     pub(crate) async fn plan(&self, draining: Option<NodeId>) -> Result<PlanView, WireFault> {
-        let _permit = self.gate.enter().await?;
+        let _permit = self.enter(Operation::Look, "").await?;
         let request = |answer| ControlRequest::Plan { draining, answer };
         self.ctx().control.ask(request).await?
     }
@@ -46,10 +47,9 @@ impl Api {
 
     /// Starts or cancels a decommission.
     pub(crate) async fn set_draining(&self, id: &NodeId, draining: bool) -> Result<(), WireFault> {
-        let _permit = self.gate.enter().await?;
+        let _permit = self.enter(Operation::Order, "").await?;
         self.known(id).await?;
-        let (_, reply) = self
-            .ctx()
+        let reply = self
             .propose(Command::SetDraining {
                 id: id.clone(),
                 draining,
@@ -65,7 +65,9 @@ impl Api {
 
     /// Reads the limit on copies, after setting it if one is given.
     pub(crate) async fn throttle(&self, set: Option<Limit>) -> Result<Limit, WireFault> {
-        let _permit = self.gate.enter().await?;
+        let _permit = self
+            .enter(set.map_or(Operation::Look, |_| Operation::Order), "")
+            .await?;
         if let Some(limit) = set {
             let bytes_per_s = match limit {
                 (_, true) => None,
@@ -83,7 +85,9 @@ impl Api {
 
     /// Whether rebalancing is paused, after setting that if it is given.
     pub(crate) async fn pause(&self, set: Option<bool>) -> Result<bool, WireFault> {
-        let _permit = self.gate.enter().await?;
+        let _permit = self
+            .enter(set.map_or(Operation::Look, |_| Operation::Order), "")
+            .await?;
         if let Some(paused) = set {
             self.change(Command::SetRebalancePaused { paused }).await?;
         }
@@ -92,7 +96,7 @@ impl Api {
 
     /// What giving up a dead node would lose, as the leader sees it.
     pub(crate) async fn loss(&self, id: &NodeId) -> Result<LossView, WireFault> {
-        let _permit = self.gate.enter().await?;
+        let _permit = self.enter(Operation::Look, "").await?;
         self.ask_loss(id.clone()).await
     }
 
@@ -107,13 +111,13 @@ impl Api {
         id: &NodeId,
         deaths: Option<u64>,
     ) -> Result<LossView, WireFault> {
-        let _permit = self.gate.enter().await?;
+        let _permit = self.enter(Operation::Order, "").await?;
         let loss = self.ask_loss(id.clone()).await?;
         let command = Command::ForgetMember {
             id: id.clone(),
             deaths: DeathGeneration(deaths.unwrap_or(loss.deaths)),
         };
-        let (_, Reply::Refused { refusal }) = self.ctx().propose(command).await? else {
+        let Reply::Refused { refusal } = self.propose(command).await? else {
             return Ok(loss);
         };
         let fault = refusal::fault(&refusal);
@@ -137,8 +141,14 @@ impl Api {
 
     /// Trusts this node's clock again after a leap, and answers its time.
     pub(crate) async fn confirm_clock(&self) -> Result<WallMs, WireFault> {
-        let _permit = self.gate.enter().await?;
-        tracing::info!("the operator confirms this node's clock");
+        let _permit = self.enter(Operation::Order, "").await?;
+        crate::security::audit::log(
+            "change",
+            &self.caller.who,
+            self.caller.from,
+            serde_json::json!({ "command": "confirm_clock" }),
+            "done",
+        );
         self.ctx().clock.trust(crate::clock::boot_time());
         Ok(crate::clock::wall_ms())
     }

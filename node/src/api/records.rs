@@ -18,11 +18,15 @@ use crate::shard::limits::{ANSWERS_OWED_MAX, CALL_COST_BYTES, RECORD_COST_BYTES}
 use crate::shard::produce::{Placed, produce};
 use crate::shard::standstill::BACKLOG_MS;
 use crate::task;
+use narad_core::access::Operation;
 use narad_core::defaults::VISIBILITY_MAX_MS;
+use narad_core::features::Feature;
 use narad_core::ids::{PartitionIndex, WallMs};
+use narad_core::meta::Refusal;
 use narad_storage::{Batch, Record, RecordRef};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::limits::{BATCH_MAX_BYTES, BATCH_MAX_RECORDS, READ_MAX_BYTES, WAIT_MAX_MS};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 enum Records {
@@ -90,6 +94,8 @@ pub(crate) struct Consume {
     /// 0: the topic's.
     pub(crate) visibility_ms: u32,
     pub(crate) wait_ms: u32,
+    /// Only this partition.
+    pub(crate) partition: Option<PartitionIndex>,
     pub(crate) local_only: bool,
 }
 
@@ -113,9 +119,18 @@ impl Api {
             hops,
             cost_bytes,
         } = request;
+        // Only nodes pass records on, which a delay child relies on.
+        let hops = if self.caller.who.user().is_some() {
+            0
+        } else {
+            hops
+        };
         let shard = self.shard().clone();
+        if shard.ctx.closing.load(Ordering::Relaxed) {
+            return Err(faults::shutting_down());
+        }
         let room = shard.rooms.produced.enter(cost_bytes)?;
-        let _permit = self.gate.enter().await?;
+        let _permit = self.enter(Operation::Produce, &topic).await?;
         let records = match records {
             Records::Together(batch) => match direct(&shard, &topic, batch, partition).await {
                 Ok(placed) => return Ok(placed),
@@ -164,11 +179,22 @@ impl Api {
             .rooms
             .calls
             .enter(request.topic.len() + CALL_COST_BYTES)?;
-        let permit = self.gate.enter().await?;
+        let permit = self.enter(Operation::Consume, &request.topic).await?;
         self.line.room(ANSWERS_OWED_MAX).await;
         drop(room);
+        let topic = lookup(self.ctx(), &request.topic).await?;
+        if let Some(partition) = request.partition {
+            self.require(Feature::Access)?;
+            let assignment = topic.partitions.get(partition.0 as usize).ok_or_else(|| {
+                faults::unknown_partition(&request.topic, partition, topic.partitions.len())
+            })?;
+            if !self.ctx().state().is_alive(&assignment.owner) {
+                return Err(faults::refusal::fault(&Refusal::OwnerDead));
+            }
+        }
         let want = Want {
-            topic: lookup(self.ctx(), &request.topic).await?.id,
+            topic: topic.id,
+            partition: request.partition,
             name: request.topic,
             max_records: request.max_records.clamp(1, BATCH_MAX_RECORDS),
             max_bytes: request.max_bytes.clamp(1, READ_MAX_BYTES),
@@ -182,7 +208,14 @@ impl Api {
         }
         drop(permit);
         let _parked = self.gate.park()?;
-        consumers::parked(&self.router, &want, until, request.local_only).await
+        let parked = consumers::parked(&self.router, &want, until, request.local_only);
+        self.while_allowed(&want.name, parked).await
+    }
+
+    /// How long a lease of the topic lasts by default.
+    pub(crate) async fn visibility_ms(&self, topic: &str) -> Result<u64, WireFault> {
+        let _permit = self.enter(Operation::Consume, topic).await?;
+        Ok(lookup(self.ctx(), topic).await?.settings.visibility_ms)
     }
 
     /// Acks, nacks or extends leases.
@@ -200,7 +233,7 @@ impl Api {
         }
         let cost_bytes = topic.len() + size_of_val(leases.as_slice()) + CALL_COST_BYTES;
         let _room = self.shard().rooms.calls.enter(cost_bytes)?;
-        let _permit = self.gate.enter().await?;
+        let _permit = self.enter(Operation::Consume, topic).await?;
         owners::settle(self.shard(), topic, how, &leases, local_only).await
     }
 
@@ -218,7 +251,7 @@ impl Api {
             .rooms
             .calls
             .enter(topic.len() + CALL_COST_BYTES)?;
-        let _permit = self.gate.enter().await?;
+        let _permit = self.enter(Operation::Consume, topic).await?;
         self.line.room(ANSWERS_OWED_MAX).await;
         owners::replay(self.shard(), topic, range, local_only).await
     }

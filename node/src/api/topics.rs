@@ -3,20 +3,28 @@
 use super::Api;
 use crate::faults::{self, refusal};
 use crate::lookup::lookup;
+use crate::messages::ReplayRange;
 use crate::shard::describe::{by_name, view};
-use narad_core::ids::{ClusterId, NodeId, RecoveryId, TopicName};
+use futures::StreamExt;
+use narad_core::access::{AccessChange, Operation};
+use narad_core::ids::{
+    ClusterId, NodeId, Offset, PartitionIndex, RecoveryId, TopicId, TopicName, WallMs,
+};
 use narad_core::meta::{Command, Refusal, Reply};
 use narad_core::meta::{Member, MemberStatus, MetaState, Setting, TopicSettings};
 use narad_core::retention::Retention;
 use narad_wire::client::MemberView;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::{FarewellView, LocationView, TopicView};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Partitions that one call reads at once. Each may bring a frame of some MiB.
+const READS_AT_ONCE: usize = 8;
 
 impl Api {
     /// The topics applied here, which may be too few while the node starts. See [`Self::farewell`] for a confirmed list.
     pub(crate) async fn topics(&self, figures: bool) -> Result<Vec<TopicView>, WireFault> {
-        let _permit = self.gate.enter().await?;
+        let _permit = self.enter(Operation::Look, "").await?;
         Ok(match figures {
             true => self.shard().describe(None, Retention::default()).await,
             false => all(&self.ctx().state()),
@@ -30,7 +38,7 @@ impl Api {
         cluster: Option<ClusterId>,
         recovery: Option<RecoveryId>,
     ) -> Result<FarewellView, WireFault> {
-        let _permit = self.gate.enter().await?;
+        let _permit = self.enter(Operation::Locate, "").await?;
         self.ctx().barrier().await?;
         let state = self.ctx().state();
         Ok(FarewellView {
@@ -47,7 +55,8 @@ impl Api {
         parent: Option<TopicName>,
         settings: TopicSettings,
     ) -> Result<TopicView, WireFault> {
-        let _permit = self.gate.enter().await?;
+        let _permit = self.enter(Operation::CreateTopic, name.as_str()).await?;
+        self.may_dead_letter(name.as_str(), &settings).await?;
         let ctx = self.ctx();
         let starting = !*ctx.confirmed.borrow();
         let command = Command::CreateTopic {
@@ -56,7 +65,7 @@ impl Api {
             parent,
             settings,
         };
-        let index = match ctx.propose(command).await?.1 {
+        let index = match self.propose(command).await? {
             // A cluster has a leader a moment before its members have registered.
             Reply::Refused {
                 refusal: Refusal::NoReceiver,
@@ -66,11 +75,77 @@ impl Api {
             }
             reply => refusal::done(reply)?,
         };
+        let id = ctx.state().topic_id_at(index);
+        if self.caller.who.user().is_some() {
+            self.note_creation(id).await?;
+        }
         let state = ctx.state();
-        let topic = state.topics.get(&state.topic_id_at(index));
+        let topic = state.topics.get(&id);
         topic
             .map(|topic| view(&state, topic))
             .ok_or_else(|| faults::internal("create", "the topic was deleted at once"))
+    }
+
+    /// Notes when a new topic was made, and by which user.
+    pub(crate) async fn note_creation(&self, topic: TopicId) -> Result<(), WireFault> {
+        let user = self.caller.who.user().unwrap_or_default();
+        self.change_access(user, AccessChange::Created { topic })
+            .await
+            .map_err(|fault| {
+                let message =
+                    format!("the topic is made, but its creator may not be noted: {fault}");
+                WireFault::new(ErrorCode::UnknownOutcome, message)
+                    .hint("an administrator can alter and delete it")
+            })
+    }
+
+    /// A dead-letter topic carries records from one topic into another, so it takes the grants for that.
+    pub(super) async fn may_dead_letter(
+        &self,
+        name: &str,
+        settings: &TopicSettings,
+    ) -> Result<(), WireFault> {
+        let Some(target) = &settings.dead_letter else {
+            return Ok(());
+        };
+        self.authorize(Operation::Consume, name).await?;
+        self.authorize(Operation::Produce, target.as_str()).await
+    }
+
+    /// The time of the first record of each partition that has one and answers; with `waiting_only`, of the first that waits.
+    pub(crate) async fn first_times(
+        &self,
+        topic: &TopicView,
+        waiting_only: bool,
+    ) -> Result<BTreeMap<u32, WallMs>, WireFault> {
+        let _permit = self.enter(Operation::Look, &topic.name).await?;
+        let filled = topic.partitions.iter().filter(|one| {
+            if waiting_only {
+                one.waiting() > 0
+            } else {
+                one.hwm > one.start
+            }
+        });
+        let reads = filled.map(async |one| {
+            let range = ReplayRange {
+                partition: PartitionIndex(one.index),
+                from: Offset(0),
+                from_time: WallMs(0),
+                to: Offset(u64::MAX),
+                max_records: 1,
+                max_bytes: 1,
+                waiting_only,
+            };
+            let batch = crate::consumers::owners::replay(self.shard(), &topic.name, range, false)
+                .await
+                .ok()?;
+            Some((one.index, batch.records.first()?.1.get().time))
+        });
+        Ok(futures::stream::iter(reads)
+            .buffer_unordered(READS_AT_ONCE)
+            .filter_map(std::future::ready)
+            .collect()
+            .await)
     }
 
     /// Takes the settings that `change` names from `settings`.
@@ -80,7 +155,8 @@ impl Api {
         settings: TopicSettings,
         change: Vec<Setting>,
     ) -> Result<TopicView, WireFault> {
-        let _permit = self.gate.enter().await?;
+        let _permit = self.enter(Operation::ChangeTopic, name).await?;
+        self.may_dead_letter(name, &settings).await?;
         let topic = lookup(self.ctx(), name).await?.id;
         self.change(Command::SetTopicSettings {
             topic,
@@ -94,7 +170,7 @@ impl Api {
     }
 
     pub(crate) async fn delete_topic(&self, name: &str) -> Result<(), WireFault> {
-        let _permit = self.gate.enter().await?;
+        let _permit = self.enter(Operation::ChangeTopic, name).await?;
         let topic = lookup(self.ctx(), name).await?.id;
         self.change(Command::DeleteTopic { topic }).await.map(drop)
     }
@@ -105,7 +181,7 @@ impl Api {
         name: &str,
         retention: Retention,
     ) -> Result<TopicView, WireFault> {
-        let _permit = self.gate.enter().await?;
+        let _permit = self.enter(Operation::Look, name).await?;
         let topic = lookup(self.ctx(), name).await?;
         let described = self.shard().describe(Some(topic.id), retention).await.pop();
         described.ok_or_else(|| faults::unknown_topic(name))
@@ -113,6 +189,7 @@ impl Api {
 
     /// Where a topic's partitions are.
     pub(crate) async fn locate(&self, name: &str) -> Result<LocationView, WireFault> {
+        let _permit = self.enter(Operation::Locate, name).await?;
         let topic = lookup(self.ctx(), name).await?;
         let state = self.ctx().state();
         let ids: BTreeSet<&NodeId> = topic

@@ -35,13 +35,12 @@ pub struct Cli {
 /// Options of every command.
 #[derive(Clone, Debug, Args)]
 pub struct GlobalArgs {
-    /// Nodes to ask, HOST:PORT[,HOST:PORT…]; the first that answers is used
+    /// Nodes to ask, HOST:PORT[,HOST:PORT…]; the first that answers is used (default: the context's, or 127.0.0.1:7420)
     #[arg(
         long,
         global = true,
         env = "NARAD_SERVER",
         value_delimiter = ',',
-        default_value = "127.0.0.1:7420",
         value_name = "HOST:PORT,…"
     )]
     pub server: Vec<String>,
@@ -51,6 +50,9 @@ pub struct GlobalArgs {
     /// How long to wait for the answer to one call: seconds, or as in 500ms or 2m
     #[arg(long, global = true, default_value = "15", value_name = "SECONDS", value_parser = parse_timeout)]
     pub timeout: Duration,
+    /// Who connects, and how
+    #[command(flatten)]
+    pub login: super::contexts::LoginArgs,
 }
 
 fn parse_timeout(text: &str) -> Result<Duration, String> {
@@ -95,6 +97,17 @@ pub enum Command {
     /// See and change the cluster
     #[command(subcommand)]
     Cluster(ClusterCommand),
+    /// Add users and say what they may do
+    #[command(subcommand)]
+    User(super::user::UserCommand),
+    /// Make certificates in --certs-dir (default: ./certs)
+    #[command(subcommand)]
+    Cert(super::cert::CertCommand),
+    /// Save servers and a login under a name
+    #[command(subcommand)]
+    Context(super::contexts::ContextCommand),
+    /// Copy the topics and records of a Go Narad; run it again to go on
+    Import(super::import::ImportArgs),
     /// Check the files of a node that does not run; changes nothing
     Verify(VerifyArgs),
     /// Print the frames of one segment or WAL file; changes nothing

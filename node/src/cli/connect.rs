@@ -31,15 +31,14 @@ impl Session {
     /// # Errors
     /// [`CliError`] when none can be, or an address makes no sense.
     pub async fn open(global: &GlobalArgs) -> CliResult<Self> {
-        let servers = &global.server;
-        check_addresses(servers)?;
+        let (servers, credentials) = super::contexts::resolve(global)?;
         let options = ClientOptions {
             deadline: global.timeout,
             ..ClientOptions::new(servers.clone())
         };
-        let client = Client::with(Tokio, options);
+        let client = Client::secure(Tokio, options, credentials);
         let mut last = None;
-        for server in servers {
+        for server in &servers {
             match client.pool().node(server).await {
                 Ok(_) => {
                     return Ok(Self {
@@ -47,6 +46,7 @@ impl Session {
                         json: global.json,
                     });
                 }
+                Err(error) if error.fault().is_some() => return Err(error.into()),
                 Err(error) => last = Some(error),
             }
         }

@@ -128,6 +128,16 @@ impl From<serde_json::Error> for CliError {
     }
 }
 
+impl From<narad_wire::tls::TlsError> for CliError {
+    fn from(error: narad_wire::tls::TlsError) -> Self {
+        Self::new(
+            "file",
+            error.to_string(),
+            "check the file and that you may read it",
+        )
+    }
+}
+
 impl From<WireFault> for CliError {
     fn from(fault: WireFault) -> Self {
         let hint = if fault.hint.is_empty() {

@@ -136,11 +136,11 @@ fn text(id: &str, standing: &Standing, done: bool) -> String {
 ///
 /// # Errors
 /// [`CliError`]; what was not handed over is still on the disk.
-pub fn salvage(args: &SalvageArgs, servers: Vec<String>, as_json: bool) -> CliResult {
-    super::connect::check_addresses(&servers)?;
+pub fn salvage(args: &SalvageArgs, global: &super::args::GlobalArgs) -> CliResult {
+    let (as_json, (servers, credentials)) = (global.json, super::contexts::resolve(global)?);
     super::uring()?;
     let dir = hold(&args.dir)?;
-    let handed = salvage::run(&dir, servers, What::Everything).map_err(|error| {
+    let handed = salvage::run(&dir, servers, credentials, What::Everything).map_err(|error| {
         let hint = match &error {
             SalvageError::Storage(_) => "narad verify tells what is damaged",
             SalvageError::Cluster(_) => "name living nodes with --server",

@@ -43,7 +43,7 @@ serve_args! {
     /// Where other nodes fetch partition bytes; default: the port after --listen.
     #[arg(long, value_name = "HOST:PORT", env = "NARAD_BULK")]
     bulk: Option<String>,
-    /// Admin port (health, metrics, cluster); default: none.
+    /// HTTP port (records, topics, cluster, health, metrics, web page); default: none.
     #[arg(long, value_name = "HOST:PORT", env = "NARAD_HTTP")]
     http: Option<String>,
     /// Host that others reach this node by, when it is not the one it binds; with a port where --listen's is
@@ -70,7 +70,19 @@ serve_args! {
     #[arg(long, value_name = "FILE", value_parser = path_parser(), env = "NARAD_CONFIG")]
     #[serde(skip)]
     config: Option<PathBuf>,
-    /// Allow to bind beyond loopback: there is no access control, whoever reaches a port may use it.
+    /// Directory with ca.crt, node.ID.crt and node.ID.key (see narad cert); read again when they change.
+    #[arg(long, value_name = "DIR", value_parser = path_parser(), env = "NARAD_CERTS_DIR")]
+    certs_dir: Option<PathBuf>,
+    /// TLS on every port; default: required with --certs-dir, else off.
+    #[arg(long, value_name = "off|optional|required", env = "NARAD_TLS")]
+    tls: Option<narad_wire::tls::TlsMode>,
+    /// Whether calls need a login and a grant; default: required with TLS, else off.
+    #[arg(long, value_name = "MODE", env = "NARAD_ACCESS")]
+    access: Option<super::AccessMode>,
+    /// With =false, partition copies are authenticated but not encrypted.
+    #[arg(long, value_name = "BOOL", value_parser = BoolishValueParser::new(), env = "NARAD_BULK_TLS")]
+    bulk_tls: Option<bool>,
+    /// Allow to bind beyond loopback although TLS and access are not both required.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
           value_name = "BOOL", value_parser = BoolishValueParser::new(), env = "NARAD_INSECURE")]
     insecure: Option<bool>,

@@ -92,7 +92,8 @@ pub(super) fn resolve(args: ServeArgs) -> Result<Config, ConfigErrors> {
         );
     }
     let start = start(&args, &node_id, &mut problems);
-    let binds = binds(&args, &mut problems);
+    let security = super::SecuritySettings::of(&args, &mut problems);
+    let binds = binds(&args, security.is_closed(), &mut problems);
     let (shards, cpus) = executors(&args, &mut problems);
     let addrs = binds
         .as_ref()
@@ -117,6 +118,7 @@ pub(super) fn resolve(args: ServeArgs) -> Result<Config, ConfigErrors> {
             http_addr,
             start,
             restored: args.restored,
+            security,
             shards,
             cpus,
             timings,

@@ -122,7 +122,7 @@ fn bind_addr(flag: &'static str, text: &str, problems: &mut Problems) -> Option<
     }
 }
 
-pub(super) fn binds(args: &ServeArgs, problems: &mut Problems) -> Option<Binds> {
+pub(super) fn binds(args: &ServeArgs, closed: bool, problems: &mut Problems) -> Option<Binds> {
     let listen = match &args.listen {
         None => {
             problems.add(
@@ -153,13 +153,14 @@ pub(super) fn binds(args: &ServeArgs, problems: &mut Problems) -> Option<Binds> 
     for (flag, addr) in [("--listen", listen), ("--bulk", bulk), ("--http", http)] {
         if let Some(addr) = addr
             && !addr.ip().is_loopback()
+            && !closed
             && args.insecure != Some(true)
         {
             problems.add(
                 flag,
                 format!(
-                    "{addr} can be reached from other machines and there is no access control: \
-                     restrict it by the network and say --insecure, or bind a loopback address"
+                    "{addr} can be reached from other machines without TLS and a login: name a --certs-dir (see narad cert) \
+                     and require both, bind a loopback address, or restrict it by the network and say --insecure"
                 ),
             );
         }

@@ -3,11 +3,13 @@
 //! Peers ask for a connection to the control core in their first bytes, so these calls wait for no shard. A shard's
 //! connection offers them too. Every body is bounded before it is copied.
 
+use crate::caller::Caller;
 use crate::context::NodeContext;
 use crate::faults::{self, bounded, node_id};
 use crate::messages::{Beat, ControlRequest, JoinRequest, Sender};
 use crate::methods::{Handled, methods};
 use crate::task;
+use narad_core::access::{Operation, Principal};
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, RaftIndex, RaftTerm, RecoveryId};
 use narad_core::meta::{Command, Heritage, LogPoint, Stranger};
 use narad_schema::client_capnp::node;
@@ -52,13 +54,34 @@ pub(crate) fn foreign(ctx: &NodeContext, cluster: Option<ClusterId>) -> Option<W
 }
 
 /// Whether a node may have the interface between nodes.
-pub(crate) fn admit(ctx: &NodeContext, params: &node::PeerParams) -> Result<Sender, WireFault> {
+pub(crate) fn admit(
+    ctx: &NodeContext,
+    caller: &Caller,
+    params: &node::PeerParams,
+) -> Result<Sender, WireFault> {
+    // A node that is `refused` ends for good. One with the wrong TLS settings keeps trying.
+    caller
+        .check(ctx, Operation::Peer, "")
+        .map_err(|fault| WireFault {
+            code: ErrorCode::Unavailable,
+            ..fault
+        })?;
     let params = params.get()?;
     let node = params.get_node()?.to_string()?;
     let id = NodeId::parse(&node).map_err(|error| {
         WireFault::new(ErrorCode::Invalid, format!("the node id {node:?} {error}"))
             .hint("a node names itself when it asks for the interface between nodes")
     })?;
+    let certified = match &caller.who {
+        Principal::Node(id) => Some(id.clone()),
+        _ => None,
+    };
+    let sender = Sender {
+        node: id.clone(),
+        incarnation: NodeIncarnation(params.get_incarnation()),
+        certified,
+    };
+    sender.may_speak_as(id.as_str())?;
     if let Some(fault) = foreign(ctx, cluster(params.get_cluster())) {
         return Err(fault);
     }
@@ -77,10 +100,7 @@ pub(crate) fn admit(ctx: &NodeContext, params: &node::PeerParams) -> Result<Send
         })
         .hint("start it under a new id with an empty data directory to join again"));
     }
-    Ok(Sender {
-        node: id,
-        incarnation: NodeIncarnation(params.get_incarnation()),
-    })
+    Ok(sender)
 }
 
 /// The control core's part of the interface between nodes.
@@ -110,6 +130,12 @@ impl ControlCalls {
         let params = params.get()?;
         let body = params.get_body()?;
         bounded("bytes of a Raft message", body.len(), RAFT_BODY_MAX_BYTES)?;
+        if self.sender.certified.is_some()
+            && let Some(named) = crate::raft::RaftMessageKind::from_number(params.get_kind())
+                .and_then(|kind| kind.sender(body))
+        {
+            self.sender.may_speak_as(&named)?;
+        }
         let request = |answer| ControlRequest::Raft {
             sender: self.sender.clone(),
             kind: params.get_kind(),
@@ -135,6 +161,9 @@ impl ControlCalls {
                 "the other node may run a newer version; upgrade this one",
             )
         })?;
+        if let Some(named) = command.speaker() {
+            self.sender.may_speak_as(named.as_str())?;
+        }
         let request = |answer| ControlRequest::ProposeHere { command, answer };
         let (index, reply) = self.ctx.control.ask(request).await??;
         let reply = serde_json::to_vec(&reply).map_err(|e| faults::internal("propose", e))?;
@@ -160,6 +189,7 @@ impl ControlCalls {
         results: &mut peer::HeartbeatResults,
     ) -> Handled {
         let (beat, sender) = (read_beat(&params)?, self.sender.clone());
+        sender.may_speak_as(beat.node.as_str())?;
         let request = |answer| ControlRequest::Beat {
             sender,
             beat,
@@ -181,6 +211,7 @@ impl ControlCalls {
         results: &mut peer::JoinResults,
     ) -> Handled {
         let request = read_join(&params)?;
+        self.sender.may_speak_as(request.node.as_str())?;
         let request = |answer| ControlRequest::Join { request, answer };
         let index = self.ctx.control.ask(request).await??;
         let mut results = results.get();
@@ -303,6 +334,7 @@ fn read_join(params: &peer::JoinParams) -> Result<JoinRequest, WireFault> {
 
 /// The bootstrap of a connection of the control core's own.
 struct ControlDoor {
+    caller: Caller,
     ctx: Arc<NodeContext>,
 }
 
@@ -324,7 +356,7 @@ async fn control_peer(
     params: node::PeerParams,
     results: &mut node::PeerResults,
 ) -> Handled {
-    let sender = admit(&door.ctx, &params)?;
+    let sender = admit(&door.ctx, &door.caller, &params)?;
     tracing::debug!(?sender, "a peer connects to the control core");
     let calls = ControlCalls::new(door.ctx.clone(), sender);
     results.get().set_peer(narad_wire::rpc::new_client(calls));
@@ -340,13 +372,20 @@ impl peer::Server for ControlCalls {
 pub(crate) fn serve(ctx: Arc<NodeContext>, socket: OwnedFd, permit: OwnedSemaphorePermit) {
     task::spawn("a connection to the control core", async move {
         let _permit = permit;
-        ctx.metrics.connections.inc();
         // SAFETY: the descriptor is a connected socket that nobody else owns from here on.
         let stream = unsafe { glommio::net::TcpStream::from_raw_fd(socket.into_raw_fd()) };
-        let bootstrap: node::Client = narad_wire::rpc::new_client(ControlDoor { ctx: ctx.clone() });
-        if let Err(error) = narad_wire::rpc::serve(stream, bootstrap, Line::default()).await {
-            tracing::debug!(%error, "a connection to the control core ended");
-        }
-        ctx.metrics.connections.dec();
+        let line = Line::default();
+        let door = |caller| {
+            narad_wire::rpc::new_client(ControlDoor {
+                caller,
+                ctx: ctx.clone(),
+            })
+        };
+        crate::accept::bounded(
+            &ctx,
+            &line,
+            crate::accept::rpc(&ctx, "control", stream, &line, door),
+        )
+        .await;
     });
 }

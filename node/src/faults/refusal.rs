@@ -36,6 +36,7 @@ pub(crate) fn fault(refusal: &Refusal) -> WireFault {
 
 fn words(refusal: &Refusal) -> (String, &'static str) {
     match refusal {
+        Refusal::UnknownUser | Refusal::UserExists => (refusal.to_string(), "see narad user list"),
         Refusal::UnknownMember => (
             "there is no such member".into(),
             "see narad cluster members for the ids",

@@ -1,26 +1,108 @@
 //! A request as a route sees it.
 
+use super::bodies::{Input, Output};
 use super::connection::Connection;
+use super::limits;
+use super::reply::{Answer, Problem, Reply};
 use crate::api::Api;
+use http_body_util::BodyExt;
 use hyper::HeaderMap;
+use hyper::body::{Body, Bytes, Incoming};
 use hyper::http::request::Parts;
+use narad_core::access::Operation;
 use narad_wire::error::WireFault;
+use serde::de::DeserializeOwned;
+use std::rc::Rc;
 
 pub(super) struct Call<'a> {
     pub(super) connection: &'a Connection,
     pub(super) head: &'a Parts,
     /// The path's segments that the route writes in braces.
     pub(super) args: Vec<&'a str>,
+    /// The path began with [`super::go::PREFIX`].
+    pub(super) go: bool,
 }
 
 impl Call<'_> {
-    pub(super) async fn api(&self) -> Result<&Api, WireFault> {
-        self.connection.api().await
+    pub(super) async fn api(&self) -> Result<Rc<Api>, WireFault> {
+        self.connection
+            .api(self.head.headers.get(hyper::header::AUTHORIZATION))
+            .await
     }
 
-    pub(super) fn query(&self, name: &str) -> Option<std::borrow::Cow<'_, str>> {
-        form_urlencoded::parse(self.head.uri.query()?.as_bytes())
-            .find_map(|(key, value)| (key == name).then_some(value))
+    /// Reads the query and body that a handler takes, and runs it.
+    pub(super) async fn run<Q: DeserializeOwned, B: Input, R: Output>(
+        &self,
+        body: Incoming,
+        handler: impl AsyncFn(&Call<'_>, Q, B) -> Answer<R>,
+    ) -> Answer<Reply> {
+        let body = match B::MAX_BYTES {
+            Some(max_bytes) => self.read(body, max_bytes).await?,
+            None => ignore(body).await?,
+        };
+        self.connection.allow(None);
+        let query = serde_urlencoded::from_str(self.head.uri.query().unwrap_or_default())
+            .map_err(|why| Problem::unreadable("the query", why))?;
+        Ok(handler(self, query, B::read(body)?).await?.into_reply())
+    }
+
+    async fn read(&self, mut body: Incoming, max_bytes: usize) -> Answer<Bytes> {
+        self.connection.allow(Some(limits::BODY));
+        let api = self.api().await?;
+        // A stranger's body is not read.
+        if api.line.allowance().is_some() {
+            api.caller.check(api.ctx(), Operation::Look, "")?;
+        }
+        let bounded = |bytes| crate::faults::bounded("the length of the body", bytes, max_bytes);
+        bounded(body.size_hint().lower() as usize)?;
+        // Memory is counted as bytes arrive, so a length that is only claimed takes none.
+        let (mut whole, mut room) = (Vec::new(), None);
+        while let Some(frame) = body.frame().await {
+            let data = frame
+                .map_err(|why| Problem::unreadable("the body", why))?
+                .into_data()
+                .unwrap_or_default();
+            bounded(whole.len() + data.len())?;
+            if whole.is_empty() && body.is_end_stream() {
+                return Ok(data);
+            }
+            drop(room.take());
+            room = Some(api.shard().rooms.produced.enter(whole.len() + data.len())?);
+            whole.extend_from_slice(&data);
+        }
+        Ok(whole.into())
+    }
+
+    /// Counts a call of the data plane.
+    pub(super) fn counted<T>(
+        &self,
+        call: crate::metrics::Call,
+        outcome: Result<T, WireFault>,
+    ) -> Answer<T> {
+        self.connection.ctx.metrics.called(call, &outcome);
+        Ok(outcome?)
+    }
+}
+
+async fn ignore(body: Incoming) -> Answer<Bytes> {
+    let refused = |message| {
+        Err(Problem::new(
+            413,
+            "invalid",
+            message,
+            "this route takes no body",
+        ))
+    };
+    match body.size_hint().exact() {
+        None => refused("a body in chunks is not taken"),
+        Some(bytes) if bytes > limits::IGNORED_BODY_MAX_BYTES as u64 => {
+            refused("the body is too large")
+        }
+        Some(_) => body
+            .collect()
+            .await
+            .map(|_| Bytes::new())
+            .map_err(|why| Problem::unreadable("the body", why)),
     }
 }
 

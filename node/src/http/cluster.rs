@@ -1,28 +1,37 @@
 //! The operators' routes: health, metrics, members and orders.
 
+use super::bodies::{Json, NoQuery};
 use super::call::{Call, header};
 use super::exposition;
-use super::reply::{Problem, Reply, json, reply};
+use super::reply::{Answer, Problem, Reply, reply};
 use crate::control::registration::refused;
+use futures::future::Either;
 use hyper::Method;
 use narad_core::ids::NodeId;
 use narad_core::meta::Refusal;
+use narad_wire::client::{LossView, MembersView, MovesView, PlanView};
 use narad_wire::error::{ErrorCode, WireFault};
-use serde_json::json;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
-pub(super) async fn health(_: &Call<'_>) -> Result<Reply, Problem> {
-    Ok(json(200, &json!({ "status": "ok" })))
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Health {
+    status: &'static str,
 }
 
-pub(super) async fn ready(call: &Call<'_>) -> Result<Reply, Problem> {
+pub(super) async fn health(_: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Health>> {
+    Ok(Json(Health { status: "ok" }))
+}
+
+pub(super) async fn ready(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Health>> {
     let not_ready = |why| Problem::new(503, "notReady", why, "wait, or look at the node's log");
     crate::ready::check(&call.connection.ctx)
         .await
         .map_err(not_ready)?;
-    Ok(json(200, &json!({ "status": "ready" })))
+    Ok(Json(Health { status: "ready" }))
 }
 
-pub(super) async fn metrics(call: &Call<'_>) -> Result<Reply, Problem> {
+pub(super) async fn metrics(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Reply> {
     let (content_type, body) = exposition::negotiate(
         &header(&call.head.headers, "accept"),
         call.connection.ctx.metrics.render(),
@@ -30,31 +39,51 @@ pub(super) async fn metrics(call: &Call<'_>) -> Result<Reply, Problem> {
     Ok(reply(200, content_type, body))
 }
 
-pub(super) async fn members(call: &Call<'_>) -> Result<Reply, Problem> {
-    Ok(json(200, &call.api().await?.members().await?))
+pub(super) async fn members(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<MembersView>> {
+    Ok(Json(call.api().await?.members().await?))
 }
 
-pub(super) async fn moves(call: &Call<'_>) -> Result<Reply, Problem> {
-    Ok(json(200, &call.api().await?.moves().await?))
+pub(super) async fn moves(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<MovesView>> {
+    Ok(Json(call.api().await?.moves().await?))
 }
 
-pub(super) async fn plan(call: &Call<'_>) -> Result<Reply, Problem> {
-    Ok(json(200, &call.api().await?.plan(None).await?))
+pub(super) async fn plan(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<PlanView>> {
+    Ok(Json(call.api().await?.plan(None).await?))
 }
 
-pub(super) async fn dry_run(call: &Call<'_>) -> Result<Reply, Problem> {
-    Ok(json(200, &call.api().await?.plan(Some(node(call)?)).await?))
+pub(super) async fn dry_run(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<PlanView>> {
+    Ok(Json(call.api().await?.plan(Some(node(call)?)).await?))
 }
 
-pub(super) async fn decommission(call: &Call<'_>) -> Result<Reply, Problem> {
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct DrainQuery {
+    /// `true`: only if nothing is known that keeps it from ending.
+    #[serde(default)]
+    if_possible: String,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Drain {
+    draining: bool,
+    id: String,
+    /// It has left already.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    removed: bool,
+}
+
+pub(super) async fn decommission(
+    call: &Call<'_>,
+    query: DrainQuery,
+    (): (),
+) -> Answer<Either<Json<Drain>, Json<Drain, 202>>> {
     let (api, id) = (call.api().await?, node(call)?);
-    let removed = || {
-        Ok(json(
-            200,
-            &json!({ "id": id, "draining": false, "removed": true }),
-        ))
+    let drain = |removed: bool| Drain {
+        draining: !removed,
+        id: id.0.clone(),
+        removed,
     };
-    if call.query("if_possible").as_deref() == Some("true") {
+    let removed = || Ok(Either::Left(Json(drain(true))));
+    if query.if_possible == "true" {
         let blocked = match api.plan_for(&id, true).await {
             Err(fault) if fault.detail == refused::REMOVED => return removed(),
             plan => plan?.blocked,
@@ -71,31 +100,50 @@ pub(super) async fn decommission(call: &Call<'_>) -> Result<Reply, Problem> {
         }
     }
     match api.set_draining(&id, true).await {
-        Ok(()) => Ok(json(202, &json!({ "id": id, "draining": true }))),
+        Ok(()) => Ok(Either::Right(Json(drain(false)))),
         Err(fault) if fault.detail == refused::REMOVED => removed(),
         Err(fault) => Err(not_done(fault)),
     }
 }
 
-pub(super) async fn keep(call: &Call<'_>) -> Result<Reply, Problem> {
+pub(super) async fn keep(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Drain>> {
     let (api, id) = (call.api().await?, node(call)?);
     api.set_draining(&id, false).await.map_err(not_done)?;
-    Ok(json(200, &json!({ "id": id, "draining": false })))
+    Ok(Json(Drain {
+        draining: false,
+        id: id.0,
+        removed: false,
+    }))
 }
 
-pub(super) async fn loss(call: &Call<'_>) -> Result<Reply, Problem> {
-    Ok(json(200, &call.api().await?.loss(&node(call)?).await?))
+pub(super) async fn loss(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<LossView>> {
+    Ok(Json(call.api().await?.loss(&node(call)?).await?))
 }
 
-pub(super) async fn forget(call: &Call<'_>) -> Result<Reply, Problem> {
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct ForgetQuery {
+    /// Must be `true`.
+    #[serde(default)]
+    accept_loss: String,
+    /// `deaths` of the listed loss: refused if the node was heard since.
+    deaths: Option<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Forgotten {
+    forgotten: bool,
+    id: String,
+}
+
+pub(super) async fn forget(call: &Call<'_>, query: ForgetQuery, (): ()) -> Answer<Json<Forgotten>> {
     let (api, id) = (call.api().await?, node(call)?);
-    if call.query("accept_loss").as_deref() != Some("true") {
+    if query.accept_loss != "true" {
         return Err(Problem::invalid(
             format!("giving {id} up loses what only its disk holds"),
             "GET this path lists it; POST it with ?accept_loss=true to do it",
         ));
     }
-    let deaths = call.query("deaths").map(|named| {
+    let deaths = query.deaths.map(|named| {
         named.parse().map_err(|_| {
             Problem::invalid(
                 format!("deaths={named:?} is no number"),
@@ -106,17 +154,25 @@ pub(super) async fn forget(call: &Call<'_>) -> Result<Reply, Problem> {
     api.forget(&id, deaths.transpose()?)
         .await
         .map_err(not_done)?;
-    Ok(json(200, &json!({ "id": id, "forgotten": true })))
+    Ok(Json(Forgotten {
+        forgotten: true,
+        id: id.0,
+    }))
 }
 
-pub(super) async fn pause(call: &Call<'_>) -> Result<Reply, Problem> {
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Pause {
+    paused: bool,
+}
+
+pub(super) async fn pause(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Pause>> {
     let set = match call.head.method {
         Method::POST => Some(true),
         Method::DELETE => Some(false),
         _ => None,
     };
     let paused = call.api().await?.pause(set).await.map_err(not_done)?;
-    Ok(json(200, &json!({ "paused": paused })))
+    Ok(Json(Pause { paused }))
 }
 
 fn node(call: &Call<'_>) -> Result<NodeId, Problem> {

@@ -1,22 +1,33 @@
-//! One HTTP connection and its deadlines.
+//! One HTTP connection: its deadlines and its login.
 
 use super::{limits, routes};
+use crate::accept;
 use crate::api::Api;
+use crate::caller::Caller;
+use crate::config::AccessMode;
 use crate::consumers::Router;
 use crate::context::NodeContext;
 use crate::faults;
-use futures::AsyncWriteExt;
+use base64::prelude::{BASE64_STANDARD, Engine};
 use futures::channel::oneshot;
 use futures::future::{Shared, select};
 use glommio::net::{TcpListener, TcpStream};
 use glommio::timer::sleep;
+use hyper::header::HeaderValue;
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use narad_wire::error::WireFault;
-use std::cell::{Cell, OnceCell};
+use narad_wire::rpc::Line;
+use narad_wire::runtime::Socket;
+use narad_wire::tls::Stream;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use std::cell::{Cell, OnceCell, RefCell};
+use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 use std::pin::pin;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use subtle::ConstantTimeEq;
 use tokio_util::compat::FuturesAsyncReadCompatExt;
 
 /// Resolves when the shard has opened its WALs.
@@ -24,37 +35,117 @@ type Opening = Shared<oneshot::Receiver<Router>>;
 
 pub(super) struct Connection {
     pub(super) ctx: Arc<NodeContext>,
+    pub(super) caller: Caller,
+    pub(super) line: Line,
+    socket: RawFd,
     opening: Opening,
-    api: OnceCell<Api>,
+    /// For requests without an `Authorization` header.
+    anonymous: OnceCell<Rc<Api>>,
+    /// The latest login, so that a password is hashed once a connection.
+    session: RefCell<Option<(HeaderValue, Rc<Api>)>>,
     /// When the client has taken too long. `None` while it waits for us.
     deadline: Cell<Option<Instant>>,
 }
 
 /// Accepts connections until the future is dropped.
 pub(crate) async fn listen(ctx: Arc<NodeContext>, opening: Opening, listener: TcpListener) {
-    crate::accept::each(listener, |stream, permit| {
-        let connection = Connection {
-            ctx: ctx.clone(),
-            opening: opening.clone(),
-            api: OnceCell::new(),
-            deadline: Cell::new(Some(Instant::now() + limits::FIRST_REQUEST)),
-        };
+    accept::each(listener, |stream, permit| {
+        let (ctx, opening) = (ctx.clone(), opening.clone());
         async move {
-            select(pin!(connection.serve(stream)), pin!(connection.overdue())).await;
+            let line = Line::default();
+            accept::bounded(
+                &ctx,
+                &line,
+                serve(ctx.clone(), opening, stream, line.clone()),
+            )
+            .await;
             drop(permit);
         }
     })
     .await;
 }
 
+async fn serve(ctx: Arc<NodeContext>, opening: Opening, stream: TcpStream, line: Line) {
+    let socket = stream.as_raw_fd();
+    let Some((stream, caller)) = accept::greet(&ctx, "http", stream, &line).await else {
+        return;
+    };
+    let connection = Connection {
+        ctx,
+        caller,
+        line,
+        socket,
+        opening,
+        anonymous: OnceCell::new(),
+        session: RefCell::default(),
+        deadline: Cell::new(Some(Instant::now() + limits::FIRST_REQUEST)),
+    };
+    select(pin!(connection.serve(stream)), pin!(connection.overdue())).await;
+}
+
+/// The user and secret of an `Authorization` header.
+fn credentials(header: &HeaderValue) -> Option<(String, String)> {
+    let (scheme, value) = header.to_str().ok()?.split_once(' ')?;
+    match scheme.to_ascii_lowercase().as_str() {
+        "bearer" => Some((String::new(), value.trim().into())),
+        "basic" => {
+            let pair = String::from_utf8(BASE64_STANDARD.decode(value.trim()).ok()?).ok()?;
+            pair.split_once(':')
+                .map(|(user, secret)| (user.into(), secret.into()))
+        }
+        _ => None,
+    }
+}
+
 impl Connection {
-    pub(super) async fn api(&self) -> Result<&Api, WireFault> {
-        let router = self
-            .opening
-            .clone()
-            .await
-            .map_err(|_| faults::shutting_down())?;
-        Ok(self.api.get_or_init(|| Api::new(router)))
+    /// The capability of a request with this `Authorization` header.
+    pub(super) async fn api(
+        &self,
+        authorization: Option<&HeaderValue>,
+    ) -> Result<Rc<Api>, WireFault> {
+        let anonymous = match self.anonymous.get() {
+            Some(api) => api,
+            None => {
+                let router = self
+                    .opening
+                    .clone()
+                    .await
+                    .map_err(|_| faults::shutting_down())?;
+                self.anonymous.get_or_init(|| {
+                    Rc::new(Api::new(router, self.caller.clone(), self.line.clone()))
+                })
+            }
+        };
+        // An open node does not mind a header that was meant for a proxy in front of it.
+        let required = self.ctx.config.security.access == AccessMode::Required;
+        let Some(header) =
+            authorization.filter(|_| required || !self.ctx.state().access.users.is_empty())
+        else {
+            return Ok(anonymous.clone());
+        };
+        if let Some((known, api)) = &*self.session.borrow()
+            && known.as_bytes().ct_eq(header.as_bytes()).into()
+        {
+            return Ok(api.clone());
+        }
+        let (user, secret) = credentials(header).unwrap_or_default();
+        let api = match Box::pin(anonymous.login(&user, &secret)).await {
+            Ok(session) => Rc::new(session),
+            Err(fault) if required => return Err(fault),
+            Err(_) => anonymous.clone(),
+        };
+        // A copy, or it would keep hyper's read buffer alive.
+        let known = HeaderValue::from_bytes(header.as_bytes()).expect("it is a header's value");
+        self.session.replace(Some((known, api.clone())));
+        Ok(api)
+    }
+
+    /// Whether the client has closed its side, as one does that gives up a long poll.
+    pub(super) fn has_hung_up(&self) -> bool {
+        // SAFETY: requests are answered inside `serve`, which owns the socket.
+        let socket = unsafe { BorrowedFd::borrow_raw(self.socket) };
+        let closed = PollFlags::from_bits_retain(nix::libc::POLLRDHUP);
+        poll(&mut [PollFd::new(socket, closed)], PollTimeout::ZERO) == Ok(1)
     }
 
     /// Gives the client so long for its next step.
@@ -75,12 +166,11 @@ impl Connection {
         }
     }
 
-    async fn serve(&self, mut stream: TcpStream) {
-        let _ = stream.set_nodelay(true);
+    async fn serve(&self, mut stream: Stream<Socket>) {
         let service = hyper::service::service_fn(|request| async move {
             let reply = routes::answer(self, request).await;
             self.allow(Some(limits::IDLE));
-            Ok::<_, std::convert::Infallible>(reply)
+            Ok::<_, std::convert::Infallible>(reply.map(http_body_util::Full::new))
         });
         let served = http1::Builder::new()
             .half_close(true)
@@ -91,11 +181,6 @@ impl Connection {
         if let Err(error) = served.await {
             tracing::debug!(%error, "an HTTP connection ended");
         }
-        let _ = stream.close().await;
-        select(
-            futures::io::copy(stream, &mut futures::io::sink()),
-            pin!(sleep(limits::LINGER)),
-        )
-        .await;
+        accept::close(stream).await;
     }
 }

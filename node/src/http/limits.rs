@@ -14,7 +14,11 @@ pub(super) const IGNORED_BODY_MAX_BYTES: usize = 4 << 10;
 pub(super) const FIRST_REQUEST: Duration = Duration::from_secs(3);
 /// How long a client may take to read an answer and send its next request. Client pools close idle connections after 90 s.
 pub(super) const IDLE: Duration = Duration::from_secs(100);
-/// How long input is discarded before a close. Unread input would reset the connection and could lose the answer.
-pub(super) const LINGER: Duration = Duration::from_millis(500);
+/// How long a client may take to send a body.
+pub(super) const BODY: Duration = Duration::from_secs(30);
+/// Largest JSON body.
+pub(super) const JSON_MAX_BYTES: usize = 1 << 20;
+/// Largest body of lines: the largest batch, with room for base64 and field names.
+pub(super) const LINES_MAX_BYTES: usize = 2 * narad_wire::limits::BATCH_MAX_BYTES;
 
 const _: () = assert!(HEAD_MAX_BYTES < BUFFER_MAX_BYTES);

@@ -1,37 +1,63 @@
 //! Answers and errors. Every error is JSON with a stable code, a sentence and what to do next.
 
-use http_body_util::Full;
 use hyper::StatusCode;
 use hyper::body::Bytes;
 use hyper::header::{self, HeaderValue};
-use narad_wire::error::{ErrorCode, WireFault, code_name};
+use narad_core::meta::Refusal;
+use narad_wire::error::{ErrorCode, WireFault, code_name, denied};
+use schemars::JsonSchema;
 use serde::Serialize;
 
-pub(super) type Reply = hyper::Response<Full<Bytes>>;
+pub(super) type Reply = hyper::Response<Bytes>;
+/// What a handler returns.
+pub(super) type Answer<T> = Result<T, Problem>;
+
+pub(super) const JSON: &str = "application/json";
+
+pub(super) fn empty(status: u16) -> Reply {
+    let mut reply = Reply::default();
+    *reply.status_mut() = StatusCode::from_u16(status).expect("a status of ours");
+    reply
+        .headers_mut()
+        .insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    reply
+}
 
 pub(super) fn reply(status: u16, content_type: &'static str, body: impl Into<Bytes>) -> Reply {
-    let mut reply = Reply::new(Full::new(body.into()));
-    *reply.status_mut() = StatusCode::from_u16(status).expect("a status of ours");
+    let mut reply = empty(status).map(|_| body.into());
     let headers = reply.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
-    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    headers.insert(
+        header::X_CONTENT_TYPE_OPTIONS,
+        HeaderValue::from_static("nosniff"),
+    );
     reply
 }
 
 pub(super) fn json(status: u16, value: &impl Serialize) -> Reply {
     let mut body = serde_json::to_vec(value).expect("a view is JSON");
     body.push(b'\n');
-    reply(status, "application/json", body)
+    reply(status, JSON, body)
 }
 
 /// Why a request was not carried out.
-#[derive(Serialize)]
+#[derive(Clone, Serialize, JsonSchema)]
 pub(super) struct Problem {
     #[serde(skip)]
-    pub(super) status: u16,
+    status: u16,
+    #[serde(skip)]
+    retry_after_ms: u32,
+    /// Stable, for programs.
     code: &'static str,
+    /// What to do next.
     hint: String,
+    /// What happened.
     message: String,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Failure {
+    pub(super) error: Problem,
 }
 
 impl Problem {
@@ -43,6 +69,7 @@ impl Problem {
     ) -> Self {
         Self {
             status,
+            retry_after_ms: 0,
             code,
             message: message.into(),
             hint: hint.into(),
@@ -53,24 +80,77 @@ impl Problem {
         Self::new(400, "invalid", message, hint)
     }
 
+    /// A part of the request that does not have the form which its route takes.
+    pub(super) fn unreadable(part: &str, why: impl std::fmt::Display) -> Self {
+        Self::invalid(
+            format!("{part}: {why}"),
+            "/v1/openapi.json describes what this route takes",
+        )
+    }
+
     pub(super) fn into_reply(self) -> Reply {
-        json(self.status, &serde_json::json!({ "error": self }))
+        let (status, seconds) = (self.status, self.retry_after_ms.div_ceil(1_000).max(1));
+        let mut reply = json(status, &Failure { error: self });
+        let headers = reply.headers_mut();
+        match status {
+            429 | 503 => headers.insert(header::RETRY_AFTER, seconds.into()),
+            401 => headers.insert(
+                header::WWW_AUTHENTICATE,
+                HeaderValue::from_static(r#"Basic realm="narad", charset="UTF-8""#),
+            ),
+            _ => None,
+        };
+        reply
+    }
+}
+
+const fn status(code: ErrorCode) -> u16 {
+    use ErrorCode as C;
+    match code {
+        C::Invalid => 400,
+        C::NotMember | C::UnknownTopic | C::UnknownPartition => 404,
+        C::Refused | C::TopicExists | C::Unsupported => 409,
+        C::StaleLease => 410,
+        C::TooLarge => 413,
+        C::Busy
+        | C::Unavailable
+        | C::NotLeader
+        | C::ShuttingDown
+        | C::DiskFull
+        | C::NotOwner
+        | C::Frozen
+        | C::Closed
+        | C::Dead => 503,
+        C::UnknownOutcome | C::Timeout => 504,
+        C::Ok | C::Internal | C::Corrupt => 500,
     }
 }
 
 impl From<WireFault> for Problem {
     fn from(fault: WireFault) -> Self {
-        let status = match fault.code {
-            ErrorCode::Invalid => 400,
-            ErrorCode::NotMember | ErrorCode::UnknownTopic | ErrorCode::UnknownPartition => 404,
-            ErrorCode::Refused | ErrorCode::TopicExists => 409,
-            ErrorCode::UnknownOutcome | ErrorCode::Timeout => 504,
-            ErrorCode::Busy
-            | ErrorCode::Unavailable
-            | ErrorCode::NotLeader
-            | ErrorCode::ShuttingDown => 503,
-            _ => 500,
+        let (status, code) = match fault.detail.as_str() {
+            denied::NO_LOGIN => (401, "noLogin"),
+            denied::WRONG_SECRET => (401, "wrongSecret"),
+            denied::LOGIN_ENDED => (401, "loginEnded"),
+            denied::MISSING_GRANT => (403, "missingGrant"),
+            denied::TLS_REQUIRED => (403, "tlsRequired"),
+            denied::TOO_MANY_LOGINS => (429, "tooManyLogins"),
+            detail if matches!(serde_json::from_str(detail), Ok(Refusal::UnknownUser)) => {
+                (404, "unknownUser")
+            }
+            _ => (status(fault.code), code_name(fault.code)),
         };
-        Self::new(status, code_name(fault.code), fault.message, fault.hint)
+        let hint = if fault.hint.is_empty() {
+            "try again; see /v1/cluster/members if it lasts".into()
+        } else {
+            fault.hint
+        };
+        Self {
+            status,
+            code,
+            hint,
+            message: fault.message,
+            retry_after_ms: fault.retry_after_ms,
+        }
     }
 }

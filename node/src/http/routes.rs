@@ -2,43 +2,76 @@
 
 use super::call::{Call, header, is_cross_origin};
 use super::connection::Connection;
-use super::reply::{Problem, Reply};
-use super::{cluster, limits, topics};
+use super::reply::{Answer, Problem, Reply};
+use super::{batches, children, cluster, go, limits, openapi, page, records, topics, users};
 use futures::future::LocalBoxFuture;
-use http_body_util::BodyExt;
-use hyper::body::{Body, Incoming};
+use hyper::body::Incoming;
 use hyper::header::{ALLOW, CONNECTION, HeaderValue};
 use hyper::http::request::Parts;
+use narad_core::access::Operation;
 
-struct Route {
-    method: &'static str,
-    path: &'static str,
-    handler: for<'a> fn(&'a Call<'a>) -> LocalBoxFuture<'a, Result<Reply, Problem>>,
+pub(super) struct Route {
+    pub(super) method: &'static str,
+    pub(super) path: &'static str,
+    pub(super) summary: &'static str,
+    pub(super) describe: fn(&mut schemars::SchemaGenerator) -> serde_json::Value,
+    run: for<'a> fn(&'a Call<'a>, Incoming) -> LocalBoxFuture<'a, Answer<Reply>>,
 }
 
 macro_rules! routes {
-    ($($method:ident $path:literal => $handler:path,)*) => {
-        &[$(Route { method: stringify!($method), path: $path, handler: |call| Box::pin($handler(call)) }),*]
+    ($($method:ident $path:literal => $handler:path, $summary:literal;)*) => {
+        &[$(Route {
+            method: stringify!($method),
+            path: $path,
+            summary: $summary,
+            describe: |schemas| openapi::operation(schemas, $handler),
+            run: |call, body| Box::pin(call.run(body, $handler)),
+        }),*]
     };
 }
 
-const ROUTES: &[Route] = routes! {
-    GET "/healthz" => cluster::health,
-    GET "/readyz" => cluster::ready,
-    GET "/metrics" => cluster::metrics,
-    GET "/v1/cluster/members" => cluster::members,
-    GET "/v1/cluster/moves" => cluster::moves,
-    GET "/v1/cluster/plan" => cluster::plan,
-    GET "/v1/cluster/members/{id}/decommission" => cluster::dry_run,
-    POST "/v1/cluster/members/{id}/decommission" => cluster::decommission,
-    DELETE "/v1/cluster/members/{id}/decommission" => cluster::keep,
-    GET "/v1/cluster/members/{id}/forget" => cluster::loss,
-    POST "/v1/cluster/members/{id}/forget" => cluster::forget,
-    GET "/v1/cluster/pause" => cluster::pause,
-    POST "/v1/cluster/pause" => cluster::pause,
-    DELETE "/v1/cluster/pause" => cluster::pause,
-    GET "/v1/topics" => topics::list,
-    GET "/v1/topics/{topic}" => topics::describe,
+/// The busiest come first. Each also stands in the table of `narad_core::access`.
+pub(super) static ROUTES: &[Route] = routes! {
+    POST "/v1/topics/{topic}/produce" => records::produce, "Store one record";
+    GET "/v1/topics/{topic}/consume" => records::consume, "Lease one record, or read the one at an offset";
+    POST "/v1/topics/{topic}/ack" => records::ack, "Ack, extend or give back one lease";
+    GET "/v1/topics/{topic}/records" => batches::replay, "Read records without leases";
+    POST "/v1/topics/{topic}/records" => batches::produce, "Store many records";
+    POST "/v1/topics/{topic}/leases" => batches::consume, "Lease many records";
+    POST "/v1/topics/{topic}/acks" => batches::ack, "Ack, extend or give back many leases";
+    GET "/v1/topics" => topics::list, "List topics";
+    POST "/v1/topics" => topics::create, "Create a topic";
+    GET "/v1/topics/{topic}" => topics::describe, "Describe a topic";
+    PATCH "/v1/topics/{topic}" => topics::alter, "Change a topic's settings, or add partitions";
+    DELETE "/v1/topics/{topic}" => topics::delete, "Delete a topic with its records";
+    GET "/v1/topics/{topic}/age" => topics::age, "The age of the oldest waiting record";
+    GET "/v1/topics/{topic}/children" => children::list, "List a topic's children";
+    POST "/v1/topics/{topic}/children" => children::attach, "Attach a child";
+    DELETE "/v1/topics/{topic}/children/{child}" => children::detach, "Detach a child";
+    GET "/v1/users" => users::list, "List users";
+    POST "/v1/users" => users::add, "Add a user";
+    GET "/v1/users/{username}" => users::describe, "Describe a user";
+    DELETE "/v1/users/{username}" => users::delete, "Delete a user";
+    PUT "/v1/users/{username}/grants" => users::set_grants, "Replace a user's grants";
+    PUT "/v1/users/{username}/password" => users::set_password, "Replace a user's password";
+    GET "/v1/cluster/members" => cluster::members, "List members";
+    GET "/v1/cluster/moves" => cluster::moves, "List running and finished moves";
+    GET "/v1/cluster/plan" => cluster::plan, "What the planner would move";
+    GET "/v1/cluster/members/{id}/decommission" => cluster::dry_run, "What a decommission would move";
+    POST "/v1/cluster/members/{id}/decommission" => cluster::decommission, "Drain a node and remove it";
+    DELETE "/v1/cluster/members/{id}/decommission" => cluster::keep, "Cancel a decommission";
+    GET "/v1/cluster/members/{id}/forget" => cluster::loss, "What giving up a dead node would lose";
+    POST "/v1/cluster/members/{id}/forget" => cluster::forget, "Give up a dead node";
+    GET "/v1/cluster/pause" => cluster::pause, "Whether rebalancing is paused";
+    POST "/v1/cluster/pause" => cluster::pause, "Pause rebalancing";
+    DELETE "/v1/cluster/pause" => cluster::pause, "Resume rebalancing";
+    GET "/healthz" => cluster::health, "Whether the process runs";
+    GET "/readyz" => cluster::ready, "Whether the node serves";
+    GET "/metrics" => cluster::metrics, "Metrics for Prometheus";
+    GET "/v1/openapi.json" => openapi::document, "This description";
+    GET "/" => page::file, "The web page";
+    GET "/page.js" => page::file, "Its script";
+    GET "/page.css" => page::file, "Its style";
 };
 
 impl Route {
@@ -55,15 +88,56 @@ impl Route {
         }
         given.next().is_none().then_some(args)
     }
+
+    /// Whether it changes nothing. Consuming is a GET, and takes a lease.
+    fn is_safe(&self) -> bool {
+        self.method == "GET" && !self.path.ends_with("/consume")
+    }
+
+    fn takes(&self, method: &str) -> bool {
+        self.method == method || (method == "HEAD" && self.is_safe())
+    }
 }
 
 pub(super) async fn answer(connection: &Connection, request: hyper::Request<Incoming>) -> Reply {
     let (head, body) = request.into_parts();
-    let mut reply = route(connection, &head, body)
-        .await
-        .unwrap_or_else(Problem::into_reply);
-    // Scripts read these answers up to the end of the connection.
-    if !header(&head.headers, "connection").contains("keep-alive") {
+    let below = head
+        .uri
+        .path()
+        .strip_prefix(go::PREFIX)
+        .filter(|path| path.starts_with('/'));
+    let (path, go) = (below.unwrap_or(head.uri.path()), below.is_some());
+    let found = ROUTES
+        .iter()
+        .filter(|route| route.takes(head.method.as_str()))
+        .find_map(|route| Some((route, route.args(path)?)));
+    let (route, args) = found.unzip();
+    let call = Call {
+        connection,
+        head: &head,
+        args: args.unwrap_or_default(),
+        go,
+    };
+    let answered = async {
+        check(&call, route)?;
+        match route {
+            Some(route) => (route.run)(&call, body).await,
+            None => Ok(no_route(path)),
+        }
+    };
+    let mut reply = answered.await.unwrap_or_else(Problem::into_reply);
+    let template = route.map_or("", |route| route.path);
+    if go {
+        reply = go::translate(template, &head.method, reply);
+    }
+    // Scripts read the answers of operators' routes up to the end of the connection, so those close unless asked not to.
+    let stays = go
+        || template.starts_with("/v1/topics/{topic}/")
+        || header(&head.headers, "connection").contains("keep-alive");
+    if !stays
+        || connection.line.allowance().is_some()
+        || matches!(reply.status().as_u16(), 401 | 429)
+    {
         reply
             .headers_mut()
             .insert(CONNECTION, HeaderValue::from_static("close"));
@@ -71,77 +145,18 @@ pub(super) async fn answer(connection: &Connection, request: hyper::Request<Inco
     reply
 }
 
-async fn route(connection: &Connection, head: &Parts, body: Incoming) -> Result<Reply, Problem> {
-    check_head(head)?;
-    ignore(body).await?;
-    connection.allow(None);
-    let method = match head.method.as_str() {
-        "HEAD" => "GET",
-        method => method,
+fn check(call: &Call<'_>, route: Option<&Route>) -> Answer<()> {
+    let head: &Parts = call.head;
+    let too_large = |message| {
+        Err(Problem::new(
+            431,
+            "invalid",
+            message,
+            "send fewer or shorter headers",
+        ))
     };
-    if method != "GET" && is_cross_origin(&head.headers) {
-        return Err(Problem::new(
-            403,
-            "crossOrigin",
-            "a web page of another origin may not change anything here",
-            "use narad, curl or another program",
-        ));
-    }
-    let path = head.uri.path();
-    let mut routes = ROUTES.iter().filter(|route| route.method == method);
-    let Some((route, args)) = routes.find_map(|route| Some((route, route.args(path)?))) else {
-        return Ok(no_route(path));
-    };
-    (route.handler)(&Call {
-        connection,
-        head,
-        args,
-    })
-    .await
-}
-
-fn no_route(path: &str) -> Reply {
-    let methods: Vec<_> = ROUTES
-        .iter()
-        .filter(|route| route.args(path).is_some())
-        .map(|route| route.method)
-        .collect();
-    if methods.is_empty() {
-        let hint = "see /healthz /readyz /metrics /v1/cluster/members /v1/cluster/moves /v1/cluster/plan /v1/cluster/pause /v1/topics";
-        return Problem::new(
-            404,
-            "unknownPath",
-            format!("there is nothing at {path}"),
-            hint,
-        )
-        .into_reply();
-    }
-    let allowed = methods.join(", ").replace("GET", "GET, HEAD");
-    let mut reply = Problem::new(
-        405,
-        "wrongMethod",
-        format!("this path takes {allowed}"),
-        "change the method",
-    )
-    .into_reply();
-    reply
-        .headers_mut()
-        .insert(ALLOW, allowed.parse().expect("names of methods"));
-    reply
-}
-
-fn bad(status: u16, message: &str) -> Problem {
-    Problem::new(
-        status,
-        "invalid",
-        message,
-        "send a plain HTTP/1.1 request without a body; no path takes one",
-    )
-}
-
-fn check_head(head: &Parts) -> Result<(), Problem> {
     if head.headers.len() > limits::HEADERS_MAX {
-        return Err(bad(431, "too many headers"));
+        return too_large("too many headers");
     }
     let url_bytes = head
         .uri
@@ -153,21 +168,54 @@ fn check_head(head: &Parts) -> Result<(), Problem> {
         .map(|(name, value)| name.as_str().len() + value.len())
         .sum();
     if url_bytes + header_bytes > limits::HEAD_MAX_BYTES {
-        return Err(bad(431, "the head of the request is too large"));
+        return too_large("the head of the request is too large");
     }
-    Ok(())
+    if !route.map_or(head.method.is_safe(), Route::is_safe) && is_cross_origin(&head.headers) {
+        return Err(Problem::new(
+            403,
+            "crossOrigin",
+            "a web page of another origin may not change anything here",
+            "use narad, curl or another program",
+        ));
+    }
+    Ok(call
+        .connection
+        .caller
+        .check(&call.connection.ctx, Operation::Greet, "")?)
 }
 
-async fn ignore(body: Incoming) -> Result<(), Problem> {
-    match body.size_hint().exact() {
-        None => Err(bad(413, "a body in chunks is not taken")),
-        Some(bytes) if bytes > limits::IGNORED_BODY_MAX_BYTES as u64 => {
-            Err(bad(413, "the body is too large"))
-        }
-        Some(_) => body
-            .collect()
-            .await
-            .map(drop)
-            .map_err(|_| bad(400, "the body is incomplete")),
+fn no_route(path: &str) -> Reply {
+    let methods: Vec<_> = ROUTES
+        .iter()
+        .filter(|route| route.args(path).is_some())
+        .map(|route| {
+            if route.is_safe() {
+                "GET, HEAD"
+            } else {
+                route.method
+            }
+        })
+        .collect();
+    if methods.is_empty() {
+        let hint = "see /healthz /readyz /metrics /v1/cluster/members /v1/cluster/moves /v1/cluster/plan /v1/cluster/pause /v1/topics";
+        return Problem::new(
+            404,
+            "unknownPath",
+            format!("there is nothing at {path}"),
+            hint,
+        )
+        .into_reply();
     }
+    let allowed = methods.join(", ");
+    let mut reply = Problem::new(
+        405,
+        "wrongMethod",
+        format!("this path takes {allowed}"),
+        "change the method",
+    )
+    .into_reply();
+    reply
+        .headers_mut()
+        .insert(ALLOW, allowed.parse().expect("names of methods"));
+    reply
 }

@@ -1,22 +1,135 @@
-//! The topic routes.
+//! The topic routes, with the Go Narad's field names beside ours.
 
+use super::bodies::{Empty, Json, NoQuery};
 use super::call::Call;
-use super::reply::{Problem, Reply, json};
-use narad_core::retention::Retention;
-use narad_wire::error::ErrorCode;
+use super::reply::{Answer, Problem};
+use crate::clock::wall_ms;
+use crate::lookup::topic_name;
+use narad_core::ids::{PartitionIndex, TopicId};
+use narad_core::meta::{Setting, TopicSettings};
+use narad_wire::convert::settings_from_view;
+use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::view::{Attach, Retention, TopicSettingsView, TopicView};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
-pub(super) async fn list(call: &Call<'_>) -> Result<Reply, Problem> {
-    let mut topics = call.api().await?.topics(true).await?;
-    topics.sort_by_key(|topic| topic.id);
-    Ok(json(200, &serde_json::json!({ "topics": topics })))
+const DEFAULT_PARTITIONS: u32 = 3;
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Topic {
+    #[serde(flatten)]
+    view: TopicView,
+    retention_ms: u64,
+    visibility_timeout_ms: u64,
+    max_in_flight_per_partition: u32,
+    max_acked_ahead_per_partition: u32,
+    /// Seconds since 1970; 0 unless it was created over HTTP or by a user.
+    created_at: u64,
+    /// The user who created it.
+    owner: String,
+    /// `standalone`, `parent` or `child`.
+    role: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    attach_epoch: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fanout_delay_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partition_stats: Option<Vec<PartitionStats>>,
 }
 
-pub(super) async fn describe(call: &Call<'_>) -> Result<Reply, Problem> {
-    let name = call.args[0];
-    let hint = "see /v1/topics";
-    match call.api().await?.topic(name, Retention::default()).await {
-        Ok(topic) => Ok(json(200, &topic)),
-        Err(fault) => Err(match fault.code {
+#[derive(Serialize, JsonSchema)]
+struct PartitionStats {
+    index: u32,
+    segments: u64,
+    oldest_offset: u64,
+    next_offset: u64,
+    high_watermark: u64,
+    size_bytes: u64,
+    /// Time of the oldest record in seconds since 1970. It takes a read, so it is told under `/go` only.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    oldest_segment_at: Option<u64>,
+    owner_node: String,
+}
+
+impl Topic {
+    pub(super) fn of(call: &Call<'_>, view: TopicView) -> Self {
+        let state = call.connection.ctx.state();
+        let creation = state.creation(&view.name).cloned().unwrap_or_default();
+        let fed = state
+            .topics
+            .get(&TopicId(view.id))
+            .and_then(|topic| state.feeding(topic));
+        Self {
+            retention_ms: view.settings.retention_ms,
+            visibility_timeout_ms: view.settings.visibility_ms,
+            max_in_flight_per_partition: view.settings.max_leases,
+            max_acked_ahead_per_partition: view.settings.max_acked_ahead,
+            created_at: creation.at_ms / 1_000,
+            owner: creation.user,
+            role: match (view.attached, view.children.is_empty()) {
+                (true, _) => "child",
+                (_, false) => "parent",
+                _ => "standalone",
+            },
+            attach_epoch: fed.map(|(_, child)| child.epoch.0.to_string()),
+            fanout_delay_ms: Some(view.delay_ms).filter(|ms| *ms > 0),
+            partition_stats: None,
+            view,
+        }
+    }
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct Paging {
+    /// Most topics; default: all.
+    #[serde(
+        default,
+        deserialize_with = "super::records::number",
+        skip_serializing_if = "Option::is_none"
+    )]
+    limit: Option<std::num::NonZeroUsize>,
+    /// `next_page_token` of the page before.
+    #[serde(
+        default,
+        deserialize_with = "super::records::number",
+        skip_serializing_if = "Option::is_none"
+    )]
+    page_token: Option<u64>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Topics {
+    topics: Vec<Topic>,
+    /// Empty on the last page.
+    next_page_token: String,
+}
+
+pub(super) async fn list(call: &Call<'_>, paging: Paging, (): ()) -> Answer<Json<Topics>> {
+    let mut all = call.api().await?.topics(!call.go).await?;
+    all.retain(|topic| Some(topic.id) >= paging.page_token);
+    all.sort_by_key(|topic| topic.id);
+    let limit = paging.limit.map_or(usize::MAX, usize::from);
+    Ok(Json(Topics {
+        next_page_token: all
+            .get(limit)
+            .map(|next| next.id.to_string())
+            .unwrap_or_default(),
+        topics: all
+            .into_iter()
+            .take(limit)
+            .map(|view| Topic::of(call, view))
+            .collect(),
+    }))
+}
+
+/// The topic that the path names, with its figures.
+pub(super) async fn named(call: &Call<'_>) -> Answer<TopicView> {
+    let (name, hint) = (call.args[0], "see /v1/topics");
+    call.api()
+        .await?
+        .topic(name, Retention::default())
+        .await
+        .map_err(|fault| match fault.code {
             ErrorCode::Invalid => Problem::invalid("this is not a topic name", hint),
             ErrorCode::UnknownTopic => Problem::new(
                 404,
@@ -25,6 +138,226 @@ pub(super) async fn describe(call: &Call<'_>) -> Result<Reply, Problem> {
                 hint,
             ),
             _ => fault.into(),
-        }),
+        })
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct Which {
+    /// Only this one in `partition_stats`.
+    #[serde(
+        default,
+        deserialize_with = "super::records::number",
+        skip_serializing_if = "Option::is_none"
+    )]
+    partition: Option<u32>,
+}
+
+pub(super) async fn describe(call: &Call<'_>, which: Which, (): ()) -> Answer<Json<Topic>> {
+    let view = named(call).await?;
+    if let Some(index) = which
+        .partition
+        .filter(|index| *index as usize >= view.partitions.len())
+    {
+        return Err(crate::faults::unknown_partition(
+            &view.name,
+            PartitionIndex(index),
+            view.partitions.len(),
+        )
+        .into());
     }
+    // Its clients know no `known`, and would take the zeros for an empty partition.
+    if call.go
+        && view
+            .partitions
+            .iter()
+            .any(|one| !one.known && which.partition.is_none_or(|index| index == one.index))
+    {
+        return Err(WireFault::new(
+            ErrorCode::Unavailable,
+            "the owner of a partition does not answer",
+        )
+        .into());
+    }
+    let times = if call.go {
+        call.api().await?.first_times(&view, false).await?
+    } else {
+        Default::default()
+    };
+    let stats = view
+        .partitions
+        .iter()
+        .filter(|one| which.partition.is_none_or(|index| index == one.index))
+        .map(|one| PartitionStats {
+            index: one.index,
+            segments: one.segments,
+            oldest_offset: one.start,
+            next_offset: one.hwm,
+            high_watermark: one.hwm,
+            size_bytes: one.bytes,
+            oldest_segment_at: times.get(&one.index).map(|time| time.0 / 1_000),
+            owner_node: one.owner.clone(),
+        });
+    Ok(Json(Topic {
+        partition_stats: Some(stats.collect()),
+        ..Topic::of(call, view)
+    }))
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Age {
+    /// By the record's time; null if none waits at an owner that answers.
+    oldest_waiting_ms: Option<u64>,
+}
+
+pub(super) async fn age(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Age>> {
+    let times = call
+        .api()
+        .await?
+        .first_times(&named(call).await?, true)
+        .await?;
+    Ok(Json(Age {
+        oldest_waiting_ms: times
+            .values()
+            .min()
+            .map(|time| wall_ms().0.saturating_sub(time.0)),
+    }))
+}
+
+macro_rules! wanted {
+    ($($(#[$doc:meta])* $variant:ident $field:ident: $stored:ty = $default:expr, $sent:ty, $unit:ident;)*) => {
+        /// 0 or empty stands for the default.
+        #[derive(Deserialize, JsonSchema)]
+        #[serde(deny_unknown_fields)]
+        pub(super) struct TopicRequest {
+            /// Required at creation, and only there.
+            name: Option<String>,
+            /// At creation only: the topic that feeds it.
+            parent: Option<String>,
+            /// With `parent`: how long its records are held back.
+            fanout_delay_ms: Option<u64>,
+            /// Default: 3, or as many as the parent has. It can only grow.
+            partitions: Option<u32>,
+            $($field: Option<$sent>,)*
+            /// The same as `visibility_ms`.
+            visibility_timeout_ms: Option<u64>,
+            /// The same as `max_leases`.
+            max_in_flight_per_partition: Option<u32>,
+            /// The same as `max_acked_ahead`.
+            max_acked_ahead_per_partition: Option<u32>,
+            /// Refused: records are not checked against a JSON Schema.
+            schema: Option<serde_json::Value>,
+            /// Ignored: the caller is the owner.
+            #[serde(rename = "owner")]
+            _owner: Option<String>,
+        }
+
+        impl TopicRequest {
+            fn named(&mut self) -> (TopicSettingsView, Vec<Setting>) {
+                let named = [$(self.$field.is_some().then_some(Setting::$variant)),*];
+                let view = TopicSettingsView { $($field: self.$field.take().unwrap_or_default()),* };
+                (view, named.into_iter().flatten().collect())
+            }
+        }
+    };
+}
+narad_core::topic_settings!(wanted);
+
+impl TopicRequest {
+    fn settings(&mut self) -> Answer<(TopicSettings, Vec<Setting>)> {
+        if self.schema.is_some() {
+            return Err(Problem::new(
+                400,
+                "unsupported",
+                "records are not checked against a JSON Schema",
+                "leave the schema out, and validate in the producer",
+            ));
+        }
+        self.visibility_ms = self.visibility_ms.or(self.visibility_timeout_ms);
+        self.max_leases = self.max_leases.or(self.max_in_flight_per_partition);
+        self.max_acked_ahead = self.max_acked_ahead.or(self.max_acked_ahead_per_partition);
+        let (view, named) = self.named();
+        Ok((
+            settings_from_view(&view).map_err(WireFault::malformed)?,
+            named,
+        ))
+    }
+}
+
+pub(super) async fn create(
+    call: &Call<'_>,
+    _: NoQuery,
+    Json(mut wanted): Json<TopicRequest>,
+) -> Answer<Json<Topic, 201>> {
+    let (api, (settings, _)) = (call.api().await?, wanted.settings()?);
+    let name = topic_name(&wanted.name.unwrap_or_default())?;
+    let partitions = wanted.partitions.filter(|count| *count > 0);
+    let view = match (
+        wanted.parent.filter(|parent| !parent.is_empty()),
+        wanted.fanout_delay_ms.unwrap_or(0),
+    ) {
+        (Some(parent), delay_ms) => {
+            api.create_child(
+                name,
+                partitions.unwrap_or(0),
+                settings,
+                &Attach {
+                    parent,
+                    delay_ms,
+                    from_start: false,
+                },
+            )
+            .await?
+            .topic
+        }
+        (None, 0) => {
+            api.create_topic(
+                name,
+                partitions.unwrap_or(DEFAULT_PARTITIONS),
+                None,
+                settings,
+            )
+            .await?
+        }
+        (None, _) => {
+            return Err(Problem::invalid(
+                "a delay needs a parent",
+                "name the topic that feeds this one",
+            ));
+        }
+    };
+    if api.caller.who.user().is_none() {
+        // Only for `created_at`, which an older member may keep from being noted.
+        let _ = api.note_creation(TopicId(view.id)).await;
+    }
+    Ok(Json(Topic::of(call, view)))
+}
+
+pub(super) async fn alter(
+    call: &Call<'_>,
+    _: NoQuery,
+    Json(mut wanted): Json<TopicRequest>,
+) -> Answer<Json<Topic>> {
+    let (api, (settings, change)) = (call.api().await?, wanted.settings()?);
+    if wanted.name.is_some() || wanted.parent.is_some() || wanted.fanout_delay_ms.is_some() {
+        return Err(Problem::invalid(
+            "name, parent and delay cannot be changed here",
+            "see /v1/topics/PARENT/children",
+        ));
+    }
+    let mut view = None;
+    if !change.is_empty() {
+        view = Some(api.alter_topic(call.args[0], settings, change).await?);
+    }
+    if let Some(partitions) = wanted.partitions.filter(|count| *count > 0) {
+        view = Some(api.grow_topic(call.args[0], partitions).await?);
+    }
+    Ok(Json(Topic::of(
+        call,
+        view.ok_or_else(|| Problem::unreadable("the body", "nothing to change"))?,
+    )))
+}
+
+pub(super) async fn delete(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Empty> {
+    call.api().await?.delete_topic(call.args[0]).await?;
+    Ok(Empty)
 }

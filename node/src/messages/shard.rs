@@ -128,6 +128,8 @@ pub struct Figures {
     pub hwm: Offset,
     /// Frontier.
     pub frontier: Offset,
+    /// Segment files.
+    pub segments: u64,
     /// Bytes on disk.
     pub bytes: u64,
 }
@@ -241,6 +243,8 @@ pub struct ShardSummary {
     pub held_copies: u32,
     /// Every partition that it owned at the start has been opened, or has failed to.
     pub started: bool,
+    /// Produce calls are waiting for their answers.
+    pub producing: bool,
     /// Owned partitions that cannot be opened, written or read, and why.
     pub failures: Vec<(PartitionKey, String)>,
     /// Owned partitions and their bytes.
@@ -284,6 +288,8 @@ pub enum ShardRequest {
         max_bytes: usize,
         /// Visibility, or the topic's.
         visibility_ms: Option<u64>,
+        /// Only this partition.
+        partition: Option<PartitionIndex>,
         /// How long to park.
         wait_ms: u64,
         /// The caller asks each owner by itself: it is another node, or a client that knows them.

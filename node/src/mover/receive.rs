@@ -50,6 +50,7 @@ pub(super) enum CopyError {
 pub(super) struct Receive<'a> {
     /// Bulk address of the source.
     pub(super) addr: &'a str,
+    pub(super) tls: Option<&'a narad_wire::bulk::BulkTls>,
     pub(super) key: PartitionKey,
     pub(super) move_id: MoveId,
     pub(super) token: u64,
@@ -161,7 +162,7 @@ impl Receive<'_> {
         while streams.len() < lanes {
             let stream = self
                 .interrupt
-                .race(BulkStream::connect(self.addr))
+                .race(BulkStream::connect_secure(self.addr, self.tls))
                 .await??;
             streams.push(stream);
         }

@@ -186,6 +186,7 @@ impl Target {
     ) -> Result<u64, CopyError> {
         let receive = Receive {
             addr,
+            tls: None,
             key: KEY,
             move_id: MOVE,
             token: TOKEN,

@@ -27,6 +27,26 @@ pub enum RaftMessageKind {
 }
 
 impl RaftMessageKind {
+    /// The node that a message of this kind claims to be from: empty if it cannot be read, `None` if the kind names none.
+    pub fn sender(self, body: &[u8]) -> Option<String> {
+        #[derive(Deserialize)]
+        struct Voted {
+            #[serde(alias = "from_leader")]
+            vote: Vote,
+        }
+        let vote = match self {
+            Self::ReadIndex => return None,
+            Self::SnapshotChunk => decode_chunk(body).map(|(header, _)| header.vote),
+            Self::AppendEntries | Self::Vote | Self::PreVote | Self::TransferLeader => {
+                from_bytes::<Voted>(body).map(|message| message.vote)
+            }
+        };
+        Some(
+            vote.map(|vote| vote.leader_id.voted_for.0)
+                .unwrap_or_default(),
+        )
+    }
+
     /// The kind with number `number`, if this release knows it.
     pub fn from_number(number: u16) -> Option<RaftMessageKind> {
         use RaftMessageKind::*;

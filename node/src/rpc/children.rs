@@ -42,7 +42,8 @@ pub(super) async fn detach(
     params: node::DetachChildParams,
     _: &mut node::DetachChildResults,
 ) -> Handled {
-    api.detach_child(params.get()?.get_name()?.to_str()?).await
+    api.detach_child(params.get()?.get_name()?.to_str()?, None)
+        .await
 }
 
 pub(super) async fn grow(

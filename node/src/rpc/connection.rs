@@ -5,26 +5,10 @@ use crate::consumers::Router;
 use crate::messages::ControlRequest;
 use crate::shard::shard::Shard;
 use glommio::net::{TcpListener, TcpStream};
-use narad_wire::rpc::Door;
+use narad_wire::rpc::{Door, Line};
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 use std::rc::Rc;
 use tokio::sync::OwnedSemaphorePermit;
-
-/// Counts a connection as long as it lives.
-struct Counted(Rc<Shard>);
-
-impl Counted {
-    fn new(shard: Rc<Shard>) -> Self {
-        shard.ctx.metrics.connections.inc();
-        Self(shard)
-    }
-}
-
-impl Drop for Counted {
-    fn drop(&mut self) {
-        self.0.ctx.metrics.connections.dec();
-    }
-}
 
 /// Gives a connection to the control core.
 async fn hand_on(shard: &Rc<Shard>, stream: &TcpStream, permit: OwnedSemaphorePermit) {
@@ -52,16 +36,14 @@ pub(crate) async fn listen(router: Router, listener: TcpListener) {
 }
 
 async fn serve(router: Router, mut stream: TcpStream, permit: OwnedSemaphorePermit) {
-    match Door::hear(&mut stream).await {
-        Ok(Door::Shard) => {}
-        Ok(Door::Control) => return hand_on(&router.shard, &stream, permit).await,
-        Err(error) => return tracing::debug!(%error, "a connection ended before it began"),
-    }
-    let _counted = Counted::new(router.shard.clone());
-    let api = Api::new(router);
-    let line = api.line.clone();
-    if let Err(error) = narad_wire::rpc::serve(stream, narad_wire::rpc::new_client(api), line).await
-    {
-        tracing::debug!(%error, "a connection ended");
-    }
+    let (ctx, line) = (&router.shard.ctx, Line::default());
+    let api = |caller| narad_wire::rpc::new_client(Api::new(router.clone(), caller, line.clone()));
+    crate::accept::bounded(ctx, &line, async {
+        match Door::hear(&mut stream).await {
+            Ok(Door::Shard) => crate::accept::rpc(ctx, "rpc", stream, &line, api).await,
+            Ok(Door::Control) => hand_on(&router.shard, &stream, permit).await,
+            Err(error) => tracing::debug!(%error, "a connection ended before it began"),
+        }
+    })
+    .await;
 }

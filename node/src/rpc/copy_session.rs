@@ -19,6 +19,7 @@ pub(super) async fn open(
     let params = params.get()?;
     let key = read_partition_key(params.get_partition()?);
     let target = node_id(params.get_target()?.to_str()?)?;
+    server.sender.may_speak_as(target.as_str())?;
     let request = |answer| ShardRequest::OpenCopy {
         key,
         epoch: Epoch(params.get_epoch()),

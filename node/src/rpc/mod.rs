@@ -10,5 +10,6 @@ mod node;
 mod peer;
 mod records;
 mod topics;
+mod users;
 
 pub(crate) use connection::listen;

@@ -1,7 +1,7 @@
 //! The client interface: which handler answers which method.
 
 use super::peer::PeerServer;
-use super::{children, cluster, records, topics};
+use super::{children, cluster, records, topics, users};
 use crate::api::Api;
 use crate::control::calls;
 use crate::methods::{Handled, methods};
@@ -47,11 +47,20 @@ impl node::Server for Api {
         forget => cluster::forget,
         confirm_clock => cluster::confirm_clock,
         peer => peer,
+        login => users::login,
+        list_users => users::list,
+        add_user => users::add,
+        change_grants => users::change_grants,
+        set_secret => users::set_secret,
+        delete_user => users::delete,
     }
 }
 
 async fn peer(api: &Api, params: node::PeerParams, results: &mut node::PeerResults) -> Handled {
-    let server = PeerServer::new(api.shard().clone(), calls::admit(api.ctx(), &params)?);
+    let server = PeerServer::new(
+        api.shard().clone(),
+        calls::admit(api.ctx(), &api.caller, &params)?,
+    );
     results.get().set_peer(narad_wire::rpc::new_client(server));
     Ok(())
 }

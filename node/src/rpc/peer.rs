@@ -215,6 +215,7 @@ fn write_stats(
         one.set_frontier(figures.frontier.0);
         one.set_bytes(figures.bytes);
         narad_wire::write_fields!(one.reborrow(), stat; failure, lags[lag]);
+        one.set_segments(figures.segments);
         if let Some(expiring) = figures.expiring {
             write_expiring(one.reborrow().init_expiring(), expiring);
         }

@@ -73,6 +73,9 @@ pub(super) async fn consume(
         max_bytes: params.get_max_bytes() as usize,
         visibility_ms: params.get_visibility_ms(),
         wait_ms: params.get_wait_ms(),
+        partition: u32::try_from(params.get_partition())
+            .ok()
+            .map(PartitionIndex),
         local_only: params.get_local_only(),
     };
     drop(message);

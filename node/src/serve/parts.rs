@@ -16,9 +16,10 @@ use crate::process::cpus::Placements;
 use crate::process::executors::{self, Work};
 use crate::process::memlock::Budget;
 use crate::process::notify;
+use crate::security::Security;
 use narad_core::ids::{NodeIncarnation, ShardIndex};
 use narad_core::meta::MetaState;
-use narad_wire::bulk::{BulkOptions, BulkServer, SessionTable};
+use narad_wire::bulk::{BulkOptions, BulkServer, CopyPath, SessionTable};
 use nix::sys::signal::Signal;
 use std::future::Future;
 use std::sync::Arc;
@@ -60,6 +61,7 @@ impl Parts {
     /// Starts all of them.
     pub(super) fn start(
         config: Config,
+        security: Security,
         dir: &DataDir,
         listeners: Listeners,
         memory: Budget,
@@ -81,21 +83,13 @@ impl Parts {
         let (mover, mover_receiver) = Handle::<MoverRequest>::channel(limits::MOVER_QUEUE);
         let sessions = Arc::new(SessionTable::new());
         let pace = Arc::<Pace>::default();
-        let bulk = BulkServer::start(
-            listeners.bulk,
-            sessions.clone(),
-            BulkOptions {
-                path: config.moves.copy_path,
-                turn: pace.turn.clone(),
-                sparing: |read| narad_storage::behind_appends(read),
-                block_bytes: narad_storage::block_bytes,
-                ..BulkOptions::new(dir.path())
-            },
-        )
-        .map_err(|error| ServeError::System {
-            action: "start the bulk channel",
-            message: error.to_string(),
-        })?;
+        let metrics = Metrics::new();
+        security
+            .watch(metrics.access.certificate_expiry.clone())
+            .map_err(|error| ServeError::System {
+                action: "watch the certificates",
+                message: error.to_string(),
+            })?;
         let ctx = Arc::new(NodeContext {
             id: config.node_id.clone(),
             incarnation: NodeIncarnation(rand::random_range(1..limits::JSON_EXACT_BELOW)),
@@ -111,13 +105,14 @@ impl Parts {
             shards,
             mover,
             sessions,
-            metrics: Metrics::new(),
+            metrics,
+            security,
             pace,
             stop: stopping,
+            closing: false.into(),
             farewell: std::sync::OnceLock::new(),
         });
-        ctx.metrics.sends_by(bulk.path().as_str());
-        let bulk = Arc::new(bulk);
+        let bulk = Arc::new(start_bulk(&ctx, listeners.bulk)?);
         let setup = ControlSetup {
             meta,
             confirmed,
@@ -175,6 +170,7 @@ impl Parts {
         timeout: Duration,
     ) -> Result<(), ServeError> {
         notify::tell(notify::State::Stopping, "stopping in order");
+        self.finish_produce(timeout);
         self.hand_over(until);
         self.stop.send_replace(true);
         while !self.data.is_empty() || self.control_runs {
@@ -206,6 +202,30 @@ impl Parts {
 }
 
 impl Parts {
+    /// Answers the produce calls that have begun, and refuses new ones. A cut connection would leave their outcome unknown.
+    fn finish_produce(&self, timeout: Duration) {
+        self.ctx
+            .closing
+            .store(true, std::sync::atomic::Ordering::Relaxed);
+        if self.ctx.metrics.produced_bytes.get() == 0 {
+            return;
+        }
+        let finished = async {
+            tokio::time::sleep(Duration::from_millis(limits::CLOSING_MS)).await;
+            for shard in &self.ctx.shards {
+                while shard
+                    .ask(|answer| ShardRequest::Summary { answer })
+                    .await
+                    .is_ok_and(|now| now.producing)
+                {
+                    tokio::time::sleep(Duration::from_millis(limits::READY_POLL_MS)).await;
+                }
+            }
+        };
+        let most = Duration::from_millis(limits::CLOSING_MAX_MS).min(timeout / 4);
+        let _ = block_on(async { tokio::time::timeout(most, finished).await });
+    }
+
     /// Gives leadership away before anything closes, so that the cluster does not wait for an
     /// election; a control core that cannot answer is not waited for.
     fn hand_over(&self, until: Instant) {
@@ -227,6 +247,38 @@ impl Parts {
             }
         }
     }
+}
+
+fn start_bulk(
+    ctx: &NodeContext,
+    listener: std::net::TcpListener,
+) -> Result<BulkServer, ServeError> {
+    let tls = ctx.security.bulk.clone();
+    let encrypts = tls.as_ref().is_some_and(|tls| tls.encrypts);
+    let options = BulkOptions {
+        path: encrypts
+            .then_some(CopyPath::PreadSend)
+            .or(ctx.config.moves.copy_path),
+        turn: ctx.pace.turn.clone(),
+        sparing: |read| narad_storage::behind_appends(read),
+        block_bytes: narad_storage::block_bytes,
+        ..BulkOptions::new(&ctx.config.data_dir)
+    };
+    let metrics = ctx.metrics.access.clone();
+    let unproven: narad_wire::bulk::Unproven =
+        Arc::new(move |from, why| crate::security::audit::unproven(&metrics, "bulk", from, why));
+    let bulk = BulkServer::start_secure(
+        listener,
+        ctx.sessions.clone(),
+        options,
+        tls.zip(Some(unproven)),
+    )
+    .map_err(|error| ServeError::System {
+        action: "start the bulk channel",
+        message: error.to_string(),
+    })?;
+    ctx.metrics.sends_by(bulk.path().as_str());
+    Ok(bulk)
 }
 
 fn start_data(
@@ -299,17 +351,23 @@ where
         .map_err(|error| system(error.to_string()))
 }
 
+/// Lets a plain thread ask the executors.
+fn block_on<T>(work: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build()
+        .expect("a runtime without I/O needs no resources")
+        .block_on(work)
+}
+
 /// Says once in the log that the node serves.
 fn announce_ready(ctx: Arc<NodeContext>) {
     let spawned = std::thread::Builder::new()
         .name("ready".into())
         .spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .build()
-                .expect("a runtime without I/O needs no resources");
             while !*ctx.stop.borrow() {
                 // A failed partition does not keep `systemctl start` waiting: the others are served.
-                if runtime.block_on(crate::ready::started(&ctx)).is_ok() {
+                if block_on(crate::ready::started(&ctx)).is_ok() {
                     if ctx.restored
                         && let Err(error) =
                             crate::data_dir::restored::note(&ctx.config.data_dir, false)

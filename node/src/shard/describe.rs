@@ -141,6 +141,7 @@ fn with_figures(
         (one.start, one.frontier, one.hwm) = (figures.start.0, figures.frontier.0, figures.hwm.0);
         (one.bytes, one.backlog) = (figures.bytes, figures.backlog);
         one.expiring = figures.expiring;
+        one.segments = figures.segments;
     }
     for child in &mut view.children {
         let (lag, told) = lags.remove(&child.epoch).unwrap_or_default();

@@ -62,6 +62,10 @@ impl Room {
         }
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.taken.get() == 0
+    }
+
     /// Room for so many bytes.
     ///
     /// # Errors

@@ -73,6 +73,7 @@ impl Shard {
         ShardSummary {
             applied: state.applied,
             started: self.has_started(),
+            producing: !self.rooms.produced.is_empty(),
             failures: self.failures(),
             lags: self
                 .open_partitions()

@@ -13,7 +13,7 @@ use crate::shard::limits::{PARK_MIN_MS, PARK_SLICE_MS, RECONCILE_RETRY_MS};
 use crate::shard::partition::Partition;
 use crate::shard::shard::Shard;
 use futures::FutureExt;
-use narad_core::ids::{MonoMs, Offset, PartitionKey, TopicId};
+use narad_core::ids::{MonoMs, Offset, PartitionIndex, PartitionKey, TopicId};
 use narad_core::leases::Run;
 use narad_core::meta::TopicSettings;
 use narad_storage::{ReadBatch, StorageError};
@@ -31,6 +31,8 @@ pub(crate) struct Wanted {
     pub(crate) max_records: usize,
     /// Most bytes; one record is given whatever its size.
     pub(crate) max_bytes: usize,
+    /// Only this partition.
+    pub(crate) partition: Option<PartitionIndex>,
     /// Visibility, or the topic's.
     pub(crate) visibility_ms: Option<u64>,
     /// Steps behind those who wait here for records from anywhere, when one comes: they need no other node for it.
@@ -293,6 +295,11 @@ impl Shard {
         };
         let settings: &TopicSettings = &topic.settings;
         let mut partitions = self.open_of_topic(wanted.topic);
+        partitions.retain(|open| {
+            wanted
+                .partition
+                .is_none_or(|only| only == open.key().partition)
+        });
         if partitions.is_empty() {
             return Ok(Vec::new());
         }

@@ -12,7 +12,7 @@ use crate::shard::wals::Dispatchers;
 use crate::shard::{reconcile, requests, ticks, upkeep};
 use narad_core::ids::ShardIndex;
 use narad_storage::{Options, StorageError};
-use narad_wire::pool::PeerPool;
+use narad_wire::rpc::Door;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -63,7 +63,7 @@ pub(crate) async fn open(
 ) -> Result<Rc<Shard>, ShardError> {
     narad_storage::prepare_executor(&ctx.config.data_dir).await?;
     let options = options(&ctx);
-    let pool = PeerPool::new(ctx.id.clone(), ctx.incarnation).in_cluster(ctx.tell_cluster());
+    let pool = ctx.peer_pool(Door::Shard);
     let dispatchers = Dispatchers::open(&ctx, index).await?;
     Ok(Rc::new(Shard::new(ctx, index, options, pool, dispatchers)))
 }

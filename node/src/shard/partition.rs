@@ -369,6 +369,7 @@ impl Partition {
             hwm: self.log.hwm(),
             frontier: self.log.frontier(),
             bytes: self.log.stats().bytes,
+            segments: self.log.stats().segments as u64,
         }
     }
 

@@ -33,6 +33,8 @@ pub(crate) struct RemoteConsume {
     pub(crate) max_records: usize,
     /// Most bytes.
     pub(crate) max_bytes: usize,
+    /// Only this partition.
+    pub(crate) partition: Option<PartitionIndex>,
     /// How long to park there, in ms.
     pub(crate) wait_ms: u32,
     /// Visibility, 0 for the topic's.
@@ -199,6 +201,7 @@ fn read_stat(
         hwm: Offset(stat.get_hwm()),
         frontier: Offset(stat.get_frontier()),
         bytes: stat.get_bytes(),
+        segments: stat.get_segments(),
         backlog: read_backlog(stat.get_backlog()?),
     };
     Ok(PartitionStat {
@@ -276,6 +279,7 @@ pub(crate) async fn consume(
         params.set_max_records(u32::try_from(wanted.max_records).unwrap_or(u32::MAX));
         params.set_max_bytes(u32::try_from(wanted.max_bytes).unwrap_or(u32::MAX));
         params.set_wait_ms(wanted.wait_ms);
+        params.set_partition(wanted.partition.map_or(-1, |only| only.0.cast_signed()));
         params.set_visibility_ms(wanted.visibility_ms);
         params.set_local_only(true);
     }

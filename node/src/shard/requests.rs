@@ -175,6 +175,7 @@ impl Shard {
                 max_records,
                 max_bytes,
                 visibility_ms,
+                partition,
                 wait_ms,
                 local_only,
                 answer,
@@ -184,6 +185,7 @@ impl Shard {
                     max_records,
                     max_bytes,
                     visibility_ms,
+                    partition,
                     local_only,
                 };
                 self.consume(wanted, wait_ms, answer).await;

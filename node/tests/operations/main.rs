@@ -9,6 +9,7 @@ mod support;
 #[path = "../../../storage/tests/common/small_disk.rs"]
 mod small_disk;
 
+mod access;
 mod addresses;
 mod asked;
 mod cancelled;

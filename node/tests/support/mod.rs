@@ -6,6 +6,7 @@
 #![allow(dead_code, reason = "each test binary uses its own part")]
 #![allow(missing_docs, unreachable_pub, reason = "shared by test binaries only")]
 
+use narad_wire::tls::rustls;
 use serde_json::Value;
 use std::fs::File;
 use std::io::{Read, Write};
@@ -74,6 +75,11 @@ pub fn free_ports() -> u16 {
     ports::claim().expect("free ports")
 }
 
+fn exchange(mut stream: impl Read + Write, request: &str) -> Option<String> {
+    stream.write_all(request.as_bytes()).ok()?;
+    std::io::read_to_string(stream).ok()
+}
+
 /// One node: its place, its arguments, and its process while it runs.
 pub struct Node {
     pub id: String,
@@ -86,6 +92,8 @@ pub struct Node {
     /// A program, with its arguments, that becomes the node in the end.
     pub starter: Vec<String>,
     pub program: String,
+    /// With these certificates, requests go over TLS.
+    pub tls: Option<std::sync::Arc<narad_wire::tls::Tls>>,
     child: Option<Child>,
 }
 
@@ -199,18 +207,37 @@ impl Node {
 
     /// The same with more headers, each with its line end.
     pub fn http_with(&self, method: &str, path: &str, headers: &str) -> Option<(u16, String)> {
+        self.send(method, path, headers, "")
+    }
+
+    /// The same with a body.
+    pub fn send(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &str,
+        body: &str,
+    ) -> Option<(u16, String)> {
         let addr = std::net::SocketAddr::from(([127, 0, 0, 1], self.port + 2));
         let mut stream = TcpStream::connect_timeout(&addr, Duration::from_secs(5)).ok()?;
         stream
             .set_read_timeout(Some(Duration::from_secs(30)))
             .ok()?;
-        write!(
-            stream,
-            "{method} {path} HTTP/1.1\r\nHost: narad\r\n{headers}Content-Length: 0\r\nConnection: close\r\n\r\n"
-        )
-        .ok()?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).ok()?;
+        let length = body.len();
+        let request = format!(
+            "{method} {path} HTTP/1.1\r\nHost: narad\r\n{headers}Content-Length: {length}\r\nConnection: close\r\n\r\n{body}"
+        );
+        let answer = match &self.tls {
+            None => exchange(stream, &request)?,
+            Some(tls) => {
+                let mut session = rustls::ClientConnection::new(
+                    tls.current().client.clone(),
+                    "localhost".try_into().unwrap(),
+                )
+                .unwrap();
+                exchange(rustls::Stream::new(&mut session, &mut stream), &request)?
+            }
+        };
         let (head, body) = answer.split_once("\r\n\r\n")?;
         let status = head.split(' ').nth(1)?.parse().ok()?;
         Some((status, body.to_owned()))
@@ -288,6 +315,7 @@ impl Cluster {
             args,
             next_env: Vec::new(),
             starter: Vec::new(),
+            tls: None,
             program: env!("CARGO_BIN_EXE_narad").to_owned(),
             child: None,
         });

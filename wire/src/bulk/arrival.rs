@@ -10,6 +10,7 @@
 //! [`BULK_WAKE_BYTES`]: crate::limits::BULK_WAKE_BYTES
 
 use crate::limits::BULK_WAKE_BYTES;
+use crate::tls::Stream;
 use futures::io::AsyncReadExt;
 use glommio::net::TcpStream;
 use nix::libc::{self, c_int};
@@ -19,12 +20,12 @@ use std::os::fd::AsRawFd;
 
 /// A connection, with the mark that its socket has.
 pub(super) struct Arrival {
-    pub(super) stream: TcpStream,
+    pub(super) stream: Stream<TcpStream>,
     mark: usize,
 }
 
 impl Arrival {
-    pub(super) fn new(stream: TcpStream) -> Self {
+    pub(super) fn new(stream: Stream<TcpStream>) -> Self {
         // What a new socket has.
         Self { stream, mark: 1 }
     }
@@ -47,22 +48,26 @@ impl Arrival {
 
     /// Whether that was no silence: bytes came, if fewer than the mark.
     fn trickles(&self, error: &io::Error) -> bool {
+        let Stream::Clear(stream) = &self.stream else {
+            return false;
+        };
         let flags = MsgFlags::MSG_PEEK | MsgFlags::MSG_DONTWAIT;
         error.kind() == io::ErrorKind::TimedOut
             && self.mark > 1
-            && recv(self.stream.as_raw_fd(), &mut [0], flags).is_ok_and(|bytes| bytes > 0)
+            && recv(stream.as_raw_fd(), &mut [0], flags).is_ok_and(|bytes| bytes > 0)
     }
 
     /// A system that refuses the mark wakes the reader more often, and that is all.
     fn wake_at(&mut self, bytes: usize) {
+        // Under TLS some of the awaited bytes may be buffered already, and the mark would never be reached.
+        let Stream::Clear(stream) = &self.stream else {
+            return;
+        };
         if self.mark == bytes {
             return;
         }
         let mark = c_int::try_from(bytes).unwrap_or(c_int::MAX);
-        let (socket, len) = (
-            self.stream.as_raw_fd(),
-            size_of::<c_int>() as libc::socklen_t,
-        );
+        let (socket, len) = (stream.as_raw_fd(), size_of::<c_int>() as libc::socklen_t);
         // SAFETY: the descriptor belongs to the stream, and the option is a number that lives until the call ends. (The
         // nix crate does not name this option.)
         let done = unsafe {

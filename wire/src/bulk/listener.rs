@@ -7,6 +7,7 @@
 use super::pacer::Pacer;
 use super::reads::{ReadGate, Sparing};
 use super::requests::{refuse_busy, serve};
+use super::secure::{BulkTls, Channel, Unproven};
 use super::sender::{CopyPath, PipePool, probe};
 use super::session::SessionTable;
 use crate::limits;
@@ -155,6 +156,19 @@ impl BulkServer {
         sessions: Arc<SessionTable>,
         options: BulkOptions,
     ) -> io::Result<Self> {
+        Self::start_secure(listener, sessions, options, None)
+    }
+
+    /// As [`Self::start`], with TLS if it is given.
+    ///
+    /// # Errors
+    /// When the accept thread cannot be started.
+    pub fn start_secure(
+        listener: TcpListener,
+        sessions: Arc<SessionTable>,
+        options: BulkOptions,
+        tls: Option<(BulkTls, Unproven)>,
+    ) -> io::Result<Self> {
         let pipes = PipePool::default();
         let path = options.path.unwrap_or_else(|| choose(&options, &pipes));
         // The main thread's mask: what the operator allowed, whatever executor calls this.
@@ -183,7 +197,7 @@ impl BulkServer {
             let (shared, listener) = (shared.clone(), listener.clone());
             std::thread::Builder::new()
                 .name("bulk-accept".into())
-                .spawn(move || accept_loop(&shared, &listener))?
+                .spawn(move || accept_loop(&shared, &listener, tls))?
         };
         tracing::info!(path = path.as_str(), "bulk channel ready");
         Ok(Self {
@@ -277,15 +291,23 @@ fn choose(options: &BulkOptions, pipes: &PipePool) -> CopyPath {
     }
 }
 
-fn accept_loop(shared: &Arc<Shared>, listener: &TcpListener) {
+fn accept_loop(shared: &Arc<Shared>, listener: &TcpListener, tls: Option<(BulkTls, Unproven)>) {
     reset_affinity(&shared.cpus);
+    if let Some((tls, unproven)) = tls {
+        let of = shared.clone();
+        let start = move |channel| start_stream(&of, channel);
+        if let Err(error) = tls.listen(listener, &unproven, || shared.is_stopping(), start) {
+            tracing::error!(%error, "the bulk port takes no connections; restart the node");
+        }
+        return;
+    }
     loop {
         let accepted = listener.accept();
         if shared.is_stopping() {
             return;
         }
         match accepted {
-            Ok((stream, _)) => start_stream(shared, stream),
+            Ok((stream, _)) => start_stream(shared, Channel::clear(stream)),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a bulk stream");
@@ -302,7 +324,7 @@ fn reset_affinity(cpus: &CpuSet) {
     }
 }
 
-fn start_stream(shared: &Arc<Shared>, stream: TcpStream) {
+fn start_stream(shared: &Arc<Shared>, stream: Channel) {
     let mut streams = shared.streams();
     streams.threads.retain(|_, thread| !thread.is_finished());
     if streams.open.len() >= shared.max_streams {
@@ -313,7 +335,7 @@ fn start_stream(shared: &Arc<Shared>, stream: TcpStream) {
     }
     let id = streams.next;
     streams.next += 1;
-    let Ok(handle) = stream.try_clone() else {
+    let Ok(handle) = stream.socket.try_clone() else {
         return;
     };
     streams.open.insert(id, handle);

@@ -4,14 +4,15 @@
 //! come exactly the bytes of the range or the connection ends; the session is checked again before
 //! each chunk, so a closed session stops a range under way.
 
+use super::CopyPath;
 use super::header::{BulkStatus, HeaderError, REQUEST_BYTES, RangeRequest, Response};
 use super::listener::Shared;
+use super::secure::Channel;
 use super::sender::{Reads, SendError, Sender, open_direct, send_in_block};
 use crate::limits;
 use crate::runtime::{Behind, stand};
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::net::TcpStream;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -35,7 +36,7 @@ pub(super) enum StreamEnd {
 }
 
 /// The next header, or `None` when the receiver has closed between two requests.
-fn next_header(mut stream: &TcpStream) -> io::Result<Option<[u8; REQUEST_BYTES]>> {
+fn next_header(mut stream: &Channel) -> io::Result<Option<[u8; REQUEST_BYTES]>> {
     let mut bytes = [0; REQUEST_BYTES];
     let mut got = 0;
     while got < REQUEST_BYTES {
@@ -50,7 +51,7 @@ fn next_header(mut stream: &TcpStream) -> io::Result<Option<[u8; REQUEST_BYTES]>
     Ok(Some(bytes))
 }
 
-fn respond(mut stream: &TcpStream, response: &Response) -> io::Result<()> {
+fn respond(mut stream: &Channel, response: &Response) -> io::Result<()> {
     stream.write_all(&response.encode())
 }
 
@@ -66,11 +67,11 @@ fn refusal(status: BulkStatus, crc: u32, from: u64, durable_len: u64) -> Respons
 
 /// All threads are taken: reads the request that is on its way, so that closing does not reset the
 /// connection under the answer, and answers.
-pub(super) fn refuse_busy(stream: &TcpStream) {
+pub(super) fn refuse_busy(stream: &Channel) {
     let wait = Duration::from_millis(limits::BULK_REFUSE_MS);
     let told = (|| {
-        stream.set_read_timeout(Some(wait))?;
-        stream.set_write_timeout(Some(wait))?;
+        stream.socket.set_read_timeout(Some(wait))?;
+        stream.socket.set_write_timeout(Some(wait))?;
         let header = next_header(stream)?;
         let request = header.and_then(|bytes| RangeRequest::decode(&bytes).ok());
         let (crc, from) = request.map_or((0, 0), |(request, crc)| (crc, request.from));
@@ -89,10 +90,10 @@ struct Opened {
 }
 
 /// Serves a stream until the receiver closes it, something breaks, or it is idle for too long.
-pub(super) fn serve(shared: &Shared, stream: &TcpStream) -> Result<(), StreamEnd> {
-    stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(shared.idle))?;
-    stream.set_write_timeout(Some(shared.idle))?;
+pub(super) fn serve(shared: &Shared, stream: &Channel) -> Result<(), StreamEnd> {
+    stream.socket.set_nodelay(true)?;
+    stream.socket.set_read_timeout(Some(shared.idle))?;
+    stream.socket.set_write_timeout(Some(shared.idle))?;
     let mut opened: Option<Opened> = None;
     let mut sender: Option<Sender> = None;
     let result = loop {
@@ -117,7 +118,7 @@ pub(super) fn serve(shared: &Shared, stream: &TcpStream) -> Result<(), StreamEnd
 /// Answers one request; false ends the stream.
 fn answer(
     shared: &Shared,
-    stream: &TcpStream,
+    stream: &Channel,
     header: &[u8; REQUEST_BYTES],
     opened: &mut Option<Opened>,
     sender: &mut Option<Sender>,
@@ -149,7 +150,7 @@ fn answer(
             return Ok(!status.ends_connection());
         }
     };
-    let ready = ready(shared, &grant.path, opened, sender);
+    let ready = ready(shared, stream, &grant.path, opened, sender);
     let (file, sender) = match ready {
         Ok(ready) => ready,
         Err(error) => {
@@ -181,6 +182,7 @@ fn answer(
 /// The file and the way to send it, kept between requests.
 fn ready<'a>(
     shared: &Shared,
+    stream: &Channel,
     path: &Arc<PathBuf>,
     opened: &'a mut Option<Opened>,
     sender: &'a mut Option<Sender>,
@@ -194,7 +196,13 @@ fn ready<'a>(
         });
     }
     if sender.is_none() {
-        *sender = Some(Sender::new(shared.path, &shared.pipes)?);
+        // splice would bypass the encryption.
+        let way = if stream.encrypts() {
+            CopyPath::PreadSend
+        } else {
+            shared.path
+        };
+        *sender = Some(Sender::new(way, &shared.pipes)?);
     }
     match (opened, sender) {
         (Some(opened), Some(sender)) => Ok((opened, sender)),
@@ -204,7 +212,7 @@ fn ready<'a>(
 
 fn send_range(
     shared: &Shared,
-    stream: &TcpStream,
+    stream: &Channel,
     request: &RangeRequest,
     opened: &Opened,
     sender: &mut Sender,

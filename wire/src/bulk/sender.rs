@@ -5,6 +5,7 @@
 //! holds bytes is never used again.
 
 use super::reads::ReadGate;
+use super::secure::Channel;
 use crate::limits;
 use nix::fcntl::{FcntlArg, OFlag, SpliceFFlags, fcntl, splice};
 use std::fs::File;
@@ -238,14 +239,14 @@ impl Sender {
         from: u64,
         len: usize,
         more: bool,
-        socket: &TcpStream,
+        socket: &Channel,
         reads: &Reads<'_>,
     ) -> Result<usize, SendError> {
         let len = len.min(self.chunk());
         match self {
             Self::Splice(pipe) => {
                 let got = fill(pipe, file, from, len, reads).map_err(SendError::Read)?;
-                empty(pipe, got, more, socket).map_err(SendError::Socket)?;
+                empty(pipe, got, more, &socket.socket).map_err(SendError::Socket)?;
                 Ok(got)
             }
             Self::Pread(buf) => {
@@ -278,7 +279,7 @@ pub(super) fn send_in_block(
     from: u64,
     len: usize,
     or_zeros: bool,
-    mut socket: &TcpStream,
+    mut socket: &Channel,
 ) -> Result<usize, SendError> {
     #[repr(align(4096))]
     struct Page([u8; limits::BULK_BLOCK_MAX_BYTES]);

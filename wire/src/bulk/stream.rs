@@ -5,10 +5,12 @@
 //! exactly the request at the head of the queue; after an interruption nothing more is read from
 //! the stream.
 
+use super::BulkTls;
 use super::arrival::Arrival;
 use super::header::{BulkStatus, HeaderError, RESPONSE_BYTES, RangeRequest, Response};
 use crate::error::WireError;
 use crate::limits;
+use crate::tls::{Stream, TlsMode};
 use futures::io::AsyncWriteExt;
 use std::collections::VecDeque;
 use std::io;
@@ -113,6 +115,35 @@ impl BulkStream {
     /// # Errors
     /// [`BulkError::Connect`].
     pub async fn connect_with(addr: &str, idle: Duration) -> Result<Self, BulkError> {
+        Ok(Self::over(Stream::Clear(Self::socket(addr, idle).await?)))
+    }
+
+    /// As [`Self::connect`], with TLS if it is given.
+    ///
+    /// # Errors
+    /// [`BulkError::Connect`].
+    pub async fn connect_secure(addr: &str, tls: Option<&BulkTls>) -> Result<Self, BulkError> {
+        let Some(tls) = tls else {
+            return Self::connect(addr).await;
+        };
+        match tls
+            .dial(Self::socket(addr, Duration::from_millis(limits::BULK_IDLE_MS)).await?)
+            .await
+        {
+            Ok(stream) => Ok(Self::over(stream)),
+            Err(error)
+                if tls.tls.mode == TlsMode::Optional && error.kind() != io::ErrorKind::TimedOut =>
+            {
+                Self::connect(addr).await
+            }
+            Err(error) => Err(BulkError::Connect {
+                addr: addr.to_owned(),
+                message: error.to_string(),
+            }),
+        }
+    }
+
+    async fn socket(addr: &str, idle: Duration) -> Result<glommio::net::TcpStream, BulkError> {
         let deadline = Duration::from_millis(limits::CONNECT_DEADLINE_MS);
         let failed = |message: String| BulkError::Connect {
             addr: addr.to_owned(),
@@ -126,11 +157,15 @@ impl BulkStream {
             .set_read_timeout(idle)
             .and_then(|()| stream.set_write_timeout(idle))
             .map_err(|error| failed(error.to_string()))?;
-        Ok(Self {
+        Ok(stream)
+    }
+
+    fn over(stream: Stream<glommio::net::TcpStream>) -> Self {
+        Self {
             arrival: Arrival::new(stream),
             asked: VecDeque::new(),
             broken: false,
-        })
+        }
     }
 
     /// Asks for a range; it is answered after those asked for before. Dropping the future may
@@ -148,15 +183,16 @@ impl BulkStream {
         }
         let (bytes, crc) = request.encode();
         self.broken = true;
-        self.arrival
-            .stream
-            .write_all(&bytes)
-            .await
-            .map_err(|error| BulkError::Interrupted {
-                request,
-                received: 0,
-                message: error.to_string(),
-            })?;
+        let stream = &mut self.arrival.stream;
+        let sent = async {
+            stream.write_all(&bytes).await?;
+            stream.flush().await
+        };
+        sent.await.map_err(|error| BulkError::Interrupted {
+            request,
+            received: 0,
+            message: error.to_string(),
+        })?;
         self.broken = false;
         self.asked.push_back(Asked {
             request,

@@ -7,6 +7,7 @@
 use super::calls::{self, ConsumeRequest, ReplayRequest, Settle};
 use super::model::{Delivery, Lease, Produced, ReplayBatch};
 use crate::convert::Record;
+use crate::credentials::Credentials;
 use crate::error::{ErrorCode, WireError};
 use crate::limits;
 use crate::pool::{NodePool, PoolOptions};
@@ -85,11 +86,17 @@ impl<R: Runtime> Client<R> {
     /// A client on any executor.
     #[must_use]
     pub fn with(runtime: R, options: ClientOptions) -> Self {
+        Self::secure(runtime, options, Credentials::default())
+    }
+
+    /// A client that uses TLS or a login; see [`Credentials::from_env`].
+    #[must_use]
+    pub fn secure(runtime: R, options: ClientOptions, credentials: Credentials) -> Self {
         let servers = options.servers.iter().map(|s| Rc::from(s.as_str()));
         let servers = servers.collect();
         Self {
             inner: Rc::new(Inner {
-                pool: NodePool::new(runtime, options.pool),
+                pool: NodePool::secure(runtime, options.pool, credentials),
                 options,
                 servers: RefCell::new(servers),
                 last_good: Cell::new(0),

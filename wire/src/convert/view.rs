@@ -5,12 +5,12 @@ use super::text;
 use crate::error::WireError;
 use crate::view::{
     Backlog, FreezeSplitView, LossView, LostCopyView, LostPartitionView, MemberView, MoveView,
-    NodeView, PartitionView, PlanStepView, TopicView,
+    NodeView, PartitionView, PlanStepView, TopicView, UserView,
 };
 use crate::{read_fields, write_fields};
 use narad_schema::client_capnp::{
     freeze_split, loss, lost_copy, lost_partition, member, move_, node_info, partition_info,
-    plan_step, topic,
+    plan_step, topic, user,
 };
 
 mirror!(node, node_info, NodeView;
@@ -24,6 +24,7 @@ mirror!(move, move_, MoveView;
     write_bytes_per_s, passes, converged, elapsed_ms, freeze_us, split(split), last_error,
     handoff_id, outcome, tails[], manual, frozen_for_us, damaged_records, damage);
 mirror!(plan_step, plan_step, PlanStepView; topic, partition, from, to, reason, bytes);
+mirror!(user, user, UserView; name, login, grants[], created_ms, updated_ms);
 mirror!(lost_copy, lost_copy, LostCopyView; topic, partition, epoch, end, from);
 mirror!(loss, loss, LossView;
     partitions[lost_partition], inbound, undispatched, told, copies[lost_copy], deaths, notes[]);
@@ -45,6 +46,7 @@ pub fn read_partition(reader: partition_info::Reader<'_>) -> Result<PartitionVie
         frontier: reader.get_frontier(),
         bytes: reader.get_bytes(),
         known: reader.get_known(),
+        segments: reader.get_segments(),
         backlog: super::read_backlog(reader.get_backlog()?),
         failure: text(reader.get_failure()?)?,
         expiring: reader
@@ -66,6 +68,7 @@ pub fn write_partition(mut builder: partition_info::Builder<'_>, view: &Partitio
     builder.set_frontier(view.frontier);
     builder.set_bytes(view.bytes);
     builder.set_known(view.known);
+    builder.set_segments(view.segments);
     if let Some(expiring) = view.expiring {
         super::write_expiring(builder.reborrow().init_expiring(), expiring);
     }

@@ -1,14 +1,17 @@
 //! One slot an address: live, being connected, or waiting after a failure.
 
 use crate::convert::read_node;
+use crate::credentials::Credentials;
 use crate::error::{ErrorCode, WireError};
 use crate::limits;
-use crate::rpc::{Door, Link, connect_door};
+use crate::rpc::{Door, Link, call_on, dial};
 use crate::runtime::{Runtime, within};
+use crate::tls::{Tls, TlsMode};
 use crate::view::NodeView;
 use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::Shared;
+use narad_core::access::Principal;
 use narad_schema::client_capnp::node;
 use narad_schema::peer_capnp::peer;
 use std::cell::{Cell, RefCell};
@@ -44,6 +47,8 @@ impl Default for PoolOptions {
 /// A connection with what is known of the node behind it.
 pub(crate) struct Conn {
     link: Link,
+    /// The session after a login, else the bootstrap capability.
+    node: node::Client,
     info: Option<NodeView>,
     peer: RefCell<Option<peer::Client>>,
     since: Instant,
@@ -52,7 +57,7 @@ pub(crate) struct Conn {
 impl Conn {
     /// The node.
     pub(crate) fn node(&self) -> &node::Client {
-        self.link.node()
+        &self.node
     }
 
     /// What it said about itself when the connection was made.
@@ -87,6 +92,7 @@ struct Slot {
 struct Inner<R: Runtime> {
     runtime: R,
     options: PoolOptions,
+    credentials: Credentials,
     slots: RefCell<HashMap<String, Slot>>,
     hasher: RandomState,
     draws: Cell<u64>,
@@ -119,10 +125,17 @@ impl<R: Runtime> NodePool<R> {
     /// An empty pool.
     #[must_use]
     pub fn new(runtime: R, options: PoolOptions) -> Self {
+        Self::secure(runtime, options, Credentials::default())
+    }
+
+    /// An empty pool whose connections use TLS or a login.
+    #[must_use]
+    pub fn secure(runtime: R, options: PoolOptions, credentials: Credentials) -> Self {
         Self {
             inner: Rc::new(Inner {
                 runtime,
                 options,
+                credentials,
                 slots: RefCell::default(),
                 hasher: RandomState::new(),
                 draws: Cell::new(0),
@@ -202,7 +215,7 @@ impl<R: Runtime> NodePool<R> {
     fn attempt(&self, addr: String, done: oneshot::Sender<Outcome>) {
         let inner = self.inner.clone();
         let task = async move {
-            let result = establish(&inner.runtime, &inner.options, &addr).await;
+            let result = establish(&inner, &addr).await;
             let outcome = {
                 let mut slots = inner.slots.borrow_mut();
                 match (result, slots.get_mut(&addr)) {
@@ -212,6 +225,11 @@ impl<R: Runtime> NodePool<R> {
                             slot.state = State::Live(conn.clone());
                         }
                         Ok(conn)
+                    }
+                    // Every node would refuse this login, so callers must not take it for a passing fault.
+                    (Err(error), Some(slot)) if error.code() == Some(ErrorCode::Refused) => {
+                        slot.state = State::Idle;
+                        Err(error)
                     }
                     (Err(error), Some(slot)) => {
                         slot.failures = slot.failures.saturating_add(1);
@@ -317,34 +335,74 @@ fn make_room(slots: &mut HashMap<String, Slot>) {
 
 fn message_of(error: &WireError) -> String {
     match error {
-        WireError::Connect { message, .. } => message.clone(),
+        WireError::Connect { message, .. } | WireError::Disconnected { message } => message.clone(),
         other => other.to_string(),
     }
 }
 
 /// Connects and asks the node who it is, so that a port that accepts but does not answer counts as
 /// a failed attempt.
-async fn establish<R: Runtime>(runtime: &R, options: &PoolOptions, addr: &str) -> Outcome {
-    match establish_at(runtime, options, addr, options.door).await {
-        // A node of an earlier release takes the word for a broken message, says so or just goes away. One
-        // that cannot be reached, or says nothing, would do so again.
+async fn establish<R: Runtime>(pool: &Inner<R>, addr: &str) -> Outcome {
+    let door = pool.options.door;
+    if let Some(tls) = &pool.credentials.tls {
+        match establish_at(pool, addr, door, Some(tls)).await {
+            Err(error @ (WireError::Disconnected { .. } | WireError::Protocol { .. }))
+                if tls.mode == TlsMode::Optional =>
+            {
+                tracing::info!(
+                    addr,
+                    why = message_of(&error),
+                    "TLS is refused; trying clear text"
+                )
+            }
+            outcome => return outcome,
+        }
+    }
+    match establish_at(pool, addr, door, None).await {
+        // An earlier release takes the door's word for a broken message.
         Err(WireError::Disconnected { .. } | WireError::Protocol { .. } | WireError::Fault(_))
-            if options.door != Door::Shard =>
+            if door != Door::Shard =>
         {
-            establish_at(runtime, options, addr, Door::Shard).await
+            establish_at(pool, addr, Door::Shard, None).await
         }
         outcome => outcome,
     }
 }
 
+async fn login<R: Runtime>(
+    pool: &Inner<R>,
+    node: &node::Client,
+    encrypted: bool,
+) -> Result<node::Client, WireError> {
+    // Falling back to clear text must not give the secret away.
+    let login = pool
+        .credentials
+        .login
+        .as_ref()
+        .filter(|_| encrypted || pool.credentials.tls.is_none());
+    let Some((user, secret)) = login else {
+        return Ok(node.clone());
+    };
+    let mut request = node.login_request();
+    request.get().set_user(user);
+    request.get().set_secret(&secret.0);
+    // The node may ask the leader about a new user, and hashes one password at a time.
+    let deadline = Duration::from_millis(limits::CLIENT_DEADLINE_MS);
+    call_on(&pool.runtime, deadline, request.send(), |answer| {
+        crate::convert::check(answer.has_error(), answer.get_error())?;
+        Ok(answer.get_session()?)
+    })
+    .await
+}
+
 async fn establish_at<R: Runtime>(
-    runtime: &R,
-    options: &PoolOptions,
+    pool: &Inner<R>,
     addr: &str,
     door: Door,
+    tls: Option<&Tls>,
 ) -> Outcome {
-    let deadline = options.connect_deadline;
-    let link = connect_door(runtime, addr, deadline, door).await?;
+    let (runtime, deadline) = (&pool.runtime, pool.options.connect_deadline);
+    let (link, certified) = dial(runtime, addr, deadline, door, tls).await?;
     let asked = within(runtime, deadline, link.node().info_request().send().promise);
     let info = match asked.await {
         Ok(response) => {
@@ -354,7 +412,17 @@ async fn establish_at<R: Runtime>(
         Err(error) if error.code() == Some(ErrorCode::Unsupported) => None,
         Err(error) => return Err(error),
     };
+    if let Some(holder) = certified
+        && !matches!((&holder, &info), (Principal::Node(id), Some(info)) if id.0 == info.id)
+    {
+        return Err(WireError::Connect {
+            addr: addr.to_owned(),
+            message: format!("wrong name: it shows the certificate of {holder}"),
+            retry_after_ms: 0,
+        });
+    }
     Ok(Rc::new(Conn {
+        node: login(pool, link.node(), tls.is_some()).await?,
         link,
         info,
         peer: RefCell::new(None),

@@ -120,6 +120,7 @@ pub(super) struct Incoming<R> {
     filled: usize,
     /// Length of the message before, in bytes: the next one is often alike.
     last: usize,
+    pub(super) line: super::Line,
 }
 
 impl<R: AsyncRead + Unpin> Incoming<R> {
@@ -131,6 +132,7 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
             at: 0,
             filled: 0,
             last: 0,
+            line: super::Line::default(),
         }
     }
 
@@ -141,9 +143,15 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
     pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Reader<Held>>>> {
         loop {
             let read = &Word::words_to_bytes(&self.words)[self.at..self.filled];
+            let allowance = self.line.allowance();
             let needed = match head(read, &self.options)? {
+                Head::Whole { len, .. } if allowance.is_some_and(|left| len > left) => {
+                    let why = "too many bytes before a login; this node needs TLS and a login";
+                    return Poll::Ready(Err(Error::failed(why.into())));
+                }
                 Head::Short(needed) => needed,
                 Head::Whole { segments, len } if read.len() >= len => {
+                    self.line.allow(allowance.map(|left| left - len));
                     let held = self.take(segments, len);
                     return Poll::Ready(Ok(Some(Reader::new(held, self.options))));
                 }

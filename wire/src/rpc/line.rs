@@ -21,6 +21,8 @@ struct Standing {
     /// What that will be once everything that is owed is written, at least.
     owed_to: Cell<u64>,
     moved: Notify,
+    /// Bytes of messages that a stranger may still send; `None` for a caller who is trusted.
+    allowance: Cell<Option<usize>>,
 }
 
 /// How one connection stands. Clones share it.
@@ -32,6 +34,17 @@ impl Line {
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.0.ended.get()
+    }
+
+    /// Ends the connection at the message that exceeds so many bytes in all. `None` lifts the bound.
+    pub fn allow(&self, bytes: Option<usize>) {
+        self.0.allowance.set(bytes);
+    }
+
+    /// What is left of that bound.
+    #[must_use]
+    pub fn allowance(&self) -> Option<usize> {
+        self.0.allowance.get()
     }
 
     /// An answer of this many bytes is about to be sent.

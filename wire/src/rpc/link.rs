@@ -32,12 +32,17 @@ pub fn reader_options(side: Side) -> ReaderOptions {
     }
 }
 
-fn system<S>(stream: S, side: Side, bootstrap: Option<capnp::capability::Client>) -> RpcSystem<Side>
+fn system<S>(
+    stream: S,
+    side: Side,
+    line: Line,
+    bootstrap: Option<capnp::capability::Client>,
+) -> RpcSystem<Side>
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
     let (read, write) = stream.split();
-    let network = Network::new(read, write, side, reader_options(side));
+    let network = Network::new(read, write, side, reader_options(side), line);
     RpcSystem::new(Box::new(network), bootstrap)
 }
 
@@ -72,7 +77,7 @@ impl Link {
         R: Runtime,
         S: AsyncRead + AsyncWrite + Unpin + 'static,
     {
-        let mut system = system(stream, Side::Client, None);
+        let mut system = system(stream, Side::Client, Line::default(), None);
         let node: node::Client = system.bootstrap(Side::Server);
         let disconnector = system.get_disconnector();
         let closed = Rc::new(Cell::new(false));
@@ -143,7 +148,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
     let stream = Watched::new(stream, line.clone());
-    let system = system(stream, Side::Server, Some(bootstrap.client));
+    let system = system(stream, Side::Server, line.clone(), Some(bootstrap.client));
     let mut system = Caught::new(system);
     // Dropped before the system is, also when this future is dropped in the middle.
     let _ended = EndGuard(line);

@@ -30,14 +30,22 @@ pub(super) struct Network<R> {
 }
 
 impl<R: AsyncRead + Unpin + 'static> Network<R> {
-    pub(super) fn new<W>(read: R, write: W, side: Side, options: ReaderOptions) -> Self
+    pub(super) fn new<W>(
+        read: R,
+        write: W,
+        side: Side,
+        options: ReaderOptions,
+        line: super::Line,
+    ) -> Self
     where
         W: AsyncWrite + Unpin + 'static,
     {
         let write = Outgoing::new(write);
+        let mut incoming = Incoming::new(read, options);
+        incoming.line = line;
         Self {
             library: twoparty::VatNetwork::new(futures::io::empty(), write, side, options),
-            incoming: Rc::new(RefCell::new(Some(Incoming::new(read, options)))),
+            incoming: Rc::new(RefCell::new(Some(incoming))),
         }
     }
 }

@@ -17,6 +17,17 @@ use std::task::{Context, Poll};
 #[derive(Debug)]
 pub struct Socket(TcpStream);
 
+impl Socket {
+    /// An accepted connection, with no delay for small messages and with keep-alive probes.
+    ///
+    /// # Errors
+    /// What the system said.
+    pub fn tuned(stream: TcpStream) -> io::Result<Self> {
+        super::tune(&stream)?;
+        Ok(Self(stream))
+    }
+}
+
 impl From<TcpStream> for Socket {
     fn from(stream: TcpStream) -> Self {
         Self(stream)

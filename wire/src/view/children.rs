@@ -4,7 +4,7 @@ use super::TopicView;
 use serde::{Deserialize, Serialize};
 
 /// How a child is to be attached.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Attach {
     /// The topic that feeds it.
     pub parent: String,
@@ -15,7 +15,7 @@ pub struct Attach {
 }
 
 /// A child that was just attached.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct AttachedView {
     /// The child.
     #[serde(flatten)]
@@ -29,7 +29,7 @@ pub struct AttachedView {
 }
 
 /// A child, as its parent lists it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct ChildView {
     /// Its incarnation.
     pub id: u64,

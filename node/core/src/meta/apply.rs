@@ -68,6 +68,13 @@ impl MetaState {
                 self.rebalance_paused = *paused;
                 Ok(index)
             }
+            Command::ChangeAccess {
+                user,
+                change,
+                at_ms,
+            } => self
+                .change_access(index, user, change, *at_ms)
+                .map(|()| index),
             Command::IdentifyCluster { cluster } => self.identify(index, *cluster),
             Command::Recovered { recovery } => self.recovered(index, *recovery),
         }

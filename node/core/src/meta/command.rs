@@ -262,6 +262,15 @@ pub enum Command {
         /// Bytes/s a node; the largest number is unlimited, `None` adapts.
         bytes_per_s: Option<u64>,
     },
+    /// Change a user.
+    ChangeAccess {
+        /// The user's name.
+        user: String,
+        /// What changes.
+        change: crate::access::AccessChange,
+        /// The proposer's wall clock.
+        at_ms: u64,
+    },
     /// Pause or resume the planner.
     SetRebalancePaused {
         /// New value.
@@ -300,6 +309,10 @@ pub enum Reply {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(tag = "refusal", rename_all = "snake_case")]
 pub enum Refusal {
+    /// No such user.
+    UnknownUser,
+    /// The name is taken by another user.
+    UserExists,
     /// No such member.
     UnknownMember,
     /// The member was removed from the cluster.
@@ -395,6 +408,8 @@ impl Refusal {
             | Self::BehindTold
             | Self::ChangedSince { .. } => true,
             Self::UnknownMember
+            | Self::UnknownUser
+            | Self::UserExists
             | Self::MemberRemoved
             | Self::OtherDisk
             | Self::OldIncarnation
@@ -419,6 +434,8 @@ impl Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::UnknownUser => f.write_str("there is no such user"),
+            Self::UserExists => f.write_str("a user of this name exists"),
             Self::UnknownMember => f.write_str("no such member; see `narad cluster members`"),
             Self::MemberRemoved => f.write_str(
                 "the member was removed from the cluster; join with a new id and an empty data directory",

@@ -210,6 +210,9 @@ pub struct MetaState {
     /// Lost quorums that were replaced, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub recoveries: Vec<Recovery>,
+    /// Users and the creators of topics.
+    #[serde(default, skip_serializing_if = "crate::access::Access::is_empty")]
+    pub access: Arc<crate::access::Access>,
 }
 
 impl MetaState {

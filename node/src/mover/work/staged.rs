@@ -300,6 +300,7 @@ impl Work {
         let mut streams = self.streams.take();
         let receive = Receive {
             addr: &addr,
+            tls: self.source.ctx.security.bulk.as_ref(),
             key: self.key,
             move_id: self.move_id,
             token: self.token.get(),

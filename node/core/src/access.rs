@@ -1,0 +1,142 @@
+//! Who may do what.
+//!
+//! A session holds only a [`Principal`]. Its grants are looked up for every call, so a revocation counts at once.
+
+mod operations;
+#[cfg(test)]
+mod tests;
+mod users;
+
+pub use operations::{Need, Operation};
+pub use users::{Access, AccessChange, Action, Creation, Grant, Secret, User};
+
+use crate::ids::{NodeId, RaftIndex};
+use crate::meta::{Command, MetaState};
+use alloc::string::String;
+use core::fmt;
+
+/// Who a caller has proved to be.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Principal {
+    /// Nobody.
+    #[default]
+    Nobody,
+    /// The holder of a node's key.
+    Node(NodeId),
+    /// A user.
+    User {
+        /// The user's name.
+        name: String,
+        /// [`User::secret_changed`] at the login; `None` for a certificate.
+        secret: Option<RaftIndex>,
+    },
+}
+
+impl Principal {
+    /// The name, if this is a user.
+    #[must_use]
+    pub fn user(&self) -> Option<&str> {
+        match self {
+            Self::User { name, .. } => Some(name),
+            Self::Nobody | Self::Node(_) => None,
+        }
+    }
+}
+
+impl fmt::Display for Principal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Nobody => f.write_str("nobody"),
+            Self::Node(id) => write!(f, "node:{id}"),
+            Self::User { name, .. } => write!(f, "user:{name}"),
+        }
+    }
+}
+
+/// Why a call is not allowed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Denial {
+    /// The caller has not logged in.
+    NoLogin,
+    /// The user or node is gone, or the secret of the login was replaced.
+    LoginEnded,
+    /// Only nodes may do this.
+    NoNode,
+    /// The user lacks this grant.
+    Missing(Grant),
+}
+
+impl MetaState {
+    /// Decides a call. `name` is the topic or user that it is about, if any.
+    ///
+    /// # Errors
+    /// [`Denial`].
+    pub fn authorize(
+        &self,
+        who: &Principal,
+        operation: Operation,
+        name: &str,
+    ) -> Result<(), Denial> {
+        let need = operation.need();
+        let (user_name, secret) = match who {
+            _ if need == Need::Nothing => return Ok(()),
+            Principal::Nobody => return Err(Denial::NoLogin),
+            Principal::Node(id) if self.removed.contains_key(id) && !operation.hands_over() => {
+                return Err(Denial::LoginEnded);
+            }
+            Principal::Node(_) => return Ok(()),
+            Principal::User { name, secret } => (name, secret),
+        };
+        let user = self
+            .access
+            .users
+            .get(user_name)
+            .filter(|user| secret.is_none_or(|secret| secret == user.secret_changed))
+            .ok_or(Denial::LoginEnded)?;
+        let (action, name) = match need {
+            Need::Nothing | Need::Login => return Ok(()),
+            Need::Node => return Err(Denial::NoNode),
+            Need::Creator
+                if self
+                    .creation(name)
+                    .is_some_and(|creation| creation.user == *user_name) =>
+            {
+                return Ok(());
+            }
+            Need::Creator => (Action::Admin, name),
+            Need::Grant(action) => (action, name),
+
+            // A certificate expires, so it must not be a way to a secret that does not.
+            Need::SameUser if name == user_name && secret.is_some() => return Ok(()),
+            Need::SameUser | Need::Admin => (Action::Admin, "*"),
+        };
+        if user.may(action, name) {
+            return Ok(());
+        }
+        Err(Denial::Missing(Grant {
+            action,
+            pattern: name.into(),
+        }))
+    }
+
+    /// Who made the topic that has this name now, and when, if that was noted.
+    #[must_use]
+    pub fn creation(&self, topic: &str) -> Option<&Creation> {
+        self.access.creations.get(self.names.get(topic)?)
+    }
+}
+
+impl Command {
+    /// The node that speaks of itself in this command. No other may send it.
+    #[must_use]
+    pub fn speaker(&self) -> Option<&NodeId> {
+        match self {
+            Self::Register { id, .. } => Some(id),
+            Self::MarkOpened { owner, .. } | Self::MarkReclaimed { owner, .. } => Some(owner),
+            Self::BeginHandoff { target, .. }
+            | Self::CompleteMove { target, .. }
+            | Self::ForcePromote { target, .. } => Some(target),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! The table of operations: what each needs, and which RPC methods and HTTP routes lead to it.
+//!
+//! A test compares it with the schema and the route table, and calls every entry with and without the grant.
+
+use super::Action::{self, Consume, Create, Produce};
+
+/// What a caller must have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Need {
+    /// Nothing.
+    Nothing,
+    /// Any login.
+    Login,
+    /// This grant, or `admin`, on the topic.
+    Grant(Action),
+    /// To have created the topic, or `admin` on it.
+    Creator,
+    /// To be the user in question, or `admin` on `*`.
+    SameUser,
+    /// `admin` on `*`.
+    Admin,
+    /// A node's certificate.
+    Node,
+}
+
+macro_rules! operations {
+    ($($(#[$doc:meta])* $name:ident: $need:expr, [$($way:literal),* $(,)?];)*) => {
+        /// Something that a caller can ask for.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+        #[serde(rename_all = "snake_case")]
+        pub enum Operation { $($(#[$doc])* $name,)* }
+
+        impl Operation {
+            /// Every RPC method and HTTP route with its operation.
+            pub const WAYS: &[(&str, Self)] = &[$($(($way, Self::$name),)*)*];
+
+            /// What a caller must have.
+            #[must_use]
+            pub const fn need(self) -> Need {
+                match self { $(Self::$name => $need,)* }
+            }
+        }
+    };
+}
+
+operations! {
+    /// Probes, metrics, static files and the login itself.
+    Greet: Need::Nothing, [
+        "info", "login", "GET /healthz", "GET /readyz", "GET /metrics", "GET /v1/openapi.json",
+        "GET /", "GET /page.js", "GET /page.css",
+    ];
+    /// Reads topics, members, moves and plans; never records.
+    Look: Need::Login, [
+        "listTopics", "describeTopic", "members", "moves", "plan",
+        "GET /v1/topics", "GET /v1/topics/{topic}", "GET /v1/topics/{topic}/age", "GET /v1/topics/{topic}/children",
+        "GET /v1/cluster/members", "GET /v1/cluster/moves", "GET /v1/cluster/plan", "GET /v1/cluster/pause",
+        "GET /v1/cluster/members/{id}/decommission", "GET /v1/cluster/members/{id}/forget",
+    ];
+    /// Finds out where records go.
+    Locate: Need::Login, ["locate", "farewell"];
+    /// Stores records.
+    Produce: Need::Grant(Produce), ["produce", "POST /v1/topics/{topic}/produce", "POST /v1/topics/{topic}/records"];
+    /// Reads records and settles leases.
+    Consume: Need::Grant(Consume), [
+        "consume", "ack", "nack", "extend", "replay",
+        "GET /v1/topics/{topic}/consume", "POST /v1/topics/{topic}/ack", "GET /v1/topics/{topic}/records",
+        "POST /v1/topics/{topic}/leases", "POST /v1/topics/{topic}/acks",
+    ];
+    /// Creates a topic.
+    CreateTopic: Need::Grant(Create), ["createTopic", "createChild", "POST /v1/topics"];
+    /// Alters or deletes a topic. Attaching needs this on both topics, and [`Self::Consume`] on the parent.
+    ChangeTopic: Need::Creator, [
+        "alterTopic", "deleteTopic", "PATCH /v1/topics/{topic}", "DELETE /v1/topics/{topic}",
+        "growTopic", "attachChild", "detachChild",
+        "POST /v1/topics/{topic}/children", "DELETE /v1/topics/{topic}/children/{child}",
+    ];
+    /// Gives an operator's order. A dry run counts as [`Self::Look`].
+    Order: Need::Admin, [
+        "moveTo", "cancelMove", "decommission", "throttle", "pauseRebalance", "forget", "confirmClock",
+        "POST /v1/cluster/members/{id}/decommission", "DELETE /v1/cluster/members/{id}/decommission",
+        "POST /v1/cluster/members/{id}/forget", "POST /v1/cluster/pause", "DELETE /v1/cluster/pause",
+    ];
+    /// Lists, adds and deletes users, and changes their grants.
+    ManageUsers: Need::Admin, [
+        "listUsers", "addUser", "changeGrants", "deleteUser",
+        "GET /v1/users", "POST /v1/users", "PUT /v1/users/{username}/grants", "DELETE /v1/users/{username}",
+    ];
+    /// Reads a user, or replaces a user's password or token.
+    Account: Need::SameUser, ["setSecret", "GET /v1/users/{username}", "PUT /v1/users/{username}/password"];
+    /// Gets the interface between nodes.
+    Peer: Need::Node, ["peer"];
+}
+
+impl Operation {
+    /// Whether it is checked while access is off. Otherwise anybody could plant an administrator in an open cluster.
+    #[must_use]
+    pub const fn is_always_checked(self) -> bool {
+        matches!(self, Self::ManageUsers | Self::Account)
+    }
+
+    /// Whether a removed node needs it to learn of its removal and hand over its records.
+    pub(super) const fn hands_over(self) -> bool {
+        matches!(self, Self::Peer | Self::Locate | Self::Produce)
+    }
+}

@@ -1,0 +1,149 @@
+//! Users and their grants.
+
+use super::Api;
+use crate::clock::wall_ms;
+use crate::faults::{self, refusal};
+use crate::security::secrets;
+use narad_core::access::{AccessChange, Grant, Operation, Secret, User};
+use narad_core::features::Feature;
+use narad_core::meta::{Command, Refusal};
+use narad_wire::client::NewSecret;
+use narad_wire::error::WireFault;
+use narad_wire::view::UserView;
+use std::collections::BTreeSet;
+
+/// Grants as people write them.
+pub(crate) fn grants(
+    texts: impl IntoIterator<Item = impl AsRef<str>>,
+) -> Result<BTreeSet<Grant>, WireFault> {
+    texts
+        .into_iter()
+        .map(|text| {
+            text.as_ref()
+                .parse()
+                .map_err(|why: String| faults::invalid(why, "correct the grant"))
+        })
+        .collect()
+}
+
+fn view(name: &str, user: &User) -> UserView {
+    UserView {
+        name: name.into(),
+        login: secrets::kind(user.hash.as_ref()).into(),
+        grants: user.grants.iter().map(Grant::to_string).collect(),
+        created_ms: user.created_ms,
+        updated_ms: user.updated_ms,
+    }
+}
+
+impl Api {
+    pub(crate) async fn users(&self) -> Result<Vec<UserView>, WireFault> {
+        let _permit = self.enter(Operation::ManageUsers, "").await?;
+        self.catch_up().await?;
+        Ok(self
+            .ctx()
+            .state()
+            .access
+            .users
+            .iter()
+            .map(|(name, user)| view(name, user))
+            .collect())
+    }
+
+    pub(crate) async fn user(&self, name: &str) -> Result<UserView, WireFault> {
+        let _permit = self.enter(Operation::Account, name).await?;
+        self.catch_up().await?;
+        self.user_now(name)
+    }
+
+    /// Answers the user, and the token if one was asked for.
+    pub(crate) async fn add_user(
+        &self,
+        name: &str,
+        grants: BTreeSet<Grant>,
+        secret: NewSecret,
+    ) -> Result<(UserView, Secret), WireFault> {
+        let _permit = self.enter(Operation::ManageUsers, name).await?;
+        let (token, hash) = self.protect(name, secret).await?;
+        self.change_access(name, AccessChange::Add { hash, grants })
+            .await?;
+        Ok((self.user_now(name)?, token))
+    }
+
+    /// `revoke`: `None` revokes all.
+    pub(crate) async fn change_grants(
+        &self,
+        name: &str,
+        revoke: Option<BTreeSet<Grant>>,
+        grant: BTreeSet<Grant>,
+    ) -> Result<UserView, WireFault> {
+        let _permit = self.enter(Operation::ManageUsers, name).await?;
+        self.change_access(name, AccessChange::Grants { revoke, grant })
+            .await?;
+        self.user_now(name)
+    }
+
+    /// Answers the token if one was asked for.
+    pub(crate) async fn set_secret(
+        &self,
+        name: &str,
+        secret: NewSecret,
+    ) -> Result<Secret, WireFault> {
+        let _permit = self.enter(Operation::Account, name).await?;
+        let (token, hash) = self.protect(name, secret).await?;
+        self.change_access(name, AccessChange::Secret { hash })
+            .await?;
+        Ok(token)
+    }
+
+    pub(crate) async fn delete_user(&self, name: &str) -> Result<(), WireFault> {
+        let _permit = self.enter(Operation::ManageUsers, name).await?;
+        self.change_access(name, AccessChange::Delete).await
+    }
+
+    fn user_now(&self, name: &str) -> Result<UserView, WireFault> {
+        self.ctx()
+            .state()
+            .access
+            .users
+            .get(name)
+            .map(|user| view(name, user))
+            .ok_or_else(|| refusal::fault(&Refusal::UnknownUser))
+    }
+
+    /// The token, if there is one, and what is stored.
+    async fn protect(
+        &self,
+        name: &str,
+        secret: NewSecret,
+    ) -> Result<(Secret, Option<Secret>), WireFault> {
+        Ok(match secret {
+            NewSecret::None => Default::default(),
+            NewSecret::Token => {
+                let (token, hash) = secrets::new_token(name);
+                (token, Some(hash))
+            }
+            NewSecret::Password(password) => (
+                Secret::default(),
+                Some(self.ctx().security.passwords.hash(password).await?),
+            ),
+        })
+    }
+
+    pub(super) async fn change_access(
+        &self,
+        user: &str,
+        change: AccessChange,
+    ) -> Result<(), WireFault> {
+        // A node that has just started may not know every member yet.
+        self.ctx().barrier().await?;
+        self.require(Feature::Access)?;
+        self.change(Command::ChangeAccess {
+            user: user.into(),
+            change,
+            at_ms: wall_ms().0,
+        })
+        .await
+        .map(drop)
+    }
+}

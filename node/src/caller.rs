@@ -1,0 +1,126 @@
+//! Who is at the other end of a connection, and whether this node lets them do something.
+
+use crate::config::AccessMode;
+use crate::context::NodeContext;
+use crate::security::audit;
+use narad_core::access::{Denial, Operation, Principal};
+use narad_core::ids::TopicName;
+use narad_wire::error::{ErrorCode, WireFault, denied};
+use narad_wire::tls::TlsMode;
+use std::net::SocketAddr;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Caller {
+    pub(crate) from: SocketAddr,
+    pub(crate) encrypted: bool,
+    pub(crate) who: Principal,
+}
+
+pub(crate) fn refusal(
+    detail: &str,
+    message: impl Into<String>,
+    hint: impl Into<String>,
+) -> WireFault {
+    WireFault::new(ErrorCode::Refused, message)
+        .hint(hint)
+        .detail(detail)
+}
+
+impl Caller {
+    fn enforces(&self, ctx: &NodeContext, operation: Operation) -> bool {
+        // A node that speaks TLS has a certificate, so nothing speaks for being lenient.
+        ctx.config.security.access == AccessMode::Required
+            || operation.is_always_checked()
+            || (operation == Operation::Peer && self.encrypted)
+    }
+
+    pub(crate) fn lacks_tls(&self, ctx: &NodeContext) -> bool {
+        !self.encrypted && ctx.config.security.tls == TlsMode::Required
+    }
+
+    /// Whether the metadata applied here refuses a call. Nothing is counted or logged.
+    pub(crate) fn is_denied(&self, ctx: &NodeContext, operation: Operation, name: &str) -> bool {
+        self.enforces(ctx, operation) && ctx.state().authorize(&self.who, operation, name).is_err()
+    }
+
+    /// Decides a call on the metadata applied here. `name` is its topic or user.
+    pub(crate) fn check(
+        &self,
+        ctx: &NodeContext,
+        operation: Operation,
+        name: &str,
+    ) -> Result<(), WireFault> {
+        let enforced = self.lacks_tls(ctx) || self.enforces(ctx, operation);
+        if !enforced && ctx.config.security.access == AccessMode::Off {
+            return Ok(());
+        }
+        let decided = ctx.state().authorize(&self.who, operation, name);
+        if decided.is_ok() && !self.lacks_tls(ctx) {
+            return Ok(());
+        }
+        // What callers send as a name is shown only if it is one.
+        let name = if name.is_empty() || TopicName::parse(name).is_ok() {
+            name
+        } else {
+            "?"
+        };
+        let (reason, message, hint) = match decided.err().filter(|_| !self.lacks_tls(ctx)) {
+            None => (
+                denied::TLS_REQUIRED,
+                "this node requires TLS".into(),
+                "use the cluster's ca.crt: narad --certs-dir DIR, or https".into(),
+            ),
+            Some(denial) => self.words(denial, name),
+        };
+        ctx.metrics
+            .access
+            .denied
+            .get_or_create(&[("reason", reason)])
+            .inc();
+        let what = serde_json::json!({ "operation": operation, "name": name });
+        audit::log_bounded(
+            if enforced { "denied" } else { "would_deny" },
+            &self.who,
+            self.from,
+            what,
+            reason,
+        );
+        if enforced {
+            Err(refusal(reason, message, hint))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn words(&self, denial: Denial, name: &str) -> (&'static str, String, String) {
+        let who = &self.who;
+        match denial {
+            Denial::NoLogin => (
+                denied::NO_LOGIN,
+                "no certificate and no login".into(),
+                "name a user or a token; on a node's machine, narad --as-node ID".into(),
+            ),
+            Denial::LoginEnded => (
+                denied::LOGIN_ENDED,
+                format!("{who} does not exist, or has a new password or token"),
+                "log in again, or ask an administrator".into(),
+            ),
+            Denial::NoNode => (
+                denied::MISSING_GRANT,
+                format!("{who} is no node"),
+                "use the node's own certificate".into(),
+            ),
+            Denial::Missing(mut grant) => {
+                if grant.pattern != "*" {
+                    grant.pattern = name.into();
+                }
+                let user = who.user().unwrap_or_default();
+                (
+                    denied::MISSING_GRANT,
+                    format!("user {user} lacks the grant {grant}"),
+                    format!("an administrator can run: narad user grant {user} '{grant}'"),
+                )
+            }
+        }
+    }
+}

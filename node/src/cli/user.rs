@@ -1,0 +1,155 @@
+//! `narad user`. A password never stands on the command line.
+
+use super::connect::Session;
+use super::error::{CliError, CliResult};
+use super::output::{Out, render, table};
+use narad_core::access::{Grant, Secret};
+use narad_wire::client::NewSecret;
+use narad_wire::view::UserView;
+use serde_json::json;
+use std::io::IsTerminal;
+
+/// `narad user`.
+#[derive(Debug, clap::Subcommand)]
+pub enum UserCommand {
+    /// Add a user; asks for a password, or reads it from standard input
+    Add {
+        /// Who
+        #[command(flatten)]
+        who: SecretArgs,
+        /// As in produce:orders, 'consume:orders.*', 'create:tmp.*' or admin
+        #[arg(value_name = "GRANT", value_parser = grant)]
+        grants: Vec<String>,
+    },
+    /// List the users and their grants
+    List,
+    /// Let a user do more
+    Grant(GrantArgs),
+    /// Take grants away; running polls end within seconds
+    Revoke(GrantArgs),
+    /// Replace a user's password or token, and end the logins made with it
+    Passwd(SecretArgs),
+    /// Delete a user
+    Delete {
+        /// The user
+        name: String,
+    },
+}
+
+/// A user, and how to log in.
+#[derive(Debug, clap::Args)]
+pub struct SecretArgs {
+    /// The user
+    name: String,
+    /// Print a new random token instead of asking for a password
+    #[arg(long)]
+    token: bool,
+    /// Only a certificate logs in (narad cert user)
+    #[arg(long, conflicts_with = "token")]
+    no_password: bool,
+}
+
+/// A user and grants.
+#[derive(Debug, clap::Args)]
+pub struct GrantArgs {
+    /// The user
+    name: String,
+    /// ACTION:PATTERN; the actions are produce, consume, create and admin
+    #[arg(value_name = "GRANT", required = true, value_parser = grant)]
+    grants: Vec<String>,
+}
+
+fn grant(text: &str) -> Result<String, String> {
+    Ok(text.parse::<Grant>()?.to_string())
+}
+
+impl SecretArgs {
+    fn secret(&self) -> CliResult<NewSecret> {
+        if self.token {
+            return Ok(NewSecret::Token);
+        }
+        if self.no_password {
+            return Ok(NewSecret::None);
+        }
+        let mut password = String::new();
+        if std::io::stdin().is_terminal() {
+            password = rpassword::prompt_password(format!("New password of {}: ", self.name))?;
+            if password != rpassword::prompt_password("Again: ")? {
+                return Err(CliError::usage(
+                    "the passwords differ",
+                    "nothing was changed; try again",
+                ));
+            }
+        } else {
+            std::io::stdin()
+                .read_line(&mut password)
+                .map_err(|error| CliError::file("standard input".as_ref(), &error))?;
+        }
+        match password
+            .trim_start_matches('\u{feff}')
+            .trim_end_matches(['\r', '\n'])
+        {
+            "" => Err(CliError::usage(
+                "no password",
+                "write it to standard input, or say --token or --no-password",
+            )),
+            line => Ok(NewSecret::Password(Secret(line.into()))),
+        }
+    }
+}
+
+fn listed(users: &[UserView]) -> String {
+    let mut rows = table(&["user", "login", "grants"]);
+    for user in users {
+        rows.add_row([&user.name, &user.login, &user.grants.join(" ")]);
+    }
+    render(&rows)
+}
+
+pub(super) async fn run(session: &Session, command: UserCommand) -> CliResult {
+    let one = |user: UserView| (json!(user), listed(&[user]));
+    let mut token = Secret::default();
+    let (mut value, mut text) = match command {
+        UserCommand::List => {
+            let users = session.users().await?;
+            (json!({ "users": users }), listed(&users))
+        }
+        UserCommand::Add { who, grants } => {
+            let added = session.add_user(&who.name, &grants, &who.secret()?).await?;
+            token = added.1;
+            one(added.0)
+        }
+        UserCommand::Grant(args) => {
+            one(session.change_grants(&args.name, &args.grants, &[]).await?)
+        }
+        UserCommand::Revoke(args) => {
+            one(session.change_grants(&args.name, &[], &args.grants).await?)
+        }
+        UserCommand::Passwd(who) => {
+            token = session.set_secret(&who.name, &who.secret()?).await?;
+            (
+                json!({ "name": who.name }),
+                format!("the login of {} is changed", who.name),
+            )
+        }
+        UserCommand::Delete { name } => {
+            session.delete_user(&name).await?;
+            (
+                json!({ "deleted": name }),
+                format!("user {name} is deleted"),
+            )
+        }
+    };
+    // The token alone, so that it can go into a file. It is never shown again.
+    if !token.0.is_empty() {
+        value["token"] = json!(token.0);
+        text = token.0;
+    }
+    let mut out = Out::new();
+    if session.json {
+        out.json(&value)?;
+    } else {
+        out.line(text)?;
+    }
+    out.flush()
+}

@@ -1,0 +1,73 @@
+//! The settings for TLS and access.
+
+use super::{ServeArgs, check::Problems};
+use narad_wire::tls::TlsMode;
+use std::path::PathBuf;
+
+/// Whether calls need a login and a grant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AccessMode {
+    /// Every call is allowed
+    Off,
+    /// Calls that would be refused are counted and logged, and allowed
+    Log,
+    /// They are refused
+    Required,
+}
+
+/// TLS and access of a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SecuritySettings {
+    /// Where the certificates are; `None` while TLS is off.
+    pub certs_dir: Option<PathBuf>,
+    /// TLS on every port.
+    pub tls: TlsMode,
+    /// Logins and grants.
+    pub access: AccessMode,
+    /// Copies are encrypted.
+    pub bulk_tls: bool,
+}
+
+impl SecuritySettings {
+    pub(super) fn of(args: &ServeArgs, problems: &mut Problems) -> Self {
+        let tls = args.tls.unwrap_or(if args.certs_dir.is_some() {
+            TlsMode::Required
+        } else {
+            TlsMode::Off
+        });
+        let on = tls != TlsMode::Off;
+        let access = args.access.unwrap_or(if on {
+            AccessMode::Required
+        } else {
+            AccessMode::Off
+        });
+        problems.check(!on || args.certs_dir.is_some(), "--certs-dir", || {
+            "is missing, and TLS needs it; narad cert makes the files".into()
+        });
+        problems.check(on || access == AccessMode::Off, "--access", || {
+            "needs TLS, because nodes log in to each other by certificate".into()
+        });
+        // The default would lock out the nodes that have no certificate yet.
+        problems.check(
+            tls != TlsMode::Optional || args.access.is_some(),
+            "--access",
+            || "must be named beside --tls optional: off, log or required".into(),
+        );
+        let certs_dir = args.certs_dir.clone().filter(|_| on).and_then(|dir| {
+            crate::typed::path(dir)
+                .map_err(|why| problems.add("--certs-dir", why))
+                .ok()
+        });
+        Self {
+            certs_dir,
+            tls,
+            access,
+            bulk_tls: args.bulk_tls.unwrap_or(true),
+        }
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.tls == TlsMode::Required && self.access == AccessMode::Required
+    }
+}

@@ -1,0 +1,181 @@
+//! Many records or leases a call, as lines of JSON.
+
+use super::bodies::Lines;
+use super::call::Call;
+use super::payload::{Encoding, decode};
+use super::records::{self, Destination, Handle, Message, Verdict, Wish};
+use super::reply::{Answer, Problem};
+use crate::shard::produce::Placed;
+use futures::future::Either;
+use narad_core::ids::WallMs;
+use narad_storage::RecordRef;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+/// Other fields are ignored, so records that were read can be sent again as they are.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct NewRecord<'a> {
+    #[serde(borrow)]
+    key: Option<&'a RawValue>,
+    key_encoding: Option<Encoding>,
+    /// A string is stored as its text, other JSON as it is written.
+    #[serde(borrow)]
+    payload: &'a RawValue,
+    payload_encoding: Option<Encoding>,
+    /// Default: the node's clock.
+    #[serde(default)]
+    timestamp_ms: u64,
+}
+
+/// What became of the line at the same place.
+#[derive(Serialize, JsonSchema)]
+#[serde(untagged)]
+pub(super) enum Outcome {
+    Stored {
+        partition: u32,
+        offset: u64,
+    },
+    /// A settled lease, or a durable record on its way to the partition's owner.
+    Done {
+        ok: bool,
+    },
+    Refused {
+        error: Problem,
+    },
+}
+
+/// 207 if some lines were refused. If all were, the first refusal is the answer.
+type Outcomes = Either<Lines<Outcome>, Lines<Outcome, 207>>;
+
+fn answer(outcomes: Vec<Outcome>) -> Answer<Outcomes> {
+    let refused = outcomes
+        .iter()
+        .filter(|one| matches!(one, Outcome::Refused { .. }))
+        .count();
+    match outcomes.first() {
+        Some(Outcome::Refused { error }) if refused == outcomes.len() => Err(error.clone()),
+        _ if refused > 0 => Ok(Either::Right(Lines::write(outcomes))),
+        _ => Ok(Either::Left(Lines::write(outcomes))),
+    }
+}
+
+pub(super) async fn produce(
+    call: &Call<'_>,
+    to: Destination,
+    body: Lines<NewRecord<'static>>,
+) -> Answer<Outcomes> {
+    let decoded = (1..)
+        .zip(body.parse::<NewRecord<'_>>()?)
+        .map(|(number, line)| {
+            let wrong = |why| Problem::unreadable(&format!("record {number}"), why);
+            let key = line
+                .key
+                .map(|key| decode(key, line.key_encoding))
+                .transpose()
+                .map_err(wrong)?;
+            Ok((
+                WallMs(line.timestamp_ms),
+                key,
+                decode(line.payload, line.payload_encoding).map_err(wrong)?,
+            ))
+        });
+    let decoded = decoded.collect::<Answer<Vec<_>>>()?;
+    let request = to.request(
+        call,
+        decoded.iter().map(|(time, key, value)| RecordRef {
+            time: *time,
+            key: key.as_deref(),
+            value,
+        }),
+    )?;
+    drop(decoded);
+    drop(body);
+    let placed = call.counted(
+        crate::metrics::Call::Produce,
+        call.api().await?.produce(request).await,
+    )?;
+    let outcomes = placed.into_iter().map(|one| match one {
+        Placed::Committed { partition, offset } => Outcome::Stored {
+            partition: partition.0,
+            offset: offset.0,
+        },
+        Placed::Accepted => Outcome::Done { ok: true },
+        Placed::Refused(fault) => Outcome::Refused {
+            error: (*fault).into(),
+        },
+    });
+    answer(outcomes.collect())
+}
+
+const fn default_max() -> usize {
+    100
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct LeasesQuery {
+    #[serde(flatten)]
+    wish: Wish,
+    /// Most records; cut to 10,000.
+    #[serde(default = "default_max")]
+    max: usize,
+}
+
+pub(super) async fn consume(call: &Call<'_>, query: LeasesQuery, (): ()) -> Answer<Lines<Message>> {
+    let leased = query.wish.lease(call, query.max).await?;
+    Ok(Lines::write(
+        leased.iter().map(|one| Message::leased(call.args[0], one)),
+    ))
+}
+
+pub(super) async fn ack(
+    call: &Call<'_>,
+    verdict: Verdict,
+    body: Lines<Handle>,
+) -> Answer<Outcomes> {
+    let handles = body.parse()?;
+    drop(body);
+    let outcomes = verdict
+        .settle(call, &handles)
+        .await?
+        .into_iter()
+        .map(|one| {
+            one.map_or_else(
+                |fault| Outcome::Refused {
+                    error: fault.into(),
+                },
+                |()| Outcome::Done { ok: true },
+            )
+        });
+    answer(outcomes.collect())
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct ReplayQuery {
+    partition: u32,
+    /// Where to begin. No line comes only at the end of the partition.
+    #[serde(default)]
+    offset: u64,
+    /// Most records; cut to 10,000.
+    #[serde(default = "default_max")]
+    max: usize,
+}
+
+pub(super) async fn replay(
+    call: &Call<'_>,
+    mut query: ReplayQuery,
+    (): (),
+) -> Answer<Lines<Message>> {
+    loop {
+        let batch = records::read(call, query.partition, query.offset..u64::MAX, query.max).await?;
+        // Damaged records must not look like the end.
+        if !batch.records.is_empty() || batch.next.0 <= query.offset {
+            return Ok(Lines::write(batch.records.iter().map(
+                |(offset, record)| {
+                    Message::read(call.args[0], query.partition, *offset, record.get())
+                },
+            )));
+        }
+        query.offset = batch.next.0;
+    }
+}

@@ -1,0 +1,182 @@
+//! The kinds of request and response bodies. Each reads or writes itself and describes itself for OpenAPI.
+
+use super::limits;
+use super::reply::{Answer, JSON, Problem, Reply, empty, json, reply};
+use hyper::body::Bytes;
+use narad_wire::limits::BATCH_MAX_RECORDS;
+use schemars::{JsonSchema, SchemaGenerator};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::marker::PhantomData;
+
+const LINES: &str = "application/x-ndjson";
+
+pub(super) trait Input: Sized {
+    /// `None` if the route takes no body.
+    const MAX_BYTES: Option<usize>;
+    fn read(body: Bytes) -> Answer<Self>;
+    /// OpenAPI's `content`.
+    fn content(schemas: &mut SchemaGenerator) -> Value;
+}
+
+pub(super) trait Output {
+    fn into_reply(self) -> Reply;
+    /// Each status with OpenAPI's `content`.
+    fn responses(schemas: &mut SchemaGenerator) -> Vec<(u16, Value)>;
+}
+
+pub(super) fn content<T: JsonSchema>(media: &str, schemas: &mut SchemaGenerator) -> Value {
+    json!({ media: { "schema": schemas.subschema_for::<T>() } })
+}
+
+/// The query of a route that takes none.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct NoQuery {}
+
+impl Input for () {
+    const MAX_BYTES: Option<usize> = None;
+
+    fn read(_: Bytes) -> Answer<Self> {
+        Ok(())
+    }
+
+    fn content(_: &mut SchemaGenerator) -> Value {
+        Value::Null
+    }
+}
+
+impl Input for Bytes {
+    const MAX_BYTES: Option<usize> = Some(narad_core::defaults::RECORD_MAX_BYTES as usize);
+
+    fn read(body: Bytes) -> Answer<Self> {
+        Ok(body)
+    }
+
+    fn content(_: &mut SchemaGenerator) -> Value {
+        json!({ "application/octet-stream": { "schema": { "type": "string", "format": "binary" } } })
+    }
+}
+
+/// Files that were saved on Windows begin with a byte order mark.
+fn text(body: &[u8]) -> Answer<&str> {
+    Ok(std::str::from_utf8(body)
+        .map_err(|why| Problem::unreadable("the body is not UTF-8", why))?
+        .trim_start_matches('\u{feff}'))
+}
+
+pub(super) struct Json<T, const STATUS: u16 = 200>(pub(super) T);
+
+impl<T: DeserializeOwned + JsonSchema> Input for Json<T> {
+    const MAX_BYTES: Option<usize> = Some(limits::JSON_MAX_BYTES);
+
+    fn read(body: Bytes) -> Answer<Self> {
+        serde_json::from_str(text(&body)?)
+            .map(Self)
+            .map_err(|why| Problem::unreadable("the body", why))
+    }
+
+    fn content(schemas: &mut SchemaGenerator) -> Value {
+        content::<T>(JSON, schemas)
+    }
+}
+
+impl<T: Serialize + JsonSchema, const STATUS: u16> Output for Json<T, STATUS> {
+    fn into_reply(self) -> Reply {
+        json(STATUS, &self.0)
+    }
+
+    fn responses(schemas: &mut SchemaGenerator) -> Vec<(u16, Value)> {
+        vec![(STATUS, content::<T>(JSON, schemas))]
+    }
+}
+
+/// One `T` of JSON a line. It holds the bytes, so that lines can borrow from them or from records.
+pub(super) struct Lines<T, const STATUS: u16 = 200>(Bytes, PhantomData<T>);
+
+impl<T, const STATUS: u16> Lines<T, STATUS> {
+    pub(super) fn write(lines: impl IntoIterator<Item = impl Serialize>) -> Self {
+        let mut body = Vec::new();
+        for line in lines {
+            serde_json::to_writer(&mut body, &line).expect("a view is JSON");
+            body.push(b'\n');
+        }
+        Self(body.into(), PhantomData)
+    }
+
+    pub(super) fn parse<'a, L: Deserialize<'a>>(&'a self) -> Answer<Vec<L>> {
+        let lines: Result<Vec<L>, _> = serde_json::Deserializer::from_str(text(&self.0)?)
+            .into_iter()
+            .take(BATCH_MAX_RECORDS + 1)
+            .collect();
+        let lines = lines.map_err(|why| Problem::unreadable("the body", why))?;
+        if lines.len() > BATCH_MAX_RECORDS {
+            return Err(Problem::new(
+                413,
+                "tooLarge",
+                format!("more than {BATCH_MAX_RECORDS} lines"),
+                "send less at once",
+            ));
+        }
+        Ok(lines)
+    }
+}
+
+impl<T: JsonSchema> Input for Lines<T> {
+    const MAX_BYTES: Option<usize> = Some(limits::LINES_MAX_BYTES);
+
+    fn read(body: Bytes) -> Answer<Self> {
+        Ok(Self(body, PhantomData))
+    }
+
+    fn content(schemas: &mut SchemaGenerator) -> Value {
+        content::<T>(LINES, schemas)
+    }
+}
+
+impl<T: JsonSchema, const STATUS: u16> Output for Lines<T, STATUS> {
+    fn into_reply(self) -> Reply {
+        reply(STATUS, LINES, self.0)
+    }
+
+    fn responses(schemas: &mut SchemaGenerator) -> Vec<(u16, Value)> {
+        vec![(STATUS, content::<T>(LINES, schemas))]
+    }
+}
+
+pub(super) struct Empty<const STATUS: u16 = 204>;
+
+impl<const STATUS: u16> Output for Empty<STATUS> {
+    fn into_reply(self) -> Reply {
+        empty(STATUS)
+    }
+
+    fn responses(_: &mut SchemaGenerator) -> Vec<(u16, Value)> {
+        vec![(STATUS, json!({}))]
+    }
+}
+
+/// A route with two good answers.
+impl<A: Output, B: Output> Output for futures::future::Either<A, B> {
+    fn into_reply(self) -> Reply {
+        match self {
+            Self::Left(one) => one.into_reply(),
+            Self::Right(other) => other.into_reply(),
+        }
+    }
+
+    fn responses(schemas: &mut SchemaGenerator) -> Vec<(u16, Value)> {
+        [A::responses(schemas), B::responses(schemas)].concat()
+    }
+}
+
+/// Text that is no JSON.
+impl Output for Reply {
+    fn into_reply(self) -> Reply {
+        self
+    }
+
+    fn responses(schemas: &mut SchemaGenerator) -> Vec<(u16, Value)> {
+        vec![(200, content::<String>("*/*", schemas))]
+    }
+}

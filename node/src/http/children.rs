@@ -1,0 +1,92 @@
+//! The fan-out routes.
+
+use super::bodies::{Empty, Json, NoQuery};
+use super::call::Call;
+use super::reply::{Answer, Problem};
+use super::topics::{Topic, named};
+use narad_core::meta::Refusal;
+use narad_wire::view::{Attach, ChildView};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+#[derive(Serialize, JsonSchema)]
+struct Child {
+    #[serde(flatten)]
+    view: ChildView,
+    /// The same as `lag_records`.
+    lag_messages: u64,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Children {
+    parent: String,
+    children: Vec<Child>,
+}
+
+pub(super) async fn list(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Children>> {
+    let parent = named(call).await?;
+    Ok(Json(Children {
+        parent: parent.name,
+        children: parent
+            .children
+            .into_iter()
+            .map(|view| Child {
+                lag_messages: view.lag_records,
+                view,
+            })
+            .collect(),
+    }))
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct AttachRequest {
+    child: String,
+    #[serde(default)]
+    delay_ms: u64,
+    /// The child also gets what the parent still holds.
+    #[serde(default)]
+    from_start: bool,
+}
+
+pub(super) async fn attach(
+    call: &Call<'_>,
+    _: NoQuery,
+    Json(wanted): Json<AttachRequest>,
+) -> Answer<Json<Topic>> {
+    let attach = Attach {
+        parent: call.args[0].into(),
+        delay_ms: wanted.delay_ms,
+        from_start: wanted.from_start,
+    };
+    call.api()
+        .await?
+        .attach_child(&wanted.child, &attach)
+        .await?;
+    Ok(Json(Topic::of(call, named(call).await?)))
+}
+
+pub(super) async fn detach(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Empty> {
+    match call
+        .api()
+        .await?
+        .detach_child(call.args[1], Some(call.args[0]))
+        .await
+    {
+        Ok(()) => Ok(Empty),
+        Err(fault)
+            if matches!(
+                serde_json::from_str(&fault.detail),
+                Ok(Refusal::Conflict { .. })
+            ) =>
+        {
+            Err(Problem::new(
+                404,
+                "notAttached",
+                fault.message,
+                "see /v1/topics/PARENT/children",
+            ))
+        }
+        Err(fault) => Err(fault.into()),
+    }
+}

@@ -1,0 +1,108 @@
+//! The OpenAPI 3.1 document, made from the route table and the types of the handlers.
+
+use super::bodies::{Input, Json, NoQuery, Output, content};
+use super::call::Call;
+use super::reply::{Answer, Failure, JSON};
+use super::routes::ROUTES;
+use narad_core::access::{Need, Operation};
+use schemars::generate::SchemaSettings;
+use schemars::{JsonSchema, SchemaGenerator};
+use serde_json::{Value, json};
+
+pub(super) fn operation<Q: JsonSchema, B: Input, R: Output>(
+    schemas: &mut SchemaGenerator,
+    _handler: impl AsyncFn(&Call<'_>, Q, B) -> Answer<R>,
+) -> Value {
+    let body = B::MAX_BYTES.map(|max_bytes| json!({ "required": true, "description": format!("At most {max_bytes} bytes"), "content": B::content(schemas) }));
+    assemble(
+        Q::json_schema(schemas).to_value(),
+        body,
+        R::responses(schemas),
+    )
+}
+
+fn assemble(query: Value, body: Option<Value>, responses: Vec<(u16, Value)>) -> Value {
+    let parameters = query["properties"]
+        .as_object()
+        .into_iter()
+        .flatten()
+        .map(|(name, schema)| {
+            let required = query["required"]
+                .as_array()
+                .is_some_and(|names| names.contains(&json!(name)));
+            let mut schema = schema.clone();
+            // A query leaves a parameter out; it has no null.
+            if let Some(kind) = schema["type"].get(0).cloned() {
+                schema["type"] = kind;
+            }
+            json!({ "name": name, "in": "query", "required": required, "schema": schema })
+        });
+    let mut operation = json!({ "parameters": parameters.collect::<Value>() });
+    if let Some(body) = body {
+        operation["requestBody"] = body;
+    }
+    for (status, content) in responses {
+        let reason = hyper::StatusCode::from_u16(status)
+            .ok()
+            .and_then(|status| status.canonical_reason());
+        operation["responses"][status.to_string()] =
+            json!({ "description": reason, "content": content });
+    }
+    operation
+}
+
+fn build() -> Value {
+    let mut schemas = SchemaSettings::draft2020_12()
+        .with(|settings| settings.definitions_path = "/components/schemas".into())
+        .into_generator();
+    let mut paths = json!({});
+    for route in ROUTES {
+        let mut operation = (route.describe)(&mut schemas);
+        let method = route.method.to_lowercase();
+        let words: Vec<_> = route
+            .path
+            .split(|c: char| !c.is_alphanumeric())
+            .filter(|word| !["", "v1"].contains(word))
+            .collect();
+        operation["operationId"] = json!(format!("{method}_{}", words.join("_")));
+        operation["summary"] = json!(route.summary);
+        operation["responses"]["default"] =
+            json!({ "description": "An error", "content": content::<Failure>(JSON, &mut schemas) });
+        let way = format!("{} {}", route.method, route.path);
+        if Operation::WAYS
+            .iter()
+            .any(|(name, operation)| *name == way && operation.need() == Need::Nothing)
+        {
+            operation["security"] = json!([]);
+        }
+        let names = route
+            .path
+            .split('/')
+            .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+        paths[route.path]["parameters"] = names.map(|name| json!({ "name": name, "in": "path", "required": true, "schema": { "type": "string" } })).collect();
+        paths[route.path][method] = operation;
+    }
+    json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": "Narad",
+            "version": env!("CARGO_PKG_VERSION"),
+            "description": "The schema of an application/x-ndjson body is that of each line.",
+        },
+        "paths": paths,
+        "security": [{}, { "basic": [] }, { "bearer": [] }, { "certificate": [] }],
+        "components": {
+            "schemas": schemas.take_definitions(true),
+            "securitySchemes": {
+                "basic": { "type": "http", "scheme": "basic" },
+                "bearer": { "type": "http", "scheme": "bearer" },
+                "certificate": { "type": "mutualTLS" },
+            },
+        },
+    })
+}
+
+pub(super) async fn document(_: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<&'static Value>> {
+    static DOCUMENT: std::sync::OnceLock<Value> = std::sync::OnceLock::new();
+    Ok(Json(DOCUMENT.get_or_init(build)))
+}

@@ -1,0 +1,25 @@
+//! The web page: three static files, which read the same routes as any client.
+
+use super::bodies::NoQuery;
+use super::call::Call;
+use super::reply::{Answer, Reply, reply};
+use hyper::header::{CONTENT_SECURITY_POLICY, HeaderValue};
+
+/// Nothing from elsewhere and nothing inline, so a record's content can never run.
+const POLICY: &str = "default-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+
+pub(super) async fn file(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Reply> {
+    let (content_type, text) = match call.head.uri.path().rsplit('.').next() {
+        Some("js") => (
+            "text/javascript; charset=utf-8",
+            include_str!("page/page.js"),
+        ),
+        Some("css") => ("text/css; charset=utf-8", include_str!("page/page.css")),
+        _ => ("text/html; charset=utf-8", include_str!("page/index.html")),
+    };
+    let mut reply = reply(200, content_type, text);
+    reply
+        .headers_mut()
+        .insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
+    Ok(reply)
+}

@@ -1,0 +1,46 @@
+//! Keys and payloads in JSON: text as a string, other bytes in base64.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use std::borrow::Cow;
+
+#[derive(Clone, Copy, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Encoding {
+    Base64,
+}
+
+pub(super) fn encode(bytes: &[u8]) -> (String, Option<Encoding>) {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => (text.into(), None),
+        Err(_) => (BASE64_STANDARD.encode(bytes), Some(Encoding::Base64)),
+    }
+}
+
+/// A string stands for its text, or for its bytes with an encoding. Other JSON stands for itself.
+pub(crate) fn decode(
+    value: &RawValue,
+    encoding: Option<Encoding>,
+) -> Result<Cow<'_, [u8]>, String> {
+    let json = value.get();
+    let text: Cow<'_, [u8]> = match json
+        .strip_prefix('"')
+        .and_then(|rest| rest.strip_suffix('"'))
+    {
+        None => json.as_bytes().into(),
+        Some(plain) if !plain.contains('\\') => plain.as_bytes().into(),
+        Some(_) => serde_json::from_str::<String>(json)
+            .map_err(|why| why.to_string())?
+            .into_bytes()
+            .into(),
+    };
+    match encoding {
+        None => Ok(text),
+        Some(Encoding::Base64) => BASE64_STANDARD
+            .decode(text)
+            .map(Cow::from)
+            .map_err(|why| format!("no base64: {why}")),
+    }
+}

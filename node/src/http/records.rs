@@ -1,0 +1,387 @@
+//! One record a call, as in the Go Narad, and what the batch routes share with that.
+
+use super::bodies::{Empty, Json};
+use super::call::Call;
+use super::payload::{Encoding, encode};
+use super::reply::{Answer, Problem};
+use crate::api::records::{Consume, Produce};
+use crate::consumers::owners::Settled;
+use crate::messages::{Delivered, LeaseRef, ReplayBatch, ReplayRange, Settle};
+use crate::metrics::Call as Counted;
+use crate::shard::produce::Placed;
+use futures::future::Either;
+use hyper::body::Bytes;
+use narad_core::ids::{Nonce, Offset, PartitionIndex, WallMs};
+use narad_storage::RecordRef;
+use narad_wire::error::WireFault;
+use narad_wire::limits::READ_MAX_BYTES;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+#[derive(Serialize, JsonSchema)]
+#[serde(untagged)]
+enum Payload {
+    Text(String),
+    Json(Box<RawValue>),
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Message {
+    topic: String,
+    partition: u32,
+    offset: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_encoding: Option<Encoding>,
+    /// A string. Only `consume` gives a payload that is JSON as JSON.
+    payload: Payload,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    payload_encoding: Option<Encoding>,
+    /// The record's time in seconds since 1970.
+    timestamp: u64,
+    timestamp_ms: u64,
+    /// Names the lease; opaque.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    receipt_handle: Option<String>,
+    /// Deliveries by this owner, this one included.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deliveries: Option<u32>,
+}
+
+impl Message {
+    pub(super) fn read(topic: &str, partition: u32, offset: Offset, record: RecordRef<'_>) -> Self {
+        let (key, key_encoding) = record.key.map(encode).unzip();
+        let (payload, payload_encoding) = encode(record.value);
+        Self {
+            topic: topic.into(),
+            partition,
+            offset: offset.0,
+            key,
+            key_encoding: key_encoding.flatten(),
+            payload: Payload::Text(payload),
+            payload_encoding,
+            timestamp: record.time.0 / 1_000,
+            timestamp_ms: record.time.0,
+            receipt_handle: None,
+            deliveries: None,
+        }
+    }
+
+    pub(super) fn leased(topic: &str, one: &Delivered) -> Self {
+        let LeaseRef {
+            partition,
+            offset,
+            nonce,
+        } = one.lease;
+        Self {
+            receipt_handle: Some(format!("{}:{}:{}", partition.0, offset.0, nonce.0)),
+            deliveries: Some(one.deliveries),
+            ..Self::read(topic, partition.0, offset, one.record.get())
+        }
+    }
+
+    fn with_json_payload(mut self) -> Self {
+        if let (Payload::Text(text), None) = (&self.payload, self.payload_encoding)
+            && let Ok(json) = serde_json::from_str(text)
+        {
+            self.payload = Payload::Json(json);
+        }
+        self
+    }
+}
+
+/// A time as in `500ms` or `1m30s`; absent or empty is 0.
+fn millis(name: &str, text: Option<&str>) -> Answer<u32> {
+    let Some(text) = text.filter(|text| !["", "0"].contains(text)) else {
+        return Ok(0);
+    };
+    let time = humantime::parse_duration(text).map_err(|why| {
+        Problem::invalid(
+            format!("{name}: {why}"),
+            "write a time as in 500ms, 10s or 1m30s",
+        )
+    })?;
+    Ok(time.as_millis().try_into().unwrap_or(u32::MAX))
+}
+
+/// A number in a query, where an empty value counts as none.
+pub(super) fn number<'de, D: serde::Deserializer<'de>, T: std::str::FromStr>(
+    from: D,
+) -> Result<Option<T>, D::Error> {
+    let text = String::deserialize(from)?;
+    (!text.is_empty())
+        .then(|| {
+            text.parse()
+                .map_err(|_| serde::de::Error::custom(format!("{text:?} is no number in range")))
+        })
+        .transpose()
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct Destination {
+    /// Records of one key go to one partition.
+    key: Option<String>,
+    #[serde(
+        default,
+        deserialize_with = "number",
+        skip_serializing_if = "Option::is_none"
+    )]
+    partition: Option<u32>,
+}
+
+impl Destination {
+    /// The call for these records. Those without a key get the query's.
+    pub(super) fn request<'a>(
+        &'a self,
+        call: &Call<'_>,
+        records: impl ExactSizeIterator<Item = RecordRef<'a>>,
+    ) -> Result<Produce, WireFault> {
+        // A key may be any bytes, and the parsed one has lost those that are not UTF-8.
+        let raw = self.key.as_ref().and_then(|_| {
+            call.head
+                .uri
+                .query()?
+                .split('&')
+                .find_map(|pair| pair.strip_prefix("key="))
+        });
+        let key: Option<Vec<u8>> = raw
+            .filter(|raw| !raw.is_empty())
+            .map(|raw| percent_encoding::percent_decode_str(&raw.replace('+', " ")).collect());
+        Produce::new(
+            call.args[0].into(),
+            records.map(|record| {
+                Ok(RecordRef {
+                    key: record.key.or(key.as_deref()),
+                    ..record
+                })
+            }),
+            self.partition.map(PartitionIndex),
+            0,
+        )
+    }
+}
+
+pub(super) async fn produce(call: &Call<'_>, to: Destination, body: Bytes) -> Answer<Empty<202>> {
+    if body.is_empty() {
+        return Err(Problem::invalid(
+            "the body is empty",
+            "send the record as the body",
+        ));
+    }
+    let request = to.request(
+        call,
+        [RecordRef {
+            time: WallMs(0),
+            key: None,
+            value: &body,
+        }]
+        .into_iter(),
+    )?;
+    drop(body);
+    match call
+        .counted(Counted::Produce, call.api().await?.produce(request).await)?
+        .pop()
+    {
+        Some(Placed::Refused(fault)) => Err((*fault).into()),
+        _ => Ok(Empty),
+    }
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct Wish {
+    /// How long to wait for a record, as in `10s`; cut to 60 s.
+    wait: Option<String>,
+    /// How long the lease lasts; default: the topic's.
+    visibility: Option<String>,
+    /// Only this partition.
+    #[serde(
+        default,
+        deserialize_with = "number",
+        skip_serializing_if = "Option::is_none"
+    )]
+    partition: Option<u32>,
+}
+
+impl Wish {
+    pub(super) async fn lease(
+        &self,
+        call: &Call<'_>,
+        max_records: usize,
+    ) -> Answer<Vec<Delivered>> {
+        let request = Consume {
+            topic: call.args[0].into(),
+            max_records,
+            max_bytes: READ_MAX_BYTES,
+            visibility_ms: millis("visibility", self.visibility.as_deref())?,
+            wait_ms: millis("wait", self.wait.as_deref())?,
+            partition: self.partition.map(PartitionIndex),
+            local_only: false,
+        };
+        let leased = call.counted(Counted::Consume, call.api().await?.consume(request).await)?;
+        // Dropping them gives them back.
+        if leased.records.is_empty() || call.connection.has_hung_up() {
+            return Ok(Vec::new());
+        }
+        leased.handed.taken();
+        Ok(leased.records)
+    }
+}
+
+pub(super) async fn read(
+    call: &Call<'_>,
+    partition: u32,
+    offsets: std::ops::Range<u64>,
+    max_records: usize,
+) -> Answer<ReplayBatch> {
+    let range = ReplayRange {
+        partition: PartitionIndex(partition),
+        from: Offset(offsets.start),
+        from_time: WallMs(0),
+        to: Offset(offsets.end),
+        max_records,
+        max_bytes: READ_MAX_BYTES,
+        waiting_only: false,
+    };
+    call.counted(
+        Counted::Replay,
+        call.api().await?.replay(call.args[0], range, false).await,
+    )
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct ConsumeQuery {
+    #[serde(flatten)]
+    wish: Wish,
+    /// With `partition`: read this record, without a lease.
+    #[serde(
+        default,
+        deserialize_with = "number",
+        skip_serializing_if = "Option::is_none"
+    )]
+    offset: Option<u64>,
+}
+
+pub(super) async fn consume(
+    call: &Call<'_>,
+    query: ConsumeQuery,
+    (): (),
+) -> Answer<Either<Json<Message>, Empty>> {
+    let topic = call.args[0];
+    let message = match (query.offset, query.wish.partition) {
+        (None, _) => query
+            .wish
+            .lease(call, 1)
+            .await?
+            .first()
+            .map(|one| Message::leased(topic, one)),
+        (Some(_), None) => {
+            return Err(Problem::invalid(
+                "an offset needs a partition",
+                "add partition=P",
+            ));
+        }
+        (Some(offset), Some(partition)) => {
+            let batch = read(call, partition, offset..offset.saturating_add(1), 1).await?;
+            if batch.records.is_empty() && offset < batch.hwm.0 {
+                return Err(Problem::new(
+                    410,
+                    "gone",
+                    format!("the record at {offset} is deleted or damaged"),
+                    format!("go on at offset {}", batch.next),
+                ));
+            }
+            batch
+                .records
+                .first()
+                .map(|(offset, record)| Message::read(topic, partition, *offset, record.get()))
+        }
+    };
+    Ok(message.map_or(Either::Right(Empty), |message| {
+        Either::Left(Json(message.with_json_payload()))
+    }))
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct Handle {
+    receipt_handle: String,
+}
+
+impl Handle {
+    fn lease(&self) -> Option<LeaseRef> {
+        let (partition, rest) = self.receipt_handle.split_once(':')?;
+        let (offset, nonce) = rest.split_once(':')?;
+        Some(LeaseRef {
+            partition: PartitionIndex(partition.parse().ok()?),
+            offset: Offset(offset.parse().ok()?),
+            nonce: Nonce(nonce.parse().ok()?),
+        })
+    }
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct Verdict {
+    /// Absent, empty or `false`: ack. `true` or `1`: a fresh lease. `0`: give back.
+    #[serde(default)]
+    extend: String,
+    /// With `extend=true`: how long the lease lasts; default: the topic's.
+    visibility: Option<String>,
+    /// With `extend=0`: how long until the record is delivered again.
+    delay: Option<String>,
+}
+
+impl Verdict {
+    pub(super) async fn settle(&self, call: &Call<'_>, handles: &[Handle]) -> Answer<Settled> {
+        let (api, topic) = (call.api().await?, call.args[0]);
+        let leases: Option<Vec<_>> = handles.iter().map(Handle::lease).collect();
+        let leases = leases.ok_or_else(|| {
+            Problem::invalid("a malformed receipt_handle", "send it as it was delivered")
+        })?;
+        let (counted, how) = match (
+            self.extend.as_str(),
+            self.visibility.as_deref(),
+            self.delay.as_deref(),
+        ) {
+            ("" | "false", None, None) => (Counted::Ack, Settle::Ack),
+            ("0", None, delay) => (
+                Counted::Nack,
+                Settle::Nack {
+                    delay_ms: millis("delay", delay)?.into(),
+                },
+            ),
+            ("true" | "1", visibility, None) => {
+                let visibility_ms = match millis("visibility", visibility)? {
+                    0 => api.visibility_ms(topic).await?,
+                    ms => ms.into(),
+                };
+                (Counted::Extend, Settle::Extend { visibility_ms })
+            }
+            _ => {
+                return Err(Problem::invalid(
+                    "extend is false, true, 1 or 0",
+                    "visibility goes with extend=true, delay with extend=0",
+                ));
+            }
+        };
+        call.counted(counted, api.settle(topic, how, leases, false).await)
+    }
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct AckQuery {
+    #[serde(flatten)]
+    handle: Handle,
+    #[serde(flatten)]
+    verdict: Verdict,
+}
+
+pub(super) async fn ack(call: &Call<'_>, query: AckQuery, (): ()) -> Answer<Empty> {
+    query
+        .verdict
+        .settle(call, &[query.handle])
+        .await?
+        .pop()
+        .transpose()?;
+    Ok(Empty)
+}

@@ -1,0 +1,183 @@
+//! The user routes, in the Go Narad's form.
+
+use super::bodies::{Empty, Json, NoQuery};
+use super::call::Call;
+use super::reply::{Answer, Problem};
+use narad_core::access::{Action, Grant, Operation, Secret};
+use narad_wire::client::NewSecret;
+use narad_wire::error::WireFault;
+use narad_wire::view::UserView;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Allowed {
+    /// `produce`, `consume`, `create` or `admin`.
+    action: String,
+    /// Names, or a prefix and `*`. `admin` without any is for everything.
+    patterns: Option<Vec<String>>,
+}
+
+fn grants(list: Option<Vec<Allowed>>) -> Result<BTreeSet<Grant>, WireFault> {
+    crate::api::users::grants(list.into_iter().flatten().flat_map(
+        |Allowed { action, patterns }| {
+            match patterns.filter(|patterns| !patterns.is_empty()) {
+                None => vec![action],
+                Some(patterns) => patterns
+                    .iter()
+                    .map(|pattern| format!("{action}:{pattern}"))
+                    .collect(),
+            }
+        },
+    ))
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct User {
+    username: String,
+    grants: Vec<Allowed>,
+    /// Has `admin` on everything.
+    root: bool,
+    created_at_ms: u64,
+    updated_at_ms: u64,
+    /// `password`, `token` or `certificate`.
+    login: String,
+    /// Only in the answer that made it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    token: Option<String>,
+}
+
+impl From<UserView> for User {
+    fn from(view: UserView) -> Self {
+        let grants = Action::ALL
+            .map(Action::as_str)
+            .into_iter()
+            .filter_map(|action| {
+                let patterns: Vec<String> = view
+                    .grants
+                    .iter()
+                    .filter_map(|grant| Some(grant.strip_prefix(action)?.strip_prefix(':')?.into()))
+                    .collect();
+                (!patterns.is_empty()).then(|| Allowed {
+                    action: action.into(),
+                    patterns: Some(patterns),
+                })
+            });
+        Self {
+            grants: grants.collect(),
+            root: view.grants.iter().any(|grant| grant == "admin:*"),
+            username: view.name,
+            created_at_ms: view.created_ms,
+            updated_at_ms: view.updated_ms,
+            login: view.login,
+            token: None,
+        }
+    }
+}
+
+pub(super) async fn list(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Vec<User>>> {
+    Ok(Json(
+        call.api()
+            .await?
+            .users()
+            .await?
+            .into_iter()
+            .map(User::from)
+            .collect(),
+    ))
+}
+
+pub(super) async fn describe(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<User>> {
+    Ok(Json(call.api().await?.user(call.args[0]).await?.into()))
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NewUser {
+    username: String,
+    password: Option<String>,
+    /// Make a token in place of a password.
+    #[serde(default)]
+    token: bool,
+    grants: Option<Vec<Allowed>>,
+}
+
+pub(super) async fn add(
+    call: &Call<'_>,
+    _: NoQuery,
+    Json(new): Json<NewUser>,
+) -> Answer<Json<User, 201>> {
+    let secret = match (new.password, new.token) {
+        (Some(password), false) => NewSecret::Password(Secret(password)),
+        (None, true) => NewSecret::Token,
+        _ => {
+            return Err(Problem::unreadable(
+                "the body",
+                "it needs either a password or \"token\": true",
+            ));
+        }
+    };
+    let (user, token) = call
+        .api()
+        .await?
+        .add_user(&new.username, grants(new.grants)?, secret)
+        .await?;
+    Ok(Json(User {
+        token: new.token.then_some(token.0),
+        ..user.into()
+    }))
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NewGrants {
+    grants: Option<Vec<Allowed>>,
+}
+
+pub(super) async fn set_grants(
+    call: &Call<'_>,
+    _: NoQuery,
+    Json(new): Json<NewGrants>,
+) -> Answer<Json<User>> {
+    Ok(Json(
+        call.api()
+            .await?
+            .change_grants(call.args[0], None, grants(new.grants)?)
+            .await?
+            .into(),
+    ))
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NewPassword {
+    new_password: String,
+    /// Administrators need none.
+    #[serde(default)]
+    current_password: String,
+}
+
+pub(super) async fn set_password(
+    call: &Call<'_>,
+    _: NoQuery,
+    Json(new): Json<NewPassword>,
+) -> Answer<Empty> {
+    let (api, name) = (call.api().await?, call.args[0]);
+    if api.caller.who.user() == Some(name)
+        && api
+            .caller
+            .is_denied(api.ctx(), Operation::ManageUsers, name)
+    {
+        api.login(name, &new.current_password).await?;
+    }
+    api.set_secret(name, NewSecret::Password(Secret(new.new_password)))
+        .await?;
+    Ok(Empty)
+}
+
+pub(super) async fn delete(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Empty> {
+    call.api().await?.delete_user(call.args[0]).await?;
+    Ok(Empty)
+}

@@ -1,0 +1,110 @@
+//! The login and the user calls on the wire.
+
+use crate::api::Api;
+use crate::api::users::grants;
+use crate::methods::Handled;
+use narad_core::access::{Grant, Secret};
+use narad_schema::client_capnp::node;
+use narad_wire::client::NewSecret;
+use narad_wire::convert::{list_len, write_each, write_user};
+use narad_wire::error::WireFault;
+use std::collections::BTreeSet;
+
+pub(super) async fn login(
+    api: &Api,
+    params: node::LoginParams,
+    results: &mut node::LoginResults,
+) -> Handled {
+    let params = params.get()?;
+    let session = api
+        .login(params.get_user()?.to_str()?, params.get_secret()?.to_str()?)
+        .await?;
+    results
+        .get()
+        .set_session(narad_wire::rpc::new_client(session));
+    Ok(())
+}
+
+fn read_grants(list: capnp::text_list::Reader<'_>) -> Result<BTreeSet<Grant>, WireFault> {
+    let texts = list.iter().map(|text| Ok(text?.to_str()?));
+    grants(texts.collect::<Result<Vec<_>, WireFault>>()?)
+}
+
+fn read_secret(password: String, token: bool) -> Result<NewSecret, WireFault> {
+    match (password.is_empty(), token) {
+        (true, true) => Ok(NewSecret::Token),
+        (true, false) => Ok(NewSecret::None),
+        (false, false) => Ok(NewSecret::Password(Secret(password))),
+        (false, true) => Err(crate::faults::invalid(
+            "a password and a token",
+            "choose one",
+        )),
+    }
+}
+
+pub(super) async fn list(
+    api: &Api,
+    _: node::ListUsersParams,
+    results: &mut node::ListUsersResults,
+) -> Handled {
+    let users = api.users().await?;
+    write_each(
+        results.get().init_users(list_len(users.len())),
+        &users,
+        write_user,
+    );
+    Ok(())
+}
+
+pub(super) async fn add(
+    api: &Api,
+    params: node::AddUserParams,
+    results: &mut node::AddUserResults,
+) -> Handled {
+    let params = params.get()?;
+    let secret = read_secret(params.get_password()?.to_string()?, params.get_token())?;
+    let grants = read_grants(params.get_grants()?)?;
+    let (user, token) = api
+        .add_user(params.get_name()?.to_str()?, grants, secret)
+        .await?;
+    results.get().set_token(&token.0);
+    write_user(results.get().init_user(), &user);
+    Ok(())
+}
+
+pub(super) async fn change_grants(
+    api: &Api,
+    params: node::ChangeGrantsParams,
+    results: &mut node::ChangeGrantsResults,
+) -> Handled {
+    let params = params.get()?;
+    let (grant, revoke) = (
+        read_grants(params.get_grant()?)?,
+        read_grants(params.get_revoke()?)?,
+    );
+    let user = api
+        .change_grants(params.get_name()?.to_str()?, Some(revoke), grant)
+        .await?;
+    write_user(results.get().init_user(), &user);
+    Ok(())
+}
+
+pub(super) async fn set_secret(
+    api: &Api,
+    params: node::SetSecretParams,
+    results: &mut node::SetSecretResults,
+) -> Handled {
+    let params = params.get()?;
+    let secret = read_secret(params.get_password()?.to_string()?, params.get_token())?;
+    let token = api.set_secret(params.get_name()?.to_str()?, secret).await?;
+    results.get().set_token(&token.0);
+    Ok(())
+}
+
+pub(super) async fn delete(
+    api: &Api,
+    params: node::DeleteUserParams,
+    _: &mut node::DeleteUserResults,
+) -> Handled {
+    api.delete_user(params.get()?.get_name()?.to_str()?).await
+}

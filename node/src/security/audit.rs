@@ -1,0 +1,56 @@
+//! The audit log: one line of JSON after `audit: `, with who, what and from where.
+
+use narad_core::access::Principal;
+use serde_json::{Value, json};
+use std::cell::Cell;
+use std::net::SocketAddr;
+
+/// Lines a second that strangers can cause on one thread. The metrics count all of them.
+const REFUSALS_PER_S: u32 = 20;
+
+/// Logs an event. No hash of a secret is shown.
+pub(crate) fn log(event: &str, who: &Principal, from: SocketAddr, mut what: Value, outcome: &str) {
+    if let Some(Value::Object(change)) = what.get_mut("change") {
+        change.remove("hash");
+    }
+    let line = json!({ "event": event, "who": who.to_string(), "from": from.to_string(), "what": what, "outcome": outcome });
+    tracing::info!(target: "audit", "{line}");
+}
+
+/// Logs an event that anybody can cause, unless there were too many in this second.
+pub(crate) fn log_bounded(
+    event: &str,
+    who: &Principal,
+    from: SocketAddr,
+    what: Value,
+    outcome: &str,
+) {
+    thread_local! { static LINES: Cell<(u64, u32)> = const { Cell::new((0, 0)) }; }
+    let (second, (last, lines)) = (crate::clock::mono_ms().0 / 1_000, LINES.get());
+    let lines = if second == last { lines } else { 0 };
+    if lines < REFUSALS_PER_S {
+        LINES.set((second, lines + 1));
+        log(event, who, from, what, outcome);
+    }
+}
+
+/// Counts and logs a connection in clear text, or a handshake that failed for a reason.
+pub(crate) fn unproven(
+    metrics: &crate::metrics::AccessMetrics,
+    port: &'static str,
+    from: SocketAddr,
+    why: Option<std::io::Error>,
+) {
+    let (family, event, outcome) = match why {
+        None => (&metrics.clear_text, "clear_text", "connected".into()),
+        Some(why) => (&metrics.failed_handshakes, "handshake", why.to_string()),
+    };
+    family.get_or_create(&[("port", port)]).inc();
+    log_bounded(
+        event,
+        &Principal::Nobody,
+        from,
+        json!({ "port": port }),
+        &outcome,
+    );
+}

@@ -1,0 +1,178 @@
+//! Tokens and passwords.
+//!
+//! A token is 256 random bits, so SHA-256 protects it. A password is hashed with Argon2id, one at a time on a thread of
+//! its own: on a shard it would stall produce.
+
+use crate::faults;
+use argon2::Argon2;
+use argon2::password_hash::{PasswordHash, PasswordHasher, PasswordVerifier, SaltString};
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use narad_core::access::Secret;
+use narad_wire::error::{ErrorCode, WireFault, denied};
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::{Mutex, OnceLock, mpsc};
+use subtle::ConstantTimeEq;
+use tokio::sync::oneshot;
+
+const TOKEN_PREFIX: &str = "narad~";
+const TOKEN_HASH_PREFIX: &str = "sha256:";
+/// Lengths of a password in bytes.
+pub(crate) const PASSWORD_BYTES: std::ops::RangeInclusive<usize> = 8..=1_024;
+/// Passwords that may wait for the thread: some seconds of work.
+const QUEUE_MAX: usize = 256;
+/// Passwords of one address that are wrong or still waiting, within [`WINDOW_MS`]. A pool of 64 connections can log in at once.
+const ATTEMPTS_MAX: u32 = 64;
+const WINDOW_MS: u64 = 10_000;
+const _: () = assert!(ATTEMPTS_MAX as usize <= QUEUE_MAX / 4);
+/// Addresses that are counted in one window. Further ones share a count.
+const ADDRESSES_MAX: usize = 4_096;
+
+/// A new token and its hash. It names its user.
+pub(crate) fn new_token(user: &str) -> (Secret, Secret) {
+    let random = BASE64_URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
+    let token = format!("{TOKEN_PREFIX}{user}~{random}");
+    let hash = token_hash(&token);
+    (Secret(token), Secret(hash))
+}
+
+fn token_hash(token: &str) -> String {
+    let digest = ring::digest::digest(&ring::digest::SHA256, token.as_bytes());
+    format!(
+        "{TOKEN_HASH_PREFIX}{}",
+        BASE64_URL_SAFE_NO_PAD.encode(digest)
+    )
+}
+
+/// The user that a secret names, if it has the form of a token.
+pub(crate) fn token_user(secret: &str) -> Option<&str> {
+    Some(secret.strip_prefix(TOKEN_PREFIX)?.split_once('~')?.0)
+}
+
+pub(crate) fn token_matches(token: &str, hash: &Secret) -> bool {
+    token_hash(token).as_bytes().ct_eq(hash.0.as_bytes()).into()
+}
+
+/// How a user with this hash logs in.
+pub(crate) fn kind(hash: Option<&Secret>) -> &'static str {
+    match hash {
+        None => "certificate",
+        Some(hash) if hash.0.starts_with(TOKEN_HASH_PREFIX) => "token",
+        Some(_) => "password",
+    }
+}
+
+pub(crate) fn too_many_logins() -> WireFault {
+    WireFault::new(ErrorCode::Busy, "too many logins")
+        .hint("check the password or token, and connect again in a moment")
+        .detail(denied::TOO_MANY_LOGINS)
+        .retry_after_ms(WINDOW_MS as u32)
+}
+
+fn hash(password: &str) -> Secret {
+    let salt = SaltString::encode_b64(&rand::random::<[u8; 16]>()).expect("16 bytes are a salt");
+    Secret(
+        Argon2::default()
+            .hash_password(password.as_bytes(), &salt)
+            .expect("its length is checked")
+            .to_string(),
+    )
+}
+
+type Job = Box<dyn FnOnce() + Send>;
+
+/// The hashing thread, started when it is first needed.
+#[derive(Default)]
+pub(crate) struct Passwords {
+    jobs: OnceLock<mpsc::SyncSender<Job>>,
+    attempts: Mutex<(u64, HashMap<Option<IpAddr>, u32>)>,
+}
+
+impl Passwords {
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, WireFault> {
+        if self.jobs.get().is_none() {
+            let (jobs, queue) = mpsc::sync_channel::<Job>(QUEUE_MAX);
+            let thread = std::thread::Builder::new()
+                .name("passwords".into())
+                .spawn(move || {
+                    crate::process::cpus::unpin();
+                    queue.into_iter().for_each(|job| job());
+                });
+            thread.map_err(|error| faults::internal("starting a thread", error))?;
+            // If another shard was faster, this thread ends with its queue.
+            let _ = self.jobs.set(jobs);
+        }
+        let (answer, done) = oneshot::channel();
+        let job = Box::new(move || {
+            if !answer.is_closed() {
+                let _ = answer.send(work());
+            }
+        });
+        self.jobs
+            .get()
+            .expect("set above")
+            .try_send(job)
+            .map_err(|_| too_many_logins())?;
+        done.await.map_err(|_| faults::shutting_down())
+    }
+
+    /// Changes the attempts of an address in this window, and answers what they were.
+    fn attempts(&self, from: IpAddr, by: i32) -> u32 {
+        let mut attempts = self
+            .attempts
+            .lock()
+            .expect("no holder of this lock can panic");
+        let window = crate::clock::mono_ms().0 / WINDOW_MS;
+        if attempts.0 != window {
+            *attempts = (window, HashMap::new());
+        }
+        let key = (attempts.1.len() < ADDRESSES_MAX || attempts.1.contains_key(&Some(from)))
+            .then_some(from);
+        let count = attempts.1.entry(key).or_default();
+        std::mem::replace(count, count.saturating_add_signed(by).min(ATTEMPTS_MAX))
+    }
+
+    pub(crate) async fn hash(&self, password: Secret) -> Result<Secret, WireFault> {
+        if !PASSWORD_BYTES.contains(&password.0.len()) || token_user(&password.0).is_some() {
+            let (least, most) = PASSWORD_BYTES.into_inner();
+            return Err(faults::invalid(
+                format!("a password has {least} to {most} bytes, and is no token"),
+                "choose another one",
+            ));
+        }
+        self.run(move || hash(&password.0)).await
+    }
+
+    /// Takes as long without a stored hash, so the time does not tell which users exist.
+    pub(crate) async fn matches(
+        &self,
+        password: Secret,
+        stored: Option<Secret>,
+        from: IpAddr,
+    ) -> Result<bool, WireFault> {
+        if self.attempts(from, 1) >= ATTEMPTS_MAX {
+            return Err(too_many_logins());
+        }
+        let right = self
+            .run(move || {
+                match stored
+                    .as_ref()
+                    .and_then(|stored| PasswordHash::new(&stored.0).ok())
+                {
+                    Some(stored) => Argon2::default()
+                        .verify_password(password.0.as_bytes(), &stored)
+                        .is_ok(),
+                    None => {
+                        std::hint::black_box(hash(&password.0));
+                        false
+                    }
+                }
+            })
+            .await?;
+        self.attempts(from, -i32::from(right));
+        Ok(right)
+    }
+}

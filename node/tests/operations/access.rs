@@ -1,0 +1,142 @@
+//! TLS, logins and grants on real processes.
+
+mod certificates;
+mod logins;
+mod matrix;
+mod switching;
+
+use crate::support::Cluster;
+use narad_core::access::Principal;
+use narad_core::ids::NodeId;
+use narad_wire::client::{Client, ClientOptions, Credentials};
+use narad_wire::credentials::Secret;
+use narad_wire::runtime::Tokio;
+use narad_wire::tls::{Tls, TlsMode};
+use std::process::Command;
+use std::sync::Arc;
+
+/// A cluster with its certificates.
+struct Secure {
+    cluster: Cluster,
+    certs: String,
+    servers: String,
+}
+
+fn cert(dir: &str, line: &str) -> String {
+    done(command("", &format!("cert {line}")).env("NARAD_CERTS_DIR", dir))
+}
+
+fn command(servers: &str, line: &str) -> Command {
+    crate::narad(servers, &line.split(' ').collect::<Vec<_>>())
+}
+
+#[track_caller]
+fn done(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    assert!(
+        output.status.success(),
+        "{command:?}: {}",
+        crate::text(&output)
+    );
+    String::from_utf8(output.stdout).unwrap().trim().into()
+}
+
+#[track_caller]
+fn refused(command: &mut Command, why: &str) {
+    let output = command.output().unwrap();
+    assert!(!output.status.success(), "{command:?}");
+    crate::says(&crate::text(&output), &[why]);
+}
+
+fn on_tokio<T>(work: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
+    tokio::task::LocalSet::new().block_on(&runtime, work)
+}
+
+fn node(id: &str) -> Principal {
+    Principal::Node(NodeId(id.into()))
+}
+
+impl Secure {
+    /// Nothing is started or switched on yet.
+    fn prepare(name: &str, nodes: usize) -> Self {
+        let cluster = Cluster::founders(name, nodes, &[]);
+        let certs = cluster.dir.join("certs").display().to_string();
+        cert(&certs, "ca");
+        cert(&certs, "node n1 n2 n3");
+        Self {
+            servers: cluster
+                .nodes
+                .iter()
+                .map(|node| node.addr())
+                .collect::<Vec<_>>()
+                .join(","),
+            cluster,
+            certs,
+        }
+    }
+
+    /// Closed from its first start, with a topic `t`.
+    fn start(name: &str, nodes: usize) -> Self {
+        let mut this = Self::prepare(name, nodes);
+        let tls = this.tls(Principal::Nobody);
+        for node in &mut this.cluster.nodes {
+            node.set("--certs-dir", &this.certs);
+            node.tls = Some(tls.clone());
+            node.next_env
+                .push(("NARAD_LOG".into(), "narad=debug,narad_wire=debug".into()));
+        }
+        this.cluster.start_all();
+        this.cluster.wait_ready();
+        this.root("cluster pause");
+        this.root("topic create t --partitions 1");
+        this
+    }
+
+    fn tls(&self, holder: Principal) -> Arc<Tls> {
+        Tls::load(self.certs.as_ref(), holder, TlsMode::Required).unwrap()
+    }
+
+    /// A command with TLS and without a login.
+    fn narad(&self, line: &str) -> Command {
+        let mut command = command(&self.servers, line);
+        command.env("NARAD_CERTS_DIR", &self.certs);
+        command
+    }
+
+    #[track_caller]
+    fn root(&self, line: &str) -> String {
+        done(self.narad(line).args(["--as-node", "n1"]))
+    }
+
+    fn client(&self, holder: Option<Principal>, token: &str) -> Client<Tokio> {
+        let credentials = Credentials {
+            tls: holder.map(|holder| self.tls(holder)),
+            login: (!token.is_empty()).then(|| (String::new(), Secret(token.into()))),
+        };
+        Client::secure(
+            Tokio,
+            ClientOptions::new(vec![self.cluster.nodes[0].addr()]),
+            credentials,
+        )
+    }
+
+    /// Moves `t/0` and waits until it is served there.
+    fn move_to(&self, id: &str, narad: impl Fn(&str) -> Command) {
+        crate::support::wait_for("the move", || {
+            let _ = narad(&format!("cluster move t/0 --to {id}")).output();
+            loop {
+                let topic: serde_json::Value =
+                    serde_json::from_str(&done(&mut narad("topic describe t --json"))).unwrap();
+                let now = &topic["partitions"][0];
+                if now["target"] == "" {
+                    return (now["owner"] == id).then_some(());
+                }
+                std::thread::sleep(std::time::Duration::from_millis(100));
+            }
+        });
+    }
+}

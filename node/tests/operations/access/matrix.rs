@@ -1,0 +1,182 @@
+//! Every RPC method and HTTP route: in clear text, as nobody, as a user without the grant, and with it.
+
+use super::{Secure, node, on_tokio};
+use narad_core::access::{Need, Operation, Principal};
+use narad_schema::client_capnp::{Setting, node};
+use narad_wire::error::denied;
+use std::collections::BTreeSet;
+
+/// The `detail` of a call's error. The calls name things that do not exist, so they change little.
+async fn rpc(node: &node::Client, method: &str) -> String {
+    macro_rules! calls {
+        ($p:ident; $($name:ident $fill:block)*) => { pastey::paste! { $(
+            if method == stringify!($name) {
+                let mut request = node.[<$name:snake _request>]();
+                #[allow(unused)]
+                let mut $p = request.get();
+                $fill;
+                let answer = request.send().promise.await.unwrap();
+                return answer.get().unwrap().get_error().unwrap().get_detail().unwrap().to_string().unwrap();
+            }
+        )* } };
+    }
+    calls! { p;
+        listTopics {} members {} moves {} plan {} throttle {} pauseRebalance {} confirmClock {} listUsers {}
+        produce { p.set_topic("x") } consume { p.set_topic("x") } ack { p.set_topic("x") } nack { p.set_topic("x") }
+        replay { p.set_topic("x") } locate { p.set_topic("x") } cancelMove { p.set_topic("x") }
+        extend { p.set_topic("x"); p.set_visibility_ms(1) } moveTo { p.set_topic("x"); p.set_to("x") }
+        createTopic { p.set_name("x") } describeTopic { p.set_name("x") } deleteTopic { p.set_name("x") }
+        growTopic { p.set_name("x") } detachChild { p.set_name("x") }
+        createChild { p.set_name("x"); p.init_attach().set_parent("parent") }
+        attachChild { p.set_name("x"); p.init_attach().set_parent("parent") }
+        alterTopic { p.set_name("x"); p.init_change(1).set(0, Setting::MaxLeases) }
+        decommission { p.set_node("x") } farewell { p.set_node("x") } peer { p.set_node("n1") }
+        forget { p.set_node("x"); p.set_accept_loss(true) }
+        addUser { p.set_name("x") } changeGrants { p.set_name("x") } setSecret { p.set_name("x") } deleteUser { p.set_name("x") }
+    }
+    panic!("{method} has no call in this test");
+}
+
+/// The same for a route.
+fn http(node: &crate::support::Node, way: &str, token: &str) -> &'static str {
+    let (method, path) = way.split_once(' ').unwrap();
+    let body = match (method, path.rsplit('/').next().unwrap()) {
+        ("GET" | "DELETE", _) => "",
+        ("PATCH", _) => r#"{"max_leases":1}"#,
+        (_, "topics") => r#"{"name":"x","partitions":99999999}"#,
+        (_, "children") => r#"{"child":"x"}"#,
+        (_, "users") => r#"{"username":"x","token":true}"#,
+        (_, "grants") => "{}",
+        (_, "password") => r#"{"new_password":"long enough"}"#,
+        _ => r#"{"payload":1,"receipt_handle":"0:0:0"}"#,
+    };
+    let path: Vec<_> = path
+        .split('/')
+        .map(|part| if part.starts_with('{') { "x" } else { part })
+        .collect();
+    let login = if token.is_empty() {
+        String::new()
+    } else {
+        format!("Authorization: Bearer {token}\r\n")
+    };
+    match node
+        .send(
+            method,
+            &format!(
+                "{}?partition=0&receipt_handle=0:0:0&accept_loss=true",
+                path.join("/")
+            ),
+            &login,
+            body,
+        )
+        .unwrap()
+    {
+        (401, _) => denied::NO_LOGIN,
+        (403, body) if body.contains("tlsRequired") => denied::TLS_REQUIRED,
+        (403, _) => denied::MISSING_GRANT,
+        _ => "",
+    }
+}
+
+fn all_ways(secure: &Secure) -> BTreeSet<String> {
+    let schema = include_str!("../../../../schema/client.capnp")
+        .split("\n}")
+        .next()
+        .unwrap();
+    let methods = schema.lines().filter_map(|line| {
+        Some(
+            line.split('#')
+                .next()?
+                .split_once(" @")?
+                .0
+                .trim()
+                .to_owned(),
+        )
+    });
+    let document = secure.cluster.nodes[0].get("/v1/openapi.json").unwrap();
+    let routes = document["paths"]
+        .as_object()
+        .unwrap()
+        .iter()
+        .flat_map(|(path, item)| {
+            item.as_object()
+                .unwrap()
+                .keys()
+                .filter(|key| *key != "parameters")
+                .map(move |method| format!("{} {path}", method.to_uppercase()))
+        });
+    methods.chain(routes).collect()
+}
+
+#[test]
+fn every_method_and_route_needs_what_the_table_says() {
+    let mut secure = Secure::start("access-matrix", 1);
+    assert_eq!(
+        all_ways(&secure),
+        Operation::WAYS
+            .iter()
+            .map(|(way, _)| way.to_string())
+            .collect()
+    );
+    let tokens: Vec<_> = (0..)
+        .zip(["produce:x", "consume:x", "create:x", "admin:x", "admin"])
+        .map(|(n, grant)| {
+            (
+                grant,
+                secure.root(&format!("user add u{n} {grant} admin:parent --token")),
+            )
+        })
+        .collect();
+    let mut ask = |way: &str, holder: Option<Principal>, token: &str| {
+        if way.contains(' ') {
+            secure.cluster.nodes[0].tls = holder.map(|holder| secure.tls(holder));
+            return http(&secure.cluster.nodes[0], way, token);
+        }
+        let detail = on_tokio(async {
+            let client = secure.client(holder, token);
+            rpc(&client.pool().node(&secure.servers).await.unwrap(), way).await
+        });
+        [
+            denied::TLS_REQUIRED,
+            denied::NO_LOGIN,
+            denied::MISSING_GRANT,
+            denied::LOGIN_ENDED,
+        ]
+        .into_iter()
+        .find(|known| *known == detail)
+        .unwrap_or("")
+    };
+    // Every connection below begins with these two.
+    for (way, operation) in Operation::WAYS
+        .iter()
+        .filter(|(way, _)| !["info", "login"].contains(way))
+    {
+        let need = operation.need();
+        assert_eq!(ask(way, None, ""), denied::TLS_REQUIRED, "{way}");
+        assert_eq!(
+            ask(way, Some(Principal::Nobody), ""),
+            if need == Need::Nothing {
+                ""
+            } else {
+                denied::NO_LOGIN
+            },
+            "{way}"
+        );
+        assert_eq!(ask(way, Some(node("n1")), ""), "", "{way}");
+        for (grant, token) in &tokens {
+            let admin = grant.starts_with("admin");
+            let may = match need {
+                Need::Nothing | Need::Login => true,
+                Need::Grant(action) => admin || grant.starts_with(action.as_str()),
+                Need::Creator => admin,
+                Need::SameUser | Need::Admin => *grant == "admin",
+                Need::Node => false,
+            };
+            assert_eq!(
+                ask(way, Some(Principal::Nobody), token),
+                if may { "" } else { denied::MISSING_GRANT },
+                "{way} with {grant}"
+            );
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! TLS on the bulk channel.
+//!
+//! After the handshake each side sends one byte: 1 if it wants encryption. If neither does, the stream goes on in clear
+//! text, so `splice` works between nodes that have proved who they are. A caller gets a thread only after that.
+
+use crate::limits;
+use crate::tls::{Stream, Tls, TlsMode, is_hello};
+use futures::{AsyncReadExt, AsyncWriteExt};
+use narad_core::access::Principal;
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::io::{self, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::compat::TokioAsyncReadCompatExt;
+
+/// Handshakes under way. A further one ends the oldest.
+const HANDSHAKES_MAX: usize = 256;
+/// Bytes that are encrypted or read at once: few system calls, and still within the processor's cache.
+pub const TLS_BUFFER_BYTES: usize = 256 << 10;
+
+/// How a node protects its copies.
+#[derive(Clone, Debug)]
+pub struct BulkTls {
+    /// Its certificates.
+    pub tls: Arc<Tls>,
+    /// `false` only authenticates, if the other node agrees.
+    pub encrypts: bool,
+}
+
+/// Hears of each caller that is not a node with TLS: with the reason if it was refused, else it came in clear text.
+pub type Unproven = Arc<dyn Fn(SocketAddr, Option<io::Error>) + Send + Sync>;
+
+/// A stream at the sending side.
+pub(super) struct Channel {
+    pub(super) socket: TcpStream,
+    session: Option<RefCell<rustls::ServerConnection>>,
+}
+
+impl Channel {
+    pub(super) fn clear(socket: TcpStream) -> Self {
+        Self {
+            socket,
+            session: None,
+        }
+    }
+
+    pub(super) fn encrypts(&self) -> bool {
+        self.session.is_some()
+    }
+}
+
+impl Read for &Channel {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let mut socket = &self.socket;
+        match &self.session {
+            None => socket.read(into),
+            Some(session) => {
+                rustls::Stream::new(&mut *session.borrow_mut(), &mut socket).read(into)
+            }
+        }
+    }
+}
+
+impl Write for &Channel {
+    fn write(&mut self, from: &[u8]) -> io::Result<usize> {
+        let mut socket = &self.socket;
+        let Some(session) = &self.session else {
+            return socket.write(from);
+        };
+        let mut session = session.borrow_mut();
+        let taken = session.writer().write(from)?;
+        while session.wants_write() {
+            match session.write_tls(&mut socket) {
+                Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
+                _ => {}
+            }
+        }
+        Ok(taken)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl BulkTls {
+    pub(super) async fn dial(
+        &self,
+        socket: glommio::net::TcpStream,
+    ) -> io::Result<Stream<glommio::net::TcpStream>> {
+        let mut stream = Stream::dial_buffered(&self.tls, socket, TLS_BUFFER_BYTES).await?;
+        let mut theirs = [0];
+        stream.write_all(&[self.encrypts.into()]).await?;
+        stream.flush().await?;
+        stream.read_exact(&mut theirs).await?;
+        Ok(if self.encrypts || theirs != [0] {
+            stream
+        } else {
+            Stream::Clear(stream.into_parts().0)
+        })
+    }
+
+    /// The channel, and whether its caller has proved to be a node.
+    async fn admit(&self, socket: tokio::net::TcpStream) -> io::Result<(Channel, bool)> {
+        socket.set_nodelay(true)?;
+        let mut first = [0; 2];
+        let got = socket.peek(&mut first).await?;
+        // A request never begins with the first byte of a handshake.
+        let proves = is_hello(&first[..got]).unwrap_or(true);
+        let (socket, session) = if proves {
+            let mut stream = Stream::accept(&self.tls, socket.compat())
+                .await
+                .map_err(|(error, _)| error)?;
+            let mut theirs = [0];
+            if !matches!(stream.peer(), Some(Principal::Node(_))) {
+                return Err(io::Error::other("no certificate of a node"));
+            }
+            stream.read_exact(&mut theirs).await?;
+            stream.write_all(&[self.encrypts.into()]).await?;
+            stream.flush().await?;
+            let (socket, session) = stream.into_parts();
+            (
+                socket.into_inner(),
+                session.filter(|_| self.encrypts || theirs != [0]),
+            )
+        } else if self.tls.mode == TlsMode::Required {
+            return Err(io::Error::other("TLS is required"));
+        } else {
+            (socket, None)
+        };
+        let mut channel = Channel::clear(socket.into_std()?);
+        channel.socket.set_nonblocking(false)?;
+        if let Some(rustls::Connection::Server(mut session)) = session {
+            session.set_buffer_limit(Some(TLS_BUFFER_BYTES));
+            channel.session = Some(RefCell::new(session));
+        }
+        Ok((channel, proves))
+    }
+
+    /// Accepts and admits callers on this thread until `stopping`.
+    pub(super) fn listen(
+        &self,
+        listener: &TcpListener,
+        unproven: &Unproven,
+        stopping: impl Fn() -> bool,
+        start: impl Fn(Channel) + Clone + Send + 'static,
+    ) -> io::Result<()> {
+        listener.set_nonblocking(true)?;
+        tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?
+            .block_on(async {
+                let listener = tokio::net::TcpListener::from_std(listener.try_clone()?)?;
+                let mut handshakes = VecDeque::<tokio::task::JoinHandle<()>>::new();
+                while !stopping() {
+                    let Ok((socket, from)) = listener.accept().await else {
+                        tokio::time::sleep(Duration::from_millis(limits::BULK_ACCEPT_PAUSE_MS))
+                            .await;
+                        continue;
+                    };
+                    handshakes.retain(|task| !task.is_finished());
+                    if handshakes.len() >= HANDSHAKES_MAX
+                        && let Some(oldest) = handshakes.pop_front()
+                    {
+                        oldest.abort();
+                    }
+                    let (this, start, unproven) = (self.clone(), start.clone(), unproven.clone());
+                    handshakes.push_back(tokio::spawn(async move {
+                        match tokio::time::timeout(
+                            Duration::from_millis(limits::CONNECT_DEADLINE_MS),
+                            this.admit(socket),
+                        )
+                        .await
+                        {
+                            Ok(Ok((channel, proved))) => {
+                                if !proved {
+                                    unproven(from, None);
+                                }
+                                start(channel);
+                            }
+                            Ok(Err(error)) => unproven(from, Some(error)),
+                            Err(_) => {}
+                        }
+                    }));
+                }
+                Ok(())
+            })
+    }
+}

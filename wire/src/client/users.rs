@@ -1,0 +1,121 @@
+//! Users and their grants. A grant is written as in `produce:orders.*`.
+
+use super::handle::{Client, answer};
+use crate::convert::{read_user, text};
+use crate::credentials::Secret;
+use crate::error::WireError;
+use crate::runtime::Runtime;
+use crate::view::UserView;
+
+/// How a user logs in from now on. A certificate with the user's name works in every case.
+#[derive(Clone, Debug)]
+pub enum NewSecret {
+    /// With this password.
+    Password(Secret),
+    /// With a random token, which the cluster makes and answers once.
+    Token,
+    /// With a certificate only.
+    None,
+}
+
+impl NewSecret {
+    fn password(&self) -> &str {
+        match self {
+            Self::Password(password) => &password.0,
+            Self::Token | Self::None => "",
+        }
+    }
+}
+
+impl<R: Runtime> Client<R> {
+    /// All users.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn users(&self) -> Result<Vec<UserView>, WireError> {
+        self.question(async |node, _, time| {
+            let request = node.list_users_request();
+            answer!(self, time, request, |r| r
+                .get_users()?
+                .iter()
+                .map(read_user)
+                .collect())
+        })
+        .await
+    }
+
+    /// Adds a user. The token is empty unless one was asked for.
+    ///
+    /// # Errors
+    /// [`WireError`]; when its outcome is unknown, look with [`Client::users`].
+    pub async fn add_user(
+        &self,
+        name: &str,
+        grants: &[String],
+        secret: &NewSecret,
+    ) -> Result<(UserView, Secret), WireError> {
+        self.change(async |node, _, time| {
+            let mut request = node.add_user_request();
+            let mut params = request.get();
+            params.set_name(name);
+            params.set_grants(grants)?;
+            params.set_password(secret.password());
+            params.set_token(matches!(secret, NewSecret::Token));
+            answer!(self, time, request, |r| Ok((
+                read_user(r.get_user()?)?,
+                Secret(text(r.get_token()?)?)
+            )))
+        })
+        .await
+    }
+
+    /// Revokes and grants in one step.
+    ///
+    /// # Errors
+    /// [`WireError`], also for a grant that the user does not have.
+    pub async fn change_grants(
+        &self,
+        name: &str,
+        grant: &[String],
+        revoke: &[String],
+    ) -> Result<UserView, WireError> {
+        self.change(async |node, _, time| {
+            let mut request = node.change_grants_request();
+            let mut params = request.get();
+            params.set_name(name);
+            params.set_grant(grant)?;
+            params.set_revoke(revoke)?;
+            answer!(self, time, request, |r| read_user(r.get_user()?))
+        })
+        .await
+    }
+
+    /// Replaces a password or token, which ends the logins made with it. Answers the new token, if one was asked for.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn set_secret(&self, name: &str, secret: &NewSecret) -> Result<Secret, WireError> {
+        self.change(async |node, _, time| {
+            let mut request = node.set_secret_request();
+            let mut params = request.get();
+            params.set_name(name);
+            params.set_password(secret.password());
+            params.set_token(matches!(secret, NewSecret::Token));
+            answer!(self, time, request, |r| text(r.get_token()?).map(Secret))
+        })
+        .await
+    }
+
+    /// Deletes a user.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn delete_user(&self, name: &str) -> Result<(), WireError> {
+        self.change(async |node, _, time| {
+            let mut request = node.delete_user_request();
+            request.get().set_name(name);
+            answer!(self, time, request, |r| Ok(()))
+        })
+        .await
+    }
+}

@@ -1,0 +1,174 @@
+//! How a client proves who it is: a certificate, a password or a token.
+//!
+//! Secrets come from files or the environment. They are sent in clear text only if TLS is switched off by name.
+
+use crate::tls::{Tls, TlsError, TlsMode, files_of};
+use narad_core::access::Principal;
+use narad_core::ids::NodeId;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+pub use narad_core::access::Secret;
+
+/// Largest file of certificates or secrets. A system's whole trust store is a fifth of it.
+const FILE_MAX_BYTES: u64 = 1 << 20;
+
+/// What a client connects with. The default is clear text without a login.
+#[derive(Clone, Debug, Default)]
+pub struct Credentials {
+    /// The authority, and perhaps a certificate of its own.
+    pub tls: Option<Arc<Tls>>,
+    /// A user and a password, or an empty user and a token.
+    pub login: Option<(String, Secret)>,
+}
+
+/// Where credentials come from.
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
+pub struct Sources {
+    /// The directory with `ca.crt`.
+    pub certs_dir: Option<PathBuf>,
+    /// The default is `required` with a directory, else `off`.
+    pub tls: Option<TlsMode>,
+    /// Logs in with a password if there is one, else with `user.NAME.crt` of the directory.
+    pub user: Option<String>,
+    /// Uses the certificate of this node.
+    pub as_node: Option<String>,
+    /// Has the password; else `NARAD_PASSWORD` is read.
+    pub password_file: Option<PathBuf>,
+    /// Has the token; else `NARAD_TOKEN` is read.
+    pub token_file: Option<PathBuf>,
+}
+
+/// Why there are no credentials.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum CredentialsError {
+    /// A file.
+    #[error(transparent)]
+    File(#[from] TlsError),
+    /// A user is named who has no way to log in.
+    #[error("no certificate and no password for user {0}; name --password-file or NARAD_PASSWORD")]
+    NoSecret(String),
+    /// The settings contradict each other.
+    #[error("{0}")]
+    Settings(&'static str),
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name)
+        .ok()
+        .filter(|value| !value.trim().is_empty())
+}
+
+/// A small text file, without a byte order mark.
+///
+/// # Errors
+/// [`TlsError`] names the file and never quotes it.
+pub fn read_text(path: &Path) -> Result<String, TlsError> {
+    let mut text = String::new();
+    let read = std::fs::File::open(path)
+        .and_then(|file| file.take(FILE_MAX_BYTES).read_to_string(&mut text));
+    if read.map_err(TlsError::at(path))? as u64 == FILE_MAX_BYTES {
+        return Err(TlsError::at(path)("the file is larger than 1 MiB"));
+    }
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
+}
+
+/// The one line of a file.
+///
+/// # Errors
+/// [`TlsError`].
+pub fn read_secret(path: &Path) -> Result<Secret, TlsError> {
+    let text = read_text(path)?;
+    let line = text.trim_matches(['\r', '\n']);
+    if line.is_empty() || line.contains(['\n', '\0']) {
+        return Err(TlsError::at(path)("it must have one line of UTF-8 text"));
+    }
+    Ok(Secret(line.into()))
+}
+
+impl Credentials {
+    /// From `NARAD_CERTS_DIR`, `NARAD_TLS`, `NARAD_USER`, `NARAD_AS_NODE`, `NARAD_PASSWORD`, `NARAD_TOKEN`, and the last two with `_FILE`.
+    ///
+    /// # Errors
+    /// [`CredentialsError`].
+    pub fn from_env() -> Result<Self, CredentialsError> {
+        let path = |name| variable(name).map(PathBuf::from);
+        let tls = variable("NARAD_TLS")
+            .map(|mode| mode.parse())
+            .transpose()
+            .map_err(|_| CredentialsError::Settings("NARAD_TLS is off, optional or required"))?;
+        Sources {
+            certs_dir: path("NARAD_CERTS_DIR"),
+            tls,
+            user: variable("NARAD_USER"),
+            as_node: variable("NARAD_AS_NODE"),
+            password_file: path("NARAD_PASSWORD_FILE"),
+            token_file: path("NARAD_TOKEN_FILE"),
+        }
+        .load(|_| None)
+    }
+}
+
+impl Sources {
+    /// Reads the files. `ask` may supply the password of a user who has no other way in.
+    ///
+    /// # Errors
+    /// [`CredentialsError`].
+    pub fn load(
+        &self,
+        ask: impl FnOnce(&str) -> Option<Secret>,
+    ) -> Result<Credentials, CredentialsError> {
+        let dir = self
+            .certs_dir
+            .as_deref()
+            .filter(|_| self.tls != Some(TlsMode::Off));
+        let secret = |file: &Option<PathBuf>, name| match file {
+            Some(path) => read_secret(path).map(Some),
+            None => Ok(variable(name).map(Secret)),
+        };
+        let (password, token) = (
+            secret(&self.password_file, "NARAD_PASSWORD")?,
+            secret(&self.token_file, "NARAD_TOKEN")?,
+        );
+        let (holder, login) = match (&self.as_node, self.user.clone(), password, token) {
+            (Some(id), ..) => (Principal::Node(NodeId(id.clone())), None),
+            (_, Some(user), Some(password), _) => (Principal::Nobody, Some((user, password))),
+            (.., Some(token)) => (
+                Principal::Nobody,
+                Some((String::new(), Secret(token.0.trim().into()))),
+            ),
+            (_, Some(name), ..) => {
+                let holder = Principal::User {
+                    name: name.clone(),
+                    secret: None,
+                };
+                if dir.is_some_and(|dir| files_of(dir, &holder)[0].exists()) {
+                    (holder, None)
+                } else {
+                    let password =
+                        ask(&name).ok_or_else(|| CredentialsError::NoSecret(name.clone()))?;
+                    (Principal::Nobody, Some((name, password)))
+                }
+            }
+            (_, None, Some(_), _) => {
+                return Err(CredentialsError::Settings(
+                    "a password needs a user; name --user",
+                ));
+            }
+            _ => (Principal::Nobody, None),
+        };
+        let needs_tls = holder != Principal::Nobody
+            || self
+                .tls
+                .map_or(login.is_some(), |mode| mode != TlsMode::Off);
+        if needs_tls && dir.is_none() {
+            let why = "no certificate of the authority: name --certs-dir, or allow clear text with --tls off";
+            return Err(CredentialsError::Settings(why));
+        }
+        let tls = dir
+            .map(|dir| Tls::load(dir, holder, self.tls.unwrap_or(TlsMode::Required)))
+            .transpose()?;
+        Ok(Credentials { tls, login })
+    }
+}

@@ -1,0 +1,85 @@
+//! TLS 1.3 on rustls, from a directory of certificates that is read again when it changes.
+//!
+//! A certificate names a node or a user in a URI, never an address. Every node's certificate also has the DNS name
+//! [`NODE_NAME`], which clients verify, so they can follow partitions to any node of the authority.
+
+mod files;
+mod stream;
+
+pub use files::{Certificates, Tls, TlsError};
+pub use rustls;
+pub use stream::{Stream, is_hello, starts_handshake};
+
+use narad_core::access::Principal;
+use narad_core::ids::NodeId;
+use rustls::pki_types::CertificateDer;
+use std::path::{Path, PathBuf};
+
+/// The DNS name in every node's certificate.
+pub const NODE_NAME: &str = "node.narad.internal";
+/// The file with the trusted authorities.
+pub const CA_FILE: &str = "ca.crt";
+
+/// Whether TLS is used.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TlsMode {
+    /// Clear text only.
+    #[default]
+    Off,
+    /// Accepts both. Dials TLS first, and clear text if that is refused.
+    Optional,
+    /// Never clear text.
+    Required,
+}
+
+impl std::str::FromStr for TlsMode {
+    type Err = serde::de::value::Error;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        serde::Deserialize::deserialize(serde::de::value::StrDeserializer::new(text))
+    }
+}
+
+/// The URI by which a certificate names its holder.
+#[must_use]
+pub fn uri(holder: &Principal) -> String {
+    format!("narad:{holder}")
+}
+
+/// A holder's certificate and key in a directory: `node.ID.crt` or `user.NAME.crt`, and `.key`.
+#[must_use]
+pub fn files_of(dir: &Path, holder: &Principal) -> [PathBuf; 2] {
+    let stem = holder.to_string().replace(':', ".");
+    ["crt", "key"].map(|end| dir.join(format!("{stem}.{end}")))
+}
+
+/// Whom a certificate names. It is not verified here.
+#[must_use]
+pub fn holder(certificate: &CertificateDer<'_>) -> Principal {
+    let Ok(parsed) = webpki::EndEntityCert::try_from(certificate) else {
+        return Principal::Nobody;
+    };
+    let named = parsed.valid_uri_names().find_map(|uri| {
+        let (kind, name) = uri.strip_prefix("narad:")?.split_once(':')?;
+        let id = NodeId::parse(name).ok()?;
+        match kind {
+            "node" => Some(Principal::Node(id)),
+            "user" => Some(Principal::User {
+                name: id.0,
+                secret: None,
+            }),
+            _ => None,
+        }
+    });
+    named.unwrap_or_default()
+}
+
+/// Who is at the other end of a finished handshake.
+pub(crate) fn peer_of(state: &rustls::CommonState) -> Principal {
+    state
+        .peer_certificates()
+        .and_then(<[_]>::first)
+        .map(holder)
+        .unwrap_or_default()
+}

@@ -1,0 +1,211 @@
+//! A connection that is in clear text or in TLS, and handshake errors in words.
+
+use super::Tls;
+use futures::io::BufReader;
+use futures::{AsyncRead, AsyncWrite};
+use futures_rustls::{TlsAcceptor, TlsConnector, TlsStream};
+use narad_core::access::Principal;
+use rustls::{AlertDescription as Alert, CertificateError as Bad};
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+/// rustls reads 4 KiB at a time. A buffer of two records below it saves most system calls.
+const READ_BUFFER_BYTES: usize = 33 << 10;
+/// How a TLS handshake begins. As Cap'n Proto it would announce more segments than are allowed.
+const HELLO: [u8; 2] = [0x16, 0x03];
+const _: () = assert!(u16::from_le_bytes(HELLO) as usize >= crate::limits::MESSAGE_MAX_SEGMENTS);
+
+/// Whether a connection's first bytes are TLS; `None` if that takes another byte.
+#[must_use]
+pub fn is_hello(first: &[u8]) -> Option<bool> {
+    (first != &HELLO[..1]).then(|| first.starts_with(&HELLO))
+}
+
+/// [`is_hello`] of an accepted connection, without taking anything off it.
+///
+/// # Errors
+/// What the socket says.
+pub async fn starts_handshake(stream: &glommio::net::TcpStream) -> io::Result<bool> {
+    let mut first = [0; 2];
+    loop {
+        let got = stream.peek(&mut first).await?;
+        if got == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        match is_hello(&first[..got]) {
+            Some(hello) => return Ok(hello),
+            None => glommio::timer::sleep(std::time::Duration::from_millis(100)).await,
+        }
+    }
+}
+
+/// See the file.
+pub enum Stream<S> {
+    /// Clear text.
+    Clear(S),
+    /// After the handshake.
+    Tls(Box<TlsStream<BufReader<S>>>),
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
+    /// Shakes hands with a node.
+    ///
+    /// # Errors
+    /// Why not, in words.
+    pub async fn dial(tls: &Tls, stream: S) -> io::Result<Self> {
+        Self::dial_buffered(tls, stream, READ_BUFFER_BYTES).await
+    }
+
+    pub(crate) async fn dial_buffered(
+        tls: &Tls,
+        stream: S,
+        buffer_bytes: usize,
+    ) -> io::Result<Self> {
+        let shaken = TlsConnector::from(tls.current().client.clone()).connect(
+            super::files::node_name(),
+            BufReader::with_capacity(buffer_bytes, stream),
+        );
+        let shaken = shaken.await.map_err(|error| match error.kind() {
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
+                io::Error::other(NO_TLS)
+            }
+            _ => explain(error),
+        })?;
+        Ok(Self::Tls(Box::new(shaken.into())))
+    }
+
+    /// Shakes hands with a caller.
+    ///
+    /// # Errors
+    /// Why not, with the stream. Closing it at once could lose the alert that tells the caller.
+    pub async fn accept(tls: &Tls, stream: S) -> Result<Self, (io::Error, S)> {
+        let Some(config) = tls.current().server.clone() else {
+            return Err((io::Error::other("no certificate of a node"), stream));
+        };
+        match TlsAcceptor::from(config)
+            .accept(BufReader::with_capacity(READ_BUFFER_BYTES, stream))
+            .into_fallible()
+            .await
+        {
+            Ok(shaken) => Ok(Self::Tls(Box::new(shaken.into()))),
+            Err((error, stream)) => Err((explain(error), stream.into_inner())),
+        }
+    }
+
+    /// Whom the other side's certificate names; `None` in clear text.
+    #[must_use]
+    pub fn peer(&self) -> Option<Principal> {
+        match self {
+            Self::Clear(_) => None,
+            Self::Tls(stream) => Some(super::peer_of(stream.get_ref().1)),
+        }
+    }
+
+    /// The stream below, and the session. Nothing may be on its way.
+    pub(crate) fn into_parts(self) -> (S, Option<rustls::Connection>) {
+        let stream = match self {
+            Self::Clear(stream) => return (stream, None),
+            Self::Tls(stream) => *stream,
+        };
+        match stream {
+            TlsStream::Client(stream) => {
+                let (below, session) = stream.into_inner();
+                (below.into_inner(), Some(session.into()))
+            }
+            TlsStream::Server(stream) => {
+                let (below, session) = stream.into_inner();
+                (below.into_inner(), Some(session.into()))
+            }
+        }
+    }
+
+    fn writer(self: Pin<&mut Self>) -> Pin<&mut (dyn AsyncWrite + Unpin)> {
+        match self.get_mut() {
+            Self::Clear(stream) => Pin::new(stream),
+            Self::Tls(stream) => Pin::new(stream),
+        }
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Stream<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Self::Clear(stream) => Pin::new(stream).poll_read(cx, into),
+            Self::Tls(stream) => Pin::new(stream).poll_read(cx, into).map(|read| match read {
+                // Every protocol above has its own lengths, so a missing close_notify hides nothing.
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(0),
+                read => read.map_err(explain),
+            }),
+        }
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Stream<S> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        from: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.writer().poll_write(cx, from)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        from: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.writer().poll_write_vectored(cx, from)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.writer().poll_flush(cx)
+    }
+
+    fn poll_close(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.writer().poll_close(cx)
+    }
+}
+
+const NO_TLS: &str = "the other side does not speak TLS";
+
+pub(crate) fn explain(error: io::Error) -> io::Error {
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(tls) => io::Error::new(io::ErrorKind::ConnectionAborted, words(tls)),
+        None => error,
+    }
+}
+
+pub(super) fn words(error: &rustls::Error) -> String {
+    use rustls::Error::{AlertReceived, InvalidCertificate, InvalidMessage};
+    let words = match error {
+        InvalidCertificate(Bad::UnknownIssuer | Bad::BadSignature) => {
+            "unknown authority: its certificate is not signed by our ca.crt"
+        }
+        InvalidCertificate(Bad::Expired | Bad::ExpiredContext { .. }) => {
+            "its certificate has expired; renew it with narad cert"
+        }
+        InvalidCertificate(Bad::NotValidYet | Bad::NotValidYetContext { .. }) => {
+            "its certificate is not valid yet; compare the clocks"
+        }
+        InvalidCertificate(
+            Bad::NotValidForName
+            | Bad::NotValidForNameContext { .. }
+            | Bad::InvalidPurpose
+            | Bad::InvalidPurposeContext { .. },
+        ) => "wrong name: its certificate is not that of a node",
+        AlertReceived(Alert::UnknownCA | Alert::DecryptError) => {
+            "unknown authority: our certificate is not signed by its ca.crt"
+        }
+        AlertReceived(Alert::CertificateExpired) => {
+            "our certificate has expired; renew it with narad cert"
+        }
+        InvalidMessage(_) => NO_TLS,
+        other => return format!("TLS: {other}"),
+    };
+    words.into()
+}

@@ -1,0 +1,57 @@
+//! The JSON of views where it has more than their fields: derived figures, and the Go Narad's names.
+
+use super::{MemberView, MoveView};
+use schemars::JsonSchema;
+use serde::{Serialize, Serializer};
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Member<'a> {
+    #[serde(flatten)]
+    one: &'a MemberView,
+    /// Features that wait for this member's upgrade.
+    holds_back: Vec<&'static str>,
+    owned_partitions: u32,
+    outbound_moves: u32,
+}
+
+pub(super) fn members<S: Serializer>(members: &[MemberView], to: S) -> Result<S::Ok, S::Error> {
+    to.collect_seq(members.iter().map(|one| Member {
+        one,
+        holds_back: one.holds_back(),
+        owned_partitions: one.owned,
+        outbound_moves: one.outbound,
+    }))
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct RunningMove<'a> {
+    #[serde(flatten)]
+    one: &'a MoveView,
+    percent: Option<u8>,
+    eta_ms: Option<u64>,
+    from: &'a str,
+    to: &'a str,
+}
+
+pub(super) fn running<S: Serializer>(moves: &[MoveView], to: S) -> Result<S::Ok, S::Error> {
+    to.collect_seq(moves.iter().map(|one| RunningMove {
+        one,
+        percent: one.percent(),
+        eta_ms: one.eta_ms(),
+        from: &one.source,
+        to: &one.target,
+    }))
+}
+
+// `remote` stops compiling when the fields differ from those of the core's type.
+#[derive(serde::Deserialize, JsonSchema)]
+#[serde(remote = "super::Backlog")]
+#[allow(dead_code, reason = "only its schema is used")]
+pub(super) struct Backlog {
+    acked_ahead: u64,
+    in_flight: u64,
+    in_flight_for_ms: u64,
+    delayed: u64,
+    delayed_for_ms: u64,
+    blocked: u64,
+}
