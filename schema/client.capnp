@@ -139,6 +139,21 @@ interface Node {
   setSecret @33 (name :Text, password :Text, token :Bool) -> (token :Text, error :Common.Error);
   # Replaces the password or token, and ends the logins made with it.
   deleteUser @34 (name :Text) -> (error :Common.Error);
+
+  trimTopic @35 (name :Text) -> (records :UInt64, bytes :UInt64, error :Common.Error);
+  # Deletes the segments of this very node's partitions that are wholly acked, and that every child has.
+
+  report @36 () -> (json :Text, error :Common.Error);
+  # This very node's settings, machine, metrics and latest log lines, for a bug report.
+
+  backup @37 (dir :Text) -> (backup :Backup, error :Common.Error);
+  # Begins a backup of this very node in dir/ID on its machine, and saves its consumers' positions. Until the
+  # capability is released no partition leaves the node and retention deletes nothing. busy while a move runs.
+}
+
+interface Backup {
+  finish @0 () -> (records :UInt64, bytes :UInt64, damaged :List(Text), error :Common.Error);
+  # Cuts every log at its durable end, copies and verifies. For a cluster, call it after all nodes have begun.
 }
 
 struct User {

@@ -3,6 +3,7 @@
 //! An [`Api`] is a capability: every call begins with [`Api::enter`], which asks whether its caller may. A change goes
 //! through Raft, is audited, and is answered once it is applied on this node.
 
+pub(crate) mod backup;
 mod children;
 pub(crate) mod gate;
 mod login;
@@ -10,6 +11,7 @@ pub(crate) mod moves;
 mod orders;
 pub(crate) mod records;
 mod topics;
+mod upkeep;
 pub(crate) mod users;
 
 use crate::caller::Caller;
@@ -88,6 +90,17 @@ impl Api {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Audits an order that does not go through Raft.
+    fn audit(&self, what: serde_json::Value) {
+        audit::log(
+            "change",
+            &self.caller.who,
+            self.caller.from,
+            what,
+            "ordered",
+        );
     }
 
     /// Refuses what some member's release does not know.

@@ -4,19 +4,23 @@
 //! everything else on standard error; client commands see a cluster as any client does.
 
 pub mod args;
+pub mod backup;
 pub mod cert;
 pub mod children;
 pub mod cluster;
+mod completions;
 pub mod connect;
 pub mod consume;
 pub mod contexts;
 pub mod decommission;
 mod departure;
+mod dev;
 mod draining;
 pub mod error;
 mod files;
 mod forget;
 pub mod import;
+mod input;
 pub mod interrupt;
 pub mod lines;
 pub mod moves;
@@ -26,6 +30,7 @@ mod peek;
 mod pipe;
 mod precheck;
 pub mod produce;
+pub mod redrive;
 mod remaining;
 pub mod replay;
 pub mod rescue;
@@ -34,6 +39,7 @@ pub mod screen;
 mod settings;
 pub mod topic;
 pub mod totals;
+mod upkeep;
 pub mod user;
 pub mod when;
 
@@ -55,12 +61,15 @@ pub fn run() -> ExitCode {
         Err(error) => return not_understood(&error),
     };
     match cli.command {
-        Command::Serve { args, check: true } => check(*args, cli.global.json),
-        Command::Serve { args, .. } => serve(*args),
-        Command::Completions { shell } => {
-            clap_complete::generate(shell, &mut Cli::command(), "narad", &mut std::io::stdout());
-            ExitCode::SUCCESS
+        Command::Serve { args, check: true } if dev::is_wanted(&args) => {
+            check(dev::settings(*args), cli.global.json)
         }
+        Command::Serve { args, check: true } => check(*args, cli.global.json),
+        Command::Serve { args, .. } if !dev::is_wanted(&args) => serve(*args, |_| ()),
+        Command::Serve { args, .. } | Command::Dev(args) => serve(dev::settings(*args), dev::greet),
+        Command::Completions { shell, words } => finish(completions::run(shell, words), false),
+        Command::Man { dir } => finish(completions::manual(&dir), cli.global.json),
+        Command::Restore(args) => finish(backup::restore(&args, cli.global.json), cli.global.json),
         Command::Verify(args) => finish(offline::verify(&args, cli.global.json), cli.global.json),
         Command::Dump(args) => finish(offline::dump(&args, cli.global.json), cli.global.json),
         Command::RecoverQuorum(args) => {
@@ -102,8 +111,8 @@ fn not_understood(error: &clap::Error) -> ExitCode {
     finish(Err(CliError::usage(message, rest.join("; "))), true)
 }
 
-fn serve(args: crate::config::ServeArgs) -> ExitCode {
-    match crate::serve::run(args) {
+fn serve(args: crate::config::ServeArgs, when_ready: fn(&crate::config::Config)) -> ExitCode {
+    match crate::serve::run(args, when_ready) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("narad: {error}");
@@ -152,12 +161,15 @@ fn client(global: GlobalArgs, command: Command) -> CliResult {
         replay::check(args)?;
     }
     let interrupt = Interrupt::install(global.json);
+    on_tokio(dispatch(global, command, interrupt))
+}
+
+fn on_tokio(command: impl Future<Output = CliResult>) -> CliResult {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
     let runtime = runtime.map_err(no_executor)?;
-    let result =
-        tokio::task::LocalSet::new().block_on(&runtime, dispatch(global, command, interrupt));
+    let result = tokio::task::LocalSet::new().block_on(&runtime, command);
     // A name that is still being looked up is not waited for.
     runtime.shutdown_background();
     result
@@ -196,6 +208,9 @@ async fn dispatch(global: GlobalArgs, command: Command, mut interrupt: Interrupt
         }
         Command::User(command) => interrupt.ordering(user::run(&session, command)).await,
         Command::Import(args) => interrupt.ordering(import::run(&session, args)).await,
+        Command::Backup(args) => interrupt.ordering(backup::run(&session, args)).await,
+        Command::Report { file } => interrupt.asking(upkeep::report(&session, &file)).await,
+        Command::Ping => interrupt.asking(upkeep::ping(&session)).await,
         Command::Produce(args) => produce::run(&session, args, &mut interrupt).await,
         Command::Consume(args) => consume::run(&session, args, &mut interrupt).await,
         Command::Peek(args) => interrupt.asking(peek::run(&session, args)).await,
@@ -208,6 +223,9 @@ async fn dispatch(global: GlobalArgs, command: Command, mut interrupt: Interrupt
         Command::Serve { .. }
         | Command::Completions { .. }
         | Command::Verify(_)
+        | Command::Dev(_)
+        | Command::Man { .. }
+        | Command::Restore(_)
         | Command::Cert(_)
         | Command::Context(_)
         | Command::Dump(_)

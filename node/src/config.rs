@@ -135,6 +135,8 @@ pub struct Config {
     pub start: Start,
     /// Whether the data directory is a restored copy, if the operator says so.
     pub restored: Option<bool>,
+    /// Topics with metrics of their own.
+    pub metrics_topics: usize,
     /// TLS and access.
     pub security: SecuritySettings,
     /// Shard executors.

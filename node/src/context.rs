@@ -15,6 +15,7 @@ use narad_wire::rpc::Door;
 use narad_wire::runtime::Glommio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// The other side of a channel is gone: the node is stopping.
@@ -210,6 +211,27 @@ impl NodeContext {
         PeerPool::with(Glommio, options, self.id.clone(), self.incarnation)
             .in_cluster(move || ctx.cluster())
             .with_tls(self.security.tls.clone())
+    }
+
+    /// The metrics as text. If a shard is slow to answer, the topics keep their earlier figures.
+    pub(crate) async fn scrape(&self) -> String {
+        self.metrics
+            .topics
+            .choose(&self.state(), self.config.metrics_topics);
+        let asked = futures::future::try_join_all(
+            self.shards
+                .iter()
+                .map(|shard| shard.ask(|answer| ShardRequest::Depths { answer })),
+        );
+        if let Ok(Ok(depths)) =
+            glommio::timer::timeout(Duration::from_millis(crate::limits::VIEW_CALL_MS), async {
+                Ok(asked.await)
+            })
+            .await
+        {
+            self.metrics.topics.publish(depths.into_iter().flatten());
+        }
+        self.metrics.render()
     }
 
     /// Which shard owns a partition on this node.

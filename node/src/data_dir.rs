@@ -5,6 +5,7 @@
 //! share a directory; a directory keeps its node id and its disk identity for ever, so a wiped
 //! disk under an old id is recognised; once it is known which cluster it belongs to, that stays as well.
 
+pub(crate) mod copying;
 mod lasting;
 mod ports;
 pub mod restored;

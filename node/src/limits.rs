@@ -83,6 +83,8 @@ pub const BEAT_PARTITIONS_MAX: usize = 10_000;
 pub const NO_ROOM_MS: u64 = 300_000;
 /// Such pairs that a leader remembers; the oldest go first.
 pub const NO_ROOM_MAX: usize = 1_024;
+/// Default for the topics with metrics of their own: seven series each, on every node.
+pub const METRICS_TOPICS: usize = 100;
 /// Steps that one plan shows.
 pub const PLAN_STEPS_MAX: usize = 1_000;
 /// Commands that one pass of the controller proposes at once.

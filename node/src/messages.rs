@@ -14,8 +14,9 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 mod shard;
 
 pub use shard::{
-    CaptureView, Delivered, Figures, LeaseRef, LocalCopies, PartitionStat, Rechecked, ReplayBatch,
-    ReplayRange, Sequenced, SessionView, Settle, ShardRequest, ShardSummary, Unappended,
+    CaptureView, Delivered, Figures, Files, Held, LeaseRef, LocalCopies, PartitionStat, Rechecked,
+    ReplayBatch, ReplayRange, Sequenced, SessionView, Settle, ShardRequest, ShardSummary,
+    Unappended,
 };
 
 /// Where an answer goes.

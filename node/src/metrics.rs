@@ -8,6 +8,7 @@ mod access;
 mod children;
 mod data;
 mod labels;
+mod topics;
 
 pub use access::AccessMetrics;
 pub use children::{ChildLabel, ChildMetrics};
@@ -15,6 +16,7 @@ pub use labels::{
     Call, CallLabel, ConsumeLabel, ConsumeOutcome, Direction, DirectionLabel, FreezeLabel,
     FreezePart, MoveLabel, MoveOutcome, PathLabel, ProduceLabel, ProduceOutcome,
 };
+pub use topics::{Depth, Flow, TopicMetrics};
 
 use narad_wire::error::{ErrorCode, WireFault, code_name};
 use prometheus_client::metrics::counter::Counter;
@@ -128,6 +130,8 @@ pub struct Metrics {
     pub connections: Gauge,
     /// TLS and logins.
     pub access: AccessMetrics,
+    /// Depth, age and rates by topic.
+    pub topics: TopicMetrics,
 }
 
 fn durations() -> Histogram {
@@ -202,8 +206,10 @@ impl Metrics {
             planned_moves: Counter::default(),
             connections: Gauge::default(),
             access: AccessMetrics::default(),
+            topics: TopicMetrics::default(),
         };
         made.register_data();
+        made.topics.register(&mut made.registry);
         made.children.register(&mut made.registry);
         made.access.register(&mut made.registry);
         made.register_moves();

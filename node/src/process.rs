@@ -6,6 +6,7 @@
 pub mod cpus;
 pub mod executors;
 pub mod files;
+pub(crate) mod log;
 pub mod memlock;
 pub mod notify;
 pub mod panics;

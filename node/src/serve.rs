@@ -109,7 +109,7 @@ pub fn check(args: ServeArgs) -> Result<Config, ServeError> {
 ///
 /// # Errors
 /// [`ServeError`]; its text says what to do.
-pub fn run(args: ServeArgs) -> Result<(), ServeError> {
+pub fn run(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeError> {
     let (config, security, memory) = prepare(args)?;
     let tls = security.tls.clone();
     let listeners = data_dir::bind_ports(&config)?;
@@ -142,6 +142,7 @@ pub fn run(args: ServeArgs) -> Result<(), ServeError> {
     );
     let mut parts = Parts::start(config, security, &dir, listeners, memory, &events)?;
     drop(events);
+    parts.announce_ready(when_ready);
     let ended = match received.recv() {
         Ok(Event::Signal(signal)) => {
             tracing::info!(%signal, "stopping; a second signal ends the process at once");
@@ -228,7 +229,7 @@ fn start_log() {
     // Fails only when a subscriber is set already, which is then the one that is wanted.
     let _ = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(|| crate::process::log::Writer)
         .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
         .try_init();
 }

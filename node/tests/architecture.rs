@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 narad_wire::runtime_hooks!();
 
 /// Crate directory, its package name, and what of this workspace it may depend on.
-const ARROWS: [(&str, &str, &[&str]); 8] = [
+const ARROWS: [(&str, &str, &[&str]); 9] = [
+    ("wire/client", "narad-client", &["narad-wire"]),
     ("node/hooks", "narad-hooks", &[]),
     ("node/core", "narad-core", &[]),
     ("storage", "narad-storage", &["narad-core"]),

@@ -22,7 +22,6 @@ mod sender;
 mod session;
 mod stream;
 
-pub(crate) use header::RESPONSE_MAGIC;
 pub use header::{BulkStatus, RangeRequest};
 pub use listener::{BulkOptions, BulkServer, BulkStats};
 pub use reads::Sparing;

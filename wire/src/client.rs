@@ -34,6 +34,7 @@ mod locator;
 mod model;
 mod producer;
 mod replayer;
+mod upkeep;
 mod users;
 
 pub use crate::convert::Record;
@@ -48,4 +49,5 @@ pub use handle::{Client, ClientOptions};
 pub use model::{Delivery, Lease, Produced, ReplayBatch, Replayed};
 pub use producer::{Producer, ProducerOptions, Receipt};
 pub use replayer::Replay;
+pub use upkeep::{Backup, BackupView};
 pub use users::NewSecret;

@@ -8,6 +8,7 @@
 #[cfg(test)]
 crate::runtime_hooks!();
 
+#[cfg(feature = "glommio")]
 pub mod bulk;
 pub mod client;
 pub mod convert;
@@ -20,4 +21,8 @@ pub mod runtime;
 pub mod tls;
 pub mod view;
 
+#[cfg(feature = "glommio")]
 pub use narad_hooks::runtime_hooks;
+
+/// How an answer on the bulk channel begins.
+const RESPONSE_MAGIC: [u8; 4] = *b"NRDA";

@@ -12,14 +12,14 @@ pub use slots::{NodePool, PoolOptions};
 use crate::convert::check;
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::rpc::Door;
-use crate::runtime::{Glommio, Runtime, within};
+use crate::runtime::{DefaultRuntime, Runtime, within};
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation};
 use narad_schema::client_capnp::node;
 use narad_schema::peer_capnp::peer;
 use std::rc::Rc;
 
 /// Connections of one node to its peers. One an executor; clones share.
-pub struct PeerPool<R: Runtime = Glommio> {
+pub struct PeerPool<R: Runtime = DefaultRuntime> {
     nodes: NodePool<R>,
     me: Rc<(NodeId, NodeIncarnation)>,
     cluster: Rc<dyn Fn() -> Option<ClusterId>>,
@@ -35,12 +35,17 @@ impl<R: Runtime> Clone for PeerPool<R> {
     }
 }
 
-impl PeerPool<Glommio> {
+impl PeerPool<DefaultRuntime> {
     /// A pool for the glommio executor of this thread. Connections run in the task queue of
     /// whoever asks for them first: ask from a latency-sensitive one.
     #[must_use]
     pub fn new(my_id: NodeId, my_incarnation: NodeIncarnation) -> Self {
-        Self::with(Glommio, PoolOptions::default(), my_id, my_incarnation)
+        Self::with(
+            DefaultRuntime {},
+            PoolOptions::default(),
+            my_id,
+            my_incarnation,
+        )
     }
 
     /// As [`Self::new`], for what the control cores of the nodes answer, past their shards.
@@ -50,7 +55,7 @@ impl PeerPool<Glommio> {
             door: Door::Control,
             ..PoolOptions::default()
         };
-        Self::with(Glommio, options, my_id, my_incarnation)
+        Self::with(DefaultRuntime {}, options, my_id, my_incarnation)
     }
 }
 

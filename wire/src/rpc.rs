@@ -24,11 +24,15 @@ pub use link::{Link, reader_options, serve_over};
 pub use room::{deliveries_room, outcomes_room, records_room, with_room};
 
 use crate::error::WireError;
-use crate::runtime::{Glommio, Runtime, Socket, tune, within};
+use crate::runtime::{Runtime, within};
 use crate::tls::Stream;
-use narad_schema::client_capnp::node;
 use std::future::Future;
 use std::time::Duration;
+#[cfg(feature = "glommio")]
+use {
+    crate::runtime::{Glommio, Socket, tune},
+    narad_schema::client_capnp::node,
+};
 
 /// Connects and returns the connection; it ends when the [`Link`] is dropped.
 ///
@@ -99,6 +103,7 @@ pub(crate) async fn dial<R: Runtime>(
 ///
 /// # Errors
 /// [`WireError::Connect`] when no connection is made within `deadline`.
+#[cfg(feature = "glommio")]
 pub async fn connect(addr: &str, deadline: Duration) -> Result<node::Client, WireError> {
     Ok(connect_link(&Glommio, addr, deadline).await?.detach())
 }
@@ -109,6 +114,7 @@ pub async fn connect(addr: &str, deadline: Duration) -> Result<node::Client, Wir
 ///
 /// # Errors
 /// [`WireError`] when the connection broke or the peer broke the protocol; nothing to do but log.
+#[cfg(feature = "glommio")]
 pub async fn serve(
     stream: glommio::net::TcpStream,
     bootstrap: node::Client,
@@ -124,6 +130,7 @@ pub async fn serve(
 ///
 /// # Errors
 /// [`WireError::Timeout`] (unknown outcome for changes), or what `f` failed with.
+#[cfg(feature = "glommio")]
 pub async fn with_deadline<F, T, E>(deadline: Duration, f: F) -> Result<T, WireError>
 where
     F: Future<Output = Result<T, E>>,
@@ -138,6 +145,7 @@ where
 ///
 /// # Errors
 /// [`WireError`]; see [`with_deadline`].
+#[cfg(feature = "glommio")]
 pub async fn call<T, O>(
     deadline: Duration,
     sent: capnp::capability::RemotePromise<O>,

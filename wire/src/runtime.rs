@@ -10,17 +10,49 @@ use std::future::Future;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
+#[cfg(feature = "glommio")]
 mod glommio_runtime;
+#[cfg(feature = "glommio")]
 mod slices;
+#[cfg(feature = "glommio")]
 mod socket;
 mod tokio_runtime;
 
-pub use glommio_runtime::Glommio;
-pub(crate) use glommio_runtime::{connect, tune};
-pub use narad_hooks::{barrier, devices, parking, rings};
-pub use slices::{Behind, SHORT_SLICE_US, short_slices, stand};
-pub use socket::Socket;
+#[cfg(feature = "glommio")]
+pub(crate) use glommio_runtime::connect;
 pub use tokio_runtime::Tokio;
+#[cfg(feature = "glommio")]
+pub use {
+    glommio_runtime::Glommio,
+    narad_hooks::{barrier, devices, parking, rings},
+    slices::{Behind, SHORT_SLICE_US, short_slices, stand},
+    socket::Socket,
+};
+
+/// The executor of clients and pools that name none.
+#[cfg(feature = "glommio")]
+pub type DefaultRuntime = Glommio;
+/// The executor of clients and pools that name none.
+#[cfg(not(feature = "glommio"))]
+pub type DefaultRuntime = Tokio;
+
+/// No delay for small messages, and an end to connections whose other side has vanished.
+pub(crate) fn tune(stream: &impl std::os::fd::AsRawFd) -> std::io::Result<()> {
+    use crate::limits;
+    // SAFETY: the descriptor belongs to `stream`, which is borrowed for longer than `fd` is used.
+    let fd = unsafe { std::os::fd::BorrowedFd::borrow_raw(stream.as_raw_fd()) };
+    let socket = socket2::SockRef::from(&fd);
+    let probes = socket2::TcpKeepalive::new()
+        .with_time(Duration::from_secs(limits::KEEPALIVE_IDLE_S.into()))
+        .with_interval(Duration::from_secs(limits::KEEPALIVE_INTERVAL_S.into()))
+        .with_retries(limits::KEEPALIVE_PROBES);
+    socket.set_tcp_keepalive(&probes)?;
+    #[cfg(target_os = "linux")]
+    socket.set_tcp_user_timeout(Some(Duration::from_millis(
+        limits::TCP_USER_TIMEOUT_MS.into(),
+    )))?;
+    socket.set_tcp_nodelay(true)
+}
 
 /// An executor, as this crate uses it. Implementations are handles: cheap to clone, used from the
 /// thread of their executor only.

@@ -8,7 +8,9 @@ mod stream;
 
 pub use files::{Certificates, Tls, TlsError};
 pub use rustls;
-pub use stream::{Stream, is_hello, starts_handshake};
+#[cfg(feature = "glommio")]
+pub use stream::starts_handshake;
+pub use stream::{Stream, is_hello};
 
 use narad_core::access::Principal;
 use narad_core::ids::NodeId;

@@ -142,13 +142,7 @@ impl Api {
     /// Trusts this node's clock again after a leap, and answers its time.
     pub(crate) async fn confirm_clock(&self) -> Result<WallMs, WireFault> {
         let _permit = self.enter(Operation::Order, "").await?;
-        crate::security::audit::log(
-            "change",
-            &self.caller.who,
-            self.caller.from,
-            serde_json::json!({ "command": "confirm_clock" }),
-            "done",
-        );
+        self.audit(serde_json::json!({ "command": "confirm_clock" }));
         self.ctx().clock.trust(crate::clock::boot_time());
         Ok(crate::clock::wall_ms())
     }

@@ -112,6 +112,12 @@ fn check_lease_time(name: &str, ms: u64, least_ms: u64) -> Result<(), WireFault>
 impl Api {
     /// Stores records durably. Answers one outcome a record.
     pub(crate) async fn produce(&self, request: Produce) -> Result<Vec<Placed>, WireFault> {
+        let mut placed = self.place(request).await?;
+        self.advise_on_space(&mut placed).await;
+        Ok(placed)
+    }
+
+    async fn place(&self, request: Produce) -> Result<Vec<Placed>, WireFault> {
         let Produce {
             topic,
             records,

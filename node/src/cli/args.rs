@@ -22,7 +22,7 @@ use std::time::Duration;
     max_term_width = 100,
     propagate_version = true
 )]
-#[command(disable_help_subcommand = true, arg_required_else_help = true)]
+#[command(arg_required_else_help = true)]
 pub struct Cli {
     /// What every command takes.
     #[command(flatten)]
@@ -67,7 +67,9 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
 /// The commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a node
+    /// Run one node on loopback, with defaults for everything
+    Dev(Box<ServeArgs>),
+    /// Run a node; without any settings, as dev
     #[command(
         after_help = "MS is ms or a time with a unit (30s, 7d); BYTES is bytes or a size with a unit (256MiB)."
     )]
@@ -92,7 +94,7 @@ pub enum Command {
     Consume(ConsumeArgs),
     /// Print the records that wait, without leasing them or counting a delivery
     Peek(PeekArgs),
-    /// Print a partition's records from an offset, without leases
+    /// Print a topic's or a partition's records, without leases
     Replay(ReplayArgs),
     /// See and change the cluster
     #[command(subcommand)]
@@ -116,10 +118,31 @@ pub enum Command {
     RecoverQuorum(RecoverQuorumArgs),
     /// Hand what the disk of a node that was given up still holds to the cluster
     Salvage(SalvageArgs),
+    /// Copy the data of the running cluster: each node writes DIR/ID on its own machine
+    Backup(super::backup::BackupArgs),
+    /// Make a node's data directory from its backup
+    Restore(super::backup::RestoreArgs),
+    /// Write one file for a bug report; it holds no record and no secret
+    Report {
+        /// Where to
+        #[arg(default_value = "narad-report.json", value_parser = path_parser())]
+        file: PathBuf,
+    },
+    /// End with 0 if a node answers; needs no login
+    Ping,
+    /// Write the manual pages
+    Man {
+        /// Where to
+        #[arg(value_parser = path_parser())]
+        dir: PathBuf,
+    },
     /// Print a completion script for a shell
     Completions {
         /// The shell
         shell: clap_complete::Shell,
+        /// Print the topics or nodes that may follow these words instead
+        #[arg(last = true, hide = true)]
+        words: Vec<String>,
     },
 }
 
@@ -162,6 +185,13 @@ pub enum TopicCommand {
         #[arg(long)]
         watch: bool,
     },
+    /// Give back the space of acknowledged records; they can no longer be replayed
+    Trim {
+        /// The topic
+        name: String,
+    },
+    /// Move the waiting records of a dead-letter topic back
+    Redrive(super::redrive::RedriveArgs),
     /// Delete a topic and all its records
     Delete {
         /// The topic
@@ -215,6 +245,12 @@ pub struct ProduceArgs {
     /// Key of every record; records of one key go to one partition
     #[arg(long, value_name = "KEY", conflicts_with = "partition")]
     pub key: Option<String>,
+    /// Each line is a key, this text, and the value; \t is a tab
+    #[arg(long, value_name = "TEXT", conflicts_with_all = ["key", "count"], value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub key_separator: Option<String>,
+    /// Each line is a record as consume, peek and replay print it with --json
+    #[arg(long, conflicts_with_all = ["key", "key_separator", "count"])]
+    pub from_json: bool,
     /// Partition to append to; without it keys or the node decide
     #[arg(long, value_name = "P")]
     pub partition: Option<u32>,
@@ -240,6 +276,9 @@ pub struct ConsumeArgs {
     /// Do not acknowledge: the records are given back and delivered again
     #[arg(long)]
     pub no_ack: bool,
+    /// End with 1 if there was no record
+    #[arg(long)]
+    pub fail_empty: bool,
     /// Go on waiting for new records
     #[arg(long)]
     pub follow: bool,
@@ -269,17 +308,17 @@ pub struct PeekArgs {
 pub struct ReplayArgs {
     /// The topic
     pub topic: String,
-    /// The partition
+    /// The partition (default: one after the other)
     #[arg(long, value_name = "P")]
-    pub partition: u32,
+    pub partition: Option<u32>,
     /// First offset
-    #[arg(long, value_name = "N", required_unless_present = "from_time")]
+    #[arg(long, value_name = "N", requires = "partition")]
     pub from: Option<u64>,
     /// First record time: as 2026-11-29T14:30:00Z, as seconds or ms since 1970, or as an age like 15m or 2h
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub from_time: Option<u64>,
     /// Offset before which to stop (default: the end as it is when reached)
-    #[arg(long, value_name = "M")]
+    #[arg(long, value_name = "M", requires = "partition")]
     pub to: Option<u64>,
 }
 

@@ -3,7 +3,7 @@
 use super::args::GlobalArgs;
 use super::error::{CliError, CliResult};
 use super::files::replace;
-use super::output::{Out, render, table};
+use super::output::{render, table};
 use crate::units::parse_seconds;
 use narad_core::access::Principal;
 use narad_core::ids::NodeId;
@@ -250,11 +250,9 @@ fn show(files: &[PathBuf], as_json: bool) -> CliResult {
             rows.add_row([file, holder, expires]);
         }
     }
-    let mut out = Out::new();
-    if as_json {
-        out.json(&serde_json::json!({ "certificates": all }))?;
-    } else {
-        out.line(render(&rows))?;
-    }
-    out.flush()
+    super::output::answer(
+        as_json,
+        &serde_json::json!({ "certificates": all }),
+        render(&rows),
+    )
 }

@@ -114,7 +114,15 @@ pub async fn run(session: &Session, args: ConsumeArgs, interrupt: &mut Interrupt
     };
     let remaining = remaining.map(|asked| asked.map(|topic| Remaining::of(&topic.partitions)));
     report(session.json, run.args.no_ack, &run.tally, took, remaining);
-    result
+    result?;
+    if run.args.fail_empty && run.tally.printed == 0 {
+        return Err(CliError::new(
+            "empty",
+            format!("{} has no record to deliver", run.args.topic),
+            "--follow waits for one",
+        ));
+    }
+    Ok(())
 }
 
 /// The totals, beside the records: on standard error.

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 
-const DEFAULT_SERVER: &str = "127.0.0.1:7420";
+pub(super) const DEFAULT_SERVER: &str = "127.0.0.1:7420";
 
 /// The options for TLS and the login.
 #[derive(Clone, Debug, clap::Args)]
@@ -91,12 +91,17 @@ fn is_set(name: &str) -> Option<PathBuf> {
         .map(PathBuf::from)
 }
 
-fn path() -> Option<PathBuf> {
+/// Narad's directory below an XDG variable, or below its default in the home directory.
+pub(super) fn user_dir(variable: &str, default: &str) -> Option<PathBuf> {
     Some(
-        is_set("XDG_CONFIG_HOME")
-            .or_else(|| Some(std::env::home_dir()?.join(".config")))?
-            .join("narad/contexts.toml"),
+        is_set(variable)
+            .or_else(|| Some(std::env::home_dir()?.join(default)))?
+            .join("narad"),
     )
+}
+
+fn path() -> Option<PathBuf> {
+    Some(user_dir("XDG_CONFIG_HOME", ".config")?.join("contexts.toml"))
 }
 
 fn load() -> CliResult<Saved> {

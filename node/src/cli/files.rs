@@ -21,10 +21,14 @@ pub(super) fn replace(path: &Path, text: &str, mode: u32) -> CliResult {
     };
     write().map_err(|error| {
         let _ = std::fs::remove_file(&new);
-        CliError::new(
-            "file",
-            format!("cannot write {}: {error}", path.display()),
-            "check the path and that you may write there",
-        )
+        unwritable(path, &error)
     })
+}
+
+pub(super) fn unwritable(path: &Path, error: &std::io::Error) -> CliError {
+    CliError::new(
+        "file",
+        format!("cannot write {}: {error}", path.display()),
+        "check the path and that you may write there",
+    )
 }

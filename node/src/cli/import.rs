@@ -7,9 +7,8 @@ mod source;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::output::{Out, Progress};
-use crate::clock::wall_ms;
 use futures::{StreamExt, TryStreamExt};
-use narad_core::ids::{PartitionIndex, TopicName, WallMs};
+use narad_core::ids::{PartitionIndex, TopicName};
 use narad_wire::client::{ProducerOptions, Record};
 use narad_wire::error::ErrorCode;
 use narad_wire::view::{TopicSettingsView, TopicView};
@@ -20,8 +19,6 @@ use std::path::{Path, PathBuf};
 
 /// Records between two saved positions. They are in memory together.
 const STEP_RECORDS: u64 = 128;
-/// A node refuses record times beyond the retention. This allows for the way there and for its clock.
-const MARGIN_MS: u64 = 60_000;
 
 /// `narad import`.
 #[derive(Debug, clap::Args)]
@@ -214,13 +211,7 @@ impl Import<'_> {
                     self.gone += 1;
                     continue;
                 };
-                if here.settings.retention_ms > 0 {
-                    record.time = record.time.max(WallMs(
-                        wall_ms()
-                            .0
-                            .saturating_sub(here.settings.retention_ms.saturating_sub(MARGIN_MS)),
-                    ));
-                }
+                record = super::input::within_retention(record, here);
                 receipts.push(producer.send(record, Some(PartitionIndex(index))).await?);
             }
             producer.flush().await;

@@ -99,7 +99,7 @@ impl Write for JsonLines<'_> {
     }
 }
 
-fn storage(error: StorageError) -> CliError {
+pub(super) fn storage(error: StorageError) -> CliError {
     if let StorageError::Io { source, .. } = &error
         && source.kind() == std::io::ErrorKind::BrokenPipe
     {

@@ -269,6 +269,21 @@ impl Drop for Progress {
     }
 }
 
+/// Prints the one result of a command, for programs or for people.
+pub(super) fn answer(
+    as_json: bool,
+    value: &impl Serialize,
+    text: impl std::fmt::Display,
+) -> CliResult {
+    let mut out = Out::new();
+    if as_json {
+        out.json(value)?;
+    } else {
+        out.line(text)?;
+    }
+    out.flush()
+}
+
 /// Bytes as text for JSON, or as hexadecimal when they are no text: (field name suffix, text).
 #[must_use]
 pub fn bytes_for_json(bytes: &[u8]) -> (&'static str, String) {

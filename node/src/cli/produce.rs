@@ -66,7 +66,7 @@ pub async fn run(session: &Session, args: ProduceArgs, interrupt: &mut Interrupt
     };
     let key_bytes = args.key.as_ref().map_or(0, String::len);
     let bounds = Bounds {
-        record_max: (record_max as usize).saturating_sub(key_bytes),
+        record_max: args.line_max((record_max as usize).saturating_sub(key_bytes)),
         batch_bytes: batch_bytes(args.rate),
         key_bytes,
     };
@@ -97,7 +97,20 @@ async fn pump(
         match next_event(room, early, &mut batches, &mut running, interrupt).await {
             Event::Read(Ok(batch)) => {
                 read_bytes += batch.bytes(bounds.key_bytes) as u64;
-                running.push(send(session, args, batch, interrupt.clone()).boxed_local());
+                let mut records = Vec::with_capacity(batch.values.len());
+                let read = (batch.first..)
+                    .zip(batch.values)
+                    .try_for_each(|(number, line)| {
+                        args.record(number, line)
+                            .map(|record| records.extend(record.map(|record| (number, record))))
+                    });
+                if let Err(error) = read {
+                    failure.get_or_insert(error);
+                    reading = false;
+                }
+                if !records.is_empty() {
+                    running.push(send(session, args, records, interrupt.clone()).boxed_local());
+                }
             }
             Event::Read(Err(error)) => {
                 failure.get_or_insert(error);
@@ -237,22 +250,10 @@ struct Sent {
 async fn send(
     session: &Session,
     args: &ProduceArgs,
-    batch: Batch,
+    mut records: Vec<(u64, Record)>,
     mut interrupt: Interrupt,
 ) -> Sent {
     let mut sent = Sent::default();
-    let first = batch.first;
-    let key = args.key.as_deref().map(|key| key.as_bytes().to_vec());
-    let mut records: Vec<(u64, Record)> = (first..)
-        .zip(batch.values)
-        .map(|(line, value)| {
-            let record = Record {
-                key: key.clone(),
-                ..Record::new(value)
-            };
-            (line, record)
-        })
-        .collect();
     let began = Instant::now();
     let mut pause = PAUSE.0;
     loop {

@@ -56,8 +56,32 @@ pub async fn run(session: &Session, args: ReplayArgs, interrupt: &mut Interrupt)
         skipped: 0,
         at: args.from.unwrap_or(0),
     };
-    let result = pump(session, &args, interrupt, &mut tally).await;
-    report(session.json, &tally, began.elapsed());
+    let partitions = match args.partition {
+        Some(only) => only..=only,
+        None => {
+            0..=(interrupt
+                .asking(session.locate(&args.topic))
+                .await?
+                .topic
+                .partitions
+                .len() as u32)
+                .saturating_sub(1)
+        }
+    };
+    let result = async {
+        for partition in partitions {
+            tally.at = args.from.unwrap_or(0);
+            pump(session, &args, partition, interrupt, &mut tally).await?;
+        }
+        CliResult::Ok(())
+    }
+    .await;
+    report(
+        session.json,
+        &tally,
+        args.partition.map(|_| tally.at),
+        began.elapsed(),
+    );
     result?;
     all_readable(tally.skipped)
 }
@@ -80,6 +104,7 @@ pub(super) fn all_readable(skipped: u64) -> CliResult {
 async fn pump(
     session: &Session,
     args: &ReplayArgs,
+    partition: u32,
     interrupt: &mut Interrupt,
     tally: &mut Tally,
 ) -> CliResult {
@@ -91,7 +116,7 @@ async fn pump(
     while tally.at < to {
         let max_bytes = u32::try_from(READ_MAX_BYTES).expect("the limit fits");
         let ask = ReplayRequest {
-            partition: PartitionIndex(args.partition),
+            partition: PartitionIndex(partition),
             from: Offset(tally.at),
             from_time,
             to: Offset(to),
@@ -103,7 +128,7 @@ async fn pump(
             out.flush()?;
             return Err(CliError::interrupted(
                 "the records counted above are printed, the ones behind them are not",
-                format!("go on with --from {}", tally.at),
+                format!("go on with --from {} --partition {partition}", tally.at),
             ));
         };
         let batch = batch?;
@@ -117,7 +142,11 @@ async fn pump(
         }
         for one in &batch.records {
             if session.json {
-                out.json(&record_json(one.offset.0, &one.record))?;
+                let mut line = record_json(one.offset.0, &one.record);
+                if args.partition.is_none() {
+                    line["partition"] = partition.into();
+                }
+                out.json(&line)?;
             } else {
                 out.raw_line(&one.record.value)?;
             }
@@ -140,22 +169,24 @@ async fn pump(
 }
 
 /// The totals, beside the records: on standard error.
-fn report(as_json: bool, tally: &Tally, took: Duration) {
+fn report(as_json: bool, tally: &Tally, next: Option<u64>, took: Duration) {
     let totals = Totals {
         records: tally.printed,
         bytes: tally.bytes,
         took,
     };
     if as_json {
-        let own = [("skipped", tally.skipped), ("next_offset", tally.at)];
+        let mut own = vec![("skipped", tally.skipped)];
+        own.extend(next.map(|next| ("next_offset", next)));
         eprintln!("{}", totals.json(&own));
         return;
     }
     eprintln!(
-        "narad: {} records printed ({}); the next offset is {}",
+        "narad: {} records printed ({}){}",
         units::count(tally.printed),
         totals.volume(),
-        tally.at
+        next.map(|next| format!("; the next offset is {next}"))
+            .unwrap_or_default()
     );
 }
 

@@ -48,6 +48,26 @@ fn hold(path: &Path) -> CliResult<DataDir> {
     })
 }
 
+/// Makes a restored node the only voter, so that the other restored nodes can join it.
+pub(super) fn lead_restored(path: &Path) -> CliResult {
+    let dir = hold(path)?;
+    super::executor("restore")?.run(async {
+        narad_storage::prepare_executor(dir.path())
+            .await
+            .map_err(super::offline::storage)?;
+        match rescue::make_only_voter(
+            &dir.path().join("raft"),
+            dir.node_id().as_str(),
+            control::restore::recovered,
+        )
+        .await
+        {
+            Ok(_) | Err(RescueError::Alone) => Ok(()),
+            Err(error) => Err(refused(error)),
+        }
+    })
+}
+
 /// Runs `narad recover-quorum`.
 ///
 /// # Errors

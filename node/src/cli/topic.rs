@@ -47,6 +47,8 @@ pub async fn run(session: &Session, command: TopicCommand, interrupt: &mut Inter
         TopicCommand::Children { name, watch } => {
             children::list(session, &name, watch, interrupt, &mut out).await?
         }
+        TopicCommand::Trim { name } => super::upkeep::trim(session, &name).await?,
+        TopicCommand::Redrive(args) => super::redrive::run(session, args).await?,
         TopicCommand::Delete { name } => {
             session.delete_topic(&name).await?;
             if session.json {
@@ -82,6 +84,11 @@ async fn create(session: &Session, args: TopicCreateArgs, out: &mut Out) -> CliR
 }
 
 fn created(topic: &TopicView, out: &mut Out) -> CliResult {
+    if topic.settings.retention_ms == 0 && topic.settings.retention_bytes == 0 {
+        eprintln!(
+            "narad: its records are kept for ever, also when acknowledged; see --retention-ms and narad topic trim"
+        );
+    }
     out.line(format_args!(
         "topic {} is created: {} partitions, {}",
         topic.name,
@@ -149,17 +156,30 @@ async fn list(session: &Session, out: &mut Out) -> CliResult {
     if session.json {
         return out.json(&json!({"topics": session.describe_topics().await?}));
     }
-    let topics = session.list_topics().await?;
+    let topics = session.describe_topics().await?;
     if topics.is_empty() {
         return out.line("no topics; narad topic create NAME --partitions N makes one");
     }
-    let mut rows = table(&["topic", ">partitions", ">moving", "owners", "parent"]);
+    let mut rows = table(&[
+        "topic",
+        ">partitions",
+        ">moving",
+        ">waiting",
+        "owners",
+        "parent",
+    ]);
     for topic in &topics {
         let moving = topic.partitions.iter().filter(|p| !p.target.is_empty());
         rows.add_row(vec![
             topic.name.clone(),
             topic.partitions.len().to_string(),
             moving.count().to_string(),
+            units::count(topic.partitions.iter().map(PartitionView::waiting).sum())
+                + if topic.partitions.iter().all(|one| one.known) {
+                    ""
+                } else {
+                    "+?"
+                },
             spread(topic),
             topic.parent.clone(),
         ]);

@@ -2,7 +2,7 @@
 
 use super::connect::Session;
 use super::error::{CliError, CliResult};
-use super::output::{Out, render, table};
+use super::output::{render, table};
 use narad_core::access::{Grant, Secret};
 use narad_wire::client::NewSecret;
 use narad_wire::view::UserView;
@@ -145,11 +145,5 @@ pub(super) async fn run(session: &Session, command: UserCommand) -> CliResult {
         value["token"] = json!(token.0);
         text = token.0;
     }
-    let mut out = Out::new();
-    if session.json {
-        out.json(&value)?;
-    } else {
-        out.line(text)?;
-    }
-    out.flush()
+    super::output::answer(session.json, &value, text)
 }

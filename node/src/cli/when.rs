@@ -1,7 +1,7 @@
 //! Points in time as people write them.
 //!
 //! What this file keeps true: a bare number counts from 1970, in seconds or ms, which differ by their digits; a
-//! number with a unit is an age, and a date carries its `Z`: nobody's time zone is assumed.
+//! number with a unit is an age, and a date carries its `Z` or offset: nobody's time zone is assumed.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -40,9 +40,29 @@ fn parse_at(text: &str, now: u64) -> Option<u64> {
     date(text)
 }
 
-/// `YYYY-MM-DDThh:mm:ss[.fff]Z`.
+/// A date with `Z`, or with an offset such as `+01:00`.
 fn date(text: &str) -> Option<u64> {
-    let (day, time) = text.strip_suffix('Z')?.split_once(['T', ' '])?;
+    let text = text.replace(',', ".");
+    if let Some(utc) = text.strip_suffix('Z') {
+        return local(utc);
+    }
+    let (time, offset) = text.split_at(text.rfind(['+', '-'])?);
+    let digits = offset[1..].replace(':', "");
+    let clock = digits
+        .parse::<u64>()
+        .ok()
+        .filter(|clock| digits.len() == 4 && *clock < 2_400 && clock % 100 < 60)?;
+    let ms = (clock / 100 * 60 + clock % 100) * 60_000;
+    Some(if offset.starts_with('+') {
+        local(time)?.saturating_sub(ms)
+    } else {
+        local(time)? + ms
+    })
+}
+
+/// `YYYY-MM-DDThh:mm:ss[.fff]`.
+fn local(text: &str) -> Option<u64> {
+    let (day, time) = text.split_once(['T', ' '])?;
     let [year, month, day] = numbers(day, '-')?;
     let (time, fraction) = time.split_once('.').unwrap_or((time, "0"));
     let [hour, minute, second] = numbers(time, ':')?;
@@ -107,6 +127,13 @@ mod tests {
         assert_eq!(parse("2h"), Some(now - 7_200_000));
         assert_eq!(parse("99999d"), Some(0), "older than everything");
         assert_eq!(parse("1970-01-01T00:00:00Z"), Some(0));
+        for same in [
+            "2000-03-01T05:30:00+05:30",
+            "2000-02-29T16:00:00-0800",
+            "2000-03-01T00:00:00,000000001+00:00",
+        ] {
+            assert_eq!(parse(same), Some(951_868_800_000), "{same}");
+        }
         assert_eq!(parse("2000-03-01T00:00:00Z"), Some(951_868_800_000));
         assert_eq!(parse("2026-11-29T14:30:05.25Z"), Some(1_795_962_605_250));
         for wrong in [

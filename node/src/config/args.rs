@@ -86,6 +86,9 @@ serve_args! {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
           value_name = "BOOL", value_parser = BoolishValueParser::new(), env = "NARAD_INSECURE")]
     insecure: Option<bool>,
+    /// Topics that get metrics of their own, oldest first; the rest are summed. Default: 100.
+    #[arg(long, value_name = "N", env = "NARAD_METRICS_TOPICS")]
+    metrics_topics: Option<usize>,
     /// For one start: the data directory is older than what this node has done (a disk snapshot), or, with =false,
     /// a copy that is as new as its original. Default: copies of files are noticed.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", value_parser = BoolishValueParser::new(), env = "NARAD_RESTORED")]

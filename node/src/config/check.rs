@@ -118,6 +118,7 @@ pub(super) fn resolve(args: ServeArgs) -> Result<Config, ConfigErrors> {
             http_addr,
             start,
             restored: args.restored,
+            metrics_topics: args.metrics_topics.unwrap_or(limits::METRICS_TOPICS),
             security,
             shards,
             cpus,

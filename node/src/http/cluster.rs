@@ -34,7 +34,7 @@ pub(super) async fn ready(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<He
 pub(super) async fn metrics(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Reply> {
     let (content_type, body) = exposition::negotiate(
         &header(&call.head.headers, "accept"),
-        call.connection.ctx.metrics.render(),
+        call.connection.ctx.scrape().await,
     );
     Ok(reply(200, content_type, body))
 }

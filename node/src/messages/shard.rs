@@ -253,8 +253,38 @@ pub struct ShardSummary {
     pub lags: Vec<Lag>,
 }
 
+/// Segment files with their durable lengths.
+pub type Files = Vec<(std::path::PathBuf, u64)>;
+
+/// A shard's part in a backup. It holds its logs until this is dropped.
+pub struct Held {
+    /// The directories of its logs and WALs.
+    pub dirs: Vec<std::path::PathBuf>,
+    /// Asks for the files of its WALs and of its partitions, as they are then.
+    pub cut: tokio::sync::mpsc::Sender<Answer<Result<[Files; 2], WireFault>>>,
+    /// Dropping it lets the WALs delete again.
+    pub wals: Answer<()>,
+}
+
 /// What a shard is asked.
 pub enum ShardRequest {
+    /// Delete what is acknowledged.
+    Trim {
+        /// The topic.
+        topic: TopicId,
+        /// Records and bytes.
+        answer: Answer<Result<(u64, u64), WireFault>>,
+    },
+    /// Keep every log as it is for a backup.
+    Hold {
+        /// The hold.
+        answer: Answer<Result<Held, WireFault>>,
+    },
+    /// Bring the topics' counters up to date, and tell their depths.
+    Depths {
+        /// One for each open partition.
+        answer: Answer<Vec<(TopicId, crate::metrics::Depth)>>,
+    },
     /// Append straight into an owned, open partition (all of one partition).
     Append {
         /// The partition.

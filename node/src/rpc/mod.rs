@@ -10,6 +10,7 @@ mod node;
 mod peer;
 mod records;
 mod topics;
+mod upkeep;
 mod users;
 
 pub(crate) use connection::listen;

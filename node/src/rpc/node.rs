@@ -1,7 +1,7 @@
 //! The client interface: which handler answers which method.
 
 use super::peer::PeerServer;
-use super::{children, cluster, records, topics, users};
+use super::{children, cluster, records, topics, upkeep, users};
 use crate::api::Api;
 use crate::control::calls;
 use crate::methods::{Handled, methods};
@@ -53,6 +53,9 @@ impl node::Server for Api {
         change_grants => users::change_grants,
         set_secret => users::set_secret,
         delete_user => users::delete,
+        trim_topic => upkeep::trim,
+        report => upkeep::report,
+        backup => upkeep::backup,
     }
 }
 

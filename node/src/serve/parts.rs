@@ -133,7 +133,6 @@ impl Parts {
             listeners.http,
             events,
         )?;
-        announce_ready(ctx.clone());
         Ok(Self {
             stop,
             stop_control,
@@ -154,6 +153,10 @@ impl Parts {
     /// unasked without a reason, and only then.
     pub(super) fn left_cluster(part: &str, message: &str) -> bool {
         part == CONTROL && message.is_empty()
+    }
+
+    pub(super) fn announce_ready(&self, when_ready: fn(&Config)) {
+        announce_ready(self.ctx.clone(), when_ready);
     }
 
     /// A part has ended.
@@ -361,7 +364,7 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
 }
 
 /// Says once in the log that the node serves.
-fn announce_ready(ctx: Arc<NodeContext>) {
+fn announce_ready(ctx: Arc<NodeContext>, when_ready: fn(&Config)) {
     let spawned = std::thread::Builder::new()
         .name("ready".into())
         .spawn(move || {
@@ -376,6 +379,7 @@ fn announce_ready(ctx: Arc<NodeContext>) {
                     }
                     tracing::info!(node = %ctx.id, listen = %ctx.config.addr, "ready");
                     notify::tell(notify::State::Ready, "serving");
+                    when_ready(&ctx.config);
                     return;
                 }
                 std::thread::sleep(Duration::from_millis(limits::READY_POLL_MS));

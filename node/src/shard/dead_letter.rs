@@ -76,6 +76,7 @@ impl Shard {
                 self.put_into_wal(vec![entry])
                     .await
                     .map_err(|error| error.to_string())?;
+                partition.wakes.flow.dead_letters.update(|sum| sum + 1);
             }
             // Unreadable ones are gone either way: the read has reported them.
             partition.leases.borrow_mut().retire(*offset);

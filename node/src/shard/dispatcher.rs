@@ -26,6 +26,8 @@ use tokio::sync::Notify;
 /// One WAL and what is known of its contents.
 pub(crate) struct Dispatcher {
     pub(crate) wal: Wal,
+    /// Held for a checkpoint, which deletes segments, and by a backup that copies them.
+    pub(super) deleting: Arc<tokio::sync::Mutex<()>>,
     inputs: RefCell<VecDeque<DispatchInput>>,
     wake: Notify,
     arrived: Cell<bool>,
@@ -90,6 +92,7 @@ impl Dispatcher {
     pub(crate) fn new(wal: Wal) -> Rc<Self> {
         Rc::new(Self {
             wal,
+            deleting: Arc::default(),
             inputs: RefCell::default(),
             wake: Notify::new(),
             arrived: Cell::new(false),
@@ -352,6 +355,7 @@ impl Dispatcher {
             if !self.dirty.replace(false) || self.wal.failed().is_some() {
                 continue;
             }
+            let _deleting = self.deleting.lock().await;
             if let Err(error) = self.wal.checkpoint().await {
                 tracing::warn!(%error, "the checkpoint of the ingress WAL is not written; tried again");
                 self.dirty.set(true);

@@ -237,7 +237,9 @@ impl Partition {
         let (offset, nonce) = (lease.offset, lease.nonce);
         let mut leases = self.leases.borrow_mut();
         let result = match settle {
-            Settle::Ack => leases.ack(offset, nonce, now),
+            Settle::Ack => leases
+                .ack(offset, nonce, now)
+                .inspect(|()| self.wakes.flow.acked.update(|sum| sum + 1)),
             Settle::Nack { delay_ms } => leases.nack(offset, nonce, now, delay_ms),
             Settle::Extend { visibility_ms } => leases.extend(offset, nonce, now, visibility_ms),
             Settle::Undeliver => leases.undeliver(offset, nonce, now),

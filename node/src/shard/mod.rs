@@ -5,8 +5,10 @@
 //! capture exclude each other without locks; everything acknowledged is durable; what this node
 //! does not own any more is saved before it goes.
 
+mod backup;
 mod children;
 mod dead_letter;
+mod depth;
 pub(crate) mod describe;
 pub(crate) mod direct;
 mod dispatcher;
@@ -34,6 +36,7 @@ pub(crate) mod shard;
 pub(crate) mod standstill;
 mod ticks;
 mod times;
+mod trim;
 mod unread;
 mod unwritten;
 mod upkeep;

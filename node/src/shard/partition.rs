@@ -31,6 +31,8 @@ use tokio::sync::{Mutex, Notify};
 /// What an open partition wakes in its shard.
 #[derive(Clone)]
 pub(crate) struct Wakes {
+    /// The topic's counters.
+    pub(crate) flow: Rc<crate::metrics::Flow>,
     /// Consumers of the topic.
     pub(crate) arrivals: Rc<Notify>,
     /// The reconcile loop, for this partition.
@@ -62,6 +64,8 @@ pub(crate) struct Partition {
     pub(crate) marked: Cell<bool>,
     /// Set once, when this copy is not served any more.
     pub(crate) stopped: RefCell<Option<StopReason>>,
+    /// The first waiting record when the metrics looked last, and its time.
+    pub(super) first_waiting: Cell<Option<(Offset, WallMs)>>,
     /// What the disk refuses to read.
     pub(crate) unread: RefCell<Unread>,
     /// Group commits that the metrics know of.
@@ -134,6 +138,7 @@ impl Partition {
             marked: Cell::new(marked),
             stopped: RefCell::new(None),
             unread: RefCell::default(),
+            first_waiting: Cell::default(),
             told_commits: Cell::default(),
             fed: Cell::new(state.applied),
             in_flight: Cell::new(0),
@@ -233,6 +238,10 @@ impl Partition {
         let ticket = self.log.submit(batch, origin).map_err(failed)?;
         let began = Instant::now();
         let appended = ticket.durable().await.map_err(failed)?;
+        self.wakes
+            .flow
+            .appended
+            .update(|sum| sum + (appended.end.0 - appended.base.0));
         self.ctx
             .metrics
             .commit_seconds

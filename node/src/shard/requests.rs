@@ -203,6 +203,9 @@ impl Shard {
                 let result = self.replay(key, range).await;
                 let _ = answer.send(result);
             }
+            ShardRequest::Trim { topic, answer } => drop(answer.send(self.trim(topic).await)),
+            ShardRequest::Hold { answer } => self.hold(answer).await,
+            ShardRequest::Depths { answer } => drop(answer.send(self.depths().await)),
             other => self.in_time_for_move(other).await,
         }
     }
@@ -217,6 +220,9 @@ impl Shard {
                 target,
                 answer,
             } => match self.open_for_use(key).await {
+                Ok(_) if self.backups.get() > 0 => {
+                    drop(answer.send(Err(super::backup::under_way())))
+                }
                 Ok(partition) => partition.open_copy(epoch, move_id, target, answer),
                 Err(fault) => drop(answer.send(Err(fault))),
             },
@@ -259,6 +265,9 @@ impl Shard {
             | ShardRequest::Serves { .. }
             | ShardRequest::Stats { .. }
             | ShardRequest::Summary { .. }
+            | ShardRequest::Trim { .. }
+            | ShardRequest::Hold { .. }
+            | ShardRequest::Depths { .. }
             | ShardRequest::Installed { .. } => unreachable!("answered at once"),
         }
     }

@@ -98,6 +98,10 @@ pub(crate) struct Shard {
     pub(super) damaged: RefCell<HashSet<CopyId>>,
     /// Copies that the metadata does not account for, told once.
     pub(super) strays: RefCell<HashSet<CopyId>>,
+    /// Backups that hold this shard's logs.
+    pub(super) backups: Cell<u32>,
+    /// What has happened to each topic since the metrics were read.
+    pub(super) flows: RefCell<HashMap<TopicId, Rc<crate::metrics::Flow>>>,
     /// Every owned log has been tried since the start.
     pub(super) started: Cell<bool>,
     pub(crate) standstill: super::standstill::Standstill,
@@ -144,6 +148,8 @@ impl Shard {
             damaged: RefCell::default(),
             strays: RefCell::default(),
             started: Cell::new(false),
+            backups: Cell::new(0),
+            flows: RefCell::default(),
             standstill: Default::default(),
             sticky: RefCell::default(),
             busy: RefCell::default(),
@@ -248,6 +254,7 @@ impl Shard {
         self.arrivals
             .borrow_mut()
             .retain(|topic, notify| keep(*topic) || Rc::strong_count(notify) > 1);
+        self.flows.borrow_mut().retain(|topic, _| keep(*topic));
         self.sticky.borrow_mut().retain(|topic, _| keep(*topic));
         self.slots.borrow_mut().retain(|key, slot| {
             keep(key.topic) || slot.open().is_some() || Rc::strong_count(slot) > 1
@@ -259,6 +266,7 @@ impl Shard {
         Wakes {
             arrivals: self.arrivals(topic),
             due: self.due.clone(),
+            flow: self.flows.borrow_mut().entry(topic).or_default().clone(),
             flush: self.flush.clone(),
         }
     }

@@ -194,6 +194,14 @@ impl Dispatchers {
         }
     }
 
+    /// All dispatchers, as they run now.
+    pub(super) fn current(&self) -> Vec<Rc<Dispatcher>> {
+        self.all
+            .iter()
+            .map(|running| running.borrow().dispatcher.clone())
+            .collect()
+    }
+
     /// The shard's own WAL, as it is open now.
     pub(crate) fn own(&self) -> Wal {
         self.all[0].borrow().dispatcher.wal.clone()

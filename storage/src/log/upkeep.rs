@@ -8,6 +8,24 @@ use narad_core::manifest::SegmentId;
 use narad_core::retention::Expiring;
 
 impl Log {
+    /// Deletes the segments that lie wholly below `end`, the active one too. Returns how many records went.
+    ///
+    /// # Errors
+    /// The disk's error.
+    pub async fn delete_before(&self, end: narad_core::ids::Offset) -> Result<u64, StorageError> {
+        let _kept = self.pin(end);
+        self.0
+            .seal_if(|_, active| active.id.base < end && active.totals.end <= end)
+            .await;
+        self.0.retain(None, Some(0)).await
+    }
+
+    /// Each segment's file with its durable length. Those bytes never change.
+    #[must_use]
+    pub fn durable_files(&self) -> Vec<(std::path::PathBuf, u64)> {
+        self.0.durable_files(self.start())
+    }
+
     /// Notes that everything appended so far was stored by `now`. What was never stamped is never too old.
     pub fn stamp(&self, now: WallMs) {
         self.0.stamp(now);

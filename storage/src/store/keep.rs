@@ -136,6 +136,17 @@ impl Store {
         Ok(())
     }
 
+    /// Leaves out what lies below `start`, which retention may be removing.
+    pub(crate) fn durable_files(&self, start: Offset) -> Vec<(PathBuf, u64)> {
+        let state = self.state.borrow();
+        state
+            .segments
+            .iter()
+            .filter(|s| s.totals.end > start || s.id.base >= start)
+            .map(|s| (self.path_of(s.id), s.totals.len))
+            .collect()
+    }
+
     pub(crate) fn activity(&self) -> u64 {
         let state = self.state.borrow();
         state.work.appends + state.work.reads + state.meta_generation
@@ -330,7 +341,7 @@ impl Store {
     }
 
     /// Seals the active segment, between two writes, if it is `wanted` then.
-    pub(super) async fn seal_if(self: &Rc<Self>, wanted: impl Fn(&State, &Segment) -> bool) {
+    pub(crate) async fn seal_if(self: &Rc<Self>, wanted: impl Fn(&State, &Segment) -> bool) {
         let Ok(_permit) = self.writing.acquire_permit(1).await else {
             return;
         };

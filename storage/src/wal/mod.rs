@@ -363,6 +363,12 @@ impl Wal {
         self.0.store.dir.clone()
     }
 
+    /// Each segment's file with its durable length. They stay until the next checkpoint.
+    #[must_use]
+    pub fn durable_files(&self) -> Vec<(PathBuf, u64)> {
+        self.0.store.durable_files(Offset(0))
+    }
+
     /// Takes no more appends, waits for those under way, and leaves everything in order on the disk.
     ///
     /// # Errors

@@ -19,6 +19,7 @@
 //! | zero | 4 | | | |
 //! | CRC32C of bytes 0..76 | 4 | | | |
 
+use crate::RESPONSE_MAGIC;
 use narad_core::ids::{Epoch, MoveId, Offset, PartitionIndex, PartitionKey, TopicId};
 use narad_core::manifest::SegmentId;
 
@@ -30,7 +31,6 @@ pub const RESPONSE_BYTES: usize = 48;
 pub const VERSION: u16 = 1;
 
 const REQUEST_MAGIC: [u8; 4] = *b"NRDQ";
-pub(crate) const RESPONSE_MAGIC: [u8; 4] = *b"NRDA";
 const KIND_RANGE: u16 = 1;
 const FLAG_DRAIN: u32 = 1;
 

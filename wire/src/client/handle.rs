@@ -11,7 +11,7 @@ use crate::credentials::Credentials;
 use crate::error::{ErrorCode, WireError};
 use crate::limits;
 use crate::pool::{NodePool, PoolOptions};
-use crate::runtime::{Glommio, Runtime};
+use crate::runtime::{DefaultRuntime, Runtime};
 use crate::view::MemberView;
 use narad_core::ids::PartitionIndex;
 use narad_schema::client_capnp::node;
@@ -55,7 +55,7 @@ pub(super) struct Inner<R: Runtime> {
 }
 
 /// A client of a cluster. Clones share connections. Not `Send`: one an executor.
-pub struct Client<R: Runtime = Glommio> {
+pub struct Client<R: Runtime = DefaultRuntime> {
     inner: Rc<Inner<R>>,
 }
 
@@ -67,11 +67,11 @@ impl<R: Runtime> Clone for Client<R> {
     }
 }
 
-impl Client<Glommio> {
+impl Client<DefaultRuntime> {
     /// A client on the glommio executor of this thread. Connects when it is first used.
     #[must_use]
     pub fn new(servers: Vec<String>) -> Self {
-        Self::with(Glommio, ClientOptions::new(servers))
+        Self::with(DefaultRuntime {}, ClientOptions::new(servers))
     }
 }
 
@@ -183,7 +183,10 @@ impl<R: Runtime> Client<R> {
             };
             let error = match self.attempt(&addr, time, &op).await {
                 Ok(value) => {
-                    if let Some(index) = index {
+                    // A long poll that ends well must not lead back to a node that others have left meanwhile.
+                    if let Some(index) = index
+                        && tried > 0
+                    {
                         self.inner.last_good.set(index);
                     }
                     return Ok(value);

@@ -5,10 +5,10 @@
 //! What this file keeps true: the word is no beginning of a Cap'n Proto message, so neither is ever taken for
 //! the other; a node that does not know the word ends the connection, and is spoken to without it.
 
-use crate::error::WireError;
-use futures::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use glommio::net::TcpStream;
+use futures::{AsyncWrite, AsyncWriteExt};
 use std::io;
+#[cfg(feature = "glommio")]
+use {crate::error::WireError, futures::AsyncReadExt, glommio::net::TcpStream};
 
 /// The word: as the first word of a Cap'n Proto message it would announce 0x4152414f segments.
 const CONTROL: [u8; 8] = *b"NARADCTL";
@@ -42,6 +42,7 @@ impl Door {
     ///
     /// # Errors
     /// [`WireError::Disconnected`] when the peer went away, or said half a word.
+    #[cfg(feature = "glommio")]
     pub async fn hear(stream: &mut TcpStream) -> Result<Self, WireError> {
         let ended = |error: io::Error| WireError::Disconnected {
             message: error.to_string(),

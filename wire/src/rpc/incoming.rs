@@ -74,7 +74,7 @@ fn head(bytes: &[u8], options: &ReaderOptions) -> Result<Head> {
             let why = "it answers in HTTP, as a node's admin port (--http) does; name the node's --listen address";
             return Err(Error::failed(why.into()));
         }
-        if bytes.starts_with(&crate::bulk::RESPONSE_MAGIC) {
+        if bytes.starts_with(&crate::RESPONSE_MAGIC) {
             return Err(Error::failed(
                 "this is the port for copies (--bulk); name the node's --listen address".into(),
             ));

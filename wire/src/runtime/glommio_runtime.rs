@@ -1,13 +1,10 @@
-//! [`Runtime`] on glommio, and the socket options that every RPC connection wants.
+//! [`Runtime`] on glommio.
 
-use super::{Runtime, Socket};
-use crate::limits;
+use super::{Runtime, Socket, tune};
 use futures::future::{FutureExt, LocalBoxFuture};
 use glommio::net::TcpStream;
-use nix::sys::socket::{setsockopt, sockopt};
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::os::fd::{AsRawFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
 /// The glommio executor of the current thread. Tasks run in the task queue of whoever spawns them.
@@ -71,17 +68,4 @@ pub(crate) async fn connect(addr: &str, deadline: Duration) -> io::Result<TcpStr
         }
     }
     Err(last.unwrap_or_else(|| io::Error::from(io::ErrorKind::TimedOut)))
-}
-
-/// No delay for small messages, and an end to connections whose other side has vanished.
-pub(crate) fn tune(stream: &impl AsRawFd) -> io::Result<()> {
-    // SAFETY: the descriptor belongs to `stream`, which is borrowed for longer than `fd` is used.
-    let fd = unsafe { BorrowedFd::borrow_raw(stream.as_raw_fd()) };
-    setsockopt(&fd, sockopt::TcpNoDelay, &true)?;
-    setsockopt(&fd, sockopt::KeepAlive, &true)?;
-    setsockopt(&fd, sockopt::TcpKeepIdle, &limits::KEEPALIVE_IDLE_S)?;
-    setsockopt(&fd, sockopt::TcpKeepInterval, &limits::KEEPALIVE_INTERVAL_S)?;
-    setsockopt(&fd, sockopt::TcpKeepCount, &limits::KEEPALIVE_PROBES)?;
-    setsockopt(&fd, sockopt::TcpUserTimeout, &limits::TCP_USER_TIMEOUT_MS)?;
-    Ok(())
 }

@@ -26,6 +26,7 @@ pub fn is_hello(first: &[u8]) -> Option<bool> {
 ///
 /// # Errors
 /// What the socket says.
+#[cfg(feature = "glommio")]
 pub async fn starts_handshake(stream: &glommio::net::TcpStream) -> io::Result<bool> {
     let mut first = [0; 2];
     loop {
@@ -103,6 +104,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
     }
 
     /// The stream below, and the session. Nothing may be on its way.
+    #[cfg(feature = "glommio")]
     pub(crate) fn into_parts(self) -> (S, Option<rustls::Connection>) {
         let stream = match self {
             Self::Clear(stream) => return (stream, None),

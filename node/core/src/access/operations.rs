@@ -71,12 +71,13 @@ operations! {
     /// Alters or deletes a topic. Attaching needs this on both topics, and [`Self::Consume`] on the parent.
     ChangeTopic: Need::Creator, [
         "alterTopic", "deleteTopic", "PATCH /v1/topics/{topic}", "DELETE /v1/topics/{topic}",
-        "growTopic", "attachChild", "detachChild",
+        "trimTopic", "growTopic", "attachChild", "detachChild",
         "POST /v1/topics/{topic}/children", "DELETE /v1/topics/{topic}/children/{child}",
     ];
     /// Gives an operator's order. A dry run counts as [`Self::Look`].
     Order: Need::Admin, [
         "moveTo", "cancelMove", "decommission", "throttle", "pauseRebalance", "forget", "confirmClock",
+        "backup", "report",
         "POST /v1/cluster/members/{id}/decommission", "DELETE /v1/cluster/members/{id}/decommission",
         "POST /v1/cluster/members/{id}/forget", "POST /v1/cluster/pause", "DELETE /v1/cluster/pause",
     ];

@@ -13,7 +13,7 @@ impl Check {
             std::path::Path::new(env!("CARGO_BIN_EXE_narad")).with_file_name("narad-bench");
         cert(&secure.certs, "user bench");
         let child = Command::new(program)
-            .args("check --json --topic t --rate 16KiB/s --input docs".split(' '))
+            .args("check --json --topic t --rate 8KiB/s --input docs".split(' '))
             .args(more)
             .envs([
                 ("NARAD_SERVER", secure.servers.as_str()),

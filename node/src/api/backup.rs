@@ -1,0 +1,170 @@
+//! A backup of a running node, in two steps.
+//!
+//! Records flow between logs: from WALs to partitions, to dead-letter topics and to children. So every node first saves its
+//! positions (frontiers, cursors, WAL checkpoints), and only then does any node cut its logs. A record that a saved position
+//! has passed is then inside the cut of the log that it went to.
+
+use super::Api;
+use crate::data_dir::copying::Copying;
+use crate::faults;
+use crate::messages::ShardRequest;
+use crate::messages::{Files, Held};
+use futures::future::try_join_all;
+use narad_core::access::Operation;
+use narad_core::meta::MetaState;
+use narad_wire::client::BackupView;
+use narad_wire::error::{ErrorCode, WireFault};
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio::sync::oneshot;
+
+/// A backup whose positions are saved.
+pub(crate) struct Backup {
+    api: Api,
+    began: Arc<MetaState>,
+    parts: Cell<Option<(Copying, Vec<Held>)>>,
+    /// Keeps moves away until the caller lets go, when the other nodes are done too.
+    holds: RefCell<Vec<Box<dyn std::any::Any>>>,
+}
+
+/// Runs file work on a thread of its own, which can ask whether anybody still waits for it.
+async fn on_thread<T: Send + 'static>(
+    work: impl FnOnce(&dyn Fn() -> bool) -> io::Result<T> + Send + 'static,
+) -> Result<T, WireFault> {
+    let failed = |error: io::Error| {
+        WireFault::new(ErrorCode::Refused, format!("no backup was made: {error}"))
+            .hint("name a new directory with room, which the node's user may write")
+    };
+    let (answer, done) = oneshot::channel();
+    std::thread::Builder::new()
+        .name("backup".into())
+        .spawn(move || {
+            crate::process::cpus::unpin();
+            let outcome = work(&|| !answer.is_closed());
+            let _ = answer.send(outcome);
+        })
+        .map_err(failed)?;
+    done.await
+        .map_err(|_| faults::shutting_down())?
+        .map_err(failed)
+}
+
+fn moving() -> WireFault {
+    WireFault::new(ErrorCode::Busy, "partitions of this node are moving")
+        .hint("try again when narad cluster moves shows none")
+        .retry_after_ms(500)
+}
+
+impl Api {
+    pub(crate) async fn begin_backup(&self, dir: &Path) -> Result<Backup, WireFault> {
+        let _permit = self.enter(Operation::Order, "").await?;
+        let ctx = self.ctx();
+        if !dir.is_absolute() {
+            return Err(faults::invalid(
+                "the directory is not an absolute path",
+                "name it as on the node's machine",
+            ));
+        }
+        let settled = || {
+            let state = ctx.state();
+            let here = state.holdings().remove(&ctx.id).unwrap_or_default();
+            (here.inbound + here.outbound + here.ended == 0)
+                .then_some(state)
+                .ok_or_else(moving)
+        };
+        ctx.barrier().await?;
+        settled()?;
+        let held = try_join_all(
+            ctx.shards
+                .iter()
+                .map(async |shard| shard.ask(|answer| ShardRequest::Hold { answer }).await?),
+        )
+        .await?;
+        // A move may have opened its session before the hold.
+        let began = settled()?;
+        self.audit(serde_json::json!({ "command": "backup", "dir": dir }));
+        let (from, to) = (ctx.config.data_dir.clone(), dir.join(ctx.id.as_str()));
+        let dirs: Vec<PathBuf> = held.iter().flat_map(|shard| shard.dirs.clone()).collect();
+        let copying = on_thread(move |_| {
+            let copying = Copying::begin(&from, &to)?;
+            for dir in dirs {
+                copying.small_files(&dir, |name| {
+                    ["meta", "acked", "segments.list", "identity"].contains(&name)
+                })?;
+            }
+            Ok(copying)
+        })
+        .await?;
+        Ok(Backup {
+            api: self.clone(),
+            began,
+            parts: Cell::new(Some((copying, held))),
+            holds: RefCell::default(),
+        })
+    }
+}
+
+impl Backup {
+    pub(crate) async fn complete(&self) -> Result<BackupView, WireFault> {
+        let _permit = self.api.enter(Operation::Order, "").await?;
+        let ctx = self.api.shard().ctx.clone();
+        let (copying, held) = self
+            .parts
+            .take()
+            .ok_or_else(|| faults::invalid("this backup is over", "begin another"))?;
+        // The metadata must know every topic that a saved position of any node has fed.
+        ctx.barrier().await?;
+        let (mut wals, mut logs, mut wal_holds) = (Files::new(), Files::new(), Vec::new());
+        for shard in held {
+            let (answer, cut) = oneshot::channel();
+            let _ = shard.cut.send(answer).await;
+            let [of_wals, of_logs] = cut.await.map_err(|_| faults::shutting_down())??;
+            wals.extend(of_wals);
+            logs.extend(of_logs);
+            wal_holds.push(shard.wals);
+            self.holds.borrow_mut().push(Box::new(shard.cut));
+        }
+        let began = self.began.clone();
+        on_thread(move |waits| {
+            let root = &ctx.config.data_dir;
+            copying.check_room(wals.iter().chain(&logs).map(|(_, bytes)| bytes).sum())?;
+            copying.small_files(root, |name| name.ends_with(".json"))?;
+            copying.small_files(&root.join("raft"), |name| {
+                name != "spare" && !name.ends_with(".tmp")
+            })?;
+            let now = ctx.state();
+            let arrived = now.owned_by(&ctx.id).any(|(key, now)| {
+                began.assignment(key).map_or(now.born, |then| then.epoch) != now.epoch
+            });
+            if arrived {
+                return Err(io::Error::other(
+                    "a partition has moved here meanwhile; try again",
+                ));
+            }
+            wals.iter()
+                .try_for_each(|(path, bytes)| copying.file(path, *bytes, waits))?;
+            drop(wal_holds);
+            logs.iter()
+                .try_for_each(|(path, bytes)| copying.file(path, *bytes, waits))?;
+            let logs = narad_storage::offline::verify(&copying.partial)
+                .map_err(io::Error::other)?
+                .logs;
+            copying.finish()?;
+            let damaged = logs.iter().filter_map(|log| {
+                Some(format!(
+                    "{}: {}",
+                    log.path.strip_prefix(&copying.partial).ok()?.display(),
+                    log.problems.first()?
+                ))
+            });
+            Ok(BackupView {
+                records: logs.iter().map(|log| log.records).sum(),
+                bytes: logs.iter().map(|log| log.bytes).sum(),
+                damaged: damaged.collect(),
+            })
+        })
+        .await
+    }
+}

@@ -1,0 +1,101 @@
+//! Calls about this very node: its disk space, and its part of a bug report.
+
+use super::Api;
+use crate::lookup::lookup;
+use crate::messages::ShardRequest;
+use crate::shard::describe::local_stats;
+use crate::shard::produce::Placed;
+use narad_core::access::Operation;
+use narad_core::retention::Retention;
+use narad_wire::error::{ErrorCode, WireFault};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+/// Topics that a full disk's error names.
+const LARGEST_NAMED: usize = 3;
+
+impl Api {
+    /// Deletes the topic's acknowledged records here. Answers their number and bytes.
+    pub(crate) async fn trim(&self, name: &str) -> Result<(u64, u64), WireFault> {
+        let _permit = self.enter(Operation::ChangeTopic, name).await?;
+        // A child that was just attached needs its records. A full disk may keep this node from catching up.
+        let _ = crate::lookup::short_barrier(self.ctx()).await;
+        let topic = lookup(self.ctx(), name).await?.id;
+        self.audit(json!({ "command": "trim_topic", "name": name }));
+        let mut sum = (0, 0);
+        for shard in &self.ctx().shards {
+            let (records, bytes) = shard
+                .ask(|answer| ShardRequest::Trim { topic, answer })
+                .await??;
+            sum = (sum.0 + records, sum.1 + bytes);
+        }
+        Ok(sum)
+    }
+
+    /// Adds the way out to the refusals of a full disk.
+    pub(super) async fn advise_on_space(&self, placed: &mut [Placed]) {
+        let mut full = placed
+            .iter_mut()
+            .filter_map(|one| match one {
+                Placed::Refused(fault) if fault.code == ErrorCode::DiskFull => Some(fault),
+                _ => None,
+            })
+            .peekable();
+        if full.peek().is_none() {
+            return;
+        }
+        let (state, mut sizes) = (self.ctx().state(), BTreeMap::<String, u64>::new());
+        for stat in Box::pin(local_stats(self.ctx(), None, Retention::default())).await {
+            *sizes
+                .entry(crate::control::views::topic_name(&state, stat.copy.key))
+                .or_default() += stat.figures.map_or(0, |figures| figures.bytes);
+        }
+        let mut sizes: Vec<_> = sizes.into_iter().collect();
+        sizes.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
+        let largest: Vec<_> = sizes
+            .iter()
+            .take(LARGEST_NAMED)
+            .map(|(name, bytes)| format!("{name} {}", crate::units::size(*bytes)))
+            .collect();
+        let advice = format!(
+            "; narad topic trim TOPIC frees acknowledged records (largest on {}: {})",
+            self.ctx().id,
+            if largest.is_empty() {
+                "none".into()
+            } else {
+                largest.join(", ")
+            }
+        );
+        full.for_each(|fault| fault.hint.push_str(&advice));
+    }
+
+    /// None of its parts holds a record or a secret.
+    pub(crate) async fn node_report(&self) -> Result<Value, WireFault> {
+        let _permit = self.enter(Operation::Order, "").await?;
+        let ctx = self.ctx();
+        let lines = |text: String| text.lines().map(Value::from).collect::<Value>();
+        let machine: BTreeMap<_, _> = [
+            "/etc/os-release",
+            "/proc/version",
+            "/proc/loadavg",
+            "/proc/meminfo",
+            "/proc/diskstats",
+            "/proc/self/limits",
+            "/proc/self/status",
+        ]
+        .map(|path| {
+            (
+                path,
+                lines(std::fs::read_to_string(path).unwrap_or_default()),
+            )
+        })
+        .into();
+        let (settings, metrics) = (
+            lines(format!("{:#?}", ctx.config)),
+            lines(ctx.scrape().await),
+        );
+        Ok(
+            json!({ "settings": settings, "machine": machine, "metrics": metrics, "log": crate::process::log::latest() }),
+        )
+    }
+}

@@ -1,0 +1,120 @@
+//! Shell completions and manual pages, both from the command line's definition.
+
+use super::args::{Cli, GlobalArgs};
+use super::connect::Session;
+use super::error::CliResult;
+use super::output::Out;
+use clap::{CommandFactory, FromArgMatches};
+use clap_complete::Shell;
+use narad_core::ids::TopicName;
+use std::path::Path;
+use std::time::Duration;
+
+/// Stands for the word that is being typed.
+const CURSOR: &str = "cursor/0";
+/// A tab key must not hang.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+const BASH: &str = r#"
+_narad_with_names() {
+    local -a words
+    read -ra words <<<"${COMP_LINE:0:COMP_POINT-${#2}}"
+    mapfile -t COMPREPLY < <(compgen -W "$("$1" completions bash -- "${words[@]}" 2>/dev/null)" -- "$2")
+    ((${#COMPREPLY[@]})) || _narad "$@"
+}
+complete -F _narad_with_names -o bashdefault -o default narad"#;
+const ZSH: &str = r#"
+_narad_with_names() {
+    local -a names=(${(f)"$($words[1] completions zsh -- $words[1,CURRENT-1] 2>/dev/null)"})
+    compadd -a names || _narad "$@"
+}
+compdef _narad_with_names narad"#;
+const FISH: &str =
+    "complete -c narad -a '(narad completions fish -- (commandline -opc) 2>/dev/null)'";
+
+pub(super) fn run(shell: Shell, words: Vec<String>) -> CliResult {
+    let mut out = Out::new();
+    if words.is_empty() {
+        let mut script = Vec::new();
+        clap_complete::generate(shell, &mut Cli::command(), "narad", &mut script);
+        out.raw(&script)?;
+        out.line(match shell {
+            Shell::Bash => BASH,
+            Shell::Zsh => ZSH,
+            Shell::Fish => FISH,
+            _ => "",
+        })?;
+    } else if let Some((global, nodes)) = wanted(words) {
+        super::on_tokio(async {
+            let session = Session::open(&GlobalArgs {
+                timeout: PATIENCE,
+                ..global
+            })
+            .await?;
+            let names: Vec<_> = match nodes {
+                true => session
+                    .members()
+                    .await?
+                    .members
+                    .into_iter()
+                    .map(|one| one.id)
+                    .collect(),
+                false => session
+                    .list_topics()
+                    .await?
+                    .into_iter()
+                    .map(|one| one.name)
+                    .collect(),
+            };
+            // A shell expands these words, so only plain names may reach it.
+            names
+                .iter()
+                .filter(|name| TopicName::parse(name).is_ok())
+                .try_for_each(|name| out.line(name))
+        })?;
+    }
+    out.flush()
+}
+
+/// Whom to ask, and whether the next word is a node or else a topic. `None` if it is neither.
+fn wanted(words: Vec<String>) -> Option<(GlobalArgs, bool)> {
+    let all = super::without_blank_variables(Cli::command())
+        .ignore_errors(true)
+        .try_get_matches_from(words.into_iter().chain([CURSOR.into()]))
+        .ok()?;
+    let (command, matches) = all.subcommand()?;
+    let (action, matches) = matches.subcommand().unwrap_or(("", matches));
+    let at = |id: &&str| {
+        matches
+            .try_get_raw(id)
+            .ok()
+            .flatten()
+            .is_some_and(|mut values| values.any(|value| value == CURSOR))
+    };
+    let nodes = match (
+        command,
+        action,
+        [
+            "node",
+            "to",
+            "topic",
+            "parent",
+            "dead_letter",
+            "partition",
+            "name",
+        ]
+        .into_iter()
+        .find(at)?,
+    ) {
+        (_, _, "node") | ("cluster", _, "to") => true,
+        ("topic", "create", "name") | ("user" | "context", ..) => return None,
+        _ => false,
+    };
+    Some((GlobalArgs::from_arg_matches(&all).ok()?, nodes))
+}
+
+pub(super) fn manual(dir: &Path) -> CliResult {
+    std::fs::create_dir_all(dir)
+        .and_then(|()| clap_mangen::generate_to(Cli::command(), dir))
+        .map_err(|error| super::files::unwritable(dir, &error))
+}

@@ -1,0 +1,107 @@
+//! `narad ping`, `narad report` and `narad topic trim`.
+
+use super::connect::Session;
+use super::error::{CliError, CliResult};
+use super::output::answer;
+use crate::clock::wall_ms;
+use crate::units;
+use futures::future::join_all;
+use narad_wire::error::WireError;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::path::Path;
+
+pub(super) async fn ping(session: &Session) -> CliResult {
+    let node = session.info().await?;
+    answer(
+        session.json,
+        &node,
+        format_args!("{} answers, version {}", node.id, node.version),
+    )
+}
+
+/// A report is wanted most when things fail, so a failure is a part of it.
+fn part(asked: Result<impl serde::Serialize, WireError>) -> Value {
+    asked.map_or_else(
+        |error| json!({ "error": error.to_string() }),
+        |view| json!(view),
+    )
+}
+
+pub(super) async fn report(session: &Session, file: &Path) -> CliResult {
+    let members = session.members().await?;
+    let nodes = join_all(members.members.iter().map(async |member| {
+        (
+            &member.id,
+            part(
+                session
+                    .report(&member.addr)
+                    .await
+                    .map(|text| serde_json::from_str(&text).unwrap_or(Value::String(text))),
+            ),
+        )
+    }));
+    let (nodes, topics, moves, plan) = futures::join!(
+        nodes,
+        session.describe_topics(),
+        session.moves(),
+        session.plan()
+    );
+    for (id, error) in nodes
+        .iter()
+        .filter_map(|(id, node)| Some((id, node["error"].as_str()?)))
+    {
+        eprintln!("narad: {id} has added nothing: {error}");
+    }
+    let report = json!({
+        "version": env!("CARGO_PKG_VERSION"), "time_ms": wall_ms(), "cluster": members,
+        "topics": part(topics), "moves": part(moves), "plan": part(plan), "nodes": BTreeMap::from_iter(nodes),
+    });
+    super::files::replace(file, &serde_json::to_string_pretty(&report)?, 0o600)?;
+    let file = file.display().to_string();
+    answer(
+        session.json,
+        &json!({ "file": file }),
+        format_args!(
+            "{file} is written; it has names, addresses and log lines, but no record and no secret"
+        ),
+    )
+}
+
+pub(super) async fn trim(session: &Session, name: &str) -> CliResult {
+    let nodes = session.locate(name).await?.nodes;
+    let trimmed = join_all(
+        nodes
+            .iter()
+            .map(|node| session.trim_topic(&node.addr, name)),
+    )
+    .await;
+    let (records, bytes) = trimmed
+        .iter()
+        .flatten()
+        .fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
+    let text = format!(
+        "{} acknowledged records are deleted ({}); a segment stays while a consumer or child lacks one of its records",
+        units::count(records),
+        units::size(bytes)
+    );
+    if trimmed.iter().any(Result::is_ok) {
+        answer(
+            session.json,
+            &json!({ "records": records, "bytes": bytes }),
+            text,
+        )?;
+    }
+    nodes
+        .iter()
+        .zip(trimmed)
+        .try_for_each(|(node, outcome)| outcome.map(drop).map_err(|error| at_node(&node.id, error)))
+}
+
+pub(super) fn at_node(id: &str, error: WireError) -> CliError {
+    let error = CliError::from(error);
+    CliError {
+        message: format!("{id}: {}", error.message),
+        ..error
+    }
+}

@@ -1,0 +1,186 @@
+//! Copies files of a data directory into a new one, for backup and restore. Everything here blocks.
+//!
+//! The copy gets its name only when it is whole and synced. Files are cloned where the file system can, else copied. Hard
+//! links would not do, because a node truncates files in place.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+/// Bytes between two syncs, so that a copy never leaves the disk much to catch up with.
+const STEP_BYTES: u64 = 64 << 20;
+/// Readings of files that keep changing.
+const READINGS_MAX: usize = 100;
+
+/// A copy under way. It is removed when it is dropped unfinished.
+pub(crate) struct Copying {
+    from: PathBuf,
+    to: PathBuf,
+    pub(crate) partial: PathBuf,
+}
+
+fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}
+
+fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut all = fs::read_dir(dir)
+        .map_err(at(dir))?
+        .map(|entry| Ok(entry?.path()))
+        .collect::<io::Result<Vec<_>>>()?;
+    all.sort();
+    Ok(all)
+}
+
+/// Every file and directory below `dir`, parents first.
+pub(crate) fn walk(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut all = Vec::new();
+    for path in entries(dir)? {
+        let below = if path.symlink_metadata()?.is_dir() {
+            walk(&path)?
+        } else {
+            Vec::new()
+        };
+        all.push(path);
+        all.extend(below);
+    }
+    Ok(all)
+}
+
+impl Copying {
+    /// Begins beside `to`, which must not exist.
+    pub(crate) fn begin(from: &Path, to: &Path) -> io::Result<Self> {
+        if to.exists() {
+            return Err(at(to)(io::ErrorKind::AlreadyExists.into()));
+        }
+        let existing = to
+            .ancestors()
+            .find_map(|above| above.canonicalize().ok())
+            .unwrap_or_default();
+        if existing.starts_with(from.canonicalize()?) {
+            return Err(at(to)(io::Error::other(
+                "it lies inside the directory that is copied",
+            )));
+        }
+        let partial = to.with_added_extension("partial");
+        to.parent()
+            .map_or(Ok(()), fs::create_dir_all)
+            .map_err(at(to))?;
+        fs::DirBuilder::new()
+            .mode(0o700)
+            .create(&partial)
+            .map_err(at(&partial))?;
+        Ok(Self {
+            from: from.into(),
+            to: to.into(),
+            partial,
+        })
+    }
+
+    fn place(&self, path: &Path) -> io::Result<PathBuf> {
+        Ok(self
+            .partial
+            .join(path.strip_prefix(&self.from).map_err(io::Error::other)?))
+    }
+
+    pub(crate) fn directory(&self, dir: &Path) -> io::Result<()> {
+        fs::create_dir_all(self.place(dir)?)
+    }
+
+    /// Copies the `wanted` files of a directory that is being written to. They are read until two readings agree.
+    pub(crate) fn small_files(&self, dir: &Path, wanted: fn(&str) -> bool) -> io::Result<()> {
+        self.directory(dir)?;
+        let read = || {
+            let files = entries(dir)?.into_iter().filter(|path| {
+                path.is_file()
+                    && path
+                        .file_name()
+                        .and_then(|name| name.to_str())
+                        .is_some_and(wanted)
+            });
+            files
+                .map(|path| Ok((fs::read(&path).map_err(at(&path))?, path)))
+                .collect::<io::Result<Vec<_>>>()
+        };
+        let mut last = None;
+        for _ in 0..READINGS_MAX {
+            match read() {
+                Ok(files) if last.as_ref() == Some(&files) => {
+                    return files
+                        .iter()
+                        .try_for_each(|(bytes, path)| fs::write(self.place(path)?, bytes));
+                }
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                files => last = files.ok(),
+            }
+        }
+        Err(at(dir)(io::Error::other("its files keep changing")))
+    }
+
+    /// Refuses so many bytes unless they fit, and on the original's disk leave a tenth of what is free.
+    pub(crate) fn check_room(&self, bytes: u64) -> io::Result<()> {
+        let disk = nix::sys::statvfs::statvfs(&self.partial)?;
+        let free = disk.blocks_available() * disk.fragment_size();
+        let shared = self.partial.metadata()?.dev() == self.from.metadata()?.dev();
+        if bytes > if shared { free / 10 * 9 } else { free } {
+            return Err(at(&self.to)(io::Error::other(format!(
+                "it needs {}, and {} are free",
+                crate::units::size(bytes),
+                crate::units::size(free)
+            ))));
+        }
+        Ok(())
+    }
+
+    /// Copies the first `bytes` of a file, unless nobody `waits` for it any more.
+    pub(crate) fn file(
+        &self,
+        path: &Path,
+        mut bytes: u64,
+        waits: &dyn Fn() -> bool,
+    ) -> io::Result<()> {
+        path.parent().map_or(Ok(()), |dir| self.directory(dir))?;
+        let (from, mut to) = (
+            File::open(path).map_err(at(path))?,
+            File::create_new(self.place(path)?)?,
+        );
+        while bytes > 0 {
+            if !waits() {
+                return Err(io::ErrorKind::Interrupted.into());
+            }
+            match io::copy(&mut (&from).take(bytes.min(STEP_BYTES)), &mut to).map_err(at(path))? {
+                0 => return Err(at(path)(io::ErrorKind::UnexpectedEof.into())),
+                copied => bytes -= copied,
+            }
+            to.sync_data()?;
+            // Cached pages would slow the node's direct writes.
+            for file in [&from, &to] {
+                let _ = nix::fcntl::posix_fadvise(
+                    file,
+                    0,
+                    0,
+                    nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED,
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Syncs everything and gives the copy its name.
+    pub(crate) fn finish(&self) -> io::Result<()> {
+        for path in walk(&self.partial)?.iter().chain([&self.partial]) {
+            File::open(path)?.sync_all().map_err(at(path))?;
+        }
+        fs::rename(&self.partial, &self.to).map_err(at(&self.to))?;
+        self.to
+            .parent()
+            .map_or(Ok(()), |above| File::open(above)?.sync_all())
+    }
+}
+
+impl Drop for Copying {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.partial);
+    }
+}

@@ -1,0 +1,166 @@
+//! Depth, age and rates by topic, for the partitions that this node owns.
+//!
+//! The oldest topics have series of their own, so all nodes choose the same ones. The rest share one.
+
+use narad_core::ids::TopicId;
+use narad_core::meta::MetaState;
+use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
+use prometheus_client::registry::Registry;
+use std::cell::Cell;
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// No topic can have this name.
+const OTHER: &str = "(other)";
+
+type Label = [(&'static str, String); 1];
+
+/// What has happened to a topic on one shard.
+#[derive(Default)]
+pub struct Flow {
+    pub(crate) appended: Cell<u64>,
+    pub(crate) acked: Cell<u64>,
+    pub(crate) dead_letters: Cell<u64>,
+}
+
+/// What one partition holds.
+#[derive(Clone, Copy, Default)]
+pub struct Depth {
+    pub(crate) waiting: u64,
+    pub(crate) in_flight: u64,
+    pub(crate) bytes: u64,
+    pub(crate) oldest_ms: u64,
+}
+
+const GAUGES: [(&str, &str); 4] = [
+    (
+        "topic_waiting_records",
+        "Records that are neither acked nor in flight",
+    ),
+    (
+        "topic_in_flight_records",
+        "Records that are out with consumers",
+    ),
+    ("topic_size_bytes", "Size of the logs"),
+    (
+        "topic_oldest_waiting_seconds",
+        "Age of the oldest waiting record, by its time",
+    ),
+];
+const COUNTERS: [(&str, &str); 3] = [
+    ("topic_appended_records", "Records appended"),
+    ("topic_acked_records", "Records acked"),
+    (
+        "topic_dead_letters",
+        "Records moved to the dead-letter topic",
+    ),
+];
+
+/// See the file.
+#[derive(Default)]
+pub struct TopicMetrics {
+    gauges: [Family<Label, Gauge>; GAUGES.len()],
+    counters: [Family<Label, Counter>; COUNTERS.len()],
+    without_series: Gauge,
+    labels: Mutex<HashMap<TopicId, Label>>,
+}
+
+impl TopicMetrics {
+    pub(super) fn register(&self, r: &mut Registry) {
+        for ((name, help), family) in GAUGES.into_iter().zip(&self.gauges) {
+            r.register(name, help, family.clone());
+        }
+        for ((name, help), family) in COUNTERS.into_iter().zip(&self.counters) {
+            r.register(name, help, family.clone());
+        }
+        r.register(
+            "topics_without_series",
+            "Topics beyond metrics_topics, which are summed as (other)",
+            self.without_series.clone(),
+        );
+    }
+
+    fn labels(&self) -> MutexGuard<'_, HashMap<TopicId, Label>> {
+        self.labels.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Gives series to the first topics, and takes them from deleted ones.
+    pub(crate) fn choose(&self, state: &MetaState, most: usize) {
+        let chosen: HashMap<_, Label> = state
+            .topics
+            .values()
+            .enumerate()
+            .map(|(rank, topic)| {
+                (
+                    topic.id,
+                    [(
+                        "topic",
+                        if rank < most {
+                            topic.name.0.clone()
+                        } else {
+                            OTHER.into()
+                        },
+                    )],
+                )
+            })
+            .collect();
+        let (mut labels, kept) = (
+            self.labels(),
+            chosen.values().collect::<std::collections::HashSet<_>>(),
+        );
+        for gone in labels.values().filter(|label| !kept.contains(label)) {
+            for family in &self.gauges {
+                family.remove(gone);
+            }
+            for family in &self.counters {
+                family.remove(gone);
+            }
+        }
+        *labels = chosen;
+        self.without_series
+            .set(state.topics.len().saturating_sub(most) as i64);
+    }
+
+    /// Takes over what a shard has counted.
+    pub(crate) fn count(&self, topic: TopicId, flow: &Flow) {
+        if let Some(label) = self.labels().get(&topic) {
+            for (family, sum) in
+                self.counters
+                    .iter()
+                    .zip([&flow.appended, &flow.acked, &flow.dead_letters])
+            {
+                family.get_or_create(label).inc_by(sum.take());
+            }
+        }
+    }
+
+    pub(crate) fn publish(&self, depths: impl Iterator<Item = (TopicId, Depth)>) {
+        let labels = self.labels();
+        let mut sums: HashMap<&Label, Depth> = labels
+            .values()
+            .map(|label| (label, Depth::default()))
+            .collect();
+        for (label, depth) in depths.filter_map(|(topic, depth)| Some((labels.get(&topic)?, depth)))
+        {
+            let sum = sums.entry(label).or_default();
+            sum.waiting += depth.waiting;
+            sum.in_flight += depth.in_flight;
+            sum.bytes += depth.bytes;
+            sum.oldest_ms = sum.oldest_ms.max(depth.oldest_ms);
+        }
+        for (label, sum) in sums {
+            for (family, value) in self.gauges.iter().zip([
+                sum.waiting,
+                sum.in_flight,
+                sum.bytes,
+                sum.oldest_ms / 1_000,
+            ]) {
+                family.get_or_create(label).set(value as i64);
+            }
+            // An alert on an increase needs the zero.
+            for family in &self.counters {
+                family.get_or_create(label).inc_by(0);
+            }
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! The log goes to standard error, and its latest lines are kept for bug reports.
+
+use std::collections::VecDeque;
+use std::io::{self, Write};
+use std::sync::{Mutex, PoisonError};
+
+/// Lines kept, and bytes of each: 1 MiB at most.
+const LINES: usize = 1_000;
+const LINE_BYTES: usize = 1 << 10;
+
+static LATEST: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
+
+/// Takes one line a write, as tracing gives them.
+pub(crate) struct Writer;
+
+impl Write for Writer {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let kept = String::from_utf8_lossy(&line[..line.len().min(LINE_BYTES)])
+            .trim_end()
+            .to_owned();
+        let mut latest = LATEST.lock().unwrap_or_else(PoisonError::into_inner);
+        if latest.len() == LINES {
+            latest.pop_front();
+        }
+        latest.push_back(kept);
+        drop(latest);
+        io::stderr().write_all(line).map(|()| line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+pub(crate) fn latest() -> VecDeque<String> {
+    LATEST
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .clone()
+}

@@ -1,0 +1,54 @@
+//! Trim, report and backup on the wire.
+
+use crate::api::{Api, backup::Backup};
+use crate::methods::{Handled, methods};
+use narad_schema::client_capnp::{backup, node};
+
+pub(super) async fn trim(
+    api: &Api,
+    params: node::TrimTopicParams,
+    results: &mut node::TrimTopicResults,
+) -> Handled {
+    let (records, bytes) = api.trim(params.get()?.get_name()?.to_str()?).await?;
+    results.get().set_records(records);
+    results.get().set_bytes(bytes);
+    Ok(())
+}
+
+pub(super) async fn report(
+    api: &Api,
+    _: node::ReportParams,
+    results: &mut node::ReportResults,
+) -> Handled {
+    let report = api.node_report().await?;
+    results.get().set_json(report.to_string());
+    Ok(())
+}
+
+pub(super) async fn backup(
+    api: &Api,
+    params: node::BackupParams,
+    results: &mut node::BackupResults,
+) -> Handled {
+    let backup = api
+        .begin_backup(params.get()?.get_dir()?.to_str()?.as_ref())
+        .await?;
+    results
+        .get()
+        .set_backup(narad_wire::rpc::new_client(backup));
+    Ok(())
+}
+
+impl backup::Server for Backup {
+    methods! { backup: finish => finish, }
+}
+
+async fn finish(
+    backup: &Backup,
+    _: backup::FinishParams,
+    results: &mut backup::FinishResults,
+) -> Handled {
+    let view = backup.complete().await?;
+    narad_wire::write_fields!(results.get(), view; records, bytes, damaged[]);
+    Ok(())
+}

@@ -1,0 +1,98 @@
+//! A shard's part in a backup: while it holds, nothing is deleted from its logs and no copy session opens.
+
+use super::shard::Shard;
+use crate::faults;
+use crate::messages::{Answer, Files, Held};
+use crate::shard::partition::Partition;
+use narad_core::ids::Offset;
+use narad_core::reclaim::has_log;
+use narad_wire::error::{ErrorCode, WireFault};
+use std::rc::Rc;
+use tokio::sync::{mpsc, oneshot};
+
+pub(super) fn under_way() -> WireFault {
+    WireFault::new(ErrorCode::Busy, "the owner is making a backup")
+        .hint("the move begins when that is done")
+        .retry_after_ms(1_000)
+}
+
+impl Shard {
+    /// Holds until the answer is dropped.
+    pub(super) async fn hold(&self, answer: Answer<Result<Held, WireFault>>) {
+        self.backups.update(|count| count + 1);
+        self.holding(answer).await;
+        self.backups.update(|count| count - 1);
+    }
+
+    /// Every log that this shard owns, which must all be open.
+    fn owned_logs(&self) -> Result<Vec<Rc<Partition>>, WireFault> {
+        let state = self.ctx.state();
+        state
+            .owned_by(&self.ctx.id)
+            .filter(|(key, now)| self.is_mine(*key) && has_log(now))
+            .map(|(key, _)| self.opened(key))
+            .collect()
+    }
+
+    async fn holding(&self, answer: Answer<Result<Held, WireFault>>) {
+        let partitions = match self.owned_logs() {
+            Ok(partitions) => partitions,
+            Err(fault) => return drop(answer.send(Err(fault))),
+        };
+        let mut pins: Vec<_> = partitions
+            .iter()
+            .map(|open| open.log.pin(open.log.start()))
+            .collect();
+        for open in &partitions {
+            open.tell_acked();
+            // Also a new start of the log, which retention may be about to write.
+            if (open.log.meta_dirty() || open.log.start() > Offset(0))
+                && let Err(error) = open.log.persist_meta().await
+            {
+                return drop(answer.send(Err(faults::internal("backup", error))));
+            }
+        }
+        let (dispatchers, mut locks) = (self.dispatchers.current(), Vec::new());
+        for dispatcher in &dispatchers {
+            locks.push(dispatcher.deleting.lock().await);
+        }
+        let dirs = partitions
+            .iter()
+            .map(|open| open.log.dir().to_owned())
+            .chain(dispatchers.iter().map(|one| one.wal.dir()))
+            .collect();
+        let ((cut, mut asked), (wals, wals_copied)) = (mpsc::channel(1), oneshot::channel());
+        drop(answer.send(Ok(Held { dirs, cut, wals })));
+        let cuts = async {
+            while let Some(answer) = asked.recv().await {
+                let same_wals = self
+                    .dispatchers
+                    .current()
+                    .iter()
+                    .zip(&dispatchers)
+                    .all(|(now, held)| Rc::ptr_eq(now, held));
+                let logs = if same_wals {
+                    self.owned_logs()
+                } else {
+                    Err(faults::wal_recovering("it failed during the backup"))
+                };
+                let _ = answer.send(logs.map(|logs| {
+                    pins.extend(logs.iter().map(|open| open.log.pin(open.log.start())));
+                    [
+                        dispatchers
+                            .iter()
+                            .flat_map(|one| one.wal.durable_files())
+                            .collect::<Files>(),
+                        logs.iter()
+                            .flat_map(|open| open.log.durable_files())
+                            .collect(),
+                    ]
+                }));
+            }
+        };
+        futures::join!(cuts, async {
+            let _ = wals_copied.await;
+            drop(locks);
+        });
+    }
+}

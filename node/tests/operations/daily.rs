@@ -1,0 +1,217 @@
+//! The first five minutes, and the commands of every day.
+
+use crate::support::{Cluster, wait_for};
+use crate::{
+    fails, json, numbered, ok, produce, producing, restart, says, text, wait_consumed, wait_metric,
+    with_topic,
+};
+use std::collections::BTreeSet;
+use std::process::Command;
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+fn bash(server: &str, script: &str) -> Command {
+    let mut command = Command::new("bash");
+    let programs = std::path::Path::new(env!("CARGO_BIN_EXE_narad"))
+        .parent()
+        .unwrap();
+    command
+        .args(["-ec", script])
+        .env("NARAD_SERVER", server)
+        .env(
+            "PATH",
+            format!("{}:{}", programs.display(), std::env::var("PATH").unwrap()),
+        );
+    command
+}
+
+#[test]
+fn serve_alone_starts_a_node_and_what_it_says_to_type_works() {
+    let home = Cluster::new("daily-dev");
+    // The default ports are free in a network namespace.
+    if !bash("", "unshare -rn ip link set lo up")
+        .status()
+        .unwrap()
+        .success()
+    {
+        return eprintln!("NOT RUN: no network namespace can be made");
+    }
+    let script = "ip link set lo up; narad serve 2>log & trap 'kill $!; wait' EXIT
+        until grep -qs 'narad consume' log; do kill -0 $!; sleep 0.1; done
+        grep '^  ' log >typed; . ./typed; narad ping";
+    let output = bash("", r#"unshare -rn bash -ec "$0""#)
+        .arg(script)
+        .current_dir(&home.dir)
+        .env("HOME", &home.dir)
+        .env_remove("XDG_DATA_HOME")
+        .output()
+        .unwrap();
+    says(&text(&output), &["hello\n", "kept for ever", "dev answers"]);
+    assert!(home.dir.join(".local/share/narad/node.json").exists());
+}
+
+#[test]
+fn keys_json_replay_completion_and_reports() {
+    let mut cluster = Cluster::founders("daily-lines", 1, &["--metrics-topics=2"]);
+    let server = with_topic(&mut cluster);
+    for name in ["keyed", "copy"] {
+        ok(&server, &["topic", "create", name, "--partitions", "3"]);
+    }
+    says(
+        &fails(&server, &words("consume keyed --count 1 --fail-empty")),
+        &["no record"],
+    );
+    let script = r"printf 'a\tconfidential\n\xff\t\xfe\tx\n\tplain\n' | narad produce keyed --key-separator '\t'
+        narad consume keyed --json --buffered | narad produce copy --from-json";
+    assert!(bash(&server, script).status().unwrap().success());
+    let records = |topic| -> BTreeSet<String> {
+        ok(&server, &["replay", topic, "--json"])
+            .lines()
+            .map(|line| {
+                let mut record: serde_json::Value = serde_json::from_str(line).unwrap();
+                record["partition"].take();
+                record["offset"].take();
+                record.to_string()
+            })
+            .collect()
+    };
+    assert_eq!(
+        (records("copy"), 3),
+        (records("keyed"), records("keyed").len())
+    );
+    says(
+        &records("copy").into_iter().collect::<String>(),
+        &[r#""key":"a""#, r#""key_hex":"ff""#, "fe0978"],
+    );
+    let lines = [
+        r#"{"value":"old","time_ms":1000}"#,
+        "nonsense",
+        r#"{"value":"never"}"#,
+    ]
+    .map(String::from);
+    says(
+        &text(
+            &producing(&server, &words("produce t --from-json"), &lines)
+                .wait_with_output()
+                .unwrap(),
+        ),
+        &["line 2"],
+    );
+    assert_eq!(ok(&server, &words("replay t")), "old\n");
+    assert!(
+        ok(&server, &words("topic list"))
+            .lines()
+            .any(|row| row.split_whitespace().take(4).eq(["copy", "3", "0", "3"]))
+    );
+
+    let metrics = cluster.nodes[0].http("GET", "/metrics").unwrap().1;
+    says(
+        &metrics,
+        &[
+            "waiting_records{topic=\"(other)\"} 3\n",
+            "acked_records_total{topic=\"keyed\"} 3\n",
+            "appended_records_total{topic=\"t\"} 1\n",
+            "oldest_waiting_seconds{topic=\"keyed\"} 0\n",
+            "topics_without_series 1\n",
+        ],
+    );
+    assert!(metrics.lines().any(|line| {
+        line.strip_prefix("narad_topic_oldest_waiting_seconds{topic=\"t\"} ")
+            .is_some_and(|age| age.len() >= 10)
+    }));
+
+    for (line, offered) in [
+        ("narad consume k", "keyed"),
+        ("narad topic describe c", "copy"),
+        ("narad cluster move t/0 --to n", "n1"),
+        ("narad topic cr", "create"),
+    ] {
+        let script = r#"set +e; . <(narad completions bash); COMP_LINE=$0 COMP_POINT=${#0} COMP_WORDS=($0); COMP_CWORD=$((${#COMP_WORDS[@]} - 1))
+            _narad_with_names narad "${COMP_WORDS[-1]}" "${COMP_WORDS[-2]}"; echo "${COMPREPLY[@]}""#;
+        assert_eq!(
+            text(&bash(&server, script).arg(line).output().unwrap()).trim(),
+            offered
+        );
+    }
+    says(&ok("", &words("help consume")), &["--fail-empty"]);
+    let file = cluster.dir.join("report.json");
+    ok(&server, &["report", file.to_str().unwrap()]);
+    let report = std::fs::read_to_string(file).unwrap();
+    says(
+        &report,
+        &["shard started", "Linux version", "segment_bytes", "keyed"],
+    );
+    assert!(!report.contains("confidential"));
+    says(
+        &text(
+            &bash(
+                &server,
+                r#""$(dirname "$(command -v narad)")/examples/jobs""#,
+            )
+            .output()
+            .unwrap(),
+        ),
+        &["500 jobs done"],
+    );
+}
+
+#[test]
+fn redrive_takes_what_the_filter_wants_behind_more_others_than_can_be_leased() {
+    let mut cluster = Cluster::founders("daily-redrive", 1, &[]);
+    let server = with_topic(&mut cluster);
+    ok(
+        &server,
+        &words("topic create dead --partitions 2 --max-leases 20"),
+    );
+    says(&fails(&server, &words("topic redrive dead")), &["--to"]);
+    ok(
+        &server,
+        &words("topic alter t --max-deliveries 1 --dead-letter dead"),
+    );
+    let (others, wanted) = (numbered("other", 200), numbered("wanted", 30));
+    produce(&server, "t", &[others.clone(), wanted.clone()].concat());
+    ok(&server, &words("consume t --no-ack"));
+    wait_for("they are dead letters", || {
+        ok(&server, &words("consume t --no-ack"));
+        (json(&server, &words("topic redrive dead --dry-run"))["waiting"] == 230).then_some(())
+    });
+    wait_metric(
+        &cluster.nodes[0],
+        "narad_topic_dead_letters_total{topic=\"t\"} 230",
+    );
+    assert_eq!(
+        json(&server, &words("topic redrive dead --contains wanted"))["records"],
+        30
+    );
+    for (topic, lines) in [("t", wanted), ("dead", others)] {
+        let mut got: Vec<_> = ok(&server, &["consume", topic])
+            .lines()
+            .map(String::from)
+            .collect();
+        got.sort();
+        assert_eq!(got, lines);
+    }
+}
+
+#[test]
+fn trim_keeps_what_a_consumer_or_a_child_lacks() {
+    let mut cluster = Cluster::founders("daily-trim", 1, &[]);
+    let server = with_topic(&mut cluster);
+    let trim = || json(&server, &words("topic trim t"))["records"].take();
+    let lines = numbered("r", 10);
+    produce(&server, "t", &lines);
+    ok(&server, &words("consume t --count 9"));
+    assert_eq!(trim(), 0);
+    wait_consumed(&server, "t", &lines[9..]);
+    assert_eq!(trim(), 10);
+    restart(&mut cluster.nodes[0]);
+    ok(&server, &words("topic create later --parent t --delay 1h"));
+    produce(&server, "t", &lines);
+    wait_consumed(&server, "t", &lines);
+    assert_eq!(trim(), 0);
+    ok(&server, &words("topic detach later"));
+    assert_eq!(trim(), 10);
+    assert_eq!(crate::partition(&server)["start"], 20);
+}

@@ -1,0 +1,222 @@
+//! The Narad client for tokio programs. It needs neither Linux nor io_uring; `examples/jobs.rs` is a whole program.
+//!
+//! Cap'n Proto connections belong to one thread, so a [`Client`] has a thread of its own. Its handle and futures are `Send`.
+
+use narad_wire::client::calls::{ConsumeRequest, Settle};
+use narad_wire::client::{ClientOptions, Producer, ProducerOptions};
+use narad_wire::runtime::Tokio;
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+
+pub use narad_wire::client::{Credentials, Lease, Produced, Record};
+pub use narad_wire::error::{ErrorCode, WireError, WireFault};
+pub use narad_wire::{credentials, view};
+
+/// The client on its own thread, with every call; see [`Client::with`].
+pub type Local = narad_wire::client::Client<Tokio>;
+/// One result a lease, in order. A lease that has ended is [`ErrorCode::StaleLease`]: its record comes again.
+pub type Settled = Result<Vec<Result<(), WireFault>>, WireError>;
+
+/// Calls under way. Further ones wait for room.
+const CALLS_MAX: usize = 16_384;
+/// Topics whose producers are kept while they are idle.
+const IDLE_PRODUCERS_MAX: usize = 256;
+
+struct State {
+    client: Local,
+    producers: RefCell<HashMap<String, Producer<Tokio>>>,
+}
+
+impl State {
+    fn producer(&self, topic: String) -> Producer<Tokio> {
+        let mut producers = self.producers.borrow_mut();
+        if producers.len() >= IDLE_PRODUCERS_MAX && !producers.contains_key(&topic) {
+            producers.retain(|_, producer| producer.pending() > 0);
+        }
+        let options = ProducerOptions {
+            linger: Duration::ZERO,
+            ..ProducerOptions::default()
+        };
+        producers
+            .entry(topic)
+            .or_insert_with_key(|topic| self.client.producer(topic, options))
+            .clone()
+    }
+}
+
+type Call = Box<dyn FnOnce(Rc<State>) + Send>;
+
+/// A leased record.
+#[derive(Clone, Debug)]
+pub struct Job {
+    /// The record.
+    pub record: Record,
+    /// For ack, nack and extend.
+    pub lease: Lease,
+    /// Deliveries by its present owner, this one included.
+    pub deliveries: u32,
+}
+
+/// A handle on a cluster. Clones share the connections; the thread ends with the last one.
+#[derive(Clone)]
+pub struct Client {
+    calls: mpsc::UnboundedSender<Call>,
+    room: Arc<Semaphore>,
+}
+
+fn millis(time: Duration) -> u32 {
+    time.as_millis().try_into().unwrap_or(u32::MAX)
+}
+
+impl Client {
+    /// A client of the cluster that any of these `host:port` belongs to. It connects at the first call.
+    ///
+    /// # Errors
+    /// The thread cannot be started.
+    pub fn new(servers: Vec<String>, credentials: Credentials) -> std::io::Result<Self> {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let (calls, mut queue) = mpsc::unbounded_channel::<Call>();
+        std::thread::Builder::new()
+            .name("narad-client".into())
+            .spawn(move || {
+                tokio::task::LocalSet::new().block_on(&runtime, async {
+                    let state = Rc::new(State {
+                        client: Local::secure(Tokio, ClientOptions::new(servers), credentials),
+                        producers: RefCell::default(),
+                    });
+                    while let Some(call) = queue.recv().await {
+                        call(state.clone());
+                    }
+                })
+            })?;
+        Ok(Self {
+            calls,
+            room: Arc::new(Semaphore::new(CALLS_MAX)),
+        })
+    }
+
+    /// Runs `work` on the client's thread. It is given the way to answer, and so can tell that its caller has gone.
+    async fn run<T: Send + 'static, F: Future<Output = ()> + 'static>(
+        &self,
+        work: impl FnOnce(Rc<State>, oneshot::Sender<Result<T, WireError>>) -> F + Send + 'static,
+    ) -> Result<T, WireError> {
+        let permit = self.room.clone().acquire_owned().await;
+        let (answer, answered) = oneshot::channel();
+        let _ = self.calls.send(Box::new(move |state| {
+            tokio::task::spawn_local(async move {
+                work(state, answer).await;
+                drop(permit);
+            });
+        }));
+        answered.await.unwrap_or_else(|_| {
+            Err(WireError::Disconnected {
+                message: "the call has panicked".into(),
+            })
+        })
+    }
+
+    /// Any other call: `client.with(|c| async move { c.list_topics().await })`.
+    ///
+    /// # Errors
+    /// What the call answers.
+    pub async fn with<T: Send + 'static, F: Future<Output = Result<T, WireError>> + 'static>(
+        &self,
+        call: impl FnOnce(Local) -> F + Send + 'static,
+    ) -> Result<T, WireError> {
+        self.run(|state, answer| async move { drop(answer.send(call(state.client.clone()).await)) })
+            .await
+    }
+
+    /// Stores a record durably, through moves and restarts. Records that tasks produce at the same time share calls.
+    ///
+    /// # Errors
+    /// [`WireError`]; see [`WireError::outcome_unknown`].
+    pub async fn produce(&self, topic: &str, record: Record) -> Result<Produced, WireError> {
+        let topic = topic.to_owned();
+        self.run(|state, answer| async move {
+            let stored = async { state.producer(topic).send(record, None).await?.await };
+            drop(answer.send(stored.await))
+        })
+        .await
+    }
+
+    /// Leases up to `max_records`, waiting up to `wait` (at most a minute) for the first. If this future is dropped while it
+    /// waits, what comes is given back.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn consume(
+        &self,
+        topic: &str,
+        max_records: u32,
+        wait: Duration,
+    ) -> Result<Vec<Job>, WireError> {
+        let topic = topic.to_owned();
+        let ask = ConsumeRequest {
+            max_records,
+            max_bytes: u32::MAX,
+            wait_ms: millis(wait),
+            visibility_ms: 0,
+            local_only: false,
+        };
+        self.run(move |state, answer| async move {
+            let leased = state.client.consume_once(&topic, ask).await;
+            let jobs = leased.map(|all| {
+                all.into_iter()
+                    .map(|one| Job {
+                        record: one.record,
+                        lease: one.lease,
+                        deliveries: one.deliveries,
+                    })
+                    .collect::<Vec<_>>()
+            });
+            if let Err(Ok(unread)) = answer.send(jobs) {
+                let leases: Vec<_> = unread.iter().map(|job| job.lease).collect();
+                // If this fails, they come again when their leases end.
+                let _ = state.client.return_unread(&topic, &leases).await;
+            }
+        })
+        .await
+    }
+
+    async fn settle(&self, topic: &str, leases: &[Lease], how: Settle) -> Settled {
+        let (topic, leases) = (topic.to_owned(), leases.to_vec());
+        self.with(move |client| async move { client.settle_once(&topic, &leases, how).await })
+            .await
+    }
+
+    /// The records are done.
+    pub async fn ack(&self, topic: &str, leases: &[Lease]) -> Settled {
+        self.settle(topic, leases, Settle::Ack).await
+    }
+
+    /// The records are delivered again after `delay`.
+    pub async fn nack(&self, topic: &str, leases: &[Lease], delay: Duration) -> Settled {
+        self.settle(
+            topic,
+            leases,
+            Settle::Nack {
+                delay_ms: millis(delay),
+            },
+        )
+        .await
+    }
+
+    /// The leases last for `visibility` from now.
+    pub async fn extend(&self, topic: &str, leases: &[Lease], visibility: Duration) -> Settled {
+        self.settle(
+            topic,
+            leases,
+            Settle::Extend {
+                visibility_ms: millis(visibility),
+            },
+        )
+        .await
+    }
+}
