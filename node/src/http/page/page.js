@@ -33,6 +33,7 @@ const state = {
 const sum = (list, of) => list.reduce((total, one) => total + of(one), 0);
 const numbers = new Intl.NumberFormat("en", { maximumFractionDigits: 1 });
 const count = (value) => (value == null ? UNKNOWN : numbers.format(value < 100 ? value : Math.round(value)));
+const atLeast = (value, partial) => (partial && value != null ? "≥ " : "") + count(value);
 
 function scaled(value, units) {
   if (value == null) return UNKNOWN;
@@ -209,7 +210,7 @@ function topicRow(topic) {
       topic.attached && small(`fed by ${topic.parent}${delayMs ? ` after ${duration(delayMs)}` : ""}`),
       unavailable && small(`${unavailable} of ${topic.partitions.length} partitions unavailable`, "bad"),
     ],
-    count(topic.waiting),
+    atLeast(topic.waiting, unavailable),
     duration(topic.waiting ? state.ages.get(topic.id)?.ms : null),
     count(topic.leased),
     count(topic.producedPerS),
@@ -264,7 +265,7 @@ function showSummary() {
     tile("Nodes alive", `${alive} of ${members.length}`, leader ? `${leader} leads` : "no leader", !leader || alive < members.length),
     tile("Topics", count(topics.length),
       unavailable ? `partitions unavailable: ${count(unavailable)}` : `${size(total("bytes"))} on disk`, unavailable),
-    tile("Records waiting", count(total("waiting")), `${count(total("leased"))} leased`),
+    tile("Records waiting", atLeast(total("waiting"), unavailable), `${count(total("leased"))} leased`),
     tile("Produced/s", count(total("producedPerS")), `${count(total("ackedPerS"))} acked/s`));
 }
 
