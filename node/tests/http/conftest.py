@@ -1,0 +1,51 @@
+"""The nodes that tests share: an open cluster of two, and one node with TLS and logins."""
+
+import json
+import uuid
+from collections.abc import Iterator
+
+import pytest
+
+pytest.register_assert_rewrite("contract", "nodes")
+
+from nodes import Node  # noqa: E402
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    for item in [item for item in items if item.name == "test_every_route_has_succeeded"]:
+        items.remove(item)
+        if not (config.option.keyword or config.option.file_or_dir):
+            items.append(item)
+
+
+@pytest.fixture(scope="session")
+def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Node, Node]]:
+    directory = tmp_path_factory.mktemp("pair")
+    with Node(directory).running() as first, Node(directory, "n2").running("--join", first.address) as second:
+        first.http.post("/v1/cluster/pause").raise_for_status()
+        yield first, second
+
+
+@pytest.fixture
+def node(pair: tuple[Node, Node]) -> Node:
+    return pair[0]
+
+
+@pytest.fixture(scope="session")
+def secure(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    with Node(tmp_path_factory.mktemp("secure"), tls=True).running() as node:
+        added = node.narad(*"--json --certs-dir certs --as-node n1 user add root admin --token".split())
+        node.token = json.loads(added)["token"]
+        node.http.headers["Authorization"] = f"Bearer {node.token}"
+        yield node
+
+
+@pytest.fixture
+def name() -> str:
+    return f"t-{uuid.uuid4().hex[:8]}"
+
+
+@pytest.fixture
+def topic(node: Node, name: str) -> str:
+    """The path of a new topic with one partition, whose leases outlast the test."""
+    return node.create(name, visibility_ms=3_600_000)

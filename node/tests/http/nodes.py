@@ -1,0 +1,126 @@
+"""Real nodes on loopback, and clients for them."""
+
+import json
+import os
+import socket
+import ssl
+import subprocess
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Self, TypeVar
+
+import httpx
+
+from contract import CONTRACT, lines
+
+ROOT = Path(__file__).resolve().parents[3]
+# Only a failing test waits so long.
+PATIENCE_S = 60
+PASSWORD = "correct hörse: battery"
+T = TypeVar("T")
+
+
+def until(look: Callable[[], T]) -> T:
+    deadline = time.monotonic() + PATIENCE_S
+    while not (seen := look()):
+        assert time.monotonic() < deadline, "it did not happen"
+        time.sleep(0.05)
+    return seen
+
+
+def ndjson(values: Iterable[Any]) -> str:
+    return "".join(json.dumps(value) + "\n" for value in values)
+
+
+class Node:
+    def __init__(self, directory: Path, name: str = "n1", tls: bool = False) -> None:
+        self.name, self.directory, self.tls = name, directory / name, tls
+        self.directory.mkdir()
+        port = int(subprocess.check_output([ROOT / "scripts/ports.sh", self.directory]))
+        self.address, self.http_port = f"127.0.0.1:{port}", port + 2
+        self.url = f"{'https' if tls else 'http'}://127.0.0.1:{self.http_port}"
+        # The contexts and proxies of whoever runs the tests stay out.
+        self.env = {"PATH": os.environ["PATH"], "HOME": str(self.directory), "NARAD_SERVER": self.address}
+        self.token = ""
+        self.trust = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        if tls:
+            self.narad("cert", "ca")
+            self.narad("cert", "node", name)
+            self.trust.load_verify_locations(self.directory / "certs/ca.crt")
+        self.http = self.client()
+
+    def client(self, prefix: str = "", **options: Any) -> httpx.Client:
+        options.setdefault("event_hooks", {"response": [CONTRACT.check]})
+        return httpx.Client(
+            base_url=self.url + prefix, verify=self.trust, timeout=PATIENCE_S, trust_env=False, **options
+        )
+
+    def connect(self) -> socket.socket:
+        return socket.create_connection(("127.0.0.1", self.http_port), PATIENCE_S)
+
+    def run(self, *command: str) -> str:
+        return subprocess.check_output(command, cwd=self.directory, env=self.env, text=True, timeout=PATIENCE_S)
+
+    def narad(self, *args: str) -> str:
+        return self.run(os.environ["NARAD"], *args)
+
+    @contextmanager
+    def running(self, *args: str) -> Iterator[Self]:
+        # With setpriv, a test run that is killed leaves no node behind.
+        command = ["setpriv", "--pdeathsig", "KILL", os.environ["NARAD"], "serve", *args]
+        command += ["--node-id", self.name, "--data-dir", "data", "--shards", "1", "--cpus", "none"]
+        command += ["--listen", self.address, "--http", f"127.0.0.1:{self.http_port}"]
+        command += ["--certs-dir", "certs"] if self.tls else []
+        command += [] if "--join" in args else ["--peers", f"{self.name}={self.address}"]
+        with (self.directory / "log").open("a") as log:
+            self.process = subprocess.Popen(command, cwd=self.directory, env=self.env, stdout=log, stderr=log)
+        try:
+            with self.client(event_hooks={}) as probe:
+                until(lambda: self.is_ready(probe))
+                CONTRACT.document = CONTRACT.document or probe.get("/v1/openapi.json").raise_for_status().json()
+            yield self
+        finally:
+            self.process.kill()
+            self.process.wait()
+        assert "panicked" not in self.log()
+
+    def log(self) -> str:
+        return (self.directory / "log").read_text()
+
+    def is_ready(self, probe: httpx.Client) -> bool:
+        assert self.process.poll() is None, self.log()
+        try:
+            return probe.get("/readyz").is_success
+        except httpx.TransportError:
+            return False
+
+    def get(self, path: str, **query: Any) -> Any:
+        return self.http.get(path, params=query).raise_for_status().json()
+
+    def create(self, name: str, partitions: int = 1, **settings: Any) -> str:
+        """Returns the topic's path, once its partitions are open."""
+        answer = self.http.post("/v1/topics", json={"name": name, "partitions": partitions, **settings})
+        assert answer.status_code == 201, answer.text
+        path = f"/v1/topics/{name}"
+        until(lambda: all(one["known"] for one in self.get(path)["partitions"]))
+        return path
+
+    def stored(self, topic: str) -> int:
+        return sum(one["hwm"] for one in self.get(topic)["partitions"])
+
+    def fill(self, topic: str, records: list[Any], **query: Any) -> None:
+        """Returns once the records have reached their partitions."""
+        before = self.stored(topic)
+        answer = self.http.post(f"{topic}/records", params=query, content=ndjson(records))
+        assert answer.status_code == 200, answer.text
+        assert len(lines(answer)) == len(records)
+        until(lambda: self.stored(topic) == before + len(records))
+
+    def read(self, topic: str, partition: int = 0) -> list[Any]:
+        return lines(self.http.get(f"{topic}/records", params={"partition": partition, "max": 10_000}))
+
+    def add_user(self, name: str, action: str, *patterns: str) -> None:
+        user = {"username": name, "password": PASSWORD, "grants": [{"action": action, "patterns": patterns}]}
+        assert self.http.post("/v1/users", json=user).status_code == 201
