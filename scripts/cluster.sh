@@ -12,6 +12,8 @@ usage() {
 usage: scripts/cluster.sh COMMAND
 
   up N [-- ARGS]     start a new cluster of N founding members: n1 .. nN
+  up N --secure [-- ARGS]
+                     the same with TLS and logins, and a user `admin`
   add [-- ARGS]      start one more node, which joins
   kill ID            SIGKILL; the data stays
   pause ID           SIGSTOP
@@ -19,6 +21,7 @@ usage: scripts/cluster.sh COMMAND
   restart ID         SIGTERM if it runs, then start it again on its data
   status [--json]    the nodes, their ports and processes
   server             the addresses for --server or NARAD_SERVER, comma separated
+  env                what clients need: eval "$(scripts/cluster.sh env)"
   down               end all nodes and remove their data
 
 ARGS go to `narad serve` (and are used again at every restart).
@@ -32,6 +35,7 @@ USAGE
 
 CLUSTER="${NARAD_CLUSTER:-/var/tmp/narad-cluster-$EUID}"
 SHARDS="${NARAD_SHARDS:-1}"
+CERTS="$(readlink -m "$CLUSTER/nodes/.certs")" # only a secure cluster has it
 READY_SECONDS=60
 STOP_SECONDS=20
 
@@ -68,19 +72,28 @@ address() {
   done <"$CLUSTER/nodes/$1/ports"
 }
 
-# make_node ID: its directory and ports.
+is_secure() { [[ -d "$CERTS" ]]; }
+
+# with_certs ARG...: a command with this cluster's certificates, whatever login the caller has exported.
+with_certs() {
+  env -u NARAD_TLS -u NARAD_USER -u NARAD_TOKEN_FILE -u NARAD_PASSWORD_FILE "$(program)" --certs-dir "$CERTS" "$@"
+}
+
+# make_node ID: its directory, ports and certificate.
 make_node() {
   local base dir="$CLUSTER/nodes/$1"
   mkdir -p "$dir"
   base="$("$ROOT/scripts/ports.sh" "$dir")"
   printf 'listen=127.0.0.1:%s\nbulk=127.0.0.1:%s\nhttp=127.0.0.1:%s\n' \
     "$base" $((base + 1)) $((base + 2)) >"$dir/ports"
+  if is_secure; then with_certs cert node "$1" >/dev/null; fi
 }
 
 # write_args ID ARG...: one argument a line.
 write_args() {
   local id="$1"
   shift
+  if is_secure; then set -- --certs-dir "$CERTS" "$@"; fi
   printf '%s\n' serve --node-id "$id" --data-dir "$CLUSTER/nodes/$id/data" \
     --listen "$(address "$id" listen)" --bulk "$(address "$id" bulk)" \
     --http "$(address "$id" http)" --shards "$SHARDS" --cpus none "$@" >"$CLUSTER/nodes/$id/args"
@@ -91,7 +104,8 @@ launch() {
   narad="$(program)"
   mapfile -t args <"$dir/args"
   # A session of its own: ctrl-c in the terminal does not reach the nodes.
-  setsid "$narad" "${args[@]}" >>"$dir/log" 2>&1 </dev/null &
+  # NARAD_CERTS_DIR may be left over from an earlier cluster.
+  setsid env -u NARAD_CERTS_DIR "$narad" "${args[@]}" >>"$dir/log" 2>&1 </dev/null &
   remember_process "$dir/pid" $!
   disown $!
 }
@@ -101,11 +115,20 @@ last_words() {
   tail -n 15 "$CLUSTER/nodes/$1/log" >&2 || true
 }
 
+is_ready() {
+  if is_secure; then
+    curl --silent --fail --max-time 3 --noproxy '*' --cacert "$CERTS/ca.crt" \
+      "https://$(address "$1" http)/readyz" >/dev/null
+  else
+    [[ "$(http_get "$(address "$1" http)" /readyz || true)" == 200 ]]
+  fi
+}
+
 # wait_ready ID...: until each answers that it is ready.
 wait_ready() {
   local id until=$((SECONDS + READY_SECONDS))
   for id in "$@"; do
-    until [[ "$(http_get "$(address "$id" http)" /readyz || true)" == 200 ]]; do
+    until is_ready "$id"; do
       if ! remembered_pid "$CLUSTER/nodes/$id/pid" >/dev/null; then
         last_words "$id"
         die "node $id has ended" "its log says why: $CLUSTER/nodes/$id/log"
@@ -136,10 +159,25 @@ servers() {
   (IFS=, && printf '%s\n' "${out[*]}")
 }
 
+client_env() {
+  printf 'export NARAD_SERVER=%s' "$(servers)"
+  if is_secure; then
+    printf ' NARAD_CERTS_DIR=%q NARAD_TOKEN_FILE=%q' "$CERTS" "$CERTS/admin.token"
+  elif [[ -n "${NARAD_CERTS_DIR:-}" ]]; then
+    printf '; unset NARAD_CERTS_DIR NARAD_TOKEN_FILE'
+  fi
+  printf '\n'
+}
+
 up() {
-  local count="${1:-}"
+  local count="${1:-}" secure=0
   shift || true
   [[ "$count" =~ ^[1-9][0-9]?$ ]] || wrong_usage "up wants a number of nodes from 1 to 99"
+  if [[ "${1:-}" == --secure ]]; then
+    secure=1
+    shift
+    ensure_packages curl=curl
+  fi
   [[ "${1:-}" != -- ]] || shift
   program >/dev/null
   [[ ! -e "$CLUSTER/nodes" ]] ||
@@ -148,6 +186,7 @@ up() {
   real_disk "$CLUSTER" ||
     die "$CLUSTER is in memory, not on a disk" "name a directory on a disk: NARAD_CLUSTER=/path"
   mkdir "$CLUSTER/nodes"
+  if ((secure)); then with_certs cert ca >/dev/null; fi
   local i ids=() peers=()
   for ((i = 1; i <= count; i++)); do
     ids+=("n$i")
@@ -161,6 +200,9 @@ up() {
     launch "$i"
   done
   wait_ready "${ids[@]}"
+  if ((secure)); then
+    (umask 077 && with_certs --server "$(servers)" --as-node n1 user add admin admin --token >"$CERTS/admin.token")
+  fi
   status
 }
 
@@ -225,7 +267,8 @@ status() {
       "$(remembered_pid "$CLUSTER/nodes/$id/pid" || printf -- -)" \
       "$(address "$id" listen)" "$(address "$id" http)"
   done
-  printf '\nexport NARAD_SERVER=%s\n' "$(servers)"
+  printf '\n'
+  client_env
 }
 
 down() {
@@ -257,6 +300,7 @@ resume) send CONT "$@" ;;
 restart) restart "$@" ;;
 status) status "$@" ;;
 server) need_cluster && servers ;;
+env) need_cluster && client_env ;;
 down) down ;;
 -h | --help | help) usage ;;
 "") usage >&2 && exit 2 ;;

@@ -22,7 +22,7 @@ usage: scripts/quickstart.sh [--input FILE] [--rate RATE] [--keep] [--debug]
   --keep         leave the logs of the run in place and say where they are
   --debug        use a debug build, which is built faster and runs slower
 
-Everything else is decided here: three nodes, a topic of $PARTITIONS partitions, one node more, one less.
+Everything else is decided here: three secure nodes, a topic of $PARTITIONS partitions, one node more, one less.
 USAGE
 }
 
@@ -102,10 +102,10 @@ BENCH="$TARGET_DIR/$PROFILE/narad-bench"
 RUN="$(scratch_dir narad-quickstart)"
 export NARAD_CLUSTER="$RUN/cluster"
 
-began "starting three nodes"
-scripts/cluster.sh up 3
-NARAD_SERVER="$(scripts/cluster.sh server)"
-export NARAD_SERVER
+began "starting three nodes with TLS and logins"
+unset NARAD_TLS NARAD_USER NARAD_AS_NODE NARAD_PASSWORD NARAD_PASSWORD_FILE
+scripts/cluster.sh up 3 --secure
+eval "$(scripts/cluster.sh env)"
 
 began "creating a topic of $PARTITIONS partitions"
 "$NARAD" topic create quickstart --partitions "$PARTITIONS"
