@@ -1,0 +1,32 @@
+"""Client of Narad, a durable work queue: `Client` for asyncio, `BlockingClient` for plain code and threads."""
+
+from ._blocking import BlockingClient
+from ._client import Client
+from ._credentials import Credentials
+from ._errors import TRY_AGAIN, UNKNOWN, NaradError, ProduceError, Retry
+from ._records import Delivery, Lease, Placed, Record, Replayed, schema
+from ._views import Member, Move, Moves, NodeInfo, PartitionInfo, Topic, TopicSettings
+
+__all__ = [
+    "TRY_AGAIN",
+    "UNKNOWN",
+    "BlockingClient",
+    "Client",
+    "Credentials",
+    "Delivery",
+    "Lease",
+    "Member",
+    "Move",
+    "Moves",
+    "NaradError",
+    "NodeInfo",
+    "PartitionInfo",
+    "Placed",
+    "ProduceError",
+    "Record",
+    "Replayed",
+    "Retry",
+    "Topic",
+    "TopicSettings",
+    "schema",
+]

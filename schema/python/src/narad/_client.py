@@ -1,0 +1,296 @@
+"""The client for asyncio: the calls, and when they are sent again."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import random
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+from ._batching import CALL_MAX_BYTES, Attempt, Joiner, size_bytes, split
+from ._connection import Line, Send
+from ._credentials import Credentials
+from ._errors import ELSEWHERE, TRANSIENT, TRY_AGAIN, UNKNOWN, NaradError, ProduceError
+from ._records import (
+    Delivery,
+    Fields,
+    Placed,
+    Record,
+    Replayed,
+    lease_fields,
+    read_delivery,
+    read_record,
+    record_fields,
+)
+from ._views import Member, Moves, NodeInfo, Topic, view
+from ._worker import Worker, stop_on_signal
+
+T = TypeVar("T")
+SendItems = Callable[[Any, list[Fields]], Awaitable[Any]]
+Unsettled = list[tuple[Delivery, NaradError]]
+
+LAST_OFFSET = (1 << 64) - 1
+#: Between attempts: a freeze is over by the first, and a node that is back is found within the longest.
+_PAUSE_S = 0.05
+_PAUSE_MAX_S = 1.0
+
+
+class _Backoff:
+    def __init__(self, give_up_s: float) -> None:
+        self._end = time.monotonic() + give_up_s
+        self._pause_s = _PAUSE_S
+
+    async def wait(self, advice_ms: int) -> bool:
+        """False when the time is over."""
+        left_s = self._end - time.monotonic()
+        if left_s <= 0:
+            return False
+        await asyncio.sleep(min(left_s, max(self._pause_s * random.uniform(0.5, 1), advice_ms / 1000)))
+        self._pause_s = min(self._pause_s * 2, _PAUSE_MAX_S)
+        return True
+
+
+class Client:
+    """Talks to one of `servers` ("host:port"), and to the next when that fails. Tasks of one event loop can share it.
+
+    `servers` and `credentials` default to the NARAD_* variables. An attempt may take `call_s` on top of what a
+    long poll waits; none is begun after `give_up_s`. The first call connects.
+    """
+
+    def __init__(
+        self,
+        servers: Sequence[str] | None = None,
+        call_s: float = 10.0,
+        give_up_s: float = 60.0,
+        *,
+        credentials: Credentials | None = None,
+    ) -> None:
+        self._line = Line(servers, credentials or Credentials.from_env(), call_s)
+        self._give_up_s = give_up_s
+        self._joiner = Joiner()
+        #: Calls and records that were sent again, by error code.
+        self.repeated: Counter[str] = Counter()
+        #: The same for leases.
+        self.settled_again: Counter[str] = Counter()
+
+    async def __aenter__(self) -> Client:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+        await asyncio.sleep(0)  # pycapnp lets go of the connection, in case this is the event loop's last turn
+
+    def close(self) -> None:
+        """Ends the connection. Calls that still run fail."""
+        self._line.close()
+
+    async def produce(self, topic: str, records: Iterable[Record], partition: int = -1) -> list[Placed]:
+        """Stores any number of records; each is on a disk when this returns. Raises `ProduceError` if any is not.
+
+        Without a partition the key decides, or else the node. What is in doubt is sent again, so a record can be
+        stored twice. Small batches of concurrent callers share a call.
+        """
+        if not isinstance(topic, str) or type(partition) is not int:
+            raise TypeError("topic must be a str, and partition an int")
+        items = [record_fields(record) for record in records]
+        attempt = partial(self._attempt, lambda node, part: node.produce(topic, part, partition), _read_placed)
+        results = await self._each(items, partial(self._joiner.send, (topic, partition), attempt), self.repeated)
+        if NaradError in map(type, results):
+            raise ProduceError(results)
+        return results
+
+    async def consume(
+        self, topic: str, max_records: int = 100, max_bytes: int = 1 << 20, wait_ms: int = 0, visibility_ms: int = 0
+    ) -> list[Delivery]:
+        """Leases records for `visibility_ms` (0: the topic's setting). Waits up to `wait_ms` for the first."""
+        return await self._call(
+            lambda node: node.consume(topic, max_records, max_bytes, wait_ms, visibility_ms),
+            lambda answer: [read_delivery(one) for one in answer.records],
+            wait_s=max(wait_ms, 0) / 1000,
+        )
+
+    async def ack(self, topic: str, deliveries: Iterable[Delivery]) -> Unsettled:
+        """Done with these. Returns those that could not be settled, usually `staleLease`: they come again."""
+        return await self._settle(deliveries, lambda node, leases: node.ack(topic, leases), join=(topic, "ack"))
+
+    async def nack(self, topic: str, deliveries: Iterable[Delivery], delay_ms: int = 0) -> Unsettled:
+        """Gives these back, for delivery after `delay_ms`. Returns as `ack`."""
+        return await self._settle(deliveries, lambda node, leases: node.nack(topic, leases, delay_ms))
+
+    async def extend(self, topic: str, deliveries: Iterable[Delivery], visibility_ms: int) -> Unsettled:
+        """Keeps these for `visibility_ms` from now. Returns as `ack`."""
+        return await self._settle(deliveries, lambda node, leases: node.extend(topic, leases, visibility_ms))
+
+    async def work(
+        self,
+        topic: str,
+        handler: Callable[[Delivery], Awaitable[object]],
+        *,
+        concurrency: int = 1,
+        visibility_ms: int = 30_000,
+        retry_delay_ms: int = 1_000,
+        stop: asyncio.Event | None = None,
+    ) -> None:
+        """Calls `handler` for each record and extends the lease meanwhile. Acks when it returns, retries if it raises.
+
+        Runs until `stop` is set or, without one, until SIGINT or SIGTERM. Running handlers finish first.
+        """
+        worker = Worker(self, topic, handler, concurrency, visibility_ms, retry_delay_ms)
+        if stop is not None:
+            return await worker.run(stop)
+        stop = asyncio.Event()
+        with stop_on_signal(partial(asyncio.get_running_loop().call_soon_threadsafe, stop.set)):
+            await worker.run(stop)
+
+    async def replay(
+        self, topic: str, partition: int, start: int = 0, end: int = LAST_OFFSET, from_time_ms: int = 0
+    ) -> AsyncIterator[Replayed]:
+        """Reads a partition without leases, from the offset `start` up to `end` (exclusive) or to its last record.
+
+        With `from_time_ms` it begins at the first record from `start` on whose time is that or later.
+        """
+        while start < end:
+            page, start = await self._page(topic, partition, start, end, from_time_ms)
+            from_time_ms = 0
+            for one in page:
+                yield one
+
+    async def create_topic(self, /, topic: str, partitions: int, parent: str = "", **settings: int | str) -> Topic:
+        """`settings` are fields of `TopicSettings`, as in `retentionMs=86_400_000`."""
+        return await self._call(
+            lambda node: node.createTopic(topic, partitions, parent, settings), _read_topic, TRY_AGAIN
+        )
+
+    async def alter_topic(self, /, topic: str, **settings: int | str) -> Topic:
+        """Changes these settings and leaves the others."""
+        return await self._call(lambda node: node.alterTopic(topic, settings, list(settings)), _read_topic)
+
+    async def describe_topic(self, topic: str) -> Topic:
+        """Its settings, and its partitions with owners and offsets."""
+        return await self._call(lambda node: node.describeTopic(topic), _read_topic)
+
+    async def delete_topic(self, topic: str) -> None:
+        """Deletes it with all its records."""
+        await self._call(lambda node: node.deleteTopic(topic), lambda _: None, TRY_AGAIN)
+
+    async def members(self) -> list[Member]:
+        """The nodes of the cluster."""
+        return await self._call(
+            lambda node: node.members(), lambda answer: [view(Member, one) for one in answer.members]
+        )
+
+    async def move_to(self, topic: str, partition: int, node_id: str) -> int:
+        """Starts to move a partition, and returns the move's id."""
+        return await self._call(
+            lambda node: node.moveTo(topic, partition, node_id), lambda answer: int(answer.moveId), TRY_AGAIN
+        )
+
+    async def moves(self) -> Moves:
+        """The running moves, and the latest that have finished."""
+        return await self._call(lambda node: node.moves(), lambda answer: view(Moves, answer))
+
+    async def info(self) -> NodeInfo:
+        """The connected node's id, version and limits."""
+        return await self._call(lambda node: node.info(), lambda answer: view(NodeInfo, answer.info))
+
+    async def connected(self) -> Any:
+        """pycapnp's `Node` after the login, for the schema's other calls. Nothing is retried there."""
+        connection = await self._line.connected()
+        if isinstance(connection, NaradError):
+            raise copy.copy(connection)
+        return connection.node
+
+    async def _page(
+        self, topic: str, partition: int, start: int, end: int, from_time_ms: int
+    ) -> tuple[list[Replayed], int]:
+        """Records, and where to go on: `end` after the last."""
+
+        def read(answer: Any) -> tuple[list[Replayed], int]:
+            page = [Replayed(one.offset, read_record(one.record)) for one in answer.records]
+            return page, answer.next if start < answer.next < answer.hwm else end
+
+        return await self._call(lambda node: node.replay(topic, partition, start, end, fromTimeMs=from_time_ms), read)
+
+    async def _call(
+        self, send: Send, read: Callable[[Any], T], again: frozenset[str] = TRANSIENT, wait_s: float = 0.0
+    ) -> T:
+        backoff = _Backoff(self._give_up_s + wait_s)
+        while True:
+            result = await self._line.attempt(send, read, wait_s)
+            if not isinstance(result, NaradError):
+                return result
+            if result.code not in again or not await backoff.wait(result.retry_after_ms):
+                raise copy.copy(result)  # callers share the error of a dial
+            self.repeated[result.code] += 1
+
+    async def _settle(self, deliveries: Iterable[Delivery], send: SendItems, join: Hashable = None) -> Unsettled:
+        deliveries = list(deliveries)
+        attempt: Attempt = partial(self._attempt, send, _read_settled)
+        if join:
+            attempt = partial(self._joiner.send, join, attempt)
+        results = await self._each([lease_fields(one) for one in deliveries], attempt, self.settled_again)
+        for error in results:
+            if error and error.whole_call:
+                raise copy.copy(error)
+        return [(one, error) for one, error in zip(deliveries, results) if error]
+
+    async def _attempt(self, send: SendItems, read: Callable[[Any], object], items: list[Fields]) -> list[Any]:
+        if len(items) == 1 and size_bytes(items) > CALL_MAX_BYTES:  # it might end the connection
+            return [NaradError("tooLarge", "the record is larger than a call may be", "split it")]
+        results = await self._line.attempt(
+            lambda node: send(node, items), lambda answer: [read(one) for one in answer.results]
+        )
+        if not isinstance(results, NaradError):
+            if len(results) == len(items):
+                if any(type(one) is NaradError and one.code in ELSEWHERE for one in results):
+                    self._line.drop()
+                return results
+            results = NaradError("internal", "the node did not answer every item", "see its log")
+        results.whole_call = True
+        return [results] * len(items)
+
+    async def _each(self, items: list[Fields], attempt: Attempt, repeated: Counter[str]) -> list[Any]:
+        results: list[Any] = []
+        for part in split(items):
+            if results and isinstance(results[-1], NaradError) and results[-1].whole_call:
+                results += results[-1:] * len(part)  # the rest would only fail as slowly
+            else:
+                results += await self._repeat(part, attempt, repeated)
+        return results
+
+    async def _repeat(self, items: list[Fields], attempt: Attempt, repeated: Counter[str]) -> list[Any]:
+        """Sends `items`, and again those whose error allows it, until the time is over."""
+        backoff = _Backoff(self._give_up_s)
+        results = await attempt(items)
+        in_doubt: set[int] = set()
+        while left := {at: one for at, one in enumerate(results) if type(one) is NaradError and one.code in TRANSIENT}:
+            in_doubt.update(at for at, error in left.items() if error.code in UNKNOWN)
+            if not await backoff.wait(max(error.retry_after_ms for error in left.values())):
+                # The last attempt's "not done" says nothing about an earlier one whose answer was lost.
+                for at in in_doubt.intersection(left):
+                    results[at] = copy.copy(results[at])
+                    results[at].code = "unknownOutcome"
+                break
+            repeated.update(error.code for error in left.values())
+            for at, result in zip(left, await attempt([items[at] for at in left])):
+                results[at] = result
+        return results
+
+
+def _read_placed(result: Any) -> Placed | NaradError:
+    if result._has("committed"):
+        field = result._get("committed")._get
+        return Placed(field("partition"), field("offset"))
+    return Placed() if result.which == "accepted" else NaradError.read(result.error)
+
+
+def _read_settled(result: Any) -> NaradError | None:
+    return NaradError.read(result.error) if result._has("error") else None
+
+
+def _read_topic(answer: Any) -> Topic:
+    return view(Topic, answer.topic)

@@ -1,0 +1,237 @@
+"""One connection at a time, to whichever server answers, and single attempts of calls on it.
+
+pycapnp's objects must be freed on their own thread. So answers are copied out here, and errors are returned,
+not raised: a traceback would keep those objects alive.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import sys
+import threading
+import weakref
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, TypeVar
+
+import capnp
+
+from ._credentials import NODE_NAME, Credentials, certificate_error, load
+from ._errors import ELSEWHERE, TRANSIENT, NaradError
+from ._records import schema
+
+T = TypeVar("T")
+Send = Callable[[Any], Awaitable[Any]]
+
+_DEFAULT_PORT = 7420
+#: For TCP and TLS together; allows for two lost SYNs.
+_CONNECT_S = 5.0
+_BROKEN = (OSError, asyncio.TimeoutError, capnp.KjException)
+
+
+class _Thread(threading.local):
+    def __init__(self) -> None:
+        self.loop: object = None
+        self.kj: Any = None
+        self.connections: weakref.WeakSet[Connection] = weakref.WeakSet()
+
+
+_thread = _Thread()
+
+
+async def _start_kj() -> None:
+    """Cap'n Proto's event loop is an asynchronous generator, which `asyncio.run` ends after the last task."""
+    loop = asyncio.get_running_loop()
+    if hasattr(loop, "_kj_loop"):
+        return
+    # A second one on a thread aborts the process, and event loops that are run by hand leave theirs behind.
+    if hasattr(_thread.loop, "_kj_loop"):
+        if any(connection.node is not None for connection in _thread.connections):
+            raise RuntimeError("another event loop of this thread has an open client; close that first")
+        await _thread.kj.__aexit__(None, None, None)
+    _thread.loop, _thread.kj = loop, capnp.kj_loop()
+    await _thread.kj.__aenter__()
+
+
+def _words(cause: BaseException) -> str:
+    """Without C++ files and stacks."""
+    text = cause.description if isinstance(cause, capnp.KjException) else str(cause)
+    line = re.sub(r"\S+\.(c\+\+|h):\d+: (failed: )?", "", text.partition("\n")[0])
+    return line or ("no answer in time" if isinstance(cause, asyncio.TimeoutError) else "the connection was closed")
+
+
+def address(server: str) -> tuple[str, int]:
+    found = re.fullmatch(r"(?:\[([\w:.%]+)\]|((?:[\w-]{1,63}\.)*[\w-]{1,63}\.?))(?::(\d{1,5}))?", server.strip())
+    if not found or not 0 < (port := int(found[3] or _DEFAULT_PORT)) < 1 << 16:
+        raise ValueError(f"{server!r} is not HOST:PORT")
+    return found[1] or found[2], port
+
+
+class Connection:
+    def __init__(self, stream: Any) -> None:
+        self._stream = stream
+        self._rpc = capnp.TwoPartyClient(stream)
+        self.node = self._rpc.bootstrap().cast_as(schema.Node)
+        # Noticed at once, so that the next command is not left in doubt by a connection that was dead before it.
+        self._ended = asyncio.ensure_future(self._rpc.on_disconnect())
+        self._ended.add_done_callback(lambda _: self.close())
+        _thread.connections.add(self)
+
+    def close(self) -> None:
+        if self.node is not None:
+            self._ended.cancel()
+            self._stream.close()
+            self.node = self._rpc = self._stream = None
+
+    async def greet(self, login: tuple[str, str] | None) -> NaradError | None:
+        if login is None:
+            # In TLS 1.3 a client learns only from its first read that its certificate was refused.
+            await self.node.info()
+            return None
+        answer = await self.node.login(*login)
+        if answer._has("error"):
+            return NaradError.read(answer.error)
+        if self.node is not None:
+            self.node = answer.session
+        return None
+
+    async def ask(self, send: Send, read: Callable[[Any], T]) -> T | NaradError | TypeError:
+        if self.node is None:
+            return NaradError("unavailable", "the connection was closed", "try again")
+        try:
+            sent = send(self.node)
+        except (capnp.KjException, AttributeError, OverflowError, TypeError, ValueError) as cause:
+            return TypeError(f"an argument does not fit: {_words(cause)}")
+        try:
+            answer = await sent
+            return NaradError.read(answer.error) if hasattr(answer, "error") and answer._has("error") else read(answer)
+        except capnp.KjException as cause:
+            return self.lost(cause)
+        finally:
+            sent = answer = None  # type: ignore[assignment]
+
+    def lost(self, cause: BaseException) -> NaradError:
+        if getattr(cause, "type", None) == "UNIMPLEMENTED":
+            return NaradError("unsupported", "the node is too old for this call", "upgrade it")
+        self.close()
+        return NaradError(
+            "unknownOutcome",
+            f"the answer of a node was lost: {_words(cause)}",
+            "look at the state before you try again",
+        )
+
+
+class Line:
+    """Replaces its connection when that has ended."""
+
+    def __init__(self, servers: Sequence[str] | None, credentials: Credentials, call_s: float) -> None:
+        if servers is None:
+            servers = os.environ.get("NARAD_SERVER", "").replace(",", " ").split() or ["127.0.0.1"]
+        if isinstance(servers, str) or not all(isinstance(server, str) for server in servers):
+            raise TypeError('servers must be a list, as in ["127.0.0.1:7420"]')
+        self._servers = [address(server) for server in servers]
+        if not self._servers:
+            raise ValueError("a client needs the address of at least one node")
+        self._credentials = credentials
+        self._call_s = call_s
+        self._connection: Connection | None = None
+        self._dialling: asyncio.Task[Connection | NaradError] | None = None
+        self._closed = False
+
+    def close(self) -> None:
+        self._closed = True
+        if self._dialling:
+            self._dialling.cancel()
+        self.drop()
+
+    def drop(self) -> None:
+        if self._connection:
+            self._connection.close()
+
+    async def attempt(self, send: Send, read: Callable[[Any], T], wait_s: float = 0.0) -> T | NaradError:
+        for _ in range(2):
+            connection = await self.connected()
+            if isinstance(connection, NaradError):
+                return connection
+            try:
+                result = await within(self._call_s + wait_s, connection.ask(send, read))
+            except asyncio.TimeoutError as cause:
+                return connection.lost(cause)
+            if isinstance(result, TypeError):
+                raise result
+            if not isinstance(result, NaradError):
+                return result
+            error = result
+            if error.code in ELSEWHERE or error.detail == "login_ended":
+                connection.close()
+            if error.detail != "login_ended":  # else once more: the file may have the new secret
+                break
+        return error
+
+    async def connected(self) -> Connection | NaradError:
+        while not self._closed:
+            if self._connection and self._connection.node is not None:
+                return self._connection
+            # Shared, so that a wrong password is tried once and not by every waiting call.
+            if self._dialling is None or self._dialling.done():
+                self._dialling = asyncio.create_task(self._dial_any())
+            dialling = self._dialling
+            await asyncio.wait([dialling])
+            if not dialling.cancelled():
+                return dialling.result()
+        raise RuntimeError("the client is closed")
+
+    async def _dial_any(self) -> Connection | NaradError:
+        await _start_kj()
+        errors = []
+        for _ in range(len(self._servers)):
+            self._servers.append(self._servers.pop(0))
+            result = await self._dial(*self._servers[-1])
+            if isinstance(result, Connection) or result.detail == "wrong_secret":
+                return result
+            errors.append(result)
+        # One node's bad certificate is no reason to give up while another may come back.
+        if any(error.code in TRANSIENT for error in errors):
+            message = "no node answers: " + "; ".join(error.message for error in errors)
+            advice_ms = max(error.retry_after_ms for error in errors)
+            return NaradError("unavailable", message, "are the addresses and the TLS settings right?", advice_ms)
+        return errors[0]
+
+    async def _dial(self, host: str, port: int) -> Connection | NaradError:
+        connection = None
+        try:
+            tls, login = load(self._credentials)
+            connect = capnp.AsyncIoStream.create_connection
+            name = NODE_NAME if tls else None
+            connection = Connection(await within(_CONNECT_S, connect(host, port, ssl=tls, server_hostname=name)))
+            if error := await within(self._call_s, connection.greet(login)):
+                return error
+            self._connection = connection
+            return connection
+        except NaradError as unreadable:
+            return unreadable
+        except _BROKEN as cause:
+            server, why = f"{host}:{port}", _words(cause)
+            if getattr(cause, "type", None) == "UNIMPLEMENTED":
+                return NaradError("unsupported", f"{server} is too old for logins", "upgrade it")
+            return certificate_error(server, why) or NaradError("unavailable", f"{server}: {why}")
+        finally:
+            if connection and connection is not self._connection:
+                connection.close()
+
+
+async def within(seconds: float, work: Awaitable[T]) -> T:
+    """`asyncio.wait_for`, which before Python 3.12 can swallow a cancellation."""
+    if sys.version_info >= (3, 11, 3):
+        async with asyncio.timeout(seconds):  # saves a task for each call
+            return await work
+    task = asyncio.ensure_future(work)
+    try:
+        await asyncio.wait([task], timeout=seconds)
+        if not task.done():
+            raise asyncio.TimeoutError
+        return task.result()
+    finally:
+        task.cancel()
+        del task, work  # the task holds its exception, and that this frame

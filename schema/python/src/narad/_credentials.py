@@ -1,0 +1,134 @@
+"""How a client trusts the nodes and proves who it is."""
+
+from __future__ import annotations
+
+import os
+import re
+import ssl
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NoReturn
+
+from ._errors import NaradError
+
+#: The DNS name in every node's certificate, whatever its address.
+NODE_NAME = "node.narad.internal"
+#: Far more than any password or token.
+_SECRET_MAX_CHARS = 1 << 16
+
+# pycapnp passes on OpenSSL's words only, not its codes. Each row: those words, detail, message, hint.
+_FAULTS = [
+    ("expired", "expired", "{} has expired", "renew it with narad cert"),
+    ("not yet valid", "not_yet_valid", "{} is not valid yet", "compare the clocks"),
+    (
+        "mismatch|purpose",
+        "wrong_name",
+        "wrong name: the server's certificate is not that of a node",
+        "check the address",
+    ),
+    (
+        "issuer|signed|signature|unknown ca|decrypt error",
+        "unknown_authority",
+        "unknown authority: {} is not signed by the other side's ca.crt",
+        "use the files of this cluster",
+    ),
+]
+
+
+@dataclass(frozen=True)
+class Credentials:
+    """The default is clear text without a login. `certs_dir` has ca.crt and turns TLS on.
+
+    A password goes before a token, and that before user.NAME.crt of the directory. Files are read for each
+    new connection. Secrets are sent in clear text only with `tls=False`.
+    """
+
+    certs_dir: str | Path | None = None
+    user: str | None = None
+    password: str | None = field(default=None, repr=False)
+    token: str | None = field(default=None, repr=False)
+    password_file: str | Path | None = None
+    token_file: str | Path | None = None
+    tls: bool | None = None
+
+    @classmethod
+    def from_env(cls) -> Credentials:
+        """Each field from its variable: NARAD_CERTS_DIR, NARAD_USER and so on."""
+        modes = {"": None, "off": False, "optional": True, "required": True}
+        mode = os.environ.get("NARAD_TLS", "").strip()
+        if mode not in modes:
+            raise ValueError("NARAD_TLS is off, optional or required")
+        names = ("certs_dir", "user", "password", "token", "password_file", "token_file")
+        return cls(tls=modes[mode], **{name: os.environ.get(f"NARAD_{name.upper()}") or None for name in names})
+
+
+class _Session(ssl.SSLObject):
+    def unwrap(self) -> NoReturn:
+        # An orderly shutdown waits for the node, and leaks the socket if the event loop ends first. Messages have
+        # their own lengths, so an abrupt end hides nothing.
+        raise ssl.SSLEOFError(ssl.SSL_ERROR_EOF, "the connection was closed")
+
+
+def load(credentials: Credentials) -> tuple[ssl.SSLContext | None, tuple[str, str] | None]:
+    """What to shake hands with, and the arguments of `login`."""
+    login = _login(credentials)
+    holder = None if login else credentials.user
+    if credentials.tls is False or not credentials.certs_dir:
+        if credentials.tls:
+            raise _no_certificate("TLS needs ca.crt")
+        if holder or (login and credentials.tls is None):
+            raise _no_certificate("a login needs TLS and ca.crt")
+        return None, login
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.hostname_checks_common_name = False
+    context.sslobject_class = _Session
+    path = Path(credentials.certs_dir, "ca.crt")
+    what = str(path)
+    try:
+        context.load_verify_locations(path)
+        if holder:
+            path = path.parent / f"user.{holder}.crt"
+            what = f"{path} with its key"
+            context.load_cert_chain(path, path.with_suffix(".key"), password="")  # never asks the terminal
+    except OSError as cause:
+        raise _no_certificate(f"cannot read {what}: {cause.strerror}") from None
+    return context, login
+
+
+def certificate_error(server: str, why: str) -> NaradError | None:
+    """What is wrong with a certificate, if that is why a connection broke."""
+    whose = "our certificate" if " alert " in why else "the node's certificate"
+    for words, detail, message, hint in _FAULTS:
+        if "[SSL" in why and re.search(words, why):
+            return NaradError("refused", f"{server}: {message.format(whose)}", hint, detail=detail)
+    return None
+
+
+def _no_certificate(why: str) -> NaradError:
+    hint = "set NARAD_CERTS_DIR or certs_dir to the files that narad cert has made"
+    return NaradError("refused", f"no certificate: {why}", hint, detail="no_certificate")
+
+
+def _login(credentials: Credentials) -> tuple[str, str] | None:
+    password = _secret(credentials.password_file) or credentials.password
+    if credentials.user and password:
+        return credentials.user, password
+    if token := _secret(credentials.token_file) or credentials.token:
+        return "", token.strip()
+    if password:
+        raise NaradError("invalid", "a password needs a user", "set NARAD_USER or user")
+    return None
+
+
+def _secret(path: str | Path | None) -> str | None:
+    if not path:
+        return None
+    try:
+        with open(path, encoding="utf-8-sig", errors="replace") as file:
+            line = file.read(_SECRET_MAX_CHARS).strip("\r\n")
+    except OSError as cause:
+        raise NaradError("invalid", f"cannot read {path}: {cause.strerror}", "check the path and its owner") from None
+    if not re.fullmatch("[^\n\0\ufffd]+", line):
+        raise NaradError("invalid", f"cannot read a secret from {path}", "it must have one line of UTF-8 text")
+    return line

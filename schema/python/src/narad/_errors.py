@@ -1,0 +1,71 @@
+"""Exceptions, and which codes allow another attempt."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import capnp
+
+from ._records import Placed
+
+#: Codes of calls that may be sent again as they are, soon or at another node.
+TRY_AGAIN = frozenset(
+    {"busy", "diskFull", "notOwner", "frozen", "closed", "notLeader", "unavailable", "shuttingDown", "dead"}
+)
+#: Codes that leave open whether the change happened.
+UNKNOWN = frozenset({"unknownOutcome", "timeout", "internal"})
+TRANSIENT = TRY_AGAIN | UNKNOWN
+#: Codes after which another node may do better than the same one.
+ELSEWHERE = frozenset({"diskFull", "shuttingDown", "internal"})
+#: The longest delay or lease that a node takes: 12 hours.
+LEASE_MAX_MS = 43_200_000
+
+
+class NaradError(Exception):
+    """A call has failed. `code` is an `ErrorCode` of common.capnp; `detail` tells refusals apart."""
+
+    def __init__(self, code: str, message: str, hint: str = "", retry_after_ms: int = 0, detail: str = "") -> None:
+        super().__init__(code, message, hint, retry_after_ms, detail)
+        self.code = code
+        self.message = message
+        self.hint = hint
+        self.retry_after_ms = retry_after_ms
+        self.detail = detail
+        #: In a batch: the call failed, and not this item alone.
+        self.whole_call = False
+
+    def __str__(self) -> str:
+        return f"{self.message} ({self.code})" + (f"; {self.hint}" if self.hint else "")
+
+    @staticmethod
+    def read(error: Any) -> NaradError:
+        """From the schema's `Error`."""
+        try:
+            code = str(error.code)
+        except (capnp.KjException, RuntimeError):  # a newer node's code
+            code = f"code{error.code.raw}"
+        return NaradError(code, error.message, error.hint, error.retryAfterMs, error.detail)
+
+
+class ProduceError(NaradError):
+    """Records of a batch have failed. `results` has a `Placed` or a `NaradError` for each, in order."""
+
+    def __init__(self, results: list[Placed | NaradError]) -> None:
+        failed = [one for one in results if isinstance(one, NaradError)]
+        first = failed[0]
+        message = f"{len(failed)} of {len(results)} records failed, the first because: {first.message}"
+        super().__init__(first.code, message, first.hint, first.retry_after_ms, first.detail)
+        self.results = results
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return ProduceError, (self.results,)
+
+
+class Retry(Exception):
+    """Raised by a worker's handler: deliver the record again after `delay_ms`."""
+
+    def __init__(self, delay_ms: int = 0) -> None:
+        if not 0 <= delay_ms <= LEASE_MAX_MS:
+            raise ValueError(f"delay_ms must be from 0 to {LEASE_MAX_MS}")
+        super().__init__(delay_ms)
+        self.delay_ms = int(delay_ms)

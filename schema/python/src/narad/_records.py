@@ -1,0 +1,102 @@
+"""Records and leases, to and from the schema."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import capnp
+
+# A parser of its own, so that a program can load another copy of the files.
+_parser = capnp.SchemaParser()
+schema: Any = _parser.load(str(Path(__file__).with_name("client.capnp")))
+
+Fields = dict[str, Any]
+
+
+class Record(NamedTuple):
+    """Records of one key go to one partition; None is not the empty key. With `time_ms` 0 the node's clock decides."""
+
+    value: bytes
+    key: bytes | None = None
+    time_ms: int = 0
+
+
+class Placed(NamedTuple):
+    """Where a record is. Both None: it is stored, and on its way to its partition's owner."""
+
+    partition: int | None = None
+    offset: int | None = None
+
+
+class Lease(NamedTuple):
+    """Names one delivery of a record."""
+
+    partition: int
+    offset: int
+    nonce: int
+
+
+class Delivery(NamedTuple):
+    """A leased record. `deliveries` includes this one, and starts again when the partition moves."""
+
+    record: Record
+    lease: Lease
+    deliveries: int
+
+
+class Replayed(NamedTuple):
+    """A record that was read without a lease."""
+
+    offset: int
+    record: Record
+
+
+def _bytes(name: str, value: object) -> bytes:
+    # pycapnp would take a str for base64, and store what that decodes to.
+    if not isinstance(value, (bytes, bytearray, memoryview)):
+        raise TypeError(f"{name} must be bytes, not {type(value).__name__}; text needs .encode()")
+    return bytes(value)
+
+
+def record_fields(record: Record) -> Fields:
+    """Checks everything, so that one caller's mistake cannot fail the call that it shares with others."""
+    try:
+        value, key, time_ms = record.value, record.key, record.time_ms
+    except AttributeError:
+        raise TypeError(f"records must be a list of Record, not of {type(record).__name__}") from None
+    fields: Fields = {"value": value if type(value) is bytes else _bytes("value", value)}
+    if key is not None:
+        fields["key"] = _bytes("key", key)
+    if time_ms != 0:
+        if type(time_ms) is not int or not 0 < time_ms < 1 << 64:
+            raise TypeError("time_ms must be an int: milliseconds since 1970")
+        fields["timeMs"] = time_ms
+    return fields
+
+
+def lease_fields(delivery: Delivery) -> Fields:
+    if not isinstance(delivery, Delivery):
+        raise TypeError("deliveries must be a list of what consume has returned")
+    partition, offset, nonce = delivery.lease
+    return {"partition": partition, "offset": offset, "nonce": nonce}
+
+
+# Reading is most of a consumer's CPU time. Fields that are looked up once take a fifth of the time of pycapnp's
+# attributes, and `tuple.__new__` half of that of a constructor.
+_LEASE, _RECORD, _DELIVERIES = map(schema.Delivery.schema.fields.get, ("lease", "record", "deliveries"))
+_PARTITION, _OFFSET, _NONCE = map(_LEASE.schema.fields.get, ("partition", "offset", "nonce"))
+_VALUE, _KEY, _TIME_MS = map(_RECORD.schema.fields.get, ("value", "key", "timeMs"))
+_new = tuple.__new__
+
+
+def read_record(record: Any) -> Record:
+    get = record._get_by_field
+    return _new(Record, (get(_VALUE), get(_KEY) if record._has_by_field(_KEY) else None, get(_TIME_MS)))
+
+
+def read_delivery(one: Any) -> Delivery:
+    get = one._get_by_field
+    of_lease = get(_LEASE)._get_by_field
+    lease = _new(Lease, (of_lease(_PARTITION), of_lease(_OFFSET), of_lease(_NONCE)))
+    return _new(Delivery, (read_record(get(_RECORD)), lease, get(_DELIVERIES)))

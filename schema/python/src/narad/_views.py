@@ -1,0 +1,81 @@
+"""Copies of the structs that describe topics and the cluster. client.capnp explains their fields."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, TypeVar
+
+
+class View(SimpleNamespace):
+    """Has every field of its struct under the schema's name. The usual ones are annotated."""
+
+
+V = TypeVar("V", bound=View)
+
+
+class NodeInfo(View):
+    id: str
+    version: str
+    maxRecordBytes: int
+    maxBatchBytes: int
+    maxBatchRecords: int
+
+
+class TopicSettings(View):
+    visibilityMs: int
+    retentionMs: int
+    retentionBytes: int
+    maxRecordBytes: int
+    maxDeliveries: int
+    deadLetter: str
+
+
+class PartitionInfo(View):
+    index: int
+    owner: str
+    epoch: int
+    start: int
+    hwm: int
+    frontier: int
+    known: bool
+
+
+class Topic(View):
+    name: str
+    settings: TopicSettings
+    partitions: list[PartitionInfo]
+
+
+class Member(View):
+    id: str
+    addr: str
+    status: str
+    role: str
+
+
+class Move(View):
+    topic: str
+    partition: int
+    moveId: int
+    phase: str
+    outcome: str
+
+
+class Moves(View):
+    moves: list[Move]
+    finished: list[Move]
+
+
+_KINDS = {kind.__name__: kind for kind in View.__subclasses__()}
+
+
+def view(kind: type[V], struct: Any) -> V:
+    return kind(**{name: _copy(getattr(struct, name)) for name in struct.schema.fieldnames if name != "error"})
+
+
+def _copy(value: Any) -> Any:
+    if isinstance(value, (int, float, str, bytes)):
+        return value
+    if hasattr(value, "__len__"):
+        return [_copy(one) for one in value]
+    return view(_KINDS.get(value.schema.node.displayName.rpartition(":")[2], View), value)

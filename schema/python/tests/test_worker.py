@@ -1,0 +1,142 @@
+"""The worker loop, also through moves and restarts."""
+
+import asyncio
+import itertools
+import logging
+import signal
+import sys
+import threading
+import time
+
+from support import CLUSTER, Case, numbered, run, until
+
+import narad
+from narad import Delivery, Record
+
+# The handler signals its own process, so the signal comes in the middle of the work.
+STOPPED = """
+import asyncio, os, signal, sys, time, narad
+kind, topic, number = sys.argv[1:]
+def handle(delivery):
+    os.kill(os.getpid(), int(number))
+    while signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
+        time.sleep(0.01)
+    time.sleep(0.1)
+    print(delivery.record.value.decode())
+async def main():
+    async with narad.Client() as client:
+        await client.work(topic, lambda delivery: asyncio.to_thread(handle, delivery))
+asyncio.run(main()) if kind == "asyncio" else narad.BlockingClient().work(topic, handle)
+"""
+
+
+class Work(Case):
+    async def test_retries_with_delay_then_acks(self) -> None:
+        stop, times = asyncio.Event(), []
+
+        async def handle(delivery: Delivery) -> None:
+            times.append(time.monotonic())
+            if delivery.deliveries == 1:
+                raise narad.Retry(300)
+            if delivery.deliveries == 2:
+                raise KeyError("broken")
+            stop.set()
+
+        await self.client.produce(self.topic, numbered(1))
+        with self.assertLogs("narad") as logs:
+            await self.client.work(self.topic, handle, visibility_ms=3_600_000, retry_delay_ms=150, stop=stop)
+        self.assertIn("KeyError", logs.output[0])
+        self.assertGreater(min(times[1] - times[0], times[2] - times[1]), 0.29)
+        self.assertEqual(await self.frontier(), 1)
+
+    async def test_extends_while_working_and_stopping(self) -> None:
+        stop, taken = threading.Event(), []
+
+        def handle(_: Delivery) -> None:
+            stop.set()
+            taken.append(client.consume(self.topic, wait_ms=4_000))
+
+        with narad.BlockingClient() as client:
+            client.produce(self.topic, numbered(1))
+            client.work(self.topic, handle, visibility_ms=3_000, stop=stop)
+        self.assertEqual(taken, [[]])
+        self.assertEqual(await self.frontier(), 1)
+
+    async def test_a_signal_lets_the_handler_finish(self) -> None:
+        await self.client.produce(self.topic, numbered(5))
+        for at, (kind, number) in enumerate(itertools.product(("asyncio", "plain"), (signal.SIGINT, signal.SIGTERM))):
+            self.assertEqual(await run(sys.executable, "-c", STOPPED, kind, self.topic, str(number.value)), f"{at}\n")
+            self.assertEqual(await self.frontier(), at + 1)
+
+    async def test_what_ends_a_worker_acks_nothing(self) -> None:
+        async def handle(_: Delivery) -> None:
+            pass
+
+        await self.client.produce(self.topic, numbered(3))
+        with self.assertRaisesRegex(narad.NaradError, "unknownTopic"):
+            await self.client.work("absent", handle)
+        with narad.BlockingClient() as client:
+            self.assertRaises(SystemExit, client.work, self.topic, sys.exit)
+            self.assertRaisesRegex(TypeError, "plain function", client.work, self.topic, handle)
+        with self.assertRaisesRegex(TypeError, "must be async"):
+            await self.client.work(self.topic, str)
+        self.assertEqual(await self.frontier(), 0)
+
+
+class WorkThroughTrouble(Case):
+    partitions = 3
+
+    async def move(self, partition: int) -> None:
+        before = (await self.client.describe_topic(self.topic)).partitions[partition]
+        await (await self.client.connected()).pauseRebalance(False)
+        await self.client.move_to(self.topic, partition, "n2" if before.owner == "n1" else "n1")
+        while (await self.client.describe_topic(self.topic)).partitions[partition].epoch == before.epoch:
+            await asyncio.sleep(0.05)
+
+    async def test_moves_and_restarts_lose_nothing(self) -> None:
+        logging.getLogger("narad").addHandler(logging.NullHandler())
+        produced, handled, numbers = set(), set(), itertools.count()
+        enough, stop, stop_plain = asyncio.Event(), asyncio.Event(), threading.Event()
+        plain = narad.BlockingClient()
+        self.addCleanup(plain.close)
+        self.addCleanup(stop_plain.set)
+
+        async def produce() -> None:
+            while not enough.is_set():
+                values = [b"%d" % next(numbers) for _ in range(3)]
+                await self.client.produce(self.topic, [Record(value, value) for value in values])
+                produced.update(values)
+                await asyncio.sleep(0.05)
+
+        def note(delivery: Delivery) -> None:
+            handled.add(delivery.record.value)
+
+        async def handle(delivery: Delivery) -> None:
+            note(delivery)
+
+        async def progress() -> None:
+            wanted = len(handled) + 50
+            await until(lambda: len(handled) >= wanted or producers.done() or workers.done())
+
+        options = {"concurrency": 16, "visibility_ms": 2_000}
+        producers = asyncio.gather(produce(), produce(), produce())
+        workers = asyncio.gather(
+            self.client.work(self.topic, handle, stop=stop, **options),
+            asyncio.to_thread(plain.work, self.topic, note, stop=stop_plain, **options),
+        )
+        for partition in range(2):
+            await progress()
+            await self.move(partition)
+        for steps in (["restart"], ["kill", "restart"]):
+            node = (await self.client.info()).id
+            for step in steps:
+                await run(CLUSTER, step, node)
+            await progress()
+        enough.set()
+        await producers
+        await until(lambda: handled >= produced or workers.done())
+        stop.set()
+        stop_plain.set()
+        await workers
+        self.assertEqual(handled, produced)
+        self.assertTrue(self.client.repeated, "no call met a restart")

@@ -1,0 +1,67 @@
+#!/usr/bin/env bash
+# The Python package of schema/python: lints it, builds the sdist and from that the wheel, installs the wheel in a
+# fresh environment, and tests it against a secure cluster whose partitions move and whose nodes restart.
+set -Eeuo pipefail
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+
+usage() {
+  cat <<'USAGE'
+usage: scripts/python.sh [--bench [SECONDS] | -k PATTERN]
+
+  --bench [SECONDS]   instead of the tests, compare with the bare schema (default: 20 s); fails below 0.8
+  -k PATTERN          only the tests whose names contain this
+
+The wheel and the sdist are left in target/python/dist.
+  NARAD=FILE          the program to start the nodes with (default: it is built)
+USAGE
+}
+
+NODES=3
+case "$#:${1:-}" in
+0: | 2:-k) JOB=(-X faulthandler -m unittest -v "$@") ;;
+[12]:--bench)
+  [[ "${2:-20}" =~ ^[1-9][0-9]{0,1}$ ]] || wrong_usage "--bench wants 1 to 99 seconds"
+  JOB=(bench.py "${2:-20}")
+  NODES=1 # forwarding would hide the client's cost
+  ;;
+1:-h | 1:--help) usage && exit 0 ;;
+*) wrong_usage "unknown arguments '$*'" ;;
+esac
+
+exec </dev/null
+cd "$ROOT"
+source "$ROOT/scripts/clients-lib.sh"
+HANG_SECONDS=300
+MADE="$(readlink -m "$TARGET_DIR/python")"
+TOOLS="$MADE/tools/bin"
+NARAD="$(program)"
+export NARAD
+RUN="$(scratch_dir narad-python)"
+export NARAD_CLUSTER="$RUN/cluster"
+cd schema/python
+python_environment "$MADE/tools" requirements-dev.txt
+
+began "linting"
+"$TOOLS/ruff" check --no-cache . ../examples/python/example.py
+"$TOOLS/ruff" format --no-cache --check . ../examples/python/example.py
+"$TOOLS/mypy" --cache-dir "$MADE/mypy" src
+
+began "building"
+rm -rf -- "$MADE/dist"
+"$TOOLS/hatchling" build --target sdist --directory "$MADE/dist"
+tar -xzf "$MADE"/dist/narad-*.tar.gz -C "$RUN"
+(cd "$RUN"/narad-*/ && "$TOOLS/hatchling" build --target wheel --directory "$MADE/dist")
+
+began "installing the wheel"
+"$TOOLS/python" -m venv --without-pip "$RUN/env"
+"$TOOLS/pip" --python "$RUN/env" install --quiet --disable-pip-version-check --no-input --no-compile \
+  --constraint ../examples/python/requirements.txt "$MADE"/dist/narad-*.whl
+
+began "starting a secure cluster"
+"$ROOT/scripts/cluster.sh" up "$NODES" --secure >/dev/null
+eval "$("$ROOT/scripts/cluster.sh" env)"
+
+began "running the package"
+cd tests
+timeout --foreground --signal=ABRT "$HANG_SECONDS" "$RUN/env/bin/python" -BE "${JOB[@]}"
+say "done in $SECONDS s"
