@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The example clients of schema/examples, Python and C++, against a cluster of three nodes: each
+# The example clients of schema/examples, Python and C++, against a secure and an open cluster: each
 # produces, consumes, acks and replays while partitions move, and checks every record by its
 # content. Installs what is missing, ends and removes what it started; the exit code is 0 only when
 # every example has succeeded.
@@ -43,68 +43,9 @@ done
 
 exec </dev/null
 cd "$ROOT"
-RUN=""
-STEP="preparing"
+source "$ROOT/scripts/clients-lib.sh"
 
-finish() {
-  local code=$? log
-  trap - EXIT INT TERM
-  if [[ -n "$RUN" ]]; then
-    if ((code != 0)); then
-      say "FAILED while $STEP"
-      for log in "$RUN"/cluster/nodes/*/log; do
-        [[ -r "$log" ]] || continue
-        printf -- '--- warnings and errors in %s\n' "$log" >&2
-        { grep -aE ' (WARN|ERROR) |panicked' "$log" || true; } | tail -n 12 >&2
-      done
-    fi
-    NARAD_CLUSTER="$RUN/cluster" "$ROOT/scripts/cluster.sh" down || say "the cluster was not ended cleanly"
-    rm -rf -- "$RUN"
-  fi
-  exit "$code"
-}
-trap finish EXIT
-trap 'exit 1' INT TERM
-
-began() { STEP="$1" && say "$1"; }
-
-# program: the nodes' program, built if none was named.
-program() {
-  if [[ -n "${NARAD:-}" ]]; then
-    [[ -x "$NARAD" ]] || die "NARAD=$NARAD cannot be run"
-    readlink -f "$NARAD"
-    return 0
-  fi
-  local profile=debug build=(--locked -p narad)
-  # Whoever has made a release build only does not want to wait for another one.
-  [[ -x "$TARGET_DIR/debug/narad" || ! -x "$TARGET_DIR/release/narad" ]] || profile=release
-  [[ "$profile" == debug ]] || build+=(--release)
-  ensure_build_tools
-  cargo build "${build[@]}" >&2
-  readlink -f "$TARGET_DIR/$profile/narad"
-}
-
-# new_enough PYTHON: whether it is one that pycapnp runs on and can make environments.
-new_enough() { "$1" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 9))' 2>/dev/null; }
-
-python_prepare() {
-  local python venv="$MADE/python" wanted
-  python="$(command -v python3 || true)"
-  if [[ -z "$python" ]] || ! new_enough "$python"; then
-    install_packages python3 python3-venv
-    python=/usr/bin/python3
-    new_enough "$python" || die "no Python 3.9 or newer with venv was found" "install python3 and python3-venv"
-  fi
-  wanted="$("$python" --version) $(cksum <"$EXAMPLES/python/requirements.txt")"
-  [[ "$(cat "$venv/complete" 2>/dev/null || true)" == "$wanted" ]] && return 0
-  say "installing $(grep -c == "$EXAMPLES/python/requirements.txt") Python packages into $venv"
-  rm -rf -- "$venv"
-  "$python" -m venv "$venv" >&2
-  "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --no-input \
-    --requirement "$EXAMPLES/python/requirements.txt" >&2 ||
-    die "the Python packages could not be installed" "can pip reach its package index?"
-  printf '%s\n' "$wanted" >"$venv/complete"
-}
+python_prepare() { python_environment "$MADE/python" "$EXAMPLES/python/requirements.txt"; }
 
 python_run() {
   PYTHONDONTWRITEBYTECODE=1 timeout "$EXAMPLE_SECONDS" "$MADE/python/bin/python" \
@@ -119,6 +60,63 @@ cpp_prepare() {
 
 cpp_run() { timeout "$EXAMPLE_SECONDS" "$MADE/cpp/example" "$1" "$RECORDS"; }
 
+# refused WORDS: each example must fail in this environment, and say so.
+refused() {
+  local language said
+  for language in "${LANGUAGES[@]}"; do
+    if said="$("${language}_run" "$NARAD_SERVER" 2>&1)" || [[ "$said" != *FAILED*"$1"* ]]; then
+      die "the example in $language should have failed with '$1'" "it said: $said"
+    fi
+    printf 'as expected: %s\n' "${said##*FAILED: }"
+  done
+}
+
+# refused_server HOLDER WORDS: the same at a server whose certificate no node would start with.
+refused_server() {
+  local address
+  address="127.0.0.1:$(scripts/ports.sh "$RUN")"
+  openssl s_server -www -accept "$address" -cert "$NARAD_CERTS_DIR/$1.crt" -key "$NARAD_CERTS_DIR/$1.key" &>/dev/null &
+  remember_process "$RUN/server.pid" $!
+  NARAD_SERVER="$address" refused "$2"
+  signal_remembered TERM "$RUN/server.pid"
+}
+
+# Before the examples run, so that the short lifetimes are over afterwards.
+prepare_refusals() {
+  ensure_packages openssl=openssl
+  "$NARAD" user add reader consume:orders <<<"a good password"
+  "$NARAD" cert user reader
+  "$NARAD" cert user late --lifetime 1s
+  "$NARAD" cert node late --lifetime 1s
+  "$NARAD" --certs-dir "$RUN/other" cert ca
+  "$NARAD" --certs-dir "$RUN/other" cert user reader
+}
+
+refusals() {
+  NARAD_CERTS_DIR="" refused "no certificate: a login needs TLS"
+  NARAD_CERTS_DIR="$RUN/other" refused "unknown authority: the node's"
+  refused_server user.reader "wrong name"
+  refused_server node.late "the node's certificate has expired"
+  local -x NARAD_TOKEN_FILE=""
+  refused "no certificate and no login"
+  NARAD_CERTS_DIR="" refused "requires TLS"
+  NARAD_USER=nobody refused "no certificate: cannot read"
+  NARAD_USER=late refused "our certificate has expired"
+  NARAD_USER=reader NARAD_PASSWORD="a bad password" refused "wrong"
+  NARAD_USER=reader NARAD_PASSWORD="a good password" refused "lacks the grant create:"
+  NARAD_USER=reader refused "lacks the grant create:"
+  cat "$NARAD_CERTS_DIR/ca.crt" >>"$RUN/other/ca.crt"
+  NARAD_CERTS_DIR="$RUN/other" NARAD_USER=reader refused "unknown authority: our"
+}
+
+run_examples() {
+  local language
+  for language in "${LANGUAGES[@]}"; do
+    began "running the example in $language"
+    "${language}_run" "$NARAD_SERVER" || die "the example failed, or took longer than $EXAMPLE_SECONDS s"
+  done
+}
+
 NARAD="$(program)"
 export NARAD
 mkdir -p "$MADE"
@@ -130,13 +128,19 @@ done
 
 RUN="$(scratch_dir narad-examples)"
 export NARAD_CLUSTER="$RUN/cluster"
-began "starting three nodes"
+began "starting three nodes with TLS and logins"
+scripts/cluster.sh up 3 --secure
+eval "$(scripts/cluster.sh env)"
+prepare_refusals >/dev/null
+run_examples
+began "trying wrong credentials"
+refusals
+scripts/cluster.sh down
+
+began "starting three nodes without TLS"
 scripts/cluster.sh up 3
-SERVERS="$(scripts/cluster.sh server)"
-for language in "${LANGUAGES[@]}"; do
-  began "running the example in $language"
-  "${language}_run" "$SERVERS" || die "the example failed, or took longer than $EXAMPLE_SECONDS s"
-done
+eval "$(scripts/cluster.sh env)"
+run_examples
 began "ending the cluster"
 scripts/cluster.sh down
 say "all examples succeeded"

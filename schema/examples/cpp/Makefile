@@ -10,11 +10,11 @@ SCHEMA   ?= ../..
 CXX      ?= c++
 CXXFLAGS ?= -O1 -g
 WARNINGS := -Wall -Wextra -Wno-unused-parameter
-LIBS     := capnp-rpc capnp kj-async kj
+LIBS     := capnp-rpc capnp kj-tls kj-async kj
 
 NAMES     := common client peer
 GENERATED := $(NAMES:%=$(BUILD)/%.capnp.h)
-OBJECTS   := $(NAMES:%=$(BUILD)/%.capnp.o) $(BUILD)/narad.o $(BUILD)/example.o
+OBJECTS   := $(NAMES:%=$(BUILD)/%.capnp.o) $(BUILD)/credentials.o $(BUILD)/narad.o $(BUILD)/example.o
 
 all: $(BUILD)/example
 
@@ -36,7 +36,7 @@ $(GENERATED) $(NAMES:%=$(BUILD)/%.capnp.c++): $(BUILD)/generated ;
 $(BUILD)/%.capnp.o: $(BUILD)/%.capnp.c++
 	$(CXX) -std=c++17 $(CXXFLAGS) $(shell pkg-config --cflags $(LIBS)) -I$(BUILD) -c -o $@ $<
 
-$(BUILD)/%.o: %.cc narad.h Makefile $(BUILD)/generated
+$(BUILD)/%.o: %.cc narad.h credentials.h Makefile $(BUILD)/generated
 	$(CXX) -std=c++17 $(CXXFLAGS) $(WARNINGS) $(shell pkg-config --cflags $(LIBS)) -I$(BUILD) -c -o $@ $<
 
 $(BUILD)/example: $(OBJECTS)

@@ -319,18 +319,44 @@ Client::Client(kj::AsyncIoContext& io, std::vector<std::string> servers, Options
 Client::Node::Client Client::node(kj::WaitScope& wait) { return connected(wait)->node; }
 
 std::shared_ptr<Client::Connection> Client::connected(kj::WaitScope& wait) {
-  if (connection_) return connection_;
-  auto& server = servers_[next_++ % servers_.size()];
-  auto stream = timer_
-                    .timeoutAfter(CONNECT, network_.parseAddress(server).then(
-                                               [](kj::Own<kj::NetworkAddress> address) {
-                                                 auto connecting = address->connect();
-                                                 return connecting.attach(kj::mv(address));
-                                               }))
-                    .wait(wait);
-  // Another fiber may have been faster.
-  if (!connection_) connection_ = std::make_shared<Connection>(kj::mv(stream));
+  for (size_t tried = 1; !connection_; ++tried) {
+    try {
+      auto dialled = dial(wait, servers_[next_++ % servers_.size()]);
+      // Another fiber may have been faster.
+      if (!connection_) connection_ = dialled;
+    } catch (const kj::Exception& broken) {
+      // One node's bad certificate is no reason to give up.
+      if (tried < servers_.size()) continue;
+      throwIfCertificate(broken);
+      throw;
+    }
+  }
   return connection_;
+}
+
+std::shared_ptr<Client::Connection> Client::dial(kj::WaitScope& wait, const std::string& server) {
+  auto& credentials = options_.credentials;
+  auto tls = credentials.tls();
+  auto address = timer_.timeoutAfter(CONNECT, network_.parseAddress(server)).wait(wait);
+  auto stream = timer_.timeoutAfter(CONNECT, address->connect()).wait(wait);
+  if (tls.get()) {
+    stream = timer_.timeoutAfter(options_.call, tls->wrapClient(kj::mv(stream), NODE_NAME)).wait(wait);
+    stream = stream.attach(kj::mv(tls));
+  }
+  auto connection = std::make_shared<Connection>(kj::mv(stream));
+  if (!credentials.secret().empty()) {
+    auto request = connection->node.loginRequest();
+    if (!credentials.password.empty()) request.setUser(credentials.user);
+    request.setSecret(credentials.secret());
+    kj::Promise<capnp::Response<Node::LoginResults>> sent = request.send();
+    auto answer = timer_.timeoutAfter(options_.call, kj::mv(sent)).wait(wait);
+    if (answer.hasError()) throw Error(answer.getError());
+    connection->node = answer.getSession();
+  } else if (!credentials.user.empty()) {
+    // In TLS 1.3 a client learns only from its first read that its certificate was refused.
+    timer_.timeoutAfter(options_.call, connection->node.infoRequest().send().ignoreResult()).wait(wait);
+  }
+  return connection;
 }
 
 void Client::drop(const std::shared_ptr<Connection>& connection) {
@@ -358,6 +384,9 @@ capnp::Response<Results> Client::call(kj::WaitScope& wait, Repeat repeat, Send&&
         error.emplace(answer.getError());
         if (isElsewhere(error->code)) drop(connection);
       }
+    } catch (const Error& login) {
+      // The call itself was not sent.
+      error = isUnknown(login.code) ? Error(ErrorCode::UNAVAILABLE, login.message, login.hint) : login;
     } catch (const kj::Exception& broken) {
       std::string why(broken.getDescription().cStr());
       if (broken.getType() == kj::Exception::Type::UNIMPLEMENTED) {
@@ -367,7 +396,7 @@ capnp::Response<Results> Client::call(kj::WaitScope& wait, Repeat repeat, Send&&
         error.emplace(ErrorCode::UNKNOWN_OUTCOME, "the answer of a node was lost: " + why,
                       "look at the state before you try again");
       } else {
-        error.emplace(ErrorCode::UNAVAILABLE, "no node answers: " + why, "are the addresses right?");
+        error.emplace(ErrorCode::UNAVAILABLE, "no node answers: " + why, "are the addresses and the TLS settings right?");
       }
     }
     // No waiting within the catch block: another fiber would find this exception as its own.

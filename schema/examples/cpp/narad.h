@@ -1,4 +1,4 @@
-// A small client of Narad for C++17 with KJ: copy narad.h, narad.cc and what the Makefile does with
+// A small client of Narad for C++17 with KJ: copy narad.*, credentials.* and what the Makefile does with
 // the three .capnp files.
 //
 //   auto io = kj::setupAsyncIo();
@@ -34,6 +34,7 @@
 #include <vector>
 
 #include "client.capnp.h"
+#include "credentials.h"
 
 namespace narad {
 
@@ -103,6 +104,7 @@ using Unsettled = std::vector<std::pair<Delivery, Error>>;
 struct Options {
   kj::Duration call = 10 * kj::SECONDS;    // one attempt, on top of what a long poll waits
   kj::Duration giveUp = 60 * kj::SECONDS;  // all attempts together
+  Credentials credentials = Credentials::fromEnv();
 };
 
 struct ConsumeOptions {
@@ -181,6 +183,7 @@ class Client {
   template <typename Results, typename NewRequest>
   Unsettled settle(kj::WaitScope& wait, const std::vector<Delivery>& deliveries, NewRequest&& newRequest);
   std::shared_ptr<Connection> connected(kj::WaitScope& wait);
+  std::shared_ptr<Connection> dial(kj::WaitScope& wait, const std::string& server);
   void drop(const std::shared_ptr<Connection>& connection);
 
   kj::Network& network_;

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Uses every part of narad.py against a running cluster, and checks what it gets.
+"""Uses the package narad against a running cluster, and checks what it gets.
 
     example.py HOST:PORT[,HOST:PORT…] [--records N]
 
@@ -19,9 +19,7 @@ import os
 import sys
 import time
 import types
-from typing import Optional
-
-import capnp
+from collections.abc import AsyncIterator
 
 import narad
 from narad import NaradError, Record
@@ -47,7 +45,7 @@ def say(text: str) -> None:
 
 
 @contextlib.asynccontextmanager
-async def expect(code: str, what: str):
+async def expect(code: str, what: str) -> AsyncIterator[None]:
     """What happens inside must be refused with this code."""
     try:
         yield
@@ -113,10 +111,7 @@ async def busy(client: narad.Client, topic: str) -> None:
     """A connection takes 1024 long polls at a time and answers `busy` to one more. The client waits
     as long as it is advised and tries again, until there is room."""
     node = await client.connected()
-    polls = [
-        asyncio.ensure_future(node.consume(topic=topic, waitMs=30_000, localOnly=True))
-        for _ in range(1_100)
-    ]
+    polls = [asyncio.ensure_future(node.consume(topic=topic, waitMs=30_000, localOnly=True)) for _ in range(1_100)]
     answered, _ = await asyncio.wait(polls, return_when=asyncio.FIRST_COMPLETED)
     answer = answered.pop().result()
     check(answer._has("error"), "the first answer to 1100 long polls is not that there are too many")
@@ -139,13 +134,13 @@ async def again(client: narad.Client) -> None:
     scripted = [["ok", "busy", "closed", "staleLease"], ["unavailable", "ok"], ["ok"]]
     asked = []
 
-    async def send(_node, leases):
+    async def send(_node: object, leases: list[dict[str, int]]) -> object:
         asked.append([lease["offset"] for lease in leases])
         return types.SimpleNamespace(results=[result(code) for code in scripted.pop(0)])
 
-    def result(code: str):
+    def result(code: str) -> object:
         error = types.SimpleNamespace(code=code, message="", hint="", retryAfterMs=1, detail="")
-        return types.SimpleNamespace(which="ok" if code == "ok" else "error", error=error)
+        return types.SimpleNamespace(_has=lambda _: code != "ok", error=error)
 
     deliveries = [narad.Delivery(Record(b""), narad.Lease(0, offset, 1), 1) for offset in range(4)]
     left = await client._settle(deliveries, send)
@@ -212,7 +207,7 @@ class Work:
         self.produced: dict[bytes, Record] = {}  # by value; every value is there once
         self.placed: dict[tuple[int, int], bytes] = {}
         self.consumed: collections.Counter = collections.Counter()  # by value: how often
-        self.consumed_keys: dict[bytes, Optional[bytes]] = {}
+        self.consumed_keys: dict[bytes, bytes | None] = {}
         self.given_back: set[bytes] = set()
         self.stale_acks = 0
 
@@ -259,7 +254,7 @@ async def consume_all(client: narad.Client, topic: str, work: Work, all_produced
         check(time.monotonic() - last_progress < PATIENCE_S, f"{missing} records do not come")
 
 
-async def start_move(admin: narad.Client, topic: str, partition: int):
+async def start_move(admin: narad.Client, topic: str, partition: int) -> tuple[narad.PartitionInfo, str, int]:
     """Returns the partition as it was, where it goes, and the move's id."""
     until = time.monotonic() + PATIENCE_S
     while True:
@@ -276,9 +271,7 @@ async def start_move(admin: narad.Client, topic: str, partition: int):
         await asyncio.sleep(0.1)
 
 
-async def move_one(
-    client: narad.Client, admin: narad.Client, topic: str, work: Work, partition: int
-) -> None:
+async def move_one(client: narad.Client, admin: narad.Client, topic: str, work: Work, partition: int) -> None:
     """Moves a partition to another node, and goes on producing until it is there."""
     produced, began = len(work.produced), time.monotonic()
     before, target, move_id = await start_move(admin, topic, partition)
@@ -301,9 +294,7 @@ async def move_one(
     )
 
 
-async def through_moves(
-    client: narad.Client, admin: narad.Client, topic: str, count: int
-) -> Work:
+async def through_moves(client: narad.Client, admin: narad.Client, topic: str, count: int) -> Work:
     """Produces and consumes at the same time, and moves partitions in the middle."""
     work, all_produced = Work(), asyncio.Event()
 
@@ -365,7 +356,10 @@ async def compare(client: narad.Client, topic: str, work: Work) -> None:
     lost = work.produced.keys() - replayed.keys()
     check(not lost, f"{len(lost)} records are not in the logs")
     twice = sum(times - 1 for times in replayed.values())
-    check(twice == 0 or any(client.repeated[code] for code in narad.UNKNOWN), f"{twice} records were stored twice without any retry")
+    check(
+        twice == 0 or any(client.repeated[code] for code in narad.UNKNOWN),
+        f"{twice} records were stored twice without any retry",
+    )
 
     # By time: from the first record on that is not older than one in the middle.
     for partition, log in enumerate(logs):
@@ -386,7 +380,7 @@ async def compare(client: narad.Client, topic: str, work: Work) -> None:
             break
         check(time.monotonic() < until, f"not everything counts as acked: {partitions}")
         await asyncio.sleep(0.2)
-    say(f"replay: {sum(replayed.values())} records by offset and by time, all with the same content; nothing is left to ack")
+    say(f"replay: {sum(replayed.values())} records by offset and by time, all unchanged; nothing is left to ack")
 
 
 async def run(servers: list[str], count: int) -> None:
@@ -418,7 +412,7 @@ def main() -> int:
     parser.add_argument("--records", type=int, default=10_000, help="how many to produce (default: 10000)")
     arguments = parser.parse_args()
     try:
-        asyncio.run(capnp.run(run(arguments.servers.split(","), arguments.records)))
+        asyncio.run(run(arguments.servers.split(","), arguments.records))
     except (Wrong, NaradError) as error:
         print(f"python: FAILED: {error}", file=sys.stderr)
         return 1
