@@ -1,0 +1,174 @@
+# Alert rules for Prometheus. A cluster is one job, whose name begins with "narad".
+#
+# A counter may first appear above zero, where increase() sees nothing. Rules for which one event matters
+# therefore also ask whether the series is new.
+groups:
+  - name: narad
+    rules:
+      - alert: NaradNodeDown
+        expr: up{job=~"narad.*"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Prometheus cannot scrape {{ $labels.instance }}
+          description: See systemctl status narad there, and the error on the targets page.
+
+      - alert: NaradMemberDead
+        expr: max by (job) (narad_members_dead) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: A member of {{ $labels.job }} is dead, and its partitions wait
+          description: narad cluster members names it. Bring it back on its disk.
+
+      - alert: NaradNoLeader
+        expr: sum by (job) (narad_leader) != 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Cluster {{ $labels.job }} has no single leader
+          description: Start the voters that are down, or repair the network between them.
+
+      - alert: NaradPartitionFailed
+        expr: narad_failed_partitions > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: A partition on {{ $labels.instance }} cannot be opened, written or read
+          description: /readyz names it and the cause.
+
+      - alert: NaradDiskLow
+        expr: narad_disk_free_bytes / narad_disk_size_bytes < 0.2
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} left
+          description: Free space, lower a retention or add a node.
+
+      - alert: NaradDiskFull
+        expr: narad_disk_free_bytes < 512 * 2^20
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The disk of {{ $labels.instance }} is about to refuse records, or does already
+          description: Appends stop at 256 MiB. Free space, lower a retention or add a node.
+
+      - alert: NaradRecordsDamaged
+        expr: |
+          sum by (job, instance) (
+            increase(narad_decayed_segments_total[15m]) > 0
+            or (narad_decayed_segments_total > 0 unless last_over_time(narad_decayed_segments_total[1h] offset 15m))
+            or increase(narad_skipped_records_total[15m]) > 0
+            or (narad_skipped_records_total > 0 unless last_over_time(narad_skipped_records_total[1h] offset 15m))
+            or increase(narad_arrived_damaged_records_total[15m]) > 0
+            or (narad_arrived_damaged_records_total > 0 unless last_over_time(narad_arrived_damaged_records_total[1h] offset 15m))
+          )
+        labels: {severity: critical}
+        annotations:
+          summary: Node {{ $labels.instance }} has met damaged records
+          description: Its log names them. See "Leaving a bad disk" in the handbook.
+
+      - alert: NaradRecordsExpired
+        expr: |
+          sum by (job, instance) (
+            increase(narad_expired_records_total[15m]) > 0
+            or (narad_expired_records_total > 0 unless last_over_time(narad_expired_records_total[1h] offset 15m))
+          )
+        labels: {severity: warning}
+        annotations:
+          summary: Retention on {{ $labels.instance }} deleted records that nobody had acknowledged
+          description: Add consumers or raise the retention.
+
+      - alert: NaradRecordsUndispatched
+        expr: narad_undispatched_records > 0 unless narad_undispatched_records <= increase(narad_dispatched_records_total[5m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Records accepted by {{ $labels.instance }} do not reach their owner
+          description: Look for a dead member, a failed partition or a full disk.
+
+      - alert: NaradBacklogOld
+        expr: max by (job, topic) (narad_topic_oldest_waiting_seconds) > 15 * 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A record of {{ $labels.topic }} has waited {{ $value | humanizeDuration }}
+          description: Its consumers are away or too slow.
+
+      - alert: NaradDeadLetters
+        expr: |
+          sum by (job, topic) (
+            increase(narad_topic_dead_letters_total[15m]) > 0
+            or (narad_topic_dead_letters_total > 0 unless last_over_time(narad_topic_dead_letters_total[1h] offset 15m))
+          )
+        labels: {severity: warning}
+        annotations:
+          summary: Records of {{ $labels.topic }} went to its dead-letter topic
+          description: Read them there with narad peek.
+
+      - alert: NaradChildBehind
+        expr: max by (job, child) (narad_fanout_lag_seconds) > 1 * 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Child {{ $labels.child }} is {{ $value | humanizeDuration }} behind its parent
+          description: Its owners are away or too slow.
+
+      - alert: NaradChildLostRecords
+        expr: |
+          sum by (job, child) (
+            increase(narad_fanout_dropped_records_total[15m]) > 0
+            or (narad_fanout_dropped_records_total > 0 unless last_over_time(narad_fanout_dropped_records_total[1h] offset 15m))
+          )
+        labels: {severity: critical}
+        annotations:
+          summary: Child {{ $labels.child }} has missed records of its parent
+          description: Damage, or retention on a full disk, took them first.
+
+      - alert: NaradRecordsRefused
+        expr: rate(narad_produced_records_total{outcome="Refused"}[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.instance }} keeps refusing records
+          description: Their producers are told why.
+
+      - alert: NaradCallsRefused
+        expr: sum by (job, instance, outcome) (rate(narad_calls_total{outcome=~"busy|tooLarge|unavailable"}[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.instance }} keeps answering {{ $labels.outcome }}
+          description: Clients are held back or exceed a limit.
+
+      - alert: NaradClockDoubted
+        expr: narad_clock_doubted == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The clock of {{ $labels.instance }} has leapt, so nothing there is deleted for its age
+          description: Correct the clock, or run narad cluster confirm-clock.
+
+      - alert: NaradClockSkew
+        expr: abs(narad_clock_skew_seconds) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The clock of {{ $labels.instance }} differs from the leader's
+          description: Check the time service on both.
+
+      - alert: NaradCertificateExpires
+        expr: (narad_certificate_expiry_seconds > 0) - time() < 30 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The certificate of {{ $labels.instance }} has less than 30 days left
+          description: Replace it; narad cert node --renew makes a new one.
+
+      - alert: NaradAccessDenied
+        expr: sum by (job, reason) (rate(narad_denied_calls_total[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Cluster {{ $labels.job }} keeps denying calls ({{ $labels.reason }})
+          description: The nodes' logs name the callers.

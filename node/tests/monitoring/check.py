@@ -1,0 +1,220 @@
+"""Makes every alert fire by its cause, and has Prometheus answer every panel."""
+
+import json
+import os
+import re
+import shutil
+import signal
+import sys
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+
+from rig import ROOT, RULES, RUN, Node, Prometheus, Server, narad, request, wait_for
+
+CLUSTER = n1, n2, n3 = [Node("n1"), Node("n2"), Node("n3")]
+# A cluster of its own, with TLS and a small disk.
+small = Node("small")
+prometheus = Prometheus("prometheus")
+unfired = set(re.findall(r"alert: Narad(\w+)", RULES))
+pool = ThreadPoolExecutor(4)
+moves: list[Future[None]] = []
+began = quiet_at = time.monotonic()
+
+
+def fires(
+    alert: str, cause: Callable[[], object] = lambda: None, **labels: str
+) -> None:
+    """Repeats the cause until the alert has fired, with these labels."""
+    labels |= {"alertname": f"Narad{alert}", "alertstate": "firing"}
+    selector = ",".join(f'{name}="{value}"' for name, value in labels.items())
+
+    def fired() -> object:
+        cause()
+        since_ms = int((time.monotonic() - quiet_at) * 1000) + 1
+        return prometheus.query(f"last_over_time(ALERTS{{{selector}}}[{since_ms}ms])")
+
+    wait_for(selector, fired)
+    unfired.remove(alert)
+    print(f"{time.monotonic() - began:3.0f} s  Narad{alert} fires", flush=True)
+
+
+def place(topic: str, node: Node) -> None:
+    def arrived() -> bool:
+        described = json.loads(n1.ask(f"topic describe {topic} --json"))
+        return bool(described["partitions"][0]["owner"] == node.name)
+
+    if not arrived():
+        wait_for(
+            "a move", lambda: n1.attempt(f"cluster move {topic}/0 --to {node.name}")
+        )
+        wait_for(f"{topic} on {node.name}", arrived)
+
+
+def create(topic: str, node: Node, options: str = "") -> None:
+    n1.ask(f"topic create {topic} --partitions 1 {options}")
+    moves.append(pool.submit(place, topic, node))
+
+
+def first_segment(topic: str, node: Node) -> Path:
+    number = json.loads(node.ask(f"topic describe {topic} --json"))["id"]
+    return min(RUN.glob(f"{node.name}/data/partitions/t{number}-p0-*/*.seg"))
+
+
+def start() -> None:
+    narad("cert ca")
+    narad("cert node small --lifetime 7d")
+    prometheus.start(CLUSTER, small)
+    for node in CLUSTER:
+        node.start(CLUSTER)
+    small.start([small], "--certs-dir certs")
+    small.login = "--certs-dir certs --as-node small"
+    wait_for("a leader", lambda: n1.attempt("cluster pause"))
+    wait_for("TLS", lambda: small.attempt("topic create t --partitions 1"))
+    create("orders", n1, "--max-record-bytes 1KiB")
+    create("audit", n3, "--parent orders")
+    create("dead", n1)
+    create("poison", n1, "--max-deliveries 1 --dead-letter dead")
+    create("brief", n1, "--retention-bytes 1MiB")
+    create("decaying", n3)
+    create("broken", n3)
+    for move in moves:
+        move.result()
+
+
+def healthy_cluster_is_quiet() -> None:
+    global quiet_at
+    prometheus.sees("sum(up) == 4")
+    n1.ask("produce orders --count 10 --size 10")
+    for topic in "orders", "audit":
+        n1.ask(f"consume {topic} --count 10 --follow")
+    prometheus.sees('sum(narad_topic_acked_records_total{topic="orders"}) == 10')
+    # This machine's disk may really be low.
+    prometheus.sees('absent(ALERTS{job="narad",alertname!="NaradDiskLow"})')
+    quiet_at = time.monotonic()
+
+
+def node_dies() -> None:
+    n1.ask("produce brief --count 64 --size 64KiB")
+    n3.ask("produce decaying --count 48 --size 64KiB")
+    n3.ask("produce broken --count 1 --size 10")
+    decaying, broken = first_segment("decaying", n3), first_segment("broken", n3)
+    n3.kill()
+    with decaying.open("r+b") as segment:
+        segment.seek(20_000)
+        segment.write(b"decay" * 100)
+    broken.unlink()
+    broken.mkdir()
+    n1.ask("produce orders --count 7 --size 10")
+    n1.ask("produce audit --partition 0 --count 1 --size 10")
+    # This uses the time until n3 counts as dead.
+    clients_misbehave()
+    fires("NodeDown", instance=n3.http)
+    fires("MemberDead", job="narad")
+    fires("RecordsUndispatched", instance=n1.http)
+    fires("ChildBehind", child="audit")
+    fires("BacklogOld", topic="orders")
+    prometheus.sees('sum(narad_topic_waiting_records{topic="orders"}) == 7')
+    fires("RecordsExpired", instance=n1.http)
+
+
+def clients_misbehave() -> None:
+    def misbehave() -> None:
+        request(n1.http, "/v1/topics/poison/consume?visibility=100ms")
+        assert request(n1.http, "/v1/topics/orders/produce", b"x" * 2048)[0] == 413
+        request(n1.http, "/v1/topics/audit/consume?partition=0&offset=0")
+        narad(f"topic list --server {small.listen} --certs-dir certs", check=False)
+
+    n1.ask("produce poison --count 1 --size 10")
+    fires("DeadLetters", misbehave, topic="poison")
+    fires("RecordsRefused", misbehave, instance=n1.http)
+    fires("CallsRefused", misbehave, instance=n1.http, outcome="unavailable")
+    fires("AccessDenied", misbehave, job="narad-tls")
+    fires("CertificateExpires", instance=small.http)
+
+
+def disk_fills() -> None:
+    disk = RUN / small.name
+    if not disk.is_mount():
+        print("NOT RUN: a full disk needs root and a loop device")
+        unfired.difference_update({"DiskLow", "DiskFull"})
+        return
+    assert not prometheus.query('ALERTS{job="narad-tls",alertname=~"NaradDisk.*"}')
+    with (disk / "filler").open("wb") as filler:
+        os.posix_fallocate(filler.fileno(), 0, shutil.disk_usage(disk).free - 2**25)
+    fires("DiskLow", instance=small.http)
+    fires("DiskFull", instance=small.http)
+
+
+def disks_and_clocks_fail() -> None:
+    n3.start(CLUSTER)
+    (RUN / "n2.clock").write_text("600000")
+    disk_fills()
+    fires("PartitionFailed", instance=n3.http)
+    fires("RecordsDamaged", instance=n3.http)
+    n1.ask("topic attach dead --to decaying --from start")
+    n3.ask("consume decaying --count 1 --follow")
+    fires("ChildLostRecords", child="dead")
+    place("decaying", n2)
+    prometheus.sees(f'ALERTS{{alertname="NaradRecordsDamaged",instance="{n2.http}"}}')
+    fires("ClockSkew", job="narad")
+    fires("ClockDoubted", instance=n2.http)
+
+
+def quorum_is_lost() -> None:
+    global quiet_at
+    # The election after n3's death does not count.
+    prometheus.sees('absent(ALERTS{alertname="NaradNoLeader"})')
+    quiet_at = time.monotonic()
+    # The hard case is the one in which the leader survives.
+    leaders = [
+        row["metric"]["instance"] for row in prometheus.query("narad_leader > 0")
+    ]
+    for node in sorted(CLUSTER, key=lambda node: node.http in leaders)[:2]:
+        node.kill()
+    fires("NoLeader", job="narad")
+
+
+def everything_asked_for_exists() -> None:
+    dashboard = (ROOT / "node/package/dashboard.json").read_text()
+    asked = set(re.findall(r"\bnarad_\w+", RULES + dashboard))
+    missing = asked - set(prometheus.get("label/__name__/values"))
+    assert not missing, f"no node has told of {missing}"
+    queries = [
+        target["expr"]
+        for panel in json.loads(dashboard)["panels"]
+        for target in panel.get("targets", [])
+    ]
+    for expr in queries:
+        expr = expr.replace('="$job"', '=~"narad.*"').replace("$topic", "orders|poison")
+        expr = expr.replace("$__rate_interval", "20s")
+        assert prometheus.query(f"last_over_time(({expr})[15m:1s])"), f"empty: {expr}"
+    for rule in prometheus.get("rules")["groups"][0]["rules"]:
+        assert rule["health"] == "ok", rule
+    assert not unfired, f"nothing here causes {unfired}"
+    print(f"{len(asked)} metrics exist, and {len(queries)} panels have data")
+
+
+def main() -> None:
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    try:
+        start()
+        healthy_cluster_is_quiet()
+        node_dies()
+        disks_and_clocks_fail()
+        quorum_is_lost()
+        everything_asked_for_exists()
+    except Exception:
+        for log in sorted(RUN.glob("*.log")):
+            print(f"--- {log.name}", *log.read_text().splitlines()[-8:], sep="\n")
+        print("--- alerts", *prometheus.query("ALERTS") or [], sep="\n")
+        raise
+    finally:
+        for process in Server.started:
+            process.kill()
+            process.wait()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,140 @@
+"""Nodes and a Prometheus on loopback. The arguments are the program and a directory."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
+
+NARAD, RUN = sys.argv[1], Path(sys.argv[2])
+ROOT = Path(__file__).resolve().parents[3]
+RULES = (ROOT / "node/package/alerts.yml").read_text()
+# Neither the caller's variables nor a saved context apply.
+ENV = {"PATH": os.environ["PATH"], "HOME": str(RUN)}
+# Far beyond what a busy machine needs.
+PATIENCE_SECONDS = 90
+SETTINGS = """--shards 1 --cpus none --heartbeat-ms 250 --move-lease-ms 3s
+    --clock-drift-ms 200 --dead-after-ms 4s --segment-bytes 1MiB --scrub-every-ms 1s"""
+
+
+def wait_for(what: str, done: Callable[[], object]) -> None:
+    until = time.monotonic() + PATIENCE_SECONDS
+    while not done():
+        assert time.monotonic() < until, f"waited in vain: {what}"
+        time.sleep(0.2)
+
+
+def narad(command: str, check: bool = True) -> subprocess.CompletedProcess[str]:
+    done = subprocess.run(
+        [NARAD, *command.split()],
+        cwd=RUN,
+        env=ENV,
+        input="",
+        capture_output=True,
+        text=True,
+        errors="replace",
+        timeout=PATIENCE_SECONDS,
+    )
+    assert not check or done.returncode == 0, f"{command}: {done.stderr}"
+    return done
+
+
+def request(address: str, path: str, body: bytes | None = None) -> tuple[int, bytes]:
+    with closing(HTTPConnection(address, timeout=PATIENCE_SECONDS)) as connection:
+        connection.request("POST" if body else "GET", path, body)
+        answer = connection.getresponse()
+        return answer.status, answer.read()
+
+
+class Server:
+    started: list[subprocess.Popen[bytes]] = []
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        port = int(subprocess.check_output([ROOT / "scripts/ports.sh", RUN]))
+        self.listen, self.http = f"127.0.0.1:{port}", f"127.0.0.1:{port + 2}"
+
+    def spawn(self, program: str, args: str, **env: str) -> None:
+        with (RUN / f"{self.name}.log").open("a") as log:
+            self.process = subprocess.Popen(
+                [program, *args.split()], cwd=RUN, env=ENV | env, stdout=log, stderr=log
+            )
+        self.started.append(self.process)
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+
+class Node(Server):
+    login = ""
+
+    def start(self, founders: list["Node"], more: str = "") -> None:
+        peers = ",".join(f"{node.name}={node.listen}" for node in founders)
+        self.spawn(
+            NARAD,
+            f"serve --node-id {self.name} --data-dir {self.name}/data --peers {peers} "
+            f"--listen {self.listen} --http {self.http} {SETTINGS} {more}",
+            NARAD_CLOCK_FILE=f"{self.name}.clock",
+        )
+
+    def ask(self, command: str) -> str:
+        return narad(f"{command} --server {self.listen} {self.login}").stdout
+
+    def attempt(self, command: str) -> bool:
+        command += f" --server {self.listen} {self.login}"
+        return narad(command, check=False).returncode == 0
+
+
+class Prometheus(Server):
+    def start(self, cluster: list[Node], secured: Node) -> None:
+        rules = re.sub(r"for: \w+", "for: 1s", RULES)
+        rules = rules.replace("15m", "20s").replace("[5m]", "[6s]")
+        # Ages are written as minutes times 60.
+        (RUN / "alerts.yml").write_text(re.sub(r"> \d+ \* 60\b", "> 2", rules))
+        jobs = [
+            {
+                "job_name": "narad",
+                "static_configs": [{"targets": [node.http for node in cluster]}],
+            },
+            {
+                "job_name": "narad-tls",
+                "static_configs": [{"targets": [secured.http]}],
+                "scheme": "https",
+                "tls_config": {"ca_file": "certs/ca.crt", "server_name": "localhost"},
+            },
+        ]
+        config = {
+            "global": {"scrape_interval": "1s", "evaluation_interval": "500ms"},
+            "rule_files": ["alerts.yml"],
+            "scrape_configs": jobs,
+        }
+        (RUN / "prometheus.yml").write_text(json.dumps(config))
+        self.spawn(
+            "prometheus",
+            "--config.file=prometheus.yml --storage.tsdb.path=tsdb "
+            f"--web.listen-address={self.http}",
+        )
+
+    def get(self, path: str, **query: str) -> Any:
+        """The answer's data, or None while Prometheus starts."""
+        try:
+            status, body = request(self.http, f"/api/v1/{path}?{urlencode(query)}")
+        except ConnectionRefusedError:
+            return None
+        assert status in (200, 503), (query, body)
+        return json.loads(body)["data"] if status == 200 else None
+
+    def query(self, expr: str) -> Any:
+        data = self.get("query", query=expr)
+        return data and data["result"]
+
+    def sees(self, expr: str) -> None:
+        wait_for(expr, lambda: self.query(expr))
