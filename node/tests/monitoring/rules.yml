@@ -23,3 +23,12 @@ tests:
       - {series: narad_certificate_expiry_seconds, values: 3000000x30}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[30m])', eval_time: 30m, exp_samples: []}
+  - name: a disk is low before it is full
+    interval: 1m
+    input_series:
+      - {series: narad_disk_size_bytes, values: 100e9x60}
+      - {series: narad_disk_free_bytes, values: 21e9x19 19e9x19 3e8x19}
+    promql_expr_test:
+      - {expr: count(ALERTS), eval_time: 15m, exp_samples: []}
+      - {expr: count(ALERTS), eval_time: 35m, exp_samples: [{value: 1}]}
+      - {expr: count(ALERTS), eval_time: 55m, exp_samples: [{value: 2}]}
