@@ -7,7 +7,7 @@ use crate::lookup::{lookup, topic_of};
 use crate::shard::describe::view;
 use crate::shard::limits::{ATTACH_PAUSE_MS, ATTACH_TRIES};
 use narad_core::features::Feature;
-use narad_core::ids::{Epoch, Offset, TopicName, WallMs};
+use narad_core::ids::{Epoch, Offset, TopicName};
 use narad_core::meta::{Attachment, Command, Refusal, Reply, Topic, TopicSettings};
 use narad_core::retention::Retention;
 use narad_wire::error::{ErrorCode, WireFault};
@@ -134,10 +134,12 @@ impl Api {
                 continue;
             }
             // Owners that did not answer go by this time, and would skip records if it were ahead.
-            let at = if all_answered {
-                wall_ms()
-            } else {
-                ctx.clock.now().unwrap_or(WallMs(0))
+            let Some(at) = ctx.clock.now().or_else(|| all_answered.then(wall_ms)) else {
+                let fault = WireFault::new(
+                    ErrorCode::Unavailable,
+                    "an owner of the parent does not answer, and this node doubts its clock",
+                );
+                return Err(fault.hint("ask another node, or attach from the start"));
             };
             let attachment = Attachment {
                 parent: parent.id,

@@ -88,21 +88,24 @@ async fn watch(core: &Core) {
     }
 }
 
-/// Compares the clock with the leader's, which answered a heartbeat that was `sent` then. Warns when they drift apart.
+/// Compares the clock with the leader's, which answered a heartbeat that was `sent` then. Warns while they differ.
 pub(super) fn compare(core: &Core, sent: WallMs, leader: WallMs) {
     if leader == WallMs(0) {
         return;
     }
     let skew_ms = clock_skew_ms(sent, leader, wall_ms());
-    let before = core
-        .ctx
+    core.ctx
         .metrics
         .children
         .clock_skew_seconds
         .set(skew_ms as f64 / 1e3);
     if skew_ms.unsigned_abs() > CLOCK_SKEW_WARN_MS
-        && before.abs() * 1e3 <= CLOCK_SKEW_WARN_MS as f64
+        && core
+            .skew_warned
+            .get()
+            .is_none_or(|at| at.elapsed() >= WARN_EVERY)
     {
+        core.skew_warned.set(Some(Instant::now()));
         tracing::warn!(
             skew_ms,
             "this clock differs from the leader's: delayed records can be early or late by as much. Synchronize the clocks"

@@ -54,6 +54,8 @@ pub(super) struct Core {
     noting: Cell<bool>,
     /// Which of the owned partitions the next heartbeat tells of first, where one cannot tell of all.
     pub(super) told_from: Cell<usize>,
+    /// When the clock was last said to differ from the leader's.
+    pub(super) skew_warned: Cell<Option<std::time::Instant>>,
     /// Whether heartbeats reach a leader.
     pub(super) hearing: Cell<Hearing>,
     /// Views that are being asked of the leader.
@@ -90,6 +92,7 @@ impl Core {
             foreign: Cell::new(None),
             noting: Cell::new(false),
             told_from: Cell::new(0),
+            skew_warned: Cell::default(),
             hearing: Cell::default(),
             forwarded: Semaphore::new(limits::VIEWS_FORWARDED),
             fatal,
