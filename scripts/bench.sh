@@ -92,7 +92,7 @@ for command in $ONLY; do
       --moves 9 --out "$OUT"
     ;;
   produce) run produce --nodes 1 --slot-ms 500 --bytes 64MiB ;;
-  flow) run flow --nodes 1 --bytes 32MiB ;;
+  flow) run flow --nodes 1 --bytes 32MiB --backlog 256MiB ;;
   throttle) run throttle --bytes 64MiB ;;
   esac
 done

@@ -64,7 +64,7 @@ export NARAD_SERVER
 
 timeout --signal=TERM --kill-after=30 $((MINUTES * 60 + GRACE_SECONDS)) \
   "$BENCH" check --topic soak --input "$ROOT" --rate "$RATE" --seconds $((MINUTES * 60)) \
-  --drain-seconds "$DRAIN_SECONDS" >"$DIR/check.out" 2>"$DIR/check.err" &
+  --children 2 --drain-seconds "$DRAIN_SECONDS" >"$DIR/check.out" 2>"$DIR/check.err" &
 CHECK=$!
 
 # disturb ROUND: one thing happens to one node, and it is back at the end.

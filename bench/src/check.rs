@@ -3,6 +3,7 @@
 //! What this file keeps true: the last line is `lost: N`, and the exit is a failure when a record is
 //! lost, wrong, or cannot be accounted for; moves that happen meanwhile are reported with their freezes.
 
+use crate::children::{self, Received};
 use crate::ledger::Totals;
 use crate::limits::{LOST_SHOWN, MOVES_EVERY, PROGRESS_EVERY};
 use crate::lines::{Lines, LinesError};
@@ -43,6 +44,9 @@ pub struct CheckArgs {
     /// How long consumers may take for the rest once nothing is produced any more
     #[arg(long, default_value_t = 90, value_name = "SECONDS")]
     pub drain_seconds: u64,
+    /// Give the topic so many children, every second one delayed, and prove that each gets every record
+    #[arg(long, default_value_t = 0, value_name = "N")]
+    pub children: u64,
 }
 
 /// Why a check has no result.
@@ -79,13 +83,18 @@ pub struct Outcome {
     pub sent_again: u64,
     /// Numbers of some lost records.
     pub lost_numbers: Vec<usize>,
+    /// What each child holds.
+    pub children: Vec<Received>,
 }
 
 impl Outcome {
     /// Lost by any measure.
     #[must_use]
     pub fn lost(&self) -> u64 {
-        self.totals.lost.max(self.totals.lost_in_log)
+        self.children
+            .iter()
+            .map(|child| child.lost)
+            .fold(self.totals.lost.max(self.totals.lost_in_log), u64::max)
     }
 
     /// Whether nothing is lost, wrong or unaccounted for.
@@ -115,6 +124,7 @@ pub async fn run(
         what: "looking at the topic",
         error,
     })?;
+    let children = children::create(&servers, &topic, args.children).await?;
     let load = Load::new(&args.topic, None, run_name());
     let seen = Rc::new(RefCell::new(BTreeMap::new()));
     let running_moves = Rc::new(Cell::new(0));
@@ -151,10 +161,14 @@ pub async fn run(
     eprintln!("check: reading all partitions back");
     let partitions = u32::try_from(topic.partitions.len()).expect("partitions are numbered by u32");
     let replayed = replay::all(&load, &servers, partitions).await?;
+    let totals = load.ledger.borrow().totals(true);
+    let until = Instant::now() + Duration::from_secs(args.drain_seconds);
+    let children = children::read_back(&load, &servers, children, until).await?;
     let ledger = load.ledger.borrow();
     let finished: Vec<MoveView> = seen.borrow().values().cloned().collect();
     Ok(Outcome {
-        totals: ledger.totals(true),
+        totals,
+        children,
         moves: MoveFigures::of(&finished),
         produce_us: Spread::from(&*load.produce_us.borrow()),
         replayed,
@@ -265,6 +279,7 @@ impl Outcome {
             "replayed": self.replayed.records,
             "unreadable": self.replayed.skipped,
             "drained": self.drained,
+            "children": self.children,
             "lost": self.lost(),
         })
     }
@@ -312,6 +327,12 @@ impl Outcome {
         row("found in the logs", self.replayed.records.to_string());
         row("answers unknown at the end", totals.unknown.to_string());
         row("wrong content", totals.wrong.to_string());
+        for child in &self.children {
+            row(
+                &format!("found in {}", child.name),
+                format!("{} ({} missing)", child.records, child.lost),
+            );
+        }
         let mut text = render(&rows);
         if !self.drained {
             text.push_str(

@@ -3,6 +3,7 @@
 //! What this file keeps true: a flow ends when every record that it produced is acked; a record that does
 //! not come is a failed run, not a slow one.
 
+mod fan_out;
 pub mod moving;
 
 use crate::limits::{CALL_DEADLINE, PAIRS_MIN};
@@ -61,6 +62,9 @@ pub struct FlowArgs {
     /// Measure others' times of calls while eight partitions of so many bytes each move; 0: do not
     #[arg(long, default_value = "128MiB", value_parser = parse_bytes, value_name = "SIZE")]
     pub moving: u64,
+    /// Measure produce with a child, and how fast a child takes a backlog of so many bytes; 0: do not
+    #[arg(long, default_value = "1GiB", value_parser = parse_bytes, value_name = "SIZE")]
+    pub backlog: u64,
     /// Exit with 1 when a bar falls short
     #[arg(long)]
     pub check: bool,
@@ -168,6 +172,11 @@ pub async fn run(args: &FlowArgs, stop: &Stop) -> Result<BarReport, RigError> {
             bars.push(Bar::paired(name, &ratios, Bound::AtLeast(SHARE)));
         }
         cluster.delete(TOPIC).await?;
+    }
+    if args.backlog > 0 && args.cluster.server.is_empty() {
+        let (more, told) = fan_out::measure(args, stop).await?;
+        bars.extend(more);
+        figures.insert("fan_out".into(), told);
     }
     if args.moving > 0 && args.cluster.server.is_empty() {
         let told = moving::measure(args, stop).await?;

@@ -175,6 +175,13 @@ impl Ledger {
         right
     }
 
+    /// Before another topic is replayed.
+    pub(crate) fn forget_logged(&mut self) {
+        self.entries
+            .iter_mut()
+            .for_each(|entry| entry.logged = false);
+    }
+
     /// Whether every acknowledged record has been delivered.
     #[must_use]
     pub fn complete(&self) -> bool {

@@ -5,6 +5,7 @@
 
 mod admin;
 pub mod check;
+pub mod children;
 pub mod copy;
 mod cpu;
 pub mod flow;

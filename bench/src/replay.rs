@@ -26,6 +26,16 @@ pub struct Replayed {
 /// # Errors
 /// [`LoadError::Call`] when a partition cannot be read.
 pub async fn all(load: &Load, servers: &Servers, partitions: u32) -> Result<Replayed, LoadError> {
+    topic(load, servers, &load.topic, partitions).await
+}
+
+/// The same for any topic that should hold the load's records.
+pub(crate) async fn topic(
+    load: &Load,
+    servers: &Servers,
+    name: &str,
+    partitions: u32,
+) -> Result<Replayed, LoadError> {
     let mut sum = Replayed::default();
     for partition in 0..partitions {
         let mut at = Offset(0);
@@ -38,7 +48,7 @@ pub async fn all(load: &Load, servers: &Servers, partitions: u32) -> Result<Repl
                 max_records: RECORDS,
                 max_bytes: u32::try_from(READ_MAX_BYTES).expect("the limit fits"),
             };
-            let batch = servers.next().replay_once(&load.topic, ask).await;
+            let batch = servers.next().replay_once(name, ask).await;
             let batch = batch.map_err(|error| LoadError::Call {
                 what: "reading a partition back",
                 error,

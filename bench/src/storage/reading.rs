@@ -10,7 +10,7 @@ use super::raw::{Aligned, RawFile};
 use super::{Figures, StorageBenchError};
 use crate::report::bars::{Bar, Bound};
 use narad_core::ids::Offset;
-use narad_storage::{Log, Options};
+use narad_storage::{Batch, Log, Options};
 use serde_json::json;
 use std::path::PathBuf;
 
@@ -77,6 +77,25 @@ pub async fn sequential(
     figures.add(name, json!({"sides": measured.sides()}));
     place.remove(log).await?;
     Ok(Bar::paired(name, &measured.bandwidth(), BANDWIDTH))
+}
+
+/// Bytes a second of a log that appends batches of 1 MiB and then reads them, each as its bar does.
+pub(crate) async fn with_appending(place: &Place) -> Result<f64, StorageBenchError> {
+    let log = place.log(&Options::default()).await?;
+    let some = records(0, READ_BYTES / RECORD_BYTES, RECORD_BYTES);
+    let batches: Vec<Batch> = (0..RECORDS as usize / some.len())
+        .map(|_| some.iter().map(|record| record.as_ref()).collect())
+        .collect();
+    let watch = Watch::start();
+    for batch in batches {
+        log.append(batch, None).await?;
+    }
+    let appended = watch.stop(0);
+    // Empties the cache.
+    log.trim().await?;
+    let read = read_all(log.clone()).await?;
+    place.remove(log).await?;
+    Ok(read.bytes as f64 / (appended.seconds + read.seconds))
 }
 
 async fn read_all(log: Log) -> Result<Sample, StorageBenchError> {
