@@ -11,7 +11,7 @@ use narad_wire::convert::Record;
 
 const DAY_MS: i64 = 86_400_000;
 
-fn with_clocks(name: &str, nodes: usize) -> (Cluster, String) {
+pub(crate) fn with_clocks(name: &str, nodes: usize) -> (Cluster, String) {
     let mut cluster = Cluster::founders(name, nodes, &[]);
     for node in &mut cluster.nodes {
         node.starter = vec![
@@ -39,14 +39,14 @@ fn with_clocks(name: &str, nodes: usize) -> (Cluster, String) {
     (cluster, server)
 }
 
-fn set_clock(node: &Node, days: i64) {
+pub(crate) fn set_clock(node: &Node, days: i64) {
     let new = node.dir.with_extension("new");
     std::fs::write(&new, (days * DAY_MS).to_string()).unwrap();
     std::fs::rename(new, node.dir.with_extension("clock")).unwrap();
 }
 
 /// Waits until retention has looked at the partitions of a node: by size it goes on whatever the clock says.
-fn wait_retention(server: &str, id: &str) {
+pub(crate) fn wait_retention(server: &str, id: &str) {
     let witness = || {
         let topic = crate::json(server, &["topic", "describe", "witness"]);
         topic["partitions"]

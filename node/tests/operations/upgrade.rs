@@ -113,6 +113,16 @@ fn a_new_kind_of_entry_waits_for_the_last_old_member() {
             cluster.nodes[0].member("n2")?["disk_free_bytes"].as_u64()
         });
         ok(&server, &["topic", "create", topic, "--partitions", "6"]);
+        for order in [
+            ["topic", "create", "child", "--parent=mixed"],
+            ["topic", "alter", "mixed", "--partitions=7"],
+        ] {
+            if avoided {
+                ok(&server, &order);
+            } else {
+                says(&crate::fails(&server, &order), &["fan_out"]);
+            }
+        }
         let placed = crate::json(&cluster.node("n3").addr(), &["topic", "describe", topic]);
         assert_eq!(
             placed["partitions"]
