@@ -8,7 +8,7 @@ use crate::shard::describe::view;
 use crate::shard::limits::{ATTACH_PAUSE_MS, ATTACH_TRIES};
 use narad_core::access::Operation;
 use narad_core::features::Feature;
-use narad_core::ids::{Epoch, Offset, TopicId, TopicName, WallMs};
+use narad_core::ids::{Epoch, Offset, TopicId, TopicName};
 use narad_core::meta::{Attachment, Command, Refusal, Reply, Topic, TopicSettings};
 use narad_core::retention::Retention;
 use narad_wire::error::{ErrorCode, WireFault};
@@ -155,10 +155,12 @@ impl Api {
                 continue;
             }
             // Owners that did not answer go by this time, and would skip records if it were ahead.
-            let at = if all_answered {
-                wall_ms()
-            } else {
-                ctx.clock.now().unwrap_or(WallMs(0))
+            let Some(at) = ctx.clock.now().or_else(|| all_answered.then(wall_ms)) else {
+                let fault = WireFault::new(
+                    ErrorCode::Unavailable,
+                    "an owner of the parent does not answer, and this node doubts its clock",
+                );
+                return Err(fault.hint("ask another node, or attach from the start"));
             };
             let attachment = Attachment {
                 parent: parent.id,
