@@ -27,6 +27,8 @@ use std::sync::Arc;
 #[derive(Debug)]
 struct Piece {
     at: u64,
+    /// The durable length when it was requested: what it holds beyond may have been written over since.
+    len: u64,
     read: glommio::Task<Result<ReadResult, StorageError>>,
     bytes: Ahead,
 }
@@ -106,6 +108,10 @@ impl Stash {
     ) -> Result<usize, StorageError> {
         let at = self.pos + self.partial.len() as u64;
         let goes_on = self.window > 0;
+        let stale = |piece: &mut Piece| piece.len < len.min(piece.at + piece.bytes.0);
+        if let Some(piece) = self.pieces.pop_back_if(stale) {
+            self.requested = piece.at;
+        }
         if self.pieces.is_empty() {
             self.request(file, at, len, largest);
         }
@@ -171,6 +177,7 @@ impl Stash {
             let want = piece.min(end - pos);
             self.pieces.push_back(Piece {
                 at: pos,
+                len,
                 read: glommio::spawn_local(async move { file.read(pos, want as usize).await }),
                 bytes: Ahead::new(want),
             });

@@ -254,3 +254,27 @@ fn a_meta_file_is_described_also_while_its_second_slot_alone_was_written() {
         );
     });
 }
+
+#[test]
+fn what_is_appended_to_a_page_that_was_read_ahead_is_not_passed_over() {
+    let dir = Dir::new("log-ahead");
+    run(&dir, |root| async move {
+        let options = narad_storage::Options {
+            cache_bytes: 0,
+            ..Default::default()
+        };
+        let log = Log::create(&root, copy(1), &options).await.unwrap();
+        for n in 0..14 {
+            log.append(records(n * 100, 100, 500), None).await.unwrap();
+        }
+        // With the end at several places of a page.
+        for end in 1_400..1_404 {
+            let first = log.read(Offset(0), 700, usize::MAX).await.unwrap();
+            // Time for the rest to be read ahead.
+            glommio::timer::sleep(Duration::from_millis(50)).await;
+            log.append(records(end, 1, 500), None).await.unwrap();
+            let rest = log.read(first.next, 1_000, usize::MAX).await.unwrap();
+            assert_eq!((rest.skipped, rest.next), (0, Offset(end + 1)));
+        }
+    });
+}
