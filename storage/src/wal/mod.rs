@@ -1,7 +1,7 @@
 //! The ingress WAL of one shard: accepted records whose partition cannot take them here and now.
 //!
 //! What this file keeps true: an entry is on the disk from its ack until it is reported done; sequences
-//! are consecutive and never used again in the life of a WAL; a segment is deleted once all its entries
+//! ascend and are never used again in the life of a WAL; a segment is deleted once all its entries
 //! are done and none was lost, wherever it stands, so one partition that cannot be reached pins only what it must. What is
 //! done is known exactly while the WAL is open; the disk keeps the first entry that is not, so after a
 //! crash entries above it are delivered again, and their partitions tell them by their marks.
@@ -19,7 +19,7 @@ use crate::disk;
 use crate::error::{AppendError, StorageError};
 use crate::format::record::Record;
 use crate::format::segment::Owner;
-use crate::limits::READ_AHEAD_BYTES;
+use crate::limits::{QUEUE_BYTES, READ_AHEAD_BYTES};
 use crate::options::Options;
 use crate::store::Store;
 use crate::store::recover::RecoveryReport;
@@ -135,6 +135,15 @@ impl Wal {
         log.segment_bytes = log.segment_bytes.min(options.cap_bytes / 4);
         log.max_record_bytes += ROUTE;
         let (store, report) = Store::open(dir, Owner::Wal(id), Epoch(1), &log, None).await?;
+        if report.cut.is_some() {
+            match skip_sequences(&store).await {
+                // A node must start on a full disk.
+                Err(error) if error.is_full() => {
+                    tracing::warn!(%error, "sequences of a torn tail may be used again")
+                }
+                skipped => skipped?,
+            }
+        }
         let low = store.state.borrow().frontier.0;
         let wal = Self(Rc::new(Inner {
             store,
@@ -373,6 +382,20 @@ impl Wal {
         self.0.store.close().await?;
         checkpoint
     }
+}
+
+/// A last group that decayed looks like a torn one, but may have been dispatched: partitions would drop new entries
+/// with its sequences as duplicates. No group has more entries than the queue has bytes.
+async fn skip_sequences(store: &Store) -> Result<(), StorageError> {
+    store.state.borrow_mut().seal_active();
+    // First, or the gap would count as lost from the active segment.
+    store.persist_list().await?;
+    {
+        let mut state = store.state.borrow_mut();
+        state.durable = state.durable.plus(QUEUE_BYTES as u64);
+        state.next = state.durable;
+    }
+    store.persist_meta().await
 }
 
 const fn seq_of(offset: u64) -> WalSeq {

@@ -287,3 +287,41 @@ fn what_the_disk_misreads_once_is_not_lost() {
         assert_eq!((got.len(), wal.pending().lost), (COUNT as usize, 0));
     });
 }
+
+#[test]
+fn sequences_of_a_damaged_last_group_are_not_used_again() {
+    let dir = Dir::new("wal-last-group");
+    run(&dir, |root| async move {
+        let (wal, _) = Wal::open(&root.join("wal"), &small()).await.unwrap();
+        wal.append(entries(0, 2)).await.unwrap();
+        let used = wal.append(entries(2, 1)).await.unwrap();
+        crash(&wal, &root.join("damaged"));
+        let file = &segment_files(&root.join("damaged"))[0];
+        let last = std::fs::read(file)
+            .unwrap()
+            .windows(4)
+            .rposition(|bytes| bytes == b"NRF1")
+            .unwrap();
+        patch(file, last as u64 + 100, b"decay");
+        let (wal, _) = Wal::open(&root.join("damaged"), &small()).await.unwrap();
+        // The second start sees no trace of the group.
+        wal.close().await.unwrap();
+        let (wal, _) = Wal::open(&root.join("damaged"), &small()).await.unwrap();
+        let next = wal.append(entries(3, 1)).await.unwrap();
+        assert!(
+            next > used,
+            "a partition would drop {next:?} as a duplicate"
+        );
+        let read = wal.read(WalSeq(0), 10, 1 << 20).await.unwrap();
+        assert_eq!(
+            read,
+            [
+                (WalSeq(1), entry(0)),
+                (WalSeq(2), entry(1)),
+                (next, entry(3))
+            ]
+        );
+        wal.done(&seqs([1, 2, next.0]));
+        assert_eq!((wal.pending().records, wal.pending().lost), (0, 0));
+    });
+}
