@@ -13,6 +13,7 @@ use crate::data_dir::restored::{SET_ASIDE, drop_set_aside};
 use crate::limits;
 use crate::messages::Sender;
 use crate::raft::rescue::{self, RescueError, Standing};
+use crate::raft::store::StoreError;
 use narad_core::ids::{NodeId, RaftIndex, RaftTerm, RecoveryId};
 use narad_core::meta::{Command, LogPoint, Recovery};
 use narad_core::restore::Part;
@@ -39,7 +40,10 @@ pub(super) async fn rejoin(
     put_back(root).map_err(|error| failed(error.into()))?;
     let members = match rescue::look(&root.join("raft"), id).await {
         Ok(standing) => standing.members,
-        Err(RescueError::Empty) => Default::default(),
+        // Nothing of it is needed but addresses, which `peers` or `join` have too.
+        Err(RescueError::Empty | RescueError::Store(StoreError::Corrupt { .. })) => {
+            Default::default()
+        }
         Err(error) => return Err(failed(error)),
     };
     let sole_voter = members.voters.keys().eq([id]);

@@ -19,9 +19,9 @@ pub enum StoreError {
     /// Bytes that were durable once do not check out. Nothing was changed.
     #[error(
         "{path}: corrupt at byte {offset}: {what}. Nothing was changed. This node's Raft state cannot be trusted: check \
-         the disk; then, if a majority of the other voters is healthy, move {dir} away, remove the node from the cluster and \
-         join it again under the same data directory; otherwise restore {dir} from a backup taken while the node was stopped",
-        path = .path.display(), dir = .path.parent().unwrap_or(Path::new(".")).display()
+         the disk; then, if a majority of the other voters is healthy, start once with --restored, and with --join or \
+         --peers naming them: it fetches the metadata anew and keeps its partitions; otherwise see \"A lost quorum\" in the handbook",
+        path = .path.display()
     )]
     Corrupt {
         /// The file.

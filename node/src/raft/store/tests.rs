@@ -225,7 +225,7 @@ fn damage_below_the_durable_end_refuses_to_start_and_changes_nothing() {
             matches!(error, StoreError::Corrupt { offset, .. } if offset == damaged),
             "{error}"
         );
-        assert!(error.to_string().contains("join it again"), "{error}");
+        assert!(error.to_string().contains("--restored"), "{error}");
         assert_eq!(fs::read(&segment).unwrap(), before);
     });
 }
