@@ -237,6 +237,7 @@ pub fn open(config: &Config) -> Result<DataDir, DataDirError> {
         Some(node) => (node, false),
         None => (write_node(path, config)?, true),
     };
+    remove_leftovers(path);
     Ok(DataDir {
         path: path.to_path_buf(),
         node,
@@ -394,6 +395,21 @@ fn lock(path: &Path) -> Result<File, DataDirError> {
         .set_len(0)
         .and_then(|()| write!(file, "{}", std::process::id()));
     Ok(file)
+}
+
+/// What a process that was killed left of its probes of the disk, and of files that it was replacing.
+fn remove_leftovers(path: &Path) {
+    for entry in std::fs::read_dir(path).into_iter().flatten().flatten() {
+        let name = entry.file_name();
+        let name = name.to_string_lossy();
+        if name.starts_with(".probe-")
+            || name.starts_with(".bulk-probe-")
+            || name.ends_with(&temporary(".json"))
+        {
+            // One that stays costs a few blocks, until the next start.
+            let _ = std::fs::remove_file(entry.path());
+        }
+    }
 }
 
 fn temporary(name: &str) -> String {

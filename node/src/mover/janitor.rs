@@ -41,7 +41,9 @@ impl Mover {
             .filter_map(|path| Some((key_of(&path)?, path)))
             .filter(|(key, _)| idle(*key))
             .collect();
-        if left.is_empty() && asides.is_empty() {
+        // A target that died after its install has left no staging, only what it was told.
+        let resting = self.running.borrow().is_empty();
+        if left.is_empty() && asides.is_empty() && !(resting && told::any(&self.root).await) {
             return Ok(());
         }
         self.ctx.barrier().await.map_err(|e| text(&e))?;

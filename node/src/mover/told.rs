@@ -166,6 +166,12 @@ pub(super) async fn forget(root: &Path, key: PartitionKey, move_id: MoveId) -> i
     .await
 }
 
+/// Whether anything is saved, of whichever move.
+pub(super) async fn any(root: &Path) -> bool {
+    let dir = dir(root);
+    blocking(move || fs::read_dir(dir).is_ok_and(|mut files| files.next().is_some())).await
+}
+
 /// Forgets every file of a move that is not among these.
 pub(super) async fn forget_others(root: &Path, running: Vec<(PartitionKey, MoveId)>) {
     let keep: Vec<PathBuf> = running
