@@ -17,8 +17,18 @@ pub(crate) async fn each<F: Future<Output = ()> + 'static>(
     serve: impl Fn(TcpStream, OwnedSemaphorePermit) -> F,
 ) {
     let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let mut refused = 0u64;
     while let Ok(permit) = room.clone().acquire_owned().await {
         match listener.accept().await {
+            Ok(stream) if crate::process::files::is_reserved(&stream) => {
+                refused += 1;
+                if refused.is_power_of_two() {
+                    tracing::warn!(
+                        refused,
+                        "connections are refused near the limit of open files; raise LimitNOFILE (ulimit -n)"
+                    );
+                }
+            }
             Ok(stream) => task::spawn("a connection", serve(stream, permit)),
             Err(error) => {
                 tracing::warn!(%error, "a connection could not be accepted");

@@ -16,6 +16,13 @@ pub fn allowed() -> u64 {
     getrlimit(Resource::RLIMIT_NOFILE).map_or(USUAL, |(soft, _)| soft)
 }
 
+/// Whether this is in the last quarter of the descriptors, which callers may not have: without any, logs and Raft stop.
+/// The kernel gives out the lowest one that is free.
+#[must_use]
+pub fn is_reserved(descriptor: &impl std::os::fd::AsRawFd) -> bool {
+    u64::try_from(descriptor.as_raw_fd()).is_ok_and(|number| number >= allowed() / 4 * 3)
+}
+
 /// Raises the soft limit to the hard one.
 pub fn raise_limit() {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else {

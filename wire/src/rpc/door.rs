@@ -46,6 +46,8 @@ impl Door {
         let ended = |error: io::Error| WireError::Disconnected {
             message: error.to_string(),
         };
+        // Before the wait: a peer may vanish without having said anything.
+        crate::runtime::tune(stream).map_err(ended)?;
         let mut first = [0];
         let got = stream.peek(&mut first).await;
         if got.map_err(|error| ended(error.into()))? == 0 {

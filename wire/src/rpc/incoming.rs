@@ -11,6 +11,9 @@
 //! "Serialization over a stream"): the count of segments less one and the length of each in words,
 //! as u32 and padded to a word, then the segments.
 
+mod unfinished;
+
+use self::unfinished::Unfinished;
 use super::memory;
 use crate::limits;
 use capnp::message::{Reader, ReaderOptions, ReaderSegments};
@@ -112,6 +115,7 @@ fn head(bytes: &[u8], options: &ReaderOptions) -> Result<Head> {
 pub(super) struct Incoming<R> {
     read: R,
     options: ReaderOptions,
+    unfinished: Option<Unfinished>,
     /// What is read into; empty while nothing is there.
     words: Vec<Word>,
     /// Where the next message begins in it, in bytes; a multiple of 8.
@@ -127,6 +131,7 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
         Self {
             read,
             options,
+            unfinished: None,
             words: Vec::new(),
             at: 0,
             filled: 0,
@@ -139,6 +144,12 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
     /// # Errors
     /// What the stream says, the end of the stream within a message, and bytes that are no message.
     pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Reader<Held>>>> {
+        if self.unfinished.take().is_some_and(|one| one.is_evicted()) {
+            self.at = self.filled;
+            self.rest();
+            let why = "too many large messages are unfinished, and this one has stalled for longest; send it again";
+            return Poll::Ready(Err(Error::disconnected(why.into())));
+        }
         loop {
             let read = &Word::words_to_bytes(&self.words)[self.at..self.filled];
             let needed = match head(read, &self.options)? {
@@ -154,6 +165,9 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
             match Pin::new(&mut self.read).poll_read(cx, room) {
                 Poll::Pending => {
                     self.rest();
+                    let held = self.words.len() * 8;
+                    self.unfinished = (held > limits::RPC_READ_BUFFER_BYTES)
+                        .then(|| Unfinished::new(held, cx.waker()));
                     return Poll::Pending;
                 }
                 Poll::Ready(Ok(0)) if self.filled == self.at => {
@@ -178,11 +192,17 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
         }
     }
 
-    /// Room behind what was read, for all of a message of this length, at least.
+    /// Room behind what was read, for all of a message of this length unless memory is short.
     fn make_room(&mut self, needed: usize) {
         let space = self.words.len() * 8;
         let read = self.filled - self.at;
         if self.at + needed <= space && self.filled < space {
+            return;
+        }
+        if needed > limits::RPC_READ_BUFFER_BYTES && !unfinished::has_room_ahead() {
+            if self.filled == space {
+                self.move_to(memory::take(needed.min(2 * read)));
+            }
             return;
         }
         // A little more than the message: a read that does not fill it has found the end of what is there.

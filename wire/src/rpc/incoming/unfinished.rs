@@ -1,0 +1,63 @@
+//! The memory of a thread's messages that have begun to arrive and wait for their rest.
+//!
+//! What this file keeps true: it stays within [`UNFINISHED_MAX_BYTES`], at the cost of whoever has been silent for longest.
+
+use crate::limits::{UNFINISHED_AHEAD_BYTES, UNFINISHED_MAX_BYTES};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::task::Waker;
+
+#[derive(Default)]
+struct All {
+    by_age: BTreeMap<u64, (usize, Waker)>,
+    bytes: usize,
+    next: u64,
+}
+
+thread_local! {
+    static ALL: RefCell<All> = RefCell::default();
+}
+
+/// Whether a message may have memory for bytes that it has only announced.
+pub(super) fn has_room_ahead() -> bool {
+    ALL.with_borrow(|all| all.bytes < UNFINISHED_AHEAD_BYTES)
+}
+
+/// Counts a message while it waits.
+pub(super) struct Unfinished(u64);
+
+impl Unfinished {
+    /// `waker` is woken if it is evicted.
+    pub(super) fn new(bytes: usize, waker: &Waker) -> Self {
+        let mut evicted = Vec::new();
+        let this = ALL.with_borrow_mut(|all| {
+            all.bytes += bytes;
+            while all.bytes > UNFINISHED_MAX_BYTES
+                && let Some((_, (bytes, waker))) = all.by_age.pop_first()
+            {
+                all.bytes -= bytes;
+                evicted.push(waker);
+            }
+            all.next += 1;
+            all.by_age.insert(all.next, (bytes, waker.clone()));
+            Self(all.next)
+        });
+        evicted.into_iter().for_each(Waker::wake);
+        this
+    }
+
+    pub(super) fn is_evicted(&self) -> bool {
+        ALL.with_borrow(|all| !all.by_age.contains_key(&self.0))
+    }
+}
+
+impl Drop for Unfinished {
+    fn drop(&mut self) {
+        let _ = ALL.try_with(|all| {
+            let mut all = all.borrow_mut();
+            all.by_age
+                .remove(&self.0)
+                .inspect(|(bytes, _)| all.bytes -= bytes)
+        });
+    }
+}
