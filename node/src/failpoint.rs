@@ -6,25 +6,11 @@
 //! itself only at the first step that `NARAD_STOP_BEFORE` names (whoever wants it to go on sends
 //! SIGCONT), and throws one answer away only when `NARAD_LOSE_REPLY` names the command.
 
+pub(crate) mod steps;
+
 use narad_core::meta::Command;
-use narad_core::moves::target::TargetEffect;
 use nix::sys::signal::Signal;
 use std::sync::atomic::{AtomicBool, Ordering};
-
-/// The name of a step at which a test may let the process die or stand still.
-fn name(effect: &TargetEffect) -> Option<&'static str> {
-    Some(match effect {
-        TargetEffect::CopyRanges { renew: None, .. } => "pass",
-        TargetEffect::Propose(Command::BeginHandoff { .. }) => "begin",
-        TargetEffect::FreezeSource { .. } => "freeze",
-        TargetEffect::CopyRanges { renew: Some(_), .. } => "drain",
-        TargetEffect::FinishStaging { .. } => "finish",
-        TargetEffect::Install { .. } => "install",
-        TargetEffect::Propose(Command::CompleteMove { .. }) => "flip",
-        TargetEffect::Serve { .. } => "serve",
-        _ => return None,
-    })
-}
 
 fn wanted(variable: &str, name: Option<&str>) -> bool {
     if !cfg!(debug_assertions) || name.is_none() {
@@ -35,11 +21,6 @@ fn wanted(variable: &str, name: Option<&str>) -> bool {
 
 fn signal(signal: Signal) {
     let _ = nix::sys::signal::kill(nix::unistd::Pid::this(), signal);
-}
-
-/// Ends or stops this process before the effect is carried out, if the environment asks for it.
-pub(crate) fn before(effect: &TargetEffect) {
-    at(name(effect));
 }
 
 /// A step of a drained node's removal, named in the same variables.

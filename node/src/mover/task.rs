@@ -9,6 +9,7 @@ use super::history::{Facts, view};
 use super::limits::{TICK_MS, TROUBLE_LOG_MS};
 use super::work::Work;
 use crate::clock::mono_ms;
+use crate::failpoint::steps;
 use futures::FutureExt;
 use futures::future::{Either, LocalBoxFuture, select};
 use narad_core::meta::MetaState;
@@ -39,7 +40,7 @@ pub(super) async fn run(mover: Rc<Mover>, mut machine: TargetMove, running: Rc<R
     let (key, move_id) = (machine.key(), machine.move_id());
     tracing::info!(%key, %move_id, from = %machine.from(), "move into this node");
     let owner = machine.from().clone();
-    let work = Work::new(mover.clone(), key, move_id, machine.epoch(), owner);
+    let work = Work::new(mover.clone(), key, move_id, machine.epoch(), owner.clone());
     let mut meta = mover.ctx.meta.clone();
     let mut watch = OwnerWatch::new(mover.ctx.config.timings.force_promote_after_ms);
     let mut troubles = Troubles::default();
@@ -54,9 +55,11 @@ pub(super) async fn run(mover: Rc<Mover>, mut machine: TargetMove, running: Rc<R
                     TargetEffect::Interrupt => work.interrupt.stop(),
                     TargetEffect::Done { outcome } => ended = Some(outcome),
                     wanted => {
-                        crate::failpoint::before(&wanted);
                         work.interrupt.arm();
-                        operation = Some(work.perform(wanted).boxed_local());
+                        let step = steps::target(key, (&owner, move_id), wanted, |effect| {
+                            work.perform(effect)
+                        });
+                        operation = Some(step.boxed_local());
                     }
                 }
             }

@@ -31,6 +31,9 @@ pub(crate) async fn serve(shard: Rc<Shard>, mut requests: mpsc::Receiver<ShardRe
         let Some(request) = request else {
             return;
         };
+        if dropped_by_test(&request).await {
+            continue;
+        }
         let Some(slow) = shard.at_once(request) else {
             continue;
         };
@@ -43,6 +46,21 @@ pub(crate) async fn serve(shard: Rc<Shard>, mut requests: mpsc::Receiver<ShardRe
             shard.in_time(slow).await;
         });
     }
+}
+
+/// Whether a test has the source of a move drop this request without an answer.
+async fn dropped_by_test(request: &ShardRequest) -> bool {
+    let (step, key) = match request {
+        ShardRequest::OpenCopy { key, .. } => ("source_open", key),
+        ShardRequest::CheckPrefix { key, .. } => ("source_check", key),
+        ShardRequest::Recheck { key, .. } => ("source_recheck", key),
+        ShardRequest::RefreshCopy { key, .. } => ("source_refresh", key),
+        ShardRequest::Freeze { key, .. } => ("source_freeze", key),
+        ShardRequest::RenewFreeze { key, .. } => ("source_renew", key),
+        ShardRequest::CloseCopy { key, .. } => ("source_close", key),
+        _ => return false,
+    };
+    crate::failpoint::steps::source_fails(step, *key).await
 }
 
 /// Room for requests that are worked on. Consumers that park have their own, so that they never

@@ -5,6 +5,7 @@
 //! ingress WAL (R9) and the new owner has said that it serves, or kept aside when some of those are
 //! damaged; an installed copy whose flip is not known is left to the mover (R3).
 
+use crate::failpoint::steps;
 use crate::faults;
 use crate::shard::limits::{PEER_CALL_MS, RECONCILE_RETRY_MS, SALVAGE_BYTES, SALVAGE_RECORDS};
 use crate::shard::shard::Shard;
@@ -37,6 +38,8 @@ enum Stays {
     Changed(Standing),
     #[error("{0}")]
     Fault(WireFault),
+    #[error("{}", steps::ON_PURPOSE)]
+    Failpoint,
 }
 
 impl Shard {
@@ -136,6 +139,9 @@ impl Shard {
     }
 
     async fn mark_reclaimed(&self, copy: CopyId) -> Result<(), Stays> {
+        if steps::source_fails("source_report", copy.key).await {
+            return Err(Stays::Failpoint);
+        }
         let (_, reply) = self
             .ctx
             .propose(Command::MarkReclaimed {
@@ -174,7 +180,11 @@ impl Shard {
             done.damaged = self.damaged.borrow().contains(&copy);
             let state = self.ctx.state();
             let now = standing(&self.ctx.id, &state, copy, install);
-            match retire(&now, done) {
+            let step = retire(&now, done);
+            if steps::retiring_fails(copy.key, &step).await {
+                return Err(Stays::Failpoint);
+            }
+            match step {
                 RetireStep::Stay => return Err(Stays::Changed(now)),
                 RetireStep::Salvage { end } => {
                     self.salvage(copy, end).await?;

@@ -1,0 +1,120 @@
+//! The steps of both sides of a move, as a test sees and holds them.
+//!
+//! Before each step a debug build connects to the Unix socket that `NARAD_STEP_SOCKET` names, writes one line
+//! (`STEP TOPIC PARTITION`, and on the target `SOURCE MOVE`) and waits. The end of the connection lets the step go on; any byte
+//! makes it fail.
+//!
+//! What this file keeps true: a step fails only in a way in which it can fail by itself.
+
+use futures::{AsyncReadExt, AsyncWriteExt};
+use narad_core::ids::{MoveId, NodeId, PartitionKey};
+use narad_core::meta::Command;
+use narad_core::moves::target::{ProposeOutcome, TargetEffect, TargetInput};
+use narad_core::reclaim::RetireStep;
+use std::ffi::OsString;
+use std::sync::LazyLock;
+
+/// What a step that was made to fail says.
+pub(crate) const ON_PURPOSE: &str = "a test made this step fail";
+
+async fn fails(step: &str, key: PartitionKey, of: Option<(&NodeId, MoveId)>) -> bool {
+    static SOCKET: LazyLock<Option<OsString>> =
+        LazyLock::new(|| std::env::var_os("NARAD_STEP_SOCKET"));
+    if !cfg!(debug_assertions) {
+        return false;
+    }
+    super::at(Some(step));
+    let Some(path) = &*SOCKET else { return false };
+    let Ok(mut test) = glommio::net::UnixStream::connect(path).await else {
+        return false;
+    };
+    let of = of
+        .map(|(source, id)| format!(" {source} {}", id.0))
+        .unwrap_or_default();
+    let line = format!("{step} {} {}{of}\n", key.topic.0, key.partition.0);
+    test.write_all(line.as_bytes()).await.is_ok() && test.read_exact(&mut [0]).await.is_ok()
+}
+
+/// How a step of the target fails. Calls are made, and their answers lost.
+enum Failure {
+    Local,
+    Call,
+    Proposal,
+    Barrier,
+    Close,
+}
+
+fn name(effect: &TargetEffect) -> Option<(&'static str, Failure)> {
+    Some(match effect {
+        TargetEffect::CheckLocal => ("check_local", Failure::Local),
+        TargetEffect::OpenStaging => ("open_staging", Failure::Local),
+        TargetEffect::OpenSource => ("open_source", Failure::Call),
+        TargetEffect::CheckPrefixes { .. } => ("check_prefixes", Failure::Call),
+        TargetEffect::SetAside { .. }
+        | TargetEffect::ResetStaging { .. }
+        | TargetEffect::TrimStaging { .. } => ("discard", Failure::Local),
+        TargetEffect::CopyRanges { renew: None, .. } => ("pass", Failure::Local),
+        TargetEffect::RefreshSource => ("refresh", Failure::Call),
+        TargetEffect::PrepareInstall { .. } => ("prepare", Failure::Local),
+        TargetEffect::Propose(Command::BeginHandoff { .. }) => ("begin", Failure::Proposal),
+        TargetEffect::FreezeSource { .. } => ("freeze", Failure::Call),
+        TargetEffect::CopyRanges { renew: Some(_), .. } => ("drain", Failure::Local),
+        TargetEffect::FinishStaging { .. } => ("finish", Failure::Local),
+        TargetEffect::Install { .. } => ("install", Failure::Local),
+        TargetEffect::Propose(Command::CompleteMove { .. }) => ("flip", Failure::Proposal),
+        TargetEffect::Propose(Command::ForcePromote { .. }) => ("force", Failure::Proposal),
+        TargetEffect::Propose(_) => ("cancel", Failure::Proposal),
+        TargetEffect::QueryBarrier => ("barrier", Failure::Barrier),
+        TargetEffect::RollBack { .. } => ("roll_back", Failure::Local),
+        TargetEffect::Serve { .. } => ("serve", Failure::Local),
+        TargetEffect::CloseSource => ("close", Failure::Close),
+        TargetEffect::Wait { .. }
+        | TargetEffect::Interrupt
+        | TargetEffect::Report(_)
+        | TargetEffect::Done { .. } => return None,
+    })
+}
+
+/// Has `perform` carry out a step of the target of a move from this source.
+pub(crate) async fn target<F: Future<Output = TargetInput>>(
+    key: PartitionKey,
+    of: (&NodeId, MoveId),
+    effect: TargetEffect,
+    perform: impl FnOnce(TargetEffect) -> F,
+) -> TargetInput {
+    let lost = match name(&effect) {
+        Some((step, failure)) if fails(step, key, Some(of)).await => Some(match failure {
+            Failure::Local => {
+                return TargetInput::Failed {
+                    why: ON_PURPOSE.into(),
+                };
+            }
+            Failure::Close => return TargetInput::SourceClosed,
+            Failure::Call => TargetInput::SourceUnreachable {
+                why: ON_PURPOSE.into(),
+            },
+            Failure::Proposal => TargetInput::Proposed(ProposeOutcome::Unknown),
+            Failure::Barrier => TargetInput::Barrier(None),
+        }),
+        _ => None,
+    };
+    let answer = perform(effect).await;
+    lost.unwrap_or(answer)
+}
+
+/// Whether this step towards the end of an old copy fails.
+pub(crate) async fn retiring_fails(key: PartitionKey, step: &RetireStep) -> bool {
+    let step = match step {
+        RetireStep::Salvage { .. } => "source_salvage",
+        RetireStep::Confirm => "source_confirm",
+        RetireStep::AskOwner => "source_ask",
+        RetireStep::Delete { .. } | RetireStep::SetAside => "source_delete",
+        RetireStep::Stay => return false,
+    };
+    fails(step, key, None).await
+}
+
+/// Whether this step of the source fails.
+pub(crate) async fn source_fails(step: &str, key: PartitionKey) -> bool {
+    fails(step, key, None).await
+}
