@@ -1,0 +1,281 @@
+//! The state in which a healed cluster must come to rest: one serving owner a partition, nothing left over, every file known.
+
+use crate::disk::{list, name};
+use crate::load::{Job, note_frontiers};
+use crate::machine::key_of;
+use crate::setup;
+use crate::world::World;
+use narad_core::ids::{Offset, PartitionIndex};
+use narad_wire::client::{PartitionView, TopicView};
+use std::fs::File;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+fn ensure(holds: bool, violation: impl FnOnce() -> String) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(violation()) }
+}
+
+fn at_rest(one: &PartitionView) -> Result<(), String> {
+    ensure(one.known && one.failure.is_empty(), || {
+        format!("not served: {one:?}")
+    })?;
+    ensure(one.target.is_empty() && one.handoff_id == 0, || {
+        format!("move left over: {one:?}")
+    })?;
+    ensure(one.backlog.in_flight == 0, || {
+        format!("lease left over: {one:?}")
+    })?;
+    ensure(one.frontier == one.hwm, || format!("not consumed: {one:?}"))
+}
+
+/// Whether a node at rest may have this, by the parts of its path.
+fn known(path: &[&str]) -> bool {
+    match path {
+        ["LOCK" | "node.json" | "start.json" | "clock.json"]
+        | ["raft" | "partitions" | "shards" | "staging" | "aside" | "deleting" | "moves"]
+        | [
+            "raft",
+            "identity" | "vote" | "spare" | "committed" | "purged" | "snapshot",
+        ]
+        | ["partitions" | "shards", _]
+        | [
+            "partitions",
+            _,
+            "meta" | "segments.list" | "acked" | "staged.json",
+        ]
+        | ["shards", _, "wal"]
+        | ["shards", _, "wal", "meta" | "segments.list" | "identity"] => true,
+        ["raft", file] | ["partitions", _, file] | ["shards", _, "wal", file] => {
+            file.ends_with(".seg")
+        }
+        _ => false,
+    }
+}
+
+fn only_known(dir: &Path, parts: &[&str], flipped: bool) -> Result<(), String> {
+    list(dir)
+        .iter()
+        .filter(|path| !(flipped && name(path) == "damaged"))
+        .try_for_each(|path| {
+            let parts = [parts, &[name(path)]].concat();
+            ensure(known(&parts), || {
+                format!("file left over: {}", path.display())
+            })?;
+            only_known(path, &parts, flipped)
+        })
+}
+
+impl World {
+    /// Notes violations. An error: the history is not whole, so it cannot be checked.
+    pub(crate) fn audit(&mut self) -> Result<(), String> {
+        let consumers = self.load.start(Job::Consume, 0);
+        self.until(|world| {
+            world.ask(async |client| {
+                for member in client
+                    .members()
+                    .await?
+                    .members
+                    .iter()
+                    .filter(|member| member.draining)
+                {
+                    client.decommission(&member.id, true, false).await?;
+                }
+                client.pause_rebalance(Some(true)).await
+            })
+        })?;
+        // With them, "all consumed" shows that each partition takes records and gives them out.
+        for key in self.keys() {
+            self.until(|world| world.append(0, key, 0))?;
+        }
+        let files = self.until(|world| {
+            world.age_staging();
+            world.files()
+        });
+        self.load.recorder.get().violations.extend(files.err());
+        // Twice: what waits in a WAL is told with a delay.
+        self.until(|world| {
+            world.rest()?;
+            crate::sandbox::sleep_ms(1_000);
+            world.rest()
+        })?;
+        drop(consumers);
+        self.until(|world| world.read_logs())?;
+        self.machines
+            .iter_mut()
+            .for_each(crate::machine::Machine::kill);
+        let verified = self.verify();
+        self.load.recorder.get().violations.extend(verified.err());
+        Ok(())
+    }
+
+    /// Staged bytes are kept for five minutes, in case their move comes again.
+    fn age_staging(&self) {
+        for path in self.machines.iter().flat_map(|machine| {
+            ["staging", "aside"]
+                .map(|dir| list(&machine.data().join(dir)))
+                .concat()
+        }) {
+            let _ = File::open(path)
+                .and_then(|dir| dir.set_modified(SystemTime::now() - Duration::from_secs(600)));
+        }
+    }
+
+    /// The topics, if all nodes name the same owners.
+    fn agreed(&self) -> Result<Vec<TopicView>, String> {
+        let view = |host| {
+            setup::block_on(async { setup::client([setup::addr(host)]).describe_topics().await })
+                .map_err(|error| format!("no answer: {error}"))
+        };
+        let mut views = (0..self.load.hosts)
+            .map(view)
+            .collect::<Result<Vec<_>, _>>()?;
+        same_owners(&views)?;
+        Ok(views.remove(0))
+    }
+
+    pub(crate) fn rest(&self) -> Result<(), String> {
+        let (view, moves) =
+            self.ask(async |client| Ok((client.members().await?, client.moves().await?.moves)))?;
+        ensure(moves.is_empty(), || format!("move left over: {moves:?}"))?;
+        for one in &view.members {
+            ensure(one.status == "alive" && one.undispatched == Some(0), || {
+                format!("not dispatched: {one:?}")
+            })?;
+        }
+        self.agreed()?
+            .iter()
+            .filter(|topic| topic.name != setup::SCRATCH)
+            .try_for_each(|topic| {
+                note_frontiers(&self.load.recorder, topic);
+                topic.partitions.iter().try_for_each(at_rest)
+            })
+    }
+
+    pub(crate) fn files(&self) -> Result<(), String> {
+        let topics = self.agreed()?;
+        let flipped = self.flipped();
+        for machine in &self.machines {
+            only_known(&machine.data(), &[], flipped)?;
+            for copy in list(&machine.data().join("partitions")) {
+                let owned = topics.iter().any(|topic| {
+                    topic.partitions.iter().any(|one| {
+                        one.owner == machine.id()
+                            && name(&copy) == format!("t{}-p{}-e{}", topic.id, one.index, one.epoch)
+                    })
+                });
+                ensure(owned, || format!("copy left over: {}", copy.display()))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn flipped(&self) -> bool {
+        let history = self.load.recorder.get();
+        !history.destroyed.is_empty() || !history.holes.is_empty()
+    }
+
+    fn read_logs(&self) -> Result<(), String> {
+        let moves = self.ask(async |client| {
+            let mut moves = 0;
+            for topic in &self.load.topics {
+                for (one, first) in client
+                    .describe_topic(&topic.name)
+                    .await?
+                    .partitions
+                    .iter()
+                    .zip(&topic.partitions)
+                {
+                    moves += one.epoch - first.epoch;
+                    let mut replay = client.replay(
+                        &topic.name,
+                        PartitionIndex(one.index),
+                        Offset(0),
+                        Some(Offset(one.hwm)),
+                    );
+                    while let Some(batch) = replay.next().await? {
+                        let mut history = self.load.recorder.get();
+                        for got in batch.records {
+                            let place = ((topic.id, one.index), got.offset.0);
+                            if let Some(id) = history.identify(place, &got.record) {
+                                history.stored.insert(place, id);
+                            }
+                        }
+                    }
+                }
+            }
+            Ok(moves)
+        })?;
+        self.load.recorder.get().count("moves: completed", moves);
+        Ok(())
+    }
+
+    /// Every checksum holds, but in logs that the test has damaged.
+    pub(crate) fn verify(&self) -> Result<(), String> {
+        for machine in &self.machines {
+            for log in narad_storage::offline::verify(&machine.data())
+                .map_err(|error| format!("damage: {error}"))?
+                .logs
+            {
+                let flipped = match key_of(&log.path) {
+                    Some(key) => self
+                        .load
+                        .recorder
+                        .get()
+                        .holes
+                        .iter()
+                        .any(|hole| hole.0 == key),
+                    None => self.flipped(),
+                };
+                ensure(flipped || log.problems.is_empty(), || {
+                    format!("damage: {log:?}")
+                })?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn same_owners(views: &[Vec<TopicView>]) -> Result<(), String> {
+    let owners: Vec<Vec<_>> = views
+        .iter()
+        .map(|view| {
+            view.iter()
+                .flat_map(|topic| &topic.partitions)
+                .map(|one| (&one.owner, one.epoch))
+                .collect()
+        })
+        .collect();
+    ensure(owners.iter().all(|one| *one == owners[0]), || {
+        format!("two owners: {owners:?}")
+    })
+}
+
+#[test]
+fn what_is_not_at_rest_is_named() {
+    let good = PartitionView {
+        known: true,
+        ..PartitionView::default()
+    };
+    let changed = |change: fn(&mut PartitionView)| {
+        let mut one = good.clone();
+        change(&mut one);
+        one
+    };
+    assert_eq!(at_rest(&good), Ok(()));
+    for (one, kind) in [
+        (changed(|one| one.known = false), "not served"),
+        (changed(|one| one.target = "n2".into()), "move"),
+        (changed(|one| one.handoff_id = 1), "move"),
+        (changed(|one| one.backlog.in_flight = 1), "lease"),
+        (changed(|one| one.hwm = 1), "not consumed"),
+    ] {
+        assert!(at_rest(&one).unwrap_err().starts_with(kind));
+    }
+    let views = [changed(|one| one.owner = "n2".into()), good].map(|one| {
+        vec![TopicView {
+            partitions: vec![one],
+            ..TopicView::default()
+        }]
+    });
+    assert!(same_owners(&views).is_err());
+}

@@ -1,0 +1,211 @@
+//! A round of `scripts/chaos.sh`, the suite's selection, and the proof that the harness notices what it looks for.
+
+use crate::damage::{self, Part};
+use crate::disk::{Health, list};
+use crate::history::Recorder;
+use crate::load::Job;
+use crate::plan::Fault::{self, *};
+use crate::plan::Role::{self, *};
+use crate::plan::{self, ANY_TIME, Episode};
+use crate::report;
+use crate::sandbox::sandboxed;
+use crate::world::World;
+use std::fs;
+
+#[test]
+#[ignore = "takes minutes: scripts/chaos.sh runs it"]
+fn round() {
+    sandboxed(|dir| {
+        let number = |name| std::env::var(name).expect(name).parse::<u64>().expect(name);
+        let seed = number("NARAD_CHAOS_SEED");
+        let mut world = World::new(dir, number("NARAD_CHAOS_NODES") as usize, seed);
+        world.start(&[Job::Produce, Job::Consume, Job::Operate]);
+        let played = plan::round(seed).iter().try_for_each(|episode| {
+            // The operator or the planner may take the move away.
+            for _ in 0..3 {
+                if world.play(episode)? {
+                    break;
+                }
+            }
+            Ok(())
+        });
+        world.load.recorder.get().violations.extend(played.err());
+        let mut verdict = world.finish();
+        verdict.counts.extend([
+            ("rounds".into(), 1),
+            ("violations".into(), verdict.violations.len() as u64),
+        ]);
+        report::add(dir.parent().unwrap(), &verdict.counts);
+        verdict.assert_clean();
+    });
+}
+
+/// The step, how many ms its faults last, and the faults.
+pub(crate) type Line<'a> = (&'static str, u64, &'a [(Fault, Role)]);
+
+pub(crate) fn play_all(world: &mut World, lines: &[Line]) {
+    for &(step, for_ms, faults) in lines {
+        let episode = Episode {
+            step,
+            after_ms: 0,
+            faults: faults.to_vec(),
+            for_ms,
+        };
+        assert!(
+            (0..10).any(|_| world.play(&episode).unwrap()),
+            "never reached: {episode:?}"
+        );
+    }
+}
+
+/// Only the moves that the test orders.
+pub(crate) fn without_planner(dir: &std::path::Path, hosts: usize) -> World {
+    let mut world = World::new(dir, hosts, 1);
+    world
+        .until(|world| world.ask(async |client| client.pause_rebalance(Some(true)).await))
+        .unwrap();
+    world
+}
+
+fn survives(lines: &[Line]) {
+    sandboxed(|dir| {
+        let mut world = without_planner(dir, 3);
+        world.start(&[Job::Produce, Job::Consume]);
+        play_all(&mut world, lines);
+        let verdict = world.finish();
+        eprint!("{}", report::figures(&verdict.counts));
+        verdict.assert_clean();
+        assert!(verdict.counts["moves: completed"] > 0);
+    });
+}
+
+#[test]
+fn processes_die_stand_still_and_fail() {
+    survives(&[
+        ("source_freeze", 200, &[(Kill, Source)]),
+        ("flip", 2_500, &[(Pause, Target), (Clock, Source)]),
+        ("install", 0, &[(Error, Target)]),
+        ("source_delete", 500, &[(Delay, Source), (Stop, Target)]),
+        ("barrier", 0, &[(Storm, Leader)]),
+    ]);
+}
+
+#[test]
+fn links_are_cut_and_slow() {
+    survives(&[
+        ("pass", 1_000, &[(CutPair, Target), (CutClients, Source)]),
+        ("flip", 3_000, &[(CutIn, Target)]),
+        ("drain", 2_000, &[(CutOut, Leader), (SlowLinks, Target)]),
+        ("refresh", 14_000, &[(Cut, Source)]),
+    ]);
+}
+
+#[test]
+fn power_is_lost() {
+    survives(&[
+        ("flip", 0, &[(Power, Target)]),
+        ("source_report", 0, &[(Blackout, Source)]),
+        ("serve", 0, &[(Power, Leader)]),
+        (ANY_TIME, 0, &[(Blackout, Source)]),
+    ]);
+}
+
+#[test]
+fn disks_fill_fail_and_decay() {
+    survives(&[
+        ("pass", 1_500, &[(FullDisk, Target), (SlowDisk, Source)]),
+        (
+            "drain",
+            1_500,
+            &[(WriteErrors, Target), (WriteErrors, Source)],
+        ),
+        ("install", 1_000, &[(DeadDisk, Target)]),
+        ("pass", 0, &[(Flip(Part::Sealed), Source)]),
+        (
+            "prepare",
+            0,
+            &[(Flip(Part::Active), Source), (Flip(Part::Vote), Target)],
+        ),
+        (ANY_TIME, 0, &[(Flip(Part::Wal), Other)]),
+    ]);
+}
+
+#[test]
+fn a_node_leaves_and_another_joins_among_orders() {
+    sandboxed(|dir| {
+        let mut world = World::new(dir, 4, 1);
+        let id = world.machines[3].id();
+        world.load.recorder.get().dismissed.insert(id.clone());
+        world.start(&[Job::Produce, Job::Consume]);
+        world
+            .until(|world| world.ask(async |client| client.decommission(&id, false, false).await))
+            .unwrap();
+        play_all(&mut world, &[(ANY_TIME, 0, &[(Kill, Leader)])]);
+        world
+            .until(|world| {
+                if world.machines[3].id() == id {
+                    Err("it has not left".into())
+                } else {
+                    Ok(())
+                }
+            })
+            .unwrap();
+        world.start(&[Job::Operate]);
+        play_all(&mut world, &[(ANY_TIME, 4_000, &[(SlowDisk, Target)])]);
+        world.finish().assert_clean();
+    });
+}
+
+#[test]
+fn a_drive_that_ignores_flushes_is_found_out() {
+    sandboxed(|dir| {
+        let mut world = World::new(dir, 1, 1);
+        world.machines[0].disk.set(Health::Lying);
+        let id = world
+            .until(|world| world.append(0, world.keys()[0], 10))
+            .unwrap();
+        world.machines[0].kill();
+        assert!(world.machines[0].disk.cut_power(0.0, &mut world.rng) > 0);
+        let found = world.finish().violations;
+        assert!(
+            found
+                .iter()
+                .any(|one| one.starts_with(&format!("lost: {id} "))),
+            "{found:?}"
+        );
+    });
+}
+
+#[test]
+fn leftovers_damage_and_deaths_are_found_out() {
+    sandboxed(|dir| {
+        let mut world = World::new(dir, 1, 1);
+        let data = world.machines[0].data();
+        for (left, kind) in [
+            ("staging/left", "file left over"),
+            ("raft/core", "file left over"),
+            ("partitions/left", "copy left over"),
+        ] {
+            world.until(|world| world.files()).unwrap();
+            fs::create_dir_all(data.join(left)).unwrap();
+            world
+                .until(|world| match world.files() {
+                    Err(why) if why.starts_with(kind) && why.ends_with(left) => Ok(()),
+                    other => Err(format!("{other:?}")),
+                })
+                .unwrap();
+            fs::remove_dir(data.join(left)).unwrap();
+        }
+        world.machines[0].signal(nix::sys::signal::Signal::SIGKILL);
+        let sealed = &damage::segments(&list(&data.join("partitions"))[0])[0];
+        // The world's recorder is not told.
+        damage::flip_at(sealed, 100_000, 0, &Recorder::default()).unwrap();
+        let found = world.finish().violations;
+        for kind in ["node ended", "damage", "lost", "frontier ahead of acks"] {
+            assert!(
+                found.iter().any(|one| one.starts_with(kind)),
+                "{kind}: {found:?}"
+            );
+        }
+    });
+}

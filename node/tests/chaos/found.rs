@@ -1,0 +1,79 @@
+//! What chaos has found, each as its smallest case. Those of the storage library are among its own tests.
+
+use crate::cases::{play_all, without_planner};
+use crate::damage::{flip_at, segments};
+use crate::plan::{Fault, Role};
+use crate::sandbox::sandboxed;
+use crate::world::World;
+
+#[test]
+fn a_voter_with_damaged_raft_files_comes_back_as_its_error_says() {
+    sandboxed(|dir| {
+        let mut world = without_planner(dir, 3);
+        let raft = world.machines[0].data().join("raft");
+        // Enough entries for a snapshot.
+        world
+            .until(|world| {
+                for _ in 0..16 {
+                    world.ask(async |client| {
+                        client
+                            .throttle(Some(rand::random_range(1 << 30..1 << 31)))
+                            .await
+                    })?;
+                }
+                raft.join("snapshot")
+                    .metadata()
+                    .map_err(|error| error.to_string())
+            })
+            .unwrap();
+        for (host, places) in [&[100][..], &[100], &[100, 4_196]].into_iter().enumerate() {
+            world
+                .until(|world| {
+                    let members = world.ask(async |client| client.members().await)?.members;
+                    members
+                        .iter()
+                        .all(|one| one.role == "voter" || one.role == "leader")
+                        .then_some(())
+                        .ok_or("not all vote".into())
+                })
+                .unwrap();
+            let machine = &mut world.machines[host];
+            machine.kill();
+            machine.trouble.raft = true;
+            let raft = machine.data().join("raft");
+            let file = &[
+                raft.join("snapshot"),
+                segments(&raft).remove(0),
+                raft.join("vote"),
+            ][host];
+            for at in places {
+                flip_at(file, *at, 0, &world.load.recorder).unwrap();
+            }
+            world.heal().unwrap();
+        }
+        let verdict = world.finish();
+        verdict.assert_clean();
+        assert_eq!(verdict.counts["nodes: refused damaged Raft files"], 3);
+    });
+}
+
+#[test]
+fn what_a_killed_start_left_is_removed() {
+    sandboxed(|dir| {
+        let mut world = World::new(dir, 1, 1);
+        world.machines[0].kill();
+        for name in [".probe-1-2", ".bulk-probe-1", "node.json.new"] {
+            std::fs::write(world.machines[0].data().join(name), "").unwrap();
+        }
+        world.until(|world| world.files()).unwrap();
+    });
+}
+
+#[test]
+fn a_target_that_dies_after_the_flip_leaves_no_file_of_the_move() {
+    sandboxed(|dir| {
+        let mut world = without_planner(dir, 2);
+        play_all(&mut world, &[("close", 0, &[(Fault::Kill, Role::Target)])]);
+        world.until(|world| world.files()).unwrap();
+    });
+}

@@ -1,0 +1,338 @@
+//! Producers, consumers and an operator, who go on whatever happens and tell the recorder everything.
+
+use crate::history::{Ack, Delivered, Id, Place, Recorder, Span, now, say};
+use crate::setup::{self, Client, SCRATCH};
+use futures::future::join_all;
+use narad_core::ids::PartitionIndex;
+use narad_core::meta::Setting;
+use narad_wire::client::calls::{ConsumeRequest, Settle};
+use narad_wire::client::{Lease, Produced, Record, TopicSettingsView, TopicView};
+use narad_wire::error::WireError;
+use rand::prelude::*;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+async fn pause(ms: u64) {
+    tokio::time::sleep(Duration::from_millis(ms)).await;
+}
+
+/// One attempt; leaves in `ids` what was not acknowledged.
+pub(crate) async fn produce(
+    client: &Client,
+    recorder: &Recorder,
+    topic: &TopicView,
+    partition: Option<u32>,
+    ids: &mut Vec<Id>,
+) {
+    let records: Vec<_> = ids.iter().map(|id| recorder.get().record(*id)).collect();
+    ids.iter()
+        .for_each(|id| recorder.get().sent[*id].attempts += 1);
+    let results = client
+        .produce_once(&topic.name, &records, partition.map(PartitionIndex))
+        .await;
+    let mut results = results.into_iter().flatten();
+    ids.retain(|id| {
+        let Some(Ok(produced)) = results.next() else {
+            return true;
+        };
+        let sent = &mut recorder.get().sent[*id];
+        sent.acknowledged = Some(now());
+        if let Produced::Committed { partition, offset } = produced {
+            sent.committed = Some(((topic.id, partition.0), offset.0));
+        }
+        false
+    });
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Job {
+    Produce,
+    Consume,
+    Operate,
+}
+
+#[derive(Clone)]
+pub(crate) struct Load {
+    pub(crate) recorder: Recorder,
+    pub(crate) topics: Vec<TopicView>,
+    pub(crate) hosts: usize,
+}
+
+/// A job on its thread, until this is dropped.
+pub(crate) struct Running {
+    go_on: Arc<AtomicBool>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.go_on.store(false, Relaxed);
+        self.thread.take().unwrap().join().unwrap();
+    }
+}
+
+impl Load {
+    pub(crate) fn start(&self, job: Job, seed: u64) -> Running {
+        let go_on = Arc::new(AtomicBool::new(true));
+        let (load, flag) = (self.clone(), go_on.clone());
+        // Two a topic: one goes on while the other waits for a silent node.
+        let clients = if matches!(job, Job::Operate) {
+            1
+        } else {
+            2 * self.topics.len()
+        };
+        let thread = std::thread::spawn(move || {
+            let mut rng = StdRng::seed_from_u64(seed);
+            setup::block_on(join_all(
+                load.topics
+                    .iter()
+                    .cycle()
+                    .take(clients)
+                    .map(|topic| load.work(job, topic, StdRng::from_rng(&mut rng), &flag)),
+            ));
+        });
+        Running {
+            go_on,
+            thread: Some(thread),
+        }
+    }
+
+    async fn work(&self, job: Job, topic: &TopicView, mut rng: StdRng, go_on: &AtomicBool) {
+        let mut unanswered = Vec::new();
+        while go_on.load(Relaxed) {
+            let client = setup::client([setup::addr(rng.random_range(0..self.hosts))]);
+            while go_on.load(Relaxed) {
+                let (lives, rest_ms) = match job {
+                    Job::Produce => (
+                        self.send(&client, topic, &mut unanswered, &mut rng).await,
+                        400,
+                    ),
+                    Job::Consume => (self.consume(&client, topic, &mut rng).await, 400),
+                    Job::Operate => (self.operate(&client, &mut rng).await.is_ok(), 2_500),
+                };
+                pause(rng.random_range(0..rest_ms)).await;
+                if !lives || rng.random_ratio(1, 20) {
+                    break;
+                }
+            }
+        }
+    }
+
+    async fn send(
+        &self,
+        client: &Client,
+        topic: &TopicView,
+        ids: &mut Vec<Id>,
+        rng: &mut StdRng,
+    ) -> bool {
+        if ids.is_empty() {
+            for _ in 0..rng.random_range(1..8) {
+                // Batches of 64 KiB take another way to the disk.
+                let most_bytes = if rng.random_ratio(1, 100) {
+                    150_000
+                } else {
+                    300
+                };
+                ids.push(
+                    self.recorder
+                        .get()
+                        .new_record(topic.id, rng.random_range(0..most_bytes)),
+                );
+            }
+        }
+        let partition = topic
+            .partitions
+            .choose(rng)
+            .map(|one| one.index)
+            .filter(|_| rng.random_ratio(1, 3));
+        produce(client, &self.recorder, topic, partition, ids).await;
+        ids.is_empty()
+    }
+
+    /// Takes a batch and settles it out of order, or dies with it.
+    async fn consume(&self, client: &Client, topic: &TopicView, rng: &mut StdRng) -> bool {
+        let ask = ConsumeRequest {
+            max_records: 200,
+            max_bytes: 1 << 20,
+            wait_ms: 300,
+            visibility_ms: 0,
+            local_only: false,
+        };
+        let began = now();
+        let Ok(got) = client.consume_once(&topic.name, ask).await else {
+            return false;
+        };
+        let mut held = Vec::new();
+        for one in got {
+            let place = ((topic.id, one.lease.partition.0), one.lease.offset.0);
+            let mut history = self.recorder.get();
+            if let Some(id) = history.identify(place, &one.record) {
+                history.deliveries.push(Delivered {
+                    id,
+                    place,
+                    call: Span(began, now()),
+                });
+                held.push((id, place, one.lease));
+            }
+        }
+        held.shuffle(rng);
+        for part in held.chunks(held.len().div_ceil(2).max(1)) {
+            match rng.random_range(0..30) {
+                0 => {
+                    self.recorder.get().count("consumers: deaths", 1);
+                    return false;
+                }
+                1 | 2 => {
+                    self.settle(
+                        client,
+                        topic,
+                        part,
+                        Settle::Nack {
+                            delay_ms: rng.random_range(0..500),
+                        },
+                    )
+                    .await
+                }
+                3 | 4 => {
+                    self.settle(
+                        client,
+                        topic,
+                        part,
+                        Settle::Extend {
+                            visibility_ms: 3_000,
+                        },
+                    )
+                    .await;
+                    pause(rng.random_range(0..300)).await;
+                    self.settle(client, topic, part, Settle::Ack).await;
+                }
+                _ => self.settle(client, topic, part, Settle::Ack).await,
+            }
+        }
+        if rng.random_ratio(1, 10)
+            && let Ok(view) = client.describe_topic(&topic.name).await
+        {
+            note_frontiers(&self.recorder, &view);
+        }
+        true
+    }
+
+    async fn settle(
+        &self,
+        client: &Client,
+        topic: &TopicView,
+        held: &[(Id, Place, Lease)],
+        how: Settle,
+    ) {
+        let leases: Vec<_> = held.iter().map(|(.., lease)| *lease).collect();
+        let began = now();
+        let results = client
+            .settle_once(&topic.name, &leases, how)
+            .await
+            .unwrap_or_default();
+        let mut history = self.recorder.get();
+        for (nth, &(id, place, _)) in held.iter().enumerate() {
+            let confirmed = matches!(results.get(nth), Some(Ok(())));
+            match how {
+                Settle::Ack => history.acks.push(Ack {
+                    id,
+                    place,
+                    call: Span(began, now()),
+                    confirmed,
+                }),
+                Settle::Nack { .. } => history.count("consumers: nacks", confirmed.into()),
+                Settle::Extend { .. } => history.count("consumers: extensions", confirmed.into()),
+            }
+        }
+    }
+
+    async fn operate(&self, client: &Client, rng: &mut StdRng) -> Result<(), WireError> {
+        let members = client.members().await?.members;
+        let Some(member) = members.choose(rng).map(|member| &member.id) else {
+            return Ok(());
+        };
+        let topic = self.topics.choose(rng).unwrap();
+        let partition = PartitionIndex(topic.partitions.choose(rng).unwrap().index);
+        let whole = members.len() == self.hosts && members.iter().all(|member| !member.draining);
+        let soon_ms = rng.random_range(0..150);
+        let order = match rng.random_range(0..40) {
+            which @ 0..3 if whole => {
+                self.recorder.get().dismissed.insert(member.clone());
+                client.decommission(member, false, false).await?;
+                if which == 0 {
+                    "drain"
+                } else {
+                    pause(soon_ms).await;
+                    client
+                        .decommission(member, true, false)
+                        .await
+                        .map(|_| "drain, cancelled")?
+                }
+            }
+            0..10 => client
+                .move_to(&topic.name, partition, member)
+                .await
+                .map(|_| "move")?,
+            10..18 => {
+                client.move_to(&topic.name, partition, member).await?;
+                pause(soon_ms).await;
+                client
+                    .cancel_move(&topic.name, partition)
+                    .await
+                    .map(|()| "move, cancelled")?
+            }
+            18..28 => alter(client, topic, rng).await.map(|_| "alter")?,
+            28..34 => {
+                client
+                    .create_topic(SCRATCH, 2, None, &setup::topic_settings())
+                    .await?;
+                client
+                    .produce_once(
+                        SCRATCH,
+                        &[Record::new(vec![7; 200_000])],
+                        Some(PartitionIndex(0)),
+                    )
+                    .await
+                    .map(|_| "create")?
+            }
+            _ => {
+                client.move_to(SCRATCH, PartitionIndex(0), member).await?;
+                pause(soon_ms).await;
+                client.delete_topic(SCRATCH).await.map(|()| "delete")?
+            }
+        };
+        say(format_args!("  order: {order}"));
+        self.recorder.get().count(format!("orders: {order}"), 1);
+        Ok(())
+    }
+}
+
+async fn alter(
+    client: &Client,
+    topic: &TopicView,
+    rng: &mut StdRng,
+) -> Result<TopicView, WireError> {
+    let settings = TopicSettingsView {
+        visibility_ms: rng.random_range(1_000..3_000),
+        max_leases: rng.random_range(50..1_000),
+        ..TopicSettingsView::default()
+    };
+    client
+        .alter_topic(
+            &topic.name,
+            &settings,
+            &[Setting::VisibilityMs, Setting::MaxLeases],
+        )
+        .await
+}
+
+pub(crate) fn note_frontiers(recorder: &Recorder, topic: &TopicView) {
+    recorder.get().frontiers.extend(
+        topic
+            .partitions
+            .iter()
+            .map(|one| (now(), ((topic.id, one.index), one.frontier))),
+    );
+}

@@ -1,0 +1,249 @@
+//! Which fault meets whom at which step. A seed decides all of it; only the timing is the machine's.
+
+use crate::damage::Part;
+use crate::setup::SCRUB_EVERY_MS;
+use rand::prelude::*;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Fault {
+    Kill,
+    Pause,
+    /// The step fails, or its answer is lost.
+    Error,
+    /// The step waits while its node goes on.
+    Delay,
+    /// SIGTERM.
+    Stop,
+    /// Killed again and again while it starts.
+    Storm,
+    Power,
+    /// Every machine loses power at once.
+    Blackout,
+    /// From all other nodes; clients still reach it.
+    Cut,
+    CutIn,
+    CutOut,
+    /// From the other side of the move only.
+    CutPair,
+    CutClients,
+    SlowLinks,
+    SlowDisk,
+    FullDisk,
+    WriteErrors,
+    DeadDisk,
+    Clock,
+    Flip(Part),
+}
+
+/// Each step meets these on its own side first.
+pub(crate) const BASIC: [Fault; 4] = [Fault::Kill, Fault::Pause, Fault::Error, Fault::Delay];
+
+pub(crate) const FAULTS: [Fault; 25] = {
+    use Fault::*;
+    [
+        Kill,
+        Pause,
+        Error,
+        Delay,
+        Stop,
+        Storm,
+        Power,
+        Blackout,
+        Cut,
+        CutIn,
+        CutOut,
+        CutPair,
+        CutClients,
+        SlowLinks,
+        SlowDisk,
+        FullDisk,
+        WriteErrors,
+        DeadDisk,
+        Clock,
+        Flip(Part::Sealed),
+        Flip(Part::Active),
+        Flip(Part::Wal),
+        Flip(Part::RaftLog),
+        Flip(Part::Vote),
+        Flip(Part::Snapshot),
+    ]
+};
+
+impl Fault {
+    pub(crate) fn damages_raft(self) -> bool {
+        matches!(
+            self,
+            Self::Flip(Part::RaftLog | Part::Vote | Part::Snapshot)
+        )
+    }
+
+    pub(crate) fn needs_step(self) -> bool {
+        matches!(self, Self::Error | Self::Delay)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Role {
+    Source,
+    Target,
+    Leader,
+    Other,
+}
+
+pub(crate) const ROLES: [Role; 4] = [Role::Source, Role::Target, Role::Leader, Role::Other];
+
+/// The node's failpoints.
+pub(crate) const STEPS: [&str; 32] = [
+    "check_local",
+    "open_staging",
+    "open_source",
+    "check_prefixes",
+    "discard",
+    "pass",
+    "refresh",
+    "prepare",
+    "begin",
+    "freeze",
+    "drain",
+    "finish",
+    "install",
+    "flip",
+    "force",
+    "cancel",
+    "barrier",
+    "roll_back",
+    "serve",
+    "close",
+    "source_open",
+    "source_check",
+    "source_recheck",
+    "source_refresh",
+    "source_freeze",
+    "source_renew",
+    "source_close",
+    "source_salvage",
+    "source_confirm",
+    "source_ask",
+    "source_delete",
+    "source_report",
+];
+
+/// Stands for the step of a fault that was aimed at none.
+pub(crate) const ANY_TIME: &str = "any_time";
+
+pub(crate) fn side(step: &str) -> Role {
+    if step.starts_with("source_") {
+        Role::Source
+    } else {
+        Role::Target
+    }
+}
+
+/// What leads a move off its usual path.
+#[derive(Clone, Copy)]
+pub(crate) enum Nudge {
+    Fail,
+    WaitMs(u64),
+    Append,
+    Inject(Fault, Role),
+    Restart(Role),
+}
+
+/// What has to happen at earlier steps for a move to come to this one.
+pub(crate) fn detour(step: &str) -> &'static [(&'static str, Nudge)] {
+    const DECAY: Nudge = Nudge::Inject(Fault::Flip(Part::Sealed), Role::Source);
+    const DEATH: Nudge = Nudge::Inject(Fault::Kill, Role::Source);
+    match step {
+        "check_prefixes" | "source_check" => &[("begin", Nudge::Restart(Role::Target))],
+        "discard" => &[
+            ("prepare", DECAY),
+            ("begin", Nudge::WaitMs(SCRUB_EVERY_MS + 1_000)),
+        ],
+        "source_recheck" => &[("pass", DECAY)],
+        "drain" => &[("begin", Nudge::Append)],
+        "source_renew" => &[
+            ("begin", Nudge::Append),
+            ("drain", Nudge::Inject(Fault::SlowLinks, Role::Source)),
+        ],
+        "cancel" => &[("freeze", Nudge::Fail)],
+        "barrier" => &[("flip", Nudge::Fail)],
+        // Longer than a freeze lasts without progress.
+        "roll_back" => &[("flip", Nudge::WaitMs(3_000))],
+        "force" => &[("refresh", DEATH)],
+        "source_salvage" => &[
+            ("pass", Nudge::Append),
+            ("refresh", DEATH),
+            ("serve", Nudge::Restart(Role::Source)),
+        ],
+        _ => &[],
+    }
+}
+
+/// Faults that begin together, last a while, and are healed together.
+#[derive(Debug)]
+pub(crate) struct Episode {
+    pub(crate) step: &'static str,
+    /// So long after the step has begun; 0: before it.
+    pub(crate) after_ms: u64,
+    pub(crate) faults: Vec<(Fault, Role)>,
+    pub(crate) for_ms: u64,
+}
+
+/// Episodes of a round. Every other one is the next of step x basic fault, so eight seeds in a row have them all.
+pub(crate) fn round(seed: u64) -> Vec<Episode> {
+    let rng = &mut StdRng::seed_from_u64(seed);
+    let mut episodes = Vec::new();
+    for (nth, step) in STEPS
+        .into_iter()
+        .skip((seed % 2) as usize)
+        .step_by(2)
+        .enumerate()
+    {
+        let fault = BASIC[(nth + (seed / 2 % 4) as usize) % 4];
+        episodes.push(Episode {
+            step,
+            after_ms: 0,
+            faults: vec![(fault, side(step))],
+            for_ms: length_ms(rng),
+        });
+        episodes.push(random(rng));
+    }
+    episodes
+}
+
+/// Mostly short; else beyond a freeze, a lease and a death, or beyond a forced promotion.
+fn length_ms(rng: &mut StdRng) -> u64 {
+    match rng.random_range(0..20) {
+        0 => 14_000,
+        1..7 => rng.random_range(2_000..6_000),
+        _ => rng.random_range(100..2_000),
+    }
+}
+
+fn random(rng: &mut StdRng) -> Episode {
+    let step = if rng.random_ratio(1, 8) {
+        ANY_TIME
+    } else {
+        STEPS.choose(rng).unwrap()
+    };
+    let mut faults: Vec<(Fault, Role)> = Vec::new();
+    let count = rng.random_range(1..=4);
+    while faults.len() < count {
+        let fault = *FAULTS.choose(rng).unwrap();
+        // Two voters without their logs may be a lost quorum.
+        let second = fault.damages_raft() && faults.iter().any(|(other, _)| other.damages_raft());
+        if !second && !fault.needs_step() {
+            faults.push((fault, *ROLES.choose(rng).unwrap()));
+        }
+    }
+    Episode {
+        step,
+        after_ms: if rng.random() {
+            0
+        } else {
+            rng.random_range(1..8)
+        },
+        faults,
+        for_ms: length_ms(rng),
+    }
+}

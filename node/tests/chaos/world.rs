@@ -1,0 +1,232 @@
+//! A cluster of machines with its load, from the founding to the verdict.
+
+use crate::history::{Counts, Id, Key, Recorder, say};
+use crate::load::{self, Job, Load, Running};
+use crate::machine::{Machine, Trouble};
+use crate::network::Network;
+use crate::sandbox::sleep_ms;
+use crate::setup::{self, Client, SEGMENT_BYTES, TOPICS};
+use crate::steps::Steps;
+use crate::support::PATIENCE;
+use crate::{check, disk};
+use narad_wire::error::WireError;
+use nix::sys::signal::Signal;
+use rand::prelude::*;
+use std::ops::Range;
+use std::path::Path;
+use std::time::Instant;
+
+pub(crate) struct World {
+    pub(crate) machines: Vec<Machine>,
+    pub(crate) network: Network,
+    pub(crate) steps: Steps,
+    pub(crate) load: Load,
+    pub(crate) rng: StdRng,
+    jobs: Vec<Running>,
+}
+
+pub(crate) struct Verdict {
+    pub(crate) counts: Counts,
+    pub(crate) violations: Vec<String>,
+}
+
+impl Verdict {
+    pub(crate) fn assert_clean(&self) {
+        let some = self
+            .violations
+            .chunk_by(|a, b| a.split(':').next() == b.split(':').next())
+            .flat_map(|kind| kind.iter().take(8));
+        some.for_each(|violation| eprintln!("VIOLATION {violation}"));
+        assert_eq!(self.violations.len(), 0, "violations");
+    }
+}
+
+impl World {
+    /// Ready, with a sealed segment in each partition. Once in a sandbox.
+    pub(crate) fn new(dir: &Path, hosts: usize, seed: u64) -> Self {
+        let disks = disk::mount_all((1..=hosts).map(|n| dir.join(format!("n{n}"))));
+        let (network, steps, recorder) =
+            (Network::new(hosts), Steps::default(), Recorder::default());
+        let machines = disks
+            .into_iter()
+            .enumerate()
+            .map(|(host, disk)| {
+                Machine::new(
+                    host,
+                    hosts,
+                    disk,
+                    network.enter(host),
+                    recorder.clone(),
+                    steps.clone(),
+                )
+            })
+            .collect();
+        let mut world = Self {
+            machines,
+            network,
+            steps,
+            load: Load {
+                recorder,
+                topics: Vec::new(),
+                hosts,
+            },
+            rng: StdRng::seed_from_u64(seed),
+            jobs: Vec::new(),
+        };
+        world.heal().unwrap();
+        for topic in TOPICS {
+            let create = async |client: &Client| {
+                let _ = client
+                    .create_topic(
+                        topic.name,
+                        topic.partitions,
+                        topic.parent,
+                        &setup::topic_settings(),
+                    )
+                    .await;
+                client.describe_topic(topic.name).await
+            };
+            let view = world.until(|world| world.ask(create)).unwrap();
+            world.load.topics.push(view);
+        }
+        for key in world.keys().repeat(5) {
+            world
+                .until(|world| world.append(0, key, SEGMENT_BYTES / 4))
+                .unwrap();
+        }
+        world
+    }
+
+    pub(crate) fn keys(&self) -> Vec<Key> {
+        self.load
+            .topics
+            .iter()
+            .flat_map(|topic| topic.partitions.iter().map(|one| (topic.id, one.index)))
+            .collect()
+    }
+
+    pub(crate) fn start(&mut self, jobs: &[Job]) {
+        self.jobs.extend(
+            jobs.iter()
+                .map(|job| self.load.start(*job, self.rng.random())),
+        );
+    }
+
+    pub(crate) fn ask<T>(
+        &self,
+        call: impl AsyncFnOnce(&Client) -> Result<T, WireError>,
+    ) -> Result<T, String> {
+        setup::block_on(async { call(&setup::client((0..self.load.hosts).map(setup::addr))).await })
+            .map_err(|error| format!("no answer: {error}"))
+    }
+
+    /// Sends one new record through this host.
+    pub(crate) fn append(&self, host: usize, key: Key, bytes: usize) -> Result<Id, String> {
+        let topic = self
+            .load
+            .topics
+            .iter()
+            .find(|topic| topic.id == key.0)
+            .unwrap();
+        let id = self.load.recorder.get().new_record(key.0, bytes);
+        let mut left = vec![id];
+        setup::block_on(async {
+            load::produce(
+                &setup::client([setup::addr(host)]),
+                &self.load.recorder,
+                topic,
+                Some(key.1),
+                &mut left,
+            )
+            .await
+        });
+        if left.is_empty() {
+            Ok(id)
+        } else {
+            Err(format!("not served: {key:?} takes no record"))
+        }
+    }
+
+    /// Keeps the nodes running until `look` succeeds; else gives its last error.
+    pub(crate) fn until<T>(
+        &mut self,
+        mut look: impl FnMut(&mut Self) -> Result<T, String>,
+    ) -> Result<T, String> {
+        let began = Instant::now();
+        loop {
+            self.machines.iter_mut().for_each(Machine::start);
+            match look(self) {
+                Err(_) if began.elapsed() < PATIENCE => {
+                    sleep_ms((began.elapsed().as_millis() as u64 / 4).clamp(100, 1_000))
+                }
+                result => return result,
+            }
+        }
+    }
+
+    pub(crate) fn cut_power(&mut self, hosts: Range<usize>) {
+        let machines = &mut self.machines[hosts];
+        let failing: Vec<_> = machines
+            .iter()
+            .map(|machine| machine.trouble.disk)
+            .collect();
+        // A light load seldom has anything unflushed: the cut comes in the middle of a flush.
+        for machine in &*machines {
+            machine
+                .disk
+                .set(disk::Health::Fading(self.rng.random_range(0..6)));
+        }
+        sleep_ms(400);
+        machines.iter_mut().for_each(Machine::lose_power);
+        for (machine, failing) in machines.iter_mut().zip(failing) {
+            machine.reboot(&mut self.rng);
+            // A power cut excuses no failed start.
+            machine.trouble.disk = failing;
+        }
+    }
+
+    /// Ends every fault, and waits until every node is ready.
+    pub(crate) fn heal(&mut self) -> Result<(), String> {
+        self.network.heal();
+        for machine in &mut self.machines {
+            if machine.disk.is_dead() {
+                machine.reboot(&mut self.rng);
+            }
+            machine.disk.heal();
+            machine.excuse_failed_writes();
+            machine.set_clock(0);
+            machine.signal(Signal::SIGCONT);
+        }
+        self.until(|world| world.machines.iter().try_for_each(Machine::ready))?;
+        for machine in &mut self.machines {
+            machine.excuse_failed_writes();
+            machine.trouble = Trouble::default();
+        }
+        Ok(())
+    }
+
+    /// Lets the cluster come to rest, consumes what is left, and checks everything.
+    pub(crate) fn finish(&mut self) -> Verdict {
+        say("coming to rest");
+        self.jobs.clear();
+        let audited = self.audit();
+        let mut history = std::mem::take(&mut *self.load.recorder.get());
+        match audited {
+            Ok(()) => check::check(&mut history),
+            Err(why) => history.violations.push(why),
+        }
+        for machine in &self.machines {
+            history.violations.extend(
+                machine
+                    .log()
+                    .lines()
+                    .filter(|line| line.contains("panicked"))
+                    .map(|line| format!("panic: {}: {line}", machine.id())),
+            );
+        }
+        Verdict {
+            counts: history.counts,
+            violations: history.violations,
+        }
+    }
+}
