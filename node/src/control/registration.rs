@@ -56,7 +56,11 @@ async fn keep_registered(core: &Rc<Core>) -> Result<(), ControlError> {
         };
         tracing::debug!(%index, "registered");
         core.registered.send_replace(true);
-        confirm(core, index).await;
+        if !confirm(core, index).await {
+            // It may have been removed meanwhile: then no log comes, and only a registration tells it.
+            glommio::timer::sleep(Duration::from_millis(limits::RETRY_MAX_MS)).await;
+            continue;
+        }
         // A heartbeat's answer may say that the leader does not know this incarnation.
         if registered.wait_for(|is| !is).await.is_err() {
             return Ok(());
@@ -268,27 +272,25 @@ fn verdict(core: &Core, fault: &WireFault) -> Option<ControlError> {
     }
 }
 
-/// Confirms what is applied here through a barrier, once a start.
-async fn confirm(core: &Rc<Core>, registered: RaftIndex) {
-    loop {
-        let limit = Duration::from_millis(limits::BARRIER_RETRY_MS);
-        // A joiner receives the log only now.
-        let caught_up = core.raft.wait_applied(registered.0, limit).await;
-        if caught_up.is_ok() {
-            core.caught_up().await;
-        }
-        match caught_up.map_err(|error| core.unconfirmed(error)) {
-            Ok(_) => match core.barrier().await {
-                Ok(index) => {
-                    if !core.confirmed.send_replace(true) {
-                        tracing::info!(%index, "the metadata is confirmed; partitions may open");
-                    }
-                    return;
-                }
-                Err(error) => tracing::info!(%error, "not confirmed yet; trying again"),
-            },
-            Err(error) => tracing::info!(%error, "catching up with the cluster's log"),
-        }
-        glommio::timer::sleep(Duration::from_millis(limits::RETRY_MAX_MS)).await;
+/// Confirms what is applied here through a barrier, once a start. False: not yet.
+async fn confirm(core: &Rc<Core>, registered: RaftIndex) -> bool {
+    let limit = Duration::from_millis(limits::BARRIER_RETRY_MS);
+    // A joiner receives the log only now.
+    let caught_up = core.raft.wait_applied(registered.0, limit).await;
+    if caught_up.is_ok() {
+        core.caught_up().await;
     }
+    match caught_up.map_err(|error| core.unconfirmed(error)) {
+        Ok(_) => match core.barrier().await {
+            Ok(index) => {
+                if !core.confirmed.send_replace(true) {
+                    tracing::info!(%index, "the metadata is confirmed; partitions may open");
+                }
+                return true;
+            }
+            Err(error) => tracing::info!(%error, "not confirmed yet; trying again"),
+        },
+        Err(error) => tracing::info!(%error, "catching up with the cluster's log"),
+    }
+    false
 }

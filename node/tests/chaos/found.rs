@@ -2,8 +2,10 @@
 
 use crate::cases::{play_all, without_planner};
 use crate::damage::{flip_at, segments};
+use crate::network::Link;
 use crate::plan::{Fault, Role};
 use crate::sandbox::sandboxed;
+use crate::support::wait_for;
 use crate::world::World;
 
 #[test]
@@ -75,5 +77,37 @@ fn a_target_that_dies_after_the_flip_leaves_no_file_of_the_move() {
         let mut world = without_planner(dir, 2);
         play_all(&mut world, &[("close", 0, &[(Fault::Kill, Role::Target)])]);
         world.until(|world| world.files()).unwrap();
+    });
+}
+
+#[test]
+fn a_node_that_is_removed_before_it_has_caught_up_ends() {
+    sandboxed(|dir| {
+        let mut world = without_planner(dir, 4);
+        let id = world.machines[3].id();
+        world.load.recorder.get().dismissed.insert(id.clone());
+        let life = |world: &World| {
+            let view = world.ask(async |client| client.members().await).ok()?;
+            Some(view.members.iter().find(|one| one.id == id)?.incarnation)
+        };
+        let before = wait_for("it is a member", || life(&world));
+        world.machines[3].kill();
+        // It registers, but the leader cannot send it the log.
+        (0..3).for_each(|other| world.network.set(other, 3, Link::NoCalls));
+        world.machines[3].start();
+        wait_for("it registers", || life(&world).filter(|now| *now != before));
+        crate::sandbox::sleep_ms(500);
+        world.network.set_both(3, 0..3, Link::Cut);
+        wait_for("it is given up", || {
+            world
+                .ask(async |client| {
+                    let _ = client.forget(&id, true, 0).await;
+                    client.members().await
+                })
+                .ok()
+                .filter(|view| view.members.len() == 3)
+        });
+        world.heal().unwrap();
+        assert_ne!(world.machines[3].id(), id);
     });
 }

@@ -22,6 +22,8 @@ const DELAYED_PACKETS_MAX: usize = 4_096;
 pub(crate) enum Link {
     Cut,
     Slow(Duration),
+    /// No connection can be opened this way.
+    NoCalls,
 }
 
 type Links = Mutex<BTreeMap<(usize, usize), Link>>;
@@ -80,7 +82,9 @@ fn forward(from: usize, devices: &[File], links: &Links) {
             };
             let link = links.lock().unwrap().get(&(from, to)).copied();
             match link {
-                None => drop(device.write(&packet[..len])),
+                // The flags of TCP: SYN alone.
+                Some(Link::NoCalls) if packet[33] & 0x12 == 0x02 => {}
+                None | Some(Link::NoCalls) => drop(device.write(&packet[..len])),
                 Some(Link::Slow(by)) => {
                     drop(later.try_send((Instant::now() + by, device, packet[..len].to_vec())))
                 }
