@@ -111,3 +111,25 @@ fn a_node_that_is_removed_before_it_has_caught_up_ends() {
         assert_ne!(world.machines[3].id(), id);
     });
 }
+
+#[test]
+fn a_list_that_cannot_be_replaced_leaves_no_temporary_file() {
+    sandboxed(|dir| {
+        let mut world = World::new(dir, 1, 1);
+        let list = crate::disk::list(&world.machines[0].data().join("partitions"))[0]
+            .join("segments.list");
+        wait_for("a directory is in its way", || {
+            let _ = std::fs::remove_file(&list);
+            std::fs::create_dir(&list).ok()
+        });
+        let key = crate::machine::key_of(list.parent().unwrap()).unwrap();
+        wait_for("a segment is sealed", || {
+            world.append(0, key, 500_000).ok()?;
+            world.machines[0]
+                .log()
+                .contains("segment list not written")
+                .then_some(())
+        });
+        world.until(|world| world.files()).unwrap();
+    });
+}

@@ -33,9 +33,11 @@ pub(crate) async fn replace_file(path: &Path, bytes: Vec<u8>) -> Result<()> {
     blocking("replace", path, move || {
         let temporary = target.with_extension(format!("{number}.tmp"));
         let mut file = fs::File::create(&temporary)?;
-        file.write_all(&content)?;
-        file.sync_all()?;
-        fs::rename(&temporary, &target)?;
+        file.write_all(&content)
+            .and_then(|()| file.sync_all())
+            .and_then(|()| fs::rename(&temporary, &target))
+            // Each attempt has a name of its own, so they would pile up.
+            .inspect_err(|_| drop(fs::remove_file(&temporary)))?;
         sync_parent(&target)
     })
     .await?;
