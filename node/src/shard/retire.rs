@@ -257,6 +257,12 @@ impl Shard {
     /// get there twice. None is left out.
     async fn salvage(&self, copy: CopyId, end: EpochEnd) -> Result<(), Stays> {
         let (log, report) = Log::open(&self.root, copy, &self.options).await?;
+        let state = self.ctx.state();
+        let children = state.children(copy.key.topic).iter();
+        log.unack_for_children(
+            children.map(|child| (child.topic, child.epoch, child.owed_since())),
+        )
+        .await?;
         let from = salvage_point(end, log.frontier());
         tracing::info!(%copy, %from, end = %log.end(), ?report, "salvage of an ended copy begins");
         let result = self.salvage_log(&log, end, from).await;

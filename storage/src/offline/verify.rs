@@ -170,6 +170,13 @@ fn one(dir: &Path) -> Result<LogReport, StorageError> {
     if matches!(owner, Owner::Wal(_)) {
         // Entries that were delivered go with their segments.
         out.end = out.end.max(out.frontier);
+        // Behind a sealed segment they may have, too; and sequences are skipped after a torn tail.
+        if list
+            .last()
+            .is_some_and(|last| !last.active && ids.last() == Some(&last.id))
+        {
+            out.end = out.end.max(known.0);
+        }
     }
     if out.end < known.0 {
         out.missing = out.missing.saturating_add(known.0 - out.end);

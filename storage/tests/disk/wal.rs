@@ -306,6 +306,8 @@ fn sequences_of_a_damaged_last_group_are_not_used_again() {
         let (wal, _) = Wal::open(&root.join("damaged"), &small()).await.unwrap();
         // The second start sees no trace of the group.
         wal.close().await.unwrap();
+        let verified = narad_storage::offline::verify(&root.join("damaged")).unwrap();
+        assert!(verified.is_clean(), "{verified:?}");
         let (wal, _) = Wal::open(&root.join("damaged"), &small()).await.unwrap();
         let next = wal.append(entries(3, 1)).await.unwrap();
         assert!(
