@@ -57,9 +57,8 @@ cleanup() {
 }
 trap cleanup EXIT
 
-cluster up 3 -- --segment-bytes 16777216 >/dev/null
-NARAD_SERVER="$(cluster server)"
-export NARAD_SERVER
+cluster up 3 --secure -- --segment-bytes 16777216 >/dev/null
+eval "$(cluster env)"
 "$NARAD" topic create soak --partitions "$PARTITIONS" >/dev/null
 
 timeout --signal=TERM --kill-after=30 $((MINUTES * 60 + GRACE_SECONDS)) \

@@ -54,14 +54,6 @@ with_program() {
   NARAD="$TARGET_DIR/debug/narad" "$1"
 }
 
-# In the environment that the examples have made.
-python_lint() {
-  local python="$TARGET_DIR/examples/python/bin/python"
-  "$python" -m pip install --quiet --disable-pip-version-check --no-input ruff==0.14.0 mypy==1.18.2
-  "$python" -m ruff check --no-cache schema/examples/python
-  "$python" -m mypy --cache-dir /dev/null --no-site-packages --ignore-missing-imports schema/examples/python/narad.py
-}
-
 documentation() {
   RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
 }
@@ -70,10 +62,13 @@ ensure_build_tools fmt clippy
 step "scripts" scripts_lint
 step "format" cargo fmt --all --check
 step "lints" cargo clippy --workspace --all-targets --locked -- -D warnings
+step "client without glommio" cargo check --locked -p narad-client
 step "documentation" documentation
 step "first release" scripts/first-release.sh
 step "tests" tests
 step "example clients" with_program scripts/examples.sh
-step "Python lints" python_lint
+step "Python package" with_program scripts/python.sh
+step "HTTP and the page" with_program scripts/http.sh
+step "monitoring" with_program scripts/monitoring.sh
 step "handbook" with_program scripts/handbook.sh
 printf '\nall checks passed in %d s\n' $((SECONDS - BEGAN))

@@ -88,6 +88,10 @@ pub struct Metrics {
     pub arrived_damaged_records: Counter,
     /// Ended copies that are not reclaimed yet.
     pub held_copies: Gauge,
+    /// Free bytes of the data directory's file system.
+    pub disk_free_bytes: Gauge,
+    /// Its free and used bytes together.
+    pub disk_size_bytes: Gauge,
     /// Moves whose target or source is this node, as applied here.
     pub moves_running: Family<DirectionLabel, Gauge>,
     /// Ended moves whose target was this node.
@@ -185,6 +189,8 @@ impl Metrics {
             children: ChildMetrics::default(),
             arrived_damaged_records: Counter::default(),
             held_copies: Gauge::default(),
+            disk_free_bytes: Gauge::default(),
+            disk_size_bytes: Gauge::default(),
             moves_running: Family::default(),
             moves_ended: Family::default(),
             moves_not_converged: Counter::default(),
@@ -223,6 +229,16 @@ impl Metrics {
             "held_copies",
             "Copies of ended epochs that are not reclaimed yet",
             self.held_copies.clone(),
+        );
+        r.register(
+            "disk_free_bytes",
+            "Free space of the data directory's file system",
+            self.disk_free_bytes.clone(),
+        );
+        r.register(
+            "disk_size_bytes",
+            "Free and used space of the data directory's file system",
+            self.disk_size_bytes.clone(),
         );
         r.register(
             "moves_running",

@@ -281,6 +281,7 @@ fn keys_views_and_settings_survive() {
         parent: "p".into(),
         settings: convert::settings_to_view(&settings),
         partitions: vec![PartitionView {
+            segments: 3,
             backlog: narad_wire::view::Backlog {
                 acked_ahead: 1,
                 in_flight: 2,

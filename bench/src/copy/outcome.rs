@@ -237,6 +237,8 @@ mod tests {
             target_cpu,
         };
         let round = Round {
+            tls: copied(48.0, 0.5, 0.5),
+            bare_tls: copied(50.0, 0.5, 0.5),
             splice: copied(95.0, 0.2, 0.6),
             bare_splice: copied(100.0, 0.2, 0.4),
             read_send: copied(80.0, 0.3, 0.4),
@@ -249,7 +251,7 @@ mod tests {
         };
         let bars = bars(&[round; 9], 0);
         let ok: Vec<bool> = bars.iter().map(|bar| bar.ok).collect();
-        assert_eq!(ok, [true, true, true, false, false, true, true]);
+        assert_eq!(ok, [true, true, true, false, false, true, true, true]);
         assert!((bars[2].value.unwrap() - 1.25).abs() < 1e-9);
     }
 }

@@ -241,6 +241,8 @@ fn the_sample_file_names_every_knob_with_its_default_and_is_valid() {
     let mut file: ServeArgs = table.try_into().expect("every value has the right type");
     // Founding and joining exclude each other; the sample shows both.
     file.join = None;
+    // Its certificates are not on this machine.
+    (file.certs_dir, file.tls, file.access, file.bulk_tls) = (None, None, None, None);
     let shown = Config::resolve(file).expect("the sample file is valid");
     let bare = ServeArgs {
         node_id: Some("n1".into()),

@@ -161,7 +161,13 @@ fn disk(core: &Core) -> (u64, u64) {
         Ok(stat) => {
             let unit = stat.fragment_size();
             let used = stat.blocks().saturating_sub(stat.blocks_free());
-            (stat.blocks_available() * unit, used * unit)
+            let (free_bytes, used_bytes) = (stat.blocks_available() * unit, used * unit);
+            let metrics = &core.ctx.metrics;
+            metrics.disk_free_bytes.set(free_bytes as i64);
+            metrics
+                .disk_size_bytes
+                .set((free_bytes + used_bytes) as i64);
+            (free_bytes, used_bytes)
         }
         Err(error) => {
             tracing::warn!(%error, "the disk cannot be asked for its free space");

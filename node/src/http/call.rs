@@ -21,6 +21,7 @@ pub(super) struct Call<'a> {
     pub(super) args: Vec<&'a str>,
     /// The path began with [`super::go::PREFIX`].
     pub(super) go: bool,
+    pub(super) body_unread: std::cell::Cell<bool>,
 }
 
 impl Call<'_> {
@@ -40,6 +41,7 @@ impl Call<'_> {
             Some(max_bytes) => self.read(body, max_bytes).await?,
             None => ignore(body).await?,
         };
+        self.body_unread.set(false);
         self.connection.allow(None);
         let query = serde_urlencoded::from_str(self.head.uri.query().unwrap_or_default())
             .map_err(|why| Problem::unreadable("the query", why))?;
@@ -116,17 +118,24 @@ pub(super) fn header(headers: &HeaderMap, name: &str) -> String {
     values.join(",").to_ascii_lowercase()
 }
 
-/// Whether a browser sent the request for a page of another origin. A page can set neither header, and programs send neither.
+/// Whether a browser sent the request for a page of another origin. A page cannot forge these headers, and programs do not send them.
 /// `Sec-Fetch-Site` goes to secure origins only, but stays right behind a proxy that rewrites `Host`.
 pub(super) fn is_cross_origin(headers: &HeaderMap) -> bool {
     match header(headers, "sec-fetch-site").as_str() {
         "same-origin" => false,
-        "" | "none" => {
-            let origin = header(headers, "origin");
-            !origin.is_empty()
-                && origin
-                    .split_once("://")
-                    .is_none_or(|(_, from)| from != header(headers, "host"))
+        site @ ("" | "none") => {
+            let pages = ["origin", "referer"].map(|name| header(headers, name));
+            match pages.iter().find(|page| !page.is_empty()) {
+                Some(page) => page.split('/').nth(2) != Some(&header(headers, "host")),
+                // A page can make a GET in clear text, such as for an image, without naming itself.
+                None => {
+                    site.is_empty()
+                        && header(headers, "user-agent")
+                            .to_ascii_lowercase()
+                            .starts_with("mozilla/")
+                        && headers.contains_key("accept-language")
+                }
+            }
         }
         _ => true,
     }

@@ -117,6 +117,7 @@ pub(super) async fn answer(connection: &Connection, request: hyper::Request<Inco
         head: &head,
         args: args.unwrap_or_default(),
         go,
+        body_unread: (!hyper::body::Body::is_end_stream(&body)).into(),
     };
     let answered = async {
         check(&call, route)?;
@@ -135,6 +136,7 @@ pub(super) async fn answer(connection: &Connection, request: hyper::Request<Inco
         || template.starts_with("/v1/topics/{topic}/")
         || header(&head.headers, "connection").contains("keep-alive");
     if !stays
+        || call.body_unread.get()
         || connection.line.allowance().is_some()
         || matches!(reply.status().as_u16(), 401 | 429)
     {

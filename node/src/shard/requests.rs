@@ -375,6 +375,7 @@ mod tests {
     fn consume(wait_ms: u64) -> (ShardRequest, impl Future<Output = bool>) {
         let (answer, answered) = oneshot::channel();
         let request = ShardRequest::Consume {
+            partition: None,
             topic: TopicId(1),
             max_records: 1,
             max_bytes: 1,

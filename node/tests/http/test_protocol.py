@@ -46,6 +46,7 @@ def test_keep_alive(node: Node, topic: str) -> None:
         {"Origin": "null"},
         {"Sec-Fetch-Site": "same-site"},
         {"Referer": "http://other.example/"},
+        {"User-Agent": "Mozilla/5.0", "Accept-Language": "en"},
     ],
 )
 def test_another_origin_changes_nothing(node: Node, topic: str, headers: dict[str, str]) -> None:

@@ -40,7 +40,7 @@ fn serve_alone_starts_a_node_and_what_it_says_to_type_works() {
     }
     let script = "ip link set lo up; narad serve 2>log & trap 'kill $!; wait' EXIT
         until grep -qs 'narad consume' log; do kill -0 $!; sleep 0.1; done
-        grep '^  ' log >typed; . ./typed; narad ping";
+        sed -n '/another terminal/,$s/^  //p' log >typed; cat log >&2; . ./typed; narad ping";
     let output = bash("", r#"unshare -rn bash -ec "$0""#)
         .arg(script)
         .current_dir(&home.dir)

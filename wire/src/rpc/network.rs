@@ -130,7 +130,13 @@ mod tests {
     #[test]
     fn a_message_that_room_was_asked_for_is_one_segment() {
         let (read, write) = (futures::io::empty(), futures::io::sink());
-        let mut network = Network::new(read, write, Side::Client, ReaderOptions::new());
+        let mut network = Network::new(
+            read,
+            write,
+            Side::Client,
+            ReaderOptions::new(),
+            crate::rpc::Line::default(),
+        );
         let mut line = network.connect(Side::Server).expect("the other side");
         let records = room::records_room(100, 100 << 10);
         let mut segments = |bytes| {
