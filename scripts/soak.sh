@@ -9,9 +9,10 @@ source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 
 usage() {
   cat <<'USAGE'
-usage: scripts/soak.sh [MINUTES]
+usage: scripts/soak.sh [--http] [MINUTES]
 
 Runs for MINUTES (default: 60) and as long again as consumers need for the rest, at most 3 minutes.
+With --http the load goes over HTTPS.
 
 environment:
   NARAD_SOAK_RATE   how fast to produce (default: 1MiB/s)
@@ -19,6 +20,11 @@ environment:
 USAGE
 }
 
+PROTOCOL=()
+if [[ "${1:-}" == --http ]]; then
+  PROTOCOL=(--http)
+  shift
+fi
 case "${1:-60}" in
 -h | --help) usage && exit 0 ;;
 *[!0-9]* | 0*) wrong_usage "'$1' is no number of minutes" ;;
@@ -63,7 +69,7 @@ eval "$(cluster env)"
 
 timeout --signal=TERM --kill-after=30 $((MINUTES * 60 + GRACE_SECONDS)) \
   "$BENCH" check --topic soak --input "$ROOT" --rate "$RATE" --seconds $((MINUTES * 60)) \
-  --children 2 --drain-seconds "$DRAIN_SECONDS" >"$DIR/check.out" 2>"$DIR/check.err" &
+  "${PROTOCOL[@]}" --children 2 --drain-seconds "$DRAIN_SECONDS" >"$DIR/check.out" 2>"$DIR/check.err" &
 CHECK=$!
 
 # disturb ROUND: one thing happens to one node, and it is back at the end.
