@@ -76,6 +76,11 @@ impl Api {
         self.caller.check(self.ctx(), operation, name)
     }
 
+    /// After a barrier the name may belong to another creator's topic.
+    fn may_still_change(&self, name: &str) -> Result<(), WireFault> {
+        self.caller.check(self.ctx(), Operation::ChangeTopic, name)
+    }
+
     /// Comes before a refusal, since the user or grant may just have been made through another node.
     async fn catch_up(&self) -> Result<(), WireFault> {
         match crate::lookup::short_barrier(self.ctx()).await {

@@ -71,6 +71,7 @@ impl Api {
         self.ctx().barrier().await?;
         let state = self.ctx().state();
         let topic = topic_of(&state, name)?;
+        self.may_still_change(name)?;
         let unattached = || {
             refusal::fault(&Refusal::Conflict {
                 detail: format!("{name} is not attached to {}", parent.unwrap_or("a parent")),
@@ -99,6 +100,7 @@ impl Api {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
         self.confirm_fan_out().await?;
         let topic = topic_of(&self.ctx().state(), name)?.id;
+        self.may_still_change(name)?;
         self.change(Command::GrowTopic {
             topic,
             partitions,
@@ -133,10 +135,12 @@ impl Api {
         self.authorize(Operation::ChangeTopic, &attach.parent)
             .await?;
         self.authorize(Operation::Consume, &attach.parent).await?;
+        self.authorize(Operation::Produce, name).await?;
         let ctx = self.ctx();
         for tries_left in (0..ATTACH_TRIES).rev() {
             self.confirm_fan_out().await?;
             let parent = topic_of(&ctx.state(), &attach.parent)?;
+            self.may_still_change(&attach.parent)?;
             let described = match attach.from_start {
                 true => None,
                 false => self

@@ -21,6 +21,7 @@ impl Api {
         // A child that was just attached needs its records. A full disk may keep this node from catching up.
         let _ = crate::lookup::short_barrier(self.ctx()).await;
         let topic = lookup(self.ctx(), name).await?.id;
+        self.may_still_change(name)?;
         self.audit(json!({ "command": "trim_topic", "name": name }));
         let mut sum = (0, 0);
         for shard in &self.ctx().shards {

@@ -85,10 +85,15 @@ pub(crate) fn admit(
     if let Some(fault) = foreign(ctx, cluster(params.get_cluster())) {
         return Err(fault);
     }
+    refuse_removed(ctx, &id)?;
+    Ok(sender)
+}
+
+fn refuse_removed(ctx: &NodeContext, id: &NodeId) -> Result<(), WireFault> {
     let state = ctx.state();
-    if state.removed.contains_key(&id) {
+    if state.removed.contains_key(id) {
         use crate::control::registration::refused;
-        let forgotten = state.forgotten.contains(&id);
+        let forgotten = state.forgotten.contains(id);
         return Err(WireFault::new(
             ErrorCode::NotMember,
             format!("node {id} was removed from this cluster"),
@@ -100,7 +105,7 @@ pub(crate) fn admit(
         })
         .hint("start it under a new id with an empty data directory to join again"));
     }
-    Ok(sender)
+    Ok(())
 }
 
 /// The control core's part of the interface between nodes.
@@ -163,6 +168,9 @@ impl ControlCalls {
         })?;
         if let Some(named) = command.speaker() {
             self.sender.may_speak_as(named.as_str())?;
+        } else if let Some(id) = &self.sender.certified {
+            // Its connection may be older than its removal.
+            refuse_removed(&self.ctx, id)?;
         }
         let request = |answer| ControlRequest::ProposeHere { command, answer };
         let (index, reply) = self.ctx.control.ask(request).await??;

@@ -92,6 +92,14 @@ fn a_node_that_is_removed_before_it_has_caught_up_ends() {
         };
         let before = wait_for("it is a member", || life(&world));
         world.machines[3].kill();
+        // With a log as long as the others' it could become the leader.
+        wait_for("it is declared dead", || {
+            let view = world.ask(async |client| client.members().await).ok()?;
+            view.members
+                .iter()
+                .any(|one| one.id == id && one.status == "dead")
+                .then_some(())
+        });
         // It registers, but the leader cannot send it the log.
         (0..3).for_each(|other| world.network.set(other, 3, Link::NoCalls));
         world.machines[3].start();

@@ -66,6 +66,11 @@ fn passwords_tokens_certificates_and_contexts_log_in_and_no_secret_is_kept() {
     ] {
         refused(&mut ann(line), &format!("lacks the grant {grant}"));
     }
+    secure.root("user grant ann consume:ann.a");
+    refused(
+        &mut ann("topic create ann.b --parent ann.a"),
+        "lacks the grant produce:ann.b",
+    );
     done(&mut ann("topic delete ann.a"));
 
     let saved = |line: &str| {

@@ -167,6 +167,8 @@ fn every_method_and_route_needs_what_the_table_says() {
             let admin = grant.starts_with("admin");
             let may = match need {
                 Need::Nothing | Need::Login => true,
+                // A child also needs `produce`.
+                Need::Grant(_) if *way == "createChild" => admin,
                 Need::Grant(action) => admin || grant.starts_with(action.as_str()),
                 Need::Creator => admin,
                 Need::SameUser | Need::Admin => *grant == "admin",
