@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 const KEPT_TO: [(&str, &[&str]); 10] = [
     ("openraft", &["node"]),
     ("openraft-rt", &["node"]),
-    ("httparse", &["node"]),
+    ("hyper", &["node", "bench"]),
     ("prometheus-client", &["node"]),
     ("clap_complete", &["node"]),
     // bench answers calls itself: the bare echo that produce is measured against.
@@ -19,7 +19,10 @@ const KEPT_TO: [(&str, &[&str]); 10] = [
     ("capnp-rpc", &["wire", "node", "bench"]),
     ("capnpc", &["schema"]),
     ("zerocopy", &["storage"]),
-    ("glommio", &["storage", "wire", "node", "bench"]),
+    (
+        "glommio",
+        &["node/hooks", "storage", "wire", "node", "bench"],
+    ),
 ];
 
 /// What would let a decision depend on the machine.
