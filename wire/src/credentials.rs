@@ -80,8 +80,11 @@ pub fn read_text(path: &Path) -> Result<String, TlsError> {
 /// [`TlsError`].
 pub fn read_secret(path: &Path) -> Result<Secret, TlsError> {
     let text = read_text(path)?;
-    let line = text.trim_matches(['\r', '\n']);
-    if line.is_empty() || line.contains(['\n', '\0']) {
+    let mut lines = text
+        .split(['\r', '\n'])
+        .filter(|line| !line.trim().is_empty());
+    let line = lines.next().unwrap_or_default();
+    if line.is_empty() || line.contains('\0') || lines.next().is_some() {
         return Err(TlsError::at(path)("it must have one line of UTF-8 text"));
     }
     Ok(Secret(line.into()))

@@ -26,7 +26,6 @@ pub use room::{deliveries_room, outcomes_room, records_room, with_room};
 use crate::error::WireError;
 use crate::runtime::{Runtime, within};
 use crate::tls::Stream;
-use std::future::Future;
 use std::time::Duration;
 #[cfg(feature = "glommio")]
 use {
