@@ -11,7 +11,7 @@ use narad_core::ids::{
     ClusterId, NodeId, Offset, PartitionIndex, RecoveryId, TopicId, TopicName, WallMs,
 };
 use narad_core::meta::{Command, Refusal, Reply};
-use narad_core::meta::{Member, MemberStatus, MetaState, Setting, TopicSettings};
+use narad_core::meta::{Member, MetaState, Setting, TopicSettings};
 use narad_core::retention::Retention;
 use narad_wire::client::MemberView;
 use narad_wire::error::{ErrorCode, WireFault};
@@ -214,21 +214,9 @@ fn member_view(state: &MetaState, member: &Member) -> MemberView {
     let holdings = state.holdings().remove(&member.id).unwrap_or_default();
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
     MemberView {
-        id: member.id.0.clone(),
-        addr: member.addr.clone(),
-        bulk_addr: member.bulk_addr.clone(),
-        http_addr: member.http_addr.clone(),
-        status: match member.status {
-            MemberStatus::Alive => "alive".into(),
-            MemberStatus::Dead => "dead".into(),
-        },
-        draining: member.draining,
         owned: count(holdings.owned),
         inbound: count(holdings.inbound),
         outbound: count(holdings.outbound),
-        shards: member.shards,
-        version: member.version.clone(),
-        incarnation: member.incarnation.0,
-        ..MemberView::default()
+        ..crate::control::views::registered(member)
     }
 }

@@ -19,6 +19,25 @@ use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
 use std::time::Duration;
 
+/// What a member's own entry in the metadata says.
+pub(crate) fn registered(member: &Member) -> MemberView {
+    MemberView {
+        id: member.id.0.clone(),
+        addr: member.addr.clone(),
+        bulk_addr: member.bulk_addr.clone(),
+        http_addr: member.http_addr.clone(),
+        status: match member.status {
+            MemberStatus::Alive => "alive".into(),
+            MemberStatus::Dead => "dead".into(),
+        },
+        draining: member.draining,
+        shards: member.shards,
+        version: member.version.clone(),
+        incarnation: member.incarnation.0,
+        ..MemberView::default()
+    }
+}
+
 impl Core {
     /// The members, asked of the leader where there is one: it alone knows what nodes have told.
     pub(super) async fn members(&self) -> Result<MembersView, WireFault> {
@@ -112,25 +131,12 @@ impl Core {
             String::new()
         };
         MemberView {
-            id: member.id.0.clone(),
-            addr: member.addr.clone(),
-            bulk_addr: member.bulk_addr.clone(),
-            http_addr: member.http_addr.clone(),
-            status: match member.status {
-                MemberStatus::Alive => "alive",
-                MemberStatus::Dead => "dead",
-            }
-            .to_owned(),
-            draining: member.draining,
-            shards: member.shards,
-            version: member.version.clone(),
             disk_free_bytes: told.map(|told| told.disk_free_bytes),
             disk_used_bytes: told.map(|told| told.disk_used_bytes),
             undispatched: told.map(|told| told.drain.undispatched),
             failed_partitions: told.map_or(0, |told| told.failed_partitions),
             held,
-            incarnation: member.incarnation.0,
-            ..MemberView::default()
+            ..registered(member)
         }
     }
 

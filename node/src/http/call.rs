@@ -130,9 +130,7 @@ pub(super) fn is_cross_origin(headers: &HeaderMap) -> bool {
                 // A page can make a GET in clear text, such as for an image, without naming itself.
                 None => {
                     site.is_empty()
-                        && header(headers, "user-agent")
-                            .to_ascii_lowercase()
-                            .starts_with("mozilla/")
+                        && header(headers, "user-agent").starts_with("mozilla/")
                         && headers.contains_key("accept-language")
                 }
             }
