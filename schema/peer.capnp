@@ -35,8 +35,9 @@ interface Peer {
 
   openCopy @6 (partition :Common.Partition, epoch :UInt64, moveId :UInt64, target :Text)
       -> (manifest :Manifest, error :Common.Error);
-  refreshCopy @7 (partition :Common.Partition, moveId :UInt64)
-      -> (manifest :Manifest, error :Common.Error);
+  refreshCopy @7 (partition :Common.Partition, moveId :UInt64, steer :Bool, steerKeyed :Bool)
+      -> (manifest :Manifest, error :Common.Error, steering :Bool);
+  # `steer` asks the owner to send fresh records without a key to siblings, `steerKeyed` those with one too.
   # openCopy is repeatable; the session belongs to (partition, moveId). The bulk channel serves
   # ranges of an open session below its durable lengths.
   checkPrefix @8 (partition :Common.Partition, moveId :UInt64, segment :Segment)

@@ -12,22 +12,23 @@ ONLY="storage copy freeze"
 
 usage() {
   cat <<'USAGE'
-usage: scripts/bench.sh [--check] [--only "COMMAND…"] [--dir DIR] [--out DIR]
+usage: scripts/bench.sh [--check] [--peers | --only "COMMAND…"] [--dir DIR] [--out DIR]
 
   --check      exit with 1 when a bar falls short
-  --only LIST  of storage, copy, freeze, produce, flow and throttle (default: the first three; each of the
-               others takes some minutes more)
+  --peers      the same work on Narad, Redis and NATS, which are installed with apt where they are missing
+  --only LIST  of storage, copy, freeze, produce, flow, throttle, drain and peers (default: the first three;
+               each of the others takes some minutes more)
   --dir DIR    where data goes, on a real disk with 8 GiB of room (default: /var/tmp, or target)
   --out DIR    where results go (default: bench/results/TIME-COMMIT)
 
-The full versions, which take longer and say more: narad-bench storage, copy, freeze, produce, flow and
-throttle; narad-bench COMMAND --help.
+The full versions, which take longer and say more: narad-bench COMMAND --help.
 USAGE
 }
 
 while (($#)); do
   case "$1" in
   --check) CHECK=(--check) ;;
+  --peers) ONLY=peers ;;
   --only | --dir | --out)
     [[ -n "${2:-}" ]] || wrong_usage "$1 wants a value"
     case "$1" in
@@ -47,7 +48,7 @@ while (($#)); do
 done
 for command in $ONLY; do
   case "$command" in
-  storage | copy | freeze | produce | flow | throttle) ;;
+  storage | copy | freeze | produce | flow | throttle | drain | peers) ;;
   *) wrong_usage "there is no benchmark '$command'" ;;
   esac
 done
@@ -94,6 +95,12 @@ for command in $ONLY; do
   produce) run produce --nodes 1 --slot-ms 500 --bytes 64MiB ;;
   flow) run flow --nodes 1 --bytes 32MiB --backlog 256MiB ;;
   throttle) run throttle --bytes 64MiB ;;
+  drain) run drain ;;
+  peers)
+    PATH="$PATH:/usr/sbin"
+    ensure_packages redis-server=redis-server nats-server=nats-server
+    run peers
+    ;;
   esac
 done
 

@@ -19,6 +19,23 @@ USAGE
 # archive DIR NAME...: a tar that depends on neither the builder nor the hour.
 archive() { tar --sort=name --mtime="@$SOURCE_DATE_EPOCH" --numeric-owner --owner=0 --group=0 -c -C "$@"; }
 
+# The licence of every crate in the program. A text that several share stands once.
+notices() {
+  local name version licence dir file sum
+  local -A seen=()
+  (cd "$ROOT" && cargo tree --locked -p narad --edges normal,no-proc-macro --prefix none --no-dedupe --format '{p} {l}') |
+    grep -v '^narad' | sort -u | while read -r name version licence; do
+    printf '\n==== %s %s: %s\n' "$name" "$version" "$licence"
+    dir=("${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/"$name-${version#v}")
+    [[ -d "${dir[0]}" ]] || die "the sources of $name are missing" "run cargo fetch --locked"
+    while read -r file; do
+      sum="$(sha256sum <"${dir[0]}/$file")"
+      printf '\n-- %s%s\n' "$file" "${seen[$sum]:-}"
+      [[ -n "${seen[$sum]:-}" ]] || { cat "${dir[0]}/$file" && seen[$sum]=": as $file of $name"; }
+    done < <(find "${dir[0]}" -type f -iregex '.*/\(licen[cs]e\|copying\|notice\)[^/]*' -printf '%P\n' | sort)
+  done
+}
+
 lay_out() {
   mkdir -p tree/{bin,share/{man/man1,bash-completion/completions,zsh/site-functions,fish/vendor_completions.d}}
   strip --remove-section=.comment -o tree/bin/narad "$NARAD"
@@ -31,6 +48,7 @@ lay_out() {
   install -Dm644 -t tree/lib/systemd/system "$ROOT/node/docs/narad.service"
   install -Dm644 -t tree/share/narad "$SOURCES"/{alerts.yml,dashboard.json,seccomp.json}
   install -Dm644 -t tree/share/doc/narad "$ROOT"/node/docs/{*.md,narad.toml}
+  notices >tree/share/doc/narad/NOTICES
 }
 
 deb() {
@@ -65,7 +83,7 @@ image_layer() {
   local file id
   id="$(jq -r '.User | split(":")[0]' "$SOURCES/image.json")"
   install -Dt root/usr/bin tree/bin/narad
-  install -Dm644 -t root/usr/share/doc/narad tree/LICENSE
+  install -Dm644 -t root/usr/share/doc/narad tree/LICENSE tree/share/doc/narad/NOTICES
   cp -r tree/etc root/
   for file in $(ldd tree/bin/narad | grep -o '/[^ ]*'); do install -D "$file" "root$file"; done
   for file in /usr/share/doc/{libc6,libgcc-s1}/copyright; do install -Dm644 "$file" "root$file"; done

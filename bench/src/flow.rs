@@ -40,7 +40,7 @@ const PRODUCERS: usize = 16;
 /// Consumers, each with one call at a time.
 const CONSUMERS: usize = 8;
 /// Least share of produce alone.
-const SHARE: f64 = 0.4;
+const SHARE: f64 = 0.65;
 /// Without a record for this long, a flow has lost one.
 const STALLED_AFTER: Duration = Duration::from_secs(60);
 

@@ -72,6 +72,9 @@ pub struct FreezeArgs {
         value_name = "RATIO,…"
     )]
     pub ratios: Vec<f64>,
+    /// W/B of further points, whose records have no key and whose topic has a second partition
+    #[arg(long, default_value = "1.25,2", value_delimiter = ',', num_args = 0.., value_name = "RATIO,…")]
+    pub steered: Vec<f64>,
     /// Bytes in the partition of each W/B before its first move: a move takes S / B / (1 - W/B)
     #[arg(long, default_value = "8MiB", value_parser = parse_bytes, value_name = "SIZE")]
     pub size: u64,
@@ -222,8 +225,8 @@ pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, FreezeError>
     call("setting the throttle back", mover.limit(Some(before)).await)?;
     let mut points = points?;
     points.sort_by(|a, b| {
-        (a.throttled, a.size)
-            .cmp(&(b.throttled, b.size))
+        (a.throttled, a.sibling, a.size)
+            .cmp(&(b.throttled, b.sibling, b.size))
             .then(a.ratio.total_cmp(&b.ratio))
     });
     Ok(Outcome::new(args, machine, points))
@@ -266,6 +269,16 @@ async fn all(
             Partition::new(mover, topic, args.size, *ratio, args.bandwidth)
         })
         .collect();
+    ratios.extend(args.steered.iter().enumerate().map(|(at, ratio)| {
+        Partition::new(
+            mover,
+            format!("freeze-steered-{at}"),
+            args.size,
+            *ratio,
+            args.bandwidth,
+        )
+        .with_sibling()
+    }));
     for round in 0..args.moves {
         eprintln!("freeze: W/B, round {} of {}", round + 1, args.moves);
         for partition in &mut ratios {

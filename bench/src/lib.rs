@@ -8,6 +8,7 @@ pub mod check;
 pub mod children;
 pub mod copy;
 mod cpu;
+pub mod drain;
 pub mod flow;
 pub mod freeze;
 pub mod http;
@@ -16,6 +17,7 @@ pub mod limits;
 pub mod lines;
 pub mod load;
 pub mod node;
+pub mod peers;
 pub mod plot;
 #[path = "../../scripts/ports.rs"]
 mod ports;

@@ -45,6 +45,8 @@ pub struct Shape {
     pub batch_every: Duration,
     /// Produce calls in flight.
     pub in_flight: usize,
+    /// Every fourth record that names no partition has a key, so that both ways of routing are used.
+    pub keys: bool,
 }
 
 impl Default for Shape {
@@ -53,6 +55,7 @@ impl Default for Shape {
             record_bytes: 0,
             batch_every: BATCH_EVERY,
             in_flight: PRODUCE_IN_FLIGHT,
+            keys: true,
         }
     }
 }
@@ -89,7 +92,7 @@ pub struct Load {
     /// Topic.
     pub topic: String,
     /// The one partition that is written to, or wherever the cluster puts records.
-    pub partition: Option<u32>,
+    pub partition: Cell<Option<u32>>,
     /// The ledger.
     pub ledger: RefCell<Ledger>,
     /// Bytes that were acknowledged.
@@ -135,7 +138,7 @@ impl Load {
     pub fn shaped(topic: &str, partition: Option<u32>, run: String, shape: Shape) -> Rc<Self> {
         Rc::new(Self {
             topic: topic.to_owned(),
-            partition,
+            partition: Cell::new(partition),
             ledger: RefCell::new(Ledger::new(run)),
             acked_bytes: Cell::new(0),
             produce_us: RefCell::new(Histogram::new(3).expect("three digits are allowed")),
@@ -206,8 +209,7 @@ fn batch(load: &Load, lines: &mut Lines, max_bytes: usize) -> (Vec<usize>, Vec<R
     let (mut numbers, mut records, mut bytes) = (Vec::new(), Vec::new(), 0);
     while records.len() < BATCH_RECORDS && bytes < max_bytes {
         let payload = payload(lines, load.shape.record_bytes);
-        // Every fourth record has a key, so that both ways of routing are used.
-        let key = (load.partition.is_none() && (numbers.len() % 4 == 0))
+        let key = (load.shape.keys && load.partition.get().is_none() && (numbers.len() % 4 == 0))
             .then(|| payload.iter().take(8).copied().collect::<Vec<u8>>());
         let (number, value) = ledger.next(key.as_deref(), &payload);
         sent_us.push(us_since(load.began));
@@ -270,7 +272,10 @@ async fn send(load: &Load, servers: &Servers, mut numbers: Vec<usize>, mut recor
     let mut failures = 0;
     let began = Instant::now();
     while !records.is_empty() {
-        let error = match servers.produce(&load.topic, &records, load.partition).await {
+        let error = match servers
+            .produce(&load.topic, &records, load.partition.get())
+            .await
+        {
             Ok(results) => {
                 let mut refused = None;
                 let mut results = results.into_iter();

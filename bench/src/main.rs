@@ -6,10 +6,13 @@
 use clap::{Parser, Subcommand};
 use narad_bench::check::{self, CheckArgs};
 use narad_bench::copy::{self, CopyArgs};
+use narad_bench::drain::{self, DrainArgs};
 use narad_bench::flow::{self, FlowArgs};
 use narad_bench::freeze::{self, FreezeArgs};
+use narad_bench::peers::{self, PeersArgs};
 use narad_bench::produce::{self, ProduceArgs};
 use narad_bench::report::Outcome;
+use narad_bench::report::bars::BarReport;
 use narad_bench::rig::echo::{self, EchoKind};
 use narad_bench::servers::Servers;
 use narad_bench::stop::Stop;
@@ -66,6 +69,10 @@ enum Command {
     Flow(FlowArgs),
     /// What moves cost others while copies adapt to them, with bars
     Throttle(ThrottleArgs),
+    /// How fast many small partitions leave a node, and topics are created, with bars
+    Drain(DrainArgs),
+    /// The same produce work on Narad, Redis and NATS, with bars
+    Peers(PeersArgs),
     /// Answer calls with the bytes that came, until standard input ends: one side of produce
     #[command(hide = true)]
     Echo {
@@ -124,40 +131,55 @@ fn main() -> ExitCode {
                 Ok(outcome) => keep(cli.json, args.check, args.out.as_deref(), &outcome),
                 Err(error) => failed(&error),
             },
-            Command::Produce(args) => match produce::run(&args, &stop).await {
-                Ok(outcome) => {
-                    print(cli.json, &outcome.report.json(), || outcome.text());
-                    ExitCode::from(u8::from(args.check && !outcome.report.is_good()))
-                }
-                Err(error) => failed(&error),
-            },
-            Command::Flow(args) => match flow::run(&args, &stop).await {
-                Ok(report) => {
-                    print(cli.json, &report.json(), || flow::text(&report));
-                    ExitCode::from(u8::from(args.check && !report.is_good()))
-                }
-                Err(error) => failed(&error),
-            },
-            Command::Throttle(args) => match throttle::run(&args, &stop).await {
-                Ok(report) => {
-                    print(cli.json, &report.json(), || report.text());
-                    ExitCode::from(u8::from(args.check && !report.is_good()))
-                }
-                Err(error) => failed(&error),
-            },
+            Command::Produce(args) => judge(
+                cli.json,
+                args.check,
+                produce::run(&args, &stop)
+                    .await
+                    .map(|outcome| (outcome.text(), outcome.report)),
+            ),
+            Command::Flow(args) => judge(
+                cli.json,
+                args.check,
+                flow::run(&args, &stop).await.map(|r| (flow::text(&r), r)),
+            ),
+            Command::Throttle(args) => judge(
+                cli.json,
+                args.check,
+                throttle::run(&args, &stop).await.map(|r| (r.text(), r)),
+            ),
+            Command::Drain(args) => judge(
+                cli.json,
+                args.check,
+                drain::run(&args, &stop).await.map(|r| (drain::text(&r), r)),
+            ),
+            Command::Peers(args) => judge(cli.json, args.check, peers::run(&args, &stop).await),
             Command::Echo { bare } => match echo::serve(EchoKind::of(bare)).await {
                 Ok(()) => ExitCode::SUCCESS,
                 Err(error) => failed(&error),
             },
-            Command::Storage(args) => match storage::run(&args, &stop).await {
-                Ok(report) => {
-                    print(cli.json, &report.json(), || report.text());
-                    ExitCode::from(u8::from(args.check && !report.is_good()))
-                }
-                Err(error) => failed(&error),
-            },
+            Command::Storage(args) => judge(
+                cli.json,
+                args.check,
+                storage::run(&args, &stop).await.map(|r| (r.text(), r)),
+            ),
         }
     })
+}
+
+/// Prints a report, or its text.
+fn judge(
+    as_json: bool,
+    check: bool,
+    result: Result<(String, BarReport), impl std::error::Error>,
+) -> ExitCode {
+    match result {
+        Ok((text, report)) => {
+            print(as_json, &report.json(), || text);
+            ExitCode::from(u8::from(check && !report.is_good()))
+        }
+        Err(error) => failed(&error),
+    }
 }
 
 /// Prints an outcome, and saves it where it is wanted.

@@ -109,13 +109,41 @@ impl Cluster {
             .map(|index| format!("{}=127.0.0.1:{}", name(index), ports[index][0]))
             .collect();
         for (index, ports) in ports.iter().enumerate() {
-            let node = launch(program, &dir, &name(index), *ports, &peers.join(","), more)?;
+            let node = launch(
+                program,
+                &dir,
+                &name(index),
+                *ports,
+                ["--peers", &peers.join(",")],
+                more,
+            )?;
             cluster.nodes.push(node);
         }
         for node in &mut cluster.nodes {
             node.wait_ready()?;
         }
         Ok(cluster)
+    }
+
+    /// Starts one more node, which joins.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub fn join(&mut self, program: &Path) -> Result<(), NodeError> {
+        let first = crate::ports::claim().map_err(|error| NodeError::Directory {
+            path: self.dir.clone(),
+            error,
+        })?;
+        let id = format!("b{}", self.nodes.len() + 1);
+        self.nodes.push(launch(
+            program,
+            &self.dir,
+            &id,
+            [first, first + 1, first + 2],
+            ["--join", &self.nodes[0].listen],
+            &[],
+        )?);
+        self.nodes.last_mut().expect("pushed").wait_ready()
     }
 
     /// Addresses for clients.
@@ -179,7 +207,7 @@ fn launch(
     dir: &Path,
     id: &str,
     [listen, bulk, http]: [u16; 3],
-    peers: &str,
+    cluster: [&str; 2],
     more: &[&str],
 ) -> Result<Node, NodeError> {
     let home = dir.join(id);
@@ -198,7 +226,7 @@ fn launch(
         .args(["--listen", &format!("127.0.0.1:{listen}")])
         .args(["--bulk", &format!("127.0.0.1:{bulk}")])
         .args(["--http", &format!("127.0.0.1:{http}")])
-        .args(["--peers", peers])
+        .args(cluster)
         .args(more)
         // A group of their own: ctrl-c in the terminal reaches the benchmark, which ends them.
         .process_group(0)

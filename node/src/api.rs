@@ -70,6 +70,9 @@ impl Api {
     }
 
     async fn authorize(&self, operation: Operation, name: &str) -> Result<(), WireFault> {
+        if self.caller.is_granted(self.ctx(), operation, name) {
+            return Ok(());
+        }
         if self.caller.who.user().is_some() && self.caller.is_denied(self.ctx(), operation, name) {
             Box::pin(self.catch_up()).await?;
         }

@@ -43,6 +43,14 @@ impl Caller {
         self.enforces(ctx, operation) && ctx.state().authorize(&self.who, operation, name).is_err()
     }
 
+    /// Whether a call passes without a refusal or an audit line.
+    pub(crate) fn is_granted(&self, ctx: &NodeContext, operation: Operation, name: &str) -> bool {
+        let unchecked =
+            ctx.config.security.access == AccessMode::Off && !self.enforces(ctx, operation);
+        !self.lacks_tls(ctx)
+            && (unchecked || ctx.state().authorize(&self.who, operation, name).is_ok())
+    }
+
     /// Decides a call on the metadata applied here. `name` is its topic or user.
     pub(crate) fn check(
         &self,
@@ -50,11 +58,12 @@ impl Caller {
         operation: Operation,
         name: &str,
     ) -> Result<(), WireFault> {
-        let enforced = self.lacks_tls(ctx) || self.enforces(ctx, operation);
-        if !enforced && ctx.config.security.access == AccessMode::Off {
+        if self.is_granted(ctx, operation, name) {
             return Ok(());
         }
+        let enforced = self.lacks_tls(ctx) || self.enforces(ctx, operation);
         let decided = ctx.state().authorize(&self.who, operation, name);
+        // A grant may have been applied since.
         if decided.is_ok() && !self.lacks_tls(ctx) {
             return Ok(());
         }

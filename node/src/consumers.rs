@@ -201,7 +201,7 @@ fn remote_owners(shard: &Rc<Shard>, want: &Want) -> Vec<Arc<Member>> {
         return Vec::new();
     };
     let ids: BTreeSet<_> = (0..)
-        .zip(&topic.partitions)
+        .zip(topic.partitions.iter())
         .filter(|(index, _)| want.partition.is_none_or(|only| only.0 == *index))
         .map(|(_, a)| &a.owner)
         .collect();

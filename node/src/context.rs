@@ -9,10 +9,12 @@ use narad_core::ids::{
     ClusterId, MonoMs, NodeId, NodeIncarnation, PartitionKey, RaftIndex, ShardIndex,
 };
 use narad_core::meta::{Command, MetaState};
+use narad_core::moves::{Steer, Steering};
 use narad_wire::error::WireFault;
 use narad_wire::pool::{PeerPool, PoolOptions};
 use narad_wire::rpc::Door;
 use narad_wire::runtime::Glommio;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -102,6 +104,23 @@ impl LeaseCell {
     }
 }
 
+/// The steering of this node's partitions: written by each one's shard, read by all that route records.
+#[derive(Debug, Default)]
+pub struct Steered(std::sync::Mutex<BTreeMap<PartitionKey, Steering>>);
+
+impl Steered {
+    pub(crate) fn table(&self) -> std::sync::MutexGuard<'_, BTreeMap<PartitionKey, Steering>> {
+        self.0
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+
+    /// What is steered away from a partition now.
+    pub(crate) fn now(&self, key: PartitionKey) -> Option<Steer> {
+        self.table().get(&key)?.at(crate::clock::mono_ms())
+    }
+}
+
 /// Which cluster the data directory belongs to, as noted in it.
 #[derive(Debug, Default)]
 pub struct ClusterCell {
@@ -156,6 +175,8 @@ pub struct NodeContext {
     pub confirmed: watch::Receiver<bool>,
     /// Lease of moving partitions.
     pub lease: LeaseCell,
+    /// Partitions that records keep away from.
+    pub steered: Steered,
     /// The time, for retention.
     pub clock: crate::clock::TrustedClock,
     /// The control core.

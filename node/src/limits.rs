@@ -89,6 +89,10 @@ pub const METRICS_TOPICS: usize = 100;
 pub const PLAN_STEPS_MAX: usize = 1_000;
 /// Commands that one pass of the controller proposes at once.
 pub const CONTROLLER_BATCH: usize = 64;
+/// Rest after a pass that found nothing, in times of what planning took.
+pub const PLAN_REST: u32 = 9;
+/// The longest such rest: an order to drain waits for it.
+pub const PLAN_REST_MAX: std::time::Duration = std::time::Duration::from_millis(250);
 
 /// How long one batch of a salvage is offered to the cluster before the rest is left on the disk, in
 /// ms: longer than an election and a move of leadership.

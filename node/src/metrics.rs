@@ -98,6 +98,8 @@ pub struct Metrics {
     pub moves_ended: Family<MoveLabel, Counter>,
     /// Moves that froze without converging.
     pub moves_not_converged: Counter,
+    /// Catch-ups for which this node steered records away.
+    pub moves_steered: Counter,
     /// Handoffs cancelled because the freeze made no progress.
     pub freezes_cancelled: Counter,
     /// Duration of a move, from Open to serving.
@@ -194,6 +196,7 @@ impl Metrics {
             moves_running: Family::default(),
             moves_ended: Family::default(),
             moves_not_converged: Counter::default(),
+            moves_steered: Counter::default(),
             freezes_cancelled: Counter::default(),
             move_seconds: long_durations(),
             freeze_seconds: Family::new_with_constructor(durations),
@@ -254,6 +257,11 @@ impl Metrics {
             "moves_not_converged",
             "Moves that froze although the tail had stopped shrinking",
             self.moves_not_converged.clone(),
+        );
+        r.register(
+            "moves_steered",
+            "Catch-ups for which this node sent a partition's fresh records to its siblings",
+            self.moves_steered.clone(),
         );
         r.register(
             "freezes_cancelled",

@@ -101,6 +101,7 @@ pub async fn run(
     let mut confirmed = mover.ctx.confirmed.clone();
     let mut stop = mover.ctx.stop.clone();
     let mut swept = Instant::now();
+    let mut share = narad_core::meta::Share::default();
     loop {
         if *stop.borrow_and_update() || stop.has_changed().is_err() {
             break;
@@ -109,7 +110,8 @@ pub async fn run(
             // A statement of its own: the lock is held to the end of the statement, tasks that are spawned in
             // there run at once, and a second read behind a waiting writer never ends.
             let state = meta.borrow_and_update().clone();
-            mover.reconcile(&state);
+            share.follow(&mover.ctx.id, &state);
+            mover.reconcile(&state, &share.inbound);
             if swept.elapsed() >= Duration::from_millis(limits::JANITOR_MS) {
                 swept = Instant::now();
                 mover.clone().sweep();
@@ -167,7 +169,7 @@ async fn installed(root: &Path) -> Result<Vec<FoundInstalled>, StorageError> {
 
 impl Mover {
     /// Begins what the metadata wants and nobody does yet.
-    fn reconcile(self: &Rc<Self>, state: &MetaState) {
+    fn reconcile(self: &Rc<Self>, state: &MetaState, inbound: &BTreeSet<PartitionKey>) {
         for found in self.found.take() {
             let assignment = state.assignment(found.copy.key);
             let id = self.ctx.id.clone();
@@ -175,11 +177,14 @@ impl Mover {
                 .with_limits(self.limits());
             self.begin(worker);
         }
-        for (key, assignment) in state.assignments() {
+        for (key, assignment) in inbound
+            .iter()
+            .filter_map(|key| Some((*key, state.assignment(*key)?)))
+        {
             let Some(target) = &assignment.target else {
                 continue;
             };
-            if target.node != self.ctx.id || self.running.borrow().contains_key(&key) {
+            if self.running.borrow().contains_key(&key) {
                 continue;
             }
             if self.running.borrow().len() >= self.ctx.config.moves.max_in {

@@ -29,7 +29,7 @@ mod urgent;
 
 pub(crate) use names::{
     available_bytes, create_dir, exists, list_dir, list_dir_now, read_small, read_small_now,
-    remove_file, rename, rename_if, replace_file, sync_dir, sync_parent,
+    remove_file, rename, rename_if, replace_file, sync_dir,
 };
 pub use neighbours::share_disk;
 pub(crate) use spare::{Sparing, still_file};
@@ -179,6 +179,13 @@ impl DiskFile {
 
     pub(crate) fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Its directory has a new name. Nothing may be under way on it.
+    pub(crate) fn moved(file: &mut Rc<Self>, dir: &Path) {
+        if let Some(file) = Rc::get_mut(file) {
+            file.path = dir.join(file.path.file_name().unwrap_or_default());
+        }
     }
 
     /// The directory that it is in.

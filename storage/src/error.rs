@@ -204,7 +204,7 @@ pub enum StageError {
         /// What is wrong.
         what: String,
     },
-    /// What is staged differs from the capture; nothing was installed. Compare prefixes and copy the
+    /// What is staged differs from the capture; it has no end state. Compare prefixes and copy the
     /// difference again.
     #[error("staged copy of {key} differs from the capture: {what}")]
     Mismatch {
@@ -231,9 +231,9 @@ pub enum StageError {
         /// The copy found.
         copy: CopyId,
     },
-    /// `install` was called before `finish` succeeded.
-    #[error("the staged copy of {key} is not finished")]
-    NotFinished {
+    /// A step was left out.
+    #[error("the copy of {key} must be prepared, installed and finished in that order")]
+    OutOfOrder {
         /// The partition.
         key: PartitionKey,
     },

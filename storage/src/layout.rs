@@ -3,6 +3,8 @@
 //! What this file keeps true: a real copy's directory name carries topic incarnation, partition and
 //! epoch, and only that very directory is ever deleted for it (rule R2).
 
+pub(crate) mod names;
+
 use crate::disk;
 use crate::error::StorageError;
 use crate::format::FormatError;
@@ -139,20 +141,29 @@ pub async fn scan(root: &Path) -> Result<Found, StorageError> {
     disk::blocking("scan", root, move || Ok(scan_now(&base))).await?
 }
 
+/// As [`scan`], without the real copies.
+///
+/// # Errors
+/// The disk's error.
+pub async fn scan_staged(root: &Path) -> Result<Found, StorageError> {
+    let base = root.to_path_buf();
+    disk::blocking("scan", root, move || {
+        Ok(staged_now(&base, Found::default()))
+    })
+    .await?
+}
+
 /// The real copies of one partition: by the names of the directories, reading those of the partition
 /// alone, however many others there are.
 ///
 /// # Errors
 /// As [`scan`].
 pub async fn copies_of(root: &Path, key: PartitionKey) -> Result<Vec<FoundCopy>, StorageError> {
-    let base = partitions_root(root);
+    let base = root.to_path_buf();
     disk::blocking("list", root, move || -> io::Result<Scan<Vec<FoundCopy>>> {
         let mut copies = Vec::new();
-        for name in disk::list_dir_now(&base)? {
-            let Some((of, epoch)) = parse(&name, 'e').filter(|(of, _)| *of == key) else {
-                continue;
-            };
-            match copy_now(&base.join(&name), of, Epoch(epoch))? {
+        for copy in names::copies_now(&base, key)? {
+            match copy_now(&partition_dir(&base, copy), key, copy.epoch)? {
                 Ok(copy) => copies.push(copy),
                 Err(newer) => return Ok(Err(newer)),
             }
@@ -190,9 +201,11 @@ fn copy_now(path: &Path, key: PartitionKey, epoch: Epoch) -> io::Result<Scan<Fou
     }))
 }
 
+fn list(dir: &Path) -> Result<Vec<String>, StorageError> {
+    disk::list_dir_now(dir).map_err(|error| StorageError::io("list", dir, error))
+}
+
 fn scan_now(root: &Path) -> Result<Found, StorageError> {
-    let list =
-        |dir: &Path| disk::list_dir_now(dir).map_err(|error| StorageError::io("list", dir, error));
     let mut found = Found::default();
     for name in list(&partitions_root(root))? {
         let path = partitions_root(root).join(&name);
@@ -213,6 +226,10 @@ fn scan_now(root: &Path) -> Result<Found, StorageError> {
             },
         });
     }
+    staged_now(root, found)
+}
+
+fn staged_now(root: &Path, mut found: Found) -> Result<Found, StorageError> {
     for name in list(&staging_root(root))? {
         let path = staging_root(root).join(&name);
         match parse(&name, 'm') {
@@ -250,21 +267,11 @@ pub(crate) async fn real_copy(
     root: &Path,
     key: PartitionKey,
 ) -> Result<Option<CopyId>, StorageError> {
-    let base = partitions_root(root);
-    disk::blocking("list", root, move || real_copy_now(&base, key)).await
-}
-
-/// As [`real_copy`], on this thread, below the root of the partitions.
-pub(crate) fn real_copy_now(base: &Path, key: PartitionKey) -> io::Result<Option<CopyId>> {
-    let names = disk::list_dir_now(base)?;
-    Ok(names
-        .iter()
-        .filter_map(|name| parse(name, 'e'))
-        .find(|(k, _)| *k == key)
-        .map(|(key, epoch)| CopyId {
-            key,
-            epoch: Epoch(epoch),
-        }))
+    let base = root.to_path_buf();
+    disk::blocking("list", root, move || {
+        Ok(names::copies_now(&base, key)?.pop())
+    })
+    .await
 }
 
 /// Deletes one real copy, durably. Only the directory of exactly this identity is touched; the caller has
@@ -281,7 +288,9 @@ pub async fn delete_copy(root: &Path, copy: CopyId) -> Result<(), StorageError> 
         "t{}-p{}-e{}",
         copy.key.topic, copy.key.partition, copy.epoch
     ));
-    bury(&path, &grave).await
+    bury(&path, &grave).await?;
+    names::remove(root, copy);
+    Ok(())
 }
 
 /// Moves one real copy out of the way, durably, into `damaged/`, where no node looks for copies and

@@ -171,9 +171,11 @@ pub const FILL_BYTES: u64 = 512 << 10;
 pub const FILL_AFTER_GROUPS: u64 = 12;
 
 /// Larger groups pay for their sync themselves: zeros ahead of them would double what is written, and cost
-/// more than the metadata that they save. Groups of 64 KiB took two thirds of the time with zeros ahead, on a
-/// disk that writes 64 KiB in 50 µs and a block of metadata in 40.
+/// more than the metadata that they save.
 pub const FILL_GROUP_BYTES: u64 = 128 << 10;
+
+/// Groups up to this size always get zeros ahead. Between the two sizes it depends on the disk, and is tried.
+pub const FILL_ALWAYS_BYTES: u64 = 32 << 10;
 
 /// First piece of space that a new segment gets; a partition with few records stays small.
 pub const FIRST_EXTENT_BYTES: u64 = 1 << 20;

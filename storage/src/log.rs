@@ -74,6 +74,7 @@ impl Log {
         if disk::exists(&dir).await? {
             return Err(StorageError::Exists { path: dir });
         }
+        layout::names::add(root, copy);
         disk::create_dir(&dir).await?;
         Ok(Self(Store::new(
             &dir,
@@ -505,6 +506,11 @@ impl Log {
     /// go on at any time and open what they need.
     pub fn close_files(&self) {
         self.0.forget_files();
+    }
+
+    /// As [`Self::close`], for a copy that is about to be deleted: it stays as a crash would leave it.
+    pub async fn abandon(self) {
+        self.0.abandon().await;
     }
 
     /// Takes no more appends (from any clone), waits for those under way, and leaves everything in order

@@ -9,7 +9,7 @@
 //! meanwhile: a sync beside the removal of 256 MiB took 25 to 30 ms, and 2 ms at most beside its removal in steps of
 //! 8 MiB with rests.
 
-use crate::disk::{behind_appends, blocking, list_dir, sync_parent};
+use crate::disk::{behind_appends, blocking};
 use crate::error::StorageError;
 use crate::fault::{self, Op};
 use crate::limits::{
@@ -197,20 +197,33 @@ impl Rest {
     }
 }
 
-/// Removes a directory with everything in it, durably.
+/// Removes a directory with everything in it. It may come back after a power cut, so it lies where a start removes it.
 pub(crate) async fn remove_tree(path: &Path) -> Result<()> {
     let op = Op::Remove { path };
     fault::before(&op).map_err(|e| StorageError::io("remove", path, e))?;
-    let turn = Turn::take().await;
-    for name in list_dir(path).await? {
-        shrink(&path.join(name), true).await?;
-    }
     let dir = path.to_path_buf();
-    blocking("remove", path, move || {
-        fs::remove_dir_all(&dir)?;
-        sync_parent(&dir)
+    let large = blocking("list", path, move || {
+        let files = crate::disk::list_dir_now(&dir)?
+            .into_iter()
+            .map(|name| dir.join(name));
+        Ok(files
+            .filter(|file| {
+                fs::symlink_metadata(file).is_ok_and(|meta| meta.len() > REMOVE_STEP_BYTES)
+            })
+            .collect::<Vec<_>>())
     })
     .await?;
+    // A copy of small files goes in one step, so thousands of them need not queue.
+    let turn = if large.is_empty() {
+        None
+    } else {
+        Some(Turn::take().await)
+    };
+    for file in large {
+        shrink(&file, true).await?;
+    }
+    let dir = path.to_path_buf();
+    blocking("remove", path, move || fs::remove_dir_all(&dir)).await?;
     drop(turn);
     fault::after(&op);
     Ok(())

@@ -198,8 +198,8 @@ const _: () = {
 pub const PRODUCER_BATCH_RECORDS: usize = 2_000;
 /// See [`PRODUCER_BATCH_RECORDS`].
 pub const PRODUCER_BATCH_BYTES: usize = 1 << 20;
-/// How long a producer's batch waits for more records, in ms.
-pub const PRODUCER_LINGER_MS: u64 = 2;
+/// How long a producer's batch waits for more records, in ms: an idle line is used at once.
+pub const PRODUCER_LINGER_MS: u64 = 0;
 /// Batches of a producer on their way at a time.
 pub const PRODUCER_IN_FLIGHT: usize = 16;
 /// Most that may be set.

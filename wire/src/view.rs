@@ -212,7 +212,7 @@ pub struct FreezeSplitView {
     pub drain_us: u64,
     /// Writing and syncing what makes the copy a log.
     pub persist_us: u64,
-    /// Renaming it into place, durably.
+    /// Renaming it into place; 0 unless an older release does that in the freeze.
     pub install_us: u64,
     /// The compare-and-swap.
     pub flip_us: u64,

@@ -371,3 +371,31 @@ fn what_waits_in_a_producer_is_bounded() {
         task.cancel().await;
     });
 }
+
+#[test]
+fn tasks_that_produce_at_the_same_moment_share_a_call() {
+    run(async {
+        let cluster = Cluster::start(1, 1);
+        let producer = client(&cluster, &[0]).producer(TOPIC, ProducerOptions::default());
+        let tasks = (0..64).map(|task| {
+            let producer = producer.clone();
+            glommio::spawn_local(async move {
+                for round in 0..20 {
+                    producer
+                        .send(Record::new(value(task * 20 + round)), None)
+                        .await
+                        .unwrap()
+                        .await
+                        .unwrap();
+                }
+            })
+        });
+        join_all(tasks).await;
+        assert_eq!(check_stored(&cluster, 64 * 20), 0);
+        assert!(
+            cluster.calls(0, "produce") <= 64 * 20 / 8,
+            "{} calls",
+            cluster.calls(0, "produce")
+        );
+    });
+}

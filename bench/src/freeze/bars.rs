@@ -25,7 +25,13 @@ pub(super) fn of(points: &[Point]) -> Vec<Bar> {
     let at_rest = ratios.iter().find(|p| p.ratio == 0.0);
     if let Some(at_rest) = at_rest {
         let wanted = |p: &&&Point| p.ratio == 0.5 || p.ratio == 0.9 || p.ratio >= 1.0;
-        bars.extend(ratios.iter().filter(wanted).map(|p| over_tail(at_rest, p)));
+        bars.extend(ratios.iter().filter(wanted).map(|p| {
+            if p.sibling {
+                steered(at_rest, p)
+            } else {
+                over_tail(at_rest, p)
+            }
+        }));
     }
     let converging: Vec<&&Point> = ratios
         .iter()
@@ -60,15 +66,29 @@ fn over_bare(point: &Point) -> Option<Bar> {
         .map(|(one, bare)| one.freeze_us as f64 / bare)
         .collect();
     let name = format!("freeze / same steps bare, W = 0, {}", mib(point.size));
-    Some(Bar::paired(name, &ratios, Bound::AtMost(2.0)))
+    Some(Bar::paired(name, &ratios, Bound::AtMost(1.5)))
+}
+
+/// Each freeze of `point` over that of `base` in the same round.
+fn freezes_over(base: &Point, point: &Point) -> Vec<f64> {
+    base.moves
+        .iter()
+        .zip(&point.moves)
+        .filter(|(a, b)| a.freeze_us > 0 && b.freeze_us > 0)
+        .map(|(a, b)| b.freeze_us as f64 / a.freeze_us as f64)
+        .collect()
+}
+
+fn steered(at_rest: &Point, point: &Point) -> Bar {
+    let name = format!(
+        "freeze / freeze at 0, W/B = {}, with a sibling",
+        point.ratio
+    );
+    Bar::paired(name, &freezes_over(at_rest, point), Bound::AtMost(3.0))
 }
 
 fn over_size(small: &Point, large: &Point) -> Bar {
-    let pairs = small.moves.iter().zip(&large.moves);
-    let ratios: Vec<f64> = pairs
-        .filter(|(a, b)| a.freeze_us > 0 && b.freeze_us > 0)
-        .map(|(a, b)| b.freeze_us as f64 / a.freeze_us as f64)
-        .collect();
+    let ratios = freezes_over(small, large);
     let name = format!(
         "freeze at {} / at {}, W = 0",
         mib(large.size),

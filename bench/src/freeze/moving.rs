@@ -82,12 +82,16 @@ impl Mover {
         Ok(())
     }
 
-    /// Who owns the only partition of a topic, and up to where it is visible.
+    /// Who owns the first partition of a topic, and how many records the topic shows.
     pub(crate) async fn owner(&self, topic: &str) -> Result<(String, Option<u64>), FreezeError> {
         let view = self.servers.next().describe_topic(topic).await;
         let view = call("looking at the topic", view)?;
         let partition = &view.partitions[0];
-        let hwm = partition.known.then_some(partition.hwm);
+        let hwm = view
+            .partitions
+            .iter()
+            .map(|one| one.known.then_some(one.hwm))
+            .sum();
         Ok((partition.owner.clone(), hwm))
     }
 

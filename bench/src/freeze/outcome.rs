@@ -29,6 +29,8 @@ pub struct Point {
     pub bandwidth: u64,
     /// Whether a B was set.
     pub throttled: bool,
+    /// The topic has a second partition, elsewhere, and the writer names none.
+    pub sibling: bool,
     /// The moves, as their targets told.
     pub moves: Vec<MoveView>,
     /// The bare steps beside each move, in µs; empty where they were not replayed.
@@ -53,6 +55,7 @@ impl Point {
             ratio,
             bandwidth,
             throttled: bandwidth > 0,
+            sibling: false,
             moves: Vec::new(),
             bare_us: Vec::new(),
             written: (0, 0.0),
@@ -61,6 +64,15 @@ impl Point {
             acked: 0,
             lost: 0,
         }
+    }
+
+    /// Its W/B, for people.
+    pub(crate) fn label(&self) -> String {
+        format!(
+            "{}{}",
+            self.ratio,
+            if self.sibling { " steered" } else { "" }
+        )
     }
 
     /// W/B that was reached, by what the writer had acknowledged.
@@ -74,7 +86,7 @@ impl Point {
     }
 
     /// The moves that flipped.
-    pub(super) fn flipped(&self) -> impl Iterator<Item = &MoveView> {
+    pub(crate) fn flipped(&self) -> impl Iterator<Item = &MoveView> {
         self.moves.iter().filter(|one| one.outcome == "flipped")
     }
 
@@ -108,6 +120,7 @@ impl Point {
         json!({
             "size_bytes": self.size,
             "wanted_ratio": self.ratio,
+            "sibling": self.sibling,
             "reached_ratio": self.reached(),
             "bandwidth_bytes_per_s": self.bandwidth,
             "moves": MoveFigures::of(&self.moves),
@@ -142,7 +155,7 @@ pub(super) fn lag_bound(bytes_per_s: u64) -> u64 {
 #[derive(Debug)]
 pub struct Outcome {
     report: BarReport,
-    points: Vec<Point>,
+    pub(crate) points: Vec<Point>,
 }
 
 impl Outcome {
@@ -191,7 +204,7 @@ impl Outcome {
             };
             out.add_row(vec![
                 mib(point.size),
-                point.ratio.to_string(),
+                point.label(),
                 format!("{:.2}", point.reached()),
                 format!("{}/{}", moves.moves, point.moves.len()),
                 mib(moves.bytes_per_s),
@@ -214,19 +227,21 @@ impl Outcome {
 
     fn tails_table(&self) -> String {
         let mut out = table(&[">W/B", "KiB left behind each pass, measured | S x (W/B)^i"]);
-        for point in self.points.iter().filter(|p| p.throttled && p.ratio > 0.0) {
+        for point in self.ratios().filter(|p| p.ratio > 0.0) {
             let pairs = point.tails().into_iter().zip(point.model());
             let pairs: Vec<String> = pairs
                 .take(10)
                 .map(|(tail, model)| format!("{:.0} | {:.0}", tail / 1024.0, model / 1024.0))
                 .collect();
-            out.add_row(vec![point.ratio.to_string(), pairs.join("   ")]);
+            out.add_row(vec![point.label(), pairs.join("   ")]);
         }
         render(&out)
     }
 
     fn ratios(&self) -> impl Iterator<Item = &Point> {
-        self.points.iter().filter(|point| point.throttled)
+        self.points
+            .iter()
+            .filter(|point| point.throttled && !point.sibling)
     }
 
     fn freeze_chart(&self) -> Chart {

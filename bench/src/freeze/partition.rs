@@ -68,6 +68,16 @@ impl<'a> Partition<'a> {
         }
     }
 
+    /// See [`Point::sibling`]. The writer calls the owner, so all goes to this partition unless it is steered.
+    pub(super) fn with_sibling(mut self) -> Self {
+        self.point.sibling = true;
+        self
+    }
+
+    fn partitions(&self) -> u32 {
+        1 + u32::from(self.point.sibling)
+    }
+
     /// How long the bare steps took, beside the latest move.
     pub(super) fn bare(&mut self, took: Duration) {
         self.point.bare_us.push(took.as_micros() as f64);
@@ -91,7 +101,11 @@ impl<'a> Partition<'a> {
     pub(crate) async fn one_move(&mut self) -> Result<(), FreezeError> {
         self.mover.go_on()?;
         let load = match &self.filled {
-            Some(filled) if filled.load.acked_bytes.get() * 100 < filled.bytes * GROWN_PERCENT => {
+            // After a move the sibling may be on the same node.
+            Some(filled)
+                if !self.point.sibling
+                    && filled.load.acked_bytes.get() * 100 < filled.bytes * GROWN_PERCENT =>
+            {
                 filled.load.clone()
             }
             _ => {
@@ -139,7 +153,11 @@ impl<'a> Partition<'a> {
         if rate > 0 {
             self.caught_up(load).await?;
             load.measure.set(true);
-            glommio::timer::sleep(WARM_UP).await;
+            // At most half of the size is added before the move.
+            glommio::timer::sleep(WARM_UP.min(Duration::from_secs_f64(
+                self.point.size as f64 / 2.0 / rate as f64,
+            )))
+            .await;
         }
         let failed = load.failed_calls.get();
         let (began, before) = (Instant::now(), load.acked_bytes.get());
@@ -179,7 +197,9 @@ impl<'a> Partition<'a> {
     async fn fill(&mut self) -> Result<Rc<Load>, FreezeError> {
         let settings = TopicSettingsView::default();
         let servers = &self.mover.servers;
-        let created = servers.next().create_topic(&self.topic, 1, None, &settings);
+        let created = servers
+            .next()
+            .create_topic(&self.topic, self.partitions(), None, &settings);
         call("creating the topic", created.await)?;
         let (owner, _) = self.mover.owner(&self.topic).await?;
         self.prefer(&owner);
@@ -189,6 +209,7 @@ impl<'a> Partition<'a> {
             record_bytes: RECORD_BYTES,
             batch_every: BATCH_EVERY,
             in_flight: IN_FLIGHT,
+            keys: false,
         };
         let load = Load::shaped(&self.topic, Some(0), run, shape);
         load.measure.set(false);
@@ -199,6 +220,9 @@ impl<'a> Partition<'a> {
         consumer.await;
         fail(&load)?;
         self.settled(&load).await?;
+        if self.point.sibling {
+            load.partition.set(None);
+        }
         let bytes = load.acked_bytes.get();
         let log_bytes = self.mover.log_bytes(&self.topic).await?;
         self.filled = Some(Filled {
@@ -247,7 +271,7 @@ impl<'a> Partition<'a> {
         };
         let load = filled.load;
         self.settled(&load).await?;
-        replay::all(&load, &self.mover.servers, 1).await?;
+        replay::all(&load, &self.mover.servers, self.partitions()).await?;
         let totals = load.ledger.borrow().totals(true);
         self.point.acked += totals.acked;
         self.point.lost += totals.lost_in_log + totals.wrong;

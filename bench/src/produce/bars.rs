@@ -5,7 +5,7 @@
 
 use super::{Bench, PARTITIONS, RECORD_BYTES, TOPIC};
 use crate::report::bars::{Bar, Bound, Pairs};
-use crate::rig::callers::{EchoCaller, ProduceCaller};
+use crate::rig::callers::{EchoCaller, ProduceCaller, SharedCaller};
 use crate::rig::cpu::Cpu;
 use crate::rig::drive::{self, Slot, Until};
 use crate::rig::{RigError, call, disk};
@@ -32,7 +32,7 @@ const SHAPES: [(usize, usize, usize, &str); 3] = [
     (1, 1 << 20, 16, "records of 1 MiB: share of the raw disk"),
 ];
 /// Least share of the raw disk; the one of large records is only told.
-const DISK_SHARE: f64 = 0.6;
+const DISK_SHARE: f64 = 0.7;
 /// Share of the peak rate at which times of calls are compared.
 const QUIET: f64 = 0.1;
 /// How many durable writes a produce may take beyond an echo, at the 99th percentile.
@@ -40,6 +40,7 @@ const WRITES_BEYOND_ECHO: f64 = 3.0;
 
 const RATE: &str = "64 clients: calls a second, share of the echo";
 const CPU: &str = "64 clients: server CPU a record, times the echo";
+const GATHERED: &str = "p99 at a tenth of the peak: gathered, of calls of their own";
 const TAIL: &str = "p99 at a tenth of the peak: of echo p99 + 3 raw durable writes";
 
 /// All of them that are asked for.
@@ -52,11 +53,14 @@ pub async fn all(
 ) -> Result<Vec<Bar>, RigError> {
     let mut bars = Vec::new();
     let args = bench.args;
-    if args.wants(RATE) || args.wants(CPU) || args.wants(TAIL) {
+    if args.wants(RATE) || args.wants(CPU) || args.wants(TAIL) || args.wants(GATHERED) {
         let small = Small::connect(bench).await?;
         let peak = small.against_echo(bench, &mut bars, figures).await?;
         if args.wants(TAIL) {
             bars.push(small.quiet(bench, peak, figures).await?);
+        }
+        if args.wants(GATHERED) {
+            bars.push(small.gathered(bench, peak, figures).await?);
         }
     }
     for shape in SHAPES.iter().filter(|shape| args.wants(shape.3)) {
@@ -139,6 +143,48 @@ impl Small {
         figures.insert("own_echo_64".into(), slots(&owns));
         figures.insert("produce_64".into(), slots(&produces));
         Ok(median(produces.iter().map(Slot::calls_per_s)))
+    }
+
+    /// Whether a quiet program pays for a producer that gathers.
+    async fn gathered(
+        &self,
+        bench: &Bench<'_>,
+        peak: f64,
+        figures: &mut Map<String, Value>,
+    ) -> Result<Bar, RigError> {
+        eprintln!("measuring: {GATHERED}");
+        let shared = Rc::new(SharedCaller::new(
+            bench.cluster.client(),
+            TOPIC,
+            RECORD_BYTES,
+        ));
+        let (rate, time, watched) = (
+            peak * QUIET,
+            bench.args.slot() * 2,
+            (bench.cluster.cpu(), bench.stop),
+        );
+        let (mut gathered, mut own) = (Vec::new(), Vec::new());
+        for turn in 0..=bench.args.pairs {
+            for side in [turn, turn + 1] {
+                if side % 2 == 0 {
+                    gathered.push(drive::open(&shared, CLIENTS, rate, time, watched).await?);
+                } else {
+                    own.push(drive::open(&self.produce, CLIENTS, rate, time, watched).await?);
+                }
+            }
+        }
+        figures.insert(
+            "gathered".into(),
+            json!([slots(&gathered[1..]), slots(&own[1..])]),
+        );
+        let ratios: Vec<f64> = gathered
+            .iter()
+            .zip(&own)
+            .skip(1)
+            .map(|(a, b)| a.us(0.99) as f64 / b.us(0.99) as f64)
+            .collect();
+        // Two equal sides differ by a tenth.
+        Ok(Bar::paired(GATHERED, &ratios, Bound::AtMost(1.1)))
     }
 
     /// Times of calls at a tenth of the peak.

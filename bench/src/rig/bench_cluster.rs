@@ -32,6 +32,18 @@ pub struct ClusterArgs {
     pub keep: bool,
 }
 
+impl ClusterArgs {
+    /// Refuses `--server`, for a benchmark that needs nodes of its own.
+    pub(crate) fn own_only(&self) -> Result<(), RigError> {
+        if self.server.is_empty() {
+            return Ok(());
+        }
+        Err(RigError::Usage(
+            "this benchmark starts its own nodes; leave out --server".into(),
+        ))
+    }
+}
+
 /// A cluster that answers.
 pub struct Measured {
     client: Client,
@@ -49,10 +61,7 @@ impl Measured {
         if !args.server.is_empty() {
             return Ok(Self::over(args.server.clone(), Cpu::default(), None));
         }
-        let program = args.narad.clone().unwrap_or_else(|| {
-            let own = std::env::current_exe().unwrap_or_default();
-            own.with_file_name("narad")
-        });
+        let program = crate::freeze::program(args.narad.as_ref());
         let mut own = Cluster::start(&program, &args.dir, count)?;
         own.keep = args.keep;
         let measured = Self::over(own.servers(), Cpu::of(own.pids()), Some(own));
@@ -73,6 +82,14 @@ impl Measured {
             cpu,
             own,
         }
+    }
+
+    /// Lets one more node join a cluster of its own.
+    pub(crate) fn grow(&mut self, args: &ClusterArgs) -> Result<(), RigError> {
+        let own = self.own.as_mut().expect("a cluster of its own");
+        own.join(&crate::freeze::program(args.narad.as_ref()))?;
+        (self.servers, self.cpu) = (own.servers(), Cpu::of(own.pids()));
+        Ok(())
     }
 
     /// A client of it.

@@ -137,7 +137,38 @@ impl Caller for ProduceCaller {
     }
 }
 
+/// Tasks that share the Rust client's producer, and wait for one record each.
+pub struct SharedCaller {
+    producer: narad_wire::client::Producer<Glommio>,
+    value: Vec<u8>,
+}
+
+impl SharedCaller {
+    /// With the default options.
+    #[must_use]
+    pub fn new(client: &narad_wire::client::Client, topic: &str, bytes: usize) -> Self {
+        Self {
+            producer: client.producer(topic, Default::default()),
+            value: value(bytes),
+        }
+    }
+}
+
+impl Caller for SharedCaller {
+    async fn call(&self, _: usize) -> Result<u64, WireError> {
+        self.producer
+            .send(Record::new(self.value.clone()), None)
+            .await?
+            .await
+            .map(|_| 1)
+    }
+
+    fn record_bytes(&self) -> u64 {
+        self.value.len() as u64
+    }
+}
+
 /// Bytes that no disk takes for zeros.
-fn value(len: usize) -> Vec<u8> {
+pub(crate) fn value(len: usize) -> Vec<u8> {
     (0..len).map(|n| (n * 7 % 251) as u8).collect()
 }

@@ -77,6 +77,8 @@ pub const FIGURES: [Shape; 2] = [
 
 /// Least share of the raw loop's bandwidth.
 const BANDWIDTH: Bound = Bound::AtLeast(0.85);
+/// The same for batches of 1 MiB.
+const LARGE_BANDWIDTH: Bound = Bound::AtLeast(0.9);
 /// Most times of the raw loop's time for one block.
 const LATENCY: Bound = Bound::AtMost(1.3);
 /// Least appends that share a sync.
@@ -154,7 +156,12 @@ pub async fn bandwidth(
     );
     place.remove(log).await?;
     std::fs::remove_file(&path)?;
-    Ok(Bar::paired(name, &measured.bandwidth(), BANDWIDTH))
+    let bound = if shape.batch < 1 << 20 {
+        BANDWIDTH
+    } else {
+        LARGE_BANDWIDTH
+    };
+    Ok(Bar::paired(name, &measured.bandwidth(), bound))
 }
 
 /// The log's turns as if making the batches belonged to them.

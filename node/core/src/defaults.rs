@@ -36,16 +36,19 @@ pub const LAG_BOUND_MAX_BYTES: u64 = 4 << 20;
 pub const FREEZE_BUDGET_MS: u64 = 5;
 /// A freeze without progress of the target for this long is cancelled through Raft, in ms.
 pub const FREEZE_TTL_MS: u64 = 10_000;
-/// Most passes of a catch-up; where the writer is clearly slower than the copy, most passes in a row
-/// without a shorter tail.
+/// Most passes of a catch-up that fail to shrink the tail, counted from its shortest so far.
 pub const PASSES_MAX: u32 = 20;
 /// A writer that reaches at most this share of the copy's bandwidth will be caught up with, in
 /// percent: a tenth of what is left goes away with every other pass.
 pub const SLOWER_PERCENT: u64 = 95;
-/// A pass whose tail is at least this share of the one before stalls, in percent.
+/// A tail counts as the shortest so far at this share of the one that was, in percent.
 pub const STALL_PERCENT: u64 = 90;
-/// Tails below this get one pass of grace before they count as stalled, in bytes.
+/// Below this, the growing tail of a writer that is slower than the copy is a burst, in bytes.
 pub const STALL_GRACE_BYTES: u64 = 16 << 20;
+/// Longest steering of a catch-up, in ms: dispatched records wait for as long.
+pub const STEER_MS: u64 = 10_000;
+/// Longest steering of keyed records, in ms: it is a seam in their order, as a freeze is.
+pub const STEER_KEYED_MS: u64 = 100;
 /// Moves in flight in the whole cluster.
 pub const MAX_IN_FLIGHT_MOVES: usize = 8;
 /// Moves in flight into one node.
@@ -95,6 +98,7 @@ const _: () = {
     assert!(DEAD_AFTER_MS < FORCE_PROMOTE_AFTER_MS);
     assert!(ELECTION_MAX_MS + STALL_MS < MOVE_LEASE_MS);
     assert!(MIN_VOTERS <= MAX_VOTERS);
+    assert!(FREEZE_BUDGET_MS < STEER_KEYED_MS && STEER_KEYED_MS < STEER_MS);
     assert!(MAX_MOVES_IN <= MAX_IN_FLIGHT_MOVES && MAX_MOVES_OUT <= MAX_IN_FLIGHT_MOVES);
     assert!(FREEZE_BUDGET_MS < FREEZE_TTL_MS && STALL_MS < FREEZE_TTL_MS);
     assert!(VISIBILITY_MS <= VISIBILITY_MAX_MS && RECORD_MAX_BYTES > 0);

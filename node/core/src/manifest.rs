@@ -86,3 +86,21 @@ pub struct InstallMark {
     /// The handoff under which the final capture was taken; `None` for a forced promotion.
     pub handoff_id: Option<HandoffId>,
 }
+
+impl InstallMark {
+    /// The mark from the rename until the end state is durable (R15). No handoff has the id 0, so older releases
+    /// roll such a copy back too.
+    #[must_use]
+    pub const fn no_capture(move_id: MoveId) -> Self {
+        Self {
+            move_id,
+            handoff_id: Some(HandoffId(0)),
+        }
+    }
+
+    /// Whether the copy has its end state.
+    #[must_use]
+    pub fn is_captured(self) -> bool {
+        self != Self::no_capture(self.move_id)
+    }
+}

@@ -69,6 +69,15 @@ pub const fn salvage_point(end: EpochEnd, frontier: Offset) -> Offset {
     }
 }
 
+impl Standing {
+    /// How a copy has ended, if all of its records, up to `end`, went along in a completed move.
+    #[must_use]
+    pub fn handed_over(&self, end: Offset) -> Option<EpochEnd> {
+        let whole = EpochEnd::Completed { captured_end: end };
+        matches!(self, Self::Ended(ended) if ended.end == whole).then_some(whole)
+    }
+}
+
 /// What has been done on the way to deleting a copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retiring {
@@ -182,6 +191,13 @@ pub fn has_log(assignment: &Assignment) -> bool {
     assignment.opened || assignment.epoch > assignment.born
 }
 
+/// Whether the owner may open the copy of its epoch. An heir may not while it has no capture: the mover still writes
+/// it, or takes it back (R15). After a flip that mark only means that the newer meta slot is damaged.
+#[must_use]
+pub fn may_open(assignment: &Assignment, mark: Option<InstallMark>) -> bool {
+    has_log(assignment) || mark.is_none_or(InstallMark::is_captured)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -206,7 +222,7 @@ mod tests {
             parent: None,
             children: vec![],
             settings: TopicSettings::default(),
-            partitions: vec![Assignment {
+            partitions: [Assignment {
                 owner: node(owner),
                 epoch: Epoch(epoch),
                 target: None,
@@ -214,7 +230,9 @@ mod tests {
                 ended,
                 changed: RaftIndex(3),
                 born: Epoch(1),
-            }],
+            }]
+            .into_iter()
+            .collect(),
         };
         state.topics.insert(TopicId(3), Arc::new(topic));
         state

@@ -8,6 +8,7 @@
 
 use crate::ids::{NodeId, PartitionIndex, PartitionKey, ShardIndex};
 use crate::meta::{MetaState, Topic};
+use crate::moves::Steer;
 use alloc::vec::Vec;
 
 /// The one hash: FNV-1a over the bytes, 64 bits, then the finaliser of MurmurHash3 (two rounds of
@@ -123,6 +124,38 @@ impl Here<'_> {
             Wish::Keyed(key) => self.keyed(key),
             Wish::Any => self.any(bytes, sticky),
         }
+    }
+
+    /// As [`Self::route`], around the partitions that are `steered` here.
+    #[must_use]
+    pub fn route_around(
+        &self,
+        steered: impl Fn(PartitionIndex) -> Option<Steer>,
+        wish: Wish<'_>,
+        bytes: u64,
+        sticky: &mut Sticky,
+    ) -> Route {
+        let route = self.route(wish, bytes, sticky);
+        let Route::Append(partition) = route else {
+            return route;
+        };
+        let hash = match (wish, steered(partition)) {
+            (Wish::Any, Some(_)) => hash(&sticky.bytes.to_le_bytes()),
+            (Wish::Keyed(key), Some(Steer::All)) => hash(key),
+            _ => return route,
+        };
+        let (here, elsewhere): (Vec<_>, Vec<_>) =
+            resting(self.state, self.topic).partition(|p| self.is_open(*p));
+        let by_wal = || {
+            pick(&elsewhere, hash).map(|partition| Route::Wal {
+                partition,
+                pinned: false,
+            })
+        };
+        pick(&here, hash)
+            .map(Route::Append)
+            .or_else(by_wal)
+            .unwrap_or(route)
     }
 
     fn pinned(&self, partition: PartitionIndex) -> Route {
@@ -253,6 +286,17 @@ fn pick(from: &[PartitionIndex], hash: u64) -> Option<PartitionIndex> {
     let count = u32::try_from(from.len()).expect("bounded by PARTITIONS_MAX");
     // Other bits than those that chose the partition, or all keys of one would meet in one.
     (count > 0).then(|| from[bucket(hash.rotate_left(32), count) as usize])
+}
+
+/// The partitions that can take steered records: they are not moving, and their owners live.
+pub fn resting<'a>(
+    state: &'a MetaState,
+    topic: &'a Topic,
+) -> impl Iterator<Item = PartitionIndex> + 'a {
+    (0..)
+        .zip(topic.partitions.iter())
+        .filter(|(_, a)| a.target.is_none() && state.is_alive(&a.owner))
+        .map(|(index, _)| PartitionIndex(index))
 }
 
 /// Another partition of the topic whose owner is alive, chosen by `hash`; for records whose

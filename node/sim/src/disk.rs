@@ -212,8 +212,8 @@ pub struct Staging {
     pub segments: Segments,
     /// What a crash leaves of it.
     pub durable: Segments,
-    /// Its end state and mark are written.
-    pub finished: Option<(Manifest, InstallMark)>,
+    /// It is renamed, and only open here for the tail.
+    pub installed: bool,
     /// A write of it failed: until it is opened again it does nothing.
     pub failed: bool,
 }

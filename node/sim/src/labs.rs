@@ -74,7 +74,9 @@ pub fn lab(mutation: Mutation) -> Lab {
         | Mutation::R11
         | Mutation::R12
         | Mutation::R13
-        | Mutation::R14 => Lab::Play,
+        | Mutation::R14
+        | Mutation::R15
+        | Mutation::HeirOpensUncaptured => Lab::Play,
     }
 }
 

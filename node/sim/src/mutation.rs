@@ -105,6 +105,10 @@ mutations! {
     R13 = "R13: only the session's memory asks for a lease",
     /// R14.
     R14 = "R14: targets are set while the owner is dead",
+    /// R15.
+    R15 = "R15: the rename carries the handoff's mark before any capture",
+    /// R15.
+    HeirOpensUncaptured = "R15: an heir opens a copy that has no capture",
 }
 
 impl fmt::Display for Mutation {

@@ -198,7 +198,7 @@ impl Play {
             TargetEffect::OpenSource => At::Open,
             TargetEffect::CopyRanges { renew: None, .. } => At::Pass,
             TargetEffect::CopyRanges { .. } => At::Drain,
-            TargetEffect::RefreshSource => At::Refresh,
+            TargetEffect::RefreshSource | TargetEffect::SteerSource(_) => At::Refresh,
             TargetEffect::Propose(Command::BeginHandoff { .. }) => At::Begin,
             TargetEffect::Propose(Command::CompleteMove { .. } | Command::ForcePromote { .. }) => {
                 At::Flip

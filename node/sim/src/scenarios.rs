@@ -155,6 +155,37 @@ pub const ALL: &[Scenario] = &[
         },
     },
     Scenario {
+        name: "renamed, not frozen yet, and the target starts again",
+        about: &[Mutation::R15],
+        script: |play| {
+            play.until(1, At::Freeze)
+                .append(0)
+                .act(Action::Crash(1, Left::Nothing))
+                .act(Action::Restart(1))
+                .act(Action::Confirm(1));
+            play.until(1, At::Flip).act(Action::Work(1, 0, How::Ok));
+            if play.world.may_append(0, 0) {
+                play.append(0);
+            }
+        },
+    },
+    Scenario {
+        name: "the target becomes the heir before it writes the end state",
+        about: &[Mutation::HeirOpensUncaptured],
+        script: |play| {
+            play.until(1, At::Finish)
+                .act(Action::Drain(2))
+                .die(0)
+                .act(Action::GiveUp(0))
+                .apply(1)
+                .may(Action::Mark(1, 0, How::Ok));
+            if play.world.may_append(1, 0) {
+                play.append(1);
+            }
+            play.act(Action::Work(1, 0, How::Ok));
+        },
+    },
+    Scenario {
         name: "an append in flight while the owner is promoted over",
         about: &[Mutation::NoLeaseBeforeAck, Mutation::R8],
         script: |play| {

@@ -86,12 +86,9 @@ fn is_flip(world: &World, n: usize, p: usize) -> bool {
     let worker = world.nodes[n].parts[p].worker.as_ref();
     matches!(
         worker.and_then(|worker| worker.pending.as_ref()),
-        Some(
-            TargetEffect::Install { .. }
-                | TargetEffect::Propose(
-                    Command::CompleteMove { .. } | Command::ForcePromote { .. }
-                )
-        )
+        Some(TargetEffect::Propose(
+            Command::CompleteMove { .. } | Command::ForcePromote { .. }
+        ))
     )
 }
 
@@ -101,6 +98,12 @@ fn weight_in(world: &World, (away, dead, rare): (bool, bool, bool), action: Acti
         Action::Crash(..) | Action::Cut(_) | Action::Mute(_) if rare => 1,
         Action::DeleteTopic | Action::SyncFails(..) if rare => 60,
         Action::CancelMove(_) if rare => 40,
+        // A flip writes nothing itself, so only another partition's disk can fail meanwhile.
+        Action::SyncFails(..) | Action::Produce(..)
+            if world.setup.unknown && !rare && world.flip_asked() =>
+        {
+            60
+        }
         Action::Produce(..) | Action::StalePlan(_) if rare => 12,
         Action::Work(_, _, how) if rare && how != How::Ok => 24,
         // Not before the flip, or there is nothing to be seldom.

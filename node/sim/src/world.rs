@@ -45,6 +45,8 @@ use std::sync::Arc;
 pub struct Source {
     /// The real decisions.
     pub side: SourcePartition,
+    /// What the target has asked it to steer.
+    pub steering: narad_core::moves::Steering,
     /// Appends between their check and their ack.
     pub in_flight: Vec<Record>,
     /// So many of them are in the file already, above the HWM.

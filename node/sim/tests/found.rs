@@ -53,6 +53,7 @@ fn walk_unknown_seed_2073() {
         Action::Work(2, 1, How::Ok),
         Action::Work(2, 1, How::Ok),
         Action::Work(2, 1, How::Ok),
+        Action::Work(2, 1, How::Ok),
         Action::Work(2, 1, How::Twice),
         Action::Apply(1),
         Action::Deliver(1, 1),

@@ -10,7 +10,7 @@ use narad_core::access::{AccessChange, Operation};
 use narad_core::ids::{
     ClusterId, NodeId, Offset, PartitionIndex, RecoveryId, TopicId, TopicName, WallMs,
 };
-use narad_core::meta::{Command, Refusal, Reply};
+use narad_core::meta::{Command, Holdings, Refusal, Reply};
 use narad_core::meta::{Member, MetaState, Setting, TopicSettings};
 use narad_core::retention::Retention;
 use narad_wire::client::MemberView;
@@ -198,9 +198,12 @@ impl Api {
             .flat_map(|a| std::iter::once(&a.owner).chain(a.target.iter().map(|t| &t.node)))
             .collect();
         let members = ids.into_iter().filter_map(|id| state.members.get(id));
+        let holdings = state.holdings();
         Ok(LocationView {
             topic: view(&state, &topic),
-            nodes: members.map(|member| member_view(&state, member)).collect(),
+            nodes: members
+                .map(|member| member_view(holdings[&member.id], member))
+                .collect(),
         })
     }
 }
@@ -210,8 +213,7 @@ fn all(state: &MetaState) -> Vec<TopicView> {
 }
 
 /// A member from the metadata alone.
-fn member_view(state: &MetaState, member: &Member) -> MemberView {
-    let holdings = state.holdings().remove(&member.id).unwrap_or_default();
+fn member_view(holdings: Holdings, member: &Member) -> MemberView {
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
     MemberView {
         owned: count(holdings.owned),

@@ -129,7 +129,7 @@ serve_args! {
     /// Largest tail at which a move freezes, in bytes.
     #[arg(long, value_name = "BYTES", value_parser = parse_size, help_heading = "Moves", env = "NARAD_LAG_BOUND_MAX_BYTES")]
     lag_bound_max_bytes: Option<u64>,
-    /// Most catch-up passes of a move.
+    /// Most catch-up passes of a move that fail to shrink its tail.
     #[arg(long, value_name = "N", help_heading = "Moves", env = "NARAD_PASSES_MAX")]
     passes_max: Option<u32>,
     /// Moves in flight in the whole cluster.

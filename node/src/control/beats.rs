@@ -17,6 +17,7 @@ use narad_core::meta::{Command, MetaState};
 use narad_core::planner::{Disks, DrainTold, Plan};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
+use std::sync::Arc;
 use tokio::sync::oneshot;
 
 /// What a node has told in its latest beat.
@@ -36,7 +37,7 @@ pub(super) struct Told {
 #[derive(Default)]
 pub(super) struct Beats {
     told: BTreeMap<NodeId, Told>,
-    sizes: BTreeMap<PartitionKey, u64>,
+    sizes: Arc<BTreeMap<PartitionKey, u64>>,
     no_room: NoRoom,
     /// The index under which this leader saw first that a node is leaving.
     leaving: BTreeMap<NodeId, RaftIndex>,
@@ -48,7 +49,7 @@ impl Beats {
     /// Leadership begins or ends: what was told before is nobody's business any more.
     pub(super) fn clear(&mut self) {
         self.told.clear();
-        self.sizes.clear();
+        Arc::make_mut(&mut self.sizes).clear();
         self.leaving.clear();
         self.no_room = NoRoom::default();
         self.found = None;
@@ -95,10 +96,10 @@ impl Beats {
     }
 
     /// What is known of the disks, for the planner.
-    pub(super) fn known(&self) -> Known<'_> {
+    pub(super) fn known(&self) -> Known {
         let told = self.told.iter();
         Known {
-            sizes: &self.sizes,
+            sizes: self.sizes.clone(),
             free: told
                 .map(|(id, told)| (id.clone(), told.disk_free_bytes))
                 .collect(),
@@ -108,7 +109,7 @@ impl Beats {
 
     /// A log is made: it is empty, until its owner tells more.
     pub(super) fn made(&mut self, key: PartitionKey) {
-        self.sizes.entry(key).or_insert(0);
+        Arc::make_mut(&mut self.sizes).entry(key).or_insert(0);
         self.found = None;
     }
 
@@ -127,8 +128,7 @@ impl Beats {
     fn note(&mut self, beat: &Beat, state: &MetaState) -> News {
         self.told.retain(|id, _| state.members.contains_key(id));
         self.leaving.retain(|id, _| state.members.contains_key(id));
-        self.sizes
-            .retain(|key, _| state.topics.contains_key(&key.topic));
+        Arc::make_mut(&mut self.sizes).retain(|key, _| state.topics.contains_key(&key.topic));
         let drain = DrainTold {
             undispatched: beat.undispatched,
             waiting_for: beat.waiting_for.iter().cloned().collect(),
@@ -160,7 +160,7 @@ impl Beats {
         for &(key, bytes) in told {
             // Only its owner knows how large a partition is.
             if state.assignment(key).is_some_and(|a| a.owner == beat.node) {
-                news.for_planner |= self.sizes.insert(key, bytes).is_none();
+                news.for_planner |= Arc::make_mut(&mut self.sizes).insert(key, bytes).is_none();
             }
         }
         if news.for_planner {
@@ -180,16 +180,16 @@ struct News {
 }
 
 /// What is known of the disks.
-pub(super) struct Known<'a> {
-    sizes: &'a BTreeMap<PartitionKey, u64>,
+pub(super) struct Known {
+    sizes: Arc<BTreeMap<PartitionKey, u64>>,
     free: BTreeMap<NodeId, u64>,
     full: BTreeSet<(PartitionKey, NodeId)>,
 }
 
-impl Known<'_> {
+impl Known {
     pub(super) fn disks(&self) -> Disks<'_> {
         Disks {
-            sizes: self.sizes,
+            sizes: &self.sizes,
             free: &self.free,
             full: &self.full,
         }
@@ -271,9 +271,8 @@ impl Core {
         if answer.registered {
             let state = self.state();
             let news = self.beats.borrow_mut().note(&beat, &state);
-            let drains = || state.members.get(&beat.node).is_some_and(|m| m.draining);
             // It may be all that its removal, or a move, waits for.
-            if news.for_planner || (news.for_removal && drains()) {
+            if news.for_planner || (news.for_removal && state.is_leaving(&beat.node)) {
                 self.replan.notify_one();
             }
         }

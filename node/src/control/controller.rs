@@ -2,55 +2,71 @@
 //!
 //! What this file keeps true: a pass begins with a barrier, so a new leader never plans on an old
 //! state; what is proposed names that state, so a change in between refuses it; passes never
-//! overlap; a pass follows every change of the metadata, and a tick catches what was missed.
+//! overlap; a pass follows every change of the metadata that the last plan did not expect, and a tick catches
+//! what was missed.
 
 use super::core::Core;
 use crate::limits;
-use futures::future::{Either, select};
+use futures::future::{Either, join_all, select};
 use narad_core::defaults::{APPEND_RESERVE_BYTES, SEGMENT_BYTES};
 use narad_core::features::Feature;
 use narad_core::ids::{ClusterId, NodeId};
 use narad_core::meta::{Command, MetaState, Refusal, Reply};
-use narad_core::planner::{self, Plan, PlanLimits};
+use narad_core::planner::{self, Plan, PlanLimits, PlannedMove, Queue};
 use narad_core::reclaim::has_log;
 use std::pin::pin;
 use std::rc::Rc;
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 /// Runs passes for as long as this node leads, beginning at once.
 pub(super) async fn run(core: &Rc<Core>, term: u64) {
     let tick = Duration::from_millis(core.ctx.config.timings.planner_tick_ms);
     let mut meta = core.ctx.meta.clone();
-    while core.leads() && core.raft.term() == term {
+    let leads = || core.leads() && core.raft.term() == term;
+    while leads() {
         meta.mark_unchanged();
-        let again = pass(core).await;
-        if again {
-            // No version of the metadata tells when that will be possible.
+        // No version of the metadata tells when a failed barrier will work.
+        let Some((plan, mut queue)) = pass(core).await else {
             continue;
-        }
-        let changed = pin!(async {
-            if meta.changed().await.is_err() {
-                std::future::pending::<()>().await;
+        };
+        let mut slept = pin!(glommio::timer::sleep(tick));
+        loop {
+            let changed = pin!(async {
+                if meta.changed().await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            });
+            match select(select(pin!(core.replan.notified()), &mut slept), changed).await {
+                Either::Right(_) if leads() => {}
+                // Nothing told of whatever there is to do, so this is counted.
+                Either::Left((Either::Right(_), _)) => {
+                    core.ctx.metrics.controller_ticks.inc();
+                    break;
+                }
+                _ => break,
             }
-        });
-        let woken = pin!(core.replan.notified());
-        let slept = pin!(glommio::timer::sleep(tick));
-        match select(select(changed, woken), slept).await {
-            Either::Left(_) => {}
-            // Nothing told of whatever there is to do, so this is counted.
-            Either::Right(_) => {
-                core.ctx.metrics.controller_ticks.inc();
+            let state = core.state();
+            let Some(steps) = queue
+                .as_mut()
+                .and_then(|queue| queue.next(state.clone(), core.plan_limits()))
+            else {
+                break;
+            };
+            core.beats.borrow_mut().keep(state.applied, &plan);
+            if !set_targets(core, &steps).await {
+                break;
             }
         }
     }
 }
 
-/// One pass. True when another should follow at once.
-async fn pass(core: &Rc<Core>) -> bool {
+/// One pass: its plan, and the steps that wait. `None` when another should follow at once.
+async fn pass(core: &Rc<Core>) -> Option<(Rc<Plan>, Option<Queue>)> {
     if let Err(error) = core.raft.read_barrier().await {
         tracing::debug!(%error, "no pass: the state cannot be confirmed");
         glommio::timer::sleep(Duration::from_millis(limits::RETRY_MAX_MS)).await;
-        return true;
+        return None;
     }
     core.ctx.metrics.controller_passes.inc();
     let state = core.state();
@@ -59,13 +75,20 @@ async fn pass(core: &Rc<Core>) -> bool {
     }
     let group = core.tend_group(&state);
     group.await;
-    let plan = Rc::new(core.plan(&state));
+    let began = Instant::now();
+    let plan = Rc::new(core.plan_aside(state.clone()).await);
     core.beats.borrow_mut().keep(state.applied, &plan);
-    if plan.cancels.is_empty() && plan.steps.is_empty() {
-        return false;
+    if plan.is_balanced() {
+        // While topics are made and opened, passes that find nothing would take a whole processor.
+        glommio::timer::sleep((began.elapsed() * limits::PLAN_REST).min(limits::PLAN_REST_MAX))
+            .await;
     }
-    carry_out(core, &plan).await;
-    false
+    let queue = if carry_out(core, &plan).await {
+        Queue::new(state, &plan)
+    } else {
+        None
+    };
+    Some((plan, queue))
 }
 
 /// Gives the cluster its identity: at its founding, or when it is older than identities are.
@@ -80,25 +103,36 @@ async fn identify(core: &Rc<Core>) {
     );
 }
 
-async fn carry_out(core: &Rc<Core>, plan: &Plan) {
+/// True when every step was done.
+async fn carry_out(core: &Rc<Core>, plan: &Plan) -> bool {
     for cancel in plan.cancels.iter().take(limits::CONTROLLER_BATCH) {
         let done = tell(core, cancel.command()).await;
         tracing::info!(partition = %cancel.key, what = ?cancel.what, reason = %cancel.reason, outcome = done, "taken back");
     }
-    for step in plan.steps.iter().take(limits::CONTROLLER_BATCH) {
-        let done = tell(core, step.command()).await;
-        if done == DONE {
-            core.ctx.metrics.planned_moves.inc();
-        }
-        tracing::info!(
-            partition = %step.key,
-            from = %step.owner,
-            to = %step.target,
-            reason = %step.reason,
-            outcome = done,
-            "move planned"
-        );
-    }
+    set_targets(core, &plan.steps).await
+}
+
+/// Proposes steps together, so that they share a write of the Raft log. True when all were done.
+async fn set_targets(core: &Rc<Core>, steps: &[PlannedMove]) -> bool {
+    let proposals = steps
+        .iter()
+        .take(limits::CONTROLLER_BATCH)
+        .map(async |step| {
+            let done = tell(core, step.command()).await;
+            if done == DONE {
+                core.ctx.metrics.planned_moves.inc();
+            }
+            tracing::info!(
+                partition = %step.key,
+                from = %step.owner,
+                to = %step.target,
+                reason = %step.reason,
+                outcome = done,
+                "move planned"
+            );
+            usize::from(done == DONE)
+        });
+    join_all(proposals).await.into_iter().sum::<usize>() == steps.len()
 }
 
 const DONE: &str = "done";
@@ -126,6 +160,14 @@ impl Core {
         let beats = self.beats.borrow();
         let known = beats.known();
         planner::plan(state, Some(known.disks()), self.plan_limits())
+    }
+
+    /// The same on a helper thread: a flip must not wait in its freeze for a plan of thousands of partitions.
+    async fn plan_aside(&self, state: Arc<MetaState>) -> Plan {
+        let (known, limits) = (self.beats.borrow().known(), self.plan_limits());
+        glommio::executor()
+            .spawn_blocking(move || planner::plan(&state, Some(known.disks()), limits))
+            .await
     }
 
     /// The same with all that comes later, as far as it is shown.

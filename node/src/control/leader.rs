@@ -9,7 +9,7 @@ use crate::metrics::{Direction, DirectionLabel};
 use crate::raft::{RaftRole, RaftStatus};
 use narad_core::ids::RaftTerm;
 use narad_core::liveness::LivenessInput;
-use narad_core::meta::{MemberStatus, MetaState};
+use narad_core::meta::{MemberStatus, MetaState, Share};
 use narad_wire::bulk::BulkServer;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -103,10 +103,12 @@ fn show(core: &Core, status: &RaftStatus) {
 fn follow_metadata(core: Rc<Core>) {
     glommio::spawn_local(async move {
         let mut meta = core.ctx.meta.clone();
+        let mut share = Share::default();
         loop {
             let state = meta.borrow_and_update().clone();
             core.step(LivenessInput::Applied(&state));
-            count(&core, &state);
+            share.follow(core.id(), &state);
+            count(&core, &state, &share);
             if let Some(cluster) = state.cluster {
                 core.remember(cluster).await;
             }
@@ -118,7 +120,7 @@ fn follow_metadata(core: Rc<Core>) {
     .detach();
 }
 
-fn count(core: &Core, state: &MetaState) {
+fn count(core: &Core, state: &MetaState, share: &Share) {
     let metrics = &core.ctx.metrics;
     let gauge = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
     metrics
@@ -131,11 +133,10 @@ fn count(core: &Core, state: &MetaState) {
         .count();
     metrics.members_alive.set(gauge(alive));
     metrics.members_dead.set(gauge(state.members.len() - alive));
-    let holdings = state.holdings().remove(core.id()).unwrap_or_default();
-    metrics.owned_partitions.set(gauge(holdings.owned));
+    metrics.owned_partitions.set(gauge(share.owned));
     for (direction, moves) in [
-        (Direction::In, holdings.inbound),
-        (Direction::Out, holdings.outbound),
+        (Direction::In, share.inbound.len()),
+        (Direction::Out, share.outbound.len()),
     ] {
         metrics
             .moves_running

@@ -54,7 +54,7 @@ fn name(effect: &TargetEffect) -> Option<(&'static str, Failure)> {
         | TargetEffect::ResetStaging { .. }
         | TargetEffect::TrimStaging { .. } => ("discard", Failure::Local),
         TargetEffect::CopyRanges { renew: None, .. } => ("pass", Failure::Local),
-        TargetEffect::RefreshSource => ("refresh", Failure::Call),
+        TargetEffect::RefreshSource | TargetEffect::SteerSource(_) => ("refresh", Failure::Call),
         TargetEffect::PrepareInstall { .. } => ("prepare", Failure::Local),
         TargetEffect::Propose(Command::BeginHandoff { .. }) => ("begin", Failure::Proposal),
         TargetEffect::FreezeSource { .. } => ("freeze", Failure::Call),

@@ -380,6 +380,8 @@ pub enum ShardRequest {
         key: PartitionKey,
         /// The move.
         move_id: MoveId,
+        /// What the target asks to be steered away.
+        steer: Option<narad_core::moves::Steer>,
         /// The partition now.
         answer: Answer<Result<SessionView, WireFault>>,
     },

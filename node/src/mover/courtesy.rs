@@ -64,6 +64,7 @@ fn hurries(effect: &TargetEffect) -> Option<bool> {
         | TargetEffect::OpenSource
         | TargetEffect::CheckPrefixes { .. }
         | TargetEffect::RefreshSource
+        | TargetEffect::SteerSource(_)
         | TargetEffect::PrepareInstall { .. }
         | TargetEffect::Propose(_)
         | TargetEffect::CloseSource

@@ -28,7 +28,9 @@ impl Mover {
 
     async fn sweep_now(&self) -> Result<(), String> {
         let text = |error: &dyn std::fmt::Display| error.to_string();
-        let found = layout::scan(&self.root).await.map_err(|e| text(&e))?;
+        let found = layout::scan_staged(&self.root)
+            .await
+            .map_err(|e| text(&e))?;
         let idle = |key| !self.running.borrow().contains_key(&key);
         let left: Vec<_> = found
             .stagings

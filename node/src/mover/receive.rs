@@ -122,7 +122,7 @@ impl Receive<'_> {
             segment: first.segment,
             from: 0,
             len: 0,
-            drain: self.renew.is_some(),
+            drain: self.throttle.is_none(),
         };
         let lanes = pieces(ranges, template).take(STREAMS).count();
         self.connect(streams, lanes).await?;

@@ -263,14 +263,14 @@ fn a_copy_with_passes_and_a_drain_is_the_source_bit_for_bit() {
             handoff_id: Some(HandoffId(12)),
         };
         staging
-            .prepare_install(copy_id(2), &root)
+            .prepare_install(copy_id(2), &root, &capture)
             .await
             .expect("prepared");
+        staging.install(&root, copy_id(2)).await.expect("installed");
         staging
             .finish(&capture, mark, copy_id(2))
             .await
             .expect("equal to the capture");
-        staging.install(&root, copy_id(2)).await.expect("installed");
         let found = layout::scan(&root).await.expect("scan").copies;
         assert_eq!(found[0].install, Some(mark));
         assert_eq!((found[0].end, found[0].hwm), (capture.end(), capture.hwm));

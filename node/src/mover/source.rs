@@ -11,8 +11,8 @@ use crate::context::NodeContext;
 use crate::messages::Rechecked;
 use narad_core::ids::{Epoch, HandoffId, MoveId, NodeId, PartitionKey, RaftIndex};
 use narad_core::manifest::{Manifest, SegmentId, SegmentState};
-use narad_core::moves::SourceRefusal;
 use narad_core::moves::target::TargetInput;
+use narad_core::moves::{SourceRefusal, Steer};
 use narad_schema::peer_capnp::peer;
 use narad_wire::convert::{
     CopyManifest, check, read_copy_manifest, read_manifest, read_ranges, write_partition_key,
@@ -160,16 +160,21 @@ impl Source {
         self.judge(&addr, result)
     }
 
-    /// Asks how the source stands.
-    pub(super) async fn refresh(&self) -> Result<CopyManifest, CallError> {
+    /// Asks how the source stands, and whether it steers as asked.
+    pub(super) async fn refresh(
+        &self,
+        steer: Option<Steer>,
+    ) -> Result<(CopyManifest, bool), CallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.refresh_copy_request();
+        request.get().set_steer(steer.is_some());
+        request.get().set_steer_keyed(steer == Some(Steer::All));
         write_partition_key(request.get().init_partition(), self.key);
         request.get().set_move_id(self.move_id.0);
         let deadline = Duration::from_millis(SESSION_CALL_MS);
         let result = call(deadline, request.send(), |answer| {
             check(answer.has_error(), answer.get_error())?;
-            read_copy_manifest(answer.get_manifest()?)
+            read_copy_manifest(answer.get_manifest()?).map(|copy| (copy, answer.get_steering()))
         })
         .await;
         self.judge(&addr, result)

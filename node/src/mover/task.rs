@@ -160,10 +160,7 @@ async fn finish(
         mover.unwanted.borrow_mut().insert(machine.key());
     }
     if outcome != MoveOutcome::Stopped {
-        let (key, move_id) = (machine.key(), machine.move_id());
-        if let Err(error) = super::told::forget(&mover.root, key, move_id).await {
-            tracing::debug!(%key, %error, "what the source told stays until the janitor comes");
-        }
+        super::told::discard(&mover.root, machine.key(), machine.move_id()).await;
     }
 }
 
@@ -205,6 +202,9 @@ fn log(machine: &TargetMove, report: &Report) {
         }
         Report::Converged { tail, lag_bound } => {
             tracing::info!(%key, %move_id, tail, lag_bound, "converged: handing over");
+        }
+        Report::Stalled { tail, why } => {
+            tracing::info!(%key, %move_id, tail, ?why, "the tail does not shrink: asking the source to steer records away");
         }
         Report::NotConverged { tail, why } => {
             tracing::warn!(%key, %move_id, tail, ?why, "not converged: the tail is drained in the freeze");

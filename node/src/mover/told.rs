@@ -141,8 +141,7 @@ pub(super) async fn save(
     })
 }
 
-/// Forgets durably what was told in a move, because the staged copy is not what was told of, or because
-/// the move is over.
+/// Forgets durably what was told in a move, because the staged copy is not what was told of.
 ///
 /// # Errors
 /// The disk's; it may be found again by a start.
@@ -164,6 +163,12 @@ pub(super) async fn forget(root: &Path, key: PartitionKey, move_id: MoveId) -> i
         Ok(())
     })
     .await
+}
+
+/// Removes what was told in a move that is over. If a power cut brings it back, the janitor takes it.
+pub(super) async fn discard(root: &Path, key: PartitionKey, move_id: MoveId) {
+    let slots = [0, 1].map(|slot| path(root, key, move_id, slot));
+    blocking(move || drop(slots.map(fs::remove_file))).await;
 }
 
 /// Whether anything is saved, of whichever move.

@@ -61,6 +61,7 @@ impl Turn {
     pub(super) fn before(&self, effect: &TargetEffect) {
         let keeps = match effect {
             TargetEffect::RefreshSource
+            | TargetEffect::SteerSource(_)
             | TargetEffect::PrepareInstall { .. }
             | TargetEffect::Propose(_)
             | TargetEffect::FreezeSource { .. }

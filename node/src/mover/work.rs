@@ -19,6 +19,7 @@ use futures::future::join;
 use narad_core::ids::{CopyId, Epoch, HandoffId, MoveId, NodeId, PartitionKey};
 use narad_core::manifest::SegmentState;
 use narad_core::meta::{Command, Reply};
+use narad_core::moves::Steer;
 use narad_core::moves::target::{
     Confirmed, OwnerLife, ProposeOutcome, TargetEffect, TargetInput, Told,
 };
@@ -125,7 +126,8 @@ impl Work {
             TargetEffect::TrimStaging { keep } => self.trim(&keep).await,
             TargetEffect::OpenSource => self.open_source().await,
             TargetEffect::CheckPrefixes { staged } => self.check_prefixes(&staged).await,
-            TargetEffect::RefreshSource => self.refresh().await,
+            TargetEffect::RefreshSource => self.refresh(None).await,
+            TargetEffect::SteerSource(steer) => self.refresh(Some(steer)).await,
             TargetEffect::CopyRanges {
                 ranges,
                 throttled,
@@ -182,7 +184,7 @@ impl Work {
         let opening = async {
             let copy = self.source.open(self.epoch).await?;
             if self.recheck_suspects().await? {
-                return self.source.refresh().await;
+                return self.source.refresh(None).await.map(|(copy, _)| copy);
             }
             Ok(copy)
         };
@@ -200,14 +202,22 @@ impl Work {
         }
     }
 
-    async fn refresh(&self) -> TargetInput {
-        match self.interrupt.race(self.source.refresh()).await {
-            Ok(Ok(copy)) => {
+    async fn refresh(&self, steer: Option<Steer>) -> TargetInput {
+        match self.interrupt.race(self.source.refresh(steer)).await {
+            Ok(Ok((copy, steering))) => {
                 self.token.set(copy.bulk_token);
                 self.damage.borrow_mut().told(&copy.manifest);
-                TargetInput::Refreshed {
-                    manifest: copy.manifest,
-                    write_bytes_per_s: copy.write_bytes_per_s,
+                let (manifest, write_bytes_per_s) = (copy.manifest, copy.write_bytes_per_s);
+                if steering {
+                    TargetInput::Steered {
+                        manifest,
+                        write_bytes_per_s,
+                    }
+                } else {
+                    TargetInput::Refreshed {
+                        manifest,
+                        write_bytes_per_s,
+                    }
                 }
             }
             Ok(Err(error)) => error.into(),

@@ -5,6 +5,7 @@ use crate::faults::node_id;
 use crate::messages::{SessionView, ShardRequest};
 use crate::methods::Handled;
 use narad_core::ids::{Epoch, HandoffId, MoveId};
+use narad_core::moves::Steer;
 use narad_schema::peer_capnp::{manifest, peer};
 use narad_wire::convert::{
     CopyManifest, list_len, read_partition_key, read_segment, write_copy_manifest, write_manifest,
@@ -42,9 +43,17 @@ pub(super) async fn refresh(
     let request = |answer| ShardRequest::RefreshCopy {
         key,
         move_id: MoveId(params.get_move_id()),
+        steer: params.get_steer().then_some(if params.get_steer_keyed() {
+            Steer::All
+        } else {
+            Steer::Unkeyed
+        }),
         answer,
     };
     let view = server.ctx().shard(key).ask(request).await??;
+    results
+        .get()
+        .set_steering(server.ctx().steered.now(key).is_some());
     fill(results.get().init_manifest(), view);
     Ok(())
 }

@@ -100,6 +100,7 @@ impl Parts {
             meta: meta_applied,
             confirmed: confirmed_seen,
             lease: LeaseCell::default(),
+            steered: Default::default(),
             clock: Default::default(),
             control: control_handle,
             shards,

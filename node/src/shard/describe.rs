@@ -21,18 +21,20 @@ use std::time::Duration;
 
 /// A topic from the metadata alone.
 pub(crate) fn view(state: &MetaState, topic: &Topic) -> TopicView {
-    let partitions = (0..).zip(&topic.partitions).map(|(index, assignment)| {
-        let target = assignment.target.as_ref();
-        PartitionView {
-            index,
-            owner: assignment.owner.0.clone(),
-            epoch: assignment.epoch.0,
-            target: target.map(|t| t.node.0.clone()).unwrap_or_default(),
-            move_id: target.map_or(0, |t| t.move_id.0),
-            handoff_id: target.and_then(|t| t.handoff).map_or(0, |id| id.0),
-            ..PartitionView::default()
-        }
-    });
+    let partitions = (0..)
+        .zip(topic.partitions.iter())
+        .map(|(index, assignment)| {
+            let target = assignment.target.as_ref();
+            PartitionView {
+                index,
+                owner: assignment.owner.0.clone(),
+                epoch: assignment.epoch.0,
+                target: target.map(|t| t.node.0.clone()).unwrap_or_default(),
+                move_id: target.map_or(0, |t| t.move_id.0),
+                handoff_id: target.and_then(|t| t.handoff).map_or(0, |id| id.0),
+                ..PartitionView::default()
+            }
+        });
     let children = topic.children.iter().map(|child| ChildView {
         id: child.topic.0,
         name: state
@@ -81,7 +83,7 @@ impl Shard {
         };
         let owners: BTreeSet<&NodeId> = topics
             .iter()
-            .flat_map(|topic| &topic.partitions)
+            .flat_map(|topic| topic.partitions.iter())
             .map(|a| &a.owner)
             .collect();
         let asked = owners
@@ -118,7 +120,7 @@ fn with_figures(
     // By attachment: the sum, and of how many partitions.
     let mut lags: HashMap<u64, (Lag, usize)> = HashMap::new();
     let mut logs = 0;
-    for (one, assignment) in view.partitions.iter_mut().zip(&topic.partitions) {
+    for (one, assignment) in view.partitions.iter_mut().zip(topic.partitions.iter()) {
         let key = PartitionKey {
             topic: topic.id,
             partition: PartitionIndex(one.index),

@@ -11,7 +11,7 @@ use crate::shard::shard::Shard;
 use crate::shard::times;
 use narad_core::ids::{PartitionIndex, PartitionKey};
 use narad_core::meta::Topic;
-use narad_core::routing::{Here, Route, Wish};
+use narad_core::routing::{Route, Wish};
 use narad_storage::{Batch, Record};
 use std::rc::Rc;
 use std::time::Instant;
@@ -94,22 +94,6 @@ fn target(
     batch: &Batch,
     named: Option<PartitionIndex>,
 ) -> Option<PartitionIndex> {
-    let open = |index: PartitionIndex| {
-        topic.partitions[index.0 as usize]
-            .target
-            .as_ref()
-            .is_none_or(|target| target.handoff.is_none())
-    };
-    let here = Here {
-        state,
-        topic,
-        node: &shard.ctx.id,
-        shard: shard.index,
-        shards: u32::try_from(shard.ctx.shards.len()).expect("shards fit u32"),
-        open: &open,
-    };
-    let mut sticky = shard.sticky.borrow_mut();
-    let sticky = sticky.entry(topic.id).or_default();
     let key = batch.get(0)?.key;
     let wish = match (named, key) {
         (Some(index), _) if index.0 as usize >= topic.partitions.len() => return None,
@@ -122,7 +106,7 @@ fn target(
     } else {
         0
     };
-    match here.route(wish, unkeyed, sticky) {
+    match shard.route_one(state, topic, wish, unkeyed, |_| true) {
         Route::Append(index) => Some(index),
         Route::Wal { .. } | Route::UnknownPartition { .. } => None,
     }

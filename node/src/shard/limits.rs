@@ -219,3 +219,10 @@ pub(crate) const DELAY_LOOK_MS: u64 = 60_000;
 pub(crate) const ATTACH_TRIES: u32 = 4;
 /// Pause between those tries, longer than a takeover.
 pub(crate) const ATTACH_PAUSE_MS: u64 = 100;
+
+/// How long `openCopy` waits until its move is applied here, in ms: the target's first pause after a refusal.
+pub(crate) const MOVE_WAIT_MS: u64 = 50;
+/// With very many partitions the looks at all of them are further apart: so many times what one takes.
+pub(crate) const RECONCILE_REST: u32 = 200;
+/// Opened and reclaimed copies are reported together this often, in ms. A move back waits for two such turns.
+pub(crate) const REPORT_EVERY_MS: u64 = 100;

@@ -34,6 +34,7 @@ mod session;
 )]
 pub(crate) mod shard;
 pub(crate) mod standstill;
+mod steering;
 mod ticks;
 mod times;
 mod trim;

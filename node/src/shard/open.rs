@@ -14,7 +14,7 @@ use futures::future::Either;
 use narad_core::ids::{CopyId, PartitionKey};
 use narad_core::leases::LeaseTable;
 use narad_core::meta::{Assignment, Command, Reply};
-use narad_core::reclaim::has_log;
+use narad_core::reclaim::{has_log, may_open, standing};
 use narad_storage::{Log, layout};
 use narad_wire::error::WireFault;
 use std::rc::Rc;
@@ -103,7 +103,12 @@ impl Shard {
         {
             return Err(fault);
         }
-        match self.open_log(copy, assignment).await {
+        let exists = self.installed.borrow().contains_key(&copy)
+            || layout::partition_dir(&self.root, copy).exists();
+        if exists {
+            self.check_captured(copy, assignment).await?;
+        }
+        match self.open_log(copy, assignment, exists).await {
             Ok(partition) => {
                 slot.state.replace(SlotState::Open(partition.clone()));
                 self.copies.borrow_mut().insert(copy, None);
@@ -125,14 +130,33 @@ impl Shard {
         }
     }
 
+    /// An heir waits until the mover has finished its copy or taken it back (R15).
+    async fn check_captured(&self, copy: CopyId, assignment: &Assignment) -> Result<(), WireFault> {
+        if has_log(assignment) {
+            return Ok(());
+        }
+        let found = layout::copies_of(&self.root, copy.key)
+            .await
+            .map_err(|error| faults::open_failed(copy, &error.to_string()))?;
+        let mark = found
+            .iter()
+            .find(|found| found.copy == copy)
+            .and_then(|found| found.install);
+        if may_open(assignment, mark) {
+            Ok(())
+        } else {
+            Err(faults::opening(copy.key))
+        }
+    }
+
     async fn open_log(
         self: &Rc<Self>,
         copy: CopyId,
         assignment: &Assignment,
+        exists: bool,
     ) -> Result<Rc<Partition>, WireFault> {
         let began = Instant::now();
         let known = self.installed.borrow_mut().remove(&copy);
-        let exists = known.is_some() || layout::partition_dir(&self.root, copy).exists();
         let log = if exists {
             let opening = match known {
                 Some(known) => Either::Left(Log::open_installed(&self.root, known, &self.options)),
@@ -266,17 +290,14 @@ impl Shard {
     }
 
     async fn open_or_repair(self: &Rc<Self>, copy: CopyId) {
-        let opened = {
-            let _permit = self.opens.acquire().await;
-            self.repair_and_open(copy).await
-        };
-        if let Err(fault) = opened {
+        if let Err(fault) = self.repair_and_open(copy).await {
             tracing::debug!(%copy, %fault, "not open yet");
             glommio::timer::sleep(Duration::from_millis(RECONCILE_RETRY_MS)).await;
         }
     }
 
     async fn repair_and_open(self: &Rc<Self>, copy: CopyId) -> Result<Rc<Partition>, WireFault> {
+        let permit = self.opens.acquire().await;
         let slot = self.slot(copy.key);
         if let Some(partition) = slot.open()
             && let Some(reason) = partition.log.failed()
@@ -285,8 +306,10 @@ impl Shard {
             self.close_slot(&slot, copy).await;
         }
         let partition = self.open_slot(&slot).await?;
+        drop(permit);
         let opened = |a: &Assignment| a.opened || a.epoch != copy.epoch;
         if !self.ctx.state().assignment(copy.key).is_some_and(opened) {
+            Self::gather_reports().await;
             self.mark_opened(&slot, &partition).await?;
         }
         Ok(partition)
@@ -308,6 +331,12 @@ impl Shard {
         partition.retire();
         partition.feeders.take();
         partition.settle().await;
+        let ended =
+            standing(&self.ctx.id, &self.ctx.state(), copy, None).handed_over(partition.log.end());
+        if let (Some(end), None) = (ended, partition.log.failed()) {
+            self.handed_over.borrow_mut().insert(copy, end);
+            return partition.log.clone().abandon().await;
+        }
         partition.tell_acked();
         if let Err(error) = partition.log.clone().close().await {
             tracing::warn!(%copy, %error, "the log did not close cleanly; it is recovered when it is opened again");

@@ -268,6 +268,7 @@ impl Partition {
         };
         let _turn = turn.lock().await;
         self.check_append()?;
+        self.check_unsteered()?;
         if let Some(reason) = self.log.failed() {
             return Err(faults::open_failed(self.copy, &reason));
         }

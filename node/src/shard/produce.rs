@@ -18,7 +18,7 @@ use crate::shard::times;
 use futures::future::join_all;
 use narad_core::ids::{Offset, PartitionIndex, PartitionKey, TopicId, WallMs};
 use narad_core::meta::Topic;
-use narad_core::routing::{Here, Route, Wish};
+use narad_core::routing::{Route, Wish};
 use narad_storage::{Record, WalEntry};
 use narad_wire::error::WireFault;
 use narad_wire::limits::BATCH_MAX_RECORDS;
@@ -348,39 +348,24 @@ impl Shard {
         // The latest view: an assignment may have changed since the call began.
         let latest = state.topics.get(&topic.id).cloned();
         let topic = latest.as_deref().unwrap_or(topic);
-        let open = |index: PartitionIndex| {
-            may_append
-                && !closed.contains(&index)
-                && topic.partitions[index.0 as usize]
-                    .target
-                    .as_ref()
-                    .is_none_or(|target| target.handoff.is_none())
-        };
-        let here = Here {
-            state: &state,
-            topic,
-            node: &self.ctx.id,
-            shard: self.index,
-            shards: u32::try_from(self.ctx.shards.len()).expect("shards fit u32"),
-            open: &open,
+        let route = |wish: Wish<'_>, bytes| {
+            self.route_one(&state, topic, wish, bytes, |index| {
+                may_append && !closed.contains(&index)
+            })
         };
         let unkeyed: usize = items
             .iter()
             .filter(|(_, record)| record.key.is_none())
             .map(|(_, record)| record_bytes(record))
             .sum();
-        let mut sticky = self.sticky.borrow_mut();
-        let sticky = sticky.entry(topic.id).or_default();
         let mut any = None;
         let mut direct: BTreeMap<PartitionIndex, Direct> = BTreeMap::new();
         let mut kept = Vec::new();
         for (index, record) in items {
             let route = match (named, &record.key) {
-                (Some(partition), _) => here.route(Wish::Pinned(partition), 0, sticky),
-                (None, Some(key)) => here.route(Wish::Keyed(key), 0, sticky),
-                (None, None) => {
-                    *any.get_or_insert_with(|| here.route(Wish::Any, unkeyed as u64, sticky))
-                }
+                (Some(partition), _) => route(Wish::Pinned(partition), 0),
+                (None, Some(key)) => route(Wish::Keyed(key), 0),
+                (None, None) => *any.get_or_insert_with(|| route(Wish::Any, unkeyed as u64)),
             };
             let (partition, pinned) = match route {
                 Route::Append(partition) => {

@@ -4,7 +4,7 @@
 //! applied; every change of the metadata is looked at, and everything again from time to time. A change
 //! costs what it touches, however many partitions there are.
 
-use crate::shard::limits::{RECONCILE_RETRY_MS, RECONCILE_TICK_MS};
+use crate::shard::limits::{RECONCILE_REST, RECONCILE_RETRY_MS, RECONCILE_TICK_MS};
 use crate::shard::shard::Shard;
 use futures::FutureExt;
 use narad_core::ids::PartitionKey;
@@ -59,8 +59,9 @@ pub(crate) async fn run(shard: Rc<Shard>) {
                 shard.dispatchers.metadata_changed();
             }
             None => {
+                let began = Instant::now();
                 pass(&shard);
-                all_at = Instant::now() + tick;
+                all_at = began + (began.elapsed() * RECONCILE_REST).clamp(tick, 30 * tick);
             }
         }
         seen = Some(state);

@@ -7,10 +7,12 @@
 
 use crate::faults;
 use crate::messages::{LocalCopies, ReplayRange, ShardRequest};
-use crate::shard::limits::{FLIP_WAIT_MS, PARKED_MAX, SHARD_TASKS_MAX};
+use crate::shard::limits::{FLIP_WAIT_MS, MOVE_WAIT_MS, PARKED_MAX, SHARD_TASKS_MAX};
+use crate::shard::partition::Partition;
 use crate::shard::shard::Shard;
 use crate::task;
-use narad_core::ids::{CopyId, PartitionKey};
+use narad_core::ids::{CopyId, MoveId, PartitionKey};
+use narad_core::meta::MetaState;
 use narad_core::reclaim::{Standing, has_log, standing};
 use narad_storage::layout;
 use narad_wire::error::WireFault;
@@ -108,9 +110,10 @@ impl Shard {
             ShardRequest::RefreshCopy {
                 key,
                 move_id,
+                steer,
                 answer,
             } => match self.opened(key) {
-                Ok(partition) => partition.refresh_copy(move_id, answer),
+                Ok(partition) => partition.refresh_copy(move_id, steer, answer),
                 Err(fault) => drop(answer.send(Err(fault))),
             },
             ShardRequest::Freeze {
@@ -237,7 +240,7 @@ impl Shard {
                 move_id,
                 target,
                 answer,
-            } => match self.open_for_use(key).await {
+            } => match self.open_for_move(key, move_id).await {
                 Ok(_) if self.backups.get() > 0 => {
                     drop(answer.send(Err(super::backup::under_way())))
                 }
@@ -341,19 +344,39 @@ impl Shard {
         }
     }
 
+    /// Whether the applied metadata shows something in time.
+    async fn applied_within(&self, ms: u64, shows: impl Fn(&MetaState) -> bool) -> bool {
+        let mut meta = self.ctx.meta.clone();
+        let applied = async {
+            Ok::<_, glommio::GlommioError<()>>(meta.wait_for(|state| shows(state)).await.is_ok())
+        };
+        glommio::timer::timeout(Duration::from_millis(ms), applied)
+            .await
+            .is_ok()
+    }
+
+    /// A target often hears of its move a moment before the source; a refusal would cost it a pause.
+    async fn open_for_move(
+        self: &Rc<Self>,
+        key: PartitionKey,
+        move_id: MoveId,
+    ) -> Result<Rc<Partition>, WireFault> {
+        self.applied_within(MOVE_WAIT_MS, |state| state.applied.0 >= move_id.0)
+            .await;
+        self.open_for_use(key).await
+    }
+
     /// The mover has installed this copy and its flip is applied: serve it now. Says since when it is
     /// served: the applied metadata opens it too.
     async fn serve_copy(self: &Rc<Self>, copy: CopyId) -> Result<Instant, WireFault> {
-        let mut meta = self.ctx.meta.clone();
-        let applied = meta.wait_for(|state| {
-            state
-                .assignment(copy.key)
-                .is_none_or(|now| now.epoch >= copy.epoch)
-        });
-        let waited = glommio::timer::timeout(Duration::from_millis(FLIP_WAIT_MS), async {
-            Ok::<_, glommio::GlommioError<()>>(applied.await.is_ok())
-        });
-        if waited.await.is_err() {
+        if !self
+            .applied_within(FLIP_WAIT_MS, |state| {
+                state
+                    .assignment(copy.key)
+                    .is_none_or(|now| now.epoch >= copy.epoch)
+            })
+            .await
+        {
             return Err(faults::opening(copy.key));
         }
         let partition = self.open_slot(&self.slot(copy.key)).await?;

@@ -142,6 +142,7 @@ impl Shard {
         if steps::source_fails("source_report", copy.key).await {
             return Err(Stays::Failpoint);
         }
+        Self::gather_reports().await;
         let (_, reply) = self
             .ctx
             .propose(Command::MarkReclaimed {
@@ -195,6 +196,7 @@ impl Shard {
                     };
                 }
                 RetireStep::Confirm => {
+                    Self::gather_reports().await;
                     self.ctx.barrier().await?;
                     done.confirmed = true;
                 }
@@ -249,6 +251,7 @@ impl Shard {
     fn forget_copy(&self, copy: CopyId) {
         self.copies.borrow_mut().remove(&copy);
         self.salvage_at.borrow_mut().remove(&copy);
+        self.handed_over.borrow_mut().remove(&copy);
         self.damaged.borrow_mut().remove(&copy);
     }
 
@@ -256,6 +259,9 @@ impl Shard {
     /// WAL) the next attempt goes on where it stopped; only after a restart of the node may records
     /// get there twice. None is left out.
     async fn salvage(&self, copy: CopyId, end: EpochEnd) -> Result<(), Stays> {
+        if self.handed_over.borrow().get(&copy) == Some(&end) {
+            return Ok(());
+        }
         let (log, report) = Log::open(&self.root, copy, &self.options).await?;
         let state = self.ctx.state();
         let children = state.children(copy.key.topic).iter();

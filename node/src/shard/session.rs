@@ -13,7 +13,7 @@ use narad_core::ids::{Epoch, HandoffId, MoveId, NodeId};
 use narad_core::leases::Run;
 use narad_core::manifest::{Manifest, SegmentId, SegmentState};
 use narad_core::meta::{Command, Reply};
-use narad_core::moves::{SourceEffect, SourceInput, SourceRefusal};
+use narad_core::moves::{SourceEffect, SourceInput, SourceRefusal, Steer};
 use narad_storage::Pin;
 use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
@@ -134,6 +134,7 @@ impl Partition {
     }
 
     fn unpin(&self, move_id: MoveId) {
+        self.end_steering();
         self.ctx.sessions.close(self.key(), move_id);
         self.sessions
             .borrow_mut()
@@ -145,6 +146,7 @@ impl Partition {
     /// The log goes away under this node's feet (closed for recovery, or not owned any more): the
     /// session ends and who waits is told to come again.
     pub(crate) fn retire(&self) {
+        self.end_steering();
         let (open, calls) = {
             let mut sessions = self.sessions.borrow_mut();
             (sessions.open.take(), std::mem::take(&mut sessions.freezes))
@@ -321,6 +323,8 @@ impl Partition {
         answer: Answer<Result<SessionView, WireFault>>,
     ) {
         self.follow();
+        // A catch-up begins anew.
+        self.end_steering();
         let input = SourceInput::OpenSession {
             epoch,
             move_id,
@@ -333,9 +337,13 @@ impl Partition {
     pub(crate) fn refresh_copy(
         self: &Rc<Self>,
         move_id: MoveId,
+        steer: Option<Steer>,
         answer: Answer<Result<SessionView, WireFault>>,
     ) {
         self.follow();
+        if let Some(steer) = steer {
+            self.steer(move_id, steer);
+        }
         self.step_for(SourceInput::Refresh { move_id }, Caller::View(answer));
     }
 

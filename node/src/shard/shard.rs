@@ -7,11 +7,13 @@ use crate::context::NodeContext;
 use crate::faults;
 use crate::shard::children::FeedRoom;
 use crate::shard::incoming::Rooms;
-use crate::shard::limits::OPENS_AT_ONCE;
+use crate::shard::limits::{OPENS_AT_ONCE, REPORT_EVERY_MS};
 use crate::shard::partition::{Partition, Wakes};
 use crate::shard::reconcile::Due;
 use crate::shard::wals::Dispatchers;
-use narad_core::ids::{CopyId, MonoMs, Nonce, Offset, PartitionKey, ShardIndex, TopicId};
+use narad_core::ids::{
+    CopyId, MonoMs, Nonce, Offset, PartitionIndex, PartitionKey, ShardIndex, TopicId,
+};
 use narad_core::manifest::InstallMark;
 use narad_core::meta::{Assignment, EpochEnd};
 use narad_core::routing::Sticky;
@@ -23,6 +25,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{Mutex, Notify, Semaphore};
 
 /// What a partition's slot holds.
@@ -92,6 +95,8 @@ pub(crate) struct Shard {
     /// Ended copies whose records above the salvage point are in the WAL already, with how they ended
     /// then.
     pub(super) salvaged: RefCell<HashMap<CopyId, EpochEnd>>,
+    /// Ended copies that were open until their flip and hold nothing beyond its capture, with how they ended.
+    pub(super) handed_over: RefCell<HashMap<CopyId, EpochEnd>>,
     /// Where the salvage of an ended copy goes on, when it was cut short, while it ended so.
     pub(super) salvage_at: RefCell<BTreeMap<CopyId, (EpochEnd, Offset)>>,
     /// Ended copies of which records could not be salvaged, because they are damaged.
@@ -122,7 +127,7 @@ pub(crate) struct Shard {
     /// Room for records of produce calls.
     pub(crate) rooms: Rooms,
     pub(super) feed_room: FeedRoom,
-    slots: RefCell<HashMap<PartitionKey, Rc<Slot>>>,
+    slots: RefCell<BTreeMap<PartitionKey, Rc<Slot>>>,
     arrivals: RefCell<HashMap<TopicId, Rc<Notify>>>,
 }
 
@@ -144,6 +149,7 @@ impl Shard {
             copies: RefCell::default(),
             installed: RefCell::default(),
             salvaged: RefCell::default(),
+            handed_over: RefCell::default(),
             salvage_at: RefCell::default(),
             damaged: RefCell::default(),
             strays: RefCell::default(),
@@ -213,26 +219,37 @@ impl Shard {
 
     /// Open partitions of a topic, in partition order.
     pub(crate) fn open_of_topic(&self, topic: TopicId) -> Vec<Rc<Partition>> {
-        let mut open: Vec<_> = self
-            .slots
-            .borrow()
-            .values()
-            .filter(|slot| slot.key.topic == topic)
+        self.slots_of(Some(topic))
+            .iter()
             .filter_map(|slot| slot.open())
-            .collect();
-        open.sort_by_key(|partition| partition.key());
-        open
+            .collect()
     }
 
     /// The slots of a topic, or all.
     pub(super) fn slots_of(&self, topic: Option<TopicId>) -> Vec<Rc<Slot>> {
-        let wanted = |slot: &&Rc<Slot>| topic.is_none_or(|topic| slot.key.topic == topic);
+        let key = |or, index| PartitionKey {
+            topic: topic.unwrap_or(TopicId(or)),
+            partition: PartitionIndex(index),
+        };
         self.slots
             .borrow()
-            .values()
-            .filter(wanted)
-            .cloned()
+            .range(key(0, 0)..=key(u64::MAX, u32::MAX))
+            .map(|(_, slot)| slot.clone())
             .collect()
+    }
+
+    /// The first open partition behind `after` that is `wanted`.
+    pub(super) fn next_open(
+        &self,
+        after: Option<PartitionKey>,
+        wanted: impl Fn(&Rc<Partition>) -> bool,
+    ) -> Option<Rc<Partition>> {
+        use std::ops::Bound::{Excluded, Unbounded};
+        self.slots
+            .borrow()
+            .range((after.map_or(Unbounded, Excluded), Unbounded))
+            .filter_map(|(_, slot)| slot.open())
+            .find(wanted)
     }
 
     /// All open partitions.
@@ -287,6 +304,15 @@ impl Shard {
             Some(assignment) if self.owns(assignment) => Err(faults::opening(key)),
             Some(_) => Err(faults::not_owner(&state, key)),
         }
+    }
+
+    /// Waits for the moment at which all of this node's Raft calls that are in no hurry go out, so that they share
+    /// one round and one write.
+    pub(super) async fn gather_reports() {
+        glommio::timer::sleep(Duration::from_millis(
+            REPORT_EVERY_MS - crate::clock::mono_ms().0 % REPORT_EVERY_MS,
+        ))
+        .await;
     }
 
     /// A number that turns with every call.

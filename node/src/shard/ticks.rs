@@ -49,11 +49,17 @@ pub(crate) async fn flush_frontiers(shard: Rc<Shard>) {
 
 /// Lets the owner's machines see the time.
 pub(crate) async fn tick_sources(shard: Rc<Shard>) {
+    let mut share = narad_core::meta::Share::default();
     loop {
-        // Only a partition with a handoff has anything due; without one this is a look at a map.
         shard.standstill.look(crate::clock::mono_ms());
         pause(SOURCE_TICK_MS).await;
-        for partition in shard.open_partitions() {
+        // Only a partition that moves has anything due.
+        share.follow(&shard.ctx.id, &shard.ctx.state());
+        for partition in share
+            .outbound
+            .iter()
+            .filter_map(|key| shard.known_slot(*key)?.open())
+        {
             partition.tick();
         }
     }

@@ -98,11 +98,9 @@ pub(crate) async fn scrub(shard: Rc<Shard>) {
 
 /// The open partition behind this one that has something to read.
 fn next(shard: &Shard, done: Option<CopyId>) -> Option<Rc<Partition>> {
-    shard
-        .open_partitions()
-        .into_iter()
-        .filter(|p| done.is_none_or(|done| p.copy > done) && p.log.stats().sealed > 0)
-        .min_by_key(|p| p.copy)
+    shard.next_open(done.map(|done| done.key), |open| {
+        open.log.stats().sealed > 0
+    })
 }
 
 async fn scrub_one(shard: &Shard, partition: &Rc<Partition>, rate: u64) {

@@ -4,6 +4,7 @@ import base64
 import json
 import os
 import signal
+import socket
 import threading
 from collections.abc import Iterator
 from subprocess import PIPE, Popen
@@ -24,8 +25,8 @@ def go() -> Iterator[GoNarad]:
         server.shutdown()
 
 
-def start(node: Node, go: GoNarad, *args: str, password: str = PASSWORD) -> Popen[str]:
-    command = [os.environ["NARAD"], "--json", "import", "--from", go.url, "--from-user", USER]
+def start(node: Node, go: GoNarad, *args: str, password: str = PASSWORD, url: str = "") -> Popen[str]:
+    command = [os.environ["NARAD"], "--json", "import", "--from", url or go.url, "--from-user", USER]
     command += ["--state", f"{min(go.topics)}.json", *args]
     env = {**node.env, "NARAD_FROM_PASSWORD": password}
     return Popen(command, cwd=node.directory, env=env, stdout=PIPE, stderr=PIPE, text=True)
@@ -98,3 +99,14 @@ def test_a_wrong_password_is_explained(node: Node, go: GoNarad, name: str) -> No
     said = "".join(process.communicate(timeout=PATIENCE_S))
     assert process.returncode == 1
     assert "401" in said and "NARAD_FROM_PASSWORD" in said and "mistyped" not in said
+
+
+def test_https_to_a_server_that_hangs_up_is_an_error(node: Node, go: GoNarad, name: str) -> None:
+    go.topics[name] = Topic([{}])
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(PATIENCE_S)
+        process = start(node, go, url=f"https://127.0.0.1:{server.getsockname()[1]}")
+        with server.accept()[0] as client:
+            assert client.recv(1) == b"\x16"  # a TLS handshake
+    process.communicate(timeout=PATIENCE_S)
+    assert process.returncode == 1

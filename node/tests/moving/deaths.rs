@@ -3,11 +3,11 @@
 
 use crate::client::{three_nodes, topic, with_client};
 use crate::stage::{
-    PARTITIONS, Plan, TOPIC, begin, check_end, choose, names, order, partitions, produce,
-    wait_moved,
+    PARTITIONS, Plan, TOPIC, begin, check_end, choose, names, order, order_planned, partitions,
+    produce, produce_at, wait_moved,
 };
 use crate::support::wait_for;
-use narad_wire::client::TopicSettingsView;
+use narad_wire::client::{Produced, TopicSettingsView};
 use std::collections::BTreeSet;
 
 /// The target dies right before `step`, is started again, and the move ends all the same.
@@ -117,4 +117,38 @@ fn never_opened_and_empty_partitions_move_there_and_back() {
         order(&client, index, &home).await
     });
     check_end(&mut cluster, &addrs, &back, BTreeSet::new());
+}
+
+#[test]
+fn an_heir_does_not_open_its_copy_before_that_has_a_capture() {
+    let (mut cluster, addrs, mut plan, _) = begin("heir", 1);
+    // Of a forgotten owner's two partitions the second goes to its target.
+    let parts = with_client(addrs.clone(), async |client| partitions(&client).await);
+    plan.partition = parts
+        .iter()
+        .rfind(|part| part.owner == plan.from)
+        .unwrap()
+        .index;
+    let steps = crate::stage::Steps::of_target(&mut cluster, &plan);
+    order_planned(&addrs, &plan);
+    let held = steps.hold("freeze");
+    cluster.node(&plan.from).kill();
+    wait_for("the source is given up", || {
+        let source = plan.from.clone();
+        with_client(addrs.clone(), async move |client| {
+            let _ = client.forget(&source, true, 0).await;
+            client
+                .members()
+                .await
+                .ok()
+                .filter(|view| view.members.len() == 2)
+        })
+    });
+    wait_moved(&[cluster.node(&plan.to).addr()], &plan);
+    assert_eq!(
+        produce_at(cluster.node(&plan.to), &plan, "early"),
+        Some(Produced::Accepted)
+    );
+    drop((steps, held));
+    check_end(&mut cluster, &addrs, &plan, ["early".into()].into());
 }

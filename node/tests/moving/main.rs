@@ -10,4 +10,5 @@ mod frozen;
 mod handoffs;
 mod sources;
 mod stage;
+mod steering;
 mod targets;

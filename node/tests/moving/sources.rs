@@ -316,7 +316,27 @@ fn segments_that_are_being_copied_outlive_their_retention_until_the_copy_is_done
 
 #[test]
 fn a_partition_that_is_written_faster_than_it_is_copied_moves_all_the_same() {
-    let (mut cluster, addrs, plan, mut acked) = begin("too-hot", 10);
+    // Without a sibling, so nothing can be steered.
+    let (mut cluster, addrs) = crate::client::three_nodes("too-hot");
+    let (part, mut acked) = with_client(addrs.clone(), async |client| {
+        topic(&client, TOPIC, 1, TopicSettingsView::default()).await;
+        let mut acked = BTreeSet::new();
+        produce(&client, 0, names("first", 500), &mut acked).await;
+        (partitions(&client).await.remove(0), acked)
+    });
+    let to = cluster
+        .nodes
+        .iter()
+        .find(|node| node.id != part.owner)
+        .unwrap()
+        .id
+        .clone();
+    let plan = Plan {
+        partition: 0,
+        from: part.owner,
+        to,
+        epoch: part.epoch,
+    };
     throttle(&addrs, 1 << 20);
     let halt = Arc::new(AtomicBool::new(false));
     let (stop, to, partition) = (halt.clone(), addrs.clone(), plan.partition);

@@ -10,6 +10,8 @@ use narad_core::ids::PartitionIndex;
 use narad_wire::client::{Client, PartitionView, Produced, TopicSettingsView};
 use narad_wire::convert::Record;
 use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader};
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::time::{Duration, Instant};
 
 pub(crate) const TOPIC: &str = "moving";
@@ -182,6 +184,41 @@ pub(crate) fn prepare_target(cluster: &mut Cluster, plan: &Plan, what: &str, ste
     target.next_env.push((what.into(), step.into()));
     target.start();
     target.wait_ready();
+}
+
+/// Holds a target's move at its steps while the rest of the node runs. Dropping it lets all further steps pass.
+pub(crate) struct Steps(UnixListener, std::path::PathBuf);
+
+impl Steps {
+    pub(crate) fn of_target(cluster: &mut Cluster, plan: &Plan) -> Self {
+        // A socket's path must be short.
+        let socket =
+            std::env::temp_dir().join(format!("narad-steps-{}", cluster.node(&plan.to).pid()));
+        let steps = Self(UnixListener::bind(&socket).unwrap(), socket);
+        steps.0.set_nonblocking(true).unwrap();
+        prepare_target(
+            cluster,
+            plan,
+            "NARAD_STEP_SOCKET",
+            steps.1.to_str().unwrap(),
+        );
+        steps
+    }
+
+    /// Lets the target go on until it is about to take `step`; dropping the result releases it.
+    pub(crate) fn hold(&self, step: &str) -> UnixStream {
+        wait_for(step, || {
+            let (held, _) = self.0.accept().ok()?;
+            let line = BufReader::new(&held).lines().next()?.ok()?;
+            line.starts_with(step).then_some(held)
+        })
+    }
+}
+
+impl Drop for Steps {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.1);
+    }
 }
 
 /// Waits until the process has stopped itself.

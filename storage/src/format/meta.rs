@@ -97,6 +97,17 @@ impl Meta {
         bytes
     }
 
+    /// A whole file that has this slot alone.
+    pub(crate) fn encode_file(&self) -> Vec<u8> {
+        let mut slots = vec![0; 2 * META_SLOT_BYTES];
+        put(
+            &mut slots,
+            self.slot() as usize * META_SLOT_BYTES,
+            &self.encode(),
+        );
+        slots
+    }
+
     /// Reads one slot.
     ///
     /// # Errors

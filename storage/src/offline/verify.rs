@@ -147,7 +147,18 @@ fn one(dir: &Path) -> Result<LogReport, StorageError> {
     };
     let meta = read_meta(dir, &mut out)?;
     let meta = meta.as_ref();
-    let list = read_list(dir, &mut out)?;
+    let list = if meta
+        .and_then(|m| m.install)
+        .is_some_and(|mark| !mark.is_captured())
+    {
+        out.notes.push(
+            "a copy without a capture: its move was interrupted, and its list does not count"
+                .into(),
+        );
+        Vec::new()
+    } else {
+        read_list(dir, &mut out)?
+    };
     let names = list_dir_now(dir).map_err(|e| StorageError::io("list", dir, e))?;
     let mut ids: Vec<SegmentId> = names.iter().filter_map(|n| parse_file_name(n)).collect();
     ids.sort_unstable();

@@ -1,8 +1,8 @@
 //! From a staged copy to a real one, and back.
 //!
 //! What this file keeps true: only a copy that equals the capture, byte for byte, gets an end state;
-//! under the freeze nothing is read back from the disk; the rename is the moment at which the copy is
-//! real, and it carries its install mark before that (rule R3).
+//! under the freeze nothing is read back from the disk; the rename carries the mark "no capture" (R3, R15),
+//! which gives way to the real one only when bytes and list are durable.
 
 use super::Staging;
 use super::installed::Installed;
@@ -20,9 +20,9 @@ use crate::store::acked::{ACKED_FILE, write_acked};
 use crate::store::age::JUST_STORED;
 use crate::store::append::note_mark;
 use crate::store::keep::LIST_FILE;
-use crate::store::meta::{META_FILE, open_meta, write_slot};
+use crate::store::meta::{META_FILE, write_slot};
 use crate::store::recover::pad;
-use futures::future::{join, join_all, join3};
+use futures::future::{join, join_all};
 use narad_core::ids::{CopyId, MoveId, Offset, Origin};
 use narad_core::manifest::{InstallMark, Manifest, SegmentState};
 use std::path::Path;
@@ -31,12 +31,17 @@ use std::rc::Rc;
 impl Staging {
     /// Does ahead what can be done before the freeze: checks that no real copy is in the way, makes the
     /// directories, the meta file and the list with their blocks written, puts the footer behind what is
-    /// staged and makes everything durable. When nothing more comes, the freeze has two small files to
-    /// write over.
+    /// staged and makes everything durable. When the capture is what was `told`, the freeze has one meta
+    /// slot to write.
     ///
     /// # Errors
     /// [`StageError::RealCopyExists`], or the disk's error.
-    pub async fn prepare_install(&mut self, next: CopyId, root: &Path) -> Result<(), StageError> {
+    pub async fn prepare_install(
+        &mut self,
+        next: CopyId,
+        root: &Path,
+        told: &Manifest,
+    ) -> Result<(), StageError> {
         assert!(next.key == self.key, "install of another partition");
         if let Some(copy) = layout::real_copy(root, self.key).await? {
             return Err(StageError::RealCopyExists { copy });
@@ -45,86 +50,105 @@ impl Staging {
         self.drain().await?;
         self.checkpointed().await?;
         self.check_usable()?;
-        let result = self.prepare_files(next).await;
+        let result = self.prepare_files(next, told).await;
         self.failed |= result.is_err();
         result?;
         self.sync().await?;
-        self.prepared = true;
+        self.prepared = Some(next);
         Ok(())
     }
 
     /// Makes the small files of the end state, so that the freeze finds their blocks written.
-    async fn prepare_files(&mut self, next: CopyId) -> Result<(), StorageError> {
-        if self.meta_file.is_none() {
-            let file = open_meta(&self.dir).await?;
-            disk::write_whole(&file, &[], 2 * META_SLOT_BYTES as u64).await?;
-            self.meta_file = Some(file);
-            let file = self.open_acked().await?;
-            disk::write_whole(&file, &[], ACKED_SLOT_BYTES as u64).await?;
-        }
+    async fn prepare_files(&mut self, next: CopyId, told: &Manifest) -> Result<(), StorageError> {
         let list = SegmentList {
             owner: Owner::Partition(self.key),
             epoch: next.epoch,
-            entries: self.entries_now(),
-            marks: self.marks.clone(),
+            entries: self.entries_now(told),
+            marks: self.marks_of(told, false),
         };
-        let file = self.open_list().await?;
-        self.list_room = disk::write_whole(&file, &list.encode(), self.list_room).await?;
-        if let Some(last) = self.segments.last_mut() {
-            last.complete().await?;
+        let end = list.entries.last().map_or(told.start, |e| e.totals.end);
+        let meta = meta_of(told, InstallMark::no_capture(self.move_id), next, end);
+        let file = small_file(
+            &mut self.meta_file,
+            &self.dir,
+            META_FILE,
+            &mut self.dir_dirty,
+        )
+        .await?;
+        // Without consumers no acked ranges are to be expected.
+        if self.acked_file.is_none() && (told.frontier > told.start || !told.acked.is_empty()) {
+            let acked = self.open_acked().await?;
+            disk::write_whole(&acked, &[], ACKED_SLOT_BYTES as u64).await?;
         }
-        Ok(())
+        let (slots, listed) = join(
+            disk::write_whole(&file, &meta.encode_file(), 0),
+            self.write_list(list.encode()),
+        )
+        .await;
+        slots.and(listed)
     }
 
-    /// The list of the end state; a finish that is not followed by an install leaves it to be written
-    /// over, and a restart removes it.
-    async fn open_list(&mut self) -> Result<Rc<DiskFile>, StorageError> {
-        if let Some(file) = &self.list_file {
-            return Ok(file.clone());
-        }
-        let file = DiskFile::create_synced(&self.dir.join(LIST_FILE)).await?;
-        self.dir_dirty = true;
-        self.list_file = Some(file.clone());
-        Ok(file)
+    /// Makes the segments and their list durable, as far as they are not. A restart removes a staging's list.
+    async fn write_list(&mut self, bytes: Vec<u8>) -> Result<(), StorageError> {
+        let file = small_file(
+            &mut self.list_file,
+            &self.dir,
+            LIST_FILE,
+            &mut self.dir_dirty,
+        )
+        .await?;
+        let listing = async {
+            if bytes == self.listed {
+                Ok(self.list_room)
+            } else {
+                disk::write_whole(&file, &bytes, self.list_room).await
+            }
+        };
+        let data = join_all(self.segments.iter_mut().map(StagedSegment::complete));
+        // All of it has ended before a failure is told: the same files may be opened again then.
+        let (data, room) = join(data, listing).await;
+        (self.list_room, self.listed) = (room?, bytes);
+        data.into_iter().collect()
     }
 
     async fn open_acked(&mut self) -> Result<Rc<DiskFile>, StorageError> {
-        if let Some(file) = &self.acked_file {
-            return Ok(file.clone());
-        }
-        let file = DiskFile::create_synced(&self.dir.join(ACKED_FILE)).await?;
-        self.dir_dirty = true;
-        Ok(self.acked_file.insert(file).clone())
+        small_file(
+            &mut self.acked_file,
+            &self.dir,
+            ACKED_FILE,
+            &mut self.dir_dirty,
+        )
+        .await
     }
 
     /// What is staged by now, as the list will name it: of the right size, if not the last word.
-    fn entries_now(&self) -> Vec<ListEntry> {
+    fn entries_now(&self, told: &Manifest) -> Vec<ListEntry> {
+        let stored: std::collections::BTreeMap<_, _> = told.stored.iter().copied().collect();
         let staged = self.segments.iter().filter(|s| s.len() > 0);
         staged
             .map(|segment| ListEntry {
                 id: segment.id(),
                 totals: segment.scanner.totals(),
-                stored: JUST_STORED,
+                stored: stored.get(&segment.id()).copied().unwrap_or(JUST_STORED),
                 active: false,
             })
             .collect()
     }
 
-    /// Compares the staged copy with the capture, writes the end state (list, meta with exact
+    /// Compares the installed copy with the capture, writes the end state (list, meta with exact
     /// high-watermark, frontier, fence, marks and install mark) and makes all of it durable. Nothing is
     /// read from the disk. Of a forced promotion (`mark.handoff_id` is `None`) the capture is what is
-    /// staged, and an incomplete frame at its end is dropped.
+    /// staged, and an incomplete frame at its end is dropped. Returns what the copy is, so that it can be opened without reading it.
     ///
     /// # Errors
-    /// [`StageError::Mismatch`] or [`StageError::Short`]: nothing was written, copying may go on. The
-    /// disk's error: open the staging again.
+    /// [`StageError::Mismatch`] or [`StageError::Short`]: nothing was written. [`StageError::OutOfOrder`]
+    /// before the install. After the disk's error, roll the copy back.
     pub async fn finish(
         &mut self,
         capture: &Manifest,
         mark: InstallMark,
         next: CopyId,
-    ) -> Result<(), StageError> {
-        assert!(next.key == self.key, "install of another partition");
+    ) -> Result<Installed, StageError> {
         self.drain().await?;
         self.checkpointed().await?;
         self.check_usable()?;
@@ -145,65 +169,53 @@ impl Staging {
             entries,
             marks: self.marks_of(capture, promote),
         };
-        let result = self.write_end_state(&list, capture, mark, next, end).await;
+        if !self.installed || self.prepared != Some(next) {
+            return Err(StageError::OutOfOrder { key: self.key });
+        }
+        let meta = meta_of(capture, mark, next, end);
+        // Always the first slot: the file is new.
+        let acked = Acked {
+            generation: 1,
+            ranges: capture.acked.clone(),
+        };
+        let result = self.write_end_state(&list, &meta, &acked).await;
         self.failed |= result.is_err();
         result?;
-        self.finished = Some(next);
-        Ok(())
+        let segments = self.segments.iter().map(|s| (s.id(), s.len())).collect();
+        Ok(Installed::new(
+            next,
+            segments,
+            self.listed.clone(),
+            &meta,
+            &acked,
+        ))
     }
 
     async fn write_end_state(
         &mut self,
         list: &SegmentList,
-        capture: &Manifest,
-        mark: InstallMark,
-        next: CopyId,
-        end: Offset,
-    ) -> Result<(), StageError> {
-        let file = match &self.meta_file {
-            Some(file) => file.clone(),
-            None => open_meta(&self.dir).await?,
+        meta: &Meta,
+        acked: &Acked,
+    ) -> Result<(), StorageError> {
+        let acked_file = if acked.ranges.is_empty() {
+            None
+        } else {
+            Some(self.open_acked().await?)
         };
-        self.meta_file = Some(file.clone());
-        self.meta_generation += 1;
-        let meta = Meta {
-            owner: Owner::Partition(self.key),
-            epoch: next.epoch,
-            generation: self.meta_generation,
-            start: capture.start,
-            hwm: capture.hwm,
-            durable_end: end,
-            frontier: capture.frontier,
-            fence: (capture.hwm < end).then_some((capture.hwm, end)),
-            install: Some(mark),
-            cursors: capture.cursors.clone(),
-        };
-        let (list_file, room, bytes) = (self.open_list().await?, self.list_room, list.encode());
-        // Always the first slot: nothing counts before the rename.
-        let acked = Acked {
-            generation: 1,
-            ranges: capture.acked.clone(),
-        };
-        let acked_file = self.open_acked().await?;
-        let acks = async {
-            if acked.ranges.is_empty() {
-                return Ok(());
-            }
-            write_acked(&acked_file, &acked, meta.owner, meta.epoch).await
-        };
-        let data = join_all(self.segments.iter_mut().map(StagedSegment::complete));
-        let listing = disk::write_whole(&list_file, &bytes, room);
-        let facts = join3(listing, write_slot(&file, &meta), acks);
-        // All of it has ended before a failure is told: the same files may be opened again then.
-        let (data, (listed, slot, acks)) = join(data, facts).await;
-        data.into_iter().collect::<Result<(), _>>()?;
-        self.list_room = listed?;
-        slot.and(acks)?;
-        self.end_state = Some((bytes, meta, acked));
+        self.write_list(list.encode()).await?;
         if std::mem::take(&mut self.dir_dirty) {
             disk::sync_dir(&self.dir).await?;
         }
-        Ok(())
+        // Beside the mark: if a power cut takes the ranges alone, their records come again.
+        let acks = async {
+            match &acked_file {
+                Some(file) => write_acked(file, acked, meta.owner, meta.epoch).await,
+                None => Ok(()),
+            }
+        };
+        let file = self.meta_file.as_ref().expect("it was prepared");
+        let (slot, acks) = join(write_slot(file, meta), acks).await;
+        slot.and(acks)
     }
 
     fn compare(&mut self, capture: &Manifest) -> Result<(), StageError> {
@@ -325,29 +337,74 @@ impl Staging {
         marks
     }
 
-    /// Renames the finished copy into its real place, durably. Returns what it is, so that it can be opened
-    /// without reading it.
+    /// Whether it is in its real place.
+    #[must_use]
+    pub const fn is_installed(&self) -> bool {
+        self.installed
+    }
+
+    /// Renames the prepared copy into its real place, durably. It takes the tail and its end state there.
     ///
     /// # Errors
-    /// [`StageError::NotFinished`]; [`StageError::RealCopyExists`] (rule R1); or the disk's error, after
+    /// [`StageError::OutOfOrder`]; [`StageError::RealCopyExists`] (rule R1); or the disk's error, after
     /// which it is unknown whether the copy is real: look with [`layout::scan`].
-    pub async fn install(self, root: &Path, next: CopyId) -> Result<Installed, StageError> {
-        let end_state = match self.end_state {
-            Some(end_state) if self.finished == Some(next) => end_state,
-            _ => return Err(StageError::NotFinished { key: self.key }),
-        };
-        if !self.prepared {
-            disk::create_dir(&layout::partitions_root(root)).await?;
+    pub async fn install(&mut self, root: &Path, next: CopyId) -> Result<(), StageError> {
+        if self.prepared != Some(next) {
+            return Err(StageError::OutOfOrder { key: self.key });
         }
-        let (base, key) = (layout::partitions_root(root), self.key);
-        let free = move || layout::real_copy_now(&base, key);
+        self.drain().await?;
+        self.checkpointed().await?;
+        let (base, key) = (root.to_path_buf(), self.key);
+        layout::names::add(root, next);
+        let free = move || Ok(layout::names::copies_now(&base, key)?.pop());
         let to = layout::partition_dir(root, next);
         if let Some(copy) = disk::rename_if(&self.dir, &to, free).await? {
             return Err(StageError::RealCopyExists { copy });
         }
-        let segments = self.segments.iter().map(|s| (s.id(), s.len())).collect();
-        let (list, meta, acked) = end_state;
-        Ok(Installed::new(next, segments, list, &meta, &acked))
+        let small = [
+            &mut self.meta_file,
+            &mut self.list_file,
+            &mut self.acked_file,
+        ]
+        .into_iter()
+        .flatten();
+        for file in small.chain(self.segments.iter_mut().map(|s| &mut s.file)) {
+            DiskFile::moved(file, &to);
+        }
+        (self.dir, self.installed) = (to, true);
+        Ok(())
+    }
+}
+
+/// A small file of the end state, made at its first use.
+async fn small_file(
+    open: &mut Option<Rc<DiskFile>>,
+    dir: &Path,
+    name: &str,
+    dir_dirty: &mut bool,
+) -> Result<Rc<DiskFile>, StorageError> {
+    if let Some(file) = open {
+        return Ok(file.clone());
+    }
+    *dir_dirty = true;
+    Ok(open
+        .insert(DiskFile::create_synced(&dir.join(name)).await?)
+        .clone())
+}
+
+/// The two marks go to different slots, so that a torn write of the second leaves the first.
+fn meta_of(told: &Manifest, mark: InstallMark, next: CopyId, end: Offset) -> Meta {
+    Meta {
+        owner: Owner::Partition(next.key),
+        epoch: next.epoch,
+        generation: 1 + u64::from(mark.is_captured()),
+        start: told.start,
+        hwm: told.hwm.min(end),
+        durable_end: end,
+        frontier: told.frontier,
+        fence: (told.hwm < end).then_some((told.hwm, end)),
+        install: Some(mark),
+        cursors: told.cursors.clone(),
     }
 }
 
@@ -367,7 +424,10 @@ pub async fn installed_manifest(
     let Some(meta) = meta.and_then(|m| m.newest) else {
         return Ok(None);
     };
-    if meta.install.is_none_or(|mark| mark.move_id != by) {
+    if meta
+        .install
+        .is_none_or(|mark| mark.move_id != by || !mark.is_captured())
+    {
         return Ok(None);
     }
     let list = disk::read_small(&dir.join(LIST_FILE), MAX_LIST_BYTES).await?;
@@ -426,6 +486,8 @@ pub async fn roll_back_install(root: &Path, copy: CopyId, to: MoveId) -> Result<
         Some(bytes) => Saved::decode(&staged, &bytes)?.told,
         None => None,
     };
+    // Without a capture the list may be ahead of the bytes.
+    let list = list.filter(|_| mark.is_some_and(InstallMark::is_captured));
     if let Some(Ok(list)) = list.map(|b| SegmentList::decode(&b)) {
         let saved = Saved::of_list(&list.entries, &list.marks, told);
         disk::replace_file(&staged, saved.encode()).await?;

@@ -5,7 +5,6 @@
 
 use crate::format::acked::Acked;
 use crate::format::meta::Meta;
-use crate::limits::META_SLOT_BYTES;
 use narad_core::ids::CopyId;
 use narad_core::manifest::SegmentId;
 
@@ -30,14 +29,11 @@ impl Installed {
         acked: &Acked,
     ) -> Self {
         segments.sort_unstable();
-        let mut slots = vec![0; 2 * META_SLOT_BYTES];
-        let at = meta.slot() as usize * META_SLOT_BYTES;
-        slots[at..at + META_SLOT_BYTES].copy_from_slice(&meta.encode());
         Self {
             copy,
             segments,
             list,
-            meta: slots,
+            meta: meta.encode_file(),
             acked: acked.encode(meta.owner, meta.epoch),
         }
     }

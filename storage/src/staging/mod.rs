@@ -20,9 +20,7 @@ pub use installed::Installed;
 
 use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
-use crate::format::acked::Acked;
 use crate::format::list::Marks;
-use crate::format::meta::Meta;
 use crate::format::segment::{Owner, SegmentIdent, file_name, parse_file_name};
 use crate::layout;
 use crate::limits::MAX_SEGMENTS;
@@ -60,16 +58,16 @@ pub struct Staging {
     written: u64,
     checkpoint: Option<Checkpoint>,
     meta_file: Option<Rc<DiskFile>>,
-    meta_generation: u64,
     acked_file: Option<Rc<DiskFile>>,
     list_file: Option<Rc<DiskFile>>,
     /// Bytes that the list's file holds.
     list_room: u64,
-    /// The directory into which the copy will be renamed is there.
-    prepared: bool,
-    finished: Option<CopyId>,
-    /// The list's bytes and the slots that were written last.
-    end_state: Option<(Vec<u8>, Meta, Acked)>,
+    /// The list that is on the disk.
+    listed: Vec<u8>,
+    /// The copy whose mark "no capture" is on the disk.
+    prepared: Option<CopyId>,
+    /// `dir` is that copy's real place.
+    installed: bool,
     failed: bool,
     dir_dirty: bool,
 }
@@ -106,13 +104,12 @@ impl Staging {
             written: 0,
             checkpoint: None,
             meta_file: None,
-            meta_generation: 0,
             acked_file: None,
             list_file: None,
             list_room: 0,
-            prepared: false,
-            finished: None,
-            end_state: None,
+            listed: Vec::new(),
+            prepared: None,
+            installed: false,
             failed: false,
             dir_dirty: false,
         };
@@ -132,12 +129,12 @@ impl Staging {
         move_id: MoveId,
         options: &Options,
     ) -> Result<Self, StageError> {
-        if !disk::exists(&layout::staging_dir(root, key, move_id)).await? {
-            let found = layout::scan(root).await?;
-            let earlier = found.stagings.iter().filter(|s| s.key == key);
-            if let Some(old) = earlier.map(|s| s.move_id).max() {
-                Self::adopt(root, key, old, move_id).await?;
-            }
+        let found = layout::scan_staged(root).await?.stagings;
+        let moves = || found.iter().filter(|s| s.key == key).map(|s| s.move_id);
+        if let Some(old) = moves().max()
+            && moves().all(|id| id != move_id)
+        {
+            Self::adopt(root, key, old, move_id).await?;
         }
         Self::open_or_create(root, key, move_id, options).await
     }
@@ -235,7 +232,6 @@ impl Staging {
         bytes: StageBuf,
     ) -> Result<(), StageError> {
         self.check_usable()?;
-        self.finished = None;
         let i = self.segment(segment, at).await?;
         let staged = &mut self.segments[i];
         if at != staged.len() {
@@ -357,9 +353,9 @@ impl Staging {
             }
             segment.sync().await?;
         }
-        if std::mem::take(&mut self.dir_dirty) {
-            disk::sync_dir(&self.dir).await?;
-        }
+        // The replacement syncs the directory. If a power cut leaves it without a new segment's name, that one is
+        // copied again.
+        self.dir_dirty = false;
         let bytes = Saved::of(self).encode();
         disk::replace_file(&self.dir.join(layout::STAGED_FILE), bytes).await?;
         Ok(())
@@ -368,11 +364,14 @@ impl Staging {
     async fn resume(&mut self) -> Result<(), StageError> {
         let path = self.dir.join(layout::STAGED_FILE);
         let limit = crate::limits::MAX_LIST_BYTES * 4;
+        let names = disk::list_dir(&self.dir).await?;
+        if names.is_empty() {
+            return Ok(());
+        }
         let saved = match disk::read_small(&path, limit).await? {
             Some(bytes) => Saved::decode(&path, &bytes)?,
             None => Saved::default(),
         };
-        let names = disk::list_dir(&self.dir).await?;
         for name in &names {
             // A list or meta is left from a finish whose install did not happen, or was taken back.
             let known =

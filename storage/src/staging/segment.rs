@@ -217,7 +217,12 @@ impl StagedSegment {
             return Err(StageError::Full { needed, available });
         }
         let most = options.extent_bytes;
-        let step = self.allocated.clamp(FIRST_EXTENT_BYTES.min(most), most);
+        // Many partitions are tiny, and what is reserved here stays with the sealed segment.
+        let step = match self.allocated {
+            0 => end + 2 * TRIM_BLOCK_BYTES,
+            held => held.max(FIRST_EXTENT_BYTES),
+        }
+        .min(most);
         let wanted = end
             .max(self.allocated + step.min(available))
             .next_multiple_of(TRIM_BLOCK_BYTES);

@@ -148,7 +148,10 @@ impl Store {
                 self.waiters.wake_all();
                 return;
             }
-            match self.write_group(&mut group).await {
+            let began = std::time::Instant::now();
+            let written = self.write_group(&mut group).await;
+            self.state.borrow_mut().trial.note(began.elapsed());
+            match written {
                 Ok((place, written)) => self.complete(group, &place, &written),
                 Err(GroupError::Full { needed, available }) => {
                     self.refuse(group, needed, available);

@@ -7,7 +7,9 @@
 use super::state::{State, Store};
 use super::wait::Until;
 use crate::disk::{self, DiskFile};
-use crate::limits::{FILL_AFTER_GROUPS, FILL_BYTES, FILL_GROUP_BYTES, TRIM_BLOCK_BYTES};
+use crate::limits::{
+    FILL_AFTER_GROUPS, FILL_ALWAYS_BYTES, FILL_BYTES, FILL_GROUP_BYTES, TRIM_BLOCK_BYTES,
+};
 use std::rc::Rc;
 
 impl State {
@@ -16,7 +18,12 @@ impl State {
         let len = self.segments.last()?.totals.len;
         let small = self.work.writes > 0
             && self.groups_here >= FILL_AFTER_GROUPS
-            && self.usual_group <= FILL_GROUP_BYTES;
+            && self.usual_group
+                <= if self.trial.fills() {
+                    FILL_GROUP_BYTES
+                } else {
+                    FILL_ALWAYS_BYTES
+                };
         if !self.active || !small || self.filling.is_some() || self.closed.is_some() {
             return None;
         }

@@ -240,6 +240,17 @@ impl Store {
         Ok(())
     }
 
+    /// Closes without tidying up.
+    pub(crate) async fn abandon(self: &Rc<Self>) {
+        self.state
+            .borrow_mut()
+            .closed
+            .get_or_insert_with(|| "closed".into());
+        self.quiet().await;
+        self.forget_files();
+        self.waiters.wake_all();
+    }
+
     /// For work that may outlive a close: whoever closed the log may be removing its files, or have opened them
     /// anew.
     pub(crate) fn still_open(&self) -> Result<(), StorageError> {

@@ -21,6 +21,7 @@ pub(crate) mod repair;
 pub(crate) mod scrub;
 mod space;
 pub(crate) mod state;
+mod trial;
 pub(crate) mod wait;
 
 pub(crate) use state::Store;

@@ -94,6 +94,7 @@ pub(crate) struct State {
     pub(crate) groups_here: u64,
     /// Bytes of a group, a mean in which the last ones count most.
     pub(crate) usual_group: u64,
+    pub(crate) trial: super::trial::Trial,
     pub(crate) next: Offset,
     pub(crate) durable: Offset,
     pub(crate) start: Offset,
@@ -169,6 +170,7 @@ impl State {
             filling: None,
             groups_here: 0,
             usual_group: 0,
+            trial: Default::default(),
             next: Offset(0),
             durable: Offset(0),
             start: Offset(0),

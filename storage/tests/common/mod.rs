@@ -171,3 +171,17 @@ pub async fn declare(
     });
     target.declare(segment, &runs.collect::<Vec<_>>());
 }
+
+/// Prepares a staging and renames it into the copy of `epoch`.
+pub(crate) async fn install(
+    staging: &mut narad_storage::Staging,
+    root: &std::path::Path,
+    epoch: u64,
+    told: &narad_core::manifest::Manifest,
+) {
+    staging
+        .prepare_install(copy(epoch), root, told)
+        .await
+        .unwrap();
+    staging.install(root, copy(epoch)).await.unwrap();
+}

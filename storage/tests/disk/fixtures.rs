@@ -68,8 +68,8 @@ async fn write(root: &Path) {
         move_id: MoveId(9),
         handoff_id: None,
     };
+    install(&mut staging, &other, 2, &capture).await;
     staging.finish(&capture, mark, copy(2)).await.unwrap();
-    staging.install(&other, copy(2)).await.unwrap();
     log.close().await.unwrap();
 
     let (wal, _) = Wal::open(&root.join("shards/0/wal"), &wal_options())

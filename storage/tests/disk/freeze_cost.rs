@@ -1,7 +1,7 @@
 //! What a freeze costs at the target: counted, and the same for every size of the partition.
 //!
 //! What this file keeps true: between the last byte of the capture and the moment at which the log is open
-//! under its new epoch there are at most three file syncs and two directory syncs, nothing is read back,
+//! under its new epoch there are at most three file syncs and no rename, nothing is read back,
 //! and nothing grows with the partition or with its active segment. A copy leaves the page cache alone.
 
 use crate::common::{Dir, copy, key, options, records, run};
@@ -124,7 +124,7 @@ fn moved(name: &str, options: Options, batches: u64, tail: u64) -> Move {
         let staging = Staging::open_or_create(&b, key(), MOVE, &options);
         let mut staging = staging.await.unwrap();
         pass(&log, &mut staging, &log.manifest()).await;
-        staging.prepare_install(copy(2), &b).await.unwrap();
+        crate::common::install(&mut staging, &b, 2, &log.manifest()).await;
         for batch in batches..batches + tail {
             log.append(records(batch * 100, 100, 2_000), None)
                 .await
@@ -137,11 +137,8 @@ fn moved(name: &str, options: Options, batches: u64, tail: u64) -> Move {
             move_id: MOVE,
             handoff_id: Some(HandoffId(3)),
         };
-        let (installed, finish) = cost_of(async {
-            staging.finish(&capture, mark, copy(2)).await.unwrap();
-            staging.install(&b, copy(2)).await.unwrap()
-        })
-        .await;
+        let (installed, finish) =
+            cost_of(async { staging.finish(&capture, mark, copy(2)).await.unwrap() }).await;
         let (opened, open) = cost_of(Log::open(&b, copy(2), &options)).await;
         let (new, report) = opened.unwrap();
         assert_eq!(report.damage, []);
@@ -199,7 +196,7 @@ fn one_segment() -> Options {
 }
 
 #[test]
-fn without_a_tail_a_freeze_writes_two_small_files_and_renames() {
+fn without_a_tail_a_freeze_writes_one_slot() {
     let small = moved("freeze-small", small_segments(), 10, 0);
     let large = moved("freeze-large", small_segments(), 160, 0);
     assert!(large.segments >= 6 && large.segments >= 4 * small.segments);
@@ -214,16 +211,14 @@ fn without_a_tail_a_freeze_writes_two_small_files_and_renames() {
         } = one.finish;
         assert_eq!(
             (file_syncs, dir_syncs, renames),
-            (2, 2, 1),
+            (1, 0, 0),
             "{:?}",
             one.finish
         );
         assert_eq!((read, reserved), (0, 0), "{:?}", one.finish);
         assert_eq!(one.open, Cost::default(), "opening asks for nothing");
     }
-    // The list names each segment in 72 bytes; that is all that grows.
-    let more = large.finish.written - small.finish.written;
-    assert!(more <= (72 * large.segments as u64).next_multiple_of(512));
+    assert_eq!(large.finish.written, small.finish.written);
     assert!(small.finish.written <= 8 << 10, "{:?}", small.finish);
 }
 
@@ -236,7 +231,7 @@ fn a_freeze_does_not_grow_with_the_active_segment() {
 }
 
 #[test]
-fn a_tail_costs_one_sync_more() {
+fn a_tail_costs_two_syncs_more() {
     for options in [small_segments(), one_segment()] {
         let one = moved("freeze-tail", options, 11, 1);
         let Cost {
@@ -245,7 +240,7 @@ fn a_tail_costs_one_sync_more() {
             read,
             ..
         } = one.finish;
-        assert!(file_syncs <= 3 && dir_syncs <= 2, "{:?}", one.finish);
+        assert!(file_syncs <= 3 && dir_syncs == 0, "{:?}", one.finish);
         assert_eq!(read, 0, "nothing is read back");
         assert_eq!(one.open, Cost::default());
     }

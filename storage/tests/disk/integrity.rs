@@ -91,7 +91,10 @@ async fn frozen_reads(root: &Path, count: u64) -> (u64, u64, u64) {
     let mut staging = open_staging(&b).await;
     pass(&log, &mut staging, &log.manifest()).await;
     staging.sync().await.unwrap();
-    staging.prepare_install(copy(2), &b).await.unwrap();
+    staging
+        .prepare_install(copy(2), &b, &log.manifest())
+        .await
+        .unwrap();
     for n in count..count + 10 {
         log.append(records(n, 1, 400), None).await.unwrap();
     }
@@ -99,11 +102,11 @@ async fn frozen_reads(root: &Path, count: u64) -> (u64, u64, u64) {
     fault::set(Box::new(Reads(read.clone())));
     let capture = log.manifest();
     let tail = pass(&log, &mut staging, &capture).await;
+    install(&mut staging, &b, 2, &capture).await;
     staging
         .finish(&capture, mark(Some(41)), copy(2))
         .await
         .unwrap();
-    staging.install(&b, copy(2)).await.unwrap();
     let (new, report) = Log::open(&b, copy(2), &options()).await.unwrap();
     new.append(records(count + 10, 1, 400), None).await.unwrap();
     fault::clear();
@@ -222,11 +225,11 @@ fn a_source_that_changed_below_a_copied_prefix_is_found_and_copied_again() {
         assert_eq!(whole, manifest.total_bytes(), "copied again from the start");
         let damaged = staging.keep_for_operator(&b, &[first.id]).await.unwrap();
         assert!(damaged.is_empty(), "damage is no good copy: {damaged:?}");
+        install(&mut staging, &b, 2, &manifest).await;
         staging
             .finish(&manifest, mark(Some(41)), copy(2))
             .await
             .unwrap();
-        staging.install(&b, copy(2)).await.unwrap();
         let (new, _) = Log::open(&b, copy(2), &options()).await.unwrap();
         assert_eq!(read_all(&new).await, read_all(&log).await);
     });
@@ -249,8 +252,8 @@ async fn promoted_with_damage(root: &Path, at: u64) {
         segments: staging.progress(),
         ..told.clone()
     };
+    install(&mut staging, &b, 2, &capture).await;
     staging.finish(&capture, mark(None), copy(2)).await.unwrap();
-    staging.install(&b, copy(2)).await.unwrap();
     let (new, _) = Log::open(&b, copy(2), &options()).await.unwrap();
     assert_eq!(new.hwm(), told.hwm, "the place of what is lost is kept");
     assert_eq!(read_all(&new).await, (want, skipped));

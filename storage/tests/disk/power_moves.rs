@@ -17,8 +17,8 @@ const LEN: usize = 400;
 
 /// What the live run has been told to be durable, in this order.
 const STAGED: u64 = 1;
-const FINISHED: u64 = 2;
-const INSTALLED: u64 = 3;
+const INSTALLED: u64 = 2;
+const FINISHED: u64 = 3;
 const TAKING_BACK: u64 = 4;
 const TAKEN_BACK: u64 = 5;
 
@@ -95,12 +95,11 @@ async fn move_into(
     staging.sync().await.unwrap();
     told.acked(STAGED);
     let synced = staging.progress();
-    staging.prepare_install(copy(2), live).await.unwrap();
+    install(&mut staging, live, 2, &early).await;
+    told.acked(INSTALLED);
     pass(log, &mut staging, capture).await;
     staging.finish(capture, mark(), copy(2)).await.unwrap();
     told.acked(FINISHED);
-    staging.install(live, copy(2)).await.unwrap();
-    told.acked(INSTALLED);
     // The flip is refused for good.
     let (installed, _) = Log::open(live, copy(2), &small()).await.unwrap();
     installed.close().await.unwrap();
@@ -139,9 +138,9 @@ async fn go_on(at: &Path, log: &Log, capture: &Manifest, least: &[SegmentState],
         assert_eq!(theirs, Some(s.digest), "{what}: {s:?}");
     }
     pass(log, &mut staging, capture).await;
-    staging.prepare_install(copy(2), at).await.unwrap();
+
+    install(&mut staging, at, 2, capture).await;
     staging.finish(capture, mark(), copy(2)).await.unwrap();
-    staging.install(at, copy(2)).await.unwrap();
     check_copy(at, capture, what).await;
 }
 
@@ -173,16 +172,22 @@ fn a_copy_is_whole_and_in_one_place_wherever_the_power_goes() {
             let (copies, stagings) = (found.copies.len(), found.stagings.len());
             assert!(copies + stagings <= 1, "{what}: {found:?}");
             match told {
-                INSTALLED => assert_eq!(copies, 1, "{what}: {found:?}"),
-                STAGED | TAKEN_BACK => assert_eq!(stagings, 1, "{what}: {found:?}"),
-                FINISHED | TAKING_BACK => assert_eq!(copies + stagings, 1, "{what}: {found:?}"),
+                INSTALLED | FINISHED => assert_eq!(copies, 1, "{what}: {found:?}"),
+                TAKEN_BACK => assert_eq!(stagings, 1, "{what}: {found:?}"),
+                STAGED | TAKING_BACK => assert_eq!(copies + stagings, 1, "{what}: {found:?}"),
                 _ => assert_eq!(copies, 0, "{what}: {found:?}"),
             }
-            if copies == 1 {
+            let captured = found
+                .copies
+                .iter()
+                .any(|copy| copy.install.expect(&what).is_captured());
+            assert!(captured || told != FINISHED, "{what}");
+            if captured {
                 real += 1;
                 check_copy(&at, &capture, &what).await;
             } else {
                 staged += 1;
+                roll_back_install(&at, copy(2), MOVE).await.unwrap();
                 let least: &[SegmentState] = match told {
                     0 => &[],
                     TAKING_BACK | TAKEN_BACK => &capture.segments,

@@ -91,12 +91,15 @@ fn a_live_log_is_copied_finished_installed_and_opened_as_it_was() {
                 pass(&log, &mut staging, &manifest, chunk).await;
                 staging.sync().await.unwrap();
             }
-            staging.prepare_install(copy(2), &b).await.unwrap();
+            staging
+                .prepare_install(copy(2), &b, &log.manifest())
+                .await
+                .unwrap();
             log.settle().await;
             let capture = log.manifest();
             pass(&log, &mut staging, &capture, chunk).await;
+            install(&mut staging, &b, 2, &capture).await;
             staging.finish(&capture, mark(), copy(2)).await.unwrap();
-            staging.install(&b, copy(2)).await.unwrap();
 
             let found = layout::scan(&b).await.unwrap();
             assert_eq!(found.copies.len(), 1);
@@ -192,8 +195,8 @@ fn staging_resumes_where_it_was_saved_and_drops_the_rest() {
             .unwrap();
         assert_eq!(digest, Some(resumed.digest));
         pass(&log, &mut staging, &manifest, 10_000).await;
+        install(&mut staging, &b, 2, &manifest).await;
         staging.finish(&manifest, mark(), copy(2)).await.unwrap();
-        staging.install(&b, copy(2)).await.unwrap();
         let (new, _) = Log::open(&b, copy(2), &options()).await.unwrap();
         expect_numbers(&new, 0..400, 400).await;
     });
@@ -231,7 +234,7 @@ fn a_copy_that_differs_is_never_finished() {
         );
         let refused = staging.install(&b, copy(2)).await;
         assert!(
-            matches!(refused, Err(StageError::NotFinished { .. })),
+            matches!(refused, Err(StageError::OutOfOrder { .. })),
             "{refused:?}"
         );
         assert_eq!(layout::scan(&b).await.unwrap().copies, []);
@@ -266,8 +269,8 @@ fn bytes_changed_on_the_wire_are_refused_and_the_segment_goes_on() {
             .await;
         assert!(matches!(refused, Err(StageError::NotContiguous { .. })));
         pass(&log, &mut staging, &manifest, 8192).await;
+        install(&mut staging, &b, 2, &manifest).await;
         staging.finish(&manifest, mark(), copy(2)).await.unwrap();
-        staging.install(&b, copy(2)).await.unwrap();
         let (new, _) = Log::open(&b, copy(2), &options()).await.unwrap();
         expect_numbers(&new, 0..100, 400).await;
     });
@@ -308,8 +311,8 @@ fn damage_that_the_source_has_moves_as_it_is() {
         declare(&log, &mut staging, s.id).await;
         pass(&log, &mut staging, &manifest, 1 << 20).await;
         assert_eq!(staging.damaged_records(), 1);
+        install(&mut staging, &b, 2, &manifest).await;
         staging.finish(&manifest, mark(), copy(2)).await.unwrap();
-        staging.install(&b, copy(2)).await.unwrap();
         let (new, _) = Log::open(&b, copy(2), &options()).await.unwrap();
         assert_eq!(read_all(&new).await, (want, 1));
     });
@@ -326,7 +329,10 @@ fn no_staging_or_install_beside_a_real_copy() {
         let mut staging = open_staging(&b).await;
         let manifest = log.manifest();
         pass(&log, &mut staging, &manifest, 4096).await;
-        staging.finish(&manifest, mark(), copy(2)).await.unwrap();
+        staging
+            .prepare_install(copy(2), &b, &manifest)
+            .await
+            .unwrap();
         Log::create(&b, copy(1), &options()).await.unwrap();
         let refused = staging.install(&b, copy(2)).await;
         assert!(
@@ -346,8 +352,8 @@ fn an_install_is_rolled_back_into_staging_with_everything_it_holds() {
         let manifest = log.manifest();
         pass(&log, &mut staging, &manifest, 4096).await;
         let staged = staging.progress();
+        install(&mut staging, &b, 2, &manifest).await;
         staging.finish(&manifest, mark(), copy(2)).await.unwrap();
-        staging.install(&b, copy(2)).await.unwrap();
         // What the source had told is in the copy, for whoever did not hear it.
         let told = installed_manifest(&b, copy(2), MOVE).await.unwrap();
         let segments = vec![];
@@ -376,8 +382,8 @@ fn an_install_is_rolled_back_into_staging_with_everything_it_holds() {
         assert_eq!(staging.progress(), staged);
         let manifest = log.manifest();
         pass(&log, &mut staging, &manifest, 4096).await;
+        install(&mut staging, &b, 2, &manifest).await;
         staging.finish(&manifest, mark(), copy(2)).await.unwrap();
-        staging.install(&b, copy(2)).await.unwrap();
         let (new, _) = Log::open(&b, copy(2), &options()).await.unwrap();
         expect_numbers(&new, 0..160, 400).await;
     });
@@ -408,8 +414,8 @@ fn hidden_records_stay_hidden_until_an_append_passes_them_also_after_a_second_mo
             move_id: MOVE,
             handoff_id: None,
         };
+        install(&mut staging, &b, 2, &capture).await;
         staging.finish(&capture, promoted, copy(2)).await.unwrap();
-        staging.install(&b, copy(2)).await.unwrap();
         for _ in 0..2 {
             let (new, _) = Log::open(&b, copy(2), &options()).await.unwrap();
             assert_eq!(
@@ -427,8 +433,8 @@ fn hidden_records_stay_hidden_until_an_append_passes_them_also_after_a_second_mo
         assert_eq!(manifest.fence, Some((Offset(50), Offset(60))));
         let mut staging = open_staging(&c).await;
         pass(&new, &mut staging, &manifest, 4096).await;
+        install(&mut staging, &c, 3, &manifest).await;
         staging.finish(&manifest, mark(), copy(3)).await.unwrap();
-        staging.install(&c, copy(3)).await.unwrap();
         let (third, _) = Log::open(&c, copy(3), &options()).await.unwrap();
         assert_eq!((third.hwm(), third.end()), (Offset(50), Offset(60)));
         third.append(records(60, 1, 400), None).await.unwrap();
@@ -448,11 +454,11 @@ fn an_empty_partition_and_a_trimmed_one_move_too() {
         let (a, b, c) = (root.join("a"), root.join("b"), root.join("c"));
         let log = Log::create(&a, copy(1), &options()).await.unwrap();
         let mut staging = open_staging(&b).await;
+        install(&mut staging, &b, 2, &log.manifest()).await;
         staging
             .finish(&log.manifest(), mark(), copy(2))
             .await
             .unwrap();
-        staging.install(&b, copy(2)).await.unwrap();
         let (log, _) = Log::open(&b, copy(2), &options()).await.unwrap();
         assert_eq!((log.hwm(), log.start()), (Offset(0), Offset(0)));
         for n in 0..400 {
@@ -466,8 +472,8 @@ fn an_empty_partition_and_a_trimmed_one_move_too() {
         assert!(matches!(refused, Err(StageError::Mismatch { .. })));
         let ids: Vec<_> = capture.segments.iter().map(|s| s.id).collect();
         staging.keep(&ids).await.unwrap();
+        install(&mut staging, &c, 3, &capture).await;
         staging.finish(&capture, mark(), copy(3)).await.unwrap();
-        staging.install(&c, copy(3)).await.unwrap();
         let (new, _) = Log::open(&c, copy(3), &options()).await.unwrap();
         assert_eq!(new.start(), log.start());
         expect_numbers(&new, new.start().0..400, 400).await;

@@ -37,10 +37,7 @@ impl State {
         if producers.len() >= IDLE_PRODUCERS_MAX && !producers.contains_key(&topic) {
             producers.retain(|_, producer| producer.pending() > 0);
         }
-        let options = ProducerOptions {
-            linger: Duration::ZERO,
-            ..ProducerOptions::default()
-        };
+        let options = ProducerOptions::default();
         producers
             .entry(topic)
             .or_insert_with_key(|topic| self.client.producer(topic, options))

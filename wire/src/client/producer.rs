@@ -35,7 +35,8 @@ pub struct ProducerOptions {
     /// Bytes after which a batch is sent; at most [`BATCH_MAX_BYTES`](limits::BATCH_MAX_BYTES). A
     /// larger record goes alone.
     pub batch_bytes: usize,
-    /// How long a batch that is not full waits for more records.
+    /// How long a batch that is not full waits for more records. With zero, the default, it waits only until the
+    /// tasks that are ready have run: what they produce shares a call.
     pub linger: Duration,
     /// Batches on their way at a time.
     pub in_flight: usize,
@@ -263,6 +264,19 @@ impl Drop for Countdown<'_> {
     }
 }
 
+/// Lets the tasks run that are ready. A timer would not do: tokio's takes a millisecond.
+async fn others_first() {
+    let mut yielded = false;
+    std::future::poll_fn(|cx| {
+        if std::mem::replace(&mut yielded, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
 /// Turns the queue of one route into batches until it is empty.
 async fn pump<R: Runtime>(shared: Rc<Shared<R>>, route: Route) {
     let runtime = shared.locator.client().runtime().clone();
@@ -281,7 +295,9 @@ async fn pump<R: Runtime>(shared: Rc<Shared<R>>, route: Route) {
                 || shared.flushing.get() > 0;
             (!is_full).then(|| queue.full.clone())
         };
-        if let Some(full) = full {
+        if full.is_some() && shared.options.linger.is_zero() {
+            others_first().await;
+        } else if let Some(full) = full {
             let linger = runtime.sleep(shared.options.linger);
             let _ = select(pin!(full.notified()), linger).await;
         }

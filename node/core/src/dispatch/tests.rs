@@ -338,8 +338,8 @@ fn a_node_that_hangs_leaves_sends_for_the_others() {
     let fine = world.topic("fine", 4, None);
     for (topic, owner) in [(hung, 1), (fine, 2)] {
         let topic = world.state.topics.get_mut(&topic).unwrap();
-        for a in &mut Arc::make_mut(topic).partitions {
-            a.owner = node(owner);
+        for index in 0..topic.partitions.len() {
+            Arc::make_mut(topic).partitions[index].owner = node(owner);
         }
     }
     let mut d = Dispatch::new(Arc::new(world.state.clone()));

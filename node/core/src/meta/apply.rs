@@ -91,11 +91,7 @@ impl MetaState {
             .topics
             .get_mut(&key.topic)
             .expect("the guard found the topic");
-        let assignment = Arc::make_mut(topic)
-            .partitions
-            .get_mut(key.partition.0 as usize)
-            .expect("the guard found the partition");
-        change(assignment);
+        change(&mut Arc::make_mut(topic).partitions[key.partition.0 as usize]);
     }
 
     /// Refuses a node that is not a member, saying whether it was one.

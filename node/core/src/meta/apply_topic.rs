@@ -105,7 +105,7 @@ impl MetaState {
             parent: parent.cloned(),
             children: Vec::new(),
             settings: settings.clone(),
-            partitions: Vec::new(),
+            partitions: Default::default(),
         };
         self.store_grown(index, topic, partitions, full)?;
         self.names.insert(name.clone(), id);

@@ -1,41 +1,78 @@
-//! Finds the partitions whose assignment may differ between two versions of the metadata.
-//!
-//! A partition that is not reported has the same assignment in both. If a topic was created or deleted,
-//! every partition is reported.
+//! Follows the metadata from version to version, at the cost of what changes.
 
 use super::MetaState;
-use crate::ids::{PartitionIndex, PartitionKey};
+use crate::ids::{NodeId, PartitionIndex, PartitionKey};
+use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 impl MetaState {
-    /// The partitions whose assignments or children differ from those in `old`, in key order; `None` when topics were made
-    /// or deleted in between, and everything has to be looked at. The cost is that of comparing the topics that
-    /// changed.
+    /// The partitions that are new, or whose assignments or children differ from those in `old`, in key order; `None`
+    /// when a topic was deleted in between, and everything has to be looked at.
     #[must_use]
     pub fn changed_since(&self, old: &Self) -> Option<Vec<PartitionKey>> {
-        if !self.topics.keys().eq(old.topics.keys()) {
+        if !old
+            .topics
+            .unshared(&self.topics)
+            .all(|topic| self.topics.contains_key(&topic.id))
+        {
             return None;
         }
         let mut changed = Vec::new();
-        for (new, old) in self.topics.values().zip(old.topics.values()) {
-            if Arc::ptr_eq(new, old) {
-                continue;
-            }
-            if new.partitions.len() != old.partitions.len() {
-                return None;
-            }
-            let same_children = new.children == old.children;
-            let both = new.partitions.iter().zip(&old.partitions);
-            for (index, (new_one, old_one)) in (0u32..).zip(both) {
-                if new_one != old_one || !same_children {
-                    changed.push(PartitionKey {
-                        topic: new.id,
-                        partition: PartitionIndex(index),
-                    });
-                }
+        for new in self.topics.unshared(&old.topics) {
+            let key = |index| PartitionKey {
+                topic: new.id,
+                partition: PartitionIndex(u32::try_from(index).unwrap_or(u32::MAX)),
+            };
+            match old.topics.get(&new.id) {
+                Some(old) if Arc::ptr_eq(new, old) => {}
+                Some(old) if new.children == old.children => changed.extend(
+                    new.partitions
+                        .unshared(&old.partitions)
+                        .filter(|at| new.partitions.get(*at) != old.partitions.get(*at))
+                        .map(key),
+                ),
+                _ => changed.extend((0..new.partitions.len()).map(key)),
             }
         }
         Some(changed)
+    }
+}
+
+/// What one node owns, receives and sends.
+#[derive(Debug, Default)]
+pub struct Share {
+    seen: Arc<MetaState>,
+    /// Partitions that it owns.
+    pub owned: usize,
+    /// Those that move to it.
+    pub inbound: BTreeSet<PartitionKey>,
+    /// Those that move away.
+    pub outbound: BTreeSet<PartitionKey>,
+}
+
+impl Share {
+    /// Brings it up to `state`. `node` is the same each time.
+    pub fn follow(&mut self, node: &NodeId, state: &Arc<MetaState>) {
+        let Some(changed) = state.changed_since(&self.seen) else {
+            *self = Self::default();
+            return self.follow(node, state);
+        };
+        for key in changed {
+            let owns = |state: &MetaState| state.assignment(key).is_some_and(|a| a.owner == *node);
+            let target = state.assignment(key).and_then(|a| a.target.as_ref());
+            self.owned = self.owned + usize::from(owns(state)) - usize::from(owns(&self.seen));
+            for (keys, is) in [
+                (&mut self.inbound, target.is_some_and(|t| t.node == *node)),
+                (&mut self.outbound, target.is_some() && owns(state)),
+            ] {
+                if is {
+                    keys.insert(key);
+                } else {
+                    keys.remove(&key);
+                }
+            }
+        }
+        self.seen = state.clone();
     }
 }

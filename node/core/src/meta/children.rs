@@ -172,7 +172,7 @@ impl MetaState {
                 "more beginnings than the parent has partitions",
             ));
         }
-        for (tail, now) in attachment.tails.iter().zip(&parent.partitions) {
+        for (tail, now) in attachment.tails.iter().zip(parent.partitions.iter()) {
             // A forced promotion may have cut the log below that tail.
             if tail.is_some_and(|(epoch, _)| epoch != now.epoch) {
                 return Err(Refusal::ChangedSince {

@@ -31,7 +31,7 @@ impl MetaState {
                 self.topics.len()
             ));
         }
-        for (id, topic) in &self.topics {
+        for (id, topic) in self.topics.iter() {
             if topic.id != *id || self.names.get(&topic.name) != Some(id) {
                 return Err(format!("topic {} is not under its name", topic.name));
             }

@@ -12,6 +12,7 @@ mod apply_move;
 mod apply_topic;
 mod changes;
 mod children;
+mod chunks;
 mod command;
 mod heritage;
 mod invariants;
@@ -22,7 +23,9 @@ mod state;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub use changes::Share;
 pub use children::{Attachment, Child};
+pub use chunks::{ChunkedList, ChunkedMap};
 pub use command::{Command, Refusal, Reply};
 pub use heritage::{Heritage, LogPoint, Recovery, Stranger};
 pub use settings::{Setting, TopicSettings};

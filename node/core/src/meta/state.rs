@@ -4,7 +4,7 @@
 //! change), because every applied version is handed to all shards; a state with parts that this release does not
 //! know is refused as a whole, not read without them (see [`Command`](crate::meta::Command)).
 
-use super::{Child, TopicSettings, heritage::Recovery};
+use super::{Child, ChunkedList, ChunkedMap, TopicSettings, heritage::Recovery};
 use crate::ids::{
     ClusterId, DeathGeneration, Epoch, HandoffId, MoveId, NodeId, NodeIncarnation, Offset,
     PartitionIndex, PartitionKey, RaftIndex, TopicId, TopicName,
@@ -156,7 +156,7 @@ pub struct Topic {
     /// Its settings.
     pub settings: TopicSettings,
     /// Assignments by partition index.
-    pub partitions: Vec<Assignment>,
+    pub partitions: ChunkedList<Assignment>,
 }
 
 /// How many partitions tie a node to the cluster, by kind.
@@ -189,9 +189,9 @@ pub struct MetaState {
     /// Members by id.
     pub members: BTreeMap<NodeId, Arc<Member>>,
     /// Topics by incarnation.
-    pub topics: BTreeMap<TopicId, Arc<Topic>>,
+    pub topics: ChunkedMap<TopicId, Arc<Topic>>,
     /// Incarnation by name.
-    pub names: BTreeMap<TopicName, TopicId>,
+    pub names: ChunkedMap<TopicName, TopicId>,
     /// Nodes that were removed, with the log index; one that comes back is told so.
     pub removed: BTreeMap<NodeId, RaftIndex>,
     /// Those of them that were given up while they were dead: what their disks hold is handed to
@@ -270,23 +270,25 @@ impl MetaState {
     /// nothing are in it too.
     #[must_use]
     pub fn holdings(&self) -> BTreeMap<NodeId, Holdings> {
-        let mut all: BTreeMap<NodeId, Holdings> = self
+        let mut all: BTreeMap<&NodeId, Holdings> = self
             .members
             .keys()
-            .map(|id| (id.clone(), Holdings::default()))
+            .map(|id| (id, Holdings::default()))
             .collect();
         for (_, assignment) in self.assignments() {
-            let owner = all.entry(assignment.owner.clone()).or_default();
+            let owner = all.entry(&assignment.owner).or_default();
             owner.owned += 1;
             if let Some(target) = &assignment.target {
                 owner.outbound += 1;
-                all.entry(target.node.clone()).or_default().inbound += 1;
+                all.entry(&target.node).or_default().inbound += 1;
             }
             for ended in &assignment.ended {
-                all.entry(ended.owner.clone()).or_default().ended += 1;
+                all.entry(&ended.owner).or_default().ended += 1;
             }
         }
-        all
+        all.into_iter()
+            .map(|(id, held)| (id.clone(), held))
+            .collect()
     }
 
     /// Every partition with its assignment, in key order.

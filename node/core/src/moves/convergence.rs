@@ -1,13 +1,12 @@
 //! When a catch-up stops copying and freezes.
 //!
-//! What this file keeps true: every catch-up ends. One that does not shrink its tail stops early,
-//! because the tail only grows while a moving end is chased; one whose passes have shown that the
-//! partition is written more slowly than it is copied goes on until the tail is short, and gives up
-//! after [`PASSES_MAX`] passes without a shorter one.
+//! What this file keeps true: every catch-up ends, and no single pass ends it. One whose tail does not shrink asks
+//! the source to steer records away, once; if that does not help it stops, because a chased tail only grows.
 
+use super::Steer;
 use crate::defaults::{
     FREEZE_BUDGET_MS, LAG_BOUND_MAX_BYTES, PASSES_MAX, SLOWER_PERCENT, STALL_GRACE_BYTES,
-    STALL_PERCENT,
+    STALL_PERCENT, STEER_KEYED_MS, STEER_MS,
 };
 
 /// A pass below this size says little about bandwidth: its time is round trips.
@@ -18,7 +17,22 @@ const LAG_BOUND_UNMEASURED_BYTES: u64 = 256 << 10;
 /// Smallest lag bound, in bytes: one block.
 const LAG_BOUND_MIN_BYTES: u64 = 4 << 10;
 
+/// Passes in a row without a shrinking tail that make a trend.
+const FLAT_PASSES: u32 = 3;
+/// The same with a tail that grows by a tenth: each further pass multiplies it.
+const GROWING_PASSES: u32 = 2;
+/// A short pass copies what B carries in this time, in ms. Steered passes are short, so that the end of the steering
+/// is noticed soon.
+const SHORT_PASS_MS: u64 = 500;
+/// So is the pass after one that has not shrunk the tail, but it copies at least this part of it. A whole pass would
+/// multiply the freeze by W/B just to confirm the trend.
+const PROBE_SHARE: u64 = 8;
+/// A steered tail that would take longer at B, in ms, is exempt from the rate limit, as it would be in the freeze.
+const STEERED_THROTTLED_MS: u64 = STEER_MS * 3 / 4;
+
 const _: () = {
+    assert!(1 < GROWING_PASSES && GROWING_PASSES <= FLAT_PASSES);
+    assert!(STEERED_THROTTLED_MS + SHORT_PASS_MS < STEER_MS);
     assert!(LAG_BOUND_MIN_BYTES < LAG_BOUND_UNMEASURED_BYTES);
     assert!(LAG_BOUND_UNMEASURED_BYTES < SAMPLE_MIN_BYTES);
     assert!(SAMPLE_MIN_BYTES <= LAG_BOUND_MAX_BYTES);
@@ -29,6 +43,11 @@ const _: () = {
 pub enum Decision {
     /// Copy it in another pass.
     Continue,
+    /// Ask the source to steer, and judge the tail again.
+    Steer {
+        /// Why.
+        why: Stall,
+    },
     /// It is short enough to be drained in the freeze.
     Converged,
     /// It will not become short: freeze and drain it anyway.
@@ -41,7 +60,7 @@ pub enum Decision {
 /// Why a catch-up gives up shrinking the tail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Stall {
-    /// The tail is at least 0.9 of the one before: the partition is written about as fast as it is
+    /// Several passes in a row have not shrunk the tail: the partition is written about as fast as it is
     /// copied (W >= B).
     TailNotShrinking,
     /// The most passes were made, or made without the tail becoming shorter.
@@ -55,8 +74,7 @@ pub struct CatchUpLimits {
     pub freeze_budget_ms: u64,
     /// Largest tail at which a move freezes, in bytes.
     pub lag_bound_max_bytes: u64,
-    /// Most passes of a catch-up that is about as slow as the writer; of one that is faster, most
-    /// passes in a row that do not bring the tail to 0.9 of the shortest so far.
+    /// Most passes that fail to shrink the tail, counted from its shortest so far.
     pub passes_max: u32,
 }
 
@@ -70,13 +88,29 @@ impl Default for CatchUpLimits {
     }
 }
 
+/// A catch-up after it has stalled.
+#[derive(Clone, Copy, Debug, Hash)]
+struct Stalled {
+    why: Stall,
+    /// What the source is asked for; `None` once it has declined.
+    steer: Option<Steer>,
+    hurries: bool,
+}
+
 /// One catch-up: its passes, its tails, its bandwidth.
 #[derive(Clone, Copy, Debug, Default, Hash)]
 pub struct Convergence {
     limits: CatchUpLimits,
     passes: u32,
     previous: Option<u64>,
-    grace_used: bool,
+    stalled: Option<Stalled>,
+    /// Passes in a row that have not shrunk the tail, and that have let it grow.
+    flat_passes: u32,
+    growing_passes: u32,
+    /// The latest pass has not shrunk the tail.
+    probes: bool,
+    /// Bytes that the latest pass left for the next because of [`Self::pass_max_bytes`].
+    deferred: u64,
     measured: Option<u64>,
     /// What the passes copied, in bytes.
     copied: u64,
@@ -84,7 +118,7 @@ pub struct Convergence {
     written: u64,
     /// The shortest tail so far, in bytes.
     shortest: Option<u64>,
-    /// Passes since it became shorter by a tenth.
+    /// Passes that have not shrunk the tail since then.
     idle_passes: u32,
 }
 
@@ -116,6 +150,7 @@ impl Convergence {
     pub(super) fn without_pacing(&self) -> Self {
         Self {
             passes: self.passes.min(1),
+            stalled: self.stalled,
             ..Self::new(self.limits)
         }
     }
@@ -154,10 +189,105 @@ impl Convergence {
     /// Judges the tail that is left, in bytes. To be asked once before each pass, the first with
     /// everything that is to be copied.
     pub fn decide(&mut self, tail: u64) -> Decision {
-        let previous = self.previous.replace(tail);
-        if let Some(before) = previous {
-            self.copied = self.copied.saturating_add(before);
-            self.written = self.written.saturating_add(tail);
+        self.note(tail);
+        self.deferred = self
+            .pass_max_bytes()
+            .map_or(0, |most| tail.saturating_sub(most));
+        // Before the first pass nothing is measured: whatever there is, is copied unfrozen.
+        if tail == 0 || (self.passes > 0 && tail <= self.lag_bound()) {
+            return Decision::Converged;
+        }
+        match (self.stalled, self.stall(tail)) {
+            (None, None) => Decision::Continue,
+            (None, Some(why)) => {
+                let passes = self.passes;
+                self.restart();
+                self.passes = passes;
+                self.stalled = Some(Stalled {
+                    why,
+                    steer: Some(Steer::Unkeyed),
+                    hurries: tail > self.carried(STEERED_THROTTLED_MS),
+                });
+                Decision::Steer { why }
+            }
+            (
+                Some(Stalled {
+                    why, steer: None, ..
+                }),
+                _,
+            )
+            | (Some(_), Some(why)) => Decision::NotConverged { why },
+            (Some(stalled), None) => {
+                // Half of the time is for the handoff.
+                if tail <= self.carried(STEER_KEYED_MS / 2) {
+                    self.stalled = Some(Stalled {
+                        steer: Some(Steer::All),
+                        ..stalled
+                    });
+                }
+                Decision::Continue
+            }
+        }
+    }
+
+    /// What the source is to be asked to steer.
+    #[must_use]
+    pub fn steer(&self) -> Option<Steer> {
+        self.stalled?.steer
+    }
+
+    /// The source has answered without steering.
+    pub fn not_steered(&mut self) {
+        if let Some(stalled) = &mut self.stalled {
+            stalled.steer = None;
+        }
+    }
+
+    /// Most bytes of the next pass.
+    #[must_use]
+    pub fn pass_max_bytes(&self) -> Option<u64> {
+        let least = match self.stalled {
+            Some(_) => 0,
+            None => self.previous.filter(|_| self.probes)? / PROBE_SHARE,
+        };
+        Some((self.carried(SHORT_PASS_MS).max(least) / SAMPLE_MIN_BYTES).max(1) * SAMPLE_MIN_BYTES)
+    }
+
+    /// Whether passes are exempt from the rate limit.
+    #[must_use]
+    pub fn hurries(&self) -> bool {
+        self.stalled.is_some_and(|stalled| stalled.hurries)
+    }
+
+    /// Bytes that B carries in so many ms; 0 while it is not measured.
+    fn carried(&self, ms: u64) -> u64 {
+        self.measured.unwrap_or(0).saturating_mul(ms) / 1_000
+    }
+
+    /// Adds the pass that has left this tail to the trend.
+    fn note(&mut self, tail: u64) {
+        if let Some(before) = self.previous.replace(tail) {
+            let (copied, written) = (
+                before.saturating_sub(self.deferred),
+                tail.saturating_sub(self.deferred),
+            );
+            self.copied = self.copied.saturating_add(copied);
+            self.written = self.written.saturating_add(written);
+            let flat = !at_most(written, copied, SLOWER_PERCENT);
+            let grew = at_most(copied, written, STALL_PERCENT);
+            // A probe may fall between two bursts, so it takes a whole pass to end a trend.
+            let kept = self.deferred > 0 && self.stalled.is_none();
+            let count = |passes: u32, more: bool| {
+                if more || kept {
+                    passes.saturating_add(more.into())
+                } else {
+                    0
+                }
+            };
+            self.flat_passes = count(self.flat_passes, flat);
+            self.growing_passes = count(self.growing_passes, grew);
+            self.probes = flat;
+            self.idle_passes = self.idle_passes.saturating_add(flat.into());
         }
         if self
             .shortest
@@ -165,60 +295,19 @@ impl Convergence {
         {
             self.shortest = Some(tail);
             self.idle_passes = 0;
-        } else {
-            self.idle_passes = self.idle_passes.saturating_add(1);
-        }
-        // Before the first pass nothing is measured: whatever there is, is copied unfrozen.
-        if tail == 0 || (self.passes > 0 && tail <= self.lag_bound()) {
-            return Decision::Converged;
-        }
-        match previous {
-            Some(before) if self.writer_is_slower() => self.decide_slower(tail, before),
-            _ => self.decide_as_fast(tail, previous),
         }
     }
 
-    /// W / B over the whole catch-up, once enough was copied to know it.
-    fn writer_is_slower(&self) -> bool {
-        self.copied >= SAMPLE_MIN_BYTES && at_most(self.written, self.copied, SLOWER_PERCENT)
+    fn stall(&self, tail: u64) -> Option<Stall> {
+        let writer_is_slower =
+            self.copied >= SAMPLE_MIN_BYTES && at_most(self.written, self.copied, SLOWER_PERCENT);
+        let burst = writer_is_slower && tail < STALL_GRACE_BYTES;
+        let trend = self.flat_passes >= FLAT_PASSES || self.growing_passes >= GROWING_PASSES;
+        if trend && !burst {
+            return Some(Stall::TailNotShrinking);
+        }
+        (self.idle_passes >= self.limits.passes_max).then_some(Stall::Passes)
     }
-
-    /// The writer is slower than the copy: the tail will be short, and one pass that says otherwise
-    /// is a burst. Only a long tail that grows again shows that the writer has become faster.
-    fn decide_slower(&self, tail: u64, before: u64) -> Decision {
-        if tail >= STALL_GRACE_BYTES && tail >= before {
-            return Decision::NotConverged {
-                why: Stall::TailNotShrinking,
-            };
-        }
-        if self.idle_passes >= self.limits.passes_max {
-            return Decision::NotConverged { why: Stall::Passes };
-        }
-        Decision::Continue
-    }
-
-    /// The writer is about as fast as the copy, or nothing is known of it yet.
-    fn decide_as_fast(&mut self, tail: u64, previous: Option<u64>) -> Decision {
-        if self.passes >= self.limits.passes_max {
-            return Decision::NotConverged { why: Stall::Passes };
-        }
-        let stalled = previous.is_some_and(|before| !below(tail, before, STALL_PERCENT));
-        if !stalled {
-            return Decision::Continue;
-        }
-        if tail < STALL_GRACE_BYTES && !self.grace_used {
-            self.grace_used = true;
-            return Decision::Continue;
-        }
-        Decision::NotConverged {
-            why: Stall::TailNotShrinking,
-        }
-    }
-}
-
-/// `part` is below so many percent of `whole`.
-fn below(part: u64, whole: u64, percent: u64) -> bool {
-    u128::from(part) * 100 < u128::from(whole) * u128::from(percent)
 }
 
 /// `part` is at most so many percent of `whole`.
@@ -227,143 +316,4 @@ fn at_most(part: u64, whole: u64, percent: u64) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const MIB: u64 = 1 << 20;
-
-    /// Copies with bandwidth `b` while `w` is written (both bytes/s); the decision and the passes.
-    fn catch_up(total: u64, b: u64, w: u64) -> (Decision, u32, u64) {
-        let mut c = Convergence::new(CatchUpLimits::default());
-        let mut tail = total;
-        loop {
-            match c.decide(tail) {
-                Decision::Continue => {
-                    let us = tail * 1_000_000 / b;
-                    c.pass_done(tail, us);
-                    tail = us * w / 1_000_000;
-                }
-                end => return (end, c.passes(), tail),
-            }
-        }
-    }
-
-    #[test]
-    fn an_idle_partition_takes_one_pass() {
-        assert_eq!(catch_up(1 << 30, 500 * MIB, 0), (Decision::Converged, 1, 0));
-    }
-
-    #[test]
-    fn nothing_to_copy_takes_no_pass() {
-        assert_eq!(catch_up(0, 1, 0), (Decision::Converged, 0, 0));
-    }
-
-    #[test]
-    fn slower_writes_shrink_the_tail_below_the_bound() {
-        for percent in [1, 20, 50, 70] {
-            let b = 500 * MIB;
-            let (decision, passes, tail) = catch_up(1 << 30, b, b * percent / 100);
-            assert_eq!(decision, Decision::Converged, "{percent}");
-            assert!(passes <= PASSES_MAX && tail <= b * FREEZE_BUDGET_MS / 1000);
-        }
-    }
-
-    #[test]
-    fn faster_writes_stop_at_the_first_pass_that_does_not_shrink() {
-        let (decision, passes, _) = catch_up(1 << 30, 100 * MIB, 120 * MIB);
-        assert_eq!(
-            decision,
-            Decision::NotConverged {
-                why: Stall::TailNotShrinking
-            }
-        );
-        assert_eq!(passes, 1);
-    }
-
-    #[test]
-    fn a_short_tail_gets_one_pass_of_grace_and_no_more() {
-        let mut c = Convergence::new(CatchUpLimits::default());
-        assert_eq!(c.decide(8 * MIB), Decision::Continue);
-        c.pass_done(8 * MIB, 1_000_000);
-        assert_eq!(c.decide(8 * MIB), Decision::Continue);
-        c.pass_done(8 * MIB, 1_000_000);
-        assert_eq!(
-            c.decide(8 * MIB),
-            Decision::NotConverged {
-                why: Stall::TailNotShrinking
-            }
-        );
-    }
-
-    #[test]
-    fn a_writer_that_is_slower_is_caught_up_with_however_large_the_partition() {
-        let b = 400 * MIB;
-        for (total, percent) in [(64 * MIB, 90), (1 << 43, 90), (1 << 30, 75)] {
-            let (decision, passes, tail) = catch_up(total, b, b * percent / 100);
-            assert_eq!(decision, Decision::Converged, "{total} {percent}");
-            assert!(tail <= b * FREEZE_BUDGET_MS / 1000, "{tail} left");
-            assert!(passes < 200, "{passes}");
-        }
-    }
-
-    #[test]
-    fn a_burst_does_not_end_the_catch_up_with_a_slow_writer() {
-        let mut c = Convergence::new(CatchUpLimits::default());
-        c.decide(100 * MIB);
-        c.pass_done(100 * MIB, 1_000_000);
-        // Half as fast as the copy, in bursts of 4 MiB.
-        let mut tail = 4 * MIB;
-        for pass in 0..PASSES_MAX {
-            assert_eq!(c.decide(tail), Decision::Continue, "{pass}");
-            c.pass_done(tail, 40_000);
-            tail = 4 * MIB;
-        }
-        assert_eq!(
-            c.decide(tail),
-            Decision::NotConverged { why: Stall::Passes }
-        );
-    }
-
-    #[test]
-    fn a_writer_that_becomes_faster_than_the_copy_ends_the_catch_up() {
-        let mut c = Convergence::new(CatchUpLimits::default());
-        for tail in [400 * MIB, 100 * MIB] {
-            assert_eq!(c.decide(tail), Decision::Continue);
-            c.pass_done(tail, 1_000_000);
-        }
-        assert_eq!(
-            c.decide(110 * MIB),
-            Decision::NotConverged {
-                why: Stall::TailNotShrinking
-            }
-        );
-    }
-
-    #[test]
-    fn passes_are_bounded_while_too_little_was_copied_to_know_the_writer() {
-        let mut c = Convergence::new(CatchUpLimits {
-            passes_max: 2,
-            ..CatchUpLimits::default()
-        });
-        for tail in [340_000, 300_000] {
-            assert_eq!(c.decide(tail), Decision::Continue);
-            c.pass_done(tail, 1_000_000);
-        }
-        assert_eq!(
-            c.decide(265_000),
-            Decision::NotConverged { why: Stall::Passes }
-        );
-    }
-
-    #[test]
-    fn the_lag_bound_is_what_bandwidth_moves_in_the_budget_and_is_capped() {
-        let mut c = Convergence::new(CatchUpLimits::default());
-        c.pass_done(100 * MIB, 1_000_000);
-        assert_eq!(c.lag_bound(), 100 * MIB * FREEZE_BUDGET_MS / 1_000);
-        c.pass_done(4_000 * MIB, 1_000_000);
-        assert_eq!(c.lag_bound(), LAG_BOUND_MAX_BYTES);
-        // A small pass is round trips, not bandwidth.
-        c.pass_done(4_096, 1_000_000);
-        assert_eq!(c.lag_bound(), LAG_BOUND_MAX_BYTES);
-    }
-}
+mod tests;

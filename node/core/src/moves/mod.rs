@@ -9,6 +9,7 @@ pub mod convergence;
 pub mod lease;
 pub mod owner_watch;
 pub mod source;
+pub mod steering;
 pub mod target;
 
 pub use convergence::CatchUpLimits;
@@ -18,6 +19,7 @@ pub use source::{
     AckRefusal, AppendRefusal, SourceEffect, SourceInput, SourcePartition, SourceRefusal,
     StopReason,
 };
+pub use steering::{Steer, Steering};
 pub use target::{FoundInstalled, MoveOutcome, TargetEffect, TargetInput, TargetMove};
 
 #[cfg(test)]

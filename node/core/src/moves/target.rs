@@ -3,7 +3,7 @@
 //!
 //! What this file keeps true:
 //! * everything that can be done before the freeze is done before it; in the freeze there is the
-//!   tail, its check, the rename and the flip;
+//!   tail, its check and the flip;
 //! * a flip whose answer is lost leaves the installed copy in place until a barrier tells
 //!   (the machine asks for ever); only a definite refusal rolls it back, into the staging;
 //! * a handoff that this worker cannot finish is cancelled, never left to a clock;
@@ -23,7 +23,7 @@ pub use messages::{
 pub use progress::{MovePhase, MoveProgress};
 use steps::{
     Attempt, FREEZE_AGAIN_MS, FREEZE_ASKS_MAX, HANDOFF_RETRY_MS, LEADER_RETRY_MS, LOCAL_RETRY_MS,
-    NOT_YET_QUIET, ROOM_RETRY_MS, ROOM_TRIES, SOURCE_RETRY_MS, State, Step, backoff,
+    NOT_YET_QUIET, Place, ROOM_RETRY_MS, ROOM_TRIES, SOURCE_RETRY_MS, State, Step, backoff,
 };
 pub use verdict::{Confirmed, OwnerLife, Verdict, flip_verdict};
 
@@ -73,8 +73,6 @@ pub struct TargetMove {
     /// Bytes and time of the pass that just ended, until its tail is known.
     last_pass: Option<(u64, u64)>,
     staging_open: bool,
-    /// This node's disk failed under the staging: it is opened again, and what is found then counts.
-    reopen: bool,
     /// Staged segments that contradict the source's, where it cannot have written to them since.
     decayed: Vec<SegmentId>,
     /// The staged copy turned out not to be what the source captured: it is made anew once the
@@ -121,7 +119,6 @@ impl TargetMove {
             ending: None,
             last_pass: None,
             staging_open: false,
-            reopen: false,
             decayed: Vec::new(),
             broken: false,
             attempt: None,
@@ -163,6 +160,11 @@ impl TargetMove {
             captured_end: found.end,
             hwm: found.hwm,
             freeze_asks: 0,
+            place: if found.mark.is_captured() {
+                Place::Captured
+            } else {
+                Place::Installed
+            },
         });
         worker
     }
@@ -265,18 +267,19 @@ impl TargetMove {
         if self.state != State::New {
             return;
         }
-        if self.attempt.is_some() {
-            self.enter(Step::AskFlip, out);
-            return;
+        let place = self.place();
+        match (place, self.target_view().and_then(|t| t.handoff)) {
+            // A handoff that an earlier life of this worker began: its capture is gone with it.
+            (Place::Staged | Place::Installed, Some(handoff_id)) => {
+                self.attempt = Some(Attempt {
+                    place,
+                    ..Attempt::for_handoff(handoff_id)
+                });
+                self.enter(Step::Cancel, out);
+            }
+            (Place::Staged, None) => self.enter(Step::CheckLocal, out),
+            (Place::Installed | Place::Captured, _) => self.enter(Step::AskFlip, out),
         }
-        // A handoff that an earlier life of this worker began: its capture is gone with it.
-        let recorded = self.target_view().and_then(|t| t.handoff);
-        if let Some(handoff_id) = recorded {
-            self.attempt = Some(Attempt::for_handoff(handoff_id));
-            self.enter(Step::Cancel, out);
-            return;
-        }
-        self.enter(Step::CheckLocal, out);
     }
 
     fn target_view(&self) -> Option<&crate::meta::MoveTarget> {
@@ -338,7 +341,7 @@ impl TargetMove {
                 let frozen = matches!(step, Step::Freeze | Step::Drain);
                 step.interruptible() && (self.over() || (frozen && self.handoff_lost()))
             }
-            State::Pausing(step) => !step.past_install() && self.over(),
+            State::Pausing(step) => self.may_wind_up(step),
         };
         if stop {
             self.interrupting = true;
@@ -351,7 +354,7 @@ impl TargetMove {
         self.interrupting = false;
         let step = match self.state {
             State::Pausing(step) => {
-                if self.over() && !step.past_install() {
+                if self.may_wind_up(step) {
                     self.wind_up(out);
                 } else {
                     self.enter(step, out);
@@ -361,7 +364,7 @@ impl TargetMove {
             State::Busy(step) => step,
             State::New | State::Ended => return,
         };
-        if self.over() && !step.past_install() && step != Step::GiveUp {
+        if self.may_wind_up(step) && step != Step::GiveUp {
             self.wind_up(out);
             return;
         }
@@ -376,16 +379,14 @@ impl TargetMove {
             Step::Prepare
             | Step::Begin
             | Step::AskHandoff
+            | Step::Install
             | Step::Freeze
             | Step::Drain
             | Step::Finish
             | Step::Cancel => self.handoff_result(step, input, out),
-            Step::Install
-            | Step::Flip
-            | Step::AskFlip
-            | Step::RollBack
-            | Step::Serve
-            | Step::Close => self.flip_result(step, input, out),
+            Step::Flip | Step::AskFlip | Step::RollBack | Step::Serve | Step::Close => {
+                self.flip_result(step, input, out)
+            }
         }
     }
 
@@ -408,7 +409,6 @@ impl TargetMove {
                 self.decayed.clear();
                 if step == Step::OpenStaging {
                     self.compared = false;
-                    self.reopen = false;
                     // What this worker has heard itself is as new as what is saved, or newer.
                     if self.told.is_none() {
                         self.told = told.filter(|t| t.move_id == self.move_id);

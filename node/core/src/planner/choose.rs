@@ -135,6 +135,9 @@ const LOOKS_MAX: usize = 2_000_000;
 /// the gap of the one that is taken, is a walk through memory, a pair some look-ups in maps.
 const PASSED_PER_LOOK: usize = 16;
 
+/// Topics whose plain partitions compete for one step of a drain. All of them leave, so their order hardly matters.
+const DRAINED_TOPICS_MAX: usize = 16;
+
 /// What was worked out.
 #[derive(Default)]
 pub(super) struct Chosen {
@@ -239,16 +242,17 @@ fn give_away(
 /// Which of a source's items need to be looked at. Of those of one topic that may go everywhere and
 /// differ in size alone, the smallest is the cheapest wherever it goes; so a node with thousands of
 /// them costs one look at each, not one for each target.
-fn candidates(items: &[Item], everywhere: Option<u64>) -> Vec<usize> {
+fn candidates(items: &[Item], everywhere: Option<u64>, mut topics: usize) -> Vec<usize> {
     let mut places = Vec::new();
     let mut smallest: Option<usize> = None;
     for (place, item) in items.iter().enumerate() {
         if smallest.is_some_and(|of| items[of].key.topic != item.key.topic) {
             places.extend(smallest.take());
+            topics -= 1;
         }
         if !item.plain || everywhere.is_none_or(|room| item.bytes > room) {
             places.push(place);
-        } else if smallest.is_none_or(|of| item.bytes < items[of].bytes) {
+        } else if topics > 0 && smallest.is_none_or(|of| item.bytes < items[of].bytes) {
             smallest = Some(place);
         }
     }
@@ -267,7 +271,12 @@ fn best(view: &View<'_>, shares: &Shares, sources: &[usize]) -> Option<(Place, u
     let mut found: Option<((Tightness, Cost), Place, usize)> = None;
     for source in sources {
         let items = &view.movable[*source];
-        let places = candidates(items, everywhere);
+        let topics = if view.receives[*source] {
+            usize::MAX
+        } else {
+            DRAINED_TOPICS_MAX
+        };
+        let places = candidates(items, everywhere, topics);
         let pairs = places.len().saturating_mul(targets.len());
         shares.looked(pairs.saturating_add(items.len() / PASSED_PER_LOOK));
         for place in places {

@@ -11,6 +11,7 @@
 mod choose;
 mod drain;
 mod notes;
+mod queue;
 mod view;
 
 #[cfg(test)]
@@ -18,6 +19,7 @@ mod tests;
 
 pub use drain::{DrainBlock, DrainHold, DrainTold, RaftView, drain_blocks, drain_status};
 pub use notes::{PlanNote, Size, manual_target_dead};
+pub use queue::Queue;
 
 use crate::defaults::{MAX_IN_FLIGHT_MOVES, MAX_MOVES_IN, MAX_MOVES_OUT};
 use crate::ids::{Epoch, HandoffId, MoveId, NodeId, PartitionKey, RaftIndex};
@@ -50,6 +52,11 @@ impl Default for PlanLimits {
 }
 
 impl PlanLimits {
+    /// Whether a move may begin beside so many in all, into its target and out of its owner.
+    const fn has_slot(self, active: usize, inbound: usize, outbound: usize) -> bool {
+        active < self.max_in_flight && inbound < self.max_in && outbound < self.max_out
+    }
+
     /// No limits: to show a whole plan, not to carry it out.
     pub const NONE: Self = Self {
         max_in_flight: usize::MAX,
@@ -219,9 +226,16 @@ pub struct Disks<'a> {
 /// The target looks at its own disk again before it copies anything.
 #[must_use]
 pub fn plan(state: &MetaState, disks: Option<Disks<'_>>, limits: PlanLimits) -> Plan {
+    // Looking at every partition is paid for by as many more steps.
+    let partitions: usize = state
+        .topics
+        .values()
+        .map(|topic| topic.partitions.len())
+        .sum();
     let most = limits
         .max_in_flight
         .saturating_mul(8)
+        .max(partitions / 64)
         .clamp(64, PLAN_STEPS_MAX);
     plan_up_to(state, disks, limits, most)
 }
@@ -303,9 +317,11 @@ fn emit(view: &mut View<'_>, mut chosen: Vec<view::Step>, limits: PlanLimits, pl
     for step in chosen {
         let slots = &mut view.slots;
         let free = !step.item.withheld
-            && slots.active < limits.max_in_flight
-            && slots.inbound[step.target] < limits.max_in
-            && slots.outbound[step.item.owner] < limits.max_out;
+            && limits.has_slot(
+                slots.active,
+                slots.inbound[step.target],
+                slots.outbound[step.item.owner],
+            );
         if free {
             slots.active += 1;
             slots.inbound[step.target] += 1;

@@ -66,6 +66,8 @@ struct Place {
     world: World,
     topic: Arc<Topic>,
     closed: BTreeSet<PartitionIndex>,
+    /// Of partition 0.
+    steer: Option<Steer>,
 }
 
 impl Place {
@@ -74,14 +76,15 @@ impl Place {
         let mut world = World::new(2);
         let id = world.topic("orders", 6, None);
         let topic = world.state.topics.get_mut(&id).unwrap();
-        for (index, a) in Arc::make_mut(topic).partitions.iter_mut().enumerate() {
-            a.owner = node(1 + index as u64 % 2);
+        for index in 0..topic.partitions.len() {
+            Arc::make_mut(topic).partitions[index].owner = node(1 + index as u64 % 2);
         }
         let topic = topic.clone();
         Self {
             world,
             topic,
             closed: BTreeSet::new(),
+            steer: None,
         }
     }
 
@@ -95,7 +98,7 @@ impl Place {
             shards: 1,
             open: &open,
         };
-        here.route(wish, 1, sticky)
+        here.route_around(|p| self.steer.filter(|_| p.0 == 0), wish, 1, sticky)
     }
 
     fn key_of(&self, partition: u32) -> alloc::string::String {
@@ -221,4 +224,40 @@ fn an_own_shards_partition_is_preferred() {
         };
         assert_eq!(shard_of(key(id, at.0), 4), ShardIndex(shard));
     }
+}
+
+#[test]
+fn steered_records_go_to_a_resting_sibling_here_or_else_elsewhere() {
+    let mut place = Place::new();
+    let moves = |place: &mut Place, index: usize| {
+        Arc::make_mut(&mut place.topic).partitions[index].target = Some(crate::meta::MoveTarget {
+            node: node(2),
+            move_id: crate::ids::MoveId(9),
+            handoff: None,
+            manual: false,
+        });
+    };
+    let (home, key) = (PartitionIndex(0), place.key_of(0));
+    let routes = |place: &Place| {
+        [Wish::Any, Wish::Keyed(key.as_bytes()), Wish::Pinned(home)].map(|wish| {
+            place.route(
+                wish,
+                &mut Sticky {
+                    at: Some(home),
+                    bytes: 0,
+                },
+            )
+        })
+    };
+    let (stays, beside) = (Route::Append(home), Route::Append(PartitionIndex(4)));
+    (0..4).for_each(|index| moves(&mut place, index));
+    assert_eq!(routes(&place), [stays; 3]);
+    place.steer = Some(Steer::Unkeyed);
+    assert_eq!(routes(&place), [beside, stays, stays]);
+    place.steer = Some(Steer::All);
+    assert_eq!(routes(&place), [beside, beside, stays]);
+    moves(&mut place, 4);
+    assert_eq!(routes(&place), [wal(5, false), wal(5, false), stays]);
+    place.world.kill(2);
+    assert_eq!(routes(&place), [stays; 3]);
 }

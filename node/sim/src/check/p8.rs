@@ -17,7 +17,7 @@ impl World {
             if !node.up || !node.confirmed || node.removed {
                 continue;
             }
-            let state = &self.state_of(n).state;
+            let state = &self.state_of(n).state.clone();
             for topic in state.topics.values() {
                 let open = |partition: PartitionIndex| {
                     let key = narad_core::ids::PartitionKey {
@@ -34,9 +34,16 @@ impl World {
                     shards: 1,
                     open: &open,
                 };
+                let steered = |partition| {
+                    let p = self.number_of(narad_core::ids::PartitionKey {
+                        topic: topic.id,
+                        partition,
+                    });
+                    node.parts[p].source.as_ref()?.steering.at(self.now)
+                };
                 let pinned = (0..self.setup.partitions).map(|p| Wish::Pinned(PartitionIndex(p)));
                 for wish in pinned.chain([Wish::Any, Wish::Keyed(b"k")]) {
-                    let stuck = match here.route(wish, 1, &mut Sticky::default()) {
+                    let stuck = match here.route_around(steered, wish, 1, &mut Sticky::default()) {
                         Route::Append(partition) => !open(partition),
                         Route::Wal { .. } => false,
                         Route::UnknownPartition { .. } => true,

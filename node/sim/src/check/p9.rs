@@ -11,7 +11,13 @@ impl World {
     /// A copy is about to be deleted.
     pub(crate) fn check_delete(&mut self, n: usize, p: usize, epoch: Epoch) {
         let Some(view) = self.view(p) else { return };
-        if view.owner == self.nodes[n].id && view.epoch == epoch {
+        let mark = self.nodes[n].parts[p]
+            .copies
+            .get(&epoch)
+            .and_then(|copy| copy.mark);
+        // An heir's epoch begins empty, unless it finds a whole copy.
+        let never_served = view.born == epoch && mark.is_some_and(|mark| !mark.is_captured());
+        if view.owner == self.nodes[n].id && view.epoch == epoch && !never_served {
             let what = format!("the owner's own copy of p{p} is deleted at node {n}");
             self.violate(Check::P9, what);
         }

@@ -62,6 +62,7 @@ impl World {
             None => hash.write_u8(0),
             Some(source) => {
                 source.side.rebased(self.now).hash(hash);
+                source.steering.rebased(self.now).hash(hash);
                 (&source.in_flight, source.settling, source.stopped).hash(hash);
                 (source.failed, source.marked, source.written).hash(hash);
                 (&source.leases, &source.cursors).hash(hash);

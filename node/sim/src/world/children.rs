@@ -45,7 +45,8 @@ pub(super) fn with_child(
     id: TopicId,
     command: &Command,
 ) -> Reply {
-    if let Some(parent) = state.topics.values().next() {
+    let first = state.topics.values().next();
+    if let Some(parent) = first {
         let child = Topic {
             id,
             parent: Some(parent.name.clone()),

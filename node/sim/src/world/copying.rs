@@ -50,7 +50,6 @@ impl World {
         let part = self.part(n, p);
         let staging = part.staging.get_or_insert_default();
         staging.move_id = move_id;
-        staging.finished = None;
         if std::mem::take(&mut staging.failed) {
             staging.segments = staging.durable.clone();
         }
@@ -95,6 +94,36 @@ impl World {
             staging.durable.0.retain(|(base, _)| kept(*base));
         }
         self.staging_ready(n, p)
+    }
+
+    /// As a refresh, with the source's own clock over the steering.
+    pub(crate) fn ask_steering(
+        &mut self,
+        n: usize,
+        p: usize,
+        steer: narad_core::moves::Steer,
+        how: How,
+    ) -> TargetInput {
+        let (answer, now) = (self.ask_source(n, p, false, how), self.now);
+        let (
+            TargetInput::Refreshed {
+                manifest,
+                write_bytes_per_s,
+            },
+            Some(from),
+        ) = (answer.clone(), self.source_of(n, p, how))
+        else {
+            return answer;
+        };
+        let source = self.part(from, p).source.as_mut().expect("it has answered");
+        source.steering.ask(now, steer);
+        source
+            .steering
+            .at(now)
+            .map_or(answer, |_| TargetInput::Steered {
+                manifest,
+                write_bytes_per_s,
+            })
     }
 
     pub(crate) fn ask_source(&mut self, n: usize, p: usize, open: bool, how: How) -> TargetInput {
@@ -296,7 +325,7 @@ impl World {
         n: usize,
         p: usize,
         capture: Manifest,
-        mark: InstallMark,
+        (mark, epoch): (InstallMark, Epoch),
         how: How,
     ) -> TargetInput {
         let (unit, blind) = (self.setup.record_bytes, self.off(Mutation::R4));
@@ -319,8 +348,14 @@ impl World {
                 why: "the digest".into(),
             };
         }
-        staging.durable = staging.segments.clone();
-        staging.finished = Some((capture, mark));
+        let segments = staging.segments.clone();
+        let copy = self.end_state(segments, capture, mark);
+        let part = self.part(n, p);
+        part.staging = None;
+        let Some(installed) = part.copies.get_mut(&epoch) else {
+            return failed("deleted with its topic");
+        };
+        *installed = copy;
         TargetInput::Finished
     }
 
@@ -329,8 +364,6 @@ impl World {
         if self.nodes[n].parts[p].copies.contains_key(&epoch) {
             return failed("occupied by this very epoch");
         }
-        let left_behind = self.off(Mutation::AckedRangesStay);
-        let mutation = self.setup.mutation;
         let occupied = !self.nodes[n].parts[p].copies.is_empty();
         if occupied && !self.off(Mutation::R1) {
             self.violate(
@@ -339,52 +372,61 @@ impl World {
             );
             return failed("occupied");
         }
-        let part = self.part(n, p);
-        let Some(staging) = part.staging.take() else {
-            return failed("no staging");
-        };
-        let Some((capture, mark)) = staging.finished else {
-            part.staging = Some(staging);
-            return failed("not finished");
-        };
-        // A rule switched off (R1): it takes the place of whatever is there.
-        part.copies.clear();
-        let end = staging.segments.end(capture.start.0);
-        let hwm = capture.hwm.0;
-        let mut cursors = capture.cursors;
-        match mutation {
-            Some(Mutation::CursorsStay) => cursors
-                .iter_mut()
-                .for_each(|cursor| cursor.next = capture.hwm),
-            Some(Mutation::CursorsBeginAgain) => cursors.clear(),
-            _ => {}
+        let mut mark = InstallMark::no_capture(self.move_of(n, p));
+        if self.off(Mutation::R15) {
+            mark.handoff_id = self.view(p).and_then(|a| a.target.as_ref()?.handoff);
         }
-        part.copies.insert(
-            epoch,
-            Copy {
-                start: capture.start.0,
-                segments: staging.segments,
-                hwm,
-                frontier: capture.frontier.0,
-                cursors,
-                acked: if left_behind {
-                    Vec::new()
-                } else {
-                    capture.acked.clone()
-                },
-                fence: (hwm < end).then_some((hwm, end)),
-                marks: capture.marks.iter().map(|o| (o.wal, o.seq)).collect(),
-                mark: Some(mark),
-            },
-        );
+        let part = self.part(n, p);
+        let (Some(staging), Some(told)) = (&mut part.staging, &part.told) else {
+            return failed("not prepared");
+        };
+        staging.installed = true;
+        let (segments, mut told) = (staging.segments.clone(), told.manifest.clone());
+        told.hwm.0 = told.hwm.0.min(segments.end(told.start.0));
+        // A rule switched off (R1): it takes the place of whatever is there.
+        self.part(n, p).copies = [(epoch, self.end_state(segments, told, mark))].into();
         if how == How::FailDone {
             return failed("the directory's sync");
         }
         TargetInput::Installed
     }
 
+    fn end_state(
+        &self,
+        segments: crate::disk::Segments,
+        capture: Manifest,
+        mark: InstallMark,
+    ) -> Copy {
+        let end = segments.end(capture.start.0);
+        let hwm = capture.hwm.0;
+        let mut cursors = capture.cursors;
+        match self.setup.mutation {
+            Some(Mutation::CursorsStay) => cursors
+                .iter_mut()
+                .for_each(|cursor| cursor.next = capture.hwm),
+            Some(Mutation::CursorsBeginAgain) => cursors.clear(),
+            _ => {}
+        }
+        Copy {
+            start: capture.start.0,
+            segments,
+            hwm,
+            frontier: capture.frontier.0,
+            cursors,
+            acked: if self.off(Mutation::AckedRangesStay) {
+                Vec::new()
+            } else {
+                capture.acked.clone()
+            },
+            fence: (hwm < end).then_some((hwm, end)),
+            marks: capture.marks.iter().map(|o| (o.wal, o.seq)).collect(),
+            mark: Some(mark),
+        }
+    }
+
     pub(crate) fn roll_back(&mut self, n: usize, p: usize, epoch: Epoch) -> TargetInput {
         let move_id = self.move_of(n, p);
+        self.part(n, p).staging.take_if(|staging| staging.installed);
         let Some(held) = self.nodes[n].parts[p].copies.get(&epoch) else {
             return TargetInput::RolledBack;
         };
@@ -404,9 +446,11 @@ impl World {
             move_id,
             durable: copy.segments.clone(),
             segments: copy.segments,
-            finished: None,
+            installed: false,
             failed: false,
         });
+        // An heir has waited for this.
+        self.open_source(n, p);
         TargetInput::RolledBack
     }
 

@@ -205,6 +205,7 @@ impl World {
             }
             TargetEffect::OpenSource
             | TargetEffect::RefreshSource
+            | TargetEffect::SteerSource(_)
             | TargetEffect::FreezeSource { .. } => REMOTE,
             TargetEffect::CheckPrefixes { .. } | TargetEffect::CloseSource => &[How::Ok, How::Lost],
             TargetEffect::CopyRanges { .. } => STREAM,

@@ -100,10 +100,9 @@ impl World {
             (Command::ForcePromote { key, .. }, Some(Mutation::BeginningNotCut)) => {
                 let uncut = state.children(key.topic).to_vec();
                 let reply = state.apply(index, &command);
-                state
-                    .topics
-                    .entry(key.topic)
-                    .and_modify(|topic| Arc::make_mut(topic).children = uncut);
+                if let Some(topic) = state.topics.get_mut(&key.topic) {
+                    Arc::make_mut(topic).children = uncut;
+                }
                 reply
             }
             (_, Some(mutation)) => self.apply_without(state, index, command, mutation),
@@ -311,12 +310,8 @@ fn change(
     key: narad_core::ids::PartitionKey,
     change: impl FnOnce(&mut narad_core::meta::Assignment),
 ) {
-    if let Some(topic) = state.topics.get_mut(&key.topic)
-        && let Some(assignment) = Arc::make_mut(topic)
-            .partitions
-            .get_mut(key.partition.0 as usize)
-    {
-        change(assignment);
+    if let Some(topic) = state.topics.get_mut(&key.topic) {
+        change(&mut Arc::make_mut(topic).partitions[key.partition.0 as usize]);
     }
 }
 

@@ -45,6 +45,11 @@ impl World {
             }
             self.part(n, p).copies.insert(epoch, Default::default());
         }
+        if !narad_core::reclaim::may_open(&view, self.nodes[n].parts[p].copies[&epoch].mark)
+            && !self.off(Mutation::HeirOpensUncaptured)
+        {
+            return;
+        }
         let marked = has_log(&view);
         let (me, index) = (self.nodes[n].id.clone(), self.nodes[n].applied);
         let shown = self.opened_under(&view);
@@ -63,6 +68,7 @@ impl World {
         part.source = Some(Source {
             side,
             in_flight: Vec::new(),
+            steering: Default::default(),
             written: 0,
             settling: None,
             stopped: false,
@@ -120,7 +126,11 @@ impl World {
     ) -> Option<SourceEffect> {
         let now = self.now;
         let source = self.part(n, p).source.as_mut()?;
+        let opens = matches!(input, SourceInput::OpenSession { .. });
         let effects = source.side.step(now, input);
+        if opens || source.side.session().is_none() {
+            source.steering = Default::default();
+        }
         let mut answer = None;
         for effect in effects {
             match effect {

@@ -62,7 +62,8 @@ impl World {
                 | TargetEffect::TrimStaging { .. }
                 | TargetEffect::SetAside { .. }
                 | TargetEffect::ResetStaging { .. }
-                | TargetEffect::PrepareInstall { .. },
+                | TargetEffect::PrepareInstall { .. }
+                | TargetEffect::Install { .. },
             ) => self.work(n, p, How::Ok),
             _ => return false,
         }

@@ -157,6 +157,7 @@ impl World {
             TargetEffect::TrimStaging { keep } => Some(self.trim(n, p, &keep)),
             TargetEffect::OpenSource => Some(self.ask_source(n, p, true, how)),
             TargetEffect::RefreshSource => Some(self.ask_source(n, p, false, how)),
+            TargetEffect::SteerSource(steer) => Some(self.ask_steering(n, p, steer, how)),
             TargetEffect::CheckPrefixes { staged } => Some(self.check_prefixes(n, p, &staged, how)),
             TargetEffect::CopyRanges {
                 ranges,
@@ -173,9 +174,11 @@ impl World {
             }
             TargetEffect::Propose(command) => Some(self.propose_flip(n, p, command, how)),
             TargetEffect::FreezeSource { handoff_id } => self.ask_freeze(n, p, handoff_id, how),
-            TargetEffect::FinishStaging { capture, mark, .. } => {
-                Some(self.finish_staging(n, p, capture, mark, how))
-            }
+            TargetEffect::FinishStaging {
+                capture,
+                mark,
+                next,
+            } => Some(self.finish_staging(n, p, capture, (mark, next.epoch), how)),
             TargetEffect::Install { next } => Some(self.install(n, p, next.epoch, how)),
             TargetEffect::QueryBarrier => Some(self.barrier(n, p, how)),
             TargetEffect::RollBack { copy } => Some(self.roll_back(n, p, copy.epoch)),
@@ -239,6 +242,7 @@ impl World {
         if self.to_leader(n) {
             self.catch_up(n);
         }
+        self.open_source(n, p);
         let serves = self.nodes[n].parts[p]
             .source
             .as_ref()
@@ -256,7 +260,8 @@ impl World {
         let late = |phase| {
             matches!(
                 phase,
-                MovePhase::Flipping
+                MovePhase::Finalizing
+                    | MovePhase::Flipping
                     | MovePhase::Unknown
                     | MovePhase::RollingBack
                     | MovePhase::TakingOver

@@ -104,6 +104,9 @@ impl Source {
             ));
         }
         let password = std::env::var("NARAD_FROM_PASSWORD").unwrap_or_default();
+        // Its own choice would build a second crypto library. An error says that there is a provider already.
+        #[allow(deprecated, reason = "the provider that nodes use")]
+        let _ = narad_wire::tls::rustls::crypto::ring::default_provider().install_default();
         let config = ureq::Agent::config_builder()
             .http_status_as_error(false)
             .timeout_global(Some(timeout))

@@ -228,8 +228,14 @@ impl Work {
                 staging.settle().await;
             }
         }
-        drop(staging);
-        match self.opened().await {
+        // An installed copy is opened again after its roll-back.
+        let opened = if staging.is_installed() {
+            Ok(staging)
+        } else {
+            drop(staging);
+            self.opened().await
+        };
+        match opened {
             Ok(staging) => {
                 let staged = staging.progress();
                 self.put(staging);
@@ -330,10 +336,13 @@ impl Work {
             return TargetInput::WaitedForTurn;
         }
         let result = async {
-            self.heard.replace(Some(told));
+            self.heard.replace(Some(told.clone()));
             self.vouch().await.map_err(|e| e.to_string())?;
             let mut staging = self.staging().await.map_err(|e| e.to_string())?;
-            match staging.prepare_install(next, &self.mover.root).await {
+            match staging
+                .prepare_install(next, &self.mover.root, &told.manifest)
+                .await
+            {
                 Ok(()) => {
                     self.put(staging);
                     Ok(())
@@ -367,8 +376,10 @@ impl Work {
         freeze.split.persist_us = us_since(began);
         self.freeze.set(freeze);
         match finished {
-            Ok(()) => {
+            Ok(installed) => {
+                // Its files are closed after the freeze.
                 self.put(staging);
+                self.installed.replace(Some((next, installed)));
                 TargetInput::Finished
             }
             Err(
@@ -394,18 +405,16 @@ impl Work {
     }
 
     pub(super) async fn install(&self, next: CopyId) -> TargetInput {
-        let began = Instant::now();
         let result = async {
-            let staging = self.staging().await?;
-            staging.install(&self.mover.root, next).await
+            let mut staging = self.staging().await?;
+            staging
+                .install(&self.mover.root, next)
+                .await
+                .map(|()| staging)
         };
-        let installed = result.await;
-        let mut freeze = self.freeze.get();
-        freeze.split.install_us = us_since(began);
-        self.freeze.set(freeze);
-        match installed {
-            Ok(installed) => {
-                self.installed.replace(Some((next, installed)));
+        match result.await {
+            Ok(staging) => {
+                self.put(staging);
                 TargetInput::Installed
             }
             Err(error) => failed(error),
@@ -430,7 +439,9 @@ impl Work {
     }
 
     pub(super) async fn roll_back(&self, copy: CopyId) -> TargetInput {
-        self.staging.replace(None);
+        if let Some(mut staging) = self.staging.take() {
+            staging.settle().await;
+        }
         self.installed.replace(None);
         let forget = ShardRequest::Installed {
             copy,

@@ -10,7 +10,8 @@ import inspect
 import os
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ._client import LAST_OFFSET, Client
@@ -196,9 +197,22 @@ class BlockingClient:
             raise exits[0]
 
     def _run(self, start: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        # Not `run_coroutine_threadsafe`: its chained futures show in the time of every call.
         loop = self._background.loop()
-        future = asyncio.run_coroutine_threadsafe(start(), loop)
+        ended: SimpleQueue[asyncio.Task[T]] = SimpleQueue()
+        work = start()
+        tasks: list[asyncio.Task[T]] = []
+
+        def begin() -> None:
+            tasks.append(loop.create_task(work))
+            tasks[0].add_done_callback(ended.put)
+
+        loop.call_soon_threadsafe(begin)
         try:
-            return future.result()
-        finally:
-            future.cancel()  # after Ctrl-C
+            task = ended.get()
+        except BaseException:  # Ctrl-C
+            loop.call_soon_threadsafe(lambda: tasks[0].cancel())
+            raise
+        if task.cancelled():
+            raise CancelledError
+        return task.result()

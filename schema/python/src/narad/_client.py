@@ -23,7 +23,9 @@ from ._records import (
     Replayed,
     lease_fields,
     read_delivery,
+    read_placed,
     read_record,
+    read_settled,
     record_fields,
 )
 from ._views import Member, Moves, NodeInfo, Topic, view
@@ -97,7 +99,7 @@ class Client:
         if not isinstance(topic, str) or type(partition) is not int:
             raise TypeError("topic must be a str, and partition an int")
         items = [record_fields(record) for record in records]
-        attempt = partial(self._attempt, lambda node, part: node.produce(topic, part, partition), _read_placed)
+        attempt = partial(self._attempt, lambda node, part: node.produce(topic, part, partition), read_placed)
         results = await self._each(items, partial(self._joiner.send, (topic, partition), attempt), self.repeated)
         if NaradError in map(type, results):
             raise ProduceError(results)
@@ -229,7 +231,7 @@ class Client:
 
     async def _settle(self, deliveries: Iterable[Delivery], send: SendItems, join: Hashable = None) -> Unsettled:
         deliveries = list(deliveries)
-        attempt: Attempt = partial(self._attempt, send, _read_settled)
+        attempt: Attempt = partial(self._attempt, send, read_settled)
         if join:
             attempt = partial(self._joiner.send, join, attempt)
         results = await self._each([lease_fields(one) for one in deliveries], attempt, self.settled_again)
@@ -279,17 +281,6 @@ class Client:
             for at, result in zip(left, await attempt([items[at] for at in left])):
                 results[at] = result
         return results
-
-
-def _read_placed(result: Any) -> Placed | NaradError:
-    if result._has("committed"):
-        field = result._get("committed")._get
-        return Placed(field("partition"), field("offset"))
-    return Placed() if result.which == "accepted" else NaradError.read(result.error)
-
-
-def _read_settled(result: Any) -> NaradError | None:
-    return NaradError.read(result.error) if result._has("error") else None
 
 
 def _read_topic(answer: Any) -> Topic:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import capnp
 
-from ._records import Placed
+if TYPE_CHECKING:
+    from ._records import Placed
 
 #: Codes of calls that may be sent again as they are, soon or at another node.
 TRY_AGAIN = frozenset(

@@ -7,6 +7,8 @@ from typing import Any, NamedTuple
 
 import capnp
 
+from ._errors import NaradError
+
 # A parser of its own, so that a program can load another copy of the files.
 _parser = capnp.SchemaParser()
 schema: Any = _parser.load(str(Path(__file__).with_name("client.capnp")))
@@ -87,6 +89,9 @@ def lease_fields(delivery: Delivery) -> Fields:
 _LEASE, _RECORD, _DELIVERIES = map(schema.Delivery.schema.fields.get, ("lease", "record", "deliveries"))
 _PARTITION, _OFFSET, _NONCE = map(_LEASE.schema.fields.get, ("partition", "offset", "nonce"))
 _VALUE, _KEY, _TIME_MS = map(_RECORD.schema.fields.get, ("value", "key", "timeMs"))
+_COMMITTED = schema.ProduceResult.schema.fields["committed"]
+_IN_PARTITION, _AT_OFFSET = map(_COMMITTED.schema.fields.get, ("partition", "offset"))
+_LEASE_ERROR = schema.LeaseResult.schema.fields["error"]
 _new = tuple.__new__
 
 
@@ -100,3 +105,14 @@ def read_delivery(one: Any) -> Delivery:
     of_lease = get(_LEASE)._get_by_field
     lease = _new(Lease, (of_lease(_PARTITION), of_lease(_OFFSET), of_lease(_NONCE)))
     return _new(Delivery, (read_record(get(_RECORD)), lease, get(_DELIVERIES)))
+
+
+def read_placed(result: Any) -> Placed | NaradError:
+    if result._has_by_field(_COMMITTED):
+        get = result._get_by_field(_COMMITTED)._get_by_field
+        return _new(Placed, (get(_IN_PARTITION), get(_AT_OFFSET)))
+    return Placed() if result.which == "accepted" else NaradError.read(result.error)
+
+
+def read_settled(result: Any) -> NaradError | None:
+    return NaradError.read(result.error) if result._has_by_field(_LEASE_ERROR) else None

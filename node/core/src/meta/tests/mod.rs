@@ -34,8 +34,10 @@ impl World {
         let reply = self.state.apply(RaftIndex(before.applied.0 + 1), command);
         self.state.check_invariants().expect("invariants");
         before.check_successor(&self.state).expect("successor");
-        let same_topics = before.topics.keys().eq(self.state.topics.keys())
-            && before.assignments().count() == self.state.assignments().count();
+        let none_deleted = before
+            .topics
+            .keys()
+            .all(|id| self.state.topics.contains_key(id));
         let differs = |(key, now): (PartitionKey, &Assignment)| {
             let same_children = before.children(key.topic) == self.state.children(key.topic);
             (before.assignment(key) != Some(now) || !same_children).then_some(key)
@@ -43,8 +45,17 @@ impl World {
         let changed = self.state.assignments().filter_map(differs).collect();
         assert_eq!(
             self.state.changed_since(&before),
-            same_topics.then_some(changed),
+            none_deleted.then_some(changed),
             "what changed is told, and nothing else"
+        );
+        let mut share = Share::default();
+        for state in [&before, &self.state] {
+            share.follow(&node(1), &alloc::sync::Arc::new(state.clone()));
+        }
+        let held = self.state.holdings().remove(&node(1)).unwrap_or_default();
+        assert_eq!(
+            (share.owned, share.inbound.len(), share.outbound.len()),
+            (held.owned, held.inbound, held.outbound)
         );
         if matches!(reply, Reply::Refused { .. }) {
             let mut unchanged = before;

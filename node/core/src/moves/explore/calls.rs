@@ -28,7 +28,6 @@ impl World {
         let move_id = self.worker_move(at);
         let staging = self.nodes[at].staging.get_or_insert_default();
         staging.move_id = move_id;
-        staging.finished = None;
         self.staging_ready(at)
     }
 

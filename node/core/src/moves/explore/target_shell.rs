@@ -214,7 +214,9 @@ impl World {
                 Some(self.staging_ready(at))
             }
             TargetEffect::TrimStaging { .. } => Some(self.staging_ready(at)),
-            TargetEffect::OpenSource | TargetEffect::RefreshSource => self.ask_source(at, &effect),
+            TargetEffect::OpenSource
+            | TargetEffect::RefreshSource
+            | TargetEffect::SteerSource(_) => self.ask_source(at, &effect),
             TargetEffect::CheckPrefixes { staged } => self.check_prefixes(at, &staged),
             TargetEffect::CopyRanges {
                 ranges,
@@ -238,9 +240,11 @@ impl World {
                 }))
             }
             TargetEffect::FreezeSource { handoff_id } => self.ask_freeze(at, handoff_id),
-            TargetEffect::FinishStaging { capture, mark, .. } => {
-                Some(self.finish(at, &capture, mark))
-            }
+            TargetEffect::FinishStaging {
+                capture,
+                mark,
+                next,
+            } => Some(self.finish(at, &capture, mark, next)),
             TargetEffect::Install { next } => Some(self.install(at, next)),
             TargetEffect::QueryBarrier => Some(self.barrier(at)),
             TargetEffect::RollBack { copy } => Some(self.roll_back(at, copy)),
@@ -283,6 +287,7 @@ impl World {
         at: usize,
         capture: &crate::manifest::Manifest,
         mark: crate::manifest::InstallMark,
+        next: CopyId,
     ) -> TargetInput {
         let bad = self.faults && self.rng.percent(3);
         let staging = self.nodes[at].staging.as_mut().expect("open");
@@ -291,8 +296,13 @@ impl World {
                 why: "digest".into(),
             };
         }
-        staging.durable = staging.records.len();
-        staging.finished = Some((usize_of(capture.hwm.0), mark));
+        let copy = Copy {
+            records: staging.records.clone(),
+            hwm: usize_of(capture.hwm.0),
+            mark: Some(mark),
+        };
+        self.nodes[at].staging = None;
+        self.nodes[at].copies.insert(next.epoch, copy);
         TargetInput::Finished
     }
 
@@ -302,14 +312,14 @@ impl World {
             node.copies.is_empty(),
             "R1: an install beside a real copy of the partition"
         );
-        let staging = node.staging.take().expect("finished before");
-        let (hwm, mark) = staging.finished.expect("finished before");
+        // It stays open for the tail.
+        let staging = node.staging.as_ref().expect("prepared before");
         node.copies.insert(
             next.epoch,
             Copy {
-                records: staging.records,
-                hwm,
-                mark: Some(mark),
+                records: staging.records.clone(),
+                hwm: 0,
+                mark: Some(crate::manifest::InstallMark::no_capture(staging.move_id)),
             },
         );
         TargetInput::Installed
@@ -325,7 +335,6 @@ impl World {
                 durable: held.records.len(),
                 records: held.records,
                 told: None,
-                finished: None,
             });
         }
         TargetInput::RolledBack

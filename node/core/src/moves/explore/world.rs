@@ -48,7 +48,6 @@ pub(super) struct Staging {
     /// What a crash leaves of them.
     pub(super) durable: usize,
     pub(super) told: Option<Told>,
-    pub(super) finished: Option<(usize, InstallMark)>,
 }
 
 pub(super) struct Node {
@@ -384,7 +383,6 @@ impl World {
             node.lease = MoveLease::new();
             if let Some(staging) = &mut node.staging {
                 staging.records.truncate(staging.durable);
-                staging.finished = None;
             }
             if self.rng.percent(60) {
                 self.restart(at);

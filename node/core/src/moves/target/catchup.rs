@@ -6,8 +6,8 @@
 
 use super::staged::{self, Comparison};
 use super::{
-    Attempt, NOT_YET_QUIET, Report, SOURCE_RETRY_MS, Step, TargetEffect, TargetInput, TargetMove,
-    Told, backoff,
+    Attempt, NOT_YET_QUIET, Place, Report, SOURCE_RETRY_MS, Step, TargetEffect, TargetInput,
+    TargetMove, Told, backoff,
 };
 use crate::ids::RaftIndex;
 use crate::manifest::{Manifest, SegmentId, SegmentState};
@@ -39,11 +39,13 @@ impl TargetMove {
                 manifest,
                 write_bytes_per_s,
             } if step == Step::Refresh => {
-                self.progress.write_bytes_per_s = write_bytes_per_s;
-                self.manifest = manifest;
-                self.source_failures = 0;
-                self.compare(out);
+                self.convergence.not_steered();
+                self.refreshed(manifest, write_bytes_per_s, out);
             }
+            TargetInput::Steered {
+                manifest,
+                write_bytes_per_s,
+            } if step == Step::Refresh => self.refreshed(manifest, write_bytes_per_s, out),
             TargetInput::PrefixesChecked { matching } if step == Step::CheckPrefixes => {
                 self.prefixes(&matching, out);
             }
@@ -82,6 +84,18 @@ impl TargetMove {
             TargetInput::Interrupted => self.enter(Step::OpenSource, out),
             other => self.unexpected(step, &other, out),
         }
+    }
+
+    fn refreshed(
+        &mut self,
+        manifest: Manifest,
+        write_bytes_per_s: u64,
+        out: &mut Vec<TargetEffect>,
+    ) {
+        self.progress.write_bytes_per_s = write_bytes_per_s;
+        self.manifest = manifest;
+        self.source_failures = 0;
+        self.compare(out);
     }
 
     /// The source told how it stands: may what is staged be built upon?
@@ -156,6 +170,12 @@ impl TargetMove {
         self.report_pass(tail, out);
         match self.convergence.decide(tail) {
             Decision::Continue => self.enter(Step::Pass, out),
+            Decision::Steer { why } => {
+                // The answer brings the same tail again.
+                self.progress.tails.pop();
+                out.push(TargetEffect::Report(Report::Stalled { tail, why }));
+                self.enter(Step::Refresh, out);
+            }
             Decision::Converged => {
                 self.ending = Some(Ok(()));
                 let lag_bound = self.convergence.lag_bound();
@@ -277,6 +297,7 @@ impl TargetMove {
             hwm: told_hwm,
             capture: Some(capture),
             freeze_asks: 0,
+            place: Place::Staged,
         });
         self.enter(Step::Prepare, out);
         true

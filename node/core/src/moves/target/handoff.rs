@@ -1,13 +1,13 @@
 //! The target's side from the permission to freeze to the flip.
 //!
-//! What this file keeps true: every try that fails before the rename cancels its handoff; after
-//! the rename, what happens is decided by a confirmed version of the metadata alone.
+//! What this file keeps true: every try that fails before its end state cancels its handoff and
+//! never proposes the flip (R15); after the rename, what happens is decided by a confirmed version of the metadata alone.
 
 use super::catchup::refusal_text;
 use super::verdict::{Confirmed, Verdict, flip_verdict};
 use super::{
-    Attempt, FREEZE_AGAIN_MS, FREEZE_ASKS_MAX, HANDOFF_RETRY_MS, MoveOutcome, ProposeOutcome, Step,
-    TargetEffect, TargetInput, TargetMove, Told, backoff,
+    Attempt, FREEZE_AGAIN_MS, FREEZE_ASKS_MAX, HANDOFF_RETRY_MS, MoveOutcome, Place,
+    ProposeOutcome, Step, TargetEffect, TargetInput, TargetMove, Told, backoff,
 };
 use crate::ids::{HandoffId, Offset};
 use crate::manifest::{InstallMark, Manifest};
@@ -25,6 +25,7 @@ impl Attempt {
             captured_end: Offset(0),
             hwm: Offset(0),
             freeze_asks: 0,
+            place: Place::Staged,
         }
     }
 }
@@ -91,7 +92,7 @@ impl TargetMove {
                 if self.attempt_lost() {
                     self.give_up("the owner lives again".into(), out);
                 } else if self.attempt.is_some() {
-                    self.enter(Step::Finish, out);
+                    self.install(out);
                 } else {
                     self.enter(Step::Begin, out);
                 }
@@ -101,6 +102,7 @@ impl TargetMove {
             (Step::AskHandoff, TargetInput::Barrier(confirmed)) => {
                 self.handoff_asked(confirmed, out);
             }
+            (Step::Install, TargetInput::Installed) => self.installed(out),
             (Step::Freeze, TargetInput::Frozen { capture }) => self.frozen(capture, out),
             (Step::Freeze, TargetInput::SourceRefused(SourceRefusal::NotYet { .. })) => {
                 self.freeze_too_early(out);
@@ -123,19 +125,12 @@ impl TargetMove {
             (Step::Freeze | Step::Drain, TargetInput::Interrupted) => {
                 self.give_up("the handoff was cancelled".into(), out);
             }
-            (Step::Finish, TargetInput::Finished) => {
-                if self.attempt_lost() {
-                    self.give_up("the permission to flip is over".into(), out);
-                } else {
-                    self.enter(Step::Install, out);
-                }
-            }
+            (Step::Finish, TargetInput::Finished) => self.finished(out),
             (Step::Finish, TargetInput::Mismatch { why }) => {
                 self.broken = true;
                 self.give_up(why, out);
             }
-            (Step::Drain | Step::Finish, TargetInput::Failed { why }) => {
-                self.reopen = true;
+            (Step::Install | Step::Drain | Step::Finish, TargetInput::Failed { why }) => {
                 self.give_up(why, out);
             }
             (Step::Cancel, TargetInput::Proposed(_)) => self.cancelled(out),
@@ -161,7 +156,7 @@ impl TargetMove {
 
     fn begun(&mut self, outcome: ProposeOutcome, out: &mut Vec<TargetEffect>) {
         match outcome {
-            ProposeOutcome::Done { index } => self.freeze(HandoffId(index.0), out),
+            ProposeOutcome::Done { index } => self.recorded(HandoffId(index.0), out),
             // Unknown, or recorded by an earlier proposal whose answer was lost, or the move is
             // over: a confirmed version tells which.
             ProposeOutcome::Refused(_) | ProposeOutcome::Unknown => {
@@ -177,11 +172,41 @@ impl TargetMove {
         }
     }
 
-    fn freeze(&mut self, handoff_id: HandoffId, out: &mut Vec<TargetEffect>) {
+    fn recorded(&mut self, handoff_id: HandoffId, out: &mut Vec<TargetEffect>) {
         self.leader_failures = 0;
         self.progress.handoffs = self.progress.handoffs.saturating_add(1);
         self.attempt = Some(Attempt::for_handoff(handoff_id));
-        self.enter(Step::Freeze, out);
+        self.install(out);
+    }
+
+    fn reach(&mut self, place: Place) {
+        if let Some(attempt) = &mut self.attempt {
+            attempt.place = place;
+        }
+    }
+
+    /// A rename that fails may have taken place; the roll-back looks.
+    fn install(&mut self, out: &mut Vec<TargetEffect>) {
+        self.reach(Place::Installed);
+        self.enter(Step::Install, out);
+    }
+
+    fn installed(&mut self, out: &mut Vec<TargetEffect>) {
+        if self.over() || self.attempt_lost() {
+            self.give_up("the permission to flip is over".into(), out);
+        } else if self.mark().handoff_id.is_some() {
+            self.enter(Step::Freeze, out);
+        } else {
+            self.enter(Step::Finish, out);
+        }
+    }
+
+    fn finished(&mut self, out: &mut Vec<TargetEffect>) {
+        self.reach(Place::Captured);
+        // Nothing was proposed yet, and still this node may own the copy: as the heir of an
+        // owner that was given up, whose epoch ended as the flip would have ended it.
+        let lost = self.over() || self.attempt_lost();
+        self.enter(if lost { Step::AskFlip } else { Step::Flip }, out);
     }
 
     fn handoff_asked(&mut self, confirmed: Option<Confirmed>, out: &mut Vec<TargetEffect>) {
@@ -197,7 +222,7 @@ impl TargetMove {
             .filter(|t| t.node == self.me && t.move_id == self.move_id);
         match target.map(|t| t.handoff) {
             // Only this worker begins handoffs of this move.
-            Some(Some(handoff_id)) => self.freeze(handoff_id, out),
+            Some(Some(handoff_id)) => self.recorded(handoff_id, out),
             // Not recorded (yet), or refused because somebody is dead. Time has passed, so the tail
             // is copied once more first. Should a lost one still arrive, the next one is refused,
             // and this question is asked again.
@@ -260,6 +285,10 @@ impl TargetMove {
     /// no more use for it. Pauses, longer after each failure in a row, so that a partition is not
     /// frozen again and again.
     fn cancelled(&mut self, out: &mut Vec<TargetEffect>) {
+        if self.place() != Place::Staged {
+            self.enter(Step::AskFlip, out);
+            return;
+        }
         self.attempt = None;
         self.ending = None;
         if !self.staging_open {
@@ -267,12 +296,7 @@ impl TargetMove {
             return;
         }
         let ms = backoff(HANDOFF_RETRY_MS, &mut self.handoff_failures);
-        let step = if self.reopen {
-            Step::OpenStaging
-        } else {
-            Step::OpenSource
-        };
-        self.pause(step, ms, out);
+        self.pause(Step::OpenSource, ms, out);
     }
 
     pub(super) fn flip_result(
@@ -282,25 +306,6 @@ impl TargetMove {
         out: &mut Vec<TargetEffect>,
     ) {
         match (step, input) {
-            (Step::Install, TargetInput::Installed) => {
-                // Nothing was proposed yet, and still this node may own the copy: as the heir of an
-                // owner that was given up, whose epoch ended as the flip would have ended it.
-                if self.over() || self.attempt_lost() {
-                    self.enter(Step::AskFlip, out);
-                } else {
-                    self.enter(Step::Flip, out);
-                }
-            }
-            (Step::Install, TargetInput::Failed { why }) => {
-                self.trouble(why, out);
-                if self.owns_next() {
-                    // As above; the shard serves the copy, or has made an empty log before it.
-                    self.enter(Step::AskFlip, out);
-                } else {
-                    // Whether the rename took place is not known here; the roll-back looks.
-                    self.enter(Step::RollBack, out);
-                }
-            }
             (Step::Flip, TargetInput::Proposed(ProposeOutcome::Done { .. })) => {
                 self.enter(Step::Serve, out);
             }
@@ -349,7 +354,11 @@ impl TargetMove {
     }
 
     fn flip_asked(&mut self, confirmed: &Confirmed, out: &mut Vec<TargetEffect>) {
-        match flip_verdict(confirmed, &self.me, self.next_copy(), self.mark()) {
+        let mark = match self.place() {
+            Place::Captured => self.mark(),
+            Place::Staged | Place::Installed => InstallMark::no_capture(self.move_id),
+        };
+        match flip_verdict(confirmed, &self.me, self.next_copy(), mark) {
             Verdict::Flipped => self.enter(Step::Serve, out),
             Verdict::FlippedAndEnded => {
                 self.outcome = MoveOutcome::FlippedAndEnded;

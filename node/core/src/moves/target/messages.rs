@@ -115,7 +115,14 @@ pub enum TargetInput {
         /// Why, for people.
         why: String,
     },
-    /// Answers RefreshSource.
+    /// Answers SteerSource: it steers.
+    Steered {
+        /// The partition at the source.
+        manifest: Manifest,
+        /// W, bytes/s.
+        write_bytes_per_s: u64,
+    },
+    /// Answers RefreshSource; and SteerSource, where the source does not steer or no longer does.
     Refreshed {
         /// The partition at the source.
         manifest: Manifest,
@@ -226,6 +233,8 @@ pub enum TargetEffect {
     },
     /// Ask the source how it stands. Answer: Refreshed, SourceUnreachable or SourceRefused.
     RefreshSource,
+    /// The same, and ask it to steer these records to siblings. Answer: as above, or Steered.
+    SteerSource(crate::moves::Steer),
     /// Do everything that can be done before the freeze, and save `told`; few moves into a node are handed over
     /// at once, so that their syncs do not wait for one another in a freeze. Answer: InstallPrepared,
     /// WaitedForTurn or Failed.
@@ -242,7 +251,7 @@ pub enum TargetEffect {
         /// The recorded permission.
         handoff_id: HandoffId,
     },
-    /// Check the staged copy against the capture, write its end state and the mark, sync. Answer:
+    /// Check the installed copy against the capture, write its end state and the mark, sync. Answer:
     /// Finished, Mismatch or Failed.
     FinishStaging {
         /// The capture.
@@ -252,7 +261,7 @@ pub enum TargetEffect {
         /// The copy to be.
         next: CopyId,
     },
-    /// Rename the staged copy into its real place. Answer: Installed or Failed.
+    /// Rename the staged copy into its real place, marked as having no capture (R15). Answer: Installed or Failed.
     Install {
         /// The copy to be.
         next: CopyId,
@@ -309,6 +318,13 @@ pub enum Report {
         tail: u64,
         /// The bound.
         lag_bound: u64,
+    },
+    /// The tail does not shrink; the source is asked to steer.
+    Stalled {
+        /// Bytes left.
+        tail: u64,
+        /// Why.
+        why: Stall,
     },
     /// The tail will not become short; the freeze will drain it.
     NotConverged {

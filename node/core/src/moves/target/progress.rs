@@ -106,9 +106,11 @@ impl TargetMove {
             Step::Reset | Step::Pass | Step::Refresh | Step::Prepare | Step::GiveUp => {
                 MovePhase::CatchUp
             }
-            Step::Begin | Step::AskHandoff | Step::Freeze | Step::Cancel => MovePhase::Freezing,
+            Step::Begin | Step::AskHandoff | Step::Install | Step::Freeze | Step::Cancel => {
+                MovePhase::Freezing
+            }
             Step::Drain | Step::Finish => MovePhase::Finalizing,
-            Step::Install | Step::Flip => MovePhase::Flipping,
+            Step::Flip => MovePhase::Flipping,
             Step::AskFlip => MovePhase::Unknown,
             Step::RollBack => MovePhase::RollingBack,
             Step::Serve => MovePhase::TakingOver,

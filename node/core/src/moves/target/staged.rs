@@ -117,6 +117,16 @@ pub(super) fn ranges(manifest: &Manifest, staged: &[SegmentState]) -> Vec<CopyRa
         .collect()
 }
 
+/// Keeps the first `most` bytes of the ranges.
+pub(super) fn cut(ranges: &mut Vec<CopyRange>, mut most: u64) {
+    ranges.retain_mut(|range| {
+        let len = most.min(range.to - range.from);
+        range.to = range.from + len;
+        most -= len;
+        len > 0
+    });
+}
+
 /// Bytes left to copy. The lengths are a peer's: their sum may be too large for a number.
 pub(super) fn tail_bytes(manifest: &Manifest, staged: &[SegmentState]) -> u64 {
     let ranges = ranges(manifest, staged);

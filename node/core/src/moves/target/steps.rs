@@ -46,10 +46,10 @@ pub(super) enum Step {
     Prepare,
     Begin,
     AskHandoff,
+    Install,
     Freeze,
     Drain,
     Finish,
-    Install,
     Flip,
     AskFlip,
     RollBack,
@@ -88,14 +88,6 @@ impl Step {
             | Self::Close => false,
         }
     }
-
-    /// From the rename on: a copy may be installed whose flip is not known, or the end has come.
-    pub(super) fn past_install(self) -> bool {
-        matches!(
-            self,
-            Self::Install | Self::Flip | Self::AskFlip | Self::RollBack | Self::Serve | Self::Close
-        )
-    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -105,6 +97,16 @@ pub(super) enum State {
     /// Pausing before the step.
     Pausing(Step),
     Ended,
+}
+
+/// How far a try has brought the copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Place {
+    Staged,
+    /// Renamed, or perhaps renamed, without its end state.
+    Installed,
+    /// With its end state.
+    Captured,
 }
 
 /// One try to flip.
@@ -121,6 +123,7 @@ pub(super) struct Attempt {
     /// HWM of the copy.
     pub(super) hwm: Offset,
     pub(super) freeze_asks: u32,
+    pub(super) place: Place,
 }
 
 /// The pause for the next failure in a row, doubling up to a bound.
@@ -131,6 +134,15 @@ pub(super) fn backoff((first, longest): (u64, u64), failures: &mut u32) -> u64 {
 }
 
 impl TargetMove {
+    pub(super) fn place(&self) -> Place {
+        self.attempt.as_ref().map_or(Place::Staged, |a| a.place)
+    }
+
+    /// Whether the move is over and has left nothing that must be resolved first.
+    pub(super) fn may_wind_up(&self, step: Step) -> bool {
+        self.over() && self.place() == Place::Staged && step != Step::Close
+    }
+
     pub(super) fn enter(&mut self, step: Step, out: &mut Vec<TargetEffect>) {
         self.state = State::Busy(step);
         let effect = self.effect(step);
@@ -156,7 +168,10 @@ impl TargetMove {
             },
             Step::Pass => self.copy_effect(None),
             Step::Drain => self.copy_effect(self.attempt.as_ref().and_then(|a| a.handoff_id)),
-            Step::Refresh => TargetEffect::RefreshSource,
+            Step::Refresh => match self.convergence.steer() {
+                Some(steer) => TargetEffect::SteerSource(steer),
+                None => TargetEffect::RefreshSource,
+            },
             Step::Prepare => TargetEffect::PrepareInstall {
                 next: self.next_copy(),
                 told: self.told_or_empty(),
@@ -214,9 +229,13 @@ impl TargetMove {
     }
 
     pub(super) fn copy_effect(&self, renew: Option<HandoffId>) -> TargetEffect {
+        let mut ranges = staged::ranges(&self.manifest, &self.staged);
+        if let (None, Some(most)) = (renew, self.convergence.pass_max_bytes()) {
+            staged::cut(&mut ranges, most);
+        }
         TargetEffect::CopyRanges {
-            ranges: staged::ranges(&self.manifest, &self.staged),
-            throttled: renew.is_none(),
+            ranges,
+            throttled: renew.is_none() && !self.convergence.hurries(),
             renew,
             told: self.told_or_empty(),
         }

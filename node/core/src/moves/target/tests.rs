@@ -162,8 +162,25 @@ impl Worker {
         w
     }
 
-    /// Up to the freeze being asked for, with 100 bytes copied and 104 at the source by then.
-    fn freezing() -> Self {
+    /// A copy without a capture goes back into staging, although its handoff may still stand.
+    fn rolls_back(&mut self, cause: TargetInput) -> TargetEffect {
+        assert_eq!(self.one(cause), TargetEffect::QueryBarrier);
+        assert_eq!(
+            self.one(confirmed(Some(view(Some(20))))),
+            TargetEffect::RollBack { copy: next() }
+        );
+        self.one(TargetInput::RolledBack)
+    }
+
+    /// The same, up to the source being asked again.
+    fn begins_again(&mut self, cause: TargetInput) {
+        assert!(matches!(self.rolls_back(cause), TargetEffect::Wait { .. }));
+        assert_eq!(self.one(TargetInput::Timer), TargetEffect::OpenStaging);
+        assert_eq!(self.ready(104), TargetEffect::OpenSource);
+    }
+
+    /// Up to the rename being asked for, with 100 bytes copied and 104 at the source by then.
+    fn installing() -> Self {
         let mut w = Self::begun();
         assert!(matches!(w.opened(100), TargetEffect::CopyRanges { .. }));
         assert_eq!(w.copied(100), TargetEffect::RefreshSource);
@@ -176,7 +193,14 @@ impl Worker {
             matches!(begin, TargetEffect::Propose(Command::BeginHandoff { .. })),
             "{begin:?}"
         );
-        let freeze = w.done(20);
+        assert_eq!(w.done(20), TargetEffect::Install { next: next() });
+        w
+    }
+
+    /// Up to the freeze being asked for.
+    fn freezing() -> Self {
+        let mut w = Self::installing();
+        let freeze = w.one(TargetInput::Installed);
         assert_eq!(
             freeze,
             TargetEffect::FreezeSource {
@@ -206,11 +230,7 @@ impl Worker {
         assert_eq!(renew, Some(HandoffId(20)));
         let finish = w.copied(104);
         assert!(matches!(finish, TargetEffect::FinishStaging { .. }));
-        assert_eq!(
-            w.one(TargetInput::Finished),
-            TargetEffect::Install { next: next() }
-        );
-        let flip = w.one(TargetInput::Installed);
+        let flip = w.one(TargetInput::Finished);
         assert_eq!(
             flip,
             TargetEffect::Propose(Command::CompleteMove {
@@ -297,6 +317,7 @@ fn an_empty_partition_moves_without_a_pass() {
     assert!(matches!(w.opened(0), TargetEffect::PrepareInstall { .. }));
     w.one(TargetInput::InstallPrepared);
     w.done(20);
+    w.one(TargetInput::Installed);
     let drain = w.one(TargetInput::Frozen { capture: source(0) });
     assert!(matches!(drain, TargetEffect::CopyRanges { ref ranges, .. } if ranges.is_empty()));
 }
@@ -394,9 +415,7 @@ fn a_mismatch_in_the_freeze_cancels_and_never_promotes() {
             handoff_id: HandoffId(20)
         })
     );
-    let wait = w.one(TargetInput::Proposed(ProposeOutcome::Unknown));
-    assert!(matches!(wait, TargetEffect::Wait { .. }));
-    assert_eq!(w.one(TargetInput::Timer), TargetEffect::OpenSource);
+    w.begins_again(TargetInput::Proposed(ProposeOutcome::Unknown));
     assert_eq!(
         w.opened(104),
         TargetEffect::ResetStaging { decayed: vec![] }
@@ -411,8 +430,9 @@ fn a_lost_begin_is_looked_up_and_used() {
     w.one(TargetInput::InstallPrepared);
     let ask = w.one(TargetInput::Proposed(ProposeOutcome::Unknown));
     assert_eq!(ask, TargetEffect::QueryBarrier);
+    w.one(confirmed(Some(view(Some(33)))));
     assert_eq!(
-        w.one(confirmed(Some(view(Some(33))))),
+        w.one(TargetInput::Installed),
         TargetEffect::FreezeSource {
             handoff_id: HandoffId(33)
         }

@@ -53,7 +53,11 @@ pub fn flip_verdict(
         return Verdict::TopicGone;
     };
     if view.epoch == copy.epoch && view.owner == *me {
-        return Verdict::Flipped;
+        return if crate::reclaim::may_open(view, Some(mark)) {
+            Verdict::Flipped
+        } else {
+            Verdict::Refused
+        };
     }
     if view
         .ended

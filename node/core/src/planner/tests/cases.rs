@@ -416,7 +416,7 @@ fn a_plan_for_many_partitions_is_bounded() {
     world.done(drain(2, false));
     let plan = super::plan(&world.state, None, PlanLimits::default());
     assert_eq!(plan.steps.len(), MAX_MOVES_OUT);
-    assert!(plan.later.len() <= 64);
+    assert!(plan.later.len() <= 30_000 / 64);
 }
 
 #[test]

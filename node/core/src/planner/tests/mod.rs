@@ -4,6 +4,7 @@ mod cases;
 mod drains;
 mod histories;
 mod optimum;
+mod queue;
 mod rooms;
 
 use super::*;

@@ -49,7 +49,7 @@ fn what_fails_in_the_freeze_ends_it_and_opens_the_staging_again() {
         cancel,
         TargetEffect::Propose(Command::CancelHandoff { .. })
     ));
-    let wait = w.done(21);
+    let wait = w.rolls_back(TargetInput::Proposed(ProposeOutcome::Unknown));
     reopened(&mut w, wait);
 }
 
@@ -77,50 +77,87 @@ fn an_older_saved_answer_does_not_take_the_place_of_what_was_heard() {
     assert!(matches!(wait, TargetEffect::Wait { .. }), "{wait:?}");
 }
 
-/// Up to the rename being asked for.
-fn installing() -> Worker {
+fn heir() -> Assignment {
+    Assignment {
+        born: Epoch(5),
+        ..flipped()
+    }
+}
+
+#[test]
+fn an_heir_keeps_a_copy_that_got_its_end_state() {
     let mut w = Worker::freezing();
     w.one(TargetInput::Frozen {
         capture: source(104),
     });
     w.copied(104);
-    let install = w.one(TargetInput::Finished);
-    assert_eq!(install, TargetEffect::Install { next: next() });
-    w
+    assert_eq!(w.applied(30, Some(heir())), vec![]);
+    assert_eq!(w.one(TargetInput::Finished), TargetEffect::QueryBarrier);
+    assert_eq!(
+        w.one(confirmed(Some(heir()))),
+        TargetEffect::Serve { copy: next() }
+    );
 }
 
 #[test]
-fn an_heir_keeps_what_it_installed_while_its_source_was_given_up() {
+fn an_heir_takes_a_copy_without_a_capture_back_behind_a_barrier() {
     for answer in [TargetInput::Installed, disk()] {
-        let mut w = installing();
-        assert_eq!(w.applied(30, Some(flipped())), vec![]);
-        assert_eq!(w.one(answer), TargetEffect::QueryBarrier);
+        let mut w = Worker::installing();
+        assert_eq!(w.applied(30, Some(heir())), vec![]);
+        assert!(matches!(
+            w.one(answer),
+            TargetEffect::Propose(Command::CancelHandoff { .. })
+        ));
+        assert_eq!(w.done(31), TargetEffect::QueryBarrier);
         assert_eq!(
-            w.one(confirmed(Some(flipped()))),
+            w.one(confirmed(Some(heir()))),
+            TargetEffect::RollBack { copy: next() }
+        );
+        // It cannot take back the empty log that the shard has made, and need not.
+        assert!(matches!(w.one(disk()), TargetEffect::Wait { .. }));
+        assert_eq!(w.one(TargetInput::Timer), TargetEffect::QueryBarrier);
+        assert_eq!(
+            w.one(confirmed(Some(Assignment {
+                opened: true,
+                ..heir()
+            }))),
             TargetEffect::Serve { copy: next() }
         );
     }
 }
 
 #[test]
-fn what_nobody_wants_any_more_is_taken_back_behind_a_barrier() {
-    let mut other = view(None);
-    other.target = None;
-    let mut w = installing();
-    w.applied(30, Some(other.clone()));
-    assert_eq!(w.one(TargetInput::Installed), TargetEffect::QueryBarrier);
+fn a_start_that_finds_no_capture_never_proposes_the_flip() {
+    let start = || {
+        let found = FoundInstalled {
+            copy: next(),
+            mark: InstallMark::no_capture(MoveId(10)),
+            end: Offset(100),
+            hwm: Offset(100),
+        };
+        let mut w = Worker(TargetMove::found_installed(
+            node("b"),
+            found,
+            RaftIndex(20),
+            Some(&view(Some(20))),
+        ));
+        assert_eq!(
+            w.one(TargetInput::Start),
+            TargetEffect::Propose(Command::CancelHandoff {
+                key: key(),
+                handoff_id: HandoffId(20)
+            })
+        );
+        w
+    };
+    start().begins_again(TargetInput::Proposed(ProposeOutcome::Unknown));
+    // Flipped after all: the slot with the end state has decayed since, and this is the only copy.
+    let mut w = start();
+    w.one(TargetInput::Proposed(ProposeOutcome::Unknown));
     assert_eq!(
-        w.one(confirmed(Some(other))),
-        TargetEffect::RollBack { copy: next() }
+        w.one(confirmed(Some(flipped()))),
+        TargetEffect::Serve { copy: next() }
     );
-    // Whether a rename that failed took place, the roll-back finds out.
-    let mut w = installing();
-    assert_eq!(w.one(disk()), TargetEffect::RollBack { copy: next() });
-    // It cannot take back what the shard made meanwhile, and need not: this node is the heir.
-    w.applied(30, Some(flipped()));
-    let wait = w.one(disk());
-    assert!(matches!(wait, TargetEffect::Wait { .. }), "{wait:?}");
-    assert_eq!(w.one(TargetInput::Timer), TargetEffect::QueryBarrier);
 }
 
 #[test]

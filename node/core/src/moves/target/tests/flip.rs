@@ -197,10 +197,6 @@ fn a_freeze_without_a_tail_is_one_call_to_the_source_and_one_raft_entry() {
                 local += 1;
                 w.one(TargetInput::Finished)
             }
-            TargetEffect::Install { .. } => {
-                local += 1;
-                w.one(TargetInput::Installed)
-            }
             TargetEffect::Propose(Command::CompleteMove { .. }) => {
                 entries += 1;
                 w.done(21)
@@ -209,5 +205,5 @@ fn a_freeze_without_a_tail_is_one_call_to_the_source_and_one_raft_entry() {
             other => panic!("not a part of a freeze: {other:?}"),
         };
     }
-    assert_eq!((entries, local), (1, 2));
+    assert_eq!((entries, local), (1, 1));
 }

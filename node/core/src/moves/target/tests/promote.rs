@@ -57,8 +57,7 @@ fn a_copy_that_is_known_to_differ_is_never_promoted() {
     });
     w.copied(104);
     w.one(TargetInput::Mismatch { why: "x".into() });
-    w.one(TargetInput::Proposed(ProposeOutcome::Unknown));
-    assert_eq!(w.one(TargetInput::Timer), TargetEffect::OpenSource);
+    w.begins_again(TargetInput::Proposed(ProposeOutcome::Unknown));
     // The source dies before it could be copied again.
     assert!(matches!(
         unreachable_with(&mut w, 1),
@@ -74,15 +73,15 @@ fn a_promotion_installs_first_and_names_the_death() {
     // The source dies while it is asked how it stands.
     let prepare = unreachable_with(&mut w, 3);
     assert!(matches!(prepare, TargetEffect::PrepareInstall { .. }));
-    let finish = w.one(TargetInput::InstallPrepared);
+    w.one(TargetInput::InstallPrepared);
+    let finish = w.one(TargetInput::Installed);
     let TargetEffect::FinishStaging { capture, mark, .. } = finish else {
         panic!("{finish:?}")
     };
     assert_eq!((capture.hwm, capture.frontier), (Offset(100), Offset(50)));
     assert_eq!(mark.handoff_id, None);
-    w.one(TargetInput::Finished);
     assert_eq!(
-        w.one(TargetInput::Installed),
+        w.one(TargetInput::Finished),
         TargetEffect::Propose(Command::ForcePromote {
             key: key(),
             owner: node("a"),
@@ -125,9 +124,8 @@ fn a_staged_copy_that_fails_its_check_is_kept_while_the_owner_is_away() {
     w.copied(100);
     unreachable_with(&mut w, 1);
     w.one(TargetInput::InstallPrepared);
-    let wait = w.one(TargetInput::Mismatch { why: "x".into() });
-    assert!(matches!(wait, TargetEffect::Wait { .. }));
-    assert_eq!(w.one(TargetInput::Timer), TargetEffect::OpenSource);
+    w.one(TargetInput::Installed);
+    w.begins_again(TargetInput::Mismatch { why: "x".into() });
 }
 
 #[test]
@@ -158,7 +156,8 @@ fn an_owner_that_answers_and_is_dead_to_the_leader_is_promoted_over() {
         matches!(prepare, TargetEffect::PrepareInstall { .. }),
         "{prepare:?}"
     );
-    let finish = w.one(TargetInput::InstallPrepared);
+    w.one(TargetInput::InstallPrepared);
+    let finish = w.one(TargetInput::Installed);
     let TargetEffect::FinishStaging { mark, .. } = finish else {
         panic!("{finish:?}")
     };

@@ -1,0 +1,329 @@
+//! `narad-bench drain`: how fast many small partitions leave a node, and how fast topics are created.
+//!
+//! Each size has a fresh cluster. Every partition's record is read back from its new owner.
+
+use crate::report::bars::{Bar, BarReport, Bound};
+use crate::report::machine::Machine;
+use crate::report::{render, table};
+use crate::rig::bench_cluster::{ClusterArgs, Measured};
+use crate::rig::callers::ProduceCaller;
+use crate::rig::{RigError, call, drive};
+use crate::stop::Stop;
+use futures::{StreamExt, TryStreamExt, stream};
+use narad_core::defaults::{ALL_PARTITIONS_MAX, PARTITIONS_MAX, TOPICS_MAX};
+use narad_core::ids::{Offset, PartitionIndex, WallMs};
+use narad_wire::client::calls::ReplayRequest;
+use narad_wire::client::{Client, Record, TopicSettingsView};
+use serde_json::{Value, json};
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+const RECORD_BYTES: usize = 4 << 10;
+/// Calls at once while partitions are filled and read back.
+const AT_ONCE: usize = 32;
+/// The node that is drained, and how many take its partitions: the fewest with which it may leave.
+const DRAINED: &str = "b1";
+const RECEIVERS: u32 = 3;
+/// Calls a second to another topic, whose times are told.
+const BESIDE_RATE: f64 = 100.0;
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// A drain that moves nothing for so long has failed.
+const STUCK_AFTER: Duration = Duration::from_secs(120);
+/// 10,000 partitions in three minutes, 1,000 topics in five seconds.
+const PARTITION_MAX_MS: f64 = 18.0;
+const TOPIC_MAX_MS: f64 = 5.0;
+/// How much more one of many may cost than one of few.
+const GROWTH_MAX: f64 = 1.5;
+
+/// Arguments.
+#[derive(Clone, Debug, clap::Args)]
+pub struct DrainArgs {
+    #[command(flatten)]
+    #[allow(missing_docs)]
+    pub cluster: ClusterArgs,
+    /// Partitions of 4 KiB on the node that is drained, for each run
+    #[arg(long, default_value = "1000,10000", value_delimiter = ',', num_args = 0.., value_name = "N,…", value_parser = clap::value_parser!(u32).range(1..=ALL_PARTITIONS_MAX as i64 - 4))]
+    pub partitions: Vec<u32>,
+    /// Partitions of one of their topics
+    #[arg(long, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(PARTITIONS_MAX)))]
+    pub per_topic: u32,
+    /// Topics that are created one after the other, for each run
+    #[arg(long, default_value = "100,1000,10000", value_delimiter = ',', num_args = 0.., value_name = "N,…", value_parser = clap::value_parser!(u32).range(1..=TOPICS_MAX as i64))]
+    pub topics: Vec<u32>,
+    /// Exit with 1 when a bar falls short
+    #[arg(long)]
+    pub check: bool,
+}
+
+/// Runs everything.
+///
+/// # Errors
+/// [`RigError`], also when a record is lost.
+pub async fn run(args: &DrainArgs, stop: &Stop) -> Result<BarReport, RigError> {
+    args.cluster.own_only()?;
+    let machine = Machine::of(&args.cluster.dir);
+    let (mut drains, mut created) = (Vec::new(), Vec::new());
+    for &count in &args.partitions {
+        drains.push(once(&args.cluster, count, args.per_topic, stop).await?);
+    }
+    for &count in &args.topics {
+        let cluster = Measured::start(&args.cluster, RECEIVERS as usize).await?;
+        let began = Instant::now();
+        create(cluster.client(), count, 1, stop).await?;
+        created.push((count, began.elapsed().as_secs_f64()));
+    }
+    let mut all = bars(
+        "partitions drained",
+        drains
+            .iter()
+            .map(|one| (one.partitions, one.seconds))
+            .collect(),
+        PARTITION_MAX_MS,
+    );
+    all.extend(bars("topics created", created.clone(), TOPIC_MAX_MS));
+    Ok(BarReport {
+        command: "drain",
+        machine,
+        bars: all,
+        figures: json!({"drains": drains, "topics_and_seconds": created}),
+    })
+}
+
+fn bars(what: &str, runs: Vec<(u32, f64)>, each_max_ms: f64) -> Vec<Bar> {
+    let times = runs.iter().map(|&(count, seconds)| {
+        Bar::single(
+            format!("{count} {what}"),
+            "s",
+            seconds,
+            Bound::AtMost(f64::from(count) * each_max_ms / 1e3),
+        )
+    });
+    let each = |(count, seconds): (u32, f64)| seconds / f64::from(count);
+    let growth = runs.windows(2).map(|two| {
+        Bar::single(
+            format!("{what}: one of {} / one of {}", two[1].0, two[0].0),
+            "ratio",
+            each(two[1]) / each(two[0]),
+            Bound::AtMost(GROWTH_MAX),
+        )
+    });
+    times.chain(growth).collect()
+}
+
+/// For people.
+#[must_use]
+pub fn text(report: &BarReport) -> String {
+    let fields = ["partitions", "seconds", "p99_before_ms", "p99_beside_ms"];
+    let mut rows = table(&[
+        ">partitions",
+        ">seconds",
+        ">others' p99 before, ms",
+        ">meanwhile",
+    ]);
+    for one in report.figures["drains"].as_array().into_iter().flatten() {
+        rows.add_row(fields.map(|field| Value::to_string(&one[field])));
+    }
+    format!("{}\n\n{}", render(&rows), report.text())
+}
+
+/// What one drain came to.
+#[derive(serde::Serialize)]
+pub(crate) struct Drained {
+    partitions: u32,
+    pub(crate) seconds: f64,
+    p99_before_ms: f64,
+    p99_beside_ms: f64,
+}
+
+/// Topic, partition and record of the partition of this number.
+fn nth(number: u32, per_topic: u32) -> (String, PartitionIndex, Vec<u8>) {
+    (
+        format!("drain-{}", number / per_topic),
+        PartitionIndex(number % per_topic),
+        number.to_le_bytes().repeat(RECORD_BYTES / 4),
+    )
+}
+
+async fn create(
+    client: &Client,
+    partitions: u32,
+    per_topic: u32,
+    stop: &Stop,
+) -> Result<(), RigError> {
+    for first in (0..partitions).step_by(per_topic as usize) {
+        if stop.wanted() {
+            return Err(RigError::Stopped);
+        }
+        call(
+            "creating a topic",
+            client
+                .create_topic(
+                    &nth(first, per_topic).0,
+                    per_topic.min(partitions - first),
+                    None,
+                    &TopicSettingsView::default(),
+                )
+                .await,
+        )?;
+    }
+    Ok(())
+}
+
+async fn each(
+    partitions: u32,
+    stop: &Stop,
+    work: impl AsyncFn(u32) -> Result<(), RigError>,
+) -> Result<(), RigError> {
+    stream::iter(0..partitions)
+        .map(|number| {
+            if stop.wanted() {
+                Err(RigError::Stopped)
+            } else {
+                Ok(number)
+            }
+        })
+        .try_for_each_concurrent(AT_ONCE, |number| work(number))
+        .await
+}
+
+/// Fills one node, lets others join, and times its decommission until it is no member.
+pub(crate) async fn once(
+    args: &ClusterArgs,
+    partitions: u32,
+    per_topic: u32,
+    stop: &Stop,
+) -> Result<Drained, RigError> {
+    eprintln!("drain: filling {partitions} partitions");
+    let mut cluster = Measured::start(args, 1).await?;
+    let client = cluster.client().clone();
+    call(
+        "pausing the controller",
+        client.pause_rebalance(Some(true)).await,
+    )?;
+    create(&client, partitions, per_topic, stop).await?;
+    each(partitions, stop, async |number| {
+        let (topic, partition, value) = nth(number, per_topic);
+        let results = call(
+            "producing",
+            client
+                .produce_once(&topic, &[Record::new(value)], Some(partition))
+                .await,
+        )?;
+        results
+            .into_iter()
+            .try_for_each(|one| call("producing", one.map(drop).map_err(Into::into)))
+    })
+    .await?;
+    for _ in 0..RECEIVERS {
+        cluster.grow(args)?;
+    }
+    cluster.fresh("beside", RECEIVERS).await?;
+    let staying = &cluster.servers()[1..];
+    let client = Client::new(staying.to_vec());
+    let beside = Rc::new(call(
+        "connecting",
+        ProduceCaller::connect(staying, staying.len(), "beside", (1, 1 << 10)).await,
+    )?);
+    let watched = (cluster.cpu(), stop);
+    drive::closed(
+        &beside,
+        staying.len(),
+        drive::Until::Calls(30),
+        watched.0,
+        stop,
+    )
+    .await?;
+    let before = drive::open(
+        &beside,
+        staying.len(),
+        BESIDE_RATE,
+        Duration::from_secs(3),
+        watched,
+    )
+    .await?;
+    eprintln!("drain: draining");
+    let over = Cell::new(false);
+    let (took, meanwhile) = futures::join!(
+        async {
+            let took = decommission(&client, stop).await;
+            over.set(true);
+            took
+        },
+        drive::open_while(
+            &beside,
+            staying.len(),
+            BESIDE_RATE,
+            |_| !over.get(),
+            watched
+        )
+    );
+    let seconds = took?.as_millis() as f64 / 1e3;
+    eprintln!("drain: {seconds} s; reading back");
+    each(partitions, stop, async |number| {
+        read_back(&client, nth(number, per_topic)).await
+    })
+    .await?;
+    Ok(Drained {
+        partitions,
+        seconds,
+        p99_before_ms: before.us(0.99) as f64 / 1e3,
+        p99_beside_ms: meanwhile?.us(0.99) as f64 / 1e3,
+    })
+}
+
+async fn decommission(client: &Client, stop: &Stop) -> Result<Duration, RigError> {
+    let began = Instant::now();
+    call(
+        "ordering the drain",
+        client.decommission(DRAINED, false, false).await,
+    )?;
+    call(
+        "resuming the controller",
+        client.pause_rebalance(Some(false)).await,
+    )?;
+    let mut progress = (u32::MAX, began);
+    while !stop.wanted() {
+        let members = call("asking for the members", client.members().await)?.members;
+        let Some(member) = members.iter().find(|one| one.id == DRAINED) else {
+            return Ok(began.elapsed());
+        };
+        if member.owned != progress.0 {
+            progress = (member.owned, Instant::now());
+        }
+        if progress.1.elapsed() > STUCK_AFTER {
+            return Err(RigError::Usage(format!(
+                "the drain stands at {} partitions; --keep leaves the nodes' logs",
+                member.owned
+            )));
+        }
+        // Each look counts all partitions.
+        glommio::timer::sleep(LOOK_EVERY * (1 + member.owned / 500).min(8)).await;
+    }
+    Err(RigError::Stopped)
+}
+
+async fn read_back(
+    client: &Client,
+    (topic, partition, value): (String, PartitionIndex, Vec<u8>),
+) -> Result<(), RigError> {
+    let ask = ReplayRequest {
+        partition,
+        from: Offset(0),
+        from_time: WallMs(0),
+        to: Offset(1),
+        max_records: 1,
+        max_bytes: 1 << 20,
+    };
+    let batch = call("reading back", client.replay_once(&topic, ask).await)?;
+    if batch
+        .records
+        .first()
+        .is_some_and(|one| one.record.value == value)
+    {
+        return Ok(());
+    }
+    Err(RigError::Usage(format!(
+        "the record of {topic}/{partition} is lost; --keep leaves the nodes' data"
+    )))
+}

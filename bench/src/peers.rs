@@ -1,0 +1,245 @@
+//! `narad-bench peers`: the same produce work on Narad, Redis and NATS, in turns on one disk; and Narad's moves.
+
+mod line;
+mod server;
+
+use crate::freeze::{self, FreezeArgs};
+use crate::limits::PAIRS_MIN;
+use crate::produce::{PARTITIONS, RECORD_BYTES, TOPIC};
+use crate::report::bars::{Bar, BarReport, Bound, Pairs};
+use crate::report::machine::Machine;
+use crate::report::{MoveFigures, Outcome, mib, render, spread_ms, table};
+use crate::rig::bench_cluster::{ClusterArgs, Measured};
+use crate::rig::callers::{Caller, ProduceCaller, SharedCaller};
+use crate::rig::cpu::Cpu;
+use crate::rig::drive::{self, Until};
+use crate::rig::{RigError, call};
+use crate::stop::Stop;
+use line::PeerCaller;
+use serde_json::json;
+use server::{Kind, Server};
+use std::rc::Rc;
+use std::time::Duration;
+
+const CLIENTS: usize = 64;
+/// The most tasks on one connection.
+const TASKS_MAX: usize = 512;
+/// Records a call, connections, and calls at once.
+type Shape = (usize, usize, usize);
+const WORK: [(&str, Shape); 4] = [
+    ("batches of 100, 64 clients", (100, CLIENTS, CLIENTS)),
+    ("one record a call, 64 tasks of one client", (1, 1, CLIENTS)),
+    ("one record a call, 64 clients", (1, CLIENTS, CLIENTS)),
+    (
+        "one record a call, 512 tasks of one client",
+        (1, 1, TASKS_MAX),
+    ),
+];
+const LEAD: Bound = Bound::AtLeast(1.5);
+const SIDES: [Option<Kind>; 3] = [None, Some(Kind::Redis), Some(Kind::Nats)];
+const DRAINED_PARTITIONS: u32 = 900;
+
+/// Arguments.
+#[derive(Clone, Debug, clap::Args)]
+pub struct PeersArgs {
+    #[command(flatten)]
+    #[allow(missing_docs)]
+    pub cluster: ClusterArgs,
+    /// Length of one measurement, in ms
+    #[arg(long, default_value_t = 1_000, value_name = "MS", value_parser = clap::value_parser!(u64).range(10..=10_000))]
+    pub slot_ms: u64,
+    /// Leave out the rows about moves, which only Narad has
+    #[arg(long)]
+    pub no_moves: bool,
+    /// Exit with 1 when a bar falls short
+    #[arg(long)]
+    pub check: bool,
+}
+
+/// Runs everything; returns the report and its text.
+///
+/// # Errors
+/// [`RigError`].
+pub async fn run(args: &PeersArgs, stop: &Stop) -> Result<(String, BarReport), RigError> {
+    args.cluster.own_only()?;
+    let machine = Machine::of(&args.cluster.dir);
+    let sides = [
+        format!("Narad {}, every record synced", env!("CARGO_PKG_VERSION")),
+        Kind::Redis.describe()?,
+        Kind::Nats.describe()?,
+    ];
+    let port = crate::ports::claim()?;
+    let mut rows = table(&[
+        "records of 1 KiB, median (quartiles)",
+        "Narad",
+        "Redis",
+        "NATS",
+    ]);
+    let mut turns = [[[0.0_f64; 3]; WORK.len()]; PAIRS_MIN];
+    for (turn, rates) in turns.iter_mut().enumerate() {
+        eprintln!("peers: turn {} of {PAIRS_MIN}", turn + 1);
+        for ((_, shape), rates) in WORK.into_iter().zip(rates) {
+            for side in (turn..turn + 3).map(|at| at % 3) {
+                rates[side] = measure(args, (SIDES[side], port), shape, stop).await?;
+            }
+        }
+    }
+    let mut produced = Vec::new();
+    for (work, (name, ..)) in WORK.into_iter().enumerate() {
+        let rates = [0, 1, 2].map(|side| Pairs::of(&turns.map(|turn| turn[work][side])));
+        let cells = rates.iter().flatten().map(|p| {
+            format!(
+                "{:.0} k/s ({:.0} to {:.0})",
+                p.median / 1e3,
+                p.q1 / 1e3,
+                p.q3 / 1e3
+            )
+        });
+        rows.add_row(std::iter::once(name.to_owned()).chain(cells));
+        produced.push(json!({"work": name, "records_per_s": rates}));
+    }
+    let bars = vec![
+        Bar::paired(
+            "batches / the best peer's",
+            &turns.map(|[[narad, redis, nats], ..]| narad / redis.max(nats)),
+            LEAD,
+        ),
+        Bar::paired(
+            "64 tasks / the best peer's 64 clients",
+            &turns.map(|[_, [narad, ..], [_, redis, nats], _]| narad / redis.max(nats)),
+            LEAD,
+        ),
+        Bar::paired(
+            "64 tasks / the synced peer's better way",
+            &turns.map(|[_, [narad, tasks, _], [_, clients, _], _]| narad / tasks.max(clients)),
+            LEAD,
+        ),
+    ];
+    let moved = if args.no_moves {
+        Vec::new()
+    } else {
+        moves(&args.cluster, stop).await?
+    };
+    rows.add_rows(moved.clone());
+    let report = BarReport {
+        command: "peers",
+        machine,
+        bars,
+        figures: json!({"sides": sides, "produce": produced, "moves": moved}),
+    };
+    let text = format!(
+        "{}\n\n{}\n\n{}",
+        sides.join("\n"),
+        render(&rows),
+        report.text()
+    );
+    Ok((text, report))
+}
+
+/// Records a second of a fresh server: a peer on this port, or Narad.
+async fn measure(
+    args: &PeersArgs,
+    (peer, port): (Option<Kind>, u16),
+    (records, connections, tasks): Shape,
+    stop: &Stop,
+) -> Result<f64, RigError> {
+    let shape = (records, RECORD_BYTES);
+    let load = (tasks, Duration::from_millis(args.slot_ms));
+    // What the one before has freed is off the disk first.
+    nix::unistd::syncfs(std::fs::File::open(&args.cluster.dir)?).map_err(std::io::Error::from)?;
+    if let Some(kind) = peer {
+        let server = Server::start(kind, &args.cluster.dir, port)?;
+        return rate(
+            call(
+                "connecting to a peer",
+                PeerCaller::connect(kind, &server.addr, connections, shape).await,
+            )?,
+            load,
+            stop,
+        )
+        .await;
+    }
+    let cluster = Measured::start(&args.cluster, 1).await?;
+    cluster.fresh(TOPIC, PARTITIONS).await?;
+    if connections == 1 {
+        return rate(
+            SharedCaller::new(cluster.client(), TOPIC, RECORD_BYTES),
+            load,
+            stop,
+        )
+        .await;
+    }
+    rate(
+        call(
+            "connecting",
+            ProduceCaller::connect(cluster.servers(), connections, TOPIC, shape).await,
+        )?,
+        load,
+        stop,
+    )
+    .await
+}
+
+async fn rate(
+    caller: impl Caller + 'static,
+    (tasks, slot): (usize, Duration),
+    stop: &Stop,
+) -> Result<f64, RigError> {
+    let (caller, cpu) = (Rc::new(caller), Cpu::default());
+    drive::closed(&caller, tasks, Until::Time(slot / 4), &cpu, stop).await?;
+    Ok(drive::closed(&caller, tasks, Until::Time(slot), &cpu, stop)
+        .await?
+        .records_per_s())
+}
+
+/// The rows about moves, as `freeze` and `drain` measure them.
+async fn moves(cluster: &ClusterArgs, stop: &Stop) -> Result<Vec<[String; 2]>, RigError> {
+    let args = FreezeArgs {
+        narad: cluster.narad.clone(),
+        dir: cluster.dir.clone(),
+        nodes: 3,
+        server: Vec::new(),
+        moves: PAIRS_MIN as u32,
+        ratios: vec![0.9],
+        steered: vec![1.25],
+        size: 8 << 20,
+        bandwidth: 16 << 20,
+        sizes: vec![64 << 20, 1 << 30],
+        input: None,
+        out: None,
+        check: false,
+        keep: false,
+    };
+    let outcome = freeze::run(&args, stop)
+        .await
+        .map_err(|error| RigError::Usage(error.to_string()))?;
+    if outcome.lost() > 0 {
+        return Err(RigError::Usage(outcome.text()));
+    }
+    let mut rows = Vec::new();
+    for point in &outcome.points {
+        let (figures, size_mib) = (MoveFigures::of(&point.moves), point.size >> 20);
+        if !point.throttled {
+            rows.push([
+                format!("copy of {size_mib} MiB"),
+                format!("{} MiB/s", mib(figures.bytes_per_s)),
+            ]);
+        }
+        rows.push([
+            format!(
+                "freeze p50 / p99 / max, {size_mib} MiB, W/B {}",
+                point.label()
+            ),
+            format!("{} ms", spread_ms(&figures.freeze_us)),
+        ]);
+    }
+    let drained = crate::drain::once(cluster, DRAINED_PARTITIONS, 100, stop).await?;
+    rows.push([
+        format!("{DRAINED_PARTITIONS} small partitions leave a node"),
+        format!(
+            "{:.0} a second",
+            f64::from(DRAINED_PARTITIONS) / drained.seconds
+        ),
+    ]);
+    Ok(rows)
+}

@@ -1,0 +1,134 @@
+//! Catch-ups against writers of every speed.
+
+use super::*;
+
+const MIB: u64 = 1 << 20;
+const B: u64 = 100 * MIB;
+const NOT_SHRINKING: Decision = Decision::NotConverged {
+    why: Stall::TailNotShrinking,
+};
+
+/// `percent` gives W/B of a pass. Returns the end and its tail.
+fn catch_up(
+    mut tail: u64,
+    steers: bool,
+    percent: impl Fn(&Convergence) -> u64,
+) -> (Decision, u64, Convergence) {
+    let mut c = Convergence::default();
+    loop {
+        match c.decide(tail) {
+            Decision::Continue => {
+                let bytes = tail.min(c.pass_max_bytes().unwrap_or(tail));
+                tail = tail - bytes + bytes * percent(&c) / 100;
+                c.pass_done(bytes, bytes * 1_000_000 / B);
+                assert!(c.passes() < 500);
+            }
+            Decision::Steer { .. } if steers => {}
+            Decision::Steer { .. } => c.not_steered(),
+            end => return (end, tail, c),
+        }
+    }
+}
+
+#[test]
+fn an_idle_partition_takes_one_pass_and_an_empty_one_none() {
+    for (bytes, passes) in [(1 << 30, 1), (0, 0)] {
+        let (end, tail, c) = catch_up(bytes, false, |_| 0);
+        assert_eq!((end, tail, c.passes()), (Decision::Converged, 0, passes));
+    }
+}
+
+#[test]
+fn a_slower_writer_is_caught_up_with_whichever_pass_is_noisy() {
+    for (total, percent) in [
+        (8 * MIB, 90),
+        (64 * MIB, 90),
+        (1 << 38, 90),
+        (1 << 30, 50),
+        (1 << 30, 1),
+    ] {
+        for (noisy, noise) in (0..150).flat_map(|pass| [(pass, 100), (pass, 300), (pass, 2_000)]) {
+            let (end, tail, _) = catch_up(total, false, |c| {
+                if c.passes() == noisy { noise } else { percent }
+            });
+            assert_eq!(
+                end,
+                Decision::Converged,
+                "{total} {percent} {noisy} {noise}"
+            );
+            assert!(tail <= B * FREEZE_BUDGET_MS / 999);
+        }
+    }
+}
+
+#[test]
+fn a_faster_writer_ends_the_catch_up_as_soon_as_it_is_a_trend() {
+    for (from, percent, passes) in [(0, 100, 3), (0, 120, 2), (2, 120, 4)] {
+        let (end, _, c) = catch_up(
+            1 << 30,
+            false,
+            |c| if c.passes() < from { 25 } else { percent },
+        );
+        assert_eq!((end, c.passes()), (NOT_SHRINKING, passes));
+    }
+}
+
+#[test]
+fn bursts_and_sawteeth_end_at_the_cap_on_passes() {
+    let capped = Decision::NotConverged { why: Stall::Passes };
+    let (end, _, c) = catch_up(100 * MIB, false, |c| if c.passes() == 0 { 4 } else { 100 });
+    assert_eq!((end, c.passes()), (capped, PASSES_MAX + 1));
+    assert_eq!(
+        catch_up(20 * MIB, false, |c| if c.passes() % 2 == 0 {
+            200
+        } else {
+            50
+        })
+        .0,
+        capped
+    );
+}
+
+#[test]
+fn steering_converges_and_takes_keyed_records_only_at_the_end() {
+    let (end, _, c) = catch_up(64 * MIB, true, |c| match c.steer() {
+        None => 200,
+        Some(Steer::Unkeyed) => 80,
+        Some(Steer::All) => {
+            assert!(c.previous <= Some(B * STEER_KEYED_MS / 1_000));
+            0
+        }
+    });
+    assert_eq!(
+        (end, c.steer(), c.hurries()),
+        (Decision::Converged, Some(Steer::All), false)
+    );
+}
+
+#[test]
+fn steering_that_does_not_help_adds_little_to_the_tail() {
+    let (_, unsteered, _) = catch_up(1 << 30, false, |_| 200);
+    let (end, tail, c) = catch_up(1 << 30, true, |_| 200);
+    assert_eq!((end, c.hurries()), (NOT_SHRINKING, true));
+    assert!(tail <= unsteered + B);
+}
+
+#[test]
+fn the_lag_bound_is_what_bandwidth_moves_in_the_budget_and_is_capped() {
+    let mut c = Convergence::default();
+    c.pass_done(100 * MIB, 1_000_000);
+    assert_eq!(c.lag_bound(), 100 * MIB * FREEZE_BUDGET_MS / 1_000);
+    c.pass_done(4_000 * MIB, 1_000_000);
+    assert_eq!(c.lag_bound(), LAG_BOUND_MAX_BYTES);
+    // A small pass is round trips, not bandwidth.
+    c.pass_done(4_096, 1_000_000);
+    assert_eq!(c.lag_bound(), LAG_BOUND_MAX_BYTES);
+}
+
+#[test]
+fn confirming_a_trend_adds_little_to_the_tail_and_a_lull_does_not_hide_it() {
+    let (end, tail, _) = catch_up(1_000 * MIB, false, |_| 200);
+    assert!(end == NOT_SHRINKING && tail <= 2_250 * MIB, "{tail}");
+    let (end, _, c) = catch_up(1_000 * MIB, false, |c| if c.probes { 0 } else { 200 });
+    assert_eq!((end, c.passes()), (NOT_SHRINKING, 3));
+}

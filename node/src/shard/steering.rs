@@ -1,0 +1,97 @@
+//! Steering records away from a partition whose move does not converge, and routing with that in mind.
+
+use crate::clock::mono_ms;
+use crate::faults;
+use crate::shard::partition::Partition;
+use crate::shard::shard::Shard;
+use narad_core::ids::{MoveId, PartitionIndex, PartitionKey};
+use narad_core::meta::{MetaState, Topic};
+use narad_core::moves::Steer;
+use narad_core::routing::{Here, Route, Wish, resting};
+use narad_wire::error::WireFault;
+
+impl Partition {
+    /// Steers as the target of this session asks, if a sibling can take the records.
+    pub(super) fn steer(&self, move_id: MoveId, steer: Steer) {
+        if self.source.borrow().in_session(move_id).is_err() {
+            return;
+        }
+        let (state, key) = (self.ctx.state(), self.key());
+        if state
+            .topics
+            .get(&key.topic)
+            .is_none_or(|topic| resting(&state, topic).next().is_none())
+        {
+            return self.end_steering();
+        }
+        let before = self.ctx.steered.now(key);
+        self.ctx
+            .steered
+            .table()
+            .entry(key)
+            .or_default()
+            .ask(mono_ms(), steer);
+        if let Some(steer) = self.ctx.steered.now(key).filter(|now| Some(*now) != before) {
+            self.ctx
+                .metrics
+                .moves_steered
+                .inc_by(before.is_none().into());
+            tracing::info!(copy = %self.copy, %move_id, ?steer, "written faster than it is copied: fresh records go to its siblings");
+        }
+    }
+
+    pub(super) fn end_steering(&self) {
+        self.ctx.steered.table().remove(&self.key());
+    }
+
+    /// Dispatched records are durable where they are, so they can wait for the flip.
+    pub(super) fn check_unsteered(&self) -> Result<(), WireFault> {
+        let steered = self
+            .source
+            .borrow()
+            .session()
+            .and_then(|_| self.ctx.steered.now(self.key()));
+        steered.map_or(Ok(()), |_| {
+            Err(faults::busy("the tail of a moving partition"))
+        })
+    }
+}
+
+impl Shard {
+    /// Where a record goes, or a batch of `bytes` without keys. Only partitions that are `usable` are appended to.
+    pub(super) fn route_one(
+        &self,
+        state: &MetaState,
+        topic: &Topic,
+        wish: Wish<'_>,
+        bytes: u64,
+        usable: impl Fn(PartitionIndex) -> bool,
+    ) -> Route {
+        let target = |index: PartitionIndex| topic.partitions[index.0 as usize].target.as_ref();
+        let here = Here {
+            state,
+            topic,
+            node: &self.ctx.id,
+            shard: self.index,
+            shards: u32::try_from(self.ctx.shards.len()).expect("shards fit u32"),
+            open: &|index| {
+                usable(index) && target(index).is_none_or(|target| target.handoff.is_none())
+            },
+        };
+        // Only a moving partition costs the lock.
+        let steered = |partition| {
+            target(partition).and_then(|_| {
+                self.ctx.steered.now(PartitionKey {
+                    topic: topic.id,
+                    partition,
+                })
+            })
+        };
+        here.route_around(
+            steered,
+            wish,
+            bytes,
+            self.sticky.borrow_mut().entry(topic.id).or_default(),
+        )
+    }
+}
