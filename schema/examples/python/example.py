@@ -140,7 +140,7 @@ async def again(client: narad.Client) -> None:
 
     def result(code: str) -> object:
         error = types.SimpleNamespace(code=code, message="", hint="", retryAfterMs=1, detail="")
-        return types.SimpleNamespace(_has=lambda _: code != "ok", error=error)
+        return types.SimpleNamespace(_has_by_field=lambda _: code != "ok", error=error)
 
     deliveries = [narad.Delivery(Record(b""), narad.Lease(0, offset, 1), 1) for offset in range(4)]
     left = await client._settle(deliveries, send)
