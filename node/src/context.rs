@@ -119,6 +119,14 @@ impl Steered {
     pub(crate) fn now(&self, key: PartitionKey) -> Option<Steer> {
         self.table().get(&key)?.at(crate::clock::mono_ms())
     }
+
+    /// The same for a record that any steering would keep away, and notes that such come.
+    pub(crate) fn for_steerable(&self, key: PartitionKey) -> Option<Steer> {
+        let mut table = self.table();
+        let steering = table.entry(key).or_default();
+        steering.note_steerable();
+        steering.at(crate::clock::mono_ms())
+    }
 }
 
 /// Which cluster the data directory belongs to, as noted in it.

@@ -162,6 +162,12 @@ pub(crate) fn missing(copy: CopyId) -> WireFault {
     .hint("restore the data directory, or delete the topic; an empty log is never put in its place (handbook: Copying and restoring)")
 }
 
+/// The copy is older than the flip that made this node its owner.
+pub(crate) fn without_tail(copy: CopyId) -> WireFault {
+    WireFault::new(ErrorCode::Closed, format!("the log of partition {copy} is from before the end of its move to this node"))
+    .hint("the old owner keeps the whole log; restore a later copy of this node (handbook: Copying and restoring)")
+}
+
 /// The log could not be opened.
 pub(crate) fn open_failed(copy: CopyId, reason: &str) -> WireFault {
     WireFault::new(

@@ -508,7 +508,7 @@ impl Log {
         self.0.forget_files();
     }
 
-    /// As [`Self::close`], for a copy that is about to be deleted: it stays as a crash would leave it.
+    /// As [`Self::close`], for a copy that will not be served: it stays as a crash would leave it.
     pub async fn abandon(self) {
         self.0.abandon().await;
     }

@@ -102,12 +102,13 @@ impl Drop for Turn {
     }
 }
 
-/// Of a file that nobody reads: gives its space back from the end, all of it. Nothing happens to a small one, to what
-/// is no file, or is not there. `whole`: it is part of a whole copy that goes.
+/// Of a file that nobody reads: gives its space back from the end, all of it. Nothing happens to a small one alone, to what
+/// is no file, or is not there. `whole`: it is part of a large copy that goes.
 async fn shrink(path: &Path, whole: bool) -> Result<()> {
     let name = path.to_path_buf();
     let opened = blocking("remove", path, move || {
-        let large = |meta: &fs::Metadata| meta.is_file() && meta.len() > REMOVE_STEP_BYTES;
+        let large =
+            |meta: &fs::Metadata| meta.is_file() && (whole || meta.len() > REMOVE_STEP_BYTES);
         match fs::symlink_metadata(&name) {
             Ok(meta) if large(&meta) => {
                 let file = fs::OpenOptions::new().write(true).open(&name)?;
@@ -202,25 +203,22 @@ pub(crate) async fn remove_tree(path: &Path) -> Result<()> {
     let op = Op::Remove { path };
     fault::before(&op).map_err(|e| StorageError::io("remove", path, e))?;
     let dir = path.to_path_buf();
-    let large = blocking("list", path, move || {
-        let files = crate::disk::list_dir_now(&dir)?
-            .into_iter()
-            .map(|name| dir.join(name));
-        Ok(files
-            .filter(|file| {
-                fs::symlink_metadata(file).is_ok_and(|meta| meta.len() > REMOVE_STEP_BYTES)
-            })
+    let files = blocking("list", path, move || {
+        let names = crate::disk::list_dir_now(&dir)?.into_iter();
+        let sized = |file| Some((fs::symlink_metadata(&file).ok()?.len(), file));
+        Ok(names
+            .map(|name| dir.join(name))
+            .filter_map(sized)
             .collect::<Vec<_>>())
     })
     .await?;
-    // A copy of small files goes in one step, so thousands of them need not queue.
-    let turn = if large.is_empty() {
-        None
-    } else {
-        Some(Turn::take().await)
-    };
-    for file in large {
-        shrink(&file, true).await?;
+    // A small copy goes in one step, so thousands of them need not queue.
+    let mut turn = None;
+    if files.iter().map(|(len, _)| len).sum::<u64>() > REMOVE_STEP_BYTES {
+        turn = Some(Turn::take().await);
+        for (_, file) in files {
+            shrink(&file, true).await?;
+        }
     }
     let dir = path.to_path_buf();
     blocking("remove", path, move || fs::remove_dir_all(&dir)).await?;
@@ -298,9 +296,14 @@ mod tests {
     fn what_a_removed_copy_gives_back_is_counted() {
         let dir = std::env::temp_dir().join(format!("narad-removal-{}", std::process::id()));
         fs::create_dir_all(&dir).unwrap();
-        let bytes = 2 * REMOVE_STEP_BYTES + 5;
-        let large = fs::File::create(dir.join("large")).unwrap();
-        large.set_len(bytes).unwrap();
+        // Large only as a whole, as with small segments.
+        let bytes = 2 * REMOVE_STEP_BYTES;
+        for name in ["a", "b", "c", "d"] {
+            fs::File::create(dir.join(name))
+                .unwrap()
+                .set_len(bytes / 4)
+                .unwrap();
+        }
         let before = removed_bytes();
         let copy = dir.clone();
         LocalExecutorBuilder::new(Placement::Unbound)

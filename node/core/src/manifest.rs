@@ -88,8 +88,7 @@ pub struct InstallMark {
 }
 
 impl InstallMark {
-    /// The mark from the rename until the end state is durable (R15). No handoff has the id 0, so older releases
-    /// roll such a copy back too.
+    /// The mark from the rename until the end state is durable (R15). No handoff has the id 0.
     #[must_use]
     pub const fn no_capture(move_id: MoveId) -> Self {
         Self {

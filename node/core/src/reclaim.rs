@@ -198,6 +198,16 @@ pub fn may_open(assignment: &Assignment, mark: Option<InstallMark>) -> bool {
     has_log(assignment) || mark.is_none_or(InstallMark::is_captured)
 }
 
+/// Whether a copy that ends at `end` is from before its capture, as on a restored snapshot, while the old owner still has
+/// the rest. Serving it would let that owner delete the only whole copy.
+#[must_use]
+pub fn lacks_tail(assignment: &Assignment, mark: Option<InstallMark>, end: Offset) -> bool {
+    mark.is_some_and(|mark| !mark.is_captured())
+        && assignment.ended.iter().any(|ended| {
+            ended.epoch.next() == assignment.epoch && end < salvage_point(ended.end, end)
+        })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

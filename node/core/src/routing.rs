@@ -126,11 +126,13 @@ impl Here<'_> {
         }
     }
 
-    /// As [`Self::route`], around the partitions that are `steered` here.
+    /// As [`Self::route`], around the partitions that are `steered` here. Steering never gets a record refused:
+    /// without room in the WAL, or a sibling, it stays.
     #[must_use]
     pub fn route_around(
         &self,
         steered: impl Fn(PartitionIndex) -> Option<Steer>,
+        wal_has_room: impl FnOnce() -> bool,
         wish: Wish<'_>,
         bytes: u64,
         sticky: &mut Sticky,
@@ -144,13 +146,16 @@ impl Here<'_> {
             (Wish::Keyed(key), Some(Steer::All)) => hash(key),
             _ => return route,
         };
-        let (here, elsewhere): (Vec<_>, Vec<_>) =
+        let (here, mut elsewhere): (Vec<_>, Vec<_>) =
             resting(self.state, self.topic).partition(|p| self.is_open(*p));
+        elsewhere.retain(|p| self.topic.partitions[p.0 as usize].owner != *self.node);
         let by_wal = || {
-            pick(&elsewhere, hash).map(|partition| Route::Wal {
-                partition,
-                pinned: false,
-            })
+            pick(&elsewhere, hash)
+                .filter(|_| wal_has_room())
+                .map(|partition| Route::Wal {
+                    partition,
+                    pinned: false,
+                })
         };
         pick(&here, hash)
             .map(Route::Append)

@@ -451,12 +451,21 @@ pub enum ShardRequest {
         answer: Answer<LocalCopies>,
     },
     /// What the mover has installed, before it asks for the flip: whoever opens the copy next need not
-    /// look at the disk. `None`: it takes the copy back, or may have.
+    /// look at the disk.
     Installed {
         /// The copy.
         copy: CopyId,
         /// What is there.
-        installed: Option<Installed>,
+        installed: Installed,
+    },
+    /// Take an installed copy back, unless it is served.
+    RollBack {
+        /// The copy.
+        copy: CopyId,
+        /// The move that installed it.
+        move_id: MoveId,
+        /// Whether it is a staging again.
+        answer: Answer<Result<(), WireFault>>,
     },
     /// The mover has installed this copy and its flip is applied: open it and serve.
     Serve {

@@ -280,7 +280,6 @@ impl Work {
     /// Tells the shard what it will serve. Only saves it a look at the disk: one with a full queue may do without.
     fn tell_installed(&self) {
         if let Some((copy, installed)) = self.installed.take() {
-            let installed = Some(installed);
             let shard = self.mover.ctx.shard(self.key);
             let _ = shard.try_send(ShardRequest::Installed { copy, installed });
         }

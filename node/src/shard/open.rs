@@ -11,12 +11,12 @@ use crate::shard::partition::Partition;
 use crate::shard::shard::{Shard, Slot, SlotState};
 use crate::task;
 use futures::future::Either;
-use narad_core::ids::{CopyId, PartitionKey};
+use narad_core::ids::{CopyId, MoveId, PartitionKey};
 use narad_core::leases::LeaseTable;
 use narad_core::meta::{Assignment, Command, Reply};
-use narad_core::reclaim::{has_log, may_open, standing};
+use narad_core::reclaim::{has_log, lacks_tail, may_open, standing};
 use narad_storage::{Log, layout};
-use narad_wire::error::WireFault;
+use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -149,6 +149,19 @@ impl Shard {
         }
     }
 
+    /// Makes an installed copy a staging again. Behind the gate, since this node may inherit and open it at any moment.
+    pub(super) async fn roll_back(&self, copy: CopyId, move_id: MoveId) -> Result<(), WireFault> {
+        let slot = self.slot(copy.key);
+        let _gate = slot.gate.lock().await;
+        self.installed.borrow_mut().remove(&copy);
+        if slot.open().is_some_and(|open| open.copy == copy) {
+            return Err(faults::opening(copy.key));
+        }
+        narad_storage::roll_back_install(&self.root, copy, move_id)
+            .await
+            .map_err(|error| WireFault::new(ErrorCode::Closed, error.to_string()))
+    }
+
     async fn open_log(
         self: &Rc<Self>,
         copy: CopyId,
@@ -165,6 +178,10 @@ impl Shard {
             let (log, report) = opening
                 .await
                 .map_err(|error| faults::open_failed(copy, &error.to_string()))?;
+            if lacks_tail(assignment, log.install_mark(), log.end()) {
+                log.abandon().await;
+                return Err(faults::without_tail(copy));
+            }
             tracing::info!(%copy, ?report, elapsed_us = began.elapsed().as_micros(), "log opened");
             log
         } else if has_log(assignment) && !self.is_lost_to_a_restore(assignment) {

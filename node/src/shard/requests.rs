@@ -155,11 +155,7 @@ impl Shard {
             } => drop(answer.send(self.stats(topic, retention))),
             ShardRequest::Summary { answer } => drop(answer.send(self.summary())),
             ShardRequest::Installed { copy, installed } => {
-                let mut known = self.installed.borrow_mut();
-                match installed {
-                    Some(installed) => drop(known.insert(copy, installed)),
-                    None => drop(known.remove(&copy)),
-                }
+                self.installed.borrow_mut().insert(copy, installed);
             }
             slow => return Some(slow),
         }
@@ -271,6 +267,11 @@ impl Shard {
             ShardRequest::CheckLocal { key, answer } => {
                 let _ = answer.send(self.check_local(key).await);
             }
+            ShardRequest::RollBack {
+                copy,
+                move_id,
+                answer,
+            } => drop(answer.send(self.roll_back(copy, move_id).await)),
             ShardRequest::Serve { copy, answer } => {
                 let _ = answer.send(self.serve_copy(copy).await);
             }

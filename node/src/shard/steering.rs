@@ -41,7 +41,11 @@ impl Partition {
     }
 
     pub(super) fn end_steering(&self) {
-        self.ctx.steered.table().remove(&self.key());
+        let (state, ended) = (self.ctx.state(), self.key());
+        // Also of moves that ended before they had a session.
+        self.ctx.steered.table().retain(|key, _| {
+            *key != ended && state.assignment(*key).is_some_and(|a| a.target.is_some())
+        });
     }
 
     /// Dispatched records are durable where they are, so they can wait for the flip.
@@ -50,7 +54,7 @@ impl Partition {
             .source
             .borrow()
             .session()
-            .and_then(|_| self.ctx.steered.now(self.key()));
+            .and_then(|_| self.ctx.steered.for_steerable(self.key()));
         steered.map_or(Ok(()), |_| {
             Err(faults::busy("the tail of a moving partition"))
         })
@@ -81,14 +85,19 @@ impl Shard {
         // Only a moving partition costs the lock.
         let steered = |partition| {
             target(partition).and_then(|_| {
-                self.ctx.steered.now(PartitionKey {
+                let key = PartitionKey {
                     topic: topic.id,
                     partition,
-                })
+                };
+                match wish {
+                    Wish::Any => self.ctx.steered.for_steerable(key),
+                    Wish::Keyed(_) | Wish::Pinned(_) => self.ctx.steered.now(key),
+                }
             })
         };
         here.route_around(
             steered,
+            || self.wal().has_spare_room(bytes),
             wish,
             bytes,
             self.sticky.borrow_mut().entry(topic.id).or_default(),

@@ -6,7 +6,7 @@ use crate::stage::{
     PARTITIONS, Plan, TOPIC, begin, check_end, choose, names, order, order_planned, partitions,
     produce, produce_at, wait_moved,
 };
-use crate::support::wait_for;
+use crate::support::{copy_dir, wait_for};
 use narad_wire::client::{Produced, TopicSettingsView};
 use std::collections::BTreeSet;
 
@@ -151,4 +151,47 @@ fn an_heir_does_not_open_its_copy_before_that_has_a_capture() {
     );
     drop((steps, held));
     check_end(&mut cluster, &addrs, &plan, ["early".into()].into());
+}
+
+#[test]
+fn a_snapshot_from_before_the_capture_is_not_served_while_the_old_owner_has_the_tail() {
+    let (mut cluster, addrs, plan, mut acked) = begin("snapshot", 1);
+    let steps = crate::stage::Steps::of_target(&mut cluster, &plan);
+    cluster.lead(&plan.to);
+    order_planned(&addrs, &plan);
+    let held = steps.hold("begin");
+    let tail = produce_at(cluster.node(&plan.from), &plan, "tail");
+    assert!(matches!(tail, Some(Produced::Committed { .. })));
+    acked.insert("tail".into());
+    drop(held);
+    let dir = cluster.node(&plan.to).dir.clone();
+    let (live, early, whole) = (
+        dir.join("partitions"),
+        dir.with_extension("early"),
+        dir.with_extension("whole"),
+    );
+    let held = steps.hold("freeze");
+    copy_dir(&live, &early);
+    drop(held);
+    let held = steps.hold("flip");
+    cluster.node(&plan.from).kill();
+    drop((steps, held));
+    let target = cluster.node(&plan.to);
+    wait_moved(&[target.addr()], &plan);
+    let swap = |target: &mut crate::support::Node, out, back| {
+        target.kill();
+        std::fs::rename(&live, out).unwrap();
+        std::fs::rename(back, &live).unwrap();
+        target.start();
+    };
+    swap(target, &whole, &early);
+    wait_for("the refusal", || {
+        target
+            .log()
+            .contains("from before the end of its move")
+            .then_some(())
+    });
+    swap(target, &early, &whole);
+    cluster.node(&plan.from).start();
+    check_end(&mut cluster, &addrs, &plan, acked);
 }

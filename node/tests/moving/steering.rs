@@ -4,8 +4,48 @@ use crate::client::{text, with_client};
 use crate::stage::{
     TOPIC, begin, check_end, names, order_planned, partitions, produce, produce_at,
 };
+use crate::support::wait_for;
 use narad_core::routing::partition_of;
 use narad_wire::client::{Produced, Record};
+use std::collections::BTreeSet;
+
+/// Writes a tail behind a held pass. Tails are too short to measure B, so the lag bound is fixed.
+fn tail(
+    source: &[String],
+    partition: u32,
+    records: usize,
+    mut acked: BTreeSet<String>,
+) -> BTreeSet<String> {
+    with_client(source.to_vec(), async move |client| {
+        produce(
+            &client,
+            partition,
+            names(&format!("tail-{records}"), records),
+            &mut acked,
+        )
+        .await;
+        acked
+    })
+}
+
+#[test]
+fn a_stall_over_records_that_name_the_partition_freezes_without_more_passes() {
+    let (mut cluster, addrs, plan, mut acked) = begin("unsteered", 1);
+    let steps = crate::stage::Steps::of_target(&mut cluster, &plan);
+    order_planned(&addrs, &plan);
+    for records in [150, 220] {
+        let _held = steps.hold("pass");
+        acked = tail(
+            &[cluster.node(&plan.from).addr()],
+            plan.partition,
+            records,
+            acked,
+        );
+    }
+    drop(steps);
+    check_end(&mut cluster, &addrs, &plan, acked);
+    assert!(!cluster.node(&plan.from).log().contains("its siblings"));
+}
 
 #[test]
 fn a_catch_up_that_stalls_sends_records_to_siblings_and_converges() {
@@ -13,26 +53,24 @@ fn a_catch_up_that_stalls_sends_records_to_siblings_and_converges() {
     let steps = crate::stage::Steps::of_target(&mut cluster, &plan);
     order_planned(&addrs, &plan);
     let (source, moving) = (vec![cluster.node(&plan.from).addr()], plan.partition);
-    // Tails that grow, each too short to measure B, so the lag bound is fixed.
-    for records in [150, 220] {
-        let _held = steps.hold("pass");
-        acked = with_client(source.clone(), async move |client| {
-            produce(
-                &client,
-                moving,
-                names(&format!("tail-{records}"), records),
-                &mut acked,
-            )
-            .await;
-            acked
-        });
-    }
-    let held = steps.hold("pass");
     let third = cluster
         .nodes
         .iter()
         .find(|n| n.id != plan.from && n.id != plan.to)
         .unwrap();
+    let hwm = || {
+        with_client(source.clone(), async move |client| {
+            partitions(&client).await[moving as usize].hwm
+        })
+    };
+    for records in [150, 220] {
+        let (_held, before) = (steps.hold("pass"), hwm());
+        produce_at(third, &plan, "steerable").unwrap();
+        wait_for("the dispatch", || (hwm() > before).then_some(()));
+        acked = tail(&source, moving, records, acked);
+    }
+    acked.insert("steerable".into());
+    let (held, before) = (steps.hold("pass"), hwm());
     assert_eq!(
         produce_at(third, &plan, "dispatched"),
         Some(Produced::Accepted)
@@ -68,10 +106,7 @@ fn a_catch_up_that_stalls_sends_records_to_siblings_and_converges() {
         acked.insert("keyed".into());
         produce(&client, moving, vec!["pinned".into()], &mut acked).await;
         // These two came in, and the dispatched one waits.
-        assert_eq!(
-            partitions(&client).await[moving as usize].hwm,
-            100 + 150 + 220 + 2
-        );
+        assert_eq!(partitions(&client).await[moving as usize].hwm, before + 2);
         acked
     });
     drop((steps, held));

@@ -1,5 +1,6 @@
 //! Nodes that start on a copy of their directory.
 
+use crate::support::copy_dir;
 use crate::support::{Cluster, Node, free_ports, votes, wait_for};
 use crate::{
     move_to, numbered, ok, produce, produce_everywhere, restart, says, wait_appended,
@@ -7,31 +8,19 @@ use crate::{
 };
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
-
-fn copy(from: &Path, to: &Path) {
-    assert!(
-        Command::new("cp")
-            .arg("-aT")
-            .args([from, to])
-            .status()
-            .unwrap()
-            .success()
-    );
-}
 
 /// Stops the node, copies its directory, and starts it again.
 fn back_up(node: &mut Node) -> PathBuf {
     assert!(node.stop().success());
     let backup = node.dir.with_extension("backup");
-    copy(&node.dir, &backup);
+    copy_dir(&node.dir, &backup);
     node.start();
     backup
 }
 
 fn restore(node: &Node, backup: &Path) {
     fs::remove_dir_all(&node.dir).unwrap();
-    copy(backup, &node.dir);
+    copy_dir(backup, &node.dir);
 }
 
 fn is_refused(node: &mut Node, words: &[&str]) {
@@ -138,7 +127,7 @@ fn a_copy_beside_its_original_is_refused() {
     let twin = cluster.add("twin", &[&format!("--join={server}")]);
     let twin = &mut cluster.nodes[twin];
     twin.set("--node-id", "n3");
-    copy(&backup, &twin.dir);
+    copy_dir(&backup, &twin.dir);
     is_refused(twin, &["whose original is running"]);
     assert!(
         cluster.nodes[0]
@@ -158,7 +147,7 @@ fn a_whole_cluster_is_restored_by_way_of_one_sole_voter() {
         cluster.nodes.iter_mut().for_each(Node::kill);
         for node in &mut cluster.nodes {
             let backup = node.dir.with_extension(as_new_as_the_original.to_string());
-            copy(&node.dir, &backup);
+            copy_dir(&node.dir, &backup);
             restore(node, &backup);
             if as_new_as_the_original {
                 node.next_env
@@ -239,7 +228,7 @@ fn a_restored_sole_voter_reuses_no_topic_id_and_a_learner_that_knows_more_does_n
     let node = &mut cluster.nodes[0];
     assert!(node.stop().success());
     // Over the files that are there.
-    copy(&backup, &node.dir);
+    copy_dir(&backup, &node.dir);
     node.start();
     node.wait_ready();
     ["d", "e", "f"].into_iter().for_each(&mut create);

@@ -80,6 +80,17 @@ fn exchange(mut stream: impl Read + Write, request: &str) -> Option<String> {
     std::io::read_to_string(stream).ok()
 }
 
+pub fn copy_dir(from: &std::path::Path, to: &std::path::Path) {
+    assert!(
+        Command::new("cp")
+            .arg("-aT")
+            .args([from, to])
+            .status()
+            .unwrap()
+            .success()
+    );
+}
+
 /// One node: its place, its arguments, and its process while it runs.
 pub struct Node {
     pub id: String,

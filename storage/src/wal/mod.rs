@@ -189,6 +189,21 @@ impl Wal {
         self.append_within(cap_bytes, entries).await
     }
 
+    fn used_bytes(&self) -> u64 {
+        let state = self.0.store.state.borrow();
+        let bytes: u64 = state.segments.iter().map(|s| s.totals.len).sum();
+        bytes + state.queue_bytes as u64
+    }
+
+    /// Whether `bytes` more leave half of the cap and of the queue to records that have no other place.
+    #[must_use]
+    pub fn has_spare_room(&self, bytes: u64) -> bool {
+        let state = self.0.store.state.borrow();
+        state.closed.is_none()
+            && self.used_bytes() + bytes <= self.0.cap_bytes / 2
+            && state.queue_bytes as u64 + bytes <= self.0.store.options.queue_bytes as u64 / 2
+    }
+
     async fn append_within(
         &self,
         cap_bytes: u64,
@@ -199,11 +214,7 @@ impl Wal {
             .map(|e| e.record.content_len() + ROUTE + 16)
             .sum();
         let needed = size as u64 + 4096;
-        let used = {
-            let state = self.0.store.state.borrow();
-            let bytes: u64 = state.segments.iter().map(|s| s.totals.len).sum();
-            bytes + state.queue_bytes as u64
-        };
+        let used = self.used_bytes();
         if used + needed > cap_bytes {
             return Err(AppendError::Full {
                 needed,

@@ -17,26 +17,36 @@ pub enum Steer {
 /// The steering of one catch-up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Steering {
+    /// Records came that could have kept away. Without such, more passes would only let the tail grow.
+    helps: bool,
     until: Option<MonoMs>,
     keyed_until: Option<MonoMs>,
 }
 
 impl Steering {
+    /// A record without a key came, or a dispatched one.
+    pub fn note_steerable(&mut self) {
+        self.helps = true;
+    }
+
     /// The target asks for it. Asking again extends nothing.
     pub fn ask(&mut self, now: MonoMs, steer: Steer) {
+        if !self.helps {
+            return;
+        }
         self.until.get_or_insert(now.plus_ms(STEER_MS));
         if steer == Steer::All {
             self.keyed_until.get_or_insert(now.plus_ms(STEER_KEYED_MS));
         }
     }
 
-    /// What is steered now. Keyed records are steered last, so all steering ends with theirs.
+    /// What is steered now. If the handoff is late, keyed records come back and the others stay away.
     #[must_use]
     pub fn at(self, now: MonoMs) -> Option<Steer> {
         self.until.filter(|until| now < *until)?;
         match self.keyed_until {
-            None => Some(Steer::Unkeyed),
-            Some(until) => (now < until).then_some(Steer::All),
+            Some(until) if now < until => Some(Steer::All),
+            _ => Some(Steer::Unkeyed),
         }
     }
 
@@ -46,6 +56,7 @@ impl Steering {
         Self {
             until: self.until.map(|at| at.rebased(now)),
             keyed_until: self.keyed_until.map(|at| at.rebased(now)),
+            ..self
         }
     }
 }
@@ -56,10 +67,17 @@ mod tests {
 
     #[test]
     fn steering_ends_in_time_however_often_it_is_asked_for() {
-        for (steer, ms) in [(Steer::Unkeyed, STEER_MS), (Steer::All, STEER_KEYED_MS)] {
+        for steer in [Steer::Unkeyed, Steer::All] {
             let mut steering = Steering::default();
+            steering.note_steerable();
             assert_eq!(steering.at(MonoMs(0)), None);
-            for (now, expected) in [(0, Some(steer)), (ms - 1, Some(steer)), (ms, None)] {
+            for (now, expected) in [
+                (0, Some(steer)),
+                (STEER_KEYED_MS - 1, Some(steer)),
+                (STEER_KEYED_MS, Some(Steer::Unkeyed)),
+                (STEER_MS - 1, Some(Steer::Unkeyed)),
+                (STEER_MS, None),
+            ] {
                 steering.ask(MonoMs(now), steer);
                 assert_eq!(steering.at(MonoMs(now)), expected);
             }

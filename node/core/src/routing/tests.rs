@@ -68,6 +68,7 @@ struct Place {
     closed: BTreeSet<PartitionIndex>,
     /// Of partition 0.
     steer: Option<Steer>,
+    wal_has_room: bool,
 }
 
 impl Place {
@@ -85,6 +86,7 @@ impl Place {
             topic,
             closed: BTreeSet::new(),
             steer: None,
+            wal_has_room: true,
         }
     }
 
@@ -98,7 +100,13 @@ impl Place {
             shards: 1,
             open: &open,
         };
-        here.route_around(|p| self.steer.filter(|_| p.0 == 0), wish, 1, sticky)
+        here.route_around(
+            |p| self.steer.filter(|_| p.0 == 0),
+            || self.wal_has_room,
+            wish,
+            1,
+            sticky,
+        )
     }
 
     fn key_of(&self, partition: u32) -> alloc::string::String {
@@ -256,8 +264,11 @@ fn steered_records_go_to_a_resting_sibling_here_or_else_elsewhere() {
     assert_eq!(routes(&place), [beside, stays, stays]);
     place.steer = Some(Steer::All);
     assert_eq!(routes(&place), [beside, beside, stays]);
-    moves(&mut place, 4);
+    place.closed.insert(PartitionIndex(4));
     assert_eq!(routes(&place), [wal(5, false), wal(5, false), stays]);
+    place.wal_has_room = false;
+    assert_eq!(routes(&place), [stays; 3]);
+    place.wal_has_room = true;
     place.world.kill(2);
     assert_eq!(routes(&place), [stays; 3]);
 }

@@ -43,7 +43,13 @@ impl World {
                 };
                 let pinned = (0..self.setup.partitions).map(|p| Wish::Pinned(PartitionIndex(p)));
                 for wish in pinned.chain([Wish::Any, Wish::Keyed(b"k")]) {
-                    let stuck = match here.route_around(steered, wish, 1, &mut Sticky::default()) {
+                    let stuck = match here.route_around(
+                        steered,
+                        || true,
+                        wish,
+                        1,
+                        &mut Sticky::default(),
+                    ) {
                         Route::Append(partition) => !open(partition),
                         Route::Wal { .. } => false,
                         Route::UnknownPartition { .. } => true,

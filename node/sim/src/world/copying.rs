@@ -116,6 +116,7 @@ impl World {
             return answer;
         };
         let source = self.part(from, p).source.as_mut().expect("it has answered");
+        source.steering.note_steerable();
         source.steering.ask(now, steer);
         source
             .steering

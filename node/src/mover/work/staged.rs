@@ -443,20 +443,17 @@ impl Work {
             staging.settle().await;
         }
         self.installed.replace(None);
-        let forget = ShardRequest::Installed {
-            copy,
-            installed: None,
-        };
-        // Before anything changes: what the shard knows of the copy must never be older than the copy.
-        if let Err(error) = self.mover.ctx.shard(self.key).send(forget).await {
-            return failed(error);
-        }
         if let Err(why) = self.vouch_for_installed(copy).await {
             return failed(why);
         }
-        let root = &self.mover.root;
-        match narad_storage::roll_back_install(root, copy, self.move_id).await {
-            Ok(()) => TargetInput::RolledBack,
+        let request = |answer| ShardRequest::RollBack {
+            copy,
+            move_id: self.move_id,
+            answer,
+        };
+        match self.mover.ctx.shard(self.key).ask(request).await {
+            Ok(Ok(())) => TargetInput::RolledBack,
+            Ok(Err(fault)) => failed(fault.message),
             Err(error) => failed(error),
         }
     }
