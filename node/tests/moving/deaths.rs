@@ -157,7 +157,13 @@ fn an_heir_does_not_open_its_copy_before_that_has_a_capture() {
 fn a_snapshot_from_before_the_capture_is_not_served_while_the_old_owner_has_the_tail() {
     let (mut cluster, addrs, plan, mut acked) = begin("snapshot", 1);
     let steps = crate::stage::Steps::of_target(&mut cluster, &plan);
-    cluster.lead(&plan.to);
+    // The flip must not wait for an election.
+    if cluster.leader() == plan.from {
+        let source = cluster.node(&plan.from);
+        assert!(source.stop().success());
+        source.start();
+        source.wait_ready();
+    }
     order_planned(&addrs, &plan);
     let held = steps.hold("begin");
     let tail = produce_at(cluster.node(&plan.from), &plan, "tail");

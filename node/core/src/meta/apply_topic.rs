@@ -119,16 +119,16 @@ impl MetaState {
         partitions: u32,
         full: &[NodeId],
     ) -> Applied {
-        let topic = self.topics.get(&id).ok_or(Refusal::UnknownTopic)?;
+        let topic = Topic::clone(self.topics.get(&id).ok_or(Refusal::UnknownTopic)?);
         if topic.partitions.len() == partitions as usize {
             return Ok(index);
         }
         self.check_partitions(topic.partitions.len(), partitions)?;
-        self.store_grown(index, Topic::clone(topic), partitions, full)
+        self.store_grown(index, topic, partitions, full)
     }
 
     /// Whether a topic that `has` some partitions, or is new, may have `partitions`.
-    fn check_partitions(&self, has: usize, partitions: u32) -> Result<(), Refusal> {
+    fn check_partitions(&mut self, has: usize, partitions: u32) -> Result<(), Refusal> {
         if partitions == 0 || partitions > PARTITIONS_MAX {
             return Err(bad_settings(format!(
                 "a topic has 1 to {PARTITIONS_MAX} partitions, not {partitions}"
@@ -139,7 +139,7 @@ impl MetaState {
                 "the topic has {has} partitions and can only grow"
             )));
         };
-        let all: usize = self.topics.values().map(|t| t.partitions.len()).sum();
+        let all: usize = self.loads.of(&self.topics).values().sum();
         if (has == 0 && self.topics.len() >= TOPICS_MAX) || all + more > ALL_PARTITIONS_MAX {
             return Err(bad_settings(format!(
                 "the cluster holds at most {TOPICS_MAX} topics and {ALL_PARTITIONS_MAX} partitions; \
@@ -157,8 +157,10 @@ impl MetaState {
         partitions: u32,
         full: &[NodeId],
     ) -> Applied {
+        let loads = self.loads.of(&self.topics).clone();
         let owners = placement::place(
             self,
+            &loads,
             &topic,
             partitions as usize - topic.partitions.len(),
             full,

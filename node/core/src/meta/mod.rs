@@ -16,6 +16,7 @@ mod chunks;
 mod command;
 mod heritage;
 mod invariants;
+mod loads;
 mod placement;
 mod settings;
 mod state;
@@ -28,6 +29,7 @@ pub use children::{Attachment, Child};
 pub use chunks::{ChunkedList, ChunkedMap};
 pub use command::{Command, Refusal, Reply};
 pub use heritage::{Heritage, LogPoint, Recovery, Stranger};
+pub use loads::Loads;
 pub use settings::{Setting, TopicSettings};
 pub use state::{
     Assignment, EndedEpoch, EpochEnd, Holdings, Member, MemberStatus, MetaState, MoveTarget, Topic,

@@ -14,6 +14,7 @@ use alloc::vec::Vec;
 /// The owner of each of `count` more partitions of a topic; empty when nobody can receive.
 pub(super) fn place(
     state: &MetaState,
+    loads: &BTreeMap<NodeId, usize>,
     topic: &Topic,
     count: usize,
     full: &[NodeId],
@@ -35,7 +36,7 @@ pub(super) fn place(
         .map(|(i, id)| (*id, i))
         .collect();
     let avoid = related_slots(state, topic, count, &slot_of);
-    let quota = quotas(state, count, &slot_of, &avoid);
+    let quota = quotas(loads, count, &slot_of, &avoid);
     assign(&quota, &avoid)
         .into_iter()
         .map(|slot| receivers[slot].clone())
@@ -73,21 +74,15 @@ fn related_slots(
 /// How many partitions each receiver gets: the same number, and one more for those with the
 /// smallest load (counting moves at their target).
 fn quotas(
-    state: &MetaState,
+    loads: &BTreeMap<NodeId, usize>,
     count: usize,
     slot_of: &BTreeMap<&NodeId, usize>,
     avoid: &[Option<usize>],
 ) -> Vec<usize> {
     let receivers = slot_of.len();
     let mut load = vec![0_usize; receivers];
-    for (_, assignment) in state.assignments() {
-        let node = assignment
-            .target
-            .as_ref()
-            .map_or(&assignment.owner, |t| &t.node);
-        if let Some(slot) = slot_of.get(node) {
-            load[*slot] += 1;
-        }
+    for (node, slot) in slot_of {
+        load[*slot] = loads.get(*node).copied().unwrap_or(0);
     }
     let mut conflicts = vec![0_usize; receivers];
     for slot in avoid.iter().flatten() {

@@ -213,6 +213,9 @@ pub struct MetaState {
     /// Users and the creators of topics.
     #[serde(default, skip_serializing_if = "crate::access::Access::is_empty")]
     pub access: Arc<crate::access::Access>,
+    /// For placement.
+    #[serde(skip)]
+    pub loads: super::Loads,
 }
 
 impl MetaState {

@@ -48,6 +48,15 @@ impl World {
             none_deleted.then_some(changed),
             "what changed is told, and nothing else"
         );
+        let counted = self
+            .state
+            .holdings()
+            .into_iter()
+            .map(|(node, held)| (node, held.owned + held.inbound - held.outbound));
+        assert_eq!(
+            *self.state.loads.clone().of(&self.state.topics),
+            counted.filter(|(_, count)| *count > 0).collect()
+        );
         let mut share = Share::default();
         for state in [&before, &self.state] {
             share.follow(&node(1), &alloc::sync::Arc::new(state.clone()));

@@ -1,0 +1,55 @@
+//! Partitions per node, so that creating a topic need not count all the others.
+
+use super::Topic;
+use super::chunks::ChunkedMap;
+use crate::ids::{NodeId, TopicId};
+use alloc::collections::BTreeMap;
+use alloc::sync::Arc;
+use core::hash::{Hash, Hasher};
+
+type Topics = ChunkedMap<TopicId, Arc<Topic>>;
+
+/// A cache: it is not stored, and no two states differ by it. It keeps one older version of the topics alive.
+#[derive(Clone, Debug, Default)]
+pub struct Loads(Arc<(Topics, BTreeMap<NodeId, usize>)>);
+
+impl Loads {
+    /// The partitions of each node, a moving one at its target. Costs what has changed since the last call.
+    pub(super) fn of(&mut self, topics: &Topics) -> &BTreeMap<NodeId, usize> {
+        let (seen, counts) = Arc::make_mut(&mut self.0);
+        for node in only_in(topics, seen) {
+            *counts.entry(node.clone()).or_default() += 1;
+        }
+        for node in only_in(seen, topics) {
+            *counts.get_mut(node).expect("it was counted") -= 1;
+        }
+        counts.retain(|_, count| *count > 0);
+        seen.clone_from(topics);
+        counts
+    }
+}
+
+/// The node of each partition of the topics that `other` does not share.
+fn only_in<'a>(topics: &'a Topics, other: &'a Topics) -> impl Iterator<Item = &'a NodeId> {
+    topics
+        .unshared(other)
+        .filter(|topic| {
+            other
+                .get(&topic.id)
+                .is_none_or(|same| !Arc::ptr_eq(topic, same))
+        })
+        .flat_map(|topic| topic.partitions.iter())
+        .map(|a| a.target.as_ref().map_or(&a.owner, |target| &target.node))
+}
+
+impl PartialEq for Loads {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Loads {}
+
+impl Hash for Loads {
+    fn hash<H: Hasher>(&self, _: &mut H) {}
+}
