@@ -138,6 +138,10 @@ fn partitions_that_do_nothing_cost_no_open_file_and_one_short_read_at_a_start() 
     println!("a second record in each: {:?}", began.elapsed());
     let all = u64::from(count);
     assert_eq!(metric(node, "narad_open_partitions"), all);
+    assert!(
+        disk_bytes(&below) / all <= 128 << 10,
+        "little is reserved ahead of a few records"
+    );
 
     wait_for("no partition has an open file", || {
         (open_files(node).1 == 0).then_some(())

@@ -177,7 +177,10 @@ pub const FILL_GROUP_BYTES: u64 = 128 << 10;
 /// Groups up to this size always get zeros ahead. Between the two sizes it depends on the disk, and is tried.
 pub const FILL_ALWAYS_BYTES: u64 = 32 << 10;
 
-/// First piece of space that a new segment gets; a partition with few records stays small.
+/// Space that a new or idle log gets first: a record in each of 100,000 partitions must not fill the disk.
+pub const QUIET_EXTENT_BYTES: u64 = 64 << 10;
+
+/// First piece of space of a log that goes on growing; further ones double.
 pub const FIRST_EXTENT_BYTES: u64 = 1 << 20;
 
 /// Space reserved at once is at most the free space divided by this, so that many partitions do not take a
@@ -242,5 +245,9 @@ const _: () = {
     assert!(FILL_BYTES.is_multiple_of(TRIM_BLOCK_BYTES));
     assert!(FILL_BYTES <= IO_CHUNK_BYTES as u64);
     assert!(EXECUTOR_READ_AHEAD_BYTES >= READ_WINDOW_BYTES);
+    assert!(
+        QUIET_EXTENT_BYTES.is_multiple_of(TRIM_BLOCK_BYTES)
+            && QUIET_EXTENT_BYTES < FIRST_EXTENT_BYTES
+    );
     assert!(FIRST_EXTENT_BYTES.is_multiple_of(TRIM_BLOCK_BYTES));
 };

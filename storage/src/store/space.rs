@@ -9,7 +9,7 @@ use super::state::{State, Store};
 use super::wait::Until;
 use crate::disk::{self, DiskFile};
 use crate::error::{StorageError, is_full};
-use crate::limits::{FIRST_EXTENT_BYTES, SPACE_SHARE, TRIM_BLOCK_BYTES};
+use crate::limits::{FIRST_EXTENT_BYTES, QUIET_EXTENT_BYTES, SPACE_SHARE, TRIM_BLOCK_BYTES};
 use std::rc::Rc;
 
 impl Store {
@@ -35,7 +35,10 @@ impl Store {
     /// trimmed: extents double up to the largest.
     fn next_extent(&self, have: u64, since: u64) -> u64 {
         let largest = self.options.extent_bytes;
-        let step = since.clamp(FIRST_EXTENT_BYTES, largest.max(FIRST_EXTENT_BYTES));
+        let step = match since {
+            0 => QUIET_EXTENT_BYTES,
+            _ => since.max(FIRST_EXTENT_BYTES),
+        };
         have + step.min(largest)
     }
 
@@ -133,12 +136,13 @@ impl Store {
 }
 
 impl State {
-    /// When less than half of the next extent is left: from where to where to reserve.
+    /// When less than half is left, of the next extent and of those so far: from where to where to reserve.
     fn next_reservation(&mut self, store: &Store) -> Option<(u64, u64)> {
         let len = self.segments.last()?.totals.len;
         let have = self.allocated;
+        let since = have - self.extents_from;
         let wanted = store
-            .next_extent(have, have - self.extents_from)
+            .next_extent(have, since)
             .min(store.options.segment_bytes)
             .next_multiple_of(TRIM_BLOCK_BYTES);
         if !self.active
@@ -147,7 +151,7 @@ impl State {
             // Not again where it did not succeed.
             || self.reserve_after == have
             || wanted <= have
-            || len + (wanted - have) / 2 < have
+            || len + (wanted - have).min(since.max(QUIET_EXTENT_BYTES)) / 2 < have
         {
             return None;
         }
