@@ -186,7 +186,7 @@ async fn rate(
     stop: &Stop,
 ) -> Result<f64, RigError> {
     let (caller, cpu) = (Rc::new(caller), Cpu::default());
-    drive::closed(&caller, tasks, Until::Time(slot / 4), &cpu, stop).await?;
+    drive::closed(&caller, tasks, Until::Time(slot), &cpu, stop).await?;
     Ok(drive::closed(&caller, tasks, Until::Time(slot), &cpu, stop)
         .await?
         .records_per_s())
