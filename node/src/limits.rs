@@ -87,6 +87,9 @@ pub const NO_ROOM_MAX: usize = 1_024;
 pub const METRICS_TOPICS: usize = 100;
 /// Steps that one plan shows.
 pub const PLAN_STEPS_MAX: usize = 1_000;
+/// Open partitions that a shard sums up for each heartbeat. One with more is asked less often, since its clients wait meanwhile.
+pub const SUMMARY_PARTITIONS: usize = 10_000;
+
 /// Commands that one pass of the controller proposes at once.
 pub const CONTROLLER_BATCH: usize = 64;
 /// Rest after a pass that found nothing, in times of what planning took.

@@ -89,9 +89,14 @@ fn follow_shard(core: Rc<Core>, shard: usize, summaries: Summaries) {
         loop {
             let asked = core.ctx.shards[shard].ask(|answer| ShardRequest::Summary { answer });
             let Ok(summary) = asked.await else { return };
+            let beats = summary
+                .partition_bytes
+                .len()
+                .div_ceil(limits::SUMMARY_PARTITIONS)
+                .max(1);
             summaries.borrow_mut()[shard] = summary;
             publish(&core, &summaries.borrow());
-            glommio::timer::sleep(every).await;
+            glommio::timer::sleep(every * beats as u32).await;
         }
     })
     .detach();

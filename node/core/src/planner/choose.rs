@@ -6,6 +6,7 @@
 //! would keep something although another has room for it, that one is filled above its ceiling:
 //! balance can wait, and is restored by what fits elsewhere.
 
+use super::candidates::{candidates, largest_plain};
 use super::view::{Item, Step, View, Want};
 use super::{MoveReason, PlanNote};
 use crate::ids::PartitionKey;
@@ -27,6 +28,8 @@ struct Shares {
     spare: usize,
     /// Pairs of a partition and a target that were compared.
     looks: Cell<usize>,
+    /// [`largest_plain`] of each node.
+    largest: Vec<Option<u64>>,
 }
 
 impl Shares {
@@ -62,6 +65,7 @@ impl Shares {
             tied_down: 0,
             spare: ceilings.saturating_sub(full.len()),
             looks: Cell::new(0),
+            largest: view.movable.iter().map(largest_plain).collect(),
         };
         if full.len() <= ceilings {
             full.iter().for_each(|n| shares.keeps[*n] = true);
@@ -206,7 +210,7 @@ fn part_homeless(view: &mut View<'_>) -> Vec<Item> {
         let items = core::mem::take(&mut view.movable[source]);
         for item in items {
             if (0..view.nodes.len()).any(|node| view.fits(&item, node)) {
-                view.movable[source].push(item);
+                view.movable[source].push_back(item);
             } else {
                 homeless.push(item);
             }
@@ -239,27 +243,6 @@ fn give_away(
     found.is_some()
 }
 
-/// Which of a source's items need to be looked at. Of those of one topic that may go everywhere and
-/// differ in size alone, the smallest is the cheapest wherever it goes; so a node with thousands of
-/// them costs one look at each, not one for each target.
-fn candidates(items: &[Item], everywhere: Option<u64>, mut topics: usize) -> Vec<usize> {
-    let mut places = Vec::new();
-    let mut smallest: Option<usize> = None;
-    for (place, item) in items.iter().enumerate() {
-        if smallest.is_some_and(|of| items[of].key.topic != item.key.topic) {
-            places.extend(smallest.take());
-            topics -= 1;
-        }
-        if !item.plain || everywhere.is_none_or(|room| item.bytes > room) {
-            places.push(place);
-        } else if topics > 0 && smallest.is_none_or(|of| item.bytes < items[of].bytes) {
-            smallest = Some(place);
-        }
-    }
-    places.extend(smallest);
-    places
-}
-
 /// The cheapest step out of `sources`, of a draining one the one that can go to fewest.
 fn best(view: &View<'_>, shares: &Shares, sources: &[usize]) -> Option<(Place, usize)> {
     let targets: Vec<usize> = (0..view.nodes.len())
@@ -276,9 +259,9 @@ fn best(view: &View<'_>, shares: &Shares, sources: &[usize]) -> Option<(Place, u
         } else {
             DRAINED_TOPICS_MAX
         };
-        let places = candidates(items, everywhere, topics);
+        let (places, passed) = candidates(items, shares.largest[*source], everywhere, topics);
         let pairs = places.len().saturating_mul(targets.len());
-        shares.looked(pairs.saturating_add(items.len() / PASSED_PER_LOOK));
+        shares.looked(pairs.saturating_add(passed / PASSED_PER_LOOK));
         for place in places {
             let item = &items[place];
             let options: Vec<usize> = targets
@@ -387,7 +370,9 @@ fn overfill(
 
 fn take(view: &mut View<'_>, shares: &mut Shares, (source, place): Place, target: usize) -> Step {
     // In order, so that those of one topic stay together.
-    let item = view.movable[source].remove(place);
+    let item = view.movable[source]
+        .remove(place)
+        .expect("it was found there");
     view.relocate(&item, source, target);
     shares.filled(view, target);
     let reason = if item.replaces.is_some() {

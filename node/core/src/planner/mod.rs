@@ -8,6 +8,7 @@
 //! balance, so recomputing reaches a fixpoint and never oscillates. Preferences (child off its
 //! parent's node, topics spread, fewest bytes) choose among equally short plans and never lengthen one.
 
+mod candidates;
 mod choose;
 mod drain;
 mod notes;

@@ -10,7 +10,7 @@ use crate::defaults::STAGING_RESERVE_BYTES;
 use crate::ids::{Epoch, MoveId, NodeId, PartitionIndex, PartitionKey, RaftIndex, TopicId};
 use crate::meta::{Assignment, MetaState, MoveTarget};
 use crate::reclaim::has_log;
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
@@ -71,7 +71,7 @@ pub(super) struct View<'a> {
     pub(super) nodes: Vec<&'a NodeId>,
     pub(super) receives: Vec<bool>,
     pub(super) load: Vec<usize>,
-    pub(super) movable: Vec<Vec<Item>>,
+    pub(super) movable: Vec<VecDeque<Item>>,
     pub(super) slots: Slots,
     /// Bytes that copies may take; `None` until the node has told.
     room: Vec<Option<u64>>,
@@ -103,7 +103,7 @@ impl<'a> View<'a> {
             disks,
             nodes,
             load: vec![0; count],
-            movable: vec![Vec::new(); count],
+            movable: vec![VecDeque::new(); count],
             slots: Slots {
                 active: 0,
                 inbound: vec![0; count],
@@ -277,7 +277,7 @@ impl<'a> View<'a> {
         let related = self.parent.contains_key(&key) || self.children.contains_key(&key);
         let told = self.bytes(key, assignment).is_some();
         self.settle(key, owner, bytes, false);
-        self.movable[owner].push(Item {
+        self.movable[owner].push_back(Item {
             key,
             owner,
             epoch: assignment.epoch,
