@@ -46,7 +46,7 @@ program() {
 }
 
 # new_enough PYTHON: whether it is one that pycapnp runs on and can make environments.
-new_enough() { "$1" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 9))' 2>/dev/null; }
+new_enough() { flock "$APT_LOCK" "$1" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 9))' 2>/dev/null; }
 
 # python_environment DIR REQUIREMENTS: made again only when Python or the file has changed.
 python_environment() {

@@ -29,7 +29,7 @@ NARAD="$(readlink -f "$NARAD")"
 
 ensure_packages curl=curl jq=jq chromium=chromium python3=python3
 if ! cmp -s "$TESTS/requirements.txt" "$VENV/installed"; then
-  python3 -c 'import ensurepip' 2>/dev/null || install_packages python3-venv
+  flock "$APT_LOCK" python3 -c 'import ensurepip' 2>/dev/null || install_packages python3-venv
   python3 -m venv --clear "$VENV"
   "$VENV/bin/pip" install --quiet --disable-pip-version-check --requirement "$TESTS/requirements.txt" ||
     die "the Python packages could not be installed" "they need Python 3.11 or newer, and pip's package index"

@@ -30,12 +30,18 @@ wrong_usage() {
 
 have() { command -v "$1" >/dev/null 2>&1; }
 
+# Scripts that run side by side take turns at apt, and see no half-installed package.
+APT_LOCK="$ROOT/scripts/lib.sh"
+
 # ensure_packages COMMAND=PACKAGE...: installs with apt whatever command is missing.
 ensure_packages() {
   local pair missing=()
-  for pair in "$@"; do
-    have "${pair%%=*}" || missing+=("${pair#*=}")
-  done
+  {
+    flock 8
+    for pair in "$@"; do
+      have "${pair%%=*}" || missing+=("${pair#*=}")
+    done
+  } 8<"$APT_LOCK"
   install_packages "${missing[@]}"
 }
 
@@ -59,9 +65,9 @@ install_packages() {
     as=(sudo -n)
   fi
   say "installing $*"
-  "${as[@]}" apt-get update -qq </dev/null >&2 ||
+  flock -o "$APT_LOCK" "${as[@]}" apt-get update -qq </dev/null >&2 ||
     say "the package lists could not be refreshed; trying with the old ones"
-  "${as[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
+  flock -o "$APT_LOCK" "${as[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
     "$@" </dev/null >&2 ||
     die "could not install $*" "as root: apt-get install $*"
 }

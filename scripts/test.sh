@@ -49,9 +49,21 @@ tests() {
   cargo test --workspace --locked --doc
 }
 
-# with_program SCRIPT: with the program that the tests have just built.
-with_program() {
-  NARAD="$TARGET_DIR/debug/narad" "$1"
+# one_script NAME: prints when it has ended, so that outputs do not mix.
+one_script() {
+  local log code=0
+  log="$(mktemp)"
+  "scripts/$1.sh" >"$log" 2>&1 || code=$?
+  printf -- '--- scripts/%s.sh: exit code %d, %d s\n' "$1" "$code" "$SECONDS" >>"$log"
+  cat "$log"
+  rm -f -- "$log"
+  ((code == 0))
+}
+export -f one_script
+
+# side_by_side NAME...: with the program that the tests have just built. They mostly wait, for nodes and downloads.
+side_by_side() {
+  printf '%s\n' "$@" | NARAD="$TARGET_DIR/debug/narad" xargs -n 1 -P 3 bash -c 'one_script "$1"' one
 }
 
 documentation() {
@@ -66,9 +78,5 @@ step "client without glommio" cargo check --locked -p narad-client
 step "documentation" documentation
 step "first release" scripts/first-release.sh
 step "tests" tests
-step "example clients" with_program scripts/examples.sh
-step "Python package" with_program scripts/python.sh
-step "HTTP and the page" with_program scripts/http.sh
-step "monitoring" with_program scripts/monitoring.sh
-step "handbook" with_program scripts/handbook.sh
+step "clients, HTTP, monitoring and handbook" side_by_side http examples handbook python monitoring
 printf '\nall checks passed in %d s\n' $((SECONDS - BEGAN))
