@@ -99,7 +99,10 @@ class Client:
         if not isinstance(topic, str) or type(partition) is not int:
             raise TypeError("topic must be a str, and partition an int")
         items = [record_fields(record) for record in records]
-        attempt = partial(self._attempt, lambda node, part: node.produce(topic, part, partition), read_placed)
+        # The frequent calls name their arguments: for positional ones pycapnp reads the schema each time.
+        attempt = partial(
+            self._attempt, lambda node, part: node.produce(topic=topic, records=part, partition=partition), read_placed
+        )
         results = await self._each(items, partial(self._joiner.send, (topic, partition), attempt), self.repeated)
         if NaradError in map(type, results):
             raise ProduceError(results)
@@ -110,14 +113,18 @@ class Client:
     ) -> list[Delivery]:
         """Leases records for `visibility_ms` (0: the topic's setting). Waits up to `wait_ms` for the first."""
         return await self._call(
-            lambda node: node.consume(topic, max_records, max_bytes, wait_ms, visibility_ms),
+            lambda node: node.consume(
+                topic=topic, maxRecords=max_records, maxBytes=max_bytes, waitMs=wait_ms, visibilityMs=visibility_ms
+            ),
             lambda answer: [read_delivery(one) for one in answer.records],
             wait_s=max(wait_ms, 0) / 1000,
         )
 
     async def ack(self, topic: str, deliveries: Iterable[Delivery]) -> Unsettled:
         """Done with these. Returns those that could not be settled, usually `staleLease`: they come again."""
-        return await self._settle(deliveries, lambda node, leases: node.ack(topic, leases), join=(topic, "ack"))
+        return await self._settle(
+            deliveries, lambda node, leases: node.ack(topic=topic, leases=leases), join=(topic, "ack")
+        )
 
     async def nack(self, topic: str, deliveries: Iterable[Delivery], delay_ms: int = 0) -> Unsettled:
         """Gives these back, for delivery after `delay_ms`. Returns as `ack`."""
@@ -235,6 +242,8 @@ class Client:
         if join:
             attempt = partial(self._joiner.send, join, attempt)
         results = await self._each([lease_fields(one) for one in deliveries], attempt, self.settled_again)
+        if not any(results):
+            return []
         for error in results:
             if error and error.whole_call:
                 raise copy.copy(error)
