@@ -5,6 +5,7 @@ mod logins;
 mod matrix;
 mod switching;
 
+use crate::on_tokio;
 use crate::support::Cluster;
 use narad_core::access::Principal;
 use narad_core::ids::NodeId;
@@ -46,14 +47,6 @@ fn refused(command: &mut Command, why: &str) {
     let output = command.output().unwrap();
     assert!(!output.status.success(), "{command:?}");
     crate::says(&crate::text(&output), &[why]);
-}
-
-fn on_tokio<T>(work: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
-    tokio::task::LocalSet::new().block_on(&runtime, work)
 }
 
 fn node(id: &str) -> Principal {

@@ -184,3 +184,16 @@ fn a_change_of_voters_that_was_left_half_made_holds_no_later_one_up() {
         "it was left half made"
     );
 }
+
+#[test]
+fn more_small_partitions_than_move_at_once_leave_with_every_record() {
+    // The benchmark reads each record back, and fails on one that is missing.
+    let output = crate::bench()
+        .args("--json drain --partitions 120 --per-topic 40 --topics 10 --dir".split(' '))
+        .arg(env!("CARGO_TARGET_TMPDIR"))
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{}", crate::text(&output));
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(report["figures"]["drains"][0]["partitions"], 120);
+}

@@ -35,6 +35,7 @@ mod silence;
 mod snapshots;
 mod strangers;
 mod surface;
+mod tokio_client;
 mod upgrade;
 mod watching;
 mod worst_day;
@@ -52,6 +53,19 @@ fn narad(server: &str, args: &[&str]) -> Command {
         .env("NARAD_SERVER", server)
         .stdin(Stdio::null());
     command
+}
+
+/// `narad-bench`, which `cargo test --workspace` builds beside the program.
+fn bench() -> Command {
+    Command::new(std::path::Path::new(env!("CARGO_BIN_EXE_narad")).with_file_name("narad-bench"))
+}
+
+fn on_tokio<T>(work: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
+    tokio::task::LocalSet::new().block_on(&runtime, work)
 }
 
 fn text(output: &Output) -> String {

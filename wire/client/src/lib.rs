@@ -1,6 +1,6 @@
-//! The Narad client for tokio programs. It needs neither Linux nor io_uring; `examples/jobs.rs` is a whole program.
+//! The Narad client for tokio programs.
 //!
-//! Cap'n Proto connections belong to one thread, so a [`Client`] has a thread of its own. Its handle and futures are `Send`.
+#![doc = include_str!("../README.md")]
 
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{ClientOptions, Producer, ProducerOptions};
@@ -18,7 +18,7 @@ pub use narad_wire::{credentials, view};
 
 /// The client on its own thread, with every call; see [`Client::with`].
 pub type Local = narad_wire::client::Client<Tokio>;
-/// One result a lease, in order. A lease that has ended is [`ErrorCode::StaleLease`]: its record comes again.
+/// One result a lease, in order. A lease that has ended is [`ErrorCode::StaleLease`]: its record may come again.
 pub type Settled = Result<Vec<Result<(), WireFault>>, WireError>;
 
 /// Calls under way. Further ones wait for room.

@@ -3,16 +3,14 @@
 use super::{Secure, cert, command, done, refused};
 use crate::support::wait_for;
 use narad_core::access::Principal;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 
 struct Check(Child);
 
 impl Check {
     fn start(secure: &Secure, tls: &str, more: &[&str]) -> Self {
-        let program =
-            std::path::Path::new(env!("CARGO_BIN_EXE_narad")).with_file_name("narad-bench");
         cert(&secure.certs, "user bench");
-        let child = Command::new(program)
+        let child = crate::bench()
             .args("check --json --topic t --rate 8KiB/s --input docs".split(' '))
             .args(more)
             .envs([
