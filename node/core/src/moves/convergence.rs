@@ -21,6 +21,10 @@ const LAG_BOUND_MIN_BYTES: u64 = 4 << 10;
 const FLAT_PASSES: u32 = 3;
 /// The same with a tail that grows by a tenth: each further pass multiplies it.
 const GROWING_PASSES: u32 = 2;
+/// A tail that has shrunk by this factor shows that the writer is slower; one that has grown by it since is a burst.
+const CLEAR_FACTOR: u64 = 2;
+/// Passes before that says so: one lull of a faster writer shrinks the tail as well.
+const CLEAR_PASSES: u32 = 10;
 /// A short pass copies what B carries in this time, in ms. Steered passes are short, so that the end of the steering
 /// is noticed soon.
 const SHORT_PASS_MS: u64 = 500;
@@ -116,10 +120,14 @@ pub struct Convergence {
     copied: u64,
     /// What was written meanwhile, in bytes: the tails behind the passes.
     written: u64,
+    /// The tail before the first pass, in bytes.
+    first: Option<u64>,
     /// The shortest tail so far, in bytes.
     shortest: Option<u64>,
     /// Passes that have not shrunk the tail since then.
     idle_passes: u32,
+    /// Those of them that have left it well above the shortest.
+    burst_passes: u32,
 }
 
 impl Convergence {
@@ -266,6 +274,7 @@ impl Convergence {
 
     /// Adds the pass that has left this tail to the trend.
     fn note(&mut self, tail: u64) {
+        self.first.get_or_insert(tail);
         if let Some(before) = self.previous.replace(tail) {
             let (copied, written) = (
                 before.saturating_sub(self.deferred),
@@ -288,25 +297,40 @@ impl Convergence {
             self.growing_passes = count(self.growing_passes, grew);
             self.probes = flat;
             self.idle_passes = self.idle_passes.saturating_add(flat.into());
+            let above = flat && self.is_well_above_shortest(tail);
+            self.burst_passes = self.burst_passes.saturating_add(above.into());
         }
         if self
             .shortest
             .is_none_or(|best| at_most(tail, best, STALL_PERCENT))
         {
             self.shortest = Some(tail);
-            self.idle_passes = 0;
+            (self.idle_passes, self.burst_passes) = (0, 0);
         }
     }
 
+    fn is_well_above_shortest(&self, tail: u64) -> bool {
+        self.shortest
+            .is_some_and(|best| tail > best.saturating_mul(CLEAR_FACTOR))
+    }
+
     fn stall(&self, tail: u64) -> Option<Stall> {
-        let writer_is_slower =
-            self.copied >= SAMPLE_MIN_BYTES && at_most(self.written, self.copied, SLOWER_PERCENT);
+        // The sums alone forget it: passes over a tail that round trips keep up bring their ratio ever closer to one.
+        let has_shrunk =
+            self.passes >= CLEAR_PASSES && self.is_well_above_shortest(self.first.unwrap_or(0));
+        let writer_is_slower = self.copied >= SAMPLE_MIN_BYTES
+            && (has_shrunk || at_most(self.written, self.copied, SLOWER_PERCENT));
         let burst = writer_is_slower && tail < STALL_GRACE_BYTES;
         let trend = self.flat_passes >= FLAT_PASSES || self.growing_passes >= GROWING_PASSES;
         if trend && !burst {
             return Some(Stall::TailNotShrinking);
         }
-        (self.idle_passes >= self.limits.passes_max).then_some(Stall::Passes)
+        // The cap must not fall on the very pass with a burst. A tail that goes on growing is none.
+        let drains = burst
+            && self.is_well_above_shortest(tail)
+            && self.burst_passes <= self.limits.passes_max / 2;
+        let capped = self.probes && self.idle_passes >= self.limits.passes_max;
+        (capped && !drains).then_some(Stall::Passes)
     }
 }
 

@@ -62,6 +62,44 @@ fn a_slower_writer_is_caught_up_with_whichever_pass_is_noisy() {
 }
 
 #[test]
+fn a_burst_is_not_left_to_the_freeze_where_round_trips_keep_the_tail_above_the_bound() {
+    // What is written between two passes keeps the tail at 1 MiB. A writer that was held up then catches up.
+    for (held_up, percent) in (10..80).flat_map(|pass| [(pass, 160), (pass, 200)]) {
+        let (end, tail, _) = catch_up(8 * MIB, false, |c| {
+            if (held_up..held_up + 3).contains(&c.passes()) && c.previous < Some(7 * MIB) {
+                return percent;
+            }
+            90 + 10 * MIB / c.previous.unwrap_or(MIB)
+        });
+        assert_eq!(end, Decision::NotConverged { why: Stall::Passes });
+        assert!(tail <= 3 * MIB, "{held_up} {percent}: {tail}");
+    }
+}
+
+#[test]
+fn a_writer_that_is_faster_after_a_lull_is_not_taken_for_a_burst() {
+    for (total, lull, percent, passes) in [(2 * MIB, 37, 200, 3), (100 * MIB, 1, 110, 21)] {
+        let (_, _, c) = catch_up(total, false, |c| match c.passes() {
+            0 => lull,
+            _ => percent,
+        });
+        assert_eq!(c.passes(), passes, "{percent}");
+    }
+}
+
+#[test]
+fn bursts_that_come_again_and_again_do_not_put_the_end_off_for_ever() {
+    let (end, _, c) = catch_up(100 * MIB, false, |c| match c.passes() {
+        0 => 1,
+        pass if pass < PASSES_MAX => 100,
+        _ if c.probes && c.previous > Some(MIB) => 25,
+        _ => 400,
+    });
+    let capped = Decision::NotConverged { why: Stall::Passes };
+    assert_eq!((end, c.passes()), (capped, 2 * PASSES_MAX + 1));
+}
+
+#[test]
 fn a_faster_writer_ends_the_catch_up_as_soon_as_it_is_a_trend() {
     for (from, percent, passes) in [(0, 100, 3), (0, 120, 2), (2, 120, 4)] {
         let (end, _, c) = catch_up(
