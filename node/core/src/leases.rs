@@ -211,13 +211,16 @@ impl LeaseTable {
     /// When `offset` is leased or waits: it would have two leases.
     #[must_use]
     pub fn grant(&mut self, offset: Offset, now: MonoMs, visibility_ms: u64) -> Option<Grant> {
-        let state = self.out.get(&offset)?.state;
-        assert!(state == State::Reserved, "offset {offset} is not reserved");
+        let entry = self.out.get_mut(&offset)?;
+        assert!(
+            entry.state == State::Reserved,
+            "offset {offset} is not reserved"
+        );
         let nonce = Nonce(self.next_nonce);
         self.next_nonce = self.next_nonce.wrapping_add(1);
         let until = now.plus_ms(visibility_ms.max(1));
-        self.set(offset, State::Leased(nonce, until));
-        let entry = self.out.get_mut(&offset).expect("set above");
+        entry.state = State::Leased(nonce, until);
+        self.due.insert((until, offset));
         entry.deliveries = entry.deliveries.saturating_add(1);
         Some(Grant {
             nonce,
@@ -258,10 +261,7 @@ impl LeaseTable {
     /// [`StaleLease`] when the lease has ended.
     pub fn ack(&mut self, offset: Offset, nonce: Nonce, now: MonoMs) -> Result<(), StaleLease> {
         self.holds(offset, nonce, now)?;
-        self.skip(Run {
-            from: offset,
-            to: offset.plus(1),
-        });
+        self.finish(offset);
         Ok(())
     }
 
@@ -304,10 +304,7 @@ impl LeaseTable {
     /// or a skip has taken meanwhile is done with already.
     pub fn retire(&mut self, offset: Offset) {
         if self.is_reserved(offset) {
-            self.skip(Run {
-                from: offset,
-                to: offset.plus(1),
-            });
+            self.finish(offset);
         }
     }
 
@@ -392,6 +389,18 @@ impl LeaseTable {
         {
             self.due.remove(&(at, offset));
         }
+    }
+
+    /// Done with one record that is out.
+    fn finish(&mut self, offset: Offset) {
+        self.remove(offset);
+        // Most acks come in order, and need no range of their own.
+        if offset == self.frontier {
+            self.frontier = offset.plus(1);
+        } else {
+            self.add_done(offset, offset.plus(1));
+        }
+        self.pass_done();
     }
 
     /// Adds `from..to` to what is done, joining neighbours.

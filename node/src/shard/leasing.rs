@@ -18,7 +18,6 @@ use narad_core::leases::Run;
 use narad_core::meta::TopicSettings;
 use narad_storage::{ReadBatch, StorageError};
 use narad_wire::error::WireFault;
-use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -50,44 +49,18 @@ struct Share {
     max_acked_ahead: u32,
 }
 
-/// Offsets taken out of the lease table and not dealt with yet.
+/// Offsets taken out of the lease table and not dealt with yet; they are given back when this is dropped.
 struct Reserved<'a> {
     partition: &'a Partition,
-    offsets: BTreeSet<Offset>,
-}
-
-impl<'a> Reserved<'a> {
-    /// Takes over what was reserved.
-    fn new(partition: &'a Partition, offsets: impl Iterator<Item = Offset>) -> Self {
-        Self {
-            partition,
-            offsets: offsets.collect(),
-        }
-    }
-
-    /// Dealt with.
-    fn done(&mut self, offset: Offset) {
-        self.offsets.remove(&offset);
-    }
-
-    /// Given back, and not due again before a pause is over.
-    fn later(&mut self, run: Run) {
-        let at = mono_ms().plus_ms(RECONCILE_RETRY_MS);
-        let mut leases = self.partition.leases.borrow_mut();
-        let behind = self.offsets.split_off(&run.to);
-        for offset in self.offsets.split_off(&run.from) {
-            leases.give_back(offset, at);
-        }
-        self.offsets.extend(behind);
-    }
+    /// A run's `from` follows what is dealt with.
+    runs: Vec<Run>,
 }
 
 impl Drop for Reserved<'_> {
     fn drop(&mut self) {
         let now = mono_ms();
-        let mut leases = self.partition.leases.borrow_mut();
-        for offset in &self.offsets {
-            leases.give_back(*offset, now);
+        for run in &mut self.runs {
+            self.partition.give_back(run, now);
         }
     }
 }
@@ -136,58 +109,25 @@ impl Partition {
             leases.take(now, self.log.hwm(), share.max_records, share.max_deliveries)
         };
         self.frontier_moved();
-        let offsets = runs
-            .iter()
-            .flat_map(|run| (run.from.0..run.to.0).map(Offset));
-        let mut reserved = Reserved::new(self, offsets);
+        let mut reserved = Reserved {
+            partition: self,
+            runs,
+        };
         let mut delivered = Vec::new();
         let (mut bytes, mut unread) = (0usize, None);
-        for run in runs {
-            let mut at = run.from;
-            while at < run.to && (bytes < share.max_bytes || delivered.is_empty()) {
-                let count = usize::try_from(run.to.0 - at.0).unwrap_or(usize::MAX);
+        for run in &mut reserved.runs {
+            while run.from < run.to && (bytes < share.max_bytes || delivered.is_empty()) {
+                let count = usize::try_from(run.to.0 - run.from.0).unwrap_or(usize::MAX);
                 let left = share.max_bytes.saturating_sub(bytes).max(1);
-                let batch = match self.read(at, count, left).await {
-                    Ok(batch) => batch,
+                match self.read(run.from, count, left).await {
+                    Ok(batch) if batch.next <= run.from => break,
+                    Ok(batch) => bytes += self.grant(run, batch, share, &mut delivered),
                     Err(error) => {
-                        self.unread(at, &error);
+                        self.unread(run.from, &error);
                         unread = Some(faults::read_failed(self.key(), &error));
-                        reserved.later(Run { from: at, ..run });
-                        break;
+                        self.give_back(run, mono_ms().plus_ms(RECONCILE_RETRY_MS));
                     }
-                };
-                if batch.next <= at {
-                    break;
                 }
-                for (offset, record) in batch.records {
-                    if offset >= run.to {
-                        break;
-                    }
-                    self.skip(at, offset);
-                    bytes += record.content_len();
-                    let granted =
-                        self.leases
-                            .borrow_mut()
-                            .grant(offset, mono_ms(), share.visibility_ms);
-                    reserved.done(offset);
-                    at = offset.plus(1);
-                    let Some(grant) = granted else {
-                        // Retention took it while it was read.
-                        continue;
-                    };
-                    delivered.push(Delivered {
-                        lease: LeaseRef {
-                            partition: self.key().partition,
-                            offset,
-                            nonce: grant.nonce,
-                        },
-                        record,
-                        deliveries: grant.deliveries,
-                    });
-                }
-                let next = batch.next.min(run.to);
-                self.skip(at, next);
-                at = at.max(next);
             }
         }
         match unread {
@@ -195,6 +135,53 @@ impl Partition {
             // What is leased is delivered.
             _ => Ok(delivered),
         }
+    }
+
+    /// Leases what was read from the front of a reserved run, and says how many bytes that is.
+    fn grant(
+        &self,
+        run: &mut Run,
+        batch: ReadBatch,
+        share: Share,
+        delivered: &mut Vec<Delivered>,
+    ) -> usize {
+        let (now, mut bytes) = (mono_ms(), 0);
+        delivered.reserve(batch.records.len());
+        for (offset, record) in batch.records {
+            if offset >= run.to {
+                break;
+            }
+            self.skip(run.from, offset);
+            run.from = offset.plus(1);
+            bytes += record.content_len();
+            let mut leases = self.leases.borrow_mut();
+            let Some(grant) = leases.grant(offset, now, share.visibility_ms) else {
+                // Retention took it while it was read.
+                continue;
+            };
+            delivered.push(Delivered {
+                lease: LeaseRef {
+                    partition: self.key().partition,
+                    offset,
+                    nonce: grant.nonce,
+                },
+                record,
+                deliveries: grant.deliveries,
+            });
+        }
+        let next = batch.next.min(run.to);
+        self.skip(run.from, next);
+        run.from = run.from.max(next);
+        bytes
+    }
+
+    /// Gives back what is left of a reserved run; it is due again from `at` on.
+    fn give_back(&self, run: &mut Run, at: MonoMs) {
+        let mut leases = self.leases.borrow_mut();
+        for offset in run.from.0..run.to.0 {
+            leases.give_back(Offset(offset), at);
+        }
+        run.from = run.to;
     }
 
     /// Reads for consumers: around what the disk has refused for too long, and what was waited for once is not
@@ -232,8 +219,12 @@ impl Partition {
         }
     }
 
-    fn settle_lease(self: &Rc<Self>, settle: Settle, lease: LeaseRef) -> Result<(), WireFault> {
-        let now = mono_ms();
+    fn settle_lease(
+        self: &Rc<Self>,
+        settle: Settle,
+        lease: LeaseRef,
+        now: MonoMs,
+    ) -> Result<(), WireFault> {
         let (offset, nonce) = (lease.offset, lease.nonce);
         let mut leases = self.leases.borrow_mut();
         let result = match settle {
@@ -385,6 +376,7 @@ impl Shard {
         settle: Settle,
         leases: &[LeaseRef],
     ) -> Vec<Result<(), WireFault>> {
+        let now = mono_ms();
         let mut results = Vec::with_capacity(leases.len());
         // Leases of one partition mostly stand together: it is looked up once for all of them. Nothing is
         // awaited in between, so it stays what it was.
@@ -403,7 +395,8 @@ impl Shard {
             match partition {
                 Ok(partition) => {
                     let settled = group.iter();
-                    results.extend(settled.map(|lease| partition.settle_lease(settle, *lease)));
+                    results
+                        .extend(settled.map(|lease| partition.settle_lease(settle, *lease, now)));
                     partition.frontier_moved();
                 }
                 Err(fault) => results.extend(group.iter().map(|_| Err(fault.clone()))),

@@ -347,15 +347,16 @@ impl From<Vec<Record>> for Batch {
 pub struct StoredRecord {
     batch: Arc<Batch>,
     index: u32,
+    /// Asked for at every step on the way to a consumer, which would decode the record each time.
+    content_len: u32,
 }
 
 impl StoredRecord {
     /// The record at this place of the batch, if there are so many.
     #[must_use]
     pub fn new(batch: &Arc<Batch>, index: usize) -> Option<Self> {
-        // Every record was seen when it was added; it is not decoded here once more.
-        (index < batch.len()).then_some(())?;
         Some(Self {
+            content_len: u32::try_from(batch.get(index)?.content_len()).ok()?,
             batch: batch.clone(),
             index: u32::try_from(index).ok()?,
         })
@@ -386,8 +387,8 @@ impl StoredRecord {
 
     /// Bytes of key and value.
     #[must_use]
-    pub fn content_len(&self) -> usize {
-        self.get().content_len()
+    pub const fn content_len(&self) -> usize {
+        self.content_len as usize
     }
 
     /// Memory that it keeps alive, shared with its neighbours, in bytes.
@@ -400,7 +401,7 @@ impl StoredRecord {
 impl From<Record> for StoredRecord {
     fn from(record: Record) -> Self {
         let batch = Arc::new(std::iter::once(record.as_ref()).collect());
-        Self { batch, index: 0 }
+        Self::new(&batch, 0).expect("it has just been added")
     }
 }
 
@@ -428,10 +429,7 @@ pub(crate) fn release_neighbours<K>(records: &mut [(K, StoredRecord)]) {
                 ..run.iter().map(|(_, record)| record.get()).collect()
             });
             for (index, (_, record)) in (0..).zip(run.iter_mut()) {
-                *record = StoredRecord {
-                    batch: own.clone(),
-                    index,
-                };
+                (record.batch, record.index) = (own.clone(), index);
             }
         }
         rest = after;
