@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import pickle
+import socket
 import ssl
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
 
-from support import CERTS, CLUSTER, NARAD, Case, numbered, run
+from support import CERTS, CLUSTER, NARAD, Case, numbered, run, until
 
 import narad
 from narad import Credentials, NaradError, Record
@@ -111,9 +112,23 @@ class Records(Case):
         ):
             with self.assertRaises(TypeError) as raised:
                 await call
-            self.assertNotRegex(str(raised.exception), r"c\+\+|stack:")
+            self.assertNotRegex(str(raised.exception), r"c\+\+|stack:|expected")
         for server in ("", "https://localhost:1", "localhost:99999", "a..b:1"):
             self.assertRaises(ValueError, narad.Client, [server])
+
+    async def test_settings_in_either_spelling(self) -> None:
+        await self.client.alter_topic(self.topic, visibility_ms=7_000, maxRecordBytes=9)
+        settings = (await self.client.describe_topic(self.topic)).settings
+        self.assertEqual((settings.visibilityMs, settings.maxRecordBytes), (7_000, 9))
+
+    async def test_an_outage_is_logged_at_once_and_only_once(self) -> None:
+        with socket.socket() as nobody, self.assertLogs("narad") as logs:
+            nobody.bind(("127.0.0.1", 0))
+            client = self.connect([f"127.0.0.1:{nobody.getsockname()[1]}"])
+            waiting = asyncio.create_task(client.consume(self.topic))
+            await until(lambda: client.repeated["unavailable"] >= 3)
+            waiting.cancel()
+        self.assertEqual([line.getMessage()[:15] for line in logs.records], ["no node answers"])
 
 
 class Logins(Case):

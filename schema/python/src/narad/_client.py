@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import random
+import re
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Sequence
@@ -169,13 +170,15 @@ class Client:
                 yield one
 
     async def create_topic(self, /, topic: str, partitions: int, parent: str = "", **settings: int | str) -> Topic:
-        """`settings` are fields of `TopicSettings`, as in `retentionMs=86_400_000`."""
+        """`settings` are fields of `TopicSettings`, as in `retention_ms=86_400_000` or the schema's `retentionMs`."""
+        settings = _in_camel_case(settings)
         return await self._call(
             lambda node: node.createTopic(topic, partitions, parent, settings), _read_topic, TRY_AGAIN
         )
 
     async def alter_topic(self, /, topic: str, **settings: int | str) -> Topic:
         """Changes these settings and leaves the others."""
+        settings = _in_camel_case(settings)
         return await self._call(lambda node: node.alterTopic(topic, settings, list(settings)), _read_topic)
 
     async def describe_topic(self, topic: str) -> Topic:
@@ -290,6 +293,10 @@ class Client:
             for at, result in zip(left, await attempt([items[at] for at in left])):
                 results[at] = result
         return results
+
+
+def _in_camel_case(settings: dict[str, int | str]) -> dict[str, int | str]:
+    return {re.sub("_(.)", lambda found: found[1].upper(), name): value for name, value in settings.items()}
 
 
 def _read_topic(answer: Any) -> Topic:

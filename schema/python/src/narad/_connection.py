@@ -7,6 +7,7 @@ not raised: a traceback would keep those objects alive.
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import re
 import sys
@@ -23,6 +24,8 @@ from ._records import schema
 
 T = TypeVar("T")
 Send = Callable[[Any], Awaitable[Any]]
+
+log = logging.getLogger("narad")
 
 _DEFAULT_PORT = 7420
 #: For TCP and TLS together; allows for two lost SYNs.
@@ -55,9 +58,9 @@ async def _start_kj() -> None:
 
 
 def _words(cause: BaseException) -> str:
-    """Without C++ files and stacks."""
+    """Without C++ files, assertions and stacks."""
     text = cause.description if isinstance(cause, capnp.KjException) else str(cause)
-    line = re.sub(r"\S+\.(c\+\+|h):\d+: (failed: )?", "", text.partition("\n")[0])
+    line = re.sub(r"\S+\.(c\+\+|h):\d+: (failed: )?|\bexpected [^;]+; ", "", text.partition("\n")[0])
     return line or ("no answer in time" if isinstance(cause, asyncio.TimeoutError) else "the connection was closed")
 
 
@@ -138,6 +141,7 @@ class Line:
         self._connection: Connection | None = None
         self._dialling: asyncio.Task[Connection | NaradError] | None = None
         self._closed = False
+        self._outage_logged = False
 
     def close(self) -> None:
         self._closed = True
@@ -189,11 +193,16 @@ class Line:
             self._servers.append(self._servers.pop(0))
             result = await self._dial(*self._servers[-1])
             if isinstance(result, Connection) or result.detail == "wrong_secret":
+                self._outage_logged = False
                 return result
             errors.append(result)
         # One node's bad certificate is no reason to give up while another may come back.
         if any(error.code in TRANSIENT for error in errors):
             message = "no node answers: " + "; ".join(error.message for error in errors)
+            # Once for each outage: calls are retried for a minute, and would be silent until then.
+            if not self._outage_logged:
+                log.warning("%s", message)
+                self._outage_logged = True
             advice_ms = max(error.retry_after_ms for error in errors)
             return NaradError("unavailable", message, "are the addresses and the TLS settings right?", advice_ms)
         return errors[0]

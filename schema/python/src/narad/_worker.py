@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
-import logging
 import signal
 import threading
 from collections.abc import Awaitable, Callable, Iterator
@@ -13,13 +12,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from ._batching import CALL_MAX_ITEMS
+from ._connection import log
 from ._errors import LEASE_MAX_MS, TRANSIENT, NaradError, Retry
 from ._records import Delivery, Lease
 
 if TYPE_CHECKING:
     from ._client import Client, Unsettled
-
-_log = logging.getLogger("narad")
 
 #: Short enough to notice a silent node soon.
 _POLL_MS = 10_000
@@ -121,7 +119,7 @@ class Worker:
         except NaradError as error:
             if error.code not in TRANSIENT:
                 raise
-            _log.warning("%s: cannot consume, still trying: %s", self.topic, error)
+            log.warning("%s: cannot consume, still trying: %s", self.topic, error)
         await asyncio.sleep(_OUTAGE_PAUSE_S)
         return []
 
@@ -139,7 +137,7 @@ class Worker:
         except Exception:
             doublings = min(max(delivery.deliveries - 1, 0), _DOUBLINGS_MAX)
             delay_ms = min(self.retry_delay_ms << doublings, LEASE_MAX_MS)
-            _log.exception("%s/%d@%d failed; again in %d ms", self.topic, lease.partition, lease.offset, delay_ms)
+            log.exception("%s/%d@%d failed; again in %d ms", self.topic, lease.partition, lease.offset, delay_ms)
         finally:
             self._held.pop(lease, None)
         if delay_ms is None:
@@ -166,4 +164,4 @@ class Worker:
         except NaradError as failure:
             errors = [failure]
         for error in errors:
-            _log.warning("%s: a record may be delivered again: %s", self.topic, error)
+            log.warning("%s: a record may be delivered again: %s", self.topic, error)
