@@ -87,15 +87,7 @@ impl Api {
     /// Comes before a refusal, since the user or grant may just have been made through another node.
     async fn catch_up(&self) -> Result<(), WireFault> {
         match crate::lookup::short_barrier(self.ctx()).await {
-            Err(_) if !*self.ctx().confirmed.borrow() => {
-                let fault = WireFault::new(
-                    ErrorCode::Unavailable,
-                    "this node is starting and does not know all users yet",
-                );
-                Err(fault
-                    .hint("try again shortly, or at another node")
-                    .retry_after_ms(200))
-            }
+            Err(_) if !*self.ctx().confirmed.borrow() => Err(crate::faults::starting("all users")),
             _ => Ok(()),
         }
     }

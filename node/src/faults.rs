@@ -29,6 +29,16 @@ pub(crate) fn unconfirmed_topic(name: &str, why: impl std::fmt::Display) -> Wire
     .retry_after_ms(200)
 }
 
+/// The node has not caught up with the metadata since its start.
+pub(crate) fn starting(unknown: &str) -> WireFault {
+    WireFault::new(
+        ErrorCode::Unavailable,
+        format!("this node is starting and does not know {unknown} yet"),
+    )
+    .hint("try again shortly, or at another node")
+    .retry_after_ms(200)
+}
+
 /// The topic incarnation is gone.
 pub(crate) fn topic_gone(key: PartitionKey) -> WireFault {
     WireFault::new(

@@ -25,6 +25,10 @@ impl Api {
     /// The topics applied here, which may be too few while the node starts. See [`Self::farewell`] for a confirmed list.
     pub(crate) async fn topics(&self, figures: bool) -> Result<Vec<TopicView>, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
+        // An empty list would pass for lost data.
+        if !*self.ctx().confirmed.borrow() && self.ctx().state().names.is_empty() {
+            return Err(faults::starting("the topics"));
+        }
         Ok(match figures {
             true => self.shard().describe(None, Retention::default()).await,
             false => all(&self.ctx().state()),

@@ -76,6 +76,7 @@ impl Shard {
         topic: Option<TopicId>,
         retention: Retention,
     ) -> Vec<TopicView> {
+        let confirmed = *self.ctx.confirmed.borrow();
         let state = self.ctx.state();
         let topics: Vec<&Arc<Topic>> = match topic {
             Some(id) => state.topics.get(&id).into_iter().collect(),
@@ -106,7 +107,7 @@ impl Shard {
             .collect();
         topics
             .into_iter()
-            .map(|topic| with_figures(&state, topic, &stats))
+            .map(|topic| with_figures(&state, topic, &stats, confirmed))
             .collect()
     }
 }
@@ -115,6 +116,7 @@ fn with_figures(
     state: &MetaState,
     topic: &Topic,
     stats: &HashMap<CopyId, PartitionStat>,
+    confirmed: bool,
 ) -> TopicView {
     let mut view = view(state, topic);
     // By attachment: the sum, and of how many partitions.
@@ -130,8 +132,8 @@ fn with_figures(
             epoch: Epoch(one.epoch),
         });
         let figures = stat.and_then(|stat| stat.figures);
-        // A partition that was never appended to has no log, and that is known.
-        one.known = figures.is_some() || !has_log(assignment);
+        // A partition that was never appended to has no log. A node that starts may not have heard of the log yet.
+        one.known = figures.is_some() || (confirmed && !has_log(assignment));
         one.failure = stat.map(|stat| stat.failure.clone()).unwrap_or_default();
         logs += usize::from(figures.is_some() || has_log(assignment));
         for lag in stat.iter().flat_map(|stat| &stat.lags) {

@@ -72,3 +72,23 @@ fn nothing_moves_or_is_deleted_during_a_backup_and_an_abandoned_one_leaves_nothi
     });
     assert_eq!(dir.read_dir().unwrap().count(), 0);
 }
+
+#[test]
+fn a_restored_node_that_is_still_starting_does_not_look_empty() {
+    let mut cluster = Cluster::founders("backup-starting", 1, &[]);
+    let server = with_topic(&mut cluster);
+    let dir = cluster.dir.join("backup").display().to_string();
+    ok(&server, &["backup", &dir]);
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    std::fs::remove_dir_all(&node.dir).unwrap();
+    let (from, to) = (format!("{dir}/{}", node.id), node.dir.display().to_string());
+    ok("", &["restore", &from, "--data-dir", &to, "--first"]);
+    node.start();
+    let first_answer = wait_for("it lists its topics", || {
+        let output = crate::narad(&server, &["topic", "list"]).output().unwrap();
+        output.status.success().then(|| crate::text(&output))
+    });
+    let listed = first_answer.lines().any(|row| row.starts_with("t "));
+    assert!(listed, "{first_answer}");
+}

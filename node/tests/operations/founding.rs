@@ -75,3 +75,14 @@ fn a_vote_without_a_log_keeps_everybody_from_founding() {
         assert_eq!(cluster.node(id).http("GET", "/readyz").unwrap().0, 503);
     }
 }
+
+#[test]
+fn a_node_without_confirmed_metadata_does_not_claim_that_there_are_no_topics() {
+    let mut cluster = Cluster::founders("founding-alone", 3, &[]);
+    cluster.nodes[0].start();
+    let server = cluster.nodes[0].addr();
+    wait_for("it says that it is starting", || {
+        let said = crate::fails(&server, &["topic", "list", "--timeout", "1"]);
+        said.contains("is starting").then_some(())
+    });
+}
