@@ -96,7 +96,7 @@ pub enum DataDirError {
     },
     /// A port is taken.
     #[error(
-        "{flag} {addr} cannot be bound ({source}): stop what uses it, or choose another address"
+        "{flag} {addr} cannot be bound ({source}): stop what uses it, which may be a node that runs already, or choose another address"
     )]
     Port {
         /// Which flag named it.

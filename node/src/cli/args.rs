@@ -124,7 +124,7 @@ pub enum Command {
     Restore(super::backup::RestoreArgs),
     /// Write one file for a bug report; it holds no record and no secret
     Report {
-        /// Where to
+        /// Where to; - is standard output
         #[arg(default_value = "narad-report.json", value_parser = path_parser())]
         file: PathBuf,
     },
@@ -249,6 +249,9 @@ pub struct ProduceArgs {
     #[arg(long, value_name = "TEXT", conflicts_with_all = ["key", "count"], value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub key_separator: Option<String>,
     /// Each line is a record as consume, peek and replay print it with --json
+    ///
+    /// consume acknowledges what this command has read, also if it then cannot be stored. To move records from
+    /// one topic to another without that risk, use topic redrive --to.
     #[arg(long, conflicts_with_all = ["key", "key_separator", "count"])]
     pub from_json: bool,
     /// Partition to append to; without it keys or the node decide
@@ -311,7 +314,7 @@ pub struct ReplayArgs {
     /// The partition (default: one after the other)
     #[arg(long, value_name = "P")]
     pub partition: Option<u32>,
-    /// First offset
+    /// First offset, in the partition that --partition names
     #[arg(long, value_name = "N", requires = "partition")]
     pub from: Option<u64>,
     /// First record time: as 2026-11-29T14:30:00Z, as seconds or ms since 1970, or as an age like 15m or 2h

@@ -13,6 +13,7 @@ const MARGIN_MS: u64 = 60_000;
 const JSON_GROWTH: usize = 6;
 /// Room for field names and numbers.
 const JSON_FIELDS_BYTES: usize = 1 << 10;
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 #[derive(serde::Deserialize)]
 struct Printed {
@@ -57,6 +58,20 @@ impl ProduceArgs {
         }
     }
 
+    /// What an editor has probably added to a file, seen in its first line, if that becomes a part of records.
+    pub(super) fn stored_by_mistake(&self, first_line: &[u8]) -> Option<&'static str> {
+        let plain = !self.from_json && self.key_separator.is_none();
+        match (
+            plain && first_line.starts_with(BYTE_ORDER_MARK),
+            !self.from_json && first_line.ends_with(b"\r"),
+        ) {
+            (true, true) => Some("a byte order mark and CRLF line ends"),
+            (true, false) => Some("a byte order mark"),
+            (false, true) => Some("CRLF line ends"),
+            (false, false) => None,
+        }
+    }
+
     /// The record of a line; `None` for a blank line between structured ones.
     pub(super) fn record(&self, number: u64, line: Vec<u8>) -> CliResult<Option<Record>> {
         if !self.from_json && self.key_separator.is_none() {
@@ -66,7 +81,7 @@ impl ProduceArgs {
             }));
         }
         let line = line
-            .strip_prefix("\u{feff}".as_bytes())
+            .strip_prefix(BYTE_ORDER_MARK)
             .filter(|_| number == 1)
             .unwrap_or(&line);
         if line.trim_ascii().is_empty() {

@@ -31,7 +31,7 @@ pub fn verify(args: &VerifyArgs, as_json: bool) -> CliResult {
         return Err(CliError::new(
             "file",
             format!("{} is not a node's data directory", args.dir.display()),
-            "name the --data-dir of a node, or the directory of one partition below it",
+            "name the --data-dir of a node, the directory of one partition below it, or DIR/ID of narad backup DIR",
         ));
     }
     let mut out = Out::new();
@@ -42,6 +42,9 @@ pub fn verify(args: &VerifyArgs, as_json: bool) -> CliResult {
     }
     out.flush()?;
     if report.is_clean() {
+        if !as_json {
+            eprintln!("narad: no damage found");
+        }
         return Ok(());
     }
     let damaged = report

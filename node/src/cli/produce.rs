@@ -97,6 +97,12 @@ async fn pump(
         match next_event(room, early, &mut batches, &mut running, interrupt).await {
             Event::Read(Ok(batch)) => {
                 read_bytes += batch.bytes(bounds.key_bytes) as u64;
+                let first_line = batch.values.first().filter(|_| batch.first == 1);
+                if let Some(what) = first_line.and_then(|line| args.stored_by_mistake(line)) {
+                    progress.note(&format!(
+                        "the input has {what}; lines are stored byte for byte, so convert it with dos2unix if that is not meant"
+                    ));
+                }
                 let mut records = Vec::with_capacity(batch.values.len());
                 let read = (batch.first..)
                     .zip(batch.values)

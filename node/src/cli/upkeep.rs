@@ -57,7 +57,13 @@ pub(super) async fn report(session: &Session, file: &Path) -> CliResult {
         "version": env!("CARGO_PKG_VERSION"), "time_ms": wall_ms(), "cluster": members,
         "topics": part(topics), "moves": part(moves), "plan": part(plan), "nodes": BTreeMap::from_iter(nodes),
     });
-    super::files::replace(file, &serde_json::to_string_pretty(&report)?, 0o600)?;
+    let report = serde_json::to_string_pretty(&report)?;
+    if file == Path::new("-") {
+        let mut out = super::output::Out::new();
+        out.raw_line(report.as_bytes())?;
+        return out.flush();
+    }
+    super::files::replace(file, &report, 0o600)?;
     let file = file.display().to_string();
     answer(
         session.json,

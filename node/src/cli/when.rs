@@ -26,6 +26,11 @@ pub fn parse_time(text: &str) -> Result<u64, String> {
 
 fn parse_at(text: &str, now: u64) -> Option<u64> {
     if let Ok(number) = text.parse::<u64>() {
+        // 20261129 is meant as a day. As ms it is in 1970, and would find everything.
+        let (year, month, day) = (number / 10_000, number / 100 % 100, number % 100);
+        if local(&format!("{year}-{month}-{day}T0:0:0")).is_some() {
+            return None;
+        }
         let ms = if SECONDS.contains(&number) {
             number * 1_000
         } else {
@@ -60,12 +65,13 @@ fn date(text: &str) -> Option<u64> {
     })
 }
 
-/// `YYYY-MM-DDThh:mm:ss[.fff]`.
+/// `YYYY-MM-DDThh:mm[:ss[.fff]]`.
 fn local(text: &str) -> Option<u64> {
     let (day, time) = text.split_once(['T', ' '])?;
     let [year, month, day] = numbers(day, '-')?;
+    let whole_minute = numbers(&format!("{time}:0"), ':');
     let (time, fraction) = time.split_once('.').unwrap_or((time, "0"));
-    let [hour, minute, second] = numbers(time, ':')?;
+    let [hour, minute, second] = numbers(time, ':').or(whole_minute)?;
     let fraction: String = fraction.chars().chain("000".chars()).take(3).collect();
     let fraction: u64 = fraction.parse().ok()?;
     let days_of = [
@@ -130,6 +136,7 @@ mod tests {
         for same in [
             "2000-03-01T05:30:00+05:30",
             "2000-02-29T16:00:00-0800",
+            "2000-03-01T05:30+05:30",
             "2000-03-01T00:00:00,000000001+00:00",
         ] {
             assert_eq!(parse(same), Some(951_868_800_000), "{same}");
@@ -141,6 +148,8 @@ mod tests {
             "yesterday",
             "5 parsecs",
             "2026-11-29",
+            "20261129",
+            "2026-11-29T14:30.5Z",
             "2026-11-29T14:30:00",
             "2026-02-29T00:00:00Z",
             "2026-13-01T00:00:00Z",

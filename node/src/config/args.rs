@@ -43,7 +43,7 @@ serve_args! {
     /// Where other nodes fetch partition bytes; default: the port after --listen.
     #[arg(long, value_name = "HOST:PORT", env = "NARAD_BULK")]
     bulk: Option<String>,
-    /// HTTP port (records, topics, cluster, health, metrics, web page); default: none.
+    /// HTTP port (records, topics, cluster, health, metrics, web page); default: none, but for dev the port of --listen + 2.
     #[arg(long, value_name = "HOST:PORT", env = "NARAD_HTTP")]
     http: Option<String>,
     /// Host that others reach this node by, when it is not the one it binds; with a port where --listen's is

@@ -194,7 +194,7 @@ fn node_id(args: &ServeArgs, problems: &mut Problems) -> Option<NodeId> {
     let Some(text) = &args.node_id else {
         problems.add(
             "--node-id",
-            "is missing: give this node a name that it keeps for ever",
+            "is missing: give this node a name that it keeps for ever (for one node on loopback, narad dev needs no settings)",
         );
         return None;
     };

@@ -111,8 +111,8 @@ fn check(topic: &Topic, records: Vec<Record>, placed: &mut [Option<Placed>]) -> 
         let size = record_bytes(&record);
         if size > limit {
             let fault = faults::too_large("bytes of a record", size, limit).hint(
-                "split it, or keep it elsewhere and send its name; a topic's limit is set when it \
-                 is created (--max-record-bytes)",
+                "split it, or keep it elsewhere and send its name; narad topic alter \
+                 --max-record-bytes raises a topic's limit, up to 1MiB",
             );
             placed[index] = Some(Placed::Refused(fault.into()));
             continue;

@@ -144,6 +144,7 @@ fn keys_json_replay_completion_and_reports() {
         &["shard started", "Linux version", "segment_bytes", "keyed"],
     );
     assert!(!report.contains("confidential"));
+    says(&ok(&server, &words("report -")), &["segment_bytes"]);
     says(
         &text(
             &bash(
@@ -155,6 +156,24 @@ fn keys_json_replay_completion_and_reports() {
         ),
         &["500 jobs done"],
     );
+}
+
+#[test]
+fn what_a_windows_editor_adds_is_stored_and_named() {
+    let mut cluster = Cluster::founders("daily-windows", 1, &[]);
+    let server = with_topic(&mut cluster);
+    for (input, flags, named) in [
+        (r"\xef\xbb\xbfa\r\n", "", Some("a byte order mark and CRLF")),
+        (r"\xef\xbb\xbfk:b\r\n", "--key-separator :", Some("CRLF")),
+        (r#"\xef\xbb\xbf{"value":"c"}\r\n"#, "--from-json", None),
+        (r"d\n", "", None),
+    ] {
+        let script = format!("printf '{input}' | narad produce t {flags}");
+        let said = text(&bash(&server, &script).output().unwrap());
+        let note = format!("the input has {}", named.unwrap_or_default());
+        assert_eq!(said.contains(&note), named.is_some(), "{input}: {said}");
+    }
+    assert_eq!(ok(&server, &words("replay t")), "\u{feff}a\r\nb\r\nc\nd\n");
 }
 
 #[test]

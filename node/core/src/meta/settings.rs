@@ -15,7 +15,7 @@ macro_rules! topic_settings {
             RetentionMs retention_ms: Option<u64> = None, u64, MS;
             /// Keep at most so much a partition, as in 10GiB (default: keep all)
             RetentionBytes retention_bytes: Option<u64> = None, u64, SIZE;
-            /// Largest record, key and value, as in 64KiB (1MiB is the default and the most; it can only be lowered)
+            /// Largest record, key and value, as in 64KiB (1MiB is the default and the most)
             MaxRecordBytes max_record_bytes: u32 = RECORD_MAX_BYTES, u32, SIZE;
             /// Deliveries after which a record goes to the dead-letter topic (default: no limit)
             MaxDeliveries max_deliveries: Option<u32> = None, u32, N;
