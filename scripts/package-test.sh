@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# usage: [NARAD=PROGRAM] scripts/package-test.sh [deb] [tarball] [image]
+# usage: [NARAD=PROGRAM] [NARAD_BEFORE=PROGRAM] scripts/package-test.sh [deb] [tarball] [image]
 # Builds the packages and uses them: the .deb and the tarball on a minimal Debian that systemd-nspawn boots, the image
 # with Podman. All of it runs in namespaces that have no way out and end with the script. Needs root; takes minutes.
+# The .deb is upgraded from NARAD_BEFORE, an earlier build, or else from the same program in an earlier revision.
 set -Eeuo pipefail
 SELF="$(readlink -f "${BASH_SOURCE[0]}")"
 source "$(dirname "$SELF")/lib.sh"
@@ -34,8 +35,8 @@ outside() {
   trap 'rm -rf --one-file-system -- "$RUN"; find "$GROUP" -depth -type d -delete' EXIT
   debian_tree
   export RUN TREE NARAD_PACKAGES="$RUN/packages"
-  NARAD_REVISION=1 "$ROOT/scripts/package.sh" "$@"
-  [[ "$*" != *deb* ]] || NARAD_REVISION=2 "$ROOT/scripts/package.sh" deb
+  NARAD_REVISION=2 "$ROOT/scripts/package.sh" "$@"
+  [[ "$*" != *deb* ]] || NARAD="${NARAD_BEFORE:-${NARAD:-}}" NARAD_REVISION=1 "$ROOT/scripts/package.sh" deb
   local kind
   for kind in "$@"; do
     mkdir "$GROUP/$kind"
@@ -113,6 +114,7 @@ test_deb() {
   say "upgrade"
   on "sed -i s/7422/7500/ /etc/narad/narad.toml; apt-get install -y $second" >/dev/null
   [[ "$(on "$pid")" != "$before" ]]
+  on "test /proc/$(on "$pid")/exe -ef /usr/bin/narad"
   on ': </dev/tcp/127.0.0.1/7500'
   says 0 two on 'narad consume t --count 1'
 
@@ -217,7 +219,7 @@ fi
 for kind in "$@"; do
   case "$kind" in
   deb | tarball | image) ;;
-  -h | --help) sed -n '2,4s/^# //p' "$SELF" && exit 0 ;;
+  -h | --help) sed -n '2,5s/^# //p' "$SELF" && exit 0 ;;
   *) wrong_usage "unknown argument '$kind'" ;;
   esac
 done
