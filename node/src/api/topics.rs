@@ -73,10 +73,7 @@ impl Api {
             // A cluster has a leader a moment before its members have registered.
             Reply::Refused {
                 refusal: Refusal::NoReceiver,
-            } if starting => {
-                let fault = WireFault::new(ErrorCode::Unavailable, "the cluster is starting");
-                return Err(fault.hint("try again in a moment").retry_after_ms(100));
-            }
+            } if starting => return Err(faults::starting("the members")),
             reply => refusal::done(reply)?,
         };
         let id = ctx.state().topic_id_at(index);

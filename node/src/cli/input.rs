@@ -49,6 +49,11 @@ fn bytes(text: Option<String>, hex: Option<String>) -> Result<Option<Vec<u8>>, S
 }
 
 impl ProduceArgs {
+    /// Whether each line is a value, byte for byte.
+    fn is_plain(&self) -> bool {
+        !self.from_json && self.key_separator.is_none()
+    }
+
     /// The longest line that a record of so many bytes can take.
     pub(super) fn line_max(&self, record_bytes: usize) -> usize {
         if self.from_json {
@@ -60,9 +65,8 @@ impl ProduceArgs {
 
     /// What an editor has probably added to a file, seen in its first line, if that becomes a part of records.
     pub(super) fn stored_by_mistake(&self, first_line: &[u8]) -> Option<&'static str> {
-        let plain = !self.from_json && self.key_separator.is_none();
         match (
-            plain && first_line.starts_with(BYTE_ORDER_MARK),
+            self.is_plain() && first_line.starts_with(BYTE_ORDER_MARK),
             !self.from_json && first_line.ends_with(b"\r"),
         ) {
             (true, true) => Some("a byte order mark and CRLF line ends"),
@@ -74,7 +78,7 @@ impl ProduceArgs {
 
     /// The record of a line; `None` for a blank line between structured ones.
     pub(super) fn record(&self, number: u64, line: Vec<u8>) -> CliResult<Option<Record>> {
-        if !self.from_json && self.key_separator.is_none() {
+        if self.is_plain() {
             return Ok(Some(Record {
                 key: self.key.clone().map(String::into_bytes),
                 ..Record::new(line)

@@ -27,8 +27,7 @@ pub fn parse_time(text: &str) -> Result<u64, String> {
 fn parse_at(text: &str, now: u64) -> Option<u64> {
     if let Ok(number) = text.parse::<u64>() {
         // 20261129 is meant as a day. As ms it is in 1970, and would find everything.
-        let (year, month, day) = (number / 10_000, number / 100 % 100, number % 100);
-        if local(&format!("{year}-{month}-{day}T0:0:0")).is_some() {
+        if days_since_1970(number / 10_000, number / 100 % 100, number % 100).is_some() {
             return None;
         }
         let ms = if SECONDS.contains(&number) {
@@ -74,31 +73,25 @@ fn local(text: &str) -> Option<u64> {
     let [hour, minute, second] = numbers(time, ':').or(whole_minute)?;
     let fraction: String = fraction.chars().chain("000".chars()).take(3).collect();
     let fraction: u64 = fraction.parse().ok()?;
-    let days_of = [
-        31,
-        28 + u64::from(is_leap(year)),
-        31,
-        30,
-        31,
-        30,
-        31,
-        31,
-        30,
-        31,
-        30,
-        31,
-    ];
-    let length = *days_of.get(usize::try_from(month.checked_sub(1)?).ok()?)?;
-    let valid = (1970..=9999).contains(&year) && (1..=length).contains(&day);
-    if !valid || hour > 23 || minute > 59 || second > 59 {
+    if hour > 23 || minute > 59 || second > 59 {
+        return None;
+    }
+    let hours = days_since_1970(year, month, day)? * 24 + hour;
+    Some((hours * 3_600 + minute * 60 + second) * 1_000 + fraction)
+}
+
+/// `None` for a day that the calendar does not have.
+fn days_since_1970(year: u64, month: u64, day: u64) -> Option<u64> {
+    let february = 28 + u64::from(is_leap(year));
+    let days_of = [31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
+    let month = usize::try_from(month.checked_sub(1)?).ok()?;
+    if !(1970..=9999).contains(&year) || !(1..=*days_of.get(month)?).contains(&day) {
         return None;
     }
     let years: u64 = (1970..year)
         .map(|year| 365 + u64::from(is_leap(year)))
         .sum();
-    let months: u64 = days_of.iter().take(usize::try_from(month - 1).ok()?).sum();
-    let seconds = ((years + months + day - 1) * 24 + hour) * 3_600 + minute * 60 + second;
-    Some(seconds * 1_000 + fraction)
+    Some(years + days_of[..month].iter().sum::<u64>() + day - 1)
 }
 
 const fn is_leap(year: u64) -> bool {
