@@ -20,8 +20,9 @@ use crate::context::NodeContext;
 use crate::faults::{self, refusal};
 use crate::messages::ProposeError;
 use crate::security::audit;
+use crate::shard::limits::ANSWERS_OWED_MAX;
 use crate::shard::shard::Shard;
-use gate::{Gate, Permit};
+use gate::{Gate, Large, Permit};
 use narad_core::access::Operation;
 use narad_core::features::Feature;
 use narad_core::ids::RaftIndex;
@@ -41,6 +42,12 @@ pub(crate) struct Api {
     pub(crate) caller: Caller,
     /// Whether the connection stands, and how many bytes it is owed.
     pub(crate) line: Line,
+}
+
+/// What a call holds while it runs.
+struct Turn {
+    _call: Permit,
+    _list: Option<Permit>,
 }
 
 impl Api {
@@ -63,10 +70,22 @@ impl Api {
     }
 
     /// Waits for the call's turn and checks that the caller may make it. `name` is its topic or user.
-    async fn enter(&self, operation: Operation, name: &str) -> Result<Permit, WireFault> {
-        let permit = self.gate.enter().await?;
+    async fn enter(&self, operation: Operation, name: &str) -> Result<Turn, WireFault> {
+        let call = self.gate.enter().await?;
         self.authorize(operation, name).await?;
-        Ok(permit)
+        let list = match operation {
+            Operation::Look => Some(self.gate.begin(Large::List, &self.line).await?),
+            // Producers wait for it, so it does not queue behind lists. It is answered from memory.
+            Operation::Locate => {
+                self.line.room(ANSWERS_OWED_MAX).await;
+                None
+            }
+            _ => None,
+        };
+        Ok(Turn {
+            _call: call,
+            _list: list,
+        })
     }
 
     async fn authorize(&self, operation: Operation, name: &str) -> Result<(), WireFault> {

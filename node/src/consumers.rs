@@ -152,22 +152,8 @@ impl Drop for Branch {
     }
 }
 
-/// Leases what is there now. `waits`: the caller parks afterwards.
-pub(crate) async fn at_once(
-    router: &Router,
-    want: &Want,
-    local_only: bool,
-    waits: bool,
-) -> Result<Leased, WireFault> {
-    let local = local_now(&router.shard, want).await?;
-    if !local.records.is_empty() || local_only {
-        return Ok(local);
-    }
-    Ok(remote_now(router, want, waits).await.unwrap_or(local))
-}
-
 /// Asks this node's shards in rotating order.
-async fn local_now(shard: &Rc<Shard>, want: &Want) -> Result<Leased, WireFault> {
+pub(crate) async fn local_now(shard: &Rc<Shard>, want: &Want) -> Result<Leased, WireFault> {
     let count = shard.ctx.shards.len();
     let first = shard.next_turn();
     let mut all = Leased::nothing(shard, want.topic);
@@ -275,7 +261,7 @@ fn poll(router: &Router, member: Arc<Member>, want: &Want, wait_ms: u32) -> Poll
 
 /// Asks the other owners for what they have now. A caller that parks next waits only briefly, and skips owners that
 /// a standby poll is asking already.
-async fn remote_now(router: &Router, want: &Want, waits: bool) -> Option<Leased> {
+pub(crate) async fn remote_now(router: &Router, want: &Want, waits: bool) -> Option<Leased> {
     let owners = remote_owners(&router.shard, want);
     let mut kept = owners
         .iter()

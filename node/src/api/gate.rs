@@ -1,13 +1,18 @@
 //! How many calls one connection may have running.
 //!
 //! What this file keeps true: calls wait for their turn in the order they came, a bounded number of
-//! them; parked consumers have a bound of their own, so that they never keep other calls out.
+//! them; parked consumers have a bound of their own, so that they never keep other calls out. A large answer
+//! counts from before it is read, or all running calls would find room for theirs at once.
 
 use crate::faults;
 use crate::shard::limits::{
-    CALLS_PER_CONNECTION, CALLS_WAITING_PER_CONNECTION, PARKED_PER_CONNECTION,
+    ANSWERS_BEGUN_BYTES, ANSWERS_OWED_MAX, CALLS_PER_CONNECTION, CALLS_WAITING_PER_CONNECTION,
+    PARKED_PER_CONNECTION,
 };
+use narad_core::defaults::RECORD_MAX_BYTES;
 use narad_wire::error::WireFault;
+use narad_wire::limits::READ_MAX_BYTES;
+use narad_wire::rpc::Line;
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -19,9 +24,19 @@ pub(crate) struct Gate {
     calls: Arc<Semaphore>,
     parked: Arc<Semaphore>,
     waiting: Rc<Cell<usize>>,
+    /// Bytes, for each kind of [`Large`].
+    begun: Rc<[Arc<Semaphore>; 3]>,
 }
 
-/// A call that runs.
+/// Answers that may be large. Each kind has its own room, so that one which waits for a silent node stops no other.
+#[derive(Clone, Copy)]
+pub(crate) enum Large {
+    Leases { max_bytes: usize },
+    Replay { max_bytes: usize },
+    List,
+}
+
+/// A call that runs, or an answer that is being put together.
 pub(crate) struct Permit {
     _permit: OwnedSemaphorePermit,
 }
@@ -41,6 +56,7 @@ impl Gate {
             calls: Arc::new(Semaphore::new(CALLS_PER_CONNECTION)),
             parked: Arc::new(Semaphore::new(PARKED_PER_CONNECTION)),
             waiting: Rc::new(Cell::new(0)),
+            begun: Rc::new([(); 3].map(|()| Arc::new(Semaphore::new(ANSWERS_BEGUN_BYTES)))),
         }
     }
 
@@ -66,6 +82,24 @@ impl Gate {
         Ok(Permit { _permit: permit })
     }
 
+    /// Waits until there is room for the answer, and the peer has read most of the earlier ones.
+    pub(crate) async fn begin(&self, answer: Large, line: &Line) -> Result<Permit, WireFault> {
+        let (kind, bytes) = match answer {
+            Large::Leases { max_bytes } => (0, max_bytes),
+            Large::Replay { max_bytes } => (1, max_bytes),
+            Large::List => (2, READ_MAX_BYTES),
+        };
+        // The first record is sent whatever its size.
+        let bytes = bytes.clamp(RECORD_MAX_BYTES as usize, READ_MAX_BYTES);
+        let room = self.begun[kind].clone();
+        let permit = room
+            .acquire_many_owned(u32::try_from(bytes).expect("within the bound"))
+            .await
+            .map_err(|_| faults::shutting_down())?;
+        line.room(ANSWERS_OWED_MAX).await;
+        Ok(Permit { _permit: permit })
+    }
+
     /// A place for a consumer that parks.
     ///
     /// # Errors
@@ -84,6 +118,29 @@ impl Gate {
 mod tests {
     use super::*;
     use futures::FutureExt;
+
+    #[test]
+    fn large_answers_count_before_they_are_read_and_each_kind_apart() {
+        let (gate, line) = (Gate::new(), Line::default());
+        let begin = |answer| gate.begin(answer, &line).now_or_never();
+        let all = |answer| {
+            std::iter::from_fn(|| begin(answer))
+                .take(1_000)
+                .collect::<Vec<_>>()
+        };
+        let largest = Large::Replay {
+            max_bytes: usize::MAX,
+        };
+        let mut replays = all(largest);
+        assert_eq!(replays.len() * READ_MAX_BYTES, ANSWERS_BEGUN_BYTES);
+        let leases = all(Large::Leases { max_bytes: 1 }).len();
+        assert_eq!(leases * RECORD_MAX_BYTES as usize, ANSWERS_BEGUN_BYTES);
+        assert_eq!(all(Large::List).len(), replays.len());
+        replays.pop();
+        assert!(begin(largest).is_some());
+        line.owe(ANSWERS_OWED_MAX);
+        assert!(begin(largest).is_none() && begin(Large::List).is_none());
+    }
 
     #[test]
     fn calls_wait_in_order_and_are_refused_beyond_the_bound() {

@@ -4,6 +4,7 @@
 //! one piece, or is placed in a task of its own, so a client that goes away never cuts it in half.
 
 use super::Api;
+use super::gate::Large;
 use crate::clock::{mono_ms, wall_ms};
 use crate::consumers::{
     self, Leased, Want,
@@ -14,14 +15,14 @@ use crate::lookup::lookup;
 use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle};
 use crate::metrics::{ConsumeLabel, ConsumeOutcome};
 use crate::shard::direct::direct;
-use crate::shard::limits::{ANSWERS_OWED_MAX, CALL_COST_BYTES, RECORD_COST_BYTES};
+use crate::shard::limits::{CALL_COST_BYTES, LEASES_OWED_MAX, RECORD_COST_BYTES};
 use crate::shard::produce::{Placed, produce};
 use crate::shard::standstill::BACKLOG_MS;
 use crate::task;
 use narad_core::access::Operation;
 use narad_core::defaults::VISIBILITY_MAX_MS;
 use narad_core::features::Feature;
-use narad_core::ids::{PartitionIndex, WallMs};
+use narad_core::ids::{MonoMs, PartitionIndex, WallMs};
 use narad_core::meta::Refusal;
 use narad_storage::{Batch, Record, RecordRef};
 use narad_wire::error::{ErrorCode, WireFault};
@@ -156,16 +157,8 @@ impl Api {
     /// Leases records. They are given back if the answer is dropped before the caller has it.
     pub(crate) async fn consume(&self, request: Consume) -> Result<Leased, WireFault> {
         let (began, came) = (Instant::now(), mono_ms());
-        let answer = self.lease(request).await.and_then(|leased| {
-            if leased.records.is_empty() || came >= self.shard().standstill.look(mono_ms()) {
-                return Ok(leased);
-            }
-            let fault = WireFault::new(
-                ErrorCode::Busy,
-                "this node stood still, and the call may be old",
-            );
-            Err(fault.hint("ask again").retry_after_ms(BACKLOG_MS))
-        });
+        let leased = self.lease(request).await;
+        let answer = leased.and_then(|leased| self.if_heard(leased, came));
         let outcome = match &answer {
             Ok(leased) if leased.records.is_empty() => ConsumeOutcome::Empty,
             Ok(_) => ConsumeOutcome::Delivered,
@@ -178,6 +171,24 @@ impl Api {
         answer
     }
 
+    /// Gives the leases back if their consumer is unlikely to get them.
+    fn if_heard(&self, leased: Leased, came: MonoMs) -> Result<Leased, WireFault> {
+        if leased.records.is_empty() {
+            return Ok(leased);
+        }
+        if came < self.shard().standstill.look(mono_ms()) {
+            let fault = WireFault::new(
+                ErrorCode::Busy,
+                "this node stood still, and the call may be old",
+            );
+            return Err(fault.hint("ask again").retry_after_ms(BACKLOG_MS));
+        }
+        if self.line.owed() >= LEASES_OWED_MAX {
+            return Err(faults::busy("this connection's room for unread answers"));
+        }
+        Ok(leased)
+    }
+
     async fn lease(&self, request: Consume) -> Result<Leased, WireFault> {
         check_lease_time("visibilityMs", request.visibility_ms.into(), 0)?;
         let room = self
@@ -186,8 +197,6 @@ impl Api {
             .calls
             .enter(request.topic.len() + CALL_COST_BYTES)?;
         let permit = self.enter(Operation::Consume, &request.topic).await?;
-        self.line.room(ANSWERS_OWED_MAX).await;
-        drop(room);
         let topic = lookup(self.ctx(), &request.topic).await?;
         if let Some(partition) = request.partition {
             self.require(Feature::Access)?;
@@ -206,9 +215,21 @@ impl Api {
             max_bytes: request.max_bytes.clamp(1, READ_MAX_BYTES),
             visibility_ms: request.visibility_ms,
         };
+        let max_bytes = want.max_bytes;
+        let begun = self
+            .gate
+            .begin(Large::Leases { max_bytes }, &self.line)
+            .await?;
+        drop(room);
         let until = Instant::now() + Duration::from_millis(request.wait_ms.min(WAIT_MAX_MS).into());
         let waits = request.wait_ms > 0;
-        let leased = consumers::at_once(&self.router, &want, request.local_only, waits).await?;
+        let mut leased = consumers::local_now(self.shard(), &want).await?;
+        // Other nodes may be slow, and bound what they send by themselves.
+        drop(begun);
+        if leased.records.is_empty() && !request.local_only {
+            let elsewhere = consumers::remote_now(&self.router, &want, waits).await;
+            leased = elsewhere.unwrap_or(leased);
+        }
         if !leased.records.is_empty() || !waits {
             return Ok(leased);
         }
@@ -258,7 +279,11 @@ impl Api {
             .calls
             .enter(topic.len() + CALL_COST_BYTES)?;
         let _permit = self.enter(Operation::Consume, topic).await?;
-        self.line.room(ANSWERS_OWED_MAX).await;
+        let max_bytes = range.max_bytes;
+        let _begun = self
+            .gate
+            .begin(Large::Replay { max_bytes }, &self.line)
+            .await?;
         owners::replay(self.shard(), topic, range, local_only).await
     }
 }

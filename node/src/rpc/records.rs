@@ -80,7 +80,6 @@ pub(super) async fn consume(
     };
     drop(message);
     let leased = api.consume(request).await?;
-    api.line.owe(leased.bytes() as u64);
     fill_leased(
         with_room(leased.room(), || results.get()),
         leased,
@@ -160,14 +159,8 @@ pub(super) async fn replay(
     let (topic, local_only) = (params.get_topic()?.to_string()?, params.get_local_only());
     drop(message);
     let batch = api.replay(&topic, range, local_only).await?;
-    let bytes = batch.bytes();
-    api.line.owe(bytes as u64);
-    fill_replay(
-        with_room(deliveries_room(batch.records.len(), bytes), || {
-            results.get()
-        }),
-        &batch,
-    );
+    let room = deliveries_room(batch.records.len(), batch.bytes());
+    fill_replay(with_room(room, || results.get()), &batch);
     Ok(())
 }
 

@@ -40,9 +40,14 @@ pub(crate) const DISPATCHED_PENDING_BYTES: usize = 64 << 20;
 pub(crate) const CALLS_PENDING_BYTES: usize = 32 << 20;
 /// What such a call costs beside its names and leases.
 pub(crate) const CALL_COST_BYTES: usize = 1 << 10;
-/// Bytes of records that one connection is owed in answers; a consume or replay call waits beyond it,
-/// so a peer that asks and does not read holds no more than this and one answer.
+/// Bytes of answers that one connection is owed; a call whose answer may be large does not begin beyond it.
 pub(crate) const ANSWERS_OWED_MAX: u64 = 32 << 20;
+/// Bytes of large answers of one kind that are being put together for one connection: eight of the largest,
+/// which keeps a disk busy.
+pub(crate) const ANSWERS_BEGUN_BYTES: usize = 8 * READ_MAX_BYTES;
+/// Bytes of answers that one connection is owed, beyond which it gets no more leases. Consumers that were
+/// parked began long ago, so the two bounds above do not hold them.
+pub(crate) const LEASES_OWED_MAX: u64 = ANSWERS_OWED_MAX + ANSWERS_BEGUN_BYTES as u64;
 /// What a record on its way costs beside its bytes.
 pub(crate) const RECORD_COST_BYTES: usize = 96;
 /// How far ahead of this node's clock the time of a record may lie, in ms: more than clocks are apart

@@ -37,9 +37,15 @@ fn patient(node: &Node) -> Client {
 
 /// Runs `abuse` on a node, which has to serve afterwards and may never have grown by more than this.
 fn bears(name: &str, growth_mib: u64, abuse: impl FnOnce(&Node)) {
+    first_bears(name, 1, growth_mib, |nodes| abuse(&nodes[0]));
+}
+
+/// The same for the first of several nodes.
+fn first_bears(name: &str, nodes: usize, growth_mib: u64, abuse: impl FnOnce(&[Node])) {
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
-    let mut cluster = Cluster::founders(&format!("limits-{name}"), 1, &["--snapshot-entries=32"]);
+    let name = format!("limits-{name}");
+    let mut cluster = Cluster::founders(&name, nodes, &["--snapshot-entries=32"]);
     cluster.start_all();
     cluster.wait_ready();
     let node = &cluster.nodes[0];
@@ -53,7 +59,7 @@ fn bears(name: &str, growth_mib: u64, abuse: impl FnOnce(&Node)) {
     });
     serves(node);
     let before_mib = peak_mib(node);
-    abuse(node);
+    abuse(&cluster.nodes);
     serves(node);
     let grown_mib = peak_mib(node).saturating_sub(before_mib);
     eprintln!("the node grew by {grown_mib} MiB");
@@ -176,44 +182,131 @@ fn a_thousand_consumers_wait_and_each_gets_its_record() {
     });
 }
 
+/// Four clients, each of which has put 1 MB into this partition.
+async fn readers(node: &Node, topic: &str, partition: PartitionIndex) -> [Client; 4] {
+    let clients = [(); 4].map(|()| patient(node));
+    for client in &clients {
+        client
+            .produce_once(topic, &[Record::new(vec![1; 1_000_000])], Some(partition))
+            .await
+            .unwrap()
+            .remove(0)
+            .unwrap();
+    }
+    clients
+}
+
+/// Sends so many calls, in turns. No answer is read once the caller stops waiting for anything.
+async fn ask<F>(clients: &[Client], calls: usize, call: impl Fn(Client) -> F)
+where
+    F: Future<Output: 'static> + 'static,
+{
+    for client in clients.iter().cycle().take(calls) {
+        tokio::task::spawn_local(call(client.clone()));
+    }
+    tokio::time::sleep(Duration::from_secs(1)).await;
+}
+
+async fn replay_all(client: Client, topic: &str, partition: PartitionIndex) {
+    let all = ReplayRequest {
+        partition,
+        from: Offset(0),
+        from_time: WallMs(0),
+        to: Offset(u64::MAX),
+        max_records: 4,
+        max_bytes: 4 << 20,
+    };
+    let _ = client.replay_once(topic, all).await;
+}
+
+/// Others are served until the node has stopped growing.
+fn comes_to_rest(node: &Node) {
+    let mut peaks = Vec::new();
+    while !peaks.ends_with(&[peak_mib(node); 5]) {
+        sleep_ms(500);
+        serves(node);
+        peaks.push(peak_mib(node));
+    }
+}
+
 #[test]
 fn readers_that_ask_for_gigabytes_and_read_nothing() {
     bears("slow", 512, |node| {
         setup::block_on(async {
-            let clients = [(); 4].map(|()| patient(node));
-            for client in &clients {
-                client
-                    .produce_once("loud", &[Record::new(vec![1; 1_000_000])], None)
-                    .await
-                    .unwrap()
-                    .remove(0)
-                    .unwrap();
-            }
+            let first = PartitionIndex(0);
+            let clients = readers(node, "loud", first).await;
             // So that all calls are out before the first answer could be read.
             node.signal(Signal::SIGSTOP);
-            let all = ReplayRequest {
-                partition: PartitionIndex(0),
-                from: Offset(0),
-                from_time: WallMs(0),
-                to: Offset(u64::MAX),
-                max_records: 4,
-                max_bytes: 4 << 20,
-            };
-            for client in clients.iter().cycle().take(800) {
-                let client = client.clone();
-                tokio::task::spawn_local(async move { client.replay_once("loud", all).await });
-            }
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            ask(&clients, 800, |client| replay_all(client, "loud", first)).await;
             node.signal(Signal::SIGCONT);
             let _scraper = send(
                 node,
                 HTTP,
                 &b"GET /metrics HTTP/1.1\r\nHost: narad\r\n\r\n".repeat(200),
             );
-            for _ in 0..5 {
-                sleep_ms(500);
-                serves(node);
-            }
+            comes_to_rest(node);
+        })
+    });
+}
+
+#[test]
+fn readers_whose_calls_have_all_begun_before_the_first_answer() {
+    first_bears("far", 2, 512, |nodes| {
+        setup::block_on(async {
+            let (front, owner) = (&nodes[0], &nodes[1]);
+            let client = patient(front);
+            let settings = Default::default();
+            let topic = client.create_topic("far", 2, None, &settings).await;
+            let owners = topic.unwrap().partitions.into_iter();
+            let far = (0..).zip(owners).find(|(_, one)| one.owner == "n2");
+            let far = PartitionIndex(far.unwrap().0);
+            readers(owner, "far", far).await;
+            let clients = readers(front, "loud", PartitionIndex(0)).await;
+            owner.signal(Signal::SIGSTOP);
+            ask(&clients, 800, |client| replay_all(client, "far", far)).await;
+            owner.signal(Signal::SIGCONT);
+            comes_to_rest(front);
+        })
+    });
+}
+
+#[test]
+fn consumers_that_wait_and_then_read_nothing() {
+    bears("parked", 512, |node| {
+        setup::block_on(async {
+            let clients = [(); 4].map(|()| patient(node));
+            // The leases end at once, so the same records go to one consumer after the other.
+            let briefly = ConsumeRequest {
+                max_records: 4,
+                max_bytes: 4 << 20,
+                visibility_ms: 1,
+                ..one_record()
+            };
+            let consume =
+                |client: Client| async move { client.consume_once("loud", briefly).await };
+            ask(&clients, 800, consume).await;
+            std::thread::scope(|scope| {
+                let produce = async || drop(readers(node, "loud", PartitionIndex(0)).await);
+                scope.spawn(move || setup::block_on(produce()));
+            });
+            comes_to_rest(node);
+        })
+    });
+}
+
+#[test]
+fn clients_that_ask_for_lists_and_read_nothing() {
+    bears("lists", 256, |node| {
+        setup::block_on(async {
+            let client = patient(node);
+            let settings = Default::default();
+            let wide = client.create_topic("wide", 1_000, None, &settings).await;
+            wide.unwrap();
+            node.signal(Signal::SIGSTOP);
+            let locate = async |client: Client| client.locate("wide").await;
+            ask(std::slice::from_ref(&client), 4_000, locate).await;
+            node.signal(Signal::SIGCONT);
+            comes_to_rest(node);
         })
     });
 }

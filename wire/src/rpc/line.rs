@@ -3,7 +3,7 @@
 //! What this file keeps true: a capability that the peer releases is dropped while its connection
 //! stands; one that is dropped because the connection ended finds it ended already, so its owner can
 //! tell a peer that is done from one that is gone. And a peer that asks and does not read is noticed:
-//! what is owed to it is known to within what other answers wait at the moment.
+//! a message is owed to it from when it is made until it is written or dropped.
 
 use futures::io::{AsyncRead, AsyncWrite};
 use std::cell::Cell;
@@ -18,8 +18,10 @@ struct Standing {
     ended: Cell<bool>,
     /// Bytes that were written to it.
     written: Cell<u64>,
-    /// What that will be once everything that is owed is written, at least.
+    /// What that will be once everything that was sent is written.
     owed_to: Cell<u64>,
+    /// Bytes of messages that are made and not sent yet.
+    drafted: Cell<u64>,
     moved: Notify,
     /// Bytes of messages that a stranger may still send; `None` for a caller who is trusted.
     allowance: Cell<Option<usize>>,
@@ -47,7 +49,7 @@ impl Line {
         self.0.allowance.get()
     }
 
-    /// An answer of this many bytes is about to be sent.
+    /// So many bytes are about to be written. The connection says so for each of its messages.
     pub fn owe(&self, bytes: u64) {
         let from = self.0.owed_to.get().max(self.0.written.get());
         self.0.owed_to.set(from.saturating_add(bytes));
@@ -56,7 +58,16 @@ impl Line {
     /// Bytes that are owed and not written yet.
     #[must_use]
     pub fn owed(&self) -> u64 {
-        self.0.owed_to.get().saturating_sub(self.0.written.get())
+        self.0.owed_to.get().saturating_sub(self.0.written.get()) + self.0.drafted.get()
+    }
+
+    /// A message of about so many bytes is being made.
+    pub(super) fn draft(&self, bytes: u64) -> Draft {
+        self.0.drafted.set(self.0.drafted.get() + bytes);
+        Draft {
+            line: self.clone(),
+            bytes,
+        }
     }
 
     /// Waits until less than this is owed, or the connection has ended.
@@ -78,6 +89,27 @@ impl Line {
     fn wrote(&self, bytes: usize) {
         self.0.written.set(self.0.written.get() + bytes as u64);
         self.0.moved.notify_waiters();
+    }
+}
+
+/// A message that is not sent yet. It is owed for as long as this lives.
+pub(super) struct Draft {
+    line: Line,
+    bytes: u64,
+}
+
+impl Draft {
+    /// The message is sent, and has this length.
+    pub(super) fn sent(self, bytes: u64) {
+        self.line.owe(bytes);
+    }
+}
+
+impl Drop for Draft {
+    fn drop(&mut self) {
+        let standing = &self.line.0;
+        standing.drafted.set(standing.drafted.get() - self.bytes);
+        standing.moved.notify_waiters();
     }
 }
 

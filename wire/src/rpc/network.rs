@@ -1,14 +1,16 @@
 //! The RPC library's network of two parties, with reading of our own, writing of our own, and messages
-//! that begin with the room that they need.
+//! that begin with the room that they need and are counted until they are written.
 //!
 //! What this file keeps true: nothing of the protocol is decided here; what messages mean, their order, and the
 //! end of a connection stay with the library.
 
 use super::incoming::{Held, Incoming};
+use super::line::Draft;
 use super::outgoing::Outgoing;
 use super::room;
 use capnp::capability::Promise;
-use capnp::message::{Reader, ReaderOptions};
+use capnp::message::{Builder, HeapAllocator, Reader, ReaderOptions};
+use capnp::serialize::compute_serialized_size_in_words;
 use capnp::{Error, any_pointer};
 use capnp_rpc::rpc_twoparty_capnp::Side;
 use capnp_rpc::{
@@ -27,6 +29,7 @@ type Resting<R> = Rc<RefCell<Option<Incoming<R>>>>;
 pub(super) struct Network<R> {
     library: twoparty::VatNetwork<Empty>,
     incoming: Resting<R>,
+    line: super::Line,
 }
 
 impl<R: AsyncRead + Unpin + 'static> Network<R> {
@@ -42,10 +45,11 @@ impl<R: AsyncRead + Unpin + 'static> Network<R> {
     {
         let write = Outgoing::new(write);
         let mut incoming = Incoming::new(read, options);
-        incoming.line = line;
+        incoming.line = line.clone();
         Self {
             library: twoparty::VatNetwork::new(futures::io::empty(), write, side, options),
             incoming: Rc::new(RefCell::new(Some(incoming))),
+            line,
         }
     }
 }
@@ -53,16 +57,24 @@ impl<R: AsyncRead + Unpin + 'static> Network<R> {
 impl<R: AsyncRead + Unpin + 'static> VatNetwork<Side> for Network<R> {
     fn connect(&mut self, host_id: Side) -> Option<Box<dyn Connection<Side>>> {
         let library = self.library.connect(host_id)?;
-        let incoming = self.incoming.clone();
-        Some(Box::new(Line { library, incoming }))
+        let (incoming, line) = (self.incoming.clone(), self.line.clone());
+        Some(Box::new(End {
+            library,
+            incoming,
+            line,
+        }))
     }
 
     fn accept(&mut self) -> Promise<Box<dyn Connection<Side>>, Error> {
         let accepted = self.library.accept();
-        let incoming = self.incoming.clone();
+        let (incoming, line) = (self.incoming.clone(), self.line.clone());
         Promise::from_future(async move {
             let library = accepted.await?;
-            Ok(Box::new(Line { library, incoming }) as Box<dyn Connection<Side>>)
+            Ok(Box::new(End {
+                library,
+                incoming,
+                line,
+            }) as Box<dyn Connection<Side>>)
         })
     }
 
@@ -71,12 +83,14 @@ impl<R: AsyncRead + Unpin + 'static> VatNetwork<Side> for Network<R> {
     }
 }
 
-struct Line<R> {
+/// This side of the connection.
+struct End<R> {
     library: Box<dyn Connection<Side>>,
     incoming: Resting<R>,
+    line: super::Line,
 }
 
-impl<R: AsyncRead + Unpin + 'static> Connection<Side> for Line<R> {
+impl<R: AsyncRead + Unpin + 'static> Connection<Side> for End<R> {
     fn get_peer_vat_id(&self) -> Side {
         self.library.get_peer_vat_id()
     }
@@ -86,7 +100,10 @@ impl<R: AsyncRead + Unpin + 'static> Connection<Side> for Line<R> {
             0 => first_segment_word_size,
             asked => asked,
         };
-        self.library.new_outgoing_message(words)
+        Box::new(Counted {
+            library: self.library.new_outgoing_message(words),
+            draft: self.line.draft(u64::from(words) * 8),
+        })
     }
 
     fn receive_incoming_message(&mut self) -> Promise<Option<Box<dyn IncomingMessage>>, Error> {
@@ -112,6 +129,37 @@ impl<R: AsyncRead + Unpin + 'static> Connection<Side> for Line<R> {
     }
 }
 
+/// A message that its line knows of.
+struct Counted {
+    library: Box<dyn OutgoingMessage>,
+    draft: Draft,
+}
+
+impl OutgoingMessage for Counted {
+    fn get_body(&mut self) -> capnp::Result<any_pointer::Builder<'_>> {
+        self.library.get_body()
+    }
+
+    fn get_body_as_reader(&self) -> capnp::Result<any_pointer::Reader<'_>> {
+        self.library.get_body_as_reader()
+    }
+
+    fn send(self: Box<Self>) -> (Promise<(), Error>, Rc<Builder<HeapAllocator>>) {
+        let (written, message) = self.library.send();
+        let words = compute_serialized_size_in_words(&*message);
+        self.draft.sent(words as u64 * 8);
+        (written, message)
+    }
+
+    fn take(self: Box<Self>) -> Builder<HeapAllocator> {
+        self.library.take()
+    }
+
+    fn size_in_words(&self) -> usize {
+        self.library.size_in_words()
+    }
+}
+
 struct Message(Reader<Held>);
 
 impl IncomingMessage for Message {
@@ -126,6 +174,31 @@ mod tests {
     use capnp::message::ReaderOptions;
     use capnp_rpc::VatNetwork;
     use capnp_rpc::rpc_twoparty_capnp::Side;
+    use futures::FutureExt;
+
+    #[test]
+    fn a_message_is_owed_from_when_it_is_made_until_it_is_written_or_dropped() {
+        let line = crate::rpc::Line::default();
+        let write = crate::rpc::line::Watched::new(futures::io::sink(), line.clone());
+        let (read, options) = (futures::io::empty(), ReaderOptions::new());
+        let mut network = Network::new(read, write, Side::Client, options, line.clone());
+        let mut end = network.connect(Side::Server).expect("the other side");
+        let dropped = room::with_room(80_000, || end.new_outgoing_message(1));
+        assert_eq!(line.owed(), 80_000);
+        drop(dropped);
+        assert_eq!(line.owed(), 0);
+
+        let mut sent_bytes = 0;
+        for bytes in [0, 100, 100_000] {
+            let mut message = end.new_outgoing_message(8);
+            let body = message.get_body().unwrap();
+            body.initn_as::<capnp::data::Builder<'_>>(bytes);
+            sent_bytes += capnp::serialize::write_message_to_words(&*message.send().1).len();
+            assert_eq!(line.owed(), sent_bytes as u64);
+        }
+        assert!(network.drive_until_shutdown().now_or_never().is_none());
+        assert_eq!(line.owed(), 0);
+    }
 
     #[test]
     fn a_message_that_room_was_asked_for_is_one_segment() {
