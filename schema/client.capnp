@@ -103,11 +103,12 @@ interface Node {
   # refused when the node was heard since. 0: the node as it is now, whatever that loses.
 
   farewell @23 (node :Text, cluster :UInt64, recovery :UInt64)
-      -> (removed :Bool, topics :List(Topic), error :Common.Error, lost :Bool);
+      -> (removed :Bool, topics :List(Topic), error :Common.Error, lost :Bool, cluster :UInt64);
   # What hands over the disk of a node that is no member any more: whether this cluster has removed
   # that node, and all topics, without figures. Both as a leader has just confirmed them; unavailable
   # where none has. lost: it was a member only in what a replaced quorum alone knew, as the cluster that the
-  # disk names and the latest replacement in its log say (each 0: none).
+  # disk names and the latest replacement in its log say (each 0: none). The result's cluster is the one that
+  # answers (0: not told).
 
   confirmClock @24 () -> (timeMs :UInt64, error :Common.Error);
   # The operator says that the clock of this very node is right, after it has leapt; answers its time.
@@ -152,8 +153,9 @@ interface Node {
 }
 
 interface Backup {
-  finish @0 () -> (records :UInt64, bytes :UInt64, damaged :List(Text), error :Common.Error);
+  finish @0 () -> (records :UInt64, bytes :UInt64, damaged :List(Text), error :Common.Error, warning :Text);
   # Cuts every log at its durable end, copies and verifies. For a cluster, call it after all nodes have begun.
+  # warning: why the directory may not last.
 }
 
 struct User {

@@ -7,7 +7,7 @@
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 cd "$ROOT"
-ensure_packages ip=iproute2 jq=jq losetup=mount mkfs.ext4=e2fsprogs script=bsdutils
+ensure_packages ip=iproute2 jq=jq losetup=mount mkfs.ext4=e2fsprogs mkfs.xfs=xfsprogs script=bsdutils
 RUN="$(mktemp -d)"
 trap 'rm -rf -- "$RUN"' EXIT
 export RUN RUST_BACKTRACE=1

@@ -34,6 +34,7 @@ pub mod redrive;
 mod remaining;
 pub mod replay;
 pub mod rescue;
+mod restore;
 mod retention;
 pub mod screen;
 mod settings;
@@ -69,12 +70,11 @@ pub fn run() -> ExitCode {
         Command::Serve { args, .. } | Command::Dev(args) => serve(dev::settings(*args), dev::greet),
         Command::Completions { shell, words } => finish(completions::run(shell, words), false),
         Command::Man { dir } => finish(completions::manual(&dir), cli.global.json),
-        Command::Restore(args) => finish(backup::restore(&args, cli.global.json), cli.global.json),
+        Command::Restore(args) => finish(restore::run(&args, cli.global.json), cli.global.json),
         Command::Verify(args) => finish(offline::verify(&args, cli.global.json), cli.global.json),
         Command::Dump(args) => finish(offline::dump(&args, cli.global.json), cli.global.json),
         Command::RecoverQuorum(args) => {
-            let json = cli.global.json;
-            finish(rescue::recover_quorum(&args, json), json)
+            finish(rescue::recover_quorum(&args, &cli.global), cli.global.json)
         }
         Command::Salvage(args) => finish(rescue::salvage(&args, &cli.global), cli.global.json),
         Command::Cert(command) => finish(cert::run(command, &cli.global), cli.global.json),

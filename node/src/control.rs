@@ -16,6 +16,7 @@ mod heartbeat;
 mod join;
 mod leader;
 mod machine;
+pub(crate) mod other_leader;
 pub(crate) mod pacing;
 mod peers;
 mod plans;
@@ -28,10 +29,11 @@ mod transport;
 pub(crate) mod views;
 
 pub use machine::MetaMachine;
-pub(crate) use machine::{encode, latest_recovery};
+pub(crate) use machine::{encode, replay};
 
 use crate::context::What;
 use crate::context::{Farewell, NodeContext};
+use crate::data_dir::restored::RECOVERED;
 use crate::limits;
 use crate::messages::ControlRequest;
 use crate::raft::{RaftNode, RaftOptions};
@@ -41,6 +43,7 @@ use futures::future::Either;
 use narad_core::meta::MetaState;
 use narad_wire::bulk::BulkServer;
 use narad_wire::rpc::Door;
+use restore::Entered;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -156,13 +159,33 @@ pub enum ControlError {
     },
     /// A restored copy finds no leader.
     #[error(
-        "{dir} is a restored copy, and finds no majority of the other voters. Start them first; name one with --join if they have \
-         joined or moved since the copy was made. If they are lost, or too few (one of two), \
+        "{dir} is a restored copy, and finds no majority of the other voters. Start them first, and name one with --join \
+         or --peers: a copy does not use the addresses that it remembers. If they are lost, or too few (one of two), \
          stop every node, run `narad recover-quorum DIR` on each, add --accept-loss on the one with the highest term and \
          index, and start that one first. If the original never ran after it was copied, start once with --restored=false",
         dir = .0.display()
 )]
     RestoredAlone(std::path::PathBuf),
+    /// A node that was made the sole voter has found its cluster running.
+    #[error(
+        "{dir} was made the only voter (restore --first, or recover-quorum), but its cluster is running: {evidence}. \
+         To replace that cluster, stop all its nodes first. To try a backup beside it, restore every node with \
+         --new-cluster NAME. To return this one node to it, delete {dir}/{RECOVERED} if that exists, and start once \
+         with --restored",
+        dir = dir.display()
+    )]
+    ClusterRuns {
+        /// The data directory.
+        dir: std::path::PathBuf,
+        /// How that was seen.
+        evidence: String,
+    },
+    /// A restored copy advertises the address of another process.
+    #[error(
+        "this is a restored copy, and another node answers at its address {0}, where its clients would be sent: \
+         stop that node, or correct --advertise"
+    )]
+    AddressTaken(String),
     /// The cluster refuses this node.
     #[error("the cluster refuses this node: {0}")]
     Refused(String),
@@ -193,9 +216,12 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
         peers.clone(),
         reach.clone(),
     ));
-    let called = std::cell::Cell::new(false);
+    let called = std::cell::Cell::default();
     let standing = futures::select_biased! {
-        standing = restore::rejoin(&ctx, &peers, &called).fuse() => standing?,
+        entered = restore::enter(&ctx, &peers, &called).fuse() => match entered? {
+            Entered::Member(part, remembered) => (part, remembered),
+            Entered::Removed(why, servers) => return outcome(&ctx, Some(why), servers, true),
+        },
         () = requests::refuse_all(&mut requests, &called).fuse() => return Ok(()),
         _ = stop.wait_for(|stop| *stop).fuse() => return Ok(()),
     };
@@ -212,6 +238,7 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
     registration::start(core.clone());
     heartbeat::start(core.clone());
     clock_watch::start(core.clone());
+    other_leader::start(core.clone());
     pacing::start(core.clone(), bulk.clone());
     leader::start(core.clone(), bulk);
     let ended = {
@@ -225,36 +252,40 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
             Either::Right((error, _)) => error,
         }
     };
-    end(&core, ended).await
+    let (servers, has_log) = (registration::candidates(&core), core.heritage().has_log);
+    core.raft.shutdown().await;
+    outcome(&core.ctx, ended, servers, has_log)
 }
 
-/// Stops Raft, and notes what a node that is no member any more has to hand over.
-async fn end(core: &Core, ended: Option<ControlError>) -> Result<(), ControlError> {
+/// How the process ends. Notes what a node that is no member any more has to hand over to `servers`.
+fn outcome(
+    ctx: &NodeContext,
+    ended: Option<ControlError>,
+    servers: Vec<String>,
+    has_log: bool,
+) -> Result<(), ControlError> {
     let what = match &ended {
         Some(ControlError::Left(_) | ControlError::Removed(_)) => Some(What::Undispatched),
         Some(ControlError::Forgotten(_)) => Some(What::Everything),
         _ => None,
     };
     if let Some(what) = what {
-        let servers = registration::candidates(core);
         // Set once, here.
-        let _ = core.ctx.farewell.set(Farewell { what, servers });
+        let _ = ctx.farewell.set(Farewell { what, servers });
     }
-    let outcome = match ended {
+    match ended {
         None => Ok(()),
         Some(left @ ControlError::Left(_)) => {
             tracing::info!("{left}");
             Ok(())
         }
         // The disk of a member that left in order. An empty one under its id is a mistake, and ends as one.
-        Some(removed @ ControlError::Removed(_)) if core.heritage().has_log => {
+        Some(removed @ ControlError::Removed(_)) if has_log => {
             tracing::info!("{removed}");
             Ok(())
         }
         Some(error) => Err(error),
-    };
-    core.raft.shutdown().await;
-    outcome
+    }
 }
 
 fn raft_options(ctx: &NodeContext) -> RaftOptions {

@@ -8,8 +8,10 @@
 pub(crate) mod copying;
 mod lasting;
 mod ports;
+pub(crate) mod private;
 pub mod restored;
 
+pub(crate) use lasting::Volatile;
 pub use lasting::warn_unless_lasting;
 
 use crate::clock::wall_ms;
@@ -94,6 +96,12 @@ pub enum DataDirError {
         /// The directory.
         path: PathBuf,
     },
+    /// The operator says that a directory of a new cluster is no copy.
+    #[error("{path} was restored with --new-cluster, so it is a copy: leave out --restored=false")]
+    NotOriginal {
+        /// The directory.
+        path: PathBuf,
+    },
     /// A port is taken.
     #[error(
         "{flag} {addr} cannot be bound ({source}): stop what uses it, which may be a node that runs already, or choose another address"
@@ -132,6 +140,9 @@ pub struct NodeFile {
     /// The cluster whose data it holds, once the node has learnt it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterId>,
+    /// The name that `restore --new-cluster` gave that cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_name: Option<String>,
 }
 
 /// A data directory held by this process until it is dropped.
@@ -177,6 +188,12 @@ impl DataDir {
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {
         self.node.cluster
+    }
+
+    /// Whether its cluster was made by `restore --new-cluster`.
+    #[must_use]
+    pub fn is_renamed(&self) -> bool {
+        self.node.cluster_name.is_some()
     }
 
     /// Whether it is a restored copy.
@@ -228,9 +245,8 @@ pub fn bind_ports(config: &Config) -> Result<Listeners, DataDirError> {
 /// [`DataDirError`]; a refused directory is left as it was.
 pub fn open(config: &Config) -> Result<DataDir, DataDirError> {
     let path = config.data_dir.as_path();
-    let known = inspect(path, config)?;
-    if known.is_none() {
-        std::fs::create_dir_all(path).map_err(io("create", path))?;
+    if inspect(path, config)?.is_none() {
+        private::create_dirs(path).map_err(io("create", path))?;
     }
     let lock = lock(path)?;
     // Somebody may have made the directory his between the look and the lock.
@@ -239,6 +255,7 @@ pub fn open(config: &Config) -> Result<DataDir, DataDirError> {
         None => (write_node(path, config)?, true),
     };
     remove_leftovers(path);
+    private::close_to_others(path);
     Ok(DataDir {
         path: path.to_path_buf(),
         node,
@@ -425,9 +442,10 @@ fn write_node(path: &Path, config: &Config) -> Result<NodeFile, DataDirError> {
         disk: rand::random::<u64>().max(1),
         created_ms: wall_ms(),
         cluster: None,
+        cluster_name: None,
     };
     save_node(path, &node)?;
-    // The directory's own entry must survive as well.
+    // The entry of a directory that the operator has just made must survive as well.
     if let Some(parent) = path.parent().filter(|p| !p.as_os_str().is_empty()) {
         sync_dir(parent)?;
     }

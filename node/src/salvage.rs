@@ -15,6 +15,7 @@ use crate::shard::limits::{SALVAGE_BYTES, SALVAGE_RECORDS};
 use narad_core::ids::{
     AttachEpoch, ClusterId, NodeId, Offset, PartitionIndex, TopicId, WalSeq, WallMs,
 };
+use narad_core::restore::may_salvage_into;
 use narad_storage::{Log, Options, StorageError, Wal, WalEntry, WalOptions, layout};
 use narad_wire::client::{Client, ClientOptions, Record};
 use narad_wire::credentials::Credentials;
@@ -66,6 +67,15 @@ pub enum SalvageError {
         /// The node whose disk it is.
         node: NodeId,
     },
+    /// The disk is not of the cluster that answers.
+    #[error(
+        "the disk of {node} belongs to another cluster than the one behind --server, or to a new one that a node \
+         of an older release cannot recognise; nothing was handed over"
+    )]
+    OtherCluster {
+        /// The node whose disk it is.
+        node: NodeId,
+    },
     /// A record that can never be taken.
     #[error(
         "a record of topic {topic} is refused for good ({fault}); it and those behind it are still on the disk"
@@ -100,6 +110,7 @@ pub fn run(
 ) -> Result<Handed, SalvageError> {
     let root = dir.path().to_path_buf();
     let (node, cluster) = (dir.node_id().clone(), dir.cluster());
+    let renamed = dir.is_renamed();
     let executor = glommio::LocalExecutorBuilder::new(glommio::Placement::Unbound)
         .name("salvage")
         .make()
@@ -112,6 +123,7 @@ pub fn run(
             client,
             node,
             cluster,
+            renamed,
             root: root.clone(),
             topics: None,
         };
@@ -150,6 +162,8 @@ struct Salvage {
     node: NodeId,
     /// The cluster that the disk names.
     cluster: Option<ClusterId>,
+    /// That cluster was restored from another one, which has the same node and topic ids.
+    renamed: bool,
     /// Where its data is.
     root: PathBuf,
     /// Living topics by incarnation, as a leader confirmed them after this node had left; so one that
@@ -326,6 +340,10 @@ impl Salvage {
                 return Ok(topics.get(&topic).cloned());
             }
             match self.farewell().await {
+                Ok(view) if !may_salvage_into(self.cluster, self.renamed, view.cluster) => {
+                    let node = self.node.clone();
+                    return Err(SalvageError::OtherCluster { node });
+                }
                 Ok(view) => self.topics = Some(confirmed(&self.node, view)?),
                 Err(error) => pause(until, error).await?,
             }
@@ -341,8 +359,12 @@ impl Salvage {
         };
         let contents = rescue::contents(&self.root.join("raft"), node).await;
         let contents = contents.map_err(|error| error.to_string());
-        match contents.and_then(|found| control::latest_recovery(&found)) {
-            Ok(recovery) => self.client.farewell(node, Some((cluster, recovery))).await,
+        match contents.and_then(|found| control::replay(&found)) {
+            Ok(state) => {
+                self.client
+                    .farewell(node, Some((cluster, state.recovery())))
+                    .await
+            }
             Err(error) => {
                 tracing::warn!(error, "the metadata on this disk does not tell whose it is");
                 Ok(view)

@@ -113,6 +113,7 @@ pub fn run(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeError> {
     let (config, security, memory) = prepare(args)?;
     let tls = security.tls.clone();
     let listeners = data_dir::bind_ports(&config)?;
+    data_dir::private::restrict_new_files();
     let dir = data_dir::open(&config)?;
     files::raise_limit();
     panics::abort_on_panic();

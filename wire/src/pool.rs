@@ -154,6 +154,32 @@ impl<R: Runtime> PeerPool<R> {
         Ok(peer)
     }
 
+    /// The client interface of node `node` at `addr`. That interface names no cluster, so the node must accept this
+    /// one as a peer first.
+    ///
+    /// # Errors
+    /// [`WireError::Connect`] when there is no connection, or the node is of another cluster.
+    pub async fn member(&self, node: &NodeId, addr: &str) -> Result<node::Client, WireError> {
+        match self.peer(node, addr).await {
+            Ok(_) => self.node(addr).await,
+            Err(error @ WireError::Connect { .. }) => Err(error),
+            Err(error) => Err(WireError::Connect {
+                addr: addr.to_owned(),
+                message: error.to_string(),
+                retry_after_ms: 0,
+            }),
+        }
+    }
+
+    /// Whether this very process answers at `addr`.
+    ///
+    /// # Errors
+    /// [`WireError::Connect`] when there is no connection.
+    pub async fn is_self(&self, addr: &str) -> Result<bool, WireError> {
+        let info = self.nodes.info(addr).await?;
+        Ok(info.is_some_and(|info| info.incarnation == self.me.1.0))
+    }
+
     /// The client interface of the node at `addr`, whoever that is.
     ///
     /// # Errors

@@ -378,6 +378,9 @@ pub struct FarewellView {
     /// Whether that node was a member only in what a replaced quorum alone knew.
     #[serde(default)]
     pub lost: bool,
+    /// The identity of the cluster that answers; 0 where it is not told.
+    #[serde(default)]
+    pub cluster: u64,
     /// All topics, without figures.
     pub topics: Vec<TopicView>,
 }

@@ -2,12 +2,16 @@
 //!
 //! The copy has forgotten votes and entries that the original confirmed, and sequences that it used.
 //!
+//! The original may still be running, at the addresses that the copy remembers.
+//!
 //! What this file keeps true: such a node hears Raft only after the others have taken it out, and votes only after it
-//! has caught up with everything that was committed before.
+//! has caught up with everything that was committed before; it uses no address that only the copy names; it does not
+//! lead beside a leader of its cluster.
 
-use crate::ids::{CopyId, NodeId};
-use crate::meta::{Assignment, MetaState};
+use crate::ids::{ClusterId, CopyId, NodeId, NodeIncarnation};
+use crate::meta::{Assignment, Member, MetaState};
 use crate::reclaim::{Standing, standing};
+use alloc::sync::Arc;
 
 /// Whether a partition on the restored disk has moved away since, and was reclaimed on the original.
 #[must_use]
@@ -24,6 +28,105 @@ pub fn begins_anew(assignment: &Assignment) -> bool {
     assignment.ended.is_empty() && assignment.target.is_none()
 }
 
+/// The identity of a cluster that is restored under a new name. Every node derives the same one from its own backup.
+#[must_use]
+pub fn new_cluster(original: Option<ClusterId>, name: &str) -> ClusterId {
+    let original = original.map_or(0, |cluster| cluster.0);
+    let hash = crate::routing::hash(&[&original.to_le_bytes(), name.as_bytes()].concat());
+    ClusterId(hash.max(1))
+}
+
+/// Whether a disk of the cluster `own` may hand its records to the cluster that calls itself `told`. Older releases
+/// tell 0, and may be the original of a `renamed` cluster.
+#[must_use]
+pub fn may_salvage_into(own: Option<ClusterId>, renamed: bool, told: u64) -> bool {
+    match told {
+        0 => !renamed,
+        told => own.is_none_or(|own| own.0 == told),
+    }
+}
+
+impl Member {
+    /// False from a restore of the whole cluster until the member has registered again.
+    #[must_use]
+    pub fn has_address(&self) -> bool {
+        !self.addr.is_empty()
+    }
+}
+
+impl MetaState {
+    /// Cuts restored metadata off from the original cluster, whose nodes may still run at the saved addresses. Neither
+    /// nodes nor clients can reach a member until it registers again. `cluster` is the identity of the data directory.
+    pub fn detach_from_original(&mut self, cluster: Option<ClusterId>) {
+        self.cluster = cluster.or(self.cluster);
+        for member in self.members.values_mut() {
+            let member = Arc::make_mut(member);
+            member.addr.clear();
+            member.bulk_addr.clear();
+            member.http_addr.clear();
+            // No process has this incarnation, so a member that never stopped registers again too.
+            member.incarnation = NodeIncarnation(0);
+        }
+    }
+}
+
+/// The strongest sign of life from other nodes of the cluster that a starting node has seen.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Heard {
+    /// None.
+    #[default]
+    Nothing,
+    /// A voter asked for this node's vote.
+    Candidate,
+    /// A leader called this node, or answered at an address in its settings.
+    Leader,
+}
+
+/// Whether a restored node may ask the addresses in its copy for the leader. A call to the original's own address
+/// shows that the copy has taken the original's place.
+#[must_use]
+pub fn may_ask_saved_addresses(at_saved_address: bool, called: Heard) -> bool {
+    at_saved_address && called != Heard::Nothing
+}
+
+/// What a node finds in its data directory when it starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Startup {
+    /// The directory is a restored copy.
+    pub restored: bool,
+    /// Its log names no other voter.
+    pub sole_voter: bool,
+    /// An operator made it the sole voter, and it has not led since.
+    pub recovered: bool,
+}
+
+/// How a starting node enters Raft.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Entry {
+    /// With its log as it is.
+    Resume,
+    /// As the sole voter of metadata that is detached from the original.
+    Detach,
+    /// With an empty log, after the leader has taken it out.
+    Rejoin,
+    /// Not at all: there would be two clusters with one identity.
+    Refuse,
+}
+
+impl Startup {
+    /// Decides, after a sole voter has listened for other nodes.
+    #[must_use]
+    pub const fn entry(self, heard: Heard) -> Entry {
+        match (self.restored, self.sole_voter, self.recovered, heard) {
+            (_, true, true, Heard::Leader) | (true, true, true, Heard::Candidate) => Entry::Refuse,
+            (false, ..) => Entry::Resume,
+            // A sole voter has promised nothing to another one.
+            (true, true, _, Heard::Nothing) => Entry::Detach,
+            (true, ..) => Entry::Rejoin,
+        }
+    }
+}
+
 /// How far a node takes part in Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Part {
@@ -36,16 +139,6 @@ pub enum Part {
 }
 
 impl Part {
-    /// At a start. A sole voter has promised nothing to another one.
-    #[must_use]
-    pub const fn at_start(restored: bool, sole_voter: bool) -> Self {
-        if restored && !sole_voter {
-            Self::Silent
-        } else {
-            Self::Whole
-        }
-    }
-
     /// Whether it takes entries and snapshots.
     #[must_use]
     pub const fn follows(self) -> bool {

@@ -32,10 +32,30 @@ impl BootTime {
     }
 }
 
-/// Whether more than half of all `members` have this node's time. A node that is alone has nobody to agree with.
+/// Whether the clock is believed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClockVerdict {
+    /// It is.
+    Trusted,
+    /// Nothing speaks against it, but too few members are back from a restore to confirm it.
+    Unconfirmed,
+    /// It has leapt, or most members do not confirm it.
+    Doubted,
+}
+
+/// Judges a clock that is not trusted: more than half of all `members` must agree with it, and a node that is alone
+/// cannot confirm itself. `awaited` members have not registered since a restore.
 #[must_use]
-pub fn most_agree(own: BootTime, others: &[BootTime], members: usize) -> bool {
-    members > 1 && 2 * (1 + others.iter().filter(|other| other.agrees(own)).count()) > members
+pub fn judge(own: BootTime, others: &[BootTime], members: usize, awaited: usize) -> ClockVerdict {
+    let agreeing = 1 + others.iter().filter(|other| other.agrees(own)).count();
+    let is_majority = |count: usize| members > 1 && 2 * count > members;
+    if is_majority(agreeing) {
+        ClockVerdict::Trusted
+    } else if is_majority(agreeing + awaited) {
+        ClockVerdict::Unconfirmed
+    } else {
+        ClockVerdict::Doubted
+    }
 }
 
 /// What a node knew of its clock when it last wrote that down.
@@ -45,6 +65,14 @@ pub struct NotedClock {
     pub trusted: BootTime,
     /// Its clock was another.
     pub doubted: bool,
+}
+
+impl NotedClock {
+    /// Whether the note counts in a restored copy. The boot time of another machine says nothing about this clock.
+    #[must_use]
+    pub const fn holds_for_copy(self, same_boot: bool) -> bool {
+        same_boot || self.doubted
+    }
 }
 
 /// What a node trusts at its start, with nobody to ask. After a reboot it cannot tell a leap forwards from the time that
@@ -87,9 +115,18 @@ mod tests {
     #[test]
     fn agreement_takes_more_than_half_and_somebody_else() {
         let [own, near, far] = [0, 60_000, -60_001].map(BootTime);
-        assert!(most_agree(own, &[near, far], 3));
-        assert!(!most_agree(own, &[near, far], 4));
-        assert!(!most_agree(own, &[far], 3) && !most_agree(own, &[], 1));
+        assert_eq!(judge(own, &[near, far], 3, 0), ClockVerdict::Trusted);
+        assert_eq!(judge(own, &[near, far], 4, 0), ClockVerdict::Doubted);
+        assert_eq!(judge(own, &[far], 3, 0), ClockVerdict::Doubted);
+        assert_eq!(judge(own, &[], 1, 0), ClockVerdict::Doubted);
+    }
+
+    #[test]
+    fn members_that_are_not_restored_yet_neither_confirm_nor_contradict() {
+        let [own, far] = [0, 60_001].map(BootTime);
+        assert_eq!(judge(own, &[], 3, 2), ClockVerdict::Unconfirmed);
+        assert_eq!(judge(own, &[far], 3, 1), ClockVerdict::Unconfirmed);
+        assert_eq!(judge(own, &[far, far], 4, 1), ClockVerdict::Doubted);
     }
 
     #[test]

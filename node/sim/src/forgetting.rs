@@ -8,7 +8,7 @@
 
 use narad_core::dispatch::is_new;
 use narad_core::ids::WalSeq;
-use narad_core::restore::Part;
+use narad_core::restore::{Entry, Heard, Part, Startup};
 use std::collections::BTreeSet;
 
 /// One rule that does not hold.
@@ -81,7 +81,15 @@ impl Votes {
                 has: node.durable,
                 ..node
             });
-            let part = Part::at_start(off != Some(Mutation::CopyVotesAtOnce), false);
+            let startup = Startup {
+                restored: off != Some(Mutation::CopyVotesAtOnce),
+                sole_voter: false,
+                recovered: false,
+            };
+            let part = match startup.entry(Heard::Nothing) {
+                Entry::Resume | Entry::Detach => Part::Whole,
+                Entry::Rejoin | Entry::Refuse => Part::Silent,
+            };
             becomes(Voter {
                 part,
                 confirmed: node.confirmed,
@@ -217,7 +225,7 @@ impl Sequences {
     }
 }
 
-fn explore<S: Clone + Ord + std::fmt::Debug>(
+pub(crate) fn explore<S: Clone + Ord + std::fmt::Debug>(
     first: S,
     next: impl Fn(&S) -> Vec<S>,
     broken: impl Fn(&S) -> Option<&'static str>,

@@ -8,6 +8,7 @@ pub mod action;
 pub mod bytes;
 pub mod check;
 pub mod disk;
+pub mod drill;
 pub mod explore;
 pub mod forgetting;
 pub mod hash;

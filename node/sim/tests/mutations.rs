@@ -36,3 +36,21 @@ fn votes_and_sequences_survive_a_restore_and_each_of_their_rules_is_needed() {
         );
     }
 }
+
+#[test]
+fn a_copy_never_touches_its_original_and_each_of_its_rules_is_needed() {
+    use narad_sim::drill::{Mutation, check};
+    report::say(&format!("restore drills: {} states", check(None).unwrap()));
+    for (off, what) in [
+        (Mutation::KeepsAddresses, "address of a running original"),
+        (Mutation::IgnoresLeader, "leads beside a leader"),
+        (Mutation::AsksSavedAddresses, "settings do not name"),
+        (Mutation::KeepsIdentity, "accepts a node of a new cluster"),
+    ] {
+        let found = check(Some(off));
+        assert!(
+            found.as_ref().is_err_and(|found| found.contains(what)),
+            "{off:?}: {found:?}"
+        );
+    }
+}

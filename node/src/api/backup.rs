@@ -5,6 +5,7 @@
 //! has passed is then inside the cut of the log that it went to.
 
 use super::Api;
+use crate::data_dir::Volatile;
 use crate::data_dir::copying::Copying;
 use crate::faults;
 use crate::messages::ShardRequest;
@@ -35,7 +36,7 @@ async fn on_thread<T: Send + 'static>(
 ) -> Result<T, WireFault> {
     let failed = |error: io::Error| {
         WireFault::new(ErrorCode::Refused, format!("no backup was made: {error}"))
-            .hint("name a new directory with room, which the node's user may write")
+            .hint("name a new directory on a disk with room, which the node's user may write (under systemd: ReadWritePaths=)")
     };
     let (answer, done) = oneshot::channel();
     std::thread::Builder::new()
@@ -49,6 +50,13 @@ async fn on_thread<T: Send + 'static>(
     done.await
         .map_err(|_| faults::shutting_down())?
         .map_err(failed)
+}
+
+fn check_place(dir: &Path) -> io::Result<()> {
+    match Volatile::of(dir).filter(|danger| danger.refuses_backup()) {
+        Some(danger) => Err(io::Error::other(format!("{} is {danger}", dir.display()))),
+        None => Ok(()),
+    }
 }
 
 fn moving() -> WireFault {
@@ -88,7 +96,10 @@ impl Api {
         let (from, to) = (ctx.config.data_dir.clone(), dir.join(ctx.id.as_str()));
         let dirs: Vec<PathBuf> = held.iter().flat_map(|shard| shard.dirs.clone()).collect();
         let copying = on_thread(move |_| {
+            check_place(&to)?;
             let copying = Copying::begin(&from, &to)?;
+            // A path with `..` behind a new directory shows only now where it leads.
+            check_place(&copying.partial)?;
             for dir in dirs {
                 copying.small_files(&dir, |name| {
                     ["meta", "acked", "segments.list", "identity"].contains(&name)
@@ -129,7 +140,7 @@ impl Backup {
         let began = self.began.clone();
         on_thread(move |waits| {
             let root = &ctx.config.data_dir;
-            copying.check_room(wals.iter().chain(&logs).map(|(_, bytes)| bytes).sum())?;
+            copying.check_room(wals.iter().chain(&logs).map(|(_, bytes)| *bytes))?;
             copying.small_files(root, |name| name.ends_with(".json"))?;
             copying.small_files(&root.join("raft"), |name| {
                 name != "spare" && !name.ends_with(".tmp")
@@ -151,6 +162,7 @@ impl Backup {
             let logs = narad_storage::offline::verify(&copying.partial)
                 .map_err(io::Error::other)?
                 .logs;
+            let danger = Volatile::of(&copying.partial);
             copying.finish()?;
             let damaged = logs.iter().filter_map(|log| {
                 Some(format!(
@@ -163,6 +175,8 @@ impl Backup {
                 records: logs.iter().map(|log| log.records).sum(),
                 bytes: logs.iter().map(|log| log.bytes).sum(),
                 damaged: damaged.collect(),
+                warning: danger
+                    .map_or_else(String::new, |danger| format!("the backup is {danger}")),
             })
         })
         .await

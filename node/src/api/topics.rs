@@ -48,6 +48,7 @@ impl Api {
         Ok(FarewellView {
             removed: state.removed.contains_key(node),
             lost: state.joined_in_lost(node, cluster, recovery),
+            cluster: state.cluster.map_or(0, |cluster| cluster.0),
             topics: all(&state),
         })
     }

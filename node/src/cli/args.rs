@@ -121,7 +121,7 @@ pub enum Command {
     /// Copy the data of the running cluster: each node writes DIR/ID on its own machine
     Backup(super::backup::BackupArgs),
     /// Make a node's data directory from its backup
-    Restore(super::backup::RestoreArgs),
+    Restore(super::restore::RestoreArgs),
     /// Write one file for a bug report; it holds no record and no secret
     Report {
         /// Where to; - is standard output

@@ -4,14 +4,16 @@
 //! What this file keeps true: without the word that accepts a loss nothing is changed, and what would be
 //! done and lost is said; a directory that a node runs on is refused; the node can open what is written there.
 
-use super::args::{RecoverQuorumArgs, SalvageArgs};
+use super::args::{GlobalArgs, RecoverQuorumArgs, SalvageArgs};
 use super::error::{CliError, CliResult};
 use super::output::Out;
 use super::units;
 use crate::control;
-use crate::data_dir::{self, DataDir, DataDirError};
+use crate::data_dir::{self, DataDir, DataDirError, restored};
 use crate::raft::rescue::{self, RescueError, Standing};
 use crate::salvage::{self, SalvageError, What};
+use narad_core::ids::NodeIncarnation;
+use narad_wire::pool::PeerPool;
 use serde_json::json;
 use std::path::Path;
 
@@ -39,32 +41,67 @@ fn write_as_owner_of(path: &Path) {
 
 fn hold(path: &Path) -> CliResult<DataDir> {
     write_as_owner_of(path);
-    data_dir::hold(path).map_err(|error| {
-        let hint = match &error {
-            DataDirError::InUse { .. } => "stop the node first",
-            _ => "name the directory that the node ran on (--data-dir)",
-        };
-        CliError::new("dataDir", error.to_string(), hint)
-    })
+    data_dir::private::restrict_new_files();
+    data_dir::hold(path).map_err(unusable)
 }
 
-/// Makes a restored node the only voter, so that the other restored nodes can join it.
-pub(super) fn lead_restored(path: &Path) -> CliResult {
-    let dir = hold(path)?;
-    super::executor("restore")?.run(async {
-        narad_storage::prepare_executor(dir.path())
-            .await
-            .map_err(super::offline::storage)?;
-        match rescue::make_only_voter(
-            &dir.path().join("raft"),
-            dir.node_id().as_str(),
-            control::restore::recovered,
-        )
+fn unusable(error: DataDirError) -> CliError {
+    let hint = match &error {
+        DataDirError::InUse { .. } => "stop the node first",
+        _ => "name the directory that the node ran on (--data-dir)",
+    };
+    CliError::new("dataDir", error.to_string(), hint)
+}
+
+/// Refuses while a member that the log names leads, or knows a leader. A restored copy asks no address in its log. Its
+/// node looks for a leader when it starts, as every recovered node does.
+async fn refuse_beside_leader(
+    dir: &DataDir,
+    standing: &Standing,
+    global: &GlobalArgs,
+) -> CliResult {
+    if restored::is_restored(dir.path()).map_err(unusable)? {
+        return Ok(());
+    }
+    // The command needs no login, so a broken one must not stop it.
+    let tls = super::contexts::resolve(global)
+        .ok()
+        .and_then(|(_, credentials)| credentials.tls);
+    let cluster = dir.cluster();
+    let peers = PeerPool::new(dir.node_id().clone(), NodeIncarnation(rand::random()))
+        .in_cluster(move || cluster)
+        .with_tls(tls);
+    let members = standing
+        .members
+        .voters
+        .iter()
+        .chain(&standing.members.learners);
+    let others = members.filter(|(id, _)| *id != dir.node_id().as_str());
+    let addrs: Vec<&str> = others.map(|(_, peer)| peer.addr.as_str()).collect();
+    match control::other_leader::find(&peers, &addrs).await {
+        None => Ok(()),
+        Some(evidence) => Err(CliError::new(
+            "refused",
+            format!("the cluster is running, and nothing was changed: {evidence}"),
+            "start this node as it is; to replace a running cluster, stop all its nodes first",
+        )),
+    }
+}
+
+async fn make_only_voter(dir: &DataDir) -> CliResult {
+    let (root, id) = (dir.path(), dir.node_id().as_str());
+    // The flag comes first: it means nothing until the node is the only voter.
+    restored::note_recovered(root, true).map_err(unusable)?;
+    let note = |standing: &Standing| control::encode(&control::restore::recovered(standing));
+    rescue::make_only_voter(&root.join("raft"), id, note)
         .await
-        {
-            Ok(_) | Err(RescueError::Alone) => Ok(()),
-            Err(error) => Err(refused(error)),
-        }
+        .map_err(refused)?;
+    restored::drop_set_aside(root).map_err(|error| {
+        CliError::new(
+            "dataDir",
+            error.to_string(),
+            "remove that directory before the node starts",
+        )
     })
 }
 
@@ -72,33 +109,24 @@ pub(super) fn lead_restored(path: &Path) -> CliResult {
 ///
 /// # Errors
 /// [`CliError`]; then nothing was changed.
-pub fn recover_quorum(args: &RecoverQuorumArgs, as_json: bool) -> CliResult {
+pub fn recover_quorum(args: &RecoverQuorumArgs, global: &GlobalArgs) -> CliResult {
     let dir = hold(&args.dir)?;
-    let id = dir.node_id().as_str().to_owned();
-    let raft = dir.path().join("raft");
-    let root = dir.path().to_path_buf();
-    let accept = args.accept_loss;
-    let executor = super::executor("recover")?;
-    let standing = executor.run(async {
-        narad_storage::prepare_executor(&root)
+    let (id, accept, as_json) = (dir.node_id().as_str(), args.accept_loss, global.json);
+    let standing = super::executor("recover")?.run(async {
+        narad_storage::prepare_executor(dir.path())
             .await
             .map_err(|error| CliError::new("storage", error.to_string(), "look at the disk"))?;
-        let done = if accept {
-            rescue::make_only_voter(&raft, &id, control::restore::recovered).await
-        } else {
-            rescue::look(&raft, &id).await
-        };
-        done.map_err(refused)
+        let standing = rescue::look(&dir.path().join("raft"), id).await;
+        let standing = standing.map_err(refused)?;
+        if accept {
+            if standing.members.voters.keys().eq([id]) {
+                return Err(refused(RescueError::Alone));
+            }
+            refuse_beside_leader(&dir, &standing, global).await?;
+            make_only_voter(&dir).await?;
+        }
+        CliResult::Ok(standing)
     })?;
-    if accept {
-        data_dir::restored::drop_set_aside(&root).map_err(|error| {
-            CliError::new(
-                "dataDir",
-                error.to_string(),
-                "remove that directory before the node starts",
-            )
-        })?;
-    }
     let mut out = Out::new();
     if as_json {
         out.json(&json!({
@@ -110,12 +138,12 @@ pub fn recover_quorum(args: &RecoverQuorumArgs, as_json: bool) -> CliResult {
             "done": accept,
         }))?;
     } else {
-        out.line(text(&id, &standing, accept))?;
+        out.line(text(id, &standing, accept))?;
     }
     out.flush()
 }
 
-fn refused(error: RescueError) -> CliError {
+pub(super) fn refused(error: RescueError) -> CliError {
     let hint = match &error {
         RescueError::Store(_) | RescueError::Io(_) => {
             "narad verify checks the directory; where permission was denied, give every file in it to the directory's \
@@ -123,6 +151,7 @@ fn refused(error: RescueError) -> CliError {
         }
         RescueError::Empty | RescueError::NotMember(_) => "use a surviving voter's directory",
         RescueError::Alone => "a single voter needs nobody else",
+        RescueError::Unreadable(_) => "use the release that wrote the directory, or a newer one",
     };
     CliError::new("refused", error.to_string(), hint)
 }
@@ -156,7 +185,7 @@ fn text(id: &str, standing: &Standing, done: bool) -> String {
 ///
 /// # Errors
 /// [`CliError`]; what was not handed over is still on the disk.
-pub fn salvage(args: &SalvageArgs, global: &super::args::GlobalArgs) -> CliResult {
+pub fn salvage(args: &SalvageArgs, global: &GlobalArgs) -> CliResult {
     let (as_json, (servers, credentials)) = (global.json, super::contexts::resolve(global)?);
     super::uring()?;
     let dir = hold(&args.dir)?;
@@ -164,7 +193,7 @@ pub fn salvage(args: &SalvageArgs, global: &super::args::GlobalArgs) -> CliResul
         let hint = match &error {
             SalvageError::Storage(_) => "narad verify tells what is damaged",
             SalvageError::Cluster(_) => "name living nodes with --server",
-            SalvageError::NotRemoved { .. } => {
+            SalvageError::NotRemoved { .. } | SalvageError::OtherCluster { .. } => {
                 "name nodes of the cluster that it was a member of; if it is a member still, start it, or \
                  give it up with narad cluster forget"
             }

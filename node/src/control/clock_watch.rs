@@ -9,7 +9,7 @@ use crate::clock::{boot_time, mono_ms, wall_ms};
 use narad_core::fanout::{CLOCK_SKEW_WARN_MS, clock_skew_ms};
 use narad_core::features::Feature;
 use narad_core::ids::WallMs;
-use narad_core::retention::{BootTime, NotedClock, most_agree, trusted_at_start};
+use narad_core::retention::{BootTime, ClockVerdict, NotedClock, judge, trusted_at_start};
 use serde::{Deserialize, Serialize};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -34,22 +34,52 @@ pub(super) fn start(core: Rc<Core>) {
     .detach();
 }
 
+/// Reads the note of the last start, and whether the machine has run since then. A copy's note may be another machine's.
+fn noted_before(core: &Core, boot_id: &str) -> Option<(NotedClock, bool)> {
+    let path = core.ctx.config.data_dir.join(FILE);
+    let saved: Saved = serde_json::from_slice(&std::fs::read(&path).ok()?).ok()?;
+    let same_boot = saved.boot_id == boot_id;
+    if core.ctx.restored && !saved.clock.holds_for_copy(same_boot) {
+        // A later start no longer knows that the directory is a copy.
+        let _ = std::fs::remove_file(path);
+        return None;
+    }
+    Some((saved.clock, same_boot))
+}
+
+/// Waits until the clock can be judged, which after a restore takes most of the members.
+async fn first_verdict(core: &Core, boot_id: &str) {
+    let (clock, noted) = (&core.ctx.clock, noted_before(core, boot_id));
+    let mut told = false;
+    // An operator may confirm the clock meanwhile.
+    while clock.trusted() == BootTime::UNKNOWN {
+        let (state, now) = (core.state(), boot_time());
+        if state.members.len() == 1 || !state.all_know(Feature::StoredTimes) {
+            let trusted = noted.map(|(noted, same_boot)| trusted_at_start(noted, same_boot, now));
+            return clock.trust(trusted.unwrap_or(now));
+        }
+        match ask_others(core, now).await {
+            ClockVerdict::Trusted => return clock.trust(now),
+            ClockVerdict::Doubted => return,
+            ClockVerdict::Unconfirmed if std::mem::replace(&mut told, true) => {}
+            ClockVerdict::Unconfirmed => tracing::info!(
+                "retention by age waits until most members are restored, or for narad cluster confirm-clock {}",
+                core.id()
+            ),
+        }
+        glommio::timer::sleep(Duration::from_millis(core.ctx.config.timings.heartbeat_ms)).await;
+    }
+}
+
 async fn watch(core: &Core) {
     let (clock, dir) = (&core.ctx.clock, &core.ctx.config.data_dir);
     let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    if core.state().members.len() == 1 || !core.state().all_know(Feature::StoredTimes) {
-        let saved = std::fs::read(dir.join(FILE))
-            .ok()
-            .and_then(|bytes| serde_json::from_slice::<Saved>(&bytes).ok());
-        let now = boot_time();
-        clock.trust(saved.map_or(now, |saved| {
-            trusted_at_start(saved.clock, saved.boot_id == boot_id, now)
-        }));
-    }
+    first_verdict(core, &boot_id).await;
     let (mut noted, mut warned) = (None::<NotedClock>, None::<Instant>);
     loop {
         let now = boot_time();
-        let doubted = !clock.trusted().agrees(now) && !others_agree(core, now).await;
+        let doubted =
+            !clock.trusted().agrees(now) && ask_others(core, now).await != ClockVerdict::Trusted;
         if !doubted {
             clock.trust(now);
             if warned.take().is_some() {
@@ -113,7 +143,7 @@ pub(super) fn compare(core: &Core, sent: WallMs, leader: WallMs) {
     }
 }
 
-async fn others_agree(core: &Core, own: BootTime) -> bool {
+async fn ask_others(core: &Core, own: BootTime) -> ClockVerdict {
     let state = core.state();
     let others = state
         .members
@@ -128,5 +158,6 @@ async fn others_agree(core: &Core, own: BootTime) -> bool {
         .into_iter()
         .flatten()
         .collect();
-    most_agree(own, &told, state.members.len())
+    let awaited = state.members.values().filter(|one| !one.has_address());
+    judge(own, &told, state.members.len(), awaited.count())
 }

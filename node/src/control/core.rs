@@ -40,7 +40,7 @@ pub(super) struct Core {
     pub(super) open: Cell<bool>,
     /// How far this node takes part in Raft: wholly, except after a restore.
     pub(super) part: Cell<Part>,
-    /// Addresses of members from the log of a restored copy.
+    /// The addresses that a restored node asked for the leader.
     pub(super) remembered: Vec<String>,
     /// This incarnation is registered, as far as this node knows.
     pub(super) registered: watch::Sender<bool>,

@@ -98,7 +98,7 @@ impl Core {
             // Whoever is at it after all loses nothing: the same membership comes of it.
             return Some(Change::Finish);
         }
-        for member in state.members.values() {
+        for member in state.members.values().filter(|one| one.has_address()) {
             let id = member.id.clone();
             let addr = member.addr.clone();
             match membership.peer(member.id.as_str()) {

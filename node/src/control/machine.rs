@@ -5,7 +5,7 @@
 
 use crate::raft::rescue::Contents;
 use crate::raft::{Machine, MembershipView, Unfit};
-use narad_core::ids::{RaftIndex, RaftTerm, RecoveryId};
+use narad_core::ids::{RaftIndex, RaftTerm};
 use narad_core::meta::{Command, LogPoint, MetaState, Reply, Stranger};
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -44,25 +44,22 @@ pub(crate) fn encode(command: &Command) -> Vec<u8> {
     serde_json::to_vec(command).expect("a command is JSON")
 }
 
-/// The latest replaced quorum that a snapshot and proposals behind it tell of, be they committed or not.
+/// The metadata that a snapshot and the proposals behind it give, be they committed or not.
 ///
 /// # Errors
 /// For the operator: what was written by a newer release is not understood.
-pub(crate) fn latest_recovery(contents: &Contents) -> Result<Option<RecoveryId>, String> {
-    let mut known: Vec<RecoveryId> = Vec::new();
-    if let Some(snapshot) = &contents.snapshot {
-        let state: MetaState = serde_json::from_slice(snapshot).map_err(|error| newer(&error))?;
-        known.extend(state.recoveries.iter().map(|one| one.id));
-    }
-    for proposal in &contents.proposals {
-        let command = serde_json::from_slice(proposal).map_err(|error| newer(&error))?;
-        if let Command::Recovered { recovery } = command
-            && !known.contains(&recovery.id)
-        {
-            known.push(recovery.id);
+pub(crate) fn replay(contents: &Contents) -> Result<MetaState, String> {
+    let mut state = match &contents.snapshot {
+        Some(snapshot) => serde_json::from_slice(snapshot).map_err(|error| newer(&error))?,
+        None => MetaState::default(),
+    };
+    for (index, proposal) in &contents.proposals {
+        if RaftIndex(*index) > state.applied {
+            let command = serde_json::from_slice(proposal).map_err(|error| newer(&error))?;
+            state.apply(RaftIndex(*index), &command);
         }
     }
-    Ok(known.pop())
+    Ok(state)
 }
 
 /// A reply out of the answer to a proposal.
@@ -157,6 +154,7 @@ mod tests {
                 },
             },
         };
+        let latest_recovery = |contents: &Contents| replay(contents).map(|state| state.recovery());
         let mut contents = Contents::default();
         assert_eq!(latest_recovery(&contents), Ok(None));
         let mut state = MetaState::default();
@@ -165,11 +163,11 @@ mod tests {
         }
         contents.snapshot = Some(serde_json::to_vec(&state).unwrap());
         // One that the snapshot knows as well, as logs keep some of what is in it.
-        contents.proposals.push(encode(&recovered(7, 4)));
+        contents.proposals.push((5, encode(&recovered(7, 4))));
         assert_eq!(latest_recovery(&contents), Ok(Some(RecoveryId(8))));
-        contents.proposals.push(encode(&recovered(9, 20)));
+        contents.proposals.push((21, encode(&recovered(9, 20))));
         assert_eq!(latest_recovery(&contents), Ok(Some(RecoveryId(9))));
-        contents.proposals.push(b"{\"Unheard\":1}".to_vec());
+        contents.proposals.push((22, b"{\"Unheard\":1}".to_vec()));
         assert!(latest_recovery(&contents).is_err());
     }
     use narad_core::ids::{NodeId, NodeIncarnation, RecoveryId};

@@ -140,7 +140,8 @@ impl Core {
     /// The member that is reached at `addr`.
     pub(super) fn member_at(&self, addr: &str) -> Option<(NodeId, String)> {
         let state = self.state();
-        let member = state.members.values().find(|member| member.addr == addr)?;
+        let mut members = state.members.values();
+        let member = members.find(|member| member.has_address() && member.addr == addr)?;
         Some((member.id.clone(), member.addr.clone()))
     }
 

@@ -169,6 +169,10 @@ async fn attempt(core: &Rc<Core>, request: &JoinRequest) -> Result<RaftIndex, Wi
         ErrorCode::Unavailable,
         "no leader is known; a majority of the voters must run",
     ));
+    if core.is_restored_alone() {
+        // It is about to elect itself. Any other leader is one of a second cluster.
+        return Err(last);
+    }
     let mut asked = BTreeSet::new();
     let mut refusal = None;
     for addr in candidates(core) {
@@ -240,7 +244,7 @@ pub(super) fn candidates(core: &Core) -> Vec<String> {
         Start::Restart => {}
     }
     list.extend(core.remembered.iter().cloned());
-    let mut seen = BTreeSet::from([core.ctx.config.addr.clone()]);
+    let mut seen = BTreeSet::from([core.ctx.config.addr.clone(), String::new()]);
     list.retain(|addr| seen.insert(addr.clone()));
     list.truncate(limits::ADDRESSES_MAX);
     list

@@ -9,6 +9,7 @@ use crate::limits;
 use crate::messages::{Answer, ControlRequest, ProposeError};
 use crate::raft::{RaftHandleError, RaftMessage, RaftMessageKind, TransferError, Unfit};
 use narad_core::ids::{ClusterId, NodeId};
+use narad_core::restore::Heard;
 use narad_wire::error::{ErrorCode, WireFault};
 use std::future::Future;
 use std::rc::Rc;
@@ -53,17 +54,23 @@ pub(super) fn start(core: Rc<Core>, mut requests: mpsc::Receiver<ControlRequest>
     .detach();
 }
 
-/// Refuses all requests, while there is no Raft to ask; notes whether it was `called`.
+/// Refuses all requests while there is no Raft to ask, and notes which kind of node has `called`.
 pub(super) async fn refuse_all(
     requests: &mut mpsc::Receiver<ControlRequest>,
-    called: &std::cell::Cell<bool>,
+    called: &std::cell::Cell<Heard>,
 ) {
     while let Some(request) = requests.recv().await {
-        if let ControlRequest::Raft { kind, .. } = &request
-            && RaftMessageKind::from_number(*kind)
-                .is_some_and(|kind| kind != RaftMessageKind::ReadIndex)
-        {
-            called.set(true);
+        if let ControlRequest::Raft { kind, .. } = &request {
+            let caller = match RaftMessageKind::from_number(*kind) {
+                Some(
+                    RaftMessageKind::AppendEntries
+                    | RaftMessageKind::SnapshotChunk
+                    | RaftMessageKind::TransferLeader,
+                ) => Heard::Leader,
+                Some(RaftMessageKind::Vote | RaftMessageKind::PreVote) => Heard::Candidate,
+                Some(RaftMessageKind::ReadIndex) | None => Heard::Nothing,
+            };
+            called.set(called.get().max(caller));
         }
         refuse(request);
     }

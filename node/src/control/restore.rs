@@ -3,20 +3,22 @@
 //! What this file keeps true: Raft does not run on the copy's log. That log is set aside only after a leader, confirmed
 //! by a majority without this node, has taken the node out; a leader does not do so while it hears the original.
 
-use super::ControlError;
 use super::core::Core;
 use super::join::{not_changed, unproposed};
 use super::peers::whoever_is_at;
+use super::registration::refused;
+use super::{ControlError, other_leader};
 use crate::clock::mono_ms;
 use crate::context::NodeContext;
-use crate::data_dir::restored::{SET_ASIDE, drop_set_aside};
+use crate::data_dir::restored::{self, SET_ASIDE, drop_set_aside};
 use crate::limits;
 use crate::messages::Sender;
+use crate::raft::MembershipView;
 use crate::raft::rescue::{self, RescueError, Standing};
 use crate::raft::store::StoreError;
-use narad_core::ids::{NodeId, RaftIndex, RaftTerm, RecoveryId};
+use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm, RecoveryId};
 use narad_core::meta::{Command, LogPoint, Recovery};
-use narad_core::restore::Part;
+use narad_core::restore::{Entry, Heard, Part, Startup, may_ask_saved_addresses};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::pool::PeerPool;
 use narad_wire::{convert, rpc};
@@ -25,20 +27,39 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// How far this node takes part in Raft when it starts, and addresses of members that its log no longer names. `called`
-/// becomes true when a leader or a candidate calls meanwhile.
-pub(super) async fn rejoin(
+/// Where a node stands before its Raft starts. Both cases carry addresses of members that its log does not name.
+pub(super) enum Entered {
+    /// It takes this part in Raft.
+    Member(Part, Vec<String>),
+    /// The cluster has removed it since the copy was made.
+    Removed(ControlError, Vec<String>),
+}
+
+fn failed(error: impl ToString) -> ControlError {
+    ControlError::Raft(error.to_string())
+}
+
+/// Prepares the Raft directory for this start. `called` tells of the Raft messages that arrive meanwhile.
+pub(super) async fn enter(
     ctx: &NodeContext,
     peers: &PeerPool,
-    called: &Cell<bool>,
-) -> Result<(Part, Vec<String>), ControlError> {
-    let failed = |error: RescueError| ControlError::Raft(error.to_string());
+    called: &Cell<Heard>,
+) -> Result<Entered, ControlError> {
     let (root, id) = (&ctx.config.data_dir, ctx.id.as_str());
-    if !ctx.restored {
-        return Ok((Part::Whole, Vec::new()));
+    let (whole, recovered) = (
+        Entered::Member(Part::Whole, Vec::new()),
+        restored::is_recovered(root),
+    );
+    if !ctx.restored && !recovered {
+        return Ok(whole);
     }
-    put_back(root).map_err(|error| failed(error.into()))?;
-    let members = match rescue::look(&root.join("raft"), id).await {
+    if ctx.restored {
+        if other_leader::is_self(peers, &ctx.config.addr).await == Some(false) {
+            return Err(ControlError::AddressTaken(ctx.config.addr.clone()));
+        }
+        put_back(root).map_err(failed)?;
+    }
+    let saved = match rescue::look(&root.join("raft"), id).await {
         Ok(standing) => standing.members,
         // Nothing of it is needed but addresses, which `peers` or `join` have too.
         Err(RescueError::Empty | RescueError::Store(StoreError::Corrupt { .. })) => {
@@ -46,50 +67,106 @@ pub(super) async fn rejoin(
         }
         Err(error) => return Err(failed(error)),
     };
-    let sole_voter = members.voters.keys().eq([id]);
-    if sole_voter {
-        // Voters that have joined since the copy was made call it, as leader or as candidates.
-        glommio::timer::sleep(2 * Duration::from_millis(ctx.config.timings.election_max_ms)).await;
-    }
-    if Part::at_start(true, sole_voter && !called.get()) == Part::Whole {
-        // As after a lost quorum: new topics get other ids, and a node that knows more does not follow.
-        rescue::go_on_from_copy(&root.join("raft"), id, recovered)
-            .await
-            .map_err(failed)?;
-        return Ok((Part::Whole, Vec::new()));
-    }
-    let known = members
-        .voters
-        .values()
-        .chain(members.learners.values())
-        .map(|peer| peer.addr.as_str());
-    let mut addrs: BTreeSet<String> = known
-        .chain(ctx.config.start.addresses())
-        .map(String::from)
-        .collect();
-    let Some((leader, term)) = be_taken_out(ctx, peers, &mut addrs).await? else {
-        // It is no member any more, which its registration finds out.
-        return Ok((Part::Silent, Vec::new()));
+    let startup = Startup {
+        restored: ctx.restored,
+        sole_voter: saved.voters.keys().eq([id]),
+        recovered,
     };
-    std::fs::rename(root.join("raft"), root.join(SET_ASIDE))
-        .map_err(|error| failed(error.into()))?;
-    rescue::begin_empty(&root.join("raft"), id, term, leader.as_str())
-        .await
-        .map_err(failed)?;
-    tracing::info!(%leader, "the restored node was taken out of Raft and joins it anew");
-    Ok((Part::Learning, addrs.into_iter().collect()))
+    let leader = match startup.sole_voter {
+        true => listen(ctx, peers, called).await,
+        false => None,
+    };
+    match startup.entry(leader.as_ref().map_or(called.get(), |_| Heard::Leader)) {
+        Entry::Refuse => {
+            return Err(ControlError::ClusterRuns {
+                dir: root.clone(),
+                evidence: leader.unwrap_or_else(|| "other voters call this node".into()),
+            });
+        }
+        Entry::Rejoin => return rejoin(ctx, peers, called, &saved).await,
+        Entry::Detach => detach(root, &ctx.id, ctx.cluster.get())
+            .await
+            .map_err(failed)?,
+        Entry::Resume => {}
+    }
+    restored::note_recovered(root, false).map_err(failed)?;
+    Ok(whole)
+}
+
+/// Gives other voters the time for an election, and looks for their leader. They may have joined since the copy was made.
+async fn listen(ctx: &NodeContext, peers: &PeerPool, called: &Cell<Heard>) -> Option<String> {
+    let until = Instant::now() + 2 * Duration::from_millis(ctx.config.timings.election_max_ms);
+    loop {
+        let last = Instant::now() >= until || called.get() == Heard::Leader;
+        let leader = other_leader::find(peers, &ctx.config.start.addresses()).await;
+        if leader.is_some() || last {
+            return leader;
+        }
+        glommio::timer::sleep(Duration::from_millis(limits::RETRY_MAX_MS)).await;
+    }
+}
+
+/// Makes the node of a restored directory the sole voter of metadata without addresses. As after a lost quorum, new
+/// topics get other ids, and a node that knows more does not follow.
+pub(crate) async fn detach(
+    root: &Path,
+    id: &NodeId,
+    cluster: Option<ClusterId>,
+) -> Result<(), RescueError> {
+    rescue::replace_by_snapshot(&root.join("raft"), id.as_str(), |standing, contents| {
+        let mut state = super::replay(contents)?;
+        state.apply(RaftIndex(standing.last_index + 1), &recovered(standing));
+        state.detach_from_original(cluster);
+        Ok(serde_json::to_vec(&state).expect("the metadata is JSON"))
+    })
+    .await
 }
 
 /// What a log says about its being cut.
-pub(crate) fn recovered(standing: &Standing) -> Vec<u8> {
+pub(crate) fn recovered(standing: &Standing) -> Command {
     let kept = LogPoint {
         term: RaftTerm(standing.last_term),
         index: RaftIndex(standing.last_index),
     };
     let id = RecoveryId(rand::random::<u64>().max(1));
-    super::encode(&Command::Recovered {
+    Command::Recovered {
         recovery: Recovery { id, kept },
-    })
+    }
+}
+
+async fn rejoin(
+    ctx: &NodeContext,
+    peers: &PeerPool,
+    called: &Cell<Heard>,
+    saved: &MembershipView,
+) -> Result<Entered, ControlError> {
+    let (root, id) = (&ctx.config.data_dir, ctx.id.as_str());
+    let named = ctx.config.start.addresses().into_iter();
+    let mut addrs: BTreeSet<String> = named.map(String::from).collect();
+    let in_place = saved.peer(id).is_some_and(|me| me.addr == ctx.config.addr);
+    let more = || {
+        let members = saved.voters.values().chain(saved.learners.values());
+        members
+            .filter(|_| may_ask_saved_addresses(in_place, called.get()))
+            .map(|peer| peer.addr.clone())
+            .collect()
+    };
+    let taken_out = be_taken_out(ctx, peers, &mut addrs, more).await;
+    addrs.remove(&ctx.config.addr);
+    let addrs = addrs.into_iter().collect();
+    let (leader, term) = match taken_out {
+        Err(why @ (ControlError::Removed(_) | ControlError::Forgotten(_))) => {
+            return Ok(Entered::Removed(why, addrs));
+        }
+        other => other?,
+    };
+    restored::note_recovered(root, false).map_err(failed)?;
+    std::fs::rename(root.join("raft"), root.join(SET_ASIDE)).map_err(failed)?;
+    rescue::begin_empty(&root.join("raft"), id, term, leader.as_str())
+        .await
+        .map_err(failed)?;
+    tracing::info!(%leader, "the restored node was taken out of Raft and joins it anew");
+    Ok(Entered::Member(Part::Learning, addrs))
 }
 
 /// A return that was cut short begins again: its log may end anywhere in the cluster's history.
@@ -104,18 +181,20 @@ fn put_back(root: &Path) -> std::io::Result<()> {
     std::fs::rename(aside, raft)
 }
 
-/// The leader that has done it, and its term; `None` for a node that was removed.
+/// The leader that has done it, and its term. `more` gives the addresses that may be asked by now.
 async fn be_taken_out(
     ctx: &NodeContext,
     peers: &PeerPool,
     addrs: &mut BTreeSet<String>,
-) -> Result<Option<(NodeId, u64)>, ControlError> {
+    more: impl Fn() -> Vec<String>,
+) -> Result<(NodeId, u64), ControlError> {
     tracing::info!(
         "the restored node waits for a leader among the other voters, and for its original to be silent"
     );
     // Time for an election, and for the original's silence to be noticed after it.
     let until = Instant::now() + 3 * Duration::from_millis(ctx.config.timings.dead_after_ms);
     loop {
+        addrs.extend(more());
         let mut refusal = None;
         let asked = addrs
             .iter()
@@ -123,8 +202,19 @@ async fn be_taken_out(
             .map(|addr| ask(peers, addr, ctx.disk));
         for answer in futures::future::join_all(asked).await {
             match answer.map_err(WireError::into_fault) {
-                Ok(leader) => return Ok(Some(leader)),
-                Err(fault) if fault.code == ErrorCode::NotMember => return Ok(None),
+                Ok(leader) => return Ok(leader),
+                Err(fault) if fault.detail == refused::FORGOTTEN => {
+                    return Err(ControlError::Forgotten(ctx.id.to_string()));
+                }
+                Err(fault) if fault.code == ErrorCode::NotMember => {
+                    return Err(ControlError::Removed(ctx.id.to_string()));
+                }
+                Err(fault) if fault.detail == refused::OTHER_CLUSTER => {
+                    refusal.get_or_insert(format!(
+                        "{}. Check --peers or --join, and that every node was restored with the same --new-cluster",
+                        fault.message
+                    ));
+                }
                 Err(fault) if fault.code == ErrorCode::Refused => refusal = Some(fault.to_string()),
                 Err(fault) if fault.code == ErrorCode::Unsupported => {
                     refusal.get_or_insert("members of an older release cannot take a restored node back; upgrade them first".into());

@@ -5,11 +5,14 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 /// Bytes between two syncs, so that a copy never leaves the disk much to catch up with.
 const STEP_BYTES: u64 = 64 << 20;
+/// Room for one cloned file: the partial block at its end, and the file system's own records of it.
+const CLONE_BYTES: u64 = 64 << 10;
 /// Readings of files that keep changing.
 const READINGS_MAX: usize = 100;
 
@@ -18,6 +21,10 @@ pub(crate) struct Copying {
     from: PathBuf,
     to: PathBuf,
     pub(crate) partial: PathBuf,
+    /// The file system shares blocks between a file and its copy.
+    clones: bool,
+    /// Free bytes that the copy leaves to a node on the same disk.
+    reserve_bytes: u64,
 }
 
 fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
@@ -65,17 +72,42 @@ impl Copying {
         }
         let partial = to.with_added_extension("partial");
         to.parent()
-            .map_or(Ok(()), fs::create_dir_all)
+            .map_or(Ok(()), super::private::create_dirs)
             .map_err(at(to))?;
         fs::DirBuilder::new()
             .mode(0o700)
             .create(&partial)
             .map_err(at(&partial))?;
-        Ok(Self {
+        let mut copying = Self {
             from: from.into(),
             to: to.into(),
             partial,
-        })
+            clones: false,
+            reserve_bytes: 0,
+        };
+        copying.clones = copying.try_clone()?;
+        // Subvolumes of one btrfs have different device numbers.
+        if copying.clones || copying.partial.metadata()?.dev() == from.metadata()?.dev() {
+            copying.reserve_bytes = copying.free_bytes()? / 10;
+        }
+        Ok(copying)
+    }
+
+    /// Finds out with a small file whether the file system clones between the two directories.
+    fn try_clone(&self) -> io::Result<bool> {
+        let (small, trial) = (self.from.join(super::NODE), self.partial.join("clone"));
+        let from = File::open(&small).map_err(at(&small))?;
+        let to = File::create_new(&trial).map_err(at(&self.to))?;
+        // SAFETY: FICLONE takes two descriptors, which stay open, and touches no memory of this process.
+        let result =
+            unsafe { nix::libc::ioctl(to.as_raw_fd(), nix::libc::FICLONE, from.as_raw_fd()) };
+        fs::remove_file(trial)?;
+        Ok(result == 0)
+    }
+
+    fn free_bytes(&self) -> io::Result<u64> {
+        let disk = nix::sys::statvfs::statvfs(&self.partial)?;
+        Ok(disk.blocks_available() * disk.fragment_size())
     }
 
     fn place(&self, path: &Path) -> io::Result<PathBuf> {
@@ -118,12 +150,12 @@ impl Copying {
         Err(at(dir)(io::Error::other("its files keep changing")))
     }
 
-    /// Refuses so many bytes unless they fit, and on the original's disk leave a tenth of what is free.
-    pub(crate) fn check_room(&self, bytes: u64) -> io::Result<()> {
-        let disk = nix::sys::statvfs::statvfs(&self.partial)?;
-        let free = disk.blocks_available() * disk.fragment_size();
-        let shared = self.partial.metadata()?.dev() == self.from.metadata()?.dev();
-        if bytes > if shared { free / 10 * 9 } else { free } {
+    /// Refuses files of these sizes unless they fit, and on the original's disk leave a tenth of what was free.
+    pub(crate) fn check_room(&self, sizes: impl IntoIterator<Item = u64>) -> io::Result<()> {
+        let most = if self.clones { CLONE_BYTES } else { u64::MAX };
+        let bytes: u64 = sizes.into_iter().map(|size| size.min(most)).sum();
+        let free = self.free_bytes()?.saturating_sub(self.reserve_bytes);
+        if bytes > free {
             return Err(at(&self.to)(io::Error::other(format!(
                 "it needs {}, and {} are free",
                 crate::units::size(bytes),
@@ -149,6 +181,8 @@ impl Copying {
             if !waits() {
                 return Err(io::ErrorKind::Interrupted.into());
             }
+            // Other writers use the disk too, and a file system may refuse to clone one file.
+            self.check_room([bytes])?;
             match io::copy(&mut (&from).take(bytes.min(STEP_BYTES)), &mut to).map_err(at(path))? {
                 0 => return Err(at(path)(io::ErrorKind::UnexpectedEof.into())),
                 copied => bytes -= copied,

@@ -1,42 +1,86 @@
 //! Whether a directory is in a place that does not last.
-//!
-//! What this file keeps true: it only tells; a node starts there all the same, as people do for a first try.
 
 use nix::sys::stat::{major, minor};
+use std::fmt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// Warns if `dir`, or the place where it would be made, does not last.
+/// Why files vanish from a place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Volatile {
+    Overlay,
+    Tmpfs,
+    RamDisk,
+    PrivateTmp,
+    Tmp,
+}
+
+impl Volatile {
+    /// The danger for `dir`, or for the place where it would be made.
+    pub(crate) fn of(dir: &Path) -> Option<Self> {
+        let real = dir.ancestors().find_map(|at| at.canonicalize().ok())?;
+        let device = real.metadata().map_or(0, |found| found.dev());
+        let device = format!("{}:{}", major(device), minor(device));
+        let mounts = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
+        danger(&real, &device, &String::from_utf8_lossy(&mounts))
+    }
+
+    /// Whether a backup there is worthless. The operator can copy one away from the other places.
+    pub(crate) fn refuses_backup(self) -> bool {
+        matches!(self, Self::Tmpfs | Self::RamDisk | Self::PrivateTmp)
+    }
+}
+
+impl fmt::Display for Volatile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Overlay => {
+                "on an overlay, as a container's own layer is: all records are lost with the container; mount a volume there"
+            }
+            Self::Tmpfs => {
+                "on tmpfs, in memory: all records are lost with the machine; use a disk (ext4, XFS)"
+            }
+            Self::RamDisk => {
+                "on a RAM disk, in memory: all records are lost with the machine; use a real disk"
+            }
+            Self::PrivateTmp => {
+                "in the service's private /tmp or /var/tmp (PrivateTmp=), which only the node sees and systemd deletes \
+                 when the node stops; use a place that ReadWritePaths= names"
+            }
+            Self::Tmp => {
+                "below /tmp, which the system empties: all records are lost then; use a place such as /var/lib"
+            }
+        })
+    }
+}
+
+/// Warns if the data directory does not last. A node starts there all the same, as people do for a first try.
 pub fn warn_unless_lasting(dir: &Path) {
-    let Some(real) = dir.ancestors().find_map(|at| at.canonicalize().ok()) else {
-        return;
-    };
-    let device = real.metadata().map_or(0, |found| found.dev());
-    let device = format!("{}:{}", major(device), minor(device));
-    let mounts = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
-    if let Some(danger) = danger(&real, &device, &String::from_utf8_lossy(&mounts)) {
+    if let Some(danger) = Volatile::of(dir) {
         tracing::warn!(data_dir = %dir.display(), "the data directory is {danger}");
     }
 }
 
-fn danger(dir: &Path, device: &str, mounts: &str) -> Option<&'static str> {
-    let mount = mounts
+/// `mounts` has the lines of proc_pid_mountinfo(5): device, root and mount point are fields 2 to 4.
+fn danger(dir: &Path, device: &str, mounts: &str) -> Option<Volatile> {
+    let field = |line: &str, index| line.split(' ').nth(index).unwrap_or_default().to_owned();
+    // Of several mounts at one point the last hides the others, and `max_by_key` picks the last.
+    let nearest = mounts
         .lines()
-        .find(|line| line.split(' ').nth(2) == Some(device));
+        .filter(|line| dir.starts_with(field(line, 4).replace("\\040", " ")))
+        .max_by_key(|line| field(line, 4).len());
+    if nearest.is_some_and(|line| field(line, 3).contains("/systemd-private-")) {
+        return Some(Volatile::PrivateTmp);
+    }
+    let mount = mounts.lines().find(|line| field(line, 2) == device);
     let kind = mount.and_then(|line| line.split_once(" - ")?.1.split_once(' '));
     Some(match kind.unwrap_or_default() {
-        ("overlay" | "aufs" | "fuse.fuse-overlayfs", _) => {
-            "on an overlay, as a container's own layer is: all records are lost with the container; mount a volume there"
-        }
-        ("tmpfs" | "devtmpfs" | "ramfs" | "rootfs", _) => {
-            "on tmpfs, in memory: all records are lost with the machine; use a disk (ext4, XFS)"
-        }
+        ("overlay" | "aufs" | "fuse.fuse-overlayfs", _) => Volatile::Overlay,
+        ("tmpfs" | "devtmpfs" | "ramfs" | "rootfs", _) => Volatile::Tmpfs,
         (_, source) if source.starts_with("/dev/zram") || source.starts_with("/dev/ram") => {
-            "on a RAM disk, in memory: all records are lost with the machine; use a real disk"
+            Volatile::RamDisk
         }
-        _ if dir.starts_with("/tmp") => {
-            "below /tmp, which the system empties: all records are lost then; use a place such as /var/lib/narad"
-        }
+        _ if dir.starts_with("/tmp") => Volatile::Tmp,
         _ => return None,
     })
 }
@@ -49,12 +93,16 @@ mod tests {
     fn a_volume_lasts_and_the_layer_around_it_does_not() {
         let mounts = "1 0 0:40 / / rw master:1 - overlay overlay rw\n\
                       2 1 259:2 /volumes/a /data rw - ext4 /dev/nvme0n1p2 rw\n\
-                      3 1 252:0 / /fast rw - ext4 /dev/zram0 rw\n";
+                      3 1 252:0 / /fast rw - ext4 /dev/zram0 rw\n\
+                      4 1 259:2 /var/tmp/systemd-private-0-narad.service-0/tmp /var/tmp rw - ext4 /dev/nvme0n1p2 rw\n\
+                      5 4 259:2 /volumes/b /var/tmp/my\\040disk rw - ext4 /dev/nvme0n1p2 rw\n";
         let told = |dir, device| danger(Path::new(dir), device, mounts);
         assert_eq!(told("/data", "259:2"), None);
         assert_eq!(told("/tmpdata", "8:1"), None);
-        assert!(told("/var/lib/narad", "0:40").unwrap().contains("overlay"));
-        assert!(told("/fast", "252:0").unwrap().contains("RAM disk"));
-        assert!(told("/tmp/a", "259:2").unwrap().contains("/tmp"));
+        assert_eq!(told("/var/lib/narad", "0:40"), Some(Volatile::Overlay));
+        assert_eq!(told("/fast", "252:0"), Some(Volatile::RamDisk));
+        assert_eq!(told("/tmp/a", "259:2"), Some(Volatile::Tmp));
+        assert_eq!(told("/var/tmp/a", "259:2"), Some(Volatile::PrivateTmp));
+        assert_eq!(told("/var/tmp/my disk/a", "259:2"), None);
     }
 }

@@ -18,6 +18,10 @@ use std::time::UNIX_EPOCH;
 const WITNESS: &str = "start.json";
 /// Where the copy's own Raft directory is kept until its node has caught up.
 pub(crate) const SET_ASIDE: &str = "raft.restored";
+/// An empty file: an operator has made this node the sole voter, and it has not led since.
+pub(crate) const RECOVERED: &str = "recovered";
+/// An empty file: the directory has a new cluster identity, which its Raft log may still lack.
+const RENAMED: &str = "renamed";
 
 #[derive(PartialEq, Serialize, Deserialize)]
 struct Witness {
@@ -43,9 +47,11 @@ impl Witness {
 
 /// Finds out, unless the operator has `said` it, and prepares a copy's WALs.
 pub(super) fn prepare(dir: &Path, said: Option<bool>) -> Result<bool, DataDirError> {
-    let path = dir.join(WITNESS);
-    let copy = is_copy(&path).map_err(io("read", &path))?;
+    let copy = is_restored(dir)?;
     let restored = said.unwrap_or(copy);
+    if copy && !restored && dir.join(RENAMED).exists() {
+        return Err(DataDirError::NotOriginal { path: dir.into() });
+    }
     // Whatever was said, which may be left over from an earlier start: it harms no exact copy.
     let shards = dir.join("shards");
     if (copy || restored) && shards.exists() {
@@ -87,7 +93,44 @@ fn is_copy(path: &Path) -> std::io::Result<bool> {
 /// # Errors
 /// [`DataDirError`]; the earlier note stands then.
 pub fn note(dir: &Path, restored: bool) -> Result<(), DataDirError> {
-    replace(dir, WITNESS, |file| Witness::of(file, restored))
+    replace(dir, WITNESS, |file| Witness::of(file, restored))?;
+    match restored {
+        true => Ok(()),
+        false => set_flag(dir, RENAMED, false),
+    }
+}
+
+/// Whether the directory is a restored copy whose node has not come back yet.
+pub(crate) fn is_restored(dir: &Path) -> Result<bool, DataDirError> {
+    let path = dir.join(WITNESS);
+    is_copy(&path).map_err(io("read", &path))
+}
+
+/// Gives a restored directory the identity of a new cluster.
+pub(crate) fn rename_cluster(dir: &Path, name: &str) -> Result<(), DataDirError> {
+    let mut node = super::read_node_file(dir)?;
+    node.cluster = Some(narad_core::restore::new_cluster(node.cluster, name));
+    node.cluster_name = Some(name.to_owned());
+    set_flag(dir, RENAMED, true)?;
+    super::save_node(dir, &node)
+}
+
+pub(crate) fn is_recovered(dir: &Path) -> bool {
+    dir.join(RECOVERED).exists()
+}
+
+pub(crate) fn note_recovered(dir: &Path, recovered: bool) -> Result<(), DataDirError> {
+    set_flag(dir, RECOVERED, recovered)
+}
+
+fn set_flag(dir: &Path, name: &str, set: bool) -> Result<(), DataDirError> {
+    let path = dir.join(name);
+    match (path.exists(), set) {
+        (false, true) => drop(File::create(&path).map_err(io("create", &path))?),
+        (true, false) => fs::remove_file(&path).map_err(io("remove", &path))?,
+        _ => return Ok(()),
+    }
+    sync_dir(dir)
 }
 
 /// The Raft directory that is in place counts from now on.

@@ -7,7 +7,8 @@
 
 use super::store::{self, StoreError};
 use super::types::{
-    Entry, LogId, MembershipView, Proposal, RaftNodeId, StoredMembership, Vote, term_of,
+    Entry, LogId, MembershipView, Proposal, RaftNodeId, RaftPeer, SnapshotMeta, StoredMembership,
+    Vote, term_of,
 };
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
@@ -48,6 +49,9 @@ pub enum RescueError {
     /// It is the only voter already.
     #[error("this node is the only voter already: start it")]
     Alone,
+    /// The machine cannot read the log.
+    #[error("{0}")]
+    Unreadable(String),
 }
 
 /// Looks into the Raft directory of a node that does not run.
@@ -66,8 +70,8 @@ pub async fn look(dir: &Path, node_id: &str) -> Result<Standing, RescueError> {
 pub struct Contents {
     /// The snapshot, if there is one.
     pub snapshot: Option<Vec<u8>>,
-    /// The proposals, in order; the snapshot may know some of them.
-    pub proposals: Vec<Vec<u8>>,
+    /// The proposals with their indexes, in order; the snapshot may know some of them.
+    pub proposals: Vec<(u64, Vec<u8>)>,
 }
 
 /// Reads what the Raft directory of a node that does not run holds for the machine.
@@ -88,7 +92,7 @@ async fn read_contents(opened: &mut store::Opened) -> Result<Contents, RescueErr
     };
     for entry in opened.log.try_get_log_entries(..).await? {
         if let EntryPayload::Normal(Proposal(bytes)) = entry.payload {
-            found.proposals.push(bytes);
+            found.proposals.push((entry.log_id.index, bytes));
         }
     }
     Ok(found)
@@ -134,43 +138,74 @@ pub async fn make_only_voter(
         if before.members.voters.keys().eq([node_id]) {
             return Err(RescueError::Alone);
         }
-        add_entries(&mut opened, node_id, before, 1, note).await
+        add_entries(&mut opened, node_id, before, note).await
     }
     .await;
     opened.log.close().await?;
     done
 }
 
-/// The same for the restored copy of a sole voter, whose original may have gone on.
+/// Makes the node of a restored copy the only voter, and replaces its whole log by the snapshot that `rewrite` makes
+/// for the next index. Nodes that join later therefore never see what `rewrite` has removed.
 ///
 /// # Errors
 /// As [`make_only_voter`].
-pub async fn go_on_from_copy(
+pub async fn replace_by_snapshot(
     dir: &Path,
     node_id: &str,
-    note: impl FnOnce(&Standing) -> Vec<u8>,
-) -> Result<Standing, RescueError> {
+    rewrite: impl FnOnce(&Standing, &Contents) -> Result<Vec<u8>, String>,
+) -> Result<(), RescueError> {
     let mut opened = store::open(dir, node_id).await?;
-    let before = read(&mut opened).await?;
-    // The original has used the next terms, and another restore of this copy may have: equal ones would hide from a
-    // learner that its entries are others.
-    let done = add_entries(
-        &mut opened,
-        node_id,
-        before,
-        rand::random_range(1 << 16..1 << 30),
-        note,
-    )
+    let done = async {
+        let before = read(&mut opened).await?;
+        if !before.members.contains(node_id) {
+            return Err(RescueError::NotMember(node_id.to_owned()));
+        }
+        let contents = read_contents(&mut opened).await?;
+        let snapshot = rewrite(&before, &contents).map_err(RescueError::Unreadable)?;
+        // The original has used the next terms, and another restore of this copy may have: equal ones would hide from
+        // a learner that its entries are others.
+        let terms_ahead = rand::random_range(1 << 16..1 << 30);
+        let term = vote_for_self(&mut opened, node_id, &before, terms_ahead).await?;
+        let last = LogId::new_term_index(term, before.last_index + 1);
+        // The address follows with the node's registration.
+        let membership = alone(node_id, RaftPeer::default());
+        let meta = SnapshotMeta {
+            last_log_id: Some(last),
+            last_membership: StoredMembership::new(Some(last), membership),
+        };
+        opened.snapshot.save(&meta, &snapshot).await?;
+        Ok(opened.log.purge(last).await?)
+    }
     .await;
     opened.log.close().await?;
     done
+}
+
+fn alone(node_id: &str, peer: RaftPeer) -> Membership<RaftNodeId, RaftPeer> {
+    let id = RaftNodeId::from(node_id);
+    let nodes = BTreeMap::from([(id.clone(), peer)]);
+    Membership::new(vec![BTreeSet::from([id])], nodes)
+        .expect("one voter with its address is a membership")
+}
+
+/// Begins a new term, which is returned. The vote is saved first because a log may not be ahead of it.
+async fn vote_for_self(
+    opened: &mut store::Opened,
+    node_id: &str,
+    before: &Standing,
+    terms_ahead: u64,
+) -> Result<u64, RescueError> {
+    let term = before.last_term.max(before.vote_term) + terms_ahead;
+    let vote = Vote::new(term, RaftNodeId::from(node_id));
+    opened.log.save_vote(&vote).await?;
+    Ok(term)
 }
 
 async fn add_entries(
     opened: &mut store::Opened,
     node_id: &str,
     before: Standing,
-    terms_ahead: u64,
     note: impl FnOnce(&Standing) -> Vec<u8>,
 ) -> Result<Standing, RescueError> {
     let peer = before
@@ -178,23 +213,17 @@ async fn add_entries(
         .peer(node_id)
         .ok_or_else(|| RescueError::NotMember(node_id.to_owned()))?
         .clone();
-    let id = RaftNodeId::from(node_id);
-    let nodes = BTreeMap::from([(id.clone(), peer)]);
-    let membership = Membership::new(vec![BTreeSet::from([id.clone()])], nodes)
-        .expect("one voter with its address is a membership");
-    let term = before.last_term.max(before.vote_term) + terms_ahead;
-    // The vote first: a log may not be ahead of it.
-    opened.log.save_vote(&Vote::new(term, id)).await?;
+    let term = vote_for_self(opened, node_id, &before, 1).await?;
     let at = |index| LogId::new_term_index(term, index);
-    // In this order: whoever has applied anything of the new line knows of the replacement.
+    // The note comes first, so a node that has applied any new entry knows of the replacement.
     let note = Entry::new(
         at(before.last_index + 1),
         EntryPayload::Normal(Proposal(note(&before))),
     );
-    let alone = Entry::new_membership(at(before.last_index + 2), membership);
+    let membership = Entry::new_membership(at(before.last_index + 2), alone(node_id, peer));
     opened
         .log
-        .blocking_append([note, alone])
+        .blocking_append([note, membership])
         .await
         .map_err(std::io::Error::other)?;
     Ok(before)

@@ -115,6 +115,6 @@ pub(super) async fn farewell(
     let cluster = Some(ClusterId(params.get_cluster())).filter(|id| id.0 != 0);
     let recovery = Some(RecoveryId(params.get_recovery())).filter(|id| id.0 != 0);
     let view = api.farewell(&node, cluster, recovery).await?;
-    write_fields!(results.get(), view; removed, lost, topics[topic]);
+    write_fields!(results.get(), view; removed, lost, cluster, topics[topic]);
     Ok(())
 }

@@ -49,6 +49,6 @@ async fn finish(
     results: &mut backup::FinishResults,
 ) -> Handled {
     let view = backup.complete().await?;
-    narad_wire::write_fields!(results.get(), view; records, bytes, damaged[]);
+    narad_wire::write_fields!(results.get(), view; records, bytes, warning, damaged[]);
     Ok(())
 }

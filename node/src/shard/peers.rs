@@ -55,7 +55,7 @@ async fn peer_of(pool: &PeerPool, member: &Member) -> Result<peer::Client, WireE
 }
 
 async fn node_of(pool: &PeerPool, member: &Member) -> Result<node::Client, WireError> {
-    pool.node(&member.addr).await
+    pool.member(&member.id, &member.addr).await
 }
 
 /// Whether a node serves a copy.

@@ -1,7 +1,9 @@
 //! Backups of running nodes, and what a restore brings back.
 
+use crate::small_disk::mount;
 use crate::support::{Cluster, wait_for};
 use crate::{fails, json, load, numbered, ok, partition, produce, says, wait_consumed, with_topic};
+use std::process::Command;
 
 #[test]
 fn a_cluster_under_load_is_restored_with_everything_acknowledged_before_its_backup() {
@@ -91,4 +93,119 @@ fn a_restored_node_that_is_still_starting_does_not_look_empty() {
     });
     let listed = first_answer.lines().any(|row| row.starts_with("t "));
     assert!(listed, "{first_answer}");
+}
+
+#[test]
+fn a_backup_that_would_vanish_is_refused() {
+    let mut cluster = Cluster::founders("backup-vanishing", 1, &[]);
+    let (memory, private) = (cluster.dir.join("memory"), cluster.dir.join("private"));
+    let hidden = cluster.dir.join("systemd-private-0-narad.service-0/tmp");
+    std::fs::create_dir_all(&hidden).unwrap();
+    let (Some(_tmpfs), Some(_bound)) = (
+        mount(&["-t", "tmpfs", "none"], &memory),
+        mount(&["--bind", hidden.to_str().unwrap()], &private),
+    ) else {
+        return;
+    };
+    std::os::unix::fs::symlink(&memory, cluster.dir.join("link")).unwrap();
+    let server = with_topic(&mut cluster);
+    for (place, why) in [
+        ("memory/a/b", "tmpfs"),
+        ("link/a", "tmpfs"),
+        ("new/../memory/c", "tmpfs"),
+        ("private/a", "PrivateTmp="),
+    ] {
+        let dir = cluster.dir.join(place);
+        says(&fails(&server, &["backup", dir.to_str().unwrap()]), &[why]);
+        assert!(!dir.join("n1").exists());
+    }
+}
+
+#[test]
+fn a_backup_needs_only_the_room_that_its_clones_take() {
+    let mut cluster = Cluster::founders("backup-clones", 1, &[]);
+    let (image, disk) = (cluster.dir.join("xfs.img"), cluster.dir.join("xfs"));
+    let file = std::fs::File::create(&image).unwrap();
+    file.set_len(700 << 20).unwrap();
+    let made = Command::new("mkfs.xfs").arg(&image).output();
+    assert!(made.expect("xfsprogs is installed").status.success());
+    let Some(_mount) = mount(&["-o", "loop", image.to_str().unwrap()], &disk) else {
+        return;
+    };
+    cluster.nodes[0].set("--data-dir", disk.join("n1").to_str().unwrap());
+    let server = with_topic(&mut cluster);
+    ok(&server, &["produce", "t", "--count=80", "--size=1000KiB"]);
+    let free = || {
+        let disk = nix::sys::statvfs::statvfs(&disk).unwrap();
+        disk.blocks_available() * disk.fragment_size()
+    };
+    let filler = std::fs::File::create(disk.join("filler")).unwrap();
+    nix::fcntl::posix_fallocate(&filler, 0, (free() - (40 << 20)).cast_signed()).unwrap();
+    let (backup, restored) = (disk.join("backup"), disk.join("restored"));
+    let made = json(&server, &["backup", backup.to_str().unwrap()]);
+    assert!(made["nodes"]["n1"]["bytes"].as_u64().unwrap() > free());
+    let from = format!("{}/n1", backup.display());
+    ok(
+        "",
+        &["restore", &from, "--data-dir", restored.to_str().unwrap()],
+    );
+    cluster.nodes[0].kill();
+}
+
+#[test]
+fn no_other_account_can_read_a_data_directory_its_backup_or_its_restore() {
+    let mut cluster = Cluster::founders("backup-private", 1, &[]);
+    let (backup, restored) = (cluster.dir.join("backup"), cluster.dir.join("restored"));
+    let node = &mut cluster.nodes[0];
+    node.starter = ["sh", "-c", "umask 0; exec \"$@\"", "sh"]
+        .map(String::from)
+        .into();
+    let made = Command::new("mkdir")
+        .args(["-m", "755"])
+        .args([&node.dir, &restored])
+        .status();
+    assert!(made.unwrap().success());
+    let server = with_topic(&mut cluster);
+    produce(&server, "t", &numbered("secret", 1));
+    ok(&server, &["backup", backup.to_str().unwrap()]);
+    let (from, to) = (backup.join("n1"), restored.to_str().unwrap());
+    ok(
+        "",
+        &[
+            "restore",
+            from.to_str().unwrap(),
+            "--data-dir",
+            to,
+            "--first",
+        ],
+    );
+    for (bits, depth) in [("/007", "9"), ("/077", "0")] {
+        let open = Command::new("find")
+            .args([&cluster.nodes[0].dir, &from, &restored])
+            .args(["-maxdepth", depth, "-perm", bits])
+            .output()
+            .unwrap();
+        assert_eq!(crate::text(&open), "");
+    }
+}
+
+#[test]
+fn the_boot_time_of_another_machine_is_no_leap_of_the_clock() {
+    let mut cluster = Cluster::founders("backup-clock", 1, &[]);
+    let server = with_topic(&mut cluster);
+    let backup = cluster.dir.join("backup");
+    ok(&server, &["backup", backup.to_str().unwrap()]);
+    let (from, node) = (backup.join("n1"), &mut cluster.nodes[0]);
+    let booted_later = r#"{"boot_id":"other","clock":{"trusted":9000000000000,"doubted":false}}"#;
+    std::fs::write(from.join("clock.json"), booted_later).unwrap();
+    node.kill();
+    std::fs::remove_dir_all(&node.dir).unwrap();
+    let to = node.dir.to_str().unwrap();
+    ok("", &["restore", from.to_str().unwrap(), "--data-dir", to]);
+    node.start();
+    let noted = wait_for("it has judged its clock", || {
+        let noted = std::fs::read_to_string(node.dir.join("clock.json")).ok();
+        noted.filter(|noted| noted != booted_later)
+    });
+    says(&noted, &["\"doubted\": false"]);
 }

@@ -1,6 +1,7 @@
-//! A producer that goes on while a test does something to the cluster.
+//! Load that goes on while a test does something to the cluster.
 
 use crate::{numbered, producing};
+use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -32,4 +33,41 @@ pub(crate) fn during(servers: &str, work: impl FnOnce()) -> Vec<String> {
     let acknowledged = producer.join().unwrap();
     assert!(!acknowledged.is_empty());
     acknowledged
+}
+
+/// A running `narad-bench check` on the topic `t`.
+pub(crate) struct Check(Child);
+
+impl Check {
+    /// `command` is `narad-bench check` with its servers.
+    pub(crate) fn start(command: &mut Command) -> Self {
+        let child = command
+            .args("--json --topic t --rate 8KiB/s --input docs".split(' '))
+            .stdout(Stdio::piped())
+            .spawn();
+        Self(child.expect("narad-bench is built by cargo test --workspace"))
+    }
+
+    /// Its report, in which no record is lost.
+    pub(crate) fn end(mut self) -> serde_json::Value {
+        nix::sys::signal::kill(
+            nix::unistd::Pid::from_raw(self.0.id().cast_signed()),
+            nix::sys::signal::SIGTERM,
+        )
+        .unwrap();
+        let report: serde_json::Value =
+            serde_json::from_reader(self.0.stdout.take().unwrap()).unwrap();
+        assert!(
+            self.0.wait().unwrap().success() && report["lost"] == 0,
+            "{report}"
+        );
+        report
+    }
+}
+
+impl Drop for Check {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
 }

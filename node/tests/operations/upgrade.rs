@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::io::Write;
 use std::process::Command;
 
-fn first_release() -> Option<String> {
+pub(crate) fn first_release() -> Option<String> {
     let built = Command::new(concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../scripts/first-release.sh"

@@ -130,7 +130,7 @@ impl<R: Runtime> Client<R> {
                 request.get().set_recovery(recovery.map_or(0, |id| id.0));
             }
             answer!(self, time, request, |r| {
-                Ok(read_fields!(r, FarewellView; removed, lost, topics[topic]))
+                Ok(read_fields!(r, FarewellView; removed, lost, cluster, topics[topic]))
             })
         })
         .await

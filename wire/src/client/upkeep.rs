@@ -22,6 +22,9 @@ pub struct BackupView {
     pub bytes: u64,
     /// What the check of the copy has found.
     pub damaged: Vec<String>,
+    /// Why the directory may not last; empty if it does.
+    #[serde(default)]
+    pub warning: String,
 }
 
 impl<R: Runtime> Client<R> {
@@ -65,7 +68,7 @@ impl<R: Runtime> Client<R> {
     /// [`WireError`]; that node keeps nothing of it then.
     pub async fn finish_backup(&self, backup: &Backup) -> Result<BackupView, WireError> {
         answer!(self, DISK_WORK, backup.0.finish_request(), |r| Ok(
-            crate::read_fields!(r, BackupView; records, bytes, damaged[])
+            crate::read_fields!(r, BackupView; records, bytes, warning, damaged[])
         ))
     }
 }

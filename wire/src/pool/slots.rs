@@ -173,6 +173,13 @@ impl<R: Runtime> NodePool<R> {
     }
 
     pub(crate) async fn connection(&self, addr: &str) -> Outcome {
+        if addr.is_empty() {
+            return Err(WireError::Connect {
+                addr: "a member without an address".into(),
+                message: "it has not been started since the cluster was restored".into(),
+                retry_after_ms: 0,
+            });
+        }
         let attempt = {
             let mut slots = self.inner.slots.borrow_mut();
             match slots.get(addr).map(|slot| &slot.state) {

@@ -1,57 +1,25 @@
 //! `narad-bench check` while a cluster is closed and opened again, and over HTTPS while partitions move.
 
 use super::{Secure, cert, command, done, refused};
+use crate::load::Check;
 use crate::support::wait_for;
 use narad_core::access::Principal;
-use std::process::{Child, Stdio};
 
-struct Check(Child);
-
-impl Check {
-    fn start(secure: &Secure, tls: &str, more: &[&str]) -> Self {
-        cert(&secure.certs, "user bench");
-        let child = crate::bench()
-            .args("check --json --topic t --rate 8KiB/s --input docs".split(' '))
-            .args(more)
-            .envs([
-                ("NARAD_SERVER", secure.servers.as_str()),
-                ("NARAD_CERTS_DIR", &secure.certs),
-                ("NARAD_TLS", tls),
-                ("NARAD_USER", "bench"),
-            ])
-            .stdout(Stdio::piped())
-            .spawn();
-        let check = Self(child.expect("narad-bench is built by cargo test --workspace"));
-        wait_for("it produces", || {
-            (!secure
-                .root(&format!("replay t --partition 0 --from 0 --tls {tls}"))
-                .is_empty())
-            .then_some(())
-        });
-        check
-    }
-
-    fn end(mut self) -> serde_json::Value {
-        nix::sys::signal::kill(
-            nix::unistd::Pid::from_raw(self.0.id().cast_signed()),
-            nix::sys::signal::SIGTERM,
-        )
-        .unwrap();
-        let report: serde_json::Value =
-            serde_json::from_reader(self.0.stdout.take().unwrap()).unwrap();
-        assert!(
-            self.0.wait().unwrap().success() && report["lost"] == 0,
-            "{report}"
-        );
-        report
-    }
-}
-
-impl Drop for Check {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+fn start_check(secure: &Secure, tls: &str, more: &[&str]) -> Check {
+    cert(&secure.certs, "user bench");
+    let check = Check::start(crate::bench().args(["check"]).args(more).envs([
+        ("NARAD_SERVER", secure.servers.as_str()),
+        ("NARAD_CERTS_DIR", &secure.certs),
+        ("NARAD_TLS", tls),
+        ("NARAD_USER", "bench"),
+    ]));
+    wait_for("it produces", || {
+        (!secure
+            .root(&format!("replay t --partition 0 --from 0 --tls {tls}"))
+            .is_empty())
+        .then_some(())
+    });
+    check
 }
 
 /// Restarts one node after the other, with a move between nodes of different settings.
@@ -79,7 +47,7 @@ fn a_cluster_is_closed_and_opened_again_under_load() {
     let mut secure = Secure::prepare("access-switching", 3);
     let server = crate::with_topic(&mut secure.cluster);
     crate::ok(&server, &["topic", "alter", "t", "--visibility-ms", "3s"]);
-    let check = Check::start(&secure, "optional", &[]);
+    let check = start_check(&secure, "optional", &[]);
     roll(&mut secure, "optional", "log");
     done(&mut command(&server, "topic list"));
     refused(
@@ -111,7 +79,7 @@ fn a_cluster_is_closed_and_opened_again_under_load() {
 fn nothing_is_lost_over_https_while_a_partition_moves() {
     let secure = Secure::start("access-https", 3);
     secure.root("user add bench produce:t consume:t --no-password");
-    let check = Check::start(&secure, "required", &["--http"]);
+    let check = start_check(&secure, "required", &["--http"]);
     for to in ["n2", "n3", "n1", "n2"] {
         secure.move_to(to, |line| secure.narad(&format!("{line} --as-node n1")));
     }

@@ -1,0 +1,153 @@
+//! `narad restore`.
+//!
+//! What this file keeps true: no node starts on the directory before it is whole and has its final identity.
+
+use super::error::{CliError, CliResult};
+use super::output::answer;
+use crate::data_dir::copying::{Copying, walk};
+use crate::data_dir::{self, DataDirError, private, restored};
+use crate::typed::path_parser;
+use narad_core::ids::NodeId;
+use serde_json::json;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// The directory inside the new data directory in which the copy is made; the data directory may be a mount point.
+const STAGE: &str = "restoring";
+
+/// `narad restore`.
+#[derive(Debug, clap::Args)]
+pub struct RestoreArgs {
+    /// One node's backup, DIR/ID
+    #[arg(value_parser = path_parser())]
+    backup: PathBuf,
+    /// Its new data directory: empty, or not there yet
+    #[arg(long, value_name = "DIR", value_parser = path_parser())]
+    data_dir: PathBuf,
+    /// The whole cluster is being restored, and this node starts first. Say it for exactly one node
+    #[arg(long)]
+    first: bool,
+    /// Make a separate cluster, which the original's nodes reject. Give every node the same name
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    new_cluster: Option<String>,
+}
+
+fn parse_name(name: &str) -> Result<String, String> {
+    NodeId::parse(name)
+        .map(|name| name.0)
+        .map_err(|error| format!("the name {error}"))
+}
+
+fn not_restored(error: impl std::fmt::Display) -> CliError {
+    CliError::new(
+        "file",
+        format!("nothing is restored: {error}"),
+        "name an empty --data-dir with room, which you may write",
+    )
+}
+
+fn copy(from: &Path, to: &Path) -> io::Result<Copying> {
+    let mut entries = to.read_dir().into_iter().flatten().flatten();
+    if entries.any(|entry| entry.file_name() != "lost+found") {
+        return Err(io::Error::other(format!("{} is not empty", to.display())));
+    }
+    let (copying, paths) = (Copying::begin(from, &to.join(STAGE))?, walk(from)?);
+    private::close_to_others(to);
+    let files = paths.iter().flat_map(|path| path.metadata());
+    copying.check_room(files.map(|file| file.len()))?;
+    for path in &paths {
+        if path.is_dir() {
+            copying.directory(path)?;
+        } else {
+            copying.file(path, path.metadata()?.len(), &|| true)?;
+        }
+    }
+    Ok(copying)
+}
+
+fn mark_as_copy(dir: &Path, args: &RestoreArgs) -> Result<(), DataDirError> {
+    restored::note(dir, true)?;
+    restored::note_recovered(dir, args.first)?;
+    match &args.new_cluster {
+        Some(name) => restored::rename_cluster(dir, name),
+        None => Ok(()),
+    }
+}
+
+/// Makes the node the only voter, so that the other restored nodes can join it.
+fn make_first(dir: &Path) -> CliResult {
+    let dir = data_dir::hold(dir).map_err(not_restored)?;
+    super::executor("restore")?.run(async {
+        narad_storage::prepare_executor(dir.path())
+            .await
+            .map_err(super::offline::storage)?;
+        crate::control::restore::detach(dir.path(), dir.node_id(), dir.cluster())
+            .await
+            .map_err(super::rescue::refused)
+    })
+}
+
+/// Moves the copy into place. `node.json` comes last: without it no node takes the directory for its own.
+fn install(copying: &Copying, to: &Path, owner: &std::fs::Metadata) -> io::Result<()> {
+    if nix::unistd::geteuid().is_root() {
+        let paths = walk(&copying.partial)?;
+        for path in paths.iter().map(PathBuf::as_path).chain([to]) {
+            std::os::unix::fs::lchown(path, Some(owner.uid()), Some(owner.gid()))?;
+        }
+    }
+    copying.finish()?;
+    let stage = to.join(STAGE);
+    let mut names = stage
+        .read_dir()?
+        .map(|entry| Ok(entry?.file_name()))
+        .collect::<io::Result<Vec<_>>>()?;
+    names.sort_by_key(|name| name == "node.json");
+    for name in names {
+        std::fs::rename(stage.join(&name), to.join(&name))?;
+        std::fs::File::open(to)?.sync_all()?;
+    }
+    std::fs::remove_dir(stage)
+}
+
+pub(super) fn run(args: &RestoreArgs, as_json: bool) -> CliResult {
+    let (from, to) = (&args.backup, &std::path::absolute(&args.data_dir)?);
+    if !from.join("node.json").is_file() || from.extension().is_some_and(|end| end == "partial") {
+        return Err(CliError::usage(
+            format!("{} is no finished backup of a node", from.display()),
+            "name DIR/ID of narad backup DIR",
+        ));
+    }
+    private::restrict_new_files();
+    let owner = to.metadata().or_else(|_| from.metadata());
+    let owner = owner.map_err(not_restored)?;
+    let copying = copy(from, to).map_err(not_restored)?;
+    mark_as_copy(&copying.partial, args).map_err(not_restored)?;
+    if args.first {
+        make_first(&copying.partial)?;
+    }
+    install(&copying, to, &owner).map_err(not_restored)?;
+    let clean = narad_storage::offline::verify(to)
+        .map_err(super::offline::storage)?
+        .is_clean();
+    let dir = to.display().to_string();
+    let text = match &args.new_cluster {
+        Some(name) => format!(
+            "{dir} is restored into the new cluster {name}; start the node on it, with the new addresses in --peers or --join"
+        ),
+        None => {
+            format!("{dir} is restored; start the node on it, and never again on its old directory")
+        }
+    };
+    let fields = json!({ "data_dir": dir, "first": args.first, "new_cluster": args.new_cluster, "clean": clean });
+    answer(as_json, &fields, text)?;
+    if clean {
+        Ok(())
+    } else {
+        Err(CliError::new(
+            "corrupt",
+            "the backup has damage",
+            "narad verify lists it; the node serves the other records",
+        ))
+    }
+}

@@ -1,0 +1,86 @@
+//! Looks for a leader of this node's own cluster, beside which a node that was made the sole voter must not lead.
+//!
+//! What this file keeps true: the question changes nothing at the nodes that are asked.
+
+use super::ControlError;
+use super::core::Core;
+use super::peers::whoever_is_at;
+use crate::limits;
+use narad_core::ids::NodeId;
+use narad_wire::error::{ErrorCode, WireError};
+use narad_wire::pool::PeerPool;
+use narad_wire::{convert, rpc};
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Asks the nodes at `addrs` for a leader that a majority confirms. Returns a sentence for the operator if there is one.
+pub(crate) async fn find(peers: &PeerPool, addrs: &[&str]) -> Option<String> {
+    let asked = addrs.iter().map(|addr| follow(peers, addr));
+    let answers = futures::future::join_all(asked).await;
+    answers.into_iter().flatten().next()
+}
+
+async fn follow(peers: &PeerPool, addr: &str) -> Option<String> {
+    let mut addr = addr.to_owned();
+    for _ in 0..limits::JOIN_HOPS {
+        if is_self(peers, &addr).await? {
+            return None;
+        }
+        match confirm(peers, &addr).await.map_err(WireError::into_fault) {
+            Ok(leader) => return Some(format!("{leader} leads it at {addr}")),
+            Err(fault) if fault.code == ErrorCode::NotMember => {
+                return Some(format!("the node at {addr} says that {}", fault.message));
+            }
+            Err(fault) if fault.code == ErrorCode::NotLeader => addr = fault.node,
+            Err(_) => return None,
+        }
+    }
+    None
+}
+
+/// Whether this process answers at `addr`; `None` if no node does.
+pub(super) async fn is_self(peers: &PeerPool, addr: &str) -> Option<bool> {
+    let reach = Duration::from_millis(limits::JOIN_REACH_MS);
+    rpc::with_deadline(reach, peers.is_self(addr)).await.ok()
+}
+
+async fn confirm(peers: &PeerPool, addr: &str) -> Result<NodeId, WireError> {
+    let (node, peer) = whoever_is_at(peers, addr).await?;
+    let limit = Duration::from_millis(limits::JOIN_CALL_MS);
+    rpc::call(limit, peer.read_index_request().send(), |results| {
+        convert::check(results.has_error(), results.get_error())?;
+        Ok(node)
+    })
+    .await
+}
+
+impl Core {
+    /// Whether this node is the sole voter of a restored cluster that still waits for members.
+    pub(super) fn is_restored_alone(&self) -> bool {
+        let voters = self.raft.membership().voters;
+        voters.keys().eq([self.id().as_str()])
+            && !self.state().members.values().all(|one| one.has_address())
+    }
+}
+
+/// Keeps looking while this node is the sole voter of a restored cluster. The original may have been unreachable at
+/// the start, or two nodes were restored with `--first`.
+pub(super) fn start(core: Rc<Core>) {
+    glommio::spawn_local(async move {
+        if core.confirmed.subscribe().wait_for(|is| *is).await.is_err() {
+            return;
+        }
+        let config = &core.ctx.config;
+        while core.is_restored_alone() {
+            // A voter that was added during the question may lead by right.
+            if let Some(evidence) = find(&core.peers, &config.start.addresses()).await
+                && core.is_restored_alone()
+            {
+                let dir = config.data_dir.clone();
+                return core.fail(ControlError::ClusterRuns { dir, evidence });
+            }
+            glommio::timer::sleep(Duration::from_millis(config.timings.heartbeat_ms)).await;
+        }
+    })
+    .detach();
+}
