@@ -27,6 +27,6 @@ step "soak" scripts/soak.sh 5
 step "simulator" scripts/sim.sh 5
 step "power cuts" scripts/power.sh 5
 step "storms" env NARAD_RAFT_SEEDS=20 \
-  cargo test --locked -p narad --test raft many_storms -- --ignored --nocapture
+  cargo test --locked -p narad-raft --test cluster many_storms -- --ignored --nocapture
 step "packages" scripts/package-test.sh
 step "fuzzers" scripts/fuzz.sh 60

@@ -36,11 +36,11 @@ use crate::context::{Farewell, NodeContext};
 use crate::data_dir::restored::RECOVERED;
 use crate::limits;
 use crate::messages::ControlRequest;
-use crate::raft::{RaftNode, RaftOptions};
 use core::Core;
 use futures::FutureExt;
 use futures::future::Either;
 use narad_core::meta::MetaState;
+use narad_raft::{RaftNode, RaftOptions};
 use narad_wire::bulk::BulkServer;
 use narad_wire::rpc::Door;
 use restore::Entered;
@@ -229,10 +229,17 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
         stands: standing.0.votes(),
         ..raft_options(&ctx)
     };
-    let raft = RaftNode::start(options, machine, transport)
+    let raft = RaftNode::start(options, machine.clone(), transport)
         .await
         .map_err(|error| ControlError::Raft(error.to_string()))?;
-    let (core, mut fatal) = Core::new(ctx, raft, (pool, peers), reach, standing, confirmed);
+    let (core, mut fatal) = Core::new(
+        ctx,
+        (raft, machine),
+        (pool, peers),
+        reach,
+        standing,
+        confirmed,
+    );
     reach::start(core.clone());
     requests::start(core.clone(), requests);
     registration::start(core.clone());

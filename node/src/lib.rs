@@ -30,7 +30,6 @@ pub mod metrics;
 pub mod mover;
 pub mod pace;
 pub mod process;
-pub mod raft;
 mod ready;
 mod rpc;
 pub mod salvage;

@@ -10,12 +10,12 @@ pub use crate::context::What;
 use crate::control;
 use crate::data_dir::DataDir;
 use crate::limits::{SALVAGE_GIVE_UP_MS, SALVAGE_PAUSE_MS};
-use crate::raft::rescue;
 use crate::shard::limits::{SALVAGE_BYTES, SALVAGE_RECORDS};
 use narad_core::ids::{
     AttachEpoch, ClusterId, NodeId, Offset, PartitionIndex, TopicId, WalSeq, WallMs,
 };
 use narad_core::restore::may_salvage_into;
+use narad_raft::rescue;
 use narad_storage::{Log, Options, StorageError, Wal, WalEntry, WalOptions, layout};
 use narad_wire::client::{Client, ClientOptions, Record};
 use narad_wire::credentials::Credentials;

@@ -10,11 +10,12 @@ use std::path::{Path, PathBuf};
 narad_wire::runtime_hooks!();
 
 /// Crate directory, its package name, and what of this workspace it may depend on.
-const ARROWS: [(&str, &str, &[&str]); 9] = [
+const ARROWS: [(&str, &str, &[&str]); 10] = [
     ("wire/client", "narad-client", &["narad-wire"]),
     ("node/hooks", "narad-hooks", &[]),
     ("node/core", "narad-core", &[]),
     ("storage", "narad-storage", &["narad-core"]),
+    ("node/raft", "narad-raft", &["narad-storage"]),
     ("schema", "narad-schema", &[]),
     (
         "wire",
@@ -24,7 +25,13 @@ const ARROWS: [(&str, &str, &[&str]); 9] = [
     (
         "node",
         "narad",
-        &["narad-core", "narad-schema", "narad-storage", "narad-wire"],
+        &[
+            "narad-core",
+            "narad-raft",
+            "narad-schema",
+            "narad-storage",
+            "narad-wire",
+        ],
     ),
     ("node/sim", "narad-sim", &["narad-core", "narad-storage"]),
     (
@@ -172,9 +179,9 @@ fn no_lock_of_a_watched_value_is_held_while_anything_else_happens() {
         copied || asked.iter().any(|begin| before.starts_with(begin))
     };
     let mut seen = 0;
-    each_source(&root().join("node/src"), &mut |path, text| {
+    let mut look = |path: &Path, text: &str| {
         // openraft's own kind of watch has to hand the guard on.
-        if path.ends_with("raft/runtime/channels.rs") {
+        if path.ends_with("runtime/channels.rs") {
             return;
         }
         for line in text.lines().map(str::trim) {
@@ -183,7 +190,10 @@ fn no_lock_of_a_watched_value_is_held_while_anything_else_happens() {
                 assert!(harmless(line), "{}: {line}", path.display());
             }
         }
-    });
+    };
+    for dir in ["node/src", "node/raft/src"] {
+        each_source(&root().join(dir), &mut look);
+    }
     assert!(seen >= 5, "{seen}");
     assert!(!harmless(
         "mover.reconcile(&meta.borrow_and_update().clone());"

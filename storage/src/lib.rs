@@ -26,6 +26,7 @@ pub mod staging;
 pub mod uring;
 pub mod wal;
 
+mod affinity;
 mod aligned;
 mod block;
 mod direct;
@@ -34,6 +35,7 @@ mod extents;
 mod removal;
 mod store;
 
+pub use affinity::unpin_thread;
 pub use block::block_bytes;
 pub use direct::read_durable;
 pub use disk::{

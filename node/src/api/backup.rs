@@ -42,7 +42,7 @@ async fn on_thread<T: Send + 'static>(
     std::thread::Builder::new()
         .name("backup".into())
         .spawn(move || {
-            crate::process::cpus::unpin();
+            narad_storage::unpin_thread();
             let outcome = work(&|| !answer.is_closed());
             let _ = answer.send(outcome);
         })

@@ -136,7 +136,7 @@ impl ControlCalls {
         let body = params.get_body()?;
         bounded("bytes of a Raft message", body.len(), RAFT_BODY_MAX_BYTES)?;
         if self.sender.certified.is_some()
-            && let Some(named) = crate::raft::RaftMessageKind::from_number(params.get_kind())
+            && let Some(named) = narad_raft::RaftMessageKind::from_number(params.get_kind())
                 .and_then(|kind| kind.sender(body))
         {
             self.sender.may_speak_as(&named)?;

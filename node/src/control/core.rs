@@ -10,10 +10,10 @@ use super::machine::MetaMachine;
 use super::reach::Reach;
 use crate::context::NodeContext;
 use crate::limits;
-use crate::raft::RaftNode;
 use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm};
 use narad_core::meta::{Heritage, LogPoint, MetaState, Stranger};
 use narad_core::restore::Part;
+use narad_raft::RaftNode;
 use narad_wire::error::WireFault;
 use narad_wire::pool::PeerPool;
 use std::cell::{Cell, RefCell};
@@ -24,7 +24,8 @@ use tokio::sync::{Semaphore, mpsc, watch};
 /// The control core of this node.
 pub(super) struct Core {
     pub(super) ctx: Arc<NodeContext>,
-    pub(super) raft: RaftNode<MetaMachine>,
+    pub(super) raft: RaftNode,
+    pub(super) machine: Rc<RefCell<MetaMachine>>,
     /// Connections to other nodes' shards, for views of the cluster.
     pub(super) pool: PeerPool,
     /// Connections to other nodes' control cores, past their shards.
@@ -67,7 +68,7 @@ impl Core {
     /// The core, and where a fatal error arrives.
     pub(super) fn new(
         ctx: Arc<NodeContext>,
-        raft: RaftNode<MetaMachine>,
+        (raft, machine): (RaftNode, Rc<RefCell<MetaMachine>>),
         (pool, peers): (PeerPool, PeerPool),
         reach: Rc<Reach>,
         (part, remembered): (Part, Vec<String>),
@@ -78,6 +79,7 @@ impl Core {
         let core = Rc::new(Self {
             ctx,
             raft,
+            machine,
             pool,
             peers,
             reach,

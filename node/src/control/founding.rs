@@ -8,9 +8,9 @@
 use super::ControlError;
 use super::core::Core;
 use crate::limits;
-use crate::raft::{RaftPeer, RaftStatus};
 use narad_core::founding::{FounderDisk, Verdict, judge};
 use narad_core::ids::NodeId;
+use narad_raft::{RaftPeer, RaftStatus};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

@@ -7,9 +7,9 @@
 use super::core::Core;
 use super::registration::refused;
 use crate::messages::{JoinRequest, ProposeError};
-use crate::raft::{MembershipError, RaftPeer};
 use narad_core::ids::RaftIndex;
 use narad_core::meta::{Command, MetaState, Refusal, Reply, Stranger};
+use narad_raft::{MembershipError, RaftPeer};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
 

@@ -6,10 +6,10 @@
 use super::core::Core;
 use super::{ControlError, controller};
 use crate::metrics::{Direction, DirectionLabel};
-use crate::raft::{RaftRole, RaftStatus};
 use narad_core::ids::RaftTerm;
 use narad_core::liveness::LivenessInput;
 use narad_core::meta::{MemberStatus, MetaState, Share};
+use narad_raft::{RaftRole, RaftStatus};
 use narad_wire::bulk::BulkServer;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub(super) fn start(core: Rc<Core>, bulk: Arc<BulkServer>) {
         loop {
             let status = watch.status();
             if let Some(reason) = status.fatal.clone() {
-                let newer = core.raft.machine().borrow().unreadable().map(str::to_owned);
+                let newer = core.machine.borrow().unreadable().map(str::to_owned);
                 core.fail(newer.map_or(ControlError::Stopped(reason), ControlError::Newer));
                 return;
             }

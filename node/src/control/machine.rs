@@ -3,10 +3,10 @@
 //! What this file keeps true: every applied batch is published once, before anyone is told that
 //! its proposal is applied; what a newer release wrote is not passed over: the node stops before it.
 
-use crate::raft::rescue::Contents;
-use crate::raft::{Machine, MembershipView, Unfit};
 use narad_core::ids::{RaftIndex, RaftTerm};
 use narad_core::meta::{Command, LogPoint, MetaState, Reply, Stranger};
+use narad_raft::rescue::Contents;
+use narad_raft::{Machine, MembershipView, Unfit};
 use std::sync::Arc;
 use tokio::sync::watch;
 
@@ -82,7 +82,7 @@ impl Machine for MetaMachine {
     }
 
     fn membership_changed(&mut self, membership: &MembershipView) {
-        let ids = |side: &std::collections::BTreeMap<String, crate::raft::RaftPeer>| {
+        let ids = |side: &std::collections::BTreeMap<String, narad_raft::RaftPeer>| {
             side.keys().cloned().collect::<Vec<_>>().join(",")
         };
         tracing::info!(

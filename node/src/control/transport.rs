@@ -5,10 +5,10 @@
 
 use super::reach::Reach;
 use crate::context::NodeContext;
-use crate::raft::{RaftMessage, RaftTransport, TransportError};
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use narad_core::ids::NodeId;
+use narad_raft::{RaftMessage, RaftTransport, TransportError};
 use narad_wire::convert::check;
 use narad_wire::error::WireError;
 use narad_wire::pool::PeerPool;

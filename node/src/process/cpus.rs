@@ -3,7 +3,7 @@
 //! What this file keeps true: every thread stays on the CPUs that the process was given. Unless the operator names
 //! CPUs, a node pins itself only to those that no other node has claimed, and to none under a quota.
 
-use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
+use nix::sched::{CpuSet, sched_getaffinity};
 use nix::unistd::Pid;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -103,14 +103,6 @@ pub fn allowed() -> Vec<usize> {
     (0..CpuSet::count())
         .filter(|&cpu| set.is_set(cpu).unwrap_or(false))
         .collect()
-}
-
-/// Lets the calling thread use all CPUs of the process: it has inherited its maker's, which may be pinned.
-pub fn unpin() {
-    let set = sched_getaffinity(Pid::this());
-    if let Err(error) = set.and_then(|set| sched_setaffinity(Pid::from_raw(0), &set)) {
-        tracing::debug!(%error, "a helper thread keeps the CPU of its maker");
-    }
 }
 
 /// Which CPUs the executors run on.

@@ -98,7 +98,7 @@ impl Passwords {
             let thread = std::thread::Builder::new()
                 .name("passwords".into())
                 .spawn(move || {
-                    crate::process::cpus::unpin();
+                    narad_storage::unpin_thread();
                     queue.into_iter().for_each(|job| job());
                 });
             thread.map_err(|error| faults::internal("starting a thread", error))?;

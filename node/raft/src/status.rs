@@ -3,7 +3,6 @@
 //! Keeps true: what is read here is this node's local view, good for showing and for choosing whom to ask, never for
 //! deciding. Decisions go through a barrier.
 
-use super::machine::Machine;
 use super::network::TransportError;
 use super::node::{BarrierError, LeaderAt, RaftNode};
 use super::runtime::GlommioRuntime;
@@ -132,7 +131,7 @@ impl RaftWatch {
     }
 }
 
-impl<M: Machine> RaftNode<M> {
+impl RaftNode {
     /// The status now.
     pub fn status(&self) -> RaftStatus {
         self.watch().status()

@@ -1,6 +1,6 @@
 //! A node that is killed outright, and a node whose disk stops taking writes: a child process of its own each time.
 
-use crate::raft_support::*;
+use crate::support::*;
 use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::signal::{SigHandler, Signal, signal};
 use std::io::{BufRead, BufReader, Write};
@@ -9,10 +9,10 @@ use std::process::{Child, Command, Stdio};
 
 const DIR: &str = "NARAD_RAFT_TEST_DIR";
 
-/// A cluster of one in `dir`; the directory stays when it is dropped.
+/// A cluster of one in `dir`.
 fn cluster_in(dir: &Path) -> Cluster {
     let mut cluster = Cluster::new("unused");
-    cluster.dir = Dir(dir.to_owned());
+    cluster.dir = dir.to_owned();
     cluster.snapshot_every = 50;
     cluster.keep_entries = 20;
     cluster
@@ -64,10 +64,10 @@ fn child_that_writes_until_it_is_killed() {
 
 #[test]
 fn nothing_acked_is_lost_by_a_kill() {
-    let dir = Dir::new("kill");
+    let dir = scratch("kill");
     let mut acked_ever = 0;
     for round in 1..=5u64 {
-        let mut child = child("child_that_writes_until_it_is_killed", &dir.0);
+        let mut child = child("child_that_writes_until_it_is_killed", dir.path());
         let mut acked = 0;
         for line in BufReader::new(child.stdout.take().unwrap()).lines() {
             let line = line.unwrap();
@@ -83,8 +83,7 @@ fn nothing_acked_is_lost_by_a_kill() {
         assert!(acked > acked_ever, "the child wrote in round {round}");
         acked_ever = acked;
 
-        let cluster = cluster_in(&dir.0);
-        let dir = &cluster.dir;
+        let cluster = cluster_in(dir.path());
         run(async {
             let node = cluster.start("solo").await;
             barrier(&node).await;
@@ -92,8 +91,6 @@ fn nothing_acked_is_lost_by_a_kill() {
             assert!(applied >= acked, "acked {acked}, found {applied}");
             cluster.stop(node).await;
         });
-        assert!(dir.0.exists());
-        std::mem::forget(cluster);
     }
 }
 
@@ -127,13 +124,12 @@ fn child_whose_disk_stops_taking_writes() {
         lead.shutdown().await;
         say("stopped as it should");
     });
-    std::mem::forget(cluster);
 }
 
 #[test]
 fn a_failed_write_stops_raft_and_a_restart_recovers() {
-    let dir = Dir::new("full");
-    let mut child = child("child_whose_disk_stops_taking_writes", &dir.0);
+    let dir = scratch("full");
+    let mut child = child("child_whose_disk_stops_taking_writes", dir.path());
     let lines: Vec<_> = BufReader::new(child.stdout.take().unwrap())
         .lines()
         .map(Result::unwrap)
@@ -145,7 +141,7 @@ fn a_failed_write_stops_raft_and_a_restart_recovers() {
             .any(|line| line.contains("stopped as it should")),
         "{lines:?}"
     );
-    let cluster = cluster_in(&dir.0);
+    let cluster = cluster_in(dir.path());
     run(async {
         let node = cluster.start("solo").await;
         barrier(&node).await;
@@ -162,14 +158,14 @@ fn a_failed_write_stops_raft_and_a_restart_recovers() {
         node.propose(b"again".to_vec()).await.unwrap();
         cluster.stop(node).await;
     });
-    std::mem::forget(cluster);
 }
 
 #[test]
 fn a_full_disk_refuses_entries_before_raft_sees_them() {
-    let dir = Dir::new("small-disk");
-    let disk = dir.0.join("disk");
-    let Some(mount) = crate::small_disk::small_disk(&dir.0.join("image"), &disk, 48 << 20) else {
+    let dir = scratch("small-disk");
+    let disk = dir.path().join("disk");
+    let Some(mount) = crate::small_disk::small_disk(&dir.path().join("image"), &disk, 48 << 20)
+    else {
         return;
     };
     let filler = disk.join("filler");
@@ -204,6 +200,5 @@ fn a_full_disk_refuses_entries_before_raft_sees_them() {
         assert_eq!(texts(&lead).len(), taken + 2);
         cluster.stop(lead).await;
     });
-    std::mem::forget(cluster);
     drop(mount);
 }

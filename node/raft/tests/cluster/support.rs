@@ -1,48 +1,60 @@
 //! A cluster of real Raft nodes on one executor: real directories on the disk of the build, messages handed over in
 //! memory by a transport that can cut nodes off and checks the bound of every message.
 
-// Each test file uses its part of this.
-#![allow(dead_code)]
-
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use glommio::{LocalExecutorBuilder, Placement};
-use narad::raft::limits::MAX_MESSAGE_BYTES;
-use narad::raft::{
+use narad_raft::limits::MAX_MESSAGE_BYTES;
+use narad_raft::{
     BarrierError, Machine, MembershipView, ProposeError, RaftHandleError, RaftMessage,
-    RaftMessageKind, RaftNode, RaftOptions, RaftPeer, RaftTransport, TransportError,
+    RaftMessageKind, RaftNode, RaftOptions, RaftPeer, RaftTransport, StartError, TransportError,
 };
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::path::PathBuf;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use tempfile::TempDir;
 
 // As `build.rs` asks the linker to.
-narad_wire::runtime_hooks!();
+narad_hooks::runtime_hooks!();
 
 /// A wait longer than this is a hang. No test measures against it.
 pub(crate) const HANG: Duration = Duration::from_secs(90);
 
 /// A fresh directory on the disk of the build, removed at the end.
-pub(crate) struct Dir(pub(crate) PathBuf);
+pub(crate) fn scratch(name: &str) -> TempDir {
+    TempDir::with_prefix_in(name, env!("CARGO_TARGET_TMPDIR")).unwrap()
+}
 
-impl Dir {
-    pub(crate) fn new(name: &str) -> Dir {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let base = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
-        let path = base.join(format!("{name}-{}-{number}", std::process::id()));
-        std::fs::create_dir_all(&path).unwrap();
-        Dir(path)
+/// A running node with its machine.
+#[derive(Clone)]
+pub(crate) struct Node {
+    raft: RaftNode,
+    ledger: Rc<RefCell<Ledger>>,
+}
+
+impl Node {
+    pub(crate) async fn start(
+        options: RaftOptions,
+        link: Rc<dyn RaftTransport>,
+    ) -> Result<Node, StartError> {
+        let ledger = Rc::<RefCell<Ledger>>::default();
+        let raft = RaftNode::start(options, ledger.clone(), link).await?;
+        Ok(Node { raft, ledger })
+    }
+
+    pub(crate) fn machine(&self) -> &RefCell<Ledger> {
+        &self.ledger
     }
 }
 
-impl Drop for Dir {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
+impl std::ops::Deref for Node {
+    type Target = RaftNode;
+
+    fn deref(&self) -> &RaftNode {
+        &self.raft
     }
 }
 
@@ -111,7 +123,7 @@ impl Machine for Ledger {
 /// The network between the nodes.
 #[derive(Default)]
 pub(crate) struct Net {
-    nodes: RefCell<BTreeMap<String, RaftNode<Ledger>>>,
+    nodes: RefCell<BTreeMap<String, Node>>,
     cut: RefCell<BTreeSet<String>>,
     pub(crate) largest: Cell<usize>,
     pub(crate) chunks: Cell<usize>,
@@ -185,7 +197,8 @@ impl RaftTransport for Link {
 /// Nodes with their directories under one.
 pub(crate) struct Cluster {
     pub(crate) net: Rc<Net>,
-    pub(crate) dir: Dir,
+    pub(crate) dir: PathBuf,
+    _scratch: TempDir,
     pub(crate) snapshot_every: u64,
     pub(crate) keep_entries: u64,
     /// Multiplies every timeout.
@@ -194,9 +207,11 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn new(name: &str) -> Cluster {
+        let scratch = scratch(name);
         Cluster {
             net: Rc::default(),
-            dir: Dir::new(name),
+            dir: scratch.path().to_owned(),
+            _scratch: scratch,
             snapshot_every: 100_000,
             keep_entries: 100_000,
             slowness: 1,
@@ -212,29 +227,27 @@ impl Cluster {
             keep_entries: self.keep_entries,
             propose_timeout_ms: 4_000 * self.slowness,
             barrier_timeout_ms: 2_000 * self.slowness,
-            ..RaftOptions::new(id, addr(id), self.dir.0.join(id).join("raft"))
+            ..RaftOptions::new(id, addr(id), self.dir.join(id).join("raft"))
         }
     }
 
-    pub(crate) async fn start(&self, id: &str) -> RaftNode<Ledger> {
+    pub(crate) async fn start(&self, id: &str) -> Node {
         let link = Rc::new(Link {
             from: id.to_owned(),
             net: self.net.clone(),
         });
-        let node = RaftNode::start(self.options(id), Rc::default(), link)
-            .await
-            .unwrap();
+        let node = Node::start(self.options(id), link).await.unwrap();
         self.net.nodes.borrow_mut().insert(addr(id), node.clone());
         node
     }
 
-    pub(crate) async fn stop(&self, node: RaftNode<Ledger>) {
+    pub(crate) async fn stop(&self, node: Node) {
         self.net.nodes.borrow_mut().remove(&addr(node.id()));
         node.shutdown().await;
     }
 
     /// Starts these nodes and lets every one of them found the cluster.
-    pub(crate) async fn found(&self, ids: &[&str]) -> Vec<RaftNode<Ledger>> {
+    pub(crate) async fn found(&self, ids: &[&str]) -> Vec<Node> {
         let mut nodes = Vec::new();
         for id in ids {
             nodes.push(self.start(id).await);
@@ -248,7 +261,7 @@ impl Cluster {
     }
 
     /// The running node with this id.
-    pub(crate) fn net_node(&self, id: &str) -> RaftNode<Ledger> {
+    pub(crate) fn net_node(&self, id: &str) -> Node {
         self.net.nodes.borrow()[&addr(id)].clone()
     }
 
@@ -262,7 +275,7 @@ impl Cluster {
 }
 
 /// The node that leads and proves it with a majority.
-pub(crate) async fn leader(nodes: &[RaftNode<Ledger>]) -> RaftNode<Ledger> {
+pub(crate) async fn leader(nodes: &[Node]) -> Node {
     let start = Instant::now();
     loop {
         for node in nodes {
@@ -276,7 +289,7 @@ pub(crate) async fn leader(nodes: &[RaftNode<Ledger>]) -> RaftNode<Ledger> {
 }
 
 /// Proposes until some leader has applied it; fails on an unknown outcome.
-pub(crate) async fn write(nodes: &[RaftNode<Ledger>], text: &str) -> u64 {
+pub(crate) async fn write(nodes: &[Node], text: &str) -> u64 {
     let start = Instant::now();
     loop {
         let leader = leader(nodes).await;
@@ -289,7 +302,7 @@ pub(crate) async fn write(nodes: &[RaftNode<Ledger>], text: &str) -> u64 {
 }
 
 /// What a node has applied, as text.
-pub(crate) fn texts(node: &RaftNode<Ledger>) -> Vec<String> {
+pub(crate) fn texts(node: &Node) -> Vec<String> {
     let machine = node.machine().borrow();
     machine
         .applied
@@ -299,7 +312,7 @@ pub(crate) fn texts(node: &RaftNode<Ledger>) -> Vec<String> {
 }
 
 /// Waits until all nodes have applied the same, and returns it.
-pub(crate) async fn converge(nodes: &[RaftNode<Ledger>]) -> Vec<String> {
+pub(crate) async fn converge(nodes: &[Node]) -> Vec<String> {
     let index = leader(nodes).await.read_barrier().await.unwrap();
     for node in nodes {
         node.wait_applied(index, HANG).await.unwrap();
@@ -326,7 +339,7 @@ pub(crate) async fn converge(nodes: &[RaftNode<Ledger>]) -> Vec<String> {
 }
 
 /// A barrier, retried while there is no leader.
-pub(crate) async fn barrier(node: &RaftNode<Ledger>) -> u64 {
+pub(crate) async fn barrier(node: &Node) -> u64 {
     match node.barrier(HANG).await {
         Ok(index) => index,
         Err(error @ (BarrierError::NotLeader { .. } | BarrierError::Unconfirmed(_))) => {

@@ -13,6 +13,7 @@ use super::receive::Arriving;
 use super::runtime::GlommioRuntime;
 use super::store::{self, LogStore, StoreError};
 use super::types::{Proposal, RaftNodeId, RaftPeer, TypeConfig};
+use futures::future::LocalBoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::error::{
     ClientWriteError, ForwardToLeader, InitializeError, LinearizableReadError, RaftError,
@@ -189,12 +190,12 @@ pub enum BarrierError {
     Stopped(String),
 }
 
-pub(super) struct Inner<M: Machine> {
+pub(super) struct Inner {
     pub(super) options: RaftOptions,
-    pub(super) raft: Raft<TypeConfig, MachineAdaptor<M>>,
+    pub(super) raft: Raft<TypeConfig, MachineAdaptor>,
     pub(super) transport: Rc<dyn RaftTransport>,
     pub(super) log: LogStore,
-    machine: Rc<RefCell<M>>,
+    machine: Rc<RefCell<dyn Machine>>,
     applied: watch::Receiver<Option<u64>>,
     arriving: RefCell<Option<Arriving>>,
     /// Why nothing is taken from the leader any more.
@@ -202,31 +203,34 @@ pub(super) struct Inner<M: Machine> {
 }
 
 /// A running node. A clone is another handle to the same node; all stay on the executor that started it.
-pub struct RaftNode<M: Machine> {
-    pub(super) inner: Rc<Inner<M>>,
-}
-
-impl<M: Machine> Clone for RaftNode<M> {
-    fn clone(&self) -> Self {
-        RaftNode {
-            inner: self.inner.clone(),
-        }
-    }
+#[derive(Clone)]
+pub struct RaftNode {
+    pub(super) inner: Rc<Inner>,
 }
 
 pub(super) fn leader_at(forward: ForwardToLeader<TypeConfig>) -> Option<LeaderAt> {
     Some((forward.leader_id?.0, forward.leader_node?.addr))
 }
 
-impl<M: Machine> RaftNode<M> {
+impl RaftNode {
     /// Recovers the directory, restores the machine from snapshot and log, and begins to take part.
     ///
     /// `machine` must be empty. A node that finds an empty directory waits until it is initialised or added.
-    pub async fn start(
+    ///
+    /// The future is boxed so that openraft is compiled in this crate, and not again with every change of its caller.
+    pub fn start(
         options: RaftOptions,
-        machine: Rc<RefCell<M>>,
+        machine: Rc<RefCell<dyn Machine>>,
         transport: Rc<dyn RaftTransport>,
-    ) -> Result<RaftNode<M>, StartError> {
+    ) -> LocalBoxFuture<'static, Result<RaftNode, StartError>> {
+        Box::pin(Self::open(options, machine, transport))
+    }
+
+    async fn open(
+        options: RaftOptions,
+        machine: Rc<RefCell<dyn Machine>>,
+        transport: Rc<dyn RaftTransport>,
+    ) -> Result<RaftNode, StartError> {
         let config = Arc::new(options.config()?);
         let opened = store::open(&options.dir, &options.node_id).await?;
         let (progress, applied) = watch::channel(None);
@@ -294,11 +298,11 @@ impl<M: Machine> RaftNode<M> {
     }
 
     /// The machine behind Raft. Do not hold a borrow across an await.
-    pub fn machine(&self) -> &Rc<RefCell<M>> {
+    pub(super) fn machine(&self) -> &Rc<RefCell<dyn Machine>> {
         &self.inner.machine
     }
 
-    pub(super) fn raft(&self) -> &Raft<TypeConfig, MachineAdaptor<M>> {
+    pub(super) fn raft(&self) -> &Raft<TypeConfig, MachineAdaptor> {
         &self.inner.raft
     }
 

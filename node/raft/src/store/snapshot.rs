@@ -5,8 +5,8 @@
 
 use super::error::StoreError;
 use super::files::{Closing, sync_dir, wait_for_room, write_all};
-use crate::raft::limits::MAX_SNAPSHOT_BYTES;
-use crate::raft::types::{Snapshot, SnapshotMeta};
+use crate::limits::MAX_SNAPSHOT_BYTES;
+use crate::types::{Snapshot, SnapshotMeta};
 use glommio::io::OpenOptions;
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};

@@ -3,8 +3,8 @@
 //! Keeps true: openraft's traits say nothing that [`LogStore`] does not do; there is no state here.
 
 use super::log::LogStore;
-use crate::raft::limits::APPEND_BUDGET_BYTES;
-use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
+use crate::limits::APPEND_BUDGET_BYTES;
+use crate::types::{Entry, LogId, TypeConfig, Vote};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use std::fmt::Debug;

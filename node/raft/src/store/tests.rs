@@ -14,30 +14,12 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use tempfile::TempDir;
 
 /// A fresh directory on the disk of the build, removed at the end.
-pub(crate) struct Dir(pub(crate) PathBuf);
-
-impl Dir {
-    pub(crate) fn new(name: &str) -> Dir {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let base = std::env::current_exe()
-            .unwrap()
-            .parent()
-            .unwrap()
-            .join("raft-tests");
-        let path = base.join(format!("{name}-{}-{number}", std::process::id()));
-        fs::create_dir_all(&path).unwrap();
-        Dir(path)
-    }
-}
-
-impl Drop for Dir {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
-    }
+pub(crate) fn scratch(name: &str) -> TempDir {
+    let program = std::env::current_exe().unwrap();
+    TempDir::with_prefix_in(name, program.parent().unwrap()).unwrap()
 }
 
 /// Remembers what was applied.
@@ -62,12 +44,14 @@ impl Machine for Remember {
 
 struct Builder;
 
-type Adaptor = MachineAdaptor<Remember>;
+type Adaptor = MachineAdaptor;
 
-impl StoreBuilder<TypeConfig, LogStore, Adaptor, Dir> for Builder {
-    async fn build(&self) -> Result<(Dir, LogStore, Adaptor), openraft::StorageError<TypeConfig>> {
-        let dir = Dir::new("suite");
-        let opened = super::open(&dir.0, "suite").await.unwrap();
+impl StoreBuilder<TypeConfig, LogStore, Adaptor, TempDir> for Builder {
+    async fn build(
+        &self,
+    ) -> Result<(TempDir, LogStore, Adaptor), openraft::StorageError<TypeConfig>> {
+        let dir = scratch("suite");
+        let opened = super::open(dir.path(), "suite").await.unwrap();
         let machine = Rc::new(RefCell::new(Remember::default()));
         let progress = tokio::sync::watch::channel(None).0;
         let adaptor = MachineAdaptor::new(machine, opened.snapshot, progress);
@@ -145,15 +129,15 @@ fn flip(path: &Path, at: u64) {
 #[test]
 fn a_log_comes_back_with_its_vote_purge_and_commit_marks() {
     GlommioRuntime::run(async {
-        let dir = Dir::new("reopen");
+        let dir = scratch("reopen");
         let vote = Vote::new_committed(3, RaftNodeId::from("n1"));
         {
-            let mut log = filled(&dir.0, 5).await;
+            let mut log = filled(dir.path(), 5).await;
             log.save_vote(&vote).await.unwrap();
             log.save_committed(Some(id(1, 3))).await.unwrap();
             log.close().await.unwrap();
         }
-        let mut log = open(&dir.0).await.unwrap();
+        let mut log = open(dir.path()).await.unwrap();
         assert_eq!(indexes(&mut log).await, [0, 1, 2, 3, 4]);
         assert_eq!(log.read_vote().await.unwrap(), Some(vote));
         assert_eq!(log.read_committed().await.unwrap(), Some(id(1, 3)));
@@ -164,7 +148,7 @@ fn a_log_comes_back_with_its_vote_purge_and_commit_marks() {
         log.blocking_append([entry(2, 5, 7)]).await.unwrap();
         drop(log);
         assert_eq!(
-            indexes(&mut open(&dir.0).await.unwrap()).await,
+            indexes(&mut open(dir.path()).await.unwrap()).await,
             [0, 1, 2, 3, 4, 5]
         );
     });
@@ -173,16 +157,16 @@ fn a_log_comes_back_with_its_vote_purge_and_commit_marks() {
 #[test]
 fn a_torn_tail_is_cut_and_its_place_is_used_again() {
     GlommioRuntime::run(async {
-        let dir = Dir::new("torn");
-        drop(filled(&dir.0, 4).await);
-        let segment = segments(&dir.0).remove(0);
+        let dir = scratch("torn");
+        drop(filled(dir.path(), 4).await);
+        let segment = segments(dir.path()).remove(0);
         let last = *frames(&segment).last().unwrap();
         flip(&segment, last + 40);
-        let mut log = open(&dir.0).await.unwrap();
+        let mut log = open(dir.path()).await.unwrap();
         assert_eq!(indexes(&mut log).await, [0, 1, 2]);
         log.blocking_append([entry(2, 3, 5)]).await.unwrap();
         drop(log);
-        let mut log = open(&dir.0).await.unwrap();
+        let mut log = open(dir.path()).await.unwrap();
         assert_eq!(
             log.try_get_log_entries(3..).await.unwrap(),
             [entry(2, 3, 5)]
@@ -193,15 +177,15 @@ fn a_torn_tail_is_cut_and_its_place_is_used_again() {
 #[test]
 fn a_tail_cut_in_the_middle_of_a_frame_is_torn_at_every_length() {
     GlommioRuntime::run(async {
-        let dir = Dir::new("lengths");
-        drop(filled(&dir.0, 3).await);
-        let segment = segments(&dir.0).remove(0);
+        let dir = scratch("lengths");
+        drop(filled(dir.path(), 3).await);
+        let segment = segments(dir.path()).remove(0);
         let whole = fs::read(&segment).unwrap();
         let last = *frames(&segment).last().unwrap() as usize;
         for len in (last + 1..last + 130).step_by(13) {
             fs::write(&segment, &whole[..len]).unwrap();
             assert_eq!(
-                indexes(&mut open(&dir.0).await.unwrap()).await,
+                indexes(&mut open(dir.path()).await.unwrap()).await,
                 [0, 1],
                 "{len}"
             );
@@ -212,13 +196,13 @@ fn a_tail_cut_in_the_middle_of_a_frame_is_torn_at_every_length() {
 #[test]
 fn damage_below_the_durable_end_refuses_to_start_and_changes_nothing() {
     GlommioRuntime::run(async {
-        let dir = Dir::new("corrupt");
-        drop(filled(&dir.0, 4).await);
-        let segment = segments(&dir.0).remove(0);
+        let dir = scratch("corrupt");
+        drop(filled(dir.path(), 4).await);
+        let segment = segments(dir.path()).remove(0);
         let damaged = frames(&segment)[1];
         flip(&segment, damaged + 30);
         let before = fs::read(&segment).unwrap();
-        let Err(error) = open(&dir.0).await else {
+        let Err(error) = open(dir.path()).await else {
             panic!("it started")
         };
         assert!(
@@ -233,15 +217,15 @@ fn damage_below_the_durable_end_refuses_to_start_and_changes_nothing() {
 #[test]
 fn a_log_shorter_than_its_commit_mark_refuses_to_start() {
     GlommioRuntime::run(async {
-        let dir = Dir::new("short");
-        let mut log = filled(&dir.0, 4).await;
+        let dir = scratch("short");
+        let mut log = filled(dir.path(), 4).await;
         log.save_committed(Some(id(1, 3))).await.unwrap();
         log.close().await.unwrap();
         drop(log);
-        let segment = segments(&dir.0).remove(0);
+        let segment = segments(dir.path()).remove(0);
         flip(&segment, *frames(&segment).last().unwrap() + 30);
         assert!(matches!(
-            open(&dir.0).await,
+            open(dir.path()).await,
             Err(StoreError::Corrupt { .. })
         ));
     });
@@ -250,8 +234,8 @@ fn a_log_shorter_than_its_commit_mark_refuses_to_start() {
 #[test]
 fn the_commit_mark_never_runs_ahead_of_what_is_synced() {
     GlommioRuntime::run(async {
-        let dir = Dir::new("mark");
-        let mut log = filled(&dir.0, 2).await;
+        let dir = scratch("mark");
+        let mut log = filled(dir.path(), 2).await;
         log.append([entry(1, 2, 10)], openraft::storage::IOFlushed::noop())
             .await
             .unwrap();
@@ -266,15 +250,15 @@ fn the_commit_mark_never_runs_ahead_of_what_is_synced() {
 #[test]
 fn truncated_entries_never_come_back() {
     GlommioRuntime::run(async {
-        let dir = Dir::new("truncate");
-        let mut log = filled(&dir.0, 6).await;
+        let dir = scratch("truncate");
+        let mut log = filled(dir.path(), 6).await;
         log.truncate_after(Some(id(1, 2))).await.unwrap();
         assert_eq!(indexes(&mut log).await, [0, 1, 2]);
         // As long as the one that was there: were the old bytes still behind it, entry 4 would follow.
         log.blocking_append([entry(1, 3, 100)]).await.unwrap();
         drop(log);
         assert_eq!(
-            indexes(&mut open(&dir.0).await.unwrap()).await,
+            indexes(&mut open(dir.path()).await.unwrap()).await,
             [0, 1, 2, 3]
         );
     });
@@ -283,8 +267,8 @@ fn truncated_entries_never_come_back() {
 #[test]
 fn segments_roll_and_purging_removes_whole_ones() {
     GlommioRuntime::run(async {
-        let dir = Dir::new("roll");
-        let mut log = filled(&dir.0, 0).await;
+        let dir = scratch("roll");
+        let mut log = filled(dir.path(), 0).await;
         for index in 0..60 {
             log.append(
                 [entry(1, index, 200_000)],
@@ -294,7 +278,7 @@ fn segments_roll_and_purging_removes_whole_ones() {
             .unwrap();
         }
         log.flush().await.unwrap();
-        assert_eq!(segments(&dir.0).len(), 3);
+        assert_eq!(segments(dir.path()).len(), 3);
         // Half of it has left the cache: it is read from disk.
         assert_eq!(
             log.try_get_log_entries(0..1).await.unwrap(),
@@ -303,11 +287,11 @@ fn segments_roll_and_purging_removes_whole_ones() {
         let few = log.limited_get_log_entries(0, 60).await.unwrap();
         assert_eq!(few.len(), 4, "bounded by bytes");
         log.purge(id(1, 45)).await.unwrap();
-        assert_eq!(segments(&dir.0).len(), 1);
+        assert_eq!(segments(dir.path()).len(), 1);
         assert_eq!(indexes(&mut log).await, (46..60).collect::<Vec<_>>());
         log.truncate_after(Some(id(1, 46))).await.unwrap();
         log.purge(id(1, 46)).await.unwrap();
-        assert_eq!(segments(&dir.0).len(), 0);
+        assert_eq!(segments(dir.path()).len(), 0);
         log.blocking_append([entry(2, 47, 10)]).await.unwrap();
         assert_eq!(indexes(&mut log).await, [47]);
     });
@@ -316,12 +300,12 @@ fn segments_roll_and_purging_removes_whole_ones() {
 #[test]
 fn a_purge_without_a_snapshot_behind_it_refuses_to_start() {
     GlommioRuntime::run(async {
-        let dir = Dir::new("unbacked");
-        let mut log = filled(&dir.0, 4).await;
+        let dir = scratch("unbacked");
+        let mut log = filled(dir.path(), 4).await;
         log.purge(id(1, 2)).await.unwrap();
         drop(log);
         assert!(matches!(
-            open(&dir.0).await,
+            open(dir.path()).await,
             Err(StoreError::Corrupt { .. })
         ));
     });
@@ -330,14 +314,14 @@ fn a_purge_without_a_snapshot_behind_it_refuses_to_start() {
 #[test]
 fn a_vote_survives_the_loss_of_either_slot_but_not_of_both() {
     GlommioRuntime::run(async {
-        let dir = Dir::new("vote");
+        let dir = scratch("vote");
         let vote = Vote::new(9, RaftNodeId::from("n2"));
-        filled(&dir.0, 3).await.save_vote(&vote).await.unwrap();
-        let path = dir.0.join("vote");
+        filled(dir.path(), 3).await.save_vote(&vote).await.unwrap();
+        let path = dir.path().join("vote");
         for slot in [0, 4096] {
             flip(&path, slot + 40);
             assert_eq!(
-                open(&dir.0).await.unwrap().read_vote().await.unwrap(),
+                open(dir.path()).await.unwrap().read_vote().await.unwrap(),
                 Some(vote.clone())
             );
             flip(&path, slot + 40);
@@ -345,12 +329,12 @@ fn a_vote_survives_the_loss_of_either_slot_but_not_of_both() {
         flip(&path, 40);
         flip(&path, 4096 + 40);
         assert!(matches!(
-            open(&dir.0).await,
+            open(dir.path()).await,
             Err(StoreError::Corrupt { .. })
         ));
         fs::remove_file(&path).unwrap();
         assert!(
-            matches!(open(&dir.0).await, Err(StoreError::Corrupt { .. })),
+            matches!(open(dir.path()).await, Err(StoreError::Corrupt { .. })),
             "a log without a vote"
         );
     });
@@ -359,19 +343,19 @@ fn a_vote_survives_the_loss_of_either_slot_but_not_of_both() {
 #[test]
 fn another_nodes_directory_and_newer_formats_are_refused() {
     GlommioRuntime::run(async {
-        let dir = Dir::new("refuse");
-        drop(filled(&dir.0, 2).await);
-        let Err(error) = super::open(&dir.0, "n2").await else {
+        let dir = scratch("refuse");
+        drop(filled(dir.path(), 2).await);
+        let Err(error) = super::open(dir.path(), "n2").await else {
             panic!("it started")
         };
         assert!(
             matches!(&error, StoreError::WrongNode { found, .. } if found == "n1"),
             "{error}"
         );
-        let segment = segments(&dir.0).remove(0);
+        let segment = segments(dir.path()).remove(0);
         let file = fs::OpenOptions::new().write(true).open(&segment).unwrap();
         file.write_all_at(&7u32.to_le_bytes(), 8).unwrap();
-        let Err(error) = open(&dir.0).await else {
+        let Err(error) = open(dir.path()).await else {
             panic!("it started")
         };
         assert!(
@@ -391,22 +375,25 @@ fn another_nodes_directory_and_newer_formats_are_refused() {
 #[test]
 fn a_segment_that_was_being_created_is_no_damage() {
     GlommioRuntime::run(async {
-        let dir = Dir::new("created");
-        drop(filled(&dir.0, 2).await);
-        fs::write(super::recover::segment_path(&dir.0, 2), vec![0; 8192]).unwrap();
-        let mut log = open(&dir.0).await.unwrap();
+        let dir = scratch("created");
+        drop(filled(dir.path(), 2).await);
+        fs::write(super::recover::segment_path(dir.path(), 2), vec![0; 8192]).unwrap();
+        let mut log = open(dir.path()).await.unwrap();
         assert_eq!(indexes(&mut log).await, [0, 1]);
         log.blocking_append([entry(1, 2, 10)]).await.unwrap();
         drop(log);
-        assert_eq!(indexes(&mut open(&dir.0).await.unwrap()).await, [0, 1, 2]);
+        assert_eq!(
+            indexes(&mut open(dir.path()).await.unwrap()).await,
+            [0, 1, 2]
+        );
     });
 }
 
 #[test]
 fn a_missing_segment_is_noticed() {
     GlommioRuntime::run(async {
-        let dir = Dir::new("missing");
-        let mut log = filled(&dir.0, 0).await;
+        let dir = scratch("missing");
+        let mut log = filled(dir.path(), 0).await;
         for index in 0..60 {
             log.append(
                 [entry(1, index, 200_000)],
@@ -418,24 +405,27 @@ fn a_missing_segment_is_noticed() {
         log.flush().await.unwrap();
         drop(log);
         for gone in 0..2 {
-            let path = segments(&dir.0).remove(gone);
+            let path = segments(dir.path()).remove(gone);
             let bytes = fs::read(&path).unwrap();
             fs::remove_file(&path).unwrap();
             assert!(
-                matches!(open(&dir.0).await, Err(StoreError::Corrupt { .. })),
+                matches!(open(dir.path()).await, Err(StoreError::Corrupt { .. })),
                 "segment {gone}"
             );
             fs::write(&path, bytes).unwrap();
         }
-        assert_eq!(indexes(&mut open(&dir.0).await.unwrap()).await.len(), 60);
+        assert_eq!(
+            indexes(&mut open(dir.path()).await.unwrap()).await.len(),
+            60
+        );
     });
 }
 
 #[test]
 fn a_vote_is_saved_behind_the_entries_before_it() {
-    let dir = Dir::new("vote-order");
+    let dir = scratch("vote-order");
     GlommioRuntime::run(async {
-        let mut log = filled(&dir.0, 1).await;
+        let mut log = filled(dir.path(), 1).await;
         // Over several segments: a vote on a path of its own is long done before them.
         let entries: Vec<Entry> = (1..=60).map(|index| entry(1, index, 200_000)).collect();
         log.append(entries, openraft::storage::IOFlushed::noop())
@@ -444,7 +434,10 @@ fn a_vote_is_saved_behind_the_entries_before_it() {
         log.save_vote(&Vote::new(2, RaftNodeId::from("n2")))
             .await
             .unwrap();
-        let written: usize = segments(&dir.0).iter().map(|file| frames(file).len()).sum();
+        let written: usize = segments(dir.path())
+            .iter()
+            .map(|file| frames(file).len())
+            .sum();
         assert_eq!(written, 61);
     });
 }

@@ -33,7 +33,7 @@ impl Writer {
         let (jobs, asked) = channel::<Job>();
         let thread = std::thread::Builder::new().name("raft-log".into());
         thread.spawn(move || {
-            crate::process::cpus::unpin();
+            narad_storage::unpin_thread();
             while let Ok(job) = asked.recv() {
                 // The owner of a partition that is handed over is frozen until its flip is durable.
                 let synced = narad_storage::urgently(|| {

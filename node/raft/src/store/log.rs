@@ -11,8 +11,8 @@ use super::recover::{Located, Recovered};
 use super::room::{Admitted, Room};
 use super::segments::Segments;
 use super::slots::SlotFile;
-use crate::raft::limits::MAX_ENTRY_BYTES;
-use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
+use crate::limits::MAX_ENTRY_BYTES;
+use crate::types::{Entry, LogId, TypeConfig, Vote};
 use openraft::storage::IOFlushed;
 use std::cell::RefCell;
 use std::io;
@@ -98,7 +98,7 @@ impl LogStore {
     }
 
     /// Holds room for the entries of a proposal or message of so many bytes; in the log they take at most twice that.
-    pub(in crate::raft) async fn admit(&self, bytes: usize) -> Result<Admitted, StoreError> {
+    pub(crate) async fn admit(&self, bytes: usize) -> Result<Admitted, StoreError> {
         self.room.admit(2 * bytes as u64).await
     }
 
@@ -108,7 +108,7 @@ impl LogStore {
     }
 
     /// Term and index of the entry at `index`, if it is in the log or is the last that was purged.
-    pub(in crate::raft) fn log_id_at(&self, index: u64) -> Option<LogId> {
+    pub(crate) fn log_id_at(&self, index: u64) -> Option<LogId> {
         let mut memory = self.memory.borrow_mut();
         let purged = memory.purged.filter(|id| id.index == index);
         purged.or_else(|| memory.record(index).map(|record| record.id))

@@ -74,8 +74,8 @@ pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>,
 
 #[cfg(test)]
 mod tests {
-    use crate::raft::limits::{MAX_ENTRY_BYTES, MAX_PROPOSAL_BYTES};
-    use crate::raft::types::Proposal;
+    use crate::limits::{MAX_ENTRY_BYTES, MAX_PROPOSAL_BYTES};
+    use crate::types::Proposal;
 
     fn round_trip(bytes: Vec<u8>) -> String {
         let json = serde_json::to_string(&Proposal(bytes.clone())).unwrap();

@@ -1,15 +1,15 @@
 //! Members that come and go: snapshots to joiners, learners that become voters, voters that leave; survivors of a
 //! lost quorum, of whom one is chosen; a member that meets what a newer release wrote.
 
-use crate::raft_support::*;
+use crate::support::*;
 use futures::FutureExt;
-use narad::raft::limits::{MAX_MESSAGE_BYTES, MAX_PROPOSAL_BYTES};
-use narad::raft::{MembershipError, RaftNode, rescue};
+use narad_raft::limits::{MAX_MESSAGE_BYTES, MAX_PROPOSAL_BYTES};
+use narad_raft::{MembershipError, rescue};
 
 const THREE: [&str; 3] = ["a", "b", "c"];
 
 /// Waits until `node` has the log of the leader.
-async fn caught_up(nodes: &[RaftNode<Ledger>], node: &RaftNode<Ledger>) {
+async fn caught_up(nodes: &[Node], node: &Node) {
     let index = leader(nodes).await.read_barrier().await.unwrap();
     node.wait_applied(index, HANG).await.unwrap();
 }
@@ -135,7 +135,7 @@ fn a_learner_can_be_removed_and_a_member_can_move() {
         lead.remove_learner("d").await.unwrap();
         assert!(!lead.membership().contains("d"));
         for (id, address) in [("", "x:1"), ("e", "")] {
-            let peer = narad::raft::RaftPeer {
+            let peer = narad_raft::RaftPeer {
                 addr: address.to_owned(),
             };
             assert!(matches!(
@@ -145,7 +145,7 @@ fn a_learner_can_be_removed_and_a_member_can_move() {
         }
         lead.add_learner(
             "d",
-            narad::raft::RaftPeer {
+            narad_raft::RaftPeer {
                 addr: "old.test:1".to_owned(),
             },
         )

@@ -1,8 +1,8 @@
 //! A cluster of three: election, writes, barriers, cut-off nodes, restarts from disk, leadership handed over.
 
-use crate::raft_support::*;
-use narad::raft::limits::MAX_PROPOSAL_BYTES;
-use narad::raft::{BarrierError, MembershipError, ProposeError, TransferError};
+use crate::support::*;
+use narad_raft::limits::MAX_PROPOSAL_BYTES;
+use narad_raft::{BarrierError, MembershipError, ProposeError, TransferError};
 
 const THREE: [&str; 3] = ["a", "b", "c"];
 

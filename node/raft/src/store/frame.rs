@@ -3,7 +3,7 @@
 //! Keeps true: a frame's checksum is seeded with its segment's random id, so bytes of another life of the same block never
 //! pass; each frame tells how far the file was durable when it was written, so a hole below that mark is known to be corruption.
 
-use crate::raft::limits::MAX_ENTRY_BYTES;
+use crate::limits::MAX_ENTRY_BYTES;
 
 /// First bytes of a segment.
 pub(super) const SEGMENT_MAGIC: [u8; 8] = *b"NRDRAFTL";

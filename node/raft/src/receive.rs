@@ -5,7 +5,7 @@
 //! contradicts what is committed here. Raft takes that for impossible, and would answer that it has the leader's
 //! entries; it happens when a lost quorum was replaced by a survivor that had less.
 
-use super::machine::{Machine, Unfit};
+use super::machine::Unfit;
 use super::node::{BarrierError, RaftNode};
 use super::types::{LogId, Snapshot, TypeConfig, Vote, term_of};
 use super::wire::{
@@ -52,7 +52,7 @@ fn stopped(error: impl std::fmt::Display) -> RaftHandleError {
     RaftHandleError::Stopped(error.to_string())
 }
 
-impl<M: Machine> RaftNode<M> {
+impl RaftNode {
     /// Handles one message of a peer and returns the bytes of the answer. Dropping the future drops the answer
     /// only: what Raft was told, it was told.
     pub async fn handle(&self, message: RaftMessage) -> Result<Vec<u8>, RaftHandleError> {

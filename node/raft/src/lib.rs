@@ -3,6 +3,9 @@
 //! Keeps true: what a proposal means is known to the [`machine::Machine`] behind it alone; how peers are reached, to
 //! the [`network::RaftTransport`] alone. Everything here runs on one executor.
 
+#[cfg(test)]
+narad_hooks::runtime_hooks!();
+
 pub mod limits;
 pub mod machine;
 pub mod members;

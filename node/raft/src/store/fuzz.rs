@@ -7,14 +7,16 @@
 use super::frame::{SegmentHeader, push_frame};
 use super::frame_checks;
 use super::recover;
-use super::tests::{Dir, filled};
-use crate::raft::runtime::GlommioRuntime;
+use super::tests::{filled, scratch};
+use crate::runtime::GlommioRuntime;
 use openraft::AsyncRuntime;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 use std::fs;
 use std::path::{Path, PathBuf};
 
 fn corpus() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus/raft")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus/raft")
 }
 
 fn rounds(usual: u64) -> u64 {
@@ -22,42 +24,35 @@ fn rounds(usual: u64) -> u64 {
     set.and_then(|v| v.parse().ok()).unwrap_or(usual)
 }
 
-/// Small deterministic random numbers.
-struct Dice(u64);
-
-impl Dice {
-    fn roll(&mut self, below: usize) -> usize {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 % below.max(1) as u64) as usize
-    }
+/// A number below `bound`; 0 if there is none.
+fn below(rng: &mut StdRng, bound: usize) -> usize {
+    rng.random_range(0..bound.max(1))
 }
 
 /// One random change: a bit, a byte, a number at an edge, a cut, a piece taken out or doubled.
-fn change(bytes: &mut Vec<u8>, dice: &mut Dice) {
+fn change(bytes: &mut Vec<u8>, rng: &mut StdRng) {
     if bytes.is_empty() {
         return;
     }
-    let place = dice.roll(bytes.len());
-    match dice.roll(6) {
-        0 => bytes[place] ^= 1 << dice.roll(8),
-        1 => bytes[place] = dice.roll(256) as u8,
+    let place = below(rng, bytes.len());
+    match below(rng, 6) {
+        0 => bytes[place] ^= 1 << below(rng, 8),
+        1 => bytes[place] = below(rng, 256) as u8,
         2 => {
             let edges = [0, 1, u64::MAX, u64::MAX >> 1, 1 << 31, 0xffff_ffff];
-            let value = edges[dice.roll(edges.len())].to_le_bytes();
-            let width = [4, 8][dice.roll(2)];
+            let value = edges[below(rng, edges.len())].to_le_bytes();
+            let width = [4, 8][below(rng, 2)];
             let place = place - place % width;
             let end = (place + width).min(bytes.len());
             bytes[place..end].copy_from_slice(&value[..end - place]);
         }
         3 => bytes.truncate(place),
         4 => {
-            let end = place + dice.roll(bytes.len() - place);
+            let end = place + below(rng, bytes.len() - place);
             bytes.drain(place..end);
         }
         _ => {
-            let end = (place + dice.roll(200)).min(bytes.len());
+            let end = (place + below(rng, 200)).min(bytes.len());
             let again = bytes[place..end].to_vec();
             bytes.splice(place..place, again);
         }
@@ -107,11 +102,11 @@ fn any_bytes_of_a_log_segment_are_read_without_harm() {
     files.sort();
     let seeds: Vec<Vec<u8>> = files.iter().map(|f| fs::read(f).unwrap()).collect();
     seeds.iter().for_each(|seed| frame_checks::segment(seed));
-    let mut dice = Dice(0x5eed_0001);
+    let rng = &mut StdRng::seed_from_u64(0x5eed_0001);
     for round in 0..rounds(20_000) {
-        let mut bytes = seeds[dice.roll(seeds.len())].clone();
-        for _ in 0..=dice.roll(4) {
-            change(&mut bytes, &mut dice);
+        let mut bytes = seeds[below(rng, seeds.len())].clone();
+        for _ in 0..=below(rng, 4) {
+            change(&mut bytes, rng);
         }
         bytes.truncate(64 << 10);
         if std::panic::catch_unwind(|| frame_checks::segment(&bytes)).is_err() {
@@ -129,12 +124,12 @@ fn any_bytes_of_a_log_segment_are_read_without_harm() {
 /// Recovery of a directory with harm in any of its files ends with a log or with an error, and a second one says the same.
 #[test]
 fn a_directory_with_any_harm_is_recovered_or_refused() {
-    let good = Dir::new("fuzz-good");
-    let path = good.0.clone();
+    let good = scratch("fuzz-good");
+    let path = good.path().clone();
     GlommioRuntime::run(async move {
         drop(filled(&path, 12).await);
     });
-    let files: Vec<(String, Vec<u8>)> = fs::read_dir(&good.0)
+    let files: Vec<(String, Vec<u8>)> = fs::read_dir(good.path())
         .unwrap()
         .map(|e| e.unwrap())
         .map(|e| {
@@ -145,16 +140,16 @@ fn a_directory_with_any_harm_is_recovered_or_refused() {
         })
         .collect();
     assert!(files.len() >= 3, "{files:?}");
-    let mut dice = Dice(0x5eed_0002);
+    let rng = &mut StdRng::seed_from_u64(0x5eed_0002);
     let (mut opened, mut refused) = (0, 0);
-    let bad = Dir::new("fuzz-bad");
+    let bad = scratch("fuzz-bad");
     for round in 0..rounds(1_500) {
         let mut changed = files.clone();
-        for _ in 0..=dice.roll(3) {
+        for _ in 0..=below(rng, 3) {
             let n = changed.len();
-            change(&mut changed[dice.roll(n)].1, &mut dice);
+            change(&mut changed[below(rng, n)].1, rng);
         }
-        let dir = bad.0.join(round.to_string());
+        let dir = bad.path().join(round.to_string());
         fs::create_dir_all(&dir).unwrap();
         for (name, bytes) in &changed {
             fs::write(dir.join(name), bytes).unwrap();

@@ -50,22 +50,22 @@ pub enum Unfit {
 }
 
 /// openraft's view of a [`Machine`].
-pub struct MachineAdaptor<M> {
-    machine: Rc<RefCell<M>>,
+pub struct MachineAdaptor {
+    machine: Rc<RefCell<dyn Machine>>,
     file: SnapshotFile,
     last_applied: Option<LogId>,
     membership: StoredMembership,
     progress: watch::Sender<Option<u64>>,
 }
 
-impl<M: Machine> MachineAdaptor<M> {
+impl MachineAdaptor {
     /// `machine` starts empty: what is on disk is restored by openraft through this adaptor.
     /// `progress` gets the index of every batch once it is applied.
     pub fn new(
-        machine: Rc<RefCell<M>>,
+        machine: Rc<RefCell<dyn Machine>>,
         file: SnapshotFile,
         progress: watch::Sender<Option<u64>>,
-    ) -> MachineAdaptor<M> {
+    ) -> MachineAdaptor {
         MachineAdaptor {
             machine,
             file,
@@ -109,7 +109,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     }
 }
 
-impl<M: Machine> RaftStateMachine<TypeConfig> for MachineAdaptor<M> {
+impl RaftStateMachine<TypeConfig> for MachineAdaptor {
     type SnapshotData = Vec<u8>;
     type SnapshotBuilder = Builder;
 

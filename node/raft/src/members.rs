@@ -4,7 +4,6 @@
 //! same membership; leadership is only handed to a voter whose log is current.
 
 use super::limits::{MAX_ADDR_BYTES, MAX_NODE_ID_BYTES};
-use super::machine::Machine;
 use super::node::{LeaderAt, RaftNode, leader_at};
 use super::runtime::GlommioRuntime;
 use super::types::{RaftNodeId, RaftPeer, TypeConfig};
@@ -112,7 +111,7 @@ fn explain(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Member
 
 type Change = ChangeMembers<RaftNodeId, RaftPeer>;
 
-impl<M: Machine> RaftNode<M> {
+impl RaftNode {
     fn change_limit(&self) -> Duration {
         Duration::from_millis(self.inner.options.propose_timeout_ms)
     }

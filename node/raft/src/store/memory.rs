@@ -4,8 +4,8 @@
 //! here awaits, so nothing is seen half changed.
 
 use super::error::StoreError;
-use crate::raft::limits::ENTRY_CACHE_BYTES;
-use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
+use crate::limits::ENTRY_CACHE_BYTES;
+use crate::types::{Entry, LogId, TypeConfig, Vote};
 use openraft::storage::IOFlushed;
 use std::collections::VecDeque;
 

@@ -11,7 +11,7 @@ use super::memory::{Encoded, Place};
 use super::recover::{FoundSegment, segment_path};
 use super::room::Room;
 use super::writer::{self, Writer};
-use crate::raft::limits::SEGMENT_BYTES;
+use crate::limits::SEGMENT_BYTES;
 use glommio::io::{BufferedFile, OpenOptions};
 use rand::Rng;
 use std::collections::VecDeque;

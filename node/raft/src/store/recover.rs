@@ -8,7 +8,7 @@ use super::error::StoreError;
 use super::frame::{self, HeaderError, ScanEnd, SegmentHeader};
 use super::slots;
 use super::snapshot;
-use crate::raft::types::{Entry, LogId, SnapshotMeta, Vote};
+use crate::types::{Entry, LogId, SnapshotMeta, Vote};
 use std::fs;
 use std::path::{Path, PathBuf};
 

@@ -5,7 +5,7 @@
 
 use super::error::StoreError;
 use super::segments::open_file;
-use crate::raft::limits::{MAX_ENTRY_BYTES, MAX_MESSAGE_BYTES, SEGMENT_BYTES};
+use crate::limits::{MAX_ENTRY_BYTES, MAX_MESSAGE_BYTES, SEGMENT_BYTES};
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -28,7 +28,7 @@ pub(super) struct Room {
 }
 
 /// Room that is held for entries.
-pub(in crate::raft) struct Admitted(Rc<Room>, u64);
+pub(crate) struct Admitted(Rc<Room>, u64);
 
 impl Drop for Admitted {
     fn drop(&mut self) {

@@ -1,8 +1,8 @@
 //! Three nodes under faults chosen at random (seeded): cut off, stopped, restarted from disk, leadership moved, while a
 //! writer goes on. What was acked is there exactly once, in order, on every node, whatever happened.
 
-use crate::raft_support::*;
-use narad::raft::{ProposeError, RaftNode};
+use crate::support::*;
+use narad_raft::ProposeError;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::cell::{Cell, RefCell};
@@ -20,7 +20,7 @@ struct Written {
     refused: Vec<String>,
 }
 
-type Nodes = Rc<RefCell<Vec<RaftNode<Ledger>>>>;
+type Nodes = Rc<RefCell<Vec<Node>>>;
 
 async fn keep_writing(nodes: Nodes, written: Rc<RefCell<Written>>, stop: Rc<Cell<bool>>) {
     let mut number = 0u64;
@@ -77,7 +77,7 @@ async fn one_fault(cluster: &Cluster, nodes: &Nodes, random: &mut StdRng) {
 }
 
 /// Acked is there once, at its index; refused is not there.
-fn check(written: &Written, node: &RaftNode<Ledger>) {
+fn check(written: &Written, node: &Node) {
     assert!(
         written.acked.len() > 50,
         "the writer got through: {}",

@@ -1,7 +1,7 @@
 //! The few file operations that every part of the store needs, without blocking the executor.
 
 use super::error::StoreError;
-use crate::raft::limits::{FULL_DISK_PAUSE, FULL_DISK_TRIES};
+use crate::limits::{FULL_DISK_PAUSE, FULL_DISK_TRIES};
 use glommio::io::{BufferedFile, Directory};
 use std::cell::Cell;
 use std::io;
