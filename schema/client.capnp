@@ -15,8 +15,8 @@ interface Node {
       -> (results :List(ProduceResult), error :Common.Error);
   # Appends a batch durably before it answers. partition -1: keys hash, unkeyed records stick to an
   # open local partition. One result a record, in order. At most 10000 records and 4 MiB a call.
-  # hops: how many nodes have passed the records on already; 0 for clients, whom a delay child refuses.
-  # A node that is leaving
+  # hops: how many nodes have passed the records on already; 0 for clients, whom a delay child refuses. Hops
+  # count only from a node, or a user who may alter the topic. A node that is leaving
   # passes records on, and refuses (unavailable) those that were passed on often enough.
 
   consume @2 (topic :Text, maxRecords :UInt32 = 100, maxBytes :UInt32 = 1048576, waitMs :UInt32 = 0,
@@ -57,6 +57,7 @@ interface Node {
     -> (topic :Topic, error :Common.Error);
   # With a retention that is not 0, each partition says what that would delete. Nothing is changed.
   deleteTopic @10 (name :Text) -> (error :Common.Error);
+  # Detaches its children. Topics whose dead-letter topic it is keep their spent records. See previewRemoval.
 
   members @11 () -> (members :List(Member), leader :Text, term :UInt64, applied :UInt64,
                      error :Common.Error, local :Bool);
@@ -150,6 +151,17 @@ interface Node {
   backup @37 (dir :Text) -> (backup :Backup, error :Common.Error);
   # Begins a backup of this very node in dir/ID on its machine, and saves its consumers' positions. Until the
   # capability is released no partition leaves the node and retention deletes nothing. busy while a move runs.
+
+  previewRemoval @38 (name :Text, detach :Bool) -> (touches :List(Touch), error :Common.Error);
+  # What deleteTopic, or with detach detachChild, would touch. Nothing is changed. It is refused where those would be.
+}
+
+struct Touch {
+  topic @0 :Text;
+  relation @1 :Text;       # itself | parent | child | dead_letter | dead_letter_source
+  records @2 :UInt64;      # itself, dead_letter: unacked; parent, child: not received; dead_letter_source: spent
+  exact @3 :Bool;          # every owner answered; otherwise records is a lower bound
+  note @4 :Text;           # what happens, for people
 }
 
 interface Backup {
@@ -250,6 +262,8 @@ struct Topic {
   attached @5 :Bool;       # the parent feeds it; otherwise that one counts for placement only
   delayMs @6 :UInt64;      # of an attached topic; 0: none
   children @7 :List(Child);
+  deadLetterMissing @8 :Bool;        # settings.deadLetter names no topic, so spent records wait in their partitions
+  deadLetterSources @9 :List(Text);  # the topics whose dead-letter topic it is; locate leaves them out
 }
 
 struct Attach {

@@ -59,6 +59,7 @@ struct Backlog {
   delayed @3 :UInt64;        # given back with a delay that is not over
   delayedForMs @4 :UInt64;   # until the last of them is due
   blocked @5 :UInt64;        # behind those, because the partition is at maxLeases or maxAckedAhead
+  spent @6 :UInt64;          # delivered maxDeliveries times, and not in the dead-letter topic yet
 }
 
 struct Expiring {

@@ -9,6 +9,7 @@ pub(crate) mod gate;
 mod login;
 pub(crate) mod moves;
 mod orders;
+mod previews;
 pub(crate) mod records;
 mod topics;
 mod upkeep;

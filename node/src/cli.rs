@@ -32,6 +32,7 @@ mod precheck;
 pub mod produce;
 pub mod redrive;
 mod remaining;
+pub mod removal;
 pub mod replay;
 pub mod rescue;
 mod restore;

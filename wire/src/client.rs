@@ -32,6 +32,7 @@ mod deliver;
 mod handle;
 mod locator;
 mod model;
+mod previews;
 mod producer;
 mod replayer;
 mod upkeep;
@@ -42,7 +43,7 @@ pub use crate::credentials::Credentials;
 pub use crate::view::{
     Attach, AttachedView, ChildView, FreezeSplitView, LocationView, LossView, LostCopyView,
     LostPartitionView, MemberView, MembersView, MoveView, MovesView, NodeView, PartitionView,
-    PlanStepView, PlanView, TopicSettingsView, TopicView,
+    PlanStepView, PlanView, TopicSettingsView, TopicView, TouchView,
 };
 pub use consumer::{Consumer, ConsumerOptions, Settled};
 pub use handle::{Client, ClientOptions};

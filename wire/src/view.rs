@@ -7,6 +7,9 @@ mod children;
 
 pub use children::{Attach, AttachedView, ChildView};
 mod schemas;
+mod touches;
+
+pub use touches::{Count, Relation, TouchView};
 
 pub use narad_core::leases::Backlog;
 pub use narad_core::retention::{Expiring, Retention};
@@ -112,6 +115,12 @@ pub struct TopicView {
     /// The topics that it feeds.
     #[serde(default)]
     pub children: Vec<ChildView>,
+    /// Its dead-letter topic does not exist, so spent records wait in their partitions.
+    #[serde(default)]
+    pub dead_letter_missing: bool,
+    /// The topics whose dead-letter topic it is. A [`LocationView`] leaves them out.
+    #[serde(default)]
+    pub dead_letter_sources: Vec<String>,
     /// Settings.
     pub settings: TopicSettingsView,
     /// Partitions by index.

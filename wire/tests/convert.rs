@@ -271,6 +271,8 @@ fn keys_views_and_settings_survive() {
     assert!(convert::settings_from_view(&bad).is_err());
     let topic = TopicView {
         attached: true,
+        dead_letter_missing: true,
+        dead_letter_sources: vec!["s".into()],
         delay_ms: 5,
         children: vec![narad_wire::view::ChildView {
             lag_ms: 6,
@@ -289,6 +291,7 @@ fn keys_views_and_settings_survive() {
                 delayed: 4,
                 delayed_for_ms: 5,
                 blocked: 6,
+                spent: 7,
             },
             failure: "a bad disk".into(),
             expiring: Some(narad_wire::view::Expiring {

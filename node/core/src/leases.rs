@@ -7,7 +7,7 @@
 //! [`ACKED_AHEAD_MAX`] separate ranges are acked above the frontier (leases that are out then may still be
 //! acked, so at most the sum of both is remembered). A range may have any length, so one record that is
 //! stuck holds no other back. A topic may set other bounds
-//! ([`LeaseTable::set_bounds`]).
+//! ([`LeaseTable::set_bounds`]). Parked records ([`LeaseTable::park_spent`]) have a bound of their own.
 //!
 //! Reading a record takes time, so delivery has two steps: [`LeaseTable::take`] reserves offsets,
 //! and each is then granted, given back or skipped. Whoever takes must do one of these for every
@@ -21,8 +21,10 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 
 mod backlog;
+mod spent;
 
 pub use backlog::{Backlog, in_order};
+use spent::Parked;
 
 /// The lease has ended: by its timeout, an ack, a nack, or because another owner gave it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,8 +88,9 @@ pub struct LeaseTable {
     /// Everything from here on was never taken.
     fresh: Offset,
     next_nonce: u64,
-    /// Records between frontier and fresh that are not done.
+    /// Records between frontier and fresh that are neither done nor parked.
     out: BTreeMap<Offset, Entry>,
+    parked: Parked,
     /// When the leased and waiting ones among them are due.
     due: BTreeSet<(MonoMs, Offset)>,
     /// Done above the frontier: start to end, apart from each other.
@@ -107,6 +110,7 @@ impl LeaseTable {
             fresh: frontier,
             next_nonce: first_nonce.0,
             out: BTreeMap::new(),
+            parked: Parked::new(),
             due: BTreeSet::new(),
             done: BTreeMap::new(),
             acked_ahead: 0,
@@ -150,6 +154,7 @@ impl LeaseTable {
     #[must_use]
     pub fn has_work(&self, now: MonoMs, hwm: Offset, max_deliveries: Option<u32>) -> bool {
         self.fresh_room(hwm) > 0
+            || self.may_revive(max_deliveries)
             || self
                 .due_by(now)
                 .any(|offset| !self.is_spent(offset, max_deliveries))
@@ -165,6 +170,7 @@ impl LeaseTable {
         max: usize,
         max_deliveries: Option<u32>,
     ) -> Vec<Run> {
+        self.revive(now, max_deliveries);
         let mut taken: Vec<Offset> = self
             .due_by(now)
             .filter(|offset| !self.is_spent(*offset, max_deliveries))
@@ -188,20 +194,6 @@ impl LeaseTable {
         }
         taken.sort_unstable();
         runs(&taken)
-    }
-
-    /// Reserves up to `max` due records that have been delivered `max_deliveries` times. Each is
-    /// to be made durable in the dead-letter topic and then [`LeaseTable::retire`]d, or given back.
-    pub fn take_spent(&mut self, now: MonoMs, max: usize, max_deliveries: u32) -> Vec<Offset> {
-        let spent: Vec<Offset> = self
-            .due_by(now)
-            .filter(|offset| self.is_spent(*offset, Some(max_deliveries)))
-            .take(max)
-            .collect();
-        for offset in &spent {
-            self.set(*offset, State::Reserved);
-        }
-        spent
     }
 
     /// Leases a reserved record for `visibility_ms` from `now`; `None` when retention or a skip has
@@ -319,6 +311,7 @@ impl LeaseTable {
         for offset in out {
             self.remove(offset);
         }
+        self.parked.remove(run);
         self.add_done(from, run.to);
         self.pass_done();
     }
@@ -349,10 +342,10 @@ impl LeaseTable {
 
     /// How many fresh records may go out now.
     fn fresh_room(&self, hwm: Offset) -> u64 {
+        // A gap of parked records does not count: no ack can close it.
+        let most = self.max_acked_ahead + self.parked.ranges() as u64;
         // Gaps between restored ranges are always delivered: only their acks make the ranges fewer.
-        if self.done.len() as u64 >= self.max_acked_ahead
-            && self.done.range(self.fresh..).next().is_none()
-        {
+        if self.done.len() as u64 >= most && self.done.range(self.fresh..).next().is_none() {
             return 0;
         }
         let room = self.max_out.saturating_sub(self.out.len()) as u64;

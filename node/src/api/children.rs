@@ -9,7 +9,7 @@ use crate::shard::limits::{ATTACH_PAUSE_MS, ATTACH_TRIES};
 use narad_core::access::Operation;
 use narad_core::features::Feature;
 use narad_core::ids::{Epoch, Offset, TopicId, TopicName};
-use narad_core::meta::{Attachment, Command, Refusal, Reply, Topic, TopicSettings};
+use narad_core::meta::{Attachment, Child, Command, Refusal, Reply, Topic, TopicSettings};
 use narad_core::retention::Retention;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::{Attach, AttachedView, TopicView};
@@ -68,6 +68,21 @@ impl Api {
         parent: Option<&str>,
     ) -> Result<(), WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
+        let (_, child) = self.attachment(name, parent).await?;
+        self.change(Command::DetachChild {
+            child: child.topic,
+            epoch: child.epoch,
+        })
+        .await
+        .map(drop)
+    }
+
+    /// The parent of a topic that the caller may detach, and how it feeds the topic, as a leader confirms them.
+    pub(super) async fn attachment(
+        &self,
+        name: &str,
+        parent: Option<&str>,
+    ) -> Result<(TopicId, Child), WireFault> {
         self.ctx().barrier().await?;
         let state = self.ctx().state();
         let topic = topic_of(&state, name)?;
@@ -77,18 +92,11 @@ impl Api {
                 detail: format!("{name} is not attached to {}", parent.unwrap_or("a parent")),
             })
         };
-        let epoch = state
+        state
             .feeding(&topic)
             .filter(|(from, _)| parent.is_none_or(|parent| parent == from.name.as_str()))
-            .ok_or_else(unattached)?
-            .1
-            .epoch;
-        self.change(Command::DetachChild {
-            child: topic.id,
-            epoch,
-        })
-        .await
-        .map(drop)
+            .map(|(from, child)| (from.id, child.clone()))
+            .ok_or_else(unattached)
     }
 
     /// Grows a topic to so many partitions.

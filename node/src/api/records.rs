@@ -126,12 +126,14 @@ impl Api {
             hops,
             cost_bytes,
         } = request;
-        // Only nodes pass records on, which a delay child relies on.
-        let hops = if self.caller.who.user().is_some() {
-            0
-        } else {
-            hops
+        // A delay child takes records that are passed on: from nodes, and from a user who could detach it anyway.
+        let may_pass_on = || {
+            self.caller.who.user().is_none()
+                || self
+                    .caller
+                    .is_granted(self.ctx(), Operation::ChangeTopic, &topic)
         };
+        let hops = if hops > 0 && may_pass_on() { hops } else { 0 };
         let shard = self.shard().clone();
         if shard.ctx.closing.load(Ordering::Relaxed) {
             return Err(faults::shutting_down());

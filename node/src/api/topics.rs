@@ -4,7 +4,7 @@ use super::Api;
 use crate::faults::{self, refusal};
 use crate::lookup::lookup;
 use crate::messages::ReplayRange;
-use crate::shard::describe::{by_name, view};
+use crate::shard::describe::{Sources, bare_view, by_name, view};
 use futures::StreamExt;
 use narad_core::access::{AccessChange, Operation};
 use narad_core::ids::{
@@ -160,13 +160,25 @@ impl Api {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
         self.may_dead_letter(name, &settings).await?;
         let topic = lookup(self.ctx(), name).await?.id;
-        self.change(Command::SetTopicSettings {
+        let keeps_dead_letter = !change.contains(&Setting::DeadLetter);
+        let command = Command::SetTopicSettings {
             topic,
             settings,
             change,
-        })
-        .await?;
+        };
+        let changed = self.change(command).await;
         let state = self.ctx().state();
+        changed.map_err(|fault| {
+            let stands = state.topics.get(&topic);
+            let missing = stands.is_some_and(|topic| state.lacks_dead_letter(topic));
+            if missing && keeps_dead_letter && fault.code == ErrorCode::Invalid {
+                return fault.hint(
+                    "create the dead-letter topic again, or in the same change name another or none: \
+                     --dead-letter TOPIC, or --dead-letter '' --max-deliveries 0",
+                );
+            }
+            fault
+        })?;
         let altered = state.topics.get(&topic).map(|topic| view(&state, topic));
         altered.ok_or_else(|| faults::unknown_topic(name))
     }
@@ -202,7 +214,7 @@ impl Api {
         let members = ids.into_iter().filter_map(|id| state.members.get(id));
         let holdings = state.holdings();
         Ok(LocationView {
-            topic: view(&state, &topic),
+            topic: bare_view(&state, &topic),
             nodes: members
                 .map(|member| member_view(holdings[&member.id], member))
                 .collect(),
@@ -211,7 +223,8 @@ impl Api {
 }
 
 fn all(state: &MetaState) -> Vec<TopicView> {
-    by_name(state).map(|topic| view(state, topic)).collect()
+    let sources = Sources::of(state);
+    by_name(state).map(|topic| sources.view(topic)).collect()
 }
 
 /// A member from the metadata alone.

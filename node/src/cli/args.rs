@@ -173,10 +173,7 @@ pub enum TopicCommand {
         feed: FeedArgs,
     },
     /// Stop feeding a child; records that it has not received, delayed ones too, never come
-    Detach {
-        /// The child
-        name: String,
-    },
+    Detach(super::removal::RemovalArgs),
     /// Show a topic's children and how far they are behind
     Children {
         /// The parent
@@ -192,11 +189,8 @@ pub enum TopicCommand {
     },
     /// Move the waiting records of a dead-letter topic back
     Redrive(super::redrive::RedriveArgs),
-    /// Delete a topic and all its records
-    Delete {
-        /// The topic
-        name: String,
-    },
+    /// Delete a topic and all its records; says first which other topics that touches
+    Delete(super::removal::RemovalArgs),
 }
 
 /// `narad topic create`.

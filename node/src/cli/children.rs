@@ -1,4 +1,4 @@
-//! `narad topic`: attach, detach and children.
+//! `narad topic`: attach and children.
 
 use super::connect::Session;
 use super::error::CliResult;
@@ -65,16 +65,6 @@ pub(super) fn attached(session: &Session, view: &AttachedView, out: &mut Out) ->
         out.line("?: the owner did not answer; it begins with what it stored in the last minute")?;
     }
     Ok(())
-}
-
-pub(super) async fn detach(session: &Session, name: &str, out: &mut Out) -> CliResult {
-    session.detach_child(name).await?;
-    if session.json {
-        return out.json(&json!({"detached": name}));
-    }
-    out.line(format_args!(
-        "topic {name} is detached and keeps what it has received"
-    ))
 }
 
 pub(super) async fn list(

@@ -1,4 +1,4 @@
-//! `narad topic`: create, list, describe, alter, delete.
+//! `narad topic`: create, list, describe, alter.
 //!
 //! What this file keeps true: figures that no owner could tell are shown as unknown, not as zero.
 
@@ -8,8 +8,9 @@ use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
 use super::output::{Out, Progress, render, table, wrap};
 use super::remaining::Remaining;
-use super::{children, units};
-use narad_wire::client::{PartitionView, TopicSettingsView, TopicView};
+use super::{children, removal, units};
+use narad_wire::client::{PartitionView, TopicView};
+use narad_wire::view::Count;
 use serde_json::json;
 use std::collections::BTreeMap;
 
@@ -43,20 +44,13 @@ pub async fn run(session: &Session, command: TopicCommand, interrupt: &mut Inter
             let attached = session.attach_child(&name, &feed.by(parent)).await?;
             children::attached(session, &attached, &mut out)?;
         }
-        TopicCommand::Detach { name } => children::detach(session, &name, &mut out).await?,
+        TopicCommand::Detach(args) => removal::detach(session, &args).await?,
         TopicCommand::Children { name, watch } => {
             children::list(session, &name, watch, interrupt, &mut out).await?
         }
         TopicCommand::Trim { name } => super::upkeep::trim(session, &name).await?,
         TopicCommand::Redrive(args) => super::redrive::run(session, args).await?,
-        TopicCommand::Delete { name } => {
-            session.delete_topic(&name).await?;
-            if session.json {
-                out.json(&json!({"deleted": name}))?;
-            } else {
-                out.line(format_args!("topic {name} is deleted"))?;
-            }
-        }
+        TopicCommand::Delete(args) => removal::delete(session, &args).await?,
     }
     out.flush()
 }
@@ -87,6 +81,12 @@ fn created(topic: &TopicView, out: &mut Out) -> CliResult {
     if topic.settings.retention_ms == 0 && topic.settings.retention_bytes == 0 {
         eprintln!(
             "narad: its records are kept for ever, also when acknowledged; see --retention-ms and narad topic trim"
+        );
+    }
+    if !topic.dead_letter_sources.is_empty() {
+        eprintln!(
+            "narad: it gets the dead letters of {}, also those that have waited for it",
+            topic.dead_letter_sources.join(", ")
         );
     }
     out.line(format_args!(
@@ -126,7 +126,7 @@ async fn alter(session: &Session, args: TopicAlterArgs, out: &mut Out) -> CliRes
         topic.partitions.len(),
         spread(&topic)
     ))?;
-    settings(&topic.settings, out)
+    settings(&topic, out)
 }
 
 /// Refuses a partition that the topic does not have.
@@ -200,7 +200,11 @@ fn describe(topic: &TopicView, out: &mut Out) -> CliResult {
         };
         out.line(format_args!("parent      {}{role}", topic.parent))?;
     }
-    settings(&topic.settings, out)?;
+    settings(topic, out)?;
+    if !topic.dead_letter_sources.is_empty() {
+        let sources = topic.dead_letter_sources.join(", ");
+        out.line(format_args!("holds       the dead letters of {sources}"))?;
+    }
     out.line("")?;
     let heads = [
         ">partition",
@@ -222,6 +226,15 @@ fn describe(topic: &TopicView, out: &mut Out) -> CliResult {
     for reason in Remaining::of(&topic.partitions).held_back() {
         out.line(wrap(&reason))?;
     }
+    if topic.dead_letter_missing {
+        let missing = &topic.settings.dead_letter;
+        out.line(wrap(&format!(
+            "the dead-letter topic {missing} does not exist, so spent records wait here ({} now): create it, or \
+             name another with narad topic alter {} --dead-letter",
+            Count::sum(topic, |one| one.backlog.spent),
+            topic.name
+        )))?;
+    }
     if topic
         .partitions
         .iter()
@@ -234,7 +247,8 @@ fn describe(topic: &TopicView, out: &mut Out) -> CliResult {
     Ok(())
 }
 
-fn settings(settings: &TopicSettingsView, out: &mut Out) -> CliResult {
+fn settings(topic: &TopicView, out: &mut Out) -> CliResult {
+    let settings = &topic.settings;
     let or_default = |value: u64, shown: String, without: &str| {
         if value == 0 {
             without.to_owned()
@@ -271,8 +285,13 @@ fn settings(settings: &TopicSettingsView, out: &mut Out) -> CliResult {
         } else {
             &settings.dead_letter
         };
+        let missing = if topic.dead_letter_missing {
+            " (missing)"
+        } else {
+            ""
+        };
         out.line(format_args!(
-            "deliveries  {}, then to {then}",
+            "deliveries  {}, then to {then}{missing}",
             settings.max_deliveries
         ))?;
     }

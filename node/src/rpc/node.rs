@@ -30,6 +30,7 @@ impl node::Server for Api {
         describe_topic => topics::describe,
         alter_topic => topics::alter,
         delete_topic => topics::delete,
+        preview_removal => topics::preview_removal,
         create_child => children::create,
         attach_child => children::attach,
         detach_child => children::detach,

@@ -8,7 +8,7 @@ use crate::shard::limits::SETTINGS_MAX;
 use narad_core::ids::{ClusterId, RecoveryId};
 use narad_core::retention::Retention;
 use narad_schema::client_capnp::node;
-use narad_wire::convert::{list_len, read_settings, setting_from_wire, write_topic};
+use narad_wire::convert::{list_len, read_settings, setting_from_wire, write_topic, write_touch};
 use narad_wire::error::WireFault;
 use narad_wire::{convert::write_each, write_fields};
 
@@ -93,6 +93,23 @@ pub(super) async fn delete(
     _: &mut node::DeleteTopicResults,
 ) -> Handled {
     api.delete_topic(params.get()?.get_name()?.to_str()?).await
+}
+
+pub(super) async fn preview_removal(
+    api: &Api,
+    params: node::PreviewRemovalParams,
+    results: &mut node::PreviewRemovalResults,
+) -> Handled {
+    let params = params.get()?;
+    let name = params.get_name()?.to_str()?;
+    let touches = if params.get_detach() {
+        api.preview_detach(name, None).await?
+    } else {
+        api.preview_delete(name).await?
+    };
+    let list = results.get().init_touches(list_len(touches.len()));
+    write_each(list, &touches, write_touch);
+    Ok(())
 }
 
 pub(super) async fn locate(

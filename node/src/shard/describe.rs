@@ -19,8 +19,45 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+/// The topics that send dead letters, by the name of their dead-letter topic. One pass serves the views of all topics.
+pub(crate) struct Sources<'a> {
+    state: &'a MetaState,
+    by_dead_letter: HashMap<&'a str, Vec<&'a str>>,
+}
+
+impl<'a> Sources<'a> {
+    pub(crate) fn of(state: &'a MetaState) -> Self {
+        let mut by_dead_letter: HashMap<_, Vec<_>> = HashMap::new();
+        for topic in state.topics.values() {
+            if let Some(to) = &topic.settings.dead_letter {
+                let sources = by_dead_letter.entry(to.as_str()).or_default();
+                sources.push(topic.name.as_str());
+            }
+        }
+        Self {
+            state,
+            by_dead_letter,
+        }
+    }
+
+    /// As [`view`].
+    pub(crate) fn view(&self, topic: &Topic) -> TopicView {
+        let sources = self.by_dead_letter.get(topic.name.as_str());
+        let sources = sources.into_iter().flatten();
+        TopicView {
+            dead_letter_sources: sources.map(|name| (*name).to_owned()).collect(),
+            ..bare_view(self.state, topic)
+        }
+    }
+}
+
 /// A topic from the metadata alone.
 pub(crate) fn view(state: &MetaState, topic: &Topic) -> TopicView {
+    Sources::of(state).view(topic)
+}
+
+/// The same without its dead-letter sources, which take a pass over all topics.
+pub(crate) fn bare_view(state: &MetaState, topic: &Topic) -> TopicView {
     let partitions = (0..)
         .zip(topic.partitions.iter())
         .map(|(index, assignment)| {
@@ -52,6 +89,8 @@ pub(crate) fn view(state: &MetaState, topic: &Topic) -> TopicView {
         attached: fed.is_some(),
         delay_ms: fed.map_or(0, |(_, child)| child.delay_ms),
         children: children.collect(),
+        dead_letter_missing: state.lacks_dead_letter(topic),
+        dead_letter_sources: Vec::new(),
         id: topic.id.0,
         name: topic.name.0.clone(),
         parent: topic
@@ -105,20 +144,20 @@ impl Shard {
             .flatten()
             .map(|stat| (stat.copy, stat))
             .collect();
+        let sources = Sources::of(&state);
         topics
             .into_iter()
-            .map(|topic| with_figures(&state, topic, &stats, confirmed))
+            .map(|topic| with_figures(sources.view(topic), topic, &stats, confirmed))
             .collect()
     }
 }
 
 fn with_figures(
-    state: &MetaState,
+    mut view: TopicView,
     topic: &Topic,
     stats: &HashMap<CopyId, PartitionStat>,
     confirmed: bool,
 ) -> TopicView {
-    let mut view = view(state, topic);
     // By attachment: the sum, and of how many partitions.
     let mut lags: HashMap<u64, (Lag, usize)> = HashMap::new();
     let mut logs = 0;

@@ -305,8 +305,8 @@ impl Shard {
                 break;
             }
             let _turn = partition.delivery.lock().await;
-            if let Some(max) = settings.max_deliveries {
-                self.dead_letters(&partition, settings, max).await;
+            if settings.max_deliveries.is_some() {
+                self.dead_letters(&partition).await;
             }
             let share = Share {
                 max_records: wanted.max_records - delivered.len(),

@@ -60,6 +60,8 @@ pub(crate) struct Partition {
     pub(crate) unwritten: Unwritten,
     /// Records acked above the frontier when a write was last asked for.
     pub(super) acked_ahead: Cell<u64>,
+    /// A task waits for the dead-letter topic, to move the spent records there.
+    pub(super) awaits_dead_letter: Cell<bool>,
     /// Raft knows that this epoch's log was opened; before that nothing is acknowledged.
     pub(crate) marked: Cell<bool>,
     /// Set once, when this copy is not served any more.
@@ -135,6 +137,7 @@ impl Partition {
             writes,
             unwritten: Unwritten::new(ctx.clone()),
             wakes,
+            awaits_dead_letter: Cell::new(false),
             marked: Cell::new(marked),
             stopped: RefCell::new(None),
             unread: RefCell::default(),
@@ -372,9 +375,13 @@ impl Partition {
             self.log
                 .expiring(before, (asked.bytes > 0).then_some(asked.bytes))
         });
+        let state = self.ctx.state();
+        let topic = state.topics.get(&self.key().topic);
+        let max_deliveries = topic.and_then(|topic| topic.settings.max_deliveries);
+        let leases = self.leases.borrow();
         Figures {
             expiring,
-            backlog: self.leases.borrow().backlog(mono_ms(), self.log.hwm()),
+            backlog: leases.backlog(mono_ms(), self.log.hwm(), max_deliveries),
             start: self.log.start(),
             hwm: self.log.hwm(),
             frontier: self.log.frontier(),

@@ -1,6 +1,7 @@
 //! TLS, logins and grants on real processes.
 
 mod certificates;
+mod dependents;
 mod logins;
 mod matrix;
 mod switching;

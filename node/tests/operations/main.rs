@@ -20,6 +20,7 @@ mod containers;
 mod controller;
 mod daily;
 mod damage;
+mod dependents;
 mod disk_errors;
 mod disks;
 mod drains;

@@ -284,7 +284,8 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// As [`Self::produce_once`], for records from the disk of a former member. A delay child takes them too.
+    /// As [`Self::produce_once`], for records from the disk of a former member. A delay child takes them too,
+    /// though not from a user who may not alter it.
     ///
     /// # Errors
     /// As [`Self::produce_once`].

@@ -54,6 +54,7 @@ pub fn read_backlog(reader: backlog::Reader<'_>) -> Backlog {
         delayed: reader.get_delayed(),
         delayed_for_ms: reader.get_delayed_for_ms(),
         blocked: reader.get_blocked(),
+        spent: reader.get_spent(),
     }
 }
 
@@ -65,6 +66,7 @@ pub fn write_backlog(mut builder: backlog::Builder<'_>, backlog: &Backlog) {
     builder.set_delayed(backlog.delayed);
     builder.set_delayed_for_ms(backlog.delayed_for_ms);
     builder.set_blocked(backlog.blocked);
+    builder.set_spent(backlog.spent);
 }
 
 /// Reads what a retention would delete.

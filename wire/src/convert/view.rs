@@ -5,18 +5,20 @@ use super::text;
 use crate::error::WireError;
 use crate::view::{
     Backlog, FreezeSplitView, LossView, LostCopyView, LostPartitionView, MemberView, MoveView,
-    NodeView, PartitionView, PlanStepView, TopicView, UserView,
+    NodeView, PartitionView, PlanStepView, TopicView, TouchView, UserView,
 };
 use crate::{read_fields, write_fields};
 use narad_schema::client_capnp::{
     freeze_split, loss, lost_copy, lost_partition, member, move_, node_info, partition_info,
-    plan_step, topic, user,
+    plan_step, topic, touch, user,
 };
 
 mirror!(node, node_info, NodeView;
     id, version, shards, max_record_bytes, max_batch_bytes, max_batch_records, incarnation);
 mirror!(topic, topic, TopicView;
-    id, name, parent, attached, delay_ms, children[child], settings(settings_view), partitions[partition]);
+    id, name, parent, attached, delay_ms, children[child], settings(settings_view), partitions[partition],
+    dead_letter_missing, dead_letter_sources[]);
+mirror!(touch, touch, TouchView; topic, relation, records, exact, note);
 mirror!(split, freeze_split, FreezeSplitView;
     settle_us, drain_us, persist_us, install_us, flip_us, takeover_us);
 mirror!(move, move_, MoveView;

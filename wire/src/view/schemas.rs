@@ -54,4 +54,5 @@ pub(super) struct Backlog {
     delayed: u64,
     delayed_for_ms: u64,
     blocked: u64,
+    spent: u64,
 }

@@ -71,7 +71,7 @@ operations! {
     /// Alters or deletes a topic. Attaching needs this on both topics, and [`Self::Consume`] on the parent.
     ChangeTopic: Need::Creator, [
         "alterTopic", "deleteTopic", "PATCH /v1/topics/{topic}", "DELETE /v1/topics/{topic}",
-        "trimTopic", "growTopic", "attachChild", "detachChild",
+        "trimTopic", "growTopic", "attachChild", "detachChild", "previewRemoval",
         "POST /v1/topics/{topic}/children", "DELETE /v1/topics/{topic}/children/{child}",
     ];
     /// Gives an operator's order. A dry run counts as [`Self::Look`].

@@ -26,6 +26,8 @@ pub struct Backlog {
     pub delayed_for_ms: u64,
     /// Behind those, because the partition is at one of its bounds.
     pub blocked: u64,
+    /// Delivered as often as the topic allows, and not in its dead-letter topic yet.
+    pub spent: u64,
 }
 
 /// Whether these can be the [`LeaseTable::acked_ranges`] of a log that ends at `end`.
@@ -63,9 +65,11 @@ impl LeaseTable {
 
     /// Why records below `hwm` are not delivered now.
     #[must_use]
-    pub fn backlog(&self, now: MonoMs, hwm: Offset) -> Backlog {
+    pub fn backlog(&self, now: MonoMs, hwm: Offset, max_deliveries: Option<u32>) -> Backlog {
+        let due_spent = max_deliveries.map_or(0, |max| self.due_and_spent(now, max).count());
         let mut backlog = Backlog {
             acked_ahead: self.acked_ahead,
+            spent: due_spent as u64 + max_deliveries.map_or(0, |max| self.parked.records(max)),
             ..Backlog::default()
         };
         for entry in self.out.values() {
@@ -81,10 +85,11 @@ impl LeaseTable {
             *count += 1;
             *for_ms = until.since(now).max(*for_ms);
         }
-        if !self.has_work(now, hwm, None) {
-            backlog.blocked = hwm
-                .0
-                .saturating_sub(self.frontier.0 + self.acked_ahead + self.out.len() as u64);
+        // The next consumer moves or parks spent records, which makes room.
+        let makes_room = due_spent > 0 && !self.parked.is_full();
+        if !makes_room && !self.has_work(now, hwm, max_deliveries) {
+            let unspent = self.frontier.0 + self.acked_ahead + (self.out.len() - due_spent) as u64;
+            backlog.blocked = hwm.0.saturating_sub(unspent + backlog.spent);
         }
         backlog
     }

@@ -4,6 +4,8 @@ use super::*;
 use crate::testing::Rng;
 use alloc::vec;
 
+mod spent;
+
 const VISIBLE: u64 = 100;
 
 fn table() -> LeaseTable {
@@ -195,7 +197,7 @@ fn one_stuck_record_holds_no_other_back_and_costs_one_range() {
         deliver(&mut t, 1, u64::MAX, usize::MAX).len(),
         LEASES_MAX - 1
     );
-    let backlog = t.backlog(MonoMs(1), Offset(10_000));
+    let backlog = t.backlog(MonoMs(1), Offset(10_000), None);
     assert_eq!(
         (backlog.in_flight, backlog.in_flight_for_ms),
         (1_024, VISIBLE)
@@ -390,7 +392,7 @@ impl History {
         );
         let in_flight = self.model.iter().filter(|m| out(m)).count();
         assert_eq!(
-            self.table.backlog(now, Offset(end)).in_flight,
+            self.table.backlog(now, Offset(end), None).in_flight,
             in_flight as u64
         );
     }

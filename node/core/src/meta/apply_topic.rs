@@ -18,6 +18,13 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 impl MetaState {
+    /// Whether a topic names a dead-letter topic that has been deleted.
+    #[must_use]
+    pub fn lacks_dead_letter(&self, topic: &Topic) -> bool {
+        let named = topic.settings.dead_letter.as_ref();
+        named.is_some_and(|name| !self.names.contains_key(name))
+    }
+
     pub(super) fn apply_topic(&mut self, index: RaftIndex, command: &Command) -> Applied {
         match command {
             Command::CreateTopic {

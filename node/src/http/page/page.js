@@ -194,6 +194,7 @@ function sample(topics) {
       ...topic,
       waiting: total(waiting),
       leased: total((one) => one.in_flight),
+      spent: total((one) => one.spent),
       bytes: total((one) => one.bytes),
       unavailable: topic.partitions.filter((one) => !one.known || one.failure).length,
       producedPerS: rate((one) => one.hwm),
@@ -208,6 +209,8 @@ function topicRow(topic) {
     [
       element("a", { id: `open-${name}`, href: `#/${name}` }, name),
       topic.attached && small(`fed by ${topic.parent}${delayMs ? ` after ${duration(delayMs)}` : ""}`),
+      topic.dead_letter_missing && small(
+        `dead-letter topic ${topic.settings.dead_letter} is missing; spent records waiting: ${atLeast(topic.spent, unavailable)}`, "bad"),
       unavailable && small(`${unavailable} of ${topic.partitions.length} partitions unavailable`, "bad"),
     ],
     atLeast(topic.waiting, unavailable),

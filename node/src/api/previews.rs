@@ -1,0 +1,69 @@
+//! What deleting or detaching a topic would touch. A preview is refused where the change would be.
+
+use super::Api;
+use crate::faults;
+use crate::lookup::topic_of;
+use narad_core::access::Operation;
+use narad_core::ids::TopicId;
+use narad_core::meta::{MetaState, Topic};
+use narad_core::retention::Retention;
+use narad_wire::error::WireFault;
+use narad_wire::view::{TopicView, TouchView};
+
+/// Topics whose figures are asked for one by one. Beyond that, one question about all topics costs the owners less.
+const ASKED_APART_MAX: usize = 8;
+
+impl Api {
+    /// What [`Self::delete_topic`] would touch.
+    pub(crate) async fn preview_delete(&self, name: &str) -> Result<Vec<TouchView>, WireFault> {
+        let _permit = self.enter(Operation::ChangeTopic, name).await?;
+        self.ctx().barrier().await?;
+        let state = self.ctx().state();
+        let topic = topic_of(&state, name)?;
+        self.may_still_change(name)?;
+        let topics = self.figures_of(&related(&state, &topic)).await;
+        Ok(TouchView::of_delete(named(&topics, name)?, &topics))
+    }
+
+    /// What [`Self::detach_child`] would touch.
+    pub(crate) async fn preview_detach(
+        &self,
+        name: &str,
+        parent: Option<&str>,
+    ) -> Result<Vec<TouchView>, WireFault> {
+        let _permit = self.enter(Operation::ChangeTopic, name).await?;
+        let (parent, child) = self.attachment(name, parent).await?;
+        let topics = self.figures_of(&[parent, child.topic]).await;
+        Ok(TouchView::of_detach(named(&topics, name)?, &topics))
+    }
+
+    /// These topics with their figures, and perhaps others.
+    async fn figures_of(&self, topics: &[TopicId]) -> Vec<TopicView> {
+        let describe = |topic| self.shard().describe(topic, Retention::default());
+        if topics.len() > ASKED_APART_MAX {
+            return describe(None).await;
+        }
+        let asked = topics.iter().copied().map(Some).map(describe);
+        futures::future::join_all(asked).await.concat()
+    }
+}
+
+/// A topic, its parent, its dead-letter topic, and the sources of itself and of that.
+fn related(state: &MetaState, topic: &Topic) -> Vec<TopicId> {
+    let dead_letter = topic.settings.dead_letter.as_ref();
+    let is_related = |other: &Topic| {
+        let sends_to = other.settings.dead_letter.as_ref();
+        other.id == topic.id
+            || [topic.parent.as_ref(), dead_letter].contains(&Some(&other.name))
+            || sends_to.is_some_and(|to| *to == topic.name || Some(to) == dead_letter)
+    };
+    crate::shard::describe::by_name(state)
+        .filter(|other| is_related(other))
+        .map(|other| other.id)
+        .collect()
+}
+
+fn named<'a>(topics: &'a [TopicView], name: &str) -> Result<&'a TopicView, WireFault> {
+    let found = topics.iter().find(|topic| topic.name == name);
+    found.ok_or_else(|| faults::unknown_topic(name))
+}

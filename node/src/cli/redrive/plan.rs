@@ -1,0 +1,314 @@
+//! What a redrive will do, worked out without taking a lease. A dry run prints this plan, and a real run follows it.
+
+use super::{BATCH, RedriveArgs};
+use crate::cli::connect::Session;
+use crate::cli::error::{CliError, CliResult};
+use narad_core::ids::{Offset, PartitionIndex, WallMs};
+use narad_wire::client::Record;
+use narad_wire::client::calls::ReplayRequest;
+use narad_wire::error::{ErrorCode, WireError};
+use narad_wire::view::{Count, PartitionView, Relation, TopicView, TouchView};
+
+/// What becomes of one leased record of the dead-letter topic.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fate {
+    /// It goes to the destination.
+    Move,
+    /// It goes to the end of the dead-letter topic, which makes room for further leases.
+    Requeue,
+    /// It stays leased until the redrive ends, and is then given back unread.
+    Hold,
+}
+
+/// The records of a partition up to one that is to be moved.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Reach {
+    moves: u64,
+    stays: u64,
+    end: Offset,
+}
+
+/// What waits in one partition.
+#[derive(Default)]
+struct Scan {
+    waiting: u64,
+    too_large: u64,
+    /// Up to the last record that is to be moved.
+    all: Reach,
+    /// As far as the topic's bounds let a consumer get while it holds the records that stay.
+    held: Reach,
+}
+
+/// Below which offsets of a partition records are moved, and the others requeued.
+#[derive(Clone, Copy, Default)]
+struct Bounds {
+    move_below: Offset,
+    requeue_below: Offset,
+}
+
+pub(super) struct Plan<'a> {
+    args: &'a RedriveArgs,
+    /// The dead-letter topic.
+    pub(super) from: TopicView,
+    pub(super) to: TopicView,
+    bounds: Vec<Bounds>,
+    pub(super) waiting: u64,
+    /// Records that pass the filters and fit the destination.
+    pub(super) wanted: u64,
+    /// Those of them that a consumer can get.
+    pub(super) expected: Count,
+    /// Records that pass the filters and do not fit the destination.
+    pub(super) too_large: u64,
+    /// Records that the children of the dead-letter topic get again.
+    requeued: u64,
+    /// Why the destination takes no record from this caller.
+    pub(super) refused: Option<CliError>,
+    /// Why wanted records are out of reach: the records in front of them cannot be requeued.
+    pub(super) stuck: Option<CliError>,
+}
+
+fn fits(record: &Record, topic: &TopicView) -> bool {
+    record.bytes() <= topic.settings.max_record_bytes as usize
+}
+
+/// The refusal of an empty batch, which meets the same checks as any other.
+fn refusal<T>(produced: Result<T, WireError>) -> Option<CliError> {
+    let error = produced.err()?;
+    (error.code() == Some(ErrorCode::Refused)).then(|| error.into())
+}
+
+impl<'a> Plan<'a> {
+    pub(super) async fn make(
+        session: &Session,
+        args: &'a RedriveArgs,
+        from: TopicView,
+        to: TopicView,
+    ) -> CliResult<Self> {
+        let mut plan = Self {
+            args,
+            from,
+            to,
+            bounds: Vec::new(),
+            waiting: 0,
+            wanted: 0,
+            expected: Count::Exactly(0),
+            too_large: 0,
+            requeued: 0,
+            refused: None,
+            stuck: None,
+        };
+        let mut scans = Vec::new();
+        for partition in &plan.from.partitions {
+            scans.push(plan.scan(session, partition).await?);
+        }
+        let mut no_requeue = None;
+        if scans.iter().any(|scan| scan.all.moves > 0) {
+            plan.refused = refusal(if plan.skips_delay() {
+                session.hand_over(&plan.to.name, &[], None).await
+            } else {
+                session.produce_once(&plan.to.name, &[], None).await
+            });
+            if scans.iter().any(|scan| scan.waiting > scan.all.moves) {
+                no_requeue = refusal(session.produce_once(&plan.from.name, &[], None).await);
+            }
+        }
+        plan.decide(&scans, no_requeue);
+        Ok(plan)
+    }
+
+    /// Whether the records are the dead letters of a delay child. They have had their delay.
+    pub(super) fn skips_delay(&self) -> bool {
+        self.to.delay_ms > 0 && self.to.settings.dead_letter == self.from.name
+    }
+
+    pub(super) fn fate(&self, partition: PartitionIndex, offset: Offset, record: &Record) -> Fate {
+        // A partition that was added meanwhile has only later records.
+        let bounds = self.bounds.get(partition.0 as usize).copied();
+        let bounds = bounds.unwrap_or_default();
+        if offset < bounds.move_below && self.args.wants(record) && fits(record, &self.to) {
+            Fate::Move
+        } else if offset < bounds.requeue_below && fits(record, &self.from) {
+            Fate::Requeue
+        } else {
+            Fate::Hold
+        }
+    }
+
+    async fn scan(&self, session: &Session, partition: &PartitionView) -> CliResult<Scan> {
+        let (name, settings) = (&self.from.name, &self.from.settings);
+        if !partition.known {
+            return Err(CliError::new(
+                "unavailable",
+                format!("the owner of {name}/{} does not answer", partition.index),
+                "see narad cluster members",
+            ));
+        }
+        let room = u64::from(settings.max_leases.min(settings.max_acked_ahead))
+            .saturating_sub(partition.backlog.in_flight);
+        let mut ask = ReplayRequest {
+            partition: PartitionIndex(partition.index),
+            from: Offset(partition.frontier),
+            from_time: WallMs(0),
+            to: Offset(partition.hwm),
+            max_records: BATCH.max_records,
+            max_bytes: BATCH.max_bytes,
+        };
+        let mut scan = Scan::default();
+        while ask.from < ask.to {
+            let batch = session.peek_once(name, ask).await?;
+            for one in &batch.records {
+                let stays = scan.waiting - scan.all.moves;
+                scan.waiting += 1;
+                if !self.args.wants(&one.record) {
+                    continue;
+                }
+                if !fits(&one.record, &self.to) {
+                    scan.too_large += 1;
+                    continue;
+                }
+                scan.all = Reach {
+                    moves: scan.all.moves + 1,
+                    stays,
+                    end: one.offset.plus(1),
+                };
+                if stays == 0 || stays < room {
+                    scan.held = scan.all;
+                }
+            }
+            ask.from = if batch.next > ask.from {
+                batch.next
+            } else {
+                ask.to
+            };
+        }
+        Ok(scan)
+    }
+
+    fn decide(&mut self, scans: &[Scan], no_requeue: Option<CliError>) {
+        let (mut expected, mut exact) = (0, true);
+        for (scan, partition) in scans.iter().zip(&self.from.partitions) {
+            let hwm = Offset(partition.hwm);
+            let (mut moves, mut move_below) = (scan.all.moves, hwm);
+            let requeue_below = if no_requeue.is_none() && self.from.children.is_empty() {
+                hwm
+            } else if scan.held == scan.all {
+                Offset(0)
+            } else if no_requeue.is_none() {
+                self.requeued += scan.all.stays;
+                scan.all.end
+            } else {
+                (moves, move_below) = (scan.held.moves, scan.held.end);
+                self.stuck.clone_from(&no_requeue);
+                Offset(0)
+            };
+            self.bounds.push(Bounds {
+                move_below,
+                requeue_below,
+            });
+            let withheld = delayed(partition).saturating_add(partition.backlog.spent);
+            // Owners tell how many records they withhold, not which.
+            exact &= withheld == 0 || moves == 0 || moves == scan.waiting;
+            expected += moves.min(scan.waiting.saturating_sub(withheld));
+            self.waiting += scan.waiting;
+            self.wanted += scan.all.moves;
+            self.too_large += scan.too_large;
+        }
+        self.expected = match self.refused {
+            Some(_) => Count::Exactly(0),
+            None if exact => Count::Exactly(expected),
+            None => Count::AtMost(expected),
+        };
+    }
+
+    /// What the redrive touches beside its destination, and what it leaves where it is.
+    pub(super) fn touches(&self) -> Vec<TouchView> {
+        let mut touches = self.left_out();
+        if self.expected.records() == 0 {
+            return touches;
+        }
+        let (from, to) = (&self.from.name, &self.to.name);
+        for child in &self.to.children {
+            let note = format!(
+                "{}, a child of {to}, gets {} too{}, even if it has had them before",
+                child.name,
+                self.expected.of("record"),
+                if child.delay_ms > 0 {
+                    " after its delay"
+                } else {
+                    ""
+                },
+            );
+            let touch = TouchView::new(&child.name, Relation::Child, self.expected, note);
+            touches.push(touch);
+        }
+        let requeued = Count::Exactly(self.requeued);
+        for child in self.from.children.iter().filter(|_| self.requeued > 0) {
+            let note = format!(
+                "{}, a child of {from}, gets {} again: too many stay to be held, so they go to the end of {from}",
+                child.name,
+                requeued.of("record"),
+            );
+            touches.push(TouchView::new(&child.name, Relation::Child, requeued, note));
+        }
+        // A dead letter does not say which topic it came from.
+        let some = Count::AtMost(self.expected.records());
+        let sources = self.from.dead_letter_sources.iter();
+        touches.extend(sources.filter(|source| *source != to).map(|source| {
+            let note = format!("{source} sends its dead letters to {from}; those go to {to} too");
+            TouchView::new(source, Relation::DeadLetterSource, some, note)
+        }));
+        if self.to.dead_letter_missing {
+            let missing = &self.to.settings.dead_letter;
+            let note = format!(
+                "{missing}, the dead-letter topic of {to}, does not exist; records that fail again wait in {to}"
+            );
+            touches.push(TouchView::new(missing, Relation::DeadLetter, some, note));
+        }
+        touches
+    }
+
+    /// The records that do not go, by reason.
+    fn left_out(&self) -> Vec<TouchView> {
+        let (from, to) = (&self.from.name, &self.to.name);
+        let sum = |figure: fn(&PartitionView) -> u64| Count::sum(&self.from, figure).records();
+        let unmoved = self.wanted - self.expected.records();
+        let mut reasons = vec![
+            (
+                sum(|one| one.backlog.in_flight),
+                "they are out with consumers".to_owned(),
+            ),
+            (
+                sum(delayed),
+                "they are delayed, or behind records that are out".to_owned(),
+            ),
+            (
+                self.too_large,
+                format!("they are larger than the --max-record-bytes of {to}"),
+            ),
+        ];
+        let refusal = self.refused.as_ref().or(self.stuck.as_ref());
+        reasons.extend(refusal.map(|error| (unmoved, error.message.clone())));
+        reasons.retain(|(records, _)| *records > 0);
+        let stay = |(records, why): (u64, String)| {
+            let count = Count::Exactly(records);
+            let note = format!("{from} keeps {}: {why}", count.of("record"));
+            TouchView::new(from, Relation::Itself, count, note)
+        };
+        let mut touches: Vec<TouchView> = reasons.into_iter().map(stay).collect();
+        if let spent @ 1.. = sum(|one| one.backlog.spent) {
+            let (count, next) = (Count::Exactly(spent), &self.from.settings.dead_letter);
+            let note = format!(
+                "{from} has {} for its own dead-letter topic {next}; redrive them from there",
+                count.of("spent record")
+            );
+            touches.push(TouchView::new(next, Relation::DeadLetter, count, note));
+        }
+        touches
+    }
+}
+
+/// Records that wait and that a consumer gets only later.
+const fn delayed(partition: &PartitionView) -> u64 {
+    let backlog = &partition.backlog;
+    backlog.delayed.saturating_add(backlog.blocked)
+}

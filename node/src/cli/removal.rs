@@ -1,0 +1,101 @@
+//! `narad topic delete` and `narad topic detach`: each says first what it touches.
+//!
+//! A dry run and a real run ask the same question and print the same notes.
+
+use super::connect::Session;
+use super::error::CliResult;
+use super::output::{Progress, answer};
+use narad_wire::error::{ErrorCode, WireError};
+use narad_wire::view::TouchView;
+use serde_json::json;
+use std::time::Duration;
+
+/// How long a real run waits to learn what it touches. A node waits one second for a silent owner.
+const PREVIEW_PATIENCE: Duration = Duration::from_secs(5);
+/// Notes in the text: all children of a topic fit, the sources of a much-used dead-letter topic may not.
+const NOTES_MAX: usize = 128;
+
+/// `narad topic delete` and `narad topic detach`.
+#[derive(Debug, clap::Args)]
+pub struct RemovalArgs {
+    /// The topic
+    name: String,
+    /// Only say what it would touch
+    #[arg(long)]
+    dry_run: bool,
+}
+
+pub(super) async fn delete(session: &Session, args: &RemovalArgs) -> CliResult {
+    let RemovalArgs { name, dry_run } = args;
+    let touches = announce(session, args, session.preview_delete(name)).await?;
+    if !dry_run {
+        session.delete_topic(name).await?;
+    }
+    let is = if *dry_run { "would be" } else { "is" };
+    answer(
+        session.json,
+        &json!({"deleted": name, "dry_run": dry_run, "touches": touches}),
+        format_args!("topic {name} {is} deleted"),
+    )
+}
+
+pub(super) async fn detach(session: &Session, args: &RemovalArgs) -> CliResult {
+    let RemovalArgs { name, dry_run } = args;
+    let touches = announce(session, args, session.preview_detach(name)).await?;
+    if !dry_run {
+        session.detach_child(name).await?;
+    }
+    let is = if *dry_run { "would be" } else { "is" };
+    answer(
+        session.json,
+        &json!({"detached": name, "dry_run": dry_run, "touches": touches}),
+        format_args!("topic {name} {is} detached and keeps what it has received"),
+    )
+}
+
+/// Says what the command touches. A real run goes on when that cannot be learnt, and gets `None`.
+async fn announce(
+    session: &Session,
+    args: &RemovalArgs,
+    preview: impl Future<Output = Result<Vec<TouchView>, WireError>>,
+) -> CliResult<Option<Vec<TouchView>>> {
+    let asked = if args.dry_run {
+        preview.await
+    } else {
+        let asked = tokio::time::timeout(PREVIEW_PATIENCE, preview).await;
+        asked.unwrap_or_else(|_| Err(WireError::timeout(PREVIEW_PATIENCE)))
+    };
+    match asked {
+        Ok(touches) => {
+            tell(session, &touches);
+            Ok(Some(touches))
+        }
+        Err(error) if args.dry_run || is_refusal(&error) => Err(error.into()),
+        Err(error) => {
+            if !session.json {
+                eprintln!("narad: what else this touches is not known: {error}");
+            }
+            Ok(None)
+        }
+    }
+}
+
+/// Whether the change itself would meet the same error.
+fn is_refusal(error: &WireError) -> bool {
+    use ErrorCode::{Invalid, Refused, UnknownTopic};
+    matches!(error.code(), Some(Invalid | Refused | UnknownTopic))
+}
+
+/// Prints the notes on standard error. With `--json` they are a part of the result instead.
+pub(super) fn tell(session: &Session, touches: &[TouchView]) {
+    if session.json {
+        return;
+    }
+    let progress = Progress::new(false);
+    for touch in touches.iter().take(NOTES_MAX) {
+        progress.note(&touch.note);
+    }
+    if let more @ 1.. = touches.len().saturating_sub(NOTES_MAX) {
+        progress.note(&format!("and {more} more topics; --json lists all"));
+    }
+}

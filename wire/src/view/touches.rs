@@ -1,0 +1,224 @@
+//! What deleting or detaching a topic touches.
+//!
+//! Everything here follows from the topics as every user may list them. So a client can work it out for a node that is
+//! too old to do so, and it tells a user nothing that grants would hide.
+
+use super::{ChildView, PartitionView, TopicView};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// One topic that a command touches.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct TouchView {
+    /// Its name.
+    pub topic: String,
+    /// `itself`, `parent`, `child`, `dead_letter` or `dead_letter_source`.
+    pub relation: String,
+    /// The records concerned.
+    pub records: u64,
+    /// Whether that count is exact; it is not when an owner does not answer.
+    pub exact: bool,
+    /// What happens, for people.
+    pub note: String,
+}
+
+/// What a touched topic is to the topic of the command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Relation {
+    /// The same topic.
+    Itself,
+    /// The topic that feeds it.
+    Parent,
+    /// A topic that it feeds.
+    Child,
+    /// Its dead-letter topic.
+    DeadLetter,
+    /// A topic whose dead-letter topic it is.
+    DeadLetterSource,
+}
+
+/// A number of records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Count {
+    /// So many.
+    Exactly(u64),
+    /// So many or more.
+    AtLeast(u64),
+    /// So many or fewer.
+    AtMost(u64),
+}
+
+impl Count {
+    const fn told(records: u64, by_all_owners: bool) -> Self {
+        if by_all_owners {
+            Self::Exactly(records)
+        } else {
+            Self::AtLeast(records)
+        }
+    }
+
+    /// The sum of a figure over the partitions of a topic.
+    #[must_use]
+    pub fn sum(topic: &TopicView, figure: impl Fn(&PartitionView) -> u64) -> Self {
+        let records = topic.partitions.iter().map(figure);
+        Self::told(
+            records.fold(0, u64::saturating_add),
+            topic.partitions.iter().all(|one| one.known),
+        )
+    }
+
+    /// The number alone.
+    #[must_use]
+    pub const fn records(self) -> u64 {
+        let (Self::Exactly(records) | Self::AtLeast(records) | Self::AtMost(records)) = self;
+        records
+    }
+
+    /// In words, as in `at least 2 delayed records`.
+    #[must_use]
+    pub fn of(self, noun: &str) -> String {
+        let plural = if self.records() == 1 { "" } else { "s" };
+        format!("{self} {noun}{plural}")
+    }
+}
+
+impl fmt::Display for Count {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Exactly(records) => write!(f, "{records}"),
+            Self::AtLeast(records) => write!(f, "at least {records}"),
+            Self::AtMost(records) => write!(f, "up to {records}"),
+        }
+    }
+}
+
+impl TouchView {
+    /// A topic with the records concerned and what happens to them.
+    #[must_use]
+    pub fn new(topic: &str, relation: Relation, count: Count, note: String) -> Self {
+        let relation = match relation {
+            Relation::Itself => "itself",
+            Relation::Parent => "parent",
+            Relation::Child => "child",
+            Relation::DeadLetter => "dead_letter",
+            Relation::DeadLetterSource => "dead_letter_source",
+        };
+        Self {
+            topic: topic.into(),
+            relation: relation.into(),
+            records: count.records(),
+            exact: matches!(count, Count::Exactly(_)),
+            note,
+        }
+    }
+
+    /// What deleting `topic` touches. `topics` has its parent, its dead-letter topic and its sources, with figures.
+    #[must_use]
+    pub fn of_delete(topic: &TopicView, topics: &[TopicView]) -> Vec<Self> {
+        let name = &topic.name;
+        let mut touches = Vec::new();
+        let unacked = Count::sum(topic, unacked);
+        if unacked != Count::Exactly(0) {
+            let note = format!("{name} loses {}", unacked.of("unacked record"));
+            touches.push(Self::new(name, Relation::Itself, unacked, note));
+        }
+        let sources = topics
+            .iter()
+            .filter(|source| source.settings.dead_letter == *name);
+        touches.extend(sources.map(|source| deprived(source, name)));
+        touches.extend(topic.children.iter().map(|child| {
+            let (count, records) = pending(child);
+            let note = format!(
+                "the child {} is detached and loses {records}; a new topic named {name} does not feed it",
+                child.name
+            );
+            Self::new(&child.name, Relation::Child, count, note)
+        }));
+        touches.extend(link(topic, topics).map(|(parent, child)| {
+            let (count, records) = pending(child);
+            let note = format!(
+                "the parent {parent} stops feeding {name}, which lacks {records}; a new topic of that name is not attached"
+            );
+            Self::new(parent, Relation::Parent, count, note)
+        }));
+        touches.extend(left_behind(topic, topics));
+        touches
+    }
+
+    /// What detaching `topic` touches. `topics` has its parent, with figures. Empty if it is not attached.
+    #[must_use]
+    pub fn of_detach(topic: &TopicView, topics: &[TopicView]) -> Vec<Self> {
+        let touch = link(topic, topics).map(|(parent, child)| {
+            let (count, records) = pending(child);
+            let mut note = format!("{} loses {records} of its parent {parent}", topic.name);
+            if count != Count::Exactly(0) {
+                note += ", whose retention stops sparing them; attaching it --from start brings all that the parent \
+                         still holds";
+            }
+            Self::new(parent, Relation::Parent, count, note)
+        });
+        touch.into_iter().collect()
+    }
+}
+
+fn unacked(partition: &PartitionView) -> u64 {
+    partition
+        .waiting()
+        .saturating_add(partition.backlog.in_flight)
+}
+
+/// The name of a topic's parent, and the topic as that lists it.
+fn link<'a>(topic: &TopicView, topics: &'a [TopicView]) -> Option<(&'a str, &'a ChildView)> {
+    let parent = topics.iter().find(|parent| parent.name == topic.parent)?;
+    let child = parent.children.iter().find(|child| child.id == topic.id)?;
+    Some((&parent.name, child))
+}
+
+/// The records that a child has not received, also in words.
+fn pending(child: &ChildView) -> (Count, String) {
+    let count = Count::told(child.lag_records, child.lag_complete);
+    let noun = if child.delay_ms > 0 {
+        "pending delayed record"
+    } else {
+        "pending record"
+    };
+    (count, count.of(noun))
+}
+
+/// A topic that loses its dead-letter topic.
+fn deprived(source: &TopicView, dead_letter: &str) -> TouchView {
+    let (name, settings) = (&source.name, &source.settings);
+    let spent = Count::sum(source, |one| one.backlog.spent);
+    let limited = settings.retention_ms > 0 || settings.retention_bytes > 0;
+    let note = format!(
+        "{name} loses its dead-letter topic. Its spent records ({spent} now) wait there{} until {dead_letter} is created \
+         again or {name} gets another --dead-letter",
+        if limited {
+            ", as long as its retention keeps them,"
+        } else {
+            ""
+        },
+    );
+    TouchView::new(name, Relation::DeadLetterSource, spent, note)
+}
+
+/// The dead-letter topic of a deleted topic, if it holds records: nothing tells there whose they were.
+fn left_behind(topic: &TopicView, topics: &[TopicView]) -> Option<TouchView> {
+    let name = &topic.settings.dead_letter;
+    let count = Count::sum(topics.iter().find(|one| one.name == *name)?, unacked);
+    let others: Vec<&TopicView> = topics
+        .iter()
+        .filter(|other| other.settings.dead_letter == *name && other.id != topic.id)
+        .collect();
+    let redrive = match others[..] {
+        [only] => format!("a redrive without --to sends all of them to {}", only.name),
+        _ => "a redrive needs --to".into(),
+    };
+    let note = format!(
+        "the dead-letter topic {name} keeps {}; {redrive}",
+        count.of("record")
+    );
+    (count != Count::Exactly(0)).then(|| TouchView::new(name, Relation::DeadLetter, count, note))
+}
