@@ -125,7 +125,7 @@ fn any_bytes_of_a_log_segment_are_read_without_harm() {
 #[test]
 fn a_directory_with_any_harm_is_recovered_or_refused() {
     let good = scratch("fuzz-good");
-    let path = good.path().clone();
+    let path = good.path().to_owned();
     GlommioRuntime::run(async move {
         drop(filled(&path, 12).await);
     });
