@@ -20,16 +20,23 @@ pub enum Feature {
     PlacementByRoom,
     /// Children, their cursors, and topics that grow.
     FanOut,
+    /// [`crate::meta::Command::AlterWithoutDeadLetter`].
+    AlterWithoutDeadLetter,
 }
 
 impl Feature {
     /// Each with the name that operators see and the first version that knows it.
-    const ALL: [(Self, &str, [u32; 3]); 5] = [
+    const ALL: [(Self, &str, [u32; 3]); 6] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
         (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
         (Self::FanOut, "fan_out", [0, 3, 0]),
         (Self::Access, "access", [0, 3, 0]),
+        (
+            Self::AlterWithoutDeadLetter,
+            "alter_without_dead_letter",
+            [0, 4, 0],
+        ),
     ];
 
     /// Those that a version does not know, with their names.

@@ -7,6 +7,7 @@ use crate::messages::ReplayRange;
 use crate::shard::describe::{Sources, bare_view, by_name, view};
 use futures::StreamExt;
 use narad_core::access::{AccessChange, Operation};
+use narad_core::features::Feature;
 use narad_core::ids::{
     ClusterId, NodeId, Offset, PartitionIndex, RecoveryId, TopicId, TopicName, WallMs,
 };
@@ -159,19 +160,26 @@ impl Api {
     ) -> Result<TopicView, WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
         self.may_dead_letter(name, &settings).await?;
-        let topic = lookup(self.ctx(), name).await?.id;
-        let keeps_dead_letter = !change.contains(&Setting::DeadLetter);
-        let command = Command::SetTopicSettings {
-            topic,
-            settings,
-            change,
+        let found = lookup(self.ctx(), name).await?;
+        let (topic, state) = (found.id, self.ctx().state());
+        let stays_missing =
+            state.lacks_dead_letter(&found) && !change.contains(&Setting::DeadLetter);
+        let held_back = stays_missing && !state.all_know(Feature::AlterWithoutDeadLetter);
+        let command = if stays_missing && !held_back {
+            Command::AlterWithoutDeadLetter {
+                topic,
+                settings,
+                change,
+            }
+        } else {
+            Command::SetTopicSettings {
+                topic,
+                settings,
+                change,
+            }
         };
-        let changed = self.change(command).await;
-        let state = self.ctx().state();
-        changed.map_err(|fault| {
-            let stands = state.topics.get(&topic);
-            let missing = stands.is_some_and(|topic| state.lacks_dead_letter(topic));
-            if missing && keeps_dead_letter && fault.code == ErrorCode::Invalid {
+        self.change(command).await.map_err(|fault| {
+            if held_back && fault.code == ErrorCode::Invalid {
                 return fault.hint(
                     "create the dead-letter topic again, or in the same change name another or none: \
                      --dead-letter TOPIC, or --dead-letter '' --max-deliveries 0",
@@ -179,6 +187,7 @@ impl Api {
             }
             fault
         })?;
+        let state = self.ctx().state();
         let altered = state.topics.get(&topic).map(|topic| view(&state, topic));
         altered.ok_or_else(|| faults::unknown_topic(name))
     }

@@ -22,6 +22,7 @@ pub(super) struct Remaining {
     delayed: u64,
     delayed_for_ms: u64,
     blocked: u64,
+    spent: u64,
     failed: Vec<Absent>,
     unreachable: Vec<Absent>,
 }
@@ -70,11 +71,13 @@ impl Remaining {
             let ready = one
                 .waiting()
                 .saturating_sub(backlog.delayed)
-                .saturating_sub(backlog.blocked);
+                .saturating_sub(backlog.blocked)
+                .saturating_sub(backlog.spent);
             sum.ready = sum.ready.saturating_add(ready);
             sum.in_flight = sum.in_flight.saturating_add(backlog.in_flight);
             sum.delayed = sum.delayed.saturating_add(backlog.delayed);
             sum.blocked = sum.blocked.saturating_add(backlog.blocked);
+            sum.spent = sum.spent.saturating_add(backlog.spent);
             sum.in_flight_for_ms = sum.in_flight_for_ms.max(backlog.in_flight_for_ms);
             sum.delayed_for_ms = sum.delayed_for_ms.max(backlog.delayed_for_ms);
         }
@@ -95,6 +98,11 @@ impl Remaining {
             (
                 self.blocked,
                 "waiting behind those: their partition is at --max-leases or --max-acked-ahead"
+                    .into(),
+            ),
+            (
+                self.spent,
+                "spent, and waiting to go to the dead-letter topic; narad topic describe says if that is missing"
                     .into(),
             ),
         ];

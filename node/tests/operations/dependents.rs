@@ -111,6 +111,9 @@ fn spent_records_wait_for_a_deleted_dead_letter_topic_and_block_nothing() {
         .flat_map(|(a, b)| [a.clone(), b.clone()]);
     produce(server, "t", &mixed.collect::<Vec<_>>());
     work(server, "t", 600);
+    let (_, left) = lines_and_notes(server, &words("consume t"));
+    says(&left, &["300 records are spent"]);
+    assert!(!left.contains("waiting for a consumer"), "{left}");
     says(
         &run(server, "topic describe t"),
         &["dead (missing)", "(300 now)"],
@@ -161,8 +164,12 @@ fn spent_records_survive_a_restart_and_follow_an_altered_setting() {
     crate::restart(&mut cluster.nodes[0]);
     work(server, "t", 10);
     says(
-        &crate::fails(server, &words("topic alter t --visibility-ms 1m")),
-        &["dead does not exist", "--dead-letter TOPIC"],
+        &run(server, "topic alter t --visibility-ms 1m"),
+        &["visibility  1m00s", "dead (missing)"],
+    );
+    says(
+        &crate::fails(server, &words("topic alter t --dead-letter none")),
+        &["none does not exist"],
     );
     run(server, "topic alter t --dead-letter other");
     wait_consumed(server, "other", &bad);

@@ -42,6 +42,7 @@ impl MetaState {
             Command::CreateTopic { .. }
             | Command::CreateTopicAvoiding { .. }
             | Command::SetTopicSettings { .. }
+            | Command::AlterWithoutDeadLetter { .. }
             | Command::GrowTopic { .. }
             | Command::DeleteTopic { .. }
             | Command::MarkOpened { .. }

@@ -44,13 +44,23 @@ impl MetaState {
                 topic,
                 settings,
                 change,
+            }
+            | Command::AlterWithoutDeadLetter {
+                topic,
+                settings,
+                change,
             } => {
                 let now = self.topics.get(topic).ok_or(Refusal::UnknownTopic)?;
                 let mut new = now.settings.clone();
                 for setting in change {
                     new.adopt(*setting, settings);
                 }
-                self.check_settings(&now.name, &new)?;
+                Self::check_settings(&now.name, &new)?;
+                if matches!(command, Command::SetTopicSettings { .. })
+                    || new.dead_letter != now.settings.dead_letter
+                {
+                    self.check_dead_letter_exists(&new)?;
+                }
                 now.children
                     .iter()
                     .try_for_each(|child| check_retention(&new, child.delay_ms))?;
@@ -104,7 +114,8 @@ impl MetaState {
                 "the parent topic {parent} does not exist; create it first"
             )));
         }
-        self.check_settings(name, settings)?;
+        Self::check_settings(name, settings)?;
+        self.check_dead_letter_exists(settings)?;
         let id = self.topic_id_at(index);
         let topic = Topic {
             id,
@@ -190,7 +201,7 @@ impl MetaState {
         Ok(index)
     }
 
-    fn check_settings(&self, name: &TopicName, settings: &TopicSettings) -> Result<(), Refusal> {
+    fn check_settings(name: &TopicName, settings: &TopicSettings) -> Result<(), Refusal> {
         let TopicSettings {
             visibility_ms,
             retention_ms,
@@ -245,7 +256,13 @@ impl MetaState {
         if dead_letter == name {
             return Err(bad_settings("a topic cannot be its own dead_letter topic"));
         }
-        if !self.names.contains_key(dead_letter) {
+        Ok(())
+    }
+
+    fn check_dead_letter_exists(&self, settings: &TopicSettings) -> Result<(), Refusal> {
+        if let Some(dead_letter) = &settings.dead_letter
+            && !self.names.contains_key(dead_letter)
+        {
             return Err(bad_settings(format!(
                 "the dead_letter topic {dead_letter} does not exist; create it first"
             )));

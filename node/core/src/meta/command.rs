@@ -153,6 +153,16 @@ pub enum Command {
         /// Which of them are taken.
         change: Vec<Setting>,
     },
+    /// As [`Self::SetTopicSettings`], but a dead-letter topic that the change keeps need not exist. It is a command of
+    /// its own because every node must go on refusing that in the entries of older releases.
+    AlterWithoutDeadLetter {
+        /// The incarnation.
+        topic: TopicId,
+        /// Where the new values are.
+        settings: TopicSettings,
+        /// Which of them are taken.
+        change: Vec<Setting>,
+    },
     /// Delete one incarnation of a topic.
     DeleteTopic {
         /// The incarnation.
