@@ -142,6 +142,24 @@ pub(crate) async fn close(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     select(pin!(drained), pin!(sleep(LINGER))).await;
 }
 
+/// Runs a Cap'n Proto connection. When the node stops, the connection answers the calls that have begun and says goodbye.
+pub(crate) async fn until_goodbye(
+    ctx: &NodeContext,
+    line: &Line,
+    connection: impl Future<Output = ()>,
+) {
+    // The stop waits for as long as this receiver lives.
+    let mut goodbye = ctx.goodbye.subscribe();
+    let closing = async {
+        let _ = goodbye.wait_for(|now| *now).await;
+        line.begin_closing();
+        line.ready_for_goodbye().await;
+        // An idle client may not notice the goodbye and close.
+        sleep(LINGER).await;
+    };
+    select(pin!(connection), pin!(closing)).await;
+}
+
 /// Serves Cap'n Proto after [`greet`].
 pub(crate) async fn rpc(
     ctx: &NodeContext,

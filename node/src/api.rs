@@ -73,6 +73,9 @@ impl Api {
     /// Waits for the call's turn and checks that the caller may make it. `name` is its topic or user.
     async fn enter(&self, operation: Operation, name: &str) -> Result<Turn, WireFault> {
         let call = self.gate.enter().await?;
+        if self.line.is_closing() {
+            return Err(faults::shutting_down());
+        }
         self.authorize(operation, name).await?;
         let list = match operation {
             Operation::Look => Some(self.gate.begin(Large::List, &self.line).await?),

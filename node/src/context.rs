@@ -201,6 +201,8 @@ pub struct NodeContext {
     pub pace: Arc<crate::pace::Pace>,
     /// Set shortly before the stop. Producers are then sent elsewhere.
     pub closing: std::sync::atomic::AtomicBool,
+    /// Becomes true when connections are to say goodbye. Each of them holds a receiver.
+    pub goodbye: watch::Sender<bool>,
     /// Becomes true when the node is to stop.
     pub stop: watch::Receiver<bool>,
     /// Set when the node has found out that it is no member any more.

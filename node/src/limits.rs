@@ -45,7 +45,7 @@ pub const APPLY_WAIT_MS: u64 = 10_000;
 pub const HAND_OVER_MS: u64 = 3_000;
 /// How long a stopping node turns producers away, in ms: a busy client calls within that time and goes elsewhere.
 pub const CLOSING_MS: u64 = 250;
-/// How long it waits for the produce calls that had begun, in ms.
+/// How long it waits for the calls that had begun, in ms: first for produce calls, then for all others.
 pub const CLOSING_MAX_MS: u64 = 5_000;
 /// How often the start looks whether the node is ready, in ms.
 pub const READY_POLL_MS: u64 = 50;

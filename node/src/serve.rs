@@ -17,7 +17,7 @@ use crate::process::{files, notify, panics, signals};
 use crate::salvage::{self, SalvageError, What};
 use crate::security::Security;
 use narad_wire::credentials::Credentials;
-use parts::{Event, Parts};
+use parts::{Event, Part, Parts};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -149,15 +149,13 @@ pub fn run(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeError> {
             tracing::info!(%signal, "stopping; a second signal ends the process at once");
             None
         }
-        Ok(Event::Ended { part, message }) => {
-            parts.ended(&part);
-            // Nothing is wrong, and a supervisor must not start it again.
-            let left = Parts::left_cluster(&part, &message);
-            let message = if message.is_empty() {
-                "it returned although nobody had asked it to".into()
-            } else {
-                message
-            };
+        Ok(Event::Ended { part, error }) => {
+            parts.ended(part);
+            // The control core ends without an error when the node has left its cluster. A supervisor must not start it again.
+            let left = part == Part::Control && error.is_none();
+            let message =
+                error.unwrap_or_else(|| "it returned although nobody had asked it to".into());
+            let part = part.to_string();
             (!left).then_some(ServeError::Part { part, message })
         }
         Err(mpsc::RecvError) => unreachable!("the parts hold their ends of the channel"),

@@ -288,8 +288,14 @@ impl WireError {
 impl From<capnp::Error> for WireError {
     fn from(error: capnp::Error) -> Self {
         use capnp::ErrorKind as K;
-        let remote = error.extra.starts_with("remote exception:");
+        // The library marks the peer's exceptions in no other way.
+        let reason = error.extra.strip_prefix("remote exception: ");
+        let remote = reason.is_some();
         match error.kind {
+            K::Disconnected if reason == Some(crate::rpc::GOODBYE) => Self::Fault(
+                WireFault::new(ErrorCode::ShuttingDown, "this node is shutting down")
+                    .hint("use another node"),
+            ),
             // The library reports ETIMEDOUT of a dead socket as "overloaded" and a stream that ends
             // inside a message as "premature end"; both are the end of the connection.
             K::Disconnected | K::PrematureEndOfFile => Self::Disconnected {

@@ -33,6 +33,10 @@ use {
     narad_schema::client_capnp::node,
 };
 
+/// The reason in the `Abort` message with which a stopping node ends a connection. It promises that no unanswered call
+/// was started, so the client may send those to another node. An `Abort` has no other field that libraries pass on.
+pub const GOODBYE: &str = "narad:goodbye";
+
 /// Connects and returns the connection; it ends when the [`Link`] is dropped.
 ///
 /// # Errors

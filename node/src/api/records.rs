@@ -19,6 +19,7 @@ use crate::shard::limits::{CALL_COST_BYTES, LEASES_OWED_MAX, RECORD_COST_BYTES};
 use crate::shard::produce::{Placed, produce};
 use crate::shard::standstill::BACKLOG_MS;
 use crate::task;
+use futures::future::{Either, select};
 use narad_core::access::Operation;
 use narad_core::defaults::VISIBILITY_MAX_MS;
 use narad_core::features::Feature;
@@ -27,6 +28,7 @@ use narad_core::meta::Refusal;
 use narad_storage::{Batch, Record, RecordRef};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::limits::{BATCH_MAX_BYTES, BATCH_MAX_RECORDS, READ_MAX_BYTES, WAIT_MAX_MS};
+use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -159,7 +161,11 @@ impl Api {
     /// Leases records. They are given back if the answer is dropped before the caller has it.
     pub(crate) async fn consume(&self, request: Consume) -> Result<Leased, WireFault> {
         let (began, came) = (Instant::now(), mono_ms());
-        let leased = self.lease(request).await;
+        // A parked poll would keep a stopping node from saying goodbye.
+        let leased = match select(pin!(self.lease(request)), pin!(self.line.closing())).await {
+            Either::Left((leased, _)) => leased,
+            Either::Right(_) => Err(faults::shutting_down()),
+        };
         let answer = leased.and_then(|leased| self.if_heard(leased, came));
         let outcome = match &answer {
             Ok(leased) if leased.records.is_empty() => ConsumeOutcome::Empty,

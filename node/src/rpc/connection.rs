@@ -40,7 +40,10 @@ async fn serve(router: Router, mut stream: TcpStream, permit: OwnedSemaphorePerm
     let api = |caller| narad_wire::rpc::new_client(Api::new(router.clone(), caller, line.clone()));
     crate::accept::bounded(ctx, &line, async {
         match Door::hear(&mut stream).await {
-            Ok(Door::Shard) => crate::accept::rpc(ctx, "rpc", stream, &line, api).await,
+            Ok(Door::Shard) => {
+                let served = crate::accept::rpc(ctx, "rpc", stream, &line, api);
+                crate::accept::until_goodbye(ctx, &line, served).await;
+            }
             Ok(Door::Control) => hand_on(&router.shard, &stream, permit).await,
             Err(error) => tracing::debug!(%error, "a connection ended before it began"),
         }

@@ -34,10 +34,28 @@ pub(super) enum Event {
     /// A part ended.
     Ended {
         /// Which.
-        part: String,
-        /// Why, or empty when it had been asked to.
-        message: String,
+        part: Part,
+        /// Why it failed, if it did.
+        error: Option<String>,
     },
+}
+
+/// An executor of the node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Part {
+    Control,
+    Mover,
+    Shard(usize),
+}
+
+impl std::fmt::Display for Part {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Control => f.write_str("control core"),
+            Self::Mover => f.write_str("mover"),
+            Self::Shard(index) => write!(f, "shard {index}"),
+        }
+    }
 }
 
 /// Everything that runs.
@@ -45,17 +63,14 @@ pub(super) struct Parts {
     stop: watch::Sender<bool>,
     stop_control: watch::Sender<bool>,
     bulk: Option<Arc<BulkServer>>,
-    /// Names of the shards and the mover that have not ended.
-    data: Vec<String>,
+    /// The shards and the mover that have not ended.
+    data: Vec<Part>,
     /// The control core has not ended.
     control_runs: bool,
     /// Holds this node's CPUs against other nodes.
     _placements: Placements,
     ctx: Arc<NodeContext>,
 }
-
-const CONTROL: &str = "control core";
-const MOVER: &str = "mover";
 
 impl Parts {
     /// Starts all of them.
@@ -111,6 +126,7 @@ impl Parts {
             pace,
             stop: stopping,
             closing: false.into(),
+            goodbye: watch::Sender::new(false),
             farewell: std::sync::OnceLock::new(),
         });
         let bulk = Arc::new(start_bulk(&ctx, listeners.bulk)?);
@@ -121,7 +137,7 @@ impl Parts {
             requests,
             stop: control_stopping,
         };
-        spawn(events, CONTROL, placements.control(), memory, {
+        spawn(events, Part::Control, placements.control(), memory, {
             let ctx = ctx.clone();
             move || control::run(ctx, setup)
         })?;
@@ -150,20 +166,14 @@ impl Parts {
         self.ctx.farewell.get().cloned()
     }
 
-    /// Whether this end means that the node has left its cluster: the control core alone ends
-    /// unasked without a reason, and only then.
-    pub(super) fn left_cluster(part: &str, message: &str) -> bool {
-        part == CONTROL && message.is_empty()
-    }
-
     pub(super) fn announce_ready(&self, when_ready: fn(&Config)) {
         announce_ready(self.ctx.clone(), when_ready);
     }
 
     /// A part has ended.
-    pub(super) fn ended(&mut self, part: &str) {
-        self.control_runs &= part != CONTROL;
-        self.data.retain(|name| name != part);
+    pub(super) fn ended(&mut self, part: Part) {
+        self.control_runs &= part != Part::Control;
+        self.data.retain(|other| *other != part);
     }
 
     /// Stops them: leadership away, shards and mover, bulk, Raft.
@@ -176,6 +186,7 @@ impl Parts {
         notify::tell(notify::State::Stopping, "stopping in order");
         self.finish_produce(timeout);
         self.hand_over(until);
+        self.say_goodbye(timeout);
         self.stop.send_replace(true);
         while !self.data.is_empty() || self.control_runs {
             if self.data.is_empty() {
@@ -183,16 +194,20 @@ impl Parts {
             }
             match events.recv_timeout(until.saturating_duration_since(Instant::now())) {
                 Ok(Event::Signal(_)) => {}
-                Ok(Event::Ended { part, message }) => {
-                    if !message.is_empty() {
-                        tracing::error!(part, message, "ended badly while stopping");
+                Ok(Event::Ended { part, error }) => {
+                    if let Some(message) = error {
+                        tracing::error!(
+                            part = part.to_string(),
+                            message,
+                            "ended badly while stopping"
+                        );
                     }
-                    self.ended(&part);
+                    self.ended(part);
                 }
                 Err(RecvTimeoutError::Disconnected) => break,
                 Err(RecvTimeoutError::Timeout) => {
                     return Err(ServeError::StopTimeout {
-                        part: self.data.first().cloned().unwrap_or(CONTROL.into()),
+                        part: self.data.first().unwrap_or(&Part::Control).to_string(),
                         after_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
                     });
                 }
@@ -228,6 +243,13 @@ impl Parts {
         };
         let most = Duration::from_millis(limits::CLOSING_MAX_MS).min(timeout / 4);
         let _ = block_on(async { tokio::time::timeout(most, finished).await });
+    }
+
+    /// Lets every Cap'n Proto connection answer its calls and tell its client that no other one was started.
+    fn say_goodbye(&self, timeout: Duration) {
+        self.ctx.goodbye.send_replace(true);
+        let most = Duration::from_millis(limits::CLOSING_MAX_MS).min(timeout / 4);
+        let _ = block_on(async { tokio::time::timeout(most, self.ctx.goodbye.closed()).await });
     }
 
     /// Gives leadership away before anything closes, so that the cluster does not wait for an
@@ -293,30 +315,30 @@ fn start_data(
     mover: mpsc::Receiver<MoverRequest>,
     mut http: Vec<std::net::TcpListener>,
     events: &Sender<Event>,
-) -> Result<Vec<String>, ServeError> {
-    let mut names = Vec::new();
+) -> Result<Vec<Part>, ServeError> {
+    let mut parts = Vec::new();
     for (index, requests) in shards.into_iter().enumerate() {
-        let name = format!("shard {index}");
+        let part = Part::Shard(index);
         let ctx = ctx.clone();
         let http = http.pop();
         let shard = ShardIndex(u32::try_from(index).expect("shards fit u32"));
-        spawn(events, &name, placements.shard(index), memory, move || {
+        spawn(events, part, placements.shard(index), memory, move || {
             super::shard::run(ctx, shard, requests, http)
         })?;
-        names.push(name);
+        parts.push(part);
     }
     let ctx = ctx.clone();
-    spawn(events, MOVER, None, memory, move || {
+    spawn(events, Part::Mover, None, memory, move || {
         crate::mover::run(ctx, mover)
     })?;
-    names.push("mover".into());
-    Ok(names)
+    parts.push(Part::Mover);
+    Ok(parts)
 }
 
 /// Starts an executor whose end is an event.
 fn spawn<F, E>(
     events: &Sender<Event>,
-    name: &str,
+    part: Part,
     cpu: Option<usize>,
     memory: Budget,
     run: impl FnOnce() -> F + Send + 'static,
@@ -325,14 +347,14 @@ where
     F: Future<Output = Result<(), E>> + 'static,
     E: std::fmt::Display + 'static,
 {
+    let name = &part.to_string();
     let system = |message: String| ServeError::System {
         action: "start an executor",
         message: format!("{name}: {message}"),
     };
-    let part = name.to_owned();
-    let work = match name {
-        MOVER => Work::Copies,
-        _ => Work::Calls,
+    let work = match part {
+        Part::Mover => Work::Copies,
+        Part::Control | Part::Shard(_) => Work::Calls,
     };
     let handle = executors::start(name, cpu, work, memory, move || async move {
         let ended = run().await;
@@ -344,12 +366,10 @@ where
     std::thread::Builder::new()
         .name(format!("{part} end"))
         .spawn(move || {
-            let message = match handle.join() {
-                Ok(None) => String::new(),
-                Ok(Some(message)) => message,
-                Err(error) => format!("its executor cannot run: {error}; {memory}"),
-            };
-            let _ = events.send(Event::Ended { part, message });
+            let error = handle.join().unwrap_or_else(|error| {
+                Some(format!("its executor cannot run: {error}; {memory}"))
+            });
+            let _ = events.send(Event::Ended { part, error });
         })
         .map(|_| ())
         .map_err(|error| system(error.to_string()))

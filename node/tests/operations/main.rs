@@ -27,6 +27,7 @@ mod drains;
 mod drills;
 mod forwarding;
 mod founding;
+mod goodbye;
 mod load;
 mod package;
 mod removed;

@@ -141,6 +141,10 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
         }
     }
 
+    pub(super) fn stream(&mut self) -> &mut R {
+        &mut self.read
+    }
+
     /// The next message; `None` when the peer has ended the stream behind a whole one.
     ///
     /// # Errors

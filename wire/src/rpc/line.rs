@@ -25,6 +25,11 @@ struct Standing {
     moved: Notify,
     /// Bytes of messages that a stranger may still send; `None` for a caller who is trusted.
     allowance: Cell<Option<usize>>,
+    /// Calls that were read and have no answer yet.
+    unanswered: Cell<usize>,
+    closing: Cell<bool>,
+    /// Wakes waiters when `closing` is set, and from then on after each answer.
+    closing_changed: Notify,
 }
 
 /// How one connection stands. Clones share it.
@@ -78,6 +83,43 @@ impl Line {
                 return;
             }
             moved.await;
+        }
+    }
+
+    /// Ends the connection with [`GOODBYE`](super::GOODBYE) as soon as every call that was read has its answer.
+    pub fn begin_closing(&self) {
+        self.0.closing.set(true);
+        self.0.closing_changed.notify_waiters();
+    }
+
+    /// Whether [`Self::begin_closing`] was called. New calls should be refused then, so that the goodbye comes soon.
+    #[must_use]
+    pub fn is_closing(&self) -> bool {
+        self.0.closing.get()
+    }
+
+    /// Waits until [`Self::begin_closing`] is called.
+    pub async fn closing(&self) {
+        while !self.is_closing() {
+            self.0.closing_changed.notified().await;
+        }
+    }
+
+    /// Waits until the connection is closing and no call is left unanswered.
+    pub async fn ready_for_goodbye(&self) {
+        while !self.is_closing() || self.0.unanswered.get() > 0 {
+            self.0.closing_changed.notified().await;
+        }
+    }
+
+    pub(super) fn call_read(&self) {
+        self.0.unanswered.update(|calls| calls + 1);
+    }
+
+    pub(super) fn call_answered(&self) {
+        self.0.unanswered.update(|calls| calls.saturating_sub(1));
+        if self.is_closing() {
+            self.0.closing_changed.notify_waiters();
         }
     }
 

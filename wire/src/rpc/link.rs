@@ -15,7 +15,10 @@ use futures::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use narad_schema::client_capnp::node;
 use std::cell::Cell;
 use std::future::Future;
+use std::io::{self, IoSlice};
+use std::pin::Pin;
 use std::rc::Rc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 /// How messages are read on every connection of this program: calls at the server's side, answers at the
@@ -32,18 +35,44 @@ pub fn reader_options(side: Side) -> ReaderOptions {
     }
 }
 
-fn system<S>(
-    stream: S,
-    side: Side,
-    line: Line,
-    bootstrap: Option<capnp::capability::Client>,
-) -> RpcSystem<Side>
-where
-    S: AsyncRead + AsyncWrite + Unpin + 'static,
-{
-    let (read, write) = stream.split();
-    let network = Network::new(read, write, side, reader_options(side), line);
-    RpcSystem::new(Box::new(network), bootstrap)
+/// The client's writing half. A failed write is left for the reader to report: a node's goodbye may be waiting there,
+/// and otherwise the read fails too.
+struct ReaderReports<W>(W);
+
+impl<W: AsyncWrite + Unpin> AsyncWrite for ReaderReports<W> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        from: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.0).poll_write(cx, from);
+        written.map(|result| unless_closed(result, from.len()))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        from: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.0).poll_write_vectored(cx, from);
+        written.map(|result| unless_closed(result, from.iter().map(|piece| piece.len()).sum()))
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let flushed = Pin::new(&mut self.0).poll_flush(cx);
+        flushed.map(|result| unless_closed(result, ()))
+    }
+
+    fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_close(cx)
+    }
+}
+
+fn unless_closed<T>(result: io::Result<T>, as_if: T) -> io::Result<T> {
+    result.or_else(|error| match error.kind() {
+        io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => Ok(as_if),
+        _ => Err(error),
+    })
 }
 
 /// Sets the flag when the driver ends, also when it is dropped by a dying executor.
@@ -77,7 +106,16 @@ impl Link {
         R: Runtime,
         S: AsyncRead + AsyncWrite + Unpin + 'static,
     {
-        let mut system = system(stream, Side::Client, Line::default(), None);
+        let (read, write) = stream.split();
+        let options = reader_options(Side::Client);
+        let network = Network::new(
+            read,
+            ReaderReports(write),
+            Side::Client,
+            options,
+            Line::default(),
+        );
+        let mut system = RpcSystem::new(Box::new(network), None);
         let node: node::Client = system.bootstrap(Side::Server);
         let disconnector = system.get_disconnector();
         let closed = Rc::new(Cell::new(false));
@@ -147,14 +185,21 @@ pub async fn serve_over<S>(stream: S, bootstrap: node::Client, line: Line) -> Re
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
-    let stream = Watched::new(stream, line.clone());
-    let system = system(stream, Side::Server, line.clone(), Some(bootstrap.client));
-    let mut system = Caught::new(system);
+    let (read, write) = Watched::new(stream, line.clone()).split();
+    let options = reader_options(Side::Server);
+    let network = Network::new(read, write, Side::Server, options, line.clone());
+    let drain = network.drain();
+    let mut system = Caught::new(RpcSystem::new(Box::new(network), Some(bootstrap.client)));
     // Dropped before the system is, also when this future is dropped in the middle.
-    let _ended = EndGuard(line);
+    let _ended = EndGuard(line.clone());
     // The RPC library answers some impossible messages with a panic, which would take the whole
     // executor along: a peer's bytes end the peer's connection and nothing else.
-    match (&mut system).await {
+    let ended = (&mut system).await;
+    if line.is_closing() {
+        // Closing a socket with unread input resets it, which could destroy the goodbye.
+        drain.await;
+    }
+    match ended {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) if error.kind == capnp::ErrorKind::Disconnected => Ok(()),
         Ok(Err(error)) => Err(error.into()),

@@ -1,8 +1,8 @@
 //! The RPC library's network of two parties, with reading of our own, writing of our own, and messages
 //! that begin with the room that they need and are counted until they are written.
 //!
-//! What this file keeps true: nothing of the protocol is decided here; what messages mean, their order, and the
-//! end of a connection stay with the library.
+//! What this file keeps true: the meaning and order of messages stay with the library; a goodbye is said only while
+//! every call that the library has read is answered.
 
 use super::incoming::{Held, Incoming};
 use super::line::Draft;
@@ -12,13 +12,16 @@ use capnp::capability::Promise;
 use capnp::message::{Builder, HeapAllocator, Reader, ReaderOptions};
 use capnp::serialize::compute_serialized_size_in_words;
 use capnp::{Error, any_pointer};
+use capnp_rpc::rpc_capnp::message;
 use capnp_rpc::rpc_twoparty_capnp::Side;
 use capnp_rpc::{
     Connection, FlowController, IncomingMessage, OutgoingMessage, VatNetwork, twoparty,
 };
+use futures::future::{Either, select};
 use futures::io::{AsyncRead, AsyncWrite, Empty};
 use std::cell::RefCell;
 use std::future::poll_fn;
+use std::pin::pin;
 use std::rc::Rc;
 
 /// The reading half, while nobody reads. Who reads has taken it along: calls that are never answered keep the
@@ -50,6 +53,18 @@ impl<R: AsyncRead + Unpin + 'static> Network<R> {
             library: twoparty::VatNetwork::new(futures::io::empty(), write, side, options),
             incoming: Rc::new(RefCell::new(Some(incoming))),
             line,
+        }
+    }
+}
+
+impl<R: AsyncRead + Unpin> Network<R> {
+    /// A future that discards input until the peer closes. Poll it after the library has ended.
+    pub(super) fn drain(&self) -> impl Future<Output = ()> + use<R> {
+        let resting = self.incoming.clone();
+        async move {
+            if let Some(mut incoming) = resting.take() {
+                let _ = futures::io::copy(incoming.stream(), &mut futures::io::sink()).await;
+            }
         }
     }
 }
@@ -103,6 +118,7 @@ impl<R: AsyncRead + Unpin + 'static> Connection<Side> for End<R> {
         Box::new(Counted {
             library: self.library.new_outgoing_message(words),
             draft: self.line.draft(u64::from(words) * 8),
+            line: self.line.clone(),
         })
     }
 
@@ -113,9 +129,22 @@ impl<R: AsyncRead + Unpin + 'static> Connection<Side> for End<R> {
                 "a second one reads, or a reader has gone".into(),
             ));
         };
+        let line = self.line.clone();
         Promise::from_future(async move {
-            let message = poll_fn(|cx| incoming.poll_next(cx)).await?;
+            let next = poll_fn(|cx| incoming.poll_next(cx));
+            let message = match select(pin!(line.ready_for_goodbye()), next).await {
+                Either::Left(_) => None,
+                Either::Right((message, _)) => Some(message?),
+            };
             resting.replace(Some(incoming));
+            // The library sends a read error to the peer as `Abort`, behind all answers.
+            let message = message.ok_or_else(|| Error::disconnected(super::GOODBYE.into()))?;
+            if let Some(message) = &message
+                && let Ok(message::Call(_) | message::Bootstrap(_)) =
+                    message.get_root::<message::Reader<'_>>()?.which()
+            {
+                line.call_read();
+            }
             Ok(message.map(|message| Box::new(Message(message)) as Box<dyn IncomingMessage>))
         })
     }
@@ -133,6 +162,7 @@ impl<R: AsyncRead + Unpin + 'static> Connection<Side> for End<R> {
 struct Counted {
     library: Box<dyn OutgoingMessage>,
     draft: Draft,
+    line: super::Line,
 }
 
 impl OutgoingMessage for Counted {
@@ -148,6 +178,10 @@ impl OutgoingMessage for Counted {
         let (written, message) = self.library.send();
         let words = compute_serialized_size_in_words(&*message);
         self.draft.sent(words as u64 * 8);
+        let root = message.get_root_as_reader::<message::Reader<'_>>();
+        if root.is_ok_and(|root| root.has_return()) {
+            self.line.call_answered();
+        }
         (written, message)
     }
 

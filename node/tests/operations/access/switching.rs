@@ -68,11 +68,7 @@ fn a_cluster_is_closed_and_opened_again_under_load() {
     roll(&mut secure, "off", "off");
     done(&mut command(&server, "topic list"));
     let report = check.end();
-    // On a busy machine a call can miss a node's notice that it stops, and meet the closing socket.
-    // A wrong setting would fail every call.
-    let (failed_calls, restarts) = (report["failed_calls"].as_u64().unwrap(), 12);
-    println!("failed calls: {failed_calls}");
-    assert!(failed_calls <= restarts, "{report}");
+    assert_eq!(report["failed_calls"], 0, "{report}");
 }
 
 #[test]
