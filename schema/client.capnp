@@ -330,6 +330,18 @@ struct Member {
   incarnation @16 :UInt64;
   untold @17 :Bool;        # it has told the present leader nothing yet: disk bytes and undispatched are not known
   failedPartitions @18 :UInt32;  # that it owns and cannot open, write or read, as last told
+  holds @19 :List(Hold);   # `held` for programs; older nodes leave it empty
+}
+
+struct Hold {
+  kind @0 :Kind;
+  count @1 :UInt64;        # the partitions, records, copies or voters that it is about; 0 if it counts none
+
+  enum Kind {
+    other @0;
+    noReceiver @1;         # no other member can take partitions
+    minVoters @2;          # too few voters would be left
+  }
 }
 
 struct Move {

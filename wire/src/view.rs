@@ -6,9 +6,11 @@
 mod children;
 
 pub use children::{Attach, AttachedView, ChildView};
+mod holds;
 mod schemas;
 mod touches;
 
+pub use holds::{HoldKind, HoldView};
 pub use touches::{Count, Relation, TouchView};
 
 pub use narad_core::leases::Backlog;
@@ -177,6 +179,9 @@ pub struct MemberView {
     pub undispatched: Option<u64>,
     /// What holds its removal back; empty when nothing does.
     pub held: String,
+    /// The same for programs; older nodes leave it empty.
+    #[serde(skip)]
+    pub holds: Vec<HoldView>,
     /// Partitions that it owns and cannot open, write or read, as last told.
     #[serde(default)]
     pub failed_partitions: u32,

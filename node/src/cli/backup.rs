@@ -9,7 +9,7 @@ use crate::units;
 use futures::future::join_all;
 use narad_wire::client::Backup;
 use narad_wire::client::MemberView;
-use narad_wire::error::WireError;
+use narad_wire::error::{ErrorCode, WireError};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -42,12 +42,16 @@ fn failed_at(member: &MemberView, error: WireError) -> CliError {
 }
 
 /// All nodes or none: a node that holds would keep the moves from ending that another waits for.
-async fn begin(session: &Session, members: &[MemberView], dir: &str) -> CliResult<Vec<Backup>> {
+async fn begin<'a>(
+    session: &Session,
+    members: &'a [MemberView],
+    dir: &str,
+) -> Result<Vec<Backup>, (&'a MemberView, WireError)> {
     join_all(members.iter().map(async |member| {
         session
             .begin_backup(&member.addr, dir)
             .await
-            .map_err(|error| failed_at(member, error))
+            .map_err(|error| (member, error))
     }))
     .await
     .into_iter()
@@ -68,14 +72,15 @@ pub(super) async fn run(session: &Session, args: BackupArgs) -> CliResult {
             ));
         }
         match begin(session, &members, &dir).await {
-            Err(error)
-                if ["busy", "unavailable"].contains(&error.code.as_str())
+            Err((member, error))
+                if matches!(error.code(), Some(ErrorCode::Busy | ErrorCode::Unavailable))
                     && began.elapsed() < args.wait =>
             {
-                progress.say(format!("waiting: {error}"));
+                progress.say(format!("waiting: {}", at_node(&member.id, error)));
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
-            backups => break (members, backups?),
+            Err((member, error)) => return Err(failed_at(member, error)),
+            Ok(backups) => break (members, backups),
         }
     };
     progress.say("copying and verifying");

@@ -13,6 +13,7 @@ use super::moves::interrupted;
 use super::output::Progress;
 use super::units;
 use narad_wire::client::{MemberView, MovesView};
+use narad_wire::view::{HoldKind, HoldView};
 use std::time::{Duration, Instant};
 
 /// Between two looks.
@@ -89,17 +90,18 @@ fn judge(member: &MemberView) -> Look {
     if member.status == "dead" && member.outbound == 0 {
         return Look::Stuck(Stuck::Dead);
     }
-    if member.owned > 0 && member.held.contains("no other living member") {
+    let is_held_by = |kind| member.holds.iter().any(|hold| hold.kind == kind);
+    if member.owned > 0 && is_held_by(HoldKind::NoReceiver) {
         return Look::Stuck(Stuck::NoReceiver);
     }
-    if drained && member.held.contains("MinVoters") {
+    if drained && is_held_by(HoldKind::MinVoters) {
         return Look::Stuck(Stuck::MinVoters);
     }
     Look::Going
 }
 
 /// What shows that something still happens.
-type Trace = (u32, u32, u32, u64, String, u64, u64);
+type Trace = (u32, u32, u32, u64, Vec<HoldView>, u64, u64);
 
 /// Old copies are deleted in steps, and reported when they are gone: until then it is the disk that tells. Freeing less
 /// than this is no progress, in bytes.
@@ -113,19 +115,10 @@ fn trace(member: &MemberView, moves: &MovesView, least_used: u64) -> Trace {
         member.inbound,
         member.outbound,
         member.undispatched.unwrap_or(0),
-        steady(&member.held),
+        member.holds.clone(),
         done,
         least_used / FREED_BYTES,
     )
-}
-
-/// What holds it, without the bytes of disks: they change all the time, and nothing passes by that.
-fn steady(held: &str) -> String {
-    let Some((before, bytes)) = held.split_once("has disk room: ") else {
-        return held.to_owned();
-    };
-    let after = bytes.split_once("; ").map_or("", |(_, after)| after);
-    format!("{before}has disk room; {after}")
 }
 
 /// A drain as it was seen so far.
@@ -133,7 +126,7 @@ struct Drain<'a> {
     node: &'a str,
     /// What holds it that does not pass by itself, and at how many looks in a row.
     stuck: Option<(Stuck, u32)>,
-    held: String,
+    holds: Vec<HoldView>,
     least_used: u64,
     last: Option<(Trace, Instant)>,
     /// Since when nobody has confirmed anything.
@@ -145,7 +138,7 @@ impl<'a> Drain<'a> {
         Self {
             node,
             stuck: None,
-            held: String::new(),
+            holds: Vec::new(),
             least_used: u64::MAX,
             last: None,
             unled: None,
@@ -194,12 +187,11 @@ impl<'a> Drain<'a> {
             }
             Look::Going => self.stuck = None,
         }
-        let hold = steady(&member.held);
-        let news = hold != self.held;
+        let news = member.holds != self.holds;
         if news {
             // Whatever else holds it (deliveries, reclaim, leadership) still changes.
             self.stuck = None;
-            self.held = hold;
+            self.holds.clone_from(&member.holds);
         }
         if let Some((why, looks)) = self.stuck
             && looks >= why.looks()
@@ -306,6 +298,7 @@ fn held(node: &str, why: &str, state: &str, hint: String) -> CliError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use narad_core::planner::DrainHold;
 
     fn member() -> MemberView {
         MemberView {
@@ -364,30 +357,31 @@ mod tests {
     #[test]
     fn free_bytes_that_change_are_no_sign_of_life() {
         use narad_core::ids::NodeId;
-        use narad_core::planner::DrainHold;
         let of = |partitions, room| {
             let hold = DrainHold::NoRoom {
                 partitions,
                 largest: 5 << 30,
                 roomiest: Some((NodeId("n2".into()), room)),
             };
-            let held = format!("owns 3 partitions; {hold}; has not told yet what it holds");
-            trace(&MemberView { held, ..member() }, &MovesView::default(), 0)
+            let (held, holds) = (hold.to_string(), vec![(&hold).into()]);
+            trace(
+                &MemberView {
+                    held,
+                    holds,
+                    ..member()
+                },
+                &MovesView::default(),
+                0,
+            )
         };
         assert_eq!(of(3, 1 << 30), of(3, 2 << 30));
         assert_ne!(of(3, 1 << 30), of(2, 1 << 30));
-        let said = of(3, 1 << 30).4;
-        assert!(
-            said.contains("no other node has disk room; free some"),
-            "{said}"
-        );
-        assert!(said.ends_with("told yet what it holds"), "{said}");
     }
 
     #[test]
     fn min_voters_counts_only_after_the_drain() {
         let hold = MemberView {
-            held: "MinVoters: 3".into(),
+            holds: vec![(&DrainHold::MinVoters { voters: 3, min: 3 }).into()],
             ..member()
         };
         assert_eq!(judge(&hold), Look::Stuck(Stuck::MinVoters));
@@ -426,14 +420,14 @@ mod tests {
         assert_eq!(judge(&copied), Look::Going);
         let alone = MemberView {
             owned: 1,
-            held: narad_core::planner::DrainHold::NoReceiver.to_string(),
+            holds: vec![(&DrainHold::NoReceiver).into()],
             ..member()
         };
         assert_eq!(judge(&alone), Look::Stuck(Stuck::NoReceiver));
-        for hold in ["3 old copies are not reclaimed yet", "owns 2 partitions"] {
+        for hold in [DrainHold::EndedCopies(3), DrainHold::Owned(2)] {
             let passes = MemberView {
                 owned: 2,
-                held: hold.into(),
+                holds: vec![(&hold).into()],
                 ..member()
             };
             assert_eq!(judge(&passes), Look::Going, "{hold}");

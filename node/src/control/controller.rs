@@ -95,10 +95,10 @@ async fn pass(core: &Rc<Core>) -> Option<(Rc<Plan>, Option<Queue>)> {
 async fn identify(core: &Rc<Core>) {
     let noted = core.ctx.cluster.get();
     let cluster = noted.unwrap_or_else(|| ClusterId(rand::random::<u64>().max(1)));
-    let outcome = tell(core, Command::IdentifyCluster { cluster }).await;
+    let done = tell(core, Command::IdentifyCluster { cluster }).await;
     tracing::info!(
         cluster = format!("{:016x}", cluster.0),
-        outcome,
+        outcome = outcome(&done),
         "the cluster gets its identity"
     );
 }
@@ -107,7 +107,7 @@ async fn identify(core: &Rc<Core>) {
 async fn carry_out(core: &Rc<Core>, plan: &Plan) -> bool {
     for cancel in plan.cancels.iter().take(limits::CONTROLLER_BATCH) {
         let done = tell(core, cancel.command()).await;
-        tracing::info!(partition = %cancel.key, what = ?cancel.what, reason = %cancel.reason, outcome = done, "taken back");
+        tracing::info!(partition = %cancel.key, what = ?cancel.what, reason = %cancel.reason, outcome = outcome(&done), "taken back");
     }
     set_targets(core, &plan.steps).await
 }
@@ -119,7 +119,7 @@ async fn set_targets(core: &Rc<Core>, steps: &[PlannedMove]) -> bool {
         .take(limits::CONTROLLER_BATCH)
         .map(async |step| {
             let done = tell(core, step.command()).await;
-            if done == DONE {
+            if done.is_ok() {
                 core.ctx.metrics.planned_moves.inc();
             }
             tracing::info!(
@@ -127,22 +127,25 @@ async fn set_targets(core: &Rc<Core>, steps: &[PlannedMove]) -> bool {
                 from = %step.owner,
                 to = %step.target,
                 reason = %step.reason,
-                outcome = done,
+                outcome = outcome(&done),
                 "move planned"
             );
-            usize::from(done == DONE)
+            usize::from(done.is_ok())
         });
     join_all(proposals).await.into_iter().sum::<usize>() == steps.len()
 }
 
-const DONE: &str = "done";
-
-async fn tell(core: &Rc<Core>, command: Command) -> String {
+/// Proposes a command. The error is for the log.
+async fn tell(core: &Rc<Core>, command: Command) -> Result<(), String> {
     match core.propose_here(&command).await {
-        Ok((_, Reply::Done { .. })) => DONE.into(),
-        Ok((_, Reply::Refused { refusal })) => format!("refused: {refusal}"),
-        Err(error) => error.to_string(),
+        Ok((_, Reply::Done { .. })) => Ok(()),
+        Ok((_, Reply::Refused { refusal })) => Err(format!("refused: {refusal}")),
+        Err(error) => Err(error.to_string()),
     }
+}
+
+fn outcome(proposed: &Result<(), String>) -> &str {
+    proposed.as_ref().err().map_or("done", String::as_str)
 }
 
 impl Core {

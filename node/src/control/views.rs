@@ -125,17 +125,17 @@ impl Core {
     fn member_view(&self, state: &MetaState, member: &Member, plan: Option<&Plan>) -> MemberView {
         let told = self.beats.borrow().told(&member.id, state).cloned();
         let told = told.as_ref();
-        let held = if member.draining {
-            shown(&self.holds(state, &member.id, plan)).join("; ")
-        } else {
-            String::new()
+        let holds = match member.draining {
+            true => self.holds(state, &member.id, plan),
+            false => Vec::new(),
         };
         MemberView {
             disk_free_bytes: told.map(|told| told.disk_free_bytes),
             disk_used_bytes: told.map(|told| told.disk_used_bytes),
             undispatched: told.map(|told| told.drain.undispatched),
             failed_partitions: told.map_or(0, |told| told.failed_partitions),
-            held,
+            held: shown(&holds).join("; "),
+            holds: holds.iter().map(Into::into).collect(),
             ..registered(member)
         }
     }

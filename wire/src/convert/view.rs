@@ -4,8 +4,8 @@ use super::fields::mirror;
 use super::text;
 use crate::error::WireError;
 use crate::view::{
-    Backlog, FreezeSplitView, LossView, LostCopyView, LostPartitionView, MemberView, MoveView,
-    NodeView, PartitionView, PlanStepView, TopicView, TouchView, UserView,
+    Backlog, FreezeSplitView, HoldKind, HoldView, LossView, LostCopyView, LostPartitionView,
+    MemberView, MoveView, NodeView, PartitionView, PlanStepView, TopicView, TouchView, UserView,
 };
 use crate::{read_fields, write_fields};
 use narad_schema::client_capnp::{
@@ -106,6 +106,10 @@ pub fn read_member(reader: member::Reader<'_>) -> Result<MemberView, WireError> 
         disk_used_bytes: told(reader.get_disk_used_bytes()),
         undispatched: told(reader.get_undispatched()),
         held: text(reader.get_held()?)?,
+        holds: Vec::from_iter(reader.get_holds()?.iter().map(|hold| HoldView {
+            kind: hold.get_kind().unwrap_or(HoldKind::Other),
+            count: hold.get_count(),
+        })),
         failed_partitions: reader.get_failed_partitions(),
         incarnation: reader.get_incarnation(),
     })
@@ -132,6 +136,11 @@ pub fn write_member(mut builder: member::Builder<'_>, view: &MemberView) {
     builder.set_held(&view.held);
     builder.set_failed_partitions(view.failed_partitions);
     builder.set_incarnation(view.incarnation);
+    let holds = builder.init_holds(super::list_len(view.holds.len()));
+    super::write_each(holds, &view.holds, |mut builder, hold| {
+        builder.set_kind(hold.kind);
+        builder.set_count(hold.count);
+    });
 }
 
 /// Writes steps of a plan.

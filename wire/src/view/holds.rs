@@ -1,0 +1,44 @@
+//! The reasons that keep a draining node in its cluster, for programs.
+
+use narad_core::planner::DrainHold;
+pub use narad_schema::client_capnp::hold::Kind as HoldKind;
+
+/// One reason why a draining node is not removed yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HoldView {
+    /// Tells apart the reasons that only an operator can end.
+    pub kind: HoldKind,
+    /// The partitions, records or copies that it is about. A count that changes is progress.
+    pub count: u64,
+}
+
+impl From<&DrainHold> for HoldView {
+    fn from(hold: &DrainHold) -> Self {
+        use DrainHold as H;
+        let (kind, count) = match *hold {
+            H::NoReceiver => (HoldKind::NoReceiver, 0),
+            H::MinVoters { voters, .. } => (HoldKind::MinVoters, voters as u64),
+            H::Owned(count)
+            | H::NoRoom {
+                partitions: count, ..
+            }
+            | H::NoPlace(count)
+            | H::SizesUntold(count)
+            | H::Inbound(count)
+            | H::InboundFromDead { moves: count, .. }
+            | H::EndedCopies(count)
+            | H::Quorum { alive: count, .. } => (HoldKind::Other, count as u64),
+            H::Undispatched(count)
+            | H::WaitingFor { records: count, .. }
+            | H::HeldCopies(count) => (HoldKind::Other, count),
+            H::NotMember
+            | H::NotDraining
+            | H::Dead
+            | H::Paused
+            | H::Untold
+            | H::Leader
+            | H::LearnerFirst(_) => (HoldKind::Other, 0),
+        };
+        Self { kind, count }
+    }
+}
