@@ -1,10 +1,11 @@
 //! `ack`, `nack`, `extend` and `replay`: each goes to the owner of the partition.
 //!
 //! What this file keeps true: one result a lease, in the order asked; a call is handed on at most
-//! once (`localOnly`), so that nodes with different views never send it in circles.
+//! once (`localOnly`), so that nodes with different views never send it in circles. A lease that cannot stand is answered
+//! as stale, never with an error that invites a retry.
 
 use crate::faults;
-use crate::lookup::lookup_for;
+use crate::lookup::{lookup_for, short_barrier};
 use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle, ShardRequest};
 use crate::shard::limits::{PEER_APPEND_MS, PEER_CALL_MS};
 use crate::shard::peers::{self};
@@ -12,7 +13,7 @@ use crate::shard::shard::Shard;
 use futures::future::join_all;
 use narad_core::ids::{PartitionKey, ShardIndex};
 use narad_core::meta::{Member, Topic};
-use narad_wire::error::{WireError, WireFault};
+use narad_wire::error::{ErrorCode, WireError, WireFault};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -42,7 +43,63 @@ pub(crate) async fn settle(
         leases.iter().map(|lease| lease.partition).max(),
     )
     .await?;
-    let state = shard.ctx.state();
+    let mut results = at_owners(shard, &topic, settle, leases, local_only).await;
+    let is_misdirected = |result: &Result<(), WireFault>| matches!(result, Err(fault) if fault.code == ErrorCode::NotOwner);
+    if local_only || !results.iter().any(is_misdirected) || short_barrier(&shard.ctx).await.is_err()
+    {
+        return Ok(results);
+    }
+    // A partition has moved, and a lease of its new owner still stands. If the owner in current metadata denies the
+    // partition too, it has not leased from it.
+    let topic = shard
+        .ctx
+        .state()
+        .topics
+        .get(&topic.id)
+        .cloned()
+        .unwrap_or(topic);
+    let indexes: Vec<usize> = (0..leases.len())
+        .filter(|index| is_misdirected(&results[*index]))
+        .collect();
+    let again: Vec<LeaseRef> = indexes.iter().map(|index| leases[*index]).collect();
+    let settled = at_owners(shard, &topic, settle, &again, false).await;
+    for (index, result) in indexes.into_iter().zip(settled) {
+        results[index] = match is_misdirected(&result) {
+            true => Err(stale(&topic, leases[index])),
+            false => result,
+        };
+    }
+    Ok(results)
+}
+
+fn stale(topic: &Topic, lease: LeaseRef) -> WireFault {
+    faults::stale_lease(PartitionKey {
+        topic: topic.id,
+        partition: lease.partition,
+    })
+}
+
+/// An owner's answers. Leases live in an open partition, so one that is unopened, failed or shut down has none.
+fn of_owner(topic: &Topic, leases: &[LeaseRef], mut answers: Settled) -> Settled {
+    use ErrorCode::{Closed, ShuttingDown, Unavailable};
+    for (answer, lease) in answers.iter_mut().zip(leases) {
+        if let Err(fault) = answer
+            && matches!(fault.code, Unavailable | Closed | ShuttingDown)
+        {
+            *fault = stale(topic, *lease);
+        }
+    }
+    answers
+}
+
+async fn at_owners(
+    shard: &Rc<Shard>,
+    topic: &Topic,
+    settle: Settle,
+    leases: &[LeaseRef],
+    local_only: bool,
+) -> Settled {
+    let (name, state) = (topic.name.0.as_str(), shard.ctx.state());
     let mut results: Vec<Option<Result<(), WireFault>>> = vec![None; leases.len()];
     let mut groups: BTreeMap<Place, Vec<usize>> = BTreeMap::new();
     let mut members: Vec<Arc<Member>> = Vec::new();
@@ -76,12 +133,11 @@ pub(crate) async fn settle(
     }
     let asked = groups.into_iter().map(|(place, indexes)| {
         let part: Vec<LeaseRef> = indexes.iter().map(|index| leases[*index]).collect();
-        let topic = &topic;
         let members = &members;
         async move {
             let settled = match place {
                 Place::Shard(to) => settle_here(shard, to, topic, settle, part).await,
-                Place::Node(to) => settle_there(shard, &members[to], name, settle, part).await,
+                Place::Node(to) => settle_there(shard, &members[to], topic, settle, part).await,
             };
             (indexes, settled)
         }
@@ -91,12 +147,12 @@ pub(crate) async fn settle(
             results[index] = Some(result);
         }
     }
-    Ok(results
+    results
         .into_iter()
         .map(|result| {
             result.unwrap_or_else(|| Err(faults::internal("settle", "no result for a lease")))
         })
-        .collect())
+        .collect()
 }
 
 async fn settle_here(
@@ -106,33 +162,42 @@ async fn settle_here(
     settle: Settle,
     leases: Vec<LeaseRef>,
 ) -> Settled {
-    let count = leases.len();
-    let topic = topic.id;
-    if to == shard.index {
-        return shard.settle_leases(topic, settle, &leases);
-    }
-    shard.ctx.shards[to.0 as usize]
-        .ask(|answer| ShardRequest::Settle {
-            topic,
-            settle,
-            leases,
-            answer,
-        })
-        .await
-        .unwrap_or_else(|stopped| vec![Err(stopped.into()); count])
+    let answers = if to == shard.index {
+        shard.settle_leases(topic.id, settle, &leases)
+    } else {
+        shard.ctx.shards[to.0 as usize]
+            .ask(|answer| ShardRequest::Settle {
+                topic: topic.id,
+                settle,
+                leases: leases.clone(),
+                answer,
+            })
+            .await
+            .unwrap_or_else(|stopped| vec![Err(stopped.into()); leases.len()])
+    };
+    of_owner(topic, &leases, answers)
 }
 
 async fn settle_there(
     shard: &Rc<Shard>,
     member: &Member,
-    topic: &str,
+    topic: &Topic,
     settle: Settle,
     leases: Vec<LeaseRef>,
 ) -> Settled {
     let count = leases.len();
     let deadline = Duration::from_millis(PEER_CALL_MS);
-    match peers::settle(&shard.pool, member, topic, settle, &leases, deadline).await {
-        Ok(results) => results,
+    match peers::settle(
+        &shard.pool,
+        member,
+        &topic.name.0,
+        settle,
+        &leases,
+        deadline,
+    )
+    .await
+    {
+        Ok(answers) => of_owner(topic, &leases, answers),
         Err(error) => vec![Err(error.into_fault()); count],
     }
 }
