@@ -18,6 +18,7 @@ pub mod limits;
 pub mod pool;
 pub mod rpc;
 pub mod runtime;
+pub mod text;
 pub mod tls;
 pub mod view;
 
