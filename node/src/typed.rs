@@ -2,6 +2,8 @@
 //!
 //! What this file keeps true: blanks do not matter, and a usual mistake is named as what it is.
 
+pub(crate) mod spelling;
+
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
@@ -15,6 +17,28 @@ pub fn list(items: &[String]) -> Vec<String> {
         .filter(|item| !item.is_empty())
         .map(str::to_owned)
         .collect()
+}
+
+/// A boolean as people and libraries spell it.
+pub(crate) fn boolean(text: &str) -> Option<bool> {
+    match text.trim().to_ascii_lowercase().as_str() {
+        "true" | "t" | "yes" | "y" | "on" | "1" => Some(true),
+        "false" | "f" | "no" | "n" | "off" | "0" => Some(false),
+        _ => None,
+    }
+}
+
+/// The text of a TOML file.
+pub(crate) fn table(text: &str) -> Result<toml::Table, String> {
+    toml::from_str(text).map_err(|error| {
+        // Pasted from a page, it looks like any blank.
+        let blank = if text.contains('\u{a0}') {
+            "the file has a no-break space (U+00A0); use plain ones"
+        } else {
+            ""
+        };
+        format!("{error}{blank}")
+    })
 }
 
 /// Splits `HOST:PORT`.

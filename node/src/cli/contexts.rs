@@ -1,17 +1,19 @@
 //! Which cluster a command talks to, and as whom: flags, then variables, then the user's saved context.
 //!
-//! A context holds paths and names, never a secret.
+//! A context holds paths and names, never a secret. A saved choice that cannot be followed is an error, since the
+//! default address may be another cluster.
 
 use super::args::GlobalArgs;
 use super::error::{CliError, CliResult};
-use super::output::{Out, render, table};
+use super::output::{Out, Progress, render, table};
+use crate::typed::spelling::{closest, suggestion};
 use crate::typed::{self, path_parser};
 use narad_core::ids::NodeId;
 use narad_wire::credentials::{Credentials, Secret, Sources, read_text};
 use narad_wire::tls::TlsMode;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::io::IsTerminal;
+use std::io::{ErrorKind, IsTerminal};
 use std::path::PathBuf;
 
 pub(super) const DEFAULT_SERVER: &str = "127.0.0.1:7420";
@@ -105,23 +107,109 @@ fn path() -> Option<PathBuf> {
 }
 
 fn load() -> CliResult<Saved> {
-    let Some(path) = path().filter(|path| path.exists()) else {
+    // A link that leads nowhere is a file that cannot be read.
+    let Some(path) = path().filter(|path| path.symlink_metadata().is_ok()) else {
         return Ok(Saved::default());
     };
-    toml::from_str(&read_text(&path)?).map_err(|error| {
+    let wrong = |why: String| {
         CliError::new(
             "file",
-            format!("{}: {error}", path.display()),
+            format!("{}: {why}", path.display()),
             "correct or delete the file",
         )
-    })
+    };
+    let text = read_text(&path)?;
+    let table = typed::table(&text).map_err(wrong)?;
+    check_keys(&table, &Saved::default()).map_err(wrong)?;
+    let contexts = table.get("contexts").and_then(toml::Value::as_table);
+    for (name, context) in contexts.into_iter().flatten() {
+        if let Some(context) = context.as_table() {
+            check_keys(context, &Context::default())
+                .map_err(|why| wrong(format!("context {name:?}: {why}")))?;
+        }
+    }
+    toml::from_str(&text).map_err(|error| wrong(error.to_string()))
 }
 
-fn unknown(name: &str) -> CliError {
-    CliError::usage(
-        format!("there is no context {name:?}"),
-        "see narad context list",
-    )
+/// Refuses a key that `sample` has no field for. Serde's error would quote the line, which may hold a secret.
+fn check_keys(table: &toml::Table, sample: &impl Serialize) -> Result<(), String> {
+    let sample = serde_json::json!(sample);
+    let fields = sample.as_object().into_iter().flatten();
+    let known: Vec<&str> = fields.map(|(name, _)| name.as_str()).collect();
+    match table.keys().find(|key| !known.contains(&key.as_str())) {
+        Some(key) => Err(format!(
+            "the key {key:?} is none of {}{}",
+            known.join(", "),
+            suggestion(key, known.iter().copied())
+        )),
+        None => Ok(()),
+    }
+}
+
+impl Saved {
+    fn get(&self, name: &str) -> CliResult<&Context> {
+        self.contexts.get(name).ok_or_else(|| {
+            let meant = suggestion(name, self.contexts.keys().map(String::as_str));
+            CliError::usage(
+                format!("there is no context {name:?}{meant}"),
+                "see narad context list",
+            )
+        })
+    }
+
+    /// The context that the flag or variable names, or else the file.
+    fn chosen<'a>(&'a self, global: &'a GlobalArgs) -> CliResult<Option<(&'a str, &'a Context)>> {
+        let (name, source, hint) = match (&global.login.context, &self.current) {
+            (Some(name), _) => (
+                name,
+                "--context or NARAD_CONTEXT".into(),
+                "see narad context list",
+            ),
+            (None, Some(name)) => (
+                name,
+                format!("current in {}", path().unwrap_or_default().display()),
+                "choose one of narad context list with narad context use, or none with narad context delete",
+            ),
+            (None, None) => return Ok(None),
+        };
+        match self.get(name) {
+            Ok(context) => Ok(Some((name, context))),
+            Err(error) => Err(CliError::usage(
+                format!("{source}: {}", error.message),
+                hint,
+            )),
+        }
+    }
+
+    /// Why the user may expect another cluster than the one that a command without --server and --context goes to.
+    fn doubt(&self) -> Option<String> {
+        let misspelt = std::env::vars_os().find_map(|(name, value)| {
+            let name = name.into_string().ok().filter(|_| !value.is_empty())?;
+            let meant = match name.strip_prefix("NARAD_")? {
+                "SERVER" | "CONTEXT" => return None,
+                // The Go Narad's name.
+                "ADDR" => "SERVER",
+                word => closest(word, ["SERVER", "CONTEXT"])?,
+            };
+            Some(format!("{name} is not read; did you mean NARAD_{meant}?"))
+        });
+        if misspelt.is_some() || self.current.is_some() {
+            return misspelt;
+        }
+        if !self.contexts.is_empty() {
+            return Some(format!(
+                "no context is in use, so this goes to {DEFAULT_SERVER}; see narad context use"
+            ));
+        }
+        let path = path()?;
+        let error = path.symlink_metadata().err()?;
+        (error.kind() == ErrorKind::PermissionDenied).then(|| {
+            format!(
+                "cannot look for {}, so this goes to {DEFAULT_SERVER}: {error}",
+                path.display()
+            )
+        })
+    }
 }
 
 /// What the options say, with `saved` for the rest.
@@ -157,21 +245,32 @@ fn merged(global: &GlobalArgs, saved: Context) -> CliResult<Context> {
 
 /// The servers and credentials of a command.
 pub(super) fn resolve(global: &GlobalArgs) -> CliResult<(Vec<String>, Credentials)> {
-    let mut saved = load()?;
-    let context = match (&global.login.context, &saved.current) {
-        (Some(name), _) => saved.contexts.remove(name).ok_or_else(|| unknown(name))?,
+    let saved = load()?;
+    let named = global.login.context.is_some();
+    let context = match saved.chosen(global)? {
+        Some((name, context)) if global.server.is_empty() && context.server.is_empty() => {
+            return Err(CliError::usage(
+                format!("the context {name:?} has no server"),
+                "save it again with narad context add NAME --server HOST:PORT",
+            ));
+        }
         // Other servers may be another cluster, which must not get the saved login unasked.
-        (None, Some(name)) => saved
-            .contexts
-            .remove(name)
-            .filter(|context| {
-                typed::list(&global.server)
+        Some((_, context))
+            if named
+                || typed::list(&global.server)
                     .iter()
-                    .all(|one| context.server.contains(one))
-            })
-            .unwrap_or_default(),
-        (None, None) => Context::default(),
+                    .all(|one| context.server.contains(one)) =>
+        {
+            context.clone()
+        }
+        _ => Context::default(),
     };
+    if !named
+        && global.server.is_empty()
+        && let Some(doubt) = saved.doubt()
+    {
+        Progress::new(global.json).note(&doubt);
+    }
     let Context { server, sources } = merged(global, context)?;
     let ask = |user: &str| {
         std::io::stderr().is_terminal().then(|| {
@@ -201,12 +300,15 @@ pub(super) fn run(command: ContextCommand, global: &GlobalArgs) -> CliResult {
                 .insert(name, merged(global, Context::default())?);
         }
         ContextCommand::Use { name } => {
-            saved.contexts.get(&name).ok_or_else(|| unknown(&name))?;
+            saved.get(&name)?;
             saved.current = Some(name);
         }
         ContextCommand::Delete { name } => {
-            saved.contexts.remove(&name).ok_or_else(|| unknown(&name))?;
-            saved.current.take_if(|current| *current == name);
+            // A `current` without its context can be deleted too.
+            if saved.current.take_if(|current| *current == name).is_none() {
+                saved.get(&name)?;
+            }
+            saved.contexts.remove(&name);
         }
     }
     if changes {
@@ -216,14 +318,22 @@ pub(super) fn run(command: ContextCommand, global: &GlobalArgs) -> CliResult {
             .map_err(|error| CliError::usage(error.to_string(), "use paths in UTF-8"))?;
         super::files::replace(&path, &text, 0o600)?;
     }
+    list(&saved, global)
+}
+
+fn list(saved: &Saved, global: &GlobalArgs) -> CliResult {
+    let warn = |text: &str| Progress::new(global.json).note(text);
+    let chosen = saved
+        .chosen(global)
+        .inspect_err(|error| warn(&error.message));
+    let in_use = chosen.ok().flatten().map(|(name, _)| name);
+    if in_use.is_some() && in_use != saved.current.as_deref() {
+        warn("--context or NARAD_CONTEXT overrides the saved choice");
+    }
     let mut out = Out::new();
     let mut rows = table(&["context", "in use", "server", "user", "certificates"]);
     for (name, Context { server, sources }) in &saved.contexts {
-        let used = if saved.current.as_ref() == Some(name) {
-            "yes"
-        } else {
-            ""
-        };
+        let used = if in_use == Some(name) { "yes" } else { "" };
         rows.add_row([
             name,
             used,
@@ -237,7 +347,7 @@ pub(super) fn run(command: ContextCommand, global: &GlobalArgs) -> CliResult {
         ]);
     }
     if global.json {
-        out.json(&saved)?;
+        out.json(saved)?;
     } else {
         out.line(render(&rows))?;
     }

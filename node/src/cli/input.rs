@@ -2,9 +2,14 @@
 
 use super::args::ProduceArgs;
 use super::error::{CliError, CliResult};
+use super::lines::Batch;
 use crate::clock::wall_ms;
+use crate::http::fields::{self, Reader};
+use crate::http::line::{self, NewRecord};
+use crate::http::options::Misread;
 use narad_core::ids::WallMs;
 use narad_wire::client::Record;
+use narad_wire::text::Wide;
 use narad_wire::view::TopicView;
 
 /// A node refuses record times beyond the retention. This allows for the way there and for its clock.
@@ -14,16 +19,6 @@ const JSON_GROWTH: usize = 6;
 /// Room for field names and numbers.
 const JSON_FIELDS_BYTES: usize = 1 << 10;
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
-
-#[derive(serde::Deserialize)]
-struct Printed {
-    key: Option<String>,
-    key_hex: Option<String>,
-    value: Option<String>,
-    value_hex: Option<String>,
-    #[serde(default)]
-    time_ms: u64,
-}
 
 /// A copied record keeps its time, or gets the oldest that the topic takes.
 pub(super) fn within_retention(mut record: Record, topic: &TopicView) -> Record {
@@ -35,17 +30,6 @@ pub(super) fn within_retention(mut record: Record, topic: &TopicView) -> Record 
         ));
     }
     record
-}
-
-fn bytes(text: Option<String>, hex: Option<String>) -> Result<Option<Vec<u8>>, String> {
-    let Some(hex) = hex else {
-        return Ok(text.map(String::into_bytes));
-    };
-    let bytes: Option<_> = (0..hex.len())
-        .step_by(2)
-        .map(|at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok())
-        .collect();
-    bytes.map(Some).ok_or("no hexadecimal bytes".into())
 }
 
 impl ProduceArgs {
@@ -63,61 +47,93 @@ impl ProduceArgs {
         }
     }
 
-    /// What an editor has probably added to a file, seen in its first line, if that becomes a part of records.
-    pub(super) fn stored_by_mistake(&self, first_line: &[u8]) -> Option<&'static str> {
-        match (
-            self.is_plain() && first_line.starts_with(BYTE_ORDER_MARK),
-            !self.from_json && first_line.ends_with(b"\r"),
-        ) {
-            (true, true) => Some("a byte order mark and CRLF line ends"),
-            (true, false) => Some("a byte order mark"),
-            (false, true) => Some("CRLF line ends"),
-            (false, false) => None,
+    /// A warning, if the first line shows something that becomes a part of records and is probably not meant to.
+    pub(super) fn stored_by_mistake(&self, first_line: &[u8]) -> Option<String> {
+        if self.from_json {
+            return None;
         }
-    }
-
-    /// The record of a line; `None` for a blank line between structured ones.
-    pub(super) fn record(&self, number: u64, line: Vec<u8>) -> CliResult<Option<Record>> {
-        if self.is_plain() {
-            return Ok(Some(Record {
-                key: self.key.clone().map(String::into_bytes),
-                ..Record::new(line)
-            }));
-        }
-        let line = line
-            .strip_prefix(BYTE_ORDER_MARK)
-            .filter(|_| number == 1)
-            .unwrap_or(&line);
-        if line.trim_ascii().is_empty() {
-            return Ok(None);
-        }
-        self.parse(line).map(Some).map_err(|why| {
-            CliError::new(
-                "input",
-                format!("line {number}: {why}"),
-                "the lines before it are stored; correct it and go on from there",
+        let marked = self.is_plain() && first_line.starts_with(BYTE_ORDER_MARK);
+        let (what, advice) = if let Some(name) = fields::compression(first_line) {
+            (format!("begins like {name}"), "decompress it".into())
+        } else if let Some(wide) = Wide::of(first_line) {
+            (format!("begins like {}", wide.name), wide.advice())
+        } else if first_line.trim_ascii_end().contains(&b'\r') && str::from_utf8(first_line).is_ok()
+        {
+            (
+                "has a CR that ends no line".into(),
+                "convert it with mac2unix".into(),
             )
-        })
+        } else {
+            let what = match (marked, first_line.ends_with(b"\r")) {
+                (true, true) => "has a byte order mark and CRLF line ends",
+                (true, false) => "has a byte order mark",
+                (false, true) => "has CRLF line ends",
+                (false, false) => return None,
+            };
+            (what.into(), "convert it with dos2unix".into())
+        };
+        Some(format!(
+            "the input {what}; lines are stored byte for byte, so {advice} if that is not meant"
+        ))
     }
 
-    fn parse(&self, line: &[u8]) -> Result<Record, String> {
-        if let Some(separator) = &self.key_separator {
-            let separator = if separator == r"\t" { "\t" } else { separator };
-            let at = line
-                .windows(separator.len())
-                .position(|part| part == separator.as_bytes())
-                .ok_or_else(|| format!("no {separator:?} after the key"))?;
-            return Ok(Record {
-                key: (at > 0).then(|| line[..at].to_vec()),
-                ..Record::new(&line[at + separator.len()..])
-            });
+    /// Adds the records of a batch with their line numbers, up to the first line that cannot be read.
+    pub(super) fn records(&self, batch: Batch, into: &mut Vec<(u64, Record)>) -> CliResult {
+        let mut reader = Reader::new(&line::NAMES);
+        for (number, line) in (batch.first..).zip(batch.values) {
+            if self.is_plain() {
+                let key = self.key.clone().map(String::into_bytes);
+                into.push((
+                    number,
+                    Record {
+                        key,
+                        ..Record::new(line)
+                    },
+                ));
+                continue;
+            }
+            let line = line
+                .strip_prefix(BYTE_ORDER_MARK)
+                .filter(|_| number == 1 || self.from_json)
+                .unwrap_or(&line);
+            if line.trim_ascii().is_empty() {
+                continue;
+            }
+            let record = match &self.key_separator {
+                Some(separator) => split(line, separator),
+                None => self.parse(line, &mut reader),
+            };
+            let record = record.map_err(|Misread { message, hint }| {
+                CliError::new(
+                    "input",
+                    format!("line {number}: {message}"),
+                    format!("{hint}; the lines before it are stored, so go on from there"),
+                )
+            })?;
+            into.push((number, record));
         }
-        let printed: Printed = serde_json::from_slice(line)
-            .map_err(|why| format!("no record in JSON and UTF-8: {why}"))?;
+        Ok(())
+    }
+
+    fn parse(&self, line: &[u8], reader: &mut Reader) -> Result<Record, Misread> {
+        let line: NewRecord<'_> = reader.one(fields::text(line)?)?;
+        let record = line.decode(self.partition)?;
         Ok(Record {
-            time: WallMs(printed.time_ms),
-            key: bytes(printed.key, printed.key_hex)?,
-            value: bytes(printed.value, printed.value_hex)?.ok_or("neither value nor value_hex")?,
+            time: record.time,
+            key: record.key.map(Vec::from),
+            value: record.value.into(),
         })
     }
+}
+
+fn split(line: &[u8], separator: &str) -> Result<Record, Misread> {
+    let separator = if separator == r"\t" { "\t" } else { separator };
+    let at = line
+        .windows(separator.len())
+        .position(|part| part == separator.as_bytes())
+        .ok_or_else(|| Misread::new(format!("no {separator:?} after the key"), "correct it"))?;
+    Ok(Record {
+        key: (at > 0).then(|| line[..at].to_vec()),
+        ..Record::new(&line[at + separator.len()..])
+    })
 }

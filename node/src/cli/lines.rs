@@ -2,9 +2,11 @@
 //! that a slow source never holds up the connection.
 //!
 //! What this file keeps true: memory is bounded (a batch is bounded by count and bytes, and few
-//! batches wait); a line that is too long is an error with its number, never cut.
+//! batches wait); a line that is too long is an error with its number, never cut. UTF-16 and UTF-32 are
+//! refused, since their line ends are not bytes.
 
 use super::error::{CliError, CliResult};
+use narad_wire::text::{self, Wide};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Stdin};
 use std::path::Path;
@@ -128,6 +130,34 @@ fn too_long(line: u64, bounds: Bounds) -> CliError {
     )
 }
 
+/// Refuses wide text at the first line, or where a byte order mark shows that a file was appended. `line` has its line
+/// end. Only bytes that have arrived are looked at, so that a slow source is not waited for.
+fn check_encoding(number: u64, line: &[u8], ahead: &[u8]) -> CliResult {
+    if number > 1
+        && !matches!(
+            line,
+            [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, 0, 0xfe, 0xff, ..]
+        )
+    {
+        return Ok(());
+    }
+    let sample = line.iter().chain(ahead).take(text::SAMPLE_BYTES);
+    match Wide::of(&sample.copied().collect::<Vec<u8>>()) {
+        Some(wide) if wide.certain => Err(CliError::new(
+            "input",
+            format!(
+                "the input is {} from line {number} on, and that is not stored",
+                wide.name
+            ),
+            format!(
+                "{}; for binary records use --from-json with value_hex",
+                wide.advice()
+            ),
+        )),
+        _ => Ok(()),
+    }
+}
+
 fn read<R: Read>(
     mut input: BufReader<R>,
     bounds: Bounds,
@@ -154,14 +184,18 @@ fn read<R: Read>(
             }
         }
         line += 1;
+        let mut checked = check_encoding(line, &value, input.buffer());
         if value.last() == Some(&b'\n') {
             value.pop();
         }
         if value.len() > bounds.record_max {
+            checked = checked.and(Err(too_long(line, bounds)));
+        }
+        if let Err(error) = checked {
             if !batch.values.is_empty() {
                 send(Ok(batch));
             }
-            send(Err(too_long(line, bounds)));
+            send(Err(error));
             return;
         }
         bytes += value.len() + bounds.key_bytes;

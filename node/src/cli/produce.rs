@@ -98,19 +98,11 @@ async fn pump(
             Event::Read(Ok(batch)) => {
                 read_bytes += batch.bytes(bounds.key_bytes) as u64;
                 let first_line = batch.values.first().filter(|_| batch.first == 1);
-                if let Some(what) = first_line.and_then(|line| args.stored_by_mistake(line)) {
-                    progress.note(&format!(
-                        "the input has {what}; lines are stored byte for byte, so convert it with dos2unix if that is not meant"
-                    ));
+                if let Some(warning) = first_line.and_then(|line| args.stored_by_mistake(line)) {
+                    progress.note(&warning);
                 }
                 let mut records = Vec::with_capacity(batch.values.len());
-                let read = (batch.first..)
-                    .zip(batch.values)
-                    .try_for_each(|(number, line)| {
-                        args.record(number, line)
-                            .map(|record| records.extend(record.map(|record| (number, record))))
-                    });
-                if let Err(error) = read {
+                if let Err(error) = args.records(batch, &mut records) {
                     failure.get_or_insert(error);
                     reading = false;
                 }

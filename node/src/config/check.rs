@@ -11,7 +11,7 @@ use narad_core::defaults;
 use narad_core::ids::NodeId;
 use narad_wire::bulk::CopyPath;
 use std::fmt;
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::Path;
 
 /// One thing that is wrong with the configuration.
@@ -136,10 +136,16 @@ pub(super) fn resolve(args: ServeArgs) -> Result<Config, ConfigErrors> {
 fn read_file(path: &Path, problems: &mut Problems) -> Option<ServeArgs> {
     let name = path.display();
     let text = std::fs::File::open(path).and_then(|file| {
-        let mut text = String::new();
-        file.take(limits::CONFIG_FILE_MAX_BYTES)
-            .read_to_string(&mut text)?;
-        Ok(text)
+        let (mut bytes, most) = (Vec::new(), limits::CONFIG_FILE_MAX_BYTES);
+        if file.take(most + 1).read_to_end(&mut bytes)? as u64 > most {
+            return Err(io::Error::other(format!(
+                "it is larger than {}",
+                units::size(most)
+            )));
+        }
+        narad_wire::text::utf8(&bytes)
+            .map(str::to_owned)
+            .map_err(io::Error::other)
     });
     let text = match text {
         Ok(text) => text,
@@ -149,16 +155,10 @@ fn read_file(path: &Path, problems: &mut Problems) -> Option<ServeArgs> {
             return None;
         }
     };
-    let table: toml::Table = match toml::from_str(&text) {
+    let table = match typed::table(&text) {
         Ok(table) => table,
-        Err(error) => {
-            // Pasted from a page, it looks like any blank.
-            let blank = if text.contains('\u{a0}') {
-                "the file has a no-break space (U+00A0); use plain ones"
-            } else {
-                ""
-            };
-            problems.add("--config", format!("{name}: {error}{blank}"));
+        Err(why) => {
+            problems.add("--config", format!("{name}: {why}"));
             return None;
         }
     };
@@ -174,6 +174,14 @@ fn read_file(path: &Path, problems: &mut Problems) -> Option<ServeArgs> {
 
 /// One key of the file. Its name ends in its unit, which says what a text in the place of a number means.
 fn setting(key: &str, value: toml::Value) -> Result<ServeArgs, String> {
+    let flags = <ServeArgs as clap::Args>::augment_args(clap::Command::default());
+    let keys = || flags.get_arguments().map(|flag| flag.get_id().as_str());
+    if keys().all(|known| known != key) {
+        let meant = typed::spelling::suggestion(key, keys());
+        return Err(format!(
+            "there is no such setting (narad serve --help lists them){meant}"
+        ));
+    }
     let number = |n: u64| {
         i64::try_from(n)
             .map(toml::Value::from)

@@ -1,32 +1,15 @@
 //! Many records or leases a call, as lines of JSON.
 
-use super::bodies::Lines;
+use super::bodies::{Batch, Lines};
 use super::call::Call;
-use super::payload::{Encoding, decode};
-use super::records::{self, Destination, Handle, Message, Verdict, Wish};
+use super::line::NewRecord;
+use super::records::{self, Destination, Message, Wish};
 use super::reply::{Answer, Problem};
 use crate::shard::produce::Placed;
 use futures::future::Either;
-use narad_core::ids::WallMs;
 use narad_storage::RecordRef;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
-
-/// Other fields are ignored, so records that were read can be sent again as they are.
-#[derive(Deserialize, JsonSchema)]
-pub(super) struct NewRecord<'a> {
-    #[serde(borrow)]
-    key: Option<&'a RawValue>,
-    key_encoding: Option<Encoding>,
-    /// A string is stored as its text, other JSON as it is written.
-    #[serde(borrow)]
-    payload: &'a RawValue,
-    payload_encoding: Option<Encoding>,
-    /// Default: the node's clock.
-    #[serde(default)]
-    timestamp_ms: u64,
-}
 
 /// What became of the line at the same place.
 #[derive(Serialize, JsonSchema)]
@@ -46,9 +29,9 @@ pub(super) enum Outcome {
 }
 
 /// 207 if some lines were refused. If all were, the first refusal is the answer.
-type Outcomes = Either<Lines<Outcome>, Lines<Outcome, 207>>;
+pub(super) type Outcomes = Either<Lines<Outcome>, Lines<Outcome, 207>>;
 
-fn answer(outcomes: Vec<Outcome>) -> Answer<Outcomes> {
+pub(super) fn answer(outcomes: Vec<Outcome>) -> Answer<Outcomes> {
     let refused = outcomes
         .iter()
         .filter(|one| matches!(one, Outcome::Refused { .. }))
@@ -63,30 +46,21 @@ fn answer(outcomes: Vec<Outcome>) -> Answer<Outcomes> {
 pub(super) async fn produce(
     call: &Call<'_>,
     to: Destination,
-    body: Lines<NewRecord<'static>>,
+    body: Batch<NewRecord<'static>>,
 ) -> Answer<Outcomes> {
     let decoded = (1..)
         .zip(body.parse::<NewRecord<'_>>()?)
         .map(|(number, line)| {
-            let wrong = |why| Problem::unreadable(&format!("record {number}"), why);
-            let key = line
-                .key
-                .map(|key| decode(key, line.key_encoding))
-                .transpose()
-                .map_err(wrong)?;
-            Ok((
-                WallMs(line.timestamp_ms),
-                key,
-                decode(line.payload, line.payload_encoding).map_err(wrong)?,
-            ))
+            line.decode(to.partition)
+                .map_err(|why| why.at(format_args!("object {number}")))
         });
-    let decoded = decoded.collect::<Answer<Vec<_>>>()?;
+    let decoded = decoded.collect::<Result<Vec<_>, _>>()?;
     let request = to.request(
         call,
-        decoded.iter().map(|(time, key, value)| RecordRef {
-            time: *time,
-            key: key.as_deref(),
-            value,
+        decoded.iter().map(|record| RecordRef {
+            time: record.time,
+            key: record.key.as_deref(),
+            value: &record.value,
         }),
     )?;
     drop(decoded);
@@ -126,28 +100,6 @@ pub(super) async fn consume(call: &Call<'_>, query: LeasesQuery, (): ()) -> Answ
     Ok(Lines::write(
         leased.iter().map(|one| Message::leased(call.args[0], one)),
     ))
-}
-
-pub(super) async fn ack(
-    call: &Call<'_>,
-    verdict: Verdict,
-    body: Lines<Handle>,
-) -> Answer<Outcomes> {
-    let handles = body.parse()?;
-    drop(body);
-    let outcomes = verdict
-        .settle(call, &handles)
-        .await?
-        .into_iter()
-        .map(|one| {
-            one.map_or_else(
-                |fault| Outcome::Refused {
-                    error: fault.into(),
-                },
-                |()| Outcome::Done { ok: true },
-            )
-        });
-    answer(outcomes.collect())
 }
 
 #[derive(Deserialize, JsonSchema)]

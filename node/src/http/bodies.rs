@@ -1,6 +1,9 @@
 //! The kinds of request and response bodies. Each reads or writes itself and describes itself for OpenAPI.
 
+use super::fields::{self, Reader};
 use super::limits;
+use super::line::PRINTED;
+use super::options::Names;
 use super::reply::{Answer, JSON, Problem, Reply, empty, json, reply};
 use hyper::body::Bytes;
 use narad_wire::limits::BATCH_MAX_RECORDS;
@@ -15,7 +18,11 @@ const LINES: &str = "application/x-ndjson";
 pub(super) trait Input: Sized {
     /// `None` if the route takes no body.
     const MAX_BYTES: Option<usize>;
-    fn read(body: Bytes) -> Answer<Self>;
+    /// The fields of its JSON.
+    fn names() -> Names {
+        Names::of(&Value::Null, &[])
+    }
+    fn read(body: Bytes, names: &'static Names) -> Answer<Self>;
     /// OpenAPI's `content`.
     fn content(schemas: &mut SchemaGenerator) -> Value;
 }
@@ -37,7 +44,7 @@ pub(super) struct NoQuery {}
 impl Input for () {
     const MAX_BYTES: Option<usize> = None;
 
-    fn read(_: Bytes) -> Answer<Self> {
+    fn read(_: Bytes, _: &Names) -> Answer<Self> {
         Ok(())
     }
 
@@ -49,7 +56,7 @@ impl Input for () {
 impl Input for Bytes {
     const MAX_BYTES: Option<usize> = Some(narad_core::defaults::RECORD_MAX_BYTES as usize);
 
-    fn read(body: Bytes) -> Answer<Self> {
+    fn read(body: Bytes, _: &Names) -> Answer<Self> {
         Ok(body)
     }
 
@@ -58,22 +65,18 @@ impl Input for Bytes {
     }
 }
 
-/// Files that were saved on Windows begin with a byte order mark.
-fn text(body: &[u8]) -> Answer<&str> {
-    Ok(std::str::from_utf8(body)
-        .map_err(|why| Problem::unreadable("the body is not UTF-8", why))?
-        .trim_start_matches('\u{feff}'))
-}
-
 pub(super) struct Json<T, const STATUS: u16 = 200>(pub(super) T);
 
 impl<T: DeserializeOwned + JsonSchema> Input for Json<T> {
     const MAX_BYTES: Option<usize> = Some(limits::JSON_MAX_BYTES);
 
-    fn read(body: Bytes) -> Answer<Self> {
-        serde_json::from_str(text(&body)?)
-            .map(Self)
-            .map_err(|why| Problem::unreadable("the body", why))
+    fn names() -> Names {
+        Names::of(schemars::schema_for!(T).as_value(), &[])
+    }
+
+    fn read(body: Bytes, names: &'static Names) -> Answer<Self> {
+        let object = fields::text(&body).and_then(|text| Reader::new(names).one(text));
+        Ok(Self(object.map_err(|why| why.at("the body"))?))
     }
 
     fn content(schemas: &mut SchemaGenerator) -> Value {
@@ -91,7 +94,7 @@ impl<T: Serialize + JsonSchema, const STATUS: u16> Output for Json<T, STATUS> {
     }
 }
 
-/// One `T` of JSON a line. It holds the bytes, so that lines can borrow from them or from records.
+/// One `T` of JSON a line. It holds the bytes, so that lines can borrow from records.
 pub(super) struct Lines<T, const STATUS: u16 = 200>(Bytes, PhantomData<T>);
 
 impl<T, const STATUS: u16> Lines<T, STATUS> {
@@ -103,13 +106,15 @@ impl<T, const STATUS: u16> Lines<T, STATUS> {
         }
         Self(body.into(), PhantomData)
     }
+}
 
+/// Many `T` of JSON, as lines or as an array. It holds the bytes, so that they can borrow from them.
+pub(super) struct Batch<T>(Bytes, &'static Names, PhantomData<T>);
+
+impl<T> Batch<T> {
     pub(super) fn parse<'a, L: Deserialize<'a>>(&'a self) -> Answer<Vec<L>> {
-        let lines: Result<Vec<L>, _> = serde_json::Deserializer::from_str(text(&self.0)?)
-            .into_iter()
-            .take(BATCH_MAX_RECORDS + 1)
-            .collect();
-        let lines = lines.map_err(|why| Problem::unreadable("the body", why))?;
+        let text = fields::text(&self.0).map_err(|why| why.at("the body"))?;
+        let lines = Reader::new(self.1).many(text, BATCH_MAX_RECORDS)?;
         if lines.len() > BATCH_MAX_RECORDS {
             return Err(Problem::new(
                 413,
@@ -122,15 +127,21 @@ impl<T, const STATUS: u16> Lines<T, STATUS> {
     }
 }
 
-impl<T: JsonSchema> Input for Lines<T> {
+impl<T: JsonSchema> Input for Batch<T> {
     const MAX_BYTES: Option<usize> = Some(limits::LINES_MAX_BYTES);
 
-    fn read(body: Bytes) -> Answer<Self> {
-        Ok(Self(body, PhantomData))
+    fn names() -> Names {
+        Names::of(schemars::schema_for!(T).as_value(), PRINTED)
+    }
+
+    fn read(body: Bytes, names: &'static Names) -> Answer<Self> {
+        Ok(Self(body, names, PhantomData))
     }
 
     fn content(schemas: &mut SchemaGenerator) -> Value {
-        content::<T>(LINES, schemas)
+        let mut both = content::<T>(LINES, schemas);
+        both[JSON] = content::<Vec<T>>(JSON, schemas)[JSON].take();
+        both
     }
 }
 

@@ -3,9 +3,10 @@
 use super::bodies::{Input, Output};
 use super::connection::Connection;
 use super::limits;
+use super::query::Takes;
 use super::reply::{Answer, Problem, Reply};
 use crate::api::Api;
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::HeaderMap;
 use hyper::body::{Body, Bytes, Incoming};
 use hyper::http::request::Parts;
@@ -31,21 +32,26 @@ impl Call<'_> {
             .await
     }
 
-    /// Reads the query and body that a handler takes, and runs it.
+    /// Reads the query and body that a handler takes, and runs it. No handler is reached in another way.
     pub(super) async fn run<Q: DeserializeOwned, B: Input, R: Output>(
         &self,
         body: Incoming,
+        takes: &'static Takes,
         handler: impl AsyncFn(&Call<'_>, Q, B) -> Answer<R>,
     ) -> Answer<Reply> {
-        let body = match B::MAX_BYTES {
-            Some(max_bytes) => self.read(body, max_bytes).await?,
-            None => ignore(body).await?,
+        let (body, parameters) = match B::MAX_BYTES {
+            Some(max_bytes) => (self.read(body, max_bytes).await?, Vec::new()),
+            None => (Bytes::new(), read_parameters(body).await?),
         };
         self.body_unread.set(false);
         self.connection.allow(None);
-        let query = serde_urlencoded::from_str(self.head.uri.query().unwrap_or_default())
-            .map_err(|why| Problem::unreadable("the query", why))?;
-        Ok(handler(self, query, B::read(body)?).await?.into_reply())
+        if !body.is_empty() || !parameters.is_empty() {
+            refuse_compression(&self.head.headers)?;
+        }
+        let query = takes.parameters(self.head.uri.query().unwrap_or_default(), &parameters)?;
+        Ok(handler(self, query, B::read(body, &takes.body)?)
+            .await?
+            .into_reply())
     }
 
     async fn read(&self, mut body: Incoming, max_bytes: usize) -> Answer<Bytes> {
@@ -86,26 +92,55 @@ impl Call<'_> {
     }
 }
 
-async fn ignore(body: Incoming) -> Answer<Bytes> {
-    let refused = |message| {
-        Err(Problem::new(
-            413,
-            "invalid",
-            message,
-            "this route takes no body",
-        ))
+/// The body of a route that takes only parameters.
+async fn read_parameters(body: Incoming) -> Answer<Vec<u8>> {
+    let too_large = || {
+        let hint = "this route takes only parameters; put them into the query";
+        Problem::new(413, "invalid", "the body is too large", hint)
     };
-    match body.size_hint().exact() {
-        None => refused("a body in chunks is not taken"),
-        Some(bytes) if bytes > limits::IGNORED_BODY_MAX_BYTES as u64 => {
-            refused("the body is too large")
-        }
-        Some(_) => body
-            .collect()
-            .await
-            .map(|_| Bytes::new())
-            .map_err(|why| Problem::unreadable("the body", why)),
+    if body.size_hint().lower() > limits::PARAMETERS_MAX_BYTES as u64 {
+        return Err(too_large());
     }
+    match Limited::new(body, limits::PARAMETERS_MAX_BYTES)
+        .collect()
+        .await
+    {
+        Ok(whole) => Ok(whole.to_bytes().into()),
+        Err(why) if why.is::<LengthLimitError>() => Err(too_large()),
+        Err(why) => Err(Problem::unreadable("the body", why)),
+    }
+}
+
+/// A compressed record would be stored without the header that says so. Other values pass: some clients name a charset there.
+fn refuse_compression(headers: &HeaderMap) -> Answer<()> {
+    const CODINGS: [&str; 10] = [
+        "gzip",
+        "deflate",
+        "br",
+        "zstd",
+        "compress",
+        "snappy",
+        "lz4",
+        "bzip2",
+        "xz",
+        "aws-chunked",
+    ];
+    for name in ["Content-Encoding", "Transfer-Encoding"] {
+        if !headers.contains_key(name) {
+            continue;
+        }
+        for coding in header(headers, name).split(',').map(str::trim) {
+            if CODINGS.contains(&coding.trim_start_matches("x-")) {
+                return Err(Problem::new(
+                    415,
+                    "unsupported",
+                    format!("{name}: {coding} is not taken"),
+                    "send the body uncompressed; to store compressed bytes as a record, leave the header out",
+                ));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// All values of a header as one list, in lower case.

@@ -59,7 +59,7 @@ pub(super) async fn dry_run(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<
 pub(super) struct DrainQuery {
     /// `true`: only if nothing is known that keeps it from ending.
     #[serde(default)]
-    if_possible: String,
+    if_possible: bool,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -83,7 +83,7 @@ pub(super) async fn decommission(
         removed,
     };
     let removed = || Ok(Either::Left(Json(drain(true))));
-    if query.if_possible == "true" {
+    if query.if_possible {
         let blocked = match api.plan_for(&id, true).await {
             Err(fault) if fault.detail == refused::REMOVED => return removed(),
             plan => plan?.blocked,
@@ -124,7 +124,7 @@ pub(super) async fn loss(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Los
 pub(super) struct ForgetQuery {
     /// Must be `true`.
     #[serde(default)]
-    accept_loss: String,
+    accept_loss: bool,
     /// `deaths` of the listed loss: refused if the node was heard since.
     deaths: Option<String>,
 }
@@ -137,7 +137,7 @@ pub(super) struct Forgotten {
 
 pub(super) async fn forget(call: &Call<'_>, query: ForgetQuery, (): ()) -> Answer<Json<Forgotten>> {
     let (api, id) = (call.api().await?, node(call)?);
-    if query.accept_loss != "true" {
+    if !query.accept_loss {
         return Err(Problem::invalid(
             format!("giving {id} up loses what only its disk holds"),
             "GET this path lists it; POST it with ?accept_loss=true to do it",

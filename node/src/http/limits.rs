@@ -8,14 +8,20 @@ pub(super) const HEAD_MAX_BYTES: usize = 8 << 10;
 pub(super) const HEADERS_MAX: usize = 64;
 /// Largest read buffer of a connection, and so the most of an endless head that is read.
 pub(super) const BUFFER_MAX_BYTES: usize = 64 << 10;
-/// Largest body that is ignored by a route which takes none.
-pub(super) const IGNORED_BODY_MAX_BYTES: usize = 4 << 10;
+/// Largest body of a route which takes only parameters.
+pub(super) const PARAMETERS_MAX_BYTES: usize = 4 << 10;
+/// Most parameters in a query or form. Each unknown one is compared with every option, also for a caller without a login.
+pub(super) const PARAMETERS_MAX: usize = 100;
+/// Most different unknown fields in a body, for the same reason. The shard serves nothing else meanwhile.
+pub(super) const UNKNOWN_NAMES_MAX: usize = 500;
 /// How long a new connection may take to send its first request.
 pub(super) const FIRST_REQUEST: Duration = Duration::from_secs(3);
 /// How long a client may take to read an answer and send its next request. Client pools close idle connections after 90 s.
 pub(super) const IDLE: Duration = Duration::from_secs(100);
 /// How long a client may take to send a body.
 pub(super) const BODY: Duration = Duration::from_secs(30);
+/// Pause of a call that waits for the record at an offset: too short to notice, and ten reads a second cost little.
+pub(super) const READ_AGAIN: Duration = Duration::from_millis(100);
 /// Largest JSON body.
 pub(super) const JSON_MAX_BYTES: usize = 1 << 20;
 /// Largest body of lines: the largest batch, with room for base64 and field names.

@@ -5,19 +5,19 @@ use super::call::Call;
 use super::payload::{Encoding, encode};
 use super::reply::{Answer, Problem};
 use crate::api::records::{Consume, Produce};
-use crate::consumers::owners::Settled;
-use crate::messages::{Delivered, LeaseRef, ReplayBatch, ReplayRange, Settle};
+use crate::messages::{Delivered, LeaseRef, ReplayBatch, ReplayRange};
 use crate::metrics::Call as Counted;
 use crate::shard::produce::Placed;
 use futures::future::Either;
 use hyper::body::Bytes;
-use narad_core::ids::{Nonce, Offset, PartitionIndex, WallMs};
+use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_storage::RecordRef;
 use narad_wire::error::WireFault;
-use narad_wire::limits::READ_MAX_BYTES;
+use narad_wire::limits::{READ_MAX_BYTES, WAIT_MAX_MS};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+use std::time::{Duration, Instant};
 
 #[derive(Serialize, JsonSchema)]
 #[serde(untagged)]
@@ -93,7 +93,7 @@ impl Message {
 }
 
 /// A time as in `500ms` or `1m30s`; absent or empty is 0.
-fn millis(name: &str, text: Option<&str>) -> Answer<u32> {
+pub(super) fn millis(name: &str, text: Option<&str>) -> Answer<u32> {
     let Some(text) = text.filter(|text| !["", "0"].contains(text)) else {
         return Ok(0);
     };
@@ -106,54 +106,41 @@ fn millis(name: &str, text: Option<&str>) -> Answer<u32> {
     Ok(time.as_millis().try_into().unwrap_or(u32::MAX))
 }
 
-/// A number in a query, where an empty value counts as none.
-pub(super) fn number<'de, D: serde::Deserializer<'de>, T: std::str::FromStr>(
-    from: D,
-) -> Result<Option<T>, D::Error> {
-    let text = String::deserialize(from)?;
-    (!text.is_empty())
-        .then(|| {
-            text.parse()
-                .map_err(|_| serde::de::Error::custom(format!("{text:?} is no number in range")))
-        })
-        .transpose()
-}
-
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Destination {
     /// Records of one key go to one partition.
     key: Option<String>,
-    #[serde(
-        default,
-        deserialize_with = "number",
-        skip_serializing_if = "Option::is_none"
-    )]
-    partition: Option<u32>,
+    pub(super) partition: Option<u32>,
+    /// The time of the records; default: the node's clock.
+    timestamp_ms: Option<u64>,
 }
 
 impl Destination {
-    /// The call for these records. Those without a key get the query's.
+    /// The call for these records. Those without a key or time get the query's.
     pub(super) fn request<'a>(
         &'a self,
         call: &Call<'_>,
         records: impl ExactSizeIterator<Item = RecordRef<'a>>,
     ) -> Result<Produce, WireFault> {
         // A key may be any bytes, and the parsed one has lost those that are not UTF-8.
-        let raw = self.key.as_ref().and_then(|_| {
-            call.head
-                .uri
-                .query()?
-                .split('&')
-                .find_map(|pair| pair.strip_prefix("key="))
-        });
-        let key: Option<Vec<u8>> = raw
-            .filter(|raw| !raw.is_empty())
-            .map(|raw| percent_encoding::percent_decode_str(&raw.replace('+', " ")).collect());
+        let key = self
+            .key
+            .as_ref()
+            .filter(|key| !key.is_empty())
+            .and_then(|_| {
+                super::query::pairs(call.head.uri.query()?)
+                    .find(|(name, _)| name == "key")?
+                    .1
+            });
         Produce::new(
             call.args[0].into(),
             records.map(|record| {
                 Ok(RecordRef {
                     key: record.key.or(key.as_deref()),
+                    time: match record.time {
+                        WallMs(0) => WallMs(self.timestamp_ms.unwrap_or(0)),
+                        time => time,
+                    },
                     ..record
                 })
             }),
@@ -196,11 +183,6 @@ pub(super) struct Wish {
     /// How long the lease lasts; default: the topic's.
     visibility: Option<String>,
     /// Only this partition.
-    #[serde(
-        default,
-        deserialize_with = "number",
-        skip_serializing_if = "Option::is_none"
-    )]
     partition: Option<u32>,
 }
 
@@ -226,6 +208,31 @@ impl Wish {
         }
         leased.handed.taken();
         Ok(leased.records)
+    }
+
+    /// Reads the record at an offset. Owners park only calls that lease, so waiting means asking again.
+    async fn await_record(
+        &self,
+        call: &Call<'_>,
+        partition: u32,
+        offset: u64,
+    ) -> Answer<ReplayBatch> {
+        if millis("visibility", self.visibility.as_deref())? > 0 {
+            return Err(Problem::invalid(
+                "visibility contradicts offset, which reads without a lease",
+                "leave one of them out",
+            ));
+        }
+        let wait_ms = millis("wait", self.wait.as_deref())?.min(WAIT_MAX_MS);
+        let until = Instant::now() + Duration::from_millis(wait_ms.into());
+        loop {
+            let batch = read(call, partition, offset..offset.saturating_add(1), 1).await?;
+            let left = until.saturating_duration_since(Instant::now());
+            if offset < batch.hwm.0 || left.is_zero() || call.connection.has_hung_up() {
+                return Ok(batch);
+            }
+            glommio::timer::sleep(left.min(super::limits::READ_AGAIN)).await;
+        }
     }
 }
 
@@ -255,11 +262,6 @@ pub(super) struct ConsumeQuery {
     #[serde(flatten)]
     wish: Wish,
     /// With `partition`: read this record, without a lease.
-    #[serde(
-        default,
-        deserialize_with = "number",
-        skip_serializing_if = "Option::is_none"
-    )]
     offset: Option<u64>,
 }
 
@@ -283,7 +285,7 @@ pub(super) async fn consume(
             ));
         }
         (Some(offset), Some(partition)) => {
-            let batch = read(call, partition, offset..offset.saturating_add(1), 1).await?;
+            let batch = query.wish.await_record(call, partition, offset).await?;
             if batch.records.is_empty() && offset < batch.hwm.0 {
                 return Err(Problem::new(
                     410,
@@ -301,87 +303,4 @@ pub(super) async fn consume(
     Ok(message.map_or(Either::Right(Empty), |message| {
         Either::Left(Json(message.with_json_payload()))
     }))
-}
-
-#[derive(Deserialize, JsonSchema)]
-pub(super) struct Handle {
-    receipt_handle: String,
-}
-
-impl Handle {
-    fn lease(&self) -> Option<LeaseRef> {
-        let (partition, rest) = self.receipt_handle.split_once(':')?;
-        let (offset, nonce) = rest.split_once(':')?;
-        Some(LeaseRef {
-            partition: PartitionIndex(partition.parse().ok()?),
-            offset: Offset(offset.parse().ok()?),
-            nonce: Nonce(nonce.parse().ok()?),
-        })
-    }
-}
-
-#[derive(Deserialize, JsonSchema)]
-pub(super) struct Verdict {
-    /// Absent, empty or `false`: ack. `true` or `1`: a fresh lease. `0`: give back.
-    #[serde(default)]
-    extend: String,
-    /// With `extend=true`: how long the lease lasts; default: the topic's.
-    visibility: Option<String>,
-    /// With `extend=0`: how long until the record is delivered again.
-    delay: Option<String>,
-}
-
-impl Verdict {
-    pub(super) async fn settle(&self, call: &Call<'_>, handles: &[Handle]) -> Answer<Settled> {
-        let (api, topic) = (call.api().await?, call.args[0]);
-        let leases: Option<Vec<_>> = handles.iter().map(Handle::lease).collect();
-        let leases = leases.ok_or_else(|| {
-            Problem::invalid("a malformed receipt_handle", "send it as it was delivered")
-        })?;
-        let (counted, how) = match (
-            self.extend.as_str(),
-            self.visibility.as_deref(),
-            self.delay.as_deref(),
-        ) {
-            ("" | "false", None, None) => (Counted::Ack, Settle::Ack),
-            ("0", None, delay) => (
-                Counted::Nack,
-                Settle::Nack {
-                    delay_ms: millis("delay", delay)?.into(),
-                },
-            ),
-            ("true" | "1", visibility, None) => {
-                let visibility_ms = match millis("visibility", visibility)? {
-                    0 => api.visibility_ms(topic).await?,
-                    ms => ms.into(),
-                };
-                (Counted::Extend, Settle::Extend { visibility_ms })
-            }
-            _ => {
-                return Err(Problem::invalid(
-                    "extend is false, true, 1 or 0",
-                    "visibility goes with extend=true, delay with extend=0",
-                ));
-            }
-        };
-        call.counted(counted, api.settle(topic, how, leases, false).await)
-    }
-}
-
-#[derive(Deserialize, JsonSchema)]
-pub(super) struct AckQuery {
-    #[serde(flatten)]
-    handle: Handle,
-    #[serde(flatten)]
-    verdict: Verdict,
-}
-
-pub(super) async fn ack(call: &Call<'_>, query: AckQuery, (): ()) -> Answer<Empty> {
-    query
-        .verdict
-        .settle(call, &[query.handle])
-        .await?
-        .pop()
-        .transpose()?;
-    Ok(Empty)
 }

@@ -1,5 +1,6 @@
 //! Answers and errors. Every error is JSON with a stable code, a sentence and what to do next.
 
+use super::options::Misread;
 use hyper::StatusCode;
 use hyper::body::Bytes;
 use hyper::header::{self, HeaderValue};
@@ -123,6 +124,12 @@ const fn status(code: ErrorCode) -> u16 {
         | C::Dead => 503,
         C::UnknownOutcome | C::Timeout => 504,
         C::Ok | C::Internal | C::Corrupt => 500,
+    }
+}
+
+impl From<Misread> for Problem {
+    fn from(misread: Misread) -> Self {
+        Self::invalid(misread.message, misread.hint)
     }
 }
 

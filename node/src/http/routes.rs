@@ -2,6 +2,8 @@
 
 use super::call::{Call, header, is_cross_origin};
 use super::connection::Connection;
+use super::leases::{self, Ack, Extend, Nack};
+use super::query::Takes;
 use super::reply::{Answer, Problem, Reply};
 use super::{batches, children, cluster, go, limits, openapi, page, records, topics, users};
 use futures::future::LocalBoxFuture;
@@ -9,13 +11,15 @@ use hyper::body::Incoming;
 use hyper::header::{ALLOW, CONNECTION, HeaderValue};
 use hyper::http::request::Parts;
 use narad_core::access::Operation;
+use std::sync::LazyLock;
 
 pub(super) struct Route {
     pub(super) method: &'static str,
     pub(super) path: &'static str,
     pub(super) summary: &'static str,
     pub(super) describe: fn(&mut schemars::SchemaGenerator) -> serde_json::Value,
-    run: for<'a> fn(&'a Call<'a>, Incoming) -> LocalBoxFuture<'a, Answer<Reply>>,
+    pub(super) takes: fn() -> &'static Takes,
+    run: for<'a> fn(&'a Call<'a>, Incoming, &'static Takes) -> LocalBoxFuture<'a, Answer<Reply>>,
 }
 
 macro_rules! routes {
@@ -25,7 +29,11 @@ macro_rules! routes {
             path: $path,
             summary: $summary,
             describe: |schemas| openapi::operation(schemas, $handler),
-            run: |call, body| Box::pin(call.run(body, $handler)),
+            takes: || {
+                static TAKES: LazyLock<Takes> = LazyLock::new(|| Takes::of($handler));
+                &TAKES
+            },
+            run: |call, body, takes| Box::pin(call.run(body, takes, $handler)),
         }),*]
     };
 }
@@ -34,11 +42,15 @@ macro_rules! routes {
 pub(super) static ROUTES: &[Route] = routes! {
     POST "/v1/topics/{topic}/produce" => records::produce, "Store one record";
     GET "/v1/topics/{topic}/consume" => records::consume, "Lease one record, or read the one at an offset";
-    POST "/v1/topics/{topic}/ack" => records::ack, "Ack, extend or give back one lease";
+    POST "/v1/topics/{topic}/ack" => leases::one::<Ack>, "Ack, extend or give back one lease";
     GET "/v1/topics/{topic}/records" => batches::replay, "Read records without leases";
     POST "/v1/topics/{topic}/records" => batches::produce, "Store many records";
     POST "/v1/topics/{topic}/leases" => batches::consume, "Lease many records";
-    POST "/v1/topics/{topic}/acks" => batches::ack, "Ack, extend or give back many leases";
+    POST "/v1/topics/{topic}/acks" => leases::many::<Ack>, "Ack, extend or give back many leases";
+    POST "/v1/topics/{topic}/nack" => leases::one::<Nack>, "Give back one lease";
+    POST "/v1/topics/{topic}/nacks" => leases::many::<Nack>, "Give back many leases";
+    POST "/v1/topics/{topic}/extend" => leases::one::<Extend>, "Extend one lease";
+    POST "/v1/topics/{topic}/extends" => leases::many::<Extend>, "Extend many leases";
     GET "/v1/topics" => topics::list, "List topics";
     POST "/v1/topics" => topics::create, "Create a topic";
     GET "/v1/topics/{topic}" => topics::describe, "Describe a topic";
@@ -94,7 +106,7 @@ impl Route {
         self.method == "GET" && !self.path.ends_with("/consume")
     }
 
-    fn takes(&self, method: &str) -> bool {
+    fn answers(&self, method: &str) -> bool {
         self.method == method || (method == "HEAD" && self.is_safe())
     }
 }
@@ -109,7 +121,7 @@ pub(super) async fn answer(connection: &Connection, request: hyper::Request<Inco
     let (path, go) = (below.unwrap_or(head.uri.path()), below.is_some());
     let found = ROUTES
         .iter()
-        .filter(|route| route.takes(head.method.as_str()))
+        .filter(|route| route.answers(head.method.as_str()))
         .find_map(|route| Some((route, route.args(path)?)));
     let (route, args) = found.unzip();
     let call = Call {
@@ -122,7 +134,7 @@ pub(super) async fn answer(connection: &Connection, request: hyper::Request<Inco
     let answered = async {
         check(&call, route)?;
         match route {
-            Some(route) => (route.run)(&call, body).await,
+            Some(route) => (route.run)(&call, body, (route.takes)()).await,
             None => Ok(no_route(path)),
         }
     };
@@ -178,6 +190,15 @@ fn check(call: &Call<'_>, route: Option<&Route>) -> Answer<()> {
             "crossOrigin",
             "a web page of another origin may not change anything here",
             "use narad, curl or another program",
+        ));
+    }
+    // Ignoring it would turn the DELETE that cancels a decommission into the POST that starts one.
+    if let Some(method) = head.headers.get("x-http-method-override")
+        && method != head.method.as_str()
+    {
+        return Err(Problem::invalid(
+            "X-HTTP-Method-Override is not taken",
+            "send the request with that method",
         ));
     }
     Ok(call

@@ -2,6 +2,7 @@
 
 use super::bodies::{Empty, Json, NoQuery};
 use super::call::Call;
+use super::line::agreed;
 use super::reply::{Answer, Problem};
 use crate::clock::wall_ms;
 use crate::lookup::topic_name;
@@ -82,18 +83,8 @@ impl Topic {
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Paging {
     /// Most topics; default: all.
-    #[serde(
-        default,
-        deserialize_with = "super::records::number",
-        skip_serializing_if = "Option::is_none"
-    )]
     limit: Option<std::num::NonZeroUsize>,
     /// `next_page_token` of the page before.
-    #[serde(
-        default,
-        deserialize_with = "super::records::number",
-        skip_serializing_if = "Option::is_none"
-    )]
     page_token: Option<u64>,
 }
 
@@ -144,11 +135,6 @@ pub(super) async fn named(call: &Call<'_>) -> Answer<TopicView> {
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Which {
     /// Only this one in `partition_stats`.
-    #[serde(
-        default,
-        deserialize_with = "super::records::number",
-        skip_serializing_if = "Option::is_none"
-    )]
     partition: Option<u32>,
 }
 
@@ -246,9 +232,8 @@ macro_rules! wanted {
             max_acked_ahead_per_partition: Option<u32>,
             /// Refused: records are not checked against a JSON Schema.
             schema: Option<serde_json::Value>,
-            /// Ignored: the caller is the owner.
-            #[serde(rename = "owner")]
-            _owner: Option<String>,
+            /// Ignored at creation, where the caller becomes the owner. It cannot be changed.
+            owner: Option<String>,
         }
 
         impl TopicRequest {
@@ -272,9 +257,24 @@ impl TopicRequest {
                 "leave the schema out, and validate in the producer",
             ));
         }
-        self.visibility_ms = self.visibility_ms.or(self.visibility_timeout_ms);
-        self.max_leases = self.max_leases.or(self.max_in_flight_per_partition);
-        self.max_acked_ahead = self.max_acked_ahead.or(self.max_acked_ahead_per_partition);
+        self.visibility_ms = agreed([
+            ("visibility_ms", self.visibility_ms),
+            ("visibility_timeout_ms", self.visibility_timeout_ms),
+        ])?;
+        self.max_leases = agreed([
+            ("max_leases", self.max_leases),
+            (
+                "max_in_flight_per_partition",
+                self.max_in_flight_per_partition,
+            ),
+        ])?;
+        self.max_acked_ahead = agreed([
+            ("max_acked_ahead", self.max_acked_ahead),
+            (
+                "max_acked_ahead_per_partition",
+                self.max_acked_ahead_per_partition,
+            ),
+        ])?;
         let (view, named) = self.named();
         Ok((
             settings_from_view(&view).map_err(WireFault::malformed)?,
@@ -342,6 +342,12 @@ pub(super) async fn alter(
         return Err(Problem::invalid(
             "name, parent and delay cannot be changed here",
             "see /v1/topics/PARENT/children",
+        ));
+    }
+    if wanted.owner.is_some_and(|owner| !owner.is_empty()) {
+        return Err(Problem::invalid(
+            "owner cannot be changed",
+            "grant the user admin on the topic",
         ));
     }
     let mut view = None;

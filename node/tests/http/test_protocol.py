@@ -54,7 +54,7 @@ def test_another_origin_changes_nothing(node: Node, topic: str, headers: dict[st
     message = node.get(f"{topic}/consume")
     ack = f"ack?receipt_handle={message['receipt_handle']}"
     for prefix in "", "/go":
-        for rest in "produce", "records", "consume", "leases", ack, "acks":
+        for rest in "produce", "records", "consume", "leases", ack, "acks", "nack", "nacks", "extend", "extends":
             method = "GET" if rest == "consume" else "POST"
             answer = node.http.request(method, f"{prefix}{topic}/{rest}", headers=headers, json=message)
             assert answer.status_code == 403 and "crossOrigin" in answer.text

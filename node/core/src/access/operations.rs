@@ -65,6 +65,7 @@ operations! {
         "consume", "ack", "nack", "extend", "replay",
         "GET /v1/topics/{topic}/consume", "POST /v1/topics/{topic}/ack", "GET /v1/topics/{topic}/records",
         "POST /v1/topics/{topic}/leases", "POST /v1/topics/{topic}/acks",
+        "POST /v1/topics/{topic}/nack", "POST /v1/topics/{topic}/nacks", "POST /v1/topics/{topic}/extend", "POST /v1/topics/{topic}/extends",
     ];
     /// Creates a topic.
     CreateTopic: Need::Grant(Create), ["createTopic", "createChild", "POST /v1/topics"];

@@ -1,0 +1,261 @@
+//! Reads JSON objects in one pass, and holds each field's name against the [`Names`] of their place.
+
+use super::limits::UNKNOWN_NAMES_MAX;
+use super::options::{Misread, Names, asks_nothing};
+use narad_wire::text::NotUtf8;
+use serde::de::value::{MapAccessDeserializer, StrDeserializer};
+use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use serde_json::value::RawValue;
+use std::borrow::Cow;
+use std::collections::HashMap;
+use std::marker::PhantomData;
+
+/// The compression that bytes begin with.
+pub(crate) fn compression(bytes: &[u8]) -> Option<&'static str> {
+    match bytes {
+        [0x1f, 0x8b, 8, ..] => Some("gzip"),
+        [0x28, 0xb5, 0x2f, 0xfd, ..] => Some("zstd"),
+        _ => None,
+    }
+}
+
+/// Bytes that must be JSON, as text.
+pub(crate) fn text(bytes: &[u8]) -> Result<&str, Misread> {
+    narad_wire::text::utf8(bytes).map_err(|why| match compression(bytes) {
+        Some(name) => Misread::new(
+            format!("it is compressed with {name}"),
+            "send it uncompressed",
+        ),
+        None => {
+            let message = match why {
+                NotUtf8::Other { line: 1 } => "it is not UTF-8".into(),
+                why => why.to_string(),
+            };
+            Misread::new(message, "write JSON in UTF-8, and other bytes in base64")
+        }
+    })
+}
+
+/// Files that were joined have byte order marks between their objects.
+pub(super) fn skip_blanks(text: &str) -> &str {
+    text.trim_start_matches([' ', '\t', '\r', '\n', '\u{feff}'])
+}
+
+/// Reads the objects of one request or batch.
+pub(crate) struct Reader {
+    names: &'static Names,
+    /// The verdict on each name that is not taken, since the lines of a batch repeat them.
+    seen: HashMap<String, Option<Misread>>,
+    /// Why reading was stopped. Serde's own error carries only a text.
+    refusal: Option<Misread>,
+    /// The field whose value could not be read.
+    field: Option<String>,
+}
+
+impl Reader {
+    pub(crate) fn new(names: &'static Names) -> Self {
+        Self {
+            names,
+            seen: HashMap::new(),
+            refusal: None,
+            field: None,
+        }
+    }
+
+    /// A text that is one object.
+    pub(crate) fn one<'a, T: Deserialize<'a>>(&mut self, text: &'a str) -> Result<T, Misread> {
+        let text = skip_blanks(text);
+        if text.starts_with('[') {
+            return Err(Misread::new(
+                "a JSON array is not taken here",
+                "send one object; jq -c '.[]' makes lines of an array",
+            ));
+        }
+        let mut json = serde_json::Deserializer::from_str(text);
+        let object = Object(self, PhantomData).deserialize(&mut json);
+        let object = object.map_err(|error| self.explain(&error, "", text))?;
+        match json.end() {
+            Ok(()) => Ok(object),
+            Err(_) => Err(Misread::new(
+                "more follows the object, such as a comma or a line end of CR alone",
+                "send one object, with nothing behind it",
+            )),
+        }
+    }
+
+    /// Objects, or arrays of them, with any white space between. Reading stops behind the first object beyond `most`.
+    pub(super) fn many<'a, T: Deserialize<'a>>(
+        &mut self,
+        text: &'a str,
+        most: usize,
+    ) -> Result<Vec<T>, Misread> {
+        let (mut all, mut rest) = (Vec::new(), skip_blanks(text));
+        while !rest.is_empty() {
+            let mut json = serde_json::Deserializer::from_str(rest);
+            let read = if rest.starts_with('[') {
+                json.deserialize_seq(Array(self, &mut all, most))
+            } else {
+                let object = Object(self, PhantomData).deserialize(&mut json);
+                object.map(|object| all.push(object))
+            };
+            if all.len() > most {
+                break;
+            }
+            if let Err(error) = read {
+                let misread = self.explain(&error, &text[..text.len() - rest.len()], rest);
+                return Err(misread.at(format_args!("object {}", all.len() + 1)));
+            }
+            rest = skip_blanks(&rest[json.into_iter::<IgnoredAny>().byte_offset()..]);
+        }
+        Ok(all)
+    }
+
+    /// Names the cause of an error in `text`, which follows `before`.
+    fn explain(&mut self, error: &serde_json::Error, before: &str, text: &str) -> Misread {
+        if let Some(refusal) = self.refusal.take() {
+            return refusal;
+        }
+        let first_word = text
+            .split(|c: char| !c.is_alphanumeric() && !"_%".contains(c))
+            .next();
+        let cause = match text.as_bytes() {
+            [] => "it is empty".into(),
+            [b'#' | b'/', ..] => "it is a comment, which JSON does not have".into(),
+            [b'`', ..] => "it is a Markdown fence, not JSON".into(),
+            [b',', ..] => "a comma stands between objects that are not in an array".into(),
+            [b'-', b'-', ..] => "it is a multipart form, not JSON".into(),
+            [b'\'', ..] => "it is in single quotes, which the shell has not removed".into(),
+            _ if first_word.is_some_and(|word| text[word.len()..].starts_with('=')) => {
+                "it is form-encoded, not JSON".into()
+            }
+            _ if error.is_eof() => {
+                return Misread::new(
+                    "the JSON is cut off, or goes on in further lines",
+                    "send whole objects; jq -c puts each on one line",
+                );
+            }
+            _ => {
+                let (line, column) = (error.line(), error.column());
+                let why = error.to_string();
+                let why = why.trim_end_matches(&format!(" at line {line} column {column}"));
+                let field = self.field.take().map(|name| format!("{name}: "));
+                let place = match before.matches('\n').count() + line {
+                    0 | 1 => String::new(),
+                    line => format!(" (line {line})"),
+                };
+                format!("{}{why}{place}", field.unwrap_or_default())
+            }
+        };
+        let fields = self.names.list();
+        Misread::new(
+            cause,
+            format!("send a JSON object; its fields are {fields}"),
+        )
+    }
+
+    /// Skips the value of a field that is not taken, or refuses it.
+    fn skip<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
+        let value = map.next_value::<&RawValue>()?.get();
+        if !self.seen.contains_key(name) {
+            let refusal = if self.seen.len() < UNKNOWN_NAMES_MAX {
+                self.names.refusal(name)
+            } else {
+                let message = format!("more than {UNKNOWN_NAMES_MAX} different unknown fields");
+                Some(Misread::new(message, "leave them out"))
+            };
+            self.seen.insert(name.into(), refusal);
+        }
+        let unset = matches!(value, "null" | "\"\"" | "{}" | "[]")
+            || asks_nothing(name, value.trim_matches('"'));
+        let ignorable = unset && !self.names.is_closed() && self.seen.len() <= UNKNOWN_NAMES_MAX;
+        match &self.seen[name] {
+            Some(refusal) if !ignorable => {
+                self.refusal = Some(refusal.clone());
+                Err(Error::custom("refused"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+struct Object<'r, T>(&'r mut Reader, PhantomData<T>);
+
+impl<'de, T: Deserialize<'de>> DeserializeSeed<'de> for Object<'_, T> {
+    type Value = T;
+
+    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<T, D::Error> {
+        from.deserialize_map(self)
+    }
+}
+
+impl<'de, T: Deserialize<'de>> Visitor<'de> for Object<'_, T> {
+    type Value = T;
+
+    fn expecting(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        to.write_str("a JSON object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<T, A::Error> {
+        T::deserialize(MapAccessDeserializer::new(Taken {
+            reader: self.0,
+            map,
+            name: Cow::Borrowed(""),
+        }))
+    }
+}
+
+/// Adds the objects of an array to a list, up to the first beyond a bound.
+struct Array<'r, T>(&'r mut Reader, &'r mut Vec<T>, usize);
+
+impl<'de, T: Deserialize<'de>> Visitor<'de> for Array<'_, T> {
+    type Value = ();
+
+    fn expecting(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        to.write_str("an array of JSON objects")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
+        let Self(reader, all, most) = self;
+        while all.len() <= most
+            && let Some(object) = items.next_element_seed(Object(reader, PhantomData))?
+        {
+            all.push(object);
+        }
+        Ok(())
+    }
+}
+
+/// The fields of an object that its place takes.
+struct Taken<'r, 'de, A> {
+    reader: &'r mut Reader,
+    map: A,
+    name: Cow<'de, str>,
+}
+
+#[derive(Deserialize)]
+struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
+
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for Taken<'_, 'de, A> {
+    type Error = A::Error;
+
+    fn next_key_seed<K: DeserializeSeed<'de>>(
+        &mut self,
+        seed: K,
+    ) -> Result<Option<K::Value>, A::Error> {
+        while let Some(Name(name)) = self.map.next_key()? {
+            if self.reader.names.takes(&name) {
+                self.name = name;
+                return seed.deserialize(StrDeserializer::new(&self.name)).map(Some);
+            }
+            self.reader.skip(&name, &mut self.map)?;
+        }
+        Ok(None)
+    }
+
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, A::Error> {
+        self.map
+            .next_value_seed(seed)
+            .inspect_err(|_| self.reader.field = Some(self.name.to_string()))
+    }
+}

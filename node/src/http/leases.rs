@@ -1,0 +1,166 @@
+//! Acks, nacks and extensions, of one lease or of many.
+
+use super::batches::{Outcome, Outcomes, answer};
+use super::bodies::{Batch, Empty};
+use super::call::Call;
+use super::options::quoted;
+use super::records::millis;
+use super::reply::{Answer, Problem};
+use crate::consumers::owners::Settled;
+use crate::messages::{LeaseRef, Settle};
+use crate::metrics::Call as Counted;
+use narad_core::ids::{Nonce, Offset, PartitionIndex};
+use narad_wire::error::{ErrorCode, WireFault};
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct Handle {
+    receipt_handle: String,
+}
+
+impl Handle {
+    fn lease(&self) -> Answer<LeaseRef> {
+        let parse = || {
+            let (partition, rest) = self.receipt_handle.split_once(':')?;
+            let (offset, nonce) = rest.split_once(':')?;
+            Some(LeaseRef {
+                partition: PartitionIndex(partition.parse().ok()?),
+                offset: Offset(offset.parse().ok()?),
+                nonce: Nonce(nonce.parse().ok()?),
+            })
+        };
+        parse().ok_or_else(|| {
+            let message = format!(
+                "a malformed receipt_handle: {}",
+                quoted(&self.receipt_handle)
+            );
+            Problem::invalid(message, "send it as it was delivered")
+        })
+    }
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct Nack {
+    /// How long until the record is delivered again, as in `30s`; default: at once.
+    delay: Option<String>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct Extend {
+    /// How long the lease lasts from now on, as in `5m`; default: the topic's.
+    visibility: Option<String>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct Ack {
+    /// Absent, empty or `false`: ack. `true` or `1`: extend, with `visibility`. `0`: nack, with `delay`.
+    #[serde(default)]
+    extend: String,
+    #[serde(flatten)]
+    longer: Extend,
+    #[serde(flatten)]
+    later: Nack,
+}
+
+/// The parameters of a route that settles leases.
+pub(super) trait Verdict {
+    /// An extension by 0 ms stands for the topic's visibility.
+    fn how(&self) -> Answer<Settle>;
+}
+
+impl Verdict for Nack {
+    fn how(&self) -> Answer<Settle> {
+        let delay_ms = millis("delay", self.delay.as_deref())?.into();
+        Ok(Settle::Nack { delay_ms })
+    }
+}
+
+impl Verdict for Extend {
+    fn how(&self) -> Answer<Settle> {
+        let visibility_ms = millis("visibility", self.visibility.as_deref())?.into();
+        Ok(Settle::Extend { visibility_ms })
+    }
+}
+
+impl Verdict for Ack {
+    fn how(&self) -> Answer<Settle> {
+        let hint = "extend is false to ack, true or 1 to extend, 0 to give back; visibility goes with extend=true, delay with extend=0";
+        let how = match (self.extend.as_str(), crate::typed::boolean(&self.extend)) {
+            ("0", _) => self.later.how()?,
+            ("", _) | (_, Some(false)) => Settle::Ack,
+            (_, Some(true)) => self.longer.how()?,
+            (other, None) => {
+                let message = format!("extend={} is neither true, false nor 0", quoted(other));
+                return Err(Problem::invalid(message, hint));
+            }
+        };
+        if self.longer.visibility.is_some() && !matches!(how, Settle::Extend { .. }) {
+            return Err(Problem::invalid("visibility needs extend=true", hint));
+        }
+        if self.later.delay.is_some() && !matches!(how, Settle::Nack { .. }) {
+            return Err(Problem::invalid("delay needs extend=0", hint));
+        }
+        Ok(how)
+    }
+}
+
+async fn settle(call: &Call<'_>, mut how: Settle, handles: &[Handle]) -> Answer<Settled> {
+    let (api, topic) = (call.api().await?, call.args[0]);
+    let leases = handles.iter().map(Handle::lease).collect::<Answer<_>>()?;
+    let counted = match &mut how {
+        Settle::Ack => Counted::Ack,
+        Settle::Nack { .. } | Settle::Undeliver => Counted::Nack,
+        Settle::Extend { visibility_ms } => {
+            if *visibility_ms == 0 {
+                *visibility_ms = api.visibility_ms(topic).await?;
+            }
+            Counted::Extend
+        }
+    };
+    let settled = call.counted(counted, api.settle(topic, how, leases, false).await)?;
+    Ok(settled.into_iter().map(|one| one.map_err(gone)).collect())
+}
+
+/// A handle is opaque, so the partition and topic incarnation behind it are not something that its sender could correct.
+fn gone(fault: WireFault) -> WireFault {
+    match fault.code {
+        ErrorCode::UnknownPartition | ErrorCode::UnknownTopic => WireFault::new(
+            ErrorCode::StaleLease,
+            format!("there is no such lease: {}", fault.message),
+        )
+        .hint("it is of another topic, or of a deleted one; do not send it again"),
+        _ => fault,
+    }
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct One<V> {
+    #[serde(flatten)]
+    handle: Handle,
+    #[serde(flatten)]
+    verdict: V,
+}
+
+pub(super) async fn one<V: Verdict>(call: &Call<'_>, query: One<V>, (): ()) -> Answer<Empty> {
+    let mut settled = settle(call, query.verdict.how()?, &[query.handle]).await?;
+    settled.pop().transpose()?;
+    Ok(Empty)
+}
+
+pub(super) async fn many<V: Verdict>(
+    call: &Call<'_>,
+    verdict: V,
+    body: Batch<Handle>,
+) -> Answer<Outcomes> {
+    let handles = body.parse()?;
+    drop(body);
+    let settled = settle(call, verdict.how()?, &handles).await?;
+    let outcomes = settled.into_iter().map(|one| match one {
+        Ok(()) => Outcome::Done { ok: true },
+        Err(fault) => Outcome::Refused {
+            error: fault.into(),
+        },
+    });
+    answer(outcomes.collect())
+}

@@ -1,0 +1,182 @@
+//! A record as a line of JSON. The batch route and `narad produce --from-json` both read it, in HTTP's form and in the
+//! command line's.
+
+use super::options::{Misread, Names};
+use super::payload::{Encoding, decode};
+use narad_core::ids::WallMs;
+use schemars::JsonSchema;
+use serde::{Deserialize, Deserializer};
+use serde_json::value::RawValue;
+use std::borrow::Cow;
+use std::sync::LazyLock;
+
+/// The fields of records that either interface prints. Such lines can be sent back as they are.
+pub(super) const PRINTED: &[&str] = &[
+    "topic",
+    "partition",
+    "offset",
+    "key",
+    "key_encoding",
+    "key_hex",
+    "payload",
+    "payload_encoding",
+    "value",
+    "value_hex",
+    "timestamp",
+    "timestamp_ms",
+    "time_ms",
+    "receipt_handle",
+    "deliveries",
+];
+
+/// The names of a line outside a request.
+pub(crate) static NAMES: LazyLock<Names> =
+    LazyLock::new(|| Names::of(schemars::schema_for!(NewRecord<'_>).as_value(), PRINTED));
+
+/// It needs `payload`, `value` or `value_hex`. Records that were read can be sent again as they are.
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct NewRecord<'a> {
+    #[serde(borrow)]
+    key: Option<&'a RawValue>,
+    key_encoding: Option<Encoding>,
+    /// The key's bytes in hexadecimal.
+    key_hex: Option<String>,
+    /// A string is stored as its text, other JSON as it is written.
+    #[serde(
+        borrow,
+        default,
+        deserialize_with = "even_null",
+        skip_serializing_if = "Option::is_none"
+    )]
+    payload: Option<&'a RawValue>,
+    payload_encoding: Option<Encoding>,
+    /// The same as `payload`.
+    #[serde(borrow)]
+    value: Option<&'a RawValue>,
+    /// The payload's bytes in hexadecimal.
+    value_hex: Option<String>,
+    /// Default: the node's clock.
+    timestamp_ms: Option<u64>,
+    /// The same as `timestamp_ms`.
+    time_ms: Option<u64>,
+    /// Marks a record that was read, whose `partition` and `timestamp` describe it and ask for nothing.
+    #[serde(borrow)]
+    #[schemars(skip)]
+    offset: Option<&'a RawValue>,
+    #[serde(borrow)]
+    #[schemars(skip)]
+    partition: Option<&'a RawValue>,
+    #[serde(borrow)]
+    #[schemars(skip)]
+    timestamp: Option<&'a RawValue>,
+}
+
+/// JSON's null is a payload like any other.
+fn even_null<'de, D: Deserializer<'de>>(from: D) -> Result<Option<&'de RawValue>, D::Error> {
+    Deserialize::deserialize(from).map(Some)
+}
+
+/// The record that a line stands for.
+pub(crate) struct Decoded<'a> {
+    /// 0 if the line has none.
+    pub(crate) time: WallMs,
+    pub(crate) key: Option<Cow<'a, [u8]>>,
+    pub(crate) value: Cow<'a, [u8]>,
+}
+
+/// The one value of fields that mean the same.
+pub(super) fn agreed<T: PartialEq, const N: usize>(
+    fields: [(&str, Option<T>); N],
+) -> Result<Option<T>, Misread> {
+    let mut given = fields
+        .into_iter()
+        .filter_map(|(name, value)| Some((name, value?)));
+    let Some((name, value)) = given.next() else {
+        return Ok(None);
+    };
+    match given.find(|(_, other)| *other != value) {
+        Some((other, _)) => Err(Misread::new(
+            format!("{name} and {other} mean the same, and differ"),
+            "send only one of them",
+        )),
+        None => Ok(Some(value)),
+    }
+}
+
+type Field<'a> = (&'static str, Option<Cow<'a, [u8]>>);
+
+fn from_json<'a>(
+    name: &'static str,
+    json: Option<&'a RawValue>,
+    encoding: Option<Encoding>,
+) -> Result<Field<'a>, Misread> {
+    let bytes = json.map(|json| decode(json, encoding)).transpose();
+    let wrong = |why| {
+        Misread::new(
+            why,
+            "write text as a JSON string, and other bytes in base64",
+        )
+        .at(name)
+    };
+    Ok((name, bytes.map_err(wrong)?))
+}
+
+fn from_hex(name: &'static str, hex: Option<&str>) -> Result<Field<'static>, Misread> {
+    let byte = |pair: &[u8]| {
+        let digit = |at: usize| char::from(*pair.get(at)?).to_digit(16);
+        u8::try_from(digit(0)? << 4 | digit(1)?).ok()
+    };
+    let bytes = hex.map(|hex| {
+        let bytes: Option<Cow<'_, [u8]>> = hex.as_bytes().chunks(2).map(byte).collect();
+        bytes
+            .ok_or_else(|| Misread::new("no hexadecimal bytes", "write two digits a byte").at(name))
+    });
+    Ok((name, bytes.transpose()?))
+}
+
+impl<'a> NewRecord<'a> {
+    /// `partition` is the one that the whole call names.
+    pub(crate) fn decode(&self, partition: Option<u32>) -> Result<Decoded<'a>, Misread> {
+        let time_ms = agreed([
+            ("timestamp_ms", self.timestamp_ms),
+            ("time_ms", self.time_ms),
+        ])?;
+        if self.offset.is_none() {
+            if self
+                .partition
+                .is_some_and(|named| partition.is_none() || named.get().parse().ok() != partition)
+            {
+                return Err(Misread::new(
+                    "\"partition\" is not taken here",
+                    "name one partition for all lines, with ?partition= or --partition",
+                ));
+            }
+            if self.timestamp.is_some() && time_ms.is_none() {
+                return Err(Misread::new(
+                    "\"timestamp\" is not taken here; did you mean timestamp_ms?",
+                    "write timestamp_ms, in ms since 1970",
+                ));
+            }
+        }
+        let key = agreed([
+            from_json("key", self.key, self.key_encoding)?,
+            from_hex("key_hex", self.key_hex.as_deref())?,
+        ])?;
+        let value = agreed([
+            from_json("payload", self.payload, self.payload_encoding)?,
+            from_json("value", self.value, self.payload_encoding)?,
+            from_hex("value_hex", self.value_hex.as_deref())?,
+        ])?;
+        let missing = || {
+            Misread::new(
+                "it has no payload, value or value_hex",
+                r#"write a record as {"payload":…}"#,
+            )
+        };
+        Ok(Decoded {
+            time: WallMs(time_ms.unwrap_or(0)),
+            key,
+            value: value.ok_or_else(missing)?,
+        })
+    }
+}

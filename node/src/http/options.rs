@@ -1,0 +1,306 @@
+//! Which names a query, a JSON body or a line may have.
+//!
+//! A name that its place takes is read. One that is known elsewhere, or a near miss of a known one, is refused, since its
+//! sender expects an effect. Any other is ignored. The names of routes come from the types of their handlers.
+
+use super::routes::ROUTES;
+use crate::typed::spelling::{Difference, Spelling};
+use std::sync::LazyLock;
+
+/// Options that no route takes, or that need more advice than the routes which do.
+const ADVICE: &[(&[&str], &str)] = &[
+    (
+        &["delay", "at", "deliver_at"],
+        "a new record cannot be delayed; a child topic can hold records back, and a nack takes a delay",
+    ),
+    (
+        &["header", "headers"],
+        "records have no headers; put them into the payload",
+    ),
+    (
+        &["dedup_id", "dedup", "deduplication_id", "dedup_window"],
+        "records are not deduplicated; put an id into the payload and check it in the consumer",
+    ),
+    (
+        &["retry_backoff", "ordered", "delete_acked"],
+        "topics have no such setting; see narad topic create --help",
+    ),
+    (
+        &["dry_run"],
+        "a request has no dry run; GET of a member's decommission or forget shows what it would do",
+    ),
+    (
+        &["cancel"],
+        "DELETE of a member's decommission cancels it; leave the option out",
+    ),
+    (
+        &["nack", "requeue"],
+        "POST /v1/topics/{topic}/nack gives a record back, and nacks many",
+    ),
+    (
+        &["no_ack", "peek", "in_flight", "delayed"],
+        "GET /v1/topics/{topic}/records reads without leases; a leased record is acked only on request",
+    ),
+    (
+        &[
+            "buffered",
+            "contains",
+            "count",
+            "fail_empty",
+            "follow",
+            "for_seconds",
+            "force",
+            "from",
+            "from_json",
+            "from_time",
+            "history",
+            "key_separator",
+            "no_password",
+            "rate",
+            "size",
+            "to",
+            "watch",
+            "yes",
+        ],
+        "leave it out, or see narad --help for the command that has such a flag",
+    ),
+];
+
+/// What other queues call an option. These count only where that option is taken.
+const SYNONYMS: &[(&str, &[&str])] = &[
+    ("wait", &["timeout", "wait_time", "long_poll"]),
+    ("visibility", &["visibility_timeout", "timeout", "lease"]),
+    (
+        "max",
+        &[
+            "limit",
+            "count",
+            "batch",
+            "batch_size",
+            "max_records",
+            "max_messages",
+            "max_number_of_messages",
+        ],
+    ),
+    ("extend", &["ack", "reject", "release", "renew"]),
+    ("receipt_handle", &["handle", "receipt"]),
+    ("key", &["partition_key"]),
+    ("partition", &["partition_id"]),
+    ("offset", &["from", "from_offset", "start"]),
+    (
+        "payload_encoding",
+        &[
+            "encoding",
+            "value_encoding",
+            "payload_hex",
+            "payload_base64",
+            "value_base64",
+        ],
+    ),
+    ("key_encoding", &["key_base64"]),
+    ("fanout_delay_ms", &["delay"]),
+    ("from_start", &["from"]),
+];
+
+/// Cache busters, proxies and other formats use these too, so they count only on the routes that take them.
+const COMMON: &[&str] = &[
+    "name",
+    "owner",
+    "password",
+    "schema",
+    "time",
+    "timestamp",
+    "token",
+    "username",
+];
+
+/// One letter away from these are other everyday words, such as `order_id` and `site`.
+const NO_SLIPS: &[&str] = &[
+    "child",
+    "contains",
+    "count",
+    "deaths",
+    "force",
+    "from",
+    "key",
+    "max",
+    "nack",
+    "ordered",
+    "parent",
+    "peek",
+    "rate",
+    "size",
+    "time_ms",
+    "timestamp_ms",
+    "value",
+    "watch",
+    "yes",
+];
+
+/// Characters of a user's text that a message quotes.
+const QUOTED_CHARS: usize = 64;
+
+/// What was not understood, and what to do next.
+#[derive(Clone)]
+pub(crate) struct Misread {
+    pub(crate) message: String,
+    pub(crate) hint: String,
+}
+
+impl Misread {
+    pub(crate) fn new(message: impl Into<String>, hint: impl Into<String>) -> Self {
+        Self {
+            message: message.into(),
+            hint: hint.into(),
+        }
+    }
+
+    /// Says where it is.
+    pub(super) fn at(mut self, place: impl std::fmt::Display) -> Self {
+        self.message = format!("{place}: {}", self.message);
+        self
+    }
+}
+
+pub(super) fn quoted(text: &str) -> String {
+    format!("{:?}", text.chars().take(QUOTED_CHARS).collect::<String>())
+}
+
+/// Whether ignoring an option does what its value asks for. Typed clients send such values for what is not set.
+pub(super) fn asks_nothing(name: &str, value: &str) -> bool {
+    match name {
+        "delay" | "delay_ms" => matches!(value, "0" | "0s" | "0ms"),
+        "dry_run" => crate::typed::boolean(value) == Some(false),
+        _ => false,
+    }
+}
+
+/// An option that a name can be taken for.
+struct Known {
+    name: String,
+    spelling: Spelling,
+    /// Whether a slip in typing it is recognised.
+    slips: bool,
+    hint: String,
+}
+
+impl Known {
+    fn new(name: &str, hint: impl Into<String>) -> Self {
+        Self {
+            name: name.into(),
+            spelling: Spelling::known(name),
+            slips: true,
+            hint: hint.into(),
+        }
+    }
+}
+
+/// Every option of the product.
+static ELSEWHERE: LazyLock<Vec<Known>> = LazyLock::new(|| {
+    let advised = ADVICE
+        .iter()
+        .flat_map(|(names, hint)| names.iter().map(|name| Known::new(name, *hint)));
+    let mut all: Vec<Known> = advised.collect();
+    for route in ROUTES {
+        let takes = (route.takes)();
+        for name in takes.query.own.iter().chain(&takes.body.own) {
+            if !COMMON.contains(&name.as_str()) && all.iter().all(|known| known.name != *name) {
+                let hint = format!(
+                    "leave it out; it is for routes such as {} {}",
+                    route.method, route.path
+                );
+                all.push(Known::new(name, hint));
+            }
+        }
+    }
+    for known in &mut all {
+        known.slips = !NO_SLIPS.contains(&known.name.as_str());
+    }
+    all
+});
+
+/// The names of one place: a route's query, its body, or a line.
+pub(crate) struct Names {
+    own: Vec<String>,
+    /// Names that are ignored although they are known.
+    passed: &'static [&'static str],
+    /// The own names, their synonyms, and the names of the other part of the request.
+    near: Vec<Known>,
+    /// Whether every other name is refused.
+    closed: bool,
+}
+
+impl Names {
+    /// The properties of an object's JSON Schema.
+    pub(super) fn of(schema: &serde_json::Value, passed: &'static [&'static str]) -> Self {
+        let properties = schema["properties"].as_object().into_iter().flatten();
+        let own: Vec<String> = properties.map(|(name, _)| name.clone()).collect();
+        let known = |name: &str| Known::new(name, format!("write {name}"));
+        let mut near: Vec<Known> = own.iter().map(|name| known(name)).collect();
+        for (name, synonyms) in SYNONYMS {
+            if own.iter().any(|own| own == name) {
+                near.extend(synonyms.iter().map(|synonym| Known {
+                    spelling: Spelling::known(synonym),
+                    slips: false,
+                    ..known(name)
+                }));
+            }
+        }
+        Self {
+            own,
+            passed,
+            near,
+            closed: schema["additionalProperties"] == false,
+        }
+    }
+
+    /// Notes the names that the same route takes in another `place`.
+    pub(super) fn beside(&mut self, other: &Self, place: &str) {
+        let known = |name: &String| Known::new(name, format!("{name} belongs in {place}"));
+        self.near.extend(other.own.iter().map(known));
+    }
+
+    pub(super) fn takes(&self, name: &str) -> bool {
+        self.own.iter().any(|own| own == name) || self.passed.contains(&name)
+    }
+
+    pub(super) fn list(&self) -> String {
+        self.own.join(", ")
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.closed
+    }
+
+    /// Why a name that is not taken cannot be ignored either.
+    pub(super) fn refusal(&self, name: &str) -> Option<Misread> {
+        let given = Spelling::given(name);
+        let common = COMMON.contains(&given.folded());
+        let elsewhere = ELSEWHERE.iter().filter(|_| !common);
+        let all = self.near.iter().map(|known| (false, known));
+        let ranked = all
+            .chain(elsewhere.map(|known| (true, known)))
+            .filter_map(|(far, known)| {
+                let difference = given.difference(&known.spelling)?;
+                let slip = difference >= Difference::Slip;
+                (known.slips || !slip).then_some(((slip, far, difference, known.name.len()), known))
+            });
+        let meant = ranked.min_by_key(|(rank, _)| *rank).map(|(_, known)| known);
+        let refused = format!("{} is not taken here", quoted(name));
+        let Some(Known {
+            name: meant, hint, ..
+        }) = meant
+        else {
+            let hint = || format!("the fields are {}", self.list());
+            return self.closed.then(|| Misread::new(refused, hint()));
+        };
+        let message = if self.own.contains(meant) {
+            format!("{refused}; did you mean {meant}?")
+        } else if meant == name {
+            refused
+        } else {
+            format!("{refused}, and neither is {meant}")
+        };
+        Some(Misread::new(message, hint))
+    }
+}

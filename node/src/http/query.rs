@@ -1,0 +1,231 @@
+//! Reads a route's parameters by their JSON Schema: from the query, and from the body if the route takes no other.
+
+use super::bodies::Input;
+use super::call::Call;
+use super::fields::{self, skip_blanks};
+use super::limits::PARAMETERS_MAX;
+use super::line::PRINTED;
+use super::options::{Misread, Names, asks_nothing, quoted};
+use super::reply::Answer;
+use schemars::JsonSchema;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+use std::borrow::Cow;
+
+/// What a route takes.
+pub(super) struct Takes {
+    pub(super) query: Names,
+    pub(super) body: Names,
+    parameters: Vec<Parameter>,
+}
+
+struct Parameter {
+    name: String,
+    kind: Kind,
+    /// Whether leaving it out differs from every value.
+    optional: bool,
+}
+
+enum Kind {
+    Text,
+    Boolean,
+    Number(std::ops::RangeInclusive<u64>),
+}
+
+/// The names and values of a query or form. A name without `=` has no value.
+pub(super) fn pairs(text: &str) -> impl Iterator<Item = (Cow<'_, str>, Option<Vec<u8>>)> {
+    let decode = |text: &str| {
+        percent_encoding::percent_decode_str(&text.replace('+', " ")).collect::<Vec<u8>>()
+    };
+    text.split('&')
+        .filter(|pair| !pair.is_empty())
+        .map(move |pair| {
+            let (name, value) = pair.split_once('=').unzip();
+            let name = match name.unwrap_or(pair) {
+                name if name.contains(['%', '+']) => {
+                    String::from_utf8_lossy(&decode(name)).into_owned().into()
+                }
+                name => name.into(),
+            };
+            (name, value.map(decode))
+        })
+}
+
+impl Parameter {
+    fn new((name, schema): (&String, &Value)) -> Self {
+        let most = if schema["format"] == "uint32" {
+            u32::MAX.into()
+        } else {
+            u64::MAX
+        };
+        let nullable = schema["type"].get(0);
+        Self {
+            name: name.clone(),
+            optional: nullable.is_some(),
+            kind: match nullable.unwrap_or(&schema["type"]).as_str() {
+                Some("boolean") => Kind::Boolean,
+                Some("integer") => Kind::Number(schema["minimum"].as_u64().unwrap_or(0)..=most),
+                _ => Kind::Text,
+            },
+        }
+    }
+
+    fn read(&self, text: Option<&str>) -> Result<Value, Misread> {
+        let name = &self.name;
+        // Some libraries write an unset parameter without `=`.
+        let Some(text) = text.or(self.optional.then_some("")) else {
+            return Err(Misread::new(
+                format!("{name} has no value"),
+                format!("write {name}=VALUE"),
+            ));
+        };
+        let wrong = |what, hint| Misread::new(format!("{name}={} is {what}", quoted(text)), hint);
+        match &self.kind {
+            Kind::Text => Ok(text.into()),
+            _ if self.optional && text.is_empty() => Ok(Value::Null),
+            Kind::Boolean => crate::typed::boolean(text).map(Value::from).ok_or_else(|| {
+                wrong(
+                    "neither true nor false",
+                    format!("write {name}=true or {name}=false"),
+                )
+            }),
+            Kind::Number(range) => match text.parse::<u64>() {
+                Ok(number) if range.contains(&number) => Ok(number.into()),
+                _ => Err(wrong(
+                    "no number in range",
+                    format!(
+                        "write a whole number from {} to {}",
+                        range.start(),
+                        range.end()
+                    ),
+                )),
+            },
+        }
+    }
+}
+
+impl Takes {
+    pub(super) fn of<Q: JsonSchema, B: Input, R>(
+        _handler: impl AsyncFn(&Call<'_>, Q, B) -> Answer<R>,
+    ) -> Self {
+        let schema = schemars::schema_for!(Q).to_value();
+        let (mut query, mut body) = (Names::of(&schema, &[]), B::names());
+        query.beside(&body, "the body");
+        body.beside(&query, "the query, where it counts for the whole request");
+        let properties = schema["properties"].as_object().into_iter().flatten();
+        Self {
+            query,
+            body,
+            parameters: properties.map(Parameter::new).collect(),
+        }
+    }
+
+    /// `body` is that of a route which takes none, or empty.
+    pub(super) fn parameters<Q: DeserializeOwned>(
+        &self,
+        query: &str,
+        body: &[u8],
+    ) -> Result<Q, Misread> {
+        let mut all = self
+            .gather(pairs(query))
+            .map_err(|why| why.at("the query"))?;
+        if !body.is_empty() {
+            for (name, value) in self.of_body(body).map_err(|why| why.at("the body"))? {
+                if *all.entry(&name).or_insert(value.clone()) != value {
+                    let message = format!("the query and the body differ in {name}");
+                    return Err(Misread::new(message, "send it once"));
+                }
+            }
+        }
+        serde_json::from_value(all.into()).map_err(|why| {
+            let hint = format!("the parameters are {}", self.query.list());
+            Misread::new(why.to_string(), hint).at("the query")
+        })
+    }
+
+    /// Clients send parameters as a form or as JSON as readily as in the query.
+    fn of_body(&self, body: &[u8]) -> Result<Map<String, Value>, Misread> {
+        let text = skip_blanks(fields::text(body)?).trim_end();
+        if text.starts_with("--") && text.contains('\n') {
+            return Err(Misread::new(
+                "a multipart form is not taken",
+                "put the parameters into the query",
+            ));
+        }
+        if !text.starts_with(['{', '[']) || text == "[]" {
+            return self.gather(pairs(text));
+        }
+        let Ok(Members(members)) = serde_json::from_str(text) else {
+            let hint =
+                "put the parameters into the query; acks, nacks and extends take many leases";
+            return Err(Misread::new("it is not one JSON object", hint));
+        };
+        let is_lease = self.query.takes("receipt_handle");
+        let asked = members.into_iter().filter(|(name, value)| {
+            let printed = is_lease && PRINTED.contains(&name.as_str()) && !self.query.takes(name);
+            !printed && !value.is_null()
+        });
+        self.gather(asked.map(|(name, value)| {
+            let text = value
+                .as_str()
+                .map_or_else(|| value.to_string(), str::to_owned);
+            (name.into(), Some(text.into_bytes()))
+        }))
+    }
+
+    fn gather<'a>(
+        &self,
+        given: impl Iterator<Item = (Cow<'a, str>, Option<Vec<u8>>)>,
+    ) -> Result<Map<String, Value>, Misread> {
+        let mut all = Map::new();
+        for (count, (name, value)) in (1..).zip(given) {
+            if count > PARAMETERS_MAX {
+                return Err(Misread::new(
+                    format!("more than {PARAMETERS_MAX} parameters"),
+                    "send fewer",
+                ));
+            }
+            let text = value.as_deref().map(String::from_utf8_lossy);
+            if let Some(parameter) = self.parameters.iter().find(|one| one.name == name) {
+                if all
+                    .insert(name.into(), parameter.read(text.as_deref())?)
+                    .is_some()
+                {
+                    return Err(Misread::new(
+                        format!("{} is given twice", parameter.name),
+                        "send it once",
+                    ));
+                }
+            } else if !text.is_some_and(|text| asks_nothing(&name, &text))
+                && let Some(refusal) = self.query.refusal(&name)
+            {
+                return Err(refusal);
+            }
+        }
+        Ok(all)
+    }
+}
+
+/// The members of a JSON object. A map would hide a repeated name.
+struct Members(Vec<(String, Value)>);
+
+impl<'de> serde::Deserialize<'de> for Members {
+    fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        from.deserialize_map(Self(Vec::new()))
+    }
+}
+
+impl<'de> serde::de::Visitor<'de> for Members {
+    type Value = Self;
+
+    fn expecting(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        to.write_str("a JSON object")
+    }
+
+    fn visit_map<A: serde::de::MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some(member) = map.next_entry()? {
+            self.0.push(member);
+        }
+        Ok(self)
+    }
+}

@@ -1,0 +1,139 @@
+//! Whether a name is another spelling of a known one, or a slip in typing it.
+
+/// Longer names resemble none of ours, and are not worth comparing.
+const NAME_MAX_BYTES: usize = 64;
+/// Known names of this length may be two slips away. Shorter ones would match other words.
+const TWO_SLIPS_BYTES: usize = 9;
+/// Endings that say a unit, and the plural.
+const UNITS: [&str; 15] = [
+    "s",
+    "ms",
+    "us",
+    "ns",
+    "sec",
+    "secs",
+    "seconds",
+    "millis",
+    "milliseconds",
+    "min",
+    "minutes",
+    "hours",
+    "days",
+    "bytes",
+    "mb",
+];
+
+/// A name without its case and punctuation, with and without its unit.
+pub(crate) struct Spelling {
+    whole: String,
+    forms: Vec<String>,
+}
+
+/// How a name differs from a known one, the closest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Difference {
+    /// Case and punctuation.
+    Style,
+    /// A unit or a plural.
+    Ending,
+    /// A letter is missing, added, wrong or swapped with the next.
+    Slip,
+    /// Both a slip and an ending.
+    SlipAndEnding,
+}
+
+fn fold(name: &str) -> String {
+    name.chars()
+        .filter(|c| c.is_alphanumeric())
+        .flat_map(char::to_lowercase)
+        .collect()
+}
+
+impl Spelling {
+    /// One of our names, whose unit or plural comes last.
+    pub(crate) fn known(name: &str) -> Self {
+        let bare = ["_ms", "_bytes", "s"]
+            .into_iter()
+            .find_map(|unit| name.strip_suffix(unit));
+        Self {
+            whole: fold(name),
+            forms: [name].into_iter().chain(bare).map(fold).collect(),
+        }
+    }
+
+    /// What a user wrote. Its first word counts too, as in `headers[trace]`, `&amp;delay` and `delay%3D5s`.
+    pub(crate) fn given(name: &str) -> Self {
+        let first_word = name
+            .trim_start_matches("amp;")
+            .split(|c: char| !c.is_alphanumeric() && !matches!(c, '_' | '-'))
+            .find(|word| !word.is_empty());
+        let words = [name]
+            .into_iter()
+            .chain(first_word.filter(|word| *word != name));
+        let mut forms = Vec::new();
+        for word in words.filter(|word| word.len() <= NAME_MAX_BYTES).map(fold) {
+            let bare = UNITS.iter().filter_map(|unit| word.strip_suffix(unit));
+            forms.extend(bare.map(str::to_owned));
+            forms.push(word);
+        }
+        Self {
+            whole: fold(name),
+            forms,
+        }
+    }
+
+    /// Its letters and digits, in lower case.
+    pub(crate) fn folded(&self) -> &str {
+        &self.whole
+    }
+
+    /// `None` if this is another word than `known`.
+    pub(crate) fn difference(&self, known: &Self) -> Option<Difference> {
+        let any = |alike: fn(&str, &str) -> bool| {
+            self.forms
+                .iter()
+                .any(|form| known.forms.iter().any(|known| alike(form, known)))
+        };
+        if self.whole == known.whole {
+            Some(Difference::Style)
+        } else if any(|form, known| form == known) {
+            Some(Difference::Ending)
+        } else if is_slip(&self.whole, &known.whole) {
+            Some(Difference::Slip)
+        } else {
+            any(is_slip).then_some(Difference::SlipAndEnding)
+        }
+    }
+}
+
+fn is_slip(given: &str, known: &str) -> bool {
+    let most = if known.len() < TWO_SLIPS_BYTES { 1 } else { 2 };
+    if known.len() < 3 || given.len().abs_diff(known.len()) > most {
+        return false;
+    }
+    // A wrong first letter makes another word: relay, leader.
+    let begins_alike = match (given.as_bytes(), known.as_bytes()) {
+        ([a, b, ..], [x, y, ..]) => a == x || a == y || b == x,
+        _ => false,
+    };
+    begins_alike && strsim::osa_distance(given, known) <= most
+}
+
+/// The known name that was probably meant.
+pub(crate) fn closest<'a>(
+    given: &str,
+    known: impl IntoIterator<Item = &'a str>,
+) -> Option<&'a str> {
+    let given = Spelling::given(given);
+    let near = known
+        .into_iter()
+        .filter_map(|name| Some((given.difference(&Spelling::known(name))?, name.len(), name)));
+    near.min().map(|(.., name)| name)
+}
+
+/// The end of a message that offers the [`closest`] name, or nothing.
+pub(crate) fn suggestion<'a>(given: &str, known: impl IntoIterator<Item = &'a str>) -> String {
+    closest(given, known)
+        .map(|name| format!("; did you mean {name}?"))
+        .unwrap_or_default()
+}

@@ -1,0 +1,83 @@
+"""Nacks, extensions, and leases that cannot be settled any more."""
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from contract import lines, refusal
+from nodes import Node, ndjson, until
+
+
+@pytest.mark.parametrize("many", ["", "s"])
+def test_nack_and_extend(node: Node, topic: str, many: str) -> None:
+    def settle(route: str, **query: str) -> int:
+        if many:
+            return node.http.post(f"{topic}/{route}s", params=query, json=message).status_code
+        return node.http.post(f"{topic}/{route}", params={"receipt_handle": handle, **query}).status_code
+
+    done = 200 if many else 204
+    node.fill(topic, [{"payload": "a"}])
+    message = node.get(f"{topic}/consume", visibility="10m")
+    handle = message["receipt_handle"]
+    assert settle("extend") == done
+    assert 600_000 < node.get(topic)["partitions"][0]["in_flight_for_ms"] <= 3_600_000
+    assert settle("extend", visibility="3h") == done
+    assert node.get(topic)["partitions"][0]["in_flight_for_ms"] > 3_600_000
+    assert settle("extend", delay="1s") == settle("nack", visibility="1s") == settle("nack", extend="true") == 400
+    assert settle("nack") == done
+    assert settle("nack") == settle("extend") == 410
+    message = node.get(f"{topic}/consume", wait="30s")
+    handle = message["receipt_handle"]
+    assert settle("nack", delay="1h") == done
+    assert node.get(topic)["partitions"][0].items() >= {"delayed": 1, "frontier": 0}.items()
+
+
+def test_a_lease_that_cannot_stand_is_gone(pair: tuple[Node, Node], name: str) -> None:
+    def are_gone(*handles: str) -> None:
+        for node in pair:
+            for route in "ack", "nack", "extend":
+                for handle in handles:
+                    answer = node.http.post(f"{topic}/{route}", params={"receipt_handle": handle})
+                    assert refusal(answer) == (410, "staleLease"), handle
+                batch = ndjson({"receipt_handle": handle} for handle in handles)
+                assert refusal(node.http.post(f"{topic}/{route}s", content=batch)) == (410, "staleLease")
+
+    topic = pair[0].create(name, 2)
+    pair[0].fill(topic, [{"payload": "a"}], partition=0)
+    old = pair[0].get(f"{topic}/consume", wait="30s")["receipt_handle"]
+    are_gone("1:0:1", "2:0:1", f"0:{2**64 - 1}:1")
+    assert pair[0].http.delete(topic).status_code == 204
+    pair[1].create(name, 2)
+    are_gone(old)
+
+
+def test_a_lease_of_a_moved_partition_is_gone(pair: tuple[Node, Node], topic: str, name: str) -> None:
+    node = pair[0]
+    node.fill(topic, [{"payload": "a"}])
+    query = {"receipt_handle": node.get(f"{topic}/consume", wait="30s")["receipt_handle"]}
+    target = "n2" if node.get(topic)["partitions"][0]["owner"] == "n1" else "n1"
+    with ThreadPoolExecutor() as pool:
+        move = pool.submit(node.narad, "cluster", "move", f"{name}/0", "--to", target)
+
+        def is_gone() -> bool:
+            statuses = {one.http.post(f"{topic}/extend", params=query).status_code for one in pair}
+            assert statuses <= {204, 410}
+            return statuses == {410}
+
+        until(is_gone)
+        move.result()
+
+
+def test_an_owner_that_is_away_may_still_hold_the_lease(tmp_path: Path) -> None:
+    args = "--min-voters 1 --max-voters 1".split()
+    with Node(tmp_path).running(*args) as node:
+        with (other := Node(tmp_path, "n2")).running("--join", node.address, *args):
+            topic = node.create("orders", 2)
+            [index] = [one["index"] for one in node.get(topic)["partitions"] if one["owner"] == "n2"]
+            node.fill(topic, [{"payload": "a"}], partition=index)
+            leased = json.dumps(lines(node.http.post(f"{topic}/leases?wait=30s"))[0])
+        assert node.http.post(f"{topic}/acks", content=leased).status_code in (503, 504)
+        with other.running("--join", node.address, *args):
+            until(lambda: node.http.post(f"{topic}/acks", content=leased).status_code == 410)

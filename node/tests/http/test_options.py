@@ -1,0 +1,191 @@
+"""An option works or is refused by name, before anything is done."""
+
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import httpx
+import pytest
+
+from contract import CONTRACT, lines, refusal
+from nodes import Node, ndjson
+
+PLANNED = ["delay", "at", "header", "headers", "dedup_id", "dedup_window", "retry_backoff", "ordered", "delete_acked"]
+UNKNOWN = "_ t ts cb v rand nocache trace_id request_id order_id utm_source date site relay leader id note".split()
+
+
+@pytest.fixture
+def plain(node: Node) -> Iterator[httpx.Client]:
+    """A client that may send what the OpenAPI document does not have."""
+    with node.client(event_hooks={}, headers={"Connection": "keep-alive"}) as client:
+        yield client
+
+
+def said(response: httpx.Response, status: int = 400) -> str:
+    assert response.status_code == status, (response.request.url, response.text)
+    body = response.json()
+    error = body["error"]
+    return f"{error} {body['hint']}" if isinstance(error, str) else f"{error['message']} {error['hint']}"
+
+
+def state(node: Node, topic: str) -> tuple[int, int, int, int]:
+    one = node.get(topic)["partitions"][0]
+    return one["hwm"], one["frontier"], one["in_flight"], one["delayed"]
+
+
+def lease(node: Node, topic: str) -> Any:
+    node.fill(topic, [{"key": "k", "payload": "job"}])
+    return node.get(f"{topic}/consume")
+
+
+def test_every_route_refuses_the_options_of_the_others(plain: httpx.Client) -> None:
+    taken = {
+        (method, path): {one["name"] for one in CONTRACT.document["paths"][path][method]["parameters"]}
+        for method, path in CONTRACT.routes()
+    }
+    known = set(PLANNED).union(["dry_run", "cancel"], *taken.values())
+    for (method, path), own in taken.items():
+        for count, name in enumerate(known - own):
+            url = ["", "/go"][count % 2] + re.sub(r"{\w+}", "none", path)
+            assert f'"{name}"' in said(plain.request(method, url, params={name: "1"}))
+
+
+def test_the_flags_of_the_command_line_are_known(node: Node, plain: httpx.Client) -> None:
+    def flags(command: str) -> set[str]:
+        return set(re.findall(r"^ +--([a-z-]+)", node.narad(*command.split(), "-h"), re.MULTILINE))
+
+    commands = "produce,consume,peek,replay,topic create,topic alter,topic delete,topic attach,topic detach"
+    commands += ",topic redrive,cluster moves,cluster decommission,cluster forget"
+    # These say how the command itself connects, reads and prints.
+    local = flags("ping") | {"file"}
+    known = set().union(*map(flags, commands.split(","))) - local
+    assert {"no-ack", "dry-run", "retention-ms"} <= known
+    for flag in known:
+        assert f'"{flag}"' in said(plain.get("/v1/cluster/plan", params={flag: "1"}))
+
+
+def test_a_near_miss_is_told_the_spelling(node: Node, plain: httpx.Client, topic: str) -> None:
+    ack = f"POST {topic}/ack?receipt_handle={lease(node, topic)['receipt_handle']}&"
+    node.fill(topic, [{"payload": "waits"}])
+    member = "POST /v1/cluster/members/n2"
+    for request, meant, names in [
+        (ack, "extend", "extned Extend EXTEND extnd xtend exttend extend[] amp;extend ?extend extend%3Dtrue renew"),
+        (f"{ack}extend=0&", "delay", "delay_ms delayMs DelaySeconds dealy delay-s"),
+        (f"GET {topic}/consume?", "wait", "wiat wait_ms timeout WaitTimeSeconds"),
+        (f"GET /go{topic}/consume?", "visibility", "visiblity visibility_ms visibilityTimeout visibility_timeout_ms"),
+        (f"POST {topic}/leases?", "max", "Max mxa limit count maxRecords"),
+        (f"POST {topic}/produce?", "key", "Key kye keys partitionKey"),
+        (f"POST {topic}/produce?", "partition", "partiton partitions partition_id"),
+        (f"POST {topic}/produce?", "timestamp_ms", "timestamp timestampMs"),
+        (f"POST {topic}/produce?", "dedup_id", "dedupId dedup-id dedupe_id"),
+        (f"POST {topic}/produce?", "headers", "headers[trace] Headers.trace"),
+        (f"{member}/decommission?", "if_possible", "if-possible ifPossible if_posible"),
+        (f"{member}/decommission?", "dry_run", "dryRun dry-run dryrun dry_rnu dry+run"),
+        (f"{member}/decommission?", "cancel", "Cancel cancle"),
+        (f"{member}/forget?", "accept_loss", "acceptLoss accept-loss acept_los"),
+        (f"{member}/forget?accept_loss=true&", "deaths", "death Deaths"),
+        (f"DELETE {topic}?", "dry_run", "dryRun"),
+        ("GET /v1/topics?", "page_token", "pageToken"),
+    ]:
+        method, url = request.split()
+        for name in names.split():
+            text = said(plain.request(method, f"{url}{name}=1", content="x" if "produce" in url else None))
+            assert re.search(rf"(mean|neither is|have no) {meant}\b", text), text
+    assert state(node, topic) == (2, 0, 1, 0)
+    assert not any(member["draining"] for member in node.get("/v1/cluster/members")["members"])
+
+
+def test_fields_of_lines(node: Node, topic: str) -> None:
+    message = lease(node, topic)
+    for field, value, part in [
+        *((name, "5s", name) for name in PLANNED),
+        ("headers", {"trace": "abc"}, "payload"),
+        ("Key", "k", "mean key?"),
+        ("payloadEncoding", "base64", "mean payload_encoding?"),
+        ("encoding", "base64", "mean payload_encoding?"),
+        ("timestamp", 1_700_000_000, "mean timestamp_ms?"),
+        ("timestamp_ms", "soon", "timestamp_ms: invalid type"),
+        ("partition", 0, "?partition="),
+        ("value", "other", "payload and value"),
+        ("key_hex", "+f", "key_hex"),
+    ]:
+        text = said(node.http.post(f"{topic}/records", content=ndjson([{"payload": 1}, {"payload": 2, field: value}])))
+        assert "object 2" in text and field in text and part in text, text
+    for route in "acks", "nacks", "extends":
+        for field, value in ("extend", 0), ("extned", True), ("delay", "5s"), ("visibility", "1m"), ("nack", True):
+            assert field in said(node.http.post(f"{topic}/{route}", json={**message, field: value}))
+    assert "belongs in the body" in said(node.http.post(f"{topic}/acks?receipt_handle={message['receipt_handle']}"))
+    assert "duplicate field `key`" in said(node.http.post(f"{topic}/records", content='{"payload":1,"key":1,"key":2}'))
+    many = {"payload": 1} | {f"field{n}": n for n in range(501)}
+    assert "unknown fields" in said(node.http.post(f"{topic}/records", json=many))
+    assert state(node, topic) == (1, 0, 1, 0)
+
+
+def test_fields_of_settings(node: Node, topic: str, name: str) -> None:
+    for field, meant in [
+        ("retention", "retention_ms?"),
+        ("retension_bytes", "retention_bytes?"),
+        ("retentionMs", "retention_ms?"),
+        ("max-deliveries", "max_deliveries?"),
+        ("dead_leter", "dead_letter?"),
+        ("partition", "partitions?"),
+    ]:
+        assert f"did you mean {meant}" in said(node.http.patch(topic, json={"max_leases": 3, field: 5}))
+    assert "belongs in the body" in said(node.http.patch(f"{topic}?retention_ms=5000", json={"max_leases": 3}))
+    assert "differ" in said(node.http.patch(topic, json={"max_leases": 3, "max_in_flight_per_partition": 4}))
+    assert "owner" in said(node.http.patch(topic, json={"max_leases": 3, "owner": "ann"}))
+    assert "from_start: " in said(node.http.post(f"{topic}/children", json={"child": name, "from_start": "no"}))
+    assert node.get(topic)["settings"]["max_leases"] == 1_024
+
+
+def test_what_asks_for_nothing_is_accepted(node: Node, plain: httpx.Client, topic: str) -> None:
+    unknown = dict.fromkeys(UNKNOWN, "1")
+    unset = {"headers": {}, "dedup_id": None, "delay": 0, "partition": 0, "name": "n", "schema": {"type": "x"}}
+    plain.post(f"{topic}/produce", params={**unknown, "delay": "0s", "dry_run": False}, content="a").raise_for_status()
+    plain.post(f"{topic}/records?partition=0&key", json={"payload": "b", **unknown, **unset}).raise_for_status()
+    busters = "timestamp=1&_timestamp=1&time=2&_=3&_=4"
+    [message] = lines(plain.get(f"{topic}/consume?partition=&{busters}&wait=30s"))
+    plain.post(f"{topic}/acks", params=unknown, json={**message, **unknown}).raise_for_status()
+    assert plain.get("/healthz", params=unknown).status_code == 200
+    assert state(node, topic)[1] == 1
+
+
+def test_booleans_and_contradictions(node: Node, topic: str) -> None:
+    ack = f"{topic}/ack?receipt_handle={lease(node, topic)['receipt_handle']}"
+    for spelling in "True", "TRUE", "1", "yes", "on", "t":
+        assert node.http.post(f"{ack}&extend={spelling}").status_code == 204
+        assert refusal(node.http.post(f"/v1/cluster/members/none/forget?accept_loss={spelling}")) == (404, "notMember")
+        # A node of a pair cannot leave.
+        assert "would not end" in said(
+            node.http.post(f"/v1/cluster/members/n2/decommission?if_possible={spelling}"), 409
+        )
+    for rest in "", "=", "=maybe":
+        assert "if_possible" in said(node.http.post(f"/v1/cluster/members/n2/decommission?if_possible{rest}"))
+    assert "loses" in said(node.http.post("/v1/cluster/members/none/forget?accept_loss=False"))
+    for rest in "extend", "extend=30s", "extend=00", "extend=0&extend=1", "delay=5s", "extend=0&visibility=5s":
+        assert "extend" in said(node.http.post(f"{ack}&{rest}"))
+    assert "offset" in said(node.http.get(f"{topic}/consume?partition=0&offset=0&visibility=5s"))
+    assert "max=" in said(node.http.post(f"{topic}/leases?max=many"))
+    assert "Override" in said(node.http.post(ack, headers={"X-HTTP-Method-Override": "DELETE"}))
+    assert state(node, topic) == (1, 0, 1, 0)
+    for count, spelling in enumerate(["False", "no", "off", ""], 2):
+        answer = node.http.post(f"{topic}/acks?extend={spelling}", json=lease(node, topic))
+        assert lines(answer) == [{"ok": True}] and state(node, topic) == (count, 0, 1, 0)
+
+
+def test_parameters_in_the_body(node: Node, topic: str) -> None:
+    message = lease(node, topic)
+    handle = {"receipt_handle": message["receipt_handle"]}
+    ack, drain = f"{topic}/ack", "/v1/cluster/members/n2/decommission"
+    assert node.http.post(ack, params=handle, data={"extend": "true"}).status_code == 204
+    assert node.http.post(ack, params=handle, json={**message, "extend": True, "delay": None}).status_code == 204
+    assert "mean extend?" in said(node.http.post(ack, params=handle, data={"extned": "true"}))
+    assert "differ in extend" in said(node.http.post(ack, params={**handle, "extend": 1}, json={"extend": 0}))
+    assert "twice" in said(node.http.post(ack, params=handle, content='{"extend":0,"extend":false}'))
+    assert "multipart" in said(node.http.post(ack, params=handle, files={"extend": (None, "true")}))
+    assert "UTF-16" in said(node.http.post(ack, params=handle, content="extend=true".encode("utf-16")))
+    for body in "dry_run=true", '{"dryRun":true}', "'{dry_run:true}'", "{dry_run:true}", "cancel":
+        said(node.http.post(drain, content=body))
+    assert state(node, topic) == (1, 0, 1, 0)
+    assert node.http.post(ack, data={**handle, "extend": "0", "delay": "1h"}).status_code == 204
+    assert state(node, topic) == (1, 0, 0, 1)
