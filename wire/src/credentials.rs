@@ -65,13 +65,14 @@ fn variable(name: &str) -> Option<String> {
 /// # Errors
 /// [`TlsError`] names the file and never quotes it.
 pub fn read_text(path: &Path) -> Result<String, TlsError> {
-    let mut text = String::new();
+    let mut bytes = Vec::new();
     let read = std::fs::File::open(path)
-        .and_then(|file| file.take(FILE_MAX_BYTES).read_to_string(&mut text));
+        .and_then(|file| file.take(FILE_MAX_BYTES).read_to_end(&mut bytes));
     if read.map_err(TlsError::at(path))? as u64 == FILE_MAX_BYTES {
         return Err(TlsError::at(path)("the file is larger than 1 MiB"));
     }
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+    let text = crate::text::utf8(&bytes).map_err(TlsError::at(path))?;
+    Ok(text.to_owned())
 }
 
 /// The one line of a file.

@@ -81,14 +81,19 @@ impl SecretArgs {
                 ));
             }
         } else {
-            std::io::stdin()
-                .read_line(&mut password)
+            let mut line = Vec::new();
+            std::io::BufRead::read_until(&mut std::io::stdin().lock(), b'\n', &mut line)
                 .map_err(|error| CliError::file("standard input".as_ref(), &error))?;
+            let text = narad_wire::text::utf8(&line).map_err(|why| {
+                CliError::new(
+                    "file",
+                    format!("the password: {why}"),
+                    "nothing was changed",
+                )
+            })?;
+            password.push_str(text);
         }
-        match password
-            .trim_start_matches('\u{feff}')
-            .trim_end_matches(['\r', '\n'])
-        {
+        match password.trim_end_matches(['\r', '\n']) {
             "" => Err(CliError::usage(
                 "no password",
                 "write it to standard input, or say --token or --no-password",

@@ -206,3 +206,32 @@ fn a_file_of_settings_is_read_whole_or_named() {
     check(b"dead_after = 5", "did you mean dead_after_ms?");
     check("#\n".repeat(1 << 20).as_bytes(), "larger than");
 }
+
+#[test]
+fn wide_contexts_and_secrets_are_named() {
+    let dir = Dir::new("secrets");
+    let (_nodes, server) = one_node(&dir);
+    let (secret, contexts) = (
+        dir.path().join("secret"),
+        dir.path().join("narad/contexts.toml"),
+    );
+    std::fs::create_dir(dir.path().join("narad")).unwrap();
+    for (name, bytes) in wide("# correct horse\r\n") {
+        std::fs::write(&secret, &bytes).unwrap();
+        for flag in ["--password-file", "--token-file"] {
+            ends(
+                fed(narad(&server, &["ping", flag]).arg(&secret), b""),
+                2,
+                name,
+            );
+        }
+        ends(
+            fed(&mut narad(&server, &["user", "add", "ann"]), &bytes),
+            1,
+            name,
+        );
+        std::fs::write(&contexts, &bytes).unwrap();
+        let mut list = narad(&server, &["context", "list"]);
+        ends(fed(list.env("XDG_CONFIG_HOME", dir.path()), b""), 1, name);
+    }
+}

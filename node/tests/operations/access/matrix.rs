@@ -41,15 +41,18 @@ async fn rpc(node: &node::Client, method: &str) -> String {
 /// The same for a route.
 fn http(node: &crate::support::Node, way: &str, token: &str) -> &'static str {
     let (method, path) = way.split_once(' ').unwrap();
-    let body = match (method, path.rsplit('/').next().unwrap()) {
-        ("GET" | "DELETE", _) => "",
-        ("PATCH", _) => r#"{"max_leases":1}"#,
-        (_, "topics") => r#"{"name":"x","partitions":99999999}"#,
-        (_, "children") => r#"{"child":"x"}"#,
-        (_, "users") => r#"{"username":"x","token":true}"#,
-        (_, "grants") => "{}",
-        (_, "password") => r#"{"new_password":"long enough"}"#,
-        _ => r#"{"payload":1,"receipt_handle":"0:0:0"}"#,
+    let (query, body) = match (method, path.rsplit('/').next().unwrap()) {
+        ("GET", "records") => ("?partition=0", ""),
+        ("GET" | "DELETE", _) => ("", ""),
+        ("PATCH", _) => ("", r#"{"max_leases":1}"#),
+        (_, "topics") => ("", r#"{"name":"x","partitions":99999999}"#),
+        (_, "children") => ("", r#"{"child":"x"}"#),
+        (_, "users") => ("", r#"{"username":"x","token":true}"#),
+        (_, "grants") => ("", "{}"),
+        (_, "password") => ("", r#"{"new_password":"long enough"}"#),
+        (_, "forget") => ("?accept_loss=true", ""),
+        (_, "leases" | "decommission" | "pause") => ("", ""),
+        _ => ("", r#"{"payload":1,"receipt_handle":"0:0:0"}"#),
     };
     let path: Vec<_> = path
         .split('/')
@@ -61,15 +64,7 @@ fn http(node: &crate::support::Node, way: &str, token: &str) -> &'static str {
         format!("Authorization: Bearer {token}\r\n")
     };
     match node
-        .send(
-            method,
-            &format!(
-                "{}?partition=0&receipt_handle=0:0:0&accept_loss=true",
-                path.join("/")
-            ),
-            &login,
-            body,
-        )
+        .send(method, &(path.join("/") + query), &login, body)
         .unwrap()
     {
         (401, _) => denied::NO_LOGIN,
