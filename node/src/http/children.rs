@@ -1,9 +1,9 @@
 //! The fan-out routes.
 
-use super::bodies::{Empty, Json, NoQuery};
+use super::bodies::{Json, NoQuery};
 use super::call::Call;
 use super::reply::{Answer, Problem};
-use super::topics::{Topic, named};
+use super::topics::{Topic, Touched, named};
 use narad_core::meta::Refusal;
 use narad_wire::view::{Attach, ChildView};
 use schemars::JsonSchema;
@@ -66,14 +66,14 @@ pub(super) async fn attach(
     Ok(Json(Topic::of(call, named(call).await?)))
 }
 
-pub(super) async fn detach(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Empty> {
-    match call
-        .api()
-        .await?
-        .detach_child(call.args[1], Some(call.args[0]))
-        .await
-    {
-        Ok(()) => Ok(Empty),
+pub(super) async fn detach(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Touched> {
+    let (api, name, parent) = (call.api().await?, call.args[1], Some(call.args[0]));
+    let detached = async {
+        let touched = Touched::of(api.preview_detach(name, parent).await)?;
+        api.detach_child(name, parent).await.map(|()| touched)
+    };
+    match detached.await {
+        Ok(touched) => Ok(touched),
         Err(fault)
             if matches!(
                 serde_json::from_str(&fault.detail),

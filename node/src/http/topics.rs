@@ -10,7 +10,7 @@ use narad_core::ids::{PartitionIndex, TopicId};
 use narad_core::meta::{Setting, TopicSettings};
 use narad_wire::convert::settings_from_view;
 use narad_wire::error::{ErrorCode, WireFault};
-use narad_wire::view::{Attach, Retention, TopicSettingsView, TopicView};
+use narad_wire::view::{Attach, Retention, TopicSettingsView, TopicView, TouchView};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -363,7 +363,50 @@ pub(super) async fn alter(
     )))
 }
 
-pub(super) async fn delete(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Empty> {
-    call.api().await?.delete_topic(call.args[0]).await?;
-    Ok(Empty)
+/// Proxies allow some 4 KiB for all headers of a response.
+const TOUCHES_MAX_BYTES: usize = 2 << 10;
+
+/// 204, with what a delete or detach touched in the header `Narad-Touches`.
+pub(super) struct Touched(Vec<TouchView>);
+
+impl Touched {
+    /// Only a refusal stops the change, which would meet it too.
+    pub(super) fn of(preview: Result<Vec<TouchView>, WireFault>) -> Result<Self, WireFault> {
+        match preview {
+            Err(fault) if fault.code == ErrorCode::Refused => Err(fault),
+            preview => Ok(Self(preview.unwrap_or_default())),
+        }
+    }
+}
+
+impl super::bodies::Output for Touched {
+    fn into_reply(self) -> super::reply::Reply {
+        let (mut reply, mut items, mut bytes) = (super::reply::empty(204), Vec::new(), 0);
+        for one in &self.0 {
+            let (topic, relation, records) = (&one.topic, &one.relation, one.records);
+            let exact = u8::from(one.exact);
+            let item = format!("\"{topic}\";relation={relation};records={records};exact=?{exact}");
+            bytes += item.len() + 2;
+            if bytes > TOUCHES_MAX_BYTES {
+                items.push(format!("more;topics={}", self.0.len() - items.len()));
+                break;
+            }
+            items.push(item);
+        }
+        if let (false, Ok(value)) = (items.is_empty(), items.join(", ").parse()) {
+            reply.headers_mut().insert("narad-touches", value);
+        }
+        reply
+    }
+
+    fn responses(schemas: &mut schemars::SchemaGenerator) -> Vec<(u16, serde_json::Value)> {
+        Empty::<204>::responses(schemas)
+    }
+}
+
+pub(super) async fn delete(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Touched> {
+    let (api, name) = (call.api().await?, call.args[0]);
+    let touched = Touched::of(api.preview_delete(name).await)?;
+    api.delete_topic(name).await?;
+    Ok(touched)
 }

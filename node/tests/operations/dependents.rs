@@ -358,3 +358,30 @@ fn a_dry_run_of_redrive_counts_only_what_can_go() {
     wait_consumed(server, "dead", &lines[1..2]);
     wait_stored(server, "late", 3);
 }
+
+#[test]
+fn the_delete_routes_name_what_they_touched_in_a_header() {
+    let children = [
+        "create a --parent t --delay 1d",
+        "create b --parent t --delay 1d",
+    ];
+    let (cluster, server) = one_node("dependents-http", &children);
+    produce(&server, "t", &numbered("r", 2));
+    wait_stored(&server, "t", 2);
+    let base = format!("http://127.0.0.1:{}/v1/topics", cluster.nodes[0].port + 2);
+    for (path, touch) in [
+        ("t/children/a", r#""t";relation=parent;records=2;exact=?1"#),
+        ("t", r#", "b";relation=child;records=2;exact=?1"#),
+    ] {
+        let request = ureq::delete(format!("{base}/{path}"));
+        let answer = request.config().proxy(None).build().call().unwrap();
+        assert_eq!(answer.status(), 204);
+        says(
+            answer.headers()["narad-touches"].to_str().unwrap(),
+            &[touch],
+        );
+    }
+    for path in ["/v1/topics/t", "/v1/topics/t/children/a"] {
+        assert_eq!(cluster.nodes[0].http("DELETE", path).unwrap().0, 404);
+    }
+}
