@@ -69,7 +69,7 @@ impl Leased {
 
     pub(crate) fn bytes(&self) -> usize {
         let sizes = self.records.iter();
-        sizes.map(|one| one.record.content_len()).sum()
+        sizes.map(|one| one.record.bytes()).sum()
     }
 
     /// What they take in an answer, in bytes.

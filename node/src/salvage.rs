@@ -200,7 +200,6 @@ impl Salvage {
                     pinned,
                     record,
                 } = entry;
-                let record = to_wire(record);
                 let group = groups.entry((topic, partition, pinned)).or_default();
                 group.push((seq, record));
             }
@@ -255,7 +254,7 @@ impl Salvage {
                 .records
                 .iter()
                 .filter(|(offset, _)| !log.is_acked_ahead(*offset))
-                .map(|(_, record)| to_wire(record.to_record()))
+                .map(|(_, record)| record.to_record())
                 .collect();
             *handed += self
                 .hand_over(key.topic, Some(key.partition), records)
@@ -431,14 +430,6 @@ fn keep_untaken<T>(
             "the node left records without an outcome",
         )
     }))
-}
-
-fn to_wire(record: narad_storage::Record) -> Record {
-    Record {
-        time: record.time,
-        key: record.key,
-        value: record.value,
-    }
 }
 
 #[cfg(test)]

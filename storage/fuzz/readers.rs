@@ -85,13 +85,11 @@ fn one_frame(bytes: &[u8], seed: u32) {
     let (mut count, mut content) = (0, 0);
     for record in Records::new(payload, header.first_time, header.record_count) {
         count += 1;
-        content += record.key.map_or(0, <[u8]>::len) + record.value.len();
-        let owned = record.to_record();
+        content += record.bytes();
         let mut again = Vec::new();
-        owned.encode(header.first_time, &mut |b| again.extend_from_slice(b));
-        assert_eq!(again.len(), owned.encoded_len(header.first_time));
-        let read = Records::new(&again, header.first_time, 1).next();
-        assert_eq!(read, Some(record));
+        narad_storage::format::record::encode(record, header.first_time, &mut again);
+        let mut read = Records::new(&again, header.first_time, 2);
+        assert_eq!((read.next(), read.next()), (Some(record), None));
     }
     assert!(count <= header.record_count && content <= payload.len());
 }
@@ -268,7 +266,7 @@ pub(crate) fn wal(bytes: &[u8]) {
         value: value.to_vec(),
     };
     if let Some(entry) = readers::wal_entry(&record) {
-        assert!(entry.record.content_len() <= bytes.len());
+        assert!(entry.record.bytes() <= bytes.len());
         let again = readers::wal_record(&entry);
         assert_eq!(readers::wal_entry(&again), Some(entry));
     }

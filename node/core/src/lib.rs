@@ -23,6 +23,7 @@ pub mod moves;
 pub mod planner;
 pub mod reach;
 pub mod reclaim;
+pub mod record;
 pub mod restore;
 pub mod retention;
 pub mod routing;

@@ -31,7 +31,7 @@ fn frame(ident: SegmentIdent, at: u64, durable: u64, record: Record, out: &mut V
         value,
     };
     let mut payload = Vec::new();
-    record.encode(record.time, &mut |bytes| payload.extend_from_slice(bytes));
+    record::encode(record.as_ref(), record.time, &mut payload);
     let seed = ident.seed();
     let header = FrameHeader {
         payload_len: u32::try_from(payload.len()).expect("small"),

@@ -64,7 +64,7 @@ impl Produce {
         let (mut bytes, mut keyed) = (0usize, false);
         for record in sent {
             let mut record = record?;
-            bytes = bytes.saturating_add(record.content_len());
+            bytes = bytes.saturating_add(record.bytes());
             bounded("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
             keyed |= record.key.is_some();
             if record.time == WallMs(0) {

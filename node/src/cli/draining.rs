@@ -204,8 +204,8 @@ impl<'a> Drain<'a> {
         let seen = trace(member, moves, self.least_used);
         match &self.last {
             Some((before, since)) if *before == seen => {
-                if !self.held.is_empty() && now - *since >= STUCK_AFTER {
-                    return Err(self.standstill());
+                if !member.held.is_empty() && now - *since >= STUCK_AFTER {
+                    return Err(self.standstill(&member.held));
                 }
             }
             _ => self.last = Some((seen, now)),
@@ -213,10 +213,10 @@ impl<'a> Drain<'a> {
         Ok(news)
     }
 
-    fn standstill(&self) -> CliError {
+    fn standstill(&self, why: &str) -> CliError {
         held(
             self.node,
-            &self.held,
+            why,
             &format!("nothing has changed for {} s", STUCK_AFTER.as_secs()),
             format!(
                 "narad cluster members shows it; it goes on by itself once that is over, or --cancel keeps {}",

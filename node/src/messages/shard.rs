@@ -95,10 +95,7 @@ impl ReplayBatch {
     /// Bytes of its keys and values.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.records
-            .iter()
-            .map(|(_, record)| record.content_len())
-            .sum()
+        self.records.iter().map(|(_, record)| record.bytes()).sum()
     }
 }
 

@@ -17,7 +17,6 @@ use crate::{faults, task};
 use narad_core::ids::{CopyId, Epoch, PartitionKey, TopicId, WalId, WalSeq};
 use narad_core::retention::Retention;
 use narad_schema::peer_capnp::{partition_stat, peer};
-use narad_storage::RecordRef;
 use narad_wire::convert::{
     list_len, read_partition_key, record_ref, write_backlog, write_expiring,
 };
@@ -50,7 +49,7 @@ impl PeerServer {
     ) -> Handled {
         let (key, epoch, wal, records) = read_append(&params)?;
         drop(params);
-        let cost = records.batch.content_len() + (records.seqs.len() + 1) * RECORD_COST_BYTES;
+        let cost = records.batch.bytes() + (records.seqs.len() + 1) * RECORD_COST_BYTES;
         let room = self.shard.rooms.dispatched.enter(cost)?;
         let _permit = self.gate.enter().await?;
         let ctx = self.shard.ctx.clone();
@@ -101,13 +100,8 @@ fn read_append(params: &peer::AppendParams) -> Result<Batch, WireFault> {
             ));
         }
         last = WalSeq(seq);
-        let sent = record_ref(reader).map_err(WireFault::malformed)?;
-        let record = RecordRef {
-            time: sent.time,
-            key: sent.key,
-            value: sent.value,
-        };
-        bytes = bytes.saturating_add(record.content_len());
+        let record = record_ref(reader).map_err(WireFault::malformed)?;
+        bytes = bytes.saturating_add(record.bytes());
         bounded("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
         records.push((last, record));
     }

@@ -8,11 +8,9 @@ use crate::consumers::{Leased, handed::Receipt, owners::Settled};
 use crate::faults;
 use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle};
 use crate::methods::Handled;
-use crate::shard::peers::as_wire;
 use crate::shard::produce::Placed;
 use narad_core::ids::{Nonce, Offset, PartitionIndex, WallMs};
 use narad_schema::client_capnp::{lease, lease_result, node};
-use narad_storage::RecordRef;
 use narad_wire::convert::record_ref;
 use narad_wire::convert::{list_len, write_fault, write_record};
 use narad_wire::error::WireFault;
@@ -45,14 +43,8 @@ fn read_produce(params: node::ProduceParams) -> Result<Produce, WireFault> {
             )
         })?)),
     };
-    let records = params.get_records()?.iter().map(|reader| {
-        let record = record_ref(reader).map_err(WireFault::malformed)?;
-        Ok(RecordRef {
-            time: record.time,
-            key: record.key,
-            value: record.value,
-        })
-    });
+    let records = params.get_records()?.iter();
+    let records = records.map(|reader| record_ref(reader).map_err(WireFault::malformed));
     Produce::new(
         params.get_topic()?.to_string()?,
         records,
@@ -197,7 +189,7 @@ fn fill_leased(mut builder: node::consume_results::Builder<'_>, got: Leased, lin
         lease.set_partition(one.lease.partition.0);
         lease.set_offset(one.lease.offset.0);
         lease.set_nonce(one.lease.nonce.0);
-        write_record(delivery.init_record(), as_wire(one.record.get()));
+        write_record(delivery.init_record(), one.record.get());
     }
 }
 
@@ -246,6 +238,6 @@ fn fill_replay(mut builder: node::replay_results::Builder<'_>, batch: &ReplayBat
     for (index, (offset, record)) in (0u32..).zip(&batch.records) {
         let mut one = list.reborrow().get(index);
         one.set_offset(offset.0);
-        write_record(one.init_record(), as_wire(record.get()));
+        write_record(one.init_record(), record.get());
     }
 }

@@ -6,7 +6,7 @@
 
 use crate::clock::mono_ms;
 use crate::shard::limits::{DEAD_LETTER_BATCH, PUT_BYTES, RECONCILE_RETRY_MS, SALVAGE_BYTES};
-use crate::shard::partition::{Partition, record_bytes};
+use crate::shard::partition::Partition;
 use crate::shard::shard::Shard;
 use crate::task;
 use narad_core::defaults::RECORD_MAX_BYTES;
@@ -120,7 +120,7 @@ impl Shard {
                 continue;
             };
             let entry = dead_letter(topic, *offset, record.to_record());
-            bytes += record_bytes(&entry.record);
+            bytes += entry.record.bytes();
             part.push((*offset, entry));
             if bytes + RECORD_MAX_BYTES as usize > PUT_BYTES {
                 self.put_spent(partition, std::mem::take(&mut part)).await?;

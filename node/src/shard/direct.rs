@@ -31,7 +31,7 @@ pub(crate) async fn direct(
     let Some(partition) = place(shard, name, &batch, named) else {
         return Err(batch.to_records());
     };
-    let (records, bytes) = (batch.len(), batch.content_len());
+    let (records, bytes) = (batch.len(), batch.bytes());
     let index = partition.key().partition;
     let placed = match partition.append(batch, None).await {
         Ok(appended) => (0u64..)
@@ -65,7 +65,7 @@ fn place(
     let state = shard.ctx.state();
     let topic = state.topics.get(state.names.get(name)?)?;
     super::children::check_produce(&state, topic).ok()?;
-    let bytes = batch.content_len();
+    let bytes = batch.bytes();
     if bytes > PUT_BYTES || batch.largest() > topic.settings.max_record_bytes as usize {
         return None;
     }
@@ -102,7 +102,7 @@ fn target(
         (None, Some(key)) => Wish::Keyed(key),
     };
     let unkeyed = if wish == Wish::Any {
-        batch.content_len() as u64
+        batch.bytes() as u64
     } else {
         0
     };

@@ -47,7 +47,7 @@ struct Window {
 
 impl Window {
     fn add(&mut self, seq: WalSeq, record: &Arc<Record>) {
-        let bytes = size(record);
+        let bytes = record.bytes();
         if self.bytes + bytes <= DISPATCH_WINDOW_BYTES
             && self.records.insert(seq, record.clone()).is_none()
         {
@@ -57,7 +57,7 @@ impl Window {
 
     fn remove(&mut self, seq: WalSeq) {
         if let Some(record) = self.records.remove(&seq) {
-            self.bytes -= size(&record);
+            self.bytes -= record.bytes();
         }
     }
 }
@@ -82,10 +82,6 @@ impl Ages {
         let behind = self.0.partition_point(|(first, _)| *first <= seq);
         Some(self.0.get(behind.checked_sub(1)?)?.1)
     }
-}
-
-fn size(record: &Record) -> usize {
-    crate::shard::partition::record_bytes(record)
 }
 
 impl Dispatcher {
@@ -260,7 +256,7 @@ impl Dispatcher {
                         partition: entry.partition,
                     },
                     pinned: entry.pinned,
-                    bytes: size(&record) as u64,
+                    bytes: record.bytes() as u64,
                 }
             })
             .collect();

@@ -153,7 +153,7 @@ impl Partition {
             }
             self.skip(run.from, offset);
             run.from = offset.plus(1);
-            bytes += record.content_len();
+            bytes += record.bytes();
             let mut leases = self.leases.borrow_mut();
             let Some(grant) = leases.grant(offset, now, share.visibility_ms) else {
                 // Retention took it while it was read.
@@ -318,10 +318,7 @@ impl Shard {
             };
             match partition.deliver(share).await {
                 Ok(got) => {
-                    bytes += got
-                        .iter()
-                        .map(|one| one.record.content_len())
-                        .sum::<usize>();
+                    bytes += got.iter().map(|one| one.record.bytes()).sum::<usize>();
                     delivered.extend(got);
                 }
                 Err(fault) => {

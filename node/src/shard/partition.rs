@@ -19,7 +19,7 @@ use narad_core::ids::{CopyId, Offset, Origin, PartitionKey, RaftIndex, WalId, Wa
 use narad_core::leases::{LeaseTable, Run};
 use narad_core::moves::{AckRefusal, AppendRefusal, SourceInput, SourcePartition, StopReason};
 use narad_core::retention::Retention;
-use narad_storage::{AppendError, Appended, Batch, Log, Record};
+use narad_storage::{AppendError, Appended, Batch, Log};
 use narad_wire::error::WireFault;
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -424,9 +424,4 @@ impl Partition {
         let unacked = self.leases.borrow_mut().retained_from(start);
         self.ctx.metrics.expired_records.inc_by(unacked);
     }
-}
-
-/// Bytes of a record as limits count them: key and value.
-pub(crate) fn record_bytes(record: &Record) -> usize {
-    record.key.as_ref().map_or(0, Vec::len) + record.value.len()
 }

@@ -11,13 +11,13 @@ use narad_core::ids::{
     CopyId, Epoch, Nonce, Offset, PartitionIndex, PartitionKey, TopicId, WalId, WalSeq,
 };
 use narad_core::meta::Member;
+use narad_core::record::{Record, RecordRef};
 use narad_schema::client_capnp::{node, receipt};
 use narad_schema::peer_capnp::peer;
-use narad_storage::{Record, RecordRef as StoredRef};
 use narad_wire::client::MovesView;
 use narad_wire::convert::{
-    RecordRef, check, list_len, read_backlog, read_expiring, read_fault, read_lag, record_ref,
-    text, write_partition_key, write_record,
+    check, list_len, read_backlog, read_expiring, read_fault, read_lag, read_record, text,
+    write_partition_key, write_record,
 };
 use narad_wire::error::{WireError, WireFault};
 use narad_wire::pool::PeerPool;
@@ -82,10 +82,10 @@ pub(crate) async fn append(
     member: &Member,
     copy: CopyId,
     wal: WalId,
-    records: &[(WalSeq, StoredRef<'_>)],
+    records: &[(WalSeq, RecordRef<'_>)],
     deadline: Duration,
 ) -> Result<(Offset, u32), WireError> {
-    let bytes = records.iter().map(|(_, record)| record.content_len());
+    let bytes = records.iter().map(|(_, record)| record.bytes());
     // The sequences' numbers lie beside the records.
     let room = records_room(records.len(), bytes.sum::<usize>() + 8 * records.len());
     let peer = peer_of(pool, member).await?;
@@ -101,7 +101,7 @@ pub(crate) async fn append(
         }
         let mut list = params.init_records(list_len(records.len()));
         for (index, (_, record)) in (0u32..).zip(records) {
-            write_record(list.reborrow().get(index), as_wire(*record));
+            write_record(list.reborrow().get(index), *record);
         }
     }
     let result = call(deadline, request.send(), |answer| {
@@ -137,7 +137,7 @@ pub(crate) async fn produce(
         records,
         hops,
     } = produce;
-    let bytes = records.iter().map(|record| record.as_ref().content_len());
+    let bytes = records.iter().map(|record| record.bytes());
     let room = records_room(records.len(), bytes.sum());
     let node = node_of(pool, member).await?;
     let mut request = with_room(room, || node.produce_request());
@@ -150,7 +150,7 @@ pub(crate) async fn produce(
         params.set_partition(index);
         let mut list = params.init_records(list_len(records.len()));
         for (index, record) in (0u32..).zip(records) {
-            write_record(list.reborrow().get(index), as_wire(record.as_ref()));
+            write_record(list.reborrow().get(index), record.as_ref());
         }
     }
     let result = call(deadline, request.send(), |answer| {
@@ -173,15 +173,6 @@ fn read_placed(
         Which::Accepted(()) => Placed::Accepted,
         Which::Error(fault) => Placed::Refused(read_fault(fault?)?.into()),
     })
-}
-
-/// A stored record as the wire borrows it.
-pub(crate) fn as_wire(record: StoredRef<'_>) -> RecordRef<'_> {
-    RecordRef {
-        time: record.time,
-        key: record.key,
-        value: record.value,
-    }
 }
 
 fn read_stat(
@@ -305,20 +296,8 @@ fn read_delivery(
             offset: Offset(lease.get_offset()),
             nonce: Nonce(lease.get_nonce()),
         },
-        record: read_stored(delivery.get_record()?)?.into(),
+        record: read_record(delivery.get_record()?)?.into(),
         deliveries: delivery.get_deliveries(),
-    })
-}
-
-/// A record as it is stored.
-pub(crate) fn read_stored(
-    reader: narad_schema::common_capnp::record::Reader<'_>,
-) -> Result<Record, WireError> {
-    let record = record_ref(reader)?;
-    Ok(Record {
-        time: record.time,
-        key: record.key.map(<[u8]>::to_vec),
-        value: record.value.to_vec(),
     })
 }
 
@@ -435,7 +414,7 @@ pub(crate) async fn replay(
             .get_records()?
             .iter()
             .map(|one| {
-                let record = read_stored(one.get_record()?)?;
+                let record = read_record(one.get_record()?)?;
                 Ok((Offset(one.get_offset()), record.into()))
             })
             .collect::<Result<_, WireError>>()?;

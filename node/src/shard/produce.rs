@@ -12,7 +12,6 @@ use crate::lookup::lookup_for;
 use crate::messages::{ShardRequest, Unappended};
 use crate::metrics::{ProduceLabel, ProduceOutcome};
 use crate::shard::limits::{PUT_BYTES, REROUTES_MAX};
-use crate::shard::partition::record_bytes;
 use crate::shard::shard::Shard;
 use crate::shard::times;
 use futures::future::join_all;
@@ -80,7 +79,7 @@ pub(crate) async fn produce(
         return Err(faults::unknown_partition(name, index, count));
     }
     let mut placed: Vec<Option<Placed>> = vec![None; records.len()];
-    let sizes: Vec<usize> = records.iter().map(record_bytes).collect();
+    let sizes: Vec<usize> = records.iter().map(Record::bytes).collect();
     let items = check(&topic, records, &mut placed);
     settle(
         &mut placed,
@@ -108,7 +107,7 @@ fn check(topic: &Topic, records: Vec<Record>, placed: &mut [Option<Placed>]) -> 
     let now = wall_ms();
     let mut items = Vec::with_capacity(records.len());
     for (index, mut record) in records.into_iter().enumerate() {
-        let size = record_bytes(&record);
+        let size = record.bytes();
         if size > limit {
             let fault = faults::too_large("bytes of a record", size, limit).hint(
                 "split it, or keep it elsewhere and send its name; narad topic alter \
@@ -216,7 +215,7 @@ async fn append(
     let partition = group.partition;
     let key = PartitionKey { topic, partition };
     let (mut outcomes, mut back) = (Vec::new(), Vec::new());
-    for part in split(group.items, |(_, record)| record_bytes(record)) {
+    for part in split(group.items, |(_, record)| record.bytes()) {
         if !back.is_empty() {
             back.extend(part);
             continue;
@@ -269,7 +268,7 @@ async fn append_to(
 /// Puts records into the ingress WAL, or lets another node take them when this one is leaving.
 async fn keep(shard: &Rc<Shard>, topic: &Topic, to: To, kept: Vec<(usize, WalEntry)>) -> Outcomes {
     let mut outcomes = Vec::with_capacity(kept.len());
-    for part in split(kept, |(_, entry)| record_bytes(&entry.record)) {
+    for part in split(kept, |(_, entry)| entry.record.bytes()) {
         let (indexes, entries): (Vec<usize>, Vec<WalEntry>) = part.into_iter().unzip();
         let placed = keep_part(shard, topic, to, entries).await;
         outcomes.extend(indexes.into_iter().zip(placed));
@@ -356,7 +355,7 @@ impl Shard {
         let unkeyed: usize = items
             .iter()
             .filter(|(_, record)| record.key.is_none())
-            .map(|(_, record)| record_bytes(record))
+            .map(|(_, record)| record.bytes())
             .sum();
         let mut any = None;
         let mut direct: BTreeMap<PartitionIndex, Direct> = BTreeMap::new();

@@ -5,7 +5,7 @@
 //! front, and is written from there; a record taken out of a batch keeps the batch's memory alive.
 
 use super::crc;
-use super::record::{Record, RecordRef, Records};
+use super::record::{Record, RecordRef, Records, head_len, put_head};
 use crate::aligned::Aligned;
 use crate::limits::{
     COMBINE_MIN_BYTES, CRC_STEP_BYTES, DIRECT_MIN_BYTES, FRAME_HEADER_BYTES, RECORD_HEAD_BYTES,
@@ -106,9 +106,9 @@ impl Batch {
             self.first_time = record.time;
         }
         let start = self.payload_len;
-        let head_len = record.head_len(self.first_time);
-        self.reserve(head_len + record.content_len());
-        record.put_head(self.first_time, self.next(head_len));
+        let head_len = head_len(record, self.first_time);
+        self.reserve(head_len + record.bytes());
+        put_head(record, self.first_time, self.next(head_len));
         if let Some(key) = record.key {
             self.put(key);
         }
@@ -150,8 +150,8 @@ impl Batch {
         };
         self.count += 1;
         self.last_time = self.last_time.max(record.time);
-        self.content += record.content_len();
-        self.largest = self.largest.max(record.content_len());
+        self.content += record.bytes();
+        self.largest = self.largest.max(record.bytes());
     }
 
     fn reserve(&mut self, more: usize) {
@@ -206,7 +206,7 @@ impl Batch {
 
     /// Bytes of keys and values.
     #[must_use]
-    pub const fn content_len(&self) -> usize {
+    pub const fn bytes(&self) -> usize {
         self.content
     }
 
@@ -329,7 +329,7 @@ const fn room(payload: usize) -> usize {
 impl<'a> FromIterator<RecordRef<'a>> for Batch {
     fn from_iter<I: IntoIterator<Item = RecordRef<'a>>>(records: I) -> Self {
         let records: Vec<RecordRef<'_>> = records.into_iter().collect();
-        let content = records.iter().map(RecordRef::content_len).sum();
+        let content = records.iter().map(RecordRef::bytes).sum();
         let mut batch = Self::with_capacity(records.len(), content);
         records.into_iter().for_each(|record| batch.push(record));
         batch
@@ -356,7 +356,7 @@ impl StoredRecord {
     #[must_use]
     pub fn new(batch: &Arc<Batch>, index: usize) -> Option<Self> {
         Some(Self {
-            content_len: u32::try_from(batch.get(index)?.content_len()).ok()?,
+            content_len: u32::try_from(batch.get(index)?.bytes()).ok()?,
             batch: batch.clone(),
             index: u32::try_from(index).ok()?,
         })
@@ -387,7 +387,7 @@ impl StoredRecord {
 
     /// Bytes of key and value.
     #[must_use]
-    pub const fn content_len(&self) -> usize {
+    pub const fn bytes(&self) -> usize {
         self.content_len as usize
     }
 
@@ -422,7 +422,7 @@ pub(crate) fn release_neighbours<K>(records: &mut [(K, StoredRecord)]) {
         let same = |(_, record): &&(K, StoredRecord)| Arc::ptr_eq(&record.batch, &batch);
         let count = rest.iter().take_while(same).count();
         let (run, after) = rest.split_at_mut(count);
-        let held: usize = run.iter().map(|(_, record)| record.content_len()).sum();
+        let held: usize = run.iter().map(|(_, record)| record.bytes()).sum();
         if 4 * (held + run.len() * RECORD_HEAD_BYTES) < batch.payload_len() {
             let own = Arc::new(Batch {
                 stored: batch.stored,

@@ -5,104 +5,38 @@
 
 use crate::limits::RECORD_HEAD_MAX_BYTES;
 use narad_core::ids::WallMs;
+pub use narad_core::record::{Record, RecordRef};
 
-/// One record.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Record {
-    /// When it was accepted, milliseconds since the Unix epoch.
-    pub time: WallMs,
-    /// The key, where the client gave one.
-    pub key: Option<Vec<u8>>,
-    /// The content.
-    pub value: Vec<u8>,
+/// The three varints before key and value. `first` is the time of the payload's first record.
+fn head(record: RecordRef<'_>, first: WallMs) -> [u64; 3] {
+    [
+        zigzag(record.time.0.wrapping_sub(first.0)),
+        record.key.map_or(0, |key| key.len() as u64 + 1),
+        record.value.len() as u64,
+    ]
 }
 
-impl Record {
-    /// Bytes of key and value.
-    #[must_use]
-    pub fn content_len(&self) -> usize {
-        self.key.as_ref().map_or(0, Vec::len) + self.value.len()
-    }
-
-    /// Bytes in a payload whose first record has the time `first`.
-    #[must_use]
-    pub fn encoded_len(&self, first: WallMs) -> usize {
-        self.as_ref().head_len(first) + self.content_len()
-    }
-
-    /// Hands the record's bytes, piece by piece, to `out`.
-    pub fn encode(&self, first: WallMs, out: &mut impl FnMut(&[u8])) {
-        let mut head = [0; RECORD_HEAD_MAX_BYTES];
-        let head_len = self.as_ref().put_head(first, &mut head);
-        out(&head[..head_len]);
-        if let Some(key) = &self.key {
-            out(key);
-        }
-        out(&self.value);
-    }
-
-    /// As borrowed.
-    #[must_use]
-    pub fn as_ref(&self) -> RecordRef<'_> {
-        RecordRef {
-            time: self.time,
-            key: self.key.as_deref(),
-            value: &self.value,
-        }
-    }
+pub(crate) fn head_len(record: RecordRef<'_>, first: WallMs) -> usize {
+    head(record, first).into_iter().map(varint_len).sum()
 }
 
-/// One record, borrowed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RecordRef<'a> {
-    /// When it was accepted.
-    pub time: WallMs,
-    /// The key.
-    pub key: Option<&'a [u8]>,
-    /// The content.
-    pub value: &'a [u8],
+/// Writes the head straight into the payload and returns its length. Copying it from a scratch buffer would stall on
+/// the stores before it, the previous record's value among them.
+///
+/// # Panics
+/// When `out` is shorter than [`head_len`].
+pub(crate) fn put_head(record: RecordRef<'_>, first: WallMs, out: &mut [u8]) -> usize {
+    let values = head(record, first).into_iter();
+    values.fold(0, |at, value| put_varint(out, at, value))
 }
 
-impl RecordRef<'_> {
-    /// Bytes of key and value.
-    #[must_use]
-    pub fn content_len(&self) -> usize {
-        self.key.map_or(0, <[u8]>::len) + self.value.len()
-    }
-
-    /// What stands before key and value in a payload whose first record has the time `first`.
-    fn head(&self, first: WallMs) -> [u64; 3] {
-        [
-            zigzag(self.time.0.wrapping_sub(first.0)),
-            self.key.map_or(0, |k| k.len() as u64 + 1),
-            self.value.len() as u64,
-        ]
-    }
-
-    /// Bytes of that.
-    pub(crate) fn head_len(&self, first: WallMs) -> usize {
-        self.head(first).into_iter().map(varint_len).sum()
-    }
-
-    /// Writes that to the beginning of `out`, and says how many bytes it takes. It goes straight to where it will be: reading back
-    /// what was just written byte by byte waits for all writes before it, the content of the record before among them.
-    ///
-    /// # Panics
-    /// When `out` is shorter than that.
-    pub(crate) fn put_head(&self, first: WallMs, out: &mut [u8]) -> usize {
-        let values = self.head(first).into_iter();
-        values.fold(0, |at, value| put_varint(out, at, value))
-    }
-
-    /// An owned copy.
-    #[must_use]
-    pub fn to_record(&self) -> Record {
-        Record {
-            time: self.time,
-            key: self.key.map(<[u8]>::to_vec),
-            value: self.value.to_vec(),
-        }
-    }
+/// Appends a record to a payload whose first record has the time `first`.
+pub fn encode(record: RecordRef<'_>, first: WallMs, payload: &mut Vec<u8>) {
+    let mut head = [0; RECORD_HEAD_MAX_BYTES];
+    let head_len = put_head(record, first, &mut head);
+    payload.extend_from_slice(&head[..head_len]);
+    payload.extend_from_slice(record.key.unwrap_or_default());
+    payload.extend_from_slice(record.value);
 }
 
 /// Reads records out of a payload; ends at its end or at the first malformed record.

@@ -245,7 +245,7 @@ impl Stash {
                 && offset < end
                 && let Some(record) = StoredRecord::new(&batch, i)
             {
-                self.bytes += record.content_len();
+                self.bytes += record.bytes();
                 self.records.push_back((offset, record));
             }
         }

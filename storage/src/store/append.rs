@@ -295,7 +295,7 @@ impl Store {
                 note_mark(&mut state.durable_marks, origin, pending.end());
             }
             state.work.appends += 1;
-            content += pending.batch.content_len() as u64;
+            content += pending.batch.bytes() as u64;
             finished.push(pending.done);
             if pending.batch.is_gone() {
                 state.cache.clear();

@@ -48,7 +48,7 @@ impl ReadBatch {
 
     /// Takes one record; false when it does not fit any more.
     fn take(&mut self, offset: Offset, record: &StoredRecord, want: &mut Want) -> bool {
-        let size = record.content_len() + 32;
+        let size = record.bytes() + 32;
         if self.records.len() >= want.records || (size > want.bytes && !self.records.is_empty()) {
             want.bytes = 0;
             return false;
@@ -170,7 +170,7 @@ impl Store {
                     break;
                 }
                 if let Some((_, record)) = stash.records.pop_front() {
-                    stash.bytes -= record.content_len();
+                    stash.bytes -= record.bytes();
                 }
             }
             if batch.full(want) || batch.next >= bound || !stash.records.is_empty() {

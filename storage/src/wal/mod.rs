@@ -209,10 +209,7 @@ impl Wal {
         cap_bytes: u64,
         entries: Vec<WalEntry>,
     ) -> Result<WalSeq, AppendError> {
-        let size: usize = entries
-            .iter()
-            .map(|e| e.record.content_len() + ROUTE + 16)
-            .sum();
+        let size: usize = entries.iter().map(|e| e.record.bytes() + ROUTE + 16).sum();
         let needed = size as u64 + 4096;
         let used = self.used_bytes();
         if used + needed > cap_bytes {
@@ -263,7 +260,7 @@ impl Wal {
                 if self.0.is_done(offset.0) {
                     continue;
                 }
-                let size = record.content_len();
+                let size = record.bytes();
                 if bytes > 0 && bytes + size > max_bytes {
                     return Ok(out);
                 }

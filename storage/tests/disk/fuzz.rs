@@ -169,7 +169,7 @@ fn frame_bytes(base: u64, durable: u64, count: u64, len: usize, origin: Option<O
     let batch = records(base, count, len);
     let mut payload = Vec::new();
     for record in &batch {
-        record.encode(batch[0].time, &mut |b| payload.extend_from_slice(b));
+        narad_storage::format::record::encode(record.as_ref(), batch[0].time, &mut payload);
     }
     let header = FrameHeader {
         payload_len: payload.len() as u32,

@@ -207,13 +207,10 @@ fn a_batch_is_its_records_whatever_its_size() {
             assert_eq!(batch.to_records(), all);
             assert_eq!(batch.payload(), made.payload());
             assert_eq!(batch.len(), all.len());
-            assert_eq!(
-                batch.content_len(),
-                all.iter().map(Record::content_len).sum::<usize>()
-            );
+            assert_eq!(batch.bytes(), all.iter().map(Record::bytes).sum::<usize>());
             assert_eq!(
                 batch.largest(),
-                all.iter().map(Record::content_len).max().unwrap_or(0)
+                all.iter().map(Record::bytes).max().unwrap_or(0)
             );
             for (index, record) in all.iter().enumerate() {
                 assert_eq!(batch.get(index), Some(record.as_ref()));

@@ -163,7 +163,7 @@ fn what_nobody_waits_for_any_more_is_told_when_it_is_durable() {
 }
 
 fn content(records: &[narad_storage::Record]) -> u64 {
-    records.iter().map(|one| one.content_len() as u64).sum()
+    records.iter().map(|one| one.bytes() as u64).sum()
 }
 
 #[test]

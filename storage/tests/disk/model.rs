@@ -122,7 +122,7 @@ async fn play(root: std::path::PathBuf, steps: Vec<Step>, cache: usize) {
                     assert_eq!(offset.0, first + i as u64);
                     assert_eq!(got.to_record(), model[offset.0 as usize]);
                 }
-                let size: usize = batch.records.iter().map(|(_, r)| r.content_len()).sum();
+                let size: usize = batch.records.iter().map(|(_, r)| r.bytes()).sum();
                 assert!(batch.records.len() == 1 || size <= bytes.into());
             }
             Step::At(n) => {

@@ -41,7 +41,7 @@ fn segment(frames: &[(u8, u16, bool)]) -> Vec<u8> {
         let batch = records(base, u64::from(*count), (*len).into());
         let mut payload = Vec::new();
         for record in &batch {
-            record.encode(batch[0].time, &mut |b| payload.extend_from_slice(b));
+            narad_storage::format::record::encode(record.as_ref(), batch[0].time, &mut payload);
         }
         let header = FrameHeader {
             payload_len: payload.len() as u32,

@@ -65,7 +65,7 @@ fn frame(base: u64, durable: u64) -> Vec<u8> {
     };
     let one: Record = record(base, 600);
     let mut payload = Vec::new();
-    one.encode(one.time, &mut |b| payload.extend_from_slice(b));
+    narad_storage::format::record::encode(one.as_ref(), one.time, &mut payload);
     let header = FrameHeader {
         payload_len: payload.len() as u32,
         payload_crc: crc32c::crc32c_append(ident.seed(), &payload),
