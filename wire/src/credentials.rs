@@ -2,7 +2,7 @@
 //!
 //! Secrets come from files or the environment. They are sent in clear text only if TLS is switched off by name.
 
-use crate::tls::{Tls, TlsError, TlsMode, files_of};
+use crate::tls::{Certificates, Tls, TlsError, TlsMode, files_of};
 use narad_core::access::Principal;
 use narad_core::ids::NodeId;
 use std::io::Read;
@@ -60,17 +60,22 @@ fn variable(name: &str) -> Option<String> {
         .filter(|value| !value.trim().is_empty())
 }
 
-/// A small text file, without a byte order mark.
-///
-/// # Errors
-/// [`TlsError`] names the file and never quotes it.
-pub fn read_text(path: &Path) -> Result<String, TlsError> {
+pub(crate) fn read_bytes(path: &Path) -> Result<Vec<u8>, TlsError> {
     let mut bytes = Vec::new();
     let read = std::fs::File::open(path)
         .and_then(|file| file.take(FILE_MAX_BYTES).read_to_end(&mut bytes));
     if read.map_err(TlsError::at(path))? as u64 == FILE_MAX_BYTES {
         return Err(TlsError::at(path)("the file is larger than 1 MiB"));
     }
+    Ok(bytes)
+}
+
+/// A small text file, without a byte order mark.
+///
+/// # Errors
+/// [`TlsError`] names the file and never quotes it.
+pub fn read_text(path: &Path) -> Result<String, TlsError> {
+    let bytes = read_bytes(path)?;
     let text = crate::text::utf8(&bytes).map_err(TlsError::at(path))?;
     Ok(text.to_owned())
 }
@@ -173,6 +178,12 @@ impl Sources {
         let tls = dir
             .map(|dir| Tls::load(dir, holder, self.tls.unwrap_or(TlsMode::Required)))
             .transpose()?;
+        if let Some(tls) = &tls
+            && self.as_node.is_some()
+            && tls.mode == TlsMode::Required
+        {
+            tls.check(Certificates::can_call)?;
+        }
         Ok(Credentials { tls, login })
     }
 }

@@ -4,16 +4,21 @@
 //! [`NODE_NAME`], which clients verify, so they can follow partitions to any node of the authority.
 
 mod files;
+mod formats;
 mod stream;
+mod verify;
 
-pub use files::{Certificates, Tls, TlsError};
+pub use files::{Certificates, Check, Tls, TlsError, signing_key};
+pub use formats::File;
 pub use rustls;
 #[cfg(feature = "glommio")]
 pub use stream::starts_handshake;
 pub use stream::{Stream, is_hello};
+pub use verify::{Side, Unfit, verify};
 
 use narad_core::access::Principal;
 use narad_core::ids::NodeId;
+use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::CertificateDer;
 use std::path::{Path, PathBuf};
 
@@ -40,6 +45,23 @@ impl std::str::FromStr for TlsMode {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         serde::Deserialize::deserialize(serde::de::value::StrDeserializer::new(text))
+    }
+}
+
+fn provider() -> CryptoProvider {
+    // AES-128 first: it is faster than AES-256, which rustls prefers.
+    let cipher_suites = vec![
+        ring::cipher_suite::TLS13_AES_128_GCM_SHA256,
+        ring::cipher_suite::TLS13_AES_256_GCM_SHA384,
+        ring::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
+    ];
+    #[allow(
+        deprecated,
+        reason = "ring has no post-quantum key exchange, but builds in seconds"
+    )]
+    CryptoProvider {
+        cipher_suites,
+        ..ring::default_provider()
     }
 }
 

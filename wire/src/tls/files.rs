@@ -2,12 +2,13 @@
 //!
 //! Files that do not fit together, as in the middle of a renewal, never replace ones that work.
 
-use super::{CA_FILE, NODE_NAME, TlsMode, files_of, holder};
+use super::verify::{Side, Unfit, put_first, verify};
+use super::{CA_FILE, File, NODE_NAME, TlsMode, files_of, provider};
 use narad_core::access::Principal;
-use rustls::client::{Resumption, WebPkiServerVerifier, danger::ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, ring};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject};
+use rustls::client::Resumption;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
+use rustls::sign::{CertifiedKey, SigningKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -43,8 +44,29 @@ pub struct Certificates {
     pub server: Option<Arc<ServerConfig>>,
     /// The holder's own chain.
     pub chain: Vec<CertificateDer<'static>>,
-    texts: Vec<String>,
+    /// The certificates of `ca.crt`.
+    pub authorities: Vec<CertificateDer<'static>>,
+    files: Vec<File>,
 }
+
+impl Certificates {
+    /// Whether nodes take calls with the holder's certificate. A node without peers works even if they do not.
+    ///
+    /// # Errors
+    /// Why not.
+    pub fn can_call(&self) -> Result<(), String> {
+        let Some((leaf, rest)) = self.chain.split_first() else {
+            return Ok(());
+        };
+        match verify(leaf, rest, &self.authorities, Side::Client, UnixTime::now()) {
+            Err(unfit) if !unfit.is_of_another_authority() => Err(unfit.to_string()),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// A test that some set-ups work without. Files that fail it are loaded, but never replace files that pass it.
+pub type Check = fn(&Certificates) -> Result<(), String>;
 
 /// The certificates of one process.
 pub struct Tls {
@@ -52,6 +74,7 @@ pub struct Tls {
     pub mode: TlsMode,
     dir: PathBuf,
     holder: Principal,
+    checks: Vec<Check>,
     current: Mutex<(Instant, Arc<Certificates>)>,
 }
 
@@ -67,16 +90,42 @@ impl Tls {
     /// # Errors
     /// [`TlsError`] names the file.
     pub fn load(dir: &Path, holder: Principal, mode: TlsMode) -> Result<Arc<Self>, TlsError> {
-        let current = Mutex::new((
-            Instant::now(),
-            Arc::new(build(dir, &holder, read(dir, &holder)?)?),
-        ));
+        Self::load_with(dir, holder, mode, &[])
+    }
+
+    /// As [`Self::load`], with checks for renewed files beside [`Certificates::can_call`].
+    ///
+    /// # Errors
+    /// [`TlsError`] names the file.
+    pub fn load_with(
+        dir: &Path,
+        holder: Principal,
+        mode: TlsMode,
+        checks: &[Check],
+    ) -> Result<Arc<Self>, TlsError> {
+        let built = build(&holder, mode, read(dir, &holder)?)?;
+        let current = Mutex::new((Instant::now(), Arc::new(built)));
         Ok(Arc::new(Self {
             mode,
             dir: dir.to_owned(),
             holder,
+            checks: [&[Certificates::can_call as Check], checks].concat(),
             current,
         }))
+    }
+
+    /// Runs a check on the certificates in use.
+    ///
+    /// # Errors
+    /// [`TlsError`] names the holder's certificate.
+    pub fn check(&self, check: Check) -> Result<(), TlsError> {
+        let current = self.lock().1.clone();
+        check(&current).map_err(|why| self.unfit(why))
+    }
+
+    fn unfit(&self, why: String) -> TlsError {
+        let [path, _] = files_of(&self.dir, &self.holder);
+        TlsError { path, why }
     }
 
     fn lock(&self) -> MutexGuard<'_, (Instant, Arc<Certificates>)> {
@@ -89,11 +138,18 @@ impl Tls {
     /// [`TlsError`]; the earlier certificates stay in use.
     pub fn reload(&self) -> Result<bool, TlsError> {
         self.lock().0 = Instant::now();
-        let texts = read(&self.dir, &self.holder)?;
-        if texts == self.lock().1.texts {
+        let files = read(&self.dir, &self.holder)?;
+        if files == self.lock().1.files {
             return Ok(false);
         }
-        let built = build(&self.dir, &self.holder, texts)?;
+        let built = build(&self.holder, self.mode, files)?;
+        for &check in &self.checks {
+            if let Err(why) = check(&built)
+                && self.check(check).is_ok()
+            {
+                return Err(self.unfit(why));
+            }
+        }
         self.lock().1 = Arc::new(built);
         Ok(true)
     }
@@ -113,88 +169,90 @@ pub(super) fn node_name() -> ServerName<'static> {
     ServerName::try_from(NODE_NAME).expect("a DNS name")
 }
 
-fn read(dir: &Path, holder: &Principal) -> Result<Vec<String>, TlsError> {
+fn read(dir: &Path, holder: &Principal) -> Result<Vec<File>, TlsError> {
     let own = files_of(dir, holder)
         .into_iter()
         .filter(|_| *holder != Principal::Nobody);
     [dir.join(CA_FILE)]
         .into_iter()
         .chain(own)
-        .map(|path| crate::credentials::read_text(&path))
+        .map(|path| File::read(&path))
         .collect()
 }
 
-fn certificates(path: &Path, text: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
-    all.ok()
-        .filter(|all| !all.is_empty())
-        .ok_or("no certificate in PEM format")
-        .map_err(TlsError::at(path))
+/// The key of a file, ready to sign.
+///
+/// # Errors
+/// [`TlsError`] names the kinds of keys that can.
+pub fn signing_key(file: &File) -> Result<Arc<dyn SigningKey>, TlsError> {
+    let key = provider().key_provider.load_private_key(file.key()?);
+    key.map_err(|_| {
+        file.error("the key is not RSA of 2048 to 4096 bits, ECDSA on P-256 or P-384, or Ed25519")
+    })
 }
 
-fn build(dir: &Path, who: &Principal, texts: Vec<String>) -> Result<Certificates, TlsError> {
-    // AES-128 first: it is faster than AES-256, which rustls prefers.
-    let cipher_suites = vec![
-        ring::cipher_suite::TLS13_AES_128_GCM_SHA256,
-        ring::cipher_suite::TLS13_AES_256_GCM_SHA384,
-        ring::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
-    ];
-    #[allow(
-        deprecated,
-        reason = "ring has no post-quantum key exchange, but builds in seconds"
-    )]
-    let provider = Arc::new(CryptoProvider {
-        cipher_suites,
-        ..ring::default_provider()
-    });
-    let versions = [&rustls::version::TLS13];
-    let (ca, [crt, key_path]) = (dir.join(CA_FILE), files_of(dir, who));
-    let mut roots = RootCertStore::empty();
-    for authority in certificates(&ca, &texts[0])? {
-        roots.add(authority).map_err(TlsError::at(&ca))?;
+/// A holder's chain with its key, unless peers are certain to refuse them.
+fn identity(
+    who: &Principal,
+    mode: TlsMode,
+    [crt, key]: [&File; 2],
+    authorities: &[CertificateDer<'_>],
+) -> Result<CertifiedKey, TlsError> {
+    let mut chain = crt.certificates()?;
+    put_first(&mut chain, who).map_err(|why| crt.error(why))?;
+    let verified = |side| verify(&chain[0], &chain[1..], authorities, side, UnixTime::now());
+    let unfit = match who {
+        Principal::Node(_) => verified(Side::Server).err(),
+        // The nodes may speak clear text.
+        _ if mode == TlsMode::Optional => None,
+        // The nodes may trust authorities that a user's ca.crt lacks.
+        _ => verified(Side::Client).err().filter(Unfit::is_certain),
+    };
+    if let Some(unfit) = unfit {
+        return Err(crt.error(unfit));
+    }
+    let identity = CertifiedKey::new(chain, signing_key(key)?);
+    identity
+        .keys_match()
+        .map_err(|_| key.error("the key does not belong to the certificate"))?;
+    Ok(identity)
+}
+
+fn build(who: &Principal, mode: TlsMode, files: Vec<File>) -> Result<Certificates, TlsError> {
+    let (provider, versions) = (Arc::new(provider()), [&rustls::version::TLS13]);
+    let (ca, mut roots) = (&files[0], RootCertStore::empty());
+    let authorities = ca.certificates()?;
+    for (number, authority) in (1..).zip(&authorities) {
+        roots
+            .add(authority.clone())
+            .map_err(|error| ca.error(format!("certificate {number} is unusable: {error}")))?;
     }
     let roots = Arc::new(roots);
-    let nodes = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
-        .build()
-        .map_err(TlsError::at(&ca))?;
     let dialing = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&versions)
         .expect("ring has TLS 1.3")
-        .with_webpki_verifier(nodes.clone());
+        .with_root_certificates(roots.clone());
     let (mut server, mut chain) = (None, Vec::new());
-    let mut client = if let [_, crt_text, key_text] = &texts[..] {
-        chain = certificates(&crt, crt_text)?;
-        let named = holder(&chain[0]);
-        if named != *who {
-            return Err(TlsError::at(&crt)(format!(
-                "wrong name: it is for {named}, not {who}"
-            )));
-        }
-        // The parser's own error could quote the key.
-        let key = PrivateKeyDer::from_pem_slice(key_text.as_bytes())
-            .map_err(|_| TlsError::at(&key_path)("no unencrypted key in PEM format"))?;
+    let mut client = if let [_, crt, key] = &files[..] {
+        let identity = identity(who, mode, [crt, key], &authorities)?;
+        chain.clone_from(&identity.cert);
+        let identity = Arc::new(SingleCertAndKey::from(identity));
         if let Principal::Node(_) = who {
-            nodes
-                .verify_server_cert(&chain[0], &chain[1..], &node_name(), &[], UnixTime::now())
-                .map_err(|error| TlsError::at(&crt)(super::stream::words(&error)))?;
             let callers = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
                 .allow_unauthenticated()
                 .build()
-                .map_err(TlsError::at(&ca))?;
+                .map_err(|error| ca.error(error))?;
             let mut config = ServerConfig::builder_with_provider(provider)
                 .with_protocol_versions(&versions)
                 .expect("ring has TLS 1.3")
                 .with_client_cert_verifier(callers)
-                .with_single_cert(chain.clone(), key.clone_key())
-                .map_err(TlsError::at(&key_path))?;
+                .with_cert_resolver(identity.clone());
             // A resumed session would inherit its certificate unchecked.
             config.send_tls13_tickets = 0;
             config.ignore_client_order = true;
             server = Some(Arc::new(config));
         }
-        dialing
-            .with_client_auth_cert(chain.clone(), key)
-            .map_err(TlsError::at(&key_path))?
+        dialing.with_client_cert_resolver(identity)
     } else {
         dialing.with_no_client_auth()
     };
@@ -203,6 +261,7 @@ fn build(dir: &Path, who: &Principal, texts: Vec<String>) -> Result<Certificates
         client: Arc::new(client),
         server,
         chain,
-        texts,
+        authorities,
+        files,
     })
 }

@@ -182,7 +182,7 @@ pub(crate) fn explain(error: io::Error) -> io::Error {
     }
 }
 
-pub(super) fn words(error: &rustls::Error) -> String {
+fn words(error: &rustls::Error) -> String {
     use rustls::Error::{AlertReceived, InvalidCertificate, InvalidMessage};
     let words = match error {
         InvalidCertificate(Bad::UnknownIssuer | Bad::BadSignature) => {
@@ -194,17 +194,23 @@ pub(super) fn words(error: &rustls::Error) -> String {
         InvalidCertificate(Bad::NotValidYet | Bad::NotValidYetContext { .. }) => {
             "its certificate is not valid yet; compare the clocks"
         }
-        InvalidCertificate(
-            Bad::NotValidForName
-            | Bad::NotValidForNameContext { .. }
-            | Bad::InvalidPurpose
-            | Bad::InvalidPurposeContext { .. },
-        ) => "wrong name: its certificate is not that of a node",
+        InvalidCertificate(Bad::NotValidForName | Bad::NotValidForNameContext { .. }) => {
+            "wrong name: its certificate is not that of a node"
+        }
+        InvalidCertificate(why @ (Bad::InvalidPurpose | Bad::InvalidPurposeContext { .. })) => {
+            return format!("wrong name: its certificate is not for this purpose: {why}");
+        }
         AlertReceived(Alert::UnknownCA | Alert::DecryptError) => {
             "unknown authority: our certificate is not signed by its ca.crt"
         }
         AlertReceived(Alert::CertificateExpired) => {
-            "our certificate has expired; renew it with narad cert"
+            "our certificate has expired or is not valid yet; renew it with narad cert, or compare the clocks"
+        }
+        AlertReceived(Alert::UnsupportedCertificate) => {
+            "the extended key usage of our certificate, or of an intermediate, lacks clientAuth"
+        }
+        AlertReceived(Alert::CertificateUnknown | Alert::BadCertificate) => {
+            "the other side refuses our certificate; check its names, extensions and name constraints"
         }
         InvalidMessage(_) => NO_TLS,
         other => return format!("TLS: {other}"),

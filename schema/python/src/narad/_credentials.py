@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import codecs
 import os
 import re
 import ssl
@@ -15,11 +17,22 @@ from ._errors import NaradError
 NODE_NAME = "node.narad.internal"
 #: Far more than any password or token.
 _SECRET_MAX_CHARS = 1 << 16
+#: As for the command line. A system's whole trust store is a fifth of it.
+_AUTHORITIES_MAX_BYTES = 1 << 20
+#: Makes every certificate of ca.crt an authority, not only the self-signed ones. Python 3.9 has no name for it.
+_PARTIAL_CHAIN = getattr(ssl, "VERIFY_X509_PARTIAL_CHAIN", 0x80000)
+_PEM_CERTIFICATE = re.compile(r"(?:^|[\r\n]|(?<=-----))-----BEGIN CERTIFICATE-----(.*?)-----END CERTIFICATE-----", re.S)
 
 # pycapnp passes on OpenSSL's words only, not its codes. Each row: those words, detail, message, hint.
 _FAULTS = [
     ("expired", "expired", "{} has expired", "renew it with narad cert"),
     ("not yet valid", "not_yet_valid", "{} is not valid yet", "compare the clocks"),
+    (
+        "alert unsupported certificate",
+        "wrong_name",
+        "the extended key usage of {}, or of an intermediate, lacks clientAuth",
+        "have it issued with that usage",
+    ),
     (
         "mismatch|purpose",
         "wrong_name",
@@ -31,6 +44,12 @@ _FAULTS = [
         "unknown_authority",
         "unknown authority: {} is not signed by the other side's ca.crt",
         "use the files of this cluster",
+    ),
+    (
+        "certificate verify failed|alert (bad certificate|certificate unknown)",
+        "unknown_authority",
+        "{} is refused: {why}",
+        "the node's log may say more",
     ),
 ]
 
@@ -83,17 +102,40 @@ def load(credentials: Credentials) -> tuple[ssl.SSLContext | None, tuple[str, st
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.hostname_checks_common_name = False
     context.sslobject_class = _Session
+    context.verify_flags = (context.verify_flags | _PARTIAL_CHAIN) & ~ssl.VERIFY_X509_STRICT
     path = Path(credentials.certs_dir, "ca.crt")
     what = str(path)
     try:
-        context.load_verify_locations(path)
+        _trust(context, path)
         if holder:
             path = path.parent / f"user.{holder}.crt"
             what = f"{path} with its key"
-            context.load_cert_chain(path, path.with_suffix(".key"), password="")  # never asks the terminal
+            context.load_cert_chain(path, path.with_suffix(".key"), password=_refuse_passphrase)
     except OSError as cause:
         raise _no_certificate(f"cannot read {what}: {cause.strerror}") from None
+    except ValueError as cause:
+        raise _no_certificate(f"cannot read {what}: {cause}") from None
     return context, login
+
+
+def _trust(context: ssl.SSLContext, path: Path) -> None:
+    """Reads ca.crt in every form that the command line does: PEM in any encoding, with text around it, or DER."""
+    with path.open("rb") as file:
+        data = file.read(_AUTHORITIES_MAX_BYTES)
+    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    text = data.decode("utf-16" if is_utf16 else "utf-8", "replace").replace("\ufeff", "")
+    if re.search("-----BEGIN (TRUSTED|X509) ", text):
+        context.load_verify_locations(path)  # only OpenSSL reads these
+    elif blocks := _PEM_CERTIFICATE.findall(text):
+        context.load_verify_locations(cadata=b"".join(map(base64.b64decode, blocks)))
+    elif data.startswith(b"\x30"):  # an ASN.1 sequence
+        context.load_verify_locations(cadata=data)
+    else:
+        raise ValueError("no certificate in PEM or DER format")
+
+
+def _refuse_passphrase() -> NoReturn:
+    raise ValueError("the key is encrypted; openssl pkey writes it without the passphrase")
 
 
 def certificate_error(server: str, why: str) -> NaradError | None:
@@ -101,7 +143,7 @@ def certificate_error(server: str, why: str) -> NaradError | None:
     whose = "our certificate" if " alert " in why else "the node's certificate"
     for words, detail, message, hint in _FAULTS:
         if "[SSL" in why and re.search(words, why):
-            return NaradError("refused", f"{server}: {message.format(whose)}", hint, detail=detail)
+            return NaradError("refused", f"{server}: {message.format(whose, why=why)}", hint, detail=detail)
     return None
 
 

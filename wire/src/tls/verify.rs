@@ -1,0 +1,162 @@
+//! Verifies a certificate as its peers will, and says why they would refuse it.
+
+use super::{NODE_NAME, holder, uri};
+use narad_core::access::Principal;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use webpki::{EndEntityCert, Error, KeyUsage};
+
+/// The side of a connection on which a certificate is shown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Side {
+    /// A node accepts a connection.
+    Server,
+    /// A node or a user opens one.
+    Client,
+}
+
+/// Why peers refuse a certificate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Unfit {
+    error: Error,
+    side: Side,
+    /// The fault is in the first certificate, whatever the authority.
+    in_leaf: bool,
+}
+
+impl Unfit {
+    /// No chain leads to one of the authorities.
+    #[must_use]
+    pub fn is_of_another_authority(&self) -> bool {
+        matches!(
+            self.error,
+            Error::UnknownIssuer | Error::InvalidSignatureForPublicKey
+        )
+    }
+
+    /// Peers refuse it even if they have other authorities, or a clock that is ahead.
+    pub(super) fn is_certain(&self) -> bool {
+        self.in_leaf && !matches!(self.error, Error::CertNotValidYet { .. })
+    }
+}
+
+impl std::fmt::Display for Unfit {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let which = if self.in_leaf {
+            "the certificate"
+        } else {
+            "an intermediate certificate"
+        };
+        let usage = match self.side {
+            Side::Server => "serverAuth, which is needed to accept connections",
+            Side::Client => "clientAuth, which is needed to call nodes",
+        };
+        match &self.error {
+            _ if self.is_of_another_authority() => f.write_str(
+                "unknown authority: the certificate is not signed by ca.crt; \
+                 intermediate certificates belong after it, in the same file",
+            ),
+            Error::CertExpired { .. } | Error::InvalidCertValidity => {
+                write!(f, "{which} has expired; renew it")
+            }
+            Error::CertNotValidYet { .. } => {
+                write!(f, "{which} is not valid yet; compare the clocks")
+            }
+            Error::RequiredEkuNotFoundContext(_) | Error::EmptyEkuExtension => {
+                write!(f, "the extended key usage of {which} lacks {usage}")
+            }
+            Error::CertNotValidForName(_) => write!(
+                f,
+                "wrong name: the subject alternative names lack DNS:{NODE_NAME}"
+            ),
+            Error::NameConstraintViolation => write!(
+                f,
+                "the name constraints of an authority forbid a name of the certificate; they must permit \
+                 all its hosts, for a node also {NODE_NAME}, and cannot restrict URIs or directory names"
+            ),
+            Error::CaUsedAsEndEntity => {
+                f.write_str("the certificate is that of an authority; it needs CA:FALSE")
+            }
+            Error::EndEntityUsedAsCa => write!(f, "{which} lacks CA:TRUE"),
+            Error::PathLenConstraintViolated => {
+                write!(f, "the path length of {which} forbids the chain below it")
+            }
+            Error::UnsupportedCertVersion => write!(
+                f,
+                "{which} is not X.509 v3; it was signed without its extensions"
+            ),
+            Error::UnsupportedCriticalExtension => {
+                write!(f, "{which} has a critical extension that is not supported")
+            }
+            Error::UnsupportedSignatureAlgorithmContext(_)
+            | Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => f.write_str(
+                "a signature in the chain is of an unsupported kind, such as SHA-1 or P-521",
+            ),
+            other => write!(f, "the chain cannot be verified: {other}"),
+        }
+    }
+}
+
+/// Verifies `leaf` for one side of a connection.
+///
+/// # Errors
+/// [`Unfit`].
+pub fn verify(
+    leaf: &CertificateDer<'_>,
+    intermediates: &[CertificateDer<'_>],
+    authorities: &[CertificateDer<'_>],
+    side: Side,
+    now: UnixTime,
+) -> Result<(), Unfit> {
+    let unfit = |error, in_leaf| Unfit {
+        error,
+        side,
+        in_leaf,
+    };
+    let leaf = EndEntityCert::try_from(leaf).map_err(|error| unfit(error, true))?;
+    let anchors: Vec<_> = authorities
+        .iter()
+        .filter_map(|der| webpki::anchor_from_trusted_cert(der).ok())
+        .collect();
+    let usage = match side {
+        Side::Server => KeyUsage::server_auth(),
+        Side::Client => KeyUsage::client_auth(),
+    };
+    let algorithms = super::provider().signature_verification_algorithms.all;
+    let refusal = |anchors, intermediates| {
+        leaf.verify_for_usage(algorithms, anchors, intermediates, now, usage, None, None)
+            .err()
+    };
+    if let Some(error) = refusal(&anchors, intermediates) {
+        // The leaf is checked before its issuer is looked for.
+        let in_leaf = refusal(&[], &[]) != Some(Error::UnknownIssuer);
+        return Err(unfit(error, in_leaf));
+    }
+    if side == Side::Server {
+        leaf.verify_is_valid_for_subject_name(&super::files::node_name())
+            .map_err(|error| unfit(error, true))?;
+    }
+    Ok(())
+}
+
+/// Moves the certificate of `who` to the front of a chain, since tools export chains in either order.
+pub(super) fn put_first(chain: &mut [CertificateDer<'_>], who: &Principal) -> Result<(), String> {
+    if let Some(at) = chain.iter().position(|der| holder(der) == *who) {
+        chain[..=at].rotate_right(1);
+        return Ok(());
+    }
+    if let Err(error) = EndEntityCert::try_from(&chain[0]) {
+        let unreadable = Unfit {
+            error,
+            side: Side::Client,
+            in_leaf: true,
+        };
+        return Err(unreadable.to_string());
+    }
+    Err(match holder(&chain[0]) {
+        Principal::Nobody => format!(
+            "wrong name: the subject alternative names lack URI:{}",
+            uri(who)
+        ),
+        named => format!("wrong name: it is for {named}, not {who}"),
+    })
+}
