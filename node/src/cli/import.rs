@@ -1,24 +1,37 @@
 //! `narad import`: the topics and records of a Go Narad.
 //!
-//! A position is saved only after the records before it are durable here. An interrupted import repeats at most one step.
+//! What cannot come over is listed and skipped. Only a transient error, such as a cluster that is away, ends the run.
 
+mod copy;
+mod message;
+mod owners;
+mod report;
 mod source;
+mod state;
+mod target;
 
 use super::connect::Session;
 use super::error::{CliError, CliResult};
-use super::output::{Out, Progress};
-use futures::{StreamExt, TryStreamExt};
-use narad_core::ids::{PartitionIndex, TopicName};
-use narad_wire::client::{ProducerOptions, Record};
+use super::output::Progress;
+use crate::typed::path_parser;
+use copy::Copy;
+use narad_core::ids::TopicName;
 use narad_wire::error::ErrorCode;
+use narad_wire::tls::rustls::pki_types::CertificateDer;
+use narad_wire::tls::{CA_FILE, File};
 use narad_wire::view::{TopicSettingsView, TopicView};
-use serde::{Deserialize, Serialize};
-use source::{CALLS_AT_ONCE, Partition, Source, Topic};
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use owners::Owners;
+use report::Report;
+use source::{Partition, Source, Topic};
+use state::{Position, State};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+use target::Target;
 
-/// Records between two saved positions. They are in memory together.
-const STEP_RECORDS: u64 = 128;
+/// How long the partitions of a topic may take to open. Records for one that is not open could overtake each other.
+const OPENING: Duration = Duration::from_secs(5);
+/// Between two looks at them.
+const OPENING_PAUSE: Duration = Duration::from_millis(20);
 
 /// `narad import`.
 #[derive(Debug, clap::Args)]
@@ -29,203 +42,236 @@ pub struct ImportArgs {
     /// The user there; the password comes from NARAD_FROM_PASSWORD
     #[arg(long, value_name = "NAME")]
     from_user: Option<String>,
+    /// Authorities to trust there, beside the system's and ca.crt of --certs-dir
+    #[arg(long, value_name = "FILE", value_parser = path_parser())]
+    from_ca: Option<PathBuf>,
+    /// Where its nodes are reached, if not at the addresses that it lists; they get the login
+    #[arg(long, value_name = "ID=URL,…", value_delimiter = ',', value_parser = parse_node)]
+    from_node: Vec<(String, String)>,
+    /// Where an owner cannot be reached, take JSON as other nodes pass it on: without white space, and with < > & escaped
+    #[arg(long)]
+    allow_rewritten_json: bool,
+    /// Keep the quotes of payloads that may be text or JSON strings, which the source answers alike
+    #[arg(long)]
+    json_strings: bool,
     /// Where the positions are saved
-    #[arg(long, value_name = "FILE", default_value = "narad-import.json", value_parser = crate::typed::path_parser())]
+    #[arg(long, value_name = "FILE", default_value = "narad-import.json", value_parser = path_parser())]
     state: PathBuf,
     /// Only create the topics
     #[arg(long)]
     no_records: bool,
-    /// Only these topics
+    /// Only these topics; OLD=NEW gives one another name here
     #[arg(value_name = "TOPIC")]
     topics: Vec<String>,
+    #[arg(from_global)]
+    certs_dir: Option<PathBuf>,
 }
 
-#[derive(Serialize, Deserialize)]
-struct State {
-    from: String,
-    /// By `TOPIC@INCARNATION/PARTITION`, so that a topic which was made anew here is filled anew.
-    next: BTreeMap<String, u64>,
+fn parse_node(text: &str) -> Result<(String, String), &'static str> {
+    text.trim()
+        .split_once('=')
+        .filter(|(id, url)| !id.is_empty() && source::parse_url(url).is_some())
+        .map(|(id, url)| (id.into(), url.into()))
+        .ok_or("it is ID=http://HOST:PORT or ID=https://…, without a login")
+}
+
+impl ImportArgs {
+    fn authorities(&self) -> CliResult<Vec<CertificateDer<'static>>> {
+        let read = |path: &PathBuf| File::read(path)?.certificates();
+        // With --tls off the directory need not have the file.
+        let cluster = self.certs_dir.as_ref().map(|dir| dir.join(CA_FILE));
+        let mut all = cluster
+            .and_then(|path| read(&path).ok())
+            .unwrap_or_default();
+        all.extend(
+            self.from_ca
+                .as_ref()
+                .map(read)
+                .transpose()?
+                .unwrap_or_default(),
+        );
+        Ok(all)
+    }
 }
 
 struct Import<'a> {
     session: &'a Session,
     args: &'a ImportArgs,
-    source: Source,
+    from: Source,
+    owners: Owners,
     state: State,
+    report: Report,
     progress: Progress,
-    copied: u64,
-    gone: u64,
-}
-
-fn load(path: &Path, from: &str) -> CliResult<State> {
-    let wrong = |why: String| {
-        CliError::new(
-            "file",
-            format!("{}: {why}", path.display()),
-            "correct it, or name another --state",
-        )
-    };
-    let state: State = match std::fs::read_to_string(path) {
-        Ok(text) => serde_json::from_str(text.trim_start_matches('\u{feff}'))
-            .map_err(|why| wrong(why.to_string()))?,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => State {
-            from: from.into(),
-            next: BTreeMap::new(),
-        },
-        Err(error) => return Err(CliError::file(path, &error)),
-    };
-    if state.from != from {
-        return Err(wrong(format!(
-            "it belongs to an import from {:?}",
-            state.from
-        )));
-    }
-    Ok(state)
 }
 
 pub(super) async fn run(session: &Session, args: ImportArgs) -> CliResult {
-    let source = Source::new(
-        &args.from,
-        args.from_user.as_deref(),
-        session.options().deadline,
-    )?;
-    let state = load(&args.state, &source.url)?;
-    let names = if args.topics.is_empty() {
-        source.names().await?
-    } else {
-        args.topics.clone()
-    };
-    let names: Result<Vec<_>, _> = names
-        .iter()
-        .map(|name| crate::lookup::topic_name(name))
-        .collect();
-    let names = names.map_err(|fault| fault.hint("name the other topics on the command line"))?;
+    let (user, timeout) = (args.from_user.as_deref(), session.options().deadline);
+    let from = Source::new(&args.from, user, args.authorities()?, timeout)?;
+    let mut state = State::open(&args.state, &from.url)?;
+    let mut names = Vec::new();
+    for topic in &args.topics {
+        names.push(match topic.split_once('=') {
+            Some((there, here)) => {
+                state.rename(there, crate::lookup::topic_name(here)?.as_str());
+                there.into()
+            }
+            None => topic.clone(),
+        });
+    }
+    if names.is_empty() {
+        names = from.names().await?;
+    }
+    state.save()?;
     let mut import = Import {
         session,
         args: &args,
-        source,
+        owners: Owners::new(from.clone(), &args.from_node),
+        from,
         state,
+        report: Report::default(),
         progress: Progress::new(session.json),
-        copied: 0,
-        gone: 0,
     };
-    import.save()?;
-    let mut attach = Vec::new();
     for name in &names {
-        let topic = import.source.topic(name).await?;
-        let here = import.create(&topic).await?;
-        for partition in topic.partition_stats.iter().filter(|_| !args.no_records) {
-            import.copy(&here, partition).await?;
+        if let Some(error) = lasting(import.topic(name).await)? {
+            import.report.skip_topic(name, error);
         }
+    }
+    import.report.finish(import.progress, session.json)
+}
+
+/// The error that is to be listed. One that would stop the other topics too is passed on.
+fn lasting(result: CliResult) -> CliResult<Option<CliError>> {
+    match result {
+        Err(error) if error.transient => Err(error),
+        result => Ok(result.err()),
+    }
+}
+
+impl Import<'_> {
+    async fn topic(&mut self, there: &str) -> CliResult {
+        let name = crate::lookup::topic_name(&self.state.name_here(there)).map_err(|fault| {
+            fault.hint("import it under another name: narad import … -- OLD=NEW")
+        })?;
+        let topic = self.from.topic(there).await?;
+        let mut here = self.create(&topic, name.as_str()).await?;
+        self.report.topics += 1;
         // Attached now, a child would get its parent's records on top of its own.
-        if let Ok(parent) = TopicName::parse(&topic.parent)
+        if let Ok(parent) = TopicName::parse(&self.state.name_here(&topic.parent))
             && !here.attached
         {
             let delay = match topic.fanout_delay_ms {
                 0 => String::new(),
                 ms => format!(" --delay {ms}ms"),
             };
-            attach.push(format!("narad topic attach {name} --to {parent}{delay}"));
+            let command = format!("narad topic attach {name} --to {parent}{delay}");
+            self.report.attach.push(command);
         }
-    }
-    let (topics, copied, gone) = (names.len(), import.copied, import.gone);
-    drop(import);
-    let mut out = Out::new();
-    if session.json {
-        out.json(&serde_json::json!({ "topics": topics, "records": copied, "gone": gone, "attach": attach }))?;
-    } else {
-        out.line(format_args!("{copied} records of {topics} topics are imported; {gone} had aged out or were unreadable there"))?;
-        for command in attach {
-            out.line(format_args!("after the last import: {command}"))?;
+        if self.args.no_records {
+            return Ok(());
         }
-    }
-    out.flush()
-}
-
-impl Import<'_> {
-    fn save(&self) -> CliResult {
-        super::files::replace(
-            &self.args.state,
-            &serde_json::to_string_pretty(&self.state)?,
-            0o644,
-        )
+        let until = Instant::now() + OPENING;
+        while here.partitions.iter().any(|one| !one.known) && Instant::now() < until {
+            tokio::time::sleep(OPENING_PAUSE).await;
+            here = self.session.describe_topic(name.as_str()).await?;
+        }
+        let is_new = |index| self.state.position(&key(&topic, &here, index)).is_none();
+        if (0..topic.partitions).all(is_new) && here.partitions.iter().any(|one| one.hwm > 0) {
+            self.progress.note(&format!(
+                "{name} has records already, and {} has no position for it: all records of the source are added",
+                self.args.state.display()
+            ));
+        }
+        for partition in &topic.partition_stats {
+            self.partition(&topic, partition, &here).await?;
+        }
+        Ok(())
     }
 
-    async fn create(&self, topic: &Topic) -> CliResult<TopicView> {
-        let here = match self.session.describe_topic(&topic.name).await {
+    async fn create(&self, topic: &Topic, name: &str) -> CliResult<TopicView> {
+        let here = match self.session.describe_topic(name).await {
             Err(error) if error.code() == Some(ErrorCode::UnknownTopic) => {
+                let bound = |value: u64| value.try_into().unwrap_or(u32::MAX);
                 let settings = TopicSettingsView {
                     visibility_ms: topic.visibility_timeout_ms,
                     retention_ms: topic.retention_ms,
-                    max_leases: topic.max_in_flight_per_partition,
-                    max_acked_ahead: topic.max_acked_ahead_per_partition,
+                    max_leases: bound(topic.max_in_flight_per_partition),
+                    max_acked_ahead: bound(topic.max_acked_ahead_per_partition),
                     ..TopicSettingsView::default()
                 };
-                self.session
-                    .create_topic(&topic.name, topic.partitions, None, &settings)
-                    .await?
+                let count = topic.partitions;
+                let created = self
+                    .session
+                    .create_topic(name, count, None, &settings)
+                    .await;
+                created.map_err(|error| match error {
+                    error if error.code() == Some(ErrorCode::Invalid) => CliError {
+                        hint: format!(
+                            "narad topic create {name} --partitions {count}, with settings that fit; then import again"
+                        ),
+                        ..error.into()
+                    },
+                    error => error.into(),
+                })?
             }
             described => described?,
         };
         if here.partitions.len() < topic.partitions as usize {
             return Err(CliError::new(
                 "refused",
-                format!("{} has fewer partitions here", here.name),
-                format!(
-                    "narad topic alter {} --partitions {}",
-                    here.name, topic.partitions
-                ),
+                format!("{name} has fewer partitions here"),
+                format!("narad topic alter {name} --partitions {}", topic.partitions),
             ));
         }
         Ok(here)
     }
 
-    async fn copy(&mut self, here: &TopicView, partition: &Partition) -> CliResult {
-        let (name, index, end) = (&here.name, partition.index, partition.high_watermark);
-        let key = format!("{name}@{}/{index}", here.id);
-        let mut next = self
-            .state
-            .next
-            .get(&key)
-            .copied()
-            .unwrap_or(partition.oldest_offset);
-        if next > end {
-            return Err(self.source.failed(format!(
-                "{name}/{index} ends at {end}, before the saved position {next}"
-            )));
+    async fn partition(
+        &mut self,
+        topic: &Topic,
+        partition: &Partition,
+        here: &TopicView,
+    ) -> CliResult {
+        let (index, key) = (partition.index, key(topic, here, partition.index));
+        let saved = self.state.position(&key);
+        // A topic that was made anew at the source has other records at the same offsets.
+        let saved = saved.filter(|saved| [0, topic.created_at].contains(&saved.created_at));
+        let mut position = saved.unwrap_or_else(|| Position {
+            next: partition.oldest_offset,
+            ..Position::default()
+        });
+        position.created_at = topic.created_at;
+        let known = here.partitions.get(index as usize).filter(|one| one.known);
+        if let Some(known) = known.filter(|_| position.sent.is_empty()) {
+            position.end_here = known.hwm;
         }
-        self.gone += partition.oldest_offset.saturating_sub(next);
-        next = next.max(partition.oldest_offset);
-        let producer = self.session.producer(name, ProducerOptions::default());
-        while next < end {
-            let step = next..end.min(next.saturating_add(STEP_RECORDS));
-            next = step.end;
-            let records: Vec<Option<Record>> = futures::stream::iter(step)
-                .map(|offset| self.source.record(name, index, offset))
-                .buffered(CALLS_AT_ONCE)
-                .try_collect()
-                .await?;
-            let mut receipts = Vec::new();
-            for record in records {
-                let Some(mut record) = record else {
-                    self.gone += 1;
-                    continue;
-                };
-                record = super::input::within_retention(record, here);
-                receipts.push(producer.send(record, Some(PartitionIndex(index))).await?);
-            }
-            producer.flush().await;
-            for receipt in receipts {
-                receipt.await?;
-                self.copied += 1;
-            }
-            self.state.next.insert(key.clone(), next);
-            self.save()?;
-            self.progress.say(format!(
-                "{name}/{index}: {next} of {end}; {} records in all",
-                self.copied
-            ));
-        }
+        let mut copy = Copy {
+            args: self.args,
+            from: &self.from,
+            owners: &mut self.owners,
+            topic,
+            partition,
+            target: Target {
+                session: self.session,
+                topic: here,
+                index,
+                state: &mut self.state,
+                key,
+                position,
+                stored: 0,
+            },
+            report: &mut self.report,
+            progress: &self.progress,
+        };
+        let stop = lasting(copy.run().await)?;
+        let Target {
+            position, stored, ..
+        } = copy.target;
+        self.report.records += stored;
+        self.report.skip_in(&topic.name, index, &position, stop);
         Ok(())
     }
+}
+
+fn key(topic: &Topic, here: &TopicView, index: u32) -> String {
+    format!("{}@{}/{index}", topic.name, here.id)
 }

@@ -5,8 +5,11 @@ import json
 import os
 import signal
 import socket
+import ssl
 import threading
 from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
 from subprocess import PIPE, Popen
 from typing import Any
 
@@ -15,28 +18,54 @@ import pytest
 from go_narad import PASSWORD, USER, GoNarad, Record, Topic
 from nodes import PATIENCE_S, Node, until
 
+JSON = b'{"u": "a<b&c"}\n'
+BINARY_KEY = r'"\x00"'
 
-@pytest.fixture
-def go() -> Iterator[GoNarad]:
-    with GoNarad() as server:
+
+@contextmanager
+def serving(server: GoNarad) -> Iterator[GoNarad]:
+    with server:
         threading.Thread(target=server.serve_forever, args=[0.02], daemon=True).start()
         yield server
         server.released.set()
         server.shutdown()
 
 
-def start(node: Node, go: GoNarad, *args: str, password: str = PASSWORD, url: str = "") -> Popen[str]:
+@pytest.fixture
+def go() -> Iterator[GoNarad]:
+    with serving(GoNarad()) as server:
+        yield server
+
+
+@pytest.fixture
+def g2(go: GoNarad) -> Iterator[GoNarad]:
+    """A second node of the same cluster."""
+    with serving(GoNarad("g2")) as server:
+        go.members |= server.members
+        server.topics, server.members = go.topics, go.members
+        yield server
+
+
+def start(node: Node, go: GoNarad, *args: str, password: str = PASSWORD, url: str = "", **env: str) -> Popen[str]:
     command = [os.environ["NARAD"], "--json", "import", "--from", url or go.url, "--from-user", USER]
-    command += ["--state", f"{min(go.topics)}.json", *args]
-    env = {**node.env, "NARAD_FROM_PASSWORD": password}
+    command += ["--state", f"{max(go.topics)}.json", *args]
+    env = {**node.env, "NARAD_FROM_PASSWORD": password, **env}
     return Popen(command, cwd=node.directory, env=env, stdout=PIPE, stderr=PIPE, text=True)
 
 
-def imported(node: Node, go: GoNarad, *args: str) -> Any:
-    process = start(node, go, *args)
+def imported(node: Node, go: GoNarad, *args: str, exit_code: int = 0, **options: str) -> Any:
+    process = start(node, go, *args, **options)
     out, errors = process.communicate(timeout=PATIENCE_S)
-    assert process.returncode == 0, out + errors
-    return json.loads(out)
+    assert process.returncode == exit_code, out + errors
+    return json.loads(out or errors)
+
+
+def skipped(node: Node, go: GoNarad, *args: str, **options: str) -> list[Any]:
+    return imported(node, go, *args, exit_code=1, **options)["skipped"]
+
+
+def one_partition(*payloads: bytes, owner: str = "g1") -> Topic:
+    return Topic([dict(enumerate(map(Record, payloads)))], owner=owner)
 
 
 def arrived(node: Node, name: str, count: int, partition: int = 0) -> list[Any]:
@@ -48,9 +77,13 @@ def raw(record: Any, field: str) -> bytes:
     return base64.b64decode(record[field]) if f"{field}_encoding" in record else record[field].encode()
 
 
+def payloads(node: Node, name: str, count: int) -> list[bytes]:
+    return [raw(one, "payload") for one in arrived(node, name, count)]
+
+
 def test_settings_payloads_and_gaps(node: Node, go: GoNarad, name: str) -> None:
-    payloads = [b'{"a": 1.50}', 'tëxt "\n'.encode(), bytes(range(256)), b"null", b"\1" * 500_000]
-    records = {10 + 2 * n: Record(payload) for n, payload in enumerate(payloads)}
+    sent = [b'{"a": 1.50}', 'tëxt "\n'.encode(), bytes(range(256)), b"null", b"\1" * 500_000]
+    records = {10 + 2 * n: Record(payload) for n, payload in enumerate(sent)}
     settings = {"retention_ms": 7_200_000, "visibility_timeout_ms": 5_000, "max_in_flight_per_partition": 9}
     go.topics[name] = Topic([{0: Record(b'"old"', "", timestamp=1)}, {}, records], settings)
     go.unavailable_once = {12}
@@ -110,3 +143,137 @@ def test_https_to_a_server_that_hangs_up_is_an_error(node: Node, go: GoNarad, na
             assert client.recv(1) == b"\x16"  # a TLS handshake
     process.communicate(timeout=PATIENCE_S)
     assert process.returncode == 1
+
+
+def test_payloads_come_byte_for_byte_from_their_owner(node: Node, go: GoNarad, g2: GoNarad, name: str) -> None:
+    sent = [JSON, b" 42 ", b"42", b'"42"', b'""', b'"tea"\n', b'"a<b"', b"a<b", rb'"t\u00eb"', rb'"cut \ud83d"']
+    sent += [b'{"name":"M\xfcller"}', b'"M\xfc"', b"M\xfc", b'{"a":1,"timestamp":3}', "\b\x7f\u2028".encode()]
+    go.topics[name] = one_partition(*sent, owner="g2")
+    go.topics[name].partitions[0][0].quoted_key = BINARY_KEY
+    imported(node, go)
+    assert payloads(node, name, len(sent)) == sent
+    assert raw(node.read(f"/v1/topics/{name}")[0], "key") == b"\0"
+
+
+def test_ambiguous_strings_and_hashing_are_told(node: Node, go: GoNarad, name: str) -> None:
+    go.topics[name] = one_partition(b'"tea"', b"tea", b'"42"')
+    _, said = start(node, go).communicate(timeout=PATIENCE_S)
+    assert "2 payloads are ambiguous" in said and "keys hash to other partitions" in said
+    assert payloads(node, name, 3) == [b"tea", b"tea", b'"42"']
+    imported(node, go, "--json-strings", f"{name}={name}-json")
+    assert payloads(node, f"{name}-json", 3) == [b'"tea"', b'"tea"', b'"42"']
+
+
+def test_a_partition_that_moves_is_followed(node: Node, go: GoNarad, g2: GoNarad, name: str) -> None:
+    go.topics[name], go.stall_at = one_partition(JSON, JSON), 1
+    process = start(node, go)
+    assert go.stalled.wait(PATIENCE_S)
+    go.topics[name].owner = "g2"
+    go.released.set()
+    process.communicate(timeout=PATIENCE_S)
+    assert payloads(node, name, 2) == [JSON, JSON]
+
+
+def test_json_waits_for_an_owner_that_cannot_be_reached(node: Node, go: GoNarad, g2: GoNarad, name: str) -> None:
+    go.topics[name] = one_partition(b"text", b"binary key", JSON, b"last", owner="g2")
+    go.topics[name].partitions[0][1].quoted_key = BINARY_KEY
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        go.members["g2"] = f"127.0.0.1:{closed.getsockname()[1]}"
+        for _ in range(2):
+            record, rest = skipped(node, go)
+            assert (record["offset"], rest["from_offset"]) == (1, 2)
+            assert go.members["g2"] in rest["reason"] and "--from-node" in rest["hint"]
+        assert imported(node, go, "--from-node", f"g2={g2.url}")["records"] == 3
+        assert payloads(node, name, 4) == [b"text", b"binary key", JSON, b"last"]
+        go.topics[name].partitions[0][4] = Record(JSON)
+        imported(node, go, "--allow-rewritten-json")
+    assert payloads(node, name, 5)[4] == rb'{"u":"a\u003cb\u0026c"}'
+
+
+def test_another_cluster_at_the_owners_address_is_not_read(node: Node, go: GoNarad, g2: GoNarad, name: str) -> None:
+    go.topics[name] = one_partition(JSON, owner="g2")
+    g2.topics = {name: Topic([{0: Record(b"{}")}], {"created_at": 7}, "g2")}
+    assert "another cluster" in skipped(node, go)[0]["reason"]
+    assert node.stored(f"/v1/topics/{name}") == 0
+
+
+def test_records_that_do_not_fit_are_listed_by_every_run(node: Node, go: GoNarad, name: str) -> None:
+    largest = b"x" * 2**20
+    go.topics[name] = Topic([{0: Record(largest), 1: Record(largest, '"key-1z"'), 2: Record(b"end", timestamp=2**40)}])
+    node.create(name, max_record_bytes=1024)
+    assert [one["offset"] for one in skipped(node, go)] == [0, 1]
+    node.narad("topic", "alter", name, "--max-record-bytes", "1MiB")
+    for _ in range(2):
+        too_large, keyless = skipped(node, go)
+        assert "max_record_bytes" in too_large["reason"] and "its key" in keyless["reason"]
+        assert payloads(node, name, 2) == [b"end", largest]
+    del go.topics[name].partitions[0][0]
+    assert [one["offset"] for one in skipped(node, go)] == [0, 1]
+
+
+def test_a_refused_topic_stops_no_other(node: Node, go: GoNarad, name: str) -> None:
+    dashed, slow, wide = f"-{name}", f"a-{name}", f"b-{name}"
+    go.topics = {one: one_partition(b"a") for one in (dashed, slow, wide, name)}
+    go.topics[slow].settings = {"visibility_timeout_ms": 86_400_000}
+    go.topics[wide].settings = {"max_in_flight_per_partition": 2**40}
+    assert [one["topic"] for one in skipped(node, go)] == [dashed, slow, wide]
+    assert payloads(node, name, 1) == [b"a"]
+    node.create(slow)
+    node.create(wide)
+    assert imported(node, go, "--", f"{dashed}=c-{name}")["records"] == 1
+    assert imported(node, go).items() >= {"topics": 4, "records": 2}.items()
+
+
+def test_a_topic_made_anew_at_the_source_is_read_from_its_start(node: Node, go: GoNarad, name: str) -> None:
+    for created_at in (1, 2):
+        go.topics[name] = Topic([{0: Record(b"%d" % created_at)}], {"created_at": created_at})
+        imported(node, go)
+    assert payloads(node, name, 2) == [b"1", b"2"]
+
+
+@pytest.mark.parametrize("batch_arrives", [True, False])
+def test_a_batch_without_an_answer_is_stored_once(tmp_path: Path, go: GoNarad, name: str, batch_arrives: bool) -> None:
+    # Equal records: those of the first batch must not pass for those of the second.
+    go.topics[name], go.stall_at = Topic([dict.fromkeys(range(140), Record(b"same"))]), 130
+    with Node(tmp_path).running() as node:
+        process, state = start(node, go), node.directory / f"{name}.json"
+        assert go.stalled.wait(PATIENCE_S)
+        assert "another import" in imported(node, go, exit_code=1)["error"]["message"]
+        node.process.send_signal(signal.SIGSTOP)
+        go.released.set()
+        until(lambda: '"sent"' in state.read_text())
+        unanswered = state.read_text()
+        if not batch_arrives:
+            process.kill()
+        node.process.send_signal(signal.SIGCONT)
+        process.communicate(timeout=PATIENCE_S)
+        state.write_text(unanswered)
+        before = node.stored(f"/v1/topics/{name}")
+        assert imported(node, go)["records"] == 140 - before
+        assert node.stored(f"/v1/topics/{name}") == 140
+
+
+def test_https_trusts_named_authorities_and_keeps_the_login_encrypted(node: Node, secure: Node, name: str) -> None:
+    certs, go = secure.directory / "certs", GoNarad()
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(certs / "node.n1.crt", certs / "node.n1.key")
+    go.socket, go.url = tls.wrap_socket(go.socket, server_side=True), go.url.replace("http", "https")
+    go.topics[name] = one_partition(JSON)
+    with serving(go), serving(GoNarad("g2")) as clear:
+        assert "--from-ca" in imported(node, go, exit_code=1)["error"]["hint"]
+        imported(node, go, SSL_CERT_FILE=str(certs / "ca.crt"))
+        imported(node, go, "--from-ca", str(certs / "ca.crt"))
+        imported(node, go, "--certs-dir", str(certs), "--tls", "off")
+        imported(node, go, NARAD_CERTS_DIR=str(certs), NARAD_TLS="off")
+        go.members |= clear.members
+        go.topics[name] = one_partition(JSON, JSON, owner="g2")
+        [rest] = skipped(node, go, "--timeout", "2", "--from-ca", str(certs / "ca.crt"))
+        assert rest["from_offset"] == 1 and clear.logins == 0
+
+
+def test_our_own_go_routes_are_a_source_too(node: Node, go: GoNarad, name: str, topic: str) -> None:
+    go.topics[name] = Topic([])
+    node.fill(topic, [{"payload": "a<b"}, {"payload": '{"a": 1}'}])
+    imported(node, go, f"{name}={name}-copy", "--timeout", "2", url=f"{node.url}/go")
+    assert payloads(node, f"{name}-copy", 2) == [b"a<b", b'{"a": 1}']

@@ -1,29 +1,38 @@
-//! Reads a Go Narad over HTTP. Nothing is changed or leased there.
+//! Reads one address of a Go Narad over HTTP. Nothing is changed or leased there.
 
+use super::message::Message;
 use crate::cli::{CliError, CliResult};
-use crate::http::payload::{Encoding, decode};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use narad_core::ids::{TopicName, WallMs};
-use narad_wire::client::Record;
+use narad_wire::tls::rustls::{self, pki_types::CertificateDer};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::value::RawValue;
 use std::time::Duration;
+use ureq::http::Uri;
+use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 /// It gives one record a call, so several calls run at once.
 pub(super) const CALLS_AT_ONCE: usize = 16;
-/// Tries of one call, a second apart.
+/// Tries of one call.
 const TRIES: u32 = 4;
+/// Between tries, for a node that is busy or starting.
+const PAUSE: Duration = Duration::from_secs(1);
+/// Between tries after a 500, which usually belongs to one record and stays.
+const SHORT_PAUSE: Duration = Duration::from_millis(50);
+/// A payload and a key of 1 MiB each, with every byte escaped in six.
+const ANSWER_MAX_BYTES: u64 = 16 << 20;
+const ESCAPED_IN_PATHS: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'_').remove(b'-');
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Topic {
     pub(super) name: String,
+    pub(super) created_at: u64,
     pub(super) partitions: u32,
     pub(super) retention_ms: u64,
     pub(super) visibility_timeout_ms: u64,
-    pub(super) max_in_flight_per_partition: u32,
-    pub(super) max_acked_ahead_per_partition: u32,
+    pub(super) max_in_flight_per_partition: u64,
+    pub(super) max_acked_ahead_per_partition: u64,
     pub(super) parent: String,
     pub(super) fanout_delay_ms: u64,
     pub(super) partition_stats: Vec<Partition>,
@@ -34,54 +43,49 @@ pub(super) struct Partition {
     pub(super) index: u32,
     pub(super) oldest_offset: u64,
     pub(super) high_watermark: u64,
-}
-
-#[derive(Deserialize)]
-struct Page {
-    topics: Option<Vec<Topic>>,
+    /// Empty without a cluster.
     #[serde(default)]
-    next_page_token: String,
+    pub(super) owner_node: String,
 }
 
 #[derive(Deserialize)]
-struct Message {
-    key: Option<Box<RawValue>>,
-    key_encoding: Option<Encoding>,
-    payload: Box<RawValue>,
-    payload_encoding: Option<Encoding>,
-    timestamp: u64,
+pub(super) struct Member {
+    pub(super) id: String,
+    pub(super) addr: String,
 }
 
-/// It writes keys with Go's escapes, some of which JSON does not have. This is the message with its key in base64.
-fn with_base64_key(message: &str) -> Option<String> {
-    let (before, rest) = message.split_once(r#""key":""#)?;
-    let (mut chars, mut key) = (rest.chars(), Vec::new());
-    let hex = |chars: &mut std::str::Chars<'_>, digits| {
-        (0..digits).try_fold(0, |sum, _| Some(sum << 4 | chars.next()?.to_digit(16)?))
+/// What an offset holds.
+pub(super) enum Read {
+    Found(Message),
+    /// It has aged out, or is damaged there.
+    Gone,
+    /// The source fails to answer with this one.
+    Failed,
+}
+
+/// `http://…` or `https://…` without a login.
+pub(super) fn parse_url(text: &str) -> Option<Uri> {
+    let uri: Uri = text.parse().ok()?;
+    let fits = matches!(uri.scheme_str(), Some("http" | "https")) && !text.contains('@');
+    fits.then_some(uri)
+}
+
+/// The system's authorities, and Mozilla's for a machine without any, beside `own`.
+fn roots(own: Vec<CertificateDer<'static>>) -> RootCerts {
+    let system = rustls_native_certs::load_native_certs().certs;
+    let all = own.iter().chain(&system);
+    all.chain(webpki_root_certs::TLS_SERVER_ROOT_CERTS)
+        .map(|der| Certificate::from_der(der).to_owned())
+        .into()
+}
+
+fn is_untrusted(error: &ureq::Error) -> bool {
+    let tls = match error {
+        ureq::Error::Rustls(tls) => Some(tls),
+        ureq::Error::Io(io) => io.get_ref().and_then(|inner| inner.downcast_ref()),
+        _ => None,
     };
-    loop {
-        let next = match chars.next()? {
-            '"' => break,
-            '\\' => match chars.next()? {
-                'x' => {
-                    key.push(hex(&mut chars, 2)? as u8);
-                    continue;
-                }
-                'u' => char::from_u32(hex(&mut chars, 4)?)?,
-                'U' => char::from_u32(hex(&mut chars, 8)?)?,
-                // These stand for the codes from 7 on.
-                letter => "abtnvfr"
-                    .find(letter)
-                    .map_or(letter, |at| char::from(7 + at as u8)),
-            },
-            plain => plain,
-        };
-        key.extend(next.encode_utf8(&mut [0; 4]).bytes());
-    }
-    let (key, after) = (BASE64_STANDARD.encode(key), chars.as_str());
-    Some(format!(
-        r#"{before}"key_encoding":"base64","key":"{key}"{after}"#
-    ))
+    matches!(tls, Some(rustls::Error::InvalidCertificate(_)))
 }
 
 #[derive(Clone)]
@@ -89,28 +93,36 @@ pub(super) struct Source {
     agent: ureq::Agent,
     pub(super) url: String,
     authorization: Option<String>,
+    /// This is `--from`, without which no topic can be imported.
+    is_first: bool,
+    /// Tries of a call that gets no answer.
+    tries: u32,
 }
 
 impl Source {
-    pub(super) fn new(url: &str, user: Option<&str>, timeout: Duration) -> CliResult<Self> {
-        if url.contains('@')
-            || !["http://", "https://"]
-                .iter()
-                .any(|scheme| url.starts_with(scheme))
-        {
-            return Err(CliError::usage(
+    pub(super) fn new(
+        url: &str,
+        user: Option<&str>,
+        authorities: Vec<CertificateDer<'static>>,
+        timeout: Duration,
+    ) -> CliResult<Self> {
+        let uri = parse_url(url).ok_or_else(|| {
+            CliError::usage(
                 "--from is http://HOST:PORT or https://…, without a login",
                 "log in with --from-user and NARAD_FROM_PASSWORD",
-            ));
-        }
+            )
+        })?;
         let password = std::env::var("NARAD_FROM_PASSWORD").unwrap_or_default();
         // Its own choice would build a second crypto library. An error says that there is a provider already.
         #[allow(deprecated, reason = "the provider that nodes use")]
-        let _ = narad_wire::tls::rustls::crypto::ring::default_provider().install_default();
+        let _ = rustls::crypto::ring::default_provider().install_default();
         let config = ureq::Agent::config_builder()
             .http_status_as_error(false)
+            .tls_config(TlsConfig::builder().root_certs(roots(authorities)).build())
+            // A proxy that does not see the login for --from does not see it for the owners either.
+            .proxy(ureq::Proxy::try_from_env().filter(|proxy| !proxy.is_no_proxy(&uri)))
             .timeout_global(Some(timeout))
-            .max_idle_connections(CALLS_AT_ONCE)
+            .max_idle_connections(2 * CALLS_AT_ONCE)
             .max_idle_connections_per_host(CALLS_AT_ONCE);
         Ok(Self {
             agent: config.build().into(),
@@ -121,7 +133,28 @@ impl Source {
                     BASE64_STANDARD.encode(format!("{user}:{password}"))
                 )
             }),
+            is_first: true,
+            tries: TRIES,
         })
+    }
+
+    pub(super) fn has_login(&self) -> bool {
+        self.authorization.is_some()
+    }
+
+    /// Another node of the same cluster, which it proves by having the same `topic`.
+    pub(super) async fn sibling(&self, url: &str, topic: &Topic) -> CliResult<Self> {
+        let mut sibling = Self {
+            url: url.trim_end_matches('/').into(),
+            is_first: false,
+            tries: 1,
+            ..self.clone()
+        };
+        if sibling.topic(&topic.name).await?.created_at != topic.created_at {
+            return Err(sibling.failed("it belongs to another cluster"));
+        }
+        sibling.tries = TRIES;
+        Ok(sibling)
     }
 
     pub(super) fn failed(&self, why: impl std::fmt::Display) -> CliError {
@@ -132,60 +165,78 @@ impl Source {
         )
     }
 
-    fn fetch(&self, path: &str) -> Result<(u16, String), ureq::Error> {
+    fn unreachable(&self, error: &ureq::Error) -> CliError {
+        let mut failed = self.failed(error);
+        failed.transient = self.is_first;
+        if is_untrusted(error) {
+            failed.hint = "check the host's name, and name its authority with --from-ca".into();
+        }
+        failed
+    }
+
+    fn refused(&self, path: &str, status: u16, body: &[u8]) -> CliError {
+        let body = String::from_utf8_lossy(body).replace(char::is_control, " ");
+        CliError {
+            transient: self.is_first && status == 401,
+            ..self.failed(format!("{path}: {status} {:.200}", body.trim_end()))
+        }
+    }
+
+    fn fetch(&self, path: &str) -> Result<(u16, Vec<u8>), ureq::Error> {
         let mut request = self.agent.get(format!("{}{path}", self.url));
         if let Some(login) = &self.authorization {
             request = request.header("Authorization", login);
         }
         let mut answer = request.call()?;
-        Ok((
-            answer.status().as_u16(),
-            answer.body_mut().read_to_string()?,
-        ))
+        let status = answer.status().as_u16();
+        let body = answer.body_mut().with_config().limit(ANSWER_MAX_BYTES);
+        Ok((status, body.read_to_vec()?))
     }
 
-    /// `None`: it is gone.
-    async fn get<T: DeserializeOwned>(&self, path: String) -> CliResult<Option<T>> {
+    /// The status and the body of the last try.
+    async fn call(&self, path: &str) -> CliResult<(u16, Vec<u8>)> {
         let mut tries = 0;
         loop {
-            let (this, asked) = (self.clone(), path.clone());
+            let (this, asked) = (self.clone(), path.to_owned());
             tries += 1;
-            match tokio::task::spawn_blocking(move || this.fetch(&asked))
-                .await
-                .map_err(|error| self.failed(error))?
-            {
-                Ok((200, body)) => {
-                    return serde_json::from_str(&body)
-                        .or_else(|why| serde_json::from_str(&with_base64_key(&body).ok_or(why)?))
-                        .map(Some)
-                        .map_err(|why| {
-                            self.failed(format!("{path} is not answered as by a Go Narad: {why}"))
-                        });
-                }
-                Ok((410, _)) => return Ok(None),
-                Err(_) | Ok((429 | 500.., _)) if tries < TRIES => {
-                    tokio::time::sleep(Duration::from_secs(1)).await
-                }
-                Ok((status, body)) => {
-                    return Err(self.failed(format!(
-                        "{path}: {status} {:.200}",
-                        body.replace(char::is_control, " ")
-                    )));
-                }
-                Err(error) => return Err(self.failed(error)),
-            }
+            let answer = tokio::task::spawn_blocking(move || this.fetch(&asked)).await;
+            let pause = match answer.map_err(|error| self.failed(error))? {
+                Ok((500, _)) if tries < TRIES => SHORT_PAUSE,
+                // 204 and 421 come while a partition changes its owner.
+                Ok((204 | 421 | 429 | 501.., _)) if tries < TRIES => PAUSE,
+                Ok(answer) => return Ok(answer),
+                Err(error) if tries < self.tries && !is_untrusted(&error) => PAUSE,
+                Err(error) => return Err(self.unreachable(&error)),
+            };
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    async fn get<T: DeserializeOwned>(&self, path: &str) -> CliResult<T> {
+        match self.call(path).await? {
+            (200, body) => serde_json::from_slice(&body).map_err(|why| {
+                self.failed(format!("{path} is not answered as by a Go Narad: {why}"))
+            }),
+            (status, body) => Err(self.refused(path, status, &body)),
         }
     }
 
     pub(super) async fn names(&self) -> CliResult<Vec<String>> {
+        #[derive(Deserialize)]
+        struct Named {
+            name: String,
+        }
+        #[derive(Deserialize)]
+        struct Page {
+            topics: Option<Vec<Named>>,
+            #[serde(default)]
+            next_page_token: String,
+        }
         let (mut names, mut token) = (Vec::new(), String::new());
         for _ in 0..narad_core::defaults::TOPICS_MAX {
             let query =
                 serde_urlencoded::to_string([("page_token", &token)]).expect("a pair of texts");
-            let page: Page = self
-                .get(format!("/v1/topics?{query}"))
-                .await?
-                .ok_or_else(|| self.failed("it lists no topics"))?;
+            let page: Page = self.get(&format!("/v1/topics?{query}")).await?;
             names.extend(page.topics.into_iter().flatten().map(|topic| topic.name));
             token = page.next_page_token;
             if token.is_empty() {
@@ -195,38 +246,45 @@ impl Source {
         Err(self.failed("its list of topics does not end"))
     }
 
-    pub(super) async fn topic(&self, name: &TopicName) -> CliResult<Topic> {
-        let topic: Option<Topic> = self.get(format!("/v1/topics/{name}")).await?;
-        topic
-            .filter(|topic| {
-                topic.name == name.0 && topic.partition_stats.len() == topic.partitions as usize
-            })
-            .ok_or_else(|| self.failed(format!("it does not describe every partition of {name}")))
+    pub(super) async fn members(&self) -> CliResult<Vec<Member>> {
+        #[derive(Deserialize)]
+        struct List {
+            members: Vec<Member>,
+        }
+        Ok(self.get::<List>("/v1/cluster/members").await?.members)
     }
 
-    /// `None`: it has aged out or cannot be read.
+    /// Its `partition_stats` are complete and in order.
+    pub(super) async fn topic(&self, name: &str) -> CliResult<Topic> {
+        let mut topic: Topic = self.get(&topic_path(name)).await?;
+        topic.partition_stats.sort_by_key(|one| one.index);
+        let indexes = topic.partition_stats.iter().map(|one| one.index);
+        if topic.name != name || !indexes.eq(0..topic.partitions) {
+            return Err(self.failed(format!("it does not describe every partition of {name:?}")));
+        }
+        Ok(topic)
+    }
+
     pub(super) async fn record(
         &self,
         topic: &str,
         partition: u32,
         offset: u64,
-    ) -> CliResult<Option<Record>> {
-        let path = format!("/v1/topics/{topic}/consume?partition={partition}&offset={offset}");
-        let Some(message) = self.get::<Message>(path).await? else {
-            return Ok(None);
-        };
-        let bytes = |value: &RawValue, encoding| {
-            decode(value, encoding)
-                .map(Vec::from)
-                .map_err(|why| self.failed(why))
-        };
-        Ok(Some(Record {
-            time: WallMs(message.timestamp.saturating_mul(1_000)),
-            key: message
-                .key
-                .map(|key| bytes(&key, message.key_encoding))
-                .transpose()?,
-            value: bytes(&message.payload, message.payload_encoding)?,
-        }))
+        json_strings: bool,
+    ) -> CliResult<Read> {
+        let topic = topic_path(topic);
+        let path = format!("{topic}/consume?partition={partition}&offset={offset}");
+        match self.call(&path).await? {
+            (200, body) => {
+                Ok(Message::parse(&body, json_strings).map_or(Read::Failed, Read::Found))
+            }
+            (410, _) => Ok(Read::Gone),
+            (500, _) => Ok(Read::Failed),
+            (status, body) => Err(self.refused(&path, status, &body)),
+        }
     }
+}
+
+fn topic_path(name: &str) -> String {
+    format!("/v1/topics/{}", utf8_percent_encode(name, ESCAPED_IN_PATHS))
 }

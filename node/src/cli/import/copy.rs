@@ -1,0 +1,213 @@
+//! Copies one partition in order: first what earlier runs have left out, then what is new.
+
+use super::ImportArgs;
+use super::message::{Form, Message};
+use super::owners::{Owners, Route};
+use super::report::Report;
+use super::source::{CALLS_AT_ONCE, Partition, Read, Source, Topic};
+use super::state::Missing;
+use super::target::{Item, Target};
+use crate::cli::output::Progress;
+use crate::cli::{CliError, CliResult};
+use futures::StreamExt;
+use narad_core::defaults::RECORD_MAX_BYTES;
+use narad_core::ids::WallMs;
+use narad_wire::limits::BATCH_MAX_BYTES;
+
+/// Records between two saved positions. They are in memory together.
+const STEP_RECORDS: usize = 128;
+/// Skipped records of one partition. Each is saved and listed, and so many have a common cause.
+const MISSING_MAX: usize = 10_000;
+/// How often one step is read again because the partition has moved meanwhile.
+const MOVES_MAX: usize = 4;
+
+pub(super) struct Copy<'a> {
+    pub(super) args: &'a ImportArgs,
+    pub(super) from: &'a Source,
+    pub(super) owners: &'a mut Owners,
+    pub(super) topic: &'a Topic,
+    pub(super) partition: &'a Partition,
+    pub(super) target: Target<'a>,
+    pub(super) report: &'a mut Report,
+    pub(super) progress: &'a Progress,
+}
+
+/// The Go Narad gives such a key to a record that comes without one.
+fn looks_generated(key: &[u8]) -> bool {
+    key.strip_prefix(b"key-").is_some_and(|counter| {
+        let is_base36 = |byte: &u8| byte.is_ascii_digit() || byte.is_ascii_lowercase();
+        (1..=13).contains(&counter.len()) && counter.iter().all(is_base36)
+    })
+}
+
+impl Copy<'_> {
+    pub(super) async fn run(&mut self) -> CliResult {
+        if !self.target.position.sent.is_empty() {
+            self.target.resolve().await?;
+            self.target.save()?;
+        }
+        let (oldest, end) = (self.partition.oldest_offset, self.partition.high_watermark);
+        let position = &mut self.target.position;
+        if position.next > end {
+            let why = format!(
+                "it ends at {end}, before the saved position {}",
+                position.next
+            );
+            return Err(self.from.failed(why));
+        }
+        self.report.gone += oldest.saturating_sub(position.next);
+        position.next = position.next.max(oldest);
+        let again = position
+            .missing
+            .iter()
+            .filter(|(_, why)| **why != Missing::Key);
+        let again: Vec<u64> = again.map(|(offset, _)| *offset).collect();
+        let mut offsets = again.into_iter().chain(position.next..end).peekable();
+        let mut owner = self.partition.owner_node.clone();
+        while offsets.peek().is_some() {
+            let step: Vec<u64> = offsets.by_ref().take(STEP_RECORDS).collect();
+            let (reads, stop) = self.read(&step, &mut owner).await?;
+            self.store(step.into_iter().zip(reads)).await?;
+            stop?;
+            let position = &self.target.position;
+            if position.missing.len() > MISSING_MAX && offsets.peek() >= Some(&position.next) {
+                return Err(CliError::new(
+                    "incomplete",
+                    format!("more than {MISSING_MAX} of its records were skipped"),
+                    "remove their cause, and run the same command again",
+                ));
+            }
+            self.progress.say(format!(
+                "{}/{}: {} of {end}; {} records in all",
+                self.target.topic.name,
+                self.partition.index,
+                position.next,
+                self.report.records + self.target.stored
+            ));
+        }
+        Ok(())
+    }
+
+    /// What the first offsets hold, and why not all could be read.
+    async fn read(
+        &mut self,
+        step: &[u64],
+        owner: &mut String,
+    ) -> CliResult<(Vec<Read>, CliResult)> {
+        let is_json = |read: &Read| matches!(read, Read::Found(one) if one.form == Form::Json);
+        for _ in 0..MOVES_MAX {
+            let route = self.owners.route(owner, self.topic).await?;
+            let source = match &route {
+                Route::Owner(source) => source,
+                Route::Alone | Route::Forwarded(_) => self.from,
+            };
+            let (mut reads, mut stop) = self.read_at(source, step).await;
+            match route {
+                Route::Alone => {}
+                // A former owner passes calls on without saying so.
+                Route::Owner(_) => {
+                    let mut now = self.from.topic(&self.topic.name).await?.partition_stats;
+                    now.retain(|one| one.index == self.partition.index && one.owner_node != *owner);
+                    if let Some(moved) = now.pop() {
+                        *owner = moved.owner_node;
+                        continue;
+                    }
+                }
+                Route::Forwarded(_) if self.args.allow_rewritten_json => {
+                    self.report.rewritten += reads.iter().filter(|read| is_json(read)).count();
+                }
+                Route::Forwarded(why) => {
+                    if let Some(first) = reads.iter().position(is_json) {
+                        reads.truncate(first);
+                        stop = Err(CliError::new(
+                            "source",
+                            format!(
+                                "only the owner {owner:?} gives JSON unchanged, and it cannot be read: {why}"
+                            ),
+                            "name its URL with --from-node ID=URL, or say --allow-rewritten-json",
+                        ));
+                    }
+                }
+            }
+            return Ok((reads, stop));
+        }
+        Err(self.from.failed("the partition keeps moving"))
+    }
+
+    async fn read_at(&self, source: &Source, step: &[u64]) -> (Vec<Read>, CliResult) {
+        let (name, index) = (&self.topic.name, self.partition.index);
+        let mut answers = futures::stream::iter(step)
+            .map(|&offset| source.record(name, index, offset, self.args.json_strings))
+            .buffered(CALLS_AT_ONCE);
+        let mut reads = Vec::new();
+        while let Some(answer) = answers.next().await {
+            match answer {
+                Ok(read) => reads.push(read),
+                Err(error) => return (reads, Err(error)),
+            }
+        }
+        (reads, Ok(()))
+    }
+
+    async fn store(&mut self, reads: impl Iterator<Item = (u64, Read)>) -> CliResult {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        for (offset, read) in reads {
+            if let Some(item) = self.admit(offset, read) {
+                if bytes + item.record.bytes() > BATCH_MAX_BYTES {
+                    self.target.store(std::mem::take(&mut batch)).await?;
+                    bytes = 0;
+                }
+                bytes += item.record.bytes();
+                batch.push(item);
+            }
+            self.target.position.next = self.target.position.next.max(offset + 1);
+        }
+        self.target.store(batch).await
+    }
+
+    /// The record to store, or a note in the position of why there is none.
+    fn admit(&mut self, offset: u64, read: Read) -> Option<Item> {
+        let missing = &mut self.target.position.missing;
+        let Message { mut record, form } = match read {
+            Read::Found(message) => message,
+            Read::Failed => {
+                missing.insert(offset, Missing::Unreadable);
+                return None;
+            }
+            // A record that was skipped stays listed after it has aged out.
+            Read::Gone => {
+                if missing
+                    .get(&offset)
+                    .is_none_or(|why| *why == Missing::NotStored)
+                {
+                    missing.remove(&offset);
+                    self.report.gone += 1;
+                }
+                return None;
+            }
+        };
+        // The Go Narad's limit is the same, but does not count the key.
+        let most = RECORD_MAX_BYTES as usize;
+        let lost_key =
+            record.bytes() > most && record.key.take_if(|key| looks_generated(key)).is_some();
+        let limit = match self.target.topic.settings.max_record_bytes {
+            0 => most,
+            limit => limit as usize,
+        };
+        if record.bytes() > limit {
+            missing.insert(offset, Missing::TooLarge);
+            return None;
+        }
+        // A node refuses a time that is far ahead, and would replace 0, which the digest includes.
+        let now = crate::clock::wall_ms();
+        if record.time == WallMs(0) || record.time > now {
+            record.time = now;
+        }
+        self.report.ambiguous += usize::from(form == Form::Ambiguous);
+        Some(Item {
+            offset,
+            record,
+            lost_key,
+        })
+    }
+}

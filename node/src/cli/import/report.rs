@@ -1,0 +1,178 @@
+//! What an import has done, and what it has left out.
+
+use super::state::{Missing, Position};
+use crate::cli::output::{Out, Progress};
+use crate::cli::{CliError, CliResult};
+use serde::Serialize;
+
+/// A topic, the rest of a partition, or a record.
+#[derive(Serialize)]
+struct Skipped {
+    topic: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partition: Option<u32>,
+    /// Of one record.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    offset: Option<u64>,
+    /// Of the first record of the rest.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    from_offset: Option<u64>,
+    reason: String,
+    hint: String,
+}
+
+impl Skipped {
+    fn new(topic: &str, reason: impl Into<String>, hint: impl Into<String>) -> Self {
+        Self {
+            topic: topic.into(),
+            partition: None,
+            offset: None,
+            from_offset: None,
+            reason: reason.into(),
+            hint: hint.into(),
+        }
+    }
+}
+
+impl std::fmt::Display for Skipped {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}", self.topic.escape_debug())?;
+        if let Some(partition) = self.partition {
+            write!(f, "/{partition}")?;
+        }
+        if let Some(offset) = self.offset {
+            write!(f, " offset {offset}")?;
+        }
+        if let Some(offset) = self.from_offset {
+            write!(f, " from offset {offset}")?;
+        }
+        write!(f, ": {}", self.reason)
+    }
+}
+
+#[derive(Default, Serialize)]
+pub(super) struct Report {
+    pub(super) topics: usize,
+    pub(super) records: u64,
+    pub(super) gone: u64,
+    pub(super) attach: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    skipped: Vec<Skipped>,
+    /// Payloads that were taken for text.
+    #[serde(skip)]
+    pub(super) ambiguous: usize,
+    /// JSON payloads that may have come through another node than their owner.
+    #[serde(skip)]
+    pub(super) rewritten: usize,
+}
+
+impl Report {
+    pub(super) fn skip_topic(&mut self, topic: &str, error: CliError) {
+        let skipped = Skipped::new(topic, error.message, error.hint);
+        self.skipped.push(skipped);
+    }
+
+    /// Lists what this run and earlier ones have left out of a partition.
+    pub(super) fn skip_in(
+        &mut self,
+        topic: &str,
+        index: u32,
+        at: &Position,
+        stop: Option<CliError>,
+    ) {
+        let mut rest = at
+            .sent
+            .keys()
+            .next()
+            .map_or(at.next, |&first| first.min(at.next));
+        for (&offset, why) in &at.missing {
+            let (reason, hint) = match why {
+                Missing::NotStored => {
+                    rest = rest.min(offset);
+                    continue;
+                }
+                Missing::Unreadable => (
+                    "the source fails to answer with it",
+                    "only its owner can give a binary key: see --from-node; every run tries it again",
+                ),
+                Missing::TooLarge => (
+                    "key and payload together are larger than the topic's max_record_bytes",
+                    "narad topic alter --max-record-bytes raises that up to 1MiB; every run tries it again",
+                ),
+                Missing::Key => (
+                    "its key, which looks generated; with the payload it is larger than 1 MiB",
+                    "the payload is here, without a key",
+                ),
+            };
+            self.skipped.push(Skipped {
+                partition: Some(index),
+                offset: Some(offset),
+                ..Skipped::new(topic, reason, hint)
+            });
+        }
+        self.skipped.extend(stop.map(|error| Skipped {
+            partition: Some(index),
+            from_offset: Some(rest),
+            ..Skipped::new(topic, error.message, error.hint)
+        }));
+    }
+
+    fn notes(&self, progress: &Progress) {
+        if self.topics > 0 {
+            progress.note(
+                "keys hash to other partitions here: a new record may go to another partition \
+                 than the imported records with its key",
+            );
+        }
+        if self.ambiguous > 0 {
+            progress.note(&format!(
+                "{} payloads are ambiguous: the source answers the text tea and the JSON string \"tea\" alike. \
+                 They are stored as text; --json-strings keeps the quotes",
+                self.ambiguous
+            ));
+        }
+        if self.rewritten > 0 {
+            progress.note(&format!(
+                "{} JSON payloads were not read at their owner, and may differ in white space and escapes",
+                self.rewritten
+            ));
+        }
+    }
+
+    /// Prints it, and fails if anything was left out.
+    pub(super) fn finish(&self, progress: Progress, as_json: bool) -> CliResult {
+        self.notes(&progress);
+        drop(progress);
+        let printed = self.print(as_json);
+        let Some(first) = self.skipped.first() else {
+            return printed;
+        };
+        let message = match self.skipped.len() - 1 {
+            0 => format!("the import is incomplete; skipped {first}"),
+            more => format!("the import is incomplete; skipped {first}; and {more} more"),
+        };
+        Err(CliError::new("incomplete", message, &first.hint))
+    }
+
+    fn print(&self, as_json: bool) -> CliResult {
+        let mut out = Out::new();
+        if as_json {
+            out.json(self)?;
+            return out.flush();
+        }
+        out.line(format_args!(
+            "{} records of {} topics are imported; {} had aged out or were unreadable there",
+            self.records, self.topics, self.gone
+        ))?;
+        for alike in self.skipped.chunk_by(|one, next| one.hint == next.hint) {
+            for one in alike {
+                out.line(format_args!("skipped {one}"))?;
+            }
+            out.line(format_args!("  hint: {}", alike[0].hint))?;
+        }
+        for command in &self.attach {
+            out.line(format_args!("after the last import: {command}"))?;
+        }
+        out.flush()
+    }
+}
