@@ -162,8 +162,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The certificate of {{ $labels.instance }} has less than 30 days left
-          description: Replace it; narad cert node --renew makes a new one.
+          summary: The certificate of {{ $labels.instance }}, or an authority above it, has less than 30 days left
+          description: narad cert list shows which. narad cert node --renew replaces a node's, narad cert ca --rotate the authority.
 
       - alert: NaradAccessDenied
         expr: sum by (job, reason) (rate(narad_denied_calls_total[5m])) > 0

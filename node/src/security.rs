@@ -1,13 +1,16 @@
 //! What a node's executors share for TLS and logins.
 
 pub(crate) mod audit;
+pub(crate) mod chain;
 pub(crate) mod secrets;
 
-use crate::config::{Config, ConfigErrors, ConfigProblem};
+use crate::config::{Config, ConfigErrors, ConfigProblem, Start};
+use chain::Chain;
 use narad_core::access::Principal;
 use narad_wire::bulk::BulkTls;
-use narad_wire::tls::Tls;
+use narad_wire::tls::{Certificates, Side, Tls, TlsError};
 use prometheus_client::metrics::gauge::Gauge;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,10 +28,7 @@ impl Security {
     /// Reads and checks the node's certificates.
     pub(crate) fn load(config: &Config) -> Result<Self, ConfigErrors> {
         let settings = &config.security;
-        let tls = settings
-            .certs_dir
-            .as_ref()
-            .map(|dir| Tls::load(dir, Principal::Node(config.node_id.clone()), settings.tls));
+        let tls = settings.certs_dir.as_ref().map(|dir| load_tls(dir, config));
         let tls = tls.transpose().map_err(|error| {
             ConfigErrors(vec![ConfigProblem {
                 flag: "--certs-dir",
@@ -55,9 +55,16 @@ impl Security {
         let Some(tls) = self.tls.clone() else {
             return Ok(());
         };
-        let mut told = None;
+        let (mut told, mut measured) = (None, None);
         let follow = move || loop {
-            expiry.set(expires_at(&tls.current().chain[0]).unwrap_or(0));
+            let current = tls.current();
+            if !measured
+                .as_ref()
+                .is_some_and(|old| Arc::ptr_eq(old, &current))
+            {
+                expiry.set(Chain::of(&current.chain, &current.authorities).expires_at());
+                measured = Some(current);
+            }
             std::thread::sleep(RELOAD);
             let reloaded = tls.reload();
             match &reloaded {
@@ -76,8 +83,26 @@ impl Security {
     }
 }
 
-/// The end of a certificate's validity, in seconds since 1970.
-pub(crate) fn expires_at(der: &[u8]) -> Option<i64> {
-    let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
-    Some(certificate.validity().not_after.timestamp())
+fn load_tls(dir: &Path, config: &Config) -> Result<Arc<Tls>, TlsError> {
+    let holder = Principal::Node(config.node_id.clone());
+    let tls = Tls::load_with(dir, holder, config.security.tls, &[suits_other_clients])?;
+    let has_peers = match &config.start {
+        Start::Found(founders) => founders.len() > 1,
+        Start::Join(_) => true,
+        Start::Restart => false,
+    };
+    match tls.check(Certificates::can_call) {
+        Err(error) if has_peers => return Err(error),
+        Err(error) => tracing::warn!(%error, "this node can only work without other nodes"),
+        Ok(()) => {}
+    }
+    if let Err(error) = tls.check(suits_other_clients) {
+        tracing::warn!(%error, "clients on OpenSSL or Go, such as Python and curl, refuse this node");
+    }
+    Ok(tls)
+}
+
+fn suits_other_clients(certificates: &Certificates) -> Result<(), String> {
+    let chain = Chain::of(&certificates.chain, &certificates.authorities);
+    chain.check(Side::Server)
 }

@@ -1,19 +1,19 @@
 //! `narad cert`: a cluster's authority, and certificates for its nodes and users.
 
+mod issuer;
+
 use super::args::GlobalArgs;
 use super::error::{CliError, CliResult};
 use super::files::replace;
-use super::output::{render, table};
+use super::output::{Progress, render, table};
+use crate::security::chain;
 use crate::units::parse_seconds;
+use issuer::Issuer;
 use narad_core::access::Principal;
 use narad_core::ids::NodeId;
-use narad_wire::credentials::read_text;
-use narad_wire::tls::rustls::pki_types::{CertificateDer, pem::PemObject};
-use narad_wire::tls::{self, CA_FILE, NODE_NAME};
-use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, SanType,
-};
+use narad_wire::tls::{self, CA_FILE, File, NODE_NAME};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, KeyUsagePurpose};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -81,6 +81,11 @@ pub(super) fn run(command: CertCommand, global: &GlobalArgs) -> CliResult {
         .certs_dir
         .as_deref()
         .unwrap_or(Path::new("certs"));
+    let note = |text: &str| Progress::new(global.json).note(text);
+    let most = match command {
+        CertCommand::Node { .. } | CertCommand::User(_) => 1,
+        CertCommand::Ca { .. } | CertCommand::List => usize::MAX,
+    };
     let files = match command {
         CertCommand::Ca { rotate, lifetime } => vec![authority(dir, rotate, lifetime)?],
         CertCommand::Node { leaves, host } => {
@@ -94,13 +99,16 @@ pub(super) fn run(command: CertCommand, global: &GlobalArgs) -> CliResult {
                     "name it without scheme and port",
                 ));
             }
-            hosts.extend([NODE_NAME, "localhost", "127.0.0.1", "::1"].map(String::from));
-            sign(dir, &leaves, &hosts, Principal::Node)?
+            hosts.push(NODE_NAME.into());
+            sign(dir, &leaves, &hosts, Principal::Node, note)?
         }
-        CertCommand::User(leaves) => sign(dir, &leaves, &[], |name| Principal::User {
-            name: name.0,
-            secret: None,
-        })?,
+        CertCommand::User(leaves) => {
+            let user = |name: NodeId| Principal::User {
+                name: name.0,
+                secret: None,
+            };
+            sign(dir, &leaves, &[], user, note)?
+        }
         CertCommand::List => {
             let entries = dir
                 .read_dir()
@@ -114,7 +122,7 @@ pub(super) fn run(command: CertCommand, global: &GlobalArgs) -> CliResult {
             files
         }
     };
-    show(&files, global.json)
+    show(&files, most, global.json)
 }
 
 fn params(name: String, hosts: &[String], lifetime: Duration) -> CliResult<CertificateParams> {
@@ -150,7 +158,7 @@ fn keep(files: &[PathBuf], flag: &str) -> CliResult {
 fn authority(dir: &Path, rotate: bool, lifetime: Duration) -> CliResult<PathBuf> {
     let files = [CA_FILE, CA_KEY_FILE].map(|name| dir.join(name));
     let older = if rotate {
-        read_text(&files[0])?
+        as_pem(&files[0])?
     } else {
         keep(&files, "--rotate")?;
         String::new()
@@ -169,83 +177,61 @@ fn authority(dir: &Path, rotate: bool, lifetime: Duration) -> CliResult<PathBuf>
     Ok(crt)
 }
 
-fn issuer(dir: &Path) -> CliResult<Issuer<'static, KeyPair>> {
-    let wrong = |why: String| {
-        CliError::new(
-            "file",
-            why,
-            "run this where narad cert ca has made ca.crt and ca.key",
-        )
-    };
-    let read = |name| read_text(&dir.join(name)).map_err(|error| wrong(error.to_string()));
-    let key = KeyPair::from_pem(&read(CA_KEY_FILE)?)
-        .map_err(|_| wrong("ca.key is no unencrypted PKCS #8 key".into()))?;
-    let fits = |der: &CertificateDer<'_>| {
-        x509_parser::parse_x509_certificate(der)
-            .is_ok_and(|(_, ca)| *ca.public_key().subject_public_key.data == *key.public_key_raw())
-    };
-    let ca = CertificateDer::pem_slice_iter(read(CA_FILE)?.as_bytes())
-        .flatten()
-        .find(fits)
-        .ok_or_else(|| wrong("ca.key belongs to no certificate in ca.crt".into()))?;
-    Ok(Issuer::from_ca_cert_der(&ca, key)?)
+/// The certificates of a file in PEM format, with the comments that it has.
+fn as_pem(path: &Path) -> CliResult<String> {
+    let file = File::read(path)?;
+    match file.pem() {
+        Some(text) => Ok(text),
+        None => Ok(issuer::pem(&file.certificates()?)),
+    }
 }
 
+/// Nothing is written unless every certificate could be made.
 fn sign(
     dir: &Path,
     leaves: &LeafArgs,
     hosts: &[String],
     holder: fn(NodeId) -> Principal,
+    note: impl Fn(&str),
 ) -> CliResult<Vec<PathBuf>> {
-    let issuer = issuer(dir)?;
-    let holders = leaves.names.iter().cloned().map(holder);
-    if !leaves.renew {
-        holders
-            .clone()
-            .try_for_each(|holder| keep(&tls::files_of(dir, &holder), "--renew"))?;
+    let issuer = Issuer::load(dir)?;
+    let (mut made, mut notes) = (Vec::new(), BTreeSet::new());
+    for holder in leaves.names.iter().cloned().map(holder) {
+        let files = tls::files_of(dir, &holder);
+        if !leaves.renew {
+            keep(&files, "--renew")?;
+        }
+        let mut issued = issuer.issue(&holder, hosts, leaves.lifetime)?;
+        notes.extend(issued.notes.drain(..));
+        made.push((files, issued));
     }
-    holders
-        .map(|holder| {
-            let mut params = params(holder.to_string(), hosts, leaves.lifetime)?;
-            params
-                .subject_alt_names
-                .push(SanType::URI(tls::uri(&holder).try_into()?));
-            params.use_authority_key_identifier_extension = true;
-            params.is_ca = IsCa::ExplicitNoCa;
-            params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-            params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-            if let Principal::Node(_) = holder {
-                params
-                    .extended_key_usages
-                    .push(ExtendedKeyUsagePurpose::ServerAuth);
-            }
-            let (key, [crt, key_file]) = (KeyPair::generate()?, tls::files_of(dir, &holder));
-            let signed = params.signed_by(&key, &issuer)?;
-            replace(&key_file, &key.serialize_pem(), 0o600)?;
-            replace(&crt, &signed.pem(), 0o644)?;
+    notes.iter().for_each(|text| note(text));
+    made.into_iter()
+        .map(|([crt, key], issued)| {
+            replace(&key, &issued.key_pem, 0o600)?;
+            replace(&crt, &issued.chain_pem, 0o644)?;
             Ok(crt)
         })
         .collect()
 }
 
-fn show(files: &[PathBuf], as_json: bool) -> CliResult {
+/// Shows up to `most` certificates of each file.
+fn show(files: &[PathBuf], most: usize, as_json: bool) -> CliResult {
     let (mut rows, mut all) = (table(&["file", "for", "expires"]), Vec::new());
     for path in files {
-        for der in CertificateDer::pem_slice_iter(read_text(path)?.as_bytes()).flatten() {
-            let holder = match tls::holder(&der) {
-                Principal::Nobody if path.ends_with(CA_FILE) => "authority".into(),
+        let certificates = File::read(path)?.certificates().unwrap_or_else(|error| {
+            Progress::new(as_json).note(&error.to_string());
+            Vec::new()
+        });
+        for der in certificates.iter().take(most) {
+            let parsed = chain::parse(der);
+            let is_ca = path.ends_with(CA_FILE) || parsed.as_ref().is_some_and(|one| one.is_ca());
+            let holder = match tls::holder(der) {
+                Principal::Nobody if is_ca => "authority".into(),
                 holder => holder.to_string(),
             };
-            let seconds = crate::security::expires_at(&der)
-                .and_then(|at| at.try_into().ok())
-                .unwrap_or(0);
-            let (file, expires) = (
-                path.display().to_string(),
-                humantime::format_rfc3339_seconds(
-                    SystemTime::UNIX_EPOCH + Duration::from_secs(seconds),
-                )
-                .to_string(),
-            );
+            let expires = chain::date(parsed.as_ref().map_or(0, chain::ends_at));
+            let file = path.display().to_string();
             all.push(serde_json::json!({ "file": file, "for": holder, "expires": expires }));
             rows.add_row([file, holder, expires]);
         }

@@ -33,7 +33,7 @@ impl AccessMetrics {
         );
         r.register(
             "certificate_expiry_seconds",
-            "When this node's certificate expires, since 1970; 0 without one",
+            "When the first certificate of this node's chain expires, the authority included, since 1970; 0 without one",
             self.certificate_expiry.clone(),
         );
     }

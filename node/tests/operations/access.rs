@@ -2,6 +2,7 @@
 
 mod certificates;
 mod dependents;
+mod company;
 mod logins;
 mod matrix;
 mod switching;

@@ -1,0 +1,168 @@
+//! The chain from a certificate up to its root, as clients on OpenSSL or Go follow it.
+//!
+//! rustls stops at the first certificate of `ca.crt` and takes only its name, key and name constraints. Other clients
+//! also check its dates and usages, and those of the authorities above it.
+
+use narad_wire::tls::Side;
+use narad_wire::tls::rustls::pki_types::CertificateDer;
+use std::time::{Duration, SystemTime};
+use x509_parser::certificate::X509Certificate;
+use x509_parser::error::X509Error;
+use x509_parser::x509::X509Version;
+
+/// Issuers tried for one chain. Cross-signed authorities can form loops with many ways through them.
+const SEARCH_STEPS_MAX: usize = 100;
+
+#[derive(Clone)]
+struct Link<'a> {
+    parsed: X509Certificate<'a>,
+    der: &'a CertificateDer<'a>,
+    /// It is in `ca.crt`.
+    trusted: bool,
+}
+
+impl Link<'_> {
+    fn is_signed_by(&self, issuer: &Self) -> bool {
+        self.parsed.issuer().as_raw() == issuer.parsed.subject().as_raw()
+            // Where the algorithm is unknown, the name has to do.
+            && matches!(
+                self.parsed.verify_signature(Some(issuer.parsed.public_key())),
+                Ok(()) | Err(X509Error::SignatureUnsupportedAlgorithm)
+            )
+    }
+
+    fn is_root(&self) -> bool {
+        self.is_signed_by(self)
+    }
+
+    /// `below` counts the authorities between this one and the holder.
+    fn check_issuer(&self, side: Side, below: usize) -> Result<(), String> {
+        let one = &self.parsed;
+        let usage = one.key_usage().ok().flatten();
+        let purposes = one.extended_key_usage().ok().flatten();
+        let constraints = one.basic_constraints().ok().flatten();
+        // Without basic constraints, OpenSSL goes by the key usage or the version.
+        let is_ca = match &constraints {
+            Some(all) => all.value.ca,
+            None => usage.is_some() || one.version() == X509Version::V1,
+        };
+        let path_length = constraints.and_then(|all| all.value.path_len_constraint);
+        let why = if ends_at(one) < now() {
+            format!("expired at {}", date(ends_at(one)))
+        } else if !has_begun(one) {
+            "is not valid yet".into()
+        } else if !is_ca {
+            "lacks CA:TRUE".into()
+        } else if path_length.is_some_and(|most| below > most as usize) {
+            "has a path length that forbids the authorities below it".into()
+        } else if usage.is_some_and(|usage| !usage.value.key_cert_sign()) {
+            "lacks the key usage keyCertSign".into()
+        } else if side == Side::Server && purposes.is_some_and(|all| !all.value.server_auth) {
+            "lacks the extended key usage serverAuth".into()
+        } else {
+            return Ok(());
+        };
+        let name = one.subject().to_string();
+        Err(format!("the authority {name:?} {why}"))
+    }
+}
+
+/// A certificate and its issuers, the root last.
+pub(crate) struct Chain<'a>(Vec<Link<'a>>);
+
+impl<'a> Chain<'a> {
+    /// The chain of `own[0]`. Where a renewed or cross-signed authority offers several, the best one.
+    pub(crate) fn of(own: &'a [CertificateDer<'a>], authorities: &'a [CertificateDer<'a>]) -> Self {
+        let link = |der: &'a CertificateDer<'a>| {
+            Some(Link {
+                parsed: parse(der)?,
+                der,
+                trusted: authorities.contains(der),
+            })
+        };
+        let leaf = Vec::from_iter(own.first().and_then(link));
+        let issuers = own.iter().skip(1).filter(|der| !authorities.contains(der));
+        let issuers: Vec<_> = authorities.iter().chain(issuers).filter_map(link).collect();
+        let (mut open, mut found) = (vec![leaf.clone()], Vec::new());
+        for _ in 0..SEARCH_STEPS_MAX {
+            let Some(path) = open.pop() else { break };
+            let top = path.last().filter(|top| !top.is_root());
+            let above = issuers.iter().filter(|issuer| {
+                top.is_some_and(|top| top.is_signed_by(issuer))
+                    // A root that only the holder's own file has is not one that clients use.
+                    && (issuer.trusted || !issuer.is_root())
+                    && path.iter().all(|link| link.der != issuer.der)
+            });
+            let before = open.len();
+            open.extend(above.map(|issuer| [&path[..], std::slice::from_ref(issuer)].concat()));
+            if open.len() == before
+                && let Some(last) = path.iter().rposition(|link| link.trusted)
+            {
+                found.push(Self(path[..=last].to_vec()));
+            }
+        }
+        let best = found.into_iter().max_by_key(|chain| {
+            let begun = chain.0.iter().all(|link| has_begun(&link.parsed));
+            (begun, chain.expires_at())
+        });
+        best.unwrap_or(Self(leaf))
+    }
+
+    /// The earliest end of a certificate in it, in seconds since 1970.
+    pub(crate) fn expires_at(&self) -> i64 {
+        let ends = self.0.iter().map(|link| ends_at(&link.parsed));
+        ends.min().unwrap_or(0)
+    }
+
+    /// Checks what rustls does not.
+    pub(crate) fn check(&self, side: Side) -> Result<(), String> {
+        let usage = self
+            .0
+            .first()
+            .and_then(|leaf| leaf.parsed.key_usage().ok()?);
+        if usage.is_some_and(|usage| {
+            !usage.value.digital_signature() && !usage.value.key_encipherment()
+        }) {
+            return Err("the key usage of the certificate lacks digitalSignature".into());
+        }
+        let mut issuers = self.0.iter().skip(1).enumerate();
+        issuers.try_for_each(|(below, issuer)| issuer.check_issuer(side, below))
+    }
+
+    /// What a holder sends: all but the root.
+    pub(crate) fn without_root(&self) -> Vec<CertificateDer<'static>> {
+        let issuers = self.0.iter().skip(1).filter(|link| !link.is_root());
+        let sent = self.0.first().into_iter().chain(issuers);
+        sent.map(|link| link.der.clone().into_owned()).collect()
+    }
+
+    /// The highest authority.
+    pub(crate) fn top(&self) -> Option<&'a CertificateDer<'a>> {
+        self.0.last().map(|link| link.der)
+    }
+}
+
+pub(crate) fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
+    Some(x509_parser::parse_x509_certificate(der).ok()?.1)
+}
+
+/// In seconds since 1970.
+pub(crate) fn ends_at(certificate: &X509Certificate<'_>) -> i64 {
+    certificate.validity().not_after.timestamp()
+}
+
+pub(crate) fn has_begun(certificate: &X509Certificate<'_>) -> bool {
+    certificate.validity().not_before.timestamp() <= now()
+}
+
+fn now() -> i64 {
+    (crate::clock::wall_ms().0 / 1_000).cast_signed()
+}
+
+/// Seconds since 1970 as in RFC 3339.
+pub(crate) fn date(seconds: i64) -> String {
+    /// The end of the year 9999, beyond which dates cannot be written.
+    const LAST: i64 = 253_402_300_799;
+    let since = Duration::from_secs(seconds.clamp(0, LAST).cast_unsigned());
+    humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + since).to_string()
+}
