@@ -88,8 +88,9 @@ struct Measure {
     stolen_percent: f64,
 }
 
-/// One turn: a slot of each kind, in the order of [`KINDS`].
-type Turn = [Measure; 3];
+/// One round of the benchmark (`--turns` counts them): a slot of each kind, in the order of
+/// [`KINDS`].
+type Round = [Measure; 3];
 
 /// Runs everything.
 ///
@@ -134,7 +135,7 @@ pub async fn run(args: &ThrottleArgs, stop: &Stop) -> Result<BarReport, RigError
     })
 }
 
-async fn all(args: &ThrottleArgs, cluster: &Measured, stop: &Stop) -> Result<Vec<Turn>, RigError> {
+async fn all(args: &ThrottleArgs, cluster: &Measured, stop: &Stop) -> Result<Vec<Round>, RigError> {
     let nodes = u32::try_from(cluster.servers().len()).unwrap_or(2);
     cluster.fresh(MOVING, PARTITIONS).await?;
     let topic = FOREGROUND_PARTITIONS * nodes.max(2);
@@ -227,7 +228,7 @@ async fn beside<T>(
     futures::future::try_join(times, what).await
 }
 
-fn told([quiet, adaptive, unthrottled]: &Turn) -> String {
+fn told([quiet, adaptive, unthrottled]: &Round) -> String {
     let one = |slot: &Measure| {
         format!(
             "{:.2} / {:.2} ms",
@@ -253,11 +254,11 @@ fn told([quiet, adaptive, unthrottled]: &Turn) -> String {
     text
 }
 
-fn ratios(turns: &[Turn], of: impl Fn(&Turn) -> f64) -> Vec<f64> {
+fn ratios(turns: &[Round], of: impl Fn(&Round) -> f64) -> Vec<f64> {
     turns.iter().map(of).collect()
 }
 
-fn bars(turns: &[Turn]) -> Vec<Bar> {
+fn bars(turns: &[Round]) -> Vec<Bar> {
     let produce = ratios(turns, |[quiet, adaptive, _]| {
         adaptive.times.produce_p99_us() / quiet.times.produce_p99_us()
     });
@@ -286,7 +287,7 @@ fn bars(turns: &[Turn]) -> Vec<Bar> {
     ]
 }
 
-fn figures(args: &ThrottleArgs, turns: &[Turn]) -> Value {
+fn figures(args: &ThrottleArgs, turns: &[Round]) -> Value {
     let of = |at: usize| {
         let values = |figure: &dyn Fn(&Measure) -> f64| {
             let values: Vec<f64> = turns.iter().map(|turn| figure(&turn[at])).collect();
@@ -347,7 +348,7 @@ mod tests {
     #[test]
     fn bars_compare_slots_of_one_turn() {
         // The machine is slower in every turn, for all kinds alike.
-        let turns: Vec<Turn> = (1..=9)
+        let turns: Vec<Round> = (1..=9)
             .map(|n| {
                 [
                     measure(n * 1_000, 0.0),
@@ -362,7 +363,7 @@ mod tests {
             .collect();
         let near = |at: usize, wanted: f64| (values[at].0 - wanted).abs() < 0.01 && values[at].1;
         assert!(near(0, 1.4) && near(1, 1.4) && near(2, 0.6), "{values:?}");
-        let bad: Vec<Turn> = (0..9)
+        let bad: Vec<Round> = (0..9)
             .map(|_| {
                 [
                     measure(1_000, 0.0),

@@ -1,25 +1,24 @@
 //! The mover: the executor that carries out every move into this node.
 //!
-//! What this file keeps true: one task a partition, driven by the applied metadata; an installed
-//! copy whose flip is not known (rule R3) is resolved before anything else of its partition; no
-//! move begins before this start has been confirmed by a barrier.
+//! Invariants: each partition has at most one task, driven by the applied metadata; an installed
+//! copy whose flip is unknown (rule R3) is resolved before any other move of its partition; no move
+//! begins until a barrier has confirmed this start of the node.
 
-mod courtesy;
 mod history;
 mod interrupt;
 mod janitor;
 mod limits;
+mod permit;
+mod priority;
 mod receive;
+mod report_file;
+mod shell;
 mod source;
 mod task;
 mod throttle;
-mod told;
-mod turn;
-mod work;
 
 use crate::context::NodeContext;
 use crate::messages::MoverRequest;
-use courtesy::Courtesy;
 use futures::future::{Either, select};
 use history::History;
 use narad_core::ids::PartitionKey;
@@ -30,6 +29,7 @@ use narad_storage::{Options, StorageError, layout};
 use narad_wire::pool::PeerPool;
 use narad_wire::rpc::Door;
 use narad_wire::view::MoveView;
+use priority::CopyPriority;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -37,11 +37,11 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use task::Running;
+use task::RunningMove;
 use throttle::Throttle;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 
-/// Why the mover ended.
+/// An error that keeps the mover from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum MoverError {
     /// The data directory cannot be used.
@@ -49,22 +49,23 @@ pub enum MoverError {
     Storage(#[from] StorageError),
 }
 
-/// What the tasks of this executor share.
+/// State shared by all move tasks on this executor.
 pub(crate) struct Mover {
     ctx: Arc<NodeContext>,
     root: PathBuf,
     options: Options,
     pool: PeerPool,
     throttle: Throttle,
-    courtesy: Rc<Courtesy>,
-    /// Turns to be handed over.
-    turns: Arc<Semaphore>,
-    running: RefCell<BTreeMap<PartitionKey, Rc<Running>>>,
+    priority: Rc<CopyPriority>,
+    /// Limits concurrent handoffs; see [`permit`].
+    handoff_permits: Arc<Semaphore>,
+    running: RefCell<BTreeMap<PartitionKey, Rc<RunningMove>>>,
     history: RefCell<History>,
-    /// Installed copies whose flip is not known, of which no task has begun.
-    found: RefCell<Vec<FoundInstalled>>,
-    /// Partitions whose staging takes room that this node does not have.
-    unwanted: RefCell<BTreeSet<PartitionKey>>,
+    /// Installed copies, found at startup, whose flip is unknown and whose task has not begun.
+    unresolved_installs: RefCell<Vec<FoundInstalled>>,
+    /// Partitions whose move ran out of space. The janitor deletes their staging without the usual
+    /// delay.
+    out_of_space: RefCell<BTreeSet<PartitionKey>>,
     ended: Notify,
 }
 
@@ -82,18 +83,18 @@ pub async fn run(
         segment_bytes: ctx.config.storage.segment_bytes,
         ..Options::default()
     };
-    let found = installed(&root).await?;
+    let found = find_installed(&root).await?;
     let mover = Rc::new(Mover {
         pool: ctx.peer_pool(Door::Shard),
         root,
         options,
         throttle: Throttle::new(ctx.pace.clone()),
-        courtesy: Rc::new(Courtesy::new(ctx.pace.clone())),
-        turns: Arc::new(Semaphore::new(limits::HANDOVERS)),
+        priority: Rc::new(CopyPriority::new(ctx.pace.clone())),
+        handoff_permits: Arc::new(Semaphore::new(limits::HANDOFF_PERMITS)),
         running: RefCell::default(),
         history: RefCell::default(),
-        found: RefCell::new(found),
-        unwanted: RefCell::default(),
+        unresolved_installs: RefCell::new(found),
+        out_of_space: RefCell::default(),
         ended: Notify::new(),
         ctx,
     });
@@ -107,8 +108,8 @@ pub async fn run(
             break;
         }
         if *confirmed.borrow_and_update() {
-            // A statement of its own: the lock is held to the end of the statement, tasks that are spawned in
-            // there run at once, and a second read behind a waiting writer never ends.
+            // The clone needs its own statement: the lock is held until the statement ends, spawned
+            // tasks run immediately, and a second read behind a waiting writer deadlocks.
             let state = meta.borrow_and_update().clone();
             share.follow(&mover.ctx.id, &state);
             mover.reconcile(&state, &share.inbound);
@@ -118,7 +119,10 @@ pub async fn run(
             }
         }
         let changed = async {
-            let (meta, confirmed) = (pin!(change(&mut meta)), pin!(change(&mut confirmed)));
+            let (meta, confirmed) = (
+                pin!(next_value(&mut meta)),
+                pin!(next_value(&mut confirmed)),
+            );
             let (stop, ended) = (pin!(stop.changed()), pin!(mover.ended.notified()));
             let janitor = pin!(glommio::timer::sleep(Duration::from_millis(
                 limits::JANITOR_MS
@@ -137,20 +141,20 @@ pub async fn run(
             Either::Right((None, _)) => break,
         }
     }
-    // The tasks stop where they are, with their executor: everything that matters is on the disk or
-    // in the metadata.
+    // Tasks are dropped with the executor. All state that matters is on disk or in the metadata.
     Ok(())
 }
 
-/// A new value; never, when nobody can send one any more (the stop is told by its own channel).
-async fn change<T>(values: &mut watch::Receiver<T>) {
+/// Waits for a new value. Pends forever once the sender is gone, because shutdown has its own
+/// channel.
+async fn next_value<T>(values: &mut watch::Receiver<T>) {
     if values.changed().await.is_err() {
         std::future::pending::<()>().await;
     }
 }
 
-/// Installed copies that still carry their mark.
-async fn installed(root: &Path) -> Result<Vec<FoundInstalled>, StorageError> {
+/// Finds the copies that still carry an install mark.
+async fn find_installed(root: &Path) -> Result<Vec<FoundInstalled>, StorageError> {
     layout::finish_deletions(root).await?;
     let mut out = Vec::new();
     for copy in layout::scan(root).await?.copies {
@@ -168,9 +172,9 @@ async fn installed(root: &Path) -> Result<Vec<FoundInstalled>, StorageError> {
 }
 
 impl Mover {
-    /// Begins what the metadata wants and nobody does yet.
+    /// Starts a task for each unresolved install, and for each inbound move that has none.
     fn reconcile(self: &Rc<Self>, state: &MetaState, inbound: &BTreeSet<PartitionKey>) {
-        for found in self.found.take() {
+        for found in self.unresolved_installs.take() {
             let assignment = state.assignment(found.copy.key);
             let id = self.ctx.id.clone();
             let worker = TargetMove::found_installed(id, found, state.applied, assignment)
@@ -188,7 +192,7 @@ impl Mover {
                 continue;
             }
             if self.running.borrow().len() >= self.ctx.config.moves.max_in {
-                // The end of a running one looks here again.
+                // Reconciliation runs again when a running move ends.
                 break;
             }
             let id = self.ctx.id.clone();
@@ -209,7 +213,7 @@ impl Mover {
 
     fn begin(self: &Rc<Self>, worker: TargetMove) {
         let key = worker.key();
-        let running = Rc::new(Running {
+        let running = Rc::new(RunningMove {
             view: RefCell::default(),
         });
         self.running.borrow_mut().insert(key, running.clone());

@@ -1,22 +1,23 @@
-//! How long the foreground waits on this node, and how fast copies may be because of it.
+//! The inputs and outputs of the adaptive throttle that a node's executors share: produce latency
+//! and the current limits on copies.
 //!
-//! What this file keeps true: recording a call costs one addition that no lock guards; reading takes a
-//! difference of counts, so nobody has to reset them.
+//! Invariants: recording a call costs one atomic addition and no lock; readers subtract an earlier
+//! snapshot, so the counts are never reset.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// Buckets of each doubling: a figure is right within one part in sixteen.
-const STEPS: usize = 16;
-/// Doublings covered, from 1 microsecond to more than a minute.
+/// Buckets per power of two, for a relative error of at most 1/16.
+const SUB_BUCKETS: usize = 16;
+/// Powers of two covered: from one microsecond to over a minute.
 const DOUBLINGS: usize = 26;
-const BUCKETS: usize = STEPS * DOUBLINGS;
+const BUCKETS: usize = SUB_BUCKETS * DOUBLINGS;
 
-/// Counts of calls by how long they took.
+/// A lock-free log-linear histogram of call latencies.
 #[derive(Debug)]
-pub struct Meter(Vec<AtomicU64>);
+pub struct LatencyHistogram(Vec<AtomicU64>);
 
-impl Default for Meter {
+impl Default for LatencyHistogram {
     fn default() -> Self {
         Self((0..BUCKETS).map(|_| AtomicU64::new(0)).collect())
     }
@@ -26,32 +27,33 @@ fn bucket(us: u64) -> usize {
     let us = us.max(1);
     let doubling = us.ilog2() as usize;
     let step = if doubling >= 4 {
-        (us >> (doubling - 4)) as usize % STEPS
+        (us >> (doubling - 4)) as usize % SUB_BUCKETS
     } else {
-        (us << (4 - doubling)) as usize % STEPS
+        (us << (4 - doubling)) as usize % SUB_BUCKETS
     };
-    (doubling * STEPS + step).min(BUCKETS - 1)
+    (doubling * SUB_BUCKETS + step).min(BUCKETS - 1)
 }
 
-/// Largest time that falls into a bucket, in microseconds.
+/// The upper bound of a bucket.
 fn upper_us(bucket: usize) -> u64 {
-    let (doubling, step) = (bucket / STEPS, (bucket % STEPS) as u64);
-    ((STEPS as u64 + step + 1) << doubling) / STEPS as u64
+    let (doubling, step) = (bucket / SUB_BUCKETS, (bucket % SUB_BUCKETS) as u64);
+    ((SUB_BUCKETS as u64 + step + 1) << doubling) / SUB_BUCKETS as u64
 }
 
-impl Meter {
-    /// A call took so long.
+impl LatencyHistogram {
+    /// Counts one call that took `us` microseconds.
     pub fn record(&self, us: u64) {
         self.0[bucket(us)].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Calls since `before`.
+    /// The number of calls since the snapshot `before`.
     pub fn calls_since(&self, before: &[u64]) -> u64 {
         let calls: u64 = self.0.iter().map(|n| n.load(Ordering::Relaxed)).sum();
         calls - before.iter().sum::<u64>()
     }
 
-    /// Calls since `before`, and their p99 in microseconds; `before` becomes what is counted now.
+    /// The number of calls since the snapshot `before`, and their p99 in microseconds. Updates the
+    /// snapshot.
     pub fn since(&self, before: &mut Vec<u64>) -> (u64, u64) {
         before.resize(BUCKETS, 0);
         let mut counts = Vec::with_capacity(BUCKETS);
@@ -72,21 +74,21 @@ impl Meter {
     }
 }
 
-/// What the executors of a node tell each other about it.
+/// Throttle state shared by all executors of a node.
 #[derive(Debug, Default)]
 pub struct Pace {
-    /// Produce calls.
-    pub foreground: Meter,
-    /// Bytes that moves into this node have asked for.
+    /// Latencies of produce calls.
+    pub foreground: LatencyHistogram,
+    /// Bytes received by throttled inbound copies.
     pub received_bytes: AtomicU64,
-    /// What copies into this node, and those out of it, may take at most, in bytes/s; 0: no limit.
+    /// The rate limit, for inbound and for outbound copies each; 0 means unlimited.
     pub limit_bytes_per_s: AtomicU64,
-    /// Bytes of all copies into this node that may be under way to its disk; 0: not decided yet.
-    pub under_way_bytes: AtomicU64,
-    /// Threads that copy stand behind others that want the processor, except for a frozen partition.
-    pub gives_way: AtomicBool,
-    /// Held by whoever copies while the node's disk works for it, where others are to be spared.
-    pub turn: Arc<Mutex<()>>,
+    /// The limit on bytes that inbound copies have in flight to the disk; 0 until first decided.
+    pub in_flight_bytes: AtomicU64,
+    /// Whether copy threads run at low CPU priority, except for a frozen partition.
+    pub low_priority: AtomicBool,
+    /// Serializes the disk reads and writes of all copies while the foreground is being protected.
+    pub disk_lock: Arc<Mutex<()>>,
 }
 
 #[cfg(test)]
@@ -95,16 +97,16 @@ mod tests {
 
     #[test]
     fn a_p99_is_right_within_a_sixteenth() {
-        let meter = Meter::default();
+        let histogram = LatencyHistogram::default();
         let mut before = Vec::new();
-        assert_eq!(meter.since(&mut before), (0, 0));
+        assert_eq!(histogram.since(&mut before), (0, 0));
         for n in 1..=1_000 {
-            meter.record(n * 10);
+            histogram.record(n * 10);
         }
-        let (count, p99) = meter.since(&mut before);
+        let (count, p99) = histogram.since(&mut before);
         assert_eq!(count, 1_000);
         assert!((9_900..=9_900 * 17 / 16 + 1).contains(&p99), "{p99}");
-        assert_eq!(meter.since(&mut before), (0, 0), "only what came since");
+        assert_eq!(histogram.since(&mut before), (0, 0), "only what came since");
         for us in [0, 1, 3, 15, 16, 17, 1_000, 1_000_000, u64::MAX / 2] {
             let at = bucket(us);
             assert!(at < BUCKETS);

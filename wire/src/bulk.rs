@@ -1,19 +1,19 @@
 //! The bulk channel: a partition's bytes from the source's disk to the target, outside of RPC.
 //!
-//! What this file keeps true: only bytes below the durable length that an open copy session has
-//! published ever leave a node, and only for whoever shows that session's token; a refusal is
-//! typed; an interrupted range says how many bytes came.
+//! Invariants: a node sends only bytes below the durable length that an open copy session has
+//! published, and only to a caller with that session's token; refusals are typed; an interrupted
+//! range reports how many bytes arrived.
 //!
-//! Wire format: the receiver sends fixed request headers ([`header`]), as many ahead as it likes;
-//! the server answers them in order, each with a fixed response header and, when accepted, exactly
-//! the bytes of the range. The bytes carry no checksum of their own here: they are frames and are
-//! verified as frames when they arrive.
+//! Wire format: the receiver pipelines fixed-size request headers ([`header`]). The server answers
+//! them in order, each with a fixed-size response header and, if accepted, exactly the bytes of the
+//! range. These bytes have no extra checksum, because they are frames and are verified as frames on
+//! arrival.
 //!
 //! One stream alternates between disk and socket at the source; two or more overlap them.
 
-mod arrival;
 pub mod header;
 mod listener;
+mod low_water;
 mod pacer;
 mod reads;
 mod requests;
@@ -24,8 +24,8 @@ mod stream;
 
 pub use header::{BulkStatus, RangeRequest};
 pub use listener::{BulkOptions, BulkServer, BulkStats};
-pub use reads::Sparing;
-pub use secure::{BulkTls, TLS_BUFFER_BYTES, Unproven};
+pub use reads::ReadScheduler;
+pub use secure::{BulkTls, OnUnauthenticated, TLS_BUFFER_BYTES};
 pub use sender::CopyPath;
 pub use session::{Published, SessionTable, TableFull};
 pub use stream::{BulkError, BulkStream};

@@ -128,7 +128,7 @@ pub const BULK_MAX_SESSIONS: usize = 256;
 const _: () = {
     assert!((BULK_CHUNK_BYTES as u64).is_multiple_of(BULK_ALIGN));
     assert!(PIPE_MIN_BYTES.is_multiple_of(BULK_BLOCK_MAX_BYTES));
-    assert!(narad_core::throttle::UNDER_WAY_STEP_BYTES.is_multiple_of(BULK_ALIGN));
+    assert!(narad_core::throttle::IN_FLIGHT_STEP_BYTES.is_multiple_of(BULK_ALIGN));
     assert!((BULK_QUANTUM_MIN_BYTES as u64).is_multiple_of(BULK_ALIGN));
     assert!(BULK_BURST_US <= narad_core::defaults::FREEZE_BUDGET_MS * 1_000);
     assert!(RANGE_MAX_BYTES.is_multiple_of(BULK_CHUNK_BYTES as u64));

@@ -15,66 +15,69 @@
 //! they return to normal priority for a while when copies fall far below their allowed rate.
 
 use alloc::collections::VecDeque;
-use peak::{Held, Peak};
+use peak::{Constraint, Peak};
 use queue::Queue;
 
 mod limits;
-mod patience;
 mod peak;
 mod queue;
+mod wait_budget;
 
 pub use limits::{
-    Limits, UNDER_WAY_BESIDE_BYTES, UNDER_WAY_LEAST_BYTES, UNDER_WAY_MOST_BYTES,
-    UNDER_WAY_STEP_BYTES, WINDOW_MS, Window, piece_bytes,
+    IN_FLIGHT_IDLE_BYTES, IN_FLIGHT_LOADED_MAX_BYTES, IN_FLIGHT_MIN_BYTES, IN_FLIGHT_STEP_BYTES,
+    Limits, WINDOW_MS, Window, piece_bytes,
 };
-pub use patience::Patience;
+pub use wait_budget::WaitBudget;
 
-/// Foreground calls in a window below which its p99 says nothing.
+/// Fewest foreground calls in a window for its p99 to be meaningful.
 pub const SAMPLES_MIN: u64 = 20;
-/// Windows without copies that the baseline remembers.
+/// Copy-free windows that make up the baseline.
 const BASELINE_WINDOWS: usize = 16;
-/// Windows whose median is compared with the baseline: one that is disturbed by chance does not count.
+/// Windows whose median p99 is compared with the baseline, so that a single outlier is ignored.
 const RECENT_WINDOWS: usize = 3;
-/// Windows in which copies are held down to learn a baseline, when the foreground came after the copy.
-const LISTEN_WINDOWS: u32 = 2;
-/// Copies yield when p99 is above this share of its baseline, in percent: below the promise of 150.
-const YIELD_PERCENT: u64 = 130;
-/// Copies take back when p99 is below this share of its baseline, in percent.
-const TAKE_PERCENT: u64 = 115;
-/// What copies keep in one step down, in percent of what they had: as much as p99 is too high, within this.
-const DOWN_PERCENT: (u64, u64) = (50, 85);
-/// What they take back in one step, in percent of what they have.
-const UP_PERCENT: u64 = 125;
-/// Share of what copies reach when nothing holds them back, in percent, which they keep in any case: a little above the half
-/// that is promised. Each percent more costs others a lot, since a disk that is busy for three quarters of its time lets
-/// them wait half as long again as one that is for two thirds.
+/// Windows for which copies run at the minimum rate to measure a baseline, if the foreground
+/// started after the copy.
+const CALIBRATION_WINDOWS: u32 = 2;
+/// Copies slow down when p99 exceeds this percentage of the baseline. It is below the promised 150.
+const DECREASE_PERCENT: u64 = 130;
+/// Copies speed up when p99 is below this percentage of the baseline.
+const INCREASE_PERCENT: u64 = 115;
+/// Bounds on the percentage of its rate that a decrease keeps. Within them, the decrease is
+/// proportional to the excess p99.
+const STEP_DOWN_PERCENT: (u64, u64) = (50, 85);
+/// The rate after an increase, as a percentage of the rate before.
+const STEP_UP_PERCENT: u64 = 125;
+/// The floor: the percentage of the peak rate that copies always keep, slightly above the promised
+/// half. Each extra percent is costly, since the foreground waits 1.5 times as long on a disk that
+/// is 3/4 busy as on one that is 2/3 busy.
 const FLOOR_PERCENT: u64 = 55;
-/// Windows without copies after which the limit of the copies before them says nothing any more.
+/// Copy-free windows after which the last limit is too stale to reuse.
 const FORGET_WINDOWS: u32 = 120;
-/// Windows in a row in which the foreground has to bear copies well before they take back a step: p99 of one is that of
-/// its slowest call or two, and copies that take too much are seen only after some more.
+/// Consecutive windows of low p99 needed before an increase. One window's p99 rests on its slowest
+/// call or two, and an excessive rate shows only after several windows.
 const CALM_WINDOWS: u32 = 8;
-/// Windows for which copies take everything to learn what the most is; a copy that begins fills only a part of
-/// the first one.
+/// Windows for which copies run unlimited to measure the peak rate. A starting copy fills only part
+/// of the first.
 const PROBE_WINDOWS: u32 = 2;
-/// Bytes of a copy in one window that tell what copies can reach although it did not fill that: after a small one the next
-/// would be held down to nearly nothing.
-const TELLING_BYTES: u64 = 32 << 20;
-/// Windows of held-down copies after which that is learned anew, because a place may come to give less: rare
-/// enough that what the foreground bears meanwhile, which is much, is not in its p99.
+/// Fewest bytes in one window for an unfinished probe to count. A peak taken from a smaller copy
+/// would throttle the next copy to almost nothing.
+const PROBE_MIN_BYTES: u64 = 32 << 20;
+/// Throttled windows between probes of the peak rate, which can fall over time. Probes hurt the
+/// foreground, so they are rare enough to stay out of its p99.
 const PROBE_EVERY_WINDOWS: u32 = 480;
-/// Windows in which copies that give way get less than a quarter of their floor until they stop doing so.
+/// Consecutive windows below a quarter of the floor after which low-priority copies count as
+/// starved.
 const STARVED_WINDOWS: u32 = 4;
-/// Windows for which they then compete as everybody does: ten times as long, so that a move on a busy machine goes
-/// on for most of the time.
-const INSIST_WINDOWS: u32 = 40;
-/// Least limit, in bytes/s.
+/// Windows for which starved copies run at normal priority. Ten times the detection time, so that a
+/// move on a busy machine makes progress most of the time.
+const BOOST_WINDOWS: u32 = 40;
+/// The lowest rate limit.
 const FLOOR_BYTES_PER_S: u64 = 1 << 20;
-/// Copies reach their limit when the best of the latest windows is above this share of it, in percent: in the
-/// others they may have begun or ended.
+/// Copies reach their limit if the best recent window exceeds this percentage of it. The best is
+/// used because copies may have begun or ended in the others.
 const REACHED_PERCENT: u64 = 98;
-/// The queue is too short for the limit when the best of the latest windows is below this share of it, in percent:
-/// between the two it stays as it is.
+/// The queue is too short for the limit if the best recent window is below this percentage of it.
+/// Between this and [`REACHED_PERCENT`] the queue is left alone.
 const MISSED_PERCENT: u64 = 97;
 
 const _: () = {
@@ -85,380 +88,393 @@ const _: () = {
     );
     assert!(PROBE_EVERY_WINDOWS > 200 * PROBE_WINDOWS);
     assert!(
-        queue::SHORTER_WINDOWS >= 4 * RECENT_WINDOWS as u32,
+        queue::SHORTER_BACKOFF_WINDOWS >= 4 * RECENT_WINDOWS as u32,
         "a try costs some windows"
     );
-    assert!(INSIST_WINDOWS >= 10 * STARVED_WINDOWS);
-    assert!(TAKE_PERCENT < YIELD_PERCENT && YIELD_PERCENT < 150);
-    assert!(DOWN_PERCENT.0 <= DOWN_PERCENT.1 && DOWN_PERCENT.1 < 100);
-    assert!(UP_PERCENT > 100 && FLOOR_PERCENT >= 50);
+    assert!(BOOST_WINDOWS >= 10 * STARVED_WINDOWS);
+    assert!(INCREASE_PERCENT < DECREASE_PERCENT && DECREASE_PERCENT < 150);
+    assert!(STEP_DOWN_PERCENT.0 <= STEP_DOWN_PERCENT.1 && STEP_DOWN_PERCENT.1 < 100);
+    assert!(STEP_UP_PERCENT > 100 && FLOOR_PERCENT >= 50);
 };
 
-/// The machine; one a node.
+/// The throttle's state machine. Each node has one.
 #[derive(Clone, Debug, Default)]
 pub struct Adaptive {
-    /// p99 of windows in which nothing was copied, in microseconds.
-    quiet: VecDeque<u64>,
-    /// p99 of the latest windows with copies.
-    recent: VecDeque<u64>,
-    /// What copies reached in them, in bytes/s.
-    reached: VecDeque<u64>,
-    /// Limit in force; `None`: none.
+    /// The p99 of recent windows without copies.
+    baseline_p99s_us: VecDeque<u64>,
+    /// The p99 of recent windows with copies.
+    recent_p99s_us: VecDeque<u64>,
+    /// The copy rate in those windows.
+    recent_rates: VecDeque<u64>,
+    /// The current rate limit in bytes/s; `None` means unlimited.
     limit: Option<u64>,
-    /// Bytes that may be under way.
+    /// The limit on in-flight bytes.
     queue: Queue,
-    /// What copies reach when nothing holds them back, as far as it is known.
+    /// The estimate of the unthrottled copy rate.
     peak: Peak,
-    /// Windows for which copies still take everything, and the most in those that have passed.
+    /// During a probe of the peak: the windows left, and the highest rate so far.
     probing: Option<(u32, u64)>,
-    /// The most was learned once.
-    learned: bool,
-    /// Windows of held-down copies since the most was learned.
+    /// The peak has been measured at least once.
+    peak_known: bool,
+    /// Throttled windows since the last probe.
     since_probe: u32,
-    /// Windows for which copies are still held down to learn a baseline.
-    listening: u32,
-    /// Windows in a row in which the foreground bore copies well.
-    calm: u32,
-    /// The limit of the latest copies, and the windows since.
-    bore: Option<(u64, u32)>,
-    /// Windows in which copies that gave way hardly got anything.
-    starved: u32,
-    /// Windows for which copies do not give way.
-    insisting: u32,
-    /// They do in the window that goes on.
-    giving: bool,
-    /// The window before was somebody else's.
-    watched: bool,
+    /// Windows left at the minimum rate to measure a baseline.
+    calibrating_windows: u32,
+    /// Consecutive windows with p99 below [`INCREASE_PERCENT`] of the baseline.
+    calm_windows: u32,
+    /// The rate limit of the last copy, and the windows since it ended.
+    last_limit: Option<(u64, u32)>,
+    /// Consecutive windows in which low-priority copies were starved.
+    starved_windows: u32,
+    /// Windows left at normal priority after starvation.
+    boost_windows: u32,
+    /// Copies run at low priority in the current window.
+    low_priority: bool,
+    /// An operator's setting overrode the throttle in the previous window.
+    overridden: bool,
 }
 
 impl Adaptive {
-    /// p99 of the foreground while nothing is copied, in microseconds, once it is known.
+    /// The foreground's p99 without copies, once measured.
     #[must_use]
     pub fn baseline_us(&self) -> Option<u64> {
-        median(&self.quiet)
+        median(&self.baseline_p99s_us)
     }
 
-    /// Whether the window that goes on ends before its time, with so many foreground calls and copied bytes in it:
-    /// somebody came while copies were alone, and is not to bear for all of it what they do then.
+    /// Whether to end the current window early, given its foreground calls and copied bytes so far.
+    /// A foreground that starts during an unlimited copy should not suffer it for a whole window.
     #[must_use]
-    pub fn is_met(&self, samples: u64, copied_bytes: u64) -> bool {
-        self.queue.is_alone() && self.listening == 0 && samples >= SAMPLES_MIN && copied_bytes > 0
+    pub fn ends_window_early(&self, samples: u64, copied_bytes: u64) -> bool {
+        self.queue.is_idle()
+            && self.calibrating_windows == 0
+            && samples >= SAMPLES_MIN
+            && copied_bytes > 0
     }
 
-    /// A window has ended; the limits for the next.
+    /// Takes a finished window and returns the limits for the next.
     pub fn step(&mut self, window: Window) -> Limits {
-        let spared = Limits::spares(self.allowed());
-        // On a machine that lets them have nothing either way, nothing is known anew.
-        let competing = !self.giving && self.insisting == 0;
-        let held = match self.limit {
-            Some(_) => Held::Rate,
-            None if spared || !competing => Held::Otherwise,
-            None => Held::Free,
+        let protecting = Limits::protects_foreground(self.in_flight_bytes());
+        // Copies that fall back to normal priority after starvation say nothing about the peak
+        // either.
+        let competing = !self.low_priority && self.boost_windows == 0;
+        let constraint = match self.limit {
+            Some(_) => Constraint::Rate,
+            None if protecting || !competing => Constraint::QueueOrCpu,
+            None => Constraint::None,
         };
-        if core::mem::take(&mut self.watched) || window.elapsed_ms < WINDOW_MS {
-            // What was in force in it was not the machine's alone, or it is too short to say what copies reach.
-            self.peak.pass();
+        if core::mem::take(&mut self.overridden) || window.elapsed_ms < WINDOW_MS {
+            // The window was partly under an operator's setting, or is too short to measure a rate.
+            self.peak.skip();
         } else {
-            self.peak.learn(window, held);
+            self.peak.learn(window, constraint);
         }
         let bytes_per_s = self.rate(window);
-        self.giving = self.gives_way(window);
+        self.low_priority = self.decide_priority(window);
         self.limits(bytes_per_s)
     }
 
-    /// A window has ended in which a limit of somebody else was in force, none where `free`: it tells what the
-    /// foreground bears without copies, and where there was no limit what copies can reach. About the queue and
-    /// the rate, which were not the machine's, it tells nothing. The limits that begin when the machine's do: those
-    /// with which a copy begins after a rest.
-    pub fn watch(&mut self, window: Window, free: bool) -> Limits {
-        if free {
-            self.peak.learn_anew(window);
-            if self.peak.is_told() {
-                (self.learned, self.since_probe) = (true, 0);
+    /// Takes a finished window in which an operator's fixed limit applied, or no limit if
+    /// `unlimited`. Such a window updates the baseline and, if unlimited, the peak, but not the
+    /// queue or the rate.
+    ///
+    /// Returns the limits to use if the throttle becomes adaptive again: those for a copy that
+    /// starts after a pause.
+    pub fn observe(&mut self, window: Window, unlimited: bool) -> Limits {
+        if unlimited {
+            self.peak.learn_unlimited(window);
+            if self.peak.has_full_sample() {
+                (self.peak_known, self.since_probe) = (true, 0);
             }
         } else {
-            self.peak.pass();
+            self.peak.skip();
         }
-        self.watched = true;
-        let heard = self.hears(window);
-        (self.probing, self.starved, self.insisting) = (None, 0, 0);
-        self.giving = heard;
-        let bytes_per_s = self.between_copies(heard);
+        self.overridden = true;
+        let has_foreground = self.record_baseline(window);
+        (self.probing, self.starved_windows, self.boost_windows) = (None, 0, 0);
+        self.low_priority = has_foreground;
+        let bytes_per_s = self.between_copies(has_foreground);
         self.limits(bytes_per_s)
     }
 
-    /// Those for the next window, with this rate.
     fn limits(&self, bytes_per_s: Option<u64>) -> Limits {
         Limits {
             bytes_per_s,
-            under_way_bytes: self.allowed(),
-            gives_way: self.giving,
+            under_way_bytes: self.in_flight_bytes(),
+            gives_way: self.low_priority,
         }
     }
 
-    /// Whether the window had calls enough to say something; without copies, and removals of old ones, what they bore is
-    /// the baseline's.
-    fn hears(&mut self, window: Window) -> bool {
-        let heard = window.samples >= SAMPLES_MIN;
-        if heard && window.copied_bytes == 0 && !window.removing {
-            remember(&mut self.quiet, window.p99_us, BASELINE_WINDOWS);
+    /// Returns whether the window had enough foreground calls. If so, and nothing was copied or
+    /// removed, adds its p99 to the baseline.
+    fn record_baseline(&mut self, window: Window) -> bool {
+        let has_foreground = window.samples >= SAMPLES_MIN;
+        if has_foreground && window.copied_bytes == 0 && !window.removing {
+            push_bounded(&mut self.baseline_p99s_us, window.p99_us, BASELINE_WINDOWS);
         }
-        heard
+        has_foreground
     }
 
-    /// Bytes that may be under way in the window that goes on.
-    fn allowed(&self) -> u64 {
+    fn in_flight_bytes(&self) -> u64 {
         match self.probing {
-            // What the most is shows only where nobody is spared.
-            Some(_) => UNDER_WAY_MOST_BYTES,
+            // The peak shows only with the longest queue.
+            Some(_) => IN_FLIGHT_IDLE_BYTES,
             None => self.queue.bytes,
         }
     }
 
-    /// Whether the threads that copy stand behind others in the next window.
-    fn gives_way(&mut self, window: Window) -> bool {
-        if self.insisting > 0 {
-            self.insisting -= 1;
-            return self.insisting == 0 && window.samples >= SAMPLES_MIN;
+    /// Decides whether copy threads run at low priority in the next window.
+    fn decide_priority(&mut self, window: Window) -> bool {
+        if self.boost_windows > 0 {
+            self.boost_windows -= 1;
+            return self.boost_windows == 0 && window.samples >= SAMPLES_MIN;
         }
-        // What the most is shows only where copies compete.
+        // The peak shows only at normal priority, so probes run at that priority.
         if window.samples < SAMPLES_MIN || self.probing.is_some() {
-            self.starved = 0;
+            self.starved_windows = 0;
             return false;
         }
-        // A window without a byte may be one without a copy.
+        // A window without copied bytes may have had no copy, so it is no sign of starvation.
         if window.copied_bytes > 0 {
             let starved = window.copied_per_s() < self.floor() / 4;
-            self.starved = if starved { self.starved + 1 } else { 0 };
+            self.starved_windows = if starved { self.starved_windows + 1 } else { 0 };
         }
-        if self.starved == STARVED_WINDOWS {
-            (self.starved, self.insisting) = (0, INSIST_WINDOWS);
+        if self.starved_windows == STARVED_WINDOWS {
+            (self.starved_windows, self.boost_windows) = (0, BOOST_WINDOWS);
         }
-        self.insisting == 0
+        self.boost_windows == 0
     }
 
     fn rate(&mut self, window: Window) -> Option<u64> {
-        let heard = self.hears(window);
+        let has_foreground = self.record_baseline(window);
         self.queue
-            .pass(heard && window.copied_bytes > 0 && self.limit.is_some());
+            .tick(has_foreground && window.copied_bytes > 0 && self.limit.is_some());
         if window.copied_bytes == 0 {
-            // A copy that ended before the most was known has shown what there is to know, if it was large enough.
-            let most = self.probing.take().map_or(0, |(_, most)| most);
-            self.learned |= most / 1_000 * WINDOW_MS >= TELLING_BYTES;
-            return self.between_copies(heard);
+            // A copy that ended during a probe still gives the peak, if it was large enough.
+            let max = self.probing.take().map_or(0, |(_, max)| max);
+            self.peak_known |= max / 1_000 * WINDOW_MS >= PROBE_MIN_BYTES;
+            return self.between_copies(has_foreground);
         }
-        if let Some((limit, _)) = self.bore.take() {
+        if let Some((limit, _)) = self.last_limit.take() {
             self.limit = Some(limit);
         }
         let copied_per_s = window.copied_per_s();
-        if !heard {
-            // What the most is, is tried from the beginning again.
+        if !has_foreground {
+            // Without a foreground, an unfinished probe is abandoned and later starts over.
             self.probing = None;
-            self.look_anew();
-            self.queue.alone();
-            self.take();
+            self.clear_recent();
+            self.queue.mark_idle();
+            self.increase();
             return self.limit;
         }
-        if self.listening > 0 {
-            self.listening -= 1;
-            // The first window still has some of what was under way before.
-            if self.listening == 0 {
-                remember(&mut self.quiet, window.p99_us, BASELINE_WINDOWS);
+        if self.calibrating_windows > 0 {
+            self.calibrating_windows -= 1;
+            // Only the last window counts: the first still had bytes in flight from before.
+            if self.calibrating_windows == 0 {
+                push_bounded(&mut self.baseline_p99s_us, window.p99_us, BASELINE_WINDOWS);
                 self.limit = None;
             }
             return self.limit;
         }
         let Some(baseline) = self.baseline_us() else {
-            self.listening = LISTEN_WINDOWS;
-            self.queue.hold(self.queue.found);
-            self.look_anew();
+            self.calibrating_windows = CALIBRATION_WINDOWS;
+            self.queue.set_sufficient(self.queue.sufficient_bytes);
+            self.clear_recent();
             self.limit = Some(FLOOR_BYTES_PER_S);
             return self.limit;
         };
-        if self.queue.beside() {
-            return self.meets();
+        if self.queue.mark_loaded() {
+            return self.foreground_started();
         }
-        if self.probes(copied_per_s) {
+        if self.step_probe(copied_per_s) {
             return None;
         }
-        remember(&mut self.recent, window.p99_us, RECENT_WINDOWS);
-        remember(&mut self.reached, copied_per_s, RECENT_WINDOWS);
-        if let Some(best) = self.best()
-            && self.queue.judge(best, best / 3 < self.floor() / 4)
+        push_bounded(&mut self.recent_p99s_us, window.p99_us, RECENT_WINDOWS);
+        push_bounded(&mut self.recent_rates, copied_per_s, RECENT_WINDOWS);
+        if let Some(best_rate) = self.best_rate()
+            && self
+                .queue
+                .evaluate_trial(best_rate, best_rate / 3 < self.floor() / 4)
         {
-            self.look_anew();
+            self.clear_recent();
             return self.limit;
         }
-        if self.shortens() {
+        if self.shorten_queue() {
             return self.limit;
         }
-        let now = median(&self.recent).unwrap_or(window.p99_us);
+        let now = median(&self.recent_p99s_us).unwrap_or(window.p99_us);
         let above = |percent| now.saturating_mul(100) >= baseline.saturating_mul(percent);
-        self.calm = if above(TAKE_PERCENT) {
+        self.calm_windows = if above(INCREASE_PERCENT) {
             0
         } else {
-            self.calm + 1
+            self.calm_windows + 1
         };
-        if above(YIELD_PERCENT) {
-            self.give(baseline, now, copied_per_s);
-        } else if !self.lengthen() && self.calm >= CALM_WINDOWS {
-            self.calm = 0;
-            if !self.double() {
-                self.take();
+        if above(DECREASE_PERCENT) {
+            self.decrease(baseline, now, copied_per_s);
+        } else if !self.lengthen_queue() && self.calm_windows >= CALM_WINDOWS {
+            self.calm_windows = 0;
+            if !self.double_queue() {
+                self.increase();
             }
         }
-        // What they keep in any case may have become more.
+        // The floor may have risen.
         let floor = self.floor();
         self.limit = self.limit.map(|limit| limit.max(floor));
         self.limit
     }
 
-    /// The foreground bears too much: `now` instead of `baseline`.
-    fn give(&mut self, baseline: u64, now: u64, copied_per_s: u64) {
-        if self.queue.yields() {
-            // What the short queue changes is seen in the next windows. Under a limit copies had a longer one
-            // for more than the short one gives, which is too much.
-            self.look_anew();
+    /// Throttles copies harder, because the foreground's p99 is `now` instead of `baseline`.
+    fn decrease(&mut self, baseline: u64, now: u64, copied_per_s: u64) {
+        if self.queue.fall_back() {
+            // The effect of the shorter queue shows in the next windows. If a rate limit is set,
+            // the longer queue served a rate that the shorter one cannot reach, so lower that too.
+            self.clear_recent();
             if self.limit.is_none() {
                 return;
             }
         }
-        let had = self.limit.unwrap_or(copied_per_s);
+        let previous = self.limit.unwrap_or(copied_per_s);
         let floor = self.floor();
-        if self.is_least() {
-            self.lengthen();
+        if self.at_floor() {
+            self.lengthen_queue();
         }
-        let keep = baseline.saturating_mul(YIELD_PERCENT) / now.max(1);
-        let keep = keep.clamp(DOWN_PERCENT.0, DOWN_PERCENT.1);
-        self.limit = Some((had / 100 * keep).max(floor));
+        let keep = baseline.saturating_mul(DECREASE_PERCENT) / now.max(1);
+        let keep = keep.clamp(STEP_DOWN_PERCENT.0, STEP_DOWN_PERCENT.1);
+        self.limit = Some((previous / 100 * keep).max(floor));
     }
 
-    /// The limit is what copies keep in any case.
-    fn is_least(&self) -> bool {
+    fn at_floor(&self) -> bool {
         self.limit.is_some_and(|limit| limit <= self.floor())
     }
 
-    /// Makes the queue shorter where copies reach the least limit with it, whatever others bear: they wait for all of it, and
-    /// what they bear in some windows is chance. Whether it did.
-    fn shortens(&mut self) -> bool {
-        let reached = self.is_least() && self.best().is_some() && self.reaches(REACHED_PERCENT);
+    /// Shortens the queue if copies reach the floor with it, and returns whether it did. This
+    /// ignores p99: the foreground always waits behind the whole queue, and a few windows of p99
+    /// are noisy.
+    fn shorten_queue(&mut self) -> bool {
+        let reached =
+            self.at_floor() && self.best_rate().is_some() && self.reaches(REACHED_PERCENT);
         let shorter = reached && self.queue.shorten();
         if shorter {
-            self.look_anew();
+            self.clear_recent();
         }
         shorter
     }
 
-    /// Whether copies reached so many percent of their limit in one of the latest windows at least: in the
-    /// others they may have begun or ended.
+    /// Whether the best recent window reached `percent` of the limit. Copies may have begun or
+    /// ended in the others.
     fn reaches(&self, percent: u64) -> bool {
-        let reached = self.reached.iter().copied().max().unwrap_or(u64::MAX);
+        let reached = self.recent_rates.iter().copied().max().unwrap_or(u64::MAX);
         let limit = self.limit.unwrap_or_else(|| self.floor());
         reached >= limit / 100 * percent
     }
 
-    /// The best of the latest windows, in bytes/s, once there are enough of them.
-    fn best(&self) -> Option<u64> {
-        let full = self.reached.len() == RECENT_WINDOWS;
-        self.reached.iter().copied().max().filter(|_| full)
+    /// The best rate of the recent windows, once there are enough of them.
+    fn best_rate(&self) -> Option<u64> {
+        let full = self.recent_rates.len() == RECENT_WINDOWS;
+        self.recent_rates.iter().copied().max().filter(|_| full)
     }
 
-    /// Makes the queue longer where it may be what keeps copies from their limit; whether it did.
-    fn lengthen(&mut self) -> bool {
-        let Some(best) = self.best().filter(|_| !self.reaches(MISSED_PERCENT)) else {
+    /// Lengthens the queue if it may be keeping copies below their limit, and returns whether it
+    /// did.
+    fn lengthen_queue(&mut self) -> bool {
+        let Some(best_rate) = self.best_rate().filter(|_| !self.reaches(MISSED_PERCENT)) else {
             return false;
         };
-        let short = self.limit.is_none_or(|limit| limit <= self.floor());
-        let longer = self.queue.lengthen(best, short);
+        let below_floor = self.limit.is_none_or(|limit| limit <= self.floor());
+        let longer = self.queue.lengthen(best_rate, below_floor);
         if longer {
-            self.look_anew();
+            self.clear_recent();
         }
         longer
     }
 
-    /// The same where nothing but the queue holds copies back, and the foreground bears them.
-    fn double(&mut self) -> bool {
-        let longer =
-            self.limit.is_none() && self.best().is_some_and(|best| self.queue.double(best));
+    /// Doubles the queue if it is the only limit on copies, and returns whether it did. Called
+    /// while p99 is low.
+    fn double_queue(&mut self) -> bool {
+        let longer = self.limit.is_none()
+            && self
+                .best_rate()
+                .is_some_and(|best_rate| self.queue.double(best_rate));
         if longer {
-            self.look_anew();
+            self.clear_recent();
         }
         longer
     }
 
-    /// Somebody came while copies were alone.
-    fn meets(&mut self) -> Option<u64> {
-        self.look_anew();
-        self.learned |= self.peak.is_told();
-        if self.learned {
+    /// Drops to the floor, if it is known, because a foreground has started during a copy.
+    fn foreground_started(&mut self) -> Option<u64> {
+        self.clear_recent();
+        self.peak_known |= self.peak.has_full_sample();
+        if self.peak_known {
             let floor = self.floor();
             self.limit = Some(self.limit.map_or(floor, |limit| limit.min(floor)));
         }
         self.limit
     }
 
-    /// What was seen before belongs to other limits.
-    fn look_anew(&mut self) {
-        self.recent.clear();
-        self.reached.clear();
+    /// Discards the recent windows, which were measured under other limits.
+    fn clear_recent(&mut self) {
+        self.recent_p99s_us.clear();
+        self.recent_rates.clear();
     }
 
-    /// The queue and the limit with which the next copy of the machine's begins. The queue is short if there is
-    /// somebody to disturb, since a window is long; what the last copy could do with stays.
-    fn between_copies(&mut self, heard: bool) -> Option<u64> {
-        if heard {
-            self.queue.hold(self.queue.found);
+    /// Sets the queue and the rate limit for the next copy. With a foreground, the queue starts
+    /// short, because a whole window passes before any correction. The last sufficient queue length
+    /// is kept.
+    fn between_copies(&mut self, has_foreground: bool) -> Option<u64> {
+        if has_foreground {
+            self.queue.set_sufficient(self.queue.sufficient_bytes);
         } else {
-            self.queue.alone();
+            self.queue.mark_idle();
         }
-        self.look_anew();
-        if self.listening > 0 {
-            // That limit was for listening.
-            (self.listening, self.limit) = (0, None);
+        self.clear_recent();
+        if self.calibrating_windows > 0 {
+            // That limit served only to measure the baseline.
+            (self.calibrating_windows, self.limit) = (0, None);
         }
-        self.rest(heard)
+        self.starting_limit(has_foreground)
     }
 
-    /// Nothing was copied: the limit with which the next copy begins. A window is long, so where somebody may
-    /// be disturbed it begins low.
-    fn rest(&mut self, heard: bool) -> Option<u64> {
-        self.bore = match (self.limit.take(), self.bore) {
+    /// The rate limit for the next copy: the last limit while that is fresh, then the floor if
+    /// there is a foreground, because a whole window passes before any correction.
+    fn starting_limit(&mut self, has_foreground: bool) -> Option<u64> {
+        self.last_limit = match (self.limit.take(), self.last_limit) {
             (Some(limit), _) => Some((limit, 0)),
             (None, Some((limit, since))) if since < FORGET_WINDOWS => Some((limit, since + 1)),
-            (None, _) if heard && self.peak.bytes_per_s() > 0 => {
+            (None, _) if has_foreground && self.peak.bytes_per_s() > 0 => {
                 Some((self.floor(), FORGET_WINDOWS))
             }
             (None, _) => None,
         };
-        self.bore.map(|(limit, _)| limit)
+        self.last_limit.map(|(limit, _)| limit)
     }
 
-    /// Whether copies take everything in the next window, to learn what that is.
-    fn probes(&mut self, copied_per_s: u64) -> bool {
+    /// Advances the probe of the peak rate, and returns whether copies run unlimited in the next
+    /// window.
+    fn step_probe(&mut self, copied_per_s: u64) -> bool {
         self.since_probe = match self.limit {
             Some(_) => self.since_probe + 1,
             None => 0,
         };
-        let known = self.learned && self.since_probe < PROBE_EVERY_WINDOWS;
-        let (left, most) = match self.probing {
-            Some((left, most)) => (left - 1, most.max(copied_per_s)),
+        let known = self.peak_known && self.since_probe < PROBE_EVERY_WINDOWS;
+        let (left, max) = match self.probing {
+            Some((left, max)) => (left - 1, max.max(copied_per_s)),
             None if known => return false,
-            // What went before was held down, or only a part of a window.
+            // The window just ended was throttled, or only partly filled.
             None => (PROBE_WINDOWS - 1, copied_per_s),
         };
-        self.probing = (left > 0).then_some((left, most));
+        self.probing = (left > 0).then_some((left, max));
         if left == 0 {
-            self.peak.set(most);
-            (self.learned, self.since_probe) = (true, 0);
-            self.queue.anew();
+            self.peak.set(max);
+            (self.peak_known, self.since_probe) = (true, 0);
+            self.queue.reset_trials();
         }
         left > 0
     }
 
-    fn take(&mut self) {
+    fn increase(&mut self) {
         let Some(limit) = self.limit else { return };
-        let more = limit / 100 * UP_PERCENT;
-        self.limit = (more < self.peak.bytes_per_s() / 100 * UP_PERCENT).then_some(more);
+        let more = limit / 100 * STEP_UP_PERCENT;
+        self.limit = (more < self.peak.bytes_per_s() / 100 * STEP_UP_PERCENT).then_some(more);
     }
 
     fn floor(&self) -> u64 {
@@ -466,15 +482,15 @@ impl Adaptive {
     }
 }
 
-fn remember(of: &mut VecDeque<u64>, value: u64, most: usize) {
-    if of.len() == most {
-        of.pop_front();
+fn push_bounded(values: &mut VecDeque<u64>, value: u64, max: usize) {
+    if values.len() == max {
+        values.pop_front();
     }
-    of.push_back(value);
+    values.push_back(value);
 }
 
-fn median(of: &VecDeque<u64>) -> Option<u64> {
-    let mut sorted: alloc::vec::Vec<u64> = of.iter().copied().collect();
+fn median(values: &VecDeque<u64>) -> Option<u64> {
+    let mut sorted: alloc::vec::Vec<u64> = values.iter().copied().collect();
     sorted.sort_unstable();
     sorted.get(sorted.len() / 2).copied()
 }

@@ -35,7 +35,7 @@ use narad_core::leases::LeaseTable;
 use narad_core::liveness::Liveness;
 use narad_core::manifest::Manifest;
 use narad_core::meta::{Assignment, Command, EpochEnd, MetaState};
-use narad_core::moves::target::{TargetEffect, Told};
+use narad_core::moves::target::{SourceReport, TargetEffect};
 use narad_core::moves::{MoveLease, OwnerWatch, SourceInput, SourcePartition, TargetMove};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -94,7 +94,7 @@ pub struct Part {
     /// Staged bytes that are kept aside.
     pub aside: Vec<Staging>,
     /// What a source told, saved.
-    pub told: Option<Told>,
+    pub told: Option<SourceReport>,
     /// Ended copies whose records are in the WAL.
     pub salvaged: BTreeMap<Epoch, EpochEnd>,
     /// A deletion that may come again.
@@ -189,9 +189,9 @@ pub struct Ghost {
     pub sinks: BTreeMap<AttachEpoch, children::Sink>,
 }
 
-/// A lease in the hands of a consumer.
+/// A lease that a consumer holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Held {
+pub struct ConsumerLease {
     /// The partition.
     pub p: usize,
     /// The record's place.
@@ -248,7 +248,7 @@ pub struct World {
     /// Calls that may arrive later.
     pub calls: Vec<LateCall>,
     /// Leases that consumers hold, oldest first.
-    pub held: Vec<Held>,
+    pub held: Vec<ConsumerLease>,
     /// The nodes.
     pub nodes: Vec<Arc<Node>>,
     /// Partitions by number, those of deleted topics too.

@@ -14,7 +14,7 @@ use narad_core::liveness::{
     BeatId, Liveness, LivenessEffect, LivenessInput, PromoteHold, ProposalEnd, RoundId,
 };
 use narad_core::meta::{Command, MetaState};
-use narad_core::planner::{Disks, DrainTold, Plan};
+use narad_core::planner::{Disks, DrainReport, Plan};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ pub(super) struct Told {
     /// Index of the metadata under which it counted what follows.
     pub(super) applied: RaftIndex,
     /// What holds it if it drains.
-    pub(super) drain: DrainTold,
+    pub(super) drain: DrainReport,
     pub(super) disk_free_bytes: u64,
     pub(super) disk_used_bytes: u64,
     pub(super) failed_partitions: u32,
@@ -129,7 +129,7 @@ impl Beats {
         self.told.retain(|id, _| state.members.contains_key(id));
         self.leaving.retain(|id, _| state.members.contains_key(id));
         Arc::make_mut(&mut self.sizes).retain(|key, _| state.topics.contains_key(&key.topic));
-        let drain = DrainTold {
+        let drain = DrainReport {
             undispatched: beat.undispatched,
             waiting_for: beat.waiting_for.iter().cloned().collect(),
             held_copies: u64::from(beat.held_copies),

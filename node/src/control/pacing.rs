@@ -40,7 +40,7 @@ pub(super) fn start(core: Rc<Core>, bulk: Arc<BulkServer>) {
             };
             apply(&core, &bulk, limits);
             // Whatever is set for copies.
-            narad_storage::removals_spare(Limits::spares(adaptive.under_way_bytes));
+            narad_storage::removals_spare(Limits::protects_foreground(adaptive.under_way_bytes));
             // A fixed limit counts at once. That does not end a window: while moves begin and end the
             // metadata changes all the time, and what happened in some milliseconds says little.
             let changed = std::pin::pin!(meta.changed());
@@ -104,7 +104,7 @@ impl Windows {
         let copied_bytes = self.copied_bytes(copied(core, bulk));
         copied_bytes > 0 && {
             let calls = core.ctx.pace.foreground.calls_since(&self.calls_before);
-            self.machine.is_met(calls, copied_bytes)
+            self.machine.ends_window_early(calls, copied_bytes)
         }
     }
 
@@ -127,7 +127,7 @@ impl Windows {
         self.copying = window.copied_bytes > 0;
         let limits = match set {
             None => self.machine.step(window),
-            Some(limit) => self.machine.watch(window, limit == UNLIMITED),
+            Some(limit) => self.machine.observe(window, limit == UNLIMITED),
         };
         if window.copied_bytes > 0 {
             let baseline_us = self.machine.baseline_us();
@@ -139,12 +139,12 @@ impl Windows {
 
 fn apply(core: &Core, bulk: &BulkServer, limits: Limits) {
     let pace = &core.ctx.pace;
-    pace.under_way_bytes
+    pace.in_flight_bytes
         .store(limits.under_way_bytes, Ordering::Relaxed);
-    let spares = Limits::spares(limits.under_way_bytes);
-    bulk.set_reading_bytes(limits.under_way_bytes, spares);
-    pace.gives_way.store(limits.gives_way, Ordering::Relaxed);
-    bulk.set_gives_way(limits.gives_way);
+    let spares = Limits::protects_foreground(limits.under_way_bytes);
+    bulk.set_read_limit(limits.under_way_bytes, spares);
+    pace.low_priority.store(limits.gives_way, Ordering::Relaxed);
+    bulk.set_low_priority(limits.gives_way);
     let limit = limits.bytes_per_s.unwrap_or(0);
     if pace.limit_bytes_per_s.swap(limit, Ordering::Relaxed) != limit {
         bulk.set_rate_bytes_per_s(limit);

@@ -70,7 +70,7 @@ fn name(effect: &TargetEffect) -> Option<(&'static str, Failure)> {
         TargetEffect::CloseSource => ("close", Failure::Close),
         TargetEffect::Wait { .. }
         | TargetEffect::Interrupt
-        | TargetEffect::Report(_)
+        | TargetEffect::Log(_)
         | TargetEffect::Done { .. } => return None,
     })
 }

@@ -1,9 +1,8 @@
-//! What moves into this node look like from outside: running ones, the latest finished ones, and
-//! the parts of each freeze.
+//! Operator views of inbound moves: running moves, recently finished moves, and freeze timings.
 //!
-//! What this file keeps true: the history is bounded; every figure was measured, none is made up.
+//! Invariants: the history is bounded; every figure is measured.
 
-use super::limits::HISTORY;
+use super::limits::HISTORY_MOVES;
 use crate::context::NodeContext;
 use crate::metrics::{FreezeLabel, FreezePart, Metrics, MoveLabel, MoveOutcome as Ended};
 use narad_core::moves::MoveOutcome;
@@ -12,36 +11,35 @@ use narad_wire::view::{FreezeSplitView, MoveView};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Times of one freeze, measured at the target.
+/// Timings of one freeze, measured at the target.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Freeze {
-    /// When the source was asked to freeze: the freeze is shorter than what is counted from here.
-    pub(super) asked: Option<Instant>,
-    /// When the flip was asked for, and when it was known.
+pub(super) struct FreezeTimings {
+    /// When the freeze was requested. The source freezes slightly later, so durations from here are
+    /// upper bounds.
+    pub(super) requested_at: Option<Instant>,
+    /// When the flip was proposed, and when its outcome arrived.
     pub(super) flip: Option<(Instant, Instant)>,
-    /// Its parts.
     pub(super) split: FreezeSplitView,
-    /// Bytes drained.
+    /// Bytes drained during the freeze.
     pub(super) bytes: u64,
-    /// From asking until the shard served.
+    /// Time from the freeze request until the shard served.
     pub(super) whole_us: u64,
 }
 
-impl Freeze {
-    /// The shard serves since then: perhaps before the mover knew of the flip, since the applied metadata
-    /// is published to all executors at once.
+impl FreezeTimings {
+    /// Records that the shard began serving at `since`. That can precede the mover learning of the
+    /// flip, because applied metadata is published to all executors at once.
     pub(super) fn served(&mut self, since: Instant) {
         if let Some((began, known)) = self.flip {
             self.split.flip_us = us(known.min(since).saturating_duration_since(began));
             self.split.takeover_us = us(since.saturating_duration_since(known));
         }
-        if let Some(asked) = self.asked {
-            self.whole_us = us(since.saturating_duration_since(asked));
+        if let Some(requested_at) = self.requested_at {
+            self.whole_us = us(since.saturating_duration_since(requested_at));
         }
     }
 }
 
-/// Microseconds since `from`.
 pub(super) fn us_since(from: Instant) -> u64 {
     us(from.elapsed())
 }
@@ -50,7 +48,6 @@ fn us(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// The name of a phase in a view.
 fn phase_name(phase: MovePhase) -> &'static str {
     match phase {
         MovePhase::Waiting => "waiting",
@@ -66,44 +63,41 @@ fn phase_name(phase: MovePhase) -> &'static str {
     }
 }
 
-/// What the shell knows of a move beside its machine.
-pub(super) struct Facts<'a> {
+/// Measurements of a move that the shell keeps and the state machine lacks.
+pub(super) struct ShellStats<'a> {
     pub(super) ctx: &'a NodeContext,
     pub(super) began: Instant,
-    /// Bytes of the copy that runs.
+    /// Bytes received by the copy in progress.
     pub(super) live_bytes: u64,
-    /// All that was copied, and the time that it took.
-    pub(super) copied: Copied,
-    pub(super) freeze: Freeze,
+    pub(super) copied: CopyTotals,
+    pub(super) freeze: FreezeTimings,
 }
 
-/// What was copied in the life of a worker, in all passes and drains.
+/// Totals over all passes and drains of one worker.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Copied {
-    /// Bytes.
+pub(super) struct CopyTotals {
     pub(super) bytes: u64,
-    /// Time spent copying them, in microseconds.
+    /// Time spent copying.
     pub(super) us: u64,
 }
 
-impl Copied {
-    /// With what the latest copy did.
-    pub(super) fn and(self, bytes: u64, us: u64) -> Self {
+impl CopyTotals {
+    pub(super) fn plus(self, bytes: u64, us: u64) -> Self {
         Self {
             bytes: self.bytes.saturating_add(bytes),
             us: self.us.saturating_add(us),
         }
     }
 
-    /// Bytes a second; 0 when nothing was copied.
+    /// The mean rate; 0 when nothing was copied.
     fn bytes_per_s(self) -> u64 {
         let rate = u128::from(self.bytes) * 1_000_000 / u128::from(self.us.max(1));
         u64::try_from(rate).unwrap_or(u64::MAX)
     }
 }
 
-/// How long the source has been frozen, as far as the phase says that it is, in microseconds.
-fn frozen_for_us(phase: MovePhase, freeze: &Freeze) -> u64 {
+/// How long the source has been frozen so far; 0 outside a freeze.
+fn frozen_for_us(phase: MovePhase, freeze: &FreezeTimings) -> u64 {
     let frozen = match phase {
         MovePhase::Freezing
         | MovePhase::Finalizing
@@ -116,63 +110,63 @@ fn frozen_for_us(phase: MovePhase, freeze: &Freeze) -> u64 {
         | MovePhase::RollingBack
         | MovePhase::Ended => false,
     };
-    freeze.asked.filter(|_| frozen).map_or(0, us_since)
+    freeze.requested_at.filter(|_| frozen).map_or(0, us_since)
 }
 
-/// A move as operators see it.
-pub(super) fn view(progress: &MoveProgress, facts: &Facts<'_>) -> MoveView {
-    let state = facts.ctx.state();
+/// Builds the view that `narad cluster moves` shows.
+pub(super) fn view(progress: &MoveProgress, stats: &ShellStats<'_>) -> MoveView {
+    let state = stats.ctx.state();
     let topic = state.topics.get(&progress.key.topic);
     let target = state
         .assignment(progress.key)
         .and_then(|a| a.target.as_ref())
         .filter(|t| t.move_id == progress.move_id);
-    let elapsed_ms = us_since(facts.began) / 1_000;
-    let so_far = facts.copied.bytes_per_s();
+    let elapsed_ms = us_since(stats.began) / 1_000;
+    let so_far = stats.copied.bytes_per_s();
     MoveView {
         topic: topic.map_or_else(String::new, |topic| topic.name.0.clone()),
         partition: progress.key.partition.0,
         source: progress.from.0.clone(),
-        target: facts.ctx.id.0.clone(),
+        target: stats.ctx.id.0.clone(),
         move_id: progress.move_id.0,
         phase: phase_name(progress.phase).into(),
-        bytes_done: progress.bytes_done + facts.live_bytes,
-        bytes_left: progress.bytes_left.saturating_sub(facts.live_bytes),
+        bytes_done: progress.bytes_done + stats.live_bytes,
+        bytes_left: progress.bytes_left.saturating_sub(stats.live_bytes),
         bytes_per_s: progress.bytes_per_s.unwrap_or(so_far),
         write_bytes_per_s: progress.write_bytes_per_s,
         passes: progress.passes,
         converged: progress.converged.unwrap_or(false),
         elapsed_ms,
-        freeze_us: facts.freeze.whole_us,
-        split: facts.freeze.split,
+        freeze_us: stats.freeze.whole_us,
+        split: stats.freeze.split,
         last_error: progress.last_error.clone().unwrap_or_default(),
         handoff_id: target.and_then(|t| t.handoff).map_or(0, |id| id.0),
         outcome: String::new(),
         tails: progress.tails.clone(),
         manual: target.is_some_and(|t| t.manual),
-        frozen_for_us: frozen_for_us(progress.phase, &facts.freeze),
+        frozen_for_us: frozen_for_us(progress.phase, &stats.freeze),
         ..MoveView::default()
     }
 }
 
-/// The latest finished moves.
+/// The most recently finished moves, at most [`HISTORY_MOVES`].
 #[derive(Default)]
 pub(super) struct History {
     finished: VecDeque<MoveView>,
 }
 
 impl History {
-    /// All of them, latest last.
+    /// Oldest first.
     pub(super) fn all(&self) -> Vec<MoveView> {
         self.finished.iter().cloned().collect()
     }
 
-    /// Remembers one, and counts it.
+    /// Records a finished move in the history and in the metrics.
     pub(super) fn add(
         &mut self,
         mut view: MoveView,
         outcome: MoveOutcome,
-        freeze: &Freeze,
+        freeze: &FreezeTimings,
         promoted: bool,
         m: &Metrics,
     ) {
@@ -193,21 +187,21 @@ impl History {
             .inc();
         if outcome == MoveOutcome::Flipped {
             m.move_seconds.observe(view.elapsed_ms as f64 / 1_000.0);
-            if !promoted && freeze.asked.is_some() {
+            if !promoted && freeze.requested_at.is_some() {
                 observe_freeze(freeze, m);
             }
             if !promoted && !view.converged {
                 m.moves_not_converged.inc();
             }
         }
-        if self.finished.len() == HISTORY {
+        if self.finished.len() == HISTORY_MOVES {
             self.finished.pop_front();
         }
         self.finished.push_back(view);
     }
 }
 
-fn observe_freeze(freeze: &Freeze, m: &Metrics) {
+fn observe_freeze(freeze: &FreezeTimings, m: &Metrics) {
     let split = &freeze.split;
     for (part, us) in [
         (FreezePart::Settle, split.settle_us),
@@ -231,23 +225,23 @@ mod tests {
 
     #[test]
     fn the_pace_of_short_passes_is_that_of_all_of_them() {
-        assert_eq!(Copied::default().bytes_per_s(), 0);
+        assert_eq!(CopyTotals::default().bytes_per_s(), 0);
         // Three passes, each too short to be measured alone.
-        let all = Copied::default()
-            .and(1_000, 500)
-            .and(0, 100)
-            .and(3_000, 1_400);
+        let all = CopyTotals::default()
+            .plus(1_000, 500)
+            .plus(0, 100)
+            .plus(3_000, 1_400);
         assert_eq!(all.bytes_per_s(), 2_000_000);
-        let most = Copied::default().and(u64::MAX, 1).and(1, 0);
+        let most = CopyTotals::default().plus(u64::MAX, 1).plus(1, 0);
         assert_eq!(most.bytes_per_s(), u64::MAX);
     }
 
     #[test]
     fn a_freeze_so_far_is_shown_while_the_source_is_frozen_and_not_before_or_after() {
-        let asked = Instant::now() - Duration::from_millis(20);
-        let frozen = Freeze {
-            asked: Some(asked),
-            ..Freeze::default()
+        let requested_at = Instant::now() - Duration::from_millis(20);
+        let frozen = FreezeTimings {
+            requested_at: Some(requested_at),
+            ..FreezeTimings::default()
         };
         for phase in [
             MovePhase::Freezing,
@@ -257,13 +251,17 @@ mod tests {
             MovePhase::TakingOver,
         ] {
             assert!(frozen_for_us(phase, &frozen) >= 20_000, "{phase:?}");
-            // The permission is being recorded: nobody was asked yet.
-            assert_eq!(frozen_for_us(phase, &Freeze::default()), 0, "{phase:?}");
+            // The handoff is still being recorded, so no freeze has been requested.
+            assert_eq!(
+                frozen_for_us(phase, &FreezeTimings::default()),
+                0,
+                "{phase:?}"
+            );
         }
         for phase in [MovePhase::CatchUp, MovePhase::RollingBack, MovePhase::Ended] {
             assert_eq!(frozen_for_us(phase, &frozen), 0, "{phase:?}");
         }
-        let served = Freeze {
+        let served = FreezeTimings {
             whole_us: 21_000,
             ..frozen
         };

@@ -1,7 +1,6 @@
-//! Stopping an operation of a move half way.
+//! Cancellation of a move's running operation.
 //!
-//! What this file keeps true: an operation that is stopped answers all the same, so that the worker
-//! is never left waiting.
+//! Invariants: a cancelled operation still returns a result, so the worker never waits forever.
 
 use super::receive::CopyError;
 use futures::future::{Either, select};
@@ -10,7 +9,7 @@ use std::future::Future;
 use std::pin::pin;
 use tokio::sync::Notify;
 
-/// The operation was stopped.
+/// The operation was cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Stopped;
 
@@ -20,31 +19,31 @@ impl From<Stopped> for CopyError {
     }
 }
 
-/// Tells the operation that runs to stop.
+/// A cancellation signal, reused for each operation of one move.
 #[derive(Default)]
 pub(super) struct Interrupt {
-    asked: Cell<bool>,
+    stopped: Cell<bool>,
     notify: Notify,
 }
 
 impl Interrupt {
-    /// A new operation begins: nobody has asked it to stop.
+    /// Clears the signal for a new operation.
     pub(super) fn arm(&self) {
-        self.asked.set(false);
+        self.stopped.set(false);
     }
 
-    /// Asks the operation to stop.
+    /// Cancels the running operation.
     pub(super) fn stop(&self) {
-        self.asked.set(true);
+        self.stopped.set(true);
         self.notify.notify_waiters();
     }
 
-    /// Runs `work` unless and until it is asked to stop; then the future is dropped.
+    /// Runs `work` until it completes or is cancelled. Cancellation drops the future.
     pub(super) async fn race<T>(&self, work: impl Future<Output = T>) -> Result<T, Stopped> {
         let mut stop = pin!(self.notify.notified());
-        // Registered before the flag is read, so that no stop falls in between.
+        // Register before reading the flag, so that a concurrent `stop` is not missed.
         stop.as_mut().enable();
-        if self.asked.get() {
+        if self.stopped.get() {
             return Err(Stopped);
         }
         match select(pin!(work), stop).await {

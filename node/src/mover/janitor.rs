@@ -1,12 +1,12 @@
-//! Clearing away staging that no move needs any more.
+//! Deletes staging directories that no move needs.
 //!
-//! What this file keeps true: staged bytes go only behind a barrier, when the topic is gone, when
-//! this node owns the partition, or when the owner has said that it serves (until then they may be
-//! the last copy); what a running move may adopt is kept.
+//! Invariants: staged bytes are deleted only after a barrier, and only if the topic is gone, this
+//! node owns the partition, or the owner has confirmed that it serves (until then they may be the
+//! last copy); staging that a running move may adopt is kept.
 
 use super::limits::KEEP_STAGING_MS;
 use super::source::Source;
-use super::{Mover, told};
+use super::{Mover, report_file};
 use narad_core::ids::{Epoch, MoveId, NodeId, PartitionIndex, PartitionKey, TopicId};
 use narad_core::meta::MetaState;
 use narad_core::reclaim::{StagingFate, staging_fate};
@@ -16,7 +16,7 @@ use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
 impl Mover {
-    /// Looks at everything staged, in the background.
+    /// Starts a sweep of all staging in the background.
     pub(super) fn sweep(self: Rc<Self>) {
         glommio::spawn_local(async move {
             if let Err(why) = self.sweep_now().await {
@@ -43,51 +43,52 @@ impl Mover {
             .filter_map(|path| Some((key_of(&path)?, path)))
             .filter(|(key, _)| idle(*key))
             .collect();
-        // A target that died after its install has left no staging, only what it was told.
-        let resting = self.running.borrow().is_empty();
-        if left.is_empty() && asides.is_empty() && !(resting && told::any(&self.root).await) {
+        // A target that crashed after its install leaves no staging, only report files.
+        let no_moves = self.running.borrow().is_empty();
+        if left.is_empty() && asides.is_empty() && !(no_moves && report_file::any(&self.root).await)
+        {
             return Ok(());
         }
         self.ctx.barrier().await.map_err(|e| text(&e))?;
         let state = self.ctx.state();
         for staging in left {
-            let gone = self.may_go(&state, staging.key, &staging.path).await;
-            // A move may have begun while the owner was asked.
+            let gone = self.may_delete(&state, staging.key, &staging.path).await;
+            // A move may have begun during the call to the owner.
             if gone && idle(staging.key) {
                 layout::delete_staging(&self.root, staging.key, staging.move_id)
                     .await
                     .map_err(|e| text(&e))?;
-                self.unwanted.borrow_mut().remove(&staging.key);
+                self.out_of_space.borrow_mut().remove(&staging.key);
                 tracing::info!(key = %staging.key, move_id = %staging.move_id, "left-over staging deleted");
             }
         }
         for (key, path) in asides {
-            if self.may_go(&state, key, &path).await && idle(key) {
+            if self.may_delete(&state, key, &path).await && idle(key) {
                 layout::delete_asides(&self.root, key)
                     .await
                     .map_err(|e| text(&e))?;
                 tracing::info!(%key, "bytes that were set aside are deleted: the partition is served");
             }
         }
-        // Looked at anew, because moves may have begun meanwhile, and newer than any of them: a move
-        // that runs here is applied here.
+        // Read the metadata again, because moves may have begun meanwhile. Every move that runs
+        // here has been applied here, so this version names them all.
         let recorded = self
             .ctx
             .state()
             .assignments()
             .filter_map(|(key, a)| Some((key, a.target.as_ref()?.move_id)))
             .collect();
-        told::forget_others(&self.root, recorded).await;
+        report_file::forget_others(&self.root, recorded).await;
         Ok(())
     }
 
-    async fn may_go(&self, state: &MetaState, key: PartitionKey, path: &Path) -> bool {
+    async fn may_delete(&self, state: &MetaState, key: PartitionKey, path: &Path) -> bool {
         match staging_fate(&self.ctx.id, state, key) {
             StagingFate::Keep => false,
             StagingFate::Delete => true,
             StagingFate::AskOwner { owner, epoch } => {
-                let unwanted = self.unwanted.borrow().contains(&key);
-                (unwanted || old_enough(path)) && self.serves(key, owner, epoch).await
+                let out_of_space = self.out_of_space.borrow().contains(&key);
+                (out_of_space || old_enough(path)) && self.serves(key, owner, epoch).await
             }
         }
     }
@@ -104,7 +105,7 @@ impl Mover {
     }
 }
 
-/// The partition that a directory's name begins with: `tT-pP-…`.
+/// Parses the partition from a directory name of the form `tT-pP-…`.
 fn key_of(path: &Path) -> Option<PartitionKey> {
     let mut parts = path.file_name()?.to_str()?.split('-');
     let topic = parts.next()?.strip_prefix('t')?.parse().ok()?;
@@ -115,7 +116,8 @@ fn key_of(path: &Path) -> Option<PartitionKey> {
     })
 }
 
-/// Nothing in the directory changed for long enough. An unreadable time counts as new.
+/// Whether the directory has been unchanged for [`KEEP_STAGING_MS`]. An unreadable mtime counts as
+/// recent.
 fn old_enough(path: &Path) -> bool {
     let modified = std::fs::metadata(path).and_then(|meta| meta.modified());
     modified

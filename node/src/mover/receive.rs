@@ -1,12 +1,12 @@
-//! Bytes of a copy: from the source's bulk channel into the staged files.
+//! Receives segment bytes from the source's bulk channel into the staging.
 //!
-//! What this file keeps true: bytes are staged in order and verified as they arrive; what was staged
-//! before a failure stays, and what was staged a moment ago survives a crash, without a pause for it;
-//! memory is bounded by the writes in flight; only an unfrozen copy waits for the rate limit.
+//! Invariants: bytes are staged in order and verified on arrival; bytes staged before a failure are
+//! kept; checkpoints make them durable without pausing the copy; memory is bounded by the writes in
+//! flight; only a copy outside the freeze waits for the rate limit.
 
-use super::courtesy::Courtesy;
 use super::interrupt::Interrupt;
-use super::limits::{AHEAD, CHECKPOINT_MS, CHUNK_BYTES, RANGE_BYTES, RENEW_MS, STREAMS};
+use super::limits::{CHECKPOINT_MS, CHUNK_BYTES, PIPELINE_DEPTH, RANGE_BYTES, RENEW_MS, STREAMS};
+use super::priority::CopyPriority;
 use super::source::{NotMember, Source};
 use super::throttle::Throttle;
 use crate::metrics::{Direction, DirectionLabel, Metrics};
@@ -21,33 +21,27 @@ use std::time::{Duration, Instant};
 /// Why a copy stopped early.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CopyError {
-    /// The wire.
+    /// The bulk stream failed.
     #[error(transparent)]
     Bulk(#[from] BulkError),
-    /// The staged files, or bytes that do not verify.
+    /// A staged file failed, or received bytes did not verify.
     #[error(transparent)]
     Stage(#[from] StageError),
     /// The source's address is not known.
     #[error(transparent)]
     Source(#[from] NotMember),
-    /// The source sent fewer bytes than were asked for.
     #[error("the source sent {got} bytes where {want} were asked for")]
-    Short {
-        /// Bytes that came.
-        got: usize,
-        /// Bytes asked for.
-        want: usize,
-    },
-    /// A whole segment is not as the source has described it.
+    Short { got: usize, want: usize },
+    /// A completely copied segment does not match the source's manifest.
     #[error("a segment is not as its source describes it; the source reads it again")]
     Differs,
-    /// The worker does not want it any more.
+    /// The worker cancelled the copy.
     #[error("the copy was stopped")]
     Interrupted,
 }
 
-/// What one copy is done with.
-pub(super) struct Receive<'a> {
+/// The parameters of one pass or drain.
+pub(super) struct RangeCopy<'a> {
     /// Bulk address of the source.
     pub(super) addr: &'a str,
     pub(super) tls: Option<&'a narad_wire::bulk::BulkTls>,
@@ -55,18 +49,18 @@ pub(super) struct Receive<'a> {
     pub(super) move_id: MoveId,
     pub(super) token: u64,
     pub(super) throttle: Option<&'a Throttle>,
-    pub(super) courtesy: &'a Courtesy,
+    pub(super) priority: &'a CopyPriority,
     /// The frozen source, whose freeze is renewed as bytes arrive.
     pub(super) renew: Option<(&'a Source, HandoffId)>,
     pub(super) interrupt: &'a Interrupt,
     pub(super) live_bytes: &'a Cell<u64>,
     pub(super) metrics: &'a Metrics,
-    /// Whether what the source told of these ranges is saved: before, nothing of them is made durable.
-    pub(super) vouched: &'a dyn Fn() -> bool,
+    /// Whether the source's report for these ranges is durable. No checkpoint is taken until it is.
+    pub(super) report_is_saved: &'a dyn Fn() -> bool,
 }
 
-/// The ranges in pieces, each small enough to be asked for at once. Made as they are wanted: how
-/// many there are is what a peer has claimed.
+/// Splits the ranges into requests of at most [`RANGE_BYTES`]. The iterator is lazy because the
+/// lengths come from a peer and may be huge.
 fn pieces(ranges: &[CopyRange], template: RangeRequest) -> impl Iterator<Item = RangeRequest> + '_ {
     ranges.iter().flat_map(move |range| {
         let whole = range.to.saturating_sub(range.from);
@@ -82,9 +76,9 @@ fn pieces(ranges: &[CopyRange], template: RangeRequest) -> impl Iterator<Item = 
     })
 }
 
-impl Receive<'_> {
-    /// Copies the ranges; on a failure what came before it is staged. `streams` are kept for the
-    /// next copy; a kept one that the source has closed meanwhile is replaced once.
+impl RangeCopy<'_> {
+    /// Copies the ranges. After a failure, the bytes received so far remain staged. `streams` are
+    /// kept for the next copy; if the source has closed a kept stream, the copy reconnects once.
     pub(super) async fn run(
         &self,
         streams: &mut Vec<BulkStream>,
@@ -100,7 +94,7 @@ impl Receive<'_> {
             result = self.copy(streams, staging, ranges).await;
         }
         if result.is_err() {
-            // Requests that were not read to their end must not be answered into the next copy.
+            // Unread responses must not reach the next copy.
             streams.clear();
         }
         result
@@ -133,7 +127,7 @@ impl Receive<'_> {
         let mut copied = 0;
         let (mut renewed, mut saved) = (Instant::now(), Instant::now());
         while !(waiting.peek().is_none() && asked.is_empty()) {
-            while asked.len() < lanes * AHEAD
+            while asked.len() < lanes * PIPELINE_DEPTH
                 && let Some(piece) = waiting.peek().copied()
             {
                 waiting.next();
@@ -150,7 +144,7 @@ impl Receive<'_> {
             copied += piece.len;
             self.renew_if_due(&mut renewed);
             let due = saved.elapsed() >= Duration::from_millis(CHECKPOINT_MS);
-            if due && self.renew.is_none() && (self.vouched)() {
+            if due && self.renew.is_none() && (self.report_is_saved)() {
                 staging.checkpoint();
                 saved = Instant::now();
             }
@@ -178,9 +172,9 @@ impl Receive<'_> {
         let mut at = piece.from;
         let end = piece.from + piece.len;
         while at < end {
-            self.courtesy.look();
-            let most = self.throttle.map_or(CHUNK_BYTES, Throttle::chunk_bytes);
-            let want = usize::try_from(end - at).map_or(most, |left| left.min(most));
+            self.priority.apply();
+            let chunk_bytes = self.throttle.map_or(CHUNK_BYTES, Throttle::chunk_bytes);
+            let want = usize::try_from(end - at).map_or(chunk_bytes, |left| left.min(chunk_bytes));
             let mut buffer = staging.buffer(want);
             let got = self
                 .interrupt
@@ -193,7 +187,7 @@ impl Receive<'_> {
             staging.write(piece.segment, at, buffer).await?;
             at += got as u64;
             if let Some(throttle) = self.throttle {
-                // The sources pace what they send; this binds when several send to this node.
+                // Each source paces its own output, so this limit binds only with several sources.
                 self.interrupt.race(throttle.take(got as u64)).await?;
             }
             self.live_bytes.set(self.live_bytes.get() + got as u64);
@@ -207,7 +201,7 @@ impl Receive<'_> {
         Ok(())
     }
 
-    /// The drain makes progress: the source's freeze lives on. Nobody waits for the answer.
+    /// Renews the source's freeze while the drain makes progress, without waiting for the answer.
     fn renew_if_due(&self, renewed: &mut Instant) {
         let Some((source, handoff_id)) = self.renew else {
             return;

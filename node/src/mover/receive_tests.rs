@@ -184,19 +184,19 @@ impl Target {
         ranges: &[CopyRange],
         throttle: Option<&Throttle>,
     ) -> Result<u64, CopyError> {
-        let receive = Receive {
+        let receive = RangeCopy {
             addr,
             tls: None,
             key: KEY,
             move_id: MOVE,
             token: TOKEN,
             throttle,
-            courtesy: &Courtesy::new(Arc::default()),
+            priority: &CopyPriority::new(Arc::default()),
             renew: None,
             interrupt: &self.interrupt,
             live_bytes: &self.live,
             metrics: &self.metrics,
-            vouched: &|| true,
+            report_is_saved: &|| true,
         };
         receive.run(&mut self.streams, staging, ranges).await
     }
@@ -282,14 +282,14 @@ fn a_copy_with_passes_and_a_drain_is_the_source_bit_for_bit() {
 }
 
 #[test]
-fn a_copy_of_nothing_asks_nobody() {
+fn an_empty_copy_makes_no_connection() {
     let to = Dir::new("nothing-to");
     let root = to.0.clone();
     on_executor(&to.0, move || async move {
         let mut staging = Staging::open_or_create(&root, KEY, MOVE, &small())
             .await
             .expect("staging");
-        // Nobody listens there: an empty drain costs no round trip.
+        // The port is closed, which proves that an empty drain needs no round trip.
         let copied = Target::new()
             .copy("127.0.0.1:1", &mut staging, &[], None)
             .await;
@@ -310,7 +310,7 @@ fn a_copy_that_is_stopped_or_cut_off_goes_on_where_it_was() {
         let mut target = Target::new();
         let manifest = source.manifest();
         let ranges = ranges_of(&manifest, &[]);
-        // The first segment only, then the session is gone, then the worker wants no more.
+        // Copy the first segment, then close the session, then cancel the copy.
         target
             .copy(&source.addr, &mut staging, &ranges[..1], None)
             .await
@@ -362,7 +362,7 @@ fn a_limit_slows_a_copy_down_and_a_drain_ignores_it() {
         let ranges = ranges_of(&manifest, &[]);
         let mut target = Target::new();
         let throttle = Throttle::new(std::sync::Arc::default());
-        // Half of it a second: with the burst that is allowed it takes more than a second.
+        // Half of the bytes per second: even with the allowed burst, the copy takes over a second.
         let rate = manifest.total_bytes() / 2;
         throttle.set(Some(rate));
         let mut staging = Staging::open_or_create(&root, KEY, MOVE, &small())
@@ -386,8 +386,9 @@ fn a_limit_slows_a_copy_down_and_a_drain_ignores_it() {
     });
 }
 
-/// A wire that flips one byte of what the source sends, once, so far into the first connection.
-fn bad_wire(to: String, at: usize) -> String {
+/// Starts a proxy that flips one byte of the source's output, once, at position `at` of a
+/// connection.
+fn corrupting_proxy(to: String, at: usize) -> String {
     use std::io::{Read, Write};
     use std::sync::atomic::{AtomicBool, Ordering};
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -437,7 +438,7 @@ fn a_byte_that_is_flipped_on_the_wire_is_found_and_its_segment_goes_on() {
     on_executor(&from.0, move || async move {
         let source = SourceNode::start(&source_root).await;
         source.append(20_000).await;
-        let wire = bad_wire(source.addr.clone(), 700_000);
+        let wire = corrupting_proxy(source.addr.clone(), 700_000);
         let manifest = source.manifest();
         let mut staging = Staging::open_or_create(&root, KEY, MOVE, &small())
             .await
@@ -450,7 +451,8 @@ fn a_byte_that_is_flipped_on_the_wire_is_found_and_its_segment_goes_on() {
             "the flipped byte is found: {found:?}"
         );
         staging.sync().await.expect("synced");
-        // What came before it is good, and the copy goes on from there over the same wire.
+        // The bytes before the flipped one are intact, so the copy resumes there through the same
+        // proxy.
         let rest = ranges_of(&manifest, &staging.progress());
         target
             .copy(&wire, &mut staging, &rest, None)

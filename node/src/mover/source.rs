@@ -1,8 +1,7 @@
-//! Calls of the target to the source of one move.
+//! The target's RPC calls to the source of one move.
 //!
-//! What this file keeps true: a typed refusal becomes the refusal that the source's own machine
-//! gave; everything else (no connection, no answer in time, an answer that cannot be understood)
-//! is "unreachable", never a refusal.
+//! Invariants: a typed refusal maps to the refusal that the source's state machine gave; every
+//! other failure (no connection, timeout, malformed answer) is "unreachable", never a refusal.
 
 use super::limits::{
     CHECK_CALL_MS, FREEZE_CALL_MS, RECHECK_CALL_MS, SESSION_CALL_MS, SMALL_CALL_MS,
@@ -24,16 +23,16 @@ use narad_wire::rpc::call;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Why a call to the source gave nothing.
+/// Why a call to the source failed.
 #[derive(Debug)]
 pub(super) enum CallError {
-    /// No answer.
+    /// No usable answer arrived.
     Unreachable(String),
-    /// The source's machine refused.
+    /// The source's state machine refused the call.
     Refused(SourceRefusal),
 }
 
-/// The owner has no address here.
+/// The metadata has no address for the owner.
 #[derive(Debug, thiserror::Error)]
 #[error("the owner {0} is not a member")]
 pub(super) struct NotMember(NodeId);
@@ -55,13 +54,13 @@ impl From<CallError> for TargetInput {
 
 /// A frozen source's answer.
 pub(super) struct Capture {
-    /// The final capture.
+    /// The source's final manifest.
     pub(super) manifest: Manifest,
     /// How long the source waited for appends in flight.
     pub(super) settle_us: u64,
 }
 
-/// The owner of one partition, as seen from the target of its move.
+/// A client for the owner of one moving partition.
 #[derive(Clone)]
 pub(super) struct Source {
     pub(super) ctx: Arc<NodeContext>,
@@ -72,7 +71,6 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// Where the owner's bulk channel listens.
     pub(super) fn bulk_addr(&self) -> Result<String, NotMember> {
         let state = self.ctx.state();
         let member = state.members.get(&self.owner);
@@ -97,7 +95,7 @@ impl Source {
         }
     }
 
-    fn judge<T>(&self, addr: &str, result: Result<T, WireError>) -> Result<T, CallError> {
+    fn classify<T>(&self, addr: &str, result: Result<T, WireError>) -> Result<T, CallError> {
         result.map_err(|error| {
             if error.connection_lost() {
                 self.pool.failed(addr);
@@ -109,7 +107,7 @@ impl Source {
         })
     }
 
-    /// Opens the session.
+    /// Opens the copy session.
     pub(super) async fn open(&self, epoch: Epoch) -> Result<CopyManifest, CallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.open_copy_request();
@@ -123,10 +121,10 @@ impl Source {
             read_copy_manifest(answer.get_manifest()?)
         })
         .await;
-        self.judge(&addr, result)
+        self.classify(&addr, result)
     }
 
-    /// Has the source read a segment from its disk again.
+    /// Asks the source to reread a segment from its disk.
     pub(super) async fn recheck(&self, segment: SegmentId) -> Result<Rechecked, CallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.recheck_request();
@@ -140,7 +138,7 @@ impl Source {
             request.send(),
             |answer| {
                 check(answer.has_error(), answer.get_error())?;
-                // The holes within it, and what is missing at its end.
+                // One range for each hole, and one for a missing end.
                 let damaged =
                     read_ranges(answer.get_damaged()?, narad_storage::limits::MAX_HOLES + 1);
                 Ok(Rechecked {
@@ -157,10 +155,10 @@ impl Source {
             tracing::warn!(key = %self.key, source = %self.owner, "a segment arrives damaged; if that goes on, upgrade its source, which cannot declare damage");
             return Ok(Rechecked::default());
         }
-        self.judge(&addr, result)
+        self.classify(&addr, result)
     }
 
-    /// Asks how the source stands, and whether it steers as asked.
+    /// Fetches the current manifest, and whether the source steers as requested.
     pub(super) async fn refresh(
         &self,
         steer: Option<Steer>,
@@ -177,10 +175,10 @@ impl Source {
             read_copy_manifest(answer.get_manifest()?).map(|copy| (copy, answer.get_steering()))
         })
         .await;
-        self.judge(&addr, result)
+        self.classify(&addr, result)
     }
 
-    /// Whether a staged prefix is the source's.
+    /// Whether a staged prefix equals the source's bytes.
     pub(super) async fn matches(&self, segment: &SegmentState) -> Result<bool, CallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.check_prefix_request();
@@ -193,7 +191,7 @@ impl Source {
             Ok(answer.get_match())
         })
         .await;
-        self.judge(&addr, result)
+        self.classify(&addr, result)
     }
 
     /// Freezes the source and takes its final capture.
@@ -213,10 +211,10 @@ impl Source {
             })
         })
         .await;
-        self.judge(&addr, result)
+        self.classify(&addr, result)
     }
 
-    /// Tells the source that the drain makes progress.
+    /// Extends the freeze's time to live.
     pub(super) async fn renew(&self, handoff_id: HandoffId) -> Result<(), CallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.renew_freeze_request();
@@ -227,7 +225,7 @@ impl Source {
             check(answer.has_error(), answer.get_error())
         })
         .await;
-        self.judge(&addr, result)
+        self.classify(&addr, result)
     }
 
     /// Closes the session, if the source can be reached.
@@ -242,9 +240,10 @@ impl Source {
                 check(answer.has_error(), answer.get_error())
             })
             .await;
-            self.judge(&addr, result)
+            self.classify(&addr, result)
         };
-        // The source closes sessions by itself when it learns that their move is over.
+        // A failure is harmless: the source closes the session itself once it applies the end of
+        // the move.
         if let Err(error) = closing.await {
             tracing::debug!(key = %self.key, move_id = %self.move_id, ?error, "session not closed by hand");
         }
@@ -262,7 +261,7 @@ impl Source {
             Ok(answer.get_serves())
         })
         .await;
-        self.judge(&addr, result)
+        self.classify(&addr, result)
     }
 }
 
@@ -273,7 +272,7 @@ struct Detail {
     current: Option<u64>,
 }
 
-/// The refusal that a fault stands for, if it is one of the source's machine.
+/// Decodes a refusal of the source's state machine; `None` for any other fault.
 fn refusal(fault: &WireFault) -> Option<SourceRefusal> {
     if fault.code == ErrorCode::NotOwner {
         return Some(SourceRefusal::NotOwner);
@@ -326,7 +325,7 @@ mod tests {
                 applied: RaftIndex(41)
             })
         );
-        // As an older release says it.
+        // Older releases omit `current`.
         assert_eq!(
             refusal(&fault(ErrorCode::Unavailable, r#"{"reason":"not_yet"}"#)),
             Some(SourceRefusal::NotYet {

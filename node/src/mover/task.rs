@@ -1,19 +1,19 @@
-//! The task of one move: it feeds the worker's machine and runs one operation at a time.
+//! The task of one move, which feeds the worker's state machine and runs one operation at a time.
 //!
-//! What this file keeps true: the machine sees every applied version of the metadata while an
-//! operation runs, so a move that is over stops at once; the death of an owner is timed here, on
-//! the monotonic clock, from when this node saw it.
+//! Invariants: the state machine sees metadata changes while an operation runs, so a move that is
+//! over stops immediately; an owner's death is timed here, on the monotonic clock, from when this
+//! node saw it.
 
 use super::Mover;
-use super::history::{Facts, view};
-use super::limits::{TICK_MS, TROUBLE_LOG_MS};
-use super::work::Work;
+use super::history::{ShellStats, view};
+use super::limits::{ERROR_LOG_MS, TICK_MS};
+use super::shell::MoveShell;
 use crate::clock::mono_ms;
 use crate::failpoint::steps;
 use futures::FutureExt;
 use futures::future::{Either, LocalBoxFuture, select};
 use narad_core::meta::MetaState;
-use narad_core::moves::target::{Report, TargetEffect, TargetInput, TargetMove};
+use narad_core::moves::target::{LogEvent, TargetEffect, TargetInput, TargetMove};
 use narad_core::moves::{MoveOutcome, OwnerWatch};
 use narad_wire::view::MoveView;
 use std::cell::RefCell;
@@ -22,8 +22,8 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// What others see of a running move.
-pub(super) struct Running {
+/// The part of a running move that other tasks can read.
+pub(super) struct RunningMove {
     pub(super) view: RefCell<MoveView>,
 }
 
@@ -34,16 +34,16 @@ fn applied(machine: &TargetMove, state: &MetaState) -> TargetInput {
     }
 }
 
-/// Runs a move to its end. Dropping the future stops it where it is; the next start goes on.
-pub(super) async fn run(mover: Rc<Mover>, mut machine: TargetMove, running: Rc<Running>) {
+/// Runs a move to its end. Dropping the future stops the move; it resumes at the node's next start.
+pub(super) async fn run(mover: Rc<Mover>, mut machine: TargetMove, running: Rc<RunningMove>) {
     let began = Instant::now();
     let (key, move_id) = (machine.key(), machine.move_id());
     tracing::info!(%key, %move_id, from = %machine.from(), "move into this node");
     let owner = machine.from().clone();
-    let work = Work::new(mover.clone(), key, move_id, machine.epoch(), owner.clone());
+    let shell = MoveShell::new(mover.clone(), key, move_id, machine.epoch(), owner.clone());
     let mut meta = mover.ctx.meta.clone();
-    let mut watch = OwnerWatch::new(mover.ctx.config.timings.force_promote_after_ms);
-    let mut troubles = Troubles::default();
+    let mut owner_watch = OwnerWatch::new(mover.ctx.config.timings.force_promote_after_ms);
+    let mut events = EventLog::default();
     let mut operation: Option<LocalBoxFuture<'_, TargetInput>> = None;
     let mut inputs = VecDeque::from([TargetInput::Start]);
     let outcome = loop {
@@ -51,45 +51,47 @@ pub(super) async fn run(mover: Rc<Mover>, mut machine: TargetMove, running: Rc<R
         while let Some(input) = inputs.pop_front() {
             for effect in machine.step(input) {
                 match effect {
-                    TargetEffect::Report(report) => troubles.log(&machine, report),
-                    TargetEffect::Interrupt => work.interrupt.stop(),
+                    TargetEffect::Log(event) => events.log(&machine, event),
+                    TargetEffect::Interrupt => shell.interrupt.stop(),
                     TargetEffect::Done { outcome } => ended = Some(outcome),
                     wanted => {
-                        work.interrupt.arm();
+                        shell.interrupt.arm();
                         let step = steps::target(key, (&owner, move_id), wanted, |effect| {
-                            work.perform(effect)
+                            shell.perform(effect)
                         });
                         operation = Some(step.boxed_local());
                     }
                 }
             }
         }
-        running.view.replace(look(&mover, &machine, &work, began));
+        running
+            .view
+            .replace(current_view(&mover, &machine, &shell, began));
         if let Some(outcome) = ended {
             break outcome;
         }
         match next(&mut operation, &mut meta).await {
-            Event::Answer(input) => {
+            Wakeup::Answer(input) => {
                 operation = None;
                 inputs.push_back(input);
             }
-            Event::Meta => {
+            Wakeup::Meta => {
                 let state = meta.borrow_and_update().clone();
                 inputs.push_back(applied(&machine, &state));
-                inputs.extend(watch.look(key, &state, mono_ms()));
+                inputs.extend(owner_watch.observe(key, &state, mono_ms()));
             }
-            Event::Tick => {
+            Wakeup::Tick => {
                 let state = meta.borrow().clone();
-                inputs.extend(watch.look(key, &state, mono_ms()));
+                inputs.extend(owner_watch.observe(key, &state, mono_ms()));
             }
-            Event::Stopping => inputs.push_back(TargetInput::Shutdown),
+            Wakeup::Stopping => inputs.push_back(TargetInput::Shutdown),
         }
     };
     drop(operation);
-    finish(&mover, &machine, &work, began, outcome).await;
+    finish(&mover, &machine, &shell, began, outcome).await;
 }
 
-enum Event {
+enum Wakeup {
     Answer(TargetInput),
     Meta,
     Tick,
@@ -99,7 +101,7 @@ enum Event {
 async fn next(
     operation: &mut Option<LocalBoxFuture<'_, TargetInput>>,
     meta: &mut tokio::sync::watch::Receiver<std::sync::Arc<MetaState>>,
-) -> Event {
+) -> Wakeup {
     let answer = async {
         match operation {
             Some(operation) => operation.await,
@@ -109,38 +111,43 @@ async fn next(
     let tick = pin!(glommio::timer::sleep(Duration::from_millis(TICK_MS)));
     let changed = pin!(meta.changed());
     match select(pin!(answer), select(changed, tick)).await {
-        Either::Left((input, _)) => Event::Answer(input),
-        Either::Right((Either::Left((Ok(()), _)), _)) => Event::Meta,
-        Either::Right((Either::Left((Err(_), _)), _)) => Event::Stopping,
-        Either::Right((Either::Right(_), _)) => Event::Tick,
+        Either::Left((input, _)) => Wakeup::Answer(input),
+        Either::Right((Either::Left((Ok(()), _)), _)) => Wakeup::Meta,
+        Either::Right((Either::Left((Err(_), _)), _)) => Wakeup::Stopping,
+        Either::Right((Either::Right(_), _)) => Wakeup::Tick,
     }
 }
 
-fn look(mover: &Mover, machine: &TargetMove, work: &Work, began: Instant) -> MoveView {
-    let facts = Facts {
+fn current_view(
+    mover: &Mover,
+    machine: &TargetMove,
+    shell: &MoveShell,
+    began: Instant,
+) -> MoveView {
+    let stats = ShellStats {
         ctx: &mover.ctx,
         began,
-        live_bytes: work.live_bytes.get(),
-        copied: work.copied(),
-        freeze: work.freeze.get(),
+        live_bytes: shell.live_bytes.get(),
+        copied: shell.copied(),
+        freeze: shell.freeze.get(),
     };
-    let (damaged_records, damage) = work.damage.borrow().summary();
+    let (damaged_records, damage) = shell.damage.borrow().summary();
     MoveView {
         damaged_records,
         damage,
-        ..view(&machine.progress(), &facts)
+        ..view(&machine.progress(), &stats)
     }
 }
 
 async fn finish(
     mover: &Mover,
     machine: &TargetMove,
-    work: &Work,
+    shell: &MoveShell,
     began: Instant,
     outcome: MoveOutcome,
 ) {
-    let view = look(mover, machine, work, began);
-    let freeze = work.freeze.get();
+    let view = current_view(mover, machine, shell, began);
+    let freeze = shell.freeze.get();
     let split = freeze.split;
     tracing::info!(
         key = %machine.key(), move_id = %machine.move_id(), ?outcome,
@@ -155,32 +162,32 @@ async fn finish(
     mover
         .history
         .borrow_mut()
-        .add(view, outcome, &freeze, work.promoted.get(), metrics);
+        .add(view, outcome, &freeze, shell.promoted.get(), metrics);
     if outcome == MoveOutcome::NoRoom {
-        mover.unwanted.borrow_mut().insert(machine.key());
+        mover.out_of_space.borrow_mut().insert(machine.key());
     }
     if outcome != MoveOutcome::Stopped {
-        super::told::discard(&mover.root, machine.key(), machine.move_id()).await;
+        super::report_file::discard(&mover.root, machine.key(), machine.move_id()).await;
     }
 }
 
-/// What was logged last of what holds the move up: the same again is said now and then only.
+/// Logs a move's events, and suppresses repeats of the same error.
 #[derive(Default)]
-struct Troubles {
+struct EventLog {
     last: Option<(String, Instant)>,
 }
 
-impl Troubles {
-    fn log(&mut self, machine: &TargetMove, report: Report) {
-        let Report::Trouble { why } = report else {
-            return log(machine, &report);
+impl EventLog {
+    fn log(&mut self, machine: &TargetMove, event: LogEvent) {
+        let LogEvent::Retrying { why } = event else {
+            return log(machine, &event);
         };
-        let pause = Duration::from_millis(TROUBLE_LOG_MS);
-        let said = self
+        let pause = Duration::from_millis(ERROR_LOG_MS);
+        let repeated = self
             .last
             .as_ref()
             .is_some_and(|(last, at)| *last == why && at.elapsed() < pause);
-        if said {
+        if repeated {
             return;
         }
         tracing::warn!(key = %machine.key(), move_id = %machine.move_id(), why, "move held up; trying again");
@@ -188,10 +195,10 @@ impl Troubles {
     }
 }
 
-fn log(machine: &TargetMove, report: &Report) {
+fn log(machine: &TargetMove, event: &LogEvent) {
     let (key, move_id) = (machine.key(), machine.move_id());
-    match report {
-        Report::Pass {
+    match event {
+        LogEvent::Pass {
             pass,
             bytes,
             elapsed_us,
@@ -200,17 +207,17 @@ fn log(machine: &TargetMove, report: &Report) {
             let b = machine.progress().bytes_per_s;
             tracing::info!(%key, %move_id, pass, bytes, elapsed_us, bytes_per_s = b, tail, "pass copied");
         }
-        Report::Converged { tail, lag_bound } => {
+        LogEvent::Converged { tail, lag_bound } => {
             tracing::info!(%key, %move_id, tail, lag_bound, "converged: handing over");
         }
-        Report::Stalled { tail, why } => {
+        LogEvent::Stalled { tail, why } => {
             tracing::info!(%key, %move_id, tail, ?why, "the tail does not shrink: asking the source to steer records away");
         }
-        Report::NotConverged { tail, why } => {
+        LogEvent::NotConverged { tail, why } => {
             tracing::warn!(%key, %move_id, tail, ?why, "not converged: the tail is drained in the freeze");
         }
-        Report::Trouble { .. } => unreachable!("logged by its caller, which remembers it"),
-        Report::Promoting {
+        LogEvent::Retrying { .. } => unreachable!("logged by its caller, which remembers it"),
+        LogEvent::Promoting {
             deaths,
             staged_end,
             told_hwm,

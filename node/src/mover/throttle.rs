@@ -1,12 +1,13 @@
-//! The node's limits on the copies into it, fixed or adaptive, shared by all of them.
+//! Enforces the node's limits, fixed or adaptive, on all inbound copies together.
 //!
-//! What this file keeps true: all throttled copies together have no more under way to the disk than is
-//! allowed; over any second or more, throttled copies together take no more than
-//! the limit, one chunk each, and what was saved up before; a drain in a freeze never asks here. Every source keeps the same limit
-//! for what it sends, so this one binds only when several send to this node; a reader that waits here
-//! holds its source back through the socket.
+//! Invariants: throttled copies stay within the limit on bytes in flight to the disk; over any
+//! second or more, they receive at most the rate limit, plus one chunk each and the bucket's burst;
+//! a drain in a freeze bypasses this module.
+//!
+//! Each source applies the same rate to its output, so this limit binds only with several sources.
+//! A reader that waits here slows its source through TCP backpressure.
 
-use super::limits::{CHUNK_BYTES, CHUNK_MIN_BYTES, THROTTLE_SAVED_BYTES, THROTTLE_WAIT_MS};
+use super::limits::{CHUNK_BYTES, CHUNK_MIN_BYTES, THROTTLE_BURST_BYTES, THROTTLE_WAIT_MS};
 use crate::pace::Pace;
 use narad_core::throttle::Limits;
 use narad_storage::WriteGate;
@@ -16,73 +17,75 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// A token bucket that may go into debt by one request; whoever comes while it is in debt waits.
+/// A token bucket that may go into debt by one request. Later requests wait until the debt is
+/// repaid.
 pub(super) struct Throttle {
     pace: Arc<Pace>,
     bytes_per_s: Cell<Option<u64>>,
     tokens: Cell<f64>,
-    filled: Cell<Instant>,
+    refilled_at: Cell<Instant>,
     gate: Rc<WriteGate>,
 }
 
 impl Throttle {
-    /// Under the limit that `pace` has at each moment.
+    /// Creates a throttle that follows the current limits in `pace`.
     pub(super) fn new(pace: Arc<Pace>) -> Self {
-        let gate = WriteGate::new(Limits::NONE.under_way_bytes, pace.turn.clone());
+        let gate = WriteGate::new(Limits::NONE.under_way_bytes, pace.disk_lock.clone());
         Self {
             pace,
             bytes_per_s: Cell::new(None),
             tokens: Cell::new(0.0),
-            filled: Cell::new(Instant::now()),
+            refilled_at: Cell::new(Instant::now()),
             gate,
         }
     }
 
-    /// What the writes of all throttled copies pass through, under the bound of this moment.
+    /// The gate for the writes of all throttled copies, updated to the current in-flight limit.
     pub(super) fn gate(&self) -> &Rc<WriteGate> {
-        let most_bytes = self.under_way_bytes();
-        self.gate.set_most_bytes(most_bytes);
-        self.gate.set_spares(Limits::spares(most_bytes));
+        let max_bytes = self.in_flight_bytes();
+        self.gate.set_most_bytes(max_bytes);
+        self.gate.set_spares(Limits::protects_foreground(max_bytes));
         &self.gate
     }
 
-    fn under_way_bytes(&self) -> u64 {
-        match self.pace.under_way_bytes.load(Ordering::Relaxed) {
+    fn in_flight_bytes(&self) -> u64 {
+        match self.pace.in_flight_bytes.load(Ordering::Relaxed) {
             0 => Limits::NONE.under_way_bytes,
-            most => most,
+            max_bytes => max_bytes,
         }
     }
 
-    /// Bytes of one write. They may be more than a low bound: the disk gets them in pieces then, for which nobody has to be
-    /// woken.
+    /// The size of one write. It may exceed a low in-flight limit: the disk then gets the write in
+    /// pieces, which costs no extra wake-ups.
     pub(super) fn chunk_bytes(&self) -> usize {
-        let most = usize::try_from(self.under_way_bytes()).unwrap_or(usize::MAX);
-        match most > CHUNK_MIN_BYTES {
+        let max_bytes = usize::try_from(self.in_flight_bytes()).unwrap_or(usize::MAX);
+        match max_bytes > CHUNK_MIN_BYTES {
             true => CHUNK_BYTES,
             false => CHUNK_MIN_BYTES,
         }
     }
 
-    /// Looks at the limit in force.
-    fn look(&self) {
+    /// Loads the current rate limit, and empties the bucket if the limit has changed.
+    fn refresh_limit(&self) {
         let limit = self.pace.limit_bytes_per_s.load(Ordering::Relaxed);
         let bytes_per_s = (limit > 0).then_some(limit);
         if self.bytes_per_s.replace(bytes_per_s) != bytes_per_s {
             self.tokens.set(0.0);
-            self.filled.set(Instant::now());
+            self.refilled_at.set(Instant::now());
         }
     }
 
-    /// Takes what has been earned since the last time; how long a caller has to wait, if at all.
+    /// Refills the bucket and takes `bytes` from it, or returns how long to wait before trying
+    /// again.
     fn wait_at(&self, now: Instant, bytes: u64) -> Option<Duration> {
-        self.look();
+        self.refresh_limit();
         let rate = self.bytes_per_s.get()? as f64;
-        let earned = now.duration_since(self.filled.get()).as_secs_f64() * rate;
-        self.filled.set(now);
-        // What a short pause did not use is saved up, and so is what the streams of one move hold back
-        // for one another: bytes arrive range by range, although they were sent evenly.
-        let saved = (rate / 10.0).max(THROTTLE_SAVED_BYTES as f64);
-        let tokens = (self.tokens.get() + earned).min(saved);
+        let earned = now.duration_since(self.refilled_at.get()).as_secs_f64() * rate;
+        self.refilled_at.set(now);
+        // The burst covers short pauses, and the reordering between the streams of one move: bytes
+        // are sent evenly but consumed range by range.
+        let burst = (rate / 10.0).max(THROTTLE_BURST_BYTES as f64);
+        let tokens = (self.tokens.get() + earned).min(burst);
         if tokens >= 0.0 {
             self.tokens.set(tokens - bytes as f64);
             return None;
@@ -95,8 +98,8 @@ impl Throttle {
         ))
     }
 
-    /// Pays for `bytes` that arrived; waits while those before them are not paid for. Dropping the
-    /// future pays for nothing.
+    /// Charges for `bytes` that have arrived, after waiting for earlier debt to be repaid. Dropping
+    /// the future charges nothing.
     pub(super) async fn take(&self, bytes: u64) {
         while let Some(wait) = self.wait_at(Instant::now(), bytes) {
             glommio::timer::sleep(wait).await;
@@ -108,7 +111,7 @@ impl Throttle {
     pub(super) fn set(&self, bytes_per_s: Option<u64>) {
         let limit = bytes_per_s.unwrap_or(0);
         self.pace.limit_bytes_per_s.store(limit, Ordering::Relaxed);
-        self.look();
+        self.refresh_limit();
     }
 }
 

@@ -285,13 +285,13 @@ fn start_bulk(
         path: encrypts
             .then_some(CopyPath::PreadSend)
             .or(ctx.config.moves.copy_path),
-        turn: ctx.pace.turn.clone(),
-        sparing: |read| narad_storage::behind_appends(read),
+        disk_lock: ctx.pace.disk_lock.clone(),
+        schedule_read: |read| narad_storage::behind_appends(read),
         block_bytes: narad_storage::block_bytes,
         ..BulkOptions::new(&ctx.config.data_dir)
     };
     let metrics = ctx.metrics.access.clone();
-    let unproven: narad_wire::bulk::Unproven =
+    let unproven: narad_wire::bulk::OnUnauthenticated =
         Arc::new(move |from, why| crate::security::audit::unproven(&metrics, "bulk", from, why));
     let bulk = BulkServer::start_secure(
         listener,

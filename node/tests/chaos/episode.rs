@@ -7,7 +7,7 @@ use crate::network::Link;
 use crate::plan::{ANY_TIME, Episode, Fault, Nudge, ROLES, Role, detour, side};
 use crate::report::cell;
 use crate::sandbox::sleep_ms;
-use crate::steps::Held;
+use crate::steps::PauseGuard;
 use crate::world::World;
 use narad_core::ids::PartitionIndex;
 use nix::sys::signal::Signal;
@@ -93,7 +93,7 @@ impl World {
         })
     }
 
-    fn reach(&mut self, step: &str, cast: &Cast) -> Option<Held> {
+    fn reach(&mut self, step: &str, cast: &Cast) -> Option<PauseGuard> {
         let steps = self.steps.watch(cast.key);
         let ids = cast.hosts.map(|host| self.machines[host].id());
         self.ask(async |client| {
@@ -145,7 +145,7 @@ impl World {
         next(step)
     }
 
-    fn strike(&mut self, episode: &Episode, cast: &Cast, mut held: Option<Held>) -> bool {
+    fn strike(&mut self, episode: &Episode, cast: &Cast, mut held: Option<PauseGuard>) -> bool {
         if episode.after_ms > 0 {
             held = None;
             sleep_ms(episode.after_ms);

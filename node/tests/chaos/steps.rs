@@ -6,14 +6,14 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::{Arc, Mutex, mpsc};
 
-/// A node that waits before a step, until this is dropped.
-pub(crate) struct Held {
+/// A guard that keeps a node paused before a step until it is dropped.
+pub(crate) struct PauseGuard {
     pub(crate) step: String,
     pub(crate) node: String,
     stream: UnixStream,
 }
 
-impl Held {
+impl PauseGuard {
     pub(crate) fn fail(mut self) {
         let _ = self.stream.write_all(b"!");
     }
@@ -21,7 +21,7 @@ impl Held {
 
 #[derive(Default)]
 struct State {
-    watched: Option<(Key, mpsc::Sender<Held>)>,
+    watched: Option<(Key, mpsc::Sender<PauseGuard>)>,
     /// By move id: its first step, and its latest request to freeze.
     moves: BTreeMap<String, (Time, Time)>,
 }
@@ -44,7 +44,7 @@ impl Steps {
     }
 
     /// The steps of this partition, for as long as the receiver lives.
-    pub(crate) fn watch(&self, key: Key) -> mpsc::Receiver<Held> {
+    pub(crate) fn watch(&self, key: Key) -> mpsc::Receiver<PauseGuard> {
         let (sender, receiver) = mpsc::channel();
         self.0.lock().unwrap().watched = Some((key, sender));
         receiver
@@ -91,7 +91,7 @@ impl Steps {
             .as_ref()
             .filter(|(watched, _)| *watched == key)
         {
-            let _ = sender.send(Held {
+            let _ = sender.send(PauseGuard {
                 step: step.into(),
                 node: node.into(),
                 stream,

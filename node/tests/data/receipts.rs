@@ -17,8 +17,8 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
-/// An answer that is not done with: its receipt is held.
-type Held = capnp::capability::Response<node::consume_results::Owned>;
+/// A consume response. Its receipt stays open for as long as the response is kept.
+type ConsumeResponse = capnp::capability::Response<node::consume_results::Owned>;
 
 fn patient_topic() -> TopicSettingsView {
     TopicSettingsView {
@@ -65,7 +65,7 @@ async fn wire(addr: &str) -> Wire {
 }
 
 /// Leases records over this connection, waiting for them.
-async fn hold(wire: &Wire, topic: &str, max_records: u32) -> Held {
+async fn hold(wire: &Wire, topic: &str, max_records: u32) -> ConsumeResponse {
     let until = Instant::now() + PATIENCE;
     loop {
         let mut request = wire.link.node().consume_request();
@@ -81,7 +81,7 @@ async fn hold(wire: &Wire, topic: &str, max_records: u32) -> Held {
     }
 }
 
-fn values(held: &Held) -> BTreeSet<String> {
+fn values(held: &ConsumeResponse) -> BTreeSet<String> {
     let records = held.get().unwrap().get_records().unwrap();
     let value = |delivery: narad_schema::client_capnp::delivery::Reader<'_>| {
         let value = delivery.get_record().unwrap().get_value().unwrap();

@@ -6,17 +6,17 @@
 //! write has ended goes to sleep, and not at the end itself: it has an answer to send first, and a copy that is woken wants
 //! a processor. Other nodes with their data on the same disk are seen to as well (`neighbours.rs`).
 //!
-//! What this file keeps true: no executor ever waits here; a copy waits no longer than its [`Patience`] allows, so it always
+//! What this file keeps true: no executor ever waits here; a copy waits no longer than its [`WaitBudget`] allows, so it always
 //! gets on.
 
 use super::neighbours::{Seat, seat};
-use narad_core::throttle::Patience;
+use narad_core::throttle::WaitBudget;
 use std::cell::Cell;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 static COPIES: Mutex<Copies> = Mutex::new(Copies {
-    patience: Patience::new(),
+    patience: WaitBudget::new(),
     last: None,
 });
 
@@ -26,7 +26,7 @@ thread_local! {
 }
 
 struct Copies {
-    patience: Patience,
+    patience: WaitBudget,
     /// When they went on last.
     last: Option<Instant>,
 }
@@ -95,7 +95,7 @@ pub fn appends_first() -> Duration {
 
 /// Runs a request of a copy to this disk where others are to be spared: behind the durable writes that are under way, and
 /// while no copy of another node's on the same disk has one there. It waits some milliseconds at most. (While copies wait for
-/// one another they get on as a whole: that is no use of their [`Patience`].)
+/// one another they get on as a whole: that is no use of their [`WaitBudget`].)
 pub fn behind_appends<T>(request: impl FnOnce() -> T) -> T {
     appends_first();
     let mut turn = seat().turn();

@@ -32,7 +32,7 @@ use checkpoint::Checkpoint;
 use narad_core::ids::{CopyId, MoveId, PartitionKey};
 use narad_core::leases::Run;
 use narad_core::manifest::{SegmentId, SegmentState};
-use narad_core::moves::target::Told;
+use narad_core::moves::target::SourceReport;
 pub(crate) use saved::Saved;
 use segment::{StagedSegment, Taken};
 use std::collections::{BTreeMap, VecDeque};
@@ -48,7 +48,7 @@ pub struct Staging {
     options: Options,
     segments: Vec<StagedSegment>,
     marks: Marks,
-    told: Option<Told>,
+    told: Option<SourceReport>,
     pending: VecDeque<glommio::Task<Result<(), StorageError>>>,
     gate: Option<Rc<WriteGate>>,
     /// What the source has found damaged on its own disk, in offset order.
@@ -177,12 +177,12 @@ impl Staging {
 
     /// What the source told last, as saved with the staged bytes.
     #[must_use]
-    pub const fn told(&self) -> Option<&Told> {
+    pub const fn told(&self) -> Option<&SourceReport> {
         self.told.as_ref()
     }
 
     /// Notes what the source told; durable with the next [`Self::sync`].
-    pub fn set_told(&mut self, told: Told) {
+    pub fn set_told(&mut self, told: SourceReport) {
         self.told = Some(told);
     }
 

@@ -10,7 +10,7 @@ use crate::format::list::{ListEntry, Marks, Totals};
 use crate::limits::FORMAT_VERSION;
 use narad_core::ids::{Epoch, Offset, WalId, WalSeq, WallMs};
 use narad_core::manifest::SegmentId;
-use narad_core::moves::target::Told;
+use narad_core::moves::target::SourceReport;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
@@ -21,7 +21,7 @@ pub(crate) struct Saved {
     /// WAL, sequence, offset after the batch.
     marks: Vec<(u64, u64, u64)>,
     #[serde(default)]
-    pub(crate) told: Option<Told>,
+    pub(crate) told: Option<SourceReport>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -84,7 +84,7 @@ impl Saved {
     fn from_parts(
         segments: impl Iterator<Item = (SegmentId, Totals)>,
         marks: &Marks,
-        told: Option<Told>,
+        told: Option<SourceReport>,
     ) -> Self {
         Self {
             version: FORMAT_VERSION,
@@ -95,7 +95,11 @@ impl Saved {
     }
 
     /// What a finished copy is as a staged one.
-    pub(crate) fn of_list(entries: &[ListEntry], marks: &Marks, told: Option<Told>) -> Self {
+    pub(crate) fn of_list(
+        entries: &[ListEntry],
+        marks: &Marks,
+        told: Option<SourceReport>,
+    ) -> Self {
         Self::from_parts(entries.iter().map(|e| (e.id, e.totals)), marks, told)
     }
 

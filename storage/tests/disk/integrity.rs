@@ -159,14 +159,14 @@ fn worker(staged: Vec<SegmentState>) -> TargetMove {
     let mut worker = TargetMove::new(NodeId("b".into()), key(), MOVE, index, &view());
     wanted(&mut worker, TargetInput::Start);
     wanted(&mut worker, TargetInput::LocalClear);
-    let told = None;
-    wanted(&mut worker, TargetInput::StagingReady { staged, told });
+    let report = None;
+    wanted(&mut worker, TargetInput::StagingReady { staged, report });
     worker
 }
 
 fn wanted(worker: &mut TargetMove, input: TargetInput) -> TargetEffect {
     let effects = worker.step(input).into_iter();
-    let mut wanted = effects.filter(|effect| !matches!(effect, TargetEffect::Report(_)));
+    let mut wanted = effects.filter(|effect| !matches!(effect, TargetEffect::Log(_)));
     wanted.next().expect("it wants something")
 }
 

@@ -1,8 +1,8 @@
 //! Request and response headers of the bulk channel.
 //!
-//! What this file keeps true: both headers have a fixed size, name their magic and version, and
-//! end in a CRC32C of everything before it; a header that fails any check is refused before a
-//! field of it is believed. All numbers are little-endian.
+//! Invariants: both headers have a fixed size, begin with a magic and a version, and end in a
+//! CRC32C of the preceding bytes; no field is used before all checks pass. All numbers are
+//! little-endian.
 //!
 //! | request | bytes | | response | bytes |
 //! | --- | --- | --- | --- | --- |
@@ -37,13 +37,13 @@ const FLAG_DRAIN: u32 = 1;
 /// A request for bytes of one segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RangeRequest {
-    /// The partition.
+    /// The moving partition.
     pub key: PartitionKey,
-    /// The move whose copy session this is.
+    /// The move that opened the copy session.
     pub move_id: MoveId,
-    /// What the session's manifest named as bulk token.
+    /// The bulk token from the session's manifest.
     pub token: u64,
-    /// The segment.
+    /// The segment to read.
     pub segment: SegmentId,
     /// First byte; a multiple of 512.
     pub from: u64,
@@ -54,7 +54,7 @@ pub struct RangeRequest {
     pub drain: bool,
 }
 
-/// How a request was answered. The numbers are stable.
+/// The status of a response. The numbers are stable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
 pub enum BulkStatus {
@@ -64,7 +64,7 @@ pub enum BulkStatus {
     BadRequest = 1,
     /// No open session of this partition and move.
     NoSession = 2,
-    /// The session exists, the token is another one.
+    /// The session exists, but has a different token.
     WrongToken = 3,
     /// The session has published no such segment.
     NoSegment = 4,
@@ -111,7 +111,7 @@ impl BulkStatus {
         }
     }
 
-    /// One sentence for a person.
+    /// Describes the status for operators.
     #[must_use]
     pub fn explain(self) -> &'static str {
         match self {
@@ -134,9 +134,9 @@ impl BulkStatus {
 /// A response header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Response {
-    /// Outcome.
+    /// Whether the range follows, or why not.
     pub status: BulkStatus,
-    /// CRC of the request that it answers; 0 when that could not be read.
+    /// The CRC of the request that this answers; 0 if the request was unreadable.
     pub request_crc: u32,
     /// First byte, as requested.
     pub from: u64,
@@ -146,21 +146,21 @@ pub struct Response {
     pub durable_len: u64,
 }
 
-/// Why a header was not believed.
+/// Why a header was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderError {
     /// Not a bulk header at all.
     #[error("bad magic {0:02x?}: the other side does not speak the bulk protocol")]
     Magic([u8; 4]),
-    /// Bytes changed on the way.
+    /// The header was corrupted in transit.
     #[error("header checksum mismatch")]
     Checksum,
     /// A version, kind or status that this program does not know.
     #[error("unknown {what} {number}: the other side may run a newer version")]
     Unknown {
-        /// Which field.
+        /// The field's name.
         what: &'static str,
-        /// Its value.
+        /// The field's value.
         number: u16,
     },
 }
@@ -222,7 +222,7 @@ fn checked<'a>(bytes: &'a [u8], magic: [u8; 4]) -> Result<Reader<'a>, HeaderErro
 }
 
 impl RangeRequest {
-    /// The header, and the CRC that its answer will name.
+    /// Returns the header, and the CRC that its response will carry.
     #[must_use]
     pub fn encode(&self) -> ([u8; REQUEST_BYTES], u32) {
         let mut bytes = [0; REQUEST_BYTES];
@@ -249,10 +249,10 @@ impl RangeRequest {
         (bytes, crc)
     }
 
-    /// Reads a header; the second part is its CRC.
+    /// Parses a header, and returns the request and its CRC.
     ///
     /// # Errors
-    /// [`HeaderError`] when it cannot be believed.
+    /// [`HeaderError`] if a check fails.
     pub fn decode(bytes: &[u8; REQUEST_BYTES]) -> Result<(Self, u32), HeaderError> {
         let mut r = checked(bytes, REQUEST_MAGIC)?;
         let kind = r.u16();
@@ -264,7 +264,7 @@ impl RangeRequest {
         }
         let topic = TopicId(r.u64());
         let partition = PartitionIndex(r.u32());
-        // Flags of a newer peer that are not known here change nothing.
+        // Unknown flags from a newer peer are ignored.
         let drain = r.u32() & FLAG_DRAIN != 0;
         let request = Self {
             key: PartitionKey { topic, partition },
@@ -284,7 +284,7 @@ impl RangeRequest {
 }
 
 impl Response {
-    /// The header.
+    /// Serializes the header, with its CRC.
     #[must_use]
     pub fn encode(&self) -> [u8; RESPONSE_BYTES] {
         let mut bytes = [0; RESPONSE_BYTES];
@@ -306,10 +306,10 @@ impl Response {
         bytes
     }
 
-    /// Reads a header.
+    /// Parses a header.
     ///
     /// # Errors
-    /// [`HeaderError`] when it cannot be believed.
+    /// [`HeaderError`] if a check fails.
     pub fn decode(bytes: &[u8; RESPONSE_BYTES]) -> Result<Self, HeaderError> {
         let mut r = checked(bytes, RESPONSE_MAGIC)?;
         let number = r.u16();
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_version_is_told_from_damage() {
+    fn a_newer_version_is_distinguished_from_damage() {
         let (mut bytes, _) = request().encode();
         bytes[4] = 2;
         let crc = crc32c::crc32c(&bytes[..REQUEST_BYTES - 4]);

@@ -1,13 +1,12 @@
 //! The sending side: an accept thread and a bounded number of serving threads.
 //!
-//! What this file keeps true: no executor ever waits for a disk or a socket of the bulk channel;
-//! the threads run on any core that the process may use, not on the core of whoever started them;
-//! every thread ends when the server is stopped.
+//! Invariants: no executor waits for a disk or socket of the bulk channel; the threads may run on
+//! any core of the process, whichever thread started them; every thread ends when the server stops.
 
 use super::pacer::Pacer;
-use super::reads::{ReadGate, Sparing};
+use super::reads::{ReadGate, ReadScheduler};
 use super::requests::{refuse_busy, serve};
-use super::secure::{BulkTls, Channel, Unproven};
+use super::secure::{BulkTls, Channel, OnUnauthenticated};
 use super::sender::{CopyPath, PipePool, probe};
 use super::session::SessionTable;
 use crate::limits;
@@ -23,25 +22,26 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// How a [`BulkServer`] works.
+/// Options of a [`BulkServer`].
 #[derive(Clone, Debug)]
 pub struct BulkOptions {
     /// A directory on the file system of the segments, for the probe.
     pub dir: PathBuf,
-    /// The way to send; `None` probes whether splice works and takes the other way if not.
+    /// How to send ranges. `None` probes for splice and falls back to read and send.
     pub path: Option<CopyPath>,
     /// Streams served at once, each by a thread; at most
     /// [`BULK_MAX_STREAMS`](crate::limits::BULK_MAX_STREAMS).
     pub max_streams: usize,
-    /// A stream without a request, or whose receiver takes nothing, ends after this.
+    /// A stream ends after this long without a request, or without the receiver reading.
     pub idle: Duration,
-    /// Held while a stream reads from the disk, where others are to be spared: whatever else the node copies to or from
-    /// the same disk holds it as well.
-    pub turn: Arc<Mutex<()>>,
-    /// Called with the turn in hand, for each such read: runs it when nobody does anything more urgent at that disk, and waits
-    /// for some milliseconds at most.
-    pub sparing: Sparing,
-    /// Tells the block size of a segment's file. The default is the largest, which suits every disk.
+    /// Serializes disk reads with the node's other copy I/O on the same disk, while the foreground
+    /// is being protected.
+    pub disk_lock: Arc<Mutex<()>>,
+    /// Runs each read made under `disk_lock`, after waiting a few milliseconds at most for more
+    /// urgent I/O on that disk.
+    pub schedule_read: ReadScheduler,
+    /// Returns the block size of a segment's file. The default is the largest, which suits every
+    /// disk.
     pub block_bytes: fn(&std::fs::File) -> io::Result<u64>,
 }
 
@@ -54,8 +54,8 @@ impl BulkOptions {
             path: None,
             max_streams: limits::BULK_MAX_STREAMS,
             idle: Duration::from_millis(limits::BULK_IDLE_MS),
-            turn: Arc::default(),
-            sparing: |read| read(),
+            disk_lock: Arc::default(),
+            schedule_read: |read| read(),
             block_bytes: |_| Ok(limits::BULK_BLOCK_MAX_BYTES as u64),
         }
     }
@@ -76,7 +76,7 @@ pub struct BulkStats {
     pub streams: u64,
 }
 
-/// What the threads share.
+/// State shared by the accept thread and the serving threads.
 pub(super) struct Shared {
     pub(super) sessions: Arc<SessionTable>,
     pub(super) path: CopyPath,
@@ -90,7 +90,7 @@ pub(super) struct Shared {
     stopping: AtomicBool,
     pacer: Pacer,
     reads: ReadGate,
-    gives_way: AtomicBool,
+    low_priority: AtomicBool,
     streams: Mutex<Streams>,
     max_streams: usize,
     cpus: CpuSet,
@@ -108,27 +108,26 @@ impl Shared {
         self.stopping.load(Ordering::SeqCst)
     }
 
-    /// Waits until the rate limit lets the next bytes through, at most `len`; returns how many.
-    /// `inside`: they follow others of the same range.
-    pub(super) fn pace(&self, len: usize, inside: bool) -> usize {
+    /// Waits until the rate limit admits up to `len` bytes, and returns how many. `mid_range`: the
+    /// bytes continue a range.
+    pub(super) fn pace(&self, len: usize, mid_range: bool) -> usize {
         let piece = self.pacer.quantum(len);
-        self.pacer.pace(piece, inside, &self.stopping);
+        self.pacer.pace(piece, mid_range, &self.stopping);
         piece
     }
 
-    /// Bytes of one read, of `len` that are wanted.
+    /// The size of one disk read, at most `len`.
     pub(super) fn piece(&self, len: usize) -> usize {
         self.reads.piece(len)
     }
 
-    /// Where reads from the disk wait for their turn, and what ends the wait.
+    /// The gate for disk reads, and the stop flag that ends a wait there.
     pub(super) fn read_gate(&self) -> (&ReadGate, &AtomicBool) {
         (&self.reads, &self.stopping)
     }
 
-    /// Whether streams stand behind others that want the processor.
-    pub(super) fn gives_way(&self) -> bool {
-        self.gives_way.load(Ordering::Relaxed)
+    pub(super) fn low_priority(&self) -> bool {
+        self.low_priority.load(Ordering::Relaxed)
     }
 
     fn streams(&self) -> MutexGuard<'_, Streams> {
@@ -159,7 +158,7 @@ impl BulkServer {
         Self::start_secure(listener, sessions, options, None)
     }
 
-    /// As [`Self::start`], with TLS if it is given.
+    /// Like [`Self::start`], with optional TLS.
     ///
     /// # Errors
     /// When the accept thread cannot be started.
@@ -167,11 +166,12 @@ impl BulkServer {
         listener: TcpListener,
         sessions: Arc<SessionTable>,
         options: BulkOptions,
-        tls: Option<(BulkTls, Unproven)>,
+        tls: Option<(BulkTls, OnUnauthenticated)>,
     ) -> io::Result<Self> {
         let pipes = PipePool::default();
         let path = options.path.unwrap_or_else(|| choose(&options, &pipes));
-        // The main thread's mask: what the operator allowed, whatever executor calls this.
+        // Use the main thread's mask, which is the operator's choice; the calling executor may be
+        // pinned.
         let cpus = sched_getaffinity(Pid::this())?;
         listener.set_nonblocking(false)?;
         let listener = Arc::new(listener);
@@ -187,8 +187,8 @@ impl BulkServer {
             interrupted: AtomicU64::new(0),
             stopping: AtomicBool::new(false),
             pacer: Pacer::default(),
-            reads: ReadGate::new(options.turn, options.sparing),
-            gives_way: AtomicBool::new(false),
+            reads: ReadGate::new(options.disk_lock, options.schedule_read),
+            low_priority: AtomicBool::new(false),
             streams: Mutex::default(),
             max_streams: options.max_streams.clamp(1, limits::BULK_MAX_STREAMS),
             cpus,
@@ -213,7 +213,7 @@ impl BulkServer {
         self.shared.path
     }
 
-    /// Counters.
+    /// A snapshot of the counters.
     #[must_use]
     pub fn stats(&self) -> BulkStats {
         BulkStats {
@@ -230,16 +230,18 @@ impl BulkServer {
         self.shared.pacer.set(bytes_per_s);
     }
 
-    /// Bounds what all streams together read from the disk at once, in bytes, or to one chunk when that is
-    /// more. Until the first call there is no bound; drains have none. `spares`: others are to be spared, so that each read
-    /// takes its [turn](BulkOptions::turn).
-    pub fn set_reading_bytes(&self, most_bytes: u64, spares: bool) {
-        self.shared.reads.set(most_bytes, spares);
+    /// Limits the bytes that all streams read from disk at once; a single larger chunk is still
+    /// admitted. There is no limit before the first call, and none for drains. With
+    /// `protects_foreground`, each read also takes the [disk lock](BulkOptions::disk_lock).
+    pub fn set_read_limit(&self, max_bytes: u64, protects_foreground: bool) {
+        self.shared.reads.set(max_bytes, protects_foreground);
     }
 
-    /// Whether streams stand behind other threads that want the processor with each chunk that is no drain's.
-    pub fn set_gives_way(&self, gives_way: bool) {
-        self.shared.gives_way.store(gives_way, Ordering::Relaxed);
+    /// Sets whether serving threads run at low CPU priority. Drains never do.
+    pub fn set_low_priority(&self, low_priority: bool) {
+        self.shared
+            .low_priority
+            .store(low_priority, Ordering::Relaxed);
     }
 
     /// Ends every stream and waits for the threads.
@@ -291,12 +293,21 @@ fn choose(options: &BulkOptions, pipes: &PipePool) -> CopyPath {
     }
 }
 
-fn accept_loop(shared: &Arc<Shared>, listener: &TcpListener, tls: Option<(BulkTls, Unproven)>) {
+fn accept_loop(
+    shared: &Arc<Shared>,
+    listener: &TcpListener,
+    tls: Option<(BulkTls, OnUnauthenticated)>,
+) {
     reset_affinity(&shared.cpus);
-    if let Some((tls, unproven)) = tls {
+    if let Some((tls, on_unauthenticated)) = tls {
         let of = shared.clone();
         let start = move |channel| start_stream(&of, channel);
-        if let Err(error) = tls.listen(listener, &unproven, || shared.is_stopping(), start) {
+        if let Err(error) = tls.listen(
+            listener,
+            &on_unauthenticated,
+            || shared.is_stopping(),
+            start,
+        ) {
             tracing::error!(%error, "the bulk port takes no connections; restart the node");
         }
         return;
@@ -317,7 +328,7 @@ fn accept_loop(shared: &Arc<Shared>, listener: &TcpListener, tls: Option<(BulkTl
     }
 }
 
-/// A spawned thread inherits its maker's mask; ours may be pinned to a shard's core.
+/// A thread inherits its parent's affinity mask, which may be a single shard's core.
 fn reset_affinity(cpus: &CpuSet) {
     if let Err(error) = sched_setaffinity(Pid::from_raw(0), cpus) {
         tracing::debug!(%error, "cannot reset the CPU affinity of a bulk thread");
@@ -347,7 +358,7 @@ fn start_stream(shared: &Arc<Shared>, stream: Channel) {
             if let Err(error) = serve(&of, &stream) {
                 tracing::debug!(%error, "bulk stream ended");
             }
-            // Both descriptors have to go before the other side sees the end.
+            // The peer sees the end of the stream only once both descriptors are closed.
             of.streams().open.remove(&id);
         });
     match thread {

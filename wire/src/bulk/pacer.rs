@@ -1,9 +1,9 @@
-//! The rate limit that all streams of a sending node share.
+//! A pacer for the rate limit that all streams of a sending node share.
 //!
-//! What this file keeps true: bytes are paid for before they leave, so that a range takes as long as
-//! it would on a link of that speed, whatever its size; a pause between ranges saves up
-//! [`BULK_BURST_US`] at the most, and a thread that was woken late inside one makes up for
-//! [`BULK_LATE_US`]; a limit that is changed or lifted counts at once.
+//! Invariants: bytes are paid for before they are sent, so a range of any size takes as long as on
+//! a link of that speed; a pause between ranges earns at most [`BULK_BURST_US`] of credit, and a
+//! late wake-up inside a range at most [`BULK_LATE_US`]; a changed or lifted limit applies
+//! immediately.
 //!
 //! [`BULK_BURST_US`]: crate::limits::BULK_BURST_US
 //! [`BULK_LATE_US`]: crate::limits::BULK_LATE_US
@@ -13,17 +13,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 
-/// A rate limit in bytes/s; 0 is none.
+/// Spaces out sends to a rate in bytes/s; 0 means unlimited.
 #[derive(Default)]
 pub(super) struct Pacer {
     bytes_per_s: AtomicU64,
-    /// When all bytes that were let through are paid for.
+    /// The time at which all admitted bytes are paid for.
     paid_at: Mutex<Option<Instant>>,
     changed: Condvar,
 }
 
 impl Pacer {
-    /// Bytes that should be paid for at once, at most `len`: a slow link carries small pieces.
+    /// The bytes to pace at once, at most `len`. A lower rate uses smaller pieces.
     pub(super) fn quantum(&self, len: usize) -> usize {
         let rate = self.bytes_per_s.load(Ordering::Relaxed);
         if rate == 0 {
@@ -35,9 +35,9 @@ impl Pacer {
         len.min(piece)
     }
 
-    /// Waits until `bytes` more are paid for, the limit changes, or the server stops. `inside`: they
-    /// follow others of the same range at once.
-    pub(super) fn pace(&self, bytes: usize, inside: bool, stopping: &AtomicBool) {
+    /// Waits until `bytes` more are paid for, the limit changes, or the server stops. `mid_range`:
+    /// the bytes continue a range.
+    pub(super) fn pace(&self, bytes: usize, mid_range: bool, stopping: &AtomicBool) {
         let rate = self.bytes_per_s.load(Ordering::Relaxed);
         if rate == 0 {
             return;
@@ -47,7 +47,7 @@ impl Pacer {
             .lock()
             .expect("no holder of this lock can panic");
         let now = Instant::now();
-        let saved_us = if inside {
+        let saved_us = if mid_range {
             limits::BULK_LATE_US
         } else {
             limits::BULK_BURST_US
@@ -68,7 +68,7 @@ impl Pacer {
         }
     }
 
-    /// Another limit; who waits under the former one goes on.
+    /// Sets the limit, and releases threads that wait under the previous one.
     pub(super) fn set(&self, bytes_per_s: u64) {
         let mut paid_at = self
             .paid_at
@@ -81,7 +81,7 @@ impl Pacer {
         self.changed.notify_all();
     }
 
-    /// Wakes who waits, so that a stopping server is noticed.
+    /// Wakes waiting threads, so that they notice a stopping server.
     pub(super) fn wake(&self) {
         drop(
             self.paid_at
@@ -92,8 +92,8 @@ impl Pacer {
     }
 }
 
-/// When bytes that cost so much time are paid for. What a short pause did not use is not lost: the time
-/// between two passes costs nothing, and a busy machine that wakes a thread late does not lower the rate.
+/// The time at which a send that takes `cost` is paid for. Up to `saved` of unused time is
+/// credited, so that gaps between passes and late wake-ups on a busy machine do not lower the rate.
 fn due(paid_at: Option<Instant>, now: Instant, cost: Duration, saved: Duration) -> Instant {
     let earliest = now.checked_sub(saved).unwrap_or(now);
     paid_at.map_or(now, |at| at.max(earliest)) + cost
@@ -146,12 +146,12 @@ mod tests {
     fn lateness_is_made_up_for_as_far_as_it_may_be_saved() {
         let (ms, start) = (Duration::from_millis, Instant::now());
         let now = start + ms(50);
-        // Nothing was sent before: the clock begins now.
+        // The first send starts the clock.
         assert_eq!(due(None, now, ms(10), ms(5)), now + ms(10));
-        // 8 ms late: all of it, or as much as may be saved.
+        // A delay of 8 ms is credited, up to the limit on credit.
         assert_eq!(due(Some(start + ms(42)), now, ms(10), ms(100)), now + ms(2));
         assert_eq!(due(Some(start + ms(42)), now, ms(10), ms(5)), now + ms(5));
-        // Others have paid ahead: behind them.
+        // A send queues behind those already admitted.
         assert_eq!(due(Some(start + ms(70)), now, ms(10), ms(5)), now + ms(30));
     }
 

@@ -1,11 +1,11 @@
-//! How many bytes of all the streams of a sending node are being read from its disk.
+//! Limits the bytes that all streams of a sending node read from disk at once.
 //!
-//! What this file keeps true: more than the bound is read at once only as one single chunk; no stream waits
-//! while it sends, nor for a stream that does; bytes of a drain never wait; where others are to be spared, nothing is read
-//! while the node's copies write to the disk or records are being made durable.
+//! Invariants: only a single chunk may exceed the limit; no stream holds a permit while it sends;
+//! drains never wait; while the foreground is being protected, no read overlaps a write of the
+//! node's copies or a sync of records.
 //!
-//! A disk that is given sixteen large reads at once serves them before the small durable write that came after
-//! them, and some schedulers prefer reads to writes altogether. One or two reads keep it as busy.
+//! A disk with sixteen large reads queued serves them before a later small durable write, and some
+//! schedulers prefer reads outright. One or two reads keep the disk just as busy.
 
 use narad_core::throttle::piece_bytes;
 use std::collections::VecDeque;
@@ -13,52 +13,51 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::Thread;
 
-/// Runs what it is given, once, when that is in nobody's way.
-pub type Sparing = fn(&mut dyn FnMut());
+/// Runs the given read exactly once, after yielding to more urgent disk I/O.
+pub type ReadScheduler = fn(&mut dyn FnMut());
 
-/// The bound; see the head of the file.
+/// A FIFO semaphore over in-flight read bytes.
 pub(super) struct ReadGate {
-    most_bytes: AtomicU64,
-    /// Others are to be spared.
-    spares: AtomicBool,
-    /// See [`BulkOptions::turn`](super::listener::BulkOptions::turn).
-    turn: Arc<Mutex<()>>,
-    /// See [`BulkOptions::sparing`](super::listener::BulkOptions::sparing).
-    sparing: Sparing,
+    max_bytes: AtomicU64,
+    protects_foreground: AtomicBool,
+    /// See [`BulkOptions::disk_lock`](super::listener::BulkOptions::disk_lock).
+    disk_lock: Arc<Mutex<()>>,
+    /// See [`BulkOptions::schedule_read`](super::listener::BulkOptions::schedule_read).
+    schedule_read: ReadScheduler,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    under_way_bytes: u64,
-    /// In the order in which they came.
-    waiting: VecDeque<Arc<Turn>>,
+    in_flight_bytes: u64,
+    /// In arrival order.
+    waiters: VecDeque<Arc<Waiter>>,
 }
 
-/// One that waits. It alone is woken when there is room for it: with a dozen streams that wait, waking all for each read
-/// would cost more than the read.
-struct Turn {
+/// A thread that waits for a permit. Waiters are woken individually: with a dozen streams, waking
+/// all for each read would cost more than the read.
+struct Waiter {
     bytes: u64,
     granted: AtomicBool,
     thread: Thread,
 }
 
-/// Bytes that are being read until this is dropped.
-pub(super) struct Reading<'a> {
+/// A permit to read `bytes`, released on drop.
+pub(super) struct ReadPermit<'a> {
     gate: &'a ReadGate,
     bytes: u64,
-    /// Given back first: whoever is let in next wants it.
-    turn: Option<MutexGuard<'a, ()>>,
+    /// Released before the bytes, because the next admitted reader needs the lock.
+    disk_guard: Option<MutexGuard<'a, ()>>,
 }
 
 impl ReadGate {
-    /// Without a bound.
-    pub(super) fn new(turn: Arc<Mutex<()>>, sparing: Sparing) -> Self {
+    /// Creates a gate without a limit.
+    pub(super) fn new(disk_lock: Arc<Mutex<()>>, schedule_read: ReadScheduler) -> Self {
         Self {
-            most_bytes: AtomicU64::new(u64::MAX),
-            spares: AtomicBool::new(false),
-            turn,
-            sparing,
+            max_bytes: AtomicU64::new(u64::MAX),
+            protects_foreground: AtomicBool::new(false),
+            disk_lock,
+            schedule_read,
             state: Mutex::default(),
         }
     }
@@ -68,101 +67,107 @@ impl ReadGate {
     }
 
     fn fits(&self, used: u64, bytes: u64) -> bool {
-        used == 0 || used.saturating_add(bytes) <= self.most_bytes.load(Ordering::Relaxed)
+        used == 0 || used.saturating_add(bytes) <= self.max_bytes.load(Ordering::Relaxed)
     }
 
-    /// Lets everybody in for whom there is room, in turn.
+    /// Admits waiters in order while they fit.
     fn grant(&self, state: &mut State) {
-        while let Some(first) = state.waiting.front()
-            && self.fits(state.under_way_bytes, first.bytes)
+        while let Some(first) = state.waiters.front()
+            && self.fits(state.in_flight_bytes, first.bytes)
         {
-            state.under_way_bytes += first.bytes;
+            state.in_flight_bytes += first.bytes;
             first.granted.store(true, Ordering::Release);
             first.thread.unpark();
-            state.waiting.pop_front();
+            state.waiters.pop_front();
         }
     }
 
-    /// Another bound, which counts at once, and whether reads take turns with what else the node copies.
-    pub(super) fn set(&self, most_bytes: u64, spares: bool) {
-        self.spares.store(spares, Ordering::Relaxed);
-        if self.most_bytes.swap(most_bytes, Ordering::Relaxed) < most_bytes {
+    /// Sets the limit, effective immediately, and whether reads take the disk lock.
+    pub(super) fn set(&self, max_bytes: u64, protects_foreground: bool) {
+        self.protects_foreground
+            .store(protects_foreground, Ordering::Relaxed);
+        if self.max_bytes.swap(max_bytes, Ordering::Relaxed) < max_bytes {
             self.grant(&mut self.lock());
         }
     }
 
-    /// Bytes of one read, of `len` that are wanted: no more than the bound.
+    /// The size of one read: at most `len`, and within the limit.
     pub(super) fn piece(&self, len: usize) -> usize {
-        len.min(piece_bytes(self.most_bytes.load(Ordering::Relaxed)))
+        len.min(piece_bytes(self.max_bytes.load(Ordering::Relaxed)))
     }
 
-    /// Waits until there is room, or the server stops, and for the disk where others are to be spared.
-    pub(super) fn enter(&self, bytes: usize, stopping: &AtomicBool) -> Reading<'_> {
-        let mut reading = self.room(bytes as u64, stopping);
-        if self.spares.load(Ordering::Relaxed) && !stopping.load(Ordering::Relaxed) {
-            // Whoever panicked with it has left nothing half done.
-            reading.turn = Some(self.turn.lock().unwrap_or_else(PoisonError::into_inner));
+    /// Waits for a permit, and for the disk lock if the foreground is being protected. A stopping
+    /// server ends the wait.
+    pub(super) fn enter(&self, bytes: usize, stopping: &AtomicBool) -> ReadPermit<'_> {
+        let mut permit = self.acquire_bytes(bytes as u64, stopping);
+        if self.protects_foreground.load(Ordering::Relaxed) && !stopping.load(Ordering::Relaxed) {
+            // The lock guards no data, so poisoning is harmless.
+            permit.disk_guard = Some(
+                self.disk_lock
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner),
+            );
         }
-        reading
+        permit
     }
 
-    fn room(&self, bytes: u64, stopping: &AtomicBool) -> Reading<'_> {
-        let reading = Reading {
+    fn acquire_bytes(&self, bytes: u64, stopping: &AtomicBool) -> ReadPermit<'_> {
+        let permit = ReadPermit {
             gate: self,
             bytes,
-            turn: None,
+            disk_guard: None,
         };
         let mut state = self.lock();
-        if state.waiting.is_empty() && self.fits(state.under_way_bytes, bytes) {
-            state.under_way_bytes += bytes;
-            return reading;
+        if state.waiters.is_empty() && self.fits(state.in_flight_bytes, bytes) {
+            state.in_flight_bytes += bytes;
+            return permit;
         }
-        let turn = Arc::new(Turn {
+        let waiter = Arc::new(Waiter {
             bytes,
             granted: AtomicBool::new(false),
             thread: std::thread::current(),
         });
-        state.waiting.push_back(turn.clone());
+        state.waiters.push_back(waiter.clone());
         drop(state);
-        while !turn.granted.load(Ordering::Acquire) {
+        while !waiter.granted.load(Ordering::Acquire) {
             if stopping.load(Ordering::SeqCst) {
                 let mut state = self.lock();
-                if !turn.granted.load(Ordering::Acquire) {
-                    state.waiting.retain(|other| !Arc::ptr_eq(other, &turn));
-                    state.under_way_bytes += bytes;
+                if !waiter.granted.load(Ordering::Acquire) {
+                    state.waiters.retain(|other| !Arc::ptr_eq(other, &waiter));
+                    state.in_flight_bytes += bytes;
                 }
                 break;
             }
             std::thread::park();
         }
-        reading
+        permit
     }
 
-    /// Wakes who waits, so that a stopping server is noticed.
+    /// Wakes all waiters, so that they notice a stopping server.
     pub(super) fn wake(&self) {
-        for turn in &self.lock().waiting {
-            turn.thread.unpark();
+        for waiter in &self.lock().waiters {
+            waiter.thread.unpark();
         }
     }
 }
 
-impl Reading<'_> {
-    /// Reads a piece; where others are to be spared, when that is in nobody's way.
+impl ReadPermit<'_> {
+    /// Runs one read. Under the disk lock, the read first yields to more urgent I/O.
     pub(super) fn piece<T>(&self, read: impl FnOnce() -> T) -> T {
-        if self.turn.is_none() {
+        if self.disk_guard.is_none() {
             return read();
         }
         let (mut read, mut got) = (Some(read), None);
-        (self.gate.sparing)(&mut || got = read.take().map(|read| read()));
-        got.expect("what spares others runs what it is given")
+        (self.gate.schedule_read)(&mut || got = read.take().map(|read| read()));
+        got.expect("a read scheduler runs the read")
     }
 }
 
-impl Drop for Reading<'_> {
+impl Drop for ReadPermit<'_> {
     fn drop(&mut self) {
-        self.turn.take();
+        self.disk_guard.take();
         let mut state = self.gate.lock();
-        state.under_way_bytes -= self.bytes;
+        state.in_flight_bytes -= self.bytes;
         self.gate.grant(&mut state);
     }
 }
@@ -194,26 +199,26 @@ mod tests {
         for number in 0..4 {
             let (entered, said) = (gate.clone(), said.clone());
             std::thread::spawn(move || {
-                // The last one would fit long before the one in front of it.
+                // The last waiter would fit long before the one ahead of it.
                 let bytes = if number == 3 { 1 } else { 10 };
-                let reading = entered.enter(bytes, &AtomicBool::new(false));
+                let permit = entered.enter(bytes, &AtomicBool::new(false));
                 said.send(number).unwrap();
-                drop(reading);
+                drop(permit);
             });
-            while waiting(&gate) <= number {
+            while waiters(&gate) <= number {
                 std::thread::yield_now();
             }
         }
         drop(first);
-        // To the channel's end: then every thread has given its bytes back.
+        // Read until the channel closes, when every thread has released its permit.
         drop(said);
         let order: Vec<usize> = heard.iter().collect();
         assert_eq!(order, [0, 1, 2, 3]);
-        assert_eq!(gate.lock().under_way_bytes, 0);
+        assert_eq!(gate.lock().in_flight_bytes, 0);
     }
 
-    fn waiting(gate: &ReadGate) -> usize {
-        gate.lock().waiting.len()
+    fn waiters(gate: &ReadGate) -> usize {
+        gate.lock().waiters.len()
     }
 
     #[test]
@@ -226,9 +231,9 @@ mod tests {
         for _ in 0..3 {
             let (gate, stopping, said) = (gate.clone(), stopping.clone(), said.clone());
             std::thread::spawn(move || {
-                let reading = gate.enter(6, &stopping);
+                let permit = gate.enter(6, &stopping);
                 said.send(()).unwrap();
-                std::mem::forget(reading);
+                std::mem::forget(permit);
             });
         }
         let none = heard.recv_timeout(Duration::from_millis(20));
@@ -245,6 +250,6 @@ mod tests {
         heard.recv().expect("a wider bound counts at once");
         stopping.store(true, Ordering::Relaxed);
         gate.wake();
-        heard.recv().expect("nobody holds a stop up");
+        heard.recv().expect("a stop ends the wait");
     }
 }

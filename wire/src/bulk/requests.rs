@@ -1,14 +1,14 @@
-//! One stream at the sending side.
+//! Serves the requests of one stream at the sending side.
 //!
-//! What this file keeps true: every request gets exactly one response header; after an `Ok` header
-//! come exactly the bytes of the range or the connection ends; the session is checked again before
-//! each chunk, so a closed session stops a range under way.
+//! Invariants: every request gets exactly one response header; an `Ok` header is followed by
+//! exactly the bytes of the range, or the connection ends; the session is checked before each
+//! chunk, so closing it stops a range in progress.
 
 use super::CopyPath;
 use super::header::{BulkStatus, HeaderError, REQUEST_BYTES, RangeRequest, Response};
 use super::listener::Shared;
 use super::secure::Channel;
-use super::sender::{Reads, SendError, Sender, open_direct, send_in_block};
+use super::sender::{ChunkReads, SendError, Sender, open_direct, send_in_block};
 use crate::limits;
 use crate::runtime::{Behind, stand};
 use std::fs::File;
@@ -65,11 +65,11 @@ fn refusal(status: BulkStatus, crc: u32, from: u64, durable_len: u64) -> Respons
     }
 }
 
-/// All threads are taken: reads the request that is on its way, so that closing does not reset the
-/// connection under the answer, and answers.
+/// Refuses a stream because all threads are taken. Reads the pending request first, so that closing
+/// does not reset the connection and discard the answer.
 pub(super) fn refuse_busy(stream: &Channel) {
     let wait = Duration::from_millis(limits::BULK_REFUSE_MS);
-    let told = (|| {
+    let answered = (|| {
         stream.socket.set_read_timeout(Some(wait))?;
         stream.socket.set_write_timeout(Some(wait))?;
         let header = next_header(stream)?;
@@ -77,24 +77,24 @@ pub(super) fn refuse_busy(stream: &Channel) {
         let (crc, from) = request.map_or((0, 0), |(request, crc)| (crc, request.from));
         respond(stream, &refusal(BulkStatus::Busy, crc, from, 0))
     })();
-    if let Err(error) = told {
+    if let Err(error) = answered {
         tracing::debug!(%error, "bulk stream turned away without a word");
     }
 }
 
-/// The segment that a stream read last; most requests go on in it.
-struct Opened {
+/// The segment that a stream read last, kept open because most requests continue in it.
+struct OpenSegment {
     path: Arc<PathBuf>,
     file: File,
     block_bytes: usize,
 }
 
-/// Serves a stream until the receiver closes it, something breaks, or it is idle for too long.
+/// Serves a stream until the receiver closes it, an error occurs, or it idles too long.
 pub(super) fn serve(shared: &Shared, stream: &Channel) -> Result<(), StreamEnd> {
     stream.socket.set_nodelay(true)?;
     stream.socket.set_read_timeout(Some(shared.idle))?;
     stream.socket.set_write_timeout(Some(shared.idle))?;
-    let mut opened: Option<Opened> = None;
+    let mut opened: Option<OpenSegment> = None;
     let mut sender: Option<Sender> = None;
     let result = loop {
         let header = match next_header(stream) {
@@ -120,7 +120,7 @@ fn answer(
     shared: &Shared,
     stream: &Channel,
     header: &[u8; REQUEST_BYTES],
-    opened: &mut Option<Opened>,
+    opened: &mut Option<OpenSegment>,
     sender: &mut Option<Sender>,
 ) -> Result<bool, StreamEnd> {
     let refuse = |status: BulkStatus, crc, from, durable_len| {
@@ -170,7 +170,7 @@ fn answer(
         },
     )?;
     let sent = send_range(shared, stream, &request, file, sender, grant.unreadable);
-    // The next request may be one that somebody waits for.
+    // Restore normal priority, because the next request may be a drain.
     stand(None);
     match &sent {
         Ok(()) => shared.ranges.fetch_add(1, Ordering::Relaxed),
@@ -179,17 +179,17 @@ fn answer(
     sent.map(|()| true)
 }
 
-/// The file and the way to send it, kept between requests.
+/// Opens the file and creates the sender, or reuses those of the previous request.
 fn ready<'a>(
     shared: &Shared,
     stream: &Channel,
     path: &Arc<PathBuf>,
-    opened: &'a mut Option<Opened>,
+    opened: &'a mut Option<OpenSegment>,
     sender: &'a mut Option<Sender>,
-) -> io::Result<(&'a Opened, &'a mut Sender)> {
+) -> io::Result<(&'a OpenSegment, &'a mut Sender)> {
     if opened.as_ref().is_none_or(|open| open.path != *path) {
         let file = open_direct(path)?;
-        *opened = Some(Opened {
+        *opened = Some(OpenSegment {
             path: path.clone(),
             block_bytes: (shared.block_bytes)(&file)? as usize,
             file,
@@ -214,7 +214,7 @@ fn send_range(
     shared: &Shared,
     stream: &Channel,
     request: &RangeRequest,
-    opened: &Opened,
+    opened: &OpenSegment,
     sender: &mut Sender,
     unreadable: bool,
 ) -> Result<(), StreamEnd> {
@@ -237,18 +237,19 @@ fn send_range(
         let mut piece = chunk;
         if !request.drain {
             piece = shared.piece(chunk);
-            // Several short reads are sent at once, since a receiver that is woken for each costs more than the bytes.
+            // Several short reads are sent together, because waking the receiver for each costs
+            // more than the bytes.
             let gathered = chunk.min(piece.max(limits::BULK_GATHER_BYTES));
-            chunk = shared.pace(sender.gathers(gathered, piece), sent > 0);
+            chunk = shared.pace(sender.gather_len(gathered, piece), sent > 0);
         }
         if sent > 0 && (shared.is_stopping() || shared.sessions.grant(request).is_err()) {
             return Err(StreamEnd::Closed { sent, len });
         }
-        let reads = Reads {
+        let reads = ChunkReads {
             piece: whole_blocks(piece),
             gate: (!request.drain).then(|| shared.read_gate()),
         };
-        stand((!request.drain && shared.gives_way()).then_some(Behind::Much));
+        stand((!request.drain && shared.low_priority()).then_some(Behind::Much));
         let outcome = if chunk < block || unreadable {
             send_in_block(file, block, from, chunk, unreadable, stream)
         } else {

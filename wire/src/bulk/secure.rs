@@ -1,7 +1,8 @@
 //! TLS on the bulk channel.
 //!
-//! After the handshake each side sends one byte: 1 if it wants encryption. If neither does, the stream goes on in clear
-//! text, so `splice` works between nodes that have proved who they are. A caller gets a thread only after that.
+//! After the handshake each side sends one byte: 1 if it wants encryption. If neither does, the
+//! stream continues in clear text, so `splice` works between authenticated nodes. A caller gets a
+//! serving thread only after this exchange.
 
 use crate::limits;
 use crate::tls::{Stream, Tls, TlsMode, is_hello};
@@ -15,22 +16,23 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::compat::TokioAsyncReadCompatExt;
 
-/// Handshakes under way. A further one ends the oldest.
+/// Most concurrent handshakes. A further one aborts the oldest.
 const HANDSHAKES_MAX: usize = 256;
 /// Bytes that are encrypted or read at once: few system calls, and still within the processor's cache.
 pub const TLS_BUFFER_BYTES: usize = 256 << 10;
 
-/// How a node protects its copies.
+/// A node's TLS settings for the bulk channel.
 #[derive(Clone, Debug)]
 pub struct BulkTls {
-    /// Its certificates.
+    /// The node's certificates.
     pub tls: Arc<Tls>,
     /// `false` only authenticates, if the other node agrees.
     pub encrypts: bool,
 }
 
-/// Hears of each caller that is not a node with TLS: with the reason if it was refused, else it came in clear text.
-pub type Unproven = Arc<dyn Fn(SocketAddr, Option<io::Error>) + Send + Sync>;
+/// A callback for each caller that did not authenticate as a node. It gets the error if the caller
+/// was refused, or `None` if the caller was admitted in clear text.
+pub type OnUnauthenticated = Arc<dyn Fn(SocketAddr, Option<io::Error>) + Send + Sync>;
 
 /// A stream at the sending side.
 pub(super) struct Channel {
@@ -102,7 +104,7 @@ impl BulkTls {
         })
     }
 
-    /// The channel, and whether its caller has proved to be a node.
+    /// Returns the channel, and whether the caller authenticated as a node.
     async fn admit(&self, socket: tokio::net::TcpStream) -> io::Result<(Channel, bool)> {
         socket.set_nodelay(true)?;
         let mut first = [0; 2];
@@ -143,7 +145,7 @@ impl BulkTls {
     pub(super) fn listen(
         &self,
         listener: &TcpListener,
-        unproven: &Unproven,
+        on_unauthenticated: &OnUnauthenticated,
         stopping: impl Fn() -> bool,
         start: impl Fn(Channel) + Clone + Send + 'static,
     ) -> io::Result<()> {
@@ -166,7 +168,8 @@ impl BulkTls {
                     {
                         oldest.abort();
                     }
-                    let (this, start, unproven) = (self.clone(), start.clone(), unproven.clone());
+                    let (this, start, on_unauthenticated) =
+                        (self.clone(), start.clone(), on_unauthenticated.clone());
                     handshakes.push_back(tokio::spawn(async move {
                         match tokio::time::timeout(
                             Duration::from_millis(limits::CONNECT_DEADLINE_MS),
@@ -176,11 +179,11 @@ impl BulkTls {
                         {
                             Ok(Ok((channel, proved))) => {
                                 if !proved {
-                                    unproven(from, None);
+                                    on_unauthenticated(from, None);
                                 }
                                 start(channel);
                             }
-                            Ok(Err(error)) => unproven(from, Some(error)),
+                            Ok(Err(error)) => on_unauthenticated(from, Some(error)),
                             Err(_) => {}
                         }
                     }));

@@ -1,8 +1,7 @@
 //! The two ways in which a range gets from an O_DIRECT file into a socket.
 //!
-//! What this file keeps true: both leave the page cache alone, both read at most one chunk at a
-//! time, and both send exactly the bytes of the range or say how many they sent. A pipe that still
-//! holds bytes is never used again.
+//! Invariants: both bypass the page cache, read at most one chunk at a time, and send exactly the
+//! bytes of the range or report how many they sent; a pipe that still holds bytes is never reused.
 
 use super::reads::ReadGate;
 use super::secure::Channel;
@@ -54,7 +53,7 @@ pub(super) struct Pipe {
     capacity: usize,
 }
 
-/// Pipes that are in no use, kept for the next stream: a user may own only so many large ones.
+/// Idle pipes, kept for later streams because the kernel limits a user's large pipes.
 #[derive(Debug, Default)]
 pub(super) struct PipePool {
     idle: Mutex<Vec<Pipe>>,
@@ -73,7 +72,7 @@ impl PipePool {
             match fcntl(&write, FcntlArg::F_SETPIPE_SZ(size)) {
                 Ok(got) => break usize::try_from(got).unwrap_or(want).min(want),
                 Err(_) if want > limits::PIPE_MIN_BYTES => want /= 2,
-                // Whatever a new pipe has: two pages at the least, even past the user's limit.
+                // Keep the default size, which is at least two pages even beyond the user's limit.
                 Err(_) => {
                     let got = fcntl(&write, FcntlArg::F_GETPIPE_SZ)?;
                     break usize::try_from(got).unwrap_or(limits::PIPE_MIN_BYTES);
@@ -108,15 +107,15 @@ impl PipePool {
     }
 }
 
-/// Size and alignment of a huge page, in bytes, where there is one.
+/// Size and alignment of a huge page.
 const HUGE_BYTES: usize = 2 << 20;
-/// Room for one huge page, wherever the mapping begins.
+/// Enough for one aligned huge page at any mapping address.
 const MAP_BYTES: usize = 2 * HUGE_BYTES;
 
 const _: () = assert!(limits::BULK_CHUNK_BYTES <= HUGE_BYTES);
 
-/// A buffer that O_DIRECT can read into, on one huge page where the system gives one: the kernel then
-/// looks up one page a read and a send and not 256 small ones, which were half of what both cost.
+/// A buffer for O_DIRECT reads, on one huge page if the system provides it. Each read and send then
+/// looks up one page instead of 256, which was half of their cost.
 pub(super) struct AlignedBuf {
     map: NonNull<nix::libc::c_void>,
     at: NonNull<u8>,
@@ -135,7 +134,7 @@ impl AlignedBuf {
         let begin = map.cast::<u8>();
         // SAFETY: less than a huge page further on, and the mapping has two.
         let at = unsafe { begin.add(begin.align_offset(HUGE_BYTES)) };
-        // Before the first touch. Where it is refused the pages are small, and all else is the same.
+        // This must precede the first touch. If it fails, the buffer just uses small pages.
         // SAFETY: one huge page from `at` on is inside the mapping.
         unsafe { libc::madvise(at.cast(), HUGE_BYTES, libc::MADV_HUGEPAGE) };
         match (NonNull::new(map), NonNull::new(at)) {
@@ -162,29 +161,29 @@ impl Drop for AlignedBuf {
 unsafe impl Send for AlignedBuf {}
 
 /// How a chunk is read from the disk.
-pub(super) struct Reads<'a> {
-    /// At most so many bytes at once.
+pub(super) struct ChunkReads<'a> {
+    /// Most bytes in one read.
     pub(super) piece: usize,
-    /// Where the stream waits for its turn, which it has until all pieces are read and not while the socket takes them;
-    /// `None` is at once. `true` ends the wait.
+    /// The read gate, and the stop flag that ends a wait there; `None` never waits. The permit is
+    /// held until all pieces are read, but not during the send.
     pub(super) gate: Option<(&'a ReadGate, &'a AtomicBool)>,
 }
 
-impl Reads<'_> {
-    /// Reads `len` bytes in pieces: `read` is told how many there are already, and how many are wanted, and says how many came.
-    /// One that is short is the last. Returns how many came in all, one at least.
+impl ChunkReads<'_> {
+    /// Reads `len` bytes in pieces, and returns the total, which is at least one. `read` takes the
+    /// bytes read so far and the bytes wanted, and returns its count. A short read ends the loop.
     fn each(
         &self,
         len: usize,
         mut read: impl FnMut(usize, usize) -> io::Result<usize>,
     ) -> io::Result<usize> {
         let first = self.piece.min(len);
-        let held = self.gate.map(|(gate, stop)| gate.enter(first, stop));
+        let permit = self.gate.map(|(gate, stop)| gate.enter(first, stop));
         let mut all = 0;
         while all < len {
             let wanted = self.piece.min(len - all);
-            let got = match &held {
-                Some(held) => held.piece(|| read(all, wanted)),
+            let got = match &permit {
+                Some(permit) => permit.piece(|| read(all, wanted)),
                 None => read(all, wanted),
             }?;
             all += got;
@@ -199,7 +198,7 @@ impl Reads<'_> {
     }
 }
 
-/// What one stream sends through.
+/// The buffer through which one stream sends.
 pub(super) enum Sender {
     Splice(Pipe),
     Pread(AlignedBuf),
@@ -221,18 +220,20 @@ impl Sender {
         }
     }
 
-    /// Bytes that one [`Sender::send`] moves, of `len` that are wanted, where they are read in pieces.
-    pub(super) fn gathers(&self, len: usize, piece: usize) -> usize {
+    /// How many of `len` bytes one [`Sender::send`] can move when they are read in pieces of
+    /// `piece`.
+    pub(super) fn gather_len(&self, len: usize, piece: usize) -> usize {
         match self {
-            // A full pipe is waited for, and nobody else empties this one. A piece fills whole pages, and so up to twice
-            // what it has: where that may be too much, one piece has to do, which is read as far as there is room.
+            // Splicing into a full pipe blocks, and only this thread drains the pipe. A piece
+            // occupies whole pages, up to twice its size. If that might overflow, send one piece,
+            // which is read only as far as it fits.
             Self::Splice(pipe) if 2 * len > pipe.capacity => len.min(piece),
             Self::Splice(_) | Self::Pread(_) => len,
         }
     }
 
-    /// Sends at most `len` bytes from `from` on, no more than it [gathers](Self::gathers); `more`: others follow. Returns
-    /// how many bytes, which may be fewer than asked for but are all sent.
+    /// Sends at most `len` bytes starting at `from`; `len` must be within [`Self::gather_len`].
+    /// `more`: further bytes follow. Returns the bytes sent, which may be fewer than `len`.
     pub(super) fn send(
         &mut self,
         file: &File,
@@ -240,7 +241,7 @@ impl Sender {
         len: usize,
         more: bool,
         socket: &Channel,
-        reads: &Reads<'_>,
+        reads: &ChunkReads<'_>,
     ) -> Result<usize, SendError> {
         let len = len.min(self.chunk());
         match self {
@@ -270,9 +271,9 @@ impl Sender {
     }
 }
 
-/// Sends up to `len` bytes from `from` on, as far as they are in one block; returns how many. Ranges begin and end on
-/// the blocks of the disk that a segment was written on, and this disk may read only larger ones. With `or_zeros`, zeros
-/// stand for what cannot be read.
+/// Sends up to `len` bytes starting at `from`, within one block, and returns how many. Ranges are
+/// aligned to the disk that wrote the segment, and this disk may have larger blocks. With
+/// `or_zeros`, unreadable bytes are sent as zeros.
 pub(super) fn send_in_block(
     file: &File,
     block: usize,
@@ -304,7 +305,7 @@ pub(super) fn send_in_block(
     Ok(end - skip)
 }
 
-/// Where a range broke off. After either, the stream is of no more use.
+/// The side on which a range broke off. The stream is unusable after either.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SendError {
     #[error("reading the segment: {0}")]
@@ -322,8 +323,14 @@ fn retry<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     }
 }
 
-/// Reads `len` bytes from `from` on into the pipe, which is empty; how many came.
-fn fill(pipe: &Pipe, file: &File, from: u64, len: usize, reads: &Reads<'_>) -> io::Result<usize> {
+/// Reads up to `len` bytes starting at `from` into the empty pipe, and returns how many.
+fn fill(
+    pipe: &Pipe,
+    file: &File,
+    from: u64,
+    len: usize,
+    reads: &ChunkReads<'_>,
+) -> io::Result<usize> {
     let mut offset = i64::try_from(from).map_err(|_| io::ErrorKind::InvalidInput)?;
     reads.each(len, |_, piece| {
         let (segment, to) = (file.as_fd(), pipe.write.as_fd());
@@ -332,7 +339,7 @@ fn fill(pipe: &Pipe, file: &File, from: u64, len: usize, reads: &Reads<'_>) -> i
     })
 }
 
-/// Sends the `left` bytes that are in the pipe; `more`: others follow.
+/// Sends the `left` bytes in the pipe. `more`: further bytes follow.
 fn empty(pipe: &Pipe, mut left: usize, more: bool, socket: &TcpStream) -> io::Result<()> {
     let mut flags = SpliceFFlags::SPLICE_F_MOVE;
     flags.set(SpliceFFlags::SPLICE_F_MORE, more);
@@ -361,7 +368,7 @@ pub(super) fn probe(dir: &Path, pipes: &PipePool) -> io::Result<()> {
         let out = TcpStream::connect(listener.local_addr()?)?;
         let (mut inward, _) = listener.accept()?;
         let pipe = pipes.take()?;
-        let reads = Reads {
+        let reads = ChunkReads {
             piece: 4096,
             gate: None,
         };
@@ -384,32 +391,32 @@ pub(super) fn probe(dir: &Path, pipes: &PipePool) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::{ReadGate, Reads};
+    use super::{ChunkReads, ReadGate};
     use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
     use std::sync::{Arc, Mutex};
 
     #[test]
-    fn a_turn_lasts_for_all_pieces_of_a_chunk_and_urgent_writes_go_before_each() {
+    fn the_disk_lock_is_held_for_all_pieces_of_a_chunk_and_urgent_writes_go_before_each() {
         static LET_FIRST: AtomicUsize = AtomicUsize::new(0);
-        let turn = Arc::<Mutex<()>>::default();
-        let gate = ReadGate::new(turn.clone(), |read| {
+        let disk_lock = Arc::<Mutex<()>>::default();
+        let gate = ReadGate::new(disk_lock.clone(), |read| {
             LET_FIRST.fetch_add(1, Ordering::Relaxed);
             read();
         });
         gate.set(4096, true);
         let stop = AtomicBool::new(false);
-        let reads = Reads {
+        let reads = ChunkReads {
             piece: 4096,
             gate: Some((&gate, &stop)),
         };
         let mut pieces = Vec::new();
         let got = reads.each(10_000, |at, len| {
-            assert!(turn.try_lock().is_err(), "somebody else's turn");
+            assert!(disk_lock.try_lock().is_err(), "the disk lock is held");
             pieces.push((at, len, LET_FIRST.load(Ordering::Relaxed)));
             Ok(len)
         });
         assert_eq!(got.unwrap(), 10_000);
         assert_eq!(pieces, [(0, 4096, 1), (4096, 4096, 2), (8192, 1808, 3)]);
-        assert!(turn.try_lock().is_ok());
+        assert!(disk_lock.try_lock().is_ok());
     }
 }

@@ -1,8 +1,9 @@
-//! Copy sessions as the bulk channel knows them: what may be sent to whom.
+//! The bulk channel's table of copy sessions, which authorizes each range.
 //!
-//! What this file keeps true: a range is granted only while its session is open, for the right
-//! token, below the durable length published last; published lengths of one segment never shrink.
-//! The table is shared between the shards, which own the sessions, and the serving threads.
+//! The shards own the sessions and share the table with the serving threads.
+//!
+//! Invariants: a range is granted only while its session is open, with the right token, and below
+//! the last published durable length; a segment's published length never shrinks.
 
 use super::header::{BulkStatus, RangeRequest};
 use crate::limits;
@@ -14,7 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 /// One segment that a session offers.
 #[derive(Clone, Debug)]
-struct Offered {
+struct PublishedFile {
     path: Arc<PathBuf>,
     durable_len: u64,
 }
@@ -22,11 +23,11 @@ struct Offered {
 #[derive(Debug)]
 struct Session {
     token: u64,
-    segments: HashMap<SegmentId, Offered>,
+    segments: HashMap<SegmentId, PublishedFile>,
     unreadable: HashSet<SegmentId>,
 }
 
-/// What a shard publishes of one segment: which, where, and how many bytes are durable.
+/// A segment that a shard publishes: its id, path and durable length.
 pub type Published = (SegmentId, PathBuf, u64);
 
 /// No more sessions can be opened on this node now; try again when a move has ended.
@@ -62,8 +63,8 @@ impl SessionTable {
             .expect("no holder of this lock can panic")
     }
 
-    /// Opens a session, or opens it again: what it had published stands when the token is the
-    /// same and is forgotten when it is another one.
+    /// Opens or reopens a session. Published segments are kept if the token is unchanged, and
+    /// dropped otherwise.
     ///
     /// # Errors
     /// [`TableFull`] when the node serves as many sessions as it can.
@@ -87,9 +88,9 @@ impl SessionTable {
         Ok(())
     }
 
-    /// Offers these segments up to these durable lengths, and no others: a segment that is not
-    /// named any more (retention has deleted it) is withdrawn. A length below the one published
-    /// before is ignored: durable bytes do not become less. False when the session is not open.
+    /// Publishes exactly these segments with their durable lengths. An omitted segment, which
+    /// retention has deleted, is withdrawn. A length below the previous one is ignored, since
+    /// durable bytes never shrink. Returns false if the session is not open.
     pub fn publish(&self, key: PartitionKey, move_id: MoveId, segments: Vec<Published>) -> bool {
         let mut sessions = self.lock();
         let Some(session) = sessions.get_mut(&(key, move_id)) else {
@@ -97,10 +98,10 @@ impl SessionTable {
         };
         let before = std::mem::take(&mut session.segments);
         for (id, path, durable_len) in segments {
-            let known = before.get(&id).map_or(0, |offered| offered.durable_len);
+            let known = before.get(&id).map_or(0, |file| file.durable_len);
             session.segments.insert(
                 id,
-                Offered {
+                PublishedFile {
                     path: Arc::new(path),
                     durable_len: durable_len.max(known),
                 },
@@ -109,15 +110,15 @@ impl SessionTable {
         true
     }
 
-    /// The owner describes this segment with zeros for what cannot be read: it is sent so, block by block.
+    /// Marks a segment that the owner describes with zeros for unreadable blocks. It is then sent
+    /// block by block, with the same zeros.
     pub fn declare_unreadable(&self, key: PartitionKey, move_id: MoveId, segment: SegmentId) {
         if let Some(session) = self.lock().get_mut(&(key, move_id)) {
             session.unreadable.insert(segment);
         }
     }
 
-    /// Ends a session: no range that starts after this call is granted, and a range under way
-    /// stops at its next chunk.
+    /// Ends a session. No later range is granted, and a range in progress stops at its next chunk.
     pub fn close(&self, key: PartitionKey, move_id: MoveId) {
         self.lock().remove(&(key, move_id));
     }
@@ -139,8 +140,7 @@ impl SessionTable {
         self.len() == 0
     }
 
-    /// Whether this range may be sent now. The second part of a refusal is the durable length,
-    /// where that is known.
+    /// Checks that this range may be sent. A refusal includes the durable length, or 0 if unknown.
     pub(crate) fn grant(&self, request: &RangeRequest) -> Result<Grant, (BulkStatus, u64)> {
         let aligned = request.from.is_multiple_of(limits::BULK_ALIGN)
             && request.len.is_multiple_of(limits::BULK_ALIGN);
@@ -154,7 +154,7 @@ impl SessionTable {
         if session.token != request.token {
             return Err((BulkStatus::WrongToken, 0));
         }
-        let offered = session
+        let file = session
             .segments
             .get(&request.segment)
             .ok_or((BulkStatus::NoSegment, 0))?;
@@ -162,12 +162,12 @@ impl SessionTable {
             .from
             .checked_add(request.len)
             .ok_or((BulkStatus::BadRequest, 0))?;
-        if end > offered.durable_len {
-            return Err((BulkStatus::BeyondDurable, offered.durable_len));
+        if end > file.durable_len {
+            return Err((BulkStatus::BeyondDurable, file.durable_len));
         }
         Ok(Grant {
-            path: offered.path.clone(),
-            durable_len: offered.durable_len,
+            path: file.path.clone(),
+            durable_len: file.durable_len,
             unreadable: session.unreadable.contains(&request.segment),
         })
     }

@@ -1,13 +1,12 @@
 //! The receiving side, on glommio.
 //!
-//! What this file keeps true: bytes are handed out in the order of the requests and never across
-//! the end of a range; every byte handed out was announced by a response header that answers
-//! exactly the request at the head of the queue; after an interruption nothing more is read from
-//! the stream.
+//! Invariants: bytes are returned in request order, and one read never spans two ranges; every
+//! returned byte was announced by a response to exactly the request at the head of the queue;
+//! nothing is read after an interruption.
 
 use super::BulkTls;
-use super::arrival::Arrival;
 use super::header::{BulkStatus, HeaderError, RESPONSE_BYTES, RangeRequest, Response};
+use super::low_water::LowWaterReader;
 use crate::error::WireError;
 use crate::limits;
 use crate::tls::{Stream, TlsMode};
@@ -16,15 +15,15 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
 
-/// Why bytes did not come.
+/// Why a range could not be received.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum BulkError {
-    /// No connection.
+    /// The connection could not be made.
     #[error("cannot connect to the bulk port {addr}: {message}")]
     Connect {
-        /// Where to.
+        /// The source's bulk address.
         addr: String,
-        /// What the system said.
+        /// The system's error text.
         message: String,
     },
     /// The source refused this request; later ones may be granted unless the status ends the
@@ -32,28 +31,28 @@ pub enum BulkError {
     #[error("range {}+{} of segment {}@{} refused: {}", request.from, request.len,
         request.segment.base, request.segment.epoch, status.explain())]
     Refused {
-        /// Which request.
+        /// The refused request.
         request: RangeRequest,
-        /// Why.
+        /// The source's reason.
         status: BulkStatus,
-        /// Durable length at the source, 0 where it was not told.
+        /// The durable length at the source; 0 if not reported.
         durable_len: u64,
     },
-    /// The connection ended, or was silent for too long, inside a range. What has been handed out
-    /// is good as far as the transport can tell; connect again and ask for the rest.
+    /// The connection ended or timed out inside a range. Bytes already returned are valid as far as
+    /// the transport can tell; reconnect and request the rest.
     #[error("the bulk stream broke off after {received} of {} bytes: {message}", request.len)]
     Interrupted {
-        /// The range under way.
+        /// The range in progress.
         request: RangeRequest,
-        /// Bytes of it that came.
+        /// Bytes of the range that arrived.
         received: u64,
-        /// What happened.
+        /// The cause.
         message: String,
     },
-    /// The other side does not keep to the protocol.
+    /// The peer violated the protocol.
     #[error("unexpected bytes on the bulk stream: {message}")]
     Protocol {
-        /// What was wrong.
+        /// A description of the violation.
         message: String,
     },
     /// More requests ahead than [`BULK_PIPELINE`](crate::limits::BULK_PIPELINE); read first.
@@ -87,17 +86,17 @@ impl From<BulkError> for WireError {
     }
 }
 
-struct Asked {
+struct PendingRange {
     request: RangeRequest,
     crc: u32,
-    /// Bytes of the range that came; `None` until its response header has come.
+    /// Bytes of the range received; `None` until its response header has arrived.
     received: Option<u64>,
 }
 
 /// A stream of ranges from one source. Not `Send`; lives on the executor that connected it.
 pub struct BulkStream {
-    arrival: Arrival,
-    asked: VecDeque<Asked>,
+    reader: LowWaterReader,
+    pending: VecDeque<PendingRange>,
     broken: bool,
 }
 
@@ -118,7 +117,7 @@ impl BulkStream {
         Ok(Self::over(Stream::Clear(Self::socket(addr, idle).await?)))
     }
 
-    /// As [`Self::connect`], with TLS if it is given.
+    /// Like [`Self::connect`], with optional TLS.
     ///
     /// # Errors
     /// [`BulkError::Connect`].
@@ -162,14 +161,14 @@ impl BulkStream {
 
     fn over(stream: Stream<glommio::net::TcpStream>) -> Self {
         Self {
-            arrival: Arrival::new(stream),
-            asked: VecDeque::new(),
+            reader: LowWaterReader::new(stream),
+            pending: VecDeque::new(),
             broken: false,
         }
     }
 
-    /// Asks for a range; it is answered after those asked for before. Dropping the future may
-    /// leave half a request on the wire: the stream counts as broken then.
+    /// Requests a range, which is answered after all earlier requests. Dropping the future may
+    /// leave half a request on the wire, and breaks the stream.
     ///
     /// # Errors
     /// [`BulkError::PipelineFull`]; [`BulkError::Broken`]; [`BulkError::Interrupted`] when the
@@ -178,12 +177,12 @@ impl BulkStream {
         if self.broken {
             return Err(BulkError::Broken);
         }
-        if self.asked.len() >= limits::BULK_PIPELINE {
+        if self.pending.len() >= limits::BULK_PIPELINE {
             return Err(BulkError::PipelineFull);
         }
         let (bytes, crc) = request.encode();
         self.broken = true;
-        let stream = &mut self.arrival.stream;
+        let stream = &mut self.reader.stream;
         let sent = async {
             stream.write_all(&bytes).await?;
             stream.flush().await
@@ -194,7 +193,7 @@ impl BulkStream {
             message: error.to_string(),
         })?;
         self.broken = false;
-        self.asked.push_back(Asked {
+        self.pending.push_back(PendingRange {
             request,
             crc,
             received: None,
@@ -202,34 +201,34 @@ impl BulkStream {
         Ok(())
     }
 
-    /// Ranges asked for and not fully read yet.
+    /// The number of requested ranges that are not fully read.
     #[must_use]
     pub fn outstanding(&self) -> usize {
-        self.asked.len()
+        self.pending.len()
     }
 
     /// The range that the next byte belongs to, and the byte's absolute offset in the segment.
     #[must_use]
     pub fn position(&self) -> Option<(&RangeRequest, u64)> {
-        let head = self.asked.front()?;
+        let head = self.pending.front()?;
         Some((
             &head.request,
             head.request.from + head.received.unwrap_or(0),
         ))
     }
 
-    /// Fills `buf`, or as much of it as the range at the head of the queue still has; returns how
-    /// many bytes that were. 0 only when nothing is asked for. Dropping the future loses bytes
-    /// that came meanwhile: the stream counts as broken then.
+    /// Fills `buf` from the range at the head of the queue, up to that range's end, and returns the
+    /// count. Returns 0 only if nothing is requested or `buf` is empty. Dropping the future loses
+    /// received bytes, and breaks the stream.
     ///
     /// # Errors
-    /// [`BulkError::Refused`] for the request at the head, which is done with;
-    /// [`BulkError::Interrupted`] and [`BulkError::Protocol`] break the stream.
+    /// [`BulkError::Refused`] removes the request at the head; [`BulkError::Interrupted`] and
+    /// [`BulkError::Protocol`] break the stream.
     pub async fn read_into(&mut self, buf: &mut [u8]) -> Result<usize, BulkError> {
         if self.broken {
             return Err(BulkError::Broken);
         }
-        let Some(head) = self.asked.front_mut() else {
+        let Some(head) = self.pending.front_mut() else {
             return Ok(0);
         };
         if buf.is_empty() {
@@ -240,9 +239,9 @@ impl BulkStream {
         let mut received = match head.received {
             Some(received) => received,
             None => {
-                let response = read_header(&mut self.arrival, &request, head.crc).await?;
+                let response = read_header(&mut self.reader, &request, head.crc).await?;
                 if response.status != BulkStatus::Ok {
-                    self.asked.pop_front();
+                    self.pending.pop_front();
                     self.broken = response.status.ends_connection();
                     return Err(BulkError::Refused {
                         request,
@@ -258,7 +257,7 @@ impl BulkStream {
         let want = buf.len().min(left);
         let mut got = 0;
         while got < want {
-            let more = self.arrival.read(&mut buf[got..want]).await;
+            let more = self.reader.read(&mut buf[got..want]).await;
             let n = match more {
                 Ok(n) if n > 0 => n,
                 other => {
@@ -273,7 +272,7 @@ impl BulkStream {
         }
         received += got as u64;
         if received == request.len {
-            self.asked.pop_front();
+            self.pending.pop_front();
         } else {
             head.received = Some(received);
         }
@@ -290,14 +289,14 @@ fn end_of(read: io::Result<usize>) -> String {
 }
 
 async fn read_header(
-    arrival: &mut Arrival,
+    reader: &mut LowWaterReader,
     request: &RangeRequest,
     crc: u32,
 ) -> Result<Response, BulkError> {
     let mut bytes = [0; RESPONSE_BYTES];
     let mut got = 0;
     while got < RESPONSE_BYTES {
-        match arrival.read(&mut bytes[got..]).await {
+        match reader.read(&mut bytes[got..]).await {
             Ok(n) if n > 0 => got += n,
             other => {
                 return Err(BulkError::Interrupted {
@@ -313,7 +312,7 @@ async fn read_header(
     let answers = response.request_crc == crc
         && response.from == request.from
         && response.len == if granted { request.len } else { 0 };
-    // A source that could not read the request cannot name it.
+    // A source that could not read the request cannot echo its CRC.
     let anonymous = response.request_crc == 0 && response.status.ends_connection();
     if !(answers || anonymous) {
         return Err(BulkError::Protocol {

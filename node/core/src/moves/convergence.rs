@@ -1,7 +1,10 @@
-//! When a catch-up stops copying and freezes.
+//! Decides when a catch-up stops copying and freezes.
 //!
-//! What this file keeps true: every catch-up ends, and no single pass ends it. One whose tail does not shrink asks
-//! the source to steer records away, once; if that does not help it stops, because a chased tail only grows.
+//! B is the copy bandwidth and W the partition's write rate.
+//!
+//! Invariants: every catch-up ends, and no single pass makes it give up. If the tail does not
+//! shrink, the source is asked once to steer records away; if that does not help, the catch-up
+//! stops, because more passes would only grow the tail.
 
 use super::Steer;
 use crate::defaults::{
@@ -9,29 +12,32 @@ use crate::defaults::{
     STALL_PERCENT, STEER_KEYED_MS, STEER_MS,
 };
 
-/// A pass below this size says little about bandwidth: its time is round trips.
+/// A smaller pass does not measure bandwidth, because round trips dominate its time.
 const SAMPLE_MIN_BYTES: u64 = 1 << 20;
-/// Lag bound while no pass was large enough to measure bandwidth, in bytes: what one round trip
-/// carries anyway.
+/// The lag bound until a pass has measured bandwidth: about what one round trip carries anyway.
 const LAG_BOUND_UNMEASURED_BYTES: u64 = 256 << 10;
-/// Smallest lag bound, in bytes: one block.
+/// The smallest lag bound: one block.
 const LAG_BOUND_MIN_BYTES: u64 = 4 << 10;
 
 /// Passes in a row without a shrinking tail that make a trend.
 const FLAT_PASSES: u32 = 3;
-/// The same with a tail that grows by a tenth: each further pass multiplies it.
+/// Passes in a row that grow the tail by a tenth and make a trend. Fewer, because each multiplies
+/// the tail.
 const GROWING_PASSES: u32 = 2;
-/// A tail that has shrunk by this factor shows that the writer is slower; one that has grown by it since is a burst.
+/// A tail that has shrunk by this factor proves the writer slower; one that then grows by it is a
+/// burst.
 const CLEAR_FACTOR: u64 = 2;
-/// Passes before that says so: one lull of a faster writer shrinks the tail as well.
+/// Passes needed before that proof counts, because one lull of a faster writer also shrinks the
+/// tail.
 const CLEAR_PASSES: u32 = 10;
-/// A short pass copies what B carries in this time, in ms. Steered passes are short, so that the end of the steering
-/// is noticed soon.
+/// A short pass copies the bytes that B carries in this time. Steered passes are short, so that the
+/// end of steering is noticed soon.
 const SHORT_PASS_MS: u64 = 500;
-/// So is the pass after one that has not shrunk the tail, but it copies at least this part of it. A whole pass would
-/// multiply the freeze by W/B just to confirm the trend.
+/// After a pass that did not shrink the tail, the next is a probe: a short pass of at least the
+/// tail divided by this. A whole pass would multiply the freeze by W/B just to confirm the trend.
 const PROBE_SHARE: u64 = 8;
-/// A steered tail that would take longer at B, in ms, is exempt from the rate limit, as it would be in the freeze.
+/// A steered tail that would take longer than this at B is exempt from the rate limit, as it would
+/// be in the freeze.
 const STEERED_THROTTLED_MS: u64 = STEER_MS * 3 / 4;
 
 const _: () = {
@@ -42,21 +48,21 @@ const _: () = {
     assert!(SAMPLE_MIN_BYTES <= LAG_BOUND_MAX_BYTES);
 };
 
-/// What to do with a tail.
+/// The next action of a catch-up, given its tail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Copy it in another pass.
+    /// Copy the tail in another pass.
     Continue,
     /// Ask the source to steer, and judge the tail again.
     Steer {
-        /// Why.
+        /// The trend that ended plain passes.
         why: Stall,
     },
-    /// It is short enough to be drained in the freeze.
+    /// The tail is short enough to drain in the freeze.
     Converged,
-    /// It will not become short: freeze and drain it anyway.
+    /// The tail will not become short: freeze and drain it anyway.
     NotConverged {
-        /// Why not.
+        /// The trend that ended the catch-up.
         why: Stall,
     },
 }
@@ -67,16 +73,16 @@ pub enum Stall {
     /// Several passes in a row have not shrunk the tail: the partition is written about as fast as it is
     /// copied (W >= B).
     TailNotShrinking,
-    /// The most passes were made, or made without the tail becoming shorter.
+    /// Too many passes have failed to shrink the tail.
     Passes,
 }
 
-/// What an operator may choose about a catch-up.
+/// The operator's settings for a catch-up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct CatchUpLimits {
-    /// How long a freeze should last, in ms.
+    /// The intended length of a freeze.
     pub freeze_budget_ms: u64,
-    /// Largest tail at which a move freezes, in bytes.
+    /// Largest tail that counts as converged.
     pub lag_bound_max_bytes: u64,
     /// Most passes that fail to shrink the tail, counted from its shortest so far.
     pub passes_max: u32,
@@ -92,46 +98,46 @@ impl Default for CatchUpLimits {
     }
 }
 
-/// A catch-up after it has stalled.
+/// The state of a catch-up after a stall.
 #[derive(Clone, Copy, Debug, Hash)]
 struct Stalled {
     why: Stall,
-    /// What the source is asked for; `None` once it has declined.
+    /// The steering to request; `None` once the source has declined.
     steer: Option<Steer>,
-    hurries: bool,
+    unthrottled: bool,
 }
 
-/// One catch-up: its passes, its tails, its bandwidth.
+/// Tracks the passes, tails and bandwidth of one catch-up.
 #[derive(Clone, Copy, Debug, Default, Hash)]
 pub struct Convergence {
     limits: CatchUpLimits,
     passes: u32,
     previous: Option<u64>,
     stalled: Option<Stalled>,
-    /// Passes in a row that have not shrunk the tail, and that have let it grow.
+    /// Consecutive passes that did not shrink the tail, and (below) that grew it.
     flat_passes: u32,
     growing_passes: u32,
-    /// The latest pass has not shrunk the tail.
-    probes: bool,
+    /// The latest pass did not shrink the tail, so the next is a probe.
+    probe_next: bool,
     /// Bytes that the latest pass left for the next because of [`Self::pass_max_bytes`].
     deferred: u64,
     measured: Option<u64>,
-    /// What the passes copied, in bytes.
+    /// Bytes copied by all passes.
     copied: u64,
-    /// What was written meanwhile, in bytes: the tails behind the passes.
+    /// Bytes written at the source during those passes.
     written: u64,
     /// The tail before the first pass, in bytes.
     first: Option<u64>,
     /// The shortest tail so far, in bytes.
     shortest: Option<u64>,
-    /// Passes that have not shrunk the tail since then.
-    idle_passes: u32,
-    /// Those of them that have left it well above the shortest.
+    /// Passes since the shortest tail that did not shrink the tail.
+    unproductive_passes: u32,
+    /// Of those, the passes that left the tail well above the shortest.
     burst_passes: u32,
 }
 
 impl Convergence {
-    /// A catch-up of which nothing is known.
+    /// Creates a catch-up without measurements.
     #[must_use]
     pub fn new(limits: CatchUpLimits) -> Self {
         Self {
@@ -140,7 +146,7 @@ impl Convergence {
         }
     }
 
-    /// A new catch-up over the same link: the bandwidth is kept, the passes are not.
+    /// Starts a new catch-up over the same link. Only the measured bandwidth is kept.
     pub fn restart(&mut self) {
         *self = Self {
             limits: self.limits,
@@ -149,12 +155,12 @@ impl Convergence {
         };
     }
 
-    /// Time went by without a pass: the tail that comes next says nothing about the passes.
+    /// Notes a pause between passes, so that the next tail does not count toward the trend.
     pub fn waited(&mut self) {
         self.previous = None;
     }
 
-    /// The same without what only measures: whether a pass was made is all that is kept.
+    /// Drops the measurements, keeping only the stall and whether any pass was made.
     pub(super) fn without_pacing(&self) -> Self {
         Self {
             passes: self.passes.min(1),
@@ -169,7 +175,7 @@ impl Convergence {
         self.passes
     }
 
-    /// B as the latest pass of a measurable size showed it, in bytes/s.
+    /// B, from the latest pass that was large enough to measure it.
     #[must_use]
     pub fn bytes_per_s(&self) -> Option<u64> {
         self.measured
@@ -194,14 +200,14 @@ impl Convergence {
         bound.max(LAG_BOUND_MIN_BYTES).min(most)
     }
 
-    /// Judges the tail that is left, in bytes. To be asked once before each pass, the first with
-    /// everything that is to be copied.
+    /// Decides on the remaining `tail` bytes. Call once before each pass, the first time with the
+    /// whole size to copy.
     pub fn decide(&mut self, tail: u64) -> Decision {
-        self.note(tail);
+        self.record_tail(tail);
         self.deferred = self
             .pass_max_bytes()
             .map_or(0, |most| tail.saturating_sub(most));
-        // Before the first pass nothing is measured: whatever there is, is copied unfrozen.
+        // Nothing is measured before the first pass, so any data is first copied unfrozen.
         if tail == 0 || (self.passes > 0 && tail <= self.lag_bound()) {
             return Decision::Converged;
         }
@@ -214,7 +220,7 @@ impl Convergence {
                 self.stalled = Some(Stalled {
                     why,
                     steer: Some(Steer::Unkeyed),
-                    hurries: tail > self.carried(STEERED_THROTTLED_MS),
+                    unthrottled: tail > self.bytes_in(STEERED_THROTTLED_MS),
                 });
                 Decision::Steer { why }
             }
@@ -226,8 +232,8 @@ impl Convergence {
             )
             | (Some(_), Some(why)) => Decision::NotConverged { why },
             (Some(stalled), None) => {
-                // Half of the time is for the handoff.
-                if tail <= self.carried(STEER_KEYED_MS / 2) {
+                // The other half of the time is left for the handoff.
+                if tail <= self.bytes_in(STEER_KEYED_MS / 2) {
                     self.stalled = Some(Stalled {
                         steer: Some(Steer::All),
                         ..stalled
@@ -238,42 +244,42 @@ impl Convergence {
         }
     }
 
-    /// What the source is to be asked to steer.
+    /// The steering to request from the source.
     #[must_use]
     pub fn steer(&self) -> Option<Steer> {
         self.stalled?.steer
     }
 
-    /// The source has answered without steering.
+    /// Notes that the source answered without steering.
     pub fn not_steered(&mut self) {
         if let Some(stalled) = &mut self.stalled {
             stalled.steer = None;
         }
     }
 
-    /// Most bytes of the next pass.
+    /// The size limit of the next pass, if it is a probe or steered.
     #[must_use]
     pub fn pass_max_bytes(&self) -> Option<u64> {
         let least = match self.stalled {
             Some(_) => 0,
-            None => self.previous.filter(|_| self.probes)? / PROBE_SHARE,
+            None => self.previous.filter(|_| self.probe_next)? / PROBE_SHARE,
         };
-        Some((self.carried(SHORT_PASS_MS).max(least) / SAMPLE_MIN_BYTES).max(1) * SAMPLE_MIN_BYTES)
+        Some((self.bytes_in(SHORT_PASS_MS).max(least) / SAMPLE_MIN_BYTES).max(1) * SAMPLE_MIN_BYTES)
     }
 
     /// Whether passes are exempt from the rate limit.
     #[must_use]
-    pub fn hurries(&self) -> bool {
-        self.stalled.is_some_and(|stalled| stalled.hurries)
+    pub fn unthrottled(&self) -> bool {
+        self.stalled.is_some_and(|stalled| stalled.unthrottled)
     }
 
-    /// Bytes that B carries in so many ms; 0 while it is not measured.
-    fn carried(&self, ms: u64) -> u64 {
+    /// Bytes that B carries in `ms`; 0 until B is measured.
+    fn bytes_in(&self, ms: u64) -> u64 {
         self.measured.unwrap_or(0).saturating_mul(ms) / 1_000
     }
 
-    /// Adds the pass that has left this tail to the trend.
-    fn note(&mut self, tail: u64) {
+    /// Adds the pass that left this tail to the trend.
+    fn record_tail(&mut self, tail: u64) {
         self.first.get_or_insert(tail);
         if let Some(before) = self.previous.replace(tail) {
             let (copied, written) = (
@@ -284,7 +290,7 @@ impl Convergence {
             self.written = self.written.saturating_add(written);
             let flat = !at_most(written, copied, SLOWER_PERCENT);
             let grew = at_most(copied, written, STALL_PERCENT);
-            // A probe may fall between two bursts, so it takes a whole pass to end a trend.
+            // A probe may fall between two bursts, so only a whole pass ends a trend.
             let kept = self.deferred > 0 && self.stalled.is_none();
             let count = |passes: u32, more: bool| {
                 if more || kept {
@@ -295,8 +301,8 @@ impl Convergence {
             };
             self.flat_passes = count(self.flat_passes, flat);
             self.growing_passes = count(self.growing_passes, grew);
-            self.probes = flat;
-            self.idle_passes = self.idle_passes.saturating_add(flat.into());
+            self.probe_next = flat;
+            self.unproductive_passes = self.unproductive_passes.saturating_add(flat.into());
             let above = flat && self.is_well_above_shortest(tail);
             self.burst_passes = self.burst_passes.saturating_add(above.into());
         }
@@ -305,7 +311,7 @@ impl Convergence {
             .is_none_or(|best| at_most(tail, best, STALL_PERCENT))
         {
             self.shortest = Some(tail);
-            (self.idle_passes, self.burst_passes) = (0, 0);
+            (self.unproductive_passes, self.burst_passes) = (0, 0);
         }
     }
 
@@ -315,7 +321,8 @@ impl Convergence {
     }
 
     fn stall(&self, tail: u64) -> Option<Stall> {
-        // The sums alone forget it: passes over a tail that round trips keep up bring their ratio ever closer to one.
+        // The sums alone would lose this evidence: passes over a tail that round trips sustain
+        // bring their ratio ever closer to one.
         let has_shrunk =
             self.passes >= CLEAR_PASSES && self.is_well_above_shortest(self.first.unwrap_or(0));
         let writer_is_slower = self.copied >= SAMPLE_MIN_BYTES
@@ -325,16 +332,16 @@ impl Convergence {
         if trend && !burst {
             return Some(Stall::TailNotShrinking);
         }
-        // The cap must not fall on the very pass with a burst. A tail that goes on growing is none.
+        // A burst may drain before the cap applies. A tail that keeps growing is no burst.
         let drains = burst
             && self.is_well_above_shortest(tail)
             && self.burst_passes <= self.limits.passes_max / 2;
-        let capped = self.probes && self.idle_passes >= self.limits.passes_max;
+        let capped = self.probe_next && self.unproductive_passes >= self.limits.passes_max;
         (capped && !drains).then_some(Stall::Passes)
     }
 }
 
-/// `part` is at most so many percent of `whole`.
+/// Whether `part` is at most `percent` percent of `whole`.
 fn at_most(part: u64, whole: u64, percent: u64) -> bool {
     u128::from(part) * 100 <= u128::from(whole) * u128::from(percent)
 }

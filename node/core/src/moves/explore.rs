@@ -1,9 +1,9 @@
 //! Random walks through whole moves: the owner's side, the target's worker and the metadata machine
 //! wired together, with lost, late and repeated messages, crashes, isolation, deaths and promotions.
 //!
-//! What these walks check after every step: no acked record is lost (P1), whoever acks owns the
-//! partition at that moment (P2), a flip installs a prefix of what the source holds (P3); and once
-//! the faults stop, every move ends and the partition takes appends again (P5).
+//! Checked after every step: no acked record is lost (P1), only the current owner acks (P2), and a
+//! flip installs a prefix of the source's log (P3). Once the faults stop, every move ends and the
+//! partition takes appends again (P5).
 
 mod calls;
 mod checks;
@@ -36,7 +36,7 @@ fn random_walks_keep_the_promises() {
         cancels += world.count.cancels;
         rollbacks += world.count.rollbacks;
     }
-    // A walk that never gets anywhere would check nothing.
+    // Walks that never reach these states would check nothing.
     assert!(flips > 300, "{flips} flips");
     assert!(promotions > 2, "{promotions} promotions");
     assert!(cancels > 50, "{cancels} cancelled handoffs");

@@ -1,62 +1,62 @@
 //! The lease under which the owner of a moving partition appends.
 //!
-//! What this file keeps true: a lease counts from the sending of the heartbeat that earned it, and
-//! only once the log index that came with the answer is applied here (rule R10): an old owner that
-//! lags behind never holds a fresh lease over a partition that it lost.
+//! Invariants: a lease runs from the sending of the heartbeat that earned it, and counts only once
+//! the commit index in the answer is applied here (rule R10). So a lagging old owner never holds a
+//! fresh lease on a partition that it has lost.
 
 use crate::ids::{MonoMs, RaftIndex};
 
-/// The move lease as one shard (or any other follower of the applied metadata) sees it. One serves
-/// all partitions of the shard.
+/// The move lease of one shard, or of any other follower of the applied metadata. It covers all
+/// partitions of the shard.
 #[derive(Clone, Debug, Default, Hash)]
 pub struct MoveLease {
     applied: RaftIndex,
     until: MonoMs,
-    waiting: Option<(RaftIndex, MonoMs)>,
+    pending: Option<(RaftIndex, MonoMs)>,
 }
 
 impl MoveLease {
-    /// A lease that has run out: nothing was answered yet.
+    /// Creates an expired lease.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A heartbeat was answered with a lease until `until` (sending time + lease) and the leader's
-    /// commit index. A heartbeat that was answered without a lease is not reported here.
+    /// Records a heartbeat answer that grants a lease until `until` (sending time plus lease
+    /// length), with the leader's commit index. Not called for answers without a lease.
     pub fn renewed(&mut self, until: MonoMs, commit_index: RaftIndex) {
         if commit_index <= self.applied {
             self.until = self.until.max(until);
             return;
         }
-        // One is enough to wait for: the newest lease replaces an older one that waits, unless the
-        // older one waits for less.
-        match self.waiting {
+        // One pending lease is enough. The newest replaces an older one, unless the older one needs
+        // a lower index.
+        match self.pending {
             Some((index, _)) if index < commit_index => {}
-            _ => self.waiting = Some((commit_index, until)),
+            _ => self.pending = Some((commit_index, until)),
         }
     }
 
-    /// The metadata up to `index` is applied at this place, and every partition has been told.
+    /// Records that metadata up to `index` is applied here and has been fed to every partition.
     pub fn applied(&mut self, index: RaftIndex) {
         self.applied = self.applied.max(index);
-        if let Some((wanted, until)) = self.waiting
+        if let Some((wanted, until)) = self.pending
             && wanted <= self.applied
         {
             self.until = self.until.max(until);
-            self.waiting = None;
+            self.pending = None;
         }
     }
 
-    /// Until when the owner of a moving partition may append; compare with a clock that counts
-    /// suspend.
+    /// The time until which the owner of a moving partition may append. Compare it with a clock
+    /// that counts suspend.
     #[must_use]
     pub fn until(&self) -> MonoMs {
         self.until
     }
 
-    /// The same lease on another clock, see [`MonoMs::rebased`]; one that has run out is like one
-    /// that never was.
+    /// The same lease on another clock, see [`MonoMs::rebased`]. An expired lease equals one that
+    /// was never granted.
     #[must_use]
     pub fn rebased(&self, now: MonoMs) -> Self {
         let live = |until: MonoMs| until > now;
@@ -67,8 +67,8 @@ impl MoveLease {
             } else {
                 0
             }),
-            waiting: self
-                .waiting
+            pending: self
+                .pending
                 .filter(|(_, until)| live(*until))
                 .map(|(index, until)| (index, until.rebased(now))),
         }

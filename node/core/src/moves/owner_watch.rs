@@ -1,35 +1,35 @@
 //! How long the owner of a moving partition has been dead, as its target sees it.
 //!
-//! What this file keeps true: one and the same death is waited out whole, from the moment at which
-//! this node has applied it; another death, or a life in between, begins anew; the worker is told
-//! once, and told when it no longer holds.
+//! Invariants: the whole wait applies to a single death, from when this node applied it; a revival
+//! or another death restarts the wait; the worker is notified once when the wait is over, and again
+//! when that death ends.
 
 use super::TargetInput;
 use crate::ids::{DeathGeneration, MonoMs, PartitionKey};
 use crate::meta::{MemberStatus, MetaState};
 
-/// See the file's description.
+/// A timer on the owner's current death, which gates a forced promotion.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct OwnerWatch {
     wait_ms: u64,
     seen: Option<(DeathGeneration, MonoMs)>,
-    told: bool,
+    notified: bool,
 }
 
 impl OwnerWatch {
-    /// Nothing is known yet. A death is waited out for `wait_ms`.
+    /// Creates a watch that waits `wait_ms` after a death.
     #[must_use]
     pub const fn new(wait_ms: u64) -> Self {
         Self {
             wait_ms,
             seen: None,
-            told: false,
+            notified: false,
         }
     }
 
-    /// Looks at what is applied here at `now`: what the worker of `key` is to learn, if anything is
-    /// new. Wanted after every applied version and now and then as time passes.
-    pub fn look(
+    /// Checks the applied `state` at `now`, and returns an input for the worker of `key` if
+    /// anything changed. Call after every applied version and periodically.
+    pub fn observe(
         &mut self,
         key: PartitionKey,
         state: &MetaState,
@@ -42,26 +42,26 @@ impl OwnerWatch {
             .map(|member| member.deaths);
         let Some(deaths) = dead else {
             let was = self.seen.take().is_some();
-            self.told = false;
+            self.notified = false;
             return was.then_some(TargetInput::OwnerAlive);
         };
         match self.seen {
             Some((seen, since)) if seen == deaths => {
-                if self.told || now.since(since) < self.wait_ms {
+                if self.notified || now.since(since) < self.wait_ms {
                     return None;
                 }
-                self.told = true;
+                self.notified = true;
                 Some(TargetInput::OwnerDeadLongEnough { deaths })
             }
             _ => {
                 let first = self.seen.replace((deaths, now)).is_none();
-                self.told = false;
+                self.notified = false;
                 (!first).then_some(TargetInput::OwnerAlive)
             }
         }
     }
 
-    /// The same with instants by their distance from `now`: two that decide alike are equal.
+    /// The same watch with times relative to `now`, so that watches that decide alike are equal.
     #[must_use]
     pub fn rebased(&self, now: MonoMs) -> Self {
         Self {
@@ -111,23 +111,23 @@ mod tests {
     }
 
     #[test]
-    fn one_death_is_waited_out_whole_and_told_once() {
+    fn one_death_is_waited_out_whole_and_reported_once() {
         let (mut state, key, id) = one_owner();
         let mut watch = OwnerWatch::new(100);
-        assert_eq!(watch.look(key, &state, MonoMs(0)), None);
+        assert_eq!(watch.observe(key, &state, MonoMs(0)), None);
         let (dead, alive) = deaths_of(&state, &id);
         applied(&mut state, &dead);
-        assert_eq!(watch.look(key, &state, MonoMs(10)), None);
-        assert_eq!(watch.look(key, &state, MonoMs(109)), None);
-        let told = watch.look(key, &state, MonoMs(110));
+        assert_eq!(watch.observe(key, &state, MonoMs(10)), None);
+        assert_eq!(watch.observe(key, &state, MonoMs(109)), None);
+        let input = watch.observe(key, &state, MonoMs(110));
         assert!(matches!(
-            told,
+            input,
             Some(TargetInput::OwnerDeadLongEnough { .. })
         ));
-        assert_eq!(watch.look(key, &state, MonoMs(500)), None);
+        assert_eq!(watch.observe(key, &state, MonoMs(500)), None);
         applied(&mut state, &alive);
-        let told = watch.look(key, &state, MonoMs(510));
-        assert_eq!(told, Some(TargetInput::OwnerAlive));
+        let input = watch.observe(key, &state, MonoMs(510));
+        assert_eq!(input, Some(TargetInput::OwnerAlive));
     }
 
     #[test]
@@ -136,16 +136,16 @@ mod tests {
         let mut watch = OwnerWatch::new(100);
         let (dead, alive) = deaths_of(&state, &id);
         applied(&mut state, &dead);
-        assert_eq!(watch.look(key, &state, MonoMs(0)), None);
+        assert_eq!(watch.observe(key, &state, MonoMs(0)), None);
         applied(&mut state, &alive);
         let (dead, _) = deaths_of(&state, &id);
         applied(&mut state, &dead);
-        let told = watch.look(key, &state, MonoMs(200));
-        assert_eq!(told, Some(TargetInput::OwnerAlive));
-        assert_eq!(watch.look(key, &state, MonoMs(299)), None);
-        let told = watch.look(key, &state, MonoMs(300));
+        let input = watch.observe(key, &state, MonoMs(200));
+        assert_eq!(input, Some(TargetInput::OwnerAlive));
+        assert_eq!(watch.observe(key, &state, MonoMs(299)), None);
+        let input = watch.observe(key, &state, MonoMs(300));
         assert!(matches!(
-            told,
+            input,
             Some(TargetInput::OwnerDeadLongEnough { .. })
         ));
     }

@@ -1,8 +1,8 @@
 //! The owner's side of one partition: who may append, when it freezes, and what ends a freeze.
 //!
-//! What this file keeps true:
-//! * once a capture was answered, nothing is appended until the cancel of that very handoff is
-//!   applied here; time alone never opens the partition again;
+//! Invariants:
+//! * once a capture is answered, nothing is appended until the cancel of that same handoff is
+//!   applied here; time alone never reopens the partition;
 //! * while the applied assignment names a target, or a copy session is open, appends and their acks
 //!   need a running lease (rules R8, R13);
 //! * consuming stops only when the flip is applied here;
@@ -19,23 +19,23 @@ use crate::ids::{CopyId, Epoch, HandoffId, MonoMs, MoveId, NodeId, RaftIndex};
 use crate::meta::{Assignment, MoveTarget};
 use alloc::vec::Vec;
 
-/// How long a Freeze that came before its handoff was applied here may wait, in ms; then it is
-/// answered [`SourceRefusal::NotYet`] and the target asks again.
+/// How long a Freeze may wait for its handoff to be applied here. It is then answered
+/// [`SourceRefusal::NotYet`], and the target asks again.
 pub const FREEZE_APPLY_WAIT_MS: u64 = 2_000;
-/// A cancel that is not applied after this long is proposed again, in ms.
+/// A cancel that is not applied within this time is proposed again.
 pub const CANCEL_RETRY_MS: u64 = 2_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Gate {
     /// No handoff is recorded.
     Open,
-    /// A handoff is recorded and no Freeze has come: appends go on.
+    /// A handoff is recorded but no Freeze has arrived, so appends continue.
     Recorded {
         handoff_id: HandoffId,
         since: MonoMs,
     },
-    /// Nothing is appended.
-    Shut {
+    /// Appends are refused.
+    Closed {
         handoff_id: HandoffId,
         progress: MonoMs,
         stage: Stage,
@@ -44,7 +44,7 @@ enum Gate {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Stage {
-    /// Opened while the handoff was recorded; no Freeze has come in this life.
+    /// Opened while the handoff was recorded; no Freeze has arrived since.
     Reopened,
     /// Waiting for appends in flight.
     Settling,
@@ -53,7 +53,7 @@ enum Stage {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Early {
+struct EarlyFreeze {
     move_id: MoveId,
     handoff_id: HandoffId,
     until: MonoMs,
@@ -69,7 +69,7 @@ pub struct SourcePartition {
     target: Option<MoveTarget>,
     gate: Gate,
     /// A Freeze whose handoff is not applied here yet.
-    early: Option<Early>,
+    early: Option<EarlyFreeze>,
     session: Option<MoveId>,
     /// When the cancel may be proposed again.
     cancel_again: Option<MonoMs>,
@@ -77,9 +77,9 @@ pub struct SourcePartition {
 }
 
 impl SourcePartition {
-    /// Opens the owner's side of `copy` under the assignment applied at this moment (not an older
-    /// answer of a barrier). With a handoff recorded it starts frozen. An assignment that names
-    /// another owner or epoch gives a side that refuses everything.
+    /// Opens the owner's side of `copy` under the currently applied assignment, not an older
+    /// barrier result. It starts frozen if a handoff is recorded, and refuses everything if the
+    /// assignment names another owner or epoch.
     #[must_use]
     pub fn open(
         me: NodeId,
@@ -91,7 +91,7 @@ impl SourcePartition {
         let owner = assignment.is_some_and(|a| a.owner == me && a.epoch == copy.epoch);
         let target = assignment.and_then(|a| a.target.clone()).filter(|_| owner);
         let gate = match target.as_ref().and_then(|t| t.handoff) {
-            Some(handoff_id) => Gate::Shut {
+            Some(handoff_id) => Gate::Closed {
                 handoff_id,
                 progress: now,
                 stage: Stage::Reopened,
@@ -112,7 +112,7 @@ impl SourcePartition {
         }
     }
 
-    /// With another time to live of a freeze without progress, in ms.
+    /// Sets how long a freeze may go without progress before the owner proposes its cancel.
     #[must_use]
     pub fn with_freeze_ttl_ms(mut self, freeze_ttl_ms: u64) -> Self {
         self.freeze_ttl_ms = freeze_ttl_ms;
@@ -125,7 +125,7 @@ impl SourcePartition {
         self.copy
     }
 
-    /// Whether an append may begin, with the lease as [`super::MoveLease::until`] says.
+    /// Checks that an append may begin. `lease_until` comes from [`super::MoveLease::until`].
     ///
     /// # Errors
     /// [`AppendRefusal`]; nothing was appended.
@@ -133,7 +133,7 @@ impl SourcePartition {
         if !self.owner {
             return Err(AppendRefusal::NotOwner);
         }
-        if let Gate::Shut { handoff_id, .. } = self.gate {
+        if let Gate::Closed { handoff_id, .. } = self.gate {
             return Err(AppendRefusal::Frozen { handoff_id });
         }
         if self.needs_lease() && now >= lease_until {
@@ -142,11 +142,11 @@ impl SourcePartition {
         Ok(())
     }
 
-    /// Whether an append that has become durable may be acknowledged (rule R8). A freeze that began
-    /// meanwhile does not matter: the capture waits for appends in flight and contains them.
+    /// Checks that a durable append may be acknowledged (rule R8). A freeze that began meanwhile
+    /// does not matter, because the capture waits for appends in flight and contains them.
     ///
     /// # Errors
-    /// [`AckRefusal`]; whether the record stays is unknown, so the sender must send it again.
+    /// [`AckRefusal`]; the record may or may not survive, so the sender must resend it.
     pub fn may_ack(&self, now: MonoMs, lease_until: MonoMs) -> Result<(), AckRefusal> {
         if !self.owner {
             return Err(AckRefusal::NotOwner);
@@ -166,7 +166,7 @@ impl SourcePartition {
     /// Whether appends are refused for a handoff.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
-        self.owner && matches!(self.gate, Gate::Shut { .. })
+        self.owner && matches!(self.gate, Gate::Closed { .. })
     }
 
     /// Whether appends need the lease: a target is applied, or a session is open (rule R13).
@@ -204,7 +204,7 @@ impl SourcePartition {
         let mut side = self.clone();
         match &mut side.gate {
             Gate::Open => {}
-            Gate::Recorded { since: at, .. } | Gate::Shut { progress: at, .. } => {
+            Gate::Recorded { since: at, .. } | Gate::Closed { progress: at, .. } => {
                 *at = at.rebased(now);
             }
         }
@@ -215,7 +215,7 @@ impl SourcePartition {
         side
     }
 
-    /// Takes one input and says what to do.
+    /// Takes one input and returns the effects to perform.
     pub fn step(&mut self, now: MonoMs, input: SourceInput) -> Vec<SourceEffect> {
         let mut out = Vec::new();
         match input {
@@ -270,9 +270,9 @@ impl SourcePartition {
             self.close_session(out);
         }
         let recorded = self.target.as_ref().and_then(|t| t.handoff);
-        let held = self.handoff_progress().map(|(id, _)| id);
-        if held != recorded {
-            if let Gate::Shut {
+        let gate_handoff = self.handoff_progress().map(|(id, _)| id);
+        if gate_handoff != recorded {
+            if let Gate::Closed {
                 handoff_id, stage, ..
             } = self.gate
             {
@@ -302,7 +302,7 @@ impl SourcePartition {
         self.owner = false;
         self.target = None;
         let settling = match self.gate {
-            Gate::Shut {
+            Gate::Closed {
                 handoff_id,
                 stage: Stage::Settling,
                 ..
@@ -335,7 +335,7 @@ impl SourcePartition {
         }
     }
 
-    /// Whether `move_id` is the move applied here, and if not, whether it may still become it.
+    /// Checks that `move_id` is the move applied here. The refusal says whether it still may be.
     fn is_current_move(&self, move_id: MoveId) -> Result<(), SourceRefusal> {
         if !self.owner {
             return Err(SourceRefusal::NotOwner);
@@ -344,7 +344,7 @@ impl SourcePartition {
         if current == Some(move_id) {
             return Ok(());
         }
-        // Ids are log indices: one above what is applied here may still come.
+        // Move ids are log indices, so one above the applied index may still arrive.
         if move_id.0 > self.applied.0 {
             return Err(SourceRefusal::NotYet {
                 applied: self.applied,
@@ -353,10 +353,10 @@ impl SourcePartition {
         Err(SourceRefusal::OtherMove { current })
     }
 
-    /// Whether a session of this move is open here, and it is the move that is recorded.
+    /// Checks that `move_id` is the recorded move and has an open session.
     ///
     /// # Errors
-    /// Why not.
+    /// The [`SourceRefusal`] to answer with.
     pub fn in_session(&self, move_id: MoveId) -> Result<(), SourceRefusal> {
         self.is_current_move(move_id)?;
         if self.session != Some(move_id) {
@@ -416,38 +416,39 @@ impl SourcePartition {
                 handoff_id: recorded,
                 ..
             } if recorded == handoff_id => {
-                self.gate = Gate::Shut {
+                self.gate = Gate::Closed {
                     handoff_id,
                     progress: now,
                     stage: Stage::Settling,
                 };
                 out.push(SourceEffect::BeginSettle { handoff_id });
             }
-            Gate::Shut {
-                handoff_id: held,
+            Gate::Closed {
+                handoff_id: gate_handoff,
                 progress,
                 stage,
-            } if held == handoff_id => match stage {
+            } if gate_handoff == handoff_id => match stage {
                 Stage::Reopened => {
-                    self.gate = Gate::Shut {
+                    self.gate = Gate::Closed {
                         handoff_id,
                         progress,
                         stage: Stage::Settling,
                     };
                     out.push(SourceEffect::BeginSettle { handoff_id });
                 }
-                // The settle that runs answers this call too.
+                // The running settle answers this call too.
                 Stage::Settling => {}
                 // Nothing was appended since, so this is the same capture.
                 Stage::Captured => out.push(SourceEffect::AnswerCapture { handoff_id }),
             },
-            Gate::Open | Gate::Recorded { .. } | Gate::Shut { .. } => {
+            Gate::Open | Gate::Recorded { .. } | Gate::Closed { .. } => {
                 self.freeze_unrecorded(now, move_id, handoff_id, out);
             }
         }
     }
 
-    /// A Freeze for a handoff that is not the recorded one: early, or over.
+    /// Handles a Freeze for a handoff that is not the recorded one: either not applied yet, or
+    /// over.
     fn freeze_unrecorded(
         &mut self,
         now: MonoMs,
@@ -476,7 +477,7 @@ impl SourcePartition {
                 },
             });
         }
-        self.early = Some(Early {
+        self.early = Some(EarlyFreeze {
             move_id,
             handoff_id,
             until,
@@ -484,12 +485,12 @@ impl SourcePartition {
     }
 
     fn settled(&mut self, handoff_id: HandoffId, out: &mut Vec<SourceEffect>) {
-        if let Gate::Shut {
-            handoff_id: held,
+        if let Gate::Closed {
+            handoff_id: gate_handoff,
             stage,
             ..
         } = &mut self.gate
-            && *held == handoff_id
+            && *gate_handoff == handoff_id
             && *stage == Stage::Settling
         {
             *stage = Stage::Captured;
@@ -503,16 +504,16 @@ impl SourcePartition {
             return;
         }
         match &mut self.gate {
-            Gate::Shut {
-                handoff_id: held,
+            Gate::Closed {
+                handoff_id: gate_handoff,
                 progress,
                 ..
-            } if *held == handoff_id => {
+            } if *gate_handoff == handoff_id => {
                 *progress = now;
                 self.cancel_again = None;
                 out.push(SourceEffect::AnswerDone);
             }
-            Gate::Open | Gate::Recorded { .. } | Gate::Shut { .. } => {
+            Gate::Open | Gate::Recorded { .. } | Gate::Closed { .. } => {
                 let current = self.target.as_ref().and_then(|t| t.handoff);
                 out.push(SourceEffect::AnswerRefused(SourceRefusal::OtherHandoff {
                     current,
@@ -525,7 +526,7 @@ impl SourcePartition {
         match self.gate {
             Gate::Open => None,
             Gate::Recorded { handoff_id, since } => Some((handoff_id, since)),
-            Gate::Shut {
+            Gate::Closed {
                 handoff_id,
                 progress,
                 ..
@@ -552,7 +553,7 @@ impl SourcePartition {
             && now.since(progress) >= self.freeze_ttl_ms
             && self.cancel_again.is_none_or(|again| now >= again)
         {
-            // The partition stays as it is until the cancel, or the flip, is applied here.
+            // The gate stays unchanged until the cancel or the flip is applied here.
             self.cancel_again = Some(now.plus_ms(CANCEL_RETRY_MS));
             out.push(SourceEffect::ProposeCancel { handoff_id });
         }

@@ -1,37 +1,39 @@
 //! Steering: the source of a move that does not converge sends fresh records to siblings, so that the tail shrinks.
 //!
-//! It lives in the source's memory and ends by the clock. No record's safety depends on it.
+//! Steering lives in the source's memory and expires by the clock. No record's safety depends on
+//! it.
 
 use crate::defaults::{STEER_KEYED_MS, STEER_MS};
 use crate::ids::MonoMs;
 
-/// Which records keep away from a partition. Those that name it never do.
+/// The records to divert from a partition. Records addressed to that specific partition are never
+/// diverted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Steer {
-    /// Those without a key. Dispatched ones wait in their WALs.
+    /// Records without a key. Dispatched records wait in their WALs.
     Unkeyed,
-    /// Those with a key too.
+    /// Records with a key as well.
     All,
 }
 
 /// The steering of one catch-up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Steering {
-    /// Records came that could have kept away. Without such, more passes would only let the tail grow.
-    helps: bool,
+    /// Steerable records have arrived. Without any, more passes would only let the tail grow.
+    saw_steerable: bool,
     until: Option<MonoMs>,
     keyed_until: Option<MonoMs>,
 }
 
 impl Steering {
-    /// A record without a key came, or a dispatched one.
+    /// Notes an unkeyed or dispatched record.
     pub fn note_steerable(&mut self) {
-        self.helps = true;
+        self.saw_steerable = true;
     }
 
-    /// The target asks for it. Asking again extends nothing.
+    /// Starts steering at the target's request. Repeated requests do not extend the deadlines.
     pub fn ask(&mut self, now: MonoMs, steer: Steer) {
-        if !self.helps {
+        if !self.saw_steerable {
             return;
         }
         self.until.get_or_insert(now.plus_ms(STEER_MS));
@@ -40,7 +42,8 @@ impl Steering {
         }
     }
 
-    /// What is steered now. If the handoff is late, keyed records come back and the others stay away.
+    /// The steering in force at `now`. If the handoff is late, keyed records return while the
+    /// others stay diverted.
     #[must_use]
     pub fn at(self, now: MonoMs) -> Option<Steer> {
         self.until.filter(|until| now < *until)?;
@@ -50,7 +53,7 @@ impl Steering {
         }
     }
 
-    /// The same on another clock, see [`MonoMs::rebased`].
+    /// The same steering on another clock, see [`MonoMs::rebased`].
     #[must_use]
     pub fn rebased(self, now: MonoMs) -> Self {
         Self {

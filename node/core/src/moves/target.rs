@@ -1,13 +1,14 @@
-//! The target's worker for one move: everything from the local check to the flip, as one stepped
-//! machine with at most one operation outstanding.
+//! The target's worker for one move: a state machine that runs from the local check to the flip,
+//! with at most one operation outstanding.
 //!
-//! What this file keeps true:
-//! * everything that can be done before the freeze is done before it; in the freeze there is the
-//!   tail, its check and the flip;
-//! * a flip whose answer is lost leaves the installed copy in place until a barrier tells
-//!   (the machine asks for ever); only a definite refusal rolls it back, into the staging;
-//! * a handoff that this worker cannot finish is cancelled, never left to a clock;
-//! * the worker ends only when the metadata shows it (flip, other move, no topic), or the node stops.
+//! Invariants:
+//! * all possible work is done before the freeze, which covers only the tail, its check and the
+//!   flip;
+//! * if the flip's answer is lost, the installed copy stays until a barrier shows the outcome,
+//!   however long that takes; only a definite refusal rolls the copy back into staging;
+//! * the worker cancels any handoff that it cannot finish, and does not rely on a timeout;
+//! * the worker ends only when the metadata shows the end (flip, other move, no topic) or the node
+//!   stops.
 
 mod catchup;
 mod handoff;
@@ -18,14 +19,15 @@ mod steps;
 mod verdict;
 
 pub use messages::{
-    CopyRange, MoveOutcome, ProposeOutcome, Report, TargetEffect, TargetInput, Told,
+    CopyRange, LogEvent, MoveOutcome, ProposeOutcome, SourceReport, TargetEffect, TargetInput,
 };
 pub use progress::{MovePhase, MoveProgress};
 use steps::{
-    Attempt, FREEZE_AGAIN_MS, FREEZE_ASKS_MAX, HANDOFF_RETRY_MS, LEADER_RETRY_MS, LOCAL_RETRY_MS,
-    NOT_YET_QUIET, Place, ROOM_RETRY_MS, ROOM_TRIES, SOURCE_RETRY_MS, State, Step, backoff,
+    Attempt, CopyStage, FREEZE_ASKS_MAX, FREEZE_RETRY_MS, HANDOFF_RETRY_MS, LEADER_RETRY_MS,
+    LOCAL_RETRY_MS, NOT_YET_QUIET_RETRIES, ROOM_RETRIES, ROOM_RETRY_MS, SOURCE_RETRY_MS, State,
+    Step, backoff,
 };
-pub use verdict::{Confirmed, OwnerLife, Verdict, flip_verdict};
+pub use verdict::{Confirmed, OwnerLiveness, Verdict, flip_verdict};
 
 use crate::ids::{CopyId, DeathGeneration, Epoch, MoveId, NodeId, Offset, PartitionKey, RaftIndex};
 use crate::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
@@ -35,16 +37,16 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// What a start finds of this move on the disk, when its copy is installed already (rule R3).
+/// A copy that was found installed at startup, with its flip unknown (rule R3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FoundInstalled {
     /// The installed copy.
     pub copy: CopyId,
-    /// Its mark.
+    /// The mark that names the copy's move and handoff.
     pub mark: InstallMark,
-    /// Offset after its last record.
+    /// The offset after the copy's last record.
     pub end: Offset,
-    /// Its high-watermark.
+    /// The copy's high-watermark.
     pub hwm: Offset,
 }
 
@@ -56,7 +58,7 @@ pub struct TargetMove {
     move_id: MoveId,
     /// The owner that this move takes the partition from.
     from: NodeId,
-    /// Its epoch.
+    /// That owner's epoch.
     epoch: Epoch,
     view_index: RaftIndex,
     view: Option<Assignment>,
@@ -64,19 +66,20 @@ pub struct TargetMove {
     interrupting: bool,
     outcome: MoveOutcome,
     staged: Vec<SegmentState>,
-    /// The staged bytes have been compared with the source's in this life of the worker.
+    /// This worker has compared the staged bytes with the source's.
     compared: bool,
     manifest: Manifest,
-    told: Option<Told>,
+    report: Option<SourceReport>,
     convergence: Convergence,
     ending: Option<Result<(), Stall>>,
     /// Bytes and time of the pass that just ended, until its tail is known.
     last_pass: Option<(u64, u64)>,
     staging_open: bool,
-    /// Staged segments that contradict the source's, where it cannot have written to them since.
+    /// Staged segments that differ from the source's, although the source cannot have written to
+    /// them since.
     decayed: Vec<SegmentId>,
-    /// The staged copy turned out not to be what the source captured: it is made anew once the
-    /// source answers again, never before (it may be the last copy).
+    /// The staged copy did not match the capture. It is copied again once the source answers, never
+    /// earlier, because it may be the last copy.
     broken: bool,
     attempt: Option<Attempt>,
     dead: Option<DeathGeneration>,
@@ -84,13 +87,13 @@ pub struct TargetMove {
     local_failures: u32,
     leader_failures: u32,
     handoff_failures: u32,
-    /// Copies in a row for which this node's disk had no room.
+    /// Consecutive copies that failed for lack of disk space.
     room_failures: u32,
     progress: MoveProgress,
 }
 
 impl TargetMove {
-    /// The worker for a move whose target is this node, as the applied metadata shows it.
+    /// Creates the worker for a move that the applied metadata assigns to this node.
     #[must_use]
     pub fn new(
         me: NodeId,
@@ -114,7 +117,7 @@ impl TargetMove {
             staged: Vec::new(),
             compared: false,
             manifest: Manifest::default(),
-            told: None,
+            report: None,
             convergence: Convergence::default(),
             ending: None,
             last_pass: None,
@@ -132,8 +135,8 @@ impl TargetMove {
         }
     }
 
-    /// The worker for a copy that an earlier life of this process installed and whose flip is not
-    /// known (rule R3), with the owner and the partition as the applied metadata shows them now.
+    /// Creates the worker for a copy that was installed before a restart and whose flip is unknown
+    /// (rule R3). `assignment` is the currently applied one.
     #[must_use]
     pub fn found_installed(
         me: NodeId,
@@ -160,29 +163,29 @@ impl TargetMove {
             captured_end: found.end,
             hwm: found.hwm,
             freeze_asks: 0,
-            place: if found.mark.is_captured() {
-                Place::Captured
+            stage: if found.mark.is_captured() {
+                CopyStage::Captured
             } else {
-                Place::Installed
+                CopyStage::Installed
             },
         });
         worker
     }
 
-    /// With other limits of the catch-up.
+    /// Sets the limits of the catch-up.
     #[must_use]
     pub fn with_limits(mut self, limits: CatchUpLimits) -> Self {
         self.convergence = Convergence::new(limits);
         self
     }
 
-    /// The partition.
+    /// The moving partition.
     #[must_use]
     pub fn key(&self) -> PartitionKey {
         self.key
     }
 
-    /// The move.
+    /// The id of the move that this worker carries out.
     #[must_use]
     pub fn move_id(&self) -> MoveId {
         self.move_id
@@ -200,13 +203,13 @@ impl TargetMove {
         self.epoch
     }
 
-    /// Whether it has ended.
+    /// Whether the worker has ended.
     #[must_use]
     pub fn ended(&self) -> bool {
         self.state == State::Ended
     }
 
-    /// How it stands, for people.
+    /// The progress shown to operators.
     #[must_use]
     pub fn progress(&self) -> MoveProgress {
         let mut progress = self.progress.clone();
@@ -220,9 +223,8 @@ impl TargetMove {
         progress
     }
 
-    /// The same worker without what only paces it or describes it to people: how many failures
-    /// came in a row, how the passes went. For model checks, where two states that differ in
-    /// these alone are one.
+    /// The same worker without backoff counters, pass measurements and progress. Model checks use
+    /// this to merge states that differ only in those.
     #[must_use]
     pub fn without_pacing(&self) -> Self {
         let progress = MoveProgress::new(self.key, self.move_id, self.from.clone());
@@ -244,7 +246,7 @@ impl TargetMove {
         }
     }
 
-    /// Takes one input and says what to do next.
+    /// Takes one input and returns the effects to perform.
     pub fn step(&mut self, input: TargetInput) -> Vec<TargetEffect> {
         let mut out = Vec::new();
         if self.state == State::Ended {
@@ -267,18 +269,18 @@ impl TargetMove {
         if self.state != State::New {
             return;
         }
-        let place = self.place();
-        match (place, self.target_view().and_then(|t| t.handoff)) {
-            // A handoff that an earlier life of this worker began: its capture is gone with it.
-            (Place::Staged | Place::Installed, Some(handoff_id)) => {
+        let stage = self.stage();
+        match (stage, self.target_view().and_then(|t| t.handoff)) {
+            // This handoff began before a restart, and its capture is lost.
+            (CopyStage::Staged | CopyStage::Installed, Some(handoff_id)) => {
                 self.attempt = Some(Attempt {
-                    place,
+                    stage,
                     ..Attempt::for_handoff(handoff_id)
                 });
                 self.enter(Step::Cancel, out);
             }
-            (Place::Staged, None) => self.enter(Step::CheckLocal, out),
-            (Place::Installed | Place::Captured, _) => self.enter(Step::AskFlip, out),
+            (CopyStage::Staged, None) => self.enter(Step::CheckLocal, out),
+            (CopyStage::Installed | CopyStage::Captured, _) => self.enter(Step::AskFlip, out),
         }
     }
 
@@ -291,7 +293,7 @@ impl TargetMove {
     }
 
     /// Whether the applied metadata no longer shows this move.
-    fn over(&self) -> bool {
+    fn move_is_over(&self) -> bool {
         self.target_view().is_none() || self.view.as_ref().is_none_or(|a| a.epoch != self.epoch)
     }
 
@@ -302,7 +304,7 @@ impl TargetMove {
         view.is_some_and(|a| a.epoch == next && a.owner == self.me)
     }
 
-    /// Whether the applied metadata shows that the handoff of this try is not recorded any more.
+    /// Whether the applied metadata shows that this attempt's handoff is over.
     fn handoff_lost(&self) -> bool {
         let Some(handoff_id) = self.attempt.as_ref().and_then(|a| a.handoff_id) else {
             return false;
@@ -311,8 +313,8 @@ impl TargetMove {
             && self.target_view().and_then(|t| t.handoff) != Some(handoff_id)
     }
 
-    /// Whether this try cannot succeed any more: its handoff is over, or the owner that was to be
-    /// replaced lives.
+    /// Whether this attempt cannot succeed: its handoff is over, or the owner that it would replace
+    /// is alive.
     fn attempt_lost(&self) -> bool {
         let revived = self
             .attempt
@@ -339,9 +341,9 @@ impl TargetMove {
             State::New | State::Ended => false,
             State::Busy(step) => {
                 let frozen = matches!(step, Step::Freeze | Step::Drain);
-                step.interruptible() && (self.over() || (frozen && self.handoff_lost()))
+                step.interruptible() && (self.move_is_over() || (frozen && self.handoff_lost()))
             }
-            State::Pausing(step) => self.may_wind_up(step),
+            State::Pausing(step) => self.may_close_move(step),
         };
         if stop {
             self.interrupting = true;
@@ -349,13 +351,13 @@ impl TargetMove {
         }
     }
 
-    /// The answer to the outstanding effect.
+    /// Handles the answer to the outstanding effect.
     fn result(&mut self, input: TargetInput, out: &mut Vec<TargetEffect>) {
         self.interrupting = false;
         let step = match self.state {
             State::Pausing(step) => {
-                if self.may_wind_up(step) {
-                    self.wind_up(out);
+                if self.may_close_move(step) {
+                    self.close_move(out);
                 } else {
                     self.enter(step, out);
                 }
@@ -364,12 +366,12 @@ impl TargetMove {
             State::Busy(step) => step,
             State::New | State::Ended => return,
         };
-        if self.may_wind_up(step) && step != Step::GiveUp {
-            self.wind_up(out);
+        if self.may_close_move(step) && step != Step::GiveUp {
+            self.close_move(out);
             return;
         }
         match step {
-            Step::GiveUp => self.given_up(step, input, out),
+            Step::GiveUp => self.clear_target_result(step, input, out),
             Step::CheckLocal | Step::OpenStaging | Step::SetAside | Step::Reset | Step::Trim => {
                 self.local_result(step, input, out)
             }
@@ -402,16 +404,16 @@ impl TargetMove {
                 );
                 self.retry_local(Step::CheckLocal, why, out);
             }
-            TargetInput::StagingReady { staged, told } => {
+            TargetInput::StagingReady { staged, report } => {
                 self.local_failures = 0;
                 self.staged = staged;
                 self.staging_open = true;
                 self.decayed.clear();
                 if step == Step::OpenStaging {
                     self.compared = false;
-                    // What this worker has heard itself is as new as what is saved, or newer.
-                    if self.told.is_none() {
-                        self.told = told.filter(|t| t.move_id == self.move_id);
+                    // A report in memory is at least as new as the saved one.
+                    if self.report.is_none() {
+                        self.report = report.filter(|t| t.move_id == self.move_id);
                     }
                     self.enter(Step::OpenSource, out);
                 } else {
@@ -427,7 +429,8 @@ impl TargetMove {
         }
     }
 
-    /// An answer that does not belong to the step: a defect of the shell. The step is repeated.
+    /// Handles an answer that does not fit the step, which is a bug in the shell, by repeating the
+    /// step.
     fn unexpected(&mut self, step: Step, input: &TargetInput, out: &mut Vec<TargetEffect>) {
         let why = format!("step {step:?} was answered with {input:?}");
         self.retry_local(step, why, out);
@@ -438,13 +441,13 @@ impl TargetMove {
         out.push(TargetEffect::Wait { ms });
     }
 
-    fn trouble(&mut self, why: String, out: &mut Vec<TargetEffect>) {
+    fn note_error(&mut self, why: String, out: &mut Vec<TargetEffect>) {
         self.progress.last_error = Some(why.clone());
-        out.push(TargetEffect::Report(Report::Trouble { why }));
+        out.push(TargetEffect::Log(LogEvent::Retrying { why }));
     }
 
     fn retry_local(&mut self, step: Step, why: String, out: &mut Vec<TargetEffect>) {
-        self.trouble(why, out);
+        self.note_error(why, out);
         let ms = backoff(LOCAL_RETRY_MS, &mut self.local_failures);
         self.pause(step, ms, out);
     }
@@ -454,11 +457,11 @@ impl TargetMove {
         self.pause(step, ms, out);
     }
 
-    /// This node's disk has no room: tried again a few times, then the slot is given up, so that the
-    /// partition can go where there is room.
+    /// Retries a few times on a full disk, then gives up the slot so that the partition can go to a
+    /// node with space.
     fn no_room(&mut self, why: String, out: &mut Vec<TargetEffect>) {
-        self.trouble(why, out);
-        if self.room_failures < ROOM_TRIES {
+        self.note_error(why, out);
+        if self.room_failures < ROOM_RETRIES {
             let ms = backoff(ROOM_RETRY_MS, &mut self.room_failures);
             self.pause(Step::OpenSource, ms, out);
         } else {
@@ -466,16 +469,16 @@ impl TargetMove {
         }
     }
 
-    /// What became of taking the target back. With an owner that is dead it is refused (R14): then
-    /// the copy is tried again, because nobody else can get one.
-    fn given_up(&mut self, step: Step, input: TargetInput, out: &mut Vec<TargetEffect>) {
+    /// Handles the outcome of `ClearTarget`. It is refused while the owner is dead (R14); the copy
+    /// is then retried, because no other node can obtain one.
+    fn clear_target_result(&mut self, step: Step, input: TargetInput, out: &mut Vec<TargetEffect>) {
         match input {
             TargetInput::Proposed(ProposeOutcome::Done { .. }) => {
                 self.outcome = MoveOutcome::NoRoom;
                 self.attempt = None;
                 self.enter(Step::Close, out);
             }
-            TargetInput::Proposed(_) if self.over() => self.wind_up(out),
+            TargetInput::Proposed(_) if self.move_is_over() => self.close_move(out),
             TargetInput::Proposed(_) => {
                 self.room_failures = 0;
                 self.retry_leader(Step::OpenSource, out);
@@ -484,7 +487,7 @@ impl TargetMove {
         }
     }
 
-    fn wind_up(&mut self, out: &mut Vec<TargetEffect>) {
+    fn close_move(&mut self, out: &mut Vec<TargetEffect>) {
         self.outcome = match &self.view {
             None => MoveOutcome::TopicGone,
             Some(a) if a.target.is_none() && a.epoch == self.epoch => MoveOutcome::Cancelled,

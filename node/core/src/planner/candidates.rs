@@ -1,21 +1,22 @@
-//! Which of a node's partitions compete for a step.
+//! Selects the partitions of a node that compete for a step.
 
 use super::view::Item;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
-/// Bytes of the largest item, if all are plain. It stays a bound while items leave.
-pub(super) fn largest_plain(items: &VecDeque<Item>) -> Option<u64> {
-    items
-        .iter()
-        .try_fold(0, |most, item| item.plain.then(|| item.bytes.max(most)))
+/// The size of the largest item, if all are interchangeable. It remains an upper bound as items
+/// leave.
+pub(super) fn largest_interchangeable(items: &VecDeque<Item>) -> Option<u64> {
+    items.iter().try_fold(0, |most, item| {
+        item.interchangeable.then(|| item.bytes.max(most))
+    })
 }
 
-/// Which of a source's items need to be looked at. Of those of one topic that may go everywhere and
-/// differ in size alone, the smallest is the cheapest wherever it goes; so a node with thousands of
-/// them costs one look at each, not one for each target.
+/// Returns the indexes of the items worth comparing, and how many items were scanned.
 ///
-/// Also returns how many items were passed over: not all, where `largest` ([`largest_plain`]) fits everywhere.
+/// Among a topic's interchangeable items, the smallest is the cheapest on every target. So a node
+/// with thousands of them costs one visit per item, not one per item and target. The scan stops
+/// after `topics` topics if `largest` ([`largest_interchangeable`]) fits everywhere.
 pub(super) fn candidates(
     items: &VecDeque<Item>,
     largest: Option<u64>,
@@ -32,7 +33,7 @@ pub(super) fn candidates(
                 return (places, place);
             }
         }
-        if !item.plain || everywhere.is_none_or(|room| item.bytes > room) {
+        if !item.interchangeable || everywhere.is_none_or(|room| item.bytes > room) {
             places.push(place);
         } else if topics > 0 && smallest.is_none_or(|of| item.bytes < items[of].bytes) {
             smallest = Some(place);
@@ -48,8 +49,8 @@ mod tests {
     use crate::ids::{Epoch, PartitionIndex, PartitionKey, TopicId};
 
     #[test]
-    fn the_look_ends_early_only_where_it_misses_nothing() {
-        for (plain, bytes, passed) in [(true, 9, 20), (true, 10, 100), (false, 1, 100)] {
+    fn the_scan_ends_early_only_where_it_misses_nothing() {
+        for (interchangeable, bytes, scanned) in [(true, 9, 20), (true, 10, 100), (false, 1, 100)] {
             let item = |n: u32| Item {
                 key: PartitionKey {
                     topic: TopicId((n / 10).into()),
@@ -60,16 +61,16 @@ mod tests {
                 replaces: None,
                 withheld: false,
                 bytes: if n == 99 { bytes } else { 1 },
-                told: true,
-                plain: plain || n != 99,
+                size_known: true,
+                interchangeable: interchangeable || n != 99,
                 barred: Vec::new(),
                 full: Vec::new(),
             };
             let items = (0..100).map(item).collect();
             let (all, _) = candidates(&items, None, Some(9), 2);
             assert_eq!(
-                candidates(&items, largest_plain(&items), Some(9), 2),
-                (all, passed)
+                candidates(&items, largest_interchangeable(&items), Some(9), 2),
+                (all, scanned)
             );
         }
     }

@@ -1,13 +1,12 @@
 //! Chooses the steps of a plan.
 //!
-//! What this file keeps true: no node is filled above the ceiling of its share nor emptied below
-//! what it keeps; the ceilings stay with the nodes that hold most, so the number of steps is the
-//! smallest possible; among those, the cheapest by preference is taken. Only where a draining node
-//! would keep something although another has room for it, that one is filled above its ceiling:
-//! balance can wait, and is restored by what fits elsewhere.
+//! Invariants: no node is filled above the ceiling of its share or emptied below its share; the
+//! ceilings stay with the fullest nodes, which minimizes the number of steps; among minimal plans,
+//! the cheapest by [`Cost`] is taken. The one exception: a node is filled above its ceiling if a
+//! draining node would otherwise keep a partition that fits there. Later moves restore the balance.
 
-use super::candidates::{candidates, largest_plain};
-use super::view::{Item, Step, View, Want};
+use super::candidates::{candidates, largest_interchangeable};
+use super::view::{Item, Obstacle, Step, View};
 use super::{MoveReason, PlanNote};
 use crate::ids::PartitionKey;
 use alloc::vec;
@@ -15,20 +14,20 @@ use alloc::vec::Vec;
 use core::cell::Cell;
 use core::cmp::Reverse;
 
-/// What each receiver should hold, and how many of the ceilings are still to be given away.
+/// Each receiver's share of partitions: the floor of the mean, or the ceiling (one more).
 struct Shares {
     floor: usize,
-    /// A ceiling is certain for it.
-    keeps: Vec<bool>,
-    /// Nodes of equal load of which only some can keep a ceiling.
+    /// The node's share is certainly the ceiling.
+    has_ceiling: Vec<bool>,
+    /// The node is one of several with equal load, of which only some can keep a ceiling.
     tied: Vec<bool>,
     /// How many of the tied nodes must go down to the floor.
     tied_down: usize,
-    /// Ceilings that nobody holds now: this many receivers at the floor may take one more.
-    spare: usize,
-    /// Pairs of a partition and a target that were compared.
-    looks: Cell<usize>,
-    /// [`largest_plain`] of each node.
+    /// Unassigned ceilings: this many receivers at the floor may take one more partition.
+    spare_ceilings: usize,
+    /// Pairs of partition and target compared so far.
+    comparisons: Cell<usize>,
+    /// [`largest_interchangeable`] of each node.
     largest: Vec<Option<u64>>,
 }
 
@@ -46,8 +45,8 @@ impl Shares {
         let total = to_shed + receivers.iter().map(|n| view.load[*n]).sum::<usize>();
         let floor = total / receivers.len();
         let ceilings = total % receivers.len();
-        // What is on its way to a node cannot leave it yet: a node that stays above the floor
-        // anyhow is given a ceiling before those that hold more but can shed.
+        // Inbound partitions cannot leave yet. A node that they keep above the floor gets a ceiling
+        // before fuller nodes that can shed.
         let rank = |n: usize| {
             let pinned = view.load[n].saturating_sub(view.movable[n].len());
             (pinned > floor, view.load[n])
@@ -60,109 +59,111 @@ impl Shares {
             .collect();
         let mut shares = Self {
             floor,
-            keeps: vec![false; count],
+            has_ceiling: vec![false; count],
             tied: vec![false; count],
             tied_down: 0,
-            spare: ceilings.saturating_sub(full.len()),
-            looks: Cell::new(0),
-            largest: view.movable.iter().map(largest_plain).collect(),
+            spare_ceilings: ceilings.saturating_sub(full.len()),
+            comparisons: Cell::new(0),
+            largest: view.movable.iter().map(largest_interchangeable).collect(),
         };
         if full.len() <= ceilings {
-            full.iter().for_each(|n| shares.keeps[*n] = true);
+            full.iter().for_each(|n| shares.has_ceiling[*n] = true);
             return Some(shares);
         }
-        // More nodes are above the floor than there are ceilings: those with the most keep one,
-        // and of those that tie at the boundary any.
+        // More nodes are above the floor than there are ceilings. The fullest keep one, and ties at
+        // the boundary are decided later.
         let boundary = match ceilings {
             0 => return Some(shares),
             _ => rank(full[ceilings - 1]),
         };
         for node in full {
-            shares.keeps[node] = rank(node) > boundary;
+            shares.has_ceiling[node] = rank(node) > boundary;
             shares.tied[node] = rank(node) == boundary;
         }
-        let certain = shares.keeps.iter().filter(|k| **k).count();
+        let certain = shares.has_ceiling.iter().filter(|k| **k).count();
         let tied = shares.tied.iter().filter(|t| **t).count();
         shares.tied_down = tied - (ceilings - certain);
         Some(shares)
     }
 
-    /// How many partitions `node` must give away for certain.
+    /// The fewest partitions that `node` must shed.
     fn surplus(&self, view: &View<'_>, node: usize) -> usize {
         if !view.receives[node] {
             return view.movable[node].len();
         }
-        let most = self.floor + usize::from(self.keeps[node] || self.tied[node]);
-        view.load[node].saturating_sub(most)
+        let share = self.floor + usize::from(self.has_ceiling[node] || self.tied[node]);
+        view.load[node].saturating_sub(share)
     }
 
-    fn looked(&self, looks: usize) {
-        self.looks.set(self.looks.get().saturating_add(looks));
+    fn count_comparisons(&self, comparisons: usize) {
+        self.comparisons
+            .set(self.comparisons.get().saturating_add(comparisons));
     }
 
-    /// `node` has got one more.
+    /// Assigns a spare ceiling to `node` if its new partition put it above the floor.
     fn filled(&mut self, view: &View<'_>, node: usize) {
-        if view.load[node] == self.floor + 1 && self.spare > 0 && !self.keeps[node] {
-            self.spare -= 1;
-            self.keeps[node] = true;
+        if view.load[node] == self.floor + 1 && self.spare_ceilings > 0 && !self.has_ceiling[node] {
+            self.spare_ceilings -= 1;
+            self.has_ceiling[node] = true;
         }
     }
 
-    /// Whether `node` has room in its share.
-    fn wants(&self, view: &View<'_>, node: usize) -> bool {
+    /// Whether `node` is below its share.
+    fn is_below_share(&self, view: &View<'_>, node: usize) -> bool {
         view.receives[node]
-            && (view.load[node] < self.floor || (view.load[node] == self.floor && self.spare > 0))
+            && (view.load[node] < self.floor
+                || (view.load[node] == self.floor && self.spare_ceilings > 0))
     }
 }
 
-/// Preference among steps; smaller is better. Family first, then topic spread, then what moves
-/// already, bytes, and a fixed order.
+/// Ranks steps; smaller is better. In order: meeting a parent or child, topic spread, preferring a
+/// partition that already moves, bytes, the target's load, and a fixed tie-break.
 type Cost = (i64, i64, bool, u64, usize, PartitionKey, usize);
 
-/// What has to leave a draining node and can go to few: those with the fewest places first, of
-/// these the largest, because what is left of the room may do for others. Items that fit
-/// everywhere are alike, so that preference decides.
+/// Orders the partitions of a draining node: fewest possible targets first, then largest, since the
+/// remaining space may still suit smaller ones. Items that fit everywhere tie, so [`Cost`] decides.
 type Tightness = (usize, Reverse<u64>);
 
-/// A source and the place among its movable items.
-type Place = (usize, usize);
+/// A source node and an index into its movable items.
+type ItemIndex = (usize, usize);
 
-/// Partitions of a stuck source for which others are made to give way: each is compared with all
-/// steps, and the next pass goes on.
-const GIVE_WAY_MAX: usize = 64;
+/// Most partitions of a stuck source for which earlier steps are redirected. Each is compared with
+/// all steps, and the next pass continues.
+const REDIRECT_MAX: usize = 64;
 
-/// Pairs that one pass compares before it leaves the rest to the next one: some tenths of a second of
-/// the control core, which has heartbeats to answer.
-const LOOKS_MAX: usize = 2_000_000;
+/// Most comparisons in one pass; the next pass continues. This is a few tenths of a second on the
+/// control core, which must also answer heartbeats.
+const COMPARISONS_MAX: usize = 2_000_000;
 
-/// Partitions that a step only passes over for each pair that they count as: finding its candidates, and closing
-/// the gap of the one that is taken, is a walk through memory, a pair some look-ups in maps.
-const PASSED_PER_LOOK: usize = 16;
+/// Scanned items that count as one comparison. Finding candidates and removing the chosen one is a
+/// linear memory scan, while a comparison takes several map lookups.
+const SCANNED_PER_COMPARISON: usize = 16;
 
-/// Topics whose plain partitions compete for one step of a drain. All of them leave, so their order hardly matters.
+/// Topics whose interchangeable partitions compete for one step of a drain. All of them leave, so
+/// their order hardly matters.
 const DRAINED_TOPICS_MAX: usize = 16;
 
-/// What was worked out.
 #[derive(Default)]
 pub(super) struct Chosen {
     pub(super) steps: Vec<Step>,
-    /// Partitions that have to move beyond that, and their bytes as far as they are known.
+    /// The number of partitions that must move beyond these steps, and their known bytes.
     pub(super) more: (usize, u64),
 }
 
-/// Works out up to `most` steps and counts them in `view`.
-pub(super) fn choose(view: &mut View<'_>, most: usize) -> Chosen {
-    let homeless = part_homeless(view);
+/// Chooses up to `max_steps` steps and applies them to `view`.
+pub(super) fn choose(view: &mut View<'_>, max_steps: usize) -> Chosen {
+    let unplaceable = remove_unplaceable(view);
     let Some(mut shares) = Shares::new(view) else {
         return Chosen::default();
     };
     let mut steps = Vec::new();
     let mut stuck = vec![false; view.nodes.len()];
     let full = |shares: &Shares, steps: &[Step]| {
-        steps.len() >= most || (shares.looks.get() >= LOOKS_MAX && !steps.is_empty())
+        steps.len() >= max_steps
+            || (shares.comparisons.get() >= COMPARISONS_MAX && !steps.is_empty())
     };
-    // One step a round from every node that must give away, so that a large node cannot take all
-    // slots of a pass; those that drain first, because they can choose least.
+    // Each round takes one step from every node with a surplus, so that a large node cannot take
+    // all slots of a pass. Draining nodes go first, because they have the least choice.
     loop {
         let mut sources: Vec<usize> = (0..view.nodes.len())
             .filter(|n| !stuck[*n] && shares.surplus(view, *n) > 0)
@@ -175,7 +176,7 @@ pub(super) fn choose(view: &mut View<'_>, most: usize) -> Chosen {
             if full(&shares, &steps) {
                 break;
             }
-            stuck[source] = !give_away(view, &mut shares, &mut steps, source);
+            stuck[source] = !shed_one(view, &mut shares, &mut steps, source);
         }
     }
     while shares.tied_down > 0 && !full(&shares, &steps) {
@@ -190,19 +191,19 @@ pub(super) fn choose(view: &mut View<'_>, most: usize) -> Chosen {
         shares.tied_down -= 1;
         steps.push(take(view, &mut shares, place, target));
     }
-    let mut more = beyond(view, &shares, &stuck);
+    let mut more = remaining_moves(view, &shares, &stuck);
     if full(&shares, &steps) {
         more.0 += shares.tied_down;
     }
-    note_stuck(view, &shares, &stuck, homeless);
-    trade(view, &mut steps);
+    note_stuck(view, &shares, &stuck, unplaceable);
+    swap_targets(view, &mut steps);
     Chosen { steps, more }
 }
 
-/// Takes what should leave a draining node and fits nowhere out of the count: the others' shares
-/// are what they can have.
-fn part_homeless(view: &mut View<'_>) -> Vec<Item> {
-    let mut homeless = Vec::new();
+/// Removes the partitions of draining nodes that fit nowhere, so that shares count only partitions
+/// that can be placed.
+fn remove_unplaceable(view: &mut View<'_>) -> Vec<Item> {
+    let mut unplaceable = Vec::new();
     for source in 0..view.nodes.len() {
         if view.receives[source] {
             continue;
@@ -212,15 +213,15 @@ fn part_homeless(view: &mut View<'_>) -> Vec<Item> {
             if (0..view.nodes.len()).any(|node| view.fits(&item, node)) {
                 view.movable[source].push_back(item);
             } else {
-                homeless.push(item);
+                unplaceable.push(item);
             }
         }
     }
-    homeless
+    unplaceable
 }
 
-/// One step out of `source`; false when there is none.
-fn give_away(
+/// Adds one step out of `source`; false if there is none.
+fn shed_one(
     view: &mut View<'_>,
     shares: &mut Shares,
     steps: &mut Vec<Step>,
@@ -228,14 +229,16 @@ fn give_away(
 ) -> bool {
     let found = best(view, shares, &[source]);
     if found.is_none() && !view.receives[source] {
-        if give_way(view, shares, steps, source, true) {
+        if redirect_step(view, shares, steps, source, true) {
             return true;
         }
-        // Whoever has not told yet, as after a change of leader, may have room within its share.
-        let all_told = (0..view.nodes.len()).all(|node| !view.receives[node] || view.told(node));
-        return all_told
+        // A node that has not reported yet, as after a change of leader, may have space within its
+        // share.
+        let all_reported =
+            (0..view.nodes.len()).all(|node| !view.receives[node] || view.room_is_known(node));
+        return all_reported
             && (overfill(view, shares, steps, source)
-                || give_way(view, shares, steps, source, false));
+                || redirect_step(view, shares, steps, source, false));
     }
     if let Some((place, target)) = found {
         steps.push(take(view, shares, place, target));
@@ -243,15 +246,15 @@ fn give_away(
     found.is_some()
 }
 
-/// The cheapest step out of `sources`, of a draining one the one that can go to fewest.
-fn best(view: &View<'_>, shares: &Shares, sources: &[usize]) -> Option<(Place, usize)> {
+/// The cheapest step out of `sources`. For a draining source, [`Tightness`] ranks first.
+fn best(view: &View<'_>, shares: &Shares, sources: &[usize]) -> Option<(ItemIndex, usize)> {
     let targets: Vec<usize> = (0..view.nodes.len())
-        .filter(|n| shares.wants(view, *n))
+        .filter(|n| shares.is_below_share(view, *n))
         .collect();
-    // What all targets have room for; unknown where one has not told.
+    // The size that fits on every target; `None` if one has not reported.
     let everywhere = targets.iter().map(|target| view.room_at(*target)).min();
     let everywhere = everywhere?;
-    let mut found: Option<((Tightness, Cost), Place, usize)> = None;
+    let mut found: Option<((Tightness, Cost), ItemIndex, usize)> = None;
     for source in sources {
         let items = &view.movable[*source];
         let topics = if view.receives[*source] {
@@ -259,9 +262,9 @@ fn best(view: &View<'_>, shares: &Shares, sources: &[usize]) -> Option<(Place, u
         } else {
             DRAINED_TOPICS_MAX
         };
-        let (places, passed) = candidates(items, shares.largest[*source], everywhere, topics);
+        let (places, scanned) = candidates(items, shares.largest[*source], everywhere, topics);
         let pairs = places.len().saturating_mul(targets.len());
-        shares.looked(pairs.saturating_add(passed / PASSED_PER_LOOK));
+        shares.count_comparisons(pairs.saturating_add(scanned / SCANNED_PER_COMPARISON));
         for place in places {
             let item = &items[place];
             let options: Vec<usize> = targets
@@ -300,17 +303,17 @@ fn cost(view: &View<'_>, item: &Item, target: usize) -> Cost {
     )
 }
 
-/// Lets a step chosen before go to another node, so that something of `source` fits where that was
-/// bound for; `within` the others' shares or above them.
-fn give_way(
+/// Redirects an earlier step to another node, so that a partition of `source` fits on that step's
+/// former target. If `within_share`, the other node must be below its share.
+fn redirect_step(
     view: &mut View<'_>,
     shares: &mut Shares,
     steps: &mut Vec<Step>,
     source: usize,
-    within: bool,
+    within_share: bool,
 ) -> bool {
-    let places = view.movable[source].len().min(GIVE_WAY_MAX);
-    shares.looked(places.saturating_mul(steps.len()));
+    let places = view.movable[source].len().min(REDIRECT_MAX);
+    shares.count_comparisons(places.saturating_mul(steps.len()));
     for place in 0..places {
         let item = &view.movable[source][place];
         let found = steps.iter().enumerate().find_map(|(at, step)| {
@@ -319,7 +322,7 @@ fn give_way(
             }
             let others = (0..view.nodes.len()).filter(|other| {
                 *other != step.target
-                    && (!within || shares.wants(view, *other))
+                    && (!within_share || shares.is_below_share(view, *other))
                     && view.fits(&step.item, *other)
             });
             let other = others.min_by_key(|other| view.load[*other])?;
@@ -337,25 +340,25 @@ fn give_way(
     false
 }
 
-/// Fills a node above its share, the one that holds least of those with room.
+/// Adds a step above the target's share, to the least loaded node with space.
 fn overfill(
     view: &mut View<'_>,
     shares: &mut Shares,
     steps: &mut Vec<Step>,
     source: usize,
 ) -> bool {
-    let looked: &View<'_> = view;
-    let pairs = looked.movable[source]
+    let current: &View<'_> = view;
+    let pairs = current.movable[source]
         .len()
-        .saturating_mul(looked.nodes.len());
-    shares.looked(pairs);
-    let items = looked.movable[source].iter().enumerate();
+        .saturating_mul(current.nodes.len());
+    shares.count_comparisons(pairs);
+    let items = current.movable[source].iter().enumerate();
     let found = items.flat_map(|(place, item)| {
-        let fits = (0..looked.nodes.len()).filter(move |target| looked.fits(item, *target));
+        let fits = (0..current.nodes.len()).filter(move |target| current.fits(item, *target));
         fits.map(move |target| {
             (
-                looked.load[target],
-                cost(looked, item, target),
+                current.load[target],
+                cost(current, item, target),
                 place,
                 target,
             )
@@ -368,8 +371,13 @@ fn overfill(
     true
 }
 
-fn take(view: &mut View<'_>, shares: &mut Shares, (source, place): Place, target: usize) -> Step {
-    // In order, so that those of one topic stay together.
+fn take(
+    view: &mut View<'_>,
+    shares: &mut Shares,
+    (source, place): ItemIndex,
+    target: usize,
+) -> Step {
+    // Preserve the order, so that each topic's items stay together.
     let item = view.movable[source]
         .remove(place)
         .expect("it was found there");
@@ -389,12 +397,12 @@ fn take(view: &mut View<'_>, shares: &mut Shares, (source, place): Place, target
     }
 }
 
-/// How many partitions have to move beyond the steps, and their bytes.
-fn beyond(view: &View<'_>, shares: &Shares, stuck: &[bool]) -> (usize, u64) {
+/// The number of partitions that must move beyond the chosen steps, and their bytes.
+fn remaining_moves(view: &View<'_>, shares: &Shares, stuck: &[bool]) -> (usize, u64) {
     let (mut count, mut bytes) = (0, 0_u64);
     for node in (0..view.nodes.len()).filter(|n| !stuck[*n]) {
         let mut sizes: Vec<u64> = view.movable[node].iter().map(|item| item.bytes).collect();
-        // What leaves by choice is the least.
+        // A node that can choose sheds its smallest partitions.
         sizes.sort_unstable();
         sizes.truncate(shares.surplus(view, node));
         count += sizes.len();
@@ -405,22 +413,22 @@ fn beyond(view: &View<'_>, shares: &Shares, stuck: &[bool]) -> (usize, u64) {
     (count, bytes)
 }
 
-/// Partitions of one node that go nowhere, by what is missing.
+/// Counts of one node's partitions that cannot be placed, by obstacle.
 #[derive(Default)]
-struct Missing {
+struct Unplaced {
     place: usize,
-    telling: usize,
+    unreported: usize,
     room: usize,
     largest: u64,
     roomiest: Option<(u64, usize)>,
 }
 
-impl Missing {
-    fn add(&mut self, bytes: u64, want: Want) {
-        match want {
-            Want::Place => self.place += 1,
-            Want::Telling => self.telling += 1,
-            Want::Room(node, room) => {
+impl Unplaced {
+    fn add(&mut self, bytes: u64, obstacle: Obstacle) {
+        match obstacle {
+            Obstacle::NoPlace => self.place += 1,
+            Obstacle::Unreported => self.unreported += 1,
+            Obstacle::NoRoom(node, room) => {
                 self.room += 1;
                 self.largest = self.largest.max(bytes);
                 self.roomiest = self.roomiest.max(Some((room, node)));
@@ -434,8 +442,8 @@ impl Missing {
             let (node, partitions) = (node.clone(), self.place);
             view.note(PlanNote::NoPlace { node, partitions });
         }
-        if self.telling > 0 {
-            let (node, partitions) = (node.clone(), self.telling);
+        if self.unreported > 0 {
+            let (node, partitions) = (node.clone(), self.unreported);
             view.note(PlanNote::Untold { node, partitions });
         }
         if self.room > 0 {
@@ -450,32 +458,33 @@ impl Missing {
     }
 }
 
-fn note_stuck(view: &mut View<'_>, shares: &Shares, stuck: &[bool], homeless: Vec<Item>) {
-    let mut missing: Vec<Missing> = Vec::new();
-    missing.resize_with(view.nodes.len(), Missing::default);
-    for item in homeless {
-        let want = view.want(&item, 0..view.nodes.len());
-        missing[item.owner].add(item.bytes, want);
+fn note_stuck(view: &mut View<'_>, shares: &Shares, stuck: &[bool], unplaceable: Vec<Item>) {
+    let mut unplaced: Vec<Unplaced> = Vec::new();
+    unplaced.resize_with(view.nodes.len(), Unplaced::default);
+    for item in unplaceable {
+        let obstacle = view.obstacle(&item, 0..view.nodes.len());
+        unplaced[item.owner].add(item.bytes, obstacle);
     }
     for node in (0..view.nodes.len()).filter(|n| stuck[*n]) {
-        // What is on its way to it cannot leave yet; that is no want of a place.
+        // Only movable items count: an inbound partition cannot leave yet, but does not lack a
+        // target.
         let mut items: Vec<&Item> = view.movable[node].iter().collect();
         items.sort_by_key(|item| (item.bytes, item.key));
         items.truncate(shares.surplus(view, node));
         for item in items {
             let targets = (0..view.nodes.len())
-                .filter(|target| !view.receives[node] || shares.wants(view, *target));
-            missing[node].add(item.bytes, view.want(item, targets));
+                .filter(|target| !view.receives[node] || shares.is_below_share(view, *target));
+            unplaced[node].add(item.bytes, view.obstacle(item, targets));
         }
     }
-    for (node, missing) in missing.into_iter().enumerate() {
-        missing.notes(view, node);
+    for (node, unplaced) in unplaced.into_iter().enumerate() {
+        unplaced.notes(view, node);
     }
 }
 
-/// Lets two steps trade targets where that parts a child from its parent and joins no other: the
-/// cheapest step by step is not always the cheapest together.
-fn trade(view: &mut View<'_>, steps: &mut [Step]) {
+/// Swaps the targets of two steps if fewer children then share a node with their parents. Greedy
+/// steps are not always the cheapest together.
+fn swap_targets(view: &mut View<'_>, steps: &mut [Step]) {
     for one in 0..steps.len() {
         for two in 0..steps.len() {
             let (a, b) = (steps[one].target, steps[two].target);

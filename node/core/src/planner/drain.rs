@@ -1,9 +1,9 @@
-//! What holds a drained node's removal back, and what of that does not pass by itself.
+//! The reasons why a drained node cannot be removed yet, and which of them need an operator.
 //!
-//! What this file keeps true: a node leaves only with nothing owned, inbound, undispatched or
-//! unsalvaged, alive (a dead one cannot have said so), with enough voters left and not as leader;
-//! every reason that stands is listed, in the order in which an operator would meet them, and names
-//! the other nodes that it is about.
+//! Invariants: a node is removed only if it has nothing owned, inbound, undispatched or unsalvaged,
+//! is alive (a dead node cannot report that), leaves enough voters, and is not the leader; every
+//! reason that applies is listed, in the order in which an operator meets them, and names the other
+//! nodes involved.
 
 use super::notes::Size;
 use super::{Plan, PlanNote};
@@ -16,96 +16,96 @@ use core::fmt;
 /// The Raft group as the leader sees it.
 #[derive(Clone, Copy, Debug)]
 pub struct RaftView<'a> {
-    /// Who leads.
+    /// The current leader.
     pub leader: &'a NodeId,
-    /// Who votes.
+    /// Members with a vote.
     pub voters: &'a BTreeSet<NodeId>,
-    /// Who only learns.
+    /// Members that replicate the log without a vote.
     pub learners: &'a BTreeSet<NodeId>,
     /// Fewest voters to keep.
     pub min_voters: usize,
 }
 
-/// What a node's present process has told this leader about what it holds.
+/// The data that a node still holds, as its current process reported to this leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DrainTold {
-    /// Records in its ingress WALs that are not delivered yet.
+pub struct DrainReport {
+    /// Undelivered records in the node's ingress WALs.
     pub undispatched: u64,
-    /// How many of them were sent to a partition by name whose owner is dead, by that owner: they
-    /// go nowhere else.
+    /// Of those, the records addressed to a specific partition whose owner is dead, by owner. They
+    /// cannot go elsewhere.
     pub waiting_for: BTreeMap<NodeId, u64>,
-    /// Copies on its disk that it does not own.
+    /// Copies on the node's disk that it does not own.
     pub held_copies: u64,
 }
 
 /// One reason why a node cannot be removed yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DrainHold {
-    /// It is not a member.
+    /// The node is not a member.
     NotMember,
-    /// It is not draining.
+    /// The node is not draining.
     NotDraining,
-    /// It is dead: what its ingress WALs and old copies hold is unknown.
+    /// The node is dead, so the contents of its ingress WALs and old copies are unknown.
     Dead,
-    /// No other member can take its partitions.
+    /// No other member can take the node's partitions.
     NoReceiver,
-    /// It owns partitions.
+    /// The node owns this many partitions.
     Owned(usize),
     /// Rebalancing is paused, and drains with it.
     Paused,
-    /// No other node has disk room for some of what it owns.
+    /// No other node has disk space for some of the node's partitions.
     NoRoom {
-        /// For how many partitions.
+        /// The number of partitions that do not fit.
         partitions: usize,
-        /// Bytes of the largest of them.
+        /// The size of the largest, in bytes.
         largest: u64,
-        /// The node with the most room for one of them, and how much.
+        /// The eligible node with the most space, and that space in bytes.
         roomiest: Option<(NodeId, u64)>,
     },
-    /// So many partitions that it owns may go nowhere before old copies are reclaimed.
+    /// This many partitions have no eligible target until old copies are reclaimed.
     NoPlace(usize),
-    /// So many partitions that it owns wait for sizes or room to be told to the leader.
+    /// This many partitions wait for sizes or free space to be reported to the leader.
     SizesUntold(usize),
-    /// Partitions are moving to it.
+    /// This many partitions are moving to the node.
     Inbound(usize),
-    /// Partitions are moving to it from a dead node.
+    /// Partitions are moving to the node from a dead source.
     InboundFromDead {
-        /// The source.
+        /// The dead source.
         node: NodeId,
-        /// How many.
+        /// The number of moves from that source.
         moves: usize,
     },
-    /// Copies of ended epochs are not reclaimed.
+    /// This many copies of ended epochs are not reclaimed.
     EndedCopies(usize),
-    /// It has not told yet what it holds, in this process and to this leader.
+    /// The node's current process has sent no [`DrainReport`] to this leader.
     Untold,
-    /// Records in its ingress WALs are not delivered yet.
+    /// This many records in the node's ingress WALs are undelivered.
     Undispatched(u64),
-    /// Records in its ingress WALs can be delivered to a dead node only.
+    /// Records in the node's ingress WALs can be delivered only to a dead node.
     WaitingFor {
         /// The dead owner.
         node: NodeId,
-        /// How many.
+        /// The number of records that wait for that owner.
         records: u64,
     },
-    /// Copies on its disk are not salvaged or reclaimed yet.
+    /// This many copies on the node's disk are not salvaged or reclaimed yet.
     HeldCopies(u64),
-    /// It leads; leadership must move away first.
+    /// The node is the leader; leadership must move away first.
     Leader,
     /// A learner must be made a voter first.
     LearnerFirst(NodeId),
-    /// It votes, and too few voters would be left.
+    /// The node is a voter, and too few voters would be left.
     MinVoters {
-        /// Voters now, it included.
+        /// Current voters, including this node.
         voters: usize,
-        /// Fewest to keep.
+        /// Fewest voters to keep.
         min: usize,
     },
     /// So many other voters are dead that the rest would have no quorum.
     Quorum {
         /// Living voters that would be left.
         alive: usize,
-        /// How many a quorum would need.
+        /// Voters needed for a quorum after the removal.
         needed: usize,
     },
 }
@@ -178,14 +178,14 @@ impl fmt::Display for DrainHold {
     }
 }
 
-/// Everything that holds the removal of `node` back; empty when it may go. `told` is what its present
-/// process last told this leader, `None` when it has not; `plan` what is planned now, if it is to be
-/// said why partitions stay.
+/// Lists every hold on the removal of `node`; an empty list allows the removal. `report` is the
+/// node's latest report, if any. Pass the current `plan` to include the reasons why partitions
+/// stay.
 #[must_use]
 pub fn drain_status(
     state: &MetaState,
     node: &NodeId,
-    told: Option<&DrainTold>,
+    report: Option<&DrainReport>,
     plan: Option<&Plan>,
     raft: RaftView<'_>,
 ) -> Vec<DrainHold> {
@@ -210,7 +210,7 @@ pub fn drain_status(
             holds.push(DrainHold::Paused);
         }
         let notes = plan.map_or(&[][..], |plan| &plan.notes);
-        holds.extend(notes.iter().filter_map(|note| staying(node, note)));
+        holds.extend(notes.iter().filter_map(|note| hold_for_note(node, note)));
     }
     let from_dead = inbound_from_dead(state, node);
     let living = holdings.inbound - from_dead.values().sum::<usize>();
@@ -222,8 +222,8 @@ pub fn drain_status(
     if holdings.ended > 0 {
         holds.push(DrainHold::EndedCopies(holdings.ended));
     }
-    match told {
-        Some(told) => told_holds(state, told, &mut holds),
+    match report {
+        Some(report) => report_holds(state, report, &mut holds),
         None if member.status == MemberStatus::Alive => holds.push(DrainHold::Untold),
         None => {}
     }
@@ -231,8 +231,8 @@ pub fn drain_status(
     holds
 }
 
-/// Why partitions of `node` stay, if that is what a note says.
-fn staying(node: &NodeId, note: &PlanNote) -> Option<DrainHold> {
+/// Converts a plan note about `node`'s unplaced partitions to a hold.
+fn hold_for_note(node: &NodeId, note: &PlanNote) -> Option<DrainHold> {
     match note {
         PlanNote::NoRoom {
             node: of,
@@ -256,7 +256,7 @@ fn staying(node: &NodeId, note: &PlanNote) -> Option<DrainHold> {
     }
 }
 
-/// Moves to `node` whose sources are dead (they cannot be taken back, rule R14), by source.
+/// Counts moves to `node` by dead source. Such moves cannot be cancelled (rule R14).
 fn inbound_from_dead(state: &MetaState, node: &NodeId) -> BTreeMap<NodeId, usize> {
     let mut found = BTreeMap::new();
     for (_, assignment) in state.assignments() {
@@ -268,20 +268,20 @@ fn inbound_from_dead(state: &MetaState, node: &NodeId) -> BTreeMap<NodeId, usize
     found
 }
 
-fn told_holds(state: &MetaState, told: &DrainTold, holds: &mut Vec<DrainHold>) {
-    let waiting = told.waiting_for.iter();
+fn report_holds(state: &MetaState, report: &DrainReport, holds: &mut Vec<DrainHold>) {
+    let waiting = report.waiting_for.iter();
     let waiting = waiting.filter(|(id, _)| state.members.contains_key(id) && !state.is_alive(id));
     let waiting: Vec<(&NodeId, &u64)> = waiting.collect();
     let stuck: u64 = waiting.iter().map(|(_, records)| **records).sum();
-    if told.undispatched > stuck {
-        holds.push(DrainHold::Undispatched(told.undispatched - stuck));
+    if report.undispatched > stuck {
+        holds.push(DrainHold::Undispatched(report.undispatched - stuck));
     }
     holds.extend(waiting.iter().map(|(node, records)| DrainHold::WaitingFor {
         node: (*node).clone(),
         records: **records,
     }));
-    if told.held_copies > 0 {
-        holds.push(DrainHold::HeldCopies(told.held_copies));
+    if report.held_copies > 0 {
+        holds.push(DrainHold::HeldCopies(report.held_copies));
     }
 }
 
@@ -310,18 +310,18 @@ fn raft_holds(state: &MetaState, node: &NodeId, raft: RaftView<'_>, holds: &mut 
     }
 }
 
-/// What keeps a drain from ending until somebody does something about it.
+/// A reason why a drain cannot finish until an operator acts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DrainBlock {
-    /// A hold that stays.
+    /// A hold that does not clear by itself.
     Hold(DrainHold),
-    /// Alone it could leave, but others drain as well, and too few voters would be left.
+    /// The node could leave alone, but too few voters would be left after all current drains.
     OtherDrains {
         /// The other draining voters.
         others: Vec<NodeId>,
         /// Voters that would be left, learners that can vote included.
         left: usize,
-        /// Fewest to keep.
+        /// Fewest voters to keep.
         min: usize,
     },
 }
@@ -346,9 +346,9 @@ impl fmt::Display for DrainBlock {
 }
 
 impl DrainHold {
-    /// Whether it stands until somebody does something; the others pass by themselves.
+    /// Whether the hold stays until an operator acts. The others clear by themselves.
     #[must_use]
-    pub const fn stays(&self) -> bool {
+    pub const fn needs_operator(&self) -> bool {
         match self {
             Self::NotMember
             | Self::Dead
@@ -374,8 +374,8 @@ impl DrainHold {
     }
 }
 
-/// What will keep the drain of `node` from ending as things are: of its `holds`, and of the drains of
-/// other voters, each of which could leave alone.
+/// Lists the blocks on the drain of `node`: those of its `holds` that need an operator, and
+/// concurrent drains that together would leave too few voters.
 #[must_use]
 pub fn drain_blocks(
     state: &MetaState,
@@ -383,13 +383,13 @@ pub fn drain_blocks(
     holds: &[DrainHold],
     raft: RaftView<'_>,
 ) -> Vec<DrainBlock> {
-    let staying = holds.iter().filter(|hold| hold.stays()).cloned();
+    let staying = holds.iter().filter(|hold| hold.needs_operator()).cloned();
     let mut blocks: Vec<DrainBlock> = staying.map(DrainBlock::Hold).collect();
-    let told = |hold: &DrainHold| matches!(hold, DrainHold::MinVoters { .. });
+    let is_min_voters = |hold: &DrainHold| matches!(hold, DrainHold::MinVoters { .. });
     let drains = |id: &&NodeId| state.members.get(*id).is_some_and(|member| member.draining);
     let others = raft.voters.iter().filter(|id| *id != node).filter(drains);
     let others: Vec<NodeId> = others.cloned().collect();
-    if others.is_empty() || !raft.voters.contains(node) || holds.iter().any(told) {
+    if others.is_empty() || !raft.voters.contains(node) || holds.iter().any(is_min_voters) {
         return blocks;
     }
     let ready = raft.learners.iter().filter(|id| state.can_receive(id));

@@ -1,12 +1,15 @@
 //! The controller's policy: which partitions should move where.
 //!
-//! What this module keeps true: a plan is a pure function of the state (and of sizes and free
-//! space as last told), so it may be recomputed at any moment. It has the fewest moves that bring
-//! every living, non-draining member to the floor or the ceiling of its share, as far as old copies
-//! and disk room allow: a draining node is emptied wherever there is room, be it above a ceiling. A
-//! partition in flight counts at its target and is not touched; every step lowers the distance to
-//! balance, so recomputing reaches a fixpoint and never oscillates. Preferences (child off its
-//! parent's node, topics spread, fewest bytes) choose among equally short plans and never lengthen one.
+//! Invariants:
+//! * a plan is a pure function of the metadata and the last reported sizes and free space, so it
+//!   can be recomputed at any time;
+//! * a plan has the fewest moves that bring every living, non-draining member to the floor or the
+//!   ceiling of its share, as far as old copies and disk space allow; a draining node is emptied to
+//!   any node with space, even above a ceiling;
+//! * a moving partition counts at its target and is left alone;
+//! * every step gets closer to balance, so replanning reaches a fixpoint and never oscillates;
+//! * preferences (child apart from its parent, topics spread, fewest bytes) choose among equally
+//!   short plans and never lengthen one.
 
 mod candidates;
 mod choose;
@@ -18,7 +21,7 @@ mod view;
 #[cfg(test)]
 mod tests;
 
-pub use drain::{DrainBlock, DrainHold, DrainTold, RaftView, drain_blocks, drain_status};
+pub use drain::{DrainBlock, DrainHold, DrainReport, RaftView, drain_blocks, drain_status};
 pub use notes::{PlanNote, Size, manual_target_dead};
 pub use queue::Queue;
 
@@ -34,11 +37,11 @@ use view::View;
 /// How many moves may run at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlanLimits {
-    /// In the whole cluster.
+    /// Most moves in the whole cluster.
     pub max_in_flight: usize,
-    /// Into one node.
+    /// Most moves into one node.
     pub max_in: usize,
-    /// Out of one node.
+    /// Most moves out of one node.
     pub max_out: usize,
 }
 
@@ -53,12 +56,13 @@ impl Default for PlanLimits {
 }
 
 impl PlanLimits {
-    /// Whether a move may begin beside so many in all, into its target and out of its owner.
+    /// Whether a move may begin, given the moves in the cluster, into its target and out of its
+    /// owner.
     const fn has_slot(self, active: usize, inbound: usize, outbound: usize) -> bool {
         active < self.max_in_flight && inbound < self.max_in && outbound < self.max_out
     }
 
-    /// No limits: to show a whole plan, not to carry it out.
+    /// No limits, for displaying a whole plan. Not for execution.
     pub const NONE: Self = Self {
         max_in_flight: usize::MAX,
         max_in: usize::MAX,
@@ -66,18 +70,18 @@ impl PlanLimits {
     };
 }
 
-/// Most steps that one pass works out, however large the imbalance: the pass runs on the control
-/// core between heartbeats. What is beyond is planned when these have moved.
+/// Most steps that one pass computes, however large the imbalance, because the pass runs on the
+/// control core between heartbeats. Further steps are planned once these have moved.
 pub const PLAN_STEPS_MAX: usize = 4_096;
 
 /// Why a partition should move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MoveReason {
-    /// The target of its running move died or drains.
+    /// The target of the partition's running move is dead or draining.
     Retarget,
-    /// Its owner drains.
+    /// The owner is draining.
     Drain,
-    /// Its owner holds more than its share.
+    /// The owner holds more than its share.
     Balance,
 }
 
@@ -91,22 +95,22 @@ impl fmt::Display for MoveReason {
     }
 }
 
-/// One target to set.
+/// One step of a plan: a partition and its new target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlannedMove {
-    /// The partition.
+    /// The partition to move.
     pub key: PartitionKey,
-    /// Its owner.
+    /// The owner at planning time.
     pub owner: NodeId,
-    /// Its epoch.
+    /// The epoch at planning time.
     pub epoch: Epoch,
     /// The running move that this one replaces.
     pub replaces: Option<MoveId>,
-    /// `applied` of the state that was planned on.
+    /// The applied index of the state that was planned on.
     pub seen: RaftIndex,
-    /// Where it should go.
+    /// The node that receives the partition.
     pub target: NodeId,
-    /// Why.
+    /// The reason shown to operators; it also orders the steps.
     pub reason: MoveReason,
 }
 
@@ -126,23 +130,23 @@ impl PlannedMove {
     }
 }
 
-/// What is taken back.
+/// The scope of a planned cancellation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CancelWhat {
-    /// The permission to freeze; the move goes on or is re-planned in a later pass.
+pub enum CancelScope {
+    /// Only the handoff. The move continues, or is replanned in a later pass.
     Handoff(HandoffId),
-    /// The move: nothing better is planned for the partition.
+    /// The whole move, because the plan has no better target for the partition.
     Move(MoveId),
 }
 
-/// Why something is taken back.
+/// Why a handoff or move is cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CancelReason {
-    /// The owner is dead, so nobody finishes the handoff.
+    /// The owner is dead, so the handoff cannot finish.
     OwnerDead,
     /// The target is dead.
     TargetDead,
-    /// The target drains.
+    /// The target is draining.
     TargetDraining,
 }
 
@@ -156,25 +160,25 @@ impl fmt::Display for CancelReason {
     }
 }
 
-/// One handoff or move to take back.
+/// One handoff or move to cancel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlannedCancel {
-    /// The partition.
+    /// The moving partition.
     pub key: PartitionKey,
-    /// What.
-    pub what: CancelWhat,
-    /// Why.
+    /// The handoff or move, by id.
+    pub what: CancelScope,
+    /// The reason shown to operators.
     pub reason: CancelReason,
 }
 
 impl PlannedCancel {
-    /// The command that carries it out.
+    /// The command that carries the cancellation out.
     #[must_use]
     pub const fn command(&self) -> Command {
         let key = self.key;
         match self.what {
-            CancelWhat::Handoff(handoff_id) => Command::CancelHandoff { key, handoff_id },
-            CancelWhat::Move(move_id) => Command::ClearTarget {
+            CancelScope::Handoff(handoff_id) => Command::CancelHandoff { key, handoff_id },
+            CancelScope::Move(move_id) => Command::ClearTarget {
                 key,
                 move_id,
                 no_room: false,
@@ -183,71 +187,73 @@ impl PlannedCancel {
     }
 }
 
-/// What the controller should do now.
+/// The controller's next actions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     /// Targets to set now, within the limits.
     pub steps: Vec<PlannedMove>,
-    /// Handoffs and moves to take back now.
+    /// Handoffs and moves to cancel now.
     pub cancels: Vec<PlannedCancel>,
-    /// Steps worked out that wait for a slot, in the order in which they will get one.
+    /// Computed steps that wait for a slot, in the order in which they get one.
     pub later: Vec<PlannedMove>,
-    /// Partitions that have to move beyond what was worked out.
+    /// The number of partitions that must move beyond the computed steps.
     pub more: usize,
-    /// Their bytes, as far as they are known.
+    /// The known bytes of those partitions.
     pub more_bytes: u64,
-    /// What holds things up, or why there is nothing to do.
+    /// Explanations of delays, or of an empty plan.
     pub notes: Vec<PlanNote>,
 }
 
 impl Plan {
-    /// Nothing is to be done and nothing waits.
+    /// Whether the plan has no steps, cancellations or waiting steps.
     #[must_use]
     pub const fn is_balanced(&self) -> bool {
         self.steps.is_empty() && self.cancels.is_empty() && self.later.is_empty()
     }
 }
 
-/// What the nodes have told about their disks.
+/// The nodes' reports about their disks.
 #[derive(Clone, Copy, Debug)]
 pub struct Disks<'a> {
-    /// Bytes of partitions, as their owners told. One that has a log and is not in it is not placed
-    /// until its owner has told.
+    /// Partition sizes in bytes, from their owners. A partition that has a log is not placed until
+    /// its size is here.
     pub sizes: &'a BTreeMap<PartitionKey, u64>,
-    /// Free bytes of nodes, as they told, of which copies leave [`STAGING_RESERVE_BYTES`]. A node
-    /// that is not in it is given nothing until it has told.
+    /// Free bytes per node, of which copies leave [`STAGING_RESERVE_BYTES`] unused. A node receives
+    /// nothing until it is listed here.
     ///
     /// [`STAGING_RESERVE_BYTES`]: crate::defaults::STAGING_RESERVE_BYTES
     pub free: &'a BTreeMap<NodeId, u64>,
-    /// Targets that had no room for a partition, whatever was told of them: not tried again.
+    /// Pairs of partition and target that ran out of space despite the reports. They are not tried
+    /// again.
     pub full: &'a BTreeSet<(PartitionKey, NodeId)>,
 }
 
-/// Plans over `state`, with what is known of the disks; without it every partition fits everywhere.
-/// The target looks at its own disk again before it copies anything.
+/// Computes a plan for `state`. Without `disks`, every partition fits everywhere. The target checks
+/// its own disk again before it copies.
 #[must_use]
 pub fn plan(state: &MetaState, disks: Option<Disks<'_>>, limits: PlanLimits) -> Plan {
-    // Looking at every partition is paid for by as many more steps.
+    // A pass visits every partition, so a larger cluster amortizes that over more steps.
     let partitions: usize = state
         .topics
         .values()
         .map(|topic| topic.partitions.len())
         .sum();
-    let most = limits
+    let max_steps = limits
         .max_in_flight
         .saturating_mul(8)
         .max(partitions / 64)
         .clamp(64, PLAN_STEPS_MAX);
-    plan_up_to(state, disks, limits, most)
+    plan_up_to(state, disks, limits, max_steps)
 }
 
-/// As [`plan`], worked out up to `most` steps (and [`PLAN_STEPS_MAX`]): to show what comes later.
+/// Like [`plan`], but computes up to `max_steps` steps (at most [`PLAN_STEPS_MAX`]), for displaying
+/// later moves.
 #[must_use]
 pub fn plan_up_to(
     state: &MetaState,
     disks: Option<Disks<'_>>,
     limits: PlanLimits,
-    most: usize,
+    max_steps: usize,
 ) -> Plan {
     let mut view = View::new(state, disks);
     let mut plan = Plan::default();
@@ -255,7 +261,7 @@ pub fn plan_up_to(
         view.note(PlanNote::Paused);
         Vec::new()
     } else {
-        let chosen = choose::choose(&mut view, most.min(PLAN_STEPS_MAX));
+        let chosen = choose::choose(&mut view, max_steps.min(PLAN_STEPS_MAX));
         (plan.more, plan.more_bytes) = chosen.more;
         chosen.steps
     };
@@ -279,8 +285,8 @@ pub fn plan_up_to(
     plan
 }
 
-/// Why `target` cannot take `key` although it may: it has told that it has no room. `None` also when it,
-/// or the partition's owner, has told nothing: the target finds out when it looks at its own disk.
+/// Refuses a move of `key` to `target` if the reports show too little space there. Without a report
+/// from the target or the owner, returns `None`: the target then checks its own disk.
 #[must_use]
 pub fn no_room(
     state: &MetaState,
@@ -294,7 +300,7 @@ pub fn no_room(
         .as_ref()
         .is_some_and(|t| t.node == *target)
     {
-        // What it has copied already needs no room any more.
+        // The move already runs, and its space is already counted.
         return None;
     }
     let view = View::new(state, Some(disks));
@@ -302,7 +308,7 @@ pub fn no_room(
     (needed > room).then_some(Refusal::NoRoom { needed, room })
 }
 
-/// The whole plan as it would be if `node` were draining, without limits: for a dry run.
+/// A dry run: the whole plan, without limits, as if `node` were draining.
 #[must_use]
 pub fn plan_drained(state: &MetaState, node: &NodeId, disks: Option<Disks<'_>>) -> Plan {
     let mut state = state.clone();
@@ -312,7 +318,8 @@ pub fn plan_drained(state: &MetaState, node: &NodeId, disks: Option<Disks<'_>>) 
     plan(&state, disks, PlanLimits::NONE)
 }
 
-/// Lets through as many steps as there are slots; re-targets first, then drains, then balance.
+/// Puts as many steps into `plan.steps` as there are slots, and the rest into `plan.later`.
+/// Retargets go first, then drains, then balance.
 fn emit(view: &mut View<'_>, mut chosen: Vec<view::Step>, limits: PlanLimits, plan: &mut Plan) {
     chosen.sort_by_key(|step| step.reason);
     for step in chosen {

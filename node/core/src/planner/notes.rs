@@ -1,79 +1,78 @@
-//! What an operator should know about a plan: what holds it up, in words that say what to do.
+//! Notes that tell an operator why a plan is delayed and what to do about it.
 //!
-//! What this file keeps true: a note names nodes, counts and bytes; whoever shows it may put names
-//! in the place of keys, but need not look anything else up.
+//! Invariants: a note carries all the nodes, counts and bytes that its text needs. A caller may
+//! replace partition keys with names, but needs no other lookup.
 
 use crate::ids::{NodeId, PartitionKey};
 use core::fmt;
 
-/// What an operator should know about a plan.
+/// A remark on a plan, for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlanNote {
     /// There is nothing to do: every receiver owns its share.
     Balanced {
-        /// Moves that run; they count at their targets.
+        /// Running moves, which count at their targets.
         moving: usize,
     },
     /// The operator has paused rebalancing: no target is set.
     Paused,
     /// No member is alive and not draining.
     NoReceiver,
-    /// Partitions stay on a dead node: their data is on its disk alone.
+    /// Partitions stay on a dead node, because its disk has their only copy.
     OwnerDead {
-        /// The node.
+        /// The dead owner.
         node: NodeId,
-        /// How many partitions.
+        /// The number of partitions on that node.
         partitions: usize,
     },
     /// Moves wait for a dead source to come back, or for their target to promote its copy.
     SourceDead {
-        /// The source.
+        /// The dead source.
         node: NodeId,
-        /// How many moves.
+        /// The number of moves from that source.
         moves: usize,
     },
-    /// An operator's own move waits for its dead target.
+    /// An operator's manual move waits for its dead target.
     ManualTargetDead {
-        /// The partition.
+        /// The moving partition.
         key: PartitionKey,
-        /// The target.
+        /// The dead target.
         target: NodeId,
     },
     /// Further steps wait until running moves end.
     Waiting {
-        /// How many.
+        /// The number of steps without a slot.
         steps: usize,
     },
-    /// Further partitions should move, and where to is worked out when these have.
+    /// Further partitions must move; their targets are chosen after the planned steps.
     More {
-        /// How many.
+        /// The number of partitions without a step.
         partitions: usize,
     },
-    /// Partitions that should leave a node but may go nowhere now: every node that could take them
-    /// still keeps an old copy of them.
+    /// Partitions should leave a node, but every possible target still keeps an old copy of them.
     NoPlace {
-        /// The node.
+        /// The current owner.
         node: NodeId,
-        /// How many partitions.
+        /// The number of partitions without a target.
         partitions: usize,
     },
-    /// Partitions that should leave a node and for which no other has disk room.
+    /// Partitions should leave a node, but no other node has disk space for them.
     NoRoom {
-        /// The node.
+        /// The current owner.
         node: NodeId,
-        /// How many partitions.
+        /// The number of partitions that do not fit.
         partitions: usize,
-        /// Bytes of the largest of them.
+        /// The size of the largest, in bytes.
         largest: u64,
-        /// The node with the most room for one of them, and how much.
+        /// The eligible node with the most space, and that space in bytes.
         roomiest: Option<(NodeId, u64)>,
     },
-    /// Partitions that should leave a node, but their size, or the room of the nodes that could
-    /// take them, has not been told to this leader yet.
+    /// Partitions should leave a node, but their sizes or the possible targets' free space have not
+    /// been reported to this leader.
     Untold {
-        /// The node.
+        /// The current owner.
         node: NodeId,
-        /// How many partitions.
+        /// The number of partitions that wait for reports.
         partitions: usize,
     },
 }
@@ -139,10 +138,10 @@ impl fmt::Display for PlanNote {
     }
 }
 
-/// The sentence of [`PlanNote::ManualTargetDead`] about a partition, by key or by name.
+/// Writes the text of [`PlanNote::ManualTargetDead`], with the partition's key or name.
 ///
 /// # Errors
-/// Those of the formatter.
+/// The formatter's error.
 pub fn manual_target_dead(
     f: &mut impl fmt::Write,
     partition: &dyn fmt::Display,
@@ -155,7 +154,7 @@ pub fn manual_target_dead(
     )
 }
 
-/// Bytes for people: one decimal of the largest unit that fits.
+/// Displays a byte count with one decimal, in the largest binary unit that fits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Size(pub u64);
 

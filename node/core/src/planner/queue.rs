@@ -1,6 +1,7 @@
-//! Hands out a plan's later steps as slots come free, so that a long drain is not planned anew for every move.
+//! Hands out a plan's later steps as slots come free, so that a long drain is not replanned for
+//! every move.
 //!
-//! A queue lasts only while nothing happens but what its plan expects.
+//! A queue stays valid only while the metadata changes as its plan expects.
 
 use super::{Plan, PlanLimits, PlannedMove};
 use crate::ids::{NodeId, PartitionKey};
@@ -19,7 +20,8 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// Of a plan over `state` whose first steps were carried out. `None` if nothing waits, or it changes running moves.
+    /// Creates the queue of a plan over `state` whose first steps were carried out. Returns `None`
+    /// if no step waits, or if the plan changes running moves.
     #[must_use]
     pub fn new(state: Arc<MetaState>, plan: &Plan) -> Option<Self> {
         if plan.later.is_empty()
@@ -44,7 +46,8 @@ impl Queue {
         })
     }
 
-    /// The steps that have a slot in `state`, to be carried out before the next call. `None`: plan anew.
+    /// Returns the steps that have a slot in `state`; carry them out before the next call. `None`
+    /// means that a new plan is needed.
     pub fn next(&mut self, state: Arc<MetaState>, limits: PlanLimits) -> Option<Vec<PlannedMove>> {
         if self.later.is_empty() || state.rebalance_paused || state.members != self.seen.members {
             return None;

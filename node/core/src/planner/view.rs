@@ -1,11 +1,11 @@
-//! The state as the planner looks at it: who may receive, what each node holds, what may move.
+//! The planner's view of the metadata: receivers, loads and movable partitions.
 //!
-//! What this file keeps true: a partition in flight counts at its target; one whose target cannot
-//! receive any more counts at its owner and may move again; a dead owner's partitions count
-//! nowhere and stay; a node's room is what it told, less the reserve of copies and all that is on
-//! its way to it; what is not told fits nowhere.
+//! Invariants: a moving partition counts at its target; if that target can no longer receive, the
+//! partition counts at its owner and may move again; a dead owner's partitions stay and count
+//! nowhere; a node's room is its reported free space, less the staging reserve and all inbound
+//! partitions; a partition of unreported size fits nowhere.
 
-use super::{CancelReason, CancelWhat, Disks, MoveReason, PlanNote, PlannedCancel};
+use super::{CancelReason, CancelScope, Disks, MoveReason, PlanNote, PlannedCancel};
 use crate::defaults::STAGING_RESERVE_BYTES;
 use crate::ids::{Epoch, MoveId, NodeId, PartitionIndex, PartitionKey, RaftIndex, TopicId};
 use crate::meta::{Assignment, MetaState, MoveTarget};
@@ -21,24 +21,22 @@ pub(super) struct Item {
     pub(super) key: PartitionKey,
     pub(super) owner: usize,
     pub(super) epoch: Epoch,
-    /// Its running move, whose target cannot receive any more.
+    /// The partition's running move, whose target can no longer receive.
     pub(super) replaces: Option<MoveId>,
     /// A handoff of that move must be cancelled first, so the step waits for the next pass.
     pub(super) withheld: bool,
-    /// 0 while they are not told.
+    /// 0 until reported.
     pub(super) bytes: u64,
-    /// How large it is is known.
-    pub(super) told: bool,
-    /// It may go to every receiver that has room, and has no relatives: one of its topic is like another
-    /// but for its size.
-    pub(super) plain: bool,
+    pub(super) size_known: bool,
+    /// The partition may go to any receiver with room and has no parent or child, so it differs
+    /// from others of its topic only in size.
+    pub(super) interchangeable: bool,
     /// Nodes that still keep an old copy (rule R1).
     pub(super) barred: Vec<usize>,
-    /// Nodes that had no room for it, whatever they told.
+    /// Nodes that ran out of space for the partition despite their reports.
     pub(super) full: Vec<usize>,
 }
 
-/// A step chosen.
 #[derive(Clone, Debug)]
 pub(super) struct Step {
     pub(super) item: Item,
@@ -46,7 +44,7 @@ pub(super) struct Step {
     pub(super) reason: MoveReason,
 }
 
-/// Moves that run now, by node.
+/// Counts of running moves, in total and by node.
 #[derive(Debug)]
 pub(super) struct Slots {
     pub(super) active: usize,
@@ -54,18 +52,18 @@ pub(super) struct Slots {
     pub(super) outbound: Vec<usize>,
 }
 
-/// Why a partition goes nowhere.
+/// Why a partition cannot be placed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Want {
-    /// Whoever could take it keeps an old copy, or nobody could.
-    Place,
-    /// Its size, or the room of those that could take it, is not told.
-    Telling,
-    /// Those that could take it have no room; the most that one has, and which.
-    Room(usize, u64),
+pub(super) enum Obstacle {
+    /// There is no receiver, or each keeps an old copy.
+    NoPlace,
+    /// The partition's size, or an eligible node's room, has not been reported.
+    Unreported,
+    /// No eligible node has room. Holds the node with the most room, and that room in bytes.
+    NoRoom(usize, u64),
 }
 
-/// See the file's description. Nodes are indexes into `nodes`, which is in order of ids.
+/// The cluster as a plan changes it. Nodes are indexes into `nodes`, which is sorted by id.
 pub(super) struct View<'a> {
     pub(super) applied: RaftIndex,
     pub(super) nodes: Vec<&'a NodeId>,
@@ -73,7 +71,7 @@ pub(super) struct View<'a> {
     pub(super) load: Vec<usize>,
     pub(super) movable: Vec<VecDeque<Item>>,
     pub(super) slots: Slots,
-    /// Bytes that copies may take; `None` until the node has told.
+    /// Bytes available to copies; `None` until the node has reported.
     room: Vec<Option<u64>>,
     disks: Option<Disks<'a>>,
     home: BTreeMap<PartitionKey, usize>,
@@ -124,31 +122,32 @@ impl<'a> View<'a> {
         let mut dead_owned = vec![0; count];
         let mut dead_moving = vec![0; count];
         for (key, assignment) in state.assignments() {
-            let told = view.bytes(key, assignment);
-            let bytes = told.unwrap_or(0);
+            let size = view.bytes(key, assignment);
+            let bytes = size.unwrap_or(0);
             let owner = view.index(&assignment.owner);
             let alive = state.is_alive(&assignment.owner);
             match &assignment.target {
                 None if alive => view.may_move(key, assignment, owner, bytes, None),
                 None => {
                     dead_owned[owner] += 1;
-                    view.settle(key, owner, bytes, false);
+                    view.count_at(key, owner, bytes, false);
                 }
                 Some(target) if alive => {
                     view.running(state, key, assignment, target, bytes);
-                    if told.is_none() && !view.has_told(&assignment.owner) {
-                        // Nor is what its target will have left. An owner that tells of others has a log that does
-                        // not open: that move stands still, and is no reason to keep all others away.
+                    if size.is_none() && !view.has_reported(&assignment.owner) {
+                        // Without the size, the target's remaining room is unknown too. But if the
+                        // owner has reported other sizes, this log does not open: the move is
+                        // stalled and should not block other moves to its target.
                         let to = view.index(&target.node);
                         view.room[to] = None;
                     }
                 }
                 Some(target) => {
                     dead_moving[owner] += 1;
-                    // It waits for its source: it holds no bandwidth, so no slot either (R14
-                    // leaves it alone).
+                    // The move waits for its source (R14 leaves it alone). It uses no bandwidth, so
+                    // it holds no slot.
                     let to = view.index(&target.node);
-                    view.settle(key, to, bytes, true);
+                    view.count_at(key, to, bytes, true);
                     view.dead_handoff(key, target, CancelReason::OwnerDead);
                 }
             }
@@ -171,7 +170,7 @@ impl<'a> View<'a> {
         view
     }
 
-    /// How large a partition is; `None` while its owner has not told.
+    /// A partition's size; `None` until its owner has reported.
     pub(super) fn bytes(&self, key: PartitionKey, assignment: &Assignment) -> Option<u64> {
         match self.disks {
             Some(disks) if has_log(assignment) => disks.sizes.get(&key).copied(),
@@ -179,22 +178,21 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Whether a member has told of its disk since there is this leader.
-    fn has_told(&self, id: &NodeId) -> bool {
+    /// Whether a member has reported its disk to this leader.
+    fn has_reported(&self, id: &NodeId) -> bool {
         self.disks.is_none_or(|disks| disks.free.contains_key(id))
     }
 
-    /// Whether it is known what a node has room for.
-    pub(super) fn told(&self, node: usize) -> bool {
+    pub(super) fn room_is_known(&self, node: usize) -> bool {
         self.room[node].is_some()
     }
 
-    /// Bytes that copies to a member may take, beside those on their way; `None` while it is not known.
+    /// Bytes available to further copies to a member; `None` while unknown.
     pub(super) fn room(&self, id: &NodeId) -> Option<u64> {
         self.room[self.nodes.binary_search(&id).ok()?]
     }
 
-    /// Which partition feeds which, for keeping them apart.
+    /// Records parent and child partitions, so that the plan can keep them apart.
     fn families(&mut self, state: &MetaState) {
         for topic in state.topics.values() {
             let Some(parent) = topic.parent.as_ref().and_then(|p| state.topic_by_name(p)) else {
@@ -213,7 +211,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// A partition in flight whose owner lives.
+    /// Counts a moving partition whose owner is alive.
     fn running(
         &mut self,
         state: &MetaState,
@@ -228,7 +226,7 @@ impl<'a> View<'a> {
             self.slots.active += 1;
             self.slots.inbound[to] += 1;
             self.slots.outbound[owner] += 1;
-            self.settle(key, to, bytes, true);
+            self.count_at(key, to, bytes, true);
             return;
         }
         let reason = if state
@@ -242,8 +240,8 @@ impl<'a> View<'a> {
         };
         self.dead_handoff(key, target, reason);
         if target.manual && reason == CancelReason::TargetDead {
-            // The operator wanted it there; it may come back.
-            self.settle(key, owner, bytes, false);
+            // The operator chose this target, and it may come back.
+            self.count_at(key, owner, bytes, false);
             self.note(PlanNote::ManualTargetDead {
                 key,
                 target: target.node.clone(),
@@ -268,15 +266,15 @@ impl<'a> View<'a> {
             .map(|ended| self.index(&ended.owner))
             .collect::<Vec<usize>>();
         let full = self.disks.into_iter().flat_map(|disks| {
-            // All pairs of a partition stand beside each other, in order of the node.
+            // The set is sorted by partition, then node, so a partition's pairs are adjacent.
             let of = (key, NodeId(String::new()))..;
             disks.full.range(of).take_while(move |(of, _)| *of == key)
         });
         let full = full.filter_map(|(_, id)| self.nodes.binary_search(&id).ok());
         let full: Vec<usize> = full.collect();
         let related = self.parent.contains_key(&key) || self.children.contains_key(&key);
-        let told = self.bytes(key, assignment).is_some();
-        self.settle(key, owner, bytes, false);
+        let size_known = self.bytes(key, assignment).is_some();
+        self.count_at(key, owner, bytes, false);
         self.movable[owner].push_back(Item {
             key,
             owner,
@@ -284,22 +282,26 @@ impl<'a> View<'a> {
             replaces: stale.map(|t| t.move_id),
             withheld: stale.is_some_and(|t| t.handoff.is_some()),
             bytes,
-            told,
-            plain: told && stale.is_none() && !related && barred.is_empty() && full.is_empty(),
+            size_known,
+            interchangeable: size_known
+                && stale.is_none()
+                && !related
+                && barred.is_empty()
+                && full.is_empty(),
             barred,
             full,
         });
     }
 
-    /// The partition is, or will be, at `node`.
-    fn settle(&mut self, key: PartitionKey, node: usize, bytes: u64, inbound: bool) {
+    /// Counts the partition at `node`, its current or future owner.
+    fn count_at(&mut self, key: PartitionKey, node: usize, bytes: u64, inbound: bool) {
         self.home.insert(key, node);
         *self.of_topic.entry((key.topic, node)).or_default() += 1;
         if self.receives[node] {
             self.load[node] += 1;
         }
         if inbound {
-            // What has been copied already is counted twice; that only delays a further move.
+            // Bytes already copied are counted twice, which only delays a further move.
             self.take_room(node, bytes);
         }
     }
@@ -312,7 +314,7 @@ impl<'a> View<'a> {
         if let Some(handoff) = target.handoff {
             self.dead_handoffs.push(PlannedCancel {
                 key,
-                what: CancelWhat::Handoff(handoff),
+                what: CancelScope::Handoff(handoff),
                 reason,
             });
         }
@@ -324,8 +326,8 @@ impl<'a> View<'a> {
             .expect("owners, targets and old owners are members")
     }
 
-    /// Whether the item may go to `node`, room aside.
-    pub(super) fn may(&self, item: &Item, node: usize) -> bool {
+    /// Whether the item may go to `node`, ignoring room.
+    pub(super) fn is_eligible(&self, item: &Item, node: usize) -> bool {
         self.receives[node] && node != item.owner && !item.barred.contains(&node)
     }
 
@@ -334,44 +336,44 @@ impl<'a> View<'a> {
         self.fits_without(item, node, 0)
     }
 
-    /// As [`View::fits`], if so many bytes were not bound for `node`.
+    /// Like [`View::fits`], but with `less` fewer bytes inbound to `node`.
     pub(super) fn fits_without(&self, item: &Item, node: usize, less: u64) -> bool {
-        self.may(item, node)
-            && item.told
+        self.is_eligible(item, node)
+            && item.size_known
             && !item.full.contains(&node)
             && self.room[node].is_some_and(|room| item.bytes <= room.saturating_add(less))
     }
 
-    /// Why the item goes to none of `nodes`.
-    pub(super) fn want(&self, item: &Item, nodes: impl Iterator<Item = usize>) -> Want {
-        let could: Vec<usize> = nodes.filter(|node| self.may(item, *node)).collect();
-        if could.is_empty() {
-            return Want::Place;
+    /// Why the item can go to none of `nodes`.
+    pub(super) fn obstacle(&self, item: &Item, nodes: impl Iterator<Item = usize>) -> Obstacle {
+        let eligible: Vec<usize> = nodes.filter(|node| self.is_eligible(item, *node)).collect();
+        if eligible.is_empty() {
+            return Obstacle::NoPlace;
         }
-        let untold = |node: &usize| self.room[*node].is_none() && !item.full.contains(node);
-        if !item.told || could.iter().any(untold) {
-            return Want::Telling;
+        let unreported = |node: &usize| self.room[*node].is_none() && !item.full.contains(node);
+        if !item.size_known || eligible.iter().any(unreported) {
+            return Obstacle::Unreported;
         }
         let room = |node: usize| {
-            // What it told was not so.
-            let told = self.room[node].unwrap_or(0);
-            let most = match item.full.contains(&node) {
+            // A node that ran out of space had less than it reported.
+            let reported = self.room[node].unwrap_or(0);
+            let cap = match item.full.contains(&node) {
                 true => item.bytes.saturating_sub(1),
                 false => u64::MAX,
             };
-            told.min(most)
+            reported.min(cap)
         };
-        let roomiest = could.into_iter().map(|node| (room(node), node)).max();
+        let roomiest = eligible.into_iter().map(|node| (room(node), node)).max();
         let (room, node) = roomiest.expect("some could take it");
-        Want::Room(node, room)
+        Obstacle::NoRoom(node, room)
     }
 
-    /// Bytes that copies to a node may take; `None` while it is not known.
+    /// Bytes available to further copies to a node; `None` while unknown.
     pub(super) fn room_at(&self, node: usize) -> Option<u64> {
         self.room[node]
     }
 
-    /// How many more partitions of its family it would meet at `node` than where it is.
+    /// How many more of its parent and children the item meets at `node` than at its owner.
     pub(super) fn family_cost(&self, item: &Item, node: usize) -> i64 {
         self.relatives(item.key, node) - self.relatives(item.key, item.owner)
     }
@@ -383,13 +385,13 @@ impl<'a> View<'a> {
         parent + children
     }
 
-    /// How much fuller of its topic `node` is than where it is.
+    /// How many more partitions of the item's topic are at `node` than at its owner.
     pub(super) fn spread_cost(&self, item: &Item, node: usize) -> i64 {
         let of = |node| self.of_topic.get(&(item.key.topic, node)).copied();
         of(node).unwrap_or(0) - of(item.owner).unwrap_or(0)
     }
 
-    /// Counts the item at `to` from now on.
+    /// Counts the item at `to` instead of `from`.
     pub(super) fn relocate(&mut self, item: &Item, from: usize, to: usize) {
         self.home.insert(item.key, to);
         *self.of_topic.entry((item.key.topic, from)).or_default() -= 1;
@@ -404,7 +406,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// What is to be taken back, given what was chosen.
+    /// Adds the handoffs to cancel, and the stale moves that no chosen step replaces.
     pub(super) fn cancels(&self, chosen: &[Step], cancels: &mut Vec<PlannedCancel>) {
         cancels.extend(&self.dead_handoffs);
         let moving: BTreeSet<PartitionKey> = chosen.iter().map(|step| step.item.key).collect();
@@ -412,7 +414,7 @@ impl<'a> View<'a> {
             if target.handoff.is_none() && !moving.contains(key) {
                 cancels.push(PlannedCancel {
                     key: *key,
-                    what: CancelWhat::Move(target.move_id),
+                    what: CancelScope::Move(target.move_id),
                     reason: *reason,
                 });
             }

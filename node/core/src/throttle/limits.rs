@@ -1,82 +1,84 @@
-//! What the throttle is told of each window, and what it allows copies in the next one.
+//! The throttle's input for each window, and the limits that it returns for the next.
 //!
-//! What this file keeps true: bytes under way are multiples of every block size; copies that are to spare others never have so
-//! many as those that are alone.
+//! Invariants: in-flight limits are multiples of every block size; the limit under foreground load
+//! is always below the limit without it.
 
-/// Length of a window, in ms: long enough for a p99 of a moderate load, short enough to react within a copy.
+/// Length of a window: long enough for a p99 at moderate load, short enough to react within a copy.
 pub const WINDOW_MS: u64 = 500;
-/// Bytes of all copies under way to the disk while nobody is disturbed. Disks reach their bandwidth below that
-/// (1 MiB at a time reached as much as 8 MiB on those measured, at a 20th of the wait for others); a disk array
-/// that takes 10 ms for each MiB still gets 400 MiB/s.
-pub const UNDER_WAY_MOST_BYTES: u64 = 4 << 20;
-/// The same beside others, who are spared then: a chunk, since more are not brought to the disk at once. A disk that takes as
-/// long for each piece as for 2 MiB has half of its speed with it.
-pub const UNDER_WAY_BESIDE_BYTES: u64 = 1 << 20;
-/// And at least, which copies begin with: below, a copy is nothing but calls. On one disk and two cores under both nodes of a
-/// move, 64 KiB were too few for half of the speed, and p99 of the foreground was 1.6 ms with 128 KiB and 2.0 with 256.
-pub const UNDER_WAY_LEAST_BYTES: u64 = 128 << 10;
-/// Bytes under way are multiples of this, and of every block size: less at once would be nothing but calls.
-pub const UNDER_WAY_STEP_BYTES: u64 = 64 << 10;
+/// In-flight limit for all copies without foreground load. Disks reach their bandwidth below it: on
+/// those measured, 1 MiB was as fast as 8 MiB and delayed other requests a twentieth as long. An
+/// array that takes 10 ms per request of 1 MiB still gets 400 MiB/s.
+pub const IN_FLIGHT_IDLE_BYTES: u64 = 4 << 20;
+/// Highest in-flight limit under foreground load: one chunk, since no more goes to the disk at
+/// once. A disk whose overhead per request equals the time for 2 MiB still gets half of its speed.
+pub const IN_FLIGHT_LOADED_MAX_BYTES: u64 = 1 << 20;
+/// Lowest in-flight limit, and the initial one. Below it, system calls dominate. With both nodes of
+/// a move on one disk and two cores, 64 KiB gave less than half of the speed, and the foreground's
+/// p99 was 1.6 ms at 128 KiB and 2.0 ms at 256 KiB.
+pub const IN_FLIGHT_MIN_BYTES: u64 = 128 << 10;
+/// Granularity of the in-flight limit, a multiple of every block size. In smaller requests, system
+/// calls would dominate.
+pub const IN_FLIGHT_STEP_BYTES: u64 = 64 << 10;
 
 const _: () = {
-    assert!(UNDER_WAY_LEAST_BYTES < UNDER_WAY_BESIDE_BYTES);
-    assert!(UNDER_WAY_BESIDE_BYTES < UNDER_WAY_MOST_BYTES);
-    assert!(UNDER_WAY_LEAST_BYTES.is_multiple_of(UNDER_WAY_STEP_BYTES));
+    assert!(IN_FLIGHT_MIN_BYTES < IN_FLIGHT_LOADED_MAX_BYTES);
+    assert!(IN_FLIGHT_LOADED_MAX_BYTES < IN_FLIGHT_IDLE_BYTES);
+    assert!(IN_FLIGHT_MIN_BYTES.is_multiple_of(IN_FLIGHT_STEP_BYTES));
 };
 
-/// Bytes of one request to the disk where `most_bytes` may be under way.
+/// The size of one disk request under an in-flight limit of `max_bytes`.
 #[must_use]
-pub fn piece_bytes(most_bytes: u64) -> usize {
-    let steps = (most_bytes / UNDER_WAY_STEP_BYTES).max(1);
-    usize::try_from(steps * UNDER_WAY_STEP_BYTES).unwrap_or(usize::MAX)
+pub fn piece_bytes(max_bytes: u64) -> usize {
+    let steps = (max_bytes / IN_FLIGHT_STEP_BYTES).max(1);
+    usize::try_from(steps * IN_FLIGHT_STEP_BYTES).unwrap_or(usize::MAX)
 }
 
-/// What happened on a node in one window.
+/// A node's measurements over one window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Window {
-    /// How long it was, in ms: [`WINDOW_MS`], or more where the node was late; less where
-    /// [`Adaptive::is_met`](super::Adaptive::is_met) ended it.
+    /// The window's length: [`WINDOW_MS`], more if the node was late, or less after
+    /// [`Adaptive::ends_window_early`](super::Adaptive::ends_window_early).
     pub elapsed_ms: u64,
-    /// Foreground calls that ended.
+    /// Foreground calls completed.
     pub samples: u64,
-    /// Their p99, in microseconds.
+    /// The p99 latency of those calls.
     pub p99_us: u64,
-    /// Bytes copied, in the direction in which there were more: the limit is one for each.
+    /// Bytes copied in the busier direction, since each direction has its own limit.
     pub copied_bytes: u64,
-    /// Old copies were being removed, here: others bear more than usual then, without any copy.
+    /// Old copies were being deleted, which raises p99 even without a copy.
     pub removing: bool,
 }
 
 impl Window {
-    /// Bytes copied in a second, as fast as in this window.
     pub(super) fn copied_per_s(&self) -> u64 {
         self.copied_bytes.saturating_mul(1_000) / self.elapsed_ms.max(1)
     }
 }
 
-/// What copies may take in the next window.
+/// The limits on copies for the next window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Rate in each direction, in bytes/s; `None`: none.
+    /// The rate limit in each direction; `None` means unlimited.
     pub bytes_per_s: Option<u64>,
-    /// Bytes of all copies into a node under way to its disk, and of all copies out of it being read.
+    /// The in-flight limit, for the disk writes of all inbound copies and for the disk reads of all
+    /// outbound copies.
     pub under_way_bytes: u64,
-    /// Threads that copy, other than for a frozen partition, stand behind others that want the processor.
+    /// Whether copy threads run at low CPU priority, except for a frozen partition.
     pub gives_way: bool,
 }
 
 impl Limits {
-    /// While nobody is disturbed, or the rate is fixed.
+    /// The limits without foreground load. A fixed rate uses the same in-flight limit and priority.
     pub const NONE: Self = Self {
         bytes_per_s: None,
-        under_way_bytes: UNDER_WAY_MOST_BYTES,
+        under_way_bytes: IN_FLIGHT_IDLE_BYTES,
         gives_way: false,
     };
 
-    /// Whether copies under such a bound leave the disk to others in between: their reads and writes take turns, and they
-    /// flush what they wrote.
+    /// Whether copies under this in-flight limit leave gaps for foreground I/O: their reads and
+    /// writes are serialized, and each write is flushed.
     #[must_use]
-    pub const fn spares(under_way_bytes: u64) -> bool {
-        under_way_bytes < UNDER_WAY_MOST_BYTES
+    pub const fn protects_foreground(in_flight_bytes: u64) -> bool {
+        in_flight_bytes < IN_FLIGHT_IDLE_BYTES
     }
 }

@@ -1,39 +1,40 @@
-//! What copies reach when nothing holds them back.
+//! Estimates the peak rate: the rate of unthrottled copies.
 //!
-//! What this file keeps true: nothing less is believed because of copies that were held back, or of a window in which
-//! copies, or what holds them back, began or ended. More is believed of what windows in their middle have reached on the
-//! whole; of a single one only where that is all there is, or where copies were held back and reached more all the same.
+//! Invariants: the estimate is never lowered by a throttled window, or by a window in which a copy
+//! or a limit began or ended. It rises to the median of unthrottled mid-copy windows. A single
+//! window raises it only if there are no such samples, or if copies exceeded the estimate despite a
+//! short queue or low priority.
 
-use super::{Window, median, remember};
+use super::{Window, median, push_bounded};
 use alloc::collections::VecDeque;
 
-/// Windows in the middle of copies that nothing held back: their median is what copies can reach. The
-/// best of them would be too much (half of that is more than half of a whole copy), and those in which copies
-/// begin or end say too little.
-const FREE_WINDOWS: usize = 8;
+/// Unthrottled mid-copy windows whose median is the peak. Their maximum would overestimate it (half
+/// of that is more than half of a whole copy's rate), and windows in which a copy begins or ends
+/// underestimate it.
+const PEAK_SAMPLES: usize = 8;
 
-/// What was in a copy's way in a window.
+/// How this node constrained copies during a window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Held {
-    /// Nothing of this node's; something of another node's may have been.
-    Free,
-    /// Its rate was limited.
+pub(super) enum Constraint {
+    /// Not at all, although another node may have.
+    None,
+    /// By a rate limit.
     Rate,
-    /// A short queue, or others that had the processor first.
-    Otherwise,
+    /// By a short queue or by competition for the CPU.
+    QueueOrCpu,
 }
 
-/// What is known of it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Peak {
-    /// In bytes/s; 0: nothing yet.
+    /// The estimate; 0 until the first sample.
     bytes_per_s: u64,
-    /// What copies reached in the latest windows that tell it, in bytes/s.
-    free: VecDeque<u64>,
-    /// The window before had copies that nothing held back.
+    /// Rates of recent unthrottled mid-copy windows, in bytes/s.
+    samples: VecDeque<u64>,
+    /// The previous window had unthrottled copies.
     copying: bool,
-    /// What they reached in it, if nothing held them back and the one before it had copies as well.
-    between: Option<u64>,
+    /// The previous window's rate, if that window and the one before had unthrottled copies. It
+    /// becomes a sample if the copy continues.
+    pending_sample: Option<u64>,
 }
 
 impl Peak {
@@ -41,53 +42,56 @@ impl Peak {
         self.bytes_per_s
     }
 
-    /// As many windows in the middle of free copies have told it as are kept.
-    pub(super) fn is_told(&self) -> bool {
-        self.free.len() == FREE_WINDOWS
+    /// Whether the estimate rests on a full set of samples.
+    pub(super) fn has_full_sample(&self) -> bool {
+        self.samples.len() == PEAK_SAMPLES
     }
 
-    /// A window has ended. What is known becomes no less by it.
-    pub(super) fn learn(&mut self, window: Window, held: Held) {
-        self.note(window, held == Held::Free);
-        let middle = median(&self.free).unwrap_or(0);
-        // A free window, and one that was limited to a share of what is known, say nothing beyond the middle.
-        let alone = match held {
-            Held::Free | Held::Rate if !self.free.is_empty() => 0,
-            Held::Free | Held::Rate | Held::Otherwise => window.copied_per_s(),
+    /// Takes a finished window. The estimate can only rise.
+    pub(super) fn learn(&mut self, window: Window, constraint: Constraint) {
+        self.sample(window, constraint == Constraint::None);
+        let median_rate = median(&self.samples).unwrap_or(0);
+        // An unthrottled window, or one limited to a share of the estimate, adds nothing to the
+        // median.
+        let single_window = match constraint {
+            Constraint::None | Constraint::Rate if !self.samples.is_empty() => 0,
+            Constraint::None | Constraint::Rate | Constraint::QueueOrCpu => window.copied_per_s(),
         };
-        self.bytes_per_s = self.bytes_per_s.max(middle).max(alone);
+        self.bytes_per_s = self.bytes_per_s.max(median_rate).max(single_window);
     }
 
-    /// A window has ended in which nobody wanted copies to be held back: what is known becomes what its kind says, also
-    /// where that is less.
-    pub(super) fn learn_anew(&mut self, window: Window) {
-        self.note(window, true);
-        match median(&self.free) {
-            Some(middle) => self.bytes_per_s = middle,
+    /// Takes a finished window in which the operator had lifted all limits. The estimate becomes
+    /// the median of the samples, even if that is lower.
+    pub(super) fn learn_unlimited(&mut self, window: Window) {
+        self.sample(window, true);
+        match median(&self.samples) {
+            Some(median_rate) => self.bytes_per_s = median_rate,
             None => self.bytes_per_s = self.bytes_per_s.max(window.copied_per_s()),
         }
     }
 
-    /// A window has ended that says nothing: a limit of somebody else was in force, in a part of it at least.
-    pub(super) fn pass(&mut self) {
-        (self.between, self.copying) = (None, false);
+    /// Skips a window that is no valid sample, for example because an operator's limit applied
+    /// during part of it.
+    pub(super) fn skip(&mut self) {
+        (self.pending_sample, self.copying) = (None, false);
     }
 
-    /// It was tried, and is this.
+    /// Replaces the estimate with the result of a probe.
     pub(super) fn set(&mut self, bytes_per_s: u64) {
         self.bytes_per_s = bytes_per_s;
-        self.free.clear();
+        self.samples.clear();
     }
 
-    fn note(&mut self, window: Window, free: bool) {
+    fn sample(&mut self, window: Window, unthrottled: bool) {
         let copying = window.copied_bytes > 0;
-        if let Some(reached) = self.between.take()
+        if let Some(reached) = self.pending_sample.take()
             && copying
         {
-            remember(&mut self.free, reached, FREE_WINDOWS);
+            push_bounded(&mut self.samples, reached, PEAK_SAMPLES);
         }
-        // The first one of them was not free for all of its time.
-        self.between = (free && copying && self.copying).then(|| window.copied_per_s());
-        self.copying = free && copying;
+        // The first window of a run was unthrottled for only part of its time.
+        self.pending_sample =
+            (unthrottled && copying && self.copying).then(|| window.copied_per_s());
+        self.copying = unthrottled && copying;
     }
 }

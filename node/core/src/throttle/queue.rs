@@ -1,238 +1,256 @@
-//! How many bytes of copies are under way to the disk beside a foreground: what its small writes wait behind.
+//! Tunes the queue: the copies' in-flight bytes, behind which the foreground's small writes wait.
 //!
-//! What this file keeps true: the queue is made longer only where copies need it, and stays longer only where that
-//! brought them more: a machine that is slow for another reason is not given more to do at once; one that was too
-//! short is tried again, ever more rarely.
+//! Invariants: the queue grows only when copies need it, and stays longer only if that raised their
+//! rate, so a machine that is slow for another reason does not get a deeper queue; a length that
+//! was too short is retried with exponential backoff.
 
-use super::{PROBE_EVERY_WINDOWS, UNDER_WAY_LEAST_BYTES, UNDER_WAY_MOST_BYTES};
-use super::{UNDER_WAY_BESIDE_BYTES, UNDER_WAY_STEP_BYTES};
+use super::{IN_FLIGHT_IDLE_BYTES, IN_FLIGHT_MIN_BYTES, PROBE_EVERY_WINDOWS};
+use super::{IN_FLIGHT_LOADED_MAX_BYTES, IN_FLIGHT_STEP_BYTES};
 
-/// Windows after which a queue that was too short is tried once more: a disk that was slow for a moment is no slow disk,
-/// and others wait for all that is under way until then. After twice as many each time that it comes out the same,
-/// [`PROBE_EVERY_WINDOWS`] at most.
-pub(super) const SHORTER_WINDOWS: u32 = 12;
-/// The same for a longer one that brought nothing, for which they wait while it is tried.
-pub(super) const LONGER_WINDOWS: u32 = 24;
-/// What a queue that is longer by a third has to bring to stay so, in percent of what copies reached before: more than
-/// chance does.
-const LONGER_GAINS_PERCENT: u64 = 104;
-/// The same for one that is twice as long, for which others wait twice as long.
-const TWICE_GAINS_PERCENT: u64 = 108;
-/// Windows without anybody after which copies count as alone: somebody who comes then is new, and not one who calls
-/// now and then.
-const ALONE_WINDOWS: u32 = 4;
+/// Initial backoff before retrying a length that was too short. A disk may have been slow only
+/// briefly, and until the retry the foreground waits behind the longer queue. The backoff doubles
+/// with each repeated result, up to [`PROBE_EVERY_WINDOWS`].
+pub(super) const SHORTER_BACKOFF_WINDOWS: u32 = 12;
+/// Initial backoff before retrying a longer queue that gained nothing. Each trial delays the
+/// foreground.
+pub(super) const LONGER_BACKOFF_WINDOWS: u32 = 24;
+/// The rate, in percent of the rate before, that a queue longer by a third must reach to be kept.
+/// It is above the noise.
+const LONGER_GAIN_PERCENT: u64 = 104;
+/// The rate that a doubled queue must reach. It is higher because the foreground waits twice as
+/// long.
+const DOUBLED_GAIN_PERCENT: u64 = 108;
+/// Windows without foreground load after which the node counts as idle. Load that starts then is
+/// new, unlike that of a client that calls occasionally.
+const IDLE_WINDOWS: u32 = 4;
 
-/// A longer queue that has to show what it brings.
+/// A longer queue on trial, which is kept only if it raises the rate.
 #[derive(Clone, Copy, Debug)]
 struct Trial {
-    /// Bytes before.
-    from: u64,
-    /// What copies have to reach, in bytes/s.
-    wanted: u64,
-    /// It was too short for what copies keep in any case.
-    short: bool,
-    /// A queue that is longer by a third has brought nothing yet.
-    again: bool,
+    /// The length before the trial.
+    from_bytes: u64,
+    /// The rate that copies must reach.
+    needed_bytes_per_s: u64,
+    /// The previous length was too short for the floor.
+    below_floor: bool,
+    /// A first step of a third has already gained nothing.
+    extended: bool,
 }
 
-/// The queue.
 #[derive(Clone, Debug)]
 pub(super) struct Queue {
-    /// Bytes that may be under way.
+    /// The current in-flight limit.
     pub(super) bytes: u64,
-    /// As few of them as copies could do with when they were held back last, [`UNDER_WAY_BESIDE_BYTES`] at most; before that is
-    /// known, as few as there may be.
-    pub(super) found: u64,
-    /// So many were too few for what copies keep in any case, since the most was last learned.
-    pub(super) too_short: u64,
-    /// Windows until that is tried again, and for how many it will be believed next time.
-    pub(super) retry: (u32, u32),
+    /// The shortest length that sufficed when copies were last throttled, at most
+    /// [`IN_FLIGHT_LOADED_MAX_BYTES`]. Initially the minimum.
+    pub(super) sufficient_bytes: u64,
+    /// A length found too short for the floor since the last probe of the peak; 0 if none.
+    pub(super) too_short_bytes: u64,
+    /// Windows until that length is retried, and the next backoff.
+    pub(super) shorter_backoff: (u32, u32),
     trial: Option<Trial>,
-    /// Windows until one that brought nothing is tried again, and for how many that will be believed next time.
-    futile: (u32, u32),
-    /// The length of which that is known although copies do not reach what they keep in any case; 0: none.
-    enough: u64,
-    /// Windows for which nobody was there to be disturbed.
-    alone: u32,
+    /// Windows until a longer queue is retried after gaining nothing, and the next backoff.
+    longer_backoff: (u32, u32),
+    /// A length at which copies miss the floor although a longer queue gains nothing; 0 if none.
+    plateau_bytes: u64,
+    /// Consecutive windows without foreground load.
+    idle_windows: u32,
 }
 
 impl Default for Queue {
     fn default() -> Self {
         Self {
-            bytes: UNDER_WAY_MOST_BYTES,
-            found: UNDER_WAY_LEAST_BYTES,
-            too_short: 0,
-            retry: (0, SHORTER_WINDOWS),
+            bytes: IN_FLIGHT_IDLE_BYTES,
+            sufficient_bytes: IN_FLIGHT_MIN_BYTES,
+            too_short_bytes: 0,
+            shorter_backoff: (0, SHORTER_BACKOFF_WINDOWS),
             trial: None,
-            futile: (0, LONGER_WINDOWS),
-            enough: 0,
-            alone: ALONE_WINDOWS,
+            longer_backoff: (0, LONGER_BACKOFF_WINDOWS),
+            plateau_bytes: 0,
+            idle_windows: IDLE_WINDOWS,
         }
     }
 }
 
 impl Queue {
-    pub(super) const fn is_alone(&self) -> bool {
-        self.alone >= ALONE_WINDOWS
+    pub(super) const fn is_idle(&self) -> bool {
+        self.idle_windows >= IDLE_WINDOWS
     }
 
-    /// Nobody is there to be disturbed.
-    pub(super) fn alone(&mut self) {
-        (self.bytes, self.trial) = (UNDER_WAY_MOST_BYTES, None);
-        self.alone = self.alone.saturating_add(1);
+    /// Notes a window without foreground load, and lifts the limit.
+    pub(super) fn mark_idle(&mut self) {
+        (self.bytes, self.trial) = (IN_FLIGHT_IDLE_BYTES, None);
+        self.idle_windows = self.idle_windows.saturating_add(1);
     }
 
-    /// Somebody may be. Whether that is new; then the queue is as short as was found out before.
-    pub(super) fn beside(&mut self) -> bool {
-        let new = self.is_alone();
+    /// Notes foreground load, and returns whether the node was idle before. If so, the queue drops
+    /// to the last sufficient length.
+    pub(super) fn mark_loaded(&mut self) -> bool {
+        let new = self.is_idle();
         if new {
-            self.hold(self.found);
+            self.set_sufficient(self.sufficient_bytes);
         }
-        self.alone = 0;
+        self.idle_windows = 0;
         new
     }
 
-    /// Holds copies back with so many bytes.
-    pub(super) fn hold(&mut self, bytes: u64) {
-        (self.bytes, self.found, self.trial) = (bytes, bytes, None);
-        self.alone = 0;
+    /// Sets the length and records it as sufficient.
+    pub(super) fn set_sufficient(&mut self, bytes: u64) {
+        (self.bytes, self.sufficient_bytes, self.trial) = (bytes, bytes, None);
+        self.idle_windows = 0;
     }
 
-    /// The foreground bears too much, and the queue is longer than it has to be: back to what was found out.
-    pub(super) fn yields(&mut self) -> bool {
-        let longer = self.bytes > self.found;
+    /// Returns to the last sufficient length because p99 is too high. Returns whether the queue was
+    /// longer.
+    pub(super) fn fall_back(&mut self) -> bool {
+        let longer = self.bytes > self.sufficient_bytes;
         if longer {
-            self.hold(self.found);
-            self.was_futile(0);
+            self.set_sufficient(self.sufficient_bytes);
+            self.back_off_longer(0);
         }
         longer
     }
 
-    /// A longer queue brought nothing, or more than others bear; `enough` does.
-    fn was_futile(&mut self, enough: u64) {
-        self.futile = again(self.futile);
-        self.enough = enough;
+    /// Backs off from longer queues, because one gained nothing or hurt the foreground.
+    fn back_off_longer(&mut self, plateau_bytes: u64) {
+        self.longer_backoff = next_backoff(self.longer_backoff);
+        self.plateau_bytes = plateau_bytes;
     }
 
-    /// What copies can reach was learned anew.
-    pub(super) fn anew(&mut self) {
-        (self.too_short, self.retry) = (0, (0, SHORTER_WINDOWS));
-        (self.enough, self.futile) = (0, (0, LONGER_WINDOWS));
+    /// Forgets the results of trials, because the peak was measured again.
+    pub(super) fn reset_trials(&mut self) {
+        (self.too_short_bytes, self.shorter_backoff) = (0, (0, SHORTER_BACKOFF_WINDOWS));
+        (self.plateau_bytes, self.longer_backoff) = (0, (0, LONGER_BACKOFF_WINDOWS));
     }
 
-    /// A window has ended, with copies beside others and under a limit of the rate where `held`.
-    pub(super) fn pass(&mut self, held: bool) {
-        self.futile.0 = self.futile.0.saturating_sub(1);
-        if held {
-            self.retry.0 = self.retry.0.saturating_sub(1);
+    /// Counts the backoffs down by one window. `throttled`: copies ran under a rate limit beside a
+    /// foreground.
+    pub(super) fn tick(&mut self, throttled: bool) {
+        self.longer_backoff.0 = self.longer_backoff.0.saturating_sub(1);
+        if throttled {
+            self.shorter_backoff.0 = self.shorter_backoff.0.saturating_sub(1);
         }
     }
 
-    /// What copies reached with a queue that was made longer, once that is known; whether the queue changed. `little`: that is far
-    /// less than what they keep in any case.
-    pub(super) fn judge(&mut self, reached: u64, little: bool) -> bool {
+    /// Evaluates a running trial by the rate `reached`, and returns whether the length changed.
+    /// `far_below_floor`: that rate is below three quarters of the floor.
+    pub(super) fn evaluate_trial(&mut self, reached: u64, far_below_floor: bool) -> bool {
         let Some(trial) = self.trial.take() else {
             return false;
         };
-        if reached >= trial.wanted {
-            self.futile = (0, LONGER_WINDOWS);
-            if trial.short {
-                self.too_short = trial.from;
-                self.retry = again(self.retry);
+        if reached >= trial.needed_bytes_per_s {
+            self.longer_backoff = (0, LONGER_BACKOFF_WINDOWS);
+            if trial.below_floor {
+                self.too_short_bytes = trial.from_bytes;
+                self.shorter_backoff = next_backoff(self.shorter_backoff);
             }
             return false;
         }
-        if trial.short && self.bytes < UNDER_WAY_BESIDE_BYTES && (little || !trial.again) {
-            // Half of the speed is promised, and a disk that takes long for each piece needs far larger ones. One that is slow for
-            // a moment does not, and may have got over it by the second time.
-            let longer = if trial.again {
+        if trial.below_floor
+            && self.bytes < IN_FLIGHT_LOADED_MAX_BYTES
+            && (far_below_floor || !trial.extended)
+        {
+            // Half of the peak is promised, and a disk with a high cost per request needs far
+            // larger requests. A disk that was only briefly slow does not, and may have recovered
+            // by the second step.
+            let longer = if trial.extended {
                 self.bytes * 4
             } else {
-                longer(self.bytes)
+                add_third(self.bytes)
             };
-            self.hold(longer.min(UNDER_WAY_BESIDE_BYTES));
+            self.set_sufficient(longer.min(IN_FLIGHT_LOADED_MAX_BYTES));
             self.trial = Some(Trial {
-                again: true,
+                extended: true,
                 ..trial
             });
             return true;
         }
-        self.bytes = trial.from;
-        self.found = self.found.min(trial.from);
-        self.was_futile(if trial.short { trial.from } else { 0 });
+        self.bytes = trial.from_bytes;
+        self.sufficient_bytes = self.sufficient_bytes.min(trial.from_bytes);
+        self.back_off_longer(if trial.below_floor {
+            trial.from_bytes
+        } else {
+            0
+        });
         true
     }
 
-    /// Makes it shorter, where that was not found to be too short; whether it did.
+    /// Shortens the queue, unless the shorter length is known to be too short. Returns whether it
+    /// did.
     pub(super) fn shorten(&mut self) -> bool {
-        if self.bytes <= self.too_short {
-            // It suffices after all.
-            self.too_short = 0;
+        if self.bytes <= self.too_short_bytes {
+            // That length suffices after all.
+            self.too_short_bytes = 0;
         }
-        let believed = self.retry.0 > 0;
-        let shorter = match self.too_short {
+        let backing_off = self.shorter_backoff.0 > 0;
+        let shorter = match self.too_short_bytes {
             0 => self.bytes / 2,
-            too_short if believed => self.bytes.midpoint(too_short),
+            too_short_bytes if backing_off => self.bytes.midpoint(too_short_bytes),
             _ => self.bytes / 4 * 3,
         };
-        let shorter = shorter / UNDER_WAY_STEP_BYTES * UNDER_WAY_STEP_BYTES;
-        let shorter = shorter.max(UNDER_WAY_LEAST_BYTES);
-        let believed = believed && shorter <= self.too_short;
-        let changes = !believed && shorter != self.bytes && self.trial.is_none();
+        let shorter = shorter / IN_FLIGHT_STEP_BYTES * IN_FLIGHT_STEP_BYTES;
+        let shorter = shorter.max(IN_FLIGHT_MIN_BYTES);
+        let backing_off = backing_off && shorter <= self.too_short_bytes;
+        let changes = !backing_off && shorter != self.bytes && self.trial.is_none();
         if changes {
-            self.hold(shorter);
+            self.set_sufficient(shorter);
         }
         changes
     }
 
-    /// Makes it longer by a third, since copies that are held back do not reach their limit but `reached`; whether it
-    /// did. `short`: that limit is what they keep in any case.
-    pub(super) fn lengthen(&mut self, reached: u64, short: bool) -> bool {
-        let from = self.bytes;
-        // What was futile without need may be what half of the speed needs.
-        let futile = self.futile.0 > 0 && (!short || from == self.enough);
-        if from >= UNDER_WAY_BESIDE_BYTES || futile || self.trial.is_some() {
+    /// Starts a trial of a queue longer by a third, because throttled copies achieve only
+    /// `reached`, which is below their limit. `below_floor`: that limit is the floor. Returns
+    /// whether a trial began.
+    pub(super) fn lengthen(&mut self, reached: u64, below_floor: bool) -> bool {
+        let from_bytes = self.bytes;
+        // A length that gained nothing above the floor may still be needed to reach the floor.
+        let backing_off =
+            self.longer_backoff.0 > 0 && (!below_floor || from_bytes == self.plateau_bytes);
+        if from_bytes >= IN_FLIGHT_LOADED_MAX_BYTES || backing_off || self.trial.is_some() {
             return false;
         }
-        self.bytes = longer(from).min(UNDER_WAY_BESIDE_BYTES);
-        if short {
-            // For more than copies keep in any case, what suffices for that is still known.
-            self.found = self.bytes;
+        self.bytes = add_third(from_bytes).min(IN_FLIGHT_LOADED_MAX_BYTES);
+        if below_floor {
+            // A trial above the floor leaves the sufficient length unchanged.
+            self.sufficient_bytes = self.bytes;
         }
         self.trial = Some(Trial {
-            from,
-            wanted: reached / 100 * LONGER_GAINS_PERCENT,
-            short,
-            again: false,
+            from_bytes,
+            needed_bytes_per_s: reached / 100 * LONGER_GAIN_PERCENT,
+            below_floor,
+            extended: false,
         });
         true
     }
 
-    /// Makes it twice as long, since nothing else holds copies back and the foreground bears them; whether it did. Not so
-    /// long that others are not spared any more: they are there.
+    /// Starts a trial of a doubled queue, for copies that have no other limit while p99 is low. The
+    /// queue stays within the limit for foreground load. Returns whether a trial began.
     pub(super) fn double(&mut self, reached: u64) -> bool {
-        if self.bytes >= UNDER_WAY_BESIDE_BYTES || self.futile.0 > 0 || self.trial.is_some() {
+        if self.bytes >= IN_FLIGHT_LOADED_MAX_BYTES
+            || self.longer_backoff.0 > 0
+            || self.trial.is_some()
+        {
             return false;
         }
         self.trial = Some(Trial {
-            from: self.bytes,
-            wanted: reached / 100 * TWICE_GAINS_PERCENT,
-            short: false,
-            again: false,
+            from_bytes: self.bytes,
+            needed_bytes_per_s: reached / 100 * DOUBLED_GAIN_PERCENT,
+            below_floor: false,
+            extended: false,
         });
-        self.bytes = (self.bytes * 2).min(UNDER_WAY_BESIDE_BYTES);
+        self.bytes = (self.bytes * 2).min(IN_FLIGHT_LOADED_MAX_BYTES);
         true
     }
 }
 
-/// A queue that is longer by a third.
-fn longer(bytes: u64) -> u64 {
+/// Adds a third, rounded up to a step.
+fn add_third(bytes: u64) -> u64 {
     (bytes * 4)
         .div_ceil(3)
-        .next_multiple_of(UNDER_WAY_STEP_BYTES)
+        .next_multiple_of(IN_FLIGHT_STEP_BYTES)
 }
 
-/// It came out the same: believed for as many windows as was said, and next time for twice as many.
-fn again((_, believed): (u32, u32)) -> (u32, u32) {
-    (believed, (believed * 2).min(PROBE_EVERY_WINDOWS))
+/// Starts the pending backoff and doubles the next one.
+fn next_backoff((_, backoff): (u32, u32)) -> (u32, u32) {
+    (backoff, (backoff * 2).min(PROBE_EVERY_WINDOWS))
 }

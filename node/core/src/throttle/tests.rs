@@ -1,10 +1,10 @@
-//! What the adaptive throttle does with windows of all kinds.
+//! The adaptive throttle against modelled disks and foreground loads.
 
 use super::*;
 use alloc::vec::Vec;
 
+mod overridden;
 mod queues;
-mod watched;
 
 const MB: u64 = 1 << 20;
 
@@ -18,7 +18,8 @@ fn window(p99_us: u64, copied_per_s: u64) -> Window {
     }
 }
 
-/// A node whose foreground gets slower with what is copied: p99 = 1 ms + 10 us for each MB/s.
+/// Models a foreground whose p99 is 1 ms plus `slower_us` for each MB/s copied. Returns the mean
+/// rate and the worst p99 of the second half of the run.
 fn play(machine: &mut Adaptive, wire: u64, windows: usize, slower_us: u64) -> (u64, u64) {
     let (mut limit, mut copied, mut worst) = (machine.limit, 0, 0);
     for n in 0..windows {
@@ -33,7 +34,7 @@ fn play(machine: &mut Adaptive, wire: u64, windows: usize, slower_us: u64) -> (u
     (copied / (windows - windows / 2) as u64, worst)
 }
 
-fn rested() -> Adaptive {
+fn with_baseline() -> Adaptive {
     let mut machine = Adaptive::default();
     for _ in 0..8 {
         assert_eq!(machine.rate(window(1_000, 0)), None);
@@ -42,7 +43,7 @@ fn rested() -> Adaptive {
 }
 
 #[test]
-fn copies_take_everything_while_nobody_is_disturbed() {
+fn copies_are_unlimited_while_the_foreground_is_absent_or_unharmed() {
     let mut machine = Adaptive::default();
     for _ in 0..50 {
         let idle = Window {
@@ -51,15 +52,15 @@ fn copies_take_everything_while_nobody_is_disturbed() {
         };
         assert_eq!(machine.rate(idle), None);
     }
-    let mut machine = rested();
+    let mut machine = with_baseline();
     let (speed, _) = play(&mut machine, 400 * MB, 50, 0);
     assert_eq!(speed, 400 * MB, "a foreground that does not suffer");
 }
 
 #[test]
 fn copies_yield_within_the_promise_where_half_of_the_speed_allows_it() {
-    let mut machine = rested();
-    // At full speed 400 MB/s p99 would be 1.8 ms, at half of it 1.4 ms.
+    let mut machine = with_baseline();
+    // At the full 400 MB/s p99 would be 1.8 ms; at half of that, 1.4 ms.
     let (speed, worst) = play(&mut machine, 400 * MB, 80, 2);
     assert!((200 * MB..390 * MB).contains(&speed), "{}", speed / MB);
     assert!(worst <= 1_500, "{worst}");
@@ -67,10 +68,10 @@ fn copies_yield_within_the_promise_where_half_of_the_speed_allows_it() {
 
 #[test]
 fn a_move_keeps_half_of_the_speed_however_much_the_foreground_suffers() {
-    let mut machine = rested();
+    let mut machine = with_baseline();
     let (speed, _) = play(&mut machine, 400 * MB, 80, 50);
     assert!((200 * MB..=220 * MB).contains(&speed), "{}", speed / MB);
-    // It gives everything back when the foreground goes away.
+    // The limit is lifted when the foreground stops.
     let mut limit = machine.limit;
     for _ in 0..20 {
         let speed = limit.unwrap_or(400 * MB);
@@ -83,8 +84,8 @@ fn a_move_keeps_half_of_the_speed_however_much_the_foreground_suffers() {
 }
 
 #[test]
-fn a_foreground_that_suffers_much_waits_until_it_is_known_what_copies_can_reach() {
-    let mut machine = rested();
+fn the_peak_is_probed_before_copies_are_throttled() {
+    let mut machine = with_baseline();
     for _ in 1..PROBE_WINDOWS {
         assert_eq!(machine.rate(window(4_000, 100 * MB)), None);
     }
@@ -96,47 +97,47 @@ fn a_foreground_that_suffers_much_waits_until_it_is_known_what_copies_can_reach(
 }
 
 #[test]
-fn the_next_copy_begins_with_what_was_borne_until_that_is_long_ago() {
-    let mut machine = rested();
+fn the_next_copy_starts_at_the_last_limit_until_that_is_stale() {
+    let mut machine = with_baseline();
     play(&mut machine, 400 * MB, 40, 50);
-    let bore = machine.limit;
-    assert!(bore.is_some());
-    // Between two moves, and in the first window of the next one.
+    let last_limit = machine.limit;
+    assert!(last_limit.is_some());
+    // The limit holds between two moves and in the first window of the next.
     for _ in 0..10 {
-        assert_eq!(machine.rate(window(1_000, 0)), bore);
+        assert_eq!(machine.rate(window(1_000, 0)), last_limit);
     }
-    assert_eq!(machine.rate(window(4_000, 220 * MB)), bore);
+    assert_eq!(machine.rate(window(4_000, 220 * MB)), last_limit);
     for n in 0..=FORGET_WINDOWS {
-        assert_eq!(machine.rate(window(1_000, 0)), bore, "{n}");
+        assert_eq!(machine.rate(window(1_000, 0)), last_limit, "{n}");
     }
-    // Long afterwards it begins low where somebody may be disturbed, and takes what is idle.
+    // Much later, a copy starts at the floor under load, and unlimited on an idle node.
     assert_eq!(machine.rate(window(1_000, 0)), Some(machine.floor()));
-    let alone = Window {
+    let idle = Window {
         samples: 0,
         ..window(0, 0)
     };
-    assert_eq!(machine.rate(alone), None);
+    assert_eq!(machine.rate(idle), None);
     let (speed, _) = play(&mut machine, 400 * MB, 20, 0);
     assert_eq!(speed, 400 * MB);
 }
 
 #[test]
-fn a_foreground_that_comes_after_the_copy_is_listened_to_first() {
+fn a_foreground_that_starts_after_the_copy_gets_a_baseline_first() {
     let mut machine = Adaptive::default();
     machine.rate(Window {
         samples: 0,
         ..window(0, 400 * MB)
     });
-    let held = machine.rate(window(5_000, 400 * MB));
-    assert_eq!(held, Some(FLOOR_BYTES_PER_S));
-    assert_eq!(machine.rate(window(2_000, MB)), held);
+    let minimum = machine.rate(window(5_000, 400 * MB));
+    assert_eq!(minimum, Some(FLOOR_BYTES_PER_S));
+    assert_eq!(machine.rate(window(2_000, MB)), minimum);
     assert_eq!(machine.rate(window(1_000, MB)), None);
     assert_eq!(machine.baseline_us(), Some(1_000));
 }
 
 #[test]
-fn what_others_bear_while_old_copies_are_removed_is_not_usual() {
-    let mut machine = rested();
+fn windows_with_removals_stay_out_of_the_baseline() {
+    let mut machine = with_baseline();
     for _ in 0..2 * BASELINE_WINDOWS {
         machine.step(Window {
             removing: true,
@@ -144,7 +145,7 @@ fn what_others_bear_while_old_copies_are_removed_is_not_usual() {
         });
     }
     assert_eq!(machine.baseline_us(), Some(1_000));
-    // Nor is it the baseline of a node that knows no other.
+    // Such a window does not become the first baseline either.
     let mut machine = Adaptive::default();
     machine.step(Window {
         removing: true,
@@ -155,7 +156,7 @@ fn what_others_bear_while_old_copies_are_removed_is_not_usual() {
 
 #[test]
 fn one_disturbed_window_changes_nothing() {
-    let mut machine = rested();
+    let mut machine = with_baseline();
     for n in 0..30 {
         let p99_us = if n % 10 == 5 { 50_000 } else { 1_000 };
         assert_eq!(machine.rate(window(p99_us, 300 * MB)), None, "{n}");
@@ -163,12 +164,12 @@ fn one_disturbed_window_changes_nothing() {
 }
 
 #[test]
-fn the_queue_is_short_while_there_is_somebody_to_disturb() {
-    let short = UNDER_WAY_LEAST_BYTES;
-    let mut machine = rested();
+fn the_queue_is_short_under_foreground_load() {
+    let short = IN_FLIGHT_MIN_BYTES;
+    let mut machine = with_baseline();
     let first = machine.step(window(1_000, 0));
     assert_eq!(first.under_way_bytes, short, "a copy begins with that");
-    // On a disk that reaches 160 MB/s with 128 KiB and 533 with 1 MiB.
+    // The disk reaches 160 MB/s with 128 KiB and 533 MB/s with 1 MiB.
     let mut limits = first;
     for _ in 0..10 * CALM_WINDOWS {
         let queue = limits.under_way_bytes;
@@ -180,11 +181,14 @@ fn the_queue_is_short_while_there_is_somebody_to_disturb() {
         ..limits
     };
     assert_eq!(limits, everything);
-    assert!(limits.under_way_bytes > UNDER_WAY_BESIDE_BYTES / 4 * 3);
-    assert!(Limits::spares(limits.under_way_bytes), "they are there");
-    // The queue is shortened before the rate is, to what half of the speed needs.
-    let short = machine.queue.found;
-    assert!(short < UNDER_WAY_BESIDE_BYTES, "{short}");
+    assert!(limits.under_way_bytes > IN_FLIGHT_LOADED_MAX_BYTES / 4 * 3);
+    assert!(
+        Limits::protects_foreground(limits.under_way_bytes),
+        "they are there"
+    );
+    // Before the rate is limited, the queue shrinks to the length that the floor needs.
+    let short = machine.queue.sufficient_bytes;
+    assert!(short < IN_FLIGHT_LOADED_MAX_BYTES, "{short}");
     while limits == everything {
         limits = machine.step(window(2_000, 400 * MB));
     }
@@ -193,24 +197,25 @@ fn the_queue_is_short_while_there_is_somebody_to_disturb() {
         limits = machine.step(window(2_000, 400 * MB));
     }
     assert_eq!(limits.under_way_bytes, short);
-    // And is long again once the foreground is gone.
+    // The queue is long again once the foreground stops.
     let gone = Window {
         samples: 0,
         ..window(0, 400 * MB)
     };
-    assert_eq!(machine.step(gone).under_way_bytes, UNDER_WAY_MOST_BYTES);
+    assert_eq!(machine.step(gone).under_way_bytes, IN_FLIGHT_IDLE_BYTES);
 }
 
-/// Copies on a disk that reaches half of its speed with `half` bytes under way, beside a foreground that suffers
-/// whatever they do; what they get, and what is under way, in the end: a shorter queue is not being tried then.
-fn squeezed(machine: &mut Adaptive, half: u64, windows: usize) -> (u64, u64) {
+/// Models a disk that reaches half of its speed with `half` bytes in flight, and a foreground whose
+/// p99 is always high. Returns the final rate and in-flight limit, taken outside any retry of a
+/// shorter queue.
+fn run_under_pressure(machine: &mut Adaptive, half: u64, windows: usize) -> (u64, u64) {
     let mut limits = machine.step(window(9_000, 0));
     let mut speed = 0;
     for n in 0.. {
         let queue = limits.under_way_bytes;
         let able = 800 * MB / (queue + half) * queue;
         speed = limits.bytes_per_s.unwrap_or(able).min(able);
-        let tried = machine.queue.too_short > 0 && queue <= machine.queue.too_short;
+        let tried = machine.queue.too_short_bytes > 0 && queue <= machine.queue.too_short_bytes;
         if n >= windows && !tried {
             break;
         }
@@ -224,25 +229,26 @@ fn squeezed(machine: &mut Adaptive, half: u64, windows: usize) -> (u64, u64) {
 fn the_queue_gets_as_short_as_half_of_the_speed_allows() {
     // With 4 MiB the first disk gives 775 MB/s, and 400 with 128 KiB; the second 640 and 89.
     for (half, least, most) in [(128 << 10, 0, 192 << 10), (1 << 20, 640 << 10, 1 << 20)] {
-        let mut machine = rested();
-        let (speed, under_way) = squeezed(&mut machine, half, 60);
+        let mut machine = with_baseline();
+        let (speed, in_flight) = run_under_pressure(&mut machine, half, 60);
         let reached = machine.floor() / 100 * MISSED_PERCENT;
         assert!(speed >= reached, "{} of {} MB/s", speed / MB, reached / MB);
         assert!(speed * 2 >= machine.peak.bytes_per_s(), "half of the most");
-        assert!((least..=most).contains(&under_way), "{under_way}");
-        // What was found out holds for the next move, and for as long as it goes on.
+        assert!((least..=most).contains(&in_flight), "{in_flight}");
+        // The length carries over to the next move and stays throughout it.
         for _ in 0..5 {
             let between = machine.step(window(1_000, 0));
-            assert_eq!(between.under_way_bytes, under_way);
+            assert_eq!(between.under_way_bytes, in_flight);
         }
-        let (_, again) = squeezed(&mut machine, half, 30);
-        assert_eq!(again, under_way);
+        let (_, again) = run_under_pressure(&mut machine, half, 30);
+        assert_eq!(again, in_flight);
     }
 }
 
 #[test]
 fn copies_keep_half_of_the_speed_on_every_disk_however_p99_goes_with_the_queue() {
-    // p99 by bytes under way, in KiB: high whatever is done, or falling into the range in which nothing is changed.
+    // p99 as a function of in-flight KiB: always high, or falling into the band in which the
+    // throttle holds still.
     let patterns: [fn(u64) -> u64; 4] = [
         |_| 9_000,
         |kib| if kib > 192 { 1_400 } else { 1_250 },
@@ -251,7 +257,7 @@ fn copies_keep_half_of_the_speed_on_every_disk_however_p99_goes_with_the_queue()
     ];
     for half in (16..2_048).step_by(24) {
         for (number, p99_us) in patterns.iter().enumerate() {
-            let mut machine = rested();
+            let mut machine = with_baseline();
             let mut limits = machine.step(window(9_000, 0));
             let (mut all, mut windows, mut below, mut worst) = (0, 0, 0, u64::MAX);
             for n in 0..400 {
@@ -266,7 +272,7 @@ fn copies_keep_half_of_the_speed_on_every_disk_however_p99_goes_with_the_queue()
                     worst = worst.min(speed);
                 }
                 if n == 199 {
-                    // Before what copies can reach is learned anew, and with it how short the queue may be.
+                    // Check before the next probe of the peak resets the queue's trials.
                     let peak = machine.peak.bytes_per_s();
                     assert!(
                         all * 10 >= peak * 495 && worst * 100 >= peak * 35,
@@ -279,7 +285,8 @@ fn copies_keep_half_of_the_speed_on_every_disk_however_p99_goes_with_the_queue()
             }
             let peak = machine.peak.bytes_per_s();
             let mean = all / windows;
-            // A queue of half the length is tried now and then: it gives half of that, at least.
+            // A queue of half the length is tried occasionally, and gives at least half of the
+            // rate.
             assert!(
                 mean * 2 >= peak && below * 20 <= windows && worst * 4 >= peak,
                 "at {half} KiB, pattern {number}: {} MB/s, {below} windows below half of {}, the worst {}",
@@ -292,18 +299,18 @@ fn copies_keep_half_of_the_speed_on_every_disk_however_p99_goes_with_the_queue()
 }
 
 #[test]
-fn a_queue_that_was_found_out_outlives_a_time_without_anybody() {
-    let mut machine = rested();
-    let (_, found) = squeezed(&mut machine, 64 << 10, 40);
-    assert_eq!(found, UNDER_WAY_LEAST_BYTES);
-    let alone = Window {
+fn the_sufficient_queue_length_survives_an_idle_period() {
+    let mut machine = with_baseline();
+    let (_, sufficient_bytes) = run_under_pressure(&mut machine, 64 << 10, 40);
+    assert_eq!(sufficient_bytes, IN_FLIGHT_MIN_BYTES);
+    let idle = Window {
         samples: 0,
         ..window(0, 400 * MB)
     };
-    assert_eq!(machine.step(alone).under_way_bytes, UNDER_WAY_MOST_BYTES);
-    // The foreground comes back while the copy goes on, and suffers.
+    assert_eq!(machine.step(idle).under_way_bytes, IN_FLIGHT_IDLE_BYTES);
+    // The foreground returns during the copy, with a high p99.
     let mut windows = 0;
-    while machine.step(window(9_000, 400 * MB)).under_way_bytes != found {
+    while machine.step(window(9_000, 400 * MB)).under_way_bytes != sufficient_bytes {
         windows += 1;
         assert!(windows < 2 * RECENT_WINDOWS, "at once, not step by step");
     }
@@ -311,19 +318,19 @@ fn a_queue_that_was_found_out_outlives_a_time_without_anybody() {
 
 #[test]
 fn a_queue_that_has_become_too_short_is_made_longer() {
-    let mut machine = rested();
-    let (_, under_way) = squeezed(&mut machine, 64 << 10, 40);
-    assert_eq!(under_way, UNDER_WAY_LEAST_BYTES);
+    let mut machine = with_baseline();
+    let (_, in_flight) = run_under_pressure(&mut machine, 64 << 10, 40);
+    assert_eq!(in_flight, IN_FLIGHT_MIN_BYTES);
     let before = machine.peak.bytes_per_s();
-    let (speed, under_way) = squeezed(&mut machine, 256 << 10, 40);
-    assert!(under_way > UNDER_WAY_LEAST_BYTES, "{under_way}");
+    let (speed, in_flight) = run_under_pressure(&mut machine, 256 << 10, 40);
+    assert!(in_flight > IN_FLIGHT_MIN_BYTES, "{in_flight}");
     assert!(
         speed >= before / 100 * 49,
         "{} of {}",
         speed / MB,
         before / MB
     );
-    // A foreground that suffers no more: the queue first, then the rate.
+    // Once p99 is low again, the queue grows first, then the rate.
     for _ in 0..8 * CALM_WINDOWS {
         machine.step(window(1_000, machine.limit.unwrap_or(600 * MB)));
     }
@@ -331,15 +338,15 @@ fn a_queue_that_has_become_too_short_is_made_longer() {
 }
 
 #[test]
-fn what_copies_can_reach_is_learned_with_a_queue_that_allows_it() {
-    let mut machine = rested();
-    squeezed(&mut machine, 64 << 10, 40);
+fn the_peak_is_probed_with_the_longest_queue() {
+    let mut machine = with_baseline();
+    run_under_pressure(&mut machine, 64 << 10, 40);
     let mut probed = 0;
     for _ in 0..2 * PROBE_EVERY_WINDOWS {
         let limits = machine.step(window(9_000, machine.floor()));
         if machine.probing.is_some() {
             probed += 1;
-            assert_eq!(limits.under_way_bytes, UNDER_WAY_MOST_BYTES);
+            assert_eq!(limits.under_way_bytes, IN_FLIGHT_IDLE_BYTES);
         }
     }
     assert!(probed > 0);
@@ -347,7 +354,7 @@ fn what_copies_can_reach_is_learned_with_a_queue_that_allows_it() {
 
 #[test]
 fn a_small_copy_does_not_hold_the_next_one_down() {
-    let mut machine = rested();
+    let mut machine = with_baseline();
     machine.step(window(9_000, 2 * MB));
     let (mut limits, mut copied) = (machine.step(window(1_000, 0)), 0);
     for _ in 0..10 {
@@ -359,12 +366,12 @@ fn a_small_copy_does_not_hold_the_next_one_down() {
 }
 
 #[test]
-fn what_copies_can_reach_is_learned_anew_now_and_then() {
-    let mut machine = rested();
+fn the_peak_is_probed_again_periodically() {
+    let mut machine = with_baseline();
     let mut free = 0;
     let mut limit = None;
     for n in 0..4 * PROBE_EVERY_WINDOWS {
-        // After a while the place gives a quarter of what it gave.
+        // After a while the disk slows to a quarter.
         let wire = if n < 50 { 400 * MB } else { 100 * MB };
         free += u32::from(limit.is_none());
         limit = machine.rate(window(9_000, limit.unwrap_or(wire).min(wire)));
@@ -378,42 +385,42 @@ fn what_copies_can_reach_is_learned_anew_now_and_then() {
 }
 
 #[test]
-fn copies_give_way_while_somebody_may_be_disturbed_and_only_then() {
+fn copies_have_low_priority_only_under_foreground_load() {
     let mut machine = Adaptive::default();
     assert!(!machine.step(Window::default()).gives_way);
-    let mut machine = rested();
+    let mut machine = with_baseline();
     assert!(
         machine.step(window(1_000, 0)).gives_way,
         "the next one begins so"
     );
-    // What the most is, is learned from copies that compete.
+    // The peak is probed at normal priority.
     let steps: Vec<bool> = (0..4)
         .map(|_| machine.step(window(1_000, 400 * MB)).gives_way)
         .collect();
     assert_eq!(steps, [false, true, true, true]);
-    let alone = Window {
+    let idle = Window {
         samples: SAMPLES_MIN - 1,
         ..window(1_000, 400 * MB)
     };
-    assert!(!machine.step(alone).gives_way);
+    assert!(!machine.step(idle).gives_way);
     assert!(machine.step(window(1_000, 400 * MB)).gives_way);
 }
 
 #[test]
-fn copies_that_get_nothing_when_they_give_way_insist_for_most_of_the_time() {
-    let mut machine = rested();
+fn starved_copies_run_at_normal_priority_most_of_the_time() {
+    let mut machine = with_baseline();
     for _ in 0..4 {
         machine.step(window(1_000, 400 * MB));
     }
     let mut starving = Vec::new();
-    for _ in 0..3 * (STARVED_WINDOWS + INSIST_WINDOWS) {
+    for _ in 0..3 * (STARVED_WINDOWS + BOOST_WINDOWS) {
         starving.push(machine.step(window(1_000, MB)).gives_way);
     }
     let inside = starving.iter().filter(|gives_way| **gives_way).count();
     assert!(inside > 0, "it tries again");
     assert!(inside * 10 <= starving.len(), "{inside}");
-    // Windows in which moves end and begin are no reason.
-    let mut machine = rested();
+    // Windows in which moves begin or end are no sign of starvation.
+    let mut machine = with_baseline();
     for _ in 0..4 {
         machine.step(window(1_000, 400 * MB));
     }
@@ -425,33 +432,33 @@ fn copies_that_get_nothing_when_they_give_way_insist_for_most_of_the_time() {
 
 #[test]
 fn windows_in_which_copies_begin_or_end_do_not_make_the_queue_longer() {
-    let mut machine = rested();
+    let mut machine = with_baseline();
     for _ in 0..4 {
-        machine.watch(window(9_000, 400 * MB), true);
+        machine.observe(window(9_000, 400 * MB), true);
     }
     let mut shortest = u64::MAX;
-    for turn in 0..20 {
+    for round in 0..20 {
         machine.step(window(1_000, 0));
-        // Nobody else is there for the half of a window.
+        // Each copy fills its first and last windows only partly.
         for percent in [20, 100, 98, 99, 70, 40] {
             let limit = machine.limit.unwrap_or(400 * MB);
             machine.step(window(9_000, limit / 100 * percent));
         }
         shortest = shortest.min(machine.queue.bytes);
         assert!(
-            turn < 3 || machine.queue.bytes == UNDER_WAY_LEAST_BYTES,
-            "{turn}: {}",
+            round < 3 || machine.queue.bytes == IN_FLIGHT_MIN_BYTES,
+            "{round}: {}",
             machine.queue.bytes
         );
     }
-    assert_eq!(shortest, UNDER_WAY_LEAST_BYTES);
+    assert_eq!(shortest, IN_FLIGHT_MIN_BYTES);
 }
 
 #[test]
 fn a_disk_that_was_slow_for_a_moment_is_no_slow_disk() {
-    let mut machine = rested();
+    let mut machine = with_baseline();
     for _ in 0..6 {
-        machine.watch(window(9_000, 400 * MB), true);
+        machine.observe(window(9_000, 400 * MB), true);
     }
     let slow = |machine: &mut Adaptive, percent: u64, windows: u32| {
         for _ in 0..windows {
@@ -460,19 +467,19 @@ fn a_disk_that_was_slow_for_a_moment_is_no_slow_disk() {
         }
     };
     slow(&mut machine, 100, 20);
-    assert_eq!(machine.queue.found, UNDER_WAY_LEAST_BYTES);
-    // Slow only for as long as the queue is short: it looks as if that were the reason.
+    assert_eq!(machine.queue.sufficient_bytes, IN_FLIGHT_MIN_BYTES);
+    // The disk is slow only while the queue is short, so the queue looks like the cause.
     slow(&mut machine, 70, 3);
     slow(&mut machine, 100, 3);
-    let longer = machine.queue.found;
-    assert!(longer > UNDER_WAY_LEAST_BYTES, "{longer}");
-    let before = machine.queue.retry.1;
+    let longer = machine.queue.sufficient_bytes;
+    assert!(longer > IN_FLIGHT_MIN_BYTES, "{longer}");
+    let before = machine.queue.shorter_backoff.1;
     slow(&mut machine, 100, 2 * before);
-    assert_eq!(machine.queue.found, UNDER_WAY_LEAST_BYTES);
-    // Where it is one, that is tried ever more rarely.
+    assert_eq!(machine.queue.sufficient_bytes, IN_FLIGHT_MIN_BYTES);
+    // On a disk that really needs the longer queue, the retries back off.
     let mut short = 0;
     for _ in 0..PROBE_EVERY_WINDOWS {
-        let percent = if machine.queue.bytes == UNDER_WAY_LEAST_BYTES {
+        let percent = if machine.queue.bytes == IN_FLIGHT_MIN_BYTES {
             80
         } else {
             100
@@ -484,12 +491,12 @@ fn a_disk_that_was_slow_for_a_moment_is_no_slow_disk() {
 }
 
 #[test]
-fn a_short_queue_without_a_limit_does_not_hold_copies_below_what_they_keep() {
-    let mut machine = rested();
-    squeezed(&mut machine, 64 << 10, 40);
-    assert_eq!(machine.queue.found, UNDER_WAY_LEAST_BYTES);
-    // A foreground that suffers no more, until there is no limit; then the disk needs a longer queue, and p99
-    // goes neither way.
+fn a_short_queue_without_a_rate_limit_does_not_hold_copies_below_the_floor() {
+    let mut machine = with_baseline();
+    run_under_pressure(&mut machine, 64 << 10, 40);
+    assert_eq!(machine.queue.sufficient_bytes, IN_FLIGHT_MIN_BYTES);
+    // p99 is low until the rate limit is lifted. Then the disk needs a longer queue, while p99
+    // stays between the thresholds.
     for _ in 0..30 {
         let speed = machine.limit.unwrap_or(600 * MB).min(600 * MB);
         machine.step(window(1_000, speed));

@@ -4,7 +4,7 @@
 //! What this file keeps true: a record counts as consumed only when the table took its ack; leases
 //! outlive the owner that gave them, as consumers do.
 
-use super::{Held, World};
+use super::{ConsumerLease, World};
 use crate::check::Check;
 use crate::disk::Record;
 use crate::hash::Hash128;
@@ -63,7 +63,7 @@ impl World {
                 format!("a lease's proof repeats at {offset} of p{p}"),
             );
         }
-        self.held.push(Held {
+        self.held.push(ConsumerLease {
             p,
             offset,
             nonce: grant.nonce,

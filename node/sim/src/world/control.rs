@@ -8,7 +8,7 @@ use crate::action::{How, Left};
 use crate::disk::Record;
 use narad_core::ids::NodeId;
 use narad_core::meta::{Command, MetaState};
-use narad_core::planner::{DrainTold, PlanLimits, RaftView, drain_status, plan};
+use narad_core::planner::{DrainReport, PlanLimits, RaftView, drain_status, plan};
 use std::collections::BTreeSet;
 
 /// What the real planner wants, as commands.
@@ -120,10 +120,10 @@ impl World {
             .map(|part| part.copies.len())
             .sum::<usize>();
         let (wal, held) = (node.wal.len() as u64, held as u64);
-        let told = DrainTold {
+        let told = DrainReport {
             undispatched: wal,
             held_copies: held,
-            ..DrainTold::default()
+            ..DrainReport::default()
         };
         drain_status(self.last(), &node.id, Some(&told), None, raft).is_empty()
     }

@@ -12,7 +12,7 @@ use crate::mutation::Mutation;
 use crate::world::LateCall;
 use narad_core::ids::{Epoch, HandoffId, MoveId};
 use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
-use narad_core::moves::target::{CopyRange, TargetInput, Told};
+use narad_core::moves::target::{CopyRange, SourceReport, TargetInput};
 use narad_core::moves::{SourceEffect, SourceInput};
 
 fn unreachable() -> TargetInput {
@@ -70,7 +70,7 @@ impl World {
             staged: segments.map_or_else(Vec::new, |s| {
                 s.states(self.setup.record_bytes, self.off(Mutation::R4))
             }),
-            told: told.filter(|told| told.move_id == move_id),
+            report: told.filter(|told| told.move_id == move_id),
         }
     }
 
@@ -223,7 +223,7 @@ impl World {
         p: usize,
         ranges: &[CopyRange],
         renew: Option<HandoffId>,
-        told: Told,
+        told: SourceReport,
         how: How,
     ) -> TargetInput {
         self.part(n, p).told = Some(told);

@@ -225,7 +225,7 @@ impl World {
             | TargetEffect::ResetStaging { .. }
             | TargetEffect::TrimStaging { .. } => &[How::Ok],
             TargetEffect::PrepareInstall { .. } => &[How::Ok, How::Late, How::Fail],
-            TargetEffect::Interrupt | TargetEffect::Report(_) | TargetEffect::Done { .. } => &[],
+            TargetEffect::Interrupt | TargetEffect::Log(_) | TargetEffect::Done { .. } => &[],
         };
         self.push_all(out, ways, |how| Action::Work(n, p, how));
     }

@@ -9,7 +9,7 @@ use crate::mutation::Mutation;
 use narad_core::defaults::FORCE_PROMOTE_AFTER_MS;
 use narad_core::ids::Offset;
 use narad_core::moves::target::{
-    Confirmed, MovePhase, OwnerLife, ProposeOutcome, TargetEffect, TargetInput, TargetMove,
+    Confirmed, MovePhase, OwnerLiveness, ProposeOutcome, TargetEffect, TargetInput, TargetMove,
 };
 use narad_core::moves::{FoundInstalled, MoveOutcome, OwnerWatch};
 
@@ -69,7 +69,7 @@ impl World {
         let Some(worker) = &mut self.part(n, p).worker else {
             return;
         };
-        if let Some(input) = worker.watch.look(key, &version.state, now) {
+        if let Some(input) = worker.watch.observe(key, &version.state, now) {
             self.feed_worker(n, p, input);
         }
     }
@@ -82,7 +82,7 @@ impl World {
         let mut ended = None;
         for effect in worker.machine.step(input) {
             match effect {
-                TargetEffect::Report(_) => {}
+                TargetEffect::Log(_) => {}
                 TargetEffect::Interrupt => worker.interrupted = true,
                 TargetEffect::Done { outcome } => ended = Some(outcome),
                 wanted => {
@@ -162,14 +162,14 @@ impl World {
             TargetEffect::CopyRanges {
                 ranges,
                 renew,
-                told,
+                report,
                 ..
-            } => Some(self.copy(n, p, &ranges, renew, told, how)),
+            } => Some(self.copy(n, p, &ranges, renew, report, how)),
             TargetEffect::PrepareInstall { .. } if how == How::Late => {
-                Some(TargetInput::WaitedForTurn)
+                Some(TargetInput::WaitedForPermit)
             }
-            TargetEffect::PrepareInstall { told, .. } => {
-                self.part(n, p).told = Some(told);
+            TargetEffect::PrepareInstall { report, .. } => {
+                self.part(n, p).told = Some(report);
                 Some(TargetInput::InstallPrepared)
             }
             TargetEffect::Propose(command) => Some(self.propose_flip(n, p, command, how)),
@@ -185,7 +185,7 @@ impl World {
             TargetEffect::Serve { copy } => Some(self.serve(n, p, copy.epoch)),
             TargetEffect::CloseSource => Some(self.close_source(n, p, how)),
             TargetEffect::Wait { .. } => Some(TargetInput::Timer),
-            TargetEffect::Interrupt | TargetEffect::Report(_) | TargetEffect::Done { .. } => None,
+            TargetEffect::Interrupt | TargetEffect::Log(_) | TargetEffect::Done { .. } => None,
         }
     }
 
@@ -231,7 +231,7 @@ impl World {
         let owner = assignment
             .as_ref()
             .and_then(|a| members.get(&a.owner))
-            .map(|m| OwnerLife {
+            .map(|m| OwnerLiveness {
                 status: m.status,
                 deaths: m.deaths,
             });

@@ -8,7 +8,7 @@ const NOT_SHRINKING: Decision = Decision::NotConverged {
     why: Stall::TailNotShrinking,
 };
 
-/// `percent` gives W/B of a pass. Returns the end and its tail.
+/// Runs a catch-up in which `percent` gives each pass's W/B. Returns the final decision and tail.
 fn catch_up(
     mut tail: u64,
     steers: bool,
@@ -63,7 +63,7 @@ fn a_slower_writer_is_caught_up_with_whichever_pass_is_noisy() {
 
 #[test]
 fn a_burst_is_not_left_to_the_freeze_where_round_trips_keep_the_tail_above_the_bound() {
-    // What is written between two passes keeps the tail at 1 MiB. A writer that was held up then catches up.
+    // Writes between passes keep the tail at 1 MiB. Then a delayed writer sends a burst.
     for (held_up, percent) in (10..80).flat_map(|pass| [(pass, 160), (pass, 200)]) {
         let (end, tail, _) = catch_up(8 * MIB, false, |c| {
             if (held_up..held_up + 3).contains(&c.passes()) && c.previous < Some(7 * MIB) {
@@ -92,7 +92,7 @@ fn bursts_that_come_again_and_again_do_not_put_the_end_off_for_ever() {
     let (end, _, c) = catch_up(100 * MIB, false, |c| match c.passes() {
         0 => 1,
         pass if pass < PASSES_MAX => 100,
-        _ if c.probes && c.previous > Some(MIB) => 25,
+        _ if c.probe_next && c.previous > Some(MIB) => 25,
         _ => 400,
     });
     let capped = Decision::NotConverged { why: Stall::Passes };
@@ -138,7 +138,7 @@ fn steering_converges_and_takes_keyed_records_only_at_the_end() {
         }
     });
     assert_eq!(
-        (end, c.steer(), c.hurries()),
+        (end, c.steer(), c.unthrottled()),
         (Decision::Converged, Some(Steer::All), false)
     );
 }
@@ -147,7 +147,7 @@ fn steering_converges_and_takes_keyed_records_only_at_the_end() {
 fn steering_that_does_not_help_adds_little_to_the_tail() {
     let (_, unsteered, _) = catch_up(1 << 30, false, |_| 200);
     let (end, tail, c) = catch_up(1 << 30, true, |_| 200);
-    assert_eq!((end, c.hurries()), (NOT_SHRINKING, true));
+    assert_eq!((end, c.unthrottled()), (NOT_SHRINKING, true));
     assert!(tail <= unsteered + B);
 }
 
@@ -158,7 +158,7 @@ fn the_lag_bound_is_what_bandwidth_moves_in_the_budget_and_is_capped() {
     assert_eq!(c.lag_bound(), 100 * MIB * FREEZE_BUDGET_MS / 1_000);
     c.pass_done(4_000 * MIB, 1_000_000);
     assert_eq!(c.lag_bound(), LAG_BOUND_MAX_BYTES);
-    // A small pass is round trips, not bandwidth.
+    // A small pass measures round trips, not bandwidth.
     c.pass_done(4_096, 1_000_000);
     assert_eq!(c.lag_bound(), LAG_BOUND_MAX_BYTES);
 }
@@ -167,6 +167,6 @@ fn the_lag_bound_is_what_bandwidth_moves_in_the_budget_and_is_capped() {
 fn confirming_a_trend_adds_little_to_the_tail_and_a_lull_does_not_hide_it() {
     let (end, tail, _) = catch_up(1_000 * MIB, false, |_| 200);
     assert!(end == NOT_SHRINKING && tail <= 2_250 * MIB, "{tail}");
-    let (end, _, c) = catch_up(1_000 * MIB, false, |c| if c.probes { 0 } else { 200 });
+    let (end, _, c) = catch_up(1_000 * MIB, false, |c| if c.probe_next { 0 } else { 200 });
     assert_eq!((end, c.passes()), (NOT_SHRINKING, 3));
 }

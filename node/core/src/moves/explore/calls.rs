@@ -1,10 +1,10 @@
-//! Calls of the target to the source of a walk, and the copy: they get lost, late, doubled and cut.
+//! The target's calls to the source and the copy, which a walk drops, delays, duplicates and cuts.
 
 use super::world::{World, manifest, segment};
 use crate::ids::HandoffId;
 use crate::manifest::SegmentState;
 use crate::moves::source::{SourceEffect, SourceInput};
-use crate::moves::target::{CopyRange, TargetEffect, TargetInput, Told};
+use crate::moves::target::{CopyRange, SourceReport, TargetEffect, TargetInput};
 use alloc::vec::Vec;
 
 pub(super) fn usize_of(offset: u64) -> usize {
@@ -17,7 +17,8 @@ impl World {
         let owner = self.view_at(at).1?.owner;
         let source = self.index_of(&owner);
         let lost = self.faults && self.rng.percent(6);
-        (self.talks(at) && self.talks(source) && source != at && !lost).then_some(source)
+        (self.is_connected(at) && self.is_connected(source) && source != at && !lost)
+            .then_some(source)
     }
 
     pub(super) fn unreachable() -> TargetInput {
@@ -35,7 +36,7 @@ impl World {
         let staging = self.nodes[at].staging.as_ref().expect("opened");
         TargetInput::StagingReady {
             staged: segment(&staging.records),
-            told: staging.told.clone(),
+            report: staging.report.clone(),
         }
     }
 
@@ -119,7 +120,7 @@ impl World {
         at: usize,
         ranges: &[CopyRange],
         renew: Option<HandoffId>,
-        told: Told,
+        report: SourceReport,
     ) -> TargetInput {
         let records = self.source_records(at);
         let broken = self.faults && self.rng.percent(10);
@@ -127,7 +128,7 @@ impl World {
             self.feed_source(source, SourceInput::RenewFreeze { handoff_id });
         }
         let staging = self.nodes[at].staging.as_mut().expect("open");
-        staging.told = Some(told);
+        staging.report = Some(report);
         let Some(records) = records else {
             return TargetInput::CopyFailed {
                 staged: segment(&staging.records),

@@ -1,4 +1,4 @@
-//! What a walk checks: after every step, at every flip, and at the end.
+//! A walk's checks: after every step, at every flip, and at the end.
 
 use super::world::World;
 use crate::meta::EpochEnd;
@@ -25,9 +25,9 @@ impl World {
             .copies
             .get(&view.epoch)
             .unwrap_or_else(|| panic!("P9: the owner has no copy of epoch {}", view.epoch));
-        let mut held: BTreeSet<u64> = current.records.iter().copied().collect();
+        let mut stored: BTreeSet<u64> = current.records.iter().copied().collect();
         for node in &self.nodes {
-            held.extend(&node.wal);
+            stored.extend(&node.wal);
         }
         for ended in &view.ended {
             let from = match ended.end {
@@ -38,10 +38,10 @@ impl World {
             let node = &self.nodes[self.index_of(&ended.owner)];
             if let Some(copy) = node.copies.get(&ended.epoch) {
                 let from = usize::try_from(from).expect("fits");
-                held.extend(copy.records.iter().skip(from));
+                stored.extend(copy.records.iter().skip(from));
             }
         }
-        if let Some(lost) = self.acked.iter().find(|r| !held.contains(r)) {
+        if let Some(lost) = self.acked.iter().find(|r| !stored.contains(r)) {
             panic!("P1: acked record {lost} is lost");
         }
     }

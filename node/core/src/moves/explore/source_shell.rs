@@ -39,10 +39,10 @@ impl World {
         {
             return;
         }
-        let Some(held) = self.nodes[at].copies.get_mut(&view.epoch) else {
+        let Some(stored) = self.nodes[at].copies.get_mut(&view.epoch) else {
             return;
         };
-        held.mark = None;
+        stored.mark = None;
         let id = self.nodes[at].id.clone();
         self.nodes[at].source = Some(Source {
             side: SourcePartition::open(id, copy, index, Some(&view), self.now),
@@ -83,9 +83,9 @@ impl World {
             let record = source.inflight.remove(0);
             let may_ack = source.side.may_ack(now, lease).is_ok();
             let copy = source.side.copy();
-            if let Some(held) = node.copies.get_mut(&copy.epoch) {
-                held.records.push(record);
-                held.hwm = held.records.len();
+            if let Some(stored) = node.copies.get_mut(&copy.epoch) {
+                stored.records.push(record);
+                stored.hwm = stored.records.len();
             }
             if may_ack {
                 let view = self.view();
@@ -120,7 +120,7 @@ impl World {
         }
     }
 
-    /// Steps the owner's side; gives the effect that answers the call, if the input was one.
+    /// Steps the owner's side. If the input was a call, returns the effect that answers it.
     pub(super) fn feed_source(&mut self, at: usize, input: SourceInput) -> Option<SourceEffect> {
         let now = self.now;
         let effects = self.nodes[at].source.as_mut()?.side.step(now, input);
@@ -162,9 +162,10 @@ impl World {
         answer
     }
 
-    /// A proposal of a node: applied, applied late, or lost, and its answer lost or not.
+    /// Proposes a command, which may be applied late or twice. Returns `None` if it was not
+    /// proposed, and `Some(None)` if its outcome is unknown.
     pub(super) fn propose_from(&mut self, at: usize, command: Command) -> Option<Option<Reply>> {
-        if !self.talks(at) || !self.leader_waited(&command) {
+        if !self.is_connected(at) || !self.leader_waited(&command) {
             return None;
         }
         if self.faults && self.rng.percent(10) {
@@ -182,7 +183,7 @@ impl World {
         Some(Some(reply))
     }
 
-    /// A crash: what was in flight is durable or not, and nobody was told.
+    /// Crashes the source. Each append in flight may or may not be durable, and none is acked.
     pub(super) fn crash_source(&mut self, at: usize) {
         let Some(source) = self.nodes[at].source.take() else {
             return;

@@ -1,4 +1,4 @@
-//! The target's shell of a walk: it carries out the worker's effects, badly when faults are on.
+//! The target's shell of a walk, which performs the worker's effects and injects faults.
 
 use super::calls::usize_of;
 use super::world::{Copy, Staging, World, segment};
@@ -7,7 +7,7 @@ use crate::ids::{CopyId, DeathGeneration, HandoffId, MonoMs, Offset, RaftIndex};
 use crate::meta::{Assignment, MemberStatus, Reply};
 use crate::moves::source::SourceInput;
 use crate::moves::target::{
-    Confirmed, FoundInstalled, OwnerLife, ProposeOutcome, TargetEffect, TargetInput, TargetMove,
+    Confirmed, FoundInstalled, OwnerLiveness, ProposeOutcome, TargetEffect, TargetInput, TargetMove,
 };
 
 pub(super) struct Worker {
@@ -18,7 +18,8 @@ pub(super) struct Worker {
 }
 
 impl World {
-    /// Starts the worker that the applied metadata wants, and tells a running one.
+    /// Passes applied metadata to the running worker, or starts the worker that the metadata calls
+    /// for.
     pub(super) fn worker_applied(
         &mut self,
         at: usize,
@@ -108,7 +109,7 @@ impl World {
         let mut ended = false;
         for effect in worker.machine.step(input) {
             match effect {
-                TargetEffect::Report(_) => {}
+                TargetEffect::Log(_) => {}
                 TargetEffect::Interrupt => worker.interrupted = true,
                 TargetEffect::Done { .. } => ended = true,
                 TargetEffect::Wait { ms } => {
@@ -127,7 +128,8 @@ impl World {
         }
     }
 
-    /// A Freeze call is answered, if its caller still waits and the answer arrives.
+    /// Delivers the answer to a Freeze call, unless the answer is lost or the caller has stopped
+    /// waiting.
     pub(super) fn freeze_answered(&mut self, source: usize, id: HandoffId, input: TargetInput) {
         if self.faults && self.rng.percent(10) {
             return;
@@ -137,7 +139,7 @@ impl World {
                 .worker
                 .as_ref()
                 .is_some_and(|w| w.pending == Some(TargetEffect::FreezeSource { handoff_id: id }));
-            if waits && self.talks(at) && self.talks(source) {
+            if waits && self.is_connected(at) && self.is_connected(source) {
                 self.answer(at, input.clone());
             }
         }
@@ -150,7 +152,7 @@ impl World {
         self.feed_worker(at, input);
     }
 
-    /// Carries out what the worker asked for.
+    /// Performs the worker's pending effect.
     pub(super) fn worker_step(&mut self, at: usize) {
         if !self.nodes[at].up || self.nodes[at].stalled {
             return;
@@ -187,7 +189,7 @@ impl World {
         if !local {
             return false;
         }
-        // A failed rename may have taken place: its directory was not synced.
+        // A rename may have happened even though the sync of its directory failed.
         if matches!(effect, TargetEffect::Install { .. }) && self.rng.percent(50) {
             self.carry_out(at, effect.clone());
         }
@@ -221,12 +223,12 @@ impl World {
             TargetEffect::CopyRanges {
                 ranges,
                 renew,
-                told,
+                report,
                 ..
-            } => Some(self.copy(at, &ranges, renew, told)),
-            TargetEffect::PrepareInstall { told, .. } => {
+            } => Some(self.copy(at, &ranges, renew, report)),
+            TargetEffect::PrepareInstall { report, .. } => {
                 if let Some(staging) = &mut self.nodes[at].staging {
-                    staging.told = Some(told);
+                    staging.report = Some(report);
                 }
                 Some(TargetInput::InstallPrepared)
             }
@@ -270,7 +272,7 @@ impl World {
                 }
                 Some(TargetInput::SourceClosed)
             }
-            TargetEffect::Interrupt | TargetEffect::Report(_) | TargetEffect::Done { .. } => None,
+            TargetEffect::Interrupt | TargetEffect::Log(_) | TargetEffect::Done { .. } => None,
         }
     }
 
@@ -312,7 +314,7 @@ impl World {
             node.copies.is_empty(),
             "R1: an install beside a real copy of the partition"
         );
-        // It stays open for the tail.
+        // The staging stays open for the tail.
         let staging = node.staging.as_ref().expect("prepared before");
         node.copies.insert(
             next.epoch,
@@ -327,21 +329,24 @@ impl World {
 
     fn roll_back(&mut self, at: usize, copy: CopyId) -> TargetInput {
         let move_id = self.worker_move(at);
-        if let Some(held) = self.nodes[at].copies.remove(&copy.epoch) {
-            assert!(held.mark.is_some(), "R2: a served copy is never taken back");
+        if let Some(stored) = self.nodes[at].copies.remove(&copy.epoch) {
+            assert!(
+                stored.mark.is_some(),
+                "R2: a served copy is never taken back"
+            );
             self.count.rollbacks += 1;
             self.nodes[at].staging = Some(Staging {
                 move_id,
-                durable: held.records.len(),
-                records: held.records,
-                told: None,
+                durable: stored.records.len(),
+                records: stored.records,
+                report: None,
             });
         }
         TargetInput::RolledBack
     }
 
     fn barrier(&mut self, at: usize) -> TargetInput {
-        if !self.talks(at) || (self.faults && self.rng.percent(10)) {
+        if !self.is_connected(at) || (self.faults && self.rng.percent(10)) {
             return TargetInput::Barrier(None);
         }
         self.catch_up(at);
@@ -350,7 +355,7 @@ impl World {
             .last()
             .members
             .get(&assignment.owner)
-            .map(|m| OwnerLife {
+            .map(|m| OwnerLiveness {
                 status: m.status,
                 deaths: m.deaths,
             });

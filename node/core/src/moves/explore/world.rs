@@ -9,7 +9,7 @@ use crate::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use crate::meta::{Assignment, Command, EpochEnd, MemberStatus, MetaState, Reply, TopicSettings};
 use crate::moves::lease::MoveLease;
 use crate::moves::source::SourceInput;
-use crate::moves::target::Told;
+use crate::moves::target::SourceReport;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::vec;
@@ -45,18 +45,18 @@ pub(super) struct Copy {
 pub(super) struct Staging {
     pub(super) move_id: MoveId,
     pub(super) records: Vec<u64>,
-    /// What a crash leaves of them.
+    /// The number of records that survive a crash.
     pub(super) durable: usize,
-    pub(super) told: Option<Told>,
+    pub(super) report: Option<SourceReport>,
 }
 
 pub(super) struct Node {
     pub(super) id: NodeId,
     pub(super) up: bool,
     pub(super) cut: bool,
-    /// Its mover does not run for a while (a stalled disk, a stopped thread).
+    /// The node's mover is paused, as by a stalled disk or a stopped thread.
     pub(super) stalled: bool,
-    /// Has confirmed its ownership by a barrier since it started.
+    /// A barrier has confirmed the node's ownership since its start.
     pub(super) confirmed: bool,
     pub(super) applied: usize,
     pub(super) lease: MoveLease,
@@ -68,7 +68,7 @@ pub(super) struct Node {
     incarnation: u64,
     last_beat: MonoMs,
     died: MonoMs,
-    /// When this node saw the owner dead first, and which death.
+    /// The owner's death generation, and when this node first saw that death.
     pub(super) owner_dead: Option<(u64, MonoMs)>,
 }
 
@@ -216,11 +216,11 @@ impl World {
             .expect("every node is in the world")
     }
 
-    pub(super) fn talks(&self, at: usize) -> bool {
+    pub(super) fn is_connected(&self, at: usize) -> bool {
         self.nodes[at].up && !self.nodes[at].cut
     }
 
-    /// Commits a command; a leader that was not asked to wait for anything.
+    /// Commits a command, without the leader's own wait before a promotion.
     pub(super) fn commit(&mut self, command: &Command) -> Reply {
         let mut state = self.last().clone();
         let index = RaftIndex(state.applied.0 + 1);
@@ -240,7 +240,8 @@ impl World {
         reply
     }
 
-    /// Whether the leader lets a promotion through: it has itself waited since the death.
+    /// Whether the leader proposes the command. For a promotion, it must itself have waited since
+    /// the death.
     pub(super) fn leader_waited(&self, command: &Command) -> bool {
         match command {
             Command::ForcePromote { owner, .. } => {
@@ -276,13 +277,13 @@ impl World {
         }
     }
 
-    /// Time passes in slices; living nodes beat, the leader counts.
+    /// Advances time in slices, in which nodes send heartbeats and the leader detects deaths.
     pub(super) fn advance(&mut self, ms: u64) {
         let end = self.now.plus_ms(ms);
         while self.now < end {
             self.now = MonoMs(end.0.min(self.now.0 + 500));
             for at in 0..self.nodes.len() {
-                if self.talks(at) && self.rng.percent(85) {
+                if self.is_connected(at) && self.rng.percent(85) {
                     self.beat(at);
                 }
                 if self.rng.percent(60) {
@@ -332,9 +333,9 @@ impl World {
         }
     }
 
-    /// The node applies the next versions and looks what is to be done.
+    /// Applies the next few metadata versions on the node, and acts on them.
     pub(super) fn apply_some(&mut self, at: usize) {
-        if !self.talks(at) {
+        if !self.is_connected(at) {
             return;
         }
         let last = self.versions.len() - 1;
@@ -348,7 +349,7 @@ impl World {
     }
 
     pub(super) fn catch_up(&mut self, at: usize) {
-        if self.talks(at) {
+        if self.is_connected(at) {
             self.nodes[at].applied = self.versions.len() - 1;
             self.nodes[at].confirmed = true;
             self.applied(at);
@@ -413,7 +414,7 @@ impl World {
         } else if !self.late_calls.is_empty() {
             let pick = self.pick(self.late_calls.len());
             let (at, call) = self.late_calls.swap_remove(pick);
-            if self.talks(at) {
+            if self.is_connected(at) {
                 self.feed_source(at, call);
             }
         }
@@ -459,12 +460,12 @@ impl World {
 
     /// An ended copy is salvaged into the WAL and deleted, by its identity, once the owner serves.
     pub(super) fn reclaim(&mut self, at: usize) {
-        if !self.talks(at) || self.nodes[at].applied + 1 != self.versions.len() {
+        if !self.is_connected(at) || self.nodes[at].applied + 1 != self.versions.len() {
             return;
         }
         let view = self.view().clone();
         let owner = self.index_of(&view.owner);
-        let serves = self.talks(owner)
+        let serves = self.is_connected(owner)
             && self.nodes[owner]
                 .source
                 .as_ref()

@@ -1,80 +1,82 @@
-//! What happens to the owner's side, what it asks its shell for, and what it refuses.
+//! Inputs, effects and refusals of the owner's side.
 //!
-//! What this file keeps true: the enums are closed; no refusal stands for an unknown outcome.
+//! Invariants: the enums are closed; no refusal stands for an unknown outcome.
 
 use crate::ids::{Epoch, HandoffId, MoveId, NodeId, RaftIndex};
 use crate::meta::Assignment;
 
-/// What happens to the owner's side.
+/// An event for the owner's side.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SourceInput {
-    /// Metadata up to `index` is applied; `None`: the topic (incarnation) is gone. Feed it before
-    /// any call that arrived after that version was published; unchanged assignments may be fed.
+    /// Metadata up to `index` is applied. Feed this before any call that arrived after that version
+    /// was published. Unchanged assignments may be fed.
     AssignmentApplied {
         /// Version of the metadata.
         index: RaftIndex,
-        /// The partition's assignment in it.
+        /// The partition's assignment in that version; `None` if this incarnation of the topic is
+        /// gone.
         assignment: Option<Assignment>,
     },
-    /// `openCopy`: the target opens (or opens again) its copy session.
+    /// `openCopy`: the target opens or reopens its copy session.
     OpenSession {
-        /// The epoch that the target believes to copy.
+        /// The epoch that the target expects to copy.
         epoch: Epoch,
-        /// Its move.
+        /// The caller's move.
         move_id: MoveId,
-        /// The target.
+        /// The calling node.
         target: NodeId,
     },
-    /// `refreshCopy`.
+    /// `refreshCopy`: the target asks for the current manifest.
     Refresh {
-        /// The move.
+        /// The caller's move.
         move_id: MoveId,
     },
-    /// `freeze`.
+    /// `freeze`: the target asks for the final capture.
     Freeze {
-        /// The move.
+        /// The caller's move.
         move_id: MoveId,
-        /// The recorded permission.
+        /// The handoff that permits the freeze.
         handoff_id: HandoffId,
     },
     /// The settle begun by [`SourceEffect::BeginSettle`] is over: no append is queued or in flight.
     Settled {
-        /// The handoff that it was begun for.
+        /// The handoff from `BeginSettle`.
         handoff_id: HandoffId,
     },
     /// `renewFreeze`: the target made progress with its drain.
     RenewFreeze {
-        /// The handoff.
+        /// The handoff whose freeze is extended.
         handoff_id: HandoffId,
     },
-    /// `closeCopy`.
+    /// `closeCopy`: the target ends its session.
     CloseSession {
-        /// The move.
+        /// The caller's move.
         move_id: MoveId,
     },
-    /// Time passes; due at [`SourcePartition::next_deadline`](super::SourcePartition::next_deadline).
+    /// A timer tick, due at
+    /// [`SourcePartition::next_deadline`](super::SourcePartition::next_deadline).
     Tick,
 }
 
-/// What the shell does about it, in order.
+/// An action for the shell, to be performed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SourceEffect {
-    /// Publish the log's manifest to the bulk channel for this session and answer the call that was
-    /// this input with it.
+    /// Publish the log's manifest to the bulk channel for this session, and answer the current call
+    /// with it.
     AnswerManifest {
         /// The session's move.
         move_id: MoveId,
     },
-    /// Answer the call that was this input with success.
+    /// Answer the current call with success.
     AnswerDone,
-    /// Answer the call that was this input with this refusal.
+    /// Answer the current call with this refusal.
     AnswerRefused(SourceRefusal),
-    /// Keep retention from deleting anything from the log's start on.
+    /// Pin the log's start, so that retention deletes nothing.
     PinFloor {
         /// The session's move.
         move_id: MoveId,
     },
-    /// The session of this move is over: close it at the bulk channel and let retention go on.
+    /// The session is over: close it on the bulk channel and release the pin.
     SessionClosed {
         /// The session's move.
         move_id: MoveId,
@@ -82,36 +84,36 @@ pub enum SourceEffect {
     /// Appends are refused from now on; wait until none is queued or in flight, then feed
     /// [`SourceInput::Settled`].
     BeginSettle {
-        /// The handoff.
+        /// The handoff to name in `Settled`.
         handoff_id: HandoffId,
     },
     /// Publish the log's manifest (frontier from memory) and answer every waiting Freeze call of
     /// this handoff with it.
     AnswerCapture {
-        /// The handoff.
+        /// The handoff whose calls are answered.
         handoff_id: HandoffId,
     },
     /// Answer every waiting Freeze call of this handoff with this refusal.
     FreezeRefused {
-        /// The handoff.
+        /// The handoff whose calls are refused.
         handoff_id: HandoffId,
-        /// Why.
+        /// The answer to send.
         refusal: SourceRefusal,
     },
-    /// Propose `CancelHandoff`. Its outcome need not be fed: only its application counts.
+    /// Propose `CancelHandoff`. The outcome need not be fed back: only the applied metadata counts.
     ProposeCancel {
         /// The handoff to cancel.
         handoff_id: HandoffId,
     },
-    /// The cancel is applied: appends are taken again.
+    /// The cancel is applied, so appends are accepted again.
     Unfreeze {
         /// The handoff that was cancelled.
         handoff_id: HandoffId,
     },
-    /// This node does not own the copy any more: refuse appends and consumers, settle what is in
-    /// flight, close the log; the copy becomes an ended one. Comes once, and last.
+    /// This node has lost the copy: refuse appends and consumers, settle appends in flight, and
+    /// close the log. The copy becomes an ended copy. This is the last effect and occurs once.
     StopServing {
-        /// Why.
+        /// The metadata change that ended the ownership.
         reason: StopReason,
     },
 }
@@ -123,7 +125,7 @@ pub enum StopReason {
     Flipped {
         /// The new owner.
         owner: NodeId,
-        /// Its epoch.
+        /// The new owner's epoch.
         epoch: Epoch,
     },
     /// The topic was deleted.
@@ -133,11 +135,11 @@ pub enum StopReason {
 /// Why a call of the target was refused. None of these is an unknown outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SourceRefusal {
-    /// This node does not own that epoch of the partition (any more).
+    /// This node does not own that epoch of the partition.
     NotOwner,
-    /// What the call names is not applied here yet; ask again soon.
+    /// The move or handoff in the call is not applied here yet; ask again soon.
     NotYet {
-        /// What is applied.
+        /// The index applied here.
         applied: RaftIndex,
     },
     /// Another move runs, or none, or another node is the target.
@@ -145,7 +147,7 @@ pub enum SourceRefusal {
         /// The move applied here.
         current: Option<MoveId>,
     },
-    /// No session of this move is open here (this process restarted): open it again.
+    /// This move has no open session here, because this process restarted; open it again.
     NoSession,
     /// That handoff is over, or was replaced.
     OtherHandoff {
@@ -157,9 +159,9 @@ pub enum SourceRefusal {
 /// Why an append is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AppendRefusal {
-    /// Frozen for this handoff; it lasts milliseconds as a rule.
+    /// The partition is frozen for a handoff, usually for milliseconds.
     Frozen {
-        /// The handoff.
+        /// The handoff that froze the partition.
         handoff_id: HandoffId,
     },
     /// This node is not the owner of this copy.
@@ -168,11 +170,11 @@ pub enum AppendRefusal {
     NoLease,
 }
 
-/// Why an append that is durable may not be acknowledged.
+/// Why a durable append may not be acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AckRefusal {
     /// The flip was applied meanwhile.
     NotOwner,
-    /// The lease ran out meanwhile: someone may have promoted another copy.
+    /// The lease ran out meanwhile, so the target may have promoted its copy.
     NoLease,
 }

@@ -105,7 +105,7 @@ fn frozen() -> SourcePartition {
 }
 
 #[test]
-fn an_owner_that_nobody_moves_needs_no_lease() {
+fn an_owner_without_a_move_needs_no_lease() {
     let side = opened(10, &still());
     assert_eq!(side.may_append(MonoMs(5), MonoMs(0)), Ok(()));
     let side = opened(10, &moving(10, None));
@@ -373,7 +373,7 @@ fn the_flip_ends_everything_here() {
     );
     assert_eq!(side.may_ack(MonoMs(1), LEASE), Err(AckRefusal::NotOwner));
     assert!(!side.may_consume());
-    // Back here under a later epoch is another copy; this one stays ended.
+    // A return to this node under a later epoch is another copy; this one stays ended.
     let back = Assignment {
         epoch: Epoch(6),
         ..still()

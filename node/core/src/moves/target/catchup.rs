@@ -1,13 +1,13 @@
 //! The target's side up to the freeze: the session, the comparison of what is staged, the passes.
 //!
-//! What this file keeps true: nothing staged is built upon, and nothing told is believed for a
-//! promotion, before the staged bytes were found to be the source's in this move (rules R4, R12);
-//! a source that does not answer is asked again for ever.
+//! Invariants: staged bytes are not extended, and no report is used for a promotion, until this
+//! move has verified those bytes against the source (rules R4, R12); an unreachable source is
+//! retried forever.
 
 use super::staged::{self, Comparison};
 use super::{
-    Attempt, NOT_YET_QUIET, Place, Report, SOURCE_RETRY_MS, Step, TargetEffect, TargetInput,
-    TargetMove, Told, backoff,
+    Attempt, CopyStage, LogEvent, NOT_YET_QUIET_RETRIES, SOURCE_RETRY_MS, SourceReport, Step,
+    TargetEffect, TargetInput, TargetMove, backoff,
 };
 use crate::ids::RaftIndex;
 use crate::manifest::{Manifest, SegmentId, SegmentState};
@@ -62,7 +62,7 @@ impl TargetMove {
                 self.staged = staged;
                 self.no_room(why, out);
             }
-            // This node's disk: what is staged is what it gives when it is opened again.
+            // The local disk failed, so reopen the staging to learn what it holds.
             TargetInput::Failed { why } if step == Step::Pass => {
                 self.retry_local(Step::OpenStaging, why, out);
             }
@@ -70,9 +70,10 @@ impl TargetMove {
             TargetInput::SourceRefused(SourceRefusal::NoSession) if step != Step::OpenSource => {
                 self.enter(Step::OpenSource, out);
             }
-            // The source hears of a new move a moment after its target: that is no trouble yet.
+            // The source applies a new move slightly after the target, so the first refusals are
+            // not errors.
             TargetInput::SourceRefused(SourceRefusal::NotYet { .. })
-                if self.source_failures < NOT_YET_QUIET =>
+                if self.source_failures < NOT_YET_QUIET_RETRIES =>
             {
                 let ms = backoff(SOURCE_RETRY_MS, &mut self.source_failures);
                 self.pause(Step::OpenSource, ms, out);
@@ -80,7 +81,7 @@ impl TargetMove {
             TargetInput::SourceRefused(refusal) => {
                 self.retry_source(refusal_text(&refusal), out);
             }
-            // The operation was stopped, and the move goes on after all.
+            // The operation was interrupted, but the move continues.
             TargetInput::Interrupted => self.enter(Step::OpenSource, out),
             other => self.unexpected(step, &other, out),
         }
@@ -98,7 +99,7 @@ impl TargetMove {
         self.compare(out);
     }
 
-    /// The source told how it stands: may what is staged be built upon?
+    /// Compares the staged bytes with a fresh manifest, and decides whether to extend them.
     pub(super) fn compare(&mut self, out: &mut Vec<TargetEffect>) {
         if self.broken {
             self.reset(out);
@@ -107,7 +108,7 @@ impl TargetMove {
         match staged::compare(&self.manifest, &self.staged) {
             Comparison::Diverged if self.compared => {
                 let why = "the staged copy differs from the source; it is copied again";
-                self.trouble(why.into(), out);
+                self.note_error(why.into(), out);
                 self.reset(out);
             }
             Comparison::Diverged => {
@@ -117,7 +118,7 @@ impl TargetMove {
             Comparison::Prefix { ask } if ask > 0 && !self.compared => {
                 self.enter(Step::CheckPrefixes, out);
             }
-            Comparison::Prefix { .. } => self.believe(out),
+            Comparison::Prefix { .. } => self.accept_manifest(out),
         }
     }
 
@@ -130,8 +131,8 @@ impl TargetMove {
     fn set_aside(&mut self, decayed: Vec<SegmentId>, out: &mut Vec<TargetEffect>) {
         self.decayed = decayed;
         let why = "what an earlier copy staged is not the source's; it is kept aside";
-        self.trouble(why.into(), out);
-        self.told = None;
+        self.note_error(why.into(), out);
+        self.report = None;
         self.enter(Step::SetAside, out);
     }
 
@@ -142,7 +143,7 @@ impl TargetMove {
             .filter(|s| !matching.contains(&s.id))
             .peekable();
         if others.peek().is_none() {
-            self.believe(out);
+            self.accept_manifest(out);
         } else {
             let sealed = others.filter(|s| staged::is_sealed(&self.manifest, s.id));
             let decayed = sealed.map(|s| s.id).collect();
@@ -150,11 +151,12 @@ impl TargetMove {
         }
     }
 
-    /// The staged bytes are the source's: what it told counts, and the tail is judged.
-    fn believe(&mut self, out: &mut Vec<TargetEffect>) {
+    /// Accepts the manifest as the source's report, once the staged bytes are verified, and decides
+    /// on the tail.
+    fn accept_manifest(&mut self, out: &mut Vec<TargetEffect>) {
         self.compared = true;
         let manifest = &self.manifest;
-        self.told = Some(Told {
+        self.report = Some(SourceReport {
             move_id: self.move_id,
             manifest: Manifest {
                 segments: Vec::new(),
@@ -167,25 +169,25 @@ impl TargetMove {
         });
         let tail = staged::tail_bytes(&self.manifest, &self.staged);
         self.progress.tails.push(tail);
-        self.report_pass(tail, out);
+        self.log_pass(tail, out);
         match self.convergence.decide(tail) {
             Decision::Continue => self.enter(Step::Pass, out),
             Decision::Steer { why } => {
                 // The answer brings the same tail again.
                 self.progress.tails.pop();
-                out.push(TargetEffect::Report(Report::Stalled { tail, why }));
+                out.push(TargetEffect::Log(LogEvent::Stalled { tail, why }));
                 self.enter(Step::Refresh, out);
             }
             Decision::Converged => {
                 self.ending = Some(Ok(()));
                 let lag_bound = self.convergence.lag_bound();
-                out.push(TargetEffect::Report(Report::Converged { tail, lag_bound }));
+                out.push(TargetEffect::Log(LogEvent::Converged { tail, lag_bound }));
                 self.prepare(out);
             }
             Decision::NotConverged { why } => {
                 self.ending = Some(Err(why));
                 self.progress.stall = Some(why);
-                out.push(TargetEffect::Report(Report::NotConverged { tail, why }));
+                out.push(TargetEffect::Log(LogEvent::NotConverged { tail, why }));
                 self.prepare(out);
             }
         }
@@ -196,9 +198,9 @@ impl TargetMove {
         self.enter(Step::Prepare, out);
     }
 
-    fn report_pass(&mut self, tail: u64, out: &mut Vec<TargetEffect>) {
+    fn log_pass(&mut self, tail: u64, out: &mut Vec<TargetEffect>) {
         if let Some((bytes, elapsed_us)) = self.last_pass.take() {
-            out.push(TargetEffect::Report(Report::Pass {
+            out.push(TargetEffect::Log(LogEvent::Pass {
                 pass: self.convergence.passes(),
                 bytes,
                 elapsed_us,
@@ -220,19 +222,20 @@ impl TargetMove {
         self.progress.last_error = None;
         self.convergence.pass_done(bytes, elapsed_us);
         self.last_pass = Some((bytes, elapsed_us));
-        // Against the manifest that was copied: now every length is equal, so every digest speaks.
+        // Against the manifest that was just copied, the lengths are equal, so the digests are
+        // comparable.
         if staged::compare(&self.manifest, &self.staged) == Comparison::Diverged {
             let why = "a copied segment's digest is not the source's; it is copied again";
-            self.trouble(why.into(), out);
+            self.note_error(why.into(), out);
             self.reset(out);
             return;
         }
         self.enter(Step::Refresh, out);
     }
 
-    /// The source does not answer, or not as hoped: promote if that is allowed, else ask again.
+    /// Handles a failed or refused call to the source: promotes if allowed, else retries.
     pub(super) fn retry_source(&mut self, why: String, out: &mut Vec<TargetEffect>) {
-        self.trouble(why, out);
+        self.note_error(why, out);
         if self.promote(out) {
             return;
         }
@@ -240,31 +243,31 @@ impl TargetMove {
         self.pause(Step::OpenSource, ms, out);
     }
 
-    /// Begins a forced promotion if every gate on this side is open: the owner's death was waited
-    /// out, this move has reached the source, and the staged copy holds all that it had told.
+    /// Begins a forced promotion if the target's conditions hold: the owner has been dead long
+    /// enough, this move has reached the source, and the staged copy reaches the reported HWM.
     pub(super) fn promote(&mut self, out: &mut Vec<TargetEffect>) -> bool {
-        let (Some(deaths), Some(told)) = (self.dead, &self.told) else {
+        let (Some(deaths), Some(report)) = (self.dead, &self.report) else {
             return false;
         };
-        if told.move_id != self.move_id {
+        if report.move_id != self.move_id {
             return false;
         }
         if self.broken {
             let why = "the owner is dead and the staged copy is known to differ from what it had";
-            self.trouble(why.into(), out);
+            self.note_error(why.into(), out);
             return false;
         }
-        let told_hwm = told.manifest.hwm;
-        let covered = staged::covered_end(told.manifest.start, &self.staged);
+        let told_hwm = report.manifest.hwm;
+        let covered = staged::covered_end(report.manifest.start, &self.staged);
         let Some(staged_end) = covered.filter(|end| *end >= told_hwm) else {
             let why = format!(
                 "the owner is dead and the staged copy does not reach the high-watermark {told_hwm} \
                  that it had told; waiting for it to come back"
             );
-            self.trouble(why, out);
+            self.note_error(why, out);
             return false;
         };
-        // What lies above the told high-watermark was never visible and stays hidden.
+        // Records above the reported HWM were never visible and stay hidden.
         let hidden = (staged_end > told_hwm).then_some((told_hwm, staged_end));
         let capture = Manifest {
             segments: self
@@ -273,19 +276,19 @@ impl TargetMove {
                 .filter(|s| s.durable_len > 0)
                 .copied()
                 .collect(),
-            marks: told.manifest.marks.clone(),
-            acked: told.manifest.acked.clone(),
-            stored: told.manifest.stored.clone(),
-            cursors: told
+            marks: report.manifest.marks.clone(),
+            acked: report.manifest.acked.clone(),
+            stored: report.manifest.stored.clone(),
+            cursors: report
                 .manifest
                 .cursors
                 .iter()
                 .map(|cursor| cursor.cut(told_hwm))
                 .collect(),
             fence: hidden,
-            ..told.manifest
+            ..report.manifest
         };
-        out.push(TargetEffect::Report(Report::Promoting {
+        out.push(TargetEffect::Log(LogEvent::Promoting {
             deaths,
             staged_end,
             told_hwm,
@@ -297,7 +300,7 @@ impl TargetMove {
             hwm: told_hwm,
             capture: Some(capture),
             freeze_asks: 0,
-            place: Place::Staged,
+            stage: CopyStage::Staged,
         });
         self.enter(Step::Prepare, out);
         true
@@ -307,7 +310,7 @@ impl TargetMove {
 pub(super) fn refusal_text(refusal: &SourceRefusal) -> String {
     match refusal {
         SourceRefusal::NotOwner => "the source says that it does not own the partition".into(),
-        // Older releases do not say how far they are.
+        // Older releases do not send their applied index.
         SourceRefusal::NotYet {
             applied: RaftIndex(0),
         } => "the source does not know of the move yet".into(),

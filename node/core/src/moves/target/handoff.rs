@@ -1,13 +1,14 @@
 //! The target's side from the permission to freeze to the flip.
 //!
-//! What this file keeps true: every try that fails before its end state cancels its handoff and
-//! never proposes the flip (R15); after the rename, what happens is decided by a confirmed version of the metadata alone.
+//! Invariants: an attempt that fails before writing its end state cancels its handoff and never
+//! proposes the flip (R15); after the rename, only metadata read behind a barrier decides the
+//! copy's fate.
 
 use super::catchup::refusal_text;
 use super::verdict::{Confirmed, Verdict, flip_verdict};
 use super::{
-    Attempt, FREEZE_AGAIN_MS, FREEZE_ASKS_MAX, HANDOFF_RETRY_MS, MoveOutcome, Place,
-    ProposeOutcome, Step, TargetEffect, TargetInput, TargetMove, Told, backoff,
+    Attempt, CopyStage, FREEZE_ASKS_MAX, FREEZE_RETRY_MS, HANDOFF_RETRY_MS, MoveOutcome,
+    ProposeOutcome, SourceReport, Step, TargetEffect, TargetInput, TargetMove, backoff,
 };
 use crate::ids::{HandoffId, Offset};
 use crate::manifest::{InstallMark, Manifest};
@@ -25,13 +26,13 @@ impl Attempt {
             captured_end: Offset(0),
             hwm: Offset(0),
             freeze_asks: 0,
-            place: Place::Staged,
+            stage: CopyStage::Staged,
         }
     }
 }
 
 impl TargetMove {
-    /// The handoff of this try. The steps that name it are entered only with one.
+    /// This attempt's handoff. Steps that call this are entered only with one.
     pub(super) fn handoff(&self) -> HandoffId {
         self.attempt
             .as_ref()
@@ -90,14 +91,14 @@ impl TargetMove {
             (Step::Prepare, TargetInput::InstallPrepared) => {
                 self.local_failures = 0;
                 if self.attempt_lost() {
-                    self.give_up("the owner lives again".into(), out);
+                    self.abandon_attempt("the owner lives again".into(), out);
                 } else if self.attempt.is_some() {
                     self.install(out);
                 } else {
                     self.enter(Step::Begin, out);
                 }
             }
-            (Step::Prepare, TargetInput::WaitedForTurn) => self.turn_came(out),
+            (Step::Prepare, TargetInput::WaitedForPermit) => self.permit_wait_ended(out),
             (Step::Begin, TargetInput::Proposed(outcome)) => self.begun(outcome, out),
             (Step::AskHandoff, TargetInput::Barrier(confirmed)) => {
                 self.handoff_asked(confirmed, out);
@@ -108,9 +109,11 @@ impl TargetMove {
                 self.freeze_too_early(out);
             }
             (Step::Freeze, TargetInput::SourceRefused(refusal)) => {
-                self.give_up(refusal_text(&refusal), out);
+                self.abandon_attempt(refusal_text(&refusal), out);
             }
-            (Step::Freeze, TargetInput::SourceUnreachable { why }) => self.give_up(why, out),
+            (Step::Freeze, TargetInput::SourceUnreachable { why }) => {
+                self.abandon_attempt(why, out)
+            }
             (Step::Drain, TargetInput::Copied { staged, .. }) => {
                 self.staged = staged;
                 self.enter(Step::Finish, out);
@@ -120,18 +123,18 @@ impl TargetMove {
                 TargetInput::CopyFailed { staged, why } | TargetInput::NoRoom { staged, why },
             ) => {
                 self.staged = staged;
-                self.give_up(why, out);
+                self.abandon_attempt(why, out);
             }
             (Step::Freeze | Step::Drain, TargetInput::Interrupted) => {
-                self.give_up("the handoff was cancelled".into(), out);
+                self.abandon_attempt("the handoff was cancelled".into(), out);
             }
             (Step::Finish, TargetInput::Finished) => self.finished(out),
             (Step::Finish, TargetInput::Mismatch { why }) => {
                 self.broken = true;
-                self.give_up(why, out);
+                self.abandon_attempt(why, out);
             }
             (Step::Install | Step::Drain | Step::Finish, TargetInput::Failed { why }) => {
-                self.give_up(why, out);
+                self.abandon_attempt(why, out);
             }
             (Step::Cancel, TargetInput::Proposed(_)) => self.cancelled(out),
             (Step::Prepare, TargetInput::Failed { why }) => {
@@ -143,9 +146,9 @@ impl TargetMove {
         }
     }
 
-    /// The source went on meanwhile, so the tail is asked for again. Where the source is dead, or was found
-    /// to be written faster than it is copied, nothing is gained by that.
-    fn turn_came(&mut self, out: &mut Vec<TargetEffect>) {
+    /// Refreshes the tail, which may have grown during the wait for a permit. That is pointless if
+    /// the source is dead or the catch-up did not converge.
+    fn permit_wait_ended(&mut self, out: &mut Vec<TargetEffect>) {
         if self.attempt.is_some() || matches!(self.ending, Some(Err(_))) {
             self.enter(Step::Prepare, out);
         } else {
@@ -157,13 +160,13 @@ impl TargetMove {
     fn begun(&mut self, outcome: ProposeOutcome, out: &mut Vec<TargetEffect>) {
         match outcome {
             ProposeOutcome::Done { index } => self.recorded(HandoffId(index.0), out),
-            // Unknown, or recorded by an earlier proposal whose answer was lost, or the move is
-            // over: a confirmed version tells which.
+            // The outcome is unknown, or an earlier proposal with a lost answer recorded the
+            // handoff, or the move is over. A barrier shows which.
             ProposeOutcome::Refused(_) | ProposeOutcome::Unknown => {
                 self.enter(Step::AskHandoff, out);
             }
             ProposeOutcome::NotProposed => {
-                self.trouble(
+                self.note_error(
                     "no leader could be reached to record the handoff".into(),
                     out,
                 );
@@ -179,21 +182,22 @@ impl TargetMove {
         self.install(out);
     }
 
-    fn reach(&mut self, place: Place) {
+    fn set_stage(&mut self, stage: CopyStage) {
         if let Some(attempt) = &mut self.attempt {
-            attempt.place = place;
+            attempt.stage = stage;
         }
     }
 
-    /// A rename that fails may have taken place; the roll-back looks.
+    /// Marks the copy as installed first, because a rename that reports failure may have happened.
+    /// The rollback checks.
     fn install(&mut self, out: &mut Vec<TargetEffect>) {
-        self.reach(Place::Installed);
+        self.set_stage(CopyStage::Installed);
         self.enter(Step::Install, out);
     }
 
     fn installed(&mut self, out: &mut Vec<TargetEffect>) {
-        if self.over() || self.attempt_lost() {
-            self.give_up("the permission to flip is over".into(), out);
+        if self.move_is_over() || self.attempt_lost() {
+            self.abandon_attempt("the permission to flip is over".into(), out);
         } else if self.mark().handoff_id.is_some() {
             self.enter(Step::Freeze, out);
         } else {
@@ -202,10 +206,10 @@ impl TargetMove {
     }
 
     fn finished(&mut self, out: &mut Vec<TargetEffect>) {
-        self.reach(Place::Captured);
-        // Nothing was proposed yet, and still this node may own the copy: as the heir of an
-        // owner that was given up, whose epoch ended as the flip would have ended it.
-        let lost = self.over() || self.attempt_lost();
+        self.set_stage(CopyStage::Captured);
+        // No flip was proposed, yet this node may own the copy: it may have inherited the partition
+        // from a forgotten owner, which ends the epoch as a flip would.
+        let lost = self.move_is_over() || self.attempt_lost();
         self.enter(if lost { Step::AskFlip } else { Step::Flip }, out);
     }
 
@@ -223,12 +227,13 @@ impl TargetMove {
         match target.map(|t| t.handoff) {
             // Only this worker begins handoffs of this move.
             Some(Some(handoff_id)) => self.recorded(handoff_id, out),
-            // Not recorded (yet), or refused because somebody is dead. Time has passed, so the tail
-            // is copied once more first. Should a lost one still arrive, the next one is refused,
-            // and this question is asked again.
+            // The handoff is not recorded yet, or was refused because a node is dead. Time has
+            // passed, so the tail is copied again first. If the lost proposal still arrives, the
+            // next one is refused and leads back here.
             Some(None) => {
-                self.trouble("the handoff was not recorded".into(), out);
-                // An owner that answers here and is dead to the leader gets no handoff, ever.
+                self.note_error("the handoff was not recorded".into(), out);
+                // An owner that the leader considers dead never gets a handoff, even if it answers
+                // this node.
                 if !self.promote(out) {
                     self.retry_leader(Step::OpenSource, out);
                 }
@@ -244,15 +249,15 @@ impl TargetMove {
             attempt.freeze_asks
         });
         if asks >= FREEZE_ASKS_MAX || self.handoff_lost() {
-            self.give_up("the source has not applied the handoff".into(), out);
+            self.abandon_attempt("the source has not applied the handoff".into(), out);
         } else {
-            self.pause(Step::Freeze, FREEZE_AGAIN_MS, out);
+            self.pause(Step::Freeze, FREEZE_RETRY_MS, out);
         }
     }
 
     fn frozen(&mut self, capture: Manifest, out: &mut Vec<TargetEffect>) {
         self.manifest = capture.clone();
-        self.told = Some(Told {
+        self.report = Some(SourceReport {
             move_id: self.move_id,
             manifest: Manifest {
                 segments: Vec::new(),
@@ -267,9 +272,9 @@ impl TargetMove {
         self.enter(Step::Drain, out);
     }
 
-    /// This try cannot go on: the handoff, if any, is taken back, and the catch-up begins anew.
-    fn give_up(&mut self, why: String, out: &mut Vec<TargetEffect>) {
-        self.trouble(why, out);
+    /// Abandons this attempt: cancels its handoff, if any, and restarts the catch-up.
+    fn abandon_attempt(&mut self, why: String, out: &mut Vec<TargetEffect>) {
+        self.note_error(why, out);
         if self
             .attempt
             .as_ref()
@@ -281,11 +286,10 @@ impl TargetMove {
         }
     }
 
-    /// The handoff is cancelled, or will be by the owner's own clock: either way this worker has
-    /// no more use for it. Pauses, longer after each failure in a row, so that a partition is not
-    /// frozen again and again.
+    /// Continues after the cancel was proposed; if it was lost, the owner's timeout cancels the
+    /// handoff. Backs off, so that repeated failures do not keep freezing the partition.
     fn cancelled(&mut self, out: &mut Vec<TargetEffect>) {
-        if self.place() != Place::Staged {
+        if self.stage() != CopyStage::Staged {
             self.enter(Step::AskFlip, out);
             return;
         }
@@ -318,7 +322,7 @@ impl TargetMove {
                 ),
             ) => self.enter(Step::AskFlip, out),
             (Step::AskFlip, TargetInput::Barrier(None)) => {
-                self.trouble(
+                self.note_error(
                     "no leader could be reached to learn about the flip".into(),
                     out,
                 );
@@ -337,7 +341,8 @@ impl TargetMove {
                 self.end(outcome, out);
             }
             (Step::RollBack, TargetInput::Failed { why }) => {
-                // An heir's copy is not taken back, and not while it is refused for ever.
+                // An inherited copy cannot be rolled back, so ask again instead of retrying
+                // forever.
                 let step = if self.owns_next() {
                     Step::AskFlip
                 } else {
@@ -346,7 +351,7 @@ impl TargetMove {
                 self.retry_local(step, why, out);
             }
             (Step::Serve, TargetInput::Failed { why }) => {
-                // The partition may have gone on meanwhile: ask before serving again.
+                // The partition may have moved on meanwhile, so ask before serving again.
                 self.retry_local(Step::AskFlip, why, out);
             }
             (_, other) => self.unexpected(step, &other, out),
@@ -354,9 +359,9 @@ impl TargetMove {
     }
 
     fn flip_asked(&mut self, confirmed: &Confirmed, out: &mut Vec<TargetEffect>) {
-        let mark = match self.place() {
-            Place::Captured => self.mark(),
-            Place::Staged | Place::Installed => InstallMark::no_capture(self.move_id),
+        let mark = match self.stage() {
+            CopyStage::Captured => self.mark(),
+            CopyStage::Staged | CopyStage::Installed => InstallMark::no_capture(self.move_id),
         };
         match flip_verdict(confirmed, &self.me, self.next_copy(), mark) {
             Verdict::Flipped => self.enter(Step::Serve, out),
@@ -372,24 +377,24 @@ impl TargetMove {
         }
     }
 
-    /// The flip may still be applied. It is proposed again: the guards let it be applied once.
+    /// Proposes a flip that is still open again. The guards let it apply only once.
     fn flip_again(&mut self, confirmed: &Confirmed, out: &mut Vec<TargetEffect>) {
         if let Some(view) = &confirmed.assignment {
             self.from.clone_from(&view.owner);
         }
         let dead = confirmed
             .owner
-            .filter(|life| life.status == MemberStatus::Dead)
-            .map(|life| life.deaths);
+            .filter(|liveness| liveness.status == MemberStatus::Dead)
+            .map(|liveness| liveness.deaths);
         let waited_out = self.dead;
         let Some(attempt) = &mut self.attempt else {
             return;
         };
         if attempt.handoff_id.is_none() {
-            // Found installed, or the owner has died once more since: the death to be named is the
-            // one that stands, and only once it was waited out.
+            // The copy was found installed, or the owner has died again. The promotion must name
+            // the current death, and only after the full wait.
             if dead.is_none() || dead != waited_out {
-                self.trouble(
+                self.note_error(
                     "waiting until the owner has been dead for long enough".into(),
                     out,
                 );
@@ -407,8 +412,8 @@ impl TargetMove {
         self.ending = None;
         self.compared = false;
         self.staged.clear();
-        if self.over() {
-            self.wind_up(out);
+        if self.move_is_over() {
+            self.close_move(out);
             return;
         }
         let ms = backoff(HANDOFF_RETRY_MS, &mut self.handoff_failures);

@@ -1,7 +1,7 @@
-//! What happens to the target's worker, and what it asks for.
+//! Inputs and effects of the target's worker.
 //!
-//! What this file keeps true: every effect that asks for something is answered by exactly one
-//! input, named at the effect; an answer that was lost is an input too.
+//! Invariants: every effect that needs an answer gets exactly one input, listed at the effect; a
+//! lost answer is an input too.
 
 use super::verdict::Confirmed;
 use crate::ids::{CopyId, DeathGeneration, HandoffId, MoveId, Offset, RaftIndex};
@@ -13,81 +13,81 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// What the source told in one answer; kept together, saved together with the staged copy. The
-/// promote gate compares with it, and a promotion takes its HWM, frontier, marks and start from it.
+/// The partition's state from one answer of the source, saved with the staged copy. A promotion
+/// checks the copy against it, and takes its HWM, frontier, marks and start from it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Told {
-    /// The move in which it was told (rule R12).
+pub struct SourceReport {
+    /// The move that received the report (rule R12).
     pub move_id: MoveId,
-    /// The partition then, without its segments.
+    /// The source's manifest, without segments.
     pub manifest: Manifest,
 }
 
-/// What became of a proposal.
+/// The outcome of a Raft proposal.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum ProposeOutcome {
-    /// Applied.
+    /// The command was applied.
     Done {
-        /// The log index.
+        /// The command's log index.
         index: RaftIndex,
     },
-    /// A guard refused it when it was applied.
+    /// A guard refused the command when it was applied.
     Refused(Refusal),
-    /// It may or may not be applied, now or later.
+    /// The command may or may not be applied, now or later.
     Unknown,
-    /// Certainly not proposed.
+    /// The command was certainly not proposed.
     NotProposed,
 }
 
-/// What happens to the worker.
+/// An event for the worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TargetInput {
-    /// Begin.
+    /// Starts the worker.
     Start,
     /// Metadata up to `index` is applied here.
     AssignmentApplied {
-        /// The version.
+        /// The metadata version.
         index: RaftIndex,
-        /// The partition in it; `None`: the topic is gone.
+        /// The partition's assignment in that version; `None` if the topic is gone.
         assignment: Option<Assignment>,
     },
     /// The owner has been dead for the force-promote time, as far as this node can tell.
     OwnerDeadLongEnough {
-        /// Which death.
+        /// The death that a promotion must name.
         deaths: DeathGeneration,
     },
-    /// The owner lives (again).
+    /// The owner is alive, or the death that was being timed has ended.
     OwnerAlive,
 
     /// Answers CheckLocal: no real copy of the partition is on this node.
     LocalClear,
     /// Answers CheckLocal: this copy is to be salvaged and reclaimed first (rule R1).
     LocalOccupied {
-        /// The copy.
+        /// The old copy on this node.
         copy: CopyId,
     },
-    /// Answers OpenStaging, SetAside, ResetStaging and TrimStaging: what is staged and durable now.
+    /// Answers OpenStaging, SetAside, ResetStaging and TrimStaging with the durable staged state.
     StagingReady {
         /// Staged segments with their running digests, in offset order.
         staged: Vec<SegmentState>,
-        /// What was saved with it under this move, if anything.
-        told: Option<Told>,
+        /// The report saved in this move, if any.
+        report: Option<SourceReport>,
     },
     /// Answers OpenSource.
     SourceOpened {
-        /// The partition at the source.
+        /// The source's current manifest.
         manifest: Manifest,
-        /// W, bytes/s.
+        /// The partition's write rate, W.
         write_bytes_per_s: u64,
     },
     /// Answers OpenSource, CheckPrefixes, RefreshSource and FreezeSource: no answer came.
     SourceUnreachable {
-        /// Why, for people.
+        /// The cause, for logs and operators.
         why: String,
     },
     /// Answers the same four: the source refused.
     SourceRefused(SourceRefusal),
-    /// Answers CheckPrefixes.
+    /// Answers CheckPrefixes with the source's comparison.
     PrefixesChecked {
         /// The segments whose staged prefix is the same at the source.
         matching: Vec<SegmentId>,
@@ -98,42 +98,42 @@ pub enum TargetInput {
         staged: Vec<SegmentState>,
         /// Bytes of these ranges.
         bytes: u64,
-        /// Time taken, in µs.
+        /// Time taken to copy them.
         elapsed_us: u64,
     },
     /// Answers CopyRanges: the channel broke, or bytes did not verify.
     CopyFailed {
-        /// What is staged nevertheless, as a restart would find it.
+        /// The staged segments that a restart would find.
         staged: Vec<SegmentState>,
-        /// Why, for people.
+        /// The cause, for logs and operators.
         why: String,
     },
     /// Answers CopyRanges: this node's disk has no room for the rest.
     NoRoom {
-        /// What is staged and durable nevertheless.
+        /// The segments that are staged and durable so far.
         staged: Vec<SegmentState>,
-        /// Why, for people.
+        /// The cause, for logs and operators.
         why: String,
     },
-    /// Answers SteerSource: it steers.
+    /// Answers SteerSource: the source is steering.
     Steered {
-        /// The partition at the source.
+        /// The source's current manifest.
         manifest: Manifest,
-        /// W, bytes/s.
+        /// The partition's write rate, W.
         write_bytes_per_s: u64,
     },
-    /// Answers RefreshSource; and SteerSource, where the source does not steer or no longer does.
+    /// Answers RefreshSource, and SteerSource if the source is not steering.
     Refreshed {
-        /// The partition at the source.
+        /// The source's current manifest.
         manifest: Manifest,
-        /// W, bytes/s.
+        /// The partition's write rate, W.
         write_bytes_per_s: u64,
     },
     /// Answers PrepareInstall.
     InstallPrepared,
-    /// Answers PrepareInstall: nothing was done. Other moves into this node were being handed over, this one
-    /// has waited for its turn, and it has the turn now.
-    WaitedForTurn,
+    /// Answers PrepareInstall: nothing was prepared, because the move had to wait for a handoff
+    /// permit. The next PrepareInstall does not wait.
+    WaitedForPermit,
     /// Answers Propose.
     Proposed(ProposeOutcome),
     /// Answers FreezeSource.
@@ -143,38 +143,38 @@ pub enum TargetInput {
     },
     /// Answers FinishStaging: the staged copy is the capture, bit for bit, and recovers to it.
     Finished,
-    /// Answers FinishStaging: it is not.
+    /// Answers FinishStaging: the staged copy differs from the capture.
     Mismatch {
-        /// What differs, for people.
+        /// The difference, for logs and operators.
         why: String,
     },
     /// Answers Install.
     Installed,
-    /// Answers QueryBarrier; `None`: no leader confirmed it.
+    /// Answers QueryBarrier; `None` if no leader confirmed the barrier.
     Barrier(Option<Confirmed>),
     /// Answers RollBack.
     RolledBack,
     /// Answers Serve.
     Serving,
-    /// Answers CloseSource, whatever became of it.
+    /// Answers CloseSource, whether or not the call succeeded.
     SourceClosed,
     /// Answers Wait.
     Timer,
     /// Answers Interrupt, unless the operation's own answer came first.
     Interrupted,
-    /// Answers any effect on this node's own disk or shard, and Serve: it failed.
+    /// Answers any effect on this node's disk or shard, including Serve, that failed.
     Failed {
-        /// Why, for people.
+        /// The cause, for logs and operators.
         why: String,
     },
     /// The node stops.
     Shutdown,
 }
 
-/// A stretch of one segment to be copied.
+/// A byte range of one segment to copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct CopyRange {
-    /// The segment.
+    /// The segment that holds the range.
     pub segment: SegmentId,
     /// First byte; equals the staged length.
     pub from: u64,
@@ -182,10 +182,10 @@ pub struct CopyRange {
     pub to: u64,
 }
 
-/// What the worker asks for. At most one effect that wants an answer is outstanding.
+/// An action for the shell. At most one effect that needs an answer is outstanding.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum TargetEffect {
-    /// Ask the partition's shard what is here. Answer: LocalClear, LocalOccupied or Failed.
+    /// Ask the partition's shard for local copies. Answer: LocalClear, LocalOccupied or Failed.
     CheckLocal,
     /// Open the staging of this move, or adopt the newest one of an earlier move of the partition,
     /// or create it. Answer: StagingReady or Failed.
@@ -195,156 +195,155 @@ pub enum TargetEffect {
     /// Ask the source whether these staged prefixes are its own (rule R4). Answer: PrefixesChecked,
     /// SourceUnreachable or SourceRefused.
     CheckPrefixes {
-        /// Staged segments.
+        /// The staged segments that are shorter than the source's.
         staged: Vec<SegmentState>,
     },
-    /// The staged bytes are not the source's: keep them aside, until the owner serves, and begin an
+    /// The staged bytes are not the source's: set them aside until the owner serves, and begin an
     /// empty staging. Answer: StagingReady or Failed.
     SetAside {
         /// As in ResetStaging.
         decayed: Vec<SegmentId>,
     },
-    /// The staged bytes are a broken copy of what the source holds: begin an empty staging.
-    /// Answer: StagingReady or Failed.
+    /// The staged bytes are a damaged copy of the source's: begin an empty staging. Answer:
+    /// StagingReady or Failed.
     ResetStaging {
-        /// Segments that the source holds otherwise although it does not write to them any more, or
-        /// not at all: what is staged of them without damage may be the only good copy, and is kept
-        /// for the operator.
+        /// Staged segments that the source has lost, or has sealed with other contents. If intact,
+        /// they may be the only good copy, so they are kept for the operator.
         decayed: Vec<SegmentId>,
     },
     /// Drop staged segments that the source no longer keeps. Answer: StagingReady or Failed.
     TrimStaging {
-        /// What stays.
+        /// The segments to keep.
         keep: Vec<SegmentId>,
     },
-    /// Copy these ranges, in this order, verify frames as they arrive and write them. Durable now and
-    /// then, with a saved staged manifest, so that a restart goes on from there; as a whole with
-    /// PrepareInstall, or, in the freeze, with FinishStaging. Answer: Copied, CopyFailed
-    /// or NoRoom.
+    /// Copy these ranges in order, verifying frames on arrival. Periodic checkpoints let a restart
+    /// resume; PrepareInstall, or FinishStaging in the freeze, makes the rest durable. Answer:
+    /// Copied, CopyFailed or NoRoom.
     CopyRanges {
-        /// The ranges.
+        /// The bytes that the staging lacks.
         ranges: Vec<CopyRange>,
         /// The node's rate limit applies.
         throttled: bool,
         /// The source is frozen: renew its time to live for this handoff as bytes arrive.
         renew: Option<HandoffId>,
-        /// Saved durably now and then, and as a whole with PrepareInstall.
-        told: Told,
+        /// The report that covers the ranges. It is saved periodically, and by PrepareInstall.
+        report: SourceReport,
     },
-    /// Ask the source how it stands. Answer: Refreshed, SourceUnreachable or SourceRefused.
+    /// Fetch the source's current manifest. Answer: Refreshed, SourceUnreachable or SourceRefused.
     RefreshSource,
-    /// The same, and ask it to steer these records to siblings. Answer: as above, or Steered.
+    /// Like RefreshSource, and ask the source to steer these records to siblings. Answer: as for
+    /// RefreshSource, or Steered.
     SteerSource(crate::moves::Steer),
-    /// Do everything that can be done before the freeze, and save `told`; few moves into a node are handed over
-    /// at once, so that their syncs do not wait for one another in a freeze. Answer: InstallPrepared,
-    /// WaitedForTurn or Failed.
+    /// Do all work that can precede the freeze, and save `report`. This needs a handoff permit, so
+    /// that the syncs of many moves do not queue inside their freezes. Answer: InstallPrepared,
+    /// WaitedForPermit or Failed.
     PrepareInstall {
-        /// The copy to be.
+        /// The copy's identity after the flip.
         next: CopyId,
-        /// What the source told.
-        told: Told,
+        /// The source's latest report.
+        report: SourceReport,
     },
     /// Propose a command. Answer: Proposed.
     Propose(Command),
     /// Freeze the source. Answer: Frozen, SourceUnreachable or SourceRefused.
     FreezeSource {
-        /// The recorded permission.
+        /// The handoff that permits the freeze.
         handoff_id: HandoffId,
     },
     /// Check the installed copy against the capture, write its end state and the mark, sync. Answer:
     /// Finished, Mismatch or Failed.
     FinishStaging {
-        /// The capture.
+        /// The manifest that the copy must match.
         capture: Manifest,
-        /// The mark (rule R3).
+        /// The install mark to write (rule R3).
         mark: InstallMark,
-        /// The copy to be.
+        /// The copy's identity after the flip.
         next: CopyId,
     },
     /// Rename the staged copy into its real place, marked as having no capture (R15). Answer: Installed or Failed.
     Install {
-        /// The copy to be.
+        /// The copy's identity after the flip.
         next: CopyId,
     },
     /// Read the metadata behind a barrier through the leader. Answer: Barrier.
     QueryBarrier,
-    /// Take the installed copy back into the staging of this move; nothing to do when it is not
-    /// installed. Answer: RolledBack or Failed.
+    /// Move the installed copy back into this move's staging; does nothing if it is not installed.
+    /// Answer: RolledBack or Failed.
     RollBack {
-        /// The copy.
+        /// The installed copy.
         copy: CopyId,
     },
-    /// Tell the shard that the copy is its own now. Answer: Serving or Failed.
+    /// Ask the shard to serve the copy. Answer: Serving or Failed.
     Serve {
-        /// The copy.
+        /// The installed copy.
         copy: CopyId,
     },
-    /// Close the copy session, as well as it goes. Answer: SourceClosed.
+    /// Close the copy session, on a best-effort basis. Answer: SourceClosed.
     CloseSource,
-    /// Answer: Timer.
+    /// Sleep. Answer: Timer.
     Wait {
-        /// For this long.
+        /// The length of the sleep.
         ms: u64,
     },
-    /// Stop the outstanding operation (a copy, a wait or a call to the source). Answer: its own, if
-    /// it came first, or Interrupted.
+    /// Cancel the outstanding operation (a copy, a wait or a call to the source). Answer: the
+    /// operation's own if it finished first, else Interrupted.
     Interrupt,
-    /// Something worth a line in the log.
-    Report(Report),
+    /// Write a line to the log. No answer.
+    Log(LogEvent),
     /// The worker has ended; no effect follows.
     Done {
-        /// How.
+        /// How the move ended.
         outcome: MoveOutcome,
     },
 }
 
-/// Something worth a line in the log.
+/// An event of a move that the shell logs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Report {
+pub enum LogEvent {
     /// A pass ended.
     Pass {
-        /// Its number, from 1.
+        /// The pass's number, from 1.
         pass: u32,
         /// Bytes copied.
         bytes: u64,
-        /// In µs.
+        /// The pass's duration.
         elapsed_us: u64,
-        /// Bytes left by now.
+        /// Bytes left after the pass.
         tail: u64,
     },
     /// The tail is short enough.
     Converged {
         /// Bytes left.
         tail: u64,
-        /// The bound.
+        /// The largest tail that counts as converged, in bytes.
         lag_bound: u64,
     },
     /// The tail does not shrink; the source is asked to steer.
     Stalled {
         /// Bytes left.
         tail: u64,
-        /// Why.
+        /// The trend that ended plain passes.
         why: Stall,
     },
     /// The tail will not become short; the freeze will drain it.
     NotConverged {
         /// Bytes left.
         tail: u64,
-        /// Why.
+        /// The trend that ended the catch-up.
         why: Stall,
     },
-    /// Something failed and is tried again.
-    Trouble {
-        /// What, for people.
+    /// An operation failed and will be retried.
+    Retrying {
+        /// The cause, for logs and operators.
         why: String,
     },
     /// The owner is dead and the staged copy is being promoted.
     Promoting {
         /// The owner's death.
         deaths: DeathGeneration,
-        /// What the copy reaches.
+        /// The offset after the last staged record.
         staged_end: Offset,
-        /// What the owner had told.
+        /// The HWM in the owner's last report.
         told_hwm: Offset,
     },
 }
@@ -355,19 +354,19 @@ pub enum Report {
 pub enum MoveOutcome {
     /// This node owns and serves the partition.
     Flipped,
-    /// It owned the partition and has lost it again since; the copy is an ended one.
+    /// This node owned the partition and has since lost it, so its copy is an ended one.
     FlippedAndEnded,
-    /// The metadata shows another move, or another owner; the staged copy is left for the next one or for
-    /// clearing away.
+    /// The metadata shows another move or another owner. The staging is left for a later move or
+    /// the janitor.
     Superseded,
-    /// The metadata shows no move any more, and the partition where it was: an operator or the planner took the move
-    /// back. What is staged is left as above.
+    /// An operator or the planner cancelled the move, and the owner is unchanged. The staging is
+    /// left as for `Superseded`.
     Cancelled,
-    /// This node's disk had no room, and the slot was given up; what is staged may go as soon as the
-    /// owner says that it serves.
+    /// This node's disk was full and the slot was given up. The staging may be deleted as soon as
+    /// the owner confirms that it serves.
     NoRoom,
     /// The topic was deleted; the staged copy is of no use.
     TopicGone,
-    /// The node stops; the next start goes on.
+    /// The node is stopping; the move resumes at its next start.
     Stopped,
 }

@@ -1,6 +1,6 @@
-//! How a move stands, as `cluster moves` shows it.
+//! The progress of a move, as `narad cluster moves` shows it.
 //!
-//! What this file keeps true: it only describes; nothing decides on it.
+//! Invariants: progress is for display; no decision of the worker depends on it.
 
 use super::{State, Step, TargetMove};
 use crate::ids::{MoveId, NodeId, PartitionKey};
@@ -9,13 +9,13 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// Where a move is.
+/// The phase of a move at its target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MovePhase {
     /// Not begun, or an old copy is in the way.
     Waiting,
-    /// The copy session is being opened (also: the source does not answer).
+    /// The copy session is being opened, or the source does not answer.
     Opening,
     /// Copying while produce flows.
     CatchUp,
@@ -23,7 +23,7 @@ pub enum MovePhase {
     Freezing,
     /// The source is frozen; the tail is drained and checked.
     Finalizing,
-    /// The copy is installed and the flip is asked for.
+    /// The copy is installed and the flip is proposed.
     Flipping,
     /// Whether the flip took place is not known.
     Unknown,
@@ -31,28 +31,28 @@ pub enum MovePhase {
     RollingBack,
     /// Flipped; the shard opens the copy.
     TakingOver,
-    /// Over.
+    /// The move is over.
     Ended,
 }
 
-/// How a move stands.
+/// A snapshot of one move's progress.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct MoveProgress {
-    /// The partition.
+    /// The moving partition.
     pub key: PartitionKey,
-    /// The move.
+    /// The log index that began the move.
     pub move_id: MoveId,
-    /// The owner that it is taken from.
+    /// The source node.
     pub from: NodeId,
-    /// Where it is.
+    /// The worker's current phase.
     pub phase: MovePhase,
     /// Bytes staged and durable.
     pub bytes_done: u64,
-    /// Bytes that the source had beyond them when it was last asked.
+    /// Bytes not yet staged, by the source's latest manifest.
     pub bytes_left: u64,
-    /// B, bytes/s, once measured.
+    /// The copy bandwidth, B, once measured.
     pub bytes_per_s: Option<u64>,
-    /// W, bytes/s, as the source told last.
+    /// The write rate, W, as the source last reported it.
     pub write_bytes_per_s: u64,
     /// Passes of the latest catch-up.
     pub passes: u32,
@@ -60,11 +60,11 @@ pub struct MoveProgress {
     pub tails: Vec<u64>,
     /// Whether the latest catch-up converged, once it ended.
     pub converged: Option<bool>,
-    /// Why it did not.
+    /// Why the catch-up did not converge.
     pub stall: Option<Stall>,
     /// Handoffs begun.
     pub handoffs: u32,
-    /// The latest trouble, for people.
+    /// The latest error, for operators.
     pub last_error: Option<String>,
 }
 

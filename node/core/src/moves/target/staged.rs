@@ -1,20 +1,21 @@
-//! Comparing what is staged with what the source says: what is left to copy, what may stay.
+//! Compares staged segments with the source's manifest, to find the bytes to keep and the bytes to
+//! copy.
 //!
-//! What this file keeps true: a staged segment counts only if the source has it under the same
-//! identity, at least as long, and with the same digest at the same length.
+//! Invariants: a staged segment counts only if the source has it under the same identity, at least
+//! as long, and with the same digest at the same length.
 
 use super::CopyRange;
 use crate::ids::Offset;
 use crate::manifest::{Manifest, SegmentId, SegmentState};
 use alloc::vec::Vec;
 
-/// How the staged bytes relate to the source's, as far as its manifest tells.
+/// How the staged bytes relate to the source's, as far as the manifest shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Comparison {
-    /// Equal wherever both speak of the same length; `ask` of the staged prefixes are shorter than
-    /// the source's, so only the source can tell.
+    /// Digests are equal wherever lengths are equal. Only the source can verify shorter staged
+    /// prefixes.
     Prefix {
-        /// Number of such prefixes.
+        /// The number of shorter prefixes.
         ask: usize,
     },
     /// The source no longer keeps the first of the staged segments.
@@ -36,7 +37,6 @@ fn is_stale(manifest: &Manifest, segment: &SegmentState) -> bool {
             .is_none_or(|first| segment.id < first.id)
 }
 
-/// Compares.
 pub(super) fn compare(manifest: &Manifest, staged: &[SegmentState]) -> Comparison {
     let mut ask = 0;
     let mut stale = false;
@@ -57,13 +57,12 @@ pub(super) fn compare(manifest: &Manifest, staged: &[SegmentState]) -> Compariso
     }
 }
 
-/// Whether the source writes to this segment no more.
 pub(super) fn is_sealed(manifest: &Manifest, id: SegmentId) -> bool {
     find(manifest, id).is_some_and(|own| own.sealed)
 }
 
-/// Staged segments that contradict what the source says of them now, although it does not write to
-/// them: its disk may have lost what is staged here.
+/// Staged segments that the source has lost, or has sealed with other contents. The source's disk
+/// may have lost data that is staged here.
 pub(super) fn decayed(manifest: &Manifest, staged: &[SegmentState]) -> Vec<SegmentId> {
     let contradicts = |s: &&SegmentState| match find(manifest, s.id) {
         None => !is_stale(manifest, s),
@@ -73,8 +72,8 @@ pub(super) fn decayed(manifest: &Manifest, staged: &[SegmentState]) -> Vec<Segme
         }
         Some(_) => false,
     };
-    let held = staged.iter().filter(|s| s.durable_len > 0);
-    held.filter(contradicts).map(|s| s.id).collect()
+    let nonempty = staged.iter().filter(|s| s.durable_len > 0);
+    nonempty.filter(contradicts).map(|s| s.id).collect()
 }
 
 /// Staged prefixes that are shorter than the source's.
@@ -103,7 +102,7 @@ fn staged_len(staged: &[SegmentState], id: SegmentId) -> u64 {
         .map_or(0, |s| s.durable_len)
 }
 
-/// What is left to copy, in order.
+/// The ranges left to copy, in order.
 pub(super) fn ranges(manifest: &Manifest, staged: &[SegmentState]) -> Vec<CopyRange> {
     manifest
         .segments
@@ -117,35 +116,35 @@ pub(super) fn ranges(manifest: &Manifest, staged: &[SegmentState]) -> Vec<CopyRa
         .collect()
 }
 
-/// Keeps the first `most` bytes of the ranges.
-pub(super) fn cut(ranges: &mut Vec<CopyRange>, mut most: u64) {
+/// Keeps the first `max_bytes` of the ranges.
+pub(super) fn cut(ranges: &mut Vec<CopyRange>, mut max_bytes: u64) {
     ranges.retain_mut(|range| {
-        let len = most.min(range.to - range.from);
+        let len = max_bytes.min(range.to - range.from);
         range.to = range.from + len;
-        most -= len;
+        max_bytes -= len;
         len > 0
     });
 }
 
-/// Bytes left to copy. The lengths are a peer's: their sum may be too large for a number.
+/// Bytes left to copy. The lengths come from a peer, so their sum may overflow.
 pub(super) fn tail_bytes(manifest: &Manifest, staged: &[SegmentState]) -> u64 {
     let ranges = ranges(manifest, staged);
     let lens = ranges.iter().map(|range| range.to - range.from);
     lens.fold(0, u64::saturating_add)
 }
 
-/// What a staged copy alone recovers to: the offset after its last record, if its segments follow
-/// one another without a hole from `start` on. `None` when there is a hole.
+/// The offset after the last staged record, if the segments are contiguous from `start`; `None` if
+/// there is a hole.
 pub(super) fn covered_end(start: Offset, staged: &[SegmentState]) -> Option<Offset> {
-    let mut held = staged.iter().filter(|s| s.durable_len > 0);
-    let Some(first) = held.next() else {
+    let mut nonempty = staged.iter().filter(|s| s.durable_len > 0);
+    let Some(first) = nonempty.next() else {
         return Some(start);
     };
     if first.id.base > start {
         return None;
     }
     let mut end = first.end;
-    for segment in held {
+    for segment in nonempty {
         if segment.id.base != end {
             return None;
         }
@@ -208,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_the_source_cannot_have_written_since_counts_as_decayed() {
+    fn only_sealed_or_lost_segments_count_as_decayed() {
         let sealed = |base, len, digest, end| SegmentState {
             sealed: true,
             ..segment(base, len, digest, end)
@@ -227,14 +226,14 @@ mod tests {
             segment(30, 100, 1, 40),
             segment(40, 100, 1, 50),
         ];
-        // A shorter prefix is asked for; the active segment may have been cut and written anew; one
-        // that the source does not name at all is gone there.
+        // A shorter prefix needs the source's check, and the active segment may have been truncated
+        // and rewritten. A segment missing from the manifest is lost at the source.
         assert_eq!(decayed(&m, &staged), vec![staged[1].id, staged[4].id]);
         assert!(is_sealed(&m, staged[2].id) && !is_sealed(&m, staged[3].id));
     }
 
     #[test]
-    fn what_retention_deleted_at_the_source_is_dropped_here() {
+    fn segments_that_retention_deleted_at_the_source_are_dropped() {
         let m = manifest(10, vec![segment(10, 50, 7, 20)]);
         let staged = [segment(0, 100, 6, 10), segment(10, 50, 7, 20)];
         assert_eq!(compare(&m, &staged), Comparison::Stale);

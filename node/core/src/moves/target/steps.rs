@@ -1,35 +1,35 @@
-//! The steps of the target's worker: the operation that each of them asks for, what may be stopped,
-//! and how long is paused before one is tried again.
+//! The steps of the target's worker: each step's effect, whether it can be interrupted, and its
+//! retry backoff.
 //!
-//! What this file keeps true: a step asks for exactly one effect; every pause is bounded.
+//! Invariants: a step requests exactly one effect; every pause is bounded.
 
-use super::{TargetEffect, TargetMove, Told, staged};
+use super::{SourceReport, TargetEffect, TargetMove, staged};
 use crate::ids::{CopyId, DeathGeneration, HandoffId, Offset};
 use crate::manifest::Manifest;
 use crate::meta::Command;
 use alloc::vec::Vec;
 
-/// First and longest pause before the source is asked again, in ms.
+/// Initial and longest backoff for calls to the source.
 pub(super) const SOURCE_RETRY_MS: (u64, u64) = (50, 2_000);
-/// Times in a row that a source may not know of the move yet before that is told as what holds it up: with
-/// the pauses between them 750 ms, in which a follower that is not behind has heard of it.
-pub(super) const NOT_YET_QUIET: u32 = 4;
-/// First and longest pause before a failed local step is tried again, in ms.
+/// Consecutive `NotYet` refusals that are not reported as errors. Their backoff totals 750 ms, in
+/// which a follower that is not lagging applies the move.
+pub(super) const NOT_YET_QUIET_RETRIES: u32 = 4;
+/// Initial and longest backoff for a failed local step.
 pub(super) const LOCAL_RETRY_MS: (u64, u64) = (200, 10_000);
-/// First and longest pause before another handoff is tried after one that failed, in ms.
+/// Initial and longest backoff after a failed handoff.
 pub(super) const HANDOFF_RETRY_MS: (u64, u64) = (250, 30_000);
-/// First and longest pause before the leader is asked again, in ms.
+/// Initial and longest backoff for calls to the leader.
 pub(super) const LEADER_RETRY_MS: (u64, u64) = (50, 1_000);
-/// Pause before a Freeze that came too early is asked again, in ms.
-pub(super) const FREEZE_AGAIN_MS: u64 = 10;
-/// How often a Freeze that came too early is asked before the handoff is given up.
+/// Pause before repeating a Freeze that came too early.
+pub(super) const FREEZE_RETRY_MS: u64 = 10;
+/// Most early Freeze calls before the handoff is cancelled.
 pub(super) const FREEZE_ASKS_MAX: u32 = 50;
 
-/// First and longest pause before a copy is tried again for which there was no room, in ms.
+/// Initial and longest backoff for a copy that found the disk full.
 pub(super) const ROOM_RETRY_MS: (u64, u64) = (500, 4_000);
-/// How often it is tried again before the slot is given up: about ten seconds, in which other copies
-/// may end and retention may run.
-pub(super) const ROOM_TRIES: u32 = 5;
+/// Retries on a full disk before the slot is given up: about ten seconds, in which other copies may
+/// end and retention may run.
+pub(super) const ROOM_RETRIES: u32 = 5;
 
 /// One operation of the worker; each asks for one effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -60,7 +60,7 @@ pub(super) enum Step {
 }
 
 impl Step {
-    /// May be stopped half way without leaving anything unknown behind.
+    /// Whether the step can be cancelled midway without leaving an unknown outcome.
     pub(super) fn interruptible(self) -> bool {
         match self {
             Self::OpenSource
@@ -99,34 +99,34 @@ pub(super) enum State {
     Ended,
 }
 
-/// How far a try has brought the copy.
+/// How far an attempt has brought the copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Place {
+pub(super) enum CopyStage {
     Staged,
     /// Renamed, or perhaps renamed, without its end state.
     Installed,
-    /// With its end state.
+    /// Renamed, with its end state written.
     Captured,
 }
 
-/// One try to flip.
+/// One attempt to flip.
 #[derive(Clone, Debug, Hash)]
 pub(super) struct Attempt {
-    /// The recorded permission; `None` for a promotion or before it is recorded.
+    /// `None` for a promotion, or before the handoff is recorded.
     pub(super) handoff_id: Option<HandoffId>,
-    /// The death that a promotion waits out.
+    /// The death that a promotion names.
     pub(super) promote: Option<DeathGeneration>,
-    /// What the copy has to be; `None` when it was installed by an earlier life of this process.
+    /// The manifest that the copy must match; `None` if the copy was installed before a restart.
     pub(super) capture: Option<Manifest>,
     /// Offset after the last record of the copy.
     pub(super) captured_end: Offset,
     /// HWM of the copy.
     pub(super) hwm: Offset,
     pub(super) freeze_asks: u32,
-    pub(super) place: Place,
+    pub(super) stage: CopyStage,
 }
 
-/// The pause for the next failure in a row, doubling up to a bound.
+/// Returns the next pause of an exponential backoff, and counts the failure.
 pub(super) fn backoff((first, longest): (u64, u64), failures: &mut u32) -> u64 {
     let ms = first.saturating_mul(1 << (*failures).min(16)).min(longest);
     *failures = failures.saturating_add(1);
@@ -134,13 +134,13 @@ pub(super) fn backoff((first, longest): (u64, u64), failures: &mut u32) -> u64 {
 }
 
 impl TargetMove {
-    pub(super) fn place(&self) -> Place {
-        self.attempt.as_ref().map_or(Place::Staged, |a| a.place)
+    pub(super) fn stage(&self) -> CopyStage {
+        self.attempt.as_ref().map_or(CopyStage::Staged, |a| a.stage)
     }
 
     /// Whether the move is over and has left nothing that must be resolved first.
-    pub(super) fn may_wind_up(&self, step: Step) -> bool {
-        self.over() && self.place() == Place::Staged && step != Step::Close
+    pub(super) fn may_close_move(&self, step: Step) -> bool {
+        self.move_is_over() && self.stage() == CopyStage::Staged && step != Step::Close
     }
 
     pub(super) fn enter(&mut self, step: Step, out: &mut Vec<TargetEffect>) {
@@ -174,7 +174,7 @@ impl TargetMove {
             },
             Step::Prepare => TargetEffect::PrepareInstall {
                 next: self.next_copy(),
-                told: self.told_or_empty(),
+                report: self.report_or_empty(),
             },
             Step::Begin => TargetEffect::Propose(Command::BeginHandoff {
                 key: self.key,
@@ -221,8 +221,8 @@ impl TargetMove {
         }
     }
 
-    pub(super) fn told_or_empty(&self) -> Told {
-        self.told.clone().unwrap_or_else(|| Told {
+    pub(super) fn report_or_empty(&self) -> SourceReport {
+        self.report.clone().unwrap_or_else(|| SourceReport {
             move_id: self.move_id,
             manifest: Manifest::default(),
         })
@@ -235,9 +235,9 @@ impl TargetMove {
         }
         TargetEffect::CopyRanges {
             ranges,
-            throttled: renew.is_none() && !self.convergence.hurries(),
+            throttled: renew.is_none() && !self.convergence.unthrottled(),
             renew,
-            told: self.told_or_empty(),
+            report: self.report_or_empty(),
         }
     }
 }

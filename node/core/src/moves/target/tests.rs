@@ -62,9 +62,9 @@ fn segment(len: u64, digest: u32) -> SegmentState {
 
 /// A source whose single segment has `len` bytes; a byte is a record.
 fn source(len: u64) -> Manifest {
-    let held = segment(len, digest(len));
+    let only = segment(len, digest(len));
     Manifest {
-        segments: if len == 0 { vec![] } else { vec![held] },
+        segments: if len == 0 { vec![] } else { vec![only] },
         hwm: Offset(len),
         frontier: Offset(len / 2),
         ..Manifest::default()
@@ -96,12 +96,12 @@ impl Worker {
         ))
     }
 
-    /// Steps and gives the effects that are not reports.
+    /// Steps the worker and returns its effects, without log events.
     fn give(&mut self, input: TargetInput) -> Vec<TargetEffect> {
         self.0
             .step(input)
             .into_iter()
-            .filter(|e| !matches!(e, TargetEffect::Report(_)))
+            .filter(|e| !matches!(e, TargetEffect::Log(_)))
             .collect()
     }
 
@@ -114,7 +114,7 @@ impl Worker {
     fn ready(&mut self, len: u64) -> TargetEffect {
         self.one(TargetInput::StagingReady {
             staged: staged(len),
-            told: None,
+            report: None,
         })
     }
 
@@ -153,7 +153,7 @@ impl Worker {
         }))
     }
 
-    /// Up to the local staging being open.
+    /// A worker whose staging is open.
     fn begun() -> Self {
         let mut w = Self::new();
         assert_eq!(w.one(TargetInput::Start), TargetEffect::CheckLocal);
@@ -162,7 +162,7 @@ impl Worker {
         w
     }
 
-    /// A copy without a capture goes back into staging, although its handoff may still stand.
+    /// Expects a rollback of a copy without a capture, even though its handoff may still stand.
     fn rolls_back(&mut self, cause: TargetInput) -> TargetEffect {
         assert_eq!(self.one(cause), TargetEffect::QueryBarrier);
         assert_eq!(
@@ -172,14 +172,14 @@ impl Worker {
         self.one(TargetInput::RolledBack)
     }
 
-    /// The same, up to the source being asked again.
+    /// Expects a rollback, and runs on until the source is asked again.
     fn begins_again(&mut self, cause: TargetInput) {
         assert!(matches!(self.rolls_back(cause), TargetEffect::Wait { .. }));
         assert_eq!(self.one(TargetInput::Timer), TargetEffect::OpenStaging);
         assert_eq!(self.ready(104), TargetEffect::OpenSource);
     }
 
-    /// Up to the rename being asked for, with 100 bytes copied and 104 at the source by then.
+    /// A worker that requests the rename, with 100 bytes copied. The source has 104 by the freeze.
     fn installing() -> Self {
         let mut w = Self::begun();
         assert!(matches!(w.opened(100), TargetEffect::CopyRanges { .. }));
@@ -197,7 +197,7 @@ impl Worker {
         w
     }
 
-    /// Up to the freeze being asked for.
+    /// A worker that requests the freeze.
     fn freezing() -> Self {
         let mut w = Self::installing();
         let freeze = w.one(TargetInput::Installed);
@@ -210,7 +210,7 @@ impl Worker {
         w
     }
 
-    /// Up to the flip being proposed.
+    /// A worker that proposes the flip.
     fn flipping() -> Self {
         let mut w = Self::freezing();
         let drain = w.one(TargetInput::Frozen {
@@ -249,7 +249,7 @@ impl Worker {
 fn confirmed(assignment: Option<Assignment>) -> TargetInput {
     TargetInput::Barrier(Some(Confirmed {
         assignment,
-        owner: Some(OwnerLife {
+        owner: Some(OwnerLiveness {
             status: MemberStatus::Alive,
             deaths: DeathGeneration(0),
         }),
@@ -269,7 +269,7 @@ fn flipped() -> Assignment {
 }
 
 #[test]
-fn a_move_that_waited_for_its_turn_asks_for_the_tail_again() {
+fn a_move_that_waited_for_a_permit_asks_for_the_tail_again() {
     let mut w = Worker::begun();
     assert!(matches!(w.opened(100), TargetEffect::CopyRanges { .. }));
     assert_eq!(w.copied(100), TargetEffect::RefreshSource);
@@ -278,10 +278,10 @@ fn a_move_that_waited_for_its_turn_asks_for_the_tail_again() {
         TargetEffect::PrepareInstall { .. }
     ));
     assert_eq!(
-        w.one(TargetInput::WaitedForTurn),
+        w.one(TargetInput::WaitedForPermit),
         TargetEffect::RefreshSource
     );
-    // A tail that is long by now is copied, and is no sign of a writer that is too fast.
+    // A tail that grew during the wait is copied, and is no sign of a faster writer.
     let long = 100 + (64 << 20);
     let pass = w.refreshed(long);
     assert!(matches!(pass, TargetEffect::CopyRanges { .. }), "{pass:?}");
@@ -475,21 +475,21 @@ fn a_freeze_that_comes_too_early_is_asked_again_but_not_for_ever() {
 }
 
 #[test]
-fn a_source_that_has_not_heard_of_the_move_is_no_trouble_until_it_stays_so() {
+fn a_source_that_has_not_applied_the_move_is_an_error_only_after_retries() {
     let mut w = Worker::begun();
     let not_yet = || {
         TargetInput::SourceRefused(SourceRefusal::NotYet {
             applied: RaftIndex(9),
         })
     };
-    for _ in 0..NOT_YET_QUIET {
+    for _ in 0..NOT_YET_QUIET_RETRIES {
         assert!(matches!(w.one(not_yet()), TargetEffect::Wait { .. }));
         assert_eq!(w.0.progress().last_error, None);
         assert_eq!(w.one(TargetInput::Timer), TargetEffect::OpenSource);
     }
     assert!(matches!(w.one(not_yet()), TargetEffect::Wait { .. }));
-    let told = w.0.progress().last_error.expect("it is told");
-    assert!(told.contains("up to 9"), "{told}");
+    let error = w.0.progress().last_error.expect("the error is shown");
+    assert!(error.contains("up to 9"), "{error}");
 }
 
 #[test]

@@ -1,41 +1,40 @@
-//! What a confirmed version of the metadata says about a flip that was asked for.
+//! Decides the outcome of a flip from metadata read behind a barrier.
 //!
-//! What this file keeps true: a flip counts as refused only when its guard can never become true
-//! again; everything else is not known yet.
+//! Invariants: a flip counts as refused only if its guard can never hold again; otherwise it is
+//! applied or still open.
 
 use crate::ids::{CopyId, DeathGeneration, NodeId};
 use crate::manifest::InstallMark;
 use crate::meta::{Assignment, MemberStatus};
 
-/// The owner's life as a confirmed version of the metadata shows it.
+/// The owner's liveness in metadata read behind a barrier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OwnerLife {
-    /// Living or dead.
+pub struct OwnerLiveness {
+    /// Whether the owner is alive or dead.
     pub status: MemberStatus,
-    /// Its deaths so far.
+    /// The owner's deaths so far, which identify the current one.
     pub deaths: DeathGeneration,
 }
 
-/// A confirmed version of the metadata, as far as one move is concerned: read after a barrier
-/// through the leader.
+/// The metadata that concerns one move, read behind a barrier through the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Confirmed {
-    /// The partition; `None`: its topic is gone.
+    /// The partition's assignment; `None` if its topic is gone.
     pub assignment: Option<Assignment>,
-    /// The life of the owner named there, if it is a member.
-    pub owner: Option<OwnerLife>,
+    /// The liveness of that assignment's owner, if it is a member.
+    pub owner: Option<OwnerLiveness>,
 }
 
-/// What became of a flip.
+/// The outcome of a flip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// This node owns the installed copy.
     Flipped,
-    /// It did own it, and the partition has gone on since: the copy is an ended one.
+    /// This node owned the copy, and the partition has since moved on, so the copy is an ended one.
     FlippedAndEnded,
-    /// Not applied, and it may still be: keep the copy, propose again or ask again.
+    /// The flip may still be applied: keep the copy, and propose or ask again.
     Open,
-    /// It can never be applied: the copy is rolled back.
+    /// The flip can never be applied: roll the copy back.
     Refused,
     /// The topic is gone.
     TopicGone,
@@ -85,7 +84,7 @@ pub fn flip_verdict(
     }
     // A promotion names a death; while the owner lives, every death so far is over (rule R6).
     match confirmed.owner {
-        Some(life) if life.status == MemberStatus::Dead => Verdict::Open,
+        Some(liveness) if liveness.status == MemberStatus::Dead => Verdict::Open,
         Some(_) | None => Verdict::Refused,
     }
 }
@@ -133,7 +132,7 @@ mod tests {
     fn judge(view: Option<Assignment>, status: MemberStatus, handoff: Option<u64>) -> Verdict {
         let confirmed = Confirmed {
             assignment: view,
-            owner: Some(OwnerLife {
+            owner: Some(OwnerLiveness {
                 status,
                 deaths: DeathGeneration(1),
             }),

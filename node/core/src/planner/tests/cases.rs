@@ -10,7 +10,7 @@ fn targets(plan: &Plan) -> Vec<(PartitionKey, NodeId)> {
         .collect()
 }
 
-/// More room than anything needs, on each of so many nodes.
+/// Unlimited room on each of `nodes` nodes.
 fn roomy(nodes: u64) -> impl Iterator<Item = (u64, u64)> {
     (1..=nodes).map(|number| (number, u64::MAX))
 }
@@ -140,7 +140,7 @@ fn r14_a_dead_sources_move_is_left_alone_but_its_handoff_is_cancelled() {
     assert!(matches!(
         plan.cancels[..],
         [PlannedCancel {
-            what: CancelWhat::Handoff(_),
+            what: CancelScope::Handoff(_),
             reason: CancelReason::OwnerDead,
             ..
         }]
@@ -174,14 +174,14 @@ fn a_dead_target_is_replaced_by_the_same_partitions_next_move() {
     let move_id = MoveId(world.done(command));
     world.done(drain(3, true));
     world.kill(2);
-    // Only n1 can receive now: there is nothing to gain from a move.
+    // Only n1 can receive, so a move gains nothing.
     let plan = whole(&world.state);
     assert!(plan.steps.is_empty());
     assert_eq!(
         plan.cancels,
         [PlannedCancel {
             key: moved,
-            what: CancelWhat::Move(move_id),
+            what: CancelScope::Move(move_id),
             reason: CancelReason::TargetDead
         }]
     );
@@ -203,7 +203,7 @@ fn the_partition_that_was_to_move_anyhow_is_the_one_that_is_re_targeted() {
     // Cancelling its move and moving another would be two changes for one.
     let mut world = owned_by(3, &[1, 1, 1, 2]);
     let keys: Vec<PartitionKey> = world.state.assignments().map(|(k, _)| k).collect();
-    let told = Told::new(keys.iter().copied().zip([1, 2, 900, 1]), roomy(4));
+    let reports = DiskReports::new(keys.iter().copied().zip([1, 2, 900, 1]), roomy(4));
     open_all(&mut world);
     let command = world.set_target(keys[2], 3);
     world.done(command);
@@ -212,7 +212,7 @@ fn the_partition_that_was_to_move_anyhow_is_the_one_that_is_re_targeted() {
     world.done(drain(2, true));
     world.kill(3);
     world.done(register(4, 400, 4));
-    let plan = whole_on(&world.state, &told);
+    let plan = whole_on(&world.state, &reports);
     assert!(plan.cancels.is_empty(), "{plan:?}");
     assert!(plan.steps.iter().any(|s| s.key == keys[2]));
 }
@@ -231,7 +231,7 @@ fn a_draining_target_with_a_handoff_is_cancelled_first_then_replaced() {
     assert!(matches!(
         plan.cancels[..],
         [PlannedCancel {
-            what: CancelWhat::Handoff(_),
+            what: CancelScope::Handoff(_),
             reason: CancelReason::TargetDraining,
             ..
         }]
@@ -302,7 +302,10 @@ fn an_old_copy_or_a_full_disk_bars_a_target() {
     let mut world = owned_by(3, &[1, 1, 1]);
     open_all(&mut world);
     let sizes = keys(&world).into_iter().map(|key| (key, 100));
-    let plan = whole_on(&world.state, &Told::new(sizes, [(1, 0), (2, 99), (3, 150)]));
+    let plan = whole_on(
+        &world.state,
+        &DiskReports::new(sizes, [(1, 0), (2, 99), (3, 150)]),
+    );
     assert_eq!(plan.steps.len(), 1);
     assert_eq!(plan.steps[0].target, node(3));
 }
@@ -312,8 +315,8 @@ fn the_fewest_bytes_move() {
     let mut world = owned_by(2, &[1, 1, 1, 1]);
     open_all(&mut world);
     let keys = keys(&world);
-    let told = Told::new(keys.iter().copied().zip([900, 20, 400, 10]), roomy(2));
-    let plan = whole_on(&world.state, &told);
+    let reports = DiskReports::new(keys.iter().copied().zip([900, 20, 400, 10]), roomy(2));
+    let plan = whole_on(&world.state, &reports);
     let mut moved: Vec<PartitionKey> = plan.steps.iter().map(|s| s.key).collect();
     moved.sort();
     assert_eq!(moved, [keys[1], keys[3]]);
@@ -334,7 +337,7 @@ fn topics_are_spread_before_bytes_are_saved() {
         (key(a, 1), 8),
         (key(a, 2), 7),
     ];
-    let plan = whole_on(&world.state, &Told::new(sizes, roomy(2)));
+    let plan = whole_on(&world.state, &DiskReports::new(sizes, roomy(2)));
     assert_eq!(plan.steps[0].key, key(a, 2), "{:?}", plan.steps);
 }
 
@@ -373,7 +376,7 @@ fn a_child_is_steered_off_its_parents_node_but_balance_wins() {
     assert_eq!(plan.steps.len(), 2);
     carry_out(&mut world, &plan);
     assert_eq!(together(&world, p, c), 0);
-    // The ceiling that is to spare goes where the family is not.
+    // The spare ceiling goes to a node without the parent.
     let (mut world, p, c) = family(3, &[1], &[3]);
     let other = world.topic("other", 1, None);
     place(&mut world, key(other, 0), 2);
@@ -381,7 +384,7 @@ fn a_child_is_steered_off_its_parents_node_but_balance_wins() {
     let plan = whole(&world.state);
     carry_out(&mut world, &plan);
     assert_eq!(together(&world, p, c), 0);
-    // Nowhere else to go.
+    // The parent's node is the only target.
     let (mut world, p, c) = family(2, &[1], &[2]);
     world.done(drain(2, true));
     let plan = whole(&world.state);
@@ -420,8 +423,8 @@ fn a_plan_for_many_partitions_is_bounded() {
 }
 
 #[test]
-fn what_is_too_much_to_compare_in_one_pass_is_left_to_the_next() {
-    // Each of them has a relative, so that none stands for the others.
+fn comparisons_beyond_the_budget_are_left_to_the_next_pass() {
+    // Every partition has a parent or child, so none is interchangeable.
     let mut world = World::new(11);
     for number in 2..=11 {
         world.done(drain(number, true));
@@ -438,8 +441,8 @@ fn what_is_too_much_to_compare_in_one_pass_is_left_to_the_next() {
 }
 
 #[test]
-fn what_is_passed_over_counts_as_well() {
-    // Of each topic one stands for all others, so that hardly a pair is compared.
+fn scanned_items_count_toward_the_budget() {
+    // One partition represents each topic, so few pairs are compared.
     let mut world = World::new(3);
     for number in 2..=3 {
         world.done(drain(number, true));

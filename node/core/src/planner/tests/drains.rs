@@ -1,4 +1,4 @@
-//! What holds a removal back, reason by reason.
+//! The holds on a node's removal, one by one.
 
 use super::*;
 use crate::meta::Refusal;
@@ -26,15 +26,15 @@ impl Group {
     }
 }
 
-fn holds(world: &World, number: u64, told: Option<(u64, u64)>, group: &Group) -> Vec<DrainHold> {
+fn holds(world: &World, number: u64, reports: Option<(u64, u64)>, group: &Group) -> Vec<DrainHold> {
     let leader = node(group.leader);
     let raft = group.view(&leader);
-    let told = told.map(|(undispatched, held_copies)| DrainTold {
+    let reports = reports.map(|(undispatched, held_copies)| DrainReport {
         undispatched,
         held_copies,
-        ..DrainTold::default()
+        ..DrainReport::default()
     });
-    drain_status(&world.state, &node(number), told.as_ref(), None, raft)
+    drain_status(&world.state, &node(number), reports.as_ref(), None, raft)
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn a_removal_never_leaves_a_group_without_quorum() {
 }
 
 #[test]
-fn what_needs_somebody_is_told_from_what_passes() {
+fn only_holds_that_need_an_operator_block_a_drain() {
     let mut world = owned_by(4, &[4, 4, 1, 2]);
     world.done(drain(4, true));
     let group = Group {
@@ -161,17 +161,17 @@ fn what_needs_somebody_is_told_from_what_passes() {
     open_all(&mut world);
     let blocks = |world: &World, room: &[(u64, u64)], group: &Group| {
         let sizes = keys(world).into_iter().map(|key| (key, 100));
-        let told = Told::new(sizes, room.iter().copied());
-        let plan = plan_drained(&world.state, &node(4), told.disks());
+        let reports = DiskReports::new(sizes, room.iter().copied());
+        let plan = plan_drained(&world.state, &node(4), reports.disks());
         let leader = node(group.leader);
         let raft = group.view(&leader);
-        let told = DrainTold {
+        let reports = DrainReport {
             undispatched: 3,
             held_copies: 1,
-            ..DrainTold::default()
+            ..DrainReport::default()
         };
-        let held = drain_status(&world.state, &node(4), Some(&told), Some(&plan), raft);
-        drain_blocks(&world.state, &node(4), &held, raft)
+        let listed = drain_status(&world.state, &node(4), Some(&reports), Some(&plan), raft);
+        drain_blocks(&world.state, &node(4), &listed, raft)
     };
     let no_room = |partitions, most, at| {
         DrainBlock::Hold(DrainHold::NoRoom {
@@ -181,9 +181,9 @@ fn what_needs_somebody_is_told_from_what_passes() {
         })
     };
     let roomy = [(1, 200), (2, 200), (3, 200)];
-    // It owns, leads, has deliveries to make: all that passes.
+    // Owned partitions, leadership and undelivered records all clear by themselves.
     assert_eq!(blocks(&world, &roomy, &group), []);
-    // So does what is not told yet.
+    // So do missing reports.
     assert_eq!(blocks(&world, &[], &group), []);
     // No disk has room for both.
     let full = [(1, 0), (2, 0), (3, 150)];
@@ -232,7 +232,7 @@ fn the_dead_that_a_drain_waits_for_are_named() {
     world.done(command);
     world.done(drain(5, true));
     world.kill(1);
-    let told = DrainTold {
+    let reports = DrainReport {
         undispatched: 9,
         waiting_for: [(node(1), 4), (node(2), 3)].into(),
         held_copies: 0,
@@ -244,7 +244,7 @@ fn the_dead_that_a_drain_waits_for_are_named() {
     };
     let leader = node(2);
     let raft = group.view(&leader);
-    let held = drain_status(&world.state, &node(5), Some(&told), None, raft);
+    let listed = drain_status(&world.state, &node(5), Some(&reports), None, raft);
     let (from, waiting) = (
         DrainHold::InboundFromDead {
             node: node(1),
@@ -255,24 +255,25 @@ fn the_dead_that_a_drain_waits_for_are_named() {
             records: 4,
         },
     );
-    // What waits for n2, which lives, passes.
+    // Records for n2, which is alive, will be delivered.
     let all = [from.clone(), DrainHold::Undispatched(5), waiting.clone()];
-    assert_eq!(held, all);
+    assert_eq!(listed, all);
     assert!(
-        held.iter()
-            .all(|hold| !hold.stays() || hold.to_string().contains("start n1"))
+        listed
+            .iter()
+            .all(|hold| !hold.needs_operator() || hold.to_string().contains("start n1"))
     );
     assert_eq!(
-        drain_blocks(&world.state, &node(5), &held, raft),
+        drain_blocks(&world.state, &node(5), &listed, raft),
         [DrainBlock::Hold(from), DrainBlock::Hold(waiting)]
     );
     world.revive(1);
-    let held = drain_status(&world.state, &node(5), Some(&told), None, raft);
-    assert_eq!(held, [DrainHold::Inbound(1), DrainHold::Undispatched(9)]);
+    let listed = drain_status(&world.state, &node(5), Some(&reports), None, raft);
+    assert_eq!(listed, [DrainHold::Inbound(1), DrainHold::Undispatched(9)]);
 }
 
 #[test]
-fn two_drains_that_could_each_end_alone_are_told_of_each_other() {
+fn two_drains_that_could_each_end_alone_name_each_other() {
     let mut world = World::new(4);
     let mut group = Group {
         leader: 1,
@@ -281,8 +282,8 @@ fn two_drains_that_could_each_end_alone_are_told_of_each_other() {
     };
     let blocks = |world: &World, number: u64, group: &Group| {
         let leader = node(group.leader);
-        let held = holds(world, number, Some((0, 0)), group);
-        drain_blocks(&world.state, &node(number), &held, group.view(&leader))
+        let listed = holds(world, number, Some((0, 0)), group);
+        drain_blocks(&world.state, &node(number), &listed, group.view(&leader))
     };
     world.done(drain(3, true));
     assert_eq!(blocks(&world, 3, &group), []);
@@ -294,7 +295,7 @@ fn two_drains_that_could_each_end_alone_are_told_of_each_other() {
     };
     assert_eq!(blocks(&world, 4, &group), [both(3)]);
     assert!(both(3).to_string().contains("without it and n3"));
-    // Whoever is done first leaves all the same.
+    // The node that finishes first may still leave.
     assert!(holds(&world, 3, Some((0, 0)), &group).is_empty());
     assert!(holds(&world, 4, Some((0, 0)), &group).is_empty());
     // A fifth voter, or a learner that becomes one, makes room for both.

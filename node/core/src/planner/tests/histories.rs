@@ -1,4 +1,4 @@
-//! Plans recomputed all the time while moves start, end and fail in any order.
+//! Continuous replanning while moves start, end and fail in any order.
 
 use super::*;
 
@@ -129,14 +129,14 @@ fn after_any_disturbance_it_comes_to_rest_balanced() {
                 .collect();
             if !running.is_empty() && rng.chance(50) {
                 let key = *rng.pick(&running);
-                // A node that drains since the move began is given no handoff.
+                // A target that began draining during the move gets no handoff.
                 let target = world.at(key).target.clone().expect("moves");
                 if target.handoff.is_some() || world.state.can_receive(&target.node) {
                     finish(&mut world, key);
                 }
             }
         }
-        // Everybody comes back; from here on nothing but the planner acts.
+        // All nodes come back; from here on only the planner acts.
         for number in 1..=nodes {
             if !world.state.is_alive(&node(number)) {
                 world.revive(number);
@@ -151,7 +151,7 @@ fn after_any_disturbance_it_comes_to_rest_balanced() {
             if running.is_empty() {
                 break;
             }
-            // One whose target drains gets no handoff; the next pass gives it another target.
+            // A move whose target drains gets no handoff; the next pass retargets it.
             let goes = running.into_iter().find(|key| {
                 let target = world.at(*key).target.as_ref().expect("moves");
                 target.handoff.is_some() || world.state.can_receive(&target.node)

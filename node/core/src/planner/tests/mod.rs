@@ -19,16 +19,15 @@ fn whole(state: &MetaState) -> Plan {
     plan(state, None, PlanLimits::NONE)
 }
 
-/// What is told of disks, by number of the node: sizes of partitions, and the room of nodes, the reserve
-/// of copies aside.
+/// Owned disk reports. `new` takes room by node number, excluding the staging reserve.
 #[derive(Default)]
-struct Told {
+struct DiskReports {
     sizes: BTreeMap<PartitionKey, u64>,
     free: BTreeMap<NodeId, u64>,
     full: BTreeSet<(PartitionKey, NodeId)>,
 }
 
-impl Told {
+impl DiskReports {
     fn new(
         sizes: impl IntoIterator<Item = (PartitionKey, u64)>,
         room: impl IntoIterator<Item = (u64, u64)>,
@@ -51,8 +50,8 @@ impl Told {
 }
 
 /// A plan without limits.
-fn whole_on(state: &MetaState, told: &Told) -> Plan {
-    plan(state, told.disks(), PlanLimits::NONE)
+fn whole_on(state: &MetaState, reports: &DiskReports) -> Plan {
+    plan(state, reports.disks(), PlanLimits::NONE)
 }
 
 /// Every partition, in order.
@@ -60,7 +59,7 @@ fn keys(world: &World) -> Vec<PartitionKey> {
     world.state.assignments().map(|(key, _)| key).collect()
 }
 
-/// Partitions have logs, so that their sizes are not known before they are told.
+/// Gives every partition a log, so that its size is unknown until reported.
 fn open_all(world: &mut World) {
     for key in keys(world) {
         let topic = world.state.topics.get_mut(&key.topic).expect("stands");
@@ -84,7 +83,7 @@ fn place(world: &mut World, key: PartitionKey, owner: u64) {
     Arc::make_mut(topic).partitions[key.partition.0 as usize].owner = node(owner);
 }
 
-/// Loads with moves counted at their target, of members that can receive.
+/// The loads of the receivers, with moves counted at their targets.
 fn loads(state: &MetaState) -> Vec<usize> {
     let mut loads: BTreeMap<&NodeId, usize> = state
         .members

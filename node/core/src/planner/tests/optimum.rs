@@ -1,5 +1,5 @@
-//! The plan against brute force over every possible placement: how many moves, and with sizes, room and
-//! barred targets how much of a draining node stays.
+//! Compares plans with brute force over all placements: the number of moves and, under limits of
+//! room and barred targets, the partitions left on a draining node.
 
 use super::*;
 
@@ -135,18 +135,18 @@ fn a_child_meets_its_parent_only_where_no_balanced_plan_of_that_length_avoids_it
     }
 }
 
-/// What the best placement reaches.
+/// The quality of a placement; smaller is better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Reached {
+struct Outcome {
     /// Partitions that stay on draining nodes.
     stay: usize,
-    /// The receivers are within one of each other.
+    /// The receivers' loads differ by more than one.
     uneven: bool,
     moves: usize,
 }
 
-/// The best that any placement reaches in which what moves fits and goes to no barred target.
-fn best(state: &MetaState, told: &Told) -> Reached {
+/// The best outcome of any placement in which every move fits and avoids barred targets.
+fn best(state: &MetaState, reports: &DiskReports) -> Outcome {
     let nodes: Vec<&NodeId> = state.members.keys().collect();
     let owners: Vec<(PartitionKey, usize)> = state
         .assignments()
@@ -160,7 +160,7 @@ fn best(state: &MetaState, told: &Told) -> Reached {
         let place = |at: usize| code / nodes.len().pow(at as u32) % nodes.len();
         let mut room: Vec<u64> = nodes
             .iter()
-            .map(|id| told.free[*id] - crate::defaults::STAGING_RESERVE_BYTES)
+            .map(|id| reports.free[*id] - crate::defaults::STAGING_RESERVE_BYTES)
             .collect();
         let mut load = vec![0_usize; nodes.len()];
         let mut moves = 0;
@@ -172,10 +172,10 @@ fn best(state: &MetaState, told: &Told) -> Reached {
             }
             moves += 1;
             let id = nodes[to].clone();
-            let size = told.sizes[key];
+            let size = reports.sizes[key];
             let fits = room[to] >= size && state.can_receive(&id);
             room[to] = room[to].saturating_sub(size);
-            fits && !told.full.contains(&(*key, id))
+            fits && !reports.full.contains(&(*key, id))
         });
         if !fits {
             continue;
@@ -183,7 +183,7 @@ fn best(state: &MetaState, told: &Told) -> Reached {
         let loads = load.iter().zip(&nodes);
         let (taking, leaving): (Vec<_>, Vec<_>) = loads.partition(|(_, id)| state.can_receive(id));
         let counts = || taking.iter().map(|(load, _)| **load);
-        let reached = Reached {
+        let reached = Outcome {
             stay: leaving.iter().map(|(load, _)| **load).sum(),
             uneven: counts().max() > counts().min().map(|least| least + 1),
             moves,
@@ -195,8 +195,8 @@ fn best(state: &MetaState, told: &Told) -> Reached {
     least.expect("everything may stay")
 }
 
-/// A cluster of three with a draining node, few partitions and little room.
-fn tight(seed: u64, alike: bool) -> (World, Told) {
+/// A cluster of three or four nodes with one draining, few partitions and little room.
+fn tight(seed: u64, alike: bool) -> (World, DiskReports) {
     let mut rng = Rng::new(seed);
     let nodes = 3 + rng.below(2) as u64;
     let owners: Vec<u64> = (0..1 + rng.below(5))
@@ -208,34 +208,34 @@ fn tight(seed: u64, alike: bool) -> (World, Told) {
     let mut world = owned_by(nodes, &owners);
     open_all(&mut world);
     world.done(drain(nodes, true));
-    let mut told = Told::default();
+    let mut reports = DiskReports::default();
     for key in keys(&world) {
         let size = if alike { 1 } else { 1 + rng.below(9) as u64 };
-        told.sizes.insert(key, size);
+        reports.sizes.insert(key, size);
         for number in 1..nodes {
             if rng.chance(20) {
-                told.full.insert((key, node(number)));
+                reports.full.insert((key, node(number)));
             }
         }
     }
     let most = if alike { 4 } else { 20 };
     for number in 1..=nodes {
         let room = crate::defaults::STAGING_RESERVE_BYTES + rng.below(most) as u64;
-        told.free.insert(node(number), room);
+        reports.free.insert(node(number), room);
     }
-    (world, told)
+    (world, reports)
 }
 
-/// What carrying the plan out reaches.
-fn reached(world: &mut World, told: &Told) -> Reached {
-    let plan = whole_on(&world.state, told);
+/// Carries the plan out and returns its outcome.
+fn reached(world: &mut World, reports: &DiskReports) -> Outcome {
+    let plan = whole_on(&world.state, reports);
     carry_out(world, &plan);
     let homes = world.state.assignments().map(|(_, a)| match &a.target {
         Some(target) => target.node.clone(),
         None => a.owner.clone(),
     });
     let stay = homes.filter(|id| !world.state.can_receive(id)).count();
-    Reached {
+    Outcome {
         stay,
         uneven: spread(&world.state) > 1,
         moves: plan.steps.len(),
@@ -246,9 +246,9 @@ fn reached(world: &mut World, told: &Told) -> Reached {
 fn with_little_room_a_draining_node_is_emptied_as_far_as_any_plan_could() {
     let (mut emptied, mut partly) = (0, 0);
     for seed in 0..3_000 {
-        let (mut world, told) = tight(seed, true);
-        let best = best(&world.state, &told);
-        let reached = reached(&mut world, &told);
+        let (mut world, reports) = tight(seed, true);
+        let best = best(&world.state, &reports);
+        let reached = reached(&mut world, &reports);
         assert_eq!(reached.stay, best.stay, "seed {seed}");
         emptied += usize::from(best.stay == 0 && reached.moves > 0);
         partly += usize::from(best.stay > 0);
@@ -258,25 +258,25 @@ fn with_little_room_a_draining_node_is_emptied_as_far_as_any_plan_could() {
 
 #[test]
 fn with_unequal_sizes_it_is_seldom_worse_than_the_best_plan() {
-    // To fill rooms with sizes as well as can be is a search that grows without bound. What is left
-    // over must at least fit nowhere.
+    // Optimal bin packing needs an unbounded search. The partitions left over must at least fit
+    // nowhere.
     let (mut missed, mut longer, mut compared) = (0, 0, 0);
     for seed in 0..3_000 {
-        let (mut world, told) = tight(seed, false);
-        let best = best(&world.state, &told);
-        let reached = reached(&mut world, &told);
+        let (mut world, reports) = tight(seed, false);
+        let best = best(&world.state, &reports);
+        let reached = reached(&mut world, &reports);
         compared += 1;
         missed += usize::from(reached.stay > best.stay);
         longer += usize::from(reached.stay == best.stay && reached != best);
-        // What was found to fit nowhere is no part of the others' shares from then on.
-        let mut again = whole_on(&world.state, &told);
+        // Once a partition fits nowhere, it no longer counts toward the receivers' shares.
+        let mut again = whole_on(&world.state, &reports);
         if !again.is_balanced() {
             assert!(again.steps.iter().all(|s| s.reason == MoveReason::Balance));
             carry_out(&mut world, &again);
-            again = whole_on(&world.state, &told);
+            again = whole_on(&world.state, &reports);
         }
         assert!(again.is_balanced(), "seed {seed}: {again:?}");
-        let told_of = |note: &PlanNote| match note {
+        let noted = |note: &PlanNote| match note {
             PlanNote::NoRoom {
                 node: of,
                 partitions,
@@ -284,8 +284,8 @@ fn with_unequal_sizes_it_is_seldom_worse_than_the_best_plan() {
             } => usize::from(!world.state.can_receive(of)) * partitions,
             _ => 0,
         };
-        let told_of: usize = again.notes.iter().map(told_of).sum();
-        assert_eq!(told_of, reached.stay, "seed {seed}: {again:?}");
+        let noted: usize = again.notes.iter().map(noted).sum();
+        assert_eq!(noted, reached.stay, "seed {seed}: {again:?}");
     }
     assert!(
         missed * 50 < compared && longer * 50 < compared,

@@ -44,7 +44,7 @@ fn a_long_rebalance_takes_few_plans_and_keeps_its_slots_full() {
 }
 
 #[test]
-fn what_the_plan_did_not_expect_ends_its_queue() {
+fn an_unexpected_change_ends_the_queue() {
     let surprises: [fn(&mut World); 4] = [
         |world| {
             world.topic("more", 1, None);

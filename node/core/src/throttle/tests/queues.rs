@@ -1,21 +1,21 @@
-//! What a longer queue is allowed for, and what becomes of it when copies are not alone any more.
+//! When the queue may grow, and how it reacts to new foreground load.
 
 use super::*;
 
 #[test]
 fn a_queue_that_brings_nothing_is_not_made_longer() {
-    // Nobody suffers, and all that the disk has is had with a short one.
-    let mut machine = rested();
+    // p99 is low, and a short queue already gives the disk's full speed.
+    let mut machine = with_baseline();
     let mut longer = 0;
     for _ in 0..200 {
         let limits = machine.step(window(1_000, 400 * MB));
-        longer += u32::from(limits.under_way_bytes > UNDER_WAY_LEAST_BYTES);
+        longer += u32::from(limits.under_way_bytes > IN_FLIGHT_MIN_BYTES);
     }
     assert!(longer > 0 && longer * 7 < 200, "{longer}");
-    // The foreground suffers, and copies do not reach what they keep in any case, whatever the queue.
-    let mut machine = rested();
+    // p99 is high, and copies miss the floor with any queue.
+    let mut machine = with_baseline();
     for _ in 0..6 {
-        machine.watch(window(9_000, 400 * MB), true);
+        machine.observe(window(9_000, 400 * MB), true);
     }
     let (mut longer, mut limit) = (0, None);
     for n in 0..200 {
@@ -23,24 +23,27 @@ fn a_queue_that_brings_nothing_is_not_made_longer() {
         let speed = if n < 20 { speed } else { speed.min(150 * MB) };
         let limits = machine.step(window(9_000, speed));
         limit = limits.bytes_per_s;
-        longer += u32::from(n > 20 && limits.under_way_bytes > UNDER_WAY_LEAST_BYTES);
+        longer += u32::from(n > 20 && limits.under_way_bytes > IN_FLIGHT_MIN_BYTES);
     }
     assert!(longer > 0 && longer * 7 < 200, "{longer}");
 }
 
 #[test]
-fn copies_that_were_alone_are_held_back_as_soon_as_somebody_comes() {
-    let mut machine = rested();
-    let alone = Window {
+fn unlimited_copies_are_throttled_as_soon_as_a_foreground_starts() {
+    let mut machine = with_baseline();
+    let idle = Window {
         samples: 0,
         ..window(0, 400 * MB)
     };
     for _ in 0..20 {
-        assert_eq!(machine.step(alone).bytes_per_s, None);
+        assert_eq!(machine.step(idle).bytes_per_s, None);
     }
-    // The window does not have to pass for that.
-    assert!(!machine.is_met(SAMPLES_MIN - 1, 400 * MB) && !machine.is_met(SAMPLES_MIN, 0));
-    assert!(machine.is_met(SAMPLES_MIN, 1));
+    // The window ends early.
+    assert!(
+        !machine.ends_window_early(SAMPLES_MIN - 1, 400 * MB)
+            && !machine.ends_window_early(SAMPLES_MIN, 0)
+    );
+    assert!(machine.ends_window_early(SAMPLES_MIN, 1));
     let limits = machine.step(Window {
         elapsed_ms: 100,
         samples: SAMPLES_MIN,
@@ -48,12 +51,13 @@ fn copies_that_were_alone_are_held_back_as_soon_as_somebody_comes() {
         copied_bytes: 40 * MB,
         removing: false,
     });
-    assert!(!machine.is_met(SAMPLES_MIN, 1), "once");
+    assert!(!machine.ends_window_early(SAMPLES_MIN, 1), "once");
     assert_eq!(limits.bytes_per_s, Some(machine.floor()));
-    assert_eq!(limits.under_way_bytes, UNDER_WAY_LEAST_BYTES);
+    assert_eq!(limits.under_way_bytes, IN_FLIGHT_MIN_BYTES);
 }
 
-/// Windows of copies on a disk that reaches `able` MB/s with a queue; what they get in the last one.
+/// Runs copies on a disk that reaches `able(queue)` MB/s. Returns the last window's rate and
+/// limits.
 fn copies(
     machine: &mut Adaptive,
     p99_us: u64,
@@ -72,9 +76,9 @@ fn copies(
 
 #[test]
 fn a_queue_that_was_short_grows_when_the_foreground_does_not_suffer_any_more() {
-    let mut machine = rested();
-    squeezed(&mut machine, 64 << 10, 40);
-    assert_eq!(machine.queue.found, UNDER_WAY_LEAST_BYTES);
+    let mut machine = with_baseline();
+    run_under_pressure(&mut machine, 64 << 10, 40);
+    assert_eq!(machine.queue.sufficient_bytes, IN_FLIGHT_MIN_BYTES);
     let (speed, limits) = copies(&mut machine, 1_000, 60, |queue| {
         800 * queue / (queue + (128 << 10))
     });
@@ -83,9 +87,9 @@ fn a_queue_that_was_short_grows_when_the_foreground_does_not_suffer_any_more() {
 }
 
 #[test]
-fn what_was_more_than_enough_in_a_calm_does_not_hold_copies_below_half_afterwards() {
+fn a_trial_at_low_p99_does_not_hold_copies_below_half_afterwards() {
     let disk = |queue| 800 * queue / (queue + (256 << 10));
-    let mut machine = rested();
+    let mut machine = with_baseline();
     let (calm, _) = copies(&mut machine, 1_000, 60, disk);
     assert!(calm >= 600, "{calm}");
     let mut below = 0;
@@ -98,9 +102,9 @@ fn what_was_more_than_enough_in_a_calm_does_not_hold_copies_below_half_afterward
 
 #[test]
 fn a_queue_that_brings_more_in_steps_is_long_enough_for_half_of_the_speed() {
-    // Reads of 100 KiB, one or two or five at once.
+    // The disk serves reads of 100 KiB, so its speed rises in steps.
     let disk = |queue: u64| (queue / (100 << 10) * 40).min(125);
-    let mut machine = rested();
+    let mut machine = with_baseline();
     copies(&mut machine, 1_000, 10, disk);
     copies(&mut machine, 9_000, 60, disk);
     let mut all = 0;
@@ -112,59 +116,59 @@ fn a_queue_that_brings_more_in_steps_is_long_enough_for_half_of_the_speed() {
 }
 
 #[test]
-fn somebody_who_calls_now_and_then_is_nobody_new() {
-    let mut machine = rested();
+fn an_occasional_caller_is_not_a_new_foreground() {
+    let mut machine = with_baseline();
     copies(&mut machine, 1_000, 10, |_| 400);
     let mut limit = None;
     for _ in 0..20 {
         let speed = limit.unwrap_or(400 * MB);
-        let alone = Window {
+        let idle = Window {
             samples: 0,
             ..window(0, speed)
         };
-        machine.step(alone);
+        machine.step(idle);
         limit = machine.step(window(1_000, speed)).bytes_per_s;
     }
     assert_eq!(limit, None);
 }
 
 #[test]
-fn a_try_of_the_most_that_nobody_saw_the_end_of_is_made_again() {
-    let mut machine = rested();
-    let alone = Window {
+fn a_probe_that_lost_its_foreground_is_repeated() {
+    let mut machine = with_baseline();
+    let idle = Window {
         samples: 0,
         ..window(0, 400 * MB)
     };
     machine.step(window(9_000, 40 * MB));
     assert!(machine.probing.is_some());
     for _ in 0..10 {
-        machine.step(alone);
+        machine.step(idle);
     }
     copies(&mut machine, 9_000, 20, |_| 400);
     assert_eq!(machine.peak.bytes_per_s(), 400 * MB);
 }
 
 #[test]
-fn after_a_disk_that_lagged_copies_have_as_little_under_way_as_before_whatever_others_bear() {
-    let mut machine = rested();
+fn the_queue_shrinks_again_after_a_disk_lagged() {
+    let mut machine = with_baseline();
     for _ in 0..6 {
-        machine.watch(window(9_000, 400 * MB), true);
+        machine.observe(window(9_000, 400 * MB), true);
     }
     copies(&mut machine, 9_000, 20, |_| 400);
-    assert_eq!(machine.queue.bytes, UNDER_WAY_LEAST_BYTES);
-    // Nothing helps, until it has passed by itself: then a long queue seems to have done it.
+    assert_eq!(machine.queue.bytes, IN_FLIGHT_MIN_BYTES);
+    // No length helps until the lag passes, which makes the long queue look like the cure.
     copies(&mut machine, 3_000, 9, |_| 140);
     assert!(machine.queue.bytes >= 512 << 10, "{}", machine.queue.bytes);
-    // A little more than usual, for which copies neither yield nor take.
+    // p99 is slightly raised, between the two thresholds.
     copies(&mut machine, 1_200, 40, |_| 400);
-    assert_eq!(machine.queue.bytes, UNDER_WAY_LEAST_BYTES);
+    assert_eq!(machine.queue.bytes, IN_FLIGHT_MIN_BYTES);
 }
 
 #[test]
 fn some_calm_windows_are_no_reason_to_take_more() {
-    let mut machine = rested();
+    let mut machine = with_baseline();
     for _ in 0..6 {
-        machine.watch(window(9_000, 400 * MB), true);
+        machine.observe(window(9_000, 400 * MB), true);
     }
     copies(&mut machine, 9_000, 20, |_| 400);
     let floor = machine.floor();

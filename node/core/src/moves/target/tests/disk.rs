@@ -6,7 +6,7 @@ fn disk() -> TargetInput {
     TargetInput::Failed { why: "EIO".into() }
 }
 
-/// The pause, then the staging is opened again and gives what the disk holds.
+/// Expects a pause, then a reopened staging from which the copy resumes.
 fn reopened(w: &mut Worker, answer: TargetEffect) {
     assert!(matches!(answer, TargetEffect::Wait { .. }), "{answer:?}");
     assert_eq!(w.one(TargetInput::Timer), TargetEffect::OpenStaging);
@@ -25,20 +25,20 @@ fn reopened(w: &mut Worker, answer: TargetEffect) {
 }
 
 #[test]
-fn what_fails_before_the_handoff_opens_the_staging_again() {
+fn a_disk_failure_before_the_handoff_reopens_the_staging() {
     let mut w = Worker::begun();
     w.opened(100);
     w.copied(100);
     w.refreshed(100);
     let wait = w.one(disk());
     reopened(&mut w, wait);
-    // Under a pass it is the same.
+    // A failure during a pass is handled the same way.
     let wait = w.one(disk());
     reopened(&mut w, wait);
 }
 
 #[test]
-fn what_fails_in_the_freeze_ends_it_and_opens_the_staging_again() {
+fn a_disk_failure_in_the_freeze_ends_it_and_reopens_the_staging() {
     let mut w = Worker::freezing();
     w.one(TargetInput::Frozen {
         capture: source(104),
@@ -54,7 +54,7 @@ fn what_fails_in_the_freeze_ends_it_and_opens_the_staging_again() {
 }
 
 #[test]
-fn an_older_saved_answer_does_not_take_the_place_of_what_was_heard() {
+fn an_older_saved_report_does_not_replace_the_latest() {
     let mut w = Worker::begun();
     w.opened(100);
     w.copied(100);
@@ -64,7 +64,7 @@ fn an_older_saved_answer_does_not_take_the_place_of_what_was_heard() {
     w.one(TargetInput::Timer);
     w.one(TargetInput::StagingReady {
         staged: staged(60),
-        told: Some(Told {
+        report: Some(SourceReport {
             move_id: MoveId(10),
             manifest: source(60),
         }),
@@ -72,7 +72,7 @@ fn an_older_saved_answer_does_not_take_the_place_of_what_was_heard() {
     w.give(TargetInput::OwnerDeadLongEnough {
         deaths: DeathGeneration(1),
     });
-    // What is staged reaches what was told first, and not what was told last.
+    // The staged bytes reach the older report's HWM, but not the latest report's.
     let wait = w.one(TargetInput::SourceUnreachable { why: "gone".into() });
     assert!(matches!(wait, TargetEffect::Wait { .. }), "{wait:?}");
 }
@@ -113,7 +113,7 @@ fn an_heir_takes_a_copy_without_a_capture_back_behind_a_barrier() {
             w.one(confirmed(Some(heir()))),
             TargetEffect::RollBack { copy: next() }
         );
-        // It cannot take back the empty log that the shard has made, and need not.
+        // The worker cannot roll back the empty log that the shard has created, and need not.
         assert!(matches!(w.one(disk()), TargetEffect::Wait { .. }));
         assert_eq!(w.one(TargetInput::Timer), TargetEffect::QueryBarrier);
         assert_eq!(
@@ -151,7 +151,8 @@ fn a_start_that_finds_no_capture_never_proposes_the_flip() {
         w
     };
     start().begins_again(TargetInput::Proposed(ProposeOutcome::Unknown));
-    // Flipped after all: the slot with the end state has decayed since, and this is the only copy.
+    // The flip did happen: the slot with the end state has since been corrupted, and this is the
+    // only copy.
     let mut w = start();
     w.one(TargetInput::Proposed(ProposeOutcome::Unknown));
     assert_eq!(
@@ -161,7 +162,7 @@ fn a_start_that_finds_no_capture_never_proposes_the_flip() {
 }
 
 #[test]
-fn what_a_source_has_lost_since_it_was_copied_is_named_when_the_copy_begins_anew() {
+fn a_reset_names_the_segments_that_the_source_has_lost() {
     let mut w = Worker::begun();
     w.opened(100);
     w.copied(100);

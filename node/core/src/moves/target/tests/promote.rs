@@ -16,7 +16,7 @@ fn a_promotion_needs_a_source_that_was_reached_in_this_move() {
     w.one(TargetInput::LocalClear);
     w.one(TargetInput::StagingReady {
         staged: staged(100),
-        told: Some(Told {
+        report: Some(SourceReport {
             move_id: MoveId(9),
             manifest: source(100),
         }),
@@ -28,17 +28,20 @@ fn a_promotion_needs_a_source_that_was_reached_in_this_move() {
 }
 
 #[test]
-fn a_promotion_needs_everything_that_the_owner_had_told() {
+fn a_promotion_needs_every_record_that_the_owner_reported() {
     let mut w = Worker::begun();
     w.opened(100);
     w.copied(100);
-    let told = 100 + (8 << 20);
-    assert!(matches!(w.refreshed(told), TargetEffect::CopyRanges { .. }));
+    let reported = 100 + (8 << 20);
+    assert!(matches!(
+        w.refreshed(reported),
+        TargetEffect::CopyRanges { .. }
+    ));
     w.give(TargetInput::OwnerDeadLongEnough {
         deaths: DeathGeneration(1),
     });
     let wait = w.one(TargetInput::CopyFailed {
-        staged: staged(told - 1),
+        staged: staged(reported - 1),
         why: "gone".into(),
     });
     assert!(matches!(wait, TargetEffect::Wait { .. }));
@@ -70,7 +73,7 @@ fn a_promotion_installs_first_and_names_the_death() {
     let mut w = Worker::begun();
     w.opened(100);
     w.copied(100);
-    // The source dies while it is asked how it stands.
+    // The source dies during a refresh.
     let prepare = unreachable_with(&mut w, 3);
     assert!(matches!(prepare, TargetEffect::PrepareInstall { .. }));
     w.one(TargetInput::InstallPrepared);
@@ -93,11 +96,11 @@ fn a_promotion_installs_first_and_names_the_death() {
             told_hwm: Offset(100),
         })
     );
-    // Refused because the leader has not waited long enough itself: not a refusal for good.
+    // The leader has not waited long enough itself, which is no definite refusal.
     w.one(TargetInput::Proposed(ProposeOutcome::NotProposed));
     let wait = w.one(TargetInput::Barrier(Some(Confirmed {
         assignment: Some(view(None)),
-        owner: Some(OwnerLife {
+        owner: Some(OwnerLiveness {
             status: MemberStatus::Dead,
             deaths: DeathGeneration(3),
         }),

@@ -1,9 +1,9 @@
 //! A target whose disk is full gives its slot up.
 
-use super::super::steps::ROOM_TRIES;
+use super::super::steps::ROOM_RETRIES;
 use super::*;
 
-/// Runs into the full disk once; what the worker wants then.
+/// Runs into the full disk once, and returns the worker's next effect.
 fn full(w: &mut Worker) -> TargetEffect {
     let copy = w.opened(100);
     assert!(matches!(copy, TargetEffect::CopyRanges { .. }), "{copy:?}");
@@ -13,10 +13,10 @@ fn full(w: &mut Worker) -> TargetEffect {
     })
 }
 
-/// A worker that has run into it as often as it may.
-fn given_up() -> Worker {
+/// A worker that has used up its retries on a full disk.
+fn out_of_retries() -> Worker {
     let mut w = Worker::begun();
-    for _ in 0..ROOM_TRIES {
+    for _ in 0..ROOM_RETRIES {
         let wait = full(&mut w);
         assert!(matches!(wait, TargetEffect::Wait { .. }), "{wait:?}");
         assert_eq!(w.one(TargetInput::Timer), TargetEffect::OpenSource);
@@ -32,7 +32,7 @@ fn given_up() -> Worker {
 
 #[test]
 fn a_disk_that_stays_full_ends_the_move() {
-    let mut w = given_up();
+    let mut w = out_of_retries();
     assert_eq!(w.done(11), TargetEffect::CloseSource);
     let outcome = MoveOutcome::NoRoom;
     assert_eq!(
@@ -43,7 +43,7 @@ fn a_disk_that_stays_full_ends_the_move() {
 
 #[test]
 fn it_ends_the_same_when_the_metadata_shows_it_first() {
-    let mut w = given_up();
+    let mut w = out_of_retries();
     let mut cleared = view(None);
     cleared.target = None;
     assert_eq!(w.applied(11, Some(cleared)), vec![]);
@@ -57,13 +57,14 @@ fn it_ends_the_same_when_the_metadata_shows_it_first() {
 
 #[test]
 fn a_slot_that_cannot_be_given_up_is_used_on() {
-    // The owner is dead (R14), or nobody knows: the copy may be the last one, so it goes on.
+    // The owner is dead (R14), or the outcome is unknown. The copy may be the last one, so the move
+    // continues.
     for outcome in [
         ProposeOutcome::Refused(Refusal::OwnerDead),
         ProposeOutcome::Unknown,
         ProposeOutcome::NotProposed,
     ] {
-        let mut w = given_up();
+        let mut w = out_of_retries();
         let wait = w.one(TargetInput::Proposed(outcome));
         assert!(matches!(wait, TargetEffect::Wait { .. }), "{wait:?}");
         assert_eq!(w.one(TargetInput::Timer), TargetEffect::OpenSource);
@@ -75,7 +76,7 @@ fn a_slot_that_cannot_be_given_up_is_used_on() {
 #[test]
 fn a_pass_that_goes_through_begins_the_count_anew() {
     let mut w = Worker::begun();
-    for _ in 0..ROOM_TRIES {
+    for _ in 0..ROOM_RETRIES {
         full(&mut w);
         w.one(TargetInput::Timer);
     }

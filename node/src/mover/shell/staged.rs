@@ -1,31 +1,31 @@
-//! The staged copy of one move: opening, filling, finishing and installing it.
+//! Opens, fills, finishes and installs the staged copy of one move.
 //!
-//! What this file keeps true: the staging is open in one place only; after a failure of its own
-//! disk only what a restart would find counts; what a source told, and all that is staged, is durable
-//! before a freeze or a promotion.
+//! Invariants: the staging is open at most once; after a local disk failure, only the bytes that a
+//! restart would find count as staged; the source's report and all staged bytes are durable before
+//! a freeze or a promotion.
 
-use super::{Work, failed};
+use super::{MoveShell, failed};
 use crate::messages::ShardRequest;
 use crate::mover::history::us_since;
-use crate::mover::limits::{TOLD_MS, TURN_PASS_BYTES};
-use crate::mover::receive::{CopyError, Receive};
-use crate::mover::{Mover, told};
+use crate::mover::limits::{REPORT_SAVE_MS, SMALL_PASS_BYTES};
+use crate::mover::receive::{CopyError, RangeCopy};
+use crate::mover::{Mover, report_file};
 use futures::future::{Either, join, select};
 use narad_core::ids::{CopyId, HandoffId};
 use narad_core::manifest::{InstallMark, Manifest, SegmentId};
-use narad_core::moves::target::{CopyRange, TargetInput, Told};
+use narad_core::moves::target::{CopyRange, SourceReport, TargetInput};
 use narad_storage::{StageError, Staging};
 use std::time::{Duration, Instant};
 
-/// Why a copy stopped, as the worker is told.
-enum Stop {
-    /// This node's disk has no room: another node may have.
+/// Why a copy failed, in the terms that the worker distinguishes.
+enum CopyFailure {
+    /// This node's disk is full, so another node may be a better target.
     NoRoom(String),
-    /// Anything that may be better the next time.
+    /// Any other failure; a retry may succeed.
     Other(String),
 }
 
-impl From<CopyError> for Stop {
+impl From<CopyError> for CopyFailure {
     fn from(error: CopyError) -> Self {
         let why = error.to_string();
         match error {
@@ -35,19 +35,19 @@ impl From<CopyError> for Stop {
     }
 }
 
-impl Work {
-    /// Opens the staging of this move, taking over what an earlier move of the partition staged.
-    pub(super) async fn opened(&self) -> Result<Staging, StageError> {
+impl MoveShell {
+    /// Opens this move's staging, or adopts that of an earlier move of the partition.
+    pub(super) async fn open_or_adopt(&self) -> Result<Staging, StageError> {
         let Mover { root, options, .. } = &*self.mover;
         Staging::open_or_adopt(root, self.key, self.move_id, options).await
     }
 
-    /// The staging, opened again when an operation that was stopped or failed had taken it.
+    /// Takes the staging, and reopens it if a cancelled or failed operation dropped it.
     pub(super) async fn staging(&self) -> Result<Staging, StageError> {
         let open = self.staging.borrow_mut().take();
         match open {
             Some(staging) => Ok(staging),
-            None => self.opened().await,
+            None => self.open_or_adopt().await,
         }
     }
 
@@ -57,21 +57,21 @@ impl Work {
 
     pub(super) async fn open_staging(&self) -> TargetInput {
         self.staging.replace(None);
-        match self.opened().await {
+        match self.open_or_adopt().await {
             Ok(staging) => {
                 let staged = staging.progress();
                 self.put(staging);
-                let saved = told::load(&self.mover.root, self.key, self.move_id).await;
-                let told = saved.told.clone();
+                let saved = report_file::load(&self.mover.root, self.key, self.move_id).await;
+                let report = saved.report.clone();
                 self.saved.replace(saved);
-                TargetInput::StagingReady { staged, told }
+                TargetInput::StagingReady { staged, report }
             }
             Err(error) => failed(error),
         }
     }
 
-    pub(super) async fn start_over(&self, keep: bool, decayed: &[SegmentId]) -> TargetInput {
-        if let Err(error) = self.forget_told().await {
+    pub(super) async fn start_over(&self, set_aside: bool, decayed: &[SegmentId]) -> TargetInput {
+        if let Err(error) = self.forget_report().await {
             return failed(error);
         }
         let result = async {
@@ -83,7 +83,7 @@ impl Work {
                     "the source holds a segment otherwise than it was when it was copied; the copied one is kept"
                 );
             }
-            if !keep {
+            if !set_aside {
                 staging.reset().await?;
                 return Ok::<_, StageError>(staging);
             }
@@ -100,7 +100,7 @@ impl Work {
     pub(super) async fn trim(&self, keep: &[SegmentId]) -> TargetInput {
         let result = async {
             let mut staging = self.staging().await.map_err(|e| e.to_string())?;
-            self.vouch().await.map_err(|e| e.to_string())?;
+            self.save_latest_report().await.map_err(|e| e.to_string())?;
             staging.keep(keep).await.map_err(|e| e.to_string())?;
             Ok::<_, String>(staging)
         };
@@ -115,50 +115,48 @@ impl Work {
         self.put(staging);
         TargetInput::StagingReady {
             staged,
-            told: self.saved.borrow().told.clone(),
+            report: self.saved.borrow().report.clone(),
         }
     }
 
-    /// Saves what the source told, unless that is saved already.
-    pub(super) async fn save(&self, told: Told) -> std::io::Result<()> {
+    /// Saves `report` unless it is already saved.
+    pub(super) async fn save(&self, report: SourceReport) -> std::io::Result<()> {
         let saved = self.saved.borrow().clone();
-        if saved.told.as_ref() != Some(&told) {
-            let saved = told::save(&self.mover.root, self.key, &saved, told).await?;
+        if saved.report.as_ref() != Some(&report) {
+            let saved = report_file::save(&self.mover.root, self.key, &saved, report).await?;
             self.saved.replace(saved);
             self.saved_at.set(Some(Instant::now()));
         }
         Ok(())
     }
 
-    /// Saves what the source told last, as every copy named it. To be called before staged bytes are
-    /// made durable: a restart must never find more bytes than the answer that it finds speaks of, or it
-    /// would take them for all that there was.
-    async fn vouch(&self) -> std::io::Result<()> {
-        let heard = self.heard.borrow().clone();
-        match heard {
-            Some(told) => self.save(told).await,
+    /// Saves the latest report. Call this before making staged bytes durable: a restart that found
+    /// more bytes than the saved report covers would take an incomplete copy for complete.
+    async fn save_latest_report(&self) -> std::io::Result<()> {
+        let latest_report = self.latest_report.borrow().clone();
+        match latest_report {
+            Some(report) => self.save(report).await,
             None => Ok(()),
         }
     }
 
-    /// What was told does not vouch for the staged bytes any more, also after a restart.
-    async fn forget_told(&self) -> std::io::Result<()> {
-        let forgotten = self.saved.borrow().forgotten();
-        self.saved.replace(forgotten);
-        self.heard.replace(None);
-        told::forget(&self.mover.root, self.key, self.move_id).await
+    /// Forgets the report in memory and on disk, because it does not describe the staged bytes.
+    async fn forget_report(&self) -> std::io::Result<()> {
+        let cleared = self.saved.borrow().cleared();
+        self.saved.replace(cleared);
+        self.latest_report.replace(None);
+        report_file::forget(&self.mover.root, self.key, self.move_id).await
     }
 
-    /// How long what was saved last counts as fresh, so that passes that follow one another do not save
-    /// each time.
-    fn fresh_for(&self) -> Duration {
+    /// Time until the next save of the report is due, so that quick passes do not each pay for one.
+    fn until_save_due(&self) -> Duration {
         let at = self
             .saved_at
             .get()
-            .filter(|_| self.saved.borrow().told.is_some());
+            .filter(|_| self.saved.borrow().report.is_some());
         let since = at.map(|at| at.elapsed());
         since.map_or(Duration::ZERO, |since| {
-            Duration::from_millis(TOLD_MS).saturating_sub(since)
+            Duration::from_millis(REPORT_SAVE_MS).saturating_sub(since)
         })
     }
 
@@ -167,11 +165,11 @@ impl Work {
         ranges: &[CopyRange],
         throttled: bool,
         renew: Option<HandoffId>,
-        told: Told,
+        report: SourceReport,
     ) -> TargetInput {
         let began = Instant::now();
         self.live_bytes.set(0);
-        self.heard.replace(Some(told));
+        self.latest_report.replace(Some(report));
         self.copying.set(Some(began));
         let mut staging = match self.staging().await {
             Ok(staging) => staging,
@@ -181,18 +179,18 @@ impl Work {
             }
         };
         let copied = if renew.is_some() {
-            // What was told in the freeze is saved with the end state, or before a promotion: a crash
-            // until then is as if it had come before the answer.
+            // The freeze's report is saved with the end state, or before a promotion. After an
+            // earlier crash, the move resumes as if that report had never arrived.
             self.receive(&mut staging, ranges, throttled, renew)
                 .await
-                .map_err(Stop::from)
+                .map_err(CopyFailure::from)
         } else {
             self.copy_unfrozen(&mut staging, ranges, throttled).await
         };
         let bytes = self.live_bytes.replace(0);
         self.copying.set(None);
         self.copied
-            .set(self.copied.get().and(bytes, us_since(began)));
+            .set(self.copied.get().plus(bytes, us_since(began)));
         if renew.is_some() {
             let mut freeze = self.freeze.get();
             freeze.split.drain_us = us_since(began);
@@ -209,15 +207,15 @@ impl Work {
                     elapsed_us: us_since(began),
                 }
             }
-            Err(stop) => self.copy_failed(staging, stop).await,
+            Err(failure) => self.copy_failed(staging, failure).await,
         }
     }
 
-    /// What is staged after a copy that failed: if its own disk is the reason, only what a restart
-    /// would find counts.
-    async fn copy_failed(&self, mut staging: Staging, stop: Stop) -> TargetInput {
-        // No write may be under way when the same files are opened again.
-        match self.vouch().await {
+    /// Reopens the staging after a failed copy, so that only bytes that a restart would find count
+    /// as staged.
+    async fn copy_failed(&self, mut staging: Staging, failure: CopyFailure) -> TargetInput {
+        // No write may be in flight when the files are reopened.
+        match self.save_latest_report().await {
             Ok(()) => {
                 if let Err(error) = staging.sync().await {
                     tracing::warn!(key = %self.key, %error, "staged bytes not synced");
@@ -228,42 +226,41 @@ impl Work {
                 staging.settle().await;
             }
         }
-        // An installed copy is opened again after its roll-back.
+        // An installed copy is reopened after its rollback.
         let opened = if staging.is_installed() {
             Ok(staging)
         } else {
             drop(staging);
-            self.opened().await
+            self.open_or_adopt().await
         };
         match opened {
             Ok(staging) => {
                 let staged = staging.progress();
                 self.put(staging);
-                match stop {
-                    Stop::NoRoom(why) => TargetInput::NoRoom { staged, why },
-                    Stop::Other(why) => TargetInput::CopyFailed { staged, why },
+                match failure {
+                    CopyFailure::NoRoom(why) => TargetInput::NoRoom { staged, why },
+                    CopyFailure::Other(why) => TargetInput::CopyFailed { staged, why },
                 }
             }
             Err(error) => failed(error),
         }
     }
 
-    /// A pass. Nothing is waited for between two of them: what was told is saved beside the copy once
-    /// that is due, and from then on the copy is made durable behind it, now and then here and as a
-    /// whole before the freeze.
+    /// Runs one pass. Passes do not wait for syncs: the report is saved concurrently once it is
+    /// due, after which checkpoints run in the background. `PrepareInstall` syncs the rest.
     async fn copy_unfrozen(
         &self,
         staging: &mut Staging,
         ranges: &[CopyRange],
         throttled: bool,
-    ) -> Result<u64, Stop> {
-        // Their bounds are what a peer has claimed.
+    ) -> Result<u64, CopyFailure> {
+        // The bounds come from a peer, so the sum may overflow.
         let own = ranges.iter().fold(0_u64, |sum, range| {
             sum.saturating_add(range.to.saturating_sub(range.from))
         });
-        // One that is nearly done gives nothing up for those that have just begun.
-        let others = if own > TURN_PASS_BYTES {
-            self.promised()
+        // A move that is nearly done reserves no space for other moves.
+        let others = if own > SMALL_PASS_BYTES {
+            self.older_moves_bytes_left()
         } else {
             0
         };
@@ -272,27 +269,29 @@ impl Work {
             return Err(CopyError::from(error).into());
         }
         let mut copying = std::pin::pin!(self.receive(staging, ranges, throttled, None));
-        let due = std::pin::pin!(glommio::timer::sleep(self.fresh_for()));
+        let due = std::pin::pin!(glommio::timer::sleep(self.until_save_due()));
         let (copied, saved) = match select(&mut copying, due).await {
             Either::Left((copied, _)) => (copied, Ok(())),
-            Either::Right(((), _)) => join(copying, self.vouch()).await,
+            Either::Right(((), _)) => join(copying, self.save_latest_report()).await,
         };
-        saved.map_err(|error| Stop::Other(format!("cannot save what the source told: {error}")))?;
-        copied.map_err(Stop::from)
+        saved.map_err(|error| {
+            CopyFailure::Other(format!("cannot save what the source told: {error}"))
+        })?;
+        copied.map_err(CopyFailure::from)
     }
 
-    /// Bytes that moves into this node that began before this one still have to bring: of those that have no
-    /// room together the older goes on.
-    fn promised(&self) -> u64 {
+    /// Bytes that older inbound moves still have to copy. When several moves do not fit together,
+    /// the oldest proceeds.
+    fn older_moves_bytes_left(&self) -> u64 {
         let running = self.mover.running.borrow();
         let views = running.values().map(|running| running.view.borrow());
         let older = views.filter(|view| view.move_id < self.move_id.0);
         older.fold(0, |sum, view| sum.saturating_add(view.bytes_left))
     }
 
-    /// Whether what the source told last is saved, so that what it told of may be made durable.
-    fn vouched(&self) -> bool {
-        self.saved.borrow().told == *self.heard.borrow()
+    /// Whether the latest report is durable, so that the bytes it covers may be made durable.
+    fn report_is_saved(&self) -> bool {
+        self.saved.borrow().report == *self.latest_report.borrow()
     }
 
     pub(super) async fn receive(
@@ -304,19 +303,19 @@ impl Work {
     ) -> Result<u64, CopyError> {
         let addr = self.source.bulk_addr()?;
         let mut streams = self.streams.take();
-        let receive = Receive {
+        let receive = RangeCopy {
             addr: &addr,
             tls: self.source.ctx.security.bulk.as_ref(),
             key: self.key,
             move_id: self.move_id,
             token: self.token.get(),
             throttle: throttled.then_some(&self.mover.throttle),
-            courtesy: &self.mover.courtesy,
+            priority: &self.mover.priority,
             renew: renew.map(|handoff_id| (&self.source, handoff_id)),
             interrupt: &self.interrupt,
             live_bytes: &self.live_bytes,
             metrics: &self.mover.ctx.metrics,
-            vouched: &|| self.vouched(),
+            report_is_saved: &|| self.report_is_saved(),
         };
         self.damage.borrow().declare_to(staging);
         let result = receive.run(&mut streams, staging, ranges).await;
@@ -325,29 +324,29 @@ impl Work {
         if let Err(error) = &result {
             damage.copy_failed(error);
         }
-        if damage.finds_suspects(&staging.progress()) {
+        if damage.find_suspects(&staging.progress()) {
             return result.and(Err(CopyError::Differs));
         }
         result
     }
 
-    pub(super) async fn prepare(&self, next: CopyId, told: Told) -> TargetInput {
-        if self.turn.waited().await {
-            return TargetInput::WaitedForTurn;
+    pub(super) async fn prepare(&self, next: CopyId, report: SourceReport) -> TargetInput {
+        if self.permit.acquire().await {
+            return TargetInput::WaitedForPermit;
         }
         let result = async {
-            self.heard.replace(Some(told.clone()));
-            self.vouch().await.map_err(|e| e.to_string())?;
+            self.latest_report.replace(Some(report.clone()));
+            self.save_latest_report().await.map_err(|e| e.to_string())?;
             let mut staging = self.staging().await.map_err(|e| e.to_string())?;
             match staging
-                .prepare_install(next, &self.mover.root, &told.manifest)
+                .prepare_install(next, &self.mover.root, &report.manifest)
                 .await
             {
                 Ok(()) => {
                     self.put(staging);
                     Ok(())
                 }
-                // Its files cannot be relied on: the worker has it opened again.
+                // The files cannot be trusted. Drop the staging; the worker asks to reopen it.
                 Err(error) => {
                     staging.settle().await;
                     Err(error.to_string())
@@ -377,7 +376,7 @@ impl Work {
         self.freeze.set(freeze);
         match finished {
             Ok(installed) => {
-                // Its files are closed after the freeze.
+                // Keep the staging, so that its files are closed after the freeze.
                 self.put(staging);
                 self.installed.replace(Some((next, installed)));
                 TargetInput::Finished
@@ -389,14 +388,14 @@ impl Work {
                 | StageError::NotContiguous { .. }),
             ) => {
                 self.put(staging);
-                if let Err(error) = self.forget_told().await {
+                if let Err(error) = self.forget_report().await {
                     tracing::warn!(key = %self.key, %error, "what the source told is not forgotten");
                 }
                 TargetInput::Mismatch {
                     why: error.to_string(),
                 }
             }
-            // Its files cannot be relied on: the worker has it opened again.
+            // The files cannot be trusted. Drop the staging; the worker asks to reopen it.
             Err(error) => {
                 staging.settle().await;
                 failed(error)
@@ -421,21 +420,25 @@ impl Work {
         }
     }
 
-    /// Saves what the source told for the capture of an installed copy that is to be staged again, as
-    /// [`Self::vouch`] does for other staged bytes; a worker that found it installed takes it from there.
-    async fn vouch_for_installed(&self, copy: CopyId) -> Result<(), String> {
-        if self.heard.borrow().is_none() {
+    /// Saves the capture's report before an installed copy returns to staging, as
+    /// [`Self::save_latest_report`] does for other staged bytes. A worker that found the copy
+    /// installed at startup reads the report from the copy.
+    async fn save_installed_report(&self, copy: CopyId) -> Result<(), String> {
+        if self.latest_report.borrow().is_none() {
             let root = &self.mover.root;
             let found = narad_storage::installed_manifest(root, copy, self.move_id).await;
             let manifest = found.map_err(|error| error.to_string())?;
-            let saved = told::load(root, self.key, self.move_id).await;
+            let saved = report_file::load(root, self.key, self.move_id).await;
             self.saved.replace(saved);
-            self.heard.replace(manifest.map(|manifest| Told {
-                move_id: self.move_id,
-                manifest,
-            }));
+            self.latest_report
+                .replace(manifest.map(|manifest| SourceReport {
+                    move_id: self.move_id,
+                    manifest,
+                }));
         }
-        self.vouch().await.map_err(|error| error.to_string())
+        self.save_latest_report()
+            .await
+            .map_err(|error| error.to_string())
     }
 
     pub(super) async fn roll_back(&self, copy: CopyId) -> TargetInput {
@@ -443,7 +446,7 @@ impl Work {
             staging.settle().await;
         }
         self.installed.replace(None);
-        if let Err(why) = self.vouch_for_installed(copy).await {
+        if let Err(why) = self.save_installed_report(copy).await {
             return failed(why);
         }
         let request = |answer| ShardRequest::RollBack {

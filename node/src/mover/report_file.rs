@@ -1,18 +1,17 @@
-//! What a source told in a move, kept durably until the move is over (rule R12).
+//! Stores the source's latest report durably until the move is over (rule R12).
 //!
-//! What this file keeps true: two slots take turns, so a torn write leaves the former content; a
-//! slot is overwritten in place, so that saving costs one small sync and no journal entry; what
-//! cannot be read, or belongs to another move, counts as nothing told, which only makes a
-//! promotion wait.
+//! Invariants: saves alternate between two slots, so a torn write leaves the previous report; a
+//! slot is overwritten in place, so a save costs one small sync and no journal entry; a slot that
+//! is unreadable or belongs to another move counts as no report, which only delays a promotion.
 
-use super::limits::TOLD_FILE_MAX_BYTES;
+use super::limits::REPORT_FILE_MAX_BYTES;
 use narad_core::ids::{MoveId, PartitionKey};
-use narad_core::moves::target::Told;
+use narad_core::moves::target::SourceReport;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
-/// Slots are padded to this, so that most of them never grow.
+/// Slots are padded to a multiple of this size, so that most never grow.
 const SLOT_BYTES: usize = 4_096;
 
 fn dir(root: &Path) -> PathBuf {
@@ -30,15 +29,15 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
     glommio::executor().spawn_blocking(work).await
 }
 
-/// FNV-1a, to tell a torn slot.
+/// FNV-1a, to detect a torn slot.
 fn checksum(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
     })
 }
 
-fn encode(generation: u64, told: &Told) -> io::Result<Vec<u8>> {
-    let json = serde_json::to_vec(&(generation, told)).map_err(io::Error::other)?;
+fn encode(generation: u64, report: &SourceReport) -> io::Result<Vec<u8>> {
+    let json = serde_json::to_vec(&(generation, report)).map_err(io::Error::other)?;
     let mut bytes = format!("{:016x} {:016x} ", json.len(), checksum(&json)).into_bytes();
     bytes.extend_from_slice(&json);
     let padded = bytes.len().next_multiple_of(SLOT_BYTES);
@@ -46,7 +45,7 @@ fn encode(generation: u64, told: &Told) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn decode(bytes: &[u8]) -> Option<(u64, Told)> {
+fn decode(bytes: &[u8]) -> Option<(u64, SourceReport)> {
     let number = |at: usize| {
         let text = std::str::from_utf8(bytes.get(at..at + 16)?).ok()?;
         u64::from_str_radix(text, 16).ok()
@@ -59,63 +58,63 @@ fn decode(bytes: &[u8]) -> Option<(u64, Told)> {
     serde_json::from_slice(json).ok()
 }
 
-fn read(path: &Path) -> Option<(u64, Told)> {
+fn read(path: &Path) -> Option<(u64, SourceReport)> {
     let mut bytes = Vec::new();
     let file = File::open(path).ok()?;
-    file.take(TOLD_FILE_MAX_BYTES)
+    file.take(REPORT_FILE_MAX_BYTES)
         .read_to_end(&mut bytes)
         .ok()?;
     decode(&bytes)
 }
 
-/// What was saved in one move, and where the next save goes.
+/// The last saved report of a move. Its generation selects the slot of the next save.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Saved {
+pub(super) struct SavedReport {
     generation: u64,
-    pub(super) told: Option<Told>,
+    pub(super) report: Option<SourceReport>,
 }
 
-impl Saved {
-    /// The same without what was told; later slots still count as newer than one that could not be
-    /// removed.
-    pub(super) fn forgotten(&self) -> Self {
+impl SavedReport {
+    /// Drops the report but keeps the generation, so that later saves supersede a slot that could
+    /// not be removed.
+    pub(super) fn cleared(&self) -> Self {
         Self {
             generation: self.generation,
-            told: None,
+            report: None,
         }
     }
 }
 
-/// What was saved in this move.
-pub(super) async fn load(root: &Path, key: PartitionKey, move_id: MoveId) -> Saved {
+/// Loads the newest valid report of this move.
+pub(super) async fn load(root: &Path, key: PartitionKey, move_id: MoveId) -> SavedReport {
     let slots = [0, 1].map(|slot| path(root, key, move_id, slot));
     blocking(move || {
         let newest = slots
             .iter()
             .filter_map(|slot| read(slot))
-            .filter(|(_, told)| told.move_id == move_id)
+            .filter(|(_, report)| report.move_id == move_id)
             .max_by_key(|(generation, _)| *generation);
-        newest.map_or_else(Saved::default, |(generation, told)| Saved {
+        newest.map_or_else(SavedReport::default, |(generation, report)| SavedReport {
             generation,
-            told: Some(told),
+            report: Some(report),
         })
     })
     .await
 }
 
-/// Saves durably, in the slot that does not hold the newest.
+/// Saves a report durably, into the older slot.
 ///
 /// # Errors
-/// The disk's; the former content stands then.
+/// An I/O error, after which the previous report stands.
 pub(super) async fn save(
     root: &Path,
     key: PartitionKey,
-    saved: &Saved,
-    told: Told,
-) -> io::Result<Saved> {
+    saved: &SavedReport,
+    report: SourceReport,
+) -> io::Result<SavedReport> {
     let generation = saved.generation + 1;
-    let path = path(root, key, told.move_id, generation % 2);
-    let bytes = encode(generation, &told)?;
+    let path = path(root, key, report.move_id, generation % 2);
+    let bytes = encode(generation, &report)?;
     let dir = dir(root);
     blocking(move || {
         let existed = path.exists();
@@ -135,16 +134,16 @@ pub(super) async fn save(
         Ok(())
     })
     .await
-    .map(|()| Saved {
+    .map(|()| SavedReport {
         generation,
-        told: Some(told),
+        report: Some(report),
     })
 }
 
-/// Forgets durably what was told in a move, because the staged copy is not what was told of.
+/// Durably deletes a move's report, because the staged copy does not match it.
 ///
 /// # Errors
-/// The disk's; it may be found again by a start.
+/// An I/O error, after which a restart may find the report again.
 pub(super) async fn forget(root: &Path, key: PartitionKey, move_id: MoveId) -> io::Result<()> {
     let slots = [0, 1].map(|slot| path(root, key, move_id, slot));
     let dir = dir(root);
@@ -165,19 +164,20 @@ pub(super) async fn forget(root: &Path, key: PartitionKey, move_id: MoveId) -> i
     .await
 }
 
-/// Removes what was told in a move that is over. If a power cut brings it back, the janitor takes it.
+/// Deletes the report of a finished move, without a sync. If a power cut restores the files, the
+/// janitor removes them.
 pub(super) async fn discard(root: &Path, key: PartitionKey, move_id: MoveId) {
     let slots = [0, 1].map(|slot| path(root, key, move_id, slot));
     blocking(move || drop(slots.map(fs::remove_file))).await;
 }
 
-/// Whether anything is saved, of whichever move.
+/// Whether any move has a report file.
 pub(super) async fn any(root: &Path) -> bool {
     let dir = dir(root);
     blocking(move || fs::read_dir(dir).is_ok_and(|mut files| files.next().is_some())).await
 }
 
-/// Forgets every file of a move that is not among these.
+/// Deletes the report files of all moves except `running`.
 pub(super) async fn forget_others(root: &Path, running: Vec<(PartitionKey, MoveId)>) {
     let keep: Vec<PathBuf> = running
         .into_iter()
@@ -203,8 +203,8 @@ mod tests {
     use narad_core::ids::{Offset, Origin, WalId, WalSeq};
     use narad_core::manifest::Manifest;
 
-    fn told(hwm: u64, marks: u64) -> Told {
-        Told {
+    fn report(hwm: u64, marks: u64) -> SourceReport {
+        SourceReport {
             move_id: MoveId(7),
             manifest: Manifest {
                 hwm: Offset(hwm),
@@ -221,17 +221,17 @@ mod tests {
 
     #[test]
     fn a_slot_reads_back_also_over_a_longer_former_one() {
-        let long = encode(1, &told(5, 500)).expect("encodes");
+        let long = encode(1, &report(5, 500)).expect("encodes");
         assert!(long.len() > SLOT_BYTES);
-        assert_eq!(decode(&long), Some((1, told(5, 500))));
-        let short = encode(3, &told(9, 0)).expect("encodes");
+        assert_eq!(decode(&long), Some((1, report(5, 500))));
+        let short = encode(3, &report(9, 0)).expect("encodes");
         let mut over = long;
         over[..short.len()].copy_from_slice(&short);
-        assert_eq!(decode(&over), Some((3, told(9, 0))));
+        assert_eq!(decode(&over), Some((3, report(9, 0))));
     }
 
     #[test]
-    fn what_was_forgotten_is_gone_and_later_answers_are_newer_than_it() {
+    fn a_forgotten_report_is_gone_and_later_reports_supersede_it() {
         let root = std::env::temp_dir().join(format!("narad-told-{}", std::process::id()));
         let key = PartitionKey {
             topic: narad_core::ids::TopicId(1),
@@ -240,37 +240,42 @@ mod tests {
         let base = root.clone();
         let executor = glommio::LocalExecutorBuilder::default().make();
         executor.expect("io_uring").run(async move {
-            let mut saved = Saved::default();
+            let mut saved = SavedReport::default();
             for hwm in [100, 120] {
-                saved = save(&base, key, &saved, told(hwm, 0)).await.expect("saves");
+                saved = save(&base, key, &saved, report(hwm, 0))
+                    .await
+                    .expect("saves");
             }
             let stale = path(&base, key, MoveId(7), 0);
             let bytes = fs::read(&stale).expect("the slot of the second");
             forget(&base, key, MoveId(7)).await.expect("forgets");
             forget(&base, key, MoveId(7)).await.expect("once more");
-            assert_eq!(load(&base, key, MoveId(7)).await.told, None);
-            // Should a slot come back, what is told later still stands above it.
+            assert_eq!(load(&base, key, MoveId(7)).await.report, None);
+            // Even if a deleted slot reappears, a later report supersedes it.
             fs::write(&stale, bytes).expect("writes");
-            let forgotten = saved.forgotten();
-            save(&base, key, &forgotten, told(90, 0))
+            let cleared = saved.cleared();
+            save(&base, key, &cleared, report(90, 0))
                 .await
                 .expect("saves");
-            assert_eq!(load(&base, key, MoveId(7)).await.told, Some(told(90, 0)));
+            assert_eq!(
+                load(&base, key, MoveId(7)).await.report,
+                Some(report(90, 0))
+            );
         });
         fs::remove_dir_all(root).expect("removes");
     }
 
     #[test]
     fn a_torn_slot_counts_as_nothing() {
-        let old = encode(1, &told(5, 500)).expect("encodes");
-        let new = encode(3, &told(6, 501)).expect("encodes");
+        let old = encode(1, &report(5, 500)).expect("encodes");
+        let new = encode(3, &report(6, 501)).expect("encodes");
         for torn in [1, 40, 512, 4_096, new.len() - SLOT_BYTES] {
             let mut bytes = old.clone();
             bytes.resize(new.len(), 0);
             bytes[..torn].copy_from_slice(&new[..torn]);
             let read = decode(&bytes);
             assert!(
-                read.is_none() || read == Some((1, told(5, 500))),
+                read.is_none() || read == Some((1, report(5, 500))),
                 "torn at {torn}"
             );
         }

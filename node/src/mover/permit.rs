@@ -1,10 +1,10 @@
-//! The turn of a move to be handed over: few at once into a node.
+//! Permits that limit concurrent handoffs into this node.
 //!
-//! What this file keeps true: a turn is held from the preparation of the install until the new owner serves, or
-//! until the move does anything else that may take long; nobody waits for one longer than
-//! [`TURN_WAIT_MS`]. A move without a turn is right, too, only slower.
+//! Invariants: a move holds its permit from `PrepareInstall` until the new owner serves, or until
+//! it starts any other effect that may take long; no move waits for a permit longer than
+//! [`PERMIT_WAIT_MS`]. Permits affect only latency: a handoff without one is still correct.
 
-use super::limits::{TURN_PASS_BYTES, TURN_WAIT_MS};
+use super::limits::{PERMIT_WAIT_MS, SMALL_PASS_BYTES};
 use futures::future::{Either, select};
 use narad_core::moves::target::TargetEffect;
 use std::cell::RefCell;
@@ -13,51 +13,49 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Where a move stands.
-enum Held {
-    Nothing,
-    /// The permit goes back when this is dropped.
-    Turn(#[allow(dead_code, reason = "held for its drop")] OwnedSemaphorePermit),
-    /// It has waited long enough and goes on without.
-    Exempt,
+enum PermitState {
+    Released,
+    Acquired(#[allow(dead_code, reason = "held for its drop")] OwnedSemaphorePermit),
+    /// The wait timed out, and the move proceeds without a permit.
+    TimedOut,
 }
 
-/// The turn of one move.
-pub(super) struct Turn {
-    turns: Arc<Semaphore>,
-    held: RefCell<Held>,
+/// One move's claim on the handoff semaphore.
+pub(super) struct HandoffPermit {
+    semaphore: Arc<Semaphore>,
+    state: RefCell<PermitState>,
 }
 
-impl Turn {
-    pub(super) fn new(turns: Arc<Semaphore>) -> Self {
+impl HandoffPermit {
+    pub(super) fn new(semaphore: Arc<Semaphore>) -> Self {
         Self {
-            turns,
-            held: RefCell::new(Held::Nothing),
+            semaphore,
+            state: RefCell::new(PermitState::Released),
         }
     }
 
-    /// Waits for a turn, unless the move has one. Whether there was any waiting: the source went on then.
-    /// Dropping the future gives up the place.
-    pub(super) async fn waited(&self) -> bool {
-        if !matches!(*self.held.borrow(), Held::Nothing) {
+    /// Acquires a permit, unless the move has one or has timed out. Returns whether it had to wait,
+    /// in which case the source's tail may have grown. Dropping the future leaves the queue.
+    pub(super) async fn acquire(&self) -> bool {
+        if !matches!(*self.state.borrow(), PermitState::Released) {
             return false;
         }
-        if let Ok(permit) = self.turns.clone().try_acquire_owned() {
-            self.held.replace(Held::Turn(permit));
+        if let Ok(permit) = self.semaphore.clone().try_acquire_owned() {
+            self.state.replace(PermitState::Acquired(permit));
             return false;
         }
-        let permit = pin!(self.turns.clone().acquire_owned());
-        let over = pin!(glommio::timer::sleep(Duration::from_millis(TURN_WAIT_MS)));
-        let held = match select(permit, over).await {
-            Either::Left((Ok(permit), _)) => Held::Turn(permit),
-            // Nobody closes it.
-            Either::Left((Err(_), _)) | Either::Right(_) => Held::Exempt,
+        let permit = pin!(self.semaphore.clone().acquire_owned());
+        let timeout = pin!(glommio::timer::sleep(Duration::from_millis(PERMIT_WAIT_MS)));
+        let state = match select(permit, timeout).await {
+            Either::Left((Ok(permit), _)) => PermitState::Acquired(permit),
+            // The semaphore is never closed.
+            Either::Left((Err(_), _)) | Either::Right(_) => PermitState::TimedOut,
         };
-        self.held.replace(held);
+        self.state.replace(state);
         true
     }
 
-    /// The move does this next: gives the turn back where that is no part of a handover.
+    /// Releases the permit unless the move's next effect is part of a handoff.
     pub(super) fn before(&self, effect: &TargetEffect) {
         let keeps = match effect {
             TargetEffect::RefreshSource
@@ -70,13 +68,13 @@ impl Turn {
             | TargetEffect::Serve { .. }
             | TargetEffect::QueryBarrier
             | TargetEffect::Interrupt
-            | TargetEffect::Report(_) => true,
+            | TargetEffect::Log(_) => true,
             TargetEffect::CopyRanges { ranges, renew, .. } => {
-                // Their bounds are what a peer has claimed.
+                // The bounds come from a peer, so the sum may overflow.
                 let bytes = ranges.iter().fold(0_u64, |sum, range| {
                     sum.saturating_add(range.to.saturating_sub(range.from))
                 });
-                renew.is_some() || bytes <= TURN_PASS_BYTES
+                renew.is_some() || bytes <= SMALL_PASS_BYTES
             }
             TargetEffect::CheckLocal
             | TargetEffect::OpenStaging
@@ -91,7 +89,7 @@ impl Turn {
             | TargetEffect::Done { .. } => false,
         };
         if !keeps {
-            self.held.replace(Held::Nothing);
+            self.state.replace(PermitState::Released);
         }
     }
 }
@@ -103,7 +101,7 @@ mod tests {
     use glommio::LocalExecutor;
     use narad_core::ids::{Epoch, MoveId, Offset};
     use narad_core::manifest::Manifest;
-    use narad_core::moves::target::Told;
+    use narad_core::moves::target::SourceReport;
 
     fn pass(bytes: u64) -> TargetEffect {
         use narad_core::manifest::SegmentId;
@@ -120,7 +118,7 @@ mod tests {
             ranges: vec![range],
             throttled: true,
             renew: None,
-            told: Told {
+            report: SourceReport {
                 move_id: MoveId(1),
                 manifest: Manifest::default(),
             },
@@ -128,21 +126,24 @@ mod tests {
     }
 
     #[test]
-    fn few_have_a_turn_and_keep_it_through_a_handover() {
+    fn permits_are_limited_and_kept_through_a_handoff() {
         LocalExecutor::default().run(async {
-            let turns = Arc::new(Semaphore::new(1));
-            let (first, second) = (Turn::new(turns.clone()), Turn::new(turns.clone()));
-            assert!(!first.waited().await);
-            assert!(!first.waited().await, "it has it already");
-            let mut waits = Box::pin(second.waited());
+            let semaphore = Arc::new(Semaphore::new(1));
+            let (first, second) = (
+                HandoffPermit::new(semaphore.clone()),
+                HandoffPermit::new(semaphore.clone()),
+            );
+            assert!(!first.acquire().await);
+            assert!(!first.acquire().await, "it has it already");
+            let mut waits = Box::pin(second.acquire());
             assert!(waits.as_mut().now_or_never().is_none());
             for kept in [
                 TargetEffect::RefreshSource,
-                pass(TURN_PASS_BYTES),
+                pass(SMALL_PASS_BYTES),
                 TargetEffect::QueryBarrier,
             ] {
                 first.before(&kept);
-                assert_eq!(turns.available_permits(), 0);
+                assert_eq!(semaphore.available_permits(), 0);
             }
             let mut nonsense = pass(u64::MAX);
             if let TargetEffect::CopyRanges { ranges, .. } = &mut nonsense {
@@ -155,23 +156,26 @@ mod tests {
             }
             first.before(&nonsense);
             assert!(waits.await, "the tail has grown");
-            assert!(!second.waited().await);
+            assert!(!second.acquire().await);
             drop(second);
-            assert_eq!(turns.available_permits(), 1);
+            assert_eq!(semaphore.available_permits(), 1);
         });
     }
 
     #[test]
-    fn nobody_waits_for_ever() {
+    fn the_wait_for_a_permit_times_out() {
         LocalExecutor::default().run(async {
-            let turns = Arc::new(Semaphore::new(1));
-            let (first, second) = (Turn::new(turns.clone()), Turn::new(turns.clone()));
-            assert!(!first.waited().await);
-            assert!(second.waited().await);
-            assert!(!second.waited().await, "it goes on without");
+            let semaphore = Arc::new(Semaphore::new(1));
+            let (first, second) = (
+                HandoffPermit::new(semaphore.clone()),
+                HandoffPermit::new(semaphore.clone()),
+            );
+            assert!(!first.acquire().await);
+            assert!(second.acquire().await);
+            assert!(!second.acquire().await, "it goes on without");
             second.before(&TargetEffect::CloseSource);
             drop(first);
-            assert!(!second.waited().await);
+            assert!(!second.acquire().await);
         });
     }
 }

@@ -1,11 +1,11 @@
-//! How many bytes of a bulk stream have to be there before its reader is woken.
+//! Reads a bulk stream with a receive low-water mark, to reduce wake-ups.
 //!
-//! What this file keeps true: a reader is woken when what it waits for is there, or [`BULK_WAKE_BYTES`] of it,
-//! or the connection has ended; of bytes that come so slowly that the stream's idle time passes before, what is
-//! there is read then, so only a stream that brings nothing at all counts as silent.
+//! Invariants: a reader wakes when the requested bytes or [`BULK_WAKE_BYTES`] have arrived, or the
+//! connection ends. If the idle timeout passes first, the available bytes are read, so only a
+//! stream that delivers nothing times out.
 //!
-//! Without the mark the kernel wakes the reader for every segment that arrives: a dozen wake-ups for a piece that is of
-//! use only as a whole.
+//! Without the mark, the kernel wakes the reader for every TCP segment: a dozen wake-ups for a
+//! piece that is useful only as a whole.
 //!
 //! [`BULK_WAKE_BYTES`]: crate::limits::BULK_WAKE_BYTES
 
@@ -18,23 +18,23 @@ use nix::sys::socket::{MsgFlags, recv};
 use std::io;
 use std::os::fd::AsRawFd;
 
-/// A connection, with the mark that its socket has.
-pub(super) struct Arrival {
+/// A connection and the current `SO_RCVLOWAT` of its socket.
+pub(super) struct LowWaterReader {
     pub(super) stream: Stream<TcpStream>,
     mark: usize,
 }
 
-impl Arrival {
+impl LowWaterReader {
     pub(super) fn new(stream: Stream<TcpStream>) -> Self {
-        // What a new socket has.
+        // The default of a new socket.
         Self { stream, mark: 1 }
     }
 
-    /// Reads once, when all of `into` is there or as much of it as a reader is woken for; 0: the other side has
-    /// closed. Dropping the future loses nothing that it did not return.
+    /// Reads once, when enough bytes have arrived to fill `into` or reach the mark. Returns 0 if
+    /// the peer has closed. Cancel safe.
     ///
     /// # Errors
-    /// `TimedOut` when nothing came for the idle time of the stream; what the socket says.
+    /// `TimedOut` if nothing arrived within the idle time, or the socket's error.
     pub(super) async fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         self.wake_at(into.len().clamp(1, BULK_WAKE_BYTES));
         match self.stream.read(into).await {
@@ -46,7 +46,7 @@ impl Arrival {
         }
     }
 
-    /// Whether that was no silence: bytes came, if fewer than the mark.
+    /// Whether `error` is a timeout during which bytes arrived, but fewer than the mark.
     fn trickles(&self, error: &io::Error) -> bool {
         let Stream::Clear(stream) = &self.stream else {
             return false;
@@ -57,7 +57,7 @@ impl Arrival {
             && recv(stream.as_raw_fd(), &mut [0], flags).is_ok_and(|bytes| bytes > 0)
     }
 
-    /// A system that refuses the mark wakes the reader more often, and that is all.
+    /// Sets the mark. If the system refuses, the reader merely wakes more often.
     fn wake_at(&mut self, bytes: usize) {
         // Under TLS some of the awaited bytes may be buffered already, and the mark would never be reached.
         let Stream::Clear(stream) = &self.stream else {

@@ -1,19 +1,18 @@
-//! Carrying out what the worker of one move asks for.
+//! The shell of one move, which performs the effects that the worker's state machine requests.
 //!
-//! What this file keeps true: every effect is answered by exactly one input; a failure of this
-//! node's disk, a failure of the wire and a refusal are told apart; what a source told is durable
-//! before the worker builds on it.
+//! Invariants: every effect is answered by exactly one input; local disk failures, network failures
+//! and refusals are distinct inputs; the source's report is durable before the worker relies on it.
 
 mod damage;
 mod staged;
 
 use super::Mover;
-use super::courtesy::Hurry;
-use super::history::{Copied, Freeze, us_since};
+use super::history::{CopyTotals, FreezeTimings, us_since};
 use super::interrupt::Interrupt;
+use super::permit::HandoffPermit;
+use super::priority::PriorityBoost;
+use super::report_file::SavedReport;
 use super::source::Source;
-use super::told::Saved;
-use super::turn::Turn;
 use crate::messages::{LocalCopies, ProposeError, ShardRequest};
 use futures::future::join;
 use narad_core::ids::{CopyId, Epoch, HandoffId, MoveId, NodeId, PartitionKey};
@@ -21,7 +20,7 @@ use narad_core::manifest::SegmentState;
 use narad_core::meta::{Command, Reply};
 use narad_core::moves::Steer;
 use narad_core::moves::target::{
-    Confirmed, OwnerLife, ProposeOutcome, TargetEffect, TargetInput, Told,
+    Confirmed, OwnerLiveness, ProposeOutcome, SourceReport, TargetEffect, TargetInput,
 };
 use narad_storage::{Installed, Staging};
 use narad_wire::bulk::BulkStream;
@@ -29,36 +28,36 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// The hands of one move.
-pub(super) struct Work {
+/// The I/O state of one move: its staging, streams, permit and measurements.
+pub(super) struct MoveShell {
     mover: Rc<Mover>,
     key: PartitionKey,
     move_id: MoveId,
     epoch: Epoch,
     source: Source,
-    /// Open between operations; an operation takes it and puts it back.
+    /// Stays open between operations. An operation takes the staging and puts it back.
     staging: RefCell<Option<Staging>>,
     streams: RefCell<Vec<BulkStream>>,
     token: Cell<u64>,
     pub(super) damage: RefCell<damage::Damage>,
-    saved: RefCell<Saved>,
-    /// What the source told before the copy that was made last.
-    heard: RefCell<Option<Told>>,
-    /// When what the source told was saved last.
+    saved: RefCell<SavedReport>,
+    /// The report that came with the most recent copy, saved or not.
+    latest_report: RefCell<Option<SourceReport>>,
+    /// When the report was last saved.
     saved_at: Cell<Option<Instant>>,
-    turn: Turn,
-    hurry: Hurry,
-    /// What was installed, for the shard, which is told once the flip is on its way.
+    permit: HandoffPermit,
+    boost: PriorityBoost,
+    /// The installed copy's description, sent to the shard once the flip is proposed.
     installed: RefCell<Option<(CopyId, Installed)>>,
     pub(super) interrupt: Interrupt,
-    /// Bytes received by the copy that runs.
+    /// Bytes received by the copy in progress.
     pub(super) live_bytes: Cell<u64>,
-    /// What the copies before it did.
-    copied: Cell<Copied>,
-    /// When the copy that runs began.
+    /// Totals of the finished copies.
+    copied: Cell<CopyTotals>,
+    /// When the copy in progress began.
     copying: Cell<Option<Instant>>,
-    pub(super) freeze: Cell<Freeze>,
-    /// The flip was asked for without the source.
+    pub(super) freeze: Cell<FreezeTimings>,
+    /// The proposed flip is a forced promotion.
     pub(super) promoted: Cell<bool>,
 }
 
@@ -68,7 +67,7 @@ fn failed(why: impl std::fmt::Display) -> TargetInput {
     }
 }
 
-impl Work {
+impl MoveShell {
     pub(super) fn new(
         mover: Rc<Mover>,
         key: PartitionKey,
@@ -84,8 +83,8 @@ impl Work {
             owner,
         };
         Self {
-            turn: Turn::new(mover.turns.clone()),
-            hurry: Hurry::new(mover.courtesy.clone()),
+            permit: HandoffPermit::new(mover.handoff_permits.clone()),
+            boost: PriorityBoost::new(mover.priority.clone()),
             mover,
             key,
             move_id,
@@ -96,28 +95,28 @@ impl Work {
             token: Cell::new(0),
             damage: RefCell::default(),
             saved: RefCell::default(),
-            heard: RefCell::new(None),
+            latest_report: RefCell::new(None),
             saved_at: Cell::new(None),
             installed: RefCell::new(None),
             interrupt: Interrupt::default(),
             live_bytes: Cell::new(0),
             copied: Cell::default(),
             copying: Cell::default(),
-            freeze: Cell::new(Freeze::default()),
+            freeze: Cell::new(FreezeTimings::default()),
             promoted: Cell::new(false),
         }
     }
 
-    /// All that was copied until now, and the time that it took.
-    pub(super) fn copied(&self) -> Copied {
+    /// Totals so far, including the copy in progress.
+    pub(super) fn copied(&self) -> CopyTotals {
         let running_us = self.copying.get().map_or(0, us_since);
-        self.copied.get().and(self.live_bytes.get(), running_us)
+        self.copied.get().plus(self.live_bytes.get(), running_us)
     }
 
-    /// Carries out an effect that wants an answer.
+    /// Performs an effect that needs an answer, and returns that answer.
     pub(super) async fn perform(&self, effect: TargetEffect) -> TargetInput {
-        self.turn.before(&effect);
-        self.hurry.before(&effect);
+        self.permit.before(&effect);
+        self.boost.before(&effect);
         match effect {
             TargetEffect::CheckLocal => self.check_local().await,
             TargetEffect::OpenStaging => self.open_staging().await,
@@ -132,9 +131,9 @@ impl Work {
                 ranges,
                 throttled,
                 renew,
-                told,
-            } => self.copy(&ranges, throttled, renew, told).await,
-            TargetEffect::PrepareInstall { next, told } => self.prepare(next, told).await,
+                report,
+            } => self.copy(&ranges, throttled, renew, report).await,
+            TargetEffect::PrepareInstall { next, report } => self.prepare(next, report).await,
             TargetEffect::Propose(command) => self.propose(command).await,
             TargetEffect::FreezeSource { handoff_id } => self.freeze_source(handoff_id).await,
             TargetEffect::FinishStaging {
@@ -157,7 +156,7 @@ impl Work {
                     Err(_) => TargetInput::Interrupted,
                 }
             }
-            TargetEffect::Interrupt | TargetEffect::Report(_) | TargetEffect::Done { .. } => {
+            TargetEffect::Interrupt | TargetEffect::Log(_) | TargetEffect::Done { .. } => {
                 unreachable!("the task handles effects that want no answer")
             }
         }
@@ -191,7 +190,7 @@ impl Work {
         match self.interrupt.race(opening).await {
             Ok(Ok(copy)) => {
                 self.token.set(copy.bulk_token);
-                self.damage.borrow_mut().told(&copy.manifest);
+                self.damage.borrow_mut().set_manifest(&copy.manifest);
                 TargetInput::SourceOpened {
                     manifest: copy.manifest,
                     write_bytes_per_s: copy.write_bytes_per_s,
@@ -206,7 +205,7 @@ impl Work {
         match self.interrupt.race(self.source.refresh(steer)).await {
             Ok(Ok((copy, steering))) => {
                 self.token.set(copy.bulk_token);
-                self.damage.borrow_mut().told(&copy.manifest);
+                self.damage.borrow_mut().set_manifest(&copy.manifest);
                 let (manifest, write_bytes_per_s) = (copy.manifest, copy.write_bytes_per_s);
                 if steering {
                     TargetInput::Steered {
@@ -241,21 +240,21 @@ impl Work {
     async fn propose(&self, command: Command) -> TargetInput {
         let flip = matches!(command, Command::CompleteMove { .. });
         if matches!(command, Command::BeginHandoff { .. }) {
-            // The freeze of an earlier handoff is over, and this one's has not begun.
-            self.freeze.set(Freeze::default());
+            // Discard the timings of an earlier handoff's freeze.
+            self.freeze.set(FreezeTimings::default());
         } else if matches!(command, Command::ForcePromote { .. }) {
             self.promoted.set(true);
-            // What an earlier handoff of this move measured is not a part of this flip.
-            self.freeze.set(Freeze::default());
+            // The timings of an earlier handoff do not belong to this promotion.
+            self.freeze.set(FreezeTimings::default());
         } else if flip {
             self.promoted.set(false);
         }
         let began = Instant::now();
         let lost = crate::failpoint::loses_reply(&command);
-        // In this order: the flip is on its way to the control core before the shard has work.
+        // The order matters: the flip goes to the control core before the shard is given work.
         let asked = join(self.mover.ctx.propose(command), async {
             if flip {
-                self.tell_installed();
+                self.announce_installed();
             }
         });
         let (answer, ()) = asked.await;
@@ -277,8 +276,9 @@ impl Work {
         TargetInput::Proposed(outcome)
     }
 
-    /// Tells the shard what it will serve. Only saves it a look at the disk: one with a full queue may do without.
-    fn tell_installed(&self) {
+    /// Describes the installed copy to the shard. This only saves the shard some disk reads, so the
+    /// message is dropped if the shard's queue is full.
+    fn announce_installed(&self) {
         if let Some((copy, installed)) = self.installed.take() {
             let shard = self.mover.ctx.shard(self.key);
             let _ = shard.try_send(ShardRequest::Installed { copy, installed });
@@ -286,16 +286,16 @@ impl Work {
     }
 
     async fn freeze_source(&self, handoff_id: HandoffId) -> TargetInput {
-        self.freeze.set(Freeze {
-            asked: Some(Instant::now()),
-            ..Freeze::default()
+        self.freeze.set(FreezeTimings {
+            requested_at: Some(Instant::now()),
+            ..FreezeTimings::default()
         });
         match self.interrupt.race(self.source.freeze(handoff_id)).await {
             Ok(Ok(capture)) => {
                 let mut freeze = self.freeze.get();
                 freeze.split.settle_us = capture.settle_us;
                 self.freeze.set(freeze);
-                self.damage.borrow_mut().told(&capture.manifest);
+                self.damage.borrow_mut().set_manifest(&capture.manifest);
                 TargetInput::Frozen {
                     capture: capture.manifest,
                 }
@@ -316,7 +316,7 @@ impl Work {
         let owner = assignment
             .as_ref()
             .and_then(|a| state.members.get(&a.owner))
-            .map(|member| OwnerLife {
+            .map(|member| OwnerLiveness {
                 status: member.status,
                 deaths: member.deaths,
             });

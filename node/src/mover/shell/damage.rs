@@ -1,11 +1,12 @@
-//! Segments that arrive otherwise than their source describes them.
+//! Handles segments that do not match the source's manifest on arrival.
 //!
-//! The wire may have done it, or the source's disk. So the source is asked to read its disk again, outside any freeze;
-//! what it finds there is taken, and everything else is copied again.
+//! The cause is the network or the source's disk, so the source is asked to reread the segment,
+//! outside any freeze. Damage that the source confirms is accepted; all other bytes are copied
+//! again.
 //!
-//! What this file keeps true: no damaged frame is staged unless the source has declared it.
+//! Invariants: no damaged frame is staged unless the source has declared it.
 
-use super::Work;
+use super::MoveShell;
 use crate::messages::Rechecked;
 use crate::mover::receive::CopyError;
 use crate::mover::source::CallError;
@@ -14,23 +15,25 @@ use narad_storage::{StageError, Staging};
 use narad_wire::bulk::BulkError;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Segments that a move's view names; the logs name all.
-const NAMED_MAX: usize = 8;
-/// A range that breaks off so often in a row, with growing pauses, may hold blocks that its disk cannot read.
-const BREAKS: u32 = 8;
+/// Most damaged segments listed in a move's view. The log lists all of them.
+const LISTED_SEGMENTS_MAX: usize = 8;
+/// A range that breaks off this many times in a row, despite backoff, may contain unreadable
+/// blocks.
+const BREAKS_UNTIL_SUSPECT: u32 = 8;
 
 #[derive(Default)]
 pub(in crate::mover) struct Damage {
-    /// As the source told them last.
+    /// The segments of the source's latest manifest.
     described: Vec<SegmentState>,
     suspects: BTreeSet<SegmentId>,
-    /// Segment and position of the range that broke off last, and how often in a row.
-    broke_off: Option<((SegmentId, u64), u32)>,
+    /// The segment and position of the last range that broke off, and its count of consecutive
+    /// breaks.
+    last_break: Option<((SegmentId, u64), u32)>,
     declared: BTreeMap<SegmentId, Rechecked>,
 }
 
 impl Damage {
-    pub(super) fn told(&mut self, manifest: &Manifest) {
+    pub(super) fn set_manifest(&mut self, manifest: &Manifest) {
         self.described.clone_from(&manifest.segments);
     }
 
@@ -42,12 +45,12 @@ impl Damage {
             CopyError::Bulk(BulkError::Interrupted { request, .. }) => {
                 let place = (request.segment, request.from);
                 let times = 1 + self
-                    .broke_off
+                    .last_break
                     .filter(|(last, _)| *last == place)
                     .map_or(0, |(_, times)| times);
-                self.broke_off = Some((place, times % BREAKS));
+                self.last_break = Some((place, times % BREAKS_UNTIL_SUSPECT));
                 self.suspects
-                    .extend((times == BREAKS).then_some(request.segment));
+                    .extend((times == BREAKS_UNTIL_SUSPECT).then_some(request.segment));
             }
             _ => {}
         }
@@ -59,9 +62,10 @@ impl Damage {
         }
     }
 
-    /// Whether a segment that is whole has to be asked about. Damage in a header, in padding or in the last frame
-    /// shows only here.
-    pub(super) fn finds_suspects(&mut self, staged: &[SegmentState]) -> bool {
+    /// Marks completely copied segments that differ from the manifest, and returns whether any
+    /// segment needs a recheck. Damage in a header, in padding or in the last frame shows only
+    /// here.
+    pub(super) fn find_suspects(&mut self, staged: &[SegmentState]) -> bool {
         for here in staged {
             let at = self
                 .described
@@ -77,7 +81,7 @@ impl Damage {
         !self.suspects.is_empty()
     }
 
-    /// Records that are lost, and where.
+    /// The number of lost records, and a description of where they were.
     pub(in crate::mover) fn summary(&self) -> (u64, String) {
         let records = self
             .declared
@@ -88,7 +92,7 @@ impl Damage {
             .declared
             .iter()
             .filter_map(|(segment, found)| found.named(*segment));
-        let mut named: Vec<String> = all.by_ref().take(NAMED_MAX).collect();
+        let mut named: Vec<String> = all.by_ref().take(LISTED_SEGMENTS_MAX).collect();
         if let more @ 1.. = all.count() {
             named.push(format!("and {more} more segments"));
         }
@@ -96,8 +100,9 @@ impl Damage {
     }
 }
 
-impl Work {
-    /// Has the source read the suspects again; whether there were any, so that it may describe them otherwise now.
+impl MoveShell {
+    /// Asks the source to reread the suspect segments. Returns whether there were any, in which
+    /// case the manifest may have changed.
     pub(super) async fn recheck_suspects(&self) -> Result<bool, CallError> {
         let suspects = self.damage.borrow().suspects.clone();
         for segment in &suspects {
