@@ -14,7 +14,7 @@ use crate::report::machine::Machine;
 use crate::rig::RigError;
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::echo::{EchoKind, EchoProcess};
-use crate::rig::place::Place;
+use crate::rig::place::temp_dir_in;
 use crate::stop::Stop;
 use crate::units::parse_bytes;
 use matrix::Row;
@@ -101,7 +101,7 @@ pub struct Bench<'a> {
     /// The one with a node's connection code.
     pub own_echo: &'a EchoProcess,
     /// Room on the disk.
-    pub place: &'a Place,
+    pub place: &'a tempfile::TempDir,
     /// Whether to end.
     pub stop: &'a Stop,
 }
@@ -117,8 +117,8 @@ pub async fn run(args: &ProduceArgs, stop: &Stop) -> Result<Outcome, RigError> {
             args.pairs
         )));
     }
-    let place = Place::new(&args.cluster.dir)?;
-    let machine = Machine::of(place.dir());
+    let place = temp_dir_in(&args.cluster.dir)?;
+    let machine = Machine::of(place.path());
     let start = |kind| EchoProcess::start(kind).map_err(RigError::Echo);
     let (echo, own_echo) = (start(EchoKind::Bare)?, start(EchoKind::Own)?);
     let sizes = if args.cluster.server.is_empty() {

@@ -4,6 +4,7 @@
 //! before the clock stops; what is written is removed.
 
 use crate::cpu;
+use rand::prelude::{RngCore, SeedableRng, SmallRng};
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
@@ -82,14 +83,9 @@ pub(crate) fn reserved(path: &Path, bytes: u64) -> io::Result<File> {
 pub(crate) fn source_file(path: &Path, bytes: u64) -> io::Result<()> {
     let file = reserved(path, bytes)?;
     let mut buffer = Aligned::new();
-    let mut state = 0x9e37_79b9_7f4a_7c15_u64;
+    let mut rng = SmallRng::seed_from_u64(0);
     for at in (0..bytes).step_by(CHUNK_BYTES) {
-        for word in buffer.bytes().chunks_exact_mut(8) {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            word.copy_from_slice(&state.to_le_bytes());
-        }
+        rng.fill_bytes(buffer.bytes());
         file.write_all_at(buffer.bytes(), at)?;
     }
     file.sync_all()

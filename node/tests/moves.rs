@@ -9,6 +9,7 @@ use narad_wire::client::{Client, MoveView, Produced, TopicSettingsView};
 use narad_wire::convert::Record;
 use narad_wire::error::ErrorCode;
 use nix::sys::signal::Signal;
+use rand::prelude::{Rng, SeedableRng, StdRng};
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::Arc;
@@ -314,25 +315,14 @@ fn a_whole_copy_of_a_dead_owner_is_promoted_and_the_owner_comes_back() {
     });
 }
 
-/// Numbers for one run; the seed is printed, and may be given.
-struct Random(u64);
-
-impl Random {
-    fn new() -> Self {
-        let given = std::env::var("NARAD_TEST_SEED").ok();
-        let seed = given
-            .and_then(|text| text.parse().ok())
-            .unwrap_or_else(|| u64::from(std::process::id()) | 1);
-        println!("NARAD_TEST_SEED={seed}");
-        Self(seed | 1)
-    }
-
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 >> 20) % bound
-    }
+/// The generator of one run. Its seed is printed, and can be set with `NARAD_TEST_SEED`.
+fn seeded_rng() -> StdRng {
+    let given = std::env::var("NARAD_TEST_SEED").ok();
+    let seed = given
+        .and_then(|text| text.parse().ok())
+        .unwrap_or_else(rand::random);
+    println!("NARAD_TEST_SEED={seed}");
+    StdRng::seed_from_u64(seed)
 }
 
 /// Rounds of a run; more of them for a long one.
@@ -380,30 +370,30 @@ fn nothing_is_lost_when_nodes_die_or_stand_still_at_any_moment_of_a_move() {
     let (mut cluster, addrs) = cluster_with_topic("moves-chaos", 3);
     let stop = Arc::new(AtomicBool::new(false));
     let load = load(addrs.clone(), stop.clone());
-    let mut random = Random::new();
+    let mut rng = seeded_rng();
     let ids = ["n1", "n2", "n3"];
     for round in 0..rounds() {
-        let target = ids[random.below(3) as usize];
-        let victim = ids[random.below(3) as usize];
-        let (ask, ms) = (addrs.clone(), random.below(500));
+        let target = ids[rng.random_range(0..3)];
+        let victim = ids[rng.random_range(0..3)];
+        let (ask, ms) = (addrs.clone(), rng.random_range(0..500));
         with_client(ask, async move |client| {
             // Refused when it is there already, or an old copy is in the way: then without a move.
             let _ = client.move_to(TOPIC, PartitionIndex(0), target).await;
             glommio::timer::sleep(Duration::from_millis(ms)).await;
         });
         println!("round {round}: to {target}, after {ms} ms {victim}");
-        if random.below(2) == 0 {
+        if rng.random_bool(0.5) {
             cluster.node(victim).kill();
-            std::thread::sleep(Duration::from_millis(random.below(6_000)));
+            std::thread::sleep(Duration::from_millis(rng.random_range(0..6_000)));
             cluster.node(victim).start();
             cluster.node(victim).wait_ready();
         } else {
             // Longer than a freeze lives, sometimes longer than a death takes.
             cluster.node(victim).signal(Signal::SIGSTOP);
-            std::thread::sleep(Duration::from_millis(1_500 + random.below(5_000)));
+            std::thread::sleep(Duration::from_millis(rng.random_range(1_500..6_500)));
             cluster.node(victim).signal(Signal::SIGCONT);
         }
-        std::thread::sleep(Duration::from_millis(random.below(1_500)));
+        std::thread::sleep(Duration::from_millis(rng.random_range(0..1_500)));
     }
     std::thread::sleep(Duration::from_secs(1));
     stop.store(true, Ordering::SeqCst);

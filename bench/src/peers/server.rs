@@ -1,7 +1,7 @@
 //! Redis and NATS as processes on loopback, each for one measurement.
 
 use crate::rig::RigError;
-use crate::rig::place::Place;
+use crate::rig::place::temp_dir_in;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -72,15 +72,15 @@ impl Kind {
 pub(super) struct Server {
     child: Child,
     pub(super) addr: String,
-    _place: Place,
+    _place: tempfile::TempDir,
 }
 
 impl Server {
     pub(super) fn start(kind: Kind, dir: &Path, port: u16) -> Result<Self, RigError> {
-        let place = Place::new(dir)?;
+        let place = temp_dir_in(dir)?;
         let child = Command::new(kind.program())
             .args(kind.settings())
-            .arg(place.dir())
+            .arg(place.path())
             .args(["--port", &port.to_string()])
             .stdin(Stdio::null())
             .stdout(Stdio::null())

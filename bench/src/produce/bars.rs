@@ -201,7 +201,7 @@ impl Small {
         for turn in 0..=bench.args.pairs {
             let watched = (&self.echo_cpu, bench.stop);
             let echo = drive::open(&self.echo, CLIENTS, rate, time, watched).await?;
-            let raw = disk::durable_writes(bench.place.dir(), time / 2)?;
+            let raw = disk::durable_writes(bench.place.path(), time / 2)?;
             let watched = (bench.cluster.cpu(), bench.stop);
             let produce = drive::open(&self.produce, CLIENTS, rate, time, watched).await?;
             if turn == 0 {
@@ -250,11 +250,11 @@ async fn against_disk(
         let all = calls * (records * bytes) as u64;
         bare.carry(bench, calls, turn > 0).await?;
         let (slot, raw) = if turn % 2 == 0 {
-            let raw = disk::write_seconds(bench.place.dir(), all)?;
+            let raw = disk::write_seconds(bench.place.path(), all)?;
             (produce().await?, raw)
         } else {
             let slot = produce().await?;
-            (slot, disk::write_seconds(bench.place.dir(), all)?)
+            (slot, disk::write_seconds(bench.place.path(), all)?)
         };
         if turn > 0 {
             let raw_rate = all as f64 / raw;

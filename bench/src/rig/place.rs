@@ -1,37 +1,16 @@
-//! A directory of a run.
+//! The temporary directory of a run.
 //!
-//! What this file keeps true: nothing outside a directory that the run has made is touched, and that one
-//! is removed.
+//! Invariants: a run touches only a directory that it has created, and removes that directory.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use tempfile::TempDir;
 
-/// Removed when it is dropped.
-#[derive(Debug)]
-pub struct Place(PathBuf);
-
-impl Place {
-    /// Makes one below `parent`.
-    ///
-    /// # Errors
-    /// The system's.
-    pub fn new(parent: &Path) -> io::Result<Self> {
-        let dir = parent.join(format!("narad-bench-raw-{}", std::process::id()));
-        std::fs::create_dir_all(&dir)?;
-        Ok(Self(dir))
-    }
-
-    /// Its path.
-    #[must_use]
-    pub fn dir(&self) -> &Path {
-        &self.0
-    }
-}
-
-impl Drop for Place {
-    fn drop(&mut self) {
-        if let Err(error) = std::fs::remove_dir_all(&self.0) {
-            eprintln!("narad-bench: {} stays: {error}", self.0.display());
-        }
-    }
+/// Creates a directory below `parent`, which selects the disk to measure and is created if missing.
+///
+/// # Errors
+/// The file system's error.
+pub fn temp_dir_in(parent: &Path) -> io::Result<TempDir> {
+    std::fs::create_dir_all(parent)?;
+    TempDir::with_prefix_in("narad-bench-", parent)
 }

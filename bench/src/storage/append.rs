@@ -315,14 +315,17 @@ pub async fn shared(
     let done = Rc::new(Cell::new(0_u64));
     let mut rates = Vec::with_capacity(pairs);
     for turn in 0..pairs as u64 {
+        // Records are generated before the clock starts.
+        let ready: Vec<Vec<Record>> = (0..APPENDERS as u64)
+            .map(|appender| records(turn << 32 | appender, APPENDS_EACH, RECORD_BYTES))
+            .collect();
         let before = log.stats();
         let began = Instant::now();
-        let appenders = (0..APPENDERS as u64).map(|who| {
+        let appenders = ready.into_iter().map(|records| {
             let (log, done) = (log.clone(), done.clone());
             async move {
-                for n in 0..APPENDS_EACH as u64 {
-                    let seed = turn << 32 | who << 16 | n;
-                    log.append(records(seed, 1, RECORD_BYTES), None).await?;
+                for record in records {
+                    log.append(vec![record], None).await?;
                     done.set(done.get() + 1);
                 }
                 Ok::<(), AppendError>(())

@@ -2,16 +2,19 @@
 //!
 //! What this file keeps true: nothing outside a directory that the run has made is touched.
 
+use crate::rig::place::temp_dir_in;
 use narad_core::ids::{CopyId, Epoch, PartitionIndex, PartitionKey, TopicId, WallMs};
 use narad_storage::{Log, Options, Record, StorageError};
+use rand::prelude::{RngCore, SeedableRng, SmallRng};
 use std::cell::Cell;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use tempfile::TempDir;
 
 /// A directory of this run; removed when dropped.
 #[derive(Debug)]
 pub struct Place {
-    dir: PathBuf,
+    dir: TempDir,
     next: Cell<u32>,
 }
 
@@ -21,11 +24,8 @@ impl Place {
     /// # Errors
     /// The system's.
     pub fn new(parent: &Path) -> io::Result<Self> {
-        let dir = parent.join(format!("narad-bench-storage-{}", std::process::id()));
-        std::fs::create_dir_all(parent)?;
-        std::fs::create_dir(&dir)?;
         Ok(Self {
-            dir,
+            dir: temp_dir_in(parent)?,
             next: Cell::new(0),
         })
     }
@@ -33,7 +33,7 @@ impl Place {
     /// Its path.
     #[must_use]
     pub fn dir(&self) -> &Path {
-        &self.dir
+        self.dir.path()
     }
 
     /// An identity that no other log of this run has.
@@ -54,7 +54,7 @@ impl Place {
     /// # Errors
     /// The disk's.
     pub async fn log(&self, options: &Options) -> Result<Log, StorageError> {
-        Log::create(&self.dir, self.copy(), options).await
+        Log::create(self.dir.path(), self.copy(), options).await
     }
 
     /// Removes a partition with its log, so that the next measurement has the room.
@@ -64,31 +64,18 @@ impl Place {
     pub async fn remove(&self, log: Log) -> Result<(), StorageError> {
         let copy = log.copy();
         log.close().await?;
-        narad_storage::layout::delete_copy(&self.dir, copy).await
-    }
-}
-
-impl Drop for Place {
-    fn drop(&mut self) {
-        if let Err(error) = std::fs::remove_dir_all(&self.dir) {
-            eprintln!("narad-bench: {} stays: {error}", self.dir.display());
-        }
+        narad_storage::layout::delete_copy(self.dir.path(), copy).await
     }
 }
 
 /// `count` records of `len` bytes, no two alike.
 #[must_use]
 pub fn records(seed: u64, count: usize, len: usize) -> Vec<Record> {
+    let mut rng = SmallRng::seed_from_u64(seed);
     (0..count as u64)
         .map(|n| {
             let mut value = vec![0; len];
-            let mut state = (seed << 20 | n).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-            for part in value.chunks_mut(8) {
-                state ^= state << 13;
-                state ^= state >> 7;
-                state ^= state << 17;
-                part.copy_from_slice(&state.to_le_bytes()[..part.len()]);
-            }
+            rng.fill_bytes(&mut value);
             Record {
                 time: WallMs(1_700_000_000_000 + n),
                 key: None,

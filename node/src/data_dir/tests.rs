@@ -2,23 +2,22 @@
 
 use super::*;
 use crate::config::ServeArgs;
+use tempfile::TempDir;
 
 struct Place {
-    root: PathBuf,
+    root: TempDir,
 }
 
 impl Place {
-    fn new(name: &str) -> Self {
-        let root = std::env::temp_dir().join(format!("narad-dir-{}-{name}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&root);
-        std::fs::create_dir_all(&root).unwrap();
+    fn new() -> Self {
+        let root = TempDir::new().unwrap();
         Self { root }
     }
 
     fn config(&self, id: &str, join: bool) -> Config {
         Config::resolve(ServeArgs {
             node_id: Some(id.into()),
-            data_dir: Some(self.root.join("data")),
+            data_dir: Some(self.root.path().join("data")),
             listen: Some("127.0.0.1:1".into()),
             cpus: Some("none".into()),
             join: join.then(|| vec!["127.0.0.1:9".into()]),
@@ -28,7 +27,7 @@ impl Place {
     }
 
     fn files(&self) -> Vec<String> {
-        let Ok(entries) = std::fs::read_dir(self.root.join("data")) else {
+        let Ok(entries) = std::fs::read_dir(self.root.path().join("data")) else {
             return Vec::new();
         };
         let mut names: Vec<String> = entries
@@ -39,15 +38,9 @@ impl Place {
     }
 }
 
-impl Drop for Place {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.root);
-    }
-}
-
 #[test]
 fn a_directory_keeps_its_identity_and_admits_one_holder() {
-    let place = Place::new("identity");
+    let place = Place::new();
     let first = open(&place.config("a", true)).unwrap();
     assert!(first.fresh());
     let disk = first.disk();
@@ -65,24 +58,24 @@ fn a_directory_keeps_its_identity_and_admits_one_holder() {
 
 #[test]
 fn what_is_refused_is_left_as_it_was() {
-    let place = Place::new("refused");
+    let place = Place::new();
     let error = open(&place.config("a", false)).unwrap_err();
     assert!(matches!(error, DataDirError::NoCluster { .. }), "{error}");
-    assert!(!place.root.join("data").exists());
+    assert!(!place.root.path().join("data").exists());
 
-    std::fs::create_dir(place.root.join("data")).unwrap();
-    std::fs::write(place.root.join("data/letter"), "x").unwrap();
+    std::fs::create_dir(place.root.path().join("data")).unwrap();
+    std::fs::write(place.root.path().join("data/letter"), "x").unwrap();
     let error = open(&place.config("a", true)).unwrap_err();
     assert!(matches!(error, DataDirError::Foreign { .. }), "{error}");
     assert_eq!(place.files(), ["letter"]);
-    std::fs::remove_file(place.root.join("data/letter")).unwrap();
+    std::fs::remove_file(place.root.path().join("data/letter")).unwrap();
 
     drop(open(&place.config("a", true)).unwrap());
     let before = place.files();
     let error = open(&place.config("b", true)).unwrap_err();
     assert!(matches!(error, DataDirError::OtherNode { .. }), "{error}");
 
-    let file = place.root.join("data/node.json");
+    let file = place.root.path().join("data/node.json");
     let good = std::fs::read(&file).unwrap();
     std::fs::write(&file, "{\"format\": 2, \"of\": \"the future\"}").unwrap();
     let error = open(&place.config("a", true)).unwrap_err();
@@ -99,22 +92,22 @@ fn what_is_refused_is_left_as_it_was() {
 
 #[test]
 fn a_first_start_that_was_cut_off_can_be_repeated() {
-    let place = Place::new("cut-off");
-    std::fs::create_dir(place.root.join("data")).unwrap();
-    std::fs::write(place.root.join("data/LOCK"), "99").unwrap();
-    std::fs::write(place.root.join("data/node.json.new"), "{").unwrap();
+    let place = Place::new();
+    std::fs::create_dir(place.root.path().join("data")).unwrap();
+    std::fs::write(place.root.path().join("data/LOCK"), "99").unwrap();
+    std::fs::write(place.root.path().join("data/node.json.new"), "{").unwrap();
     assert!(open(&place.config("a", true)).unwrap().fresh());
 }
 
 #[test]
 fn a_port_that_is_taken_is_named() {
-    let place = Place::new("ports");
+    let place = Place::new();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut config = place.config("a", true);
     config.listen = taken.local_addr().unwrap();
     let error = bind_ports(&config).unwrap_err();
     assert!(error.to_string().starts_with("--listen"), "{error}");
-    assert!(!place.root.join("data").exists());
+    assert!(!place.root.path().join("data").exists());
 }
 
 #[test]
@@ -143,7 +136,7 @@ fn a_listener_that_would_share_its_port_is_seen() {
 
 #[test]
 fn the_cluster_is_noted_once_and_stays() {
-    let place = Place::new("cluster");
+    let place = Place::new();
     let first = open(&place.config("a", true)).unwrap();
     assert_eq!(first.cluster(), None);
     let disk = first.disk();

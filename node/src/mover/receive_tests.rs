@@ -6,8 +6,9 @@ use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use narad_storage::{Log, Options, Record, layout};
 use narad_wire::bulk::{BulkOptions, BulkServer, SessionTable};
 use std::net::TcpListener;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
+use tempfile::TempDir;
 
 #[test]
 fn pieces_cover_the_ranges_in_order_without_overlap() {
@@ -58,23 +59,11 @@ const KEY: PartitionKey = PartitionKey {
 const MOVE: MoveId = MoveId(9);
 const TOKEN: u64 = 77;
 
-/// A directory on a real disk, removed at the end.
-struct Dir(PathBuf);
-
-impl Dir {
-    fn new(name: &str) -> Self {
-        let base = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../target/mover-tests");
-        let path = base.join(format!("{name}-{}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&path);
-        std::fs::create_dir_all(&path).expect("a directory for the test");
-        Self(path)
-    }
-}
-
-impl Drop for Dir {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
+/// A temporary directory under `target`, because `/tmp` may not be a real disk.
+fn disk_dir() -> TempDir {
+    let base = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/mover-tests");
+    std::fs::create_dir_all(&base).expect("a directory for the tests");
+    TempDir::new_in(base).expect("a directory for the test")
 }
 
 fn copy_id(epoch: u64) -> CopyId {
@@ -235,9 +224,9 @@ async fn all_records(log: &Log) -> Vec<(Offset, Vec<u8>)> {
 
 #[test]
 fn a_copy_with_passes_and_a_drain_is_the_source_bit_for_bit() {
-    let (from, to) = (Dir::new("copy-from"), Dir::new("copy-to"));
-    let (source_root, root) = (from.0.clone(), to.0.clone());
-    on_executor(&from.0, move || async move {
+    let (from, to) = (disk_dir(), disk_dir());
+    let (source_root, root) = (from.path().to_owned(), to.path().to_owned());
+    on_executor(from.path(), move || async move {
         let source = SourceNode::start(&source_root).await;
         source.append(20_000).await;
         let mut staging = Staging::open_or_create(&root, KEY, MOVE, &small())
@@ -283,9 +272,9 @@ fn a_copy_with_passes_and_a_drain_is_the_source_bit_for_bit() {
 
 #[test]
 fn an_empty_copy_makes_no_connection() {
-    let to = Dir::new("nothing-to");
-    let root = to.0.clone();
-    on_executor(&to.0, move || async move {
+    let to = disk_dir();
+    let root = to.path().to_owned();
+    on_executor(to.path(), move || async move {
         let mut staging = Staging::open_or_create(&root, KEY, MOVE, &small())
             .await
             .expect("staging");
@@ -299,9 +288,9 @@ fn an_empty_copy_makes_no_connection() {
 
 #[test]
 fn a_copy_that_is_stopped_or_cut_off_goes_on_where_it_was() {
-    let (from, to) = (Dir::new("cut-from"), Dir::new("cut-to"));
-    let (source_root, root) = (from.0.clone(), to.0.clone());
-    on_executor(&from.0, move || async move {
+    let (from, to) = (disk_dir(), disk_dir());
+    let (source_root, root) = (from.path().to_owned(), to.path().to_owned());
+    on_executor(from.path(), move || async move {
         let source = SourceNode::start(&source_root).await;
         source.append(20_000).await;
         let mut staging = Staging::open_or_create(&root, KEY, MOVE, &small())
@@ -353,9 +342,9 @@ fn a_copy_that_is_stopped_or_cut_off_goes_on_where_it_was() {
 
 #[test]
 fn a_limit_slows_a_copy_down_and_a_drain_ignores_it() {
-    let (from, to) = (Dir::new("slow-from"), Dir::new("slow-to"));
-    let (source_root, root) = (from.0.clone(), to.0.clone());
-    on_executor(&from.0, move || async move {
+    let (from, to) = (disk_dir(), disk_dir());
+    let (source_root, root) = (from.path().to_owned(), to.path().to_owned());
+    on_executor(from.path(), move || async move {
         let source = SourceNode::start(&source_root).await;
         source.append(30_000).await;
         let manifest = source.manifest();
@@ -433,9 +422,9 @@ fn corrupting_proxy(to: String, at: usize) -> String {
 
 #[test]
 fn a_byte_that_is_flipped_on_the_wire_is_found_and_its_segment_goes_on() {
-    let (from, to) = (Dir::new("flip-from"), Dir::new("flip-to"));
-    let (source_root, root) = (from.0.clone(), to.0.clone());
-    on_executor(&from.0, move || async move {
+    let (from, to) = (disk_dir(), disk_dir());
+    let (source_root, root) = (from.path().to_owned(), to.path().to_owned());
+    on_executor(from.path(), move || async move {
         let source = SourceNode::start(&source_root).await;
         source.append(20_000).await;
         let wire = corrupting_proxy(source.addr.clone(), 700_000);

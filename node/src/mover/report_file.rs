@@ -232,12 +232,12 @@ mod tests {
 
     #[test]
     fn a_forgotten_report_is_gone_and_later_reports_supersede_it() {
-        let root = std::env::temp_dir().join(format!("narad-told-{}", std::process::id()));
+        let root = tempfile::tempdir().expect("a directory");
         let key = PartitionKey {
             topic: narad_core::ids::TopicId(1),
             partition: narad_core::ids::PartitionIndex(0),
         };
-        let base = root.clone();
+        let base = root.path().to_owned();
         let executor = glommio::LocalExecutorBuilder::default().make();
         executor.expect("io_uring").run(async move {
             let mut saved = SavedReport::default();
@@ -262,7 +262,6 @@ mod tests {
                 Some(report(90, 0))
             );
         });
-        fs::remove_dir_all(root).expect("removes");
     }
 
     #[test]

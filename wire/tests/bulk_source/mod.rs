@@ -8,6 +8,7 @@ use narad_core::manifest::SegmentId;
 use narad_wire::bulk::{
     BulkError, BulkOptions, BulkServer, BulkStatus, BulkStream, RangeRequest, SessionTable,
 };
+use rand::prelude::{RngCore, SeedableRng, StdRng};
 use std::fs::File;
 use std::io::Write;
 use std::net::TcpListener;
@@ -30,15 +31,8 @@ pub fn dir(name: &str) -> PathBuf {
 
 /// Bytes that differ from place to place, so that a shifted or repeated chunk shows.
 pub fn bytes(len: usize, seed: u64) -> Vec<u8> {
-    let mut state = seed | 1;
-    let mut out = Vec::with_capacity(len);
-    while out.len() < len {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        out.extend_from_slice(&state.to_le_bytes());
-    }
-    out.truncate(len);
+    let mut out = vec![0; len];
+    StdRng::seed_from_u64(seed).fill_bytes(&mut out);
     out
 }
 

@@ -16,7 +16,7 @@ impl World {
     pub(super) fn reach(&mut self, at: usize) -> Option<usize> {
         let owner = self.view_at(at).1?.owner;
         let source = self.index_of(&owner);
-        let lost = self.faults && self.rng.percent(6);
+        let lost = self.faults && self.rng.chance(6);
         (self.is_connected(at) && self.is_connected(source) && source != at && !lost)
             .then_some(source)
     }
@@ -56,11 +56,11 @@ impl World {
         let Some(source) = self.reach(at) else {
             return Some(Self::unreachable());
         };
-        if self.faults && self.rng.percent(5) {
+        if self.faults && self.rng.chance(5) {
             self.late_calls.push((source, call.clone()));
         }
         let answer = self.feed_source(source, call);
-        if self.faults && self.rng.percent(5) {
+        if self.faults && self.rng.chance(5) {
             return Some(Self::unreachable());
         }
         Some(match answer {
@@ -123,7 +123,7 @@ impl World {
         report: SourceReport,
     ) -> TargetInput {
         let records = self.source_records(at);
-        let broken = self.faults && self.rng.percent(10);
+        let broken = self.faults && self.rng.chance(10);
         if let (Some(handoff_id), Some(source)) = (renew, self.reach(at)) {
             self.feed_source(source, SourceInput::RenewFreeze { handoff_id });
         }
@@ -162,7 +162,7 @@ impl World {
     pub(super) fn ask_freeze(&mut self, at: usize, handoff_id: HandoffId) -> Option<TargetInput> {
         let move_id = self.worker_move(at);
         // The call times out now and then, whatever became of it.
-        if self.faults && self.rng.percent(15) {
+        if self.faults && self.rng.chance(15) {
             return Some(Self::unreachable());
         }
         let Some(source) = self.reach(at) else {
@@ -172,7 +172,7 @@ impl World {
             move_id,
             handoff_id,
         };
-        if self.faults && self.rng.percent(5) {
+        if self.faults && self.rng.chance(5) {
             self.late_calls.push((source, call.clone()));
         }
         if self.nodes[source].source.is_none() {

@@ -69,7 +69,7 @@ impl World {
                 self.check();
                 return;
             }
-            let ms = 20 + self.rng.below(300);
+            let ms = 20 + self.rng.below(300) as u64;
             self.advance(ms);
             self.check();
         }

@@ -168,15 +168,15 @@ impl World {
         if !self.is_connected(at) || !self.leader_waited(&command) {
             return None;
         }
-        if self.faults && self.rng.percent(10) {
+        if self.faults && self.rng.chance(10) {
             self.late_commands.push(command);
             return Some(None);
         }
-        if self.faults && self.rng.percent(5) {
+        if self.faults && self.rng.chance(5) {
             self.late_commands.push(command.clone());
         }
         let reply = self.commit(&command);
-        if self.faults && self.rng.percent(10) {
+        if self.faults && self.rng.chance(10) {
             return Some(None);
         }
         self.catch_up(at);
@@ -190,7 +190,7 @@ impl World {
         };
         let epoch = source.side.copy().epoch;
         for record in source.inflight {
-            if self.rng.percent(50)
+            if self.rng.chance(50)
                 && let Some(copy) = self.nodes[at].copies.get_mut(&epoch)
             {
                 copy.records.push(record);

@@ -131,7 +131,7 @@ impl World {
     /// Delivers the answer to a Freeze call, unless the answer is lost or the caller has stopped
     /// waiting.
     pub(super) fn freeze_answered(&mut self, source: usize, id: HandoffId, input: TargetInput) {
-        if self.faults && self.rng.percent(10) {
+        if self.faults && self.rng.chance(10) {
             return;
         }
         for at in 0..self.nodes.len() {
@@ -160,14 +160,14 @@ impl World {
         let Some(worker) = &mut self.nodes[at].worker else {
             return;
         };
-        if worker.interrupted && self.rng.percent(80) {
+        if worker.interrupted && self.rng.chance(80) {
             self.answer(at, TargetInput::Interrupted);
             return;
         }
         let Some(effect) = worker.pending.clone() else {
             return;
         };
-        if self.faults && self.rng.percent(2) && self.fail_locally(at, &effect) {
+        if self.faults && self.rng.chance(2) && self.fail_locally(at, &effect) {
             return;
         }
         if let Some(input) = self.carry_out(at, effect) {
@@ -190,7 +190,7 @@ impl World {
             return false;
         }
         // A rename may have happened even though the sync of its directory failed.
-        if matches!(effect, TargetEffect::Install { .. }) && self.rng.percent(50) {
+        if matches!(effect, TargetEffect::Install { .. }) && self.rng.chance(50) {
             self.carry_out(at, effect.clone());
         }
         self.answer(at, TargetInput::Failed { why: "disk".into() });
@@ -291,7 +291,7 @@ impl World {
         mark: crate::manifest::InstallMark,
         next: CopyId,
     ) -> TargetInput {
-        let bad = self.faults && self.rng.percent(3);
+        let bad = self.faults && self.rng.chance(3);
         let staging = self.nodes[at].staging.as_mut().expect("open");
         if bad || segment(&staging.records) != capture.segments {
             return TargetInput::Mismatch {
@@ -346,7 +346,7 @@ impl World {
     }
 
     fn barrier(&mut self, at: usize) -> TargetInput {
-        if !self.is_connected(at) || (self.faults && self.rng.percent(10)) {
+        if !self.is_connected(at) || (self.faults && self.rng.chance(10)) {
             return TargetInput::Barrier(None);
         }
         self.catch_up(at);

@@ -10,6 +10,7 @@ use crate::meta::{Assignment, Command, EpochEnd, MemberStatus, MetaState, Reply,
 use crate::moves::lease::MoveLease;
 use crate::moves::source::SourceInput;
 use crate::moves::target::SourceReport;
+use crate::testing::Rng;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::vec;
@@ -17,21 +18,6 @@ use alloc::vec::Vec;
 
 use super::source_shell::Source;
 use super::target_shell::Worker;
-
-pub(super) struct Rng(u64);
-
-impl Rng {
-    pub(super) fn below(&mut self, bound: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 >> 16) % bound
-    }
-
-    pub(super) fn percent(&mut self, percent: u64) -> bool {
-        self.below(100) < percent
-    }
-}
 
 /// A copy on a disk; all its records are durable.
 #[derive(Clone, Debug, Default)]
@@ -147,7 +133,7 @@ impl World {
             owner_dead: None,
         };
         let mut world = Self {
-            rng: Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1),
+            rng: Rng::new(seed),
             now: MonoMs(0),
             versions: vec![MetaState::default()],
             key: PartitionKey {
@@ -253,14 +239,14 @@ impl World {
     }
 
     pub(super) fn random_step(&mut self) {
-        let at = usize::try_from(self.rng.below(3)).expect("small");
+        let at = self.rng.below(3);
         match self.rng.below(100) {
             0..=9 => {
-                let ms = self.rng.below(400);
+                let ms = self.rng.below(400) as u64;
                 self.advance(ms);
             }
-            10 if self.rng.percent(20) => {
-                let ms = self.rng.below(160_000);
+            10 if self.rng.chance(20) => {
+                let ms = self.rng.below(160_000) as u64;
                 self.advance(ms);
             }
             10..=24 => self.apply_some(at),
@@ -268,11 +254,11 @@ impl World {
             40..=54 => self.end_append(at),
             55..=84 => self.worker_step(at),
             85 => self.crash_or_restart(at),
-            86 => self.nodes[at].cut = self.rng.percent(30),
+            86 => self.nodes[at].cut = self.rng.chance(30),
             87..=89 => self.late(),
             90..=93 => self.controller(at),
-            94 => self.nodes[at].stalled = self.rng.percent(60),
-            95 if self.rng.percent(10) => self.advance(12_000),
+            94 => self.nodes[at].stalled = self.rng.chance(60),
+            95 if self.rng.chance(10) => self.advance(12_000),
             _ => self.reclaim(at),
         }
     }
@@ -283,10 +269,10 @@ impl World {
         while self.now < end {
             self.now = MonoMs(end.0.min(self.now.0 + 500));
             for at in 0..self.nodes.len() {
-                if self.is_connected(at) && self.rng.percent(85) {
+                if self.is_connected(at) && self.rng.chance(85) {
                     self.beat(at);
                 }
-                if self.rng.percent(60) {
+                if self.rng.chance(60) {
                     self.apply_some(at);
                 }
                 self.tick_source(at);
@@ -340,7 +326,7 @@ impl World {
         }
         let last = self.versions.len() - 1;
         let node = &mut self.nodes[at];
-        let steps = usize::try_from(1 + self.rng.below(4)).expect("small");
+        let steps = 1 + self.rng.below(4);
         node.applied = last.min(node.applied + steps);
         if !node.confirmed && node.applied == last {
             node.confirmed = true;
@@ -372,7 +358,7 @@ impl World {
 
     fn crash_or_restart(&mut self, at: usize) {
         if self.nodes[at].up {
-            if self.rng.percent(60) {
+            if self.rng.chance(60) {
                 return;
             }
             self.crash_source(at);
@@ -385,7 +371,7 @@ impl World {
             if let Some(staging) = &mut node.staging {
                 staging.records.truncate(staging.durable);
             }
-            if self.rng.percent(60) {
+            if self.rng.chance(60) {
                 self.restart(at);
             }
         } else {
@@ -405,23 +391,19 @@ impl World {
     }
 
     pub(super) fn late(&mut self) {
-        if !self.late_commands.is_empty() && self.rng.percent(50) {
-            let pick = self.pick(self.late_commands.len());
+        if !self.late_commands.is_empty() && self.rng.chance(50) {
+            let pick = self.rng.below(self.late_commands.len());
             let command = self.late_commands.swap_remove(pick);
             if self.leader_waited(&command) {
                 self.commit(&command);
             }
         } else if !self.late_calls.is_empty() {
-            let pick = self.pick(self.late_calls.len());
+            let pick = self.rng.below(self.late_calls.len());
             let (at, call) = self.late_calls.swap_remove(pick);
             if self.is_connected(at) {
                 self.feed_source(at, call);
             }
         }
-    }
-
-    pub(super) fn pick(&mut self, len: usize) -> usize {
-        usize::try_from(self.rng.below(len as u64)).expect("fits")
     }
 
     /// A controller that plans at random: new targets, other targets, cleared ones, cancelled ones.
@@ -431,7 +413,7 @@ impl World {
         let alive = |id: &NodeId| state.is_alive(id);
         let command = match &view.target {
             Some(t) if t.handoff.is_some() => {
-                if alive(&t.node) && alive(&view.owner) && !self.rng.percent(20) {
+                if alive(&t.node) && alive(&view.owner) && !self.rng.chance(20) {
                     return;
                 }
                 Command::CancelHandoff {
@@ -439,8 +421,8 @@ impl World {
                     handoff_id: t.handoff.expect("checked"),
                 }
             }
-            Some(t) if alive(&t.node) && !self.rng.percent(15) => return,
-            Some(t) if self.rng.percent(50) => Command::ClearTarget {
+            Some(t) if alive(&t.node) && !self.rng.chance(15) => return,
+            Some(t) if self.rng.chance(50) => Command::ClearTarget {
                 key: self.key,
                 move_id: t.move_id,
                 no_room: false,
