@@ -40,6 +40,10 @@ RUN="$(scratch_dir narad-python)"
 export NARAD_CLUSTER="$RUN/cluster"
 cd schema/python
 python_environment "$MADE/tools" requirements-dev.txt
+# Apart from the wheel's environment, where they could hide a dependency that the package does not declare.
+python_environment "$MADE/hosts" requirements-test.txt
+NARAD_TEST_PACKAGES="$("$MADE/hosts/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')"
+export NARAD_TEST_PACKAGES
 
 began "linting"
 "$TOOLS/ruff" check --no-cache . ../examples/python/example.py

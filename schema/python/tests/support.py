@@ -1,7 +1,10 @@
 """What the tests share. scripts/python.sh starts their cluster."""
 
 import asyncio
+import contextlib
 import os
+import signal
+import sys
 import unittest
 from collections.abc import Callable
 from pathlib import Path
@@ -9,6 +12,7 @@ from pathlib import Path
 import narad
 
 CLUSTER = str(Path(__file__).resolve().parents[3] / "scripts/cluster.sh")
+PROGRAMS = Path(__file__).resolve().with_name("programs")
 NARAD = os.environ["NARAD"]
 CERTS = Path(os.environ["NARAD_CERTS_DIR"])
 
@@ -31,6 +35,59 @@ async def until(condition: Callable[[], object]) -> None:
 
 def numbered(count: int) -> list[narad.Record]:
     return [narad.Record(b"%d" % number) for number in range(count)]
+
+
+class Program:
+    """A Python process. Its waits end after a minute, so that a hang fails one test."""
+
+    def __init__(self, process):
+        self.process = process
+
+    def say(self, line):
+        self.process.stdin.write(line.encode() + b"\n")
+
+    async def line(self):
+        return (await asyncio.wait_for(self.process.stdout.readline(), 60)).decode().strip()
+
+    async def ended(self, code):
+        """Checks the exit code, and returns standard error."""
+        self.output, errors = (text.decode() for text in await asyncio.wait_for(self.process.communicate(), 60))
+        assert self.process.returncode == code, (self.process.returncode, errors)
+        return errors
+
+    async def kill(self):
+        if self.process.returncode is None:
+            os.killpg(self.process.pid, signal.SIGKILL)
+            await self.process.wait()
+
+
+class Relay:
+    """A way to a node, which can begin to refuse connections or to swallow all bytes."""
+
+    async def start(self, node):
+        self._node, self._writers, self._silent = node, [], False
+        port = int(await run(CLUSTER.replace("cluster.sh", "ports.sh"), str(CERTS)))
+        self._server = await asyncio.start_server(self._serve, "127.0.0.1", port)
+        self.address = f"127.0.0.1:{port}"
+
+    def silence(self):
+        self._silent = True
+
+    def refuse(self):
+        self._server.close()
+        for writer in self._writers:
+            writer.transport.abort()
+
+    async def _serve(self, reader, writer):
+        back, forth = await asyncio.open_connection(*self._node.split(":"))
+        self._writers += [writer, forth]
+        with contextlib.suppress(asyncio.CancelledError):  # the end of the test
+            await asyncio.gather(self._pump(reader, forth), self._pump(back, writer), return_exceptions=True)
+
+    async def _pump(self, source, sink):
+        while data := await source.read(1 << 16):
+            if not self._silent:
+                sink.write(data)
 
 
 class Case(unittest.IsolatedAsyncioTestCase):
@@ -61,5 +118,39 @@ class Case(unittest.IsolatedAsyncioTestCase):
     async def stored(self) -> list[bytes]:
         return [one.record.value async for one in self.client.replay(self.topic, 0)]
 
-    async def frontier(self) -> int:
-        return (await self.client.describe_topic(self.topic)).partitions[0].frontier
+    async def frontier(self, topic: str = "") -> int:
+        return (await self.client.describe_topic(topic or self.topic)).partitions[0].frontier
+
+    async def new_topic(self, suffix, records=()):
+        topic = f"{self.topic}-{suffix}"
+        await self.client.create_topic(topic, 1)
+        await self.client.produce(topic, records)
+        return topic
+
+    async def start(self, *arguments, pass_fds=(), **environment):
+        pipes = dict.fromkeys(("stdin", "stdout", "stderr"), asyncio.subprocess.PIPE)
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-B", *arguments),
+            env={**os.environ, **environment},
+            pass_fds=pass_fds,
+            start_new_session=True,
+            # A script's background jobs ignore SIGINT, and their children would too.
+            preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
+            **pipes,
+        )
+        program = Program(process)
+        self.addAsyncCleanup(program.kill)
+        return program
+
+    async def start_relay(self):
+        relay = Relay()
+        await relay.start(self.servers[0])
+        self.addCleanup(relay.refuse)
+        return relay
+
+    async def move(self, partition: int) -> None:
+        before = (await self.client.describe_topic(self.topic)).partitions[partition]
+        await (await self.client.connected()).pauseRebalance(False)
+        await self.client.move_to(self.topic, partition, "n2" if before.owner == "n1" else "n1")
+        while (await self.client.describe_topic(self.topic)).partitions[partition].epoch == before.epoch:
+            await asyncio.sleep(0.05)

@@ -72,11 +72,11 @@ class Records(Case):
 
     async def test_fork_and_exit_without_close(self) -> None:
         program = """if True:
-            import asyncio, os, sys, unittest, narad
+            import asyncio, os, sys, narad
             client = narad.BlockingClient()
             first = client.info().id
             if os.fork() == 0:
-                unittest.TestCase().assertRaisesRegex(RuntimeError, "fork", client.info)
+                assert client.members()
                 narad.BlockingClient().members()
                 sys.exit()
             assert os.wait()[1] == 0 and client.info().id == first

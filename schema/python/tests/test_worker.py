@@ -75,23 +75,16 @@ class Work(Case):
         await self.client.produce(self.topic, numbered(3))
         with self.assertRaisesRegex(narad.NaradError, "unknownTopic"):
             await self.client.work("absent", handle)
-        with narad.BlockingClient() as client:
+        with narad.BlockingClient() as client, self.assertLogs("narad"):
             self.assertRaises(SystemExit, client.work, self.topic, sys.exit)
             self.assertRaisesRegex(TypeError, "plain function", client.work, self.topic, handle)
-        with self.assertRaisesRegex(TypeError, "must be async"):
+        with self.assertRaisesRegex(TypeError, "must be async"), self.assertLogs("narad"):
             await self.client.work(self.topic, str)
         self.assertEqual(await self.frontier(), 0)
 
 
 class WorkThroughTrouble(Case):
     partitions = 3
-
-    async def move(self, partition: int) -> None:
-        before = (await self.client.describe_topic(self.topic)).partitions[partition]
-        await (await self.client.connected()).pauseRebalance(False)
-        await self.client.move_to(self.topic, partition, "n2" if before.owner == "n1" else "n1")
-        while (await self.client.describe_topic(self.topic)).partitions[partition].epoch == before.epoch:
-            await asyncio.sleep(0.05)
 
     async def test_moves_and_restarts_lose_nothing(self) -> None:
         logging.getLogger("narad").addHandler(logging.NullHandler())

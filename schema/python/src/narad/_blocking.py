@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import contextlib
 import functools
-import inspect
 import os
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
-from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
-from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from ._background import background
 from ._client import LAST_OFFSET, Client
 from ._credentials import Credentials
-from ._errors import Retry
+from ._handler_threads import HandlerThreads
 from ._records import Delivery, Replayed
-from ._worker import Worker, WrongHandler, stop_on_signal
+from ._signals import working
+from ._worker import Worker
 
 if TYPE_CHECKING:
     from typing_extensions import Concatenate, ParamSpec
@@ -30,47 +28,50 @@ T = TypeVar("T")
 _STOP_CHECK_S = 0.05
 
 
-class _Background:
-    def __init__(self) -> None:
-        self.pid = os.getpid()
-        #: Kept until closed, so that no other thread frees their connections.
-        self.clients: set[Client] = set()
-        self._lock = threading.Lock()
-        self._loop: Future[asyncio.AbstractEventLoop] = Future()
-        self._thread = threading.Thread(target=self._run, name="narad", daemon=True)
+class _Work:
+    """One call of `BlockingClient.work`."""
 
-    def loop(self) -> asyncio.AbstractEventLoop:
-        if self.pid != os.getpid():
-            raise RuntimeError("a client does not survive fork; make a new one in this process")
-        with self._lock:
-            if self._thread.ident is None:
-                self._thread.start()
-        return self._loop.result()
+    def __init__(self, threads: HandlerThreads, stop: threading.Event | None) -> None:
+        self._threads = threads
+        self._stop = stop
+        self._pid = os.getpid()
+        self._running = False
+        #: Set by a signal or by the interpreter's exit. Not an event: a signal handler must take no lock.
+        self.asked_to_stop = False
 
-    def end(self) -> None:
-        if self._thread.is_alive():
-            self.loop().call_soon_threadsafe(self._ending.set)
-            self._thread.join()
+    def ask_to_stop(self) -> None:
+        self.asked_to_stop = True
 
-    def _run(self) -> None:
+    async def handle(self, delivery: Delivery) -> None:
         try:
-            asyncio.run(self._serve())
-        except OSError as error:  # no descriptors for an event loop
-            self._loop.set_exception(error)
+            await self._threads.call(delivery)
+        finally:
+            self._look()
 
-    async def _serve(self) -> None:
-        self._ending = asyncio.Event()
-        self._loop.set_result(asyncio.get_running_loop())
-        await self._ending.wait()
-        while self.clients:
-            self.clients.pop().close()
+    async def run(self, worker: Worker) -> BaseException | None:
+        self._running = True
+        self._stopping = asyncio.Event()
+        task = asyncio.create_task(worker.run(self._stopping))
+        try:
+            while not task.done():
+                self._look()
+                await asyncio.wait([task], timeout=_STOP_CHECK_S)
+            return task.result()
+        finally:
+            task.cancel()
+            await asyncio.wait([task])
+            self._threads.close()
+            self._running = False
 
+    def _look(self) -> None:
+        if self.asked_to_stop or (self._stop is not None and self._stop.is_set()):
+            self._stopping.set()
 
-# The last is this process's. A child keeps its parent's, because freeing it would close the parent's connections.
-_backgrounds = [_Background()]
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=lambda: _backgrounds.append(_Background()))
-atexit.register(lambda: _backgrounds[-1].end())
+    def finish(self) -> None:
+        """At the interpreter's exit, which would cut running handlers off."""
+        self.ask_to_stop()
+        while self._pid == os.getpid() and (self._running or self._threads.unfinished):
+            threading.Event().wait(_STOP_CHECK_S)  # a sleep that lets the handlers run if they are greenlets
 
 
 def _evaluated(value: Any) -> Any:
@@ -101,8 +102,6 @@ class BlockingClient:
         credentials: Credentials | None = None,
     ) -> None:
         self._client = Client(servers, call_s, give_up_s, credentials=credentials)
-        self._background = _backgrounds[-1]
-        self._background.clients.add(self._client)
 
     def __enter__(self) -> BlockingClient:
         return self
@@ -112,9 +111,9 @@ class BlockingClient:
 
     def close(self) -> None:
         """Ends the connection. Calls that still run fail."""
-        if self._background.pid == os.getpid() and self._client in self._background.clients:
-            self._run(self._client.__aexit__)
-            self._background.clients.discard(self._client)
+        if not (thread := background()).loop.is_closed():
+            thread.run(self._client.__aexit__)
+            thread.clients.discard(self._client)
 
     produce = _blocking(Client.produce)
     consume = _blocking(Client.consume)
@@ -151,68 +150,20 @@ class BlockingClient:
         stop: threading.Event | None = None,
     ) -> None:
         """As `Client.work`. The handlers run on `concurrency` threads of their own."""
-        asked = stop or threading.Event()
-        exits: list[BaseException] = []
-
-        def call(delivery: Delivery) -> None:
+        threads = HandlerThreads(handler)
+        work = _Work(threads, stop)
+        worker = Worker(self._client, topic, work.handle, concurrency, visibility_ms, retry_delay_ms)
+        with working(work.ask_to_stop if stop is None else None):
+            atexit.register(work.finish)
             try:
-                result = handler(delivery)
-            except (SystemExit, KeyboardInterrupt) as leaving:  # these would end the shared event loop
-                exits.append(leaving)
-                raise Retry from None
-            except StopIteration as error:  # no future can carry it
-                raise RuntimeError("the handler raised StopIteration") from error
-            if inspect.iscoroutine(result):
-                result.close()
-                raise WrongHandler("the handler must be a plain function; Client takes async ones")
-
-        async def run() -> None:
-            stopping = asyncio.Event()
-
-            def look() -> None:
-                if asked.is_set() or exits:
-                    stopping.set()
-
-            async def handle(delivery: Delivery) -> None:
-                try:
-                    await asyncio.wrap_future(threads.submit(call, delivery))
-                finally:
-                    look()
-
-            worker = Worker(self._client, topic, handle, concurrency, visibility_ms, retry_delay_ms)
-            threads = ThreadPoolExecutor(concurrency, "narad-handler")
-            working = asyncio.create_task(worker.run(stopping))
-            try:
-                while not working.done():
-                    look()
-                    await asyncio.wait([working], timeout=_STOP_CHECK_S)
-                working.result()
+                ending = self._run(functools.partial(work.run, worker), _STOP_CHECK_S)
             finally:
-                working.cancel()
-                threads.shutdown(wait=False)
+                if work.asked_to_stop or not threads.unfinished:  # a second signal waits for no handler
+                    atexit.unregister(work.finish)
+        if ending is not None:
+            raise ending
 
-        with contextlib.nullcontext() if stop else stop_on_signal(asked.set):
-            self._run(run)
-        if exits:
-            raise exits[0]
-
-    def _run(self, start: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        # Not `run_coroutine_threadsafe`: its chained futures show in the time of every call.
-        loop = self._background.loop()
-        ended: SimpleQueue[asyncio.Task[T]] = SimpleQueue()
-        work = start()
-        tasks: list[asyncio.Task[T]] = []
-
-        def begin() -> None:
-            tasks.append(loop.create_task(work))
-            tasks[0].add_done_callback(ended.put)
-
-        loop.call_soon_threadsafe(begin)
-        try:
-            task = ended.get()
-        except BaseException:  # Ctrl-C
-            loop.call_soon_threadsafe(lambda: tasks[0].cancel())
-            raise
-        if task.cancelled():
-            raise CancelledError
-        return task.result()
+    def _run(self, start: Callable[[], Coroutine[Any, Any, T]], wake_s: float | None = None) -> T:
+        thread = background()
+        thread.clients.add(self._client)
+        return thread.run(start, wake_s)

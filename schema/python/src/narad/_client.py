@@ -7,11 +7,13 @@ import copy
 import random
 import re
 import time
+import weakref
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
+from . import _fork
 from ._batching import CALL_MAX_BYTES, Attempt, Joiner, size_bytes, split
 from ._connection import Line, Send
 from ._credentials import Credentials
@@ -29,8 +31,9 @@ from ._records import (
     read_settled,
     record_fields,
 )
+from ._signals import working
 from ._views import Member, Moves, NodeInfo, Topic, view
-from ._worker import Worker, stop_on_signal
+from ._worker import Worker
 
 T = TypeVar("T")
 SendItems = Callable[[Any, list[Fields]], Awaitable[Any]]
@@ -79,6 +82,8 @@ class Client:
         self.repeated: Counter[str] = Counter()
         #: The same for leases.
         self.settled_again: Counter[str] = Counter()
+        _fork.notice()
+        _clients.add(self)
 
     async def __aenter__(self) -> Client:
         return self
@@ -148,13 +153,20 @@ class Client:
         """Calls `handler` for each record and extends the lease meanwhile. Acks when it returns, retries if it raises.
 
         Runs until `stop` is set or, without one, until SIGINT or SIGTERM. Running handlers finish first.
+        A handler learns from `delivery.lease_lost` that the record may go to another worker.
         """
         worker = Worker(self, topic, handler, concurrency, visibility_ms, retry_delay_ms)
-        if stop is not None:
-            return await worker.run(stop)
-        stop = asyncio.Event()
-        with stop_on_signal(partial(asyncio.get_running_loop().call_soon_threadsafe, stop.set)):
-            await worker.run(stop)
+        loop, stopping = asyncio.get_running_loop(), asyncio.Event() if stop is None else stop
+
+        def on_signal() -> None:
+            worker.signalled = True
+            if not loop.is_closed():
+                loop.call_soon_threadsafe(stopping.set)
+
+        with working(on_signal if stop is None else None):
+            ending = await worker.run(stopping)
+        if ending is not None:
+            raise ending
 
     async def replay(
         self, topic: str, partition: int, start: int = 0, end: int = LAST_OFFSET, from_time_ms: int = 0
@@ -293,6 +305,17 @@ class Client:
             for at, result in zip(left, await attempt([items[at] for at in left])):
                 results[at] = result
         return results
+
+
+_clients: weakref.WeakSet[Client] = weakref.WeakSet()
+
+
+@_fork.in_child
+def _start_anew() -> None:
+    """An inherited client makes a connection of its own, and sends nothing that the parent had queued."""
+    for client in _clients:
+        _fork.inherited.append((client._line, client._joiner))
+        client._line, client._joiner = client._line.unconnected(), Joiner()
 
 
 def _in_camel_case(settings: dict[str, int | str]) -> dict[str, int | str]:

@@ -7,25 +7,28 @@ not raised: a traceback would keep those objects alive.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import copy
 import logging
 import os
 import re
+import socket
+import ssl
 import sys
-import threading
 import weakref
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
 import capnp
 
+from . import _fork
 from ._credentials import NODE_NAME, Credentials, certificate_error, load
 from ._errors import ELSEWHERE, TRANSIENT, NaradError
+from ._green import NativeLocal, NativeSocket, log, native_getaddrinfo
 from ._records import schema
 
 T = TypeVar("T")
 Send = Callable[[Any], Awaitable[Any]]
-
-log = logging.getLogger("narad")
 
 _DEFAULT_PORT = 7420
 #: For TCP and TLS together; allows for two lost SYNs.
@@ -33,7 +36,7 @@ _CONNECT_S = 5.0
 _BROKEN = (OSError, asyncio.TimeoutError, capnp.KjException)
 
 
-class _Thread(threading.local):
+class _Thread(NativeLocal):  # type: ignore[misc,valid-type]
     def __init__(self) -> None:
         self.loop: object = None
         self.kj: Any = None
@@ -41,6 +44,13 @@ class _Thread(threading.local):
 
 
 _thread = _Thread()
+
+
+@_fork.in_child
+def _forget_connections() -> None:
+    """The next event loop of the forking thread then ends the inherited one of Cap'n Proto."""
+    _fork.inherited.append((_thread.loop, list(_thread.connections)))
+    _thread.connections.clear()
 
 
 async def _start_kj() -> None:
@@ -69,6 +79,33 @@ def address(server: str) -> tuple[str, int]:
     if not found or not 0 < (port := int(found[3] or _DEFAULT_PORT)) < 1 << 16:
         raise ValueError(f"{server!r} is not HOST:PORT")
     return found[1] or found[2], port
+
+
+async def _open_socket(host: str, port: int) -> socket.socket:
+    """Connects here, because pycapnp does not show the socket that it would make."""
+    loop = asyncio.get_running_loop()
+    try:
+        found = native_getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+    except OSError:  # a name, not an address
+        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    failures = []
+    for family, kind, protocol, _, place in found:
+        try:
+            with contextlib.ExitStack() as unless_connected:
+                connection: socket.socket = unless_connected.enter_context(NativeSocket(family, kind, protocol))
+                _fork.withhold(connection)
+                connection.setblocking(False)
+                await loop.sock_connect(connection, place)
+                unless_connected.pop_all()
+                return connection
+        except OSError as failure:
+            failures.append(str(failure))
+    raise OSError(", ".join(failures))
+
+
+async def _open_stream(host: str, port: int, tls: ssl.SSLContext | None) -> Any:
+    connection, name = await _open_socket(host, port), NODE_NAME if tls else None
+    return await capnp.AsyncIoStream.create_connection(sock=connection, ssl=tls, server_hostname=name)
 
 
 class Connection:
@@ -143,6 +180,13 @@ class Line:
         self._closed = False
         self._outage_logged = False
 
+    def unconnected(self) -> Line:
+        """A line with the same settings."""
+        line = copy.copy(self)
+        line._connection = line._dialling = None
+        line._outage_logged = False
+        return line
+
     def close(self) -> None:
         self._closed = True
         if self._dialling:
@@ -190,7 +234,7 @@ class Line:
         await _start_kj()
         errors = []
         for _ in range(len(self._servers)):
-            self._servers.append(self._servers.pop(0))
+            self._servers = self._servers[1:] + self._servers[:1]
             result = await self._dial(*self._servers[-1])
             if isinstance(result, Connection) or result.detail == "wrong_secret":
                 self._outage_logged = False
@@ -201,7 +245,7 @@ class Line:
             message = "no node answers: " + "; ".join(error.message for error in errors)
             # Once for each outage: calls are retried for a minute, and would be silent until then.
             if not self._outage_logged:
-                log.warning("%s", message)
+                log(logging.WARNING, "%s", message)
                 self._outage_logged = True
             advice_ms = max(error.retry_after_ms for error in errors)
             return NaradError("unavailable", message, "are the addresses and the TLS settings right?", advice_ms)
@@ -211,9 +255,7 @@ class Line:
         connection = None
         try:
             tls, login = load(self._credentials)
-            connect = capnp.AsyncIoStream.create_connection
-            name = NODE_NAME if tls else None
-            connection = Connection(await within(_CONNECT_S, connect(host, port, ssl=tls, server_hostname=name)))
+            connection = Connection(await within(_CONNECT_S, _open_stream(host, port, tls)))
             if error := await within(self._call_s, connection.greet(login)):
                 return error
             self._connection = connection

@@ -65,6 +65,9 @@ class ProduceError(NaradError):
 class Retry(Exception):
     """Raised by a worker's handler: deliver the record again after `delay_ms`."""
 
+    #: For subclasses with a constructor of their own.
+    delay_ms = 0
+
     def __init__(self, delay_ms: int = 0) -> None:
         if not 0 <= delay_ms <= LEASE_MAX_MS:
             raise ValueError(f"delay_ms must be from 0 to {LEASE_MAX_MS}")

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import capnp
 
 from ._errors import NaradError
+
+if TYPE_CHECKING:
+    from ._leases import Hold
 
 # A parser of its own, so that a program can load another copy of the files.
 _parser = capnp.SchemaParser()
@@ -39,12 +42,27 @@ class Lease(NamedTuple):
     nonce: int
 
 
-class Delivery(NamedTuple):
-    """A leased record. `deliveries` includes this one, and starts again when the partition moves."""
-
+class _Delivery(NamedTuple):
     record: Record
     lease: Lease
     deliveries: int
+
+
+class Delivery(_Delivery):
+    """A leased record. `deliveries` includes this one, and starts again when the partition moves."""
+
+    #: Set by a worker. An attribute and no field, so that the tuple keeps its three items.
+    if TYPE_CHECKING:
+        _hold: Hold | None
+    _hold = None
+
+    @property
+    def lease_lost(self) -> bool:
+        """In a worker's handler: the record may go to another worker. After a True the worker does not ack it."""
+        return self._hold is not None and self._hold.lost()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), tuple(self)  # a copy in another process would see no extensions
 
 
 class Replayed(NamedTuple):

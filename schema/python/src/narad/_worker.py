@@ -1,23 +1,29 @@
-"""The worker loop: leases as many records as there are free handlers, and keeps the leases until those are done."""
+"""The worker loop: leases as many records as there are free handlers, and settles each as its handler ends."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import inspect
-import signal
-import threading
-from collections.abc import Awaitable, Callable, Iterator
+import logging
+import math
+import os
+import time
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any
 
 from ._batching import CALL_MAX_ITEMS
-from ._connection import log
+from ._connection import within
 from ._errors import LEASE_MAX_MS, TRANSIENT, NaradError, Retry
-from ._records import Delivery, Lease
+from ._fork import exit_child
+from ._green import log
+from ._leases import Hold, Keeper
+from ._records import Delivery
 
 if TYPE_CHECKING:
-    from ._client import Client, Unsettled
+    from ._client import Client
 
 #: Short enough to notice a silent node soon.
 _POLL_MS = 10_000
@@ -25,43 +31,47 @@ _POLL_MS = 10_000
 _OUTAGE_PAUSE_S = 1.0
 #: The default delay grows to about four minutes.
 _DOUBLINGS_MAX = 8
-#: One extension can be lost, and the next is still in time.
-_EXTENSIONS_PER_LEASE = 3
+#: How long a worker that stops waits for an ack or nack: well within the 10 s after which supervisors begin to kill.
+_STOP_GRACE_S = 3.0
+#: The same for a cancelled worker: enough for a node that is there.
+_CANCEL_GRACE_S = 0.5
+#: How long the last poll stays open. Records that are on their way when it is cancelled wait for their leases' end.
+_LAST_POLL_S = 0.2
+#: Acks and nacks share one timer, since a timer for each would show in the time of every record.
+_TICK_S = 0.25
 
-_stops: list[Callable[[], object]] = []
-_former_handlers: dict[int, Any] = {}
+NO_GENERATOR = "the handler must not be a generator: its body would never run"
 
 
 class WrongHandler(TypeError):
     """Ends the worker, since every record would fail."""
 
 
-def _restore_signals() -> None:
-    while _former_handlers:
-        signal.signal(*_former_handlers.popitem())
+class Abandoned(Exception):
+    """The worker is cancelled, and the handler goes on: a thread cannot be cancelled."""
 
 
-def _on_signal(*_: object) -> None:
-    _restore_signals()
-    for stop in _stops:
-        stop()
+def check_handler(handler: object) -> None:
+    """Refuses what is known to be wrong before a record is leased for it."""
+    if not callable(handler):
+        raise WrongHandler(f"the handler must be a function, not {type(handler).__name__}")
+    if inspect.isasyncgenfunction(handler):
+        raise WrongHandler(NO_GENERATOR)
 
 
-@contextlib.contextmanager
-def stop_on_signal(stop: Callable[[], object]) -> Iterator[None]:
-    """The first SIGINT or SIGTERM stops all workers; a second does what it did before."""
-    if threading.current_thread() is not threading.main_thread():
-        raise ValueError("only the main thread gets signals; pass an event as stop")
-    _stops.append(stop)
-    if not _former_handlers:
-        for number in (signal.SIGINT, signal.SIGTERM):
-            _former_handlers[number] = signal.signal(number, _on_signal) or signal.SIG_DFL
-    try:
-        yield
-    finally:
-        _stops.remove(stop)
-        if not _stops:
-            _restore_signals()
+def check_result(result: object, if_coroutine: str) -> None:
+    """Refuses the result of a handler whose work has not run."""
+    if isinstance(result, CoroutineType):
+        result.close()
+        raise WrongHandler(if_coroutine)
+    if isinstance(result, (GeneratorType, AsyncGeneratorType)):
+        raise WrongHandler(NO_GENERATOR)
+
+
+def _asks_to_exit(error: BaseException) -> bool:
+    if not isinstance(error, Exception) and hasattr(error, "subgroup"):  # BaseExceptionGroup, from Python 3.11 on
+        return error.subgroup((SystemExit, KeyboardInterrupt)) is not None
+    return isinstance(error, (SystemExit, KeyboardInterrupt))
 
 
 @dataclass
@@ -81,87 +91,178 @@ class Worker:
         ):
             if type(value := getattr(self, name)) is not int or not least <= value <= most:
                 raise ValueError(f"{name} must be an int from {least} to {most}")
-        self._held: dict[Lease, Delivery] = {}
+        check_handler(self.handler)
+        #: A stop signal has come, so a KeyboardInterrupt in a handler is the second one.
+        self.signalled = False
+        self._pid = os.getpid()
+        self._keeper = Keeper(self.client, self.topic, self.visibility_ms)
         self._running: set[asyncio.Task[None]] = set()
+        #: The tasks that are past their handler, each with the seconds that its ack or nack has left.
+        self._settling: dict[asyncio.Task[Any], float] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._grace_s = math.inf
+        self._cancelled = False
+        self._ending: BaseException | None = None
+        #: What the last poll has brought after the stop.
+        self._unread: list[Delivery] = []
 
-    async def run(self, stop: asyncio.Event) -> None:
-        keeping = asyncio.create_task(self._keep())
+    async def run(self, stop: asyncio.Event) -> BaseException | None:
+        """Returns what a handler has ended the worker with. Raising a SystemExit would end the event loop too."""
+        keeping = asyncio.create_task(self._keeper.run())
+        self._stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._freed = asyncio.Event()
         fetching = asyncio.create_task(self._fetch(stop))
-        stopping = asyncio.create_task(stop.wait())
+        asked = asyncio.create_task(stop.wait())
+        ends: list[asyncio.Future[Any]] = [fetching, asked, self._stopping]
         try:
-            await asyncio.wait([fetching, stopping], return_when=asyncio.FIRST_COMPLETED)
-            fetching.cancel()
-            await asyncio.wait([fetching, *self._running])
-            for task in (fetching, *self._running):
-                if not task.cancelled():
-                    task.result()
+            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            self._wind_down(_STOP_GRACE_S)
+            if self._running:
+                await asyncio.wait(self._running)
         finally:
-            tasks: list[asyncio.Task[Any]] = [keeping, fetching, stopping, *self._running]
-            for task in tasks:
+            self._cancel_handlers()
+            try:
+                await asyncio.gather(*self._running, return_exceptions=True)
+                await asyncio.wait([fetching], timeout=_LAST_POLL_S)
+                if self._unread:
+                    await asyncio.wait([fetching])
+            finally:
+                for task in (keeping, fetching, asked):
+                    task.cancel()
+                await asyncio.gather(keeping, fetching, asked, return_exceptions=True)
+        for task in (fetching, *self._running):
+            if self._ending is None and not task.cancelled():
+                task.result()
+        return self._ending
+
+    def _wind_down(self, grace_s: float) -> None:
+        """From here on no handler starts, and no ack or nack takes longer than `grace_s`."""
+        self._stopping.cancel()
+        self._grace_s = min(grace_s, self._grace_s)
+        self._settling = {task: min(left_s, grace_s) for task, left_s in self._settling.items()}
+
+    def _tick(self) -> None:
+        # Counts ticks and reads no clock: the time in which a handler blocks the event loop is no node's fault.
+        for task, left_s in self._settling.items():
+            self._settling[task] = left_s - _TICK_S
+            if left_s <= 0:
                 task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+        self._timer = asyncio.get_running_loop().call_later(_TICK_S, self._tick) if self._settling else None
+
+    def _cancel_handlers(self) -> None:
+        self._cancelled = True
+        self._wind_down(_CANCEL_GRACE_S)
+        for task in self._running.difference(self._settling):
+            task.cancel()
 
     async def _fetch(self, stop: asyncio.Event) -> None:
-        while not stop.is_set():
+        def wanted() -> bool:
+            return not stop.is_set() and not self._stopping.done()
+
+        while wanted():
             for task in [task for task in self._running if task.done()]:
                 self._running.remove(task)
                 if not task.cancelled():
                     task.result()
             if len(self._running) >= self.concurrency:
-                await asyncio.wait(self._running, return_when=asyncio.FIRST_COMPLETED)
+                self._freed.clear()
+                await self._freed.wait()
                 continue
-            for delivery in await self._poll(self.concurrency - len(self._running)):
-                self._running.add(asyncio.create_task(self._handle(delivery)))
+            deliveries = await self._poll(self.concurrency - len(self._running))
+            if not wanted():
+                return await self._give_back(deliveries)
+            for delivery in deliveries:
+                self._running.add(asyncio.create_task(self._handle(delivery, self._keeper.hold(delivery))))
+
+    async def _give_back(self, unread: list[Delivery]) -> None:
+        self._unread = unread
+        # A failure needs no log line: no work was done, and the leases end by themselves.
+        with contextlib.suppress(NaradError, asyncio.TimeoutError):
+            call = self.client._settle(unread, lambda node, leases: node.nack(self.topic, leases, unread=True))
+            await within(min(self._grace_s, _STOP_GRACE_S), call)
 
     async def _poll(self, count: int) -> list[Delivery]:
         try:
             return await self.client.consume(self.topic, count, wait_ms=_POLL_MS, visibility_ms=self.visibility_ms)
-        except NaradError as error:
-            if error.code not in TRANSIENT:
+        except (NaradError, RuntimeError) as error:  # the latter: the client is closed
+            if self._stopping.done():
+                return []
+            if not isinstance(error, NaradError) or error.code not in TRANSIENT:
                 raise
-            log.warning("%s: cannot consume, still trying: %s", self.topic, error)
+            log(logging.WARNING, "%s: cannot consume, still trying: %s", self.topic, error)
         await asyncio.sleep(_OUTAGE_PAUSE_S)
         return []
 
-    async def _handle(self, delivery: Delivery) -> None:
-        lease, delay_ms = delivery.lease, None
-        self._held[lease] = delivery
+    async def _handle(self, delivery: Delivery, hold: Hold) -> None:
+        task, error = asyncio.current_task(), None
+        assert task is not None
         try:
             if not inspect.isawaitable(work := self.handler(delivery)):
                 raise WrongHandler("the handler must be async; BlockingClient takes plain functions")
-            await work
-        except WrongHandler:
-            raise
-        except Retry as retry:
-            delay_ms = retry.delay_ms
-        except Exception:
-            doublings = min(max(delivery.deliveries - 1, 0), _DOUBLINGS_MAX)
-            delay_ms = min(self.retry_delay_ms << doublings, LEASE_MAX_MS)
-            log.exception("%s/%d@%d failed; again in %d ms", self.topic, lease.partition, lease.offset, delay_ms)
-        finally:
-            self._held.pop(lease, None)
-        if delay_ms is None:
-            await self._settle(self.client.ack(self.topic, [delivery]))
-        else:
-            await self._settle(self.client.nack(self.topic, [delivery], delay_ms))
-
-    async def _keep(self) -> None:
-        while True:
-            # A lease whose owner is away is retried for long. That must not hold up the others' next turn.
-            turn = asyncio.create_task(self._extend())
-            try:
-                await asyncio.sleep(self.visibility_ms / 1000 / _EXTENSIONS_PER_LEASE)
-            finally:
-                turn.cancel()
-
-    async def _extend(self) -> None:
-        with contextlib.suppress(NaradError):  # the ack reports a lease that was lost
-            await self.client.extend(self.topic, self._held.values(), self.visibility_ms)
-
-    async def _settle(self, call: Awaitable[Unsettled]) -> None:
+            if (result := await work) is not None:
+                check_result(result, "the handler has returned a coroutine that never ran; await it")
+        except BaseException as raised:
+            if isinstance(raised, GeneratorExit) and asyncio.current_task(task.get_loop()) is not task:
+                raise  # from the garbage collector, and not from the handler
+            error = raised
+        if self._pid != os.getpid():
+            exit_child(error)
+        self._keeper.release(delivery)
+        # Trying beyond the end of the lease would only keep a handler's place from other records.
+        self._settling[task] = min(max(hold.until - time.monotonic(), _STOP_GRACE_S), self._grace_s)
+        if self._timer is None:
+            self._tick()
         try:
-            errors = [error for _, error in await call]
-        except NaradError as failure:
-            errors = [failure]
-        for error in errors:
-            log.warning("%s: a record may be delivered again: %s", self.topic, error)
+            if isinstance(error, asyncio.CancelledError):
+                await asyncio.sleep(0)  # `asyncio.run` cancels all tasks at once, and `run` may hear of it later
+            delay_ms = None if error is None else self._failed(delivery, hold, error)
+            if hold.told and not hold.gone:
+                hold.report_overdue()
+                delay_ms = delay_ms or 0  # an ack might succeed, for work that the handler has dropped
+            if not hold.gone:
+                await self._settle(delivery, hold, delay_ms)
+            if isinstance(error, asyncio.CancelledError):
+                hold.gone = True  # for a thread that the handler has left running
+        finally:
+            del self._settling[task]
+            self._freed.set()
+
+    def _failed(self, delivery: Delivery, hold: Hold, error: BaseException) -> int:
+        """Logs how a handler has ended, and returns the delay of the record's next delivery."""
+        where = (self.topic, *delivery.lease[:2])
+        if isinstance(error, Retry):
+            return error.delay_ms
+        if isinstance(error, Abandoned):
+            hold.lose("the worker was interrupted while the handler ran")
+            return 0
+        if isinstance(error, asyncio.CancelledError) and self._cancelled:
+            log(logging.WARNING, "%s/%d@%d was cancelled with the worker; again at once", *where)
+            return 0
+        doublings = min(max(delivery.deliveries - 1, 0), _DOUBLINGS_MAX)
+        delay_ms = 0 if isinstance(error, WrongHandler) else min(self.retry_delay_ms << doublings, LEASE_MAX_MS)
+        log(logging.ERROR, "%s/%d@%d failed; again in %d ms", *where, delay_ms, error=error)
+        if isinstance(error, WrongHandler) or _asks_to_exit(error):
+            if self._ending is None:
+                self._ending = error
+            self._wind_down(_STOP_GRACE_S)
+            if self.signalled and isinstance(error, KeyboardInterrupt):
+                self._cancel_handlers()
+        return delay_ms
+
+    async def _settle(self, delivery: Delivery, hold: Hold, delay_ms: int | None) -> None:
+        verb = "ack" if delay_ms is None else "nack"
+        try:
+            if delay_ms is None:
+                unsettled = await self.client.ack(self.topic, [delivery])
+            else:
+                unsettled = await self.client.nack(self.topic, [delivery], delay_ms)
+        except asyncio.CancelledError:
+            hold.lose(f"its {verb} got no answer in time")
+            raise
+        except (NaradError, RuntimeError) as error:  # the latter: the client is closed
+            hold.lose(f"its {verb} failed: {error}")
+        else:
+            if unsettled:
+                hold.lose(f"its {verb} failed: {unsettled[0][1]}")
+            else:
+                hold.settled()

@@ -1,0 +1,136 @@
+"""Extends the leases of running handlers, and tells the handler and the log when one is lost."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+import time
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+from ._connection import within
+from ._errors import NaradError
+from ._green import log
+from ._records import Delivery
+
+if TYPE_CHECKING:
+    from ._client import Client
+
+#: One extension can be lost, and the next is still in time.
+_EXTENSIONS_PER_LEASE = 3
+#: Only an extension shows that a restart or a move has ended a lease, so long leases are extended this often too.
+_INTERVAL_MAX_S = 10.0
+#: Codes after which no call can use the lease.
+_FINAL = frozenset({"staleLease", "unknownTopic", "unknownPartition"})
+
+
+class Hold:
+    """What a worker knows about one lease. The handler's thread calls `lost`; all else runs on the event loop."""
+
+    __slots__ = ("_logged", "_name", "_pid", "gone", "told", "trouble", "until")
+
+    def __init__(self, name: tuple[str, int, int], until: float, pid: int) -> None:
+        self._name = name
+        self._pid = pid
+        self._logged = False
+        #: Up to this time of the monotonic clock a node has promised the lease.
+        self.until = until
+        #: The lease is certainly of no use. One that is only past `until` may have been extended without an answer.
+        self.gone = False
+        #: The handler has learnt of the loss, and so may have left its work undone.
+        self.told = False
+        #: Why the latest extension failed.
+        self.trouble = ""
+
+    def lost(self) -> bool:
+        # Reads the clock, because the event loop may not have run since a stall. A child sees no extensions.
+        if self.gone or (time.monotonic() >= self.until and self._pid == os.getpid()):
+            self.told = True
+        return self.told
+
+    def lose(self, why: object) -> None:
+        self.gone = True
+        self._report(why)
+
+    def report_overdue(self) -> None:
+        why = self.trouble or "no node has answered, or this process or its event loop stood still"
+        self._report(f"it was not extended in time: {why}")
+
+    def settled(self) -> None:
+        self.until = math.inf
+
+    def _report(self, why: object) -> None:
+        if not self._logged:
+            self._logged = True
+            message = "%s/%d@%d: the lease is lost, and the record may be delivered again: %s"
+            log(logging.WARNING, message, *self._name, why)
+
+
+class Keeper:
+    def __init__(self, client: Client, topic: str, visibility_ms: int) -> None:
+        self._client = client
+        self._topic = topic
+        self._visibility_ms = visibility_ms
+        self._interval_s = min(visibility_ms / 1000 / _EXTENSIONS_PER_LEASE, _INTERVAL_MAX_S)
+        self._pid = os.getpid()
+        #: By partition and offset.
+        self._held: dict[tuple[int, int], tuple[Delivery, Hold]] = {}
+
+    def hold(self, delivery: Delivery) -> Hold:
+        place = delivery.lease[:2]
+        if former := self._held.get(place):
+            former[1].lose("this worker has received it again")
+        until = time.monotonic() + self._visibility_ms / 1000
+        hold = delivery._hold = Hold((self._topic, *place), until, self._pid)
+        self._held[place] = delivery, hold
+        return hold
+
+    def release(self, delivery: Delivery) -> None:
+        if self._holds(delivery):
+            del self._held[delivery.lease[:2]]
+
+    def _holds(self, delivery: Delivery) -> bool:
+        held = self._held.get(delivery.lease[:2])
+        return held is not None and held[0] is delivery
+
+    async def run(self) -> None:
+        calls: set[asyncio.Task[None]] = set()
+        try:
+            while True:
+                await asyncio.sleep(self._interval_s)
+                now = time.monotonic()
+                # A call for each partition: an owner that is away must not hold up the answer for other leases.
+                partitions = defaultdict(list)
+                for delivery, hold in self._held.values():
+                    if not hold.gone:
+                        partitions[delivery.lease.partition].append((delivery, hold))
+                        if now >= hold.until:
+                            hold.report_overdue()
+                calls = {call for call in calls if not call.done()}
+                calls.update(asyncio.create_task(self._extend(held)) for held in partitions.values())
+        finally:
+            for call in calls:
+                call.cancel()
+
+    async def _extend(self, held: list[tuple[Delivery, Hold]]) -> None:
+        until = time.monotonic() + self._visibility_ms / 1000
+        deliveries = [delivery for delivery, _ in held]
+        errors: dict[object, Exception]
+        try:
+            call = self._client.extend(self._topic, deliveries, self._visibility_ms)
+            errors = {one.lease: error for one, error in await within(self._interval_s * _EXTENSIONS_PER_LEASE, call)}
+        except asyncio.TimeoutError:  # later calls have taken over
+            return
+        except (NaradError, RuntimeError) as failure:  # the latter: the client is closed
+            errors = {one.lease: failure for one in deliveries}
+        for delivery, hold in held:
+            if not self._holds(delivery):  # its own ack may have overtaken the extension
+                continue
+            if (error := errors.get(delivery.lease)) is None:
+                hold.until, hold.trouble = max(hold.until, until), ""
+            elif isinstance(error, NaradError) and error.code in _FINAL:
+                hold.lose(error)
+            else:
+                hold.trouble = str(error)

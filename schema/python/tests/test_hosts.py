@@ -1,0 +1,52 @@
+"""The client under gunicorn, gevent and eventlet."""
+
+import asyncio
+import os
+import socket
+import urllib.request
+
+from support import PROGRAMS, Case
+
+HOSTED = {"PYTHONPATH": os.environ["NARAD_TEST_PACKAGES"]}
+
+
+class Hosts(Case):
+    async def test_among_greenlets(self):
+        async def check(library, when):
+            topic = await self.new_topic(f"{library}-{when}")
+            program = await self.start(PROGRAMS / "green.py", library, when, topic, **HOSTED)
+            self.assertNotIn("Traceback", await program.ended(0))
+            self.assertEqual(await self.frontier(topic), 33)
+
+        await asyncio.gather(*(check("gevent", when) for when in ("first", "imported", "used", "threadless")))
+        await asyncio.gather(*(check("eventlet", when) for when in ("first", "imported")))
+
+    async def test_under_gunicorn(self):
+        async def check(kind, *options):
+            topic = await self.new_topic(kind + str(len(options)))
+            with socket.create_server(("127.0.0.1", 0)) as listener:
+                server = await self.start(
+                    *("-m", "gunicorn", "--chdir", PROGRAMS, "-b", f"fd://{listener.fileno()}", "-k", kind, *options),
+                    "web",
+                    pass_fds=[listener.fileno()],
+                    TOPIC=topic,
+                    **HOSTED,
+                )
+                url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+
+            def fetch(path):
+                with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url + path, timeout=90) as reply:
+                    return reply.read().decode()
+
+            for which in ("used", "unused", "new"):
+                if kind != "sync":  # the one worker serves the second request while the first waits
+                    poll = asyncio.create_task(asyncio.to_thread(fetch, f"/{which}/consume"))
+                    await asyncio.sleep(0.1)
+                self.assertEqual(await asyncio.to_thread(fetch, f"/{which}/produce"), "stored")
+                if kind != "sync":
+                    self.assertEqual(await poll, which)
+            server.process.terminate()
+            self.assertNotRegex(await server.ended(0), "Traceback|ERROR|SIG")
+
+        await asyncio.gather(check("gevent", "--preload"), check("gevent"))
+        await asyncio.gather(check("sync", "--preload"), check("gthread", "--preload", "--threads=2"))

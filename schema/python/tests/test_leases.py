@@ -1,0 +1,126 @@
+"""A lost lease is told to the handler and to the log."""
+
+import asyncio
+import contextlib
+import pickle
+import signal
+import time
+from unittest import mock
+
+from support import CLUSTER, PROGRAMS, Case, numbered, run, until
+
+import narad
+
+
+class Leases(Case):
+    @contextlib.asynccontextmanager
+    async def working(self, client, count=1, **options):
+        """Yields the deliveries of `count` running handlers, and the log. The handlers return after the block."""
+        begun, stop = [], asyncio.Event()
+
+        async def handle(delivery):
+            begun.append(delivery)
+            await stop.wait()
+
+        with self.assertLogs("narad") as logs:
+            worker = asyncio.create_task(client.work(self.topic, handle, stop=stop, **options))
+            try:
+                await until(lambda: len(begun) >= count)
+                yield begun, logs.output
+            finally:
+                stop.set()
+                await worker
+
+    async def told(self, delivery, log, why):
+        await until(lambda: any("the lease is lost" in line for line in log))
+        (line,) = [line for line in log if "the lease is lost" in line]
+        self.assertRegex(line, f"{self.topic}/{delivery.lease.partition}@0: .*({why})")
+        self.assertTrue(delivery.lease_lost)
+
+
+class LostLeases(Leases):
+    async def asyncSetUp(self):
+        await super().asyncSetUp()
+        await self.client.produce(self.topic, numbered(1))
+
+    async def test_a_delivery_stays_a_tuple_of_three(self):
+        async with self.working(self.client) as ((delivery,), log):
+            record, lease, deliveries = delivery
+            self.assertIs(type(delivery), narad.Delivery)
+            self.assertEqual(repr(delivery), f"Delivery({record=}, {lease=}, deliveries=1)")
+            for same in (pickle.loads(pickle.dumps(delivery)), delivery._replace(), narad.Delivery(*delivery)):
+                self.assertEqual((same, hash(same), same.lease_lost), (delivery, hash(delivery), False))
+            await self.client.nack(self.topic, [delivery], 60_000)
+        await self.told(delivery, log, "its ack failed.*staleLease")
+
+    async def test_the_topic_is_deleted(self):
+        with mock.patch("narad._leases._INTERVAL_MAX_S", 0.2):
+            async with self.working(self.client, visibility_ms=3_600_000) as ((delivery,), log):
+                await self.client.delete_topic(self.topic)
+                await self.told(delivery, log, "unknownTopic")
+
+    async def test_the_partition_moves(self):
+        with mock.patch("narad._leases._INTERVAL_MAX_S", 0.2):
+            async with self.working(self.client, visibility_ms=3_600_000) as ((delivery,), log):
+                await self.move(0)
+                await self.told(delivery, log, "staleLease")
+
+    async def test_the_owner_restarts(self):
+        with mock.patch("narad._leases._INTERVAL_MAX_S", 0.2):
+            async with self.working(self.client, visibility_ms=3_600_000) as ((delivery,), log):
+                await run(CLUSTER, "restart", (await self.client.info()).id)
+                await self.told(delivery, log, "staleLease")
+
+    async def test_the_record_comes_again_while_it_runs(self):
+        async with self.working(self.client, concurrency=2, visibility_ms=3_600_000) as (begun, log):
+            await self.client.nack(self.topic, begun)
+            await until(lambda: len(begun) == 2)
+            await self.told(begun[0], log, "received it again")
+        self.assertEqual((len(log), begun[1].lease_lost, await self.frontier()), (1, False, 1))
+
+    async def test_the_node_is_away_for_longer_than_the_lease(self):
+        relay = await self.start_relay()
+        async with self.working(self.connect([relay.address]), visibility_ms=600) as ((delivery,), log):
+            relay.silence()
+            await self.told(delivery, log, "not extended in time")
+            relay.refuse()
+
+    async def test_work_that_was_dropped_is_not_acked(self):
+        async with self.working(self.client, visibility_ms=3_600_000) as ((delivery,), log):
+            # As if the answers to extensions had been lost: the node still honours the lease.
+            with mock.patch("narad._leases.time", monotonic=lambda: time.monotonic() + 3_600):
+                self.assertTrue(delivery.lease_lost)
+        await self.told(delivery, log, "not extended in time")
+        self.assertEqual([one.deliveries for one in await self.client.consume(self.topic)], [2])
+
+    async def test_the_process_stalls(self):
+        program = await self.start(PROGRAMS / "stops.py", "short", self.topic)
+        self.assertEqual(await program.line(), "begun")
+        program.process.send_signal(signal.SIGSTOP)
+        self.assertTrue(await self.client.consume(self.topic, wait_ms=60_000))
+        await asyncio.sleep(0.1)
+        program.say("go on")
+        program.process.send_signal(signal.SIGCONT)
+        self.assertEqual(await program.line(), "lost")
+        self.assertEqual((await program.ended(0)).count("the lease is lost"), 1)
+
+
+class OwnerAway(Leases):
+    partitions = 3
+
+    async def test_only_the_absent_owners_leases_are_lost(self):
+        owners = [one.owner for one in (await self.client.describe_topic(self.topic)).partitions]
+        leader = next(member.id for member in await self.client.members() if member.role == "leader")
+        away = next(owner for owner in owners if owner not in (owners[0], leader))
+        for partition in range(3):
+            await self.client.produce(self.topic, numbered(1), partition)
+        async with self.working(self.client, 3, concurrency=3, visibility_ms=3_000) as (begun, log):
+            await run(CLUSTER, "pause", away)
+            try:
+                await until(lambda: log)
+                await asyncio.sleep(1.1)  # another round of extensions
+            finally:
+                await run(CLUSTER, "resume", away)
+            lost = [one.lease.partition for one in begun if one.lease_lost]
+        self.assertEqual(sorted(lost), [partition for partition, owner in enumerate(owners) if owner == away])
+        self.assertEqual(len(log), len(lost), log)
