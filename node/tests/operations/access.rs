@@ -1,8 +1,8 @@
 //! TLS, logins and grants on real processes.
 
 mod certificates;
-mod dependents;
 mod company;
+mod dependents;
 mod logins;
 mod matrix;
 mod switching;
