@@ -30,6 +30,8 @@ from ._records import schema
 T = TypeVar("T")
 Send = Callable[[Any], Awaitable[Any]]
 
+#: The reason with which a stopping node aborts a connection. No call that is still unanswered was started.
+_GOODBYE = "narad:goodbye"
 _DEFAULT_PORT = 7420
 #: For TCP and TLS together; allows for two lost SYNs.
 _CONNECT_S = 5.0
@@ -116,6 +118,8 @@ class Connection:
         # Noticed at once, so that the next command is not left in doubt by a connection that was dead before it.
         self._ended = asyncio.ensure_future(self._rpc.on_disconnect())
         self._ended.add_done_callback(lambda _: self.close())
+        self._calls = 0
+        self._retired = False
         _thread.connections.add(self)
 
     def close(self) -> None:
@@ -123,6 +127,15 @@ class Connection:
             self._ended.cancel()
             self._stream.close()
             self.node = self._rpc = self._stream = None
+
+    def retire(self) -> None:
+        """Closes after the calls under way have their answers. Closing at once would leave their outcome unknown."""
+        self._retired = True
+        if not self._calls:
+            self.close()
+
+    def takes_calls(self) -> bool:
+        return self.node is not None and not self._retired
 
     async def greet(self, login: tuple[str, str] | None) -> NaradError | None:
         if login is None:
@@ -143,6 +156,7 @@ class Connection:
             sent = send(self.node)
         except (capnp.KjException, AttributeError, OverflowError, TypeError, ValueError) as cause:
             return TypeError(f"an argument does not fit: {_words(cause)}")
+        self._calls += 1
         try:
             answer = await sent
             return NaradError.read(answer.error) if hasattr(answer, "error") and answer._has("error") else read(answer)
@@ -150,10 +164,16 @@ class Connection:
             return self.lost(cause)
         finally:
             sent = answer = None  # type: ignore[assignment]
+            self._calls -= 1
+            if self._retired:
+                self.retire()
 
     def lost(self, cause: BaseException) -> NaradError:
         if getattr(cause, "type", None) == "UNIMPLEMENTED":
             return NaradError("unsupported", "the node is too old for this call", "upgrade it")
+        if getattr(cause, "type", None) == "DISCONNECTED" and _words(cause).endswith(_GOODBYE):
+            self.retire()
+            return NaradError("shuttingDown", "this node is shutting down", "use another node")
         self.close()
         return NaradError(
             "unknownOutcome",
@@ -176,6 +196,7 @@ class Line:
         self._credentials = credentials
         self._call_s = call_s
         self._connection: Connection | None = None
+        self._retiring: weakref.WeakSet[Connection] = weakref.WeakSet()
         self._dialling: asyncio.Task[Connection | NaradError] | None = None
         self._closed = False
         self._outage_logged = False
@@ -184,6 +205,7 @@ class Line:
         """A line with the same settings."""
         line = copy.copy(self)
         line._connection = line._dialling = None
+        line._retiring = weakref.WeakSet()
         line._outage_logged = False
         return line
 
@@ -191,11 +213,18 @@ class Line:
         self._closed = True
         if self._dialling:
             self._dialling.cancel()
-        self.drop()
+        for connection in [self._connection, *self._retiring]:
+            if connection:
+                connection.close()
 
     def drop(self) -> None:
+        """Makes the next call dial anew."""
         if self._connection:
-            self._connection.close()
+            self._retire(self._connection)
+
+    def _retire(self, connection: Connection) -> None:
+        self._retiring.add(connection)
+        connection.retire()
 
     async def attempt(self, send: Send, read: Callable[[Any], T], wait_s: float = 0.0) -> T | NaradError:
         for _ in range(2):
@@ -212,14 +241,14 @@ class Line:
                 return result
             error = result
             if error.code in ELSEWHERE or error.detail == "login_ended":
-                connection.close()
+                self._retire(connection)
             if error.detail != "login_ended":  # else once more: the file may have the new secret
                 break
         return error
 
     async def connected(self) -> Connection | NaradError:
         while not self._closed:
-            if self._connection and self._connection.node is not None:
+            if self._connection and self._connection.takes_calls():
                 return self._connection
             # Shared, so that a wrong password is tried once and not by every waiting call.
             if self._dialling is None or self._dialling.done():
