@@ -25,5 +25,6 @@ mod recovery;
 mod recovery_cost;
 mod retention;
 mod segment_order;
+mod slot_files;
 mod staging;
 mod wal;
