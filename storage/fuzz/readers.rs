@@ -183,9 +183,8 @@ fn one_meta(bytes: &[u8]) {
     let Ok(file) = meta::decode_file(bytes) else {
         return;
     };
-    assert!(file.damaged <= 2);
+    assert!(file.damaged.len() <= 2);
     if let Some(newest) = file.newest {
-        assert!(newest.slot() < 2);
         assert_eq!(Meta::decode(&newest.encode()), Ok(newest));
     }
 }

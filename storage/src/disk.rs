@@ -8,6 +8,7 @@
 use crate::error::StorageError;
 use crate::fault::{self, Op};
 use crate::files::Counted;
+use crate::format::slots::SlotFormat;
 use crate::limits::{IO_CHUNK_BYTES, SPARE_BUFFERS, SPARE_MIN_BYTES};
 use futures::future::join_all;
 use glommio::GlommioError;
@@ -217,6 +218,12 @@ impl DiskFile {
             return self.sync().await;
         }
         self.told_as_sync()
+    }
+
+    /// Durably writes an encoded slot to its place in a two-slot file.
+    pub(crate) async fn write_slot(&self, format: &SlotFormat, slot: &[u8]) -> Result<()> {
+        let buffer = buffer_of(slot, self.block());
+        self.write_durably(buffer, format.position(slot)).await
     }
 
     async fn write_to(&self, file: &DmaFile, buffer: Rc<DmaBuffer>, pos: u64) -> Result<()> {

@@ -7,7 +7,6 @@ pub(crate) mod names;
 
 use crate::disk;
 use crate::error::StorageError;
-use crate::format::FormatError;
 use crate::format::meta;
 use crate::format::segment::file_name;
 use crate::limits::{FORMAT_VERSION, META_SLOT_BYTES};
@@ -189,8 +188,7 @@ fn copy_now(path: &Path, key: PartitionKey, epoch: Epoch) -> io::Result<Scan<Fou
     let bytes = disk::read_small_now(&path.join("meta"), 2 * META_SLOT_BYTES)?;
     let meta = match meta::decode_file(&bytes.unwrap_or_default()) {
         Ok(file) => file.newest,
-        Err(FormatError::Newer(version)) => return Ok(Err((path.to_path_buf(), version))),
-        Err(FormatError::Damaged(_)) => None,
+        Err(version) => return Ok(Err((path.to_path_buf(), version))),
     };
     Ok(Ok(FoundCopy {
         copy: CopyId { key, epoch },

@@ -5,13 +5,23 @@
 
 use super::list::MAX_END;
 use super::segment::Owner;
+use super::slots::{Slot, SlotFormat, Slots};
 use super::{FormatError, put, u32_at, u64_at};
 use crate::limits::{FORMAT_VERSION, META_SLOT_BYTES};
 use narad_core::fanout::{CHILDREN_MAX, Cursor};
 use narad_core::ids::{AttachEpoch, Epoch, HandoffId, MoveId, Offset, StreamId, TopicId};
 use narad_core::manifest::InstallMark;
 
-const MAGIC: &[u8; 8] = b"NARADMET";
+pub(crate) const FORMAT: SlotFormat = SlotFormat {
+    generation_at: 40,
+    count_at: 112,
+    body_at: CURSORS_AT,
+    item_bytes: CURSOR_BYTES,
+    crc_at: Some(CRC_AT),
+    messages: ["no meta slot", "meta slot has a wrong checksum", IMPOSSIBLE],
+    ..SlotFormat::new(b"NARADMET", FORMAT_VERSION, META_SLOT_BYTES)
+};
+const IMPOSSIBLE: &str = "meta slot has impossible numbers";
 const CRC_AT: usize = META_SLOT_BYTES - 4;
 const FLAG_FENCE: u32 = 1;
 const FLAG_INSTALLED: u32 = 2;
@@ -46,22 +56,13 @@ pub struct Meta {
 }
 
 impl Meta {
-    /// The slot in which this generation belongs.
-    #[must_use]
-    pub const fn slot(&self) -> u64 {
-        self.generation % 2
-    }
-
     /// The slot's bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = vec![0; META_SLOT_BYTES];
-        put(&mut bytes, 0, MAGIC);
-        put(&mut bytes, 8, &FORMAT_VERSION.to_le_bytes());
+        let mut bytes = [0; CURSORS_AT];
         let mut flags = 0;
         self.owner.encode(&mut bytes, 16);
         put(&mut bytes, 32, &self.epoch.0.to_le_bytes());
-        put(&mut bytes, 40, &self.generation.to_le_bytes());
         put(&mut bytes, 48, &self.start.0.to_le_bytes());
         put(&mut bytes, 56, &self.hwm.0.to_le_bytes());
         put(&mut bytes, 64, &self.durable_end.0.to_le_bytes());
@@ -79,33 +80,23 @@ impl Meta {
                 put(&mut bytes, 104, &handoff.0.to_le_bytes());
             }
         }
-        put(&mut bytes, 112, &(self.cursors.len() as u32).to_le_bytes());
-        for (cursor, entry) in self
-            .cursors
-            .iter()
-            .zip(bytes[CURSORS_AT..].chunks_exact_mut(CURSOR_BYTES))
-        {
-            put(entry, 0, &cursor.child.0.to_le_bytes());
-            put(entry, 8, &cursor.epoch.0.to_le_bytes());
-            put(entry, 16, &cursor.next.0.to_le_bytes());
-            put(entry, 24, &cursor.stream_end.0.to_le_bytes());
-            put(entry, 32, &cursor.stream.0.to_le_bytes());
-        }
         put(&mut bytes, 12, &flags.to_le_bytes());
-        let crc = crc32c::crc32c(&bytes[..CRC_AT]);
-        put(&mut bytes, CRC_AT, &crc.to_le_bytes());
-        bytes
+        let mut body = Vec::with_capacity(self.cursors.len() * CURSOR_BYTES);
+        for cursor in &self.cursors {
+            body.extend(cursor.child.0.to_le_bytes());
+            body.extend(cursor.epoch.0.to_le_bytes());
+            body.extend(cursor.next.0.to_le_bytes());
+            body.extend(cursor.stream_end.0.to_le_bytes());
+            body.extend(cursor.stream.0.to_le_bytes());
+        }
+        FORMAT.encode(self.generation, &bytes, &body)
     }
 
     /// A whole file that has this slot alone.
     pub(crate) fn encode_file(&self) -> Vec<u8> {
-        let mut slots = vec![0; 2 * META_SLOT_BYTES];
-        put(
-            &mut slots,
-            self.slot() as usize * META_SLOT_BYTES,
-            &self.encode(),
-        );
-        slots
+        let (mut file, slot) = (vec![0; 2 * META_SLOT_BYTES], self.encode());
+        put(&mut file, FORMAT.position(&slot) as usize, &slot);
+        file
     }
 
     /// Reads one slot.
@@ -113,20 +104,13 @@ impl Meta {
     /// # Errors
     /// [`FormatError`] when the bytes are not a slot that this version knows.
     pub fn decode(bytes: &[u8]) -> Result<Self, FormatError> {
-        if bytes.len() < META_SLOT_BYTES || &bytes[..8] != MAGIC {
-            return Err(FormatError::Damaged("no meta slot"));
-        }
-        if crc32c::crc32c(&bytes[..CRC_AT]) != u32_at(bytes, CRC_AT) {
-            return Err(FormatError::Damaged("meta slot has a wrong checksum"));
-        }
-        let version = u32_at(bytes, 8);
-        if version > FORMAT_VERSION {
-            return Err(FormatError::Newer(version));
-        }
+        FORMAT.decode(bytes).and_then(Self::parse)
+    }
+
+    fn parse((generation, bytes, body): Slot<'_>) -> Result<Self, FormatError> {
         let flags = u32_at(bytes, 12);
         let offset = |at| Offset(u64_at(bytes, at));
         let offsets = [48, 56, 64, 72, 80, 88].map(|at| u64_at(bytes, at));
-        let cursors = u32_at(bytes, 112) as usize;
         let cursor = |entry: &[u8]| Cursor {
             child: TopicId(u64_at(entry, 0)),
             epoch: AttachEpoch(u64_at(entry, 8)),
@@ -135,24 +119,20 @@ impl Meta {
             stream: StreamId(u32_at(entry, 32)),
         };
         if offsets.iter().any(|at| *at > MAX_END)
-            || cursors > CHILDREN_MAX
-            || u64_at(bytes, 40) == u64::MAX
+            || body.len() > CHILDREN_MAX * CURSOR_BYTES
+            || generation == u64::MAX
         {
-            return Err(FormatError::Damaged("meta slot has impossible numbers"));
+            return Err(FormatError::Damaged(IMPOSSIBLE));
         }
         Ok(Self {
             owner: Owner::decode(bytes, 16).ok_or(FormatError::Damaged("unknown kind of meta"))?,
             epoch: Epoch(u64_at(bytes, 32)),
-            generation: u64_at(bytes, 40),
+            generation,
             start: offset(48),
             hwm: offset(56),
             durable_end: offset(64),
             frontier: offset(72),
-            cursors: bytes[CURSORS_AT..]
-                .chunks_exact(CURSOR_BYTES)
-                .take(cursors)
-                .map(cursor)
-                .collect(),
+            cursors: body.chunks_exact(CURSOR_BYTES).map(cursor).collect(),
             fence: (flags & FLAG_FENCE != 0).then(|| (offset(80), offset(88))),
             install: (flags & FLAG_INSTALLED != 0).then(|| InstallMark {
                 move_id: MoveId(u64_at(bytes, 96)),
@@ -162,41 +142,12 @@ impl Meta {
     }
 }
 
-/// What the meta file as a whole says.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MetaFile {
-    /// The newest intact slot.
-    pub newest: Option<Meta>,
-    /// Slots that hold something but are damaged.
-    pub damaged: usize,
-}
-
 /// Reads a meta file of any length.
 ///
 /// # Errors
-/// [`FormatError::Newer`] when a slot was written by a newer version: then nothing may be believed.
-pub fn decode_file(bytes: &[u8]) -> Result<MetaFile, FormatError> {
-    let mut out = MetaFile::default();
-    for slot in 0..2 {
-        let bytes = bytes.get(slot * META_SLOT_BYTES..).unwrap_or(&[]);
-        let bytes = &bytes[..bytes.len().min(META_SLOT_BYTES)];
-        match Meta::decode(bytes) {
-            Ok(meta) => {
-                if out
-                    .newest
-                    .as_ref()
-                    .is_none_or(|n| n.generation < meta.generation)
-                {
-                    out.newest = Some(meta);
-                }
-            }
-            Err(FormatError::Newer(version)) => return Err(FormatError::Newer(version)),
-            Err(FormatError::Damaged(_)) => {
-                out.damaged += usize::from(bytes.iter().any(|b| *b != 0));
-            }
-        }
-    }
-    Ok(out)
+/// The version of a slot that a newer release wrote; the other slot is not trusted then.
+pub fn decode_file(bytes: &[u8]) -> Result<Slots<Meta>, u32> {
+    FORMAT.decode_file(bytes, Meta::parse)
 }
 
 #[cfg(test)]
@@ -235,9 +186,14 @@ mod tests {
             let mut bad = file.clone();
             bad[torn..].fill(0xa5);
             let got = decode_file(&bad).unwrap();
-            assert_eq!((got.newest, got.damaged), (Some(old.clone()), 1), "{torn}");
+            assert_eq!(
+                (got.newest, got.damaged.len()),
+                (Some(old.clone()), 1),
+                "{torn}"
+            );
         }
-        assert_eq!(decode_file(&[]).unwrap(), MetaFile::default());
+        let empty = decode_file(&[]).unwrap();
+        assert_eq!((empty.newest, empty.damaged), (None, vec![]));
         assert_eq!(decode_file(&file[..5000]).unwrap().newest, Some(old));
     }
 
@@ -245,9 +201,9 @@ mod tests {
     fn a_newer_version_is_told_apart_from_damage() {
         let mut bytes = meta(1).encode();
         bytes[8] = 2;
-        assert_eq!(decode_file(&bytes).unwrap().damaged, 1);
+        assert_eq!(decode_file(&bytes).unwrap().damaged.len(), 1);
         let crc = crc32c::crc32c(&bytes[..CRC_AT]);
         put(&mut bytes, CRC_AT, &crc.to_le_bytes());
-        assert_eq!(decode_file(&bytes), Err(FormatError::Newer(2)));
+        assert_eq!(decode_file(&bytes), Err(2));
     }
 }

@@ -11,6 +11,7 @@ pub mod list;
 pub mod meta;
 pub mod record;
 pub mod segment;
+pub mod slots;
 
 pub(crate) fn u16_at(bytes: &[u8], at: usize) -> u16 {
     u16::from_le_bytes(array(bytes, at))

@@ -107,18 +107,12 @@ fn read_meta(dir: &Path, out: &mut LogReport) -> Result<Option<Meta>, StorageErr
     let path = dir.join(META_FILE);
     let bytes = read_small_now(&path, 2 * META_SLOT_BYTES)
         .map_err(|e| StorageError::io("read", &path, e))?;
-    match meta::decode_file(&bytes.unwrap_or_default()) {
-        Ok(file) => {
-            if file.damaged > 0 {
-                // One slot is torn by a crash in the middle of a write; the other is whole.
-                out.notes
-                    .push(format!("meta: {} damaged slot(s)", file.damaged));
-            }
-            Ok(file.newest)
-        }
-        Err(FormatError::Newer(version)) => Err(newer(&path, version)),
-        Err(FormatError::Damaged(_)) => Ok(None),
+    let file = meta::decode_file(&bytes.unwrap_or_default()).map_err(|v| newer(&path, v))?;
+    if let damaged @ 1.. = file.damaged.len() {
+        // One slot is torn by a crash in the middle of a write; the other is whole.
+        out.notes.push(format!("meta: {damaged} damaged slot(s)"));
     }
+    Ok(file.newest)
 }
 
 fn read_list(dir: &Path, out: &mut LogReport) -> Result<Vec<ListEntry>, StorageError> {

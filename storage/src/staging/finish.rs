@@ -10,17 +10,17 @@ use super::saved::Saved;
 use super::segment::StagedSegment;
 use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
-use crate::format::acked::Acked;
+use crate::format::acked::{self, Acked};
 use crate::format::list::{ListEntry, Marks, SegmentList, Totals};
-use crate::format::meta::{Meta, decode_file};
+use crate::format::meta::{self, Meta, decode_file};
 use crate::format::segment::Owner;
 use crate::layout;
 use crate::limits::{ACKED_SLOT_BYTES, MAX_LIST_BYTES, META_SLOT_BYTES, MIN_BLOCK_BYTES};
-use crate::store::acked::{ACKED_FILE, write_acked};
+use crate::store::acked::ACKED_FILE;
 use crate::store::age::JUST_STORED;
 use crate::store::append::note_mark;
 use crate::store::keep::LIST_FILE;
-use crate::store::meta::{META_FILE, write_slot};
+use crate::store::meta::META_FILE;
 use crate::store::recover::pad;
 use futures::future::{join, join_all};
 use narad_core::ids::{CopyId, MoveId, Offset, Origin};
@@ -207,14 +207,15 @@ impl Staging {
             disk::sync_dir(&self.dir).await?;
         }
         // Beside the mark: if a power cut takes the ranges alone, their records come again.
+        let (mark, ranges) = (meta.encode(), acked.encode(meta.owner, meta.epoch));
         let acks = async {
             match &acked_file {
-                Some(file) => write_acked(file, acked, meta.owner, meta.epoch).await,
+                Some(file) => file.write_slot(&acked::FORMAT, &ranges).await,
                 None => Ok(()),
             }
         };
         let file = self.meta_file.as_ref().expect("it was prepared");
-        let (slot, acks) = join(write_slot(file, meta), acks).await;
+        let (slot, acks) = join(file.write_slot(&meta::FORMAT, &mark), acks).await;
         slot.and(acks)
     }
 
@@ -408,6 +409,11 @@ fn meta_of(told: &Manifest, mark: InstallMark, next: CopyId, end: Offset) -> Met
     }
 }
 
+async fn read_meta(path: &Path) -> Result<Option<Meta>, StorageError> {
+    let bytes = disk::read_small(path, 2 * META_SLOT_BYTES).await?;
+    Ok(bytes.and_then(|bytes| decode_file(&bytes).ok()?.newest))
+}
+
 /// The partition as it was captured for an installed copy that carries the mark of move `by`, without
 /// its segments: what the source told last. None when no such copy is installed (any more).
 ///
@@ -419,9 +425,7 @@ pub async fn installed_manifest(
     by: MoveId,
 ) -> Result<Option<Manifest>, StorageError> {
     let dir = layout::partition_dir(root, copy);
-    let meta = disk::read_small(&dir.join(META_FILE), 2 * META_SLOT_BYTES).await?;
-    let meta = decode_file(&meta.unwrap_or_default()).ok();
-    let Some(meta) = meta.and_then(|m| m.newest) else {
+    let Some(meta) = read_meta(&dir.join(META_FILE)).await? else {
         return Ok(None);
     };
     if meta
@@ -465,11 +469,7 @@ pub async fn roll_back_install(root: &Path, copy: CopyId, to: MoveId) -> Result<
         return Ok(());
     }
     let meta_path = from.join(META_FILE);
-    let bytes = disk::read_small(&meta_path, 2 * META_SLOT_BYTES).await?;
-    let meta = decode_file(&bytes.unwrap_or_default())
-        .ok()
-        .and_then(|m| m.newest);
-    let mark = meta.and_then(|m| m.install);
+    let mark = read_meta(&meta_path).await?.and_then(|m| m.install);
     if mark.is_none_or(|m| m.move_id != to) {
         return Err(StorageError::damaged(
             &meta_path,

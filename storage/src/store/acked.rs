@@ -7,23 +7,10 @@
 use super::state::Store;
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
-use crate::format::acked::Acked;
-use crate::format::segment::Owner;
-use narad_core::ids::Epoch;
+use crate::format::acked::{Acked, FORMAT};
 use narad_core::leases::in_order;
 
 pub(crate) const ACKED_FILE: &str = "acked";
-
-/// Writes one slot durably.
-pub(crate) async fn write_acked(
-    file: &DiskFile,
-    slot: &Acked,
-    owner: Owner,
-    epoch: Epoch,
-) -> Result<(), StorageError> {
-    let bytes = disk::buffer_of(&slot.encode(owner, epoch), file.block());
-    file.write_durably(bytes, slot.position()).await
-}
 
 impl Store {
     /// Takes over what was found at the opening.
@@ -52,7 +39,8 @@ impl Store {
     /// Under the lock of the meta file. Most partitions seldom need this file, so it is not kept open.
     pub(super) async fn save_acked(&self, slot: Acked) -> Result<(), StorageError> {
         let file = DiskFile::create_synced(&self.dir.join(ACKED_FILE)).await?;
-        write_acked(&file, &slot, self.owner, self.epoch).await?;
+        let bytes = slot.encode(self.owner, self.epoch);
+        file.write_slot(&FORMAT, &bytes).await?;
         if slot.generation == 1 {
             disk::sync_dir(&self.dir).await?;
         }

@@ -6,7 +6,7 @@
 use super::state::Store;
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
-use crate::format::meta::Meta;
+use crate::format::meta::{FORMAT, Meta};
 use crate::limits::META_SLOT_BYTES;
 use std::path::Path;
 use std::rc::Rc;
@@ -23,13 +23,6 @@ pub(crate) async fn open_meta(dir: &Path) -> Result<Rc<DiskFile>, StorageError> 
         disk::sync_dir(dir).await?;
     }
     Ok(file)
-}
-
-/// Writes one slot durably.
-pub(crate) async fn write_slot(file: &DiskFile, meta: &Meta) -> Result<(), StorageError> {
-    let bytes = disk::buffer_of(&meta.encode(), file.block());
-    file.write_durably(bytes, meta.slot() * META_SLOT_BYTES as u64)
-        .await
 }
 
 impl Store {
@@ -68,7 +61,7 @@ impl Store {
             }
         };
         let acked = self.unsaved_acked();
-        let mut result = write_slot(&file, &meta).await;
+        let mut result = file.write_slot(&FORMAT, &meta.encode()).await;
         if result.is_ok() {
             self.state.borrow_mut().meta_generation = meta.generation;
             if let Some(slot) = acked {

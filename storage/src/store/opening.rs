@@ -13,7 +13,7 @@ use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
 use crate::format::FormatError;
 use crate::format::list::{IndexPoint, ListEntry, Marks, SegmentList, Totals};
-use crate::format::meta::{self, MetaFile};
+use crate::format::meta::{self, Meta};
 use crate::format::segment::{Owner, SegmentIdent, file_name};
 use crate::limits::{FORMAT_VERSION, MAX_HOLES};
 use crate::scan::{Hole, ScanEvent, torn_tail};
@@ -65,26 +65,21 @@ impl Opening<'_> {
         &mut self,
         bytes: Option<&[u8]>,
         used: bool,
-    ) -> Result<MetaFile, StorageError> {
-        let file = match meta::decode_file(bytes.unwrap_or(&[])) {
-            Ok(file) => file,
-            Err(FormatError::Newer(found)) => return Err(self.newer(META_FILE, found)),
-            Err(FormatError::Damaged(_)) => MetaFile::default(),
-        };
+    ) -> Result<Option<Meta>, StorageError> {
+        let file = meta::decode_file(bytes.unwrap_or(&[])).map_err(|v| self.newer(META_FILE, v))?;
         if let Some(meta) = &file.newest
             && meta.owner != self.owner
         {
             return Err(self.foreign(META_FILE, meta.owner));
         }
-        if file.damaged > 0 {
-            self.report
-                .note(format!("meta: {} damaged slot(s)", file.damaged));
+        if let damaged @ 1.. = file.damaged.len() {
+            self.report.note(format!("meta: {damaged} damaged slot(s)"));
         }
         if file.newest.is_none() && used {
             self.report
                 .note("meta: none; everything recovered is visible and is delivered again".into());
         }
-        Ok(file)
+        Ok(file.newest)
     }
 
     /// Reads the segment list.
@@ -117,10 +112,10 @@ impl Opening<'_> {
         &mut self,
         files: &[(SegmentId, u64)],
         list: Option<SegmentList>,
-        meta: &MetaFile,
+        meta: Option<&Meta>,
         epoch: Epoch,
     ) -> Result<(), StorageError> {
-        let start = meta.newest.as_ref().map_or(Offset(0), |m| m.start);
+        let start = meta.map_or(Offset(0), |m| m.start);
         let (entries, marks) = list.map_or_else(Default::default, |l| (l.entries, l.marks));
         self.marks = marks;
         self.note_lost(&entries, files, start);
@@ -142,7 +137,7 @@ impl Opening<'_> {
                     self.believe(e);
                 }
                 _ if newest => {
-                    let known = meta.newest.as_ref().map_or(Offset(0), |m| m.durable_end);
+                    let known = meta.map_or(Offset(0), |m| m.durable_end);
                     self.newest(*id, *len, entry, known, epoch).await?;
                 }
                 _ => self.inner(*id, *len, entry, files[i + 1].0.base).await?,

@@ -259,13 +259,13 @@ impl Store {
         }
         let stored = super::age::listed(list.as_ref(), &found.written);
         opening
-            .segments(&found.segments, list, &meta, epoch)
+            .segments(&found.segments, list, meta.as_ref(), epoch)
             .await?;
         opening.check_order();
         let mut report = opening.report;
         report.segments = opening.segments.len();
         let mut state = State::empty(options.cache_bytes);
-        let newest = meta.newest.as_ref();
+        let newest = meta.as_ref();
         let first_base = opening.segments.first().map_or(Offset(0), |s| s.id.base);
         let last_end = opening.segments.last().map_or(Offset(0), |s| s.totals.end);
         state.start = newest.map_or(first_base, |m| m.start);

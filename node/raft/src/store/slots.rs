@@ -4,18 +4,26 @@
 //! save leaves the value before or the value after it. An unsynced save alternates between the slots and is a hint only.
 
 use super::error::StoreError;
+use super::files::{sync_dir, write_all};
 use glommio::io::{BufferedFile, OpenOptions};
+use narad_storage::format::slots::{OnNewer, SlotFormat};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::path::{Path, PathBuf};
 
-const MAGIC: [u8; 8] = *b"NRDRAFTS";
-const VERSION: u32 = 1;
+const FORMAT: SlotFormat = SlotFormat {
+    count_at: 24,
+    body_at: 32,
+    crc_at: Some(12),
+    newer: OnNewer::RefuseUnchecked,
+    messages: ["no slot magic", WRONG_CRC, WRONG_CRC],
+    ..SlotFormat::new(b"NRDRAFTS", 1, SLOT_BYTES)
+};
+const WRONG_CRC: &str = "the slot's checksum is wrong";
 /// Bytes of one slot: a block, so that writing one never touches the other.
 const SLOT_BYTES: usize = 4096;
-const HEADER_BYTES: usize = 32;
 /// Longest value, as JSON.
-pub(super) const MAX_VALUE_BYTES: usize = SLOT_BYTES - HEADER_BYTES;
+pub(super) const MAX_VALUE_BYTES: usize = SLOT_BYTES - FORMAT.body_at;
 
 /// A value found in a slot file.
 pub(super) struct Slot<T> {
@@ -25,51 +33,6 @@ pub(super) struct Slot<T> {
     pub(super) value: T,
 }
 
-enum Found {
-    Nothing,
-    Damaged(&'static str),
-    Value(u64, Vec<u8>),
-}
-
-fn encode(sequence: u64, json: &[u8]) -> Vec<u8> {
-    let mut out = vec![0; SLOT_BYTES];
-    out[..8].copy_from_slice(&MAGIC);
-    out[8..12].copy_from_slice(&VERSION.to_le_bytes());
-    out[16..24].copy_from_slice(&sequence.to_le_bytes());
-    out[24..28].copy_from_slice(&(json.len() as u32).to_le_bytes());
-    out[HEADER_BYTES..HEADER_BYTES + json.len()].copy_from_slice(json);
-    let crc = crc32c::crc32c_append(crc32c::crc32c(&out[..12]), &out[16..]);
-    out[12..16].copy_from_slice(&crc.to_le_bytes());
-    out
-}
-
-fn decode(path: &Path, slot: &[u8]) -> Result<Found, StoreError> {
-    if slot.iter().all(|byte| *byte == 0) {
-        return Ok(Found::Nothing);
-    }
-    if slot.len() < SLOT_BYTES || slot[..8] != MAGIC {
-        return Ok(Found::Damaged("no slot magic"));
-    }
-    let word = |at: usize| u32::from_le_bytes(slot[at..at + 4].try_into().expect("four bytes"));
-    if word(8) > VERSION {
-        return Err(StoreError::NewerFormat {
-            path: path.to_owned(),
-            found: word(8),
-            supported: VERSION,
-        });
-    }
-    let len = word(24) as usize;
-    let crc = crc32c::crc32c_append(crc32c::crc32c(&slot[..12]), &slot[16..]);
-    if crc != word(12) || len > MAX_VALUE_BYTES {
-        return Ok(Found::Damaged("the slot's checksum is wrong"));
-    }
-    let sequence = u64::from_le_bytes(slot[16..24].try_into().expect("eight bytes"));
-    Ok(Found::Value(
-        sequence,
-        slot[HEADER_BYTES..HEADER_BYTES + len].to_vec(),
-    ))
-}
-
 /// Reads a slot file with ordinary blocking I/O. `None`: it was never saved.
 pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<Slot<T>>, StoreError> {
     let bytes = match narad_storage::read_durable(path) {
@@ -77,39 +40,25 @@ pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<Slot<T>>, 
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(StoreError::io(path, "read")(error)),
     };
-    let mut best: Option<(u64, Vec<u8>)> = None;
-    let mut damage = None;
-    let mut second_was_saved = false;
-    for (number, slot) in bytes.chunks(SLOT_BYTES).take(2).enumerate() {
-        match decode(path, slot)? {
-            Found::Nothing => continue,
-            Found::Damaged(what) => damage = Some((number, what)),
-            Found::Value(sequence, json) => {
-                if best.as_ref().is_none_or(|(known, _)| sequence > *known) {
-                    best = Some((sequence, json));
-                }
-            }
-        }
-        second_was_saved |= number == 1;
-    }
-    match (best, damage) {
+    let slots = FORMAT.decode_file(&bytes, |(sequence, _, json)| Ok((sequence, json)));
+    let mut slots = slots.map_err(|found| StoreError::NewerFormat {
+        path: path.to_owned(),
+        found,
+        supported: FORMAT.version,
+    })?;
+    match (slots.newest, slots.damaged.pop()) {
         (Some((sequence, json)), damage) => {
             if let Some((number, what)) = damage {
                 tracing::warn!(file = %path.display(), slot = number, what, "one of two slots is damaged, the other one is used");
             }
-            let value = serde_json::from_slice(&json).map_err(|error| {
+            let value = serde_json::from_slice(json).map_err(|error| {
                 StoreError::corrupt(path, 0, format!("the saved value does not parse: {error}"))
             })?;
             Ok(Some(Slot { sequence, value }))
         }
-        // The very first save was cut short in its first slot: it never returned.
-        (None, Some((0, _))) if !second_was_saved => Ok(None),
-        (None, Some((number, what))) => Err(StoreError::corrupt(
-            path,
-            (number * SLOT_BYTES) as u64,
-            what,
-        )),
-        (None, None) => Ok(None),
+        // The second slot is unused, so the first save never returned.
+        (None, None | Some((0, _))) => Ok(None),
+        (None, Some((_, what))) => Err(StoreError::corrupt(path, SLOT_BYTES as u64, what)),
     }
 }
 
@@ -120,7 +69,7 @@ pub(super) fn write_blocking<T: Serialize>(
     value: &T,
 ) -> Result<(), StoreError> {
     use std::os::unix::fs::FileExt;
-    let slot = encode(sequence, &to_json(path, value)?);
+    let slot = encode(path, sequence, value)?;
     let options = std::fs::OpenOptions::new()
         .write(true)
         .create(true)
@@ -135,7 +84,7 @@ pub(super) fn write_blocking<T: Serialize>(
     super::recover::sync_parent(path)
 }
 
-fn to_json<T: Serialize>(path: &Path, value: &T) -> Result<Vec<u8>, StoreError> {
+fn encode<T: Serialize>(path: &Path, sequence: u64, value: &T) -> Result<Vec<u8>, StoreError> {
     let json = serde_json::to_vec(value).expect("plain data serialises");
     if json.len() > MAX_VALUE_BYTES {
         let (bytes, max) = (json.len() as u64, MAX_VALUE_BYTES as u64);
@@ -146,7 +95,7 @@ fn to_json<T: Serialize>(path: &Path, value: &T) -> Result<Vec<u8>, StoreError> 
             max,
         });
     }
-    Ok(json)
+    Ok(FORMAT.encode(sequence, &[], &json))
 }
 
 /// A slot file that is open for saving.
@@ -170,7 +119,7 @@ impl SlotFile {
         file.pre_allocate(2 * SLOT_BYTES as u64, false)
             .await
             .map_err(StoreError::io(path, "allocate"))?;
-        super::files::sync_dir(path.parent().expect("a file in a directory")).await?;
+        sync_dir(path.parent().expect("a file in a directory")).await?;
         Ok(SlotFile {
             path: path.to_owned(),
             file,
@@ -180,10 +129,10 @@ impl SlotFile {
 
     /// Saves into both slots, each synced. Not cancel-safe in the sense that the outcome is then unknown.
     pub(super) async fn save_synced<T: Serialize>(&mut self, value: &T) -> Result<(), StoreError> {
-        let json = to_json(&self.path, value)?;
+        let slot = encode(&self.path, self.sequence + 1, value)?;
         self.sequence += 1;
-        for slot in 0..2 {
-            self.write(slot, &json).await?;
+        for at in [0, SLOT_BYTES as u64] {
+            write_all(&self.file, &self.path, slot.clone(), at).await?;
             self.file
                 .fdatasync()
                 .await
@@ -194,18 +143,27 @@ impl SlotFile {
 
     /// Saves into one slot, without a sync: survives the process, perhaps not the machine.
     pub(super) async fn save_hint<T: Serialize>(&mut self, value: &T) -> Result<(), StoreError> {
-        let json = to_json(&self.path, value)?;
+        let slot = encode(&self.path, self.sequence + 1, value)?;
         self.sequence += 1;
-        self.write(self.sequence % 2, &json).await
+        let at = FORMAT.position(&slot);
+        write_all(&self.file, &self.path, slot, at).await
     }
+}
 
-    async fn write(&self, slot: u64, json: &[u8]) -> Result<(), StoreError> {
-        super::files::write_all(
-            &self.file,
-            &self.path,
-            encode(self.sequence, json),
-            slot * SLOT_BYTES as u64,
-        )
-        .await
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slot_has_the_bytes_of_version_1() {
+        let mut saved =
+            b"NRDRAFTS\x01\0\0\0\x8f\xb6\x9e\x9c\x07\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\"n1\""
+                .to_vec();
+        saved.resize(4096, 0);
+        assert_eq!(encode(Path::new("identity"), 7, &"n1").unwrap(), saved);
+        assert_eq!(FORMAT.position(&saved), 4096);
+        // A newer version is refused although the checksum fails.
+        saved[8] = 2;
+        assert_eq!(FORMAT.decode_file(&saved, |_| Ok(())), Err(2));
     }
 }
