@@ -63,14 +63,15 @@ mod tests {
 
     #[test]
     fn a_partition_has_the_block_of_its_disk() {
-        let sys = std::env::temp_dir().join(format!("narad-sysfs-{}", std::process::id()));
+        let root = crate::temp_dir();
+        let sys = root.path();
         for dir in ["nvme1n1/queue", "nvme1n1/nvme1n1p2"] {
             std::fs::create_dir_all(sys.join(dir)).unwrap();
         }
         std::fs::write(sys.join("nvme1n1/queue/logical_block_size"), "2048\n").unwrap();
         std::os::unix::fs::symlink("nvme1n1/nvme1n1p2", sys.join("259:0")).unwrap();
         let found = ["nvme1n1", "259:0", "0:31"].map(|name| of_device(&sys.join(name)));
-        std::fs::remove_dir_all(sys).unwrap();
+        root.close().unwrap();
         assert_eq!(found, [Some(2048), Some(2048), None]);
     }
 

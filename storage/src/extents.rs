@@ -61,14 +61,8 @@ mod tests {
 
     #[test]
     fn data_is_found_wherever_it_is_and_reserved_space_is_left_out() {
-        let path = std::env::temp_dir().join(format!("narad-extents-{}", std::process::id()));
-        let file = File::options()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .open(&path)
-            .unwrap();
+        let dir = crate::temp_dir();
+        let file = File::create_new(dir.path().join("sparse")).unwrap();
         let mib = 1 << 20;
         file.set_len(16 * mib).unwrap();
         assert_eq!(written_now(&file, 0, 0).unwrap(), []);
@@ -93,6 +87,6 @@ mod tests {
             .map(|p| p.end - p.start)
             .sum();
         assert!(all < 16 * mib, "{all}");
-        std::fs::remove_file(path).unwrap();
+        dir.close().unwrap();
     }
 }

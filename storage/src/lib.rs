@@ -57,3 +57,15 @@ pub use store::recover::{Cut, Damage, RecoveryReport};
 pub use store::scrub::ScrubReport;
 pub use store::state::LogStats;
 pub use wal::{Wal, WalEntry, WalOptions, WalPending, WalRecovery};
+
+/// A test directory on the build's disk, because `/tmp` may lack O_DIRECT. Only `close` removes the directory, so a
+/// failed test keeps its files.
+#[cfg(test)]
+fn temp_dir() -> tempfile::TempDir {
+    let program = std::env::current_exe().unwrap();
+    tempfile::Builder::new()
+        .prefix("storage-test-")
+        .disable_cleanup(true)
+        .tempdir_in(program.parent().unwrap())
+        .unwrap()
+}

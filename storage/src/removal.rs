@@ -267,9 +267,8 @@ mod tests {
 
     #[test]
     fn a_whole_copy_goes_in_small_steps_where_others_are_spared() {
-        let name = format!("narad-removal-steps-{}", std::process::id());
-        let path = std::env::temp_dir().join(name);
-        let file = fs::File::create(&path).unwrap();
+        let dir = crate::temp_dir();
+        let file = fs::File::create(dir.path().join("segment")).unwrap();
         let len = 4 * REMOVE_STEP_BYTES;
         removals_spare(true);
         for (whole, steps, bytes) in [
@@ -289,13 +288,12 @@ mod tests {
         // The last step is what is left.
         assert_eq!(give_back(&file, 5, true).unwrap().0, 0);
         removals_spare(false);
-        fs::remove_file(path).unwrap();
+        dir.close().unwrap();
     }
 
     #[test]
     fn what_a_removed_copy_gives_back_is_counted() {
-        let dir = std::env::temp_dir().join(format!("narad-removal-{}", std::process::id()));
-        fs::create_dir_all(&dir).unwrap();
+        let dir = crate::temp_dir().keep();
         // Large only as a whole, as with small segments.
         let bytes = 2 * REMOVE_STEP_BYTES;
         for name in ["a", "b", "c", "d"] {

@@ -12,8 +12,7 @@ use nix::sys::signal::{SigHandler, Signal, signal};
 fn a_write_cut_short_stops_the_log_and_what_was_acked_stays() {
     // SAFETY: ignoring a signal installs no handler.
     unsafe { signal(Signal::SIGXFSZ, SigHandler::SigIgn) }.unwrap();
-    let dir = Dir::new("short-write");
-    run(&dir, |root| async move {
+    run("short-write", |root| async move {
         let big = Options {
             segment_bytes: 64 << 20,
             extent_bytes: 16 << 20,

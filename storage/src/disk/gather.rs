@@ -246,15 +246,10 @@ mod tests {
         executor.unwrap().join().unwrap()
     }
 
-    fn place(name: &str) -> std::path::PathBuf {
-        let dir = std::env::temp_dir().join(format!("narad-gather-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).unwrap();
-        dir.join(name)
-    }
-
     #[test]
     fn many_writes_at_once_put_every_piece_in_its_place_and_give_the_memory_back() {
-        let path = place("many");
+        let dir = crate::temp_dir();
+        let path = dir.path().join("many");
         let at = path.clone();
         run(async move || {
             let file = Rc::new(file(&at).await);
@@ -282,12 +277,13 @@ mod tests {
         for (at, piece) in bytes.chunks(PIECE).enumerate() {
             assert_eq!(piece, [(at / 3 + at % 3) as u8; PIECE]);
         }
-        std::fs::remove_file(path).unwrap();
+        dir.close().unwrap();
     }
 
     #[test]
     fn the_system_s_error_is_told_and_a_second_executor_of_a_thread_has_a_ring_of_its_own() {
-        let path = place("read-only");
+        let dir = crate::temp_dir();
+        let path = dir.path().join("read-only");
         std::fs::write(&path, [0; 4096]).unwrap();
         let at = path.clone();
         let thread = std::thread::spawn(move || {
@@ -302,12 +298,13 @@ mod tests {
             }
         });
         thread.join().unwrap();
-        std::fs::remove_file(path).unwrap();
+        dir.close().unwrap();
     }
 
     #[test]
     fn a_write_that_nobody_waits_for_any_more_ends_before_its_memory_does() {
-        let path = place("dropped");
+        let dir = crate::temp_dir();
+        let path = dir.path().join("dropped");
         let at = path.clone();
         run(async move || {
             let file = file(&at).await;
@@ -321,6 +318,6 @@ mod tests {
             file.close().await.unwrap();
         });
         assert_eq!(std::fs::read(&path).unwrap()[63 * PIECE..], vec![70; PIECE]);
-        std::fs::remove_file(path).unwrap();
+        dir.close().unwrap();
     }
 }

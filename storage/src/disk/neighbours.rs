@@ -280,37 +280,27 @@ fn futex(on: &AtomicU32, operation: libc::c_int, value: u32, most: Option<Durati
 mod tests {
     use super::Seat;
     use std::os::unix::fs::PermissionsExt as _;
-    use std::path::PathBuf;
     use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
     use std::time::Duration;
+    use tempfile::NamedTempFile;
 
     /// Longer than any test runs.
     const LONG: Duration = Duration::from_secs(600);
     const SHORT: Duration = Duration::from_millis(1);
 
-    struct Place(PathBuf);
-
-    impl Place {
-        fn new(name: &str) -> Self {
-            let name = format!("narad-test-{}-{name}", std::process::id());
-            Self(PathBuf::from(super::SHARED_MEMORY).join(name))
-        }
-
-        fn seat(&self) -> Seat {
-            Seat::take(&self.0).unwrap()
-        }
+    /// An empty file in shared memory that only this user can write.
+    fn shared_file() -> NamedTempFile {
+        NamedTempFile::with_prefix_in("narad-test-", super::SHARED_MEMORY).unwrap()
     }
 
-    impl Drop for Place {
-        fn drop(&mut self) {
-            let _ = std::fs::remove_file(&self.0);
-        }
+    fn join(file: &NamedTempFile) -> Seat {
+        Seat::take(file.path()).unwrap()
     }
 
     #[test]
     fn copies_of_one_node_wait_for_writes_of_another() {
-        let place = Place::new("wait");
-        let (one, other) = (place.seat(), place.seat());
+        let file = shared_file();
+        let (one, other) = (join(&file), join(&file));
         assert_ne!(one.at, other.at);
         assert!(other.wait(SHORT), "nothing is under way");
         one.begins();
@@ -330,8 +320,8 @@ mod tests {
 
     #[test]
     fn a_write_of_a_node_that_has_ended_is_not_under_way() {
-        let place = Place::new("ended");
-        let (one, other) = (place.seat(), place.seat());
+        let file = shared_file();
+        let (one, other) = (join(&file), join(&file));
         one.begins();
         other.forget_ended();
         assert!(other.is_busy(), "it lives");
@@ -341,22 +331,22 @@ mod tests {
         assert!(!other.wait(SHORT));
         other.forget_ended();
         assert!(other.wait(SHORT));
-        let next = place.seat();
+        let next = join(&file);
         assert_eq!(next.at, at, "its seat is free");
         next.begins();
         drop(next);
-        assert!(!place.seat().is_busy(), "whoever takes it begins anew");
+        assert!(!join(&file).is_busy(), "whoever takes it begins anew");
     }
 
     #[test]
     fn copies_of_nodes_on_a_disk_take_turns() {
         const ROUNDS: u64 = 2_000;
-        let place = Place::new("turn");
+        let file = shared_file();
         let (at_it, together) = (AtomicU64::new(0), AtomicU64::new(0));
         std::thread::scope(|scope| {
             for _ in 0..3 {
                 scope.spawn(|| {
-                    let seat = place.seat();
+                    let seat = join(&file);
                     for _ in 0..ROUNDS {
                         // Nobody loses a turn to a busy machine.
                         let turn =
@@ -375,8 +365,8 @@ mod tests {
 
     #[test]
     fn whoever_has_waited_for_long_takes_the_disk() {
-        let place = Place::new("turn-kept");
-        let (one, other) = (place.seat(), place.seat());
+        let file = shared_file();
+        let (one, other) = (join(&file), join(&file));
         let whose = || one.board.turn.load(Ordering::SeqCst) & !super::WAITED;
         let kept = one.turn();
         assert_eq!(whose(), one.number());
@@ -390,8 +380,8 @@ mod tests {
 
     #[test]
     fn a_node_reads_while_another_writes_and_two_do_not_write_at_once() {
-        let place = Place::new("writes");
-        let (one, other) = (place.seat(), place.seat());
+        let file = shared_file();
+        let (one, other) = (join(&file), join(&file));
         let writes = one.writes();
         let whose = |word: &AtomicU32| word.load(Ordering::SeqCst) & !super::WAITED;
         drop(other.turn());
@@ -410,20 +400,19 @@ mod tests {
 
     #[test]
     fn a_board_that_others_can_write_to_is_refused() {
-        let place = Place::new("open");
-        std::fs::write(&place.0, []).unwrap();
+        let file = shared_file();
         let open = std::fs::Permissions::from_mode(0o666);
-        std::fs::set_permissions(&place.0, open).unwrap();
-        let refused = Seat::take(&place.0).unwrap_err();
+        std::fs::set_permissions(file.path(), open).unwrap();
+        let refused = Seat::take(file.path()).unwrap_err();
         assert!(refused.to_string().contains("remove it"), "{refused}");
     }
 
     #[test]
     fn a_board_has_so_many_seats_and_no_more() {
-        let place = Place::new("full");
-        let taken: Vec<_> = (0..super::DISK_NODES_MOST).map(|_| place.seat()).collect();
-        assert!(Seat::take(&place.0).is_err());
+        let file = shared_file();
+        let taken: Vec<_> = (0..super::DISK_NODES_MOST).map(|_| join(&file)).collect();
+        assert!(Seat::take(file.path()).is_err());
         drop(taken);
-        place.seat();
+        join(&file);
     }
 }

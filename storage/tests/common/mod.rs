@@ -9,46 +9,38 @@ use narad_storage::{Log, Options, Record};
 use std::fs;
 use std::future::Future;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
 
 // As `build.rs` asks the linker to.
 narad_hooks::runtime_hooks!();
 
-static NEXT: AtomicU32 = AtomicU32::new(0);
-
-/// A directory under the build directory that is removed when the test passes.
-pub struct Dir(pub PathBuf);
-
-impl Dir {
-    pub fn new(name: &str) -> Self {
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let path = Path::new(env!("CARGO_TARGET_TMPDIR"))
-            .join(format!("{name}-{}-{number}", std::process::id()));
-        let _ = fs::remove_dir_all(&path);
-        fs::create_dir_all(&path).unwrap();
-        Self(path)
-    }
-
-    pub fn path(&self) -> &Path {
-        &self.0
-    }
+/// Runs `body` in a new directory on the build's disk. The directory is kept if `body` panics.
+pub fn in_temp_dir<T>(name: &str, body: impl FnOnce(&Path) -> T) -> T {
+    let mut dir = tempfile::Builder::new()
+        .prefix(&format!("{name}-"))
+        .disable_cleanup(true)
+        .tempdir_in(env!("CARGO_TARGET_TMPDIR"))
+        .unwrap();
+    let result = body(dir.path());
+    dir.disable_cleanup(false);
+    result
 }
 
-impl Drop for Dir {
-    fn drop(&mut self) {
-        if !std::thread::panicking() {
-            let _ = fs::remove_dir_all(&self.0);
-        }
-    }
-}
-
-/// Runs a test body on an executor of its own.
-pub fn run<F, T>(dir: &Dir, body: impl FnOnce(PathBuf) -> F + Send + 'static) -> T
+/// Runs a test body in its own directory and on its own executor.
+pub fn run<F, T>(name: &str, body: impl FnOnce(PathBuf) -> F + Send + 'static) -> T
 where
     F: Future<Output = T> + 'static,
     T: Send + 'static,
 {
-    let path = dir.path().to_path_buf();
+    in_temp_dir(name, |dir| run_in(dir, body))
+}
+
+/// As [`run`], in an existing directory.
+pub fn run_in<F, T>(dir: &Path, body: impl FnOnce(PathBuf) -> F + Send + 'static) -> T
+where
+    F: Future<Output = T> + 'static,
+    T: Send + 'static,
+{
+    let path = dir.to_path_buf();
     LocalExecutorBuilder::new(Placement::Unbound)
         .io_memory(256 << 10)
         .spawn(move || async move {

@@ -3,6 +3,8 @@
 #![allow(dead_code, missing_docs, unreachable_pub)]
 
 use narad_storage::fault::{self, Op, Probe};
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -92,29 +94,17 @@ impl Probe for Recorder {
     }
 }
 
-/// Small deterministic random numbers.
-pub struct Dice(pub u64);
-
 /// How many images to build: `NARAD_POWER_IMAGES` or so many.
 pub fn images(usual: u64) -> u64 {
     let set = std::env::var("NARAD_POWER_IMAGES").ok();
     set.and_then(|v| v.parse().ok()).unwrap_or(usual)
 }
 
-impl Dice {
-    /// With this seed, mixed with the one in `NARAD_POWER_SEED`: other images each time.
-    pub fn new(seed: u64) -> Self {
-        let more = std::env::var("NARAD_POWER_SEED").ok();
-        let more: u64 = more.and_then(|v| v.parse().ok()).unwrap_or(0);
-        Self((seed ^ more.wrapping_mul(0x9e37_79b9_7f4a_7c15)).max(1))
-    }
-
-    pub fn roll(&mut self, below: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % below
-    }
+/// A generator from `seed` and `NARAD_POWER_SEED`, so that long runs see other images each round.
+pub fn seeded_rng(seed: u64) -> StdRng {
+    let round = std::env::var("NARAD_POWER_SEED").ok();
+    let round: u64 = round.and_then(|v| v.parse().ok()).unwrap_or(0);
+    StdRng::seed_from_u64(seed ^ round)
 }
 
 pub type Files = BTreeMap<PathBuf, Vec<u8>>;
@@ -166,7 +156,7 @@ pub fn write(files: &mut Files, path: &Path, pos: u64, bytes: &[u8]) {
 
 /// What a disk may hold when the power goes after `events`: what was synced, and of the rest any subset
 /// of sectors, in any order.
-pub fn image(events: &[Event], dice: &mut Dice) -> Files {
+pub fn image(events: &[Event], rng: &mut StdRng) -> Files {
     let mut files = Files::new();
     let mut named: BTreeSet<PathBuf> = BTreeSet::new();
     let mut pending: Vec<Event> = Vec::new();
@@ -222,19 +212,19 @@ pub fn image(events: &[Event], dice: &mut Dice) -> Files {
     for event in &pending {
         match event {
             Event::Write(path, pos, bytes) => {
-                let mode = dice.roll(4);
+                let mode = rng.random_range(0..4);
                 for (i, sector) in bytes.chunks(512).enumerate() {
                     let arrives = match mode {
                         0 => false,
                         1 => true,
-                        _ => dice.roll(2) == 0,
+                        _ => rng.random(),
                     };
                     if arrives {
                         write(&mut files, path, pos + 512 * i as u64, sector);
                     }
                 }
             }
-            _ if dice.roll(2) == 0 => {}
+            _ if rng.random() => {}
             Event::Create(path) => drop(named.insert(path.clone())),
             Event::Remove(path) => drop(named.remove(path)),
             Event::Rename(from, to) => {

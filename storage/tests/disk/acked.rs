@@ -35,7 +35,7 @@ async fn found(root: &Path) -> Vec<Run> {
 
 #[test]
 fn a_damaged_or_torn_slot_leaves_the_one_before() {
-    run(&Dir::new("acked-torn"), |root| async move {
+    run("acked-torn", |root| async move {
         let path = written(&root).await.join("acked");
         assert_eq!(found(&root).await, ranges(10));
         let whole = std::fs::read(&path).unwrap();
@@ -53,7 +53,7 @@ fn a_damaged_or_torn_slot_leaves_the_one_before() {
 
 #[test]
 fn offsets_that_are_given_again_do_not_count_as_acked() {
-    run(&Dir::new("acked-shorter"), |root| async move {
+    run("acked-shorter", |root| async move {
         for file in written(&root).await.read_dir().unwrap().flatten() {
             if file.file_name() != "acked" {
                 std::fs::remove_file(file.path()).unwrap();

@@ -46,7 +46,7 @@ async fn check(root: &Path, record_bytes: usize) {
 
 #[test]
 fn cursors_and_times_are_found_again() {
-    run(&Dir::new("cursors"), |root| async move {
+    run("cursors", |root| async move {
         let saved = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/v1-fan-out");
         for record_bytes in [20, 30_000] {
             let root = root.join(record_bytes.to_string());
@@ -63,7 +63,7 @@ fn cursors_and_times_are_found_again() {
 
 #[test]
 fn what_a_child_lacks_counts_as_unacked_for_a_salvage() {
-    run(&Dir::new("unack"), |root| async move {
+    run("unack", |root| async move {
         let log = write(&root, 20).await;
         log.set_frontier(Offset(22));
         log.set_acked(vec![Run {

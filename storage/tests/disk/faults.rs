@@ -42,8 +42,7 @@ const ENOSPC: i32 = 28;
 
 #[test]
 fn a_failed_write_or_sync_stops_the_log_and_hides_what_it_did_not_confirm() {
-    let dir = Dir::new("fault-sync");
-    run(&dir, |root| async move {
+    run("fault-sync", |root| async move {
         let cases: [fn(&Op<'_>) -> Option<i32>; 2] = [
             |op| matches!(op, Op::Sync { path } if is_segment(path)).then_some(EIO),
             |op| matches!(op, Op::Write { path, .. } if is_segment(path)).then_some(EIO),
@@ -91,8 +90,7 @@ fn a_failed_write_or_sync_stops_the_log_and_hides_what_it_did_not_confirm() {
 
 #[test]
 fn what_the_disk_refuses_for_good_is_read_around_and_a_disk_that_is_gone_has_lost_nothing() {
-    let dir = Dir::new("fault-around");
-    run(&dir, |root| async move {
+    run("fault-around", |root| async move {
         // The second page of a segment, and later all of it.
         const BAD: std::ops::Range<u64> = 4096..8192;
         let armed = fail_when(|op| match op {
@@ -142,8 +140,7 @@ fn what_the_disk_refuses_for_good_is_read_around_and_a_disk_that_is_gone_has_los
 
 #[test]
 fn a_full_disk_is_refused_before_anything_is_written_and_room_brings_appends_back() {
-    let dir = Dir::new("fault-full");
-    run(&dir, |root| async move {
+    run("fault-full", |root| async move {
         let armed = fail_when(|op| matches!(op, Op::Allocate { .. }).then_some(ENOSPC));
         let log = Log::create(&root, copy(1), &options()).await.unwrap();
         armed.set(true);
@@ -189,8 +186,7 @@ impl Probe for LittleRoom {
 
 #[test]
 fn the_reserve_is_kept_free() {
-    let dir = Dir::new("fault-reserve");
-    run(&dir, |root| async move {
+    run("fault-reserve", |root| async move {
         let options = Options {
             reserve_bytes: 100 << 20,
             ..options()
@@ -210,8 +206,7 @@ fn the_reserve_is_kept_free() {
 
 #[test]
 fn a_read_error_is_told_and_the_log_goes_on() {
-    let dir = Dir::new("fault-read");
-    run(&dir, |root| async move {
+    run("fault-read", |root| async move {
         let options = Options {
             cache_bytes: 0,
             ..options()
@@ -233,8 +228,7 @@ fn a_read_error_is_told_and_the_log_goes_on() {
 
 #[test]
 fn meta_and_list_that_cannot_be_written_cost_no_record() {
-    let dir = Dir::new("fault-meta");
-    run(&dir, |root| async move {
+    run("fault-meta", |root| async move {
         let log = Log::create(&root, copy(1), &options()).await.unwrap();
         log.append(records(0, 1, 300), None).await.unwrap();
         log.set_frontier(Offset(1));
@@ -264,8 +258,7 @@ fn meta_and_list_that_cannot_be_written_cost_no_record() {
 
 #[test]
 fn too_much_at_once_is_refused_with_its_own_error() {
-    let dir = Dir::new("fault-bounds");
-    run(&dir, |root| async move {
+    run("fault-bounds", |root| async move {
         let options = Options {
             queue_bytes: 8 << 20,
             segment_bytes: 64 << 20,
@@ -347,8 +340,7 @@ fn watch_writes(hit: impl FnMut(u64, usize) -> bool + 'static) -> (Rc<Cell<u32>>
 
 #[test]
 fn a_group_of_which_one_write_failed_leaves_no_other_write_under_way() {
-    let dir = Dir::new("fault-group");
-    run(&dir, |root| async move {
+    run("fault-group", |root| async move {
         let options = Options {
             io_chunk_bytes: 4096,
             ..options()
@@ -370,8 +362,7 @@ fn a_group_of_which_one_write_failed_leaves_no_other_write_under_way() {
 
 #[test]
 fn closing_a_failed_log_waits_for_the_zeros_on_their_way() {
-    let dir = Dir::new("fault-fill");
-    run(&dir, |root| async move {
+    run("fault-fill", |root| async move {
         let options = Options {
             segment_bytes: 4 << 20,
             extent_bytes: 1 << 20,
@@ -425,8 +416,7 @@ async fn staging_of_a_log(root: &Path, options: &Options) -> (Log, Vec<u8>, Stag
 
 #[test]
 fn a_copy_whose_disk_failed_has_no_write_under_way_once_its_sync_returned() {
-    let dir = Dir::new("fault-stage");
-    run(&dir, |root| async move {
+    run("fault-stage", |root| async move {
         let (log, bytes, mut staging) = staging_of_a_log(&root, &options()).await;
         let id = log.manifest().segments[0].id;
         let (issued, under_way) = watch_writes(|pos, _| pos == 8192);
@@ -457,8 +447,7 @@ fn a_copy_whose_disk_failed_has_no_write_under_way_once_its_sync_returned() {
 
 #[test]
 fn a_copy_keeps_the_reserve_free_and_goes_on_when_there_is_room() {
-    let dir = Dir::new("fault-stage-reserve");
-    run(&dir, |root| async move {
+    run("fault-stage-reserve", |root| async move {
         let options = Options {
             reserve_bytes: 10 << 20,
             staging_reserve_bytes: 100 << 20,

@@ -82,8 +82,7 @@ async fn write(root: &Path) {
 
 #[test]
 fn version_1_is_readable() {
-    let dir = Dir::new("fixture");
-    run(&dir, |root| async move {
+    run("fixture", |root| async move {
         if std::env::var_os("NARAD_WRITE_FIXTURES").is_some() && !fixture().exists() {
             write(&root.join("new")).await;
             copy_tree(&root.join("new"), &fixture());

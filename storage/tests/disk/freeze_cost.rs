@@ -4,7 +4,7 @@
 //! under its new epoch there are at most three file syncs and no rename, nothing is read back,
 //! and nothing grows with the partition or with its active segment. A copy leaves the page cache alone.
 
-use crate::common::{Dir, copy, key, options, records, run};
+use crate::common::{copy, key, options, records, run};
 use narad_core::ids::{HandoffId, MoveId, Offset};
 use narad_core::manifest::{InstallMark, Manifest};
 use narad_storage::fault::{self, Op, Probe};
@@ -112,8 +112,7 @@ struct Move {
 
 /// Moves a log of `batches` batches with `tail` more after everything is prepared.
 fn moved(name: &str, options: Options, batches: u64, tail: u64) -> Move {
-    let dir = Dir::new(name);
-    run(&dir, move |root| async move {
+    run(name, move |root| async move {
         let (a, b) = (root.join("a"), root.join("b"));
         let log = Log::create(&a, copy(1), &options).await.unwrap();
         for batch in 0..batches {

@@ -3,17 +3,20 @@
 use crate::common::*;
 use narad_core::ids::Offset;
 use narad_storage::{AppendError, Log, Options};
+use std::path::Path;
 
 #[test]
 fn a_full_disk_loses_nothing_and_goes_on_when_there_is_room() {
-    let dir = Dir::new("full-disk");
-    let at = dir.path().join("disk");
-    let Some(mount) = crate::small_disk::small_disk(&dir.path().join("image"), &at, 48 << 20)
-    else {
+    in_temp_dir("full-disk", fill_and_free);
+}
+
+fn fill_and_free(dir: &Path) {
+    let at = dir.join("disk");
+    let Some(mount) = crate::small_disk::small_disk(&dir.join("image"), &at, 48 << 20) else {
         return;
     };
     let root = mount.0.clone();
-    run(&dir, move |_| async move {
+    run_in(dir, move |_| async move {
         narad_storage::prepare_executor(&root).await.unwrap();
         for (case, reserve) in [0, 4 << 20].into_iter().enumerate() {
             let root = root.join(case.to_string());

@@ -7,7 +7,6 @@
 #[path = "../../fuzz/readers.rs"]
 mod readers;
 
-use crate::common::power::Dice;
 use crate::common::*;
 use narad_core::ids::{
     Epoch, HandoffId, MoveId, Offset, Origin, PartitionIndex, TopicId, WalId, WalSeq, WallMs,
@@ -18,6 +17,8 @@ use narad_storage::format::list::{IndexPoint, ListEntry, SegmentList, Totals, en
 use narad_storage::format::meta::Meta;
 use narad_storage::format::segment::{Owner, SegmentHeader};
 use narad_storage::{Record, WalEntry};
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -41,8 +42,8 @@ fn seeds(target: &str) -> Vec<Vec<u8>> {
 }
 
 /// One random change: bytes flipped, set to edge values, cut out, doubled, taken from another file.
-fn change(bytes: &mut Vec<u8>, other: &[u8], dice: &mut Dice) {
-    let mut at = |len: usize| dice.roll(len.max(1) as u64) as usize;
+fn change(bytes: &mut Vec<u8>, other: &[u8], rng: &mut StdRng) {
+    let mut at = |len: usize| rng.random_range(0..len.max(1));
     let place = at(bytes.len());
     match at(7) {
         _ if bytes.is_empty() => bytes.extend_from_slice(other),
@@ -89,19 +90,20 @@ fn fuzz(name: &str) {
     let (_, target) = readers::TARGETS.iter().find(|(n, _)| *n == name).unwrap();
     let seeds = seeds(name);
     assert!(seeds.len() >= 3, "the corpus of {name} is there");
-    let mut dice = Dice(0x5eed_0000 + name.len() as u64);
+    let mut rng = StdRng::seed_from_u64(0x5eed_0000 + name.len() as u64);
     for seed in &seeds {
         target(seed);
     }
     for round in 0..rounds() {
-        let mut bytes = seeds[dice.roll(seeds.len() as u64) as usize].clone();
-        let other = &seeds[dice.roll(seeds.len() as u64) as usize];
-        for _ in 0..=dice.roll(4) {
-            change(&mut bytes, other, &mut dice);
+        let mut bytes = seeds[rng.random_range(0..seeds.len())].clone();
+        let other = &seeds[rng.random_range(0..seeds.len())];
+        for _ in 0..=rng.random_range(0..4) {
+            change(&mut bytes, other, &mut rng);
         }
         let tried = std::panic::catch_unwind(|| target(&bytes));
         if tried.is_err() {
-            let kept = std::env::temp_dir().join(format!("narad-fuzz-{name}-{round}"));
+            let file = tempfile::NamedTempFile::new_in(env!("CARGO_TARGET_TMPDIR"));
+            let (_, kept) = file.unwrap().keep().unwrap();
             fs::write(&kept, &bytes).unwrap();
             panic!(
                 "{name} fails in round {round}; the bytes are in {}: add them to {}",

@@ -3,11 +3,12 @@
 //!
 //! `NARAD_FUZZ_ROUNDS=100000 cargo test -p narad-storage --test disk fuzz_dirs::` runs longer.
 
-use crate::common::power::Dice;
 use crate::common::*;
 use futures::FutureExt as _;
 use narad_core::ids::{MoveId, Offset, WalSeq};
 use narad_storage::{Log, Options, Record, Staging, Wal, WalOptions, offline};
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
 use std::collections::BTreeMap;
 use std::fs;
 use std::panic::AssertUnwindSafe;
@@ -52,8 +53,8 @@ fn store(tree: &Tree, root: &Path) {
 }
 
 /// One random change of one file; whether its checksum was made right again.
-fn harm(tree: &mut Tree, dice: &mut Dice) -> bool {
-    let mut at = |len: usize| dice.roll(len.max(1) as u64) as usize;
+fn harm(tree: &mut Tree, rng: &mut StdRng) -> bool {
+    let mut at = |len: usize| rng.random_range(0..len.max(1));
     let names: Vec<PathBuf> = tree.keys().cloned().collect();
     let name = &names[at(names.len())];
     let other = tree[&names[at(names.len())]].clone();
@@ -177,11 +178,10 @@ fn fuzz<F>(name: &'static str, below: &'static str, count: u64, to: &'static str
 where
     F: AsyncFn(PathBuf, bool) -> bool + Send + 'static,
 {
-    let dir = Dir::new(name);
-    run(&dir, move |root| async move {
+    run(name, move |root| async move {
         let good = tree(below);
         assert!(good.len() >= 4, "{:?}", good.keys());
-        let mut dice = Dice(0x5eed_0003 + name.len() as u64);
+        let mut rng = StdRng::seed_from_u64(0x5eed_0003 + name.len() as u64);
         let (mut opened, mut refused) = (0, 0);
         for round in 0..count {
             let mut bad = Tree::new();
@@ -190,8 +190,8 @@ where
                 bad.insert(Path::new(to).join(path), bytes.clone());
             }
             let mut forged = false;
-            for _ in 0..=dice.roll(3) {
-                forged |= harm(&mut bad, &mut dice);
+            for _ in 0..=rng.random_range(0..3) {
+                forged |= harm(&mut bad, &mut rng);
                 if bad.is_empty() {
                     break;
                 }

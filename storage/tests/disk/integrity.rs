@@ -118,8 +118,7 @@ async fn frozen_reads(root: &Path, count: u64) -> (u64, u64, u64) {
 
 #[test]
 fn frozen_work_is_that_of_the_tail_and_not_of_the_partition() {
-    let dir = Dir::new("frozen-work");
-    run(&dir, |root| async move {
+    run("frozen-work", |root| async move {
         let (small, tail, whole) = frozen_reads(&root.join("small"), 200).await;
         let (large, large_tail, large_whole) = frozen_reads(&root.join("large"), 3_000).await;
         assert!(large_whole > 10 * whole, "{large_whole} and {whole}");
@@ -184,8 +183,7 @@ async fn changed(root: &Path, log: Log, at: u64) -> Log {
 
 #[test]
 fn a_source_that_changed_below_a_copied_prefix_is_found_and_copied_again() {
-    let dir = Dir::new("source-changed");
-    run(&dir, |root| async move {
+    run("source-changed", |root| async move {
         let (a, b) = (root.join("a"), root.join("b"));
         let log = source(&a, 200).await;
         let mut staging = open_staging(&b).await;
@@ -268,8 +266,7 @@ async fn promoted_with_damage(root: &Path, at: u64) {
 
 #[test]
 fn damage_at_the_source_is_never_hidden_by_a_promotion() {
-    let dir = Dir::new("promoted-damage");
-    run(&dir, |root| async move {
+    run("promoted-damage", |root| async move {
         promoted_with_damage(&root.join("middle"), 9_000).await;
     });
 }

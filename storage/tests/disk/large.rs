@@ -4,10 +4,12 @@
 //! every mixture reads back from memory and from the disk; a power cut leaves all acked records and no
 //! others; a reader does not keep more memory than it asked for.
 
-use crate::common::power::{Dice, Event, Recorder, acked, image, store};
+use crate::common::power::{Event, Recorder, acked, image, store};
 use crate::common::*;
 use narad_core::ids::Offset;
 use narad_storage::{Batch, Log, Options, Record, StoredRecord, fault};
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
 use std::fs;
 use std::path::Path;
 
@@ -55,8 +57,7 @@ async fn expect_all(log: &Log, end: u64) {
 
 #[test]
 fn every_mixture_reads_back_and_the_digest_is_that_of_the_file() {
-    let dir = Dir::new("large");
-    run(&dir, |root| async move {
+    run("large", |root| async move {
         for (n, io_chunk_bytes) in [1 << 20, 64 << 10, 4096].into_iter().enumerate() {
             let root = root.join(n.to_string());
             let options = Options {
@@ -95,8 +96,7 @@ fn every_mixture_reads_back_and_the_digest_is_that_of_the_file() {
 
 #[test]
 fn a_large_batch_is_one_request_on_pages() {
-    let dir = Dir::new("large-requests");
-    run(&dir, |root| async move {
+    run("large-requests", |root| async move {
         let options = Options {
             segment_bytes: 64 << 20,
             extent_bytes: 8 << 20,
@@ -144,19 +144,18 @@ fn a_large_batch_is_one_request_on_pages() {
 
 #[test]
 fn a_power_cut_between_large_and_small_batches_loses_nothing_acked() {
-    let dir = Dir::new("large-power");
-    run(&dir, |root| async move {
+    run("large-power", |root| async move {
         let live = root.join("live");
         let log = Log::create(&live, copy(1), &roomy()).await.unwrap();
         let events = Recorder::start(&live);
         let sent = work(&log, 8, |count| events.acked(count)).await;
         fault::clear();
         let recorded = events.events.borrow().clone();
-        let mut dice = Dice(0x9e37_79b9_7f4a_7c15);
+        let mut rng = StdRng::seed_from_u64(0x9e37_79b9_7f4a_7c15);
         for n in 0..80 {
-            let cut = dice.roll(recorded.len() as u64 + 1) as usize;
+            let cut = rng.random_range(0..=recorded.len());
             let at = root.join(format!("image-{n}"));
-            store(&image(&recorded[..cut], &mut dice), &live, &at);
+            store(&image(&recorded[..cut], &mut rng), &live, &at);
             check(
                 &at,
                 acked(&recorded[..cut]),
@@ -222,8 +221,7 @@ fn a_batch_is_its_records_whatever_its_size() {
 
 #[test]
 fn a_reader_of_few_records_does_not_keep_their_neighbours() {
-    let dir = Dir::new("large-neighbours");
-    run(&dir, |root| async move {
+    run("large-neighbours", |root| async move {
         let log = Log::create(&root, copy(1), &roomy()).await.unwrap();
         log.append(records(0, 900, 1000), None).await.unwrap();
         let few = log.read(Offset(450), 2, 1 << 20).await.unwrap();

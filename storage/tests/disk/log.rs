@@ -11,8 +11,7 @@ use std::time::Duration;
 
 #[test]
 fn what_was_acked_is_read_back_and_survives_reopening() {
-    let dir = Dir::new("log-basic");
-    run(&dir, |root| async move {
+    run("log-basic", |root| async move {
         let log = Log::create(&root, copy(1), &options()).await.unwrap();
         assert_eq!(
             segment_files(log.dir()).len(),
@@ -49,8 +48,7 @@ fn what_was_acked_is_read_back_and_survives_reopening() {
 
 #[test]
 fn concurrent_appends_share_writes_and_syncs() {
-    let dir = Dir::new("log-group");
-    run(&dir, |root| async move {
+    run("log-group", |root| async move {
         let log = Log::create(&root, copy(1), &options()).await.unwrap();
         log.append(records(0, 1, 100), None).await.unwrap();
         let before = log.stats();
@@ -66,8 +64,7 @@ fn concurrent_appends_share_writes_and_syncs() {
 
 #[test]
 fn a_steady_append_is_one_write_and_one_sync_of_whole_blocks() {
-    let dir = Dir::new("log-cost");
-    run(&dir, |root| async move {
+    run("log-cost", |root| async move {
         let log = Log::create(&root, copy(1), &options()).await.unwrap();
         log.append(records(0, 1, 100), None).await.unwrap();
         let before = log.stats();
@@ -102,8 +99,7 @@ impl Probe for Copies {
 
 #[test]
 fn copies_let_an_append_go_first() {
-    let dir = Dir::new("log-first");
-    run(&dir, |root| async move {
+    run("log-first", |root| async move {
         let log = Log::create(&root, copy(1), &options()).await.unwrap();
         appends_first();
         let waits = Rc::new(Cell::new(0));
@@ -118,8 +114,7 @@ fn copies_let_an_append_go_first() {
 
 #[test]
 fn marks_survive_and_count_what_is_queued() {
-    let dir = Dir::new("log-marks");
-    run(&dir, |root| async move {
+    run("log-marks", |root| async move {
         let log = Log::create(&root, copy(1), &options()).await.unwrap();
         let origin = |seq| {
             Some(Origin {
@@ -142,8 +137,7 @@ fn marks_survive_and_count_what_is_queued() {
 
 #[test]
 fn what_nobody_waits_for_any_more_is_told_when_it_is_durable() {
-    let dir = Dir::new("told");
-    run(&dir, |root| async move {
+    run("told", |root| async move {
         let log = Log::create(&root, copy(1), &options()).await.unwrap();
         let told = Rc::new(Cell::new(0));
         let (tell, told_of) = (told.clone(), log.clone());
@@ -168,8 +162,7 @@ fn content(records: &[narad_storage::Record]) -> u64 {
 
 #[test]
 fn times_are_found_and_waiters_wake() {
-    let dir = Dir::new("log-time");
-    run(&dir, |root| async move {
+    run("log-time", |root| async move {
         let log = Log::create(&root, copy(1), &options()).await.unwrap();
         for n in 0..300 {
             log.append(records(n, 1, 900), None).await.unwrap();
@@ -195,8 +188,7 @@ fn times_are_found_and_waiters_wake() {
 
 #[test]
 fn zeros_ahead_of_small_appends_never_touch_records() {
-    let dir = Dir::new("log-fill");
-    run(&dir, |root| async move {
+    run("log-fill", |root| async move {
         let options = narad_storage::Options {
             segment_bytes: 3 << 20,
             extent_bytes: 1 << 20,
@@ -237,8 +229,7 @@ fn zeros_ahead_of_small_appends_never_touch_records() {
 
 #[test]
 fn a_meta_file_is_described_also_while_its_second_slot_alone_was_written() {
-    let dir = Dir::new("dump-meta");
-    run(&dir, |root| async move {
+    run("dump-meta", |root| async move {
         let log = Log::create(&root, copy(1), &options()).await.unwrap();
         log.append(records(0, 3, 100), None).await.unwrap();
         log.set_frontier(Offset(2));
@@ -257,8 +248,7 @@ fn a_meta_file_is_described_also_while_its_second_slot_alone_was_written() {
 
 #[test]
 fn what_is_appended_to_a_page_that_was_read_ahead_is_not_passed_over() {
-    let dir = Dir::new("log-ahead");
-    run(&dir, |root| async move {
+    run("log-ahead", |root| async move {
         let options = narad_storage::Options {
             cache_bytes: 0,
             ..Default::default()

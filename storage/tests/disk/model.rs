@@ -146,8 +146,7 @@ proptest! {
 
     #[test]
     fn a_log_behaves_as_a_list(steps in prop::collection::vec(step(), 1..60), cached in any::<bool>()) {
-        let dir = Dir::new("model");
         let cache = if cached { 8 << 10 } else { 0 };
-        run(&dir, move |root| play(root, steps, cache));
+        run("model", move |root| play(root, steps, cache));
     }
 }

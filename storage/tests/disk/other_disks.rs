@@ -58,12 +58,15 @@ async fn go_on(root: &Path, from: u64, to: u64) {
 
 #[test]
 fn a_directory_goes_to_a_disk_with_larger_blocks_and_back() {
-    let dir = Dir::new("other-disks");
-    let (image, at) = (dir.path().join("image"), dir.path().join("disk"));
+    in_temp_dir("other-disks", move_between_disks);
+}
+
+fn move_between_disks(dir: &Path) {
+    let (image, at) = (dir.join("image"), dir.join("disk"));
     let Some(_mount) = crate::small_disk::disk_with_blocks(&image, &at, 64 << 20, 4096) else {
         return;
     };
-    run(&dir, move |root| async move {
+    run_in(dir, move |root| async move {
         narad_storage::prepare_executor(&at).await.unwrap();
         let mut here = root.join("0");
         std::fs::create_dir_all(here.join("wal")).unwrap();

@@ -2,11 +2,12 @@
 //! and none that was not sent.
 
 use crate::common::power::{
-    Dice, Recorder, acked, everything, files_of, image, images, moved, store,
+    Recorder, acked, everything, files_of, image, images, moved, seeded_rng, store,
 };
 use crate::common::*;
 use narad_core::ids::{Offset, PartitionIndex, TopicId, WalSeq};
 use narad_storage::{Log, Options, Wal, WalEntry, WalOptions, fault};
+use rand::Rng as _;
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -69,7 +70,7 @@ fn every_image_after_a_cut_recovers_with_all_acked_and_nothing_invented() {
     images_recover(0x9e37_79b9_7f4a_7c15);
 }
 
-/// The same with other dice, beside it.
+/// The same with another seed, beside it.
 #[test]
 fn more_images_recover() {
     images_recover(0x2545_f491_4f6c_dd1d);
@@ -77,8 +78,7 @@ fn more_images_recover() {
 
 fn images_recover(seed: u64) {
     let images = images(1000);
-    let dir = Dir::new("power");
-    run(&dir, move |root| async move {
+    run("power", move |root| async move {
         let live = root.join("live");
         let log = Log::create(&live, copy(1), &small()).await.unwrap();
         drop(log);
@@ -86,10 +86,10 @@ fn images_recover(seed: u64) {
         let sent = work(&live, &events, 0, 24).await;
         fault::clear();
         let recorded = events.events.borrow().clone();
-        let mut dice = Dice::new(seed);
+        let mut rng = seeded_rng(seed);
         for n in 0..images {
-            let cut = dice.roll(recorded.len() as u64 + 1) as usize;
-            let files = image(&recorded[..cut], &mut dice);
+            let cut = rng.random_range(0..=recorded.len());
+            let files = image(&recorded[..cut], &mut rng);
             let at = root.join(format!("image-{n}"));
             store(&files, &live, &at);
             let acked = acked(&recorded[..cut]);
@@ -105,9 +105,9 @@ fn images_recover(seed: u64) {
                 let sent = work(&before, &again, end, 3).await;
                 fault::clear();
                 let second = again.events.borrow().clone();
-                let cut = dice.roll(second.len() as u64 + 1) as usize;
+                let cut = rng.random_range(0..=second.len());
                 all.extend(second[..cut].iter().cloned());
-                let files = image(&all, &mut dice);
+                let files = image(&all, &mut rng);
                 let twice = at.join("twice");
                 store(&files, &before, &twice);
                 let least = crate::common::power::acked(&second[..cut]).max(end);
@@ -127,17 +127,16 @@ fn images_recover(seed: u64) {
 
 #[test]
 fn what_a_restart_has_shown_survives_a_power_cut() {
-    let dir = Dir::new("power-restart");
-    run(&dir, |root| async move {
+    run("power-restart", |root| async move {
         let live = root.join("live");
         drop(Log::create(&live, copy(1), &small()).await.unwrap());
         let events = Recorder::start(&live);
         let sent = work(&live, &events, 0, 24).await;
         fault::clear();
         let recorded = events.events.borrow().clone();
-        let mut dice = Dice::new(0x0f0f_1e1e_2d2d_3c3d);
+        let mut rng = seeded_rng(0x0f0f_1e1e_2d2d_3c3d);
         for n in 0..images(300) {
-            let cut = dice.roll(recorded.len() as u64 + 1) as usize;
+            let cut = rng.random_range(0..=recorded.len());
             let dead = root.join(format!("dead-{n}"));
             fs::create_dir_all(dead.join("partitions/t7-p3-e1")).unwrap();
             store(&everything(&recorded[..cut]), &live, &dead);
@@ -148,7 +147,7 @@ fn what_a_restart_has_shown_survives_a_power_cut() {
             let mut all = moved(&recorded[..cut], &live, &dead);
             all.extend(after.events.borrow().iter().cloned());
             let at = root.join(format!("image-{n}"));
-            store(&image(&all, &mut dice), &dead, &at);
+            store(&image(&all, &mut rng), &dead, &at);
             check(&at, seen, sent, &format!("image {n}, killed at {cut}")).await;
             let _ = fs::remove_dir_all(&at);
             let _ = fs::remove_dir_all(&dead);
@@ -175,8 +174,7 @@ fn entry(n: u64) -> WalEntry {
 
 #[test]
 fn a_wal_keeps_what_was_acked_and_is_not_done() {
-    let dir = Dir::new("power-wal");
-    run(&dir, |root| async move {
+    run("power-wal", |root| async move {
         let live = root.join("live");
         fs::create_dir_all(&live).unwrap();
         let recorder = Recorder::start(&live);
@@ -207,10 +205,10 @@ fn a_wal_keeps_what_was_acked_and_is_not_done() {
         }
         fault::clear();
         let recorded = recorder.events.borrow().clone();
-        let mut dice = Dice::new(0x1234_5678_9abc_def1);
+        let mut rng = seeded_rng(0x1234_5678_9abc_def1);
         for n in 0..images(400) {
-            let cut = dice.roll(recorded.len() as u64 + 1) as usize;
-            let files = image(&recorded[..cut], &mut dice);
+            let cut = rng.random_range(0..=recorded.len());
+            let files = image(&recorded[..cut], &mut rng);
             let at = root.join(format!("image-{n}"));
             fs::create_dir_all(&at).unwrap();
             store(&files, &live, &at);

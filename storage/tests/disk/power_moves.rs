@@ -2,11 +2,12 @@
 //! install or its taking back is one copy of the partition, in one place, with everything it was told to
 //! be durable, and the move can go on from it.
 
-use crate::common::power::{Dice, Recorder, acked, image, images, store};
+use crate::common::power::{Recorder, acked, image, images, seeded_rng, store};
 use crate::common::*;
 use narad_core::ids::{HandoffId, MoveId, Offset, Origin, WalId, WalSeq};
 use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use narad_storage::{Log, Options, StageBuf, Staging, fault, layout, roll_back_install};
+use rand::Rng as _;
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -147,8 +148,7 @@ async fn go_on(at: &Path, log: &Log, capture: &Manifest, least: &[SegmentState],
 #[test]
 fn a_copy_is_whole_and_in_one_place_wherever_the_power_goes() {
     let images = images(400);
-    let dir = Dir::new("power-move");
-    run(&dir, move |root| async move {
+    run("power-move", move |root| async move {
         let log = source(&root.join("source")).await;
         log.settle().await;
         let capture = log.manifest();
@@ -159,14 +159,14 @@ fn a_copy_is_whole_and_in_one_place_wherever_the_power_goes() {
         let synced = move_into(&live, &log, &capture, &events).await;
         fault::clear();
         let recorded = events.events.borrow().clone();
-        let mut dice = Dice::new(0x6a09_e667_f3bc_c908);
+        let mut rng = seeded_rng(0x6a09_e667_f3bc_c908);
         let (mut real, mut staged) = (0, 0);
         for n in 0..images {
-            let cut = dice.roll(recorded.len() as u64 + 1) as usize;
+            let cut = rng.random_range(0..=recorded.len());
             let told = acked(&recorded[..cut]);
             let at = root.join(format!("image-{n}"));
             fs::create_dir_all(&at).unwrap();
-            store(&image(&recorded[..cut], &mut dice), &live, &at);
+            store(&image(&recorded[..cut], &mut rng), &live, &at);
             let what = format!("image {n}, cut at {cut} of {}, told {told}", recorded.len());
             let found = layout::scan(&at).await.unwrap();
             let (copies, stagings) = (found.copies.len(), found.stagings.len());
@@ -197,7 +197,7 @@ fn a_copy_is_whole_and_in_one_place_wherever_the_power_goes() {
             }
             let _ = fs::remove_dir_all(&at);
         }
-        // The dice have found both outcomes.
+        // The cuts have produced both outcomes.
         assert!(
             real > images / 20 && staged > images / 20,
             "{real} {staged}"

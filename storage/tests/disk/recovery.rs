@@ -60,8 +60,7 @@ async fn goes_on(root: &Path, log: Log, next: u64, skipped: u64) {
 
 #[test]
 fn a_crash_at_rest_loses_nothing() {
-    let dir = Dir::new("rec-rest");
-    run(&dir, |root| async move {
+    run("rec-rest", |root| async move {
         crashed(&root, 20).await;
         let (log, report) = open(&root).await;
         assert_eq!((report.cut, report.damage.len()), (None, 0));
@@ -71,8 +70,7 @@ fn a_crash_at_rest_loses_nothing() {
 
 #[test]
 fn a_torn_tail_is_cut_wherever_it_is_torn() {
-    let dir = Dir::new("rec-torn");
-    run(&dir, |root| async move {
+    run("rec-torn", |root| async move {
         for (case, keep) in [1, 71, 72, 100, 300].into_iter().enumerate() {
             let root = root.join(case.to_string());
             let file = crashed(&root, 20).await;
@@ -98,8 +96,7 @@ fn a_torn_tail_is_cut_wherever_it_is_torn() {
 
 #[test]
 fn a_group_of_which_only_later_frames_survived_is_cut_for_good() {
-    let dir = Dir::new("rec-group");
-    run(&dir, |root| async move {
+    run("rec-group", |root| async move {
         let live = root.join("live");
         let log = Log::create(&live, copy(1), &big()).await.unwrap();
         log.append(records(0, 1, 300), None).await.unwrap();
@@ -134,8 +131,7 @@ fn a_group_of_which_only_later_frames_survived_is_cut_for_good() {
 
 #[test]
 fn a_flipped_bit_in_the_middle_costs_its_frame_only() {
-    let dir = Dir::new("rec-flip");
-    run(&dir, |root| async move {
+    run("rec-flip", |root| async move {
         for (case, byte) in [0, 5, 20, 30, 71, 72, 90, 250].into_iter().enumerate() {
             let root = root.join(case.to_string());
             let file = crashed(&root, 20).await;
@@ -153,8 +149,7 @@ fn a_flipped_bit_in_the_middle_costs_its_frame_only() {
 
 #[test]
 fn damage_to_the_last_acked_frame_is_not_taken_for_a_torn_tail() {
-    let dir = Dir::new("rec-last");
-    run(&dir, |root| async move {
+    run("rec-last", |root| async move {
         let live = root.join("live");
         let log = Log::create(&live, copy(1), &big()).await.unwrap();
         for n in 0..10 {
@@ -179,8 +174,7 @@ fn damage_to_the_last_acked_frame_is_not_taken_for_a_torn_tail() {
 
 #[test]
 fn a_damaged_segment_header_costs_nothing() {
-    let dir = Dir::new("rec-header");
-    run(&dir, |root| async move {
+    run("rec-header", |root| async move {
         let file = crashed(&root, 10).await;
         patch(&file, 0, &[0xff; 64]);
         let (log, report) = open(&root).await;
@@ -195,8 +189,7 @@ fn a_damaged_segment_header_costs_nothing() {
 
 #[test]
 fn garbage_and_stale_frames_behind_the_end_are_never_shown() {
-    let dir = Dir::new("rec-stale");
-    run(&dir, |root| async move {
+    run("rec-stale", |root| async move {
         let file = crashed(&root, 20).await;
         let bytes = fs::read(&file).unwrap();
         // Frames of another segment, as a reused block may hold them.
@@ -226,8 +219,7 @@ fn garbage_and_stale_frames_behind_the_end_are_never_shown() {
 
 #[test]
 fn an_empty_segment_is_removed_and_made_again() {
-    let dir = Dir::new("rec-empty");
-    run(&dir, |root| async move {
+    run("rec-empty", |root| async move {
         for (case, bytes) in [vec![], vec![0; 8192]].into_iter().enumerate() {
             let root = root.join(case.to_string());
             let log = Log::create(&root, copy(1), &big()).await.unwrap();
@@ -258,8 +250,7 @@ async fn many_segments(root: &Path, count: u64) -> Log {
 
 #[test]
 fn list_meta_and_slots_may_be_missing_or_torn() {
-    let dir = Dir::new("rec-files");
-    run(&dir, |root| async move {
+    run("rec-files", |root| async move {
         let log = many_segments(&root.join("live"), 200).await;
         log.set_frontier(Offset(44));
         log.persist_meta().await.unwrap();
@@ -320,8 +311,7 @@ fn list_meta_and_slots_may_be_missing_or_torn() {
 
 #[test]
 fn a_missing_segment_is_reported_and_skipped() {
-    let dir = Dir::new("rec-gap");
-    run(&dir, |root| async move {
+    run("rec-gap", |root| async move {
         let log = many_segments(&root, 200).await;
         let gone = log.manifest().segments[1];
         let path = log.segment_path(gone.id).unwrap();
@@ -343,8 +333,7 @@ fn a_missing_segment_is_reported_and_skipped() {
 
 #[test]
 fn foreign_and_newer_files_are_refused_and_unknown_ones_left_alone() {
-    let dir = Dir::new("rec-foreign");
-    run(&dir, |root| async move {
+    run("rec-foreign", |root| async move {
         let file = crashed(&root, 5).await;
         fs::write(file.with_file_name("notes.txt"), "mine").unwrap();
         let (log, report) = open(&root).await;
@@ -385,8 +374,7 @@ fn foreign_and_newer_files_are_refused_and_unknown_ones_left_alone() {
 
 #[test]
 fn opening_reads_the_active_segment_only() {
-    let dir = Dir::new("rec-bound");
-    run(&dir, |root| async move {
+    run("rec-bound", |root| async move {
         let mut reads = Vec::new();
         for (name, count) in [("few", 130), ("many", 2000)] {
             let live = root.join(name).join("live");
@@ -420,8 +408,7 @@ fn opening_reads_the_active_segment_only() {
 
 #[test]
 fn opening_reads_the_same_bytes_behind_one_and_behind_a_hundred_sealed_segments() {
-    let dir = Dir::new("rec-same");
-    run(&dir, |root| async move {
+    run("rec-same", |root| async move {
         let mut reports = Vec::new();
         for sealed in [1, 100] {
             let live = root.join(sealed.to_string()).join("live");
@@ -456,8 +443,7 @@ fn opening_reads_the_same_bytes_behind_one_and_behind_a_hundred_sealed_segments(
 
 #[test]
 fn a_new_epoch_seals_what_the_old_one_wrote() {
-    let dir = Dir::new("rec-epoch");
-    run(&dir, |root| async move {
+    run("rec-epoch", |root| async move {
         let file = crashed(&root, 10).await;
         let next = root.join("partitions/t7-p3-e2");
         fs::rename(file.parent().unwrap(), &next).unwrap();
@@ -478,8 +464,7 @@ fn a_new_epoch_seals_what_the_old_one_wrote() {
 
 #[test]
 fn dump_and_verify_tell_what_is_there() {
-    let dir = Dir::new("rec-dump");
-    run(&dir, |root| async move {
+    run("rec-dump", |root| async move {
         let log = many_segments(&root, 100).await;
         let path = log.segment_path(log.manifest().segments[0].id).unwrap();
         let home = log.dir().to_path_buf();
@@ -505,8 +490,7 @@ fn dump_and_verify_tell_what_is_there() {
 
 #[test]
 fn a_scrub_meets_decay_first_and_describes_it() {
-    let dir = Dir::new("rec-scrub");
-    run(&dir, |root| async move {
+    run("rec-scrub", |root| async move {
         let log = many_segments(&root, 300).await;
         let clean = log.scrub(1 << 30).await.unwrap();
         assert_eq!((clean.changed.len(), clean.damage.len()), (0, 0));

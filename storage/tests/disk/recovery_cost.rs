@@ -37,8 +37,7 @@ async fn died(root: &Path, count: u64) -> (u64, PathBuf) {
 
 #[test]
 fn a_crash_costs_reading_what_was_written_however_much_was_reserved() {
-    let dir = Dir::new("recovery-cost");
-    run(&dir, |root| async move {
+    run("recovery-cost", |root| async move {
         let (written, file) = died(&root, 200).await;
         let reserved = std::fs::metadata(&file).unwrap().len() - written;
         let (log, report) = Log::open(&root, copy(1), &large()).await.unwrap();
@@ -81,8 +80,7 @@ fn frame(base: u64, durable: u64) -> Vec<u8> {
 
 #[test]
 fn what_survived_behind_space_that_was_never_written_is_found() {
-    let dir = Dir::new("recovery-behind");
-    run(&dir, |root| async move {
+    run("recovery-behind", |root| async move {
         // A group of which only a frame far behind survived: it was never acked, and goes.
         let torn = root.join("torn");
         let (written, file) = died(&torn, 100).await;

@@ -41,8 +41,7 @@ fn bases(log: &Log) -> Vec<u64> {
 
 #[test]
 fn what_is_too_old_goes_by_when_it_was_stored_and_whole_segments_only() {
-    let dir = Dir::new("retain-age");
-    run(&dir, |root| async move {
+    run("retain-age", |root| async move {
         let log = filled(&root, 60).await;
         let before = bases(&log);
         assert!(before.len() > 4, "{before:?}");
@@ -83,8 +82,7 @@ fn what_is_too_old_goes_by_when_it_was_stored_and_whole_segments_only() {
 
 #[test]
 fn times_of_producers_count_for_nothing_and_older_lists_go_by_their_files() {
-    let dir = Dir::new("retain-stored");
-    run(&dir, |root| async move {
+    run("retain-stored", |root| async move {
         let log = Log::create(&root, copy(1), &small()).await.unwrap();
         for n in 0..60 {
             log.append(records(n, 1, LEN), None).await.unwrap();
@@ -118,8 +116,7 @@ fn times_of_producers_count_for_nothing_and_older_lists_go_by_their_files() {
 
 #[test]
 fn what_is_too_much_goes_from_the_front_and_a_pin_holds_it() {
-    let dir = Dir::new("retain-size");
-    run(&dir, |root| async move {
+    run("retain-size", |root| async move {
         let log = filled(&root, 60).await;
         let before = bases(&log);
         let max = 24 << 10;
@@ -142,8 +139,7 @@ fn what_is_too_much_goes_from_the_front_and_a_pin_holds_it() {
 
 #[test]
 fn appends_do_not_wait_for_what_is_being_deleted() {
-    let dir = Dir::new("retain-wait");
-    run(&dir, |root| async move {
+    run("retain-wait", |root| async move {
         let log = filled(&root, 600).await;
         let before = bases(&log).len();
         assert!(before > 50, "{before}");
@@ -164,8 +160,7 @@ fn appends_do_not_wait_for_what_is_being_deleted() {
 
 #[test]
 fn a_consumer_at_the_tail_reads_no_disk() {
-    let dir = Dir::new("tail");
-    run(&dir, |root| async move {
+    run("tail", |root| async move {
         let log = filled(&root, 0).await;
         for n in 0..200 {
             log.append(records(n, 1, LEN), None).await.unwrap();
@@ -222,8 +217,7 @@ async fn lengths_while<T>(
 
 #[test]
 fn a_large_segment_gives_its_space_back_in_steps_and_not_under_its_name() {
-    let dir = Dir::new("retain-steps");
-    run(&dir, |root| async move {
+    run("retain-steps", |root| async move {
         let log = large(&root).await;
         assert_eq!(bases(&log).len(), 3);
         let max = 26 << 20;
@@ -245,8 +239,7 @@ fn a_large_segment_gives_its_space_back_in_steps_and_not_under_its_name() {
 
 #[test]
 fn a_rest_that_a_crash_left_is_removed_and_is_no_damage() {
-    let dir = Dir::new("retain-rest");
-    run(&dir, |root| async move {
+    run("retain-rest", |root| async move {
         let log = filled(&root, 60).await;
         let first = segment_files(log.dir()).remove(0);
         let third = bases(&log)[2];
@@ -264,8 +257,7 @@ fn a_rest_that_a_crash_left_is_removed_and_is_no_damage() {
 
 #[test]
 fn a_reader_of_a_segment_that_goes_reads_on() {
-    let dir = Dir::new("retain-reader");
-    run(&dir, |root| async move {
+    run("retain-reader", |root| async move {
         let log = large(&root).await;
         let mut reading = pin!(log.read(Offset(0), 1, 1 << 20));
         // It has asked the disk, and no answer has come.
@@ -284,8 +276,7 @@ fn a_reader_of_a_segment_that_goes_reads_on() {
 
 #[test]
 fn a_deleted_copy_gives_its_space_back_in_steps() {
-    let dir = Dir::new("delete-steps");
-    run(&dir, |root| async move {
+    run("delete-steps", |root| async move {
         let log = large(&root).await;
         let first = segment_files(log.dir()).remove(0);
         let name = first.file_name().unwrap().to_str().unwrap().to_owned();
@@ -304,8 +295,7 @@ fn a_deleted_copy_gives_its_space_back_in_steps() {
 
 #[test]
 fn a_scrub_says_and_writes_nothing_about_a_log_that_was_closed() {
-    let dir = Dir::new("ret-scrub-closed");
-    run(&dir, |root| async move {
+    run("ret-scrub-closed", |root| async move {
         let log = Log::create(&root, copy(1), &options()).await.unwrap();
         for n in 0..300 {
             log.append(records(n, 1, 900), None).await.unwrap();
@@ -333,8 +323,7 @@ fn a_scrub_says_and_writes_nothing_about_a_log_that_was_closed() {
 
 #[test]
 fn a_log_that_was_closed_lets_nothing_go() {
-    let dir = Dir::new("ret-closed");
-    run(&dir, |root| async move {
+    run("ret-closed", |root| async move {
         let log = filled(&root, 60).await;
         // One that has begun is waited for; one that comes later finds the log closed.
         let first = log.clone();

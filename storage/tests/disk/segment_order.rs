@@ -17,8 +17,7 @@ fn small() -> Options {
 
 #[test]
 fn offsets_that_no_segment_has_are_told_also_without_a_list() {
-    let dir = Dir::new("order-gap");
-    run(&dir, |root| async move {
+    run("order-gap", |root| async move {
         let log = Log::create(&root, copy(1), &small()).await.unwrap();
         for n in 0..40 {
             log.append(records(n, 1, LEN), None).await.unwrap();
@@ -45,8 +44,7 @@ fn offsets_that_no_segment_has_are_told_also_without_a_list() {
 
 #[test]
 fn of_offsets_that_two_segments_have_the_later_segment_counts() {
-    let dir = Dir::new("order-overlap");
-    run(&dir, |root| async move {
+    run("order-overlap", |root| async move {
         let big = options();
         // One whose epoch 1 ended at offset 30, and one where it ended at 10 and epoch 2 went on.
         let long = root.join("long");

@@ -53,7 +53,7 @@ fn raise_version(file: &Path, start: usize, crc_at: Option<usize>) {
 
 #[test]
 fn both_files_have_the_bytes_of_version_1() {
-    run(&Dir::new("slots-bytes"), |root| async move {
+    run("slots-bytes", |root| async move {
         let saved = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/v1-slots");
         let dir = write(&root).await;
         for name in ["meta", "acked"] {
@@ -71,7 +71,7 @@ fn both_files_have_the_bytes_of_version_1() {
 
 #[test]
 fn a_newer_slot_is_skipped_in_acked_and_refused_in_meta() {
-    run(&Dir::new("slots-newer"), |root| async move {
+    run("slots-newer", |root| async move {
         let dir = write(&root).await;
         raise_version(&dir.join("acked"), ACKED_SLOT_BYTES, Some(80));
         assert_eq!(found(&root).await.unwrap(), (2, 1));

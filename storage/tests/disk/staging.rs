@@ -77,8 +77,7 @@ async fn open_staging(root: &Path) -> Staging {
 #[test]
 fn a_live_log_is_copied_finished_installed_and_opened_as_it_was() {
     for chunk in [1 << 20, 4096, 700] {
-        let dir = Dir::new("stage-live");
-        run(&dir, move |root| async move {
+        run("stage-live", move |root| async move {
             let (a, b) = (root.join("a"), root.join("b"));
             let log = source(&a, 500).await;
             log.set_frontier(Offset(77));
@@ -146,8 +145,7 @@ fn a_live_log_is_copied_finished_installed_and_opened_as_it_was() {
 
 #[test]
 fn staging_resumes_where_it_was_saved_and_drops_the_rest() {
-    let dir = Dir::new("stage-resume");
-    run(&dir, |root| async move {
+    run("stage-resume", |root| async move {
         let (a, b) = (root.join("a"), root.join("b"));
         let log = source(&a, 400).await;
         let manifest = log.manifest();
@@ -204,8 +202,7 @@ fn staging_resumes_where_it_was_saved_and_drops_the_rest() {
 
 #[test]
 fn a_copy_that_differs_is_never_finished() {
-    let dir = Dir::new("stage-differs");
-    run(&dir, |root| async move {
+    run("stage-differs", |root| async move {
         let (a, b) = (root.join("a"), root.join("b"));
         let log = source(&a, 200).await;
         let manifest = log.manifest();
@@ -243,8 +240,7 @@ fn a_copy_that_differs_is_never_finished() {
 
 #[test]
 fn bytes_changed_on_the_wire_are_refused_and_the_segment_goes_on() {
-    let dir = Dir::new("stage-wire");
-    run(&dir, |root| async move {
+    run("stage-wire", |root| async move {
         let (a, b) = (root.join("a"), root.join("b"));
         let log = source(&a, 100).await;
         let manifest = log.manifest();
@@ -278,8 +274,7 @@ fn bytes_changed_on_the_wire_are_refused_and_the_segment_goes_on() {
 
 #[test]
 fn damage_that_the_source_has_moves_as_it_is() {
-    let dir = Dir::new("stage-damage");
-    run(&dir, |root| async move {
+    run("stage-damage", |root| async move {
         let (a, b) = (root.join("a"), root.join("b"));
         let log = source(&a, 120).await;
         let first = log.manifest().segments[0];
@@ -320,8 +315,7 @@ fn damage_that_the_source_has_moves_as_it_is() {
 
 #[test]
 fn no_staging_or_install_beside_a_real_copy() {
-    let dir = Dir::new("stage-r1");
-    run(&dir, |root| async move {
+    run("stage-r1", |root| async move {
         let (a, b) = (root.join("a"), root.join("b"));
         let log = source(&a, 10).await;
         let refused = Staging::open_or_create(&a, key(), MOVE, &options()).await;
@@ -344,8 +338,7 @@ fn no_staging_or_install_beside_a_real_copy() {
 
 #[test]
 fn an_install_is_rolled_back_into_staging_with_everything_it_holds() {
-    let dir = Dir::new("stage-rollback");
-    run(&dir, |root| async move {
+    run("stage-rollback", |root| async move {
         let (a, b) = (root.join("a"), root.join("b"));
         let log = source(&a, 150).await;
         let mut staging = open_staging(&b).await;
@@ -391,8 +384,7 @@ fn an_install_is_rolled_back_into_staging_with_everything_it_holds() {
 
 #[test]
 fn hidden_records_stay_hidden_until_an_append_passes_them_also_after_a_second_move() {
-    let dir = Dir::new("stage-hidden");
-    run(&dir, |root| async move {
+    run("stage-hidden", |root| async move {
         let (a, b, c) = (root.join("a"), root.join("b"), root.join("c"));
         let log = source(&a, 60).await;
         let mut staging = open_staging(&b).await;
@@ -449,8 +441,7 @@ fn hidden_records_stay_hidden_until_an_append_passes_them_also_after_a_second_mo
 
 #[test]
 fn an_empty_partition_and_a_trimmed_one_move_too() {
-    let dir = Dir::new("stage-empty");
-    run(&dir, |root| async move {
+    run("stage-empty", |root| async move {
         let (a, b, c) = (root.join("a"), root.join("b"), root.join("c"));
         let log = Log::create(&a, copy(1), &options()).await.unwrap();
         let mut staging = open_staging(&b).await;
@@ -482,8 +473,7 @@ fn an_empty_partition_and_a_trimmed_one_move_too() {
 
 #[test]
 fn staging_is_cut_reset_and_set_aside() {
-    let dir = Dir::new("stage-cut");
-    run(&dir, |root| async move {
+    run("stage-cut", |root| async move {
         let (a, b) = (root.join("a"), root.join("b"));
         let log = source(&a, 200).await;
         let manifest = log.manifest();
@@ -545,8 +535,7 @@ fn busy(turn: &Arc<Mutex<()>>) -> impl FnOnce() + use<> {
 /// writes in pieces, each flushed, and none while the disk works for another copy of the node.
 #[test]
 fn a_copy_that_spares_others_writes_in_pieces_that_take_turns() {
-    let dir = Dir::new("spares");
-    run(&dir, |root| async move {
+    run("spares", |root| async move {
         let (a, b) = (root.join("a"), root.join("b"));
         let log = Log::create(&a, copy(1), &options()).await.unwrap();
         for batch in 0..40 {
@@ -605,8 +594,7 @@ fn a_copy_that_spares_others_writes_in_pieces_that_take_turns() {
 /// Whoever stops a copy does not wait until the disk is free, and nothing is written afterwards.
 #[test]
 fn a_copy_that_is_dropped_while_it_waits_for_the_disk_writes_nothing_more() {
-    let dir = Dir::new("spares-drop");
-    run(&dir, |root| async move {
+    run("spares-drop", |root| async move {
         let log = source(&root.join("a"), 500).await;
         let manifest = log.manifest();
         let mut staging = open_staging(&root.join("b")).await;

@@ -45,8 +45,7 @@ fn crash(wal: &Wal, to: &Path) {
 
 #[test]
 fn what_is_not_done_waits_across_a_crash() {
-    let dir = Dir::new("wal-crash");
-    run(&dir, |root| async move {
+    run("wal-crash", |root| async move {
         let (wal, found) = Wal::open(&root.join("wal"), &small()).await.unwrap();
         assert_eq!(found.pending.records, 0);
         assert_eq!(wal.append(entries(0, 50)).await.unwrap(), WalSeq(1));
@@ -74,8 +73,7 @@ fn what_is_not_done_waits_across_a_crash() {
 
 #[test]
 fn finished_segments_go_wherever_they_stand_and_sequences_are_never_used_again() {
-    let dir = Dir::new("wal-segments");
-    run(&dir, |root| async move {
+    run("wal-segments", |root| async move {
         let (wal, _) = Wal::open(&root.join("wal"), &small()).await.unwrap();
         for n in 0..60 {
             wal.append(entries(n * 10, 10)).await.unwrap();
@@ -106,8 +104,7 @@ fn finished_segments_go_wherever_they_stand_and_sequences_are_never_used_again()
 
 #[test]
 fn the_cap_holds_and_room_comes_back() {
-    let dir = Dir::new("wal-cap");
-    run(&dir, |root| async move {
+    run("wal-cap", |root| async move {
         let (wal, _) = Wal::open(&root.join("wal"), &small()).await.unwrap();
         let mut n = 0;
         let full = loop {
@@ -128,8 +125,7 @@ fn the_cap_holds_and_room_comes_back() {
 #[test]
 fn one_entry_that_waits_makes_the_wal_forget_no_delivery() {
     const BATCH: u64 = 1 << 16;
-    let dir = Dir::new("wal-long");
-    run(&dir, |root| async move {
+    run("wal-long", |root| async move {
         let options = WalOptions {
             cap_bytes: 16 << 20,
             ..small()
@@ -161,8 +157,7 @@ fn one_entry_that_waits_makes_the_wal_forget_no_delivery() {
 
 #[test]
 fn a_full_wal_has_room_for_its_own_records_on_their_way_to_another_partition() {
-    let dir = Dir::new("wal-reroute");
-    run(&dir, |root| async move {
+    run("wal-reroute", |root| async move {
         let options = small();
         let (wal, _) = Wal::open(&root.join("wal"), &options).await.unwrap();
         let mut n = 0;
@@ -190,8 +185,7 @@ fn a_full_wal_has_room_for_its_own_records_on_their_way_to_another_partition() {
 
 #[test]
 fn damage_costs_the_damaged_entries_only() {
-    let dir = Dir::new("wal-damage");
-    run(&dir, |root| async move {
+    run("wal-damage", |root| async move {
         let (wal, _) = Wal::open(&root.join("wal"), &small()).await.unwrap();
         for n in 0..20 {
             wal.append(entries(n, 1)).await.unwrap();
@@ -233,8 +227,7 @@ async fn damaged(root: &Path) -> (Wal, PathBuf, Vec<u8>) {
 
 #[test]
 fn a_segment_that_has_lost_entries_is_kept_for_the_operator() {
-    let dir = Dir::new("wal-kept");
-    run(&dir, |root| async move {
+    run("wal-kept", |root| async move {
         let (mut wal, _, _) = damaged(&root).await;
         let path = wal.dir();
         let got = all(&wal).await;
@@ -278,8 +271,7 @@ impl Probe for Misread {
 
 #[test]
 fn what_the_disk_misreads_once_is_not_lost() {
-    let dir = Dir::new("wal-misread");
-    run(&dir, |root| async move {
+    run("wal-misread", |root| async move {
         let (wal, file, right) = damaged(&root).await;
         fault::set(Box::new(Misread { file, right }));
         let got = all(&wal).await;
@@ -290,8 +282,7 @@ fn what_the_disk_misreads_once_is_not_lost() {
 
 #[test]
 fn sequences_of_a_damaged_last_group_are_not_used_again() {
-    let dir = Dir::new("wal-last-group");
-    run(&dir, |root| async move {
+    run("wal-last-group", |root| async move {
         let (wal, _) = Wal::open(&root.join("wal"), &small()).await.unwrap();
         wal.append(entries(0, 2)).await.unwrap();
         let used = wal.append(entries(2, 1)).await.unwrap();
