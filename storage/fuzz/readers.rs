@@ -1,8 +1,8 @@
-//! What a fuzzer does with the readers of disk bytes: one function for each structure.
+//! The fuzz targets for the decoders of disk bytes: one function for each structure.
 //!
-//! What this file keeps true: every function takes any bytes; each is read as it is, and once more with
-//! its checksums made right, so that harm also reaches what the checksums guard; a reader never panics,
-//! never returns more than its input can hold, and what it returns is written and read back as it was.
+//! Invariants: every function takes any bytes. The input is decoded as it is, and again with repaired checksums, so
+//! that mutations reach the code behind the checksums. A decoder never panics, never returns more than its input can
+//! hold, and its result survives a round trip.
 
 use narad_core::ids::{Epoch, Offset, PartitionIndex, PartitionKey, TopicId, WallMs};
 use narad_core::manifest::SegmentId;
@@ -20,7 +20,7 @@ use narad_storage::{FrameScanner, ScanEvent, readers};
 /// A reader under test.
 pub(crate) type Target = fn(&[u8]);
 
-/// All of them by the names of their corpora.
+/// The targets, by the names of their corpora.
 pub(crate) const TARGETS: [(&str, Target); 7] = [
     ("frame", frame),
     ("segment", segment),
@@ -31,7 +31,7 @@ pub(crate) const TARGETS: [(&str, Target); 7] = [
     ("staged", staged),
 ];
 
-/// The segment that the bytes are taken for.
+/// The identity under which the input is decoded.
 pub(crate) fn ident() -> SegmentIdent {
     SegmentIdent {
         owner: Owner::Partition(PartitionKey {
@@ -50,7 +50,7 @@ fn put(bytes: &mut [u8], at: usize, value: u32) {
 }
 
 /// Bytes with the checksum over everything before `at` written there.
-fn sealed(bytes: &[u8], seed: u32, at: usize) -> Vec<u8> {
+fn with_checksum(bytes: &[u8], seed: u32, at: usize) -> Vec<u8> {
     let mut out = bytes.to_vec();
     let crc = crc32c::crc32c_append(seed, &out[..at]);
     put(&mut out, at, crc);
@@ -62,11 +62,11 @@ pub(crate) fn frame(bytes: &[u8]) {
     let seed = ident().seed();
     one_frame(bytes, seed);
     if bytes.len() >= FRAME_HEADER_BYTES {
-        let mut right = bytes.to_vec();
-        put(&mut right, 0, FRAME_MAGIC);
-        let crc = crc32c::crc32c_append(seed, &right[8..FRAME_HEADER_BYTES]);
-        put(&mut right, 4, crc);
-        one_frame(&right, seed);
+        let mut repaired = bytes.to_vec();
+        put(&mut repaired, 0, FRAME_MAGIC);
+        let crc = crc32c::crc32c_append(seed, &repaired[8..FRAME_HEADER_BYTES]);
+        put(&mut repaired, 4, crc);
+        one_frame(&repaired, seed);
     }
 }
 
@@ -94,22 +94,22 @@ fn one_frame(bytes: &[u8], seed: u32) {
     assert!(count <= header.record_count && content <= payload.len());
 }
 
-/// A whole segment: header, frames, and what is between them.
+/// A whole segment: header, frames and padding.
 pub(crate) fn segment(bytes: &[u8]) {
     let _ = SegmentHeader::decode(bytes);
-    scanned(bytes);
-    scanned(&with_right_frames(bytes));
+    check_scan(bytes);
+    check_scan(&with_frame_checksums(bytes));
     if bytes.len() >= SEGMENT_HEADER_BYTES {
-        let right = sealed(bytes, 0, SEGMENT_HEADER_BYTES - 4);
-        if let Ok(header) = SegmentHeader::decode(&right) {
+        let repaired = with_checksum(bytes, 0, SEGMENT_HEADER_BYTES - 4);
+        if let Ok(header) = SegmentHeader::decode(&repaired) {
             assert_eq!(SegmentHeader::decode(&header.encode()), Ok(header));
         }
-        scanned(&right);
+        check_scan(&repaired);
     }
 }
 
-/// Every frame that the bytes contain gets right checksums.
-fn with_right_frames(bytes: &[u8]) -> Vec<u8> {
+/// Repairs the checksums of every frame in the bytes.
+fn with_frame_checksums(bytes: &[u8]) -> Vec<u8> {
     let seed = ident().seed();
     let mut out = bytes.to_vec();
     let mut at = 0;
@@ -129,8 +129,8 @@ fn with_right_frames(bytes: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Frames come in order, inside the bytes, and the same however the bytes are cut into pieces.
-fn scanned(bytes: &[u8]) {
+/// Checks that frames are ordered, lie inside the input, and do not depend on the chunk size.
+fn check_scan(bytes: &[u8]) {
     let whole = scan(bytes, bytes.len().max(1));
     for piece in [1 + bytes.len() / 7, 512, 97] {
         assert_eq!(scan(bytes, piece), whole, "in pieces of {piece}");
@@ -171,12 +171,12 @@ fn scan(bytes: &[u8], piece: usize) -> Option<(Vec<ScanEvent>, Offset)> {
 /// The meta file with its two slots.
 pub(crate) fn meta_file(bytes: &[u8]) {
     one_meta(bytes);
-    let mut right = bytes.to_vec();
-    for slot in right.chunks_exact_mut(META_SLOT_BYTES) {
+    let mut repaired = bytes.to_vec();
+    for slot in repaired.chunks_exact_mut(META_SLOT_BYTES) {
         let crc = crc32c::crc32c(&slot[..META_SLOT_BYTES - 4]);
         put(slot, META_SLOT_BYTES - 4, crc);
     }
-    one_meta(&right);
+    one_meta(&repaired);
 }
 
 fn one_meta(bytes: &[u8]) {
@@ -193,7 +193,7 @@ fn one_meta(bytes: &[u8]) {
 pub(crate) fn list(bytes: &[u8]) {
     one_list(bytes);
     if bytes.len() >= 4 {
-        one_list(&sealed(bytes, 0, bytes.len() - 4));
+        one_list(&with_checksum(bytes, 0, bytes.len() - 4));
     }
 }
 
@@ -202,13 +202,13 @@ fn one_list(bytes: &[u8]) {
         assert!(list.entries.len() <= MAX_SEGMENTS && list.marks.len() <= MAX_MARKS);
         assert_eq!(SegmentList::decode(&list.encode()).as_ref(), Ok(&list));
         for entry in &list.entries {
-            resumed(entry.id, entry.totals);
+            check_resume(entry.id, entry.totals);
         }
     }
 }
 
-/// A scan goes on from any saved place, over bytes that belong there and over others.
-fn resumed(id: SegmentId, done: Totals) {
+/// Checks that a scan resumes from any saved totals, over valid and invalid bytes.
+fn check_resume(id: SegmentId, done: Totals) {
     let ident = SegmentIdent { id, ..ident() };
     let header = FrameHeader {
         payload_len: 0,
@@ -239,7 +239,7 @@ pub(crate) fn footer(bytes: &[u8]) {
     };
     one_footer(bytes, seed);
     if (4..=bytes.len()).contains(&len) {
-        one_footer(&sealed(bytes, seed, len - 4), seed);
+        one_footer(&with_checksum(bytes, seed, len - 4), seed);
     }
 }
 
@@ -252,11 +252,11 @@ fn one_footer(bytes: &[u8], seed: u32) {
     }
 }
 
-/// The identity file of a WAL, and an entry in its log: the key holds where the record is to go.
+/// The identity file of a WAL, and an entry whose key holds its route.
 pub(crate) fn wal(bytes: &[u8]) {
     one_identity(bytes);
     if bytes.len() >= 4 {
-        one_identity(&sealed(bytes, 0, bytes.len() - 4));
+        one_identity(&with_checksum(bytes, 0, bytes.len() - 4));
     }
     let (key, value) = bytes.split_at(bytes.len() / 2);
     let record = Record {
@@ -280,14 +280,14 @@ fn one_identity(bytes: &[u8]) {
     }
 }
 
-/// What is saved of a copy in progress.
+/// The progress file of a staging.
 pub(crate) fn staged(bytes: &[u8]) {
     let Ok((segments, marks, again)) = readers::staged(bytes) else {
         return;
     };
     assert!(segments.len() <= bytes.len() && marks.len() <= bytes.len());
     for (id, totals) in &segments {
-        resumed(*id, *totals);
+        check_resume(*id, *totals);
     }
     let read = readers::staged(&again).expect("what was written is read");
     assert_eq!((&read.0, &read.1), (&segments, &marks));

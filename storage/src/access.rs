@@ -1,7 +1,6 @@
-//! Whether this process may use a file, and why not.
+//! Checks file permissions and explains a refusal.
 //!
-//! What this file keeps true: a refusal names the file or directory that is in the way, the owner that it has and the
-//! owner that it needs.
+//! Invariants: an explanation names the file or directory that blocks access, its owner, and the owner that it needs.
 
 use nix::fcntl::{AT_FDCWD, AtFlags};
 use nix::unistd::{AccessFlags, Uid, User, faccessat, geteuid};
@@ -12,17 +11,17 @@ use std::path::Path;
 /// Fails unless this process may read and write `path`.
 ///
 /// # Errors
-/// The system's refusal.
+/// The error of `faccessat`.
 pub fn check(path: &Path) -> io::Result<()> {
     let wanted = AccessFlags::R_OK | AccessFlags::W_OK;
     match faccessat(AT_FDCWD, path, wanted, AtFlags::empty()) {
-        // Capabilities count only for the effective user. Old seccomp profiles forbid that question, so it comes second.
+        // Capabilities count only with `AT_EACCESS`. Old seccomp profiles forbid that call, so it is the fallback.
         Err(_) => Ok(faccessat(AT_FDCWD, path, wanted, AtFlags::AT_EACCESS)?),
         Ok(()) => Ok(()),
     }
 }
 
-/// What to append to the text of an error at `path`; empty unless access was refused.
+/// A hint to append to the message of an error at `path`; empty unless access was refused.
 #[must_use]
 pub fn explain(path: &Path, error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::ReadOnlyFilesystem {
@@ -31,13 +30,13 @@ pub fn explain(path: &Path, error: &io::Error) -> String {
     if error.kind() != io::ErrorKind::PermissionDenied {
         return String::new();
     }
-    // Making, renaming and finding a file need its directory.
+    // Creating, renaming and opening a file need access to its directories too.
     let mut refused = path.ancestors().filter(|at| check(at).is_err());
     let Some((at, found)) = refused.find_map(|at| Some((at, at.metadata().ok()?))) else {
         return String::new();
     };
     let (owner, me) = (Uid::from_raw(found.uid()), geteuid());
-    let cure = if owner == me {
+    let remedy = if owner == me {
         "its owner needs to read and write it: chmod u+rwX".to_owned()
     } else {
         format!(
@@ -48,7 +47,7 @@ pub fn explain(path: &Path, error: &io::Error) -> String {
     };
     let mode = found.mode() & 0o7777;
     format!(
-        " ({} has the owner {} and mode {mode:04o}; {cure})",
+        " ({} has the owner {} and mode {mode:04o}; {remedy})",
         at.display(),
         user(owner)
     )

@@ -1,23 +1,23 @@
-//! Memory of a large batch, laid out so that the disk takes it as it is.
+//! Aligned memory that O_DIRECT can write without a copy.
 //!
-//! What this file keeps true: the memory is the global allocator's, never an executor's own, so it may
-//! be dropped on any thread; while a write is under way nobody else can reach it.
+//! Invariants: the memory comes from the global allocator, not from an executor, so any thread may drop it. The memory
+//! cannot change while a write is in flight.
 
 use glommio::io::DmaBuffer;
 use std::rc::Rc;
 
 /// An aligned buffer that may cross threads.
 #[derive(Debug)]
-pub(crate) struct Aligned(DmaBuffer);
+pub(crate) struct AlignedBuf(DmaBuffer);
 
-// SAFETY: the buffer's only parts are a pointer to memory of the global allocator and its layout (see
-// `Aligned::new`, the only maker); it refers to no executor, and shared references only read it.
-unsafe impl Send for Aligned {}
+// SAFETY: the buffer holds only a pointer into the global allocator and a layout (`AlignedBuf::new` is the only
+// constructor). It refers to no executor, and shared references only read.
+unsafe impl Send for AlignedBuf {}
 // SAFETY: as above.
-unsafe impl Sync for Aligned {}
+unsafe impl Sync for AlignedBuf {}
 
-impl Aligned {
-    /// `len` bytes, at least one; their content is undefined until written.
+impl AlignedBuf {
+    /// Allocates `len` uninitialised bytes; `len` is at least one.
     pub(crate) fn new(len: usize) -> Self {
         Self(glommio::allocate_dma_buffer_global(len))
     }
@@ -30,28 +30,27 @@ impl Aligned {
         self.0.as_bytes_mut()
     }
 
-    /// Gives up what is behind the first `len` bytes.
+    /// Shortens the buffer to `len` bytes.
     pub(crate) fn trim(&mut self, len: usize) {
         self.0.trim_to_size(len);
     }
 
-    /// For writing: nobody can change it until it is taken [`Shared::back`].
-    pub(crate) fn share(self) -> Shared {
-        Shared(Rc::new(self.0))
+    /// Makes the buffer read-only for a write, until [`SharedBuf::reclaim`].
+    pub(crate) fn share(self) -> SharedBuf {
+        SharedBuf(Rc::new(self.0))
     }
 }
 
-/// An [`Aligned`] that is being written.
-pub(crate) struct Shared(Rc<DmaBuffer>);
+/// An [`AlignedBuf`] that is being written.
+pub(crate) struct SharedBuf(Rc<DmaBuffer>);
 
-impl Shared {
-    /// What is written.
+impl SharedBuf {
     pub(crate) fn buffer(&self) -> Rc<DmaBuffer> {
         self.0.clone()
     }
 
-    /// The memory again; `None` in the rare case that the runtime has not let go of it.
-    pub(crate) fn back(self) -> Option<Aligned> {
-        Rc::try_unwrap(self.0).ok().map(Aligned)
+    /// Returns the memory; `None` in the rare case that the runtime still holds a reference.
+    pub(crate) fn reclaim(self) -> Option<AlignedBuf> {
+        Rc::try_unwrap(self.0).ok().map(AlignedBuf)
     }
 }

@@ -1,21 +1,20 @@
-//! The block size of a file: what positions and lengths of its direct reads and writes are multiples of.
+//! The block size of a file: the alignment of positions and lengths in direct I/O.
 //!
-//! What this file keeps true: the answer is about the file itself, not about another device of its kind, and logs,
-//! copies and the offline check all use it.
+//! Invariants: the size comes from the file itself or its own device. Logs, copies and the offline check all use it.
 
-use crate::limits::{MIN_BLOCK_BYTES, TRIM_BLOCK_BYTES};
+use crate::limits::{MIN_BLOCK_BYTES, PAGE_BYTES};
 use nix::libc;
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 use std::path::Path;
 
-/// The block size of an open file: what `statx` says (Linux 6.1), else what sysfs says of its device, else 4096, which
-/// suits every smaller size too.
+/// The block size of an open file: from `statx` (Linux 6.1), else from sysfs, else 4096, which also suits every smaller
+/// size.
 ///
 /// # Errors
 /// The block is larger than the 4096 bytes in which the format lays out its files.
 pub fn block_bytes(file: &impl AsRawFd) -> io::Result<u64> {
-    let told = stat(file.as_raw_fd()).and_then(|stat| {
+    let reported = stat(file.as_raw_fd()).and_then(|stat| {
         if stat.stx_mask & libc::STATX_DIOALIGN != 0 && stat.stx_dio_offset_align != 0 {
             return Some(u64::from(stat.stx_dio_offset_align));
         }
@@ -25,16 +24,16 @@ pub fn block_bytes(file: &impl AsRawFd) -> io::Result<u64> {
         );
         of_device(Path::new(&device))
     });
-    usable(told)
+    usable(reported)
 }
 
-fn usable(told: Option<u64>) -> io::Result<u64> {
-    let block = told.unwrap_or(TRIM_BLOCK_BYTES).max(MIN_BLOCK_BYTES);
-    if TRIM_BLOCK_BYTES.is_multiple_of(block) {
+fn usable(reported: Option<u64>) -> io::Result<u64> {
+    let block = reported.unwrap_or(PAGE_BYTES).max(MIN_BLOCK_BYTES);
+    if PAGE_BYTES.is_multiple_of(block) {
         return Ok(block);
     }
     let why = format!(
-        "the disk has blocks of {block} bytes; use one with blocks of {TRIM_BLOCK_BYTES} bytes or less"
+        "the disk has blocks of {block} bytes; use one with blocks of {PAGE_BYTES} bytes or less"
     );
     Err(io::Error::new(io::ErrorKind::Unsupported, why))
 }
@@ -49,7 +48,7 @@ fn stat(fd: RawFd) -> Option<libc::statx> {
     }
 }
 
-/// A partition has no queue of its own; its directory lies in that of its disk.
+/// A disk partition has no `queue` directory; its parent, the disk, has one.
 fn of_device(device: &Path) -> Option<u64> {
     ["queue", "../queue"].into_iter().find_map(|queue| {
         let size = device.join(queue).join("logical_block_size");

@@ -1,9 +1,9 @@
-//! Blocking reads past the page cache.
+//! Blocking reads that bypass the page cache.
 //!
-//! What this file keeps true: what is read is what the disk has. The cache may hold what the disk has lost, or never got:
-//! after a failed sync the kernel marks pages clean all the same.
+//! Invariants: reads return the bytes on the disk. The cache may hold bytes that the disk lost or never got, because
+//! the kernel marks pages clean even after a failed sync.
 
-use crate::aligned::Aligned;
+use crate::aligned::AlignedBuf;
 use crate::limits::IO_CHUNK_BYTES;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use std::fs::File;
@@ -11,17 +11,17 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-/// A file from its start, a piece at a time.
-pub(crate) struct Pieces {
+/// Reads a file from its start in chunks.
+pub(crate) struct ChunkReader {
     file: File,
     block: usize,
-    buffer: Aligned,
+    buffer: AlignedBuf,
     at: u64,
     upto: u64,
 }
 
-impl Pieces {
-    /// For the first `upto` bytes. On a file system without direct reads it is read as any file.
+impl ChunkReader {
+    /// Opens a reader for the first `upto` bytes. Falls back to buffered reads on a file system without O_DIRECT.
     pub(crate) fn open(path: &Path, upto: u64) -> io::Result<Self> {
         let direct = File::options()
             .read(true)
@@ -36,7 +36,7 @@ impl Pieces {
         Ok(Self {
             file,
             block,
-            buffer: Aligned::new(IO_CHUNK_BYTES),
+            buffer: AlignedBuf::new(IO_CHUNK_BYTES),
             at: 0,
             upto,
         })
@@ -54,18 +54,18 @@ impl Pieces {
     }
 }
 
-/// A whole file that is otherwise used through the page cache, as the disk has it. What is returned is durable, and the
-/// cache is dropped, so that later reads and writes go on from the same bytes.
+/// Reads the durable content of a file that is otherwise used through the page cache. Syncs the file and drops its
+/// cached pages, so that later reads and writes start from the same bytes.
 ///
 /// # Errors
-/// The system's.
+/// The operating system's error.
 pub fn read_durable(path: &Path) -> io::Result<Vec<u8>> {
-    let mut pieces = Pieces::open(path, u64::MAX)?;
-    pieces.file.sync_data()?;
-    posix_fadvise(&pieces.file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
+    let mut reader = ChunkReader::open(path, u64::MAX)?;
+    reader.file.sync_data()?;
+    posix_fadvise(&reader.file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
     let mut bytes = Vec::new();
-    while let Some(piece) = pieces.next()? {
-        bytes.extend_from_slice(piece);
+    while let Some(chunk) = reader.next()? {
+        bytes.extend_from_slice(chunk);
     }
     Ok(bytes)
 }

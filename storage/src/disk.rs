@@ -1,15 +1,16 @@
-//! The only door to the disk: O_DIRECT files on io_uring, and what blocks on threads beside the executor: small files and
-//! directories ([`names`]), and the writes of copies that leave the disk to others in between ([`spare`]), those of other
-//! nodes included ([`neighbours`]).
+//! All disk access of an executor: O_DIRECT files on io_uring, and blocking calls on helper threads.
 //!
-//! What this file keeps true: the executor is never blocked; a write is whole or an error; every
-//! operation can be made to fail, and be recorded, by the fault layer in test builds.
+//! [`dirs`] handles small files and directories. [`priority`], [`low_priority`] and [`shared`] let appends go before
+//! copies, also between nodes on one disk.
+//!
+//! Invariants: the executor never blocks. A write is complete or an error. In test builds the fault layer can record
+//! and fail every operation.
 
 use crate::error::StorageError;
 use crate::fault::{self, Op};
-use crate::files::Counted;
+use crate::files::OpenFileGuard;
 use crate::format::slots::SlotFormat;
-use crate::limits::{IO_CHUNK_BYTES, SPARE_BUFFERS, SPARE_MIN_BYTES};
+use crate::limits::{IO_CHUNK_BYTES, POOLED_BUFFERS, POOLED_MIN_BYTES};
 use futures::future::join_all;
 use glommio::GlommioError;
 use glommio::io::{DmaBuffer, DmaFile, OpenOptions, ReadResult};
@@ -22,30 +23,29 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
+mod dirs;
 mod gather;
-mod names;
-mod neighbours;
-mod spare;
-mod urgent;
+mod low_priority;
+mod priority;
+mod shared;
 
-pub(crate) use names::{
-    available_bytes, create_dir, exists, list_dir, list_dir_now, read_small, read_small_now,
-    remove_file, rename, rename_if, replace_file, sync_dir,
+pub(crate) use dirs::{
+    available_bytes, create_dir, exists, list_dir, list_dir_blocking, read_small,
+    read_small_blocking, remove_file, rename, rename_if, replace_file, sync_dir,
 };
-pub use neighbours::share_disk;
-pub(crate) use spare::{Sparing, still_file};
-pub(crate) use urgent::Urgent;
-pub use urgent::{appends_first, behind_appends, copies_go_on, urgently};
+pub(crate) use low_priority::{LowPriority, flush_file};
+pub(crate) use priority::PriorityWrite;
+pub use priority::{wait_for_priority_writes, wake_copies, with_low_priority, with_write_priority};
+pub use shared::share_disk;
 
 type Result<T> = std::result::Result<T, StorageError>;
 
-/// Shortest wait that is one.
+/// The shortest sleep that still passes through the reactor.
 const SUBMIT_WAIT: Duration = Duration::from_micros(1);
 
-/// Lets O_DIRECT reads work on this executor; call it before anything else of this crate, on every
-/// executor, with a directory on the disk that will be used. On some disks the runtime decides from
-/// a read of an empty file that polling for completions is supported; a file with content shows it
-/// the truth.
+/// Prepares this executor for O_DIRECT reads. Call it first on every executor, with a directory on the data disk. The
+/// runtime probes support for completion polling by reading the first file that it opens. An empty file gives a false
+/// positive on some disks, so this function opens a file with content.
 ///
 /// # Errors
 /// When no file can be written in `dir`, or the disk's blocks are too large.
@@ -68,7 +68,8 @@ pub async fn prepare_executor(dir: &Path) -> Result<()> {
     })
     .await;
     match written {
-        // A node must start on a full disk, so that retention can make room. Linked with its hooks it never polls.
+        // A node must start on a full disk, so that retention can make room. With the link hooks the runtime never
+        // polls, so the probe is not needed.
         Err(error) if error.is_full() => return remove_file(&path).await,
         written => written?,
     }
@@ -106,12 +107,12 @@ pub(crate) async fn blocking<T: Send + 'static>(
 pub(crate) struct DiskFile {
     file: DmaFile,
     block_bytes: u64,
-    /// Every write is durable when it ends.
-    synced: bool,
-    /// The same file opened so that a write is durable when it ends; opened with the first such write.
-    durable: RefCell<Option<(Rc<DmaFile>, Counted)>>,
+    /// The file is open with O_DSYNC.
+    dsync: bool,
+    /// A second handle with O_DSYNC, opened by the first durable write.
+    dsync_file: RefCell<Option<(Rc<DmaFile>, OpenFileGuard)>>,
     path: PathBuf,
-    _counted: Counted,
+    _open_guard: OpenFileGuard,
 }
 
 impl DiskFile {
@@ -120,17 +121,17 @@ impl DiskFile {
         Self::open_with(path, false, false).await
     }
 
-    /// Makes the file, or opens it when it exists. Its directory is not synced.
+    /// Creates the file or opens an existing one. The directory is not synced.
     pub(crate) async fn create(path: &Path) -> Result<Rc<Self>> {
         Self::open_with(path, true, false).await
     }
 
-    /// As [`Self::create`], for a small file of which every write is one with [`Self::write_durably`].
+    /// As [`Self::create`], with O_DSYNC: for a small file that gets only durable writes.
     pub(crate) async fn create_synced(path: &Path) -> Result<Rc<Self>> {
         Self::open_with(path, true, true).await
     }
 
-    async fn open_with(path: &Path, create: bool, synced: bool) -> Result<Rc<Self>> {
+    async fn open_with(path: &Path, create: bool, dsync: bool) -> Result<Rc<Self>> {
         let fail = |e| StorageError::io("open", path, e);
         fault::before(&Op::Open { path, create }).map_err(fail)?;
         let file = OpenOptions::new()
@@ -138,7 +139,7 @@ impl DiskFile {
             .write(true)
             .create(create)
             .mode(0o640)
-            .custom_flags(if synced { nix::libc::O_DSYNC } else { 0 })
+            .custom_flags(if dsync { nix::libc::O_DSYNC } else { 0 })
             .dma_open(path)
             .await
             .map_err(|e| fail(system_error(e)))?;
@@ -148,16 +149,16 @@ impl DiskFile {
         Ok(Rc::new(Self {
             block_bytes,
             file,
-            synced,
-            durable: RefCell::default(),
+            dsync,
+            dsync_file: RefCell::default(),
             path,
-            _counted: Counted::new(),
+            _open_guard: OpenFileGuard::new(),
         }))
     }
 
-    /// The file as one whose writes are durable when they end, unless it cannot be had.
-    async fn durable(&self) -> Option<Rc<DmaFile>> {
-        if let Some((file, _)) = &*self.durable.borrow() {
+    /// The O_DSYNC handle; `None` if opening it fails.
+    async fn dsync_handle(&self) -> Option<Rc<DmaFile>> {
+        if let Some((file, _)) = &*self.dsync_file.borrow() {
             return Some(file.clone());
         }
         let opened = OpenOptions::new()
@@ -168,7 +169,8 @@ impl DiskFile {
         match opened {
             Ok(file) => {
                 let file = Rc::new(file);
-                self.durable.replace(Some((file.clone(), Counted::new())));
+                self.dsync_file
+                    .replace(Some((file.clone(), OpenFileGuard::new())));
                 Some(file)
             }
             Err(error) => {
@@ -182,14 +184,13 @@ impl DiskFile {
         &self.path
     }
 
-    /// Its directory has a new name. Nothing may be under way on it.
-    pub(crate) fn moved(file: &mut Rc<Self>, dir: &Path) {
+    /// Updates the path after the directory was renamed. No I/O may be in flight on the file.
+    pub(crate) fn set_dir(file: &mut Rc<Self>, dir: &Path) {
         if let Some(file) = Rc::get_mut(file) {
             file.path = dir.join(file.path.file_name().unwrap_or_default());
         }
     }
 
-    /// The directory that it is in.
     pub(crate) fn dir(&self) -> &Path {
         self.path.parent().unwrap_or(&self.path)
     }
@@ -204,20 +205,20 @@ impl DiskFile {
         self.write_to(&self.file, buffer, pos).await
     }
 
-    /// As [`Self::write`], then [`Self::sync`], in one request: the kernel hands a sync to a thread of its
-    /// own, and an executor is woken once instead of twice. A disk that can write through its cache may do
-    /// just that, so what was written before counts as durable only if it changed the file's metadata, as
-    /// filling reserved space does.
+    /// Writes and syncs in one request, which wakes the executor once instead of twice.
+    ///
+    /// A disk may write through its cache without flushing it. Earlier writes therefore count as durable only if they
+    /// changed the file's metadata, as filling preallocated space does.
     pub(crate) async fn write_durably(&self, buffer: Rc<DmaBuffer>, pos: u64) -> Result<()> {
-        if self.synced {
+        if self.dsync {
             self.write_to(&self.file, buffer, pos).await?;
-        } else if let Some(file) = self.durable().await {
+        } else if let Some(file) = self.dsync_handle().await {
             self.write_to(&file, buffer, pos).await?;
         } else {
             self.write(buffer, pos).await?;
             return self.sync().await;
         }
-        self.told_as_sync()
+        self.report_implied_sync()
     }
 
     /// Durably writes an encoded slot to its place in a two-slot file.
@@ -227,23 +228,28 @@ impl DiskFile {
     }
 
     async fn write_to(&self, file: &DmaFile, buffer: Rc<DmaBuffer>, pos: u64) -> Result<()> {
-        let op = self.op_of(&buffer, pos);
+        let op = self.write_op(&buffer, pos);
         fault::before(&op).map_err(|e| StorageError::io("write", &self.path, e))?;
-        self.write_begun(file, &buffer, pos).await
+        self.write_after_hook(file, &buffer, pos).await
     }
 
-    /// As [`Self::write_to`], of which the fault layer knows already.
-    async fn write_begun(&self, file: &DmaFile, buffer: &Rc<DmaBuffer>, pos: u64) -> Result<()> {
+    /// The part of [`Self::write_to`] that follows the fault layer's `before` hook.
+    async fn write_after_hook(
+        &self,
+        file: &DmaFile,
+        buffer: &Rc<DmaBuffer>,
+        pos: u64,
+    ) -> Result<()> {
         let written = file
             .write_rc_at(buffer.clone(), pos)
             .await
             .map_err(|e| StorageError::io("write", &self.path, system_error(e)))?;
-        self.whole(written, buffer.len(), pos)?;
-        fault::after(&self.op_of(buffer, pos));
+        self.check_complete(written, buffer.len(), pos)?;
+        fault::after(&self.write_op(buffer, pos));
         Ok(())
     }
 
-    fn op_of<'a>(&'a self, buffer: &'a DmaBuffer, pos: u64) -> Op<'a> {
+    fn write_op<'a>(&'a self, buffer: &'a DmaBuffer, pos: u64) -> Op<'a> {
         Op::Write {
             path: &self.path,
             pos,
@@ -251,7 +257,7 @@ impl DiskFile {
         }
     }
 
-    fn whole(&self, written: usize, len: usize, pos: u64) -> Result<()> {
+    fn check_complete(&self, written: usize, len: usize, pos: u64) -> Result<()> {
         if written == len {
             return Ok(());
         }
@@ -260,9 +266,9 @@ impl DiskFile {
         Err(StorageError::io("write", &self.path, short))
     }
 
-    /// Writes the buffers, each as for [`Self::write`], one behind the other from `pos` on; durably or not yet. In one
-    /// request where that is possible. When this returns, failed or not, nothing of it is under way.
-    pub(crate) async fn write_together(
+    /// Writes aligned buffers consecutively from `pos`, in one request where possible. On return, also after a failure,
+    /// no write is in flight.
+    pub(crate) async fn write_vectored(
         &self,
         buffers: &[Rc<DmaBuffer>],
         pos: u64,
@@ -273,28 +279,28 @@ impl DiskFile {
             Some(*at - buffer.len() as u64)
         });
         let pieces: Vec<_> = buffers.iter().zip(begins).collect();
-        let file = match durably && !self.synced {
-            true => self.durable().await,
+        let file = match durably && !self.dsync {
+            true => self.dsync_handle().await,
             false => None,
         };
-        let durable = self.synced || file.is_some();
+        let durable = self.dsync || file.is_some();
         let fd = file.as_deref().unwrap_or(&self.file).as_raw_fd();
         for (buffer, at) in &pieces {
-            fault::before(&self.op_of(buffer, *at))
+            fault::before(&self.write_op(buffer, *at))
                 .map_err(|e| StorageError::io("write", &self.path, e))?;
         }
         let Some(written) = gather::write(fd, buffers, pos).await else {
             let one_by_one = pieces.iter();
-            let writes = one_by_one.map(|(b, at)| self.write_begun(&self.file, b, *at));
+            let writes = one_by_one.map(|(b, at)| self.write_after_hook(&self.file, b, *at));
             let ended = join_all(writes).await;
             ended.into_iter().collect::<Result<()>>()?;
             return if durably { self.sync().await } else { Ok(()) };
         };
         let written = written.map_err(|e| StorageError::io("write", &self.path, e))?;
         let len = buffers.iter().map(|buffer| buffer.len()).sum();
-        self.whole(written, len, pos)?;
+        self.check_complete(written, len, pos)?;
         for (buffer, at) in &pieces {
-            fault::after(&self.op_of(buffer, *at));
+            fault::after(&self.write_op(buffer, *at));
         }
         if !durably {
             return Ok(());
@@ -302,11 +308,11 @@ impl DiskFile {
         if !durable {
             return self.sync().await;
         }
-        self.told_as_sync()
+        self.report_implied_sync()
     }
 
-    /// For the fault layer: what was written last was durable with it.
-    fn told_as_sync(&self) -> Result<()> {
+    /// Shows the fault layer the sync that an O_DSYNC write implies.
+    fn report_implied_sync(&self) -> Result<()> {
         let op = Op::Sync { path: &self.path };
         fault::before(&op).map_err(|e| StorageError::io("sync", &self.path, e))?;
         fault::after(&op);
@@ -360,7 +366,7 @@ impl DiskFile {
         Ok(())
     }
 
-    /// Cuts or extends the file to `len`.
+    /// Shortens or extends the file to `len`.
     pub(crate) async fn truncate(&self, len: u64) -> Result<()> {
         let op = Op::Truncate {
             path: &self.path,
@@ -376,7 +382,6 @@ impl DiskFile {
         Ok(())
     }
 
-    /// Length of the file.
     pub(crate) async fn len(&self) -> Result<u64> {
         self.file
             .file_size()
@@ -395,49 +400,48 @@ pub(crate) fn buffer(len: usize) -> DmaBuffer {
 }
 
 thread_local! {
-    static SPARE: RefCell<VecDeque<DmaBuffer>> = const { RefCell::new(VecDeque::new()) };
+    static BUFFER_POOL: RefCell<VecDeque<DmaBuffer>> = const { RefCell::new(VecDeque::new()) };
 }
 
-/// A buffer for a piece of a group; its content is undefined. Large ones are used again, since groups of
-/// one size follow each other: memory that the system has just given out is slow to write to.
+/// An uninitialised buffer for part of a group. Large buffers are pooled, because consecutive groups tend to have the
+/// same size and fresh pages are slow to write to.
 pub(crate) fn write_buffer(len: usize) -> DmaBuffer {
-    if len < SPARE_MIN_BYTES {
+    if len < POOLED_MIN_BYTES {
         return buffer(len);
     }
-    SPARE
-        .with_borrow_mut(|spare| {
-            // The one used last: the processor still has some of it.
-            let at = spare.iter().rposition(|b| b.len() == len)?;
-            spare.remove(at)
+    BUFFER_POOL
+        .with_borrow_mut(|pool| {
+            // The most recently used buffer may still be in the CPU cache.
+            let at = pool.iter().rposition(|b| b.len() == len)?;
+            pool.remove(at)
         })
         .unwrap_or_else(|| glommio::allocate_dma_buffer_global(len))
 }
 
-/// Gives a buffer back that nobody writes from any more.
+/// Returns a buffer to the pool, unless it is small or still in use.
 pub(crate) fn recycle(buffer: Rc<DmaBuffer>) {
     let Ok(buffer) = Rc::try_unwrap(buffer) else {
         return;
     };
-    if buffer.len() < SPARE_MIN_BYTES {
+    if buffer.len() < POOLED_MIN_BYTES {
         return;
     }
-    SPARE.with_borrow_mut(|spare| {
-        while spare.len() >= SPARE_BUFFERS {
-            spare.pop_front();
+    BUFFER_POOL.with_borrow_mut(|pool| {
+        while pool.len() >= POOLED_BUFFERS {
+            pool.pop_front();
         }
-        spare.push_back(buffer);
+        pool.push_back(buffer);
     });
 }
 
-/// Lets requests that were made reach the disk now; otherwise they go when the executor has nothing else
-/// to do.
+/// Submits queued requests at once; otherwise they wait until the executor is idle.
 pub(crate) async fn submit() {
-    // The runtime hands requests over before it looks at timers; yielding alone does not make it.
+    // The runtime submits requests before it checks timers; a plain yield does not.
     glommio::timer::sleep(SUBMIT_WAIT).await;
 }
 
-/// Writes these bytes at the start of the file, and zeros behind them up to `room` or the next block, durably;
-/// returns where that ends.
+/// Durably writes `bytes` at the start of the file, padded with zeros to `room` or to the next block. Returns the
+/// length written.
 pub(crate) async fn write_whole(file: &DiskFile, bytes: &[u8], room: u64) -> Result<u64> {
     let block = file.block();
     let end = room.max(bytes.len() as u64).next_multiple_of(block);
@@ -465,7 +469,6 @@ pub(crate) fn buffer_of(bytes: &[u8], block: u64) -> Rc<DmaBuffer> {
     padded(bytes, bytes.len().next_multiple_of(block as usize))
 }
 
-/// A buffer of `len` bytes: these, and zeros behind them.
 fn padded(bytes: &[u8], len: usize) -> Rc<DmaBuffer> {
     let mut out = buffer(len);
     let target = out.as_bytes_mut();

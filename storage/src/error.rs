@@ -1,7 +1,7 @@
-//! What can go wrong on the disk, as types that say where it happened and what to do next.
+//! The errors of storage; each says where it happened and what to do next.
 //!
-//! What this file keeps true: every error names the file or directory, tells "nothing was changed"
-//! apart from "the log is stopped", and never hides the operating system's own error.
+//! Invariants: an error names its file or directory, distinguishes "nothing was changed" from "the log has stopped",
+//! and keeps the operating system's error.
 
 use narad_core::ids::{CopyId, Offset, PartitionKey};
 use std::io;
@@ -13,11 +13,11 @@ pub enum StorageError {
     /// The operating system refused an operation.
     #[error("{op} {}: {source}{}", path.display(), hint(path, source))]
     Io {
-        /// What was being done.
+        /// The operation.
         op: &'static str,
-        /// To which file or directory.
+        /// The file or directory.
         path: PathBuf,
-        /// The system's answer.
+        /// The operating system's error.
         #[source]
         source: io::Error,
     },
@@ -43,9 +43,9 @@ pub enum StorageError {
     Foreign {
         /// The file.
         path: PathBuf,
-        /// What its header says.
+        /// The owner that the file names.
         found: String,
-        /// What the directory says.
+        /// The owner that the directory names.
         expected: String,
     },
     /// Damage that does not allow the operation; reads of undamaged parts still work.
@@ -53,7 +53,7 @@ pub enum StorageError {
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// A description of the damage.
         what: String,
     },
     /// The copy does not exist.
@@ -61,13 +61,13 @@ pub enum StorageError {
     NoSuchCopy {
         /// The copy asked for.
         copy: CopyId,
-        /// Where it would be.
+        /// The directory that is missing.
         path: PathBuf,
     },
     /// The copy (or WAL) exists already.
     #[error("{}: exists already", path.display())]
     Exists {
-        /// Where it is.
+        /// The existing directory.
         path: PathBuf,
     },
     /// The log has stopped or was closed.
@@ -75,7 +75,7 @@ pub enum StorageError {
     Closed {
         /// Directory of the log.
         path: PathBuf,
-        /// Why.
+        /// The failure that stopped the log, or "closed".
         reason: String,
     },
 }
@@ -108,7 +108,7 @@ impl StorageError {
         }
     }
 
-    /// The system's error, where there was one.
+    /// The operating system's error, if it caused this one.
     #[must_use]
     pub fn os_error(&self) -> Option<&io::Error> {
         match self {
@@ -117,7 +117,7 @@ impl StorageError {
         }
     }
 
-    /// The disk is full.
+    /// Whether the disk or the quota is full.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.os_error().is_some_and(is_full)
@@ -133,11 +133,11 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
 /// Why an append was not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AppendError {
-    /// The log takes no appends any more: a write or sync failed, or it was closed. What became of
-    /// this append is unknown: it may reappear after recovery.
+    /// The log was closed, or a write or sync failed. The outcome of this append is unknown: its records may reappear
+    /// after recovery.
     #[error("the log takes no appends: {reason}; reopen it to recover")]
     Closed {
-        /// Why it stopped.
+        /// The failure that stopped the log, or "closed".
         reason: String,
     },
     /// There is no room: the disk is (nearly) full or the WAL's cap is reached. Nothing was written.
@@ -169,13 +169,13 @@ pub enum AppendError {
 /// A failure of the target side of a move.
 #[derive(Debug, thiserror::Error)]
 pub enum StageError {
-    /// The disk.
+    /// An error of the local disk.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// A chunk does not continue what is staged. Nothing was taken; ask for the staged length.
+    /// A chunk does not start at the staged length. Nothing was written; resume from that length.
     #[error("chunk at {at} of segment {segment:?} does not continue the {staged} bytes staged")]
     NotContiguous {
-        /// Which segment.
+        /// The segment.
         segment: narad_core::manifest::SegmentId,
         /// Position of the chunk.
         at: u64,
@@ -193,24 +193,24 @@ pub enum StageError {
         /// Bytes that may still be used.
         available: u64,
     },
-    /// The received bytes cannot belong to this segment. Nothing of the chunk counts; restart the
-    /// segment.
+    /// The received bytes cannot belong to this segment. The chunk is dropped and the segment is rewound; resume from
+    /// its staged length.
     #[error("segment {segment:?} at byte {at}: {what}")]
     BadBytes {
-        /// Which segment.
+        /// The segment.
         segment: narad_core::manifest::SegmentId,
         /// Position in the segment.
         at: u64,
-        /// What is wrong.
+        /// A description of the damage.
         what: String,
     },
-    /// What is staged differs from the capture; it has no end state. Compare prefixes and copy the
-    /// difference again.
+    /// The staged bytes differ from the capture, so no end state was written. Compare prefixes and copy the difference
+    /// again.
     #[error("staged copy of {key} differs from the capture: {what}")]
     Mismatch {
         /// The partition.
         key: PartitionKey,
-        /// Where they differ.
+        /// The first difference.
         what: String,
     },
     /// The staged records end before the high-watermark that must be reproduced.
@@ -220,7 +220,7 @@ pub enum StageError {
         key: PartitionKey,
         /// Offset after the last staged record.
         end: Offset,
-        /// What it must reach.
+        /// The high-watermark of the capture.
         hwm: Offset,
     },
     /// A real copy of the partition is on this node (rule R1): salvage and reclaim it first.
@@ -231,7 +231,7 @@ pub enum StageError {
         /// The copy found.
         copy: CopyId,
     },
-    /// A step was left out.
+    /// The steps of an install were called out of order.
     #[error("the copy of {key} must be prepared, installed and finished in that order")]
     OutOfOrder {
         /// The partition.

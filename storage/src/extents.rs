@@ -1,7 +1,7 @@
-//! Which parts of a file hold data: space that was only reserved reads as zeros and need not be read.
+//! Finds the parts of a file that hold data, so that scans can skip preallocated space.
 //!
-//! What this file keeps true: what is left out is what the file system itself says was never written, so
-//! that a scan finds the same with it and without it.
+//! Invariants: only ranges that the file system reports as holes are left out. They read as zeros, so a scan has the
+//! same result with and without them.
 
 use crate::disk;
 use crate::error::StorageError;
@@ -12,8 +12,8 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 
-/// Parts of the file below `upto` that hold data, from byte `from` on, in order. Where the file system cannot
-/// tell, all of it.
+/// The ranges between `from` and `upto` that hold data, in order. The whole range if the file system cannot report
+/// holes.
 pub(crate) async fn written(
     path: &Path,
     from: u64,
@@ -21,18 +21,18 @@ pub(crate) async fn written(
 ) -> Result<Vec<Range<u64>>, StorageError> {
     let file = path.to_path_buf();
     disk::blocking("look for data in", path, move || {
-        written_now(&File::open(file)?, from, upto)
+        written_blocking(&File::open(file)?, from, upto)
     })
     .await
 }
 
-fn written_now(file: &File, from: u64, upto: u64) -> io::Result<Vec<Range<u64>>> {
+fn written_blocking(file: &File, from: u64, upto: u64) -> io::Result<Vec<Range<u64>>> {
     let mut found: Vec<Range<u64>> = Vec::new();
     let mut at = from;
     while at < upto {
         let begin = match seek(file, at, Whence::SeekData) {
             Ok(begin) => begin,
-            // Nothing but reserved space up to the end.
+            // No data follows.
             Err(Errno::ENXIO) => break,
             Err(Errno::EINVAL | Errno::EOPNOTSUPP) => at,
             Err(other) => return Err(other.into()),
@@ -65,12 +65,12 @@ mod tests {
         let file = File::create_new(dir.path().join("sparse")).unwrap();
         let mib = 1 << 20;
         file.set_len(16 * mib).unwrap();
-        assert_eq!(written_now(&file, 0, 0).unwrap(), []);
+        assert_eq!(written_blocking(&file, 0, 0).unwrap(), []);
         file.write_all_at(&[7; 5000], 3 * mib).unwrap();
         file.write_all_at(&[7; 10], 9 * mib + 100).unwrap();
         file.sync_all().unwrap();
         let holds = |at: u64, from: u64, upto: u64| {
-            let parts = written_now(&file, from, upto).unwrap();
+            let parts = written_blocking(&file, from, upto).unwrap();
             assert!(parts.iter().all(|p| p.start < p.end && p.start >= from));
             assert!(parts.iter().all(|p| p.end <= upto), "{parts:?}");
             assert!(parts.windows(2).all(|p| p[0].end <= p[1].start));
@@ -81,7 +81,7 @@ mod tests {
             assert!(holds(at, at, at + 1), "{at}");
             assert!(!holds(at, 0, at), "{at}");
         }
-        let all: u64 = written_now(&file, 0, 16 * mib)
+        let all: u64 = written_blocking(&file, 0, 16 * mib)
             .unwrap()
             .iter()
             .map(|p| p.end - p.start)

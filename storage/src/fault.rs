@@ -1,8 +1,7 @@
-//! Faults on demand, and a record of what reached the disk, for tests.
+//! Fault injection and tracing of disk operations, for tests.
 //!
-//! What this file keeps true: without the `failpoints` feature every function here is empty and costs
-//! nothing; with it, a probe set on this thread sees each operation before it starts (and may fail it)
-//! and again when it has succeeded.
+//! Invariants: without the `failpoints` feature the hooks are empty and free. With it, the thread's probe sees each
+//! operation before it starts, may fail it, and sees it again after success.
 
 use std::path::Path;
 
@@ -13,25 +12,25 @@ pub enum Op<'a> {
     Open {
         /// The file.
         path: &'a Path,
-        /// Made when missing.
+        /// Whether a missing file is created.
         create: bool,
     },
     /// Writes bytes.
     Write {
         /// The file.
         path: &'a Path,
-        /// Where.
+        /// The position in the file.
         pos: u64,
-        /// What.
+        /// The data.
         bytes: &'a [u8],
     },
     /// Reads bytes.
     Read {
         /// The file.
         path: &'a Path,
-        /// Where.
+        /// The position in the file.
         pos: u64,
-        /// At most so many.
+        /// The most bytes to read.
         len: usize,
     },
     /// Makes a file's bytes durable.
@@ -43,7 +42,7 @@ pub enum Op<'a> {
     Allocate {
         /// The file.
         path: &'a Path,
-        /// Up to where.
+        /// The least length afterwards.
         len: u64,
     },
     /// Sets a file's length.
@@ -69,7 +68,7 @@ pub enum Op<'a> {
     },
     /// Removes a file or a tree.
     Remove {
-        /// What.
+        /// The file or directory.
         path: &'a Path,
     },
     /// Makes a directory durably.
@@ -98,7 +97,7 @@ mod active {
         /// Called before an operation; an error makes it fail without being tried.
         ///
         /// # Errors
-        /// Whatever the test wants the operation to fail with.
+        /// The error with which the operation is to fail.
         fn before(&mut self, op: &Op<'_>) -> io::Result<()> {
             let _ = op;
             Ok(())
@@ -109,7 +108,7 @@ mod active {
             let _ = op;
         }
 
-        /// Free space to pretend, given the real one.
+        /// The free space to report, given the real value.
         fn available(&mut self, real: u64) -> u64 {
             real
         }

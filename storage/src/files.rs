@@ -1,7 +1,7 @@
-//! How many files the logs and copies of an executor hold open.
+//! Counts the files that an executor's logs and copies hold open.
 //!
-//! What this file keeps true: every open file is counted until it is dropped; whoever waits for too many hears of
-//! it with the one that is too many, before the next is opened.
+//! Invariants: an open file is counted until it is dropped. The waiter is woken by the very file that exceeds its
+//! limit.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -18,13 +18,13 @@ pub fn open_files() -> u64 {
     OPEN.with(Cell::get)
 }
 
-/// Waits until more than so many are open. One waiter an executor: another one takes its place.
-pub async fn more_open_files_than(most: u64) {
+/// Waits until more than `limit` files are open. An executor has one waiter; a second one replaces the first.
+pub async fn more_open_files_than(limit: u64) {
     poll_fn(|cx| {
-        if open_files() > most {
+        if open_files() > limit {
             return Poll::Ready(());
         }
-        WAITING.with(|waiting| waiting.replace(Some((most, cx.waker().clone()))));
+        WAITING.with(|waiting| waiting.replace(Some((limit, cx.waker().clone()))));
         Poll::Pending
     })
     .await;
@@ -32,9 +32,9 @@ pub async fn more_open_files_than(most: u64) {
 
 /// Counts one open file until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Counted;
+pub(crate) struct OpenFileGuard;
 
-impl Counted {
+impl OpenFileGuard {
     pub(crate) fn new() -> Self {
         let open = OPEN.with(|open| {
             open.set(open.get() + 1);
@@ -42,7 +42,7 @@ impl Counted {
         });
         WAITING.with(|waiting| {
             let mut waiting = waiting.borrow_mut();
-            if waiting.as_ref().is_some_and(|(most, _)| open > *most)
+            if waiting.as_ref().is_some_and(|(limit, _)| open > *limit)
                 && let Some((_, waker)) = waiting.take()
             {
                 waker.wake();
@@ -52,9 +52,9 @@ impl Counted {
     }
 }
 
-impl Drop for Counted {
+impl Drop for OpenFileGuard {
     fn drop(&mut self) {
-        // At the end of a thread there is nobody to count for.
+        // The counter may be gone when the thread ends.
         let _ = OPEN.try_with(|open| open.set(open.get() - 1));
     }
 }
@@ -65,13 +65,13 @@ mod tests {
     use futures::FutureExt as _;
 
     #[test]
-    fn the_one_that_is_too_many_is_heard_of() {
+    fn the_file_that_exceeds_the_limit_wakes_the_waiter() {
         let before = open_files();
         let mut waits = Box::pin(more_open_files_than(before + 1));
         assert!(waits.as_mut().now_or_never().is_none());
-        let first = Counted::new();
+        let first = OpenFileGuard::new();
         assert!(waits.as_mut().now_or_never().is_none());
-        let second = Counted::new();
+        let second = OpenFileGuard::new();
         assert!(waits.now_or_never().is_some());
         drop((first, second));
         assert_eq!(open_files(), before);

@@ -1,9 +1,9 @@
-//! Where things are under a data directory, and deleting them by identity.
+//! The directories of copies under a data directory: naming, listing and deleting them.
 //!
-//! What this file keeps true: a real copy's directory name carries topic incarnation, partition and
-//! epoch, and only that very directory is ever deleted for it (rule R2).
+//! Invariants: the directory name of a real copy carries topic incarnation, partition and epoch, and deleting a copy
+//! touches only that directory (rule R2).
 
-pub(crate) mod names;
+pub(crate) mod copy_index;
 
 use crate::disk;
 use crate::error::StorageError;
@@ -45,7 +45,7 @@ pub(crate) fn staging_root(root: &Path) -> PathBuf {
     root.join(STAGING)
 }
 
-/// A free name for staging that is set aside.
+/// The `number`th candidate name for a staging that is set aside.
 pub(crate) fn aside_dir(root: &Path, key: PartitionKey, move_id: MoveId, number: u32) -> PathBuf {
     root.join(ASIDE).join(format!(
         "t{}-p{}-m{move_id}-{number}",
@@ -53,9 +53,9 @@ pub(crate) fn aside_dir(root: &Path, key: PartitionKey, move_id: MoveId, number:
     ))
 }
 
-/// The name in `damaged/` for a staged segment that its source has lost; its directory is made. `None` where this move
-/// has kept one of that name already: the first was the good one, and a source that contradicts itself each time
-/// must not fill the disk with copies.
+/// The path in `damaged/` for a staged segment that its source has lost; creates the directory. `None` if this move has
+/// kept that segment already: the first version was the good one, and a source that keeps changing must not fill the
+/// disk.
 pub(crate) async fn damaged_segment(
     root: &Path,
     key: PartitionKey,
@@ -92,42 +92,42 @@ pub(crate) fn key_of_name(name: &str) -> Option<PartitionKey> {
     found.map(|(key, _)| key)
 }
 
-/// A real copy that was found.
+/// A real copy found on the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundCopy {
-    /// Its identity, from the directory's name.
+    /// The identity, from the directory's name.
     pub copy: CopyId,
-    /// Its directory.
+    /// The directory.
     pub path: PathBuf,
-    /// How it was installed, while its flip is not known (rule R3).
+    /// The install mark, present until the flip is known (rule R3).
     pub install: Option<InstallMark>,
-    /// High-watermark as its meta file says; exact while it carries an install mark.
+    /// The high-watermark in the meta file; exact while the copy has an install mark.
     pub hwm: Offset,
-    /// Offset after its last durable record as the meta file says; exact while it carries a mark.
+    /// The durable end in the meta file; exact while the copy has an install mark.
     pub end: Offset,
 }
 
-/// A copy in progress that was found.
+/// A copy in progress found on the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundStaging {
     /// The partition.
     pub key: PartitionKey,
-    /// The move that made it.
+    /// The move that created the copy.
     pub move_id: MoveId,
-    /// Its directory.
+    /// The directory.
     pub path: PathBuf,
 }
 
 /// Everything under a data directory that belongs to partitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Found {
+pub struct Inventory {
     /// Real copies.
     pub copies: Vec<FoundCopy>,
     /// Copies in progress.
     pub stagings: Vec<FoundStaging>,
     /// Copies in progress that were set aside.
     pub asides: Vec<PathBuf>,
-    /// Directories that nobody knows; they are left alone.
+    /// Directories with unknown names; they are left alone.
     pub unknown: Vec<PathBuf>,
 }
 
@@ -135,25 +135,24 @@ pub struct Found {
 ///
 /// # Errors
 /// The disk's error, or [`StorageError::NewerVersion`] for a copy of a newer program.
-pub async fn scan(root: &Path) -> Result<Found, StorageError> {
+pub async fn scan(root: &Path) -> Result<Inventory, StorageError> {
     let base = root.to_path_buf();
-    disk::blocking("scan", root, move || Ok(scan_now(&base))).await?
+    disk::blocking("scan", root, move || Ok(scan_blocking(&base))).await?
 }
 
 /// As [`scan`], without the real copies.
 ///
 /// # Errors
 /// The disk's error.
-pub async fn scan_staged(root: &Path) -> Result<Found, StorageError> {
+pub async fn scan_staged(root: &Path) -> Result<Inventory, StorageError> {
     let base = root.to_path_buf();
     disk::blocking("scan", root, move || {
-        Ok(staged_now(&base, Found::default()))
+        Ok(scan_staged_blocking(&base, Inventory::default()))
     })
     .await?
 }
 
-/// The real copies of one partition: by the names of the directories, reading those of the partition
-/// alone, however many others there are.
+/// The real copies of one partition. The cost does not depend on the number of other partitions.
 ///
 /// # Errors
 /// As [`scan`].
@@ -161,8 +160,8 @@ pub async fn copies_of(root: &Path, key: PartitionKey) -> Result<Vec<FoundCopy>,
     let base = root.to_path_buf();
     disk::blocking("list", root, move || -> io::Result<Scan<Vec<FoundCopy>>> {
         let mut copies = Vec::new();
-        for copy in names::copies_now(&base, key)? {
-            match copy_now(&partition_dir(&base, copy), key, copy.epoch)? {
+        for copy in copy_index::copies_blocking(&base, key)? {
+            match read_copy_blocking(&partition_dir(&base, copy), key, copy.epoch)? {
                 Ok(copy) => copies.push(copy),
                 Err(newer) => return Ok(Err(newer)),
             }
@@ -181,11 +180,11 @@ fn newer((path, found): (PathBuf, u32)) -> StorageError {
     }
 }
 
-/// What was found, or the path and version of what a newer program wrote.
+/// A result whose error is the path and version of a file from a newer release.
 type Scan<T> = Result<T, (PathBuf, u32)>;
 
-fn copy_now(path: &Path, key: PartitionKey, epoch: Epoch) -> io::Result<Scan<FoundCopy>> {
-    let bytes = disk::read_small_now(&path.join("meta"), 2 * META_SLOT_BYTES)?;
+fn read_copy_blocking(path: &Path, key: PartitionKey, epoch: Epoch) -> io::Result<Scan<FoundCopy>> {
+    let bytes = disk::read_small_blocking(&path.join("meta"), 2 * META_SLOT_BYTES)?;
     let meta = match meta::decode_file(&bytes.unwrap_or_default()) {
         Ok(file) => file.newest,
         Err(version) => return Ok(Err((path.to_path_buf(), version))),
@@ -200,11 +199,11 @@ fn copy_now(path: &Path, key: PartitionKey, epoch: Epoch) -> io::Result<Scan<Fou
 }
 
 fn list(dir: &Path) -> Result<Vec<String>, StorageError> {
-    disk::list_dir_now(dir).map_err(|error| StorageError::io("list", dir, error))
+    disk::list_dir_blocking(dir).map_err(|error| StorageError::io("list", dir, error))
 }
 
-fn scan_now(root: &Path) -> Result<Found, StorageError> {
-    let mut found = Found::default();
+fn scan_blocking(root: &Path) -> Result<Inventory, StorageError> {
+    let mut found = Inventory::default();
     for name in list(&partitions_root(root))? {
         let path = partitions_root(root).join(&name);
         let Some((key, epoch)) = parse(&name, 'e') else {
@@ -212,22 +211,24 @@ fn scan_now(root: &Path) -> Result<Found, StorageError> {
             continue;
         };
         let epoch = Epoch(epoch);
-        found.copies.push(match copy_now(&path, key, epoch) {
-            Ok(copy) => copy.map_err(newer)?,
-            // It fails alone, when it is opened; without its mark nobody rolls it back.
-            Err(_) => FoundCopy {
-                copy: CopyId { key, epoch },
-                path,
-                install: None,
-                hwm: Offset(0),
-                end: Offset(0),
-            },
-        });
+        found
+            .copies
+            .push(match read_copy_blocking(&path, key, epoch) {
+                Ok(copy) => copy.map_err(newer)?,
+                // Only this copy fails, when it is opened. Without an install mark it is never rolled back.
+                Err(_) => FoundCopy {
+                    copy: CopyId { key, epoch },
+                    path,
+                    install: None,
+                    hwm: Offset(0),
+                    end: Offset(0),
+                },
+            });
     }
-    staged_now(root, found)
+    scan_staged_blocking(root, found)
 }
 
-fn staged_now(root: &Path, mut found: Found) -> Result<Found, StorageError> {
+fn scan_staged_blocking(root: &Path, mut found: Inventory) -> Result<Inventory, StorageError> {
     for name in list(&staging_root(root))? {
         let path = staging_root(root).join(&name);
         match parse(&name, 'm') {
@@ -244,7 +245,7 @@ fn staged_now(root: &Path, mut found: Found) -> Result<Found, StorageError> {
     Ok(found)
 }
 
-/// Deletes what was set aside of a partition, durably: its owner serves again.
+/// Durably deletes a partition's stagings that were set aside. Call it once the owner serves again.
 ///
 /// # Errors
 /// The disk's error.
@@ -253,27 +254,27 @@ pub async fn delete_asides(root: &Path, key: PartitionKey) -> Result<(), Storage
     let prefix = format!("t{}-p{}-m", key.topic, key.partition);
     for name in disk::list_dir(&dir).await? {
         if name.starts_with(&prefix) {
-            let grave = root.join("deleting").join(format!("{ASIDE}-{name}"));
-            bury(&dir.join(name), &grave).await?;
+            let trash = root.join("deleting").join(format!("{ASIDE}-{name}"));
+            delete_via_trash(&dir.join(name), &trash).await?;
         }
     }
     Ok(())
 }
 
-/// The real copy of a partition on this node, of whatever epoch.
+/// The real copy of a partition on this node, of any epoch.
 pub(crate) async fn real_copy(
     root: &Path,
     key: PartitionKey,
 ) -> Result<Option<CopyId>, StorageError> {
     let base = root.to_path_buf();
     disk::blocking("list", root, move || {
-        Ok(names::copies_now(&base, key)?.pop())
+        Ok(copy_index::copies_blocking(&base, key)?.pop())
     })
     .await
 }
 
-/// Deletes one real copy, durably. Only the directory of exactly this identity is touched; the caller has
-/// closed its log. First it is renamed, so that a crash never leaves half a copy under a real name.
+/// Durably deletes the real copy with exactly this identity; its log must be closed. The directory is renamed first, so
+/// a crash never leaves half a copy under a real name.
 ///
 /// # Errors
 /// [`StorageError::NoSuchCopy`], or the disk's error.
@@ -282,17 +283,17 @@ pub async fn delete_copy(root: &Path, copy: CopyId) -> Result<(), StorageError> 
     if !disk::exists(&path).await? {
         return Err(StorageError::NoSuchCopy { copy, path });
     }
-    let grave = root.join("deleting").join(format!(
+    let trash = root.join("deleting").join(format!(
         "t{}-p{}-e{}",
         copy.key.topic, copy.key.partition, copy.epoch
     ));
-    bury(&path, &grave).await?;
-    names::remove(root, copy);
+    delete_via_trash(&path, &trash).await?;
+    copy_index::remove(root, copy);
     Ok(())
 }
 
-/// Moves one real copy out of the way, durably, into `damaged/`, where no node looks for copies and
-/// nothing is deleted. The caller has closed its log. Returns where it is.
+/// Durably moves a real copy into `damaged/`, which nodes neither scan nor delete. Its log must be closed. Returns the
+/// new path.
 ///
 /// # Errors
 /// [`StorageError::NoSuchCopy`], or the disk's error.
@@ -312,7 +313,7 @@ pub async fn set_copy_aside(root: &Path, copy: CopyId) -> Result<PathBuf, Storag
     Ok(to)
 }
 
-/// Deletes one copy in progress, durably. Deleting what is not there is fine.
+/// Durably deletes a copy in progress, if it exists.
 ///
 /// # Errors
 /// The disk's error.
@@ -325,21 +326,21 @@ pub async fn delete_staging(
     if !disk::exists(&path).await? {
         return Ok(());
     }
-    let grave = root
+    let trash = root
         .join("deleting")
         .join(format!("t{}-p{}-m{move_id}", key.topic, key.partition));
-    bury(&path, &grave).await
+    delete_via_trash(&path, &trash).await
 }
 
-async fn bury(path: &Path, grave: &Path) -> Result<(), StorageError> {
-    if disk::exists(grave).await? {
-        removal::remove_tree(grave).await?;
+async fn delete_via_trash(path: &Path, trash: &Path) -> Result<(), StorageError> {
+    if disk::exists(trash).await? {
+        removal::remove_tree(trash).await?;
     }
-    if let Some(parent) = grave.parent() {
+    if let Some(parent) = trash.parent() {
         disk::create_dir(parent).await?;
     }
-    disk::rename(path, grave).await?;
-    removal::remove_tree(grave).await
+    disk::rename(path, trash).await?;
+    removal::remove_tree(trash).await
 }
 
 /// Finishes deletions that a crash has interrupted; call once at start.

@@ -1,9 +1,10 @@
 //! Partition logs, copies in progress and the ingress WAL, on O_DIRECT io_uring.
 //!
-//! What this crate keeps true: acked means durable; what recovery or a move makes visible was acked or
-//! at least sent by a client; damage is reported and skipped, never repaired by cutting; after a failed
-//! write or sync a log takes no more appends until it is reopened. Everything runs on the executor that
-//! opened it; nothing is `Send` but records and batches of them. `FORMAT.md` has the bytes of every file.
+//! Invariants: an acked record is durable. Recovery and moves expose only records that a client sent. Damage is
+//! reported and skipped, never cut away. After a failed write or sync, a log takes no appends until it is reopened.
+//!
+//! Every handle stays on the executor that opened it; records and batches may cross threads. `FORMAT.md` describes the
+//! bytes of every file.
 
 #[cfg(test)]
 narad_hooks::runtime_hooks!();
@@ -39,19 +40,22 @@ pub use affinity::unpin_thread;
 pub use block::block_bytes;
 pub use direct::read_durable;
 pub use disk::{
-    appends_first, behind_appends, copies_go_on, prepare_executor, share_disk, urgently,
+    prepare_executor, share_disk, wait_for_priority_writes, wake_copies, with_low_priority,
+    with_write_priority,
 };
 pub use error::{AppendError, StageError, StorageError};
 pub use files::{more_open_files_than, open_files};
 pub use format::batch::{Batch, StoredRecord};
 pub use format::record::{Record, RecordRef};
 pub use layout::{FoundCopy, FoundStaging};
-pub use log::{Log, Pin, Ticket};
+pub use log::{Log, PendingAppend, Pin};
 pub use options::Options;
-pub use removal::{removals_spare, removed_bytes};
+pub use removal::{removed_bytes, set_low_priority_removal};
 pub use scan::{FrameScanner, ScanEvent};
-pub use staging::{Installed, StageBuf, Staging, WriteGate, installed_manifest, roll_back_install};
-pub use store::append::Appended;
+pub use staging::{
+    InstalledCopy, StageBuf, Staging, WriteGate, installed_manifest, roll_back_install,
+};
+pub use store::append::AppendedRange;
 pub use store::read::ReadBatch;
 pub use store::recover::{Cut, Damage, RecoveryReport};
 pub use store::scrub::ScrubReport;

@@ -1,7 +1,7 @@
 //! Every bound of the storage crate, with its reason.
 //!
-//! What this file keeps true: nothing in this crate grows without one of these limits, and limits
-//! that depend on each other are tied together by assertions at compile time.
+//! Invariants: nothing in this crate grows without one of these limits. Compile-time assertions tie dependent limits
+//! together.
 
 use std::time::Duration;
 
@@ -11,19 +11,19 @@ pub const FORMAT_VERSION: u32 = 1;
 /// Smallest logical block of a disk; every position that is written is a multiple of it.
 pub const MIN_BLOCK_BYTES: u64 = 512;
 
-/// Largest logical block that is supported, and the unit to which files are trimmed (a page of the
-/// file system), so that trimming never rewrites a block that holds acked bytes.
-pub const TRIM_BLOCK_BYTES: u64 = 4096;
+/// A page of the file system, and the largest supported logical block. Files are trimmed to pages, so that trimming
+/// never rewrites a block with acked bytes.
+pub const PAGE_BYTES: u64 = 4096;
 
-/// Nodes on one disk that let each other's durable writes go first; more go on by themselves.
-pub const DISK_NODES_MOST: usize = 32;
+/// The most nodes on one disk that coordinate write priority; further nodes run uncoordinated.
+pub const DISK_NODES_MAX: usize = 32;
 
-/// How long a copy waits for those of other nodes to leave it the disk that they share: some of the least pieces, on a disk
-/// that does not lag. For one that takes as long for each piece, copies come as if there were no turns.
-pub const DISK_TURN_MOST: Duration = Duration::from_millis(2);
+/// How long a copy waits for another node's request on a shared disk: enough for a few of the smallest pieces on a
+/// healthy disk. On a disk that needs this long for each piece, the lock has no effect.
+pub const DISK_REQUEST_LOCK_TIMEOUT: Duration = Duration::from_millis(2);
 
-/// The same for a chunk that they write: its pieces, and what goes first in between.
-pub const DISK_WRITES_MOST: Duration = Duration::from_millis(10);
+/// How long a copy waits for another node's chunk: its pieces, and the priority writes between them.
+pub const DISK_FLUSH_LOCK_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// Bytes of a frame header.
 pub const FRAME_HEADER_BYTES: usize = 72;
@@ -31,8 +31,8 @@ pub const FRAME_HEADER_BYTES: usize = 72;
 /// Frames start at multiples of this.
 pub const FRAME_ALIGN_BYTES: usize = 8;
 
-/// One of the two slots of the file of acked ranges: whole pages, with room for all that are kept.
-pub const ACKED_SLOT_BYTES: usize = 5 * TRIM_BLOCK_BYTES as usize;
+/// Bytes of one slot of the `acked` file: whole pages, with room for all ranges that are kept.
+pub const ACKED_SLOT_BYTES: usize = 5 * PAGE_BYTES as usize;
 
 /// Bytes of a segment header (it is padded to a whole block).
 pub const SEGMENT_HEADER_BYTES: usize = 64;
@@ -46,58 +46,57 @@ pub const MAX_FRAME_PAYLOAD_BYTES: usize = 4 << 20;
 /// Most records in one frame.
 pub const MAX_FRAME_RECORDS: usize = 1 << 16;
 
-/// A group write takes further frames while it is smaller than this: large enough for the disk's
-/// full bandwidth, small enough that an append never waits long for its neighbours' bytes.
+/// The size up to which a group write takes further frames: large enough for the disk's full bandwidth, small enough
+/// that an append never waits long for the rest of its group.
 pub const GROUP_BYTES: usize = 4 << 20;
 
-/// What stands before a record's key and value in a payload: three numbers of at most ten bytes each.
+/// The longest record header in a payload: three varints of at most ten bytes each.
 pub const RECORD_HEAD_MAX_BYTES: usize = 30;
 
-/// What usually does: room that a batch has for each of its records.
+/// The usual size of a record header; a batch reserves this much for each record.
 pub const RECORD_HEAD_BYTES: usize = 12;
 
-/// A batch that may become this long lies in memory that the disk takes as it is, and is a piece of its
-/// own in a request: below it, copying costs less than one more piece.
+/// A batch of this capacity or more lies in aligned memory and is written in place. For smaller batches a copy costs
+/// less than another buffer in the request.
 pub const DIRECT_MIN_BYTES: usize = 64 << 10;
 
-/// A batch is written as one request up to [`IO_CHUNK_BYTES`] and this many times less of it: 1 MiB of
-/// records with what their frame adds. The kernel splits what a disk cannot take at once.
+/// A batch written in place may exceed [`IO_CHUNK_BYTES`] by one part in this many, so that 1 MiB of records and their
+/// framing is one request. The kernel splits requests that are too large for the disk.
 pub const DIRECT_SLACK_SHARE: usize = 8;
 
-/// A group from this size on begins and ends on a page ([`TRIM_BLOCK_BYTES`], at least the physical block
-/// of every disk): half a page in the mean is lost for it. A write of 1 MiB that began 512 bytes behind a
-/// page took four times as long as one on the page, on a disk of 4096-byte physical blocks.
+/// A group of this size or more is aligned to [`PAGE_BYTES`], which covers every physical block size and wastes half a
+/// page on average. On a disk with 4096-byte physical blocks, a 1 MiB write that began 512 bytes into a page took four
+/// times as long as an aligned one.
 pub const PAGE_GROUP_BYTES: usize = 64 << 10;
 
-/// The checksum of a batch from this size on is made while it is filled, and joined to what stands before
-/// it: less work than going over the bytes again.
+/// A batch of this size or more is checksummed while it is filled. Combining that CRC with a seed or digest is cheaper
+/// than a second pass.
 pub const COMBINE_MIN_BYTES: usize = 64 << 10;
 
-/// A group of twice this or more is written in pieces of about this: the first are on their way to the
-/// disk while the rest is laid out.
+/// A group of at least twice this size is written in chunks of about this size, so the first chunks are in flight while
+/// the rest is copied.
 pub const GROUP_CHUNK_BYTES: usize = 512 << 10;
 
-/// Groups of several pieces that an executor has under way in one request each; others are written piece by
-/// piece. A log has one at a time, and more logs than this keep a disk busy in any case.
+/// Vectored writes that an executor has in flight; further groups are written buffer by buffer. A log has one at a
+/// time, and this many logs saturate a disk.
 pub const GATHER_DEPTH: u32 = 64;
 
-/// Pieces of one such request: what the kernel takes (`UIO_MAXIOV`). A group of batches of the size for which
-/// it is meant has far fewer.
+/// Buffers in one vectored write: the kernel's limit (`UIO_MAXIOV`). A group has far fewer.
 pub const GATHER_PIECES_MAX: usize = 1024;
 
-/// How often, a millisecond apart, the end of an executor looks whether its last groups are written before it lets the
-/// kernel keep their memory: as long as a disk that is not broken takes.
-pub const GATHER_END_LOOKS: u32 = 30_000;
+/// How often an ending executor polls, a millisecond apart, for its last vectored writes before it leaks their memory.
+/// A working disk finishes sooner.
+pub const GATHER_SHUTDOWN_POLLS: u32 = 30_000;
 
-/// A frame's checksum is computed in steps of this, which the processor still has at hand from copying: three
-/// streams of 8 KiB, the largest step of the `crc32c` crate. 32 KiB went through it at 23 GB/s, 24 KiB at 28.
+/// The step of a batch's running checksum: small enough to be in the CPU cache after the copy, and three streams of 8
+/// KiB, the largest step of the `crc32c` crate. Steps of 24 KiB reached 28 GB/s, steps of 32 KiB 23 GB/s.
 pub const CRC_STEP_BYTES: usize = 24 << 10;
 
-/// Buffers that an executor keeps for its next groups: what one group of [`GROUP_BYTES`] needs.
-pub const SPARE_BUFFERS: usize = 9;
+/// Buffers that an executor pools for its next groups: enough for one group of [`GROUP_BYTES`].
+pub const POOLED_BUFFERS: usize = 9;
 
-/// Smaller buffers are not kept.
-pub const SPARE_MIN_BYTES: usize = 128 << 10;
+/// Smaller buffers are not pooled.
+pub const POOLED_MIN_BYTES: usize = 128 << 10;
 
 /// Appends that wait in memory for one log, in bytes; more are refused as busy.
 pub const QUEUE_BYTES: usize = 32 << 20;
@@ -114,31 +113,31 @@ pub const INDEX_STEP_BYTES: u64 = 64 << 10;
 /// Bytes of one slot of the partition meta file.
 pub const META_SLOT_BYTES: usize = 4096;
 
-/// Most re-dispatch marks that one partition keeps; the longest unused are dropped first. One mark
-/// belongs to one shard of one life of a node's WAL.
+/// The most dispatch marks that one partition keeps; the least recently used are evicted. There is one mark for each
+/// WAL identity.
 pub const MAX_MARKS: usize = 1 << 14;
 
 /// Most segments of one log: 256 MiB each make 16 TiB.
 pub const MAX_SEGMENTS: usize = 1 << 16;
 
-/// Largest `segments.list`: what [`MAX_SEGMENTS`] and [`MAX_MARKS`] need.
+/// The largest `segments.list`: enough for [`MAX_SEGMENTS`] and [`MAX_MARKS`].
 pub const MAX_LIST_BYTES: usize = 16 << 20;
 
 /// No frame begins at a higher offset, so that sums of offsets and counts never overflow.
 pub const MAX_OFFSET: u64 = u64::MAX >> 1;
 
-/// Most bytes, and most records, of one segment that a file of ours can name: far above what a disk holds,
-/// and so small that sums over all segments of a log fit.
+/// The most bytes, and the most records, that a file may claim for one segment: far more than a disk holds, and small
+/// enough that sums over all segments fit.
 pub const MAX_SEGMENT_SUM: u64 = 1 << 46;
 
-/// Damaged places that one scan tells apart; further ones are counted with the last.
+/// Holes that one scan reports separately; further ones are merged into the last.
 pub const MAX_HOLES: usize = 1 << 12;
 
-/// Segment files that one log keeps open for reading.
+/// Sealed segment files that one log keeps open, and read-ahead states that it keeps.
 pub const OPEN_SEGMENTS: usize = 4;
 
-/// Decoded read-ahead of one log, in bytes: a replay reads the disk in large pieces and hands out
-/// small batches.
+/// The largest internal read, in bytes. A log keeps at most twice this much decoded read-ahead, because a replay reads
+/// the disk in large chunks and returns small batches.
 pub const READ_AHEAD_BYTES: usize = 4 << 20;
 
 /// Recent frames kept in memory over all logs of one executor, in bytes.
@@ -152,78 +151,77 @@ pub const READ_WINDOW_BYTES: u64 = (IO_DEPTH * IO_CHUNK_BYTES) as u64;
 /// at a time.
 pub const EXECUTOR_READ_AHEAD_BYTES: u64 = 64 << 20;
 
-/// Blocks of at least so many bytes get huge pages where the system has them. The memory that a mover registers is larger,
-/// whatever is made for a call is smaller.
+/// Allocations of this size or more get huge pages where the system has them. A mover's registered memory is larger;
+/// the allocations of a call are smaller.
 pub const HUGE_PAGES_FROM_BYTES: usize = 8 << 20;
 
 const _: () =
     assert!(HUGE_PAGES_FROM_BYTES > STAGE_CHUNK_BYTES && HUGE_PAGES_FROM_BYTES > IO_CHUNK_BYTES);
 
-/// How long freed memory stays with the process, in ms: longer than the rests between bursts of work, and
-/// short enough that memory of a busy hour is not kept for a day.
+/// How long freed memory stays with the process, in ms: longer than the pauses between bursts of work, and short enough
+/// to release the memory of a busy hour.
 pub const FREED_MEMORY_KEPT_MS: u32 = 10_000;
 
 /// Zeros are written ahead of small appends in units of this.
 pub const FILL_BYTES: u64 = 512 << 10;
 
-/// Groups that a segment has seen before zeros are written ahead of them: a partition that gets a few
-/// records now and then is not worth it.
+/// Groups written to a segment before zero-filling starts; it does not pay for a partition with occasional records.
 pub const FILL_AFTER_GROUPS: u64 = 12;
 
-/// Larger groups pay for their sync themselves: zeros ahead of them would double what is written, and cost
-/// more than the metadata that they save.
+/// Larger groups get no zero-filling: it would double the bytes written, which costs more than the metadata write that
+/// it saves.
 pub const FILL_GROUP_BYTES: u64 = 128 << 10;
 
-/// Groups up to this size always get zeros ahead. Between the two sizes it depends on the disk, and is tried.
+/// Groups up to this size always get zero-filling. Up to [`FILL_GROUP_BYTES`] the benefit depends on the disk and is
+/// measured.
 pub const FILL_ALWAYS_BYTES: u64 = 32 << 10;
 
-/// Space that a new or idle log gets first: a record in each of 100,000 partitions must not fill the disk.
-pub const QUIET_EXTENT_BYTES: u64 = 64 << 10;
+/// The first extent of a new or idle log: one record in each of 100,000 partitions must not fill the disk.
+pub const IDLE_EXTENT_BYTES: u64 = 64 << 10;
 
-/// First piece of space of a log that goes on growing; further ones double.
+/// The next extent of a log that keeps growing; further extents double.
 pub const FIRST_EXTENT_BYTES: u64 = 1 << 20;
 
-/// Space reserved at once is at most the free space divided by this, so that many partitions do not take a
-/// disk that is nearly full from each other.
+/// One extent is at most the free space divided by this, so that a few partitions cannot take all of a nearly full
+/// disk.
 pub const SPACE_SHARE: u64 = 16;
 
-/// The active segment is described in `segments.list` again after this much growth, which bounds
-/// what an open after a crash has to scan.
+/// The growth after which the active segment is checkpointed in `segments.list`; it bounds the scan after a crash.
 pub const CHECKPOINT_BYTES: u64 = 64 << 20;
 
 /// Largest chunk that staging takes at once.
 pub const STAGE_CHUNK_BYTES: usize = 4 << 20;
 
-/// Of a file that is removed, so much goes back to the disk at once.
+/// Bytes that one step of a removal frees.
 pub const REMOVE_STEP_BYTES: u64 = 4 << 20;
 
-/// Rest after each step, in times of what it took: a removal has at most a fifth of the disk's time, and so
-/// have those of all copies of a process together.
-pub const REMOVE_REST: u32 = 4;
+/// The pause after a step, as a multiple of the step's duration. The removals of a process's copies together get at
+/// most a fifth of the disk's time.
+pub const REMOVE_PAUSE_FACTOR: u32 = 4;
 
-/// Longest such rest: copies of 10 GiB are gone within two minutes also where each step takes long.
-pub const REMOVE_REST_MAX: Duration = Duration::from_millis(40);
+/// The longest pause, so that a copy of 10 GiB is gone within two minutes even if steps are slow.
+pub const REMOVE_PAUSE_MAX: Duration = Duration::from_millis(40);
 
-/// The same while others are to be spared: a disk that took 0.4 ms for each MiB of freed space took 1.8 ms for a whole step,
-/// for which every small write behind it waited.
-pub const REMOVE_SPARING_STEP_BYTES: u64 = 512 << 10;
+/// Bytes that one low-priority step frees. One disk took 0.4 ms for each freed MiB, so a normal step delayed small
+/// writes by 1.8 ms.
+pub const REMOVE_LOW_PRIORITY_STEP_BYTES: u64 = 512 << 10;
 
-/// And the rest: a sixteenth of the disk's time.
-pub const REMOVE_SPARING_REST: u32 = 15;
+/// The pause factor at low priority: a removal gets a sixteenth of the disk's time.
+pub const REMOVE_LOW_PRIORITY_PAUSE_FACTOR: u32 = 15;
 
-/// And the longest rest, as above.
-pub const REMOVE_SPARING_REST_MAX: Duration = Duration::from_millis(5);
+/// The longest pause at low priority; it allows the same rate as [`REMOVE_PAUSE_MAX`].
+pub const REMOVE_LOW_PRIORITY_PAUSE_MAX: Duration = Duration::from_millis(5);
 
-/// So many such steps are one task of a thread that may block: whoever is to be spared is not woken for each.
-pub const REMOVE_SPARING_STEPS: u32 = 8;
+/// Low-priority steps in one blocking task, so that the executor is not woken for each.
+pub const REMOVE_LOW_PRIORITY_STEPS: u32 = 8;
 
-/// Between two looks of a copy's removal whether it is its turn.
-pub const REMOVE_TURN: Duration = Duration::from_millis(5);
+/// The interval at which a removal polls for the removal lock.
+pub const REMOVE_LOCK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// So many looks, a minute of them: then it goes on beside the other one.
-pub const REMOVE_TURN_LOOKS: u32 = 12_000;
+/// Polls for the removal lock, a minute in all; after that the removal runs without the lock.
+pub const REMOVE_LOCK_POLLS: u32 = 12_000;
 
-/// Chunks of a copy that are on their way to the disk at once.
+/// Chunks of one copy that are in flight at once.
 pub const STAGE_DEPTH: usize = 8;
 
 const _: () = {
@@ -232,22 +230,19 @@ const _: () = {
     assert!(FRAME_HEADER_BYTES.is_multiple_of(FRAME_ALIGN_BYTES));
     assert!((MIN_BLOCK_BYTES as usize).is_multiple_of(FRAME_ALIGN_BYTES));
     assert!(SEGMENT_HEADER_BYTES <= MIN_BLOCK_BYTES as usize);
-    assert!(TRIM_BLOCK_BYTES.is_multiple_of(MIN_BLOCK_BYTES));
+    assert!(PAGE_BYTES.is_multiple_of(MIN_BLOCK_BYTES));
     assert!(MAX_SEGMENTS * 128 + MAX_MARKS * 32 <= MAX_LIST_BYTES);
     assert!(MAX_SEGMENT_SUM * (MAX_SEGMENTS as u64) <= MAX_OFFSET);
     assert!(QUEUE_BYTES >= GROUP_BYTES + MAX_FRAME_PAYLOAD_BYTES);
-    assert!(IO_CHUNK_BYTES.is_multiple_of(TRIM_BLOCK_BYTES as usize));
-    assert!(GROUP_CHUNK_BYTES.is_multiple_of(TRIM_BLOCK_BYTES as usize));
+    assert!(IO_CHUNK_BYTES.is_multiple_of(PAGE_BYTES as usize));
+    assert!(GROUP_CHUNK_BYTES.is_multiple_of(PAGE_BYTES as usize));
     assert!(2 * (GROUP_BYTES / DIRECT_MIN_BYTES + 1) < GATHER_PIECES_MAX);
-    // A piece is smaller than twice that.
+    // A chunk is smaller than twice `GROUP_CHUNK_BYTES`.
     assert!(2 * GROUP_CHUNK_BYTES <= IO_CHUNK_BYTES && CRC_STEP_BYTES <= GROUP_CHUNK_BYTES);
-    assert!(SPARE_BUFFERS * GROUP_CHUNK_BYTES > GROUP_BYTES);
-    assert!(FILL_BYTES.is_multiple_of(TRIM_BLOCK_BYTES));
+    assert!(POOLED_BUFFERS * GROUP_CHUNK_BYTES > GROUP_BYTES);
+    assert!(FILL_BYTES.is_multiple_of(PAGE_BYTES));
     assert!(FILL_BYTES <= IO_CHUNK_BYTES as u64);
     assert!(EXECUTOR_READ_AHEAD_BYTES >= READ_WINDOW_BYTES);
-    assert!(
-        QUIET_EXTENT_BYTES.is_multiple_of(TRIM_BLOCK_BYTES)
-            && QUIET_EXTENT_BYTES < FIRST_EXTENT_BYTES
-    );
-    assert!(FIRST_EXTENT_BYTES.is_multiple_of(TRIM_BLOCK_BYTES));
+    assert!(IDLE_EXTENT_BYTES.is_multiple_of(PAGE_BYTES) && IDLE_EXTENT_BYTES < FIRST_EXTENT_BYTES);
+    assert!(FIRST_EXTENT_BYTES.is_multiple_of(PAGE_BYTES));
 };

@@ -1,7 +1,7 @@
 //! The log of one partition.
 //!
-//! What this file keeps true: an acked append is durable and, unless a visibility fence stands, visible;
-//! the manifest speaks of durable bytes only.
+//! Invariants: an acked append is durable, and visible unless a fence hides it. The manifest describes only durable
+//! bytes.
 
 use crate::disk;
 use crate::error::{AppendError, StorageError};
@@ -10,10 +10,10 @@ use crate::format::list::Totals;
 use crate::format::segment::Owner;
 use crate::layout;
 use crate::options::Options;
-use crate::staging::Installed;
+use crate::staging::InstalledCopy;
 use crate::store::Store;
-use crate::store::append::Appended;
-use crate::store::read::{ReadBatch, Refused};
+use crate::store::append::AppendedRange;
+use crate::store::read::{OnReadError, ReadBatch};
 use crate::store::recover::{RecoveryReport, scan_file};
 use crate::store::state::{LogStats, OnDurable, State};
 use futures::channel::oneshot;
@@ -32,23 +32,23 @@ pub struct Log(Rc<Store>);
 
 /// An append that was queued; see [`Log::submit`].
 #[derive(Debug)]
-pub struct Ticket {
-    appended: Appended,
+pub struct PendingAppend {
+    appended: AppendedRange,
     done: Option<oneshot::Receiver<Result<(), AppendError>>>,
 }
 
-impl Ticket {
-    /// Where the records will be.
+impl PendingAppend {
+    /// The offsets assigned to the records.
     #[must_use]
-    pub const fn place(&self) -> Appended {
+    pub const fn range(&self) -> AppendedRange {
         self.appended
     }
 
-    /// Waits until the records are durable. Dropping it does not undo the append.
+    /// Waits until the records are durable. Dropping the future does not undo the append.
     ///
     /// # Errors
     /// As [`Log::append`].
-    pub async fn durable(self) -> Result<Appended, AppendError> {
+    pub async fn durable(self) -> Result<AppendedRange, AppendError> {
         if let Some(done) = self.done {
             done.await.unwrap_or_else(|_| {
                 Err(AppendError::Closed {
@@ -61,10 +61,10 @@ impl Ticket {
 }
 
 impl Log {
-    /// Makes an empty log. Only its directory exists until the first append.
+    /// Creates an empty log. Only its directory exists until the first append.
     ///
     /// # Errors
-    /// [`StorageError::Exists`] when the copy is there already.
+    /// [`StorageError::Exists`] when the copy exists already.
     pub async fn create(
         root: &Path,
         copy: CopyId,
@@ -74,7 +74,7 @@ impl Log {
         if disk::exists(&dir).await? {
             return Err(StorageError::Exists { path: dir });
         }
-        layout::names::add(root, copy);
+        layout::copy_index::add(root, copy);
         disk::create_dir(&dir).await?;
         Ok(Self(Store::new(
             &dir,
@@ -105,15 +105,14 @@ impl Log {
         Ok((Self(store), report))
     }
 
-    /// As [`Self::open`], of a copy that was installed a moment ago: what its install knows is not read
-    /// from the disk again. The work does not depend on the disk, unless a segment was staged of which
-    /// nothing counts.
+    /// As [`Self::open`], for a copy that was just installed: the state comes from the install. The disk is read only
+    /// if a staged segment holds no records.
     ///
     /// # Errors
     /// As [`Self::open`].
     pub async fn open_installed(
         root: &Path,
-        installed: Installed,
+        installed: InstalledCopy,
         options: &Options,
     ) -> Result<(Self, RecoveryReport), StorageError> {
         let copy = installed.copy();
@@ -124,7 +123,7 @@ impl Log {
         Ok((Self(store), report))
     }
 
-    /// Which copy this is.
+    /// The identity of this copy.
     #[must_use]
     pub fn copy(&self) -> CopyId {
         CopyId {
@@ -140,29 +139,27 @@ impl Log {
         }
     }
 
-    /// Its directory.
+    /// The copy's directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.0.dir
     }
 
-    /// Appends records as one frame and returns when they are durable. Appends that wait together share
-    /// one write and one sync. Dropping the future after its first poll does not undo the append. No
-    /// records is a valid append of nothing.
+    /// Appends records as one frame and returns when they are durable. Concurrent appends share one write and one sync.
+    /// Dropping the future after its first poll does not undo the append. An empty batch succeeds without a write.
     ///
     /// # Errors
-    /// [`AppendError`]. After `Closed` it is unknown what became of the records; after the others
-    /// nothing was written.
+    /// [`AppendError`]. After `Closed` the outcome is unknown; after the other errors nothing was written.
     pub async fn append(
         &self,
         records: impl Into<Batch>,
         origin: Option<Origin>,
-    ) -> Result<Appended, AppendError> {
+    ) -> Result<AppendedRange, AppendError> {
         self.submit(records, origin)?.durable().await
     }
 
-    /// The first half of [`Self::append`]: queues the records at once, so that what the caller checked
-    /// just before still holds.
+    /// The first half of [`Self::append`]. It queues the records without awaiting, so the caller's preceding checks
+    /// still hold.
     ///
     /// # Errors
     /// As [`Self::append`].
@@ -170,19 +167,19 @@ impl Log {
         &self,
         records: impl Into<Batch>,
         origin: Option<Origin>,
-    ) -> Result<Ticket, AppendError> {
+    ) -> Result<PendingAppend, AppendError> {
         let (appended, done) = self.0.submit(records.into(), origin)?;
-        Ok(Ticket { appended, done })
+        Ok(PendingAppend { appended, done })
     }
 
-    /// Has `tell` called whenever records have become durable, with the bytes of their keys and values,
-    /// also when nobody waits for them any more. Replaces what was told to before.
-    pub fn on_durable(&self, tell: impl Fn(u64) + 'static) {
-        let tell = OnDurable(Rc::new(tell));
-        self.0.on_durable.replace(Some(tell));
+    /// Sets the callback that receives the key and value bytes of each durable group, even if the appends were
+    /// abandoned. Replaces the previous callback.
+    pub fn on_durable(&self, callback: impl Fn(u64) + 'static) {
+        let callback = OnDurable(Rc::new(callback));
+        self.0.on_durable.replace(Some(callback));
     }
 
-    /// High-watermark: exclusive bound of what may be read.
+    /// The high-watermark: the exclusive bound of the readable offsets.
     #[must_use]
     pub fn hwm(&self) -> Offset {
         self.0.state.borrow().hwm()
@@ -206,13 +203,13 @@ impl Log {
         self.0.state.borrow().durable
     }
 
-    /// Offset that the next append gets: [`Self::end`] plus what is in flight.
+    /// The offset of the next append: [`Self::end`] plus the records queued or in flight.
     #[must_use]
     pub fn next(&self) -> Offset {
         self.0.state.borrow().next
     }
 
-    /// Visibility fence that still stands: records from `.0` up to `.1` are hidden.
+    /// The visibility fence, if any: records from `.0` up to `.1` are hidden.
     #[must_use]
     pub fn fence(&self) -> Option<(Offset, Offset)> {
         self.0.state.borrow().fence
@@ -235,13 +232,13 @@ impl Log {
         }
     }
 
-    /// The ranges acked above the frontier, as last set or found.
+    /// The ranges acked above the frontier, as last set or recovered.
     #[must_use]
     pub fn acked(&self) -> Vec<Run> {
         self.0.state.borrow().acked.clone()
     }
 
-    /// Whether a record is in one of those ranges.
+    /// Whether a record is in one of the [acked ranges](Self::acked).
     #[must_use]
     pub fn is_acked_ahead(&self, offset: Offset) -> bool {
         let acked = &self.0.state.borrow().acked;
@@ -250,7 +247,7 @@ impl Log {
             .is_some_and(|run| run.from <= offset)
     }
 
-    /// Replaces them; durable with the next [`Self::persist_meta`].
+    /// Replaces the acked ranges; durable with the next [`Self::persist_meta`].
     pub fn set_acked(&self, ranges: Vec<Run>) {
         let mut state = self.0.state.borrow_mut();
         assert!(
@@ -261,20 +258,20 @@ impl Log {
         state.acked = ranges;
     }
 
-    /// Something waits for [`Self::persist_meta`].
+    /// Whether changes wait for [`Self::persist_meta`].
     #[must_use]
     pub fn meta_dirty(&self) -> bool {
         self.0.state.borrow().meta_dirty
     }
 
-    /// Makes frontier and the other small facts durable.
+    /// Makes the frontier, acked ranges, cursors and the rest of the meta file durable.
     ///
     /// # Errors
-    /// The disk's error; the previous state stays intact, and it may be called again. [`StorageError::Closed`]: the
-    /// log has been closed, which makes them durable where the disk does not fail, or has stopped; nothing was written.
+    /// The disk's error: the previous state stays intact, and the call may be repeated. [`StorageError::Closed`]: the
+    /// log has stopped or was closed, and nothing was written; a successful close has saved the state.
     pub async fn persist_meta(&self) -> Result<(), StorageError> {
-        // Whoever closes the log waits for what has come this far.
-        self.0.still_open()?;
+        // A close waits for every save that has passed this check.
+        self.0.ensure_open()?;
         self.0.persist_meta().await
     }
 
@@ -285,9 +282,9 @@ impl Log {
         state.marks.get(&wal).map_or(WalSeq(0), |m| m.0)
     }
 
-    /// Reads visible records from `from` on: at most `max_records`, and at most `max_bytes` of keys and
-    /// values but always one. An empty batch whose `next` is `from` means that nothing is visible there
-    /// yet. Damaged and deleted records are skipped and counted.
+    /// Reads visible records from `from`: at most `max_records`, and at most `max_bytes` of keys and values, but at
+    /// least one record. An empty batch with `next == from` means that nothing is visible there yet. Damaged and
+    /// deleted records are skipped and counted.
     ///
     /// # Errors
     /// The disk's error.
@@ -300,34 +297,34 @@ impl Log {
         self.0.read(from, max_records, max_bytes).await
     }
 
-    /// As [`Self::read`], but what the disk refuses to read, block by block, counts as damaged: its records
-    /// are skipped, and those beside it are read. For a refusal that has not gone away.
+    /// As [`Self::read`], but blocks that the disk cannot read count as damage: their records are skipped and the
+    /// others are returned. Meant for read errors that persist.
     ///
     /// # Errors
-    /// The disk's error when it reads nothing at all: nothing may be lost then.
-    pub async fn read_around(
+    /// The disk's error if no block at all is readable, because the data may then be intact.
+    pub async fn read_skipping_bad_blocks(
         &self,
         from: Offset,
         max_records: usize,
         max_bytes: usize,
     ) -> Result<ReadBatch, StorageError> {
-        let refused = Refused::PassedOver;
-        self.0.read_as(from, max_records, max_bytes, refused).await
+        let on_error = OnReadError::Skip;
+        self.0.read_as(from, max_records, max_bytes, on_error).await
     }
 
-    /// As [`Self::read`], right behind [`Self::read_around`]: what that left out while it read ahead counts as
-    /// damaged, without another try. What the disk refuses beyond is an error.
+    /// Continues after [`Self::read_skipping_bad_blocks`]: bad blocks that its read-ahead skipped are not retried. Any
+    /// other read error is returned.
     ///
     /// # Errors
     /// The disk's error.
-    pub async fn read_on(
+    pub async fn read_without_retry(
         &self,
         from: Offset,
         max_records: usize,
         max_bytes: usize,
     ) -> Result<ReadBatch, StorageError> {
-        let refused = Refused::FailsAnew;
-        self.0.read_as(from, max_records, max_bytes, refused).await
+        let on_error = OnReadError::FailUnlessSkipped;
+        self.0.read_as(from, max_records, max_bytes, on_error).await
     }
 
     /// First visible offset whose record has this time or a later one; the high-watermark when there is
@@ -344,9 +341,9 @@ impl Log {
         self.0.past(offset).await;
     }
 
-    /// Waits until no append is queued or in flight. The caller has stopped new ones.
-    pub async fn settle(&self) {
-        self.0.settled().await;
+    /// Waits until no append is queued or in flight. The caller must have stopped new appends.
+    pub async fn wait_idle(&self) {
+        self.0.until_idle().await;
     }
 
     /// Describes the durable bytes. No I/O.
@@ -411,15 +408,15 @@ impl Log {
         if totals.len == len {
             return Ok(Some(totals.digest));
         }
-        let Some(file) = self.0.file_of(segment).await? else {
+        let Some(file) = self.0.segment_file(segment).await? else {
             return Ok(None);
         };
         let ident = self.0.ident(segment);
         let from = Totals::empty(segment.base);
         match scan_file(&file, ident, from, len, &mut |_| {}).await {
             Ok((scanner, _)) => Ok((scanner.fed() == len).then(|| scanner.digest())),
-            // Asking again would never end; a new copy gets around the block.
-            Err(error) if crate::store::around::is_of_a_block(&error) => Ok(None),
+            // A retry would fail for ever; a fresh copy can skip the bad block.
+            Err(error) if crate::store::bad_blocks::is_block_error(&error) => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -449,31 +446,31 @@ impl Log {
         self.0.stats()
     }
 
-    /// Changes whenever the log has appended, read from the disk or written its meta file.
+    /// A counter that changes whenever the log appends, reads from the disk or writes its meta file.
     #[must_use]
     pub fn activity(&self) -> u64 {
         self.0.activity()
     }
 
-    /// Files are open, records are in memory or space is reserved: [`Self::trim`] gives something back.
+    /// Whether [`Self::trim`] would release open files, cached records or reserved space.
     #[must_use]
     pub fn holds_resources(&self) -> bool {
         self.0.holds_resources()
     }
 
-    /// Why the log takes no appends any more.
+    /// The reason why the log takes no appends, if it has stopped or was closed.
     #[must_use]
     pub fn failed(&self) -> Option<String> {
         self.0.state.borrow().closed.clone()
     }
 
-    /// The flip of this copy is known: from now on it is an ordinary copy.
+    /// Removes the install mark once the flip is known, which makes this an ordinary copy.
     ///
     /// # Errors
-    /// The disk's error; the mark then still stands. [`StorageError::Closed`]: the log has been closed or has
-    /// stopped; so does it.
+    /// The disk's error, or [`StorageError::Closed`] if the log has stopped or was closed. The mark stays unless the
+    /// meta file was written.
     pub async fn clear_install_mark(&self) -> Result<(), StorageError> {
-        self.0.still_open()?;
+        self.0.ensure_open()?;
         let old = self.0.state.borrow_mut().install.take();
         if old.is_none() {
             return Ok(());
@@ -482,13 +479,13 @@ impl Log {
             self.0.state.borrow_mut().install = old;
             return Err(error);
         }
-        // Also beside a close that came meanwhile: what is done here twice is as if it had been done once.
+        // These steps are idempotent, so a concurrent close does no harm.
         disk::remove_file(&self.0.dir.join(layout::STAGED_FILE)).await?;
         self.0.trim_copied().await
     }
 
-    /// Gives back space reserved ahead and memory, and closes files, for a partition that is idle. Appends and reads
-    /// may go on at any time.
+    /// Releases the reserved space, memory and open files of an idle partition. Appends and reads may continue at any
+    /// time.
     ///
     /// # Errors
     /// The disk's error.
@@ -496,25 +493,24 @@ impl Log {
         self.0.trim().await
     }
 
-    /// Has files open.
+    /// Whether the log holds any file open.
     #[must_use]
     pub fn has_open_files(&self) -> bool {
         self.0.has_open_files()
     }
 
-    /// Closes files, and does nothing to the disk: for a process that may not open many. Appends and reads may
-    /// go on at any time and open what they need.
+    /// Closes the files without disk I/O, for a process near its descriptor limit. Appends and reads reopen them on
+    /// demand.
     pub fn close_files(&self) {
-        self.0.forget_files();
+        self.0.close_files();
     }
 
-    /// As [`Self::close`], for a copy that will not be served: it stays as a crash would leave it.
+    /// As [`Self::close`], for a copy that will not be served: the files stay as a crash would leave them.
     pub async fn abandon(self) {
         self.0.abandon().await;
     }
 
-    /// Takes no more appends (from any clone), waits for those under way, and leaves everything in order
-    /// on the disk.
+    /// Stops appends on all clones, waits for those in flight, and saves the list and the meta file.
     ///
     /// # Errors
     /// The disk's error; the next open recovers.

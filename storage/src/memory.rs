@@ -1,9 +1,8 @@
-//! The programs' allocator: how long it keeps freed memory, and who gets huge pages.
+//! The programs' global allocator: its purge delay and its use of huge pages.
 //!
-//! What this file keeps true: memory of buffers that come and go with every request stays with the process;
-//! given back to the system in a short rest, its pages would have to be cleared and mapped again for the
-//! next request, which costs more than the disk. No call waits while a huge page is cleared: that is for blocks that are
-//! made once and hold what is copied.
+//! Invariants: the memory of per-request buffers stays with the process during short pauses, because clearing and
+//! mapping its pages again costs more than the disk write. No call waits for a huge page to be cleared: only long-lived
+//! copy buffers get huge pages.
 
 use crate::limits::{FREED_MEMORY_KEPT_MS, HUGE_PAGES_FROM_BYTES};
 use mimalloc::MiMalloc;
@@ -12,9 +11,9 @@ use std::alloc::{GlobalAlloc, Layout};
 use std::ffi::{c_long, c_void};
 use std::ptr::NonNull;
 
-/// Small pages for all but blocks of [`HUGE_PAGES_FROM_BYTES`]: those of the memory that an executor registers for
-/// copies. Everywhere else the first touch of a huge page is somebody's call, and clearing one took 2 to 4 ms on a virtual
-/// machine whose host hands memory out late.
+/// mimalloc, with huge pages only from [`HUGE_PAGES_FROM_BYTES`] on, the size of an executor's registered copy buffers.
+/// Elsewhere a client's call would be the first to touch a huge page, and clearing one took 2 to 4 ms on a virtual
+/// machine whose host maps memory lazily.
 pub struct Allocator;
 
 // SAFETY: all memory is that of `MiMalloc`, which keeps the contract; advice on pages changes no content.
@@ -28,7 +27,7 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        // SAFETY: as above; every block came from there.
+        // SAFETY: as above; every block came from `MiMalloc`.
         unsafe { MiMalloc.dealloc(block, layout) }
     }
 
@@ -43,7 +42,7 @@ unsafe impl GlobalAlloc for Allocator {
     }
 }
 
-/// A block of whole huge pages. Where they are refused the pages are small, and all else is the same.
+/// Allocates whole huge pages; falls back to small pages if the system refuses.
 #[cold]
 fn on_huge_pages(layout: Layout) -> *mut u8 {
     let Ok(whole) = layout.align_to(HUGE_PAGE_BYTES) else {
@@ -62,13 +61,11 @@ fn on_huge_pages(layout: Layout) -> *mut u8 {
 /// Size and alignment of a huge page, where there is one.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// The allocator's option `purge_delay`. Its bindings name only the options that its first version had; this
-/// number has stayed the same since the option came.
+/// The index of mimalloc's option `purge_delay`, which the bindings do not name. The index has never changed.
 const PURGE_DELAY: i32 = 15;
 
-/// Makes the allocator keep freed memory for [`FREED_MEMORY_KEPT_MS`], where `MIMALLOC_PURGE_DELAY` is not
-/// set. For programs whose global allocator is mimalloc; the first call of their main function, while there
-/// is one thread.
+/// Makes mimalloc keep freed memory for [`FREED_MEMORY_KEPT_MS`], unless `MIMALLOC_PURGE_DELAY` is set. Call it first
+/// in `main`, while there is only one thread.
 pub fn keep_freed() {
     // SAFETY: sets a number in the allocator's table of options, which has one with this index; no other
     // thread reads it meanwhile.
@@ -80,12 +77,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_option_is_the_one_that_is_meant() {
+    fn the_index_is_that_of_purge_delay() {
         let read = || {
             // SAFETY: reads a number in the allocator's table of options.
             unsafe { libmimalloc_sys::mi_option_get(PURGE_DELAY) }
         };
-        // Of all options only this one stands at a second before anybody sets it.
+        // No other option has a default of 1000.
         assert_eq!(read(), 1_000);
         keep_freed();
         assert_eq!(read(), FREED_MEMORY_KEPT_MS as c_long);

@@ -1,7 +1,6 @@
-//! What the caller may choose about a log.
+//! The settings of a log.
 //!
-//! What this file keeps true: every default is right for a node in production; tests make things
-//! small.
+//! Invariants: every default suits a production node; tests choose smaller values.
 
 use crate::limits;
 use narad_core::defaults::{APPEND_RESERVE_BYTES, STAGING_RESERVE_BYTES};
@@ -11,7 +10,7 @@ use narad_core::defaults::{APPEND_RESERVE_BYTES, STAGING_RESERVE_BYTES};
 pub struct Options {
     /// A segment is sealed when it would grow beyond this.
     pub segment_bytes: u64,
-    /// Largest piece of space reserved ahead of the appends; the first is 1 MiB, then they double.
+    /// The largest extent reserved ahead of the appends. Extents start small and double up to this size.
     pub extent_bytes: u64,
     /// Recent frames kept in memory, at most, by one log.
     pub cache_bytes: usize,
@@ -23,8 +22,8 @@ pub struct Options {
     pub queue_bytes: usize,
     /// Appends are refused as full while the disk has less free space than this.
     pub reserve_bytes: u64,
-    /// Copies are refused as full while the disk has less free space than this: well above the reserve of
-    /// appends, so that what arrives does not stop what is here.
+    /// Copies are refused as full while the disk has less free space than this. It is well above the reserve of
+    /// appends, so that inbound copies cannot stop the node's own partitions.
     pub staging_reserve_bytes: u64,
 }
 
@@ -44,10 +43,10 @@ impl Default for Options {
 }
 
 impl Options {
-    /// The settings with every value brought into its bounds.
+    /// The settings with every value clamped to its valid range.
     #[must_use]
     pub fn bounded(&self) -> Self {
-        let page = limits::TRIM_BLOCK_BYTES;
+        let page = limits::PAGE_BYTES;
         Self {
             segment_bytes: self.segment_bytes.max(2 * page),
             extent_bytes: self.extent_bytes.max(page).next_multiple_of(page),

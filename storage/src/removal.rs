@@ -1,21 +1,19 @@
-//! Removing what is large, in steps.
+//! Paced removal of large files and directories.
 //!
-//! What this file keeps true: space goes back to the disk a little at a time, with rests, so that nothing else
-//! waits long for it, and the copies that a process removes go one after another; whoever calls has seen to it
-//! that half a file, or half a directory, left by a crash is taken for rest; a file that somebody still reads
-//! keeps its bytes.
+//! Invariants: space is freed in small steps with pauses, so other I/O never waits long. A process removes one large
+//! copy at a time. Callers first give the file or directory a name that a restart removes, because a crash can leave
+//! half of it. A file that is still being read keeps its bytes.
 //!
-//! A file system that tells the disk of freed space at once (`discard`) keeps some disks from everything else
-//! meanwhile: a sync beside the removal of 256 MiB took 25 to 30 ms, and 2 ms at most beside its removal in steps of
-//! 8 MiB with rests.
+//! With the `discard` mount option, freeing space stalls some disks. A sync took 25 to 30 ms during the removal of 256
+//! MiB at once, and at most 2 ms during its removal in steps of 8 MiB with pauses.
 
-use crate::disk::{behind_appends, blocking};
+use crate::disk::{blocking, with_low_priority};
 use crate::error::StorageError;
 use crate::fault::{self, Op};
 use crate::limits::{
-    REMOVE_REST, REMOVE_REST_MAX, REMOVE_SPARING_REST, REMOVE_SPARING_REST_MAX,
-    REMOVE_SPARING_STEP_BYTES, REMOVE_SPARING_STEPS, REMOVE_STEP_BYTES, REMOVE_TURN,
-    REMOVE_TURN_LOOKS,
+    REMOVE_LOCK_POLL_INTERVAL, REMOVE_LOCK_POLLS, REMOVE_LOW_PRIORITY_PAUSE_FACTOR,
+    REMOVE_LOW_PRIORITY_PAUSE_MAX, REMOVE_LOW_PRIORITY_STEP_BYTES, REMOVE_LOW_PRIORITY_STEPS,
+    REMOVE_PAUSE_FACTOR, REMOVE_PAUSE_MAX, REMOVE_STEP_BYTES,
 };
 use std::fs;
 use std::io;
@@ -26,89 +24,88 @@ use std::time::{Duration, Instant};
 
 type Result<T> = std::result::Result<T, StorageError>;
 
-/// A copy is being removed by some executor of this process. When a node is drained many are removed at once,
-/// and a fifth of the disk's time for each would be all of it. Segments that go one by one take no turn:
-/// appends may wait for their space.
-static TAKEN: AtomicBool = AtomicBool::new(false);
+/// Set while an executor of this process removes a copy. A drain removes many copies at once, and a fifth of the disk's
+/// time for each would saturate the disk. Single segments do not take this lock, because appends may be waiting for
+/// their space.
+static REMOVAL_LOCKED: AtomicBool = AtomicBool::new(false);
 
 /// See [`removed_bytes`].
 static REMOVED_BYTES: AtomicU64 = AtomicU64::new(0);
 
-/// Bytes of whole copies that this process has given back to its disks: while they grow, a small write takes longer than
+/// Bytes that this process has freed by removing whole copies. While the count grows, small writes are slower than
 /// usual.
 #[must_use]
 pub fn removed_bytes() -> u64 {
     REMOVED_BYTES.load(Ordering::Relaxed)
 }
 
-/// Others are to be spared.
-static SPARES: AtomicBool = AtomicBool::new(false);
+static LOW_PRIORITY: AtomicBool = AtomicBool::new(false);
 
-/// Whether removals of whole copies leave the disk to others nearly all of the time, from the next step on. Otherwise they
-/// leave them four fifths.
-pub fn removals_spare(others: bool) {
-    SPARES.store(others, Ordering::Relaxed);
+/// Sets whether removals of whole copies run at low priority, from their next step on. At normal priority they take a
+/// fifth of the disk's time.
+pub fn set_low_priority_removal(enabled: bool) {
+    LOW_PRIORITY.store(enabled, Ordering::Relaxed);
 }
 
-/// How fast space goes back.
+/// The rate at which space is freed.
 struct Pace {
     step_bytes: u64,
-    /// In times of what the step took.
-    rest: u32,
-    rest_max: Duration,
+    /// The pause, as a multiple of the step's duration.
+    pause_factor: u32,
+    pause_max: Duration,
 }
 
 impl Pace {
-    fn of(sparing: bool) -> Self {
-        match sparing {
+    fn of(low_priority: bool) -> Self {
+        match low_priority {
             true => Self {
-                step_bytes: REMOVE_SPARING_STEP_BYTES,
-                rest: REMOVE_SPARING_REST,
-                rest_max: REMOVE_SPARING_REST_MAX,
+                step_bytes: REMOVE_LOW_PRIORITY_STEP_BYTES,
+                pause_factor: REMOVE_LOW_PRIORITY_PAUSE_FACTOR,
+                pause_max: REMOVE_LOW_PRIORITY_PAUSE_MAX,
             },
             false => Self {
                 step_bytes: REMOVE_STEP_BYTES,
-                rest: REMOVE_REST,
-                rest_max: REMOVE_REST_MAX,
+                pause_factor: REMOVE_PAUSE_FACTOR,
+                pause_max: REMOVE_PAUSE_MAX,
             },
         }
     }
 }
 
-/// The only removal of a copy, until this is dropped.
-struct Turn {
-    /// Not where it was waited for too long: whoever has the turn may be slow, or have ended without giving it back.
-    taken: bool,
+/// Holds the process-wide removal lock until dropped.
+struct RemovalLock {
+    /// False after a timeout: the holder may be slow, or may have ended without releasing the lock.
+    acquired: bool,
 }
 
-impl Turn {
-    /// Dropping the future takes no turn.
-    async fn take() -> Self {
-        for _ in 0..REMOVE_TURN_LOOKS {
-            if !TAKEN.swap(true, Ordering::Acquire) {
-                return Self { taken: true };
+impl RemovalLock {
+    /// Cancel-safe: a dropped future does not hold the lock.
+    async fn acquire() -> Self {
+        for _ in 0..REMOVE_LOCK_POLLS {
+            if !REMOVAL_LOCKED.swap(true, Ordering::Acquire) {
+                return Self { acquired: true };
             }
-            glommio::timer::sleep(REMOVE_TURN).await;
+            glommio::timer::sleep(REMOVE_LOCK_POLL_INTERVAL).await;
         }
-        Self { taken: false }
+        Self { acquired: false }
     }
 }
 
-impl Drop for Turn {
+impl Drop for RemovalLock {
     fn drop(&mut self) {
-        if self.taken {
-            TAKEN.store(false, Ordering::Release);
+        if self.acquired {
+            REMOVAL_LOCKED.store(false, Ordering::Release);
         }
     }
 }
 
-/// Of a file that nobody reads: gives its space back from the end, all of it. Nothing happens to a small one alone, to what
-/// is no file, or is not there. `whole`: it is part of a large copy that goes.
-async fn shrink(path: &Path, whole: bool) -> Result<()> {
+/// Truncates an unused file to zero in paced steps. Does nothing to a missing path or a non-file, nor to a small file
+/// unless it is part of a large copy (`whole_copy`).
+async fn shrink(path: &Path, whole_copy: bool) -> Result<()> {
     let name = path.to_path_buf();
     let opened = blocking("remove", path, move || {
         let large =
-            |meta: &fs::Metadata| meta.is_file() && (whole || meta.len() > REMOVE_STEP_BYTES);
+            |meta: &fs::Metadata| meta.is_file() && (whole_copy || meta.len() > REMOVE_STEP_BYTES);
         match fs::symlink_metadata(&name) {
             Ok(meta) if large(&meta) => {
                 let file = fs::OpenOptions::new().write(true).open(&name)?;
@@ -122,58 +119,63 @@ async fn shrink(path: &Path, whole: bool) -> Result<()> {
     };
     while len > 0 {
         let file = file.clone();
-        let (left, rest) = blocking("remove", path, move || give_back(&file, len, whole)).await?;
+        let (left, pause) =
+            blocking("remove", path, move || free_step(&file, len, whole_copy)).await?;
         len = left;
-        glommio::timer::sleep(rest).await;
+        glommio::timer::sleep(pause).await;
     }
     Ok(())
 }
 
-/// Gives some of a file's `len` bytes back, on a thread that may block; how many it still has, and how long to rest then.
-fn give_back(file: &fs::File, mut len: u64, whole: bool) -> io::Result<(u64, Duration)> {
+/// Frees part of a file's `len` bytes; blocks. Returns the remaining length and the pause to make next.
+fn free_step(file: &fs::File, mut len: u64, whole_copy: bool) -> io::Result<(u64, Duration)> {
     // Appends may wait for the space of single segments.
-    let sparing = whole && SPARES.load(Ordering::Relaxed);
+    let low_priority = whole_copy && LOW_PRIORITY.load(Ordering::Relaxed);
     let (pace, steps) = (
-        Pace::of(sparing),
-        if sparing { REMOVE_SPARING_STEPS } else { 1 },
+        Pace::of(low_priority),
+        if low_priority {
+            REMOVE_LOW_PRIORITY_STEPS
+        } else {
+            1
+        },
     );
-    let mut rest = Duration::ZERO;
+    let mut pause = Duration::ZERO;
     for _ in 0..steps {
-        std::thread::sleep(rest);
+        std::thread::sleep(pause);
         let step = len.min(pace.step_bytes);
         len -= step;
-        if whole {
+        if whole_copy {
             REMOVED_BYTES.fetch_add(step, Ordering::Relaxed);
         }
         let shorten = || {
             let began = Instant::now();
             file.set_len(len).map(|()| began.elapsed())
         };
-        let took = if sparing {
-            behind_appends(shorten)
+        let took = if low_priority {
+            with_low_priority(shorten)
         } else {
             shorten()
         }?;
-        rest = (took * pace.rest).min(pace.rest_max);
+        pause = (took * pace.pause_factor).min(pace.pause_max);
         if len == 0 {
             break;
         }
     }
-    Ok((len, rest))
+    Ok((len, pause))
 }
 
-/// A file that has lost its name, and keeps its space until [`Rest::remove`].
+/// A deleted segment under a temporary name, which keeps its space until [`Tombstone::remove`].
 #[must_use = "its space is given back by a start after a crash, or here"]
 #[derive(Debug)]
-pub(crate) struct Rest(PathBuf);
+pub(crate) struct Tombstone(PathBuf);
 
-/// Takes a file's name away, if it is there; what is left has one that a start after a crash removes. The directory
-/// is not synced: until it is, the file may come back, and has to be whole then.
-pub(crate) async fn take_name(path: &Path) -> Result<Option<Rest>> {
+/// Renames a file, if it exists, to a name that a restart removes. The directory is not synced. Until it is, a power
+/// cut may restore the old name, so the file must stay whole.
+pub(crate) async fn rename_to_tombstone(path: &Path) -> Result<Option<Tombstone>> {
     let op = Op::Remove { path };
     fault::before(&op).map_err(|e| StorageError::io("remove", path, e))?;
-    let (from, rest) = (path.to_path_buf(), path.with_extension("gone.tmp"));
-    let to = rest.clone();
+    let (from, tombstone) = (path.to_path_buf(), path.with_extension("gone.tmp"));
+    let to = tombstone.clone();
     let found = blocking("remove", path, move || match fs::rename(&from, &to) {
         Ok(()) => Ok(true),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -181,16 +183,16 @@ pub(crate) async fn take_name(path: &Path) -> Result<Option<Rest>> {
     });
     let found = found.await?;
     fault::after(&op);
-    Ok(found.then_some(Rest(rest)))
+    Ok(found.then_some(Tombstone(tombstone)))
 }
 
-impl Rest {
-    /// Gives its space back.
+impl Tombstone {
+    /// Frees the space and removes the file.
     pub(crate) async fn remove(self) -> Result<()> {
         shrink(&self.0, false).await?;
         let path = self.0.clone();
         let gone = move || match fs::remove_file(path) {
-            // Whoever opened the log anew has removed it.
+            // A reopening of the log has removed the file.
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
             other => other,
         };
@@ -198,13 +200,13 @@ impl Rest {
     }
 }
 
-/// Removes a directory with everything in it. It may come back after a power cut, so it lies where a start removes it.
+/// Removes a directory tree. A power cut may bring the tree back, so `path` must be a place that a restart cleans.
 pub(crate) async fn remove_tree(path: &Path) -> Result<()> {
     let op = Op::Remove { path };
     fault::before(&op).map_err(|e| StorageError::io("remove", path, e))?;
     let dir = path.to_path_buf();
     let files = blocking("list", path, move || {
-        let names = crate::disk::list_dir_now(&dir)?.into_iter();
+        let names = crate::disk::list_dir_blocking(&dir)?.into_iter();
         let sized = |file| Some((fs::symlink_metadata(&file).ok()?.len(), file));
         Ok(names
             .map(|name| dir.join(name))
@@ -212,17 +214,17 @@ pub(crate) async fn remove_tree(path: &Path) -> Result<()> {
             .collect::<Vec<_>>())
     })
     .await?;
-    // A small copy goes in one step, so thousands of them need not queue.
-    let mut turn = None;
+    // A small copy is removed in one step, so thousands of them need not queue.
+    let mut lock = None;
     if files.iter().map(|(len, _)| len).sum::<u64>() > REMOVE_STEP_BYTES {
-        turn = Some(Turn::take().await);
+        lock = Some(RemovalLock::acquire().await);
         for (_, file) in files {
             shrink(&file, true).await?;
         }
     }
     let dir = path.to_path_buf();
     blocking("remove", path, move || fs::remove_dir_all(&dir)).await?;
-    drop(turn);
+    drop(lock);
     fault::after(&op);
     Ok(())
 }
@@ -236,7 +238,7 @@ mod tests {
     use std::sync::atomic::AtomicUsize;
 
     #[test]
-    fn removals_take_turns_on_all_executors() {
+    fn removals_exclude_each_other_across_executors() {
         static INSIDE: AtomicUsize = AtomicUsize::new(0);
         let executors = [(); 2].map(|()| {
             LocalExecutorBuilder::new(Placement::Unbound)
@@ -245,9 +247,9 @@ mod tests {
                     let tasks = [(); 4].map(|()| {
                         let done = done.clone();
                         glommio::spawn_local(async move {
-                            let _turn = Turn::take().await;
+                            let _lock = RemovalLock::acquire().await;
                             assert_eq!(INSIDE.fetch_add(1, Ordering::SeqCst), 0);
-                            glommio::timer::sleep(REMOVE_TURN).await;
+                            glommio::timer::sleep(REMOVE_LOCK_POLL_INTERVAL).await;
                             INSIDE.fetch_sub(1, Ordering::SeqCst);
                             done.set(done.get() + 1);
                         })
@@ -262,37 +264,37 @@ mod tests {
         for executor in executors {
             assert_eq!(executor.join().unwrap(), 4);
         }
-        assert!(!TAKEN.load(Ordering::Relaxed));
+        assert!(!REMOVAL_LOCKED.load(Ordering::Relaxed));
     }
 
     #[test]
-    fn a_whole_copy_goes_in_small_steps_where_others_are_spared() {
+    fn a_low_priority_removal_frees_a_copy_in_small_steps() {
         let dir = crate::temp_dir();
         let file = fs::File::create(dir.path().join("segment")).unwrap();
         let len = 4 * REMOVE_STEP_BYTES;
-        removals_spare(true);
-        for (whole, steps, bytes) in [
+        set_low_priority_removal(true);
+        for (whole_copy, steps, bytes) in [
             (
                 true,
-                u64::from(REMOVE_SPARING_STEPS),
-                REMOVE_SPARING_STEP_BYTES,
+                u64::from(REMOVE_LOW_PRIORITY_STEPS),
+                REMOVE_LOW_PRIORITY_STEP_BYTES,
             ),
-            // Appends may wait for it.
+            // Appends may be waiting for a single segment's space.
             (false, 1, REMOVE_STEP_BYTES),
         ] {
             file.set_len(len).unwrap();
-            let (left, _) = give_back(&file, len, whole).unwrap();
+            let (left, _) = free_step(&file, len, whole_copy).unwrap();
             assert_eq!(left, len - steps * bytes);
             assert_eq!(file.metadata().unwrap().len(), left);
         }
-        // The last step is what is left.
-        assert_eq!(give_back(&file, 5, true).unwrap().0, 0);
-        removals_spare(false);
+        // The last step frees the remainder.
+        assert_eq!(free_step(&file, 5, true).unwrap().0, 0);
+        set_low_priority_removal(false);
         dir.close().unwrap();
     }
 
     #[test]
-    fn what_a_removed_copy_gives_back_is_counted() {
+    fn the_freed_bytes_of_a_copy_are_counted() {
         let dir = crate::temp_dir().keep();
         // Large only as a whole, as with small segments.
         let bytes = 2 * REMOVE_STEP_BYTES;

@@ -1,8 +1,7 @@
 //! The incremental verifier of a segment's bytes, used by recovery, staging, scrub and `verify`.
 //!
-//! What this file keeps true: fed the bytes of a segment in pieces of any size, it reports each intact
-//! frame once and every place where frames are damaged or missing, and it keeps the running digest.
-//! It trusts nothing but checksums, and never panics on any input.
+//! Invariants: whatever the sizes of the input chunks, the scanner reports each intact frame once and every place where
+//! frames are damaged or missing, and keeps the running digest. It trusts only checksums and never panics.
 
 use crate::format::FormatError;
 use crate::format::frame::{FRAME_MAGIC, FrameHeader};
@@ -12,20 +11,20 @@ use crate::format::{u32_at, u64_at};
 use crate::limits::{FRAME_ALIGN_BYTES, FRAME_HEADER_BYTES, SEGMENT_HEADER_BYTES};
 use narad_core::ids::Offset;
 
-/// A place where the bytes are not what was written, or where records are missing.
+/// A range of a segment in which bytes are damaged or records are missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hole {
-    /// Sums of everything before it; `before.len` is the place.
+    /// The totals before the hole; `before.len` is its position.
     pub before: Totals,
-    /// Position at which intact bytes go on.
+    /// The position at which intact bytes resume.
     pub to: u64,
     /// First offset that is missing.
     pub from: Offset,
-    /// Offset at which records go on, where that is known.
+    /// The offset at which records resume, if known.
     pub until: Option<Offset>,
 }
 
-/// What a scan meets.
+/// A finding of a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScanEvent {
     /// An intact frame, whose header is at `pos`.
@@ -34,12 +33,12 @@ pub enum ScanEvent {
         pos: u64,
         /// The header.
         header: FrameHeader,
-        /// Sums before this frame.
+        /// The totals before this frame.
         before: Totals,
     },
     /// Damaged or missing frames.
     Hole(Hole),
-    /// An intact frame whose offsets were there already; its records do not count.
+    /// An intact frame that repeats earlier offsets; its records are ignored.
     Repeated {
         /// Position of the header.
         pos: u64,
@@ -48,9 +47,8 @@ pub enum ScanEvent {
     },
 }
 
-/// The first hole of the segment that was written to last at which its tail is torn, when everything
-/// below `durable` is known to have been synced. What is torn was never acked and is cut; a hole below
-/// is damage and stays.
+/// Finds the hole at which the tail of the newest segment is torn, given that all offsets below `durable` were synced.
+/// A torn tail was never acked and is cut off; an earlier hole is damage and stays.
 #[must_use]
 pub fn torn_tail(holes: &[Hole], durable: Offset) -> Option<Hole> {
     holes
@@ -65,7 +63,7 @@ pub enum ScanError {
     /// The segment was written by a newer version.
     #[error("format version {0} is newer than this program knows")]
     Newer(u32),
-    /// The segment is another one.
+    /// The header names another segment.
     #[error("the bytes are of {0}")]
     Foreign(SegmentIdent),
 }
@@ -74,7 +72,7 @@ pub enum ScanError {
 enum State {
     /// Before the segment header.
     Start,
-    /// Skips the rest of the header block, then frames follow.
+    /// Between frames, where zero padding is skipped.
     Frames,
     Payload {
         header: FrameHeader,
@@ -86,7 +84,7 @@ enum State {
     },
 }
 
-/// See the module.
+/// Verifies a segment's bytes incrementally and reports [`ScanEvent`]s.
 #[derive(Clone, Debug)]
 pub struct FrameScanner {
     ident: SegmentIdent,
@@ -96,7 +94,7 @@ pub struct FrameScanner {
     pos: u64,
     digest: u32,
     edge: Totals,
-    lost: Option<Totals>,
+    hole_start: Option<Totals>,
     max_durable_end: Offset,
     header_damaged: bool,
 }
@@ -113,13 +111,13 @@ impl FrameScanner {
             pos: 0,
             digest: 0,
             edge: Totals::empty(ident.id.base),
-            lost: None,
+            hole_start: None,
             max_durable_end: Offset(0),
             header_damaged: false,
         }
     }
 
-    /// Goes on behind `done`, a place between two frames that an earlier scan has reached.
+    /// Resumes at `done`, a frame boundary that an earlier scan reached.
     #[must_use]
     pub fn resume(ident: SegmentIdent, done: Totals) -> Self {
         let mut scanner = Self::new(ident);
@@ -132,7 +130,7 @@ impl FrameScanner {
         scanner
     }
 
-    /// Bytes fed so far (with those before a resumed place).
+    /// Bytes fed so far, including those before the point of resumption.
     #[must_use]
     pub fn fed(&self) -> u64 {
         self.pos + self.carry.len() as u64
@@ -150,13 +148,13 @@ impl FrameScanner {
         self.edge.end
     }
 
-    /// Sums up to the end of the last frame with an intact header.
+    /// The totals up to the end of the last frame with an intact header.
     #[must_use]
     pub const fn edge(&self) -> &Totals {
         &self.edge
     }
 
-    /// Sums over everything fed so far, as if the segment ended here.
+    /// The totals over all bytes fed, as if the segment ended here.
     #[must_use]
     pub fn totals(&self) -> Totals {
         Totals {
@@ -172,19 +170,19 @@ impl FrameScanner {
         self.max_durable_end
     }
 
-    /// The segment header could not be read; the identity is the one that was given.
+    /// Whether the segment header was unreadable, so that the given identity is unconfirmed.
     #[must_use]
     pub const fn header_damaged(&self) -> bool {
         self.header_damaged
     }
 
-    /// No frame is cut off here: what was fed ends between two frames.
+    /// Whether the bytes fed end between two frames.
     #[must_use]
     pub fn between_frames(&self) -> bool {
-        matches!(self.state, State::Frames) && self.carry.is_empty() && self.lost.is_none()
+        matches!(self.state, State::Frames) && self.carry.is_empty() && self.hole_start.is_none()
     }
 
-    /// Bytes that the current frame still needs; 0 between frames or when that is not known.
+    /// Bytes that the current frame still needs; 0 between frames or inside a header.
     #[must_use]
     pub const fn until_frame_end(&self) -> u64 {
         match self.state {
@@ -193,10 +191,10 @@ impl FrameScanner {
         }
     }
 
-    /// Takes the next bytes.
+    /// Scans the next bytes.
     ///
     /// # Errors
-    /// [`ScanError`] when the segment cannot be this one; the scanner is of no use afterwards.
+    /// [`ScanError`] when the header is of another segment or a newer version; the scanner is then unusable.
     pub fn feed(&mut self, data: &[u8], sink: &mut dyn FnMut(ScanEvent)) -> Result<(), ScanError> {
         let mut at = 0;
         while at < data.len() {
@@ -215,8 +213,7 @@ impl FrameScanner {
                 }
                 continue;
             }
-            // A window that straddles two pieces: look at it in the carry, then give back what
-            // came from this piece.
+            // A header straddles two chunks: examine it in the carry, then count the bytes used from this chunk.
             let old = self.carry.len();
             let take = rest
                 .len()
@@ -238,25 +235,25 @@ impl FrameScanner {
         Ok(())
     }
 
-    /// The stream ends here: what is incomplete is a hole.
+    /// Ends the scan and reports an incomplete frame as a hole.
     pub fn finish(&mut self, sink: &mut dyn FnMut(ScanEvent)) {
         match self.state {
             State::Payload { before, .. } => {
-                let lost = *self.lost.get_or_insert(before);
+                let hole_start = *self.hole_start.get_or_insert(before);
                 sink(ScanEvent::Hole(Hole {
-                    before: lost,
+                    before: hole_start,
                     to: self.fed(),
-                    from: lost.end,
+                    from: hole_start.end,
                     until: None,
                 }));
             }
             State::Start | State::Frames => {
                 let carried = self.carry.iter().any(|b| *b != 0);
-                let lost = match self.lost {
+                let hole_start = match self.hole_start {
                     None if carried => Some(self.edge),
-                    lost => lost,
+                    hole_start => hole_start,
                 };
-                if let Some(before) = lost {
+                if let Some(before) = hole_start {
                     sink(ScanEvent::Hole(Hole {
                         before,
                         to: self.fed(),
@@ -273,7 +270,7 @@ impl FrameScanner {
         self.pos += bytes.len() as u64;
     }
 
-    /// Looks at bytes that begin at `self.pos`; returns how many it took, 0 for "more needed".
+    /// Parses the bytes at `self.pos`. Returns the number consumed, or 0 if more are needed.
     fn window(
         &mut self,
         window: &[u8],
@@ -303,7 +300,7 @@ impl FrameScanner {
                 return Ok(FRAME_HEADER_BYTES);
             }
         }
-        self.lost.get_or_insert(self.edge);
+        self.hole_start.get_or_insert(self.edge);
         self.consume(&window[..FRAME_ALIGN_BYTES]);
         Ok(FRAME_ALIGN_BYTES)
     }
@@ -328,11 +325,11 @@ impl FrameScanner {
     fn begin_frame(&mut self, header: FrameHeader, bytes: &[u8], sink: &mut dyn FnMut(ScanEvent)) {
         let pos = self.pos;
         self.max_durable_end = self.max_durable_end.max(header.durable_end);
-        let lost = self.lost.take();
-        if header.base > self.edge.end || (lost.is_some() && header.base == self.edge.end) {
+        let hole_start = self.hole_start.take();
+        if header.base > self.edge.end || (hole_start.is_some() && header.base == self.edge.end) {
             // Bytes were lost, or whole frames are missing although the bytes between are blank.
             sink(ScanEvent::Hole(Hole {
-                before: lost.unwrap_or(self.edge),
+                before: hole_start.unwrap_or(self.edge),
                 to: pos,
                 from: self.edge.end,
                 until: Some(header.base),

@@ -1,21 +1,21 @@
-//! What a process needs to know of io_uring before it makes an executor.
+//! Checks and configures io_uring before a process creates an executor.
 //!
-//! What this file keeps true: the runtime, which panics where io_uring is refused, is not the first to find out.
+//! Invariants: a refusal of io_uring is found here first, because the runtime would panic on it.
 
 use io_uring::IoUring;
 use nix::libc;
 use std::io;
 
-/// Why no ring can be made.
+/// The reason why no ring can be created.
 #[derive(Debug, thiserror::Error)]
-pub enum Refused {
-    /// The kernel's setting forbids it.
+pub enum UringError {
+    /// The sysctl `kernel.io_uring_disabled` forbids io_uring.
     #[error(
         "io_uring is switched off on this machine (kernel.io_uring_disabled = {0}): run `sysctl -w \
          kernel.io_uring_disabled=0`, or set it to 1 and put this user into kernel.io_uring_group"
     )]
     Disabled(u8),
-    /// A filter or a security module forbids it, or the kernel has none.
+    /// A seccomp filter or a security module forbids io_uring, or the kernel lacks it.
     #[error(
         "io_uring is forbidden to this process ({0}), as in Docker's default seccomp profile: on Linux 5.8 or newer \
          allow io_uring_setup, io_uring_enter and io_uring_register (`--security-opt seccomp=PROFILE` or \
@@ -25,7 +25,7 @@ pub enum Refused {
     /// The limit of locked memory is reached.
     #[error("io_uring finds no locked memory left for this user: raise the limit (ulimit -l)")]
     LockedMemory,
-    /// Anything else.
+    /// Any other error.
     #[error("io_uring cannot be used: {0}; look at the limits of this process (ulimit -a)")]
     Other(io::Error),
 }
@@ -33,20 +33,20 @@ pub enum Refused {
 /// Tries each of io_uring's three system calls.
 ///
 /// # Errors
-/// [`Refused`], with the cure.
-pub fn check() -> Result<(), Refused> {
+/// [`UringError`], whose message names the remedy.
+pub fn check() -> Result<(), UringError> {
     let tried = IoUring::new(2).and_then(|ring| {
         ring.submitter()
             .register_probe(&mut io_uring::Probe::new())?;
         ring.submit().map(drop)
     });
     tried.map_err(|error| match (error.raw_os_error(), disabled()) {
-        (Some(libc::EPERM), Some(level @ 1..)) => Refused::Disabled(level),
+        (Some(libc::EPERM), Some(level @ 1..)) => UringError::Disabled(level),
         (Some(libc::EPERM | libc::EACCES | libc::ENOSYS | libc::EINVAL), _) => {
-            Refused::Forbidden(error)
+            UringError::Forbidden(error)
         }
-        (Some(libc::ENOMEM), _) => Refused::LockedMemory,
-        _ => Refused::Other(error),
+        (Some(libc::ENOMEM), _) => UringError::LockedMemory,
+        _ => UringError::Other(error),
     })
 }
 
@@ -58,7 +58,7 @@ fn disabled() -> Option<u8> {
 /// Keeps the kernel's io_uring workers of the calling thread on these CPUs: they do not inherit an affinity.
 ///
 /// # Errors
-/// The system's; before Linux 5.14 there is no such setting.
+/// The operating system's error; Linux before 5.14 lacks this setting.
 pub fn confine_workers(cpus: &[usize]) -> io::Result<()> {
     // SAFETY: a set of CPUs is plain bits, and `CPU_SET` checks its index.
     let set = unsafe {
@@ -66,6 +66,6 @@ pub fn confine_workers(cpus: &[usize]) -> io::Result<()> {
         cpus.iter().for_each(|cpu| libc::CPU_SET(*cpu, &mut set));
         set
     };
-    // The workers belong to the thread, so any ring of it will do.
+    // The workers belong to the thread, so any of its rings will do.
     IoUring::new(2)?.submitter().register_iowq_aff(&set)
 }

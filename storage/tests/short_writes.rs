@@ -1,5 +1,4 @@
-//! A write of which the system takes a part. The limit that brings it about is one of the whole process, so
-//! this test has a program of its own.
+//! Short writes. The file size limit that causes them applies to the whole process, so this test is a separate program.
 
 mod common;
 
@@ -9,7 +8,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SigHandler, Signal, signal};
 
 #[test]
-fn a_write_cut_short_stops_the_log_and_what_was_acked_stays() {
+fn a_short_write_stops_the_log_and_keeps_acked_records() {
     // SAFETY: ignoring a signal installs no handler.
     unsafe { signal(Signal::SIGXFSZ, SigHandler::SigIgn) }.unwrap();
     run("short-write", |root| async move {
@@ -23,7 +22,7 @@ fn a_write_cut_short_stops_the_log_and_what_was_acked_stays() {
             log.append(records(n, 1, 30_000), None).await.unwrap();
         }
         let written = log.stats().bytes;
-        // Files end in the middle of the next group, on a block.
+        // The limit falls on a block boundary in the middle of the next group.
         let (_, hard) = getrlimit(Resource::RLIMIT_FSIZE).unwrap();
         setrlimit(Resource::RLIMIT_FSIZE, written + 8192, hard).unwrap();
         let error = log.append(records(20, 10, 30_000), None).await.unwrap_err();
@@ -34,7 +33,7 @@ fn a_write_cut_short_stops_the_log_and_what_was_acked_stays() {
             reason.contains("only ") && reason.contains("were written"),
             "{reason}"
         );
-        // It says so, takes nothing more, and goes on with what was acked.
+        // The log reports the failure, refuses appends, and still serves the acked records.
         assert!(log.failed().is_some());
         let again = log.append(records(20, 1, 10), None).await;
         assert!(

@@ -40,7 +40,9 @@ pub(super) fn start(core: Rc<Core>, bulk: Arc<BulkServer>) {
             };
             apply(&core, &bulk, limits);
             // Whatever is set for copies.
-            narad_storage::removals_spare(Limits::protects_foreground(adaptive.under_way_bytes));
+            narad_storage::set_low_priority_removal(Limits::protects_foreground(
+                adaptive.under_way_bytes,
+            ));
             // A fixed limit counts at once. That does not end a window: while moves begin and end the
             // metadata changes all the time, and what happened in some milliseconds says little.
             let changed = std::pin::pin!(meta.changed());

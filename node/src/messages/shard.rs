@@ -11,7 +11,7 @@ use narad_core::ids::{
 use narad_core::leases::{Backlog, Run};
 use narad_core::manifest::{Manifest, SegmentId, SegmentState};
 use narad_core::retention::{Expiring, Retention};
-use narad_storage::{Batch, Installed, Record, RecordRef, StoredRecord};
+use narad_storage::{Batch, InstalledCopy, Record, RecordRef, StoredRecord};
 use narad_wire::error::WireFault;
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -453,7 +453,7 @@ pub enum ShardRequest {
         /// The copy.
         copy: CopyId,
         /// What is there.
-        installed: Installed,
+        installed: InstalledCopy,
     },
     /// Take an installed copy back, unless it is served.
     RollBack {

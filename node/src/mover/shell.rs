@@ -22,7 +22,7 @@ use narad_core::moves::Steer;
 use narad_core::moves::target::{
     Confirmed, OwnerLiveness, ProposeOutcome, SourceReport, TargetEffect, TargetInput,
 };
-use narad_storage::{Installed, Staging};
+use narad_storage::{InstalledCopy, Staging};
 use narad_wire::bulk::BulkStream;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -48,7 +48,7 @@ pub(super) struct MoveShell {
     permit: HandoffPermit,
     boost: PriorityBoost,
     /// The installed copy's description, sent to the shard once the flip is proposed.
-    installed: RefCell<Option<(CopyId, Installed)>>,
+    installed: RefCell<Option<(CopyId, InstalledCopy)>>,
     pub(super) interrupt: Interrupt,
     /// Bytes received by the copy in progress.
     pub(super) live_bytes: Cell<u64>,

@@ -43,8 +43,9 @@ impl Throttle {
     /// The gate for the writes of all throttled copies, updated to the current in-flight limit.
     pub(super) fn gate(&self) -> &Rc<WriteGate> {
         let max_bytes = self.in_flight_bytes();
-        self.gate.set_most_bytes(max_bytes);
-        self.gate.set_spares(Limits::protects_foreground(max_bytes));
+        self.gate.set_max_bytes(max_bytes);
+        self.gate
+            .set_low_priority(Limits::protects_foreground(max_bytes));
         &self.gate
     }
 

@@ -4,7 +4,7 @@
 //! shortage is told with the total for this node.
 
 use crate::units;
-use narad_storage::uring::{self, Refused};
+use narad_storage::uring::{self, UringError};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use std::fmt;
 
@@ -32,7 +32,7 @@ const _: () = assert!(COPIES_BYTES >= narad_storage::limits::HUGE_PAGES_FROM_BYT
 pub enum NoExecutor {
     /// io_uring is refused.
     #[error(transparent)]
-    Refused(Refused),
+    Refused(UringError),
     /// Too little memory may be locked.
     #[error("{0}")]
     Memory(Budget),
@@ -61,7 +61,7 @@ impl Budget {
         };
         match uring::check() {
             Ok(()) if budget.limit_bytes >= RUNTIME_MIN_BYTES => Ok(budget),
-            Ok(()) | Err(Refused::LockedMemory) => Err(NoExecutor::Memory(budget)),
+            Ok(()) | Err(UringError::LockedMemory) => Err(NoExecutor::Memory(budget)),
             Err(refused) => Err(NoExecutor::Refused(refused)),
         }
     }

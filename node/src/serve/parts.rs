@@ -82,7 +82,7 @@ impl Parts {
         memory: Budget,
         events: &Sender<Event>,
     ) -> Result<Self, ServeError> {
-        narad_wire::runtime::barrier::before_sleep(narad_storage::copies_go_on);
+        narad_wire::runtime::barrier::before_sleep(narad_storage::wake_copies);
         if let Err(error) = narad_storage::share_disk(dir.path()) {
             tracing::info!(%error, "copies let only this node's own durable writes go first, not those of others on its disk");
         }
@@ -286,7 +286,7 @@ fn start_bulk(
             .then_some(CopyPath::PreadSend)
             .or(ctx.config.moves.copy_path),
         disk_lock: ctx.pace.disk_lock.clone(),
-        schedule_read: |read| narad_storage::behind_appends(read),
+        schedule_read: |read| narad_storage::with_low_priority(read),
         block_bytes: narad_storage::block_bytes,
         ..BulkOptions::new(&ctx.config.data_dir)
     };

@@ -194,9 +194,9 @@ impl Partition {
     ) -> Result<ReadBatch, StorageError> {
         let lost = self.unread.borrow().is_lost(mono_ms(), at);
         if lost {
-            return self.log.read_around(at, count, left).await;
+            return self.log.read_skipping_bad_blocks(at, count, left).await;
         }
-        self.log.read_on(at, count, left).await
+        self.log.read_without_retry(at, count, left).await
     }
 
     /// Tells of a read at `at` that the disk refused.

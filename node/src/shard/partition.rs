@@ -19,7 +19,7 @@ use narad_core::ids::{CopyId, Offset, Origin, PartitionKey, RaftIndex, WalId, Wa
 use narad_core::leases::{LeaseTable, Run};
 use narad_core::moves::{AckRefusal, AppendRefusal, SourceInput, SourcePartition, StopReason};
 use narad_core::retention::Retention;
-use narad_storage::{AppendError, Appended, Batch, Log};
+use narad_storage::{AppendError, AppendedRange, Batch, Log};
 use narad_wire::error::WireFault;
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -214,7 +214,7 @@ impl Partition {
         self: &Rc<Self>,
         batch: Batch,
         origin: Option<Origin>,
-    ) -> Result<Appended, Unappended> {
+    ) -> Result<AppendedRange, Unappended> {
         if let Err(fault) = self.check_append() {
             return Err(Unappended::untouched(fault, batch.to_records()));
         }
@@ -305,7 +305,7 @@ impl Partition {
             }
             idle.await;
         }
-        self.log.settle().await;
+        self.log.wait_idle().await;
     }
 
     /// Reads without leases.

@@ -381,7 +381,7 @@ impl Partition {
         if report.unreadable {
             // Both give up the same blocks, or the digests would never match.
             const _: () = assert!(
-                narad_storage::limits::TRIM_BLOCK_BYTES
+                narad_storage::limits::PAGE_BYTES
                     == narad_wire::limits::BULK_BLOCK_MAX_BYTES as u64
             );
             self.ctx

@@ -17,7 +17,7 @@ use narad_core::ids::{
 use narad_core::manifest::InstallMark;
 use narad_core::meta::{Assignment, EpochEnd};
 use narad_core::routing::Sticky;
-use narad_storage::{Installed, Options, Wal};
+use narad_storage::{InstalledCopy, Options, Wal};
 use narad_wire::error::WireFault;
 use narad_wire::pool::PeerPool;
 use std::cell::{Cell, RefCell};
@@ -91,7 +91,7 @@ pub(crate) struct Shard {
     /// Real copies of this shard's partitions on the disk, as found at the start and changed since.
     pub(super) copies: RefCell<BTreeMap<CopyId, Option<InstallMark>>>,
     /// What the mover has installed and nobody has opened yet.
-    pub(super) installed: RefCell<BTreeMap<CopyId, Installed>>,
+    pub(super) installed: RefCell<BTreeMap<CopyId, InstalledCopy>>,
     /// Ended copies whose records above the salvage point are in the WAL already, with how they ended
     /// then.
     pub(super) salvaged: RefCell<HashMap<CopyId, EpochEnd>>,

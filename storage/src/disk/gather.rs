@@ -1,14 +1,14 @@
-//! Several pieces of memory that lie behind one another in a file, written by one request.
+//! Vectored writes: one request for several buffers that are consecutive in a file.
 //!
-//! A group of large batches is a dozen pieces. The runtime writes one piece a request; each costs the executor a task, a
-//! walk through the file system and a completion, and a group that took several requests a sync of its own. So an
-//! executor has a ring beside the runtime's for these: `IORING_OP_WRITEV`, told to the runtime through an eventfd.
+//! A group of large batches has about a dozen buffers. The runtime writes one buffer per request. Each request costs a
+//! task, a pass through the file system and a completion, and a group of several requests needs a separate sync. Each
+//! executor therefore has a second ring for `IORING_OP_WRITEV`, which signals completions through an eventfd.
 //!
-//! What this file keeps true: memory that the kernel may still read is held by the ring until the
-//! completion is there, whoever stops waiting, and the ring does not end before; requests under way are bounded; without a ring
-//! (an old kernel, no memory for it) the caller is told, and writes piece by piece.
+//! Invariants: the ring owns a request's buffers until its completion, even if the caller stops waiting, and outlives
+//! its requests. Requests in flight are bounded. Without a ring (old kernel, no memory) the caller is informed and
+//! writes buffer by buffer.
 
-use crate::limits::{GATHER_DEPTH, GATHER_END_LOOKS, GATHER_PIECES_MAX};
+use crate::limits::{GATHER_DEPTH, GATHER_PIECES_MAX, GATHER_SHUTDOWN_POLLS};
 use futures::channel::oneshot;
 use glommio::io::{BufferedFile, DmaBuffer};
 use io_uring::{IoUring, opcode, types};
@@ -22,19 +22,19 @@ use std::time::Duration;
 
 /// Bytes of an eventfd's counter.
 const COUNTER_BYTES: usize = 8;
-/// How often completions are looked for where nothing tells of them.
-const LOOK_EVERY: Duration = Duration::from_millis(1);
+/// The interval of polling for completions when the eventfd is unavailable.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The ring of one executor.
-struct Gather {
+struct GatherRing {
     ring: RefCell<IoUring>,
-    under_way: RefCell<Vec<Option<UnderWay>>>,
-    /// The kernel refused a request, which stands in the ring still: the ring is not entered any more.
-    refused: Cell<bool>,
+    in_flight: RefCell<Vec<Option<Request>>>,
+    /// After a failed submit the request stays queued in the ring, so the ring must not be entered again.
+    disabled: Cell<bool>,
 }
 
-/// What the kernel reads from, and who waits.
-struct UnderWay {
+/// A write in flight: its memory, and the channel to its caller.
+struct Request {
     /// Points into the buffers.
     pieces: Vec<iovec>,
     buffers: Vec<Rc<DmaBuffer>>,
@@ -42,15 +42,14 @@ struct UnderWay {
 }
 
 thread_local! {
-    /// The ring of the executor with this number; none where it could not be made. A thread may run one executor after the other.
-    static GATHER: RefCell<Option<(usize, Option<Rc<Gather>>)>> = const { RefCell::new(None) };
+    /// An executor's id and its ring, if one could be created. A thread may run several executors in sequence.
+    static GATHER: RefCell<Option<(usize, Option<Rc<GatherRing>>)>> = const { RefCell::new(None) };
 }
 
-/// Writes the buffers one behind the other from `pos` on, and says how many bytes were written. The file, the position and
-/// all lengths are as for one aligned write. `None`: there is no ring, or no room in it, or there are too many buffers, and
-/// nothing was done.
+/// Writes the buffers consecutively from `pos` and returns the bytes written. Position and lengths must be aligned.
+/// Returns `None`, with nothing written, if the ring is missing or full or the buffers are too many.
 ///
-/// Dropping the future does not end the write.
+/// Dropping the future does not cancel the write.
 pub(super) async fn write(
     file: RawFd,
     buffers: &[Rc<DmaBuffer>],
@@ -59,17 +58,17 @@ pub(super) async fn write(
     if buffers.len() > GATHER_PIECES_MAX {
         return None;
     }
-    let gather = of_executor()?;
+    let gather = executor_ring()?;
     let done = gather.start(file, buffers, pos)?;
     drop(gather);
-    // Whoever reaps ends with the executor, and this future with it.
+    // The reaping task lives as long as the executor, and so outlives this future.
     Some(
         done.await
             .unwrap_or_else(|_| Err(io::ErrorKind::Interrupted.into())),
     )
 }
 
-fn of_executor() -> Option<Rc<Gather>> {
+fn executor_ring() -> Option<Rc<GatherRing>> {
     let id = glommio::executor().id();
     GATHER.with_borrow_mut(|gather| {
         if let Some((of, ring)) = gather
@@ -77,7 +76,7 @@ fn of_executor() -> Option<Rc<Gather>> {
         {
             return ring.clone();
         }
-        let made = Gather::new()
+        let made = GatherRing::new()
             .inspect_err(|error| tracing::warn!(%error, "groups are written piece by piece"))
             .ok();
         *gather = Some((id, made.clone()));
@@ -85,24 +84,25 @@ fn of_executor() -> Option<Rc<Gather>> {
     })
 }
 
-impl Gather {
+impl GatherRing {
     fn new() -> io::Result<Rc<Self>> {
-        // Without interrupts where the kernel can: the executor enters it often, and before it sleeps.
+        // Cooperative task running avoids interrupts, and suffices because the executor enters the kernel often and
+        // before it sleeps. Old kernels lack it.
         let ring = IoUring::builder()
             .setup_coop_taskrun()
             .build(GATHER_DEPTH)
             .or_else(|_| IoUring::new(GATHER_DEPTH))?;
         let events = EventFd::from_flags(EfdFlags::EFD_CLOEXEC)?;
         ring.submitter().register_eventfd(events.as_raw_fd())?;
-        let mut under_way = Vec::new();
-        under_way.resize_with(GATHER_DEPTH as usize, || None);
+        let mut in_flight = Vec::new();
+        in_flight.resize_with(GATHER_DEPTH as usize, || None);
         let gather = Rc::new(Self {
             ring: RefCell::new(ring),
-            under_way: RefCell::new(under_way),
-            refused: Cell::new(false),
+            in_flight: RefCell::new(in_flight),
+            disabled: Cell::new(false),
         });
         let events = std::os::fd::OwnedFd::from(events).into_raw_fd();
-        // SAFETY: an open descriptor that nobody else has from here on; the ring keeps its own reference.
+        // SAFETY: the descriptor is open and has no other owner; the ring keeps its own reference.
         let events = unsafe { BufferedFile::from_raw_fd(events) };
         glommio::spawn_local(reap(Rc::downgrade(&gather), events)).detach();
         Ok(gather)
@@ -114,18 +114,18 @@ impl Gather {
         buffers: &[Rc<DmaBuffer>],
         pos: u64,
     ) -> Option<oneshot::Receiver<io::Result<usize>>> {
-        if self.refused.get() {
+        if self.disabled.get() {
             return None;
         }
-        let mut under_way = self.under_way.borrow_mut();
-        let at = under_way.iter().position(Option::is_none)?;
+        let mut in_flight = self.in_flight.borrow_mut();
+        let at = in_flight.iter().position(Option::is_none)?;
         let (done, receiver) = oneshot::channel();
         let buffers = buffers.to_vec();
         let pieces = buffers.iter().map(|buffer| iovec {
             iov_base: buffer.as_ptr().cast_mut().cast(),
             iov_len: buffer.len(),
         });
-        let request = UnderWay {
+        let request = Request {
             pieces: pieces.collect(),
             buffers,
             done,
@@ -135,10 +135,10 @@ impl Gather {
             .offset(pos)
             .build()
             .user_data(at as u64);
-        under_way[at] = Some(request);
+        in_flight[at] = Some(request);
         let mut ring = self.ring.borrow_mut();
-        // SAFETY: the list of pieces and the buffers that it names are in `under_way` until the completion was
-        // seen; nobody writes to a buffer that is shared.
+        // SAFETY: the iovecs and their buffers stay in `in_flight` until the completion, and a shared buffer is never
+        // modified.
         let pushed = unsafe { ring.submission().push(&entry) };
         assert!(
             pushed.is_ok(),
@@ -149,20 +149,20 @@ impl Gather {
             return Some(receiver);
         }
         tracing::warn!(?submitted, "groups are written piece by piece");
-        self.refused.set(true);
-        under_way[at] = None;
+        self.disabled.set(true);
+        in_flight[at] = None;
         None
     }
 
-    /// Takes notice of what is complete.
+    /// Delivers all available completions.
     fn drain(&self) {
         let mut ring = self.ring.borrow_mut();
         for completion in ring.completion() {
             let at = usize::try_from(completion.user_data()).expect("it was an index");
-            let Some(request) = self.under_way.borrow_mut()[at].take() else {
+            let Some(request) = self.in_flight.borrow_mut()[at].take() else {
                 unreachable!("a request completes once");
             };
-            // Whoever waits takes the memory back.
+            // Release the buffers first, so that the caller can reclaim them.
             drop((request.pieces, request.buffers));
             let result = completion.result();
             let _ = request.done.send(match usize::try_from(result) {
@@ -173,12 +173,12 @@ impl Gather {
     }
 
     fn is_idle(&self) -> bool {
-        self.under_way.borrow().iter().all(Option::is_none)
+        self.in_flight.borrow().iter().all(Option::is_none)
     }
 }
 
-/// Tells whoever waits, until the ring is gone.
-async fn reap(gather: Weak<Gather>, events: BufferedFile) {
+/// Delivers completions until the ring is dropped.
+async fn reap(gather: Weak<GatherRing>, events: BufferedFile) {
     loop {
         let read = events.read_at(0, COUNTER_BYTES).await;
         let Some(gather) = gather.upgrade() else {
@@ -189,42 +189,42 @@ async fn reap(gather: Weak<Gather>, events: BufferedFile) {
             continue;
         };
         tracing::error!(%error, "groups are written piece by piece: nothing tells of completions");
-        gather.refused.set(true);
+        gather.disabled.set(true);
         while !gather.is_idle() {
-            glommio::timer::sleep(LOOK_EVERY).await;
+            glommio::timer::sleep(POLL_INTERVAL).await;
             gather.drain();
         }
         return;
     }
 }
 
-impl Drop for Gather {
+impl Drop for GatherRing {
     fn drop(&mut self) {
-        // Whoever read that is gone, or about to go.
+        // The eventfd's reader has ended or is about to.
         let _ = self.ring.get_mut().submitter().unregister_eventfd();
-        // Not by entering the ring: a request that was refused would go with it.
-        for _ in 0..GATHER_END_LOOKS {
+        // Poll instead of entering the ring, which would submit a request left by a failed submit.
+        for _ in 0..GATHER_SHUTDOWN_POLLS {
             self.drain();
             if self.is_idle() {
                 return;
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
-        // A disk that does not answer: the kernel may read that memory for as long as the process lives.
+        // The disk hangs. Leak the buffers, because the kernel may still read them.
         tracing::error!("a write has not ended with its executor");
-        std::mem::forget(self.under_way.take());
+        std::mem::forget(self.in_flight.take());
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limits::TRIM_BLOCK_BYTES;
+    use crate::limits::PAGE_BYTES;
     use glommio::LocalExecutorBuilder;
     use glommio::io::{DmaFile, OpenOptions};
     use std::path::Path;
 
-    const PIECE: usize = TRIM_BLOCK_BYTES as usize;
+    const PIECE: usize = PAGE_BYTES as usize;
 
     fn pieces(count: usize, salt: usize) -> Vec<Rc<DmaBuffer>> {
         let piece = |number: usize| {
@@ -253,7 +253,7 @@ mod tests {
         let at = path.clone();
         run(async move || {
             let file = Rc::new(file(&at).await);
-            // More than there is room for: those are refused, and nothing is written for them.
+            // Writes beyond the ring's depth are refused and write nothing.
             let count = GATHER_DEPTH as usize + 8;
             let writes = (0..count).map(async |number| {
                 let buffers = pieces(3, number);
@@ -268,7 +268,7 @@ mod tests {
             assert_eq!((whole, count - whole), (GATHER_DEPTH as usize, 8));
             let too_many = pieces(GATHER_PIECES_MAX + 1, 0);
             assert!(write(file.as_raw_fd(), &too_many, 0).await.is_none());
-            // There is room again.
+            // The ring has room again.
             let again = write(file.as_raw_fd(), &pieces(3, 0), 0).await;
             assert_eq!(again.unwrap().unwrap(), 3 * PIECE);
         });
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn the_system_s_error_is_told_and_a_second_executor_of_a_thread_has_a_ring_of_its_own() {
+    fn os_errors_are_returned_and_each_executor_of_a_thread_has_its_own_ring() {
         let dir = crate::temp_dir();
         let path = dir.path().join("read-only");
         std::fs::write(&path, [0; 4096]).unwrap();
@@ -302,19 +302,19 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_nobody_waits_for_any_more_ends_before_its_memory_does() {
+    fn an_abandoned_write_ends_before_its_memory_is_freed() {
         let dir = crate::temp_dir();
         let path = dir.path().join("dropped");
         let at = path.clone();
         run(async move || {
             let file = file(&at).await;
             let buffers = pieces(64, 7);
-            let held = Rc::downgrade(&buffers[0]);
+            let weak = Rc::downgrade(&buffers[0]);
             let mut waiting = Box::pin(write(file.as_raw_fd(), &buffers, 0));
             assert!(futures::poll!(&mut waiting).is_pending());
             drop(waiting);
             drop(buffers);
-            assert!(held.upgrade().is_some(), "the ring holds it");
+            assert!(weak.upgrade().is_some(), "the ring holds it");
             file.close().await.unwrap();
         });
         assert_eq!(std::fs::read(&path).unwrap()[63 * PIECE..], vec![70; PIECE]);

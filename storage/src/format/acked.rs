@@ -1,7 +1,6 @@
-//! The file of ranges acked above the frontier: two slots, of which the newest intact one counts.
+//! The `acked` file: the ranges acked above the frontier, in two slots.
 //!
-//! What this file keeps true: a slot is bound to its copy; one that cannot be read says nothing, so its records are
-//! delivered again.
+//! Invariants: a slot is bound to its copy. An unreadable slot is ignored, so its records are delivered again.
 
 use super::list::MAX_END;
 use super::segment::Owner;
@@ -25,17 +24,17 @@ const RANGE_BYTES: usize = 16;
 
 const _: () = assert!(HEADER_BYTES + ACKED_AHEAD_MAX * RANGE_BYTES + 4 <= ACKED_SLOT_BYTES);
 
-/// One slot.
+/// The content of one slot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Acked {
-    /// Counts the writes from 1; the slot with the higher one is newer.
+    /// Counts the saves, from 1.
     pub generation: u64,
-    /// In offset order, apart from each other.
+    /// Disjoint and non-adjacent, in offset order.
     pub ranges: Vec<Run>,
 }
 
 impl Acked {
-    /// The bytes with which the slot begins.
+    /// Encodes the used part of the slot.
     #[must_use]
     pub fn encode(&self, owner: Owner, epoch: Epoch) -> Vec<u8> {
         assert!(

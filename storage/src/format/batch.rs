@@ -1,23 +1,22 @@
-//! Records that belong together: in memory as they lie in a frame on the disk.
+//! A batch of records, held in memory in the encoding of a frame's payload.
 //!
-//! What this file keeps true: a batch holds exactly the payload that its frame will have, so that appending
-//! it copies no record once more; a large one lies in aligned memory with room for the frame's header in
-//! front, and is written from there; a record taken out of a batch keeps the batch's memory alive.
+//! Invariants: a batch holds exactly its frame's payload, so an append encodes nothing again. A large batch lies in
+//! aligned memory with room for the frame header and is written in place. A [`StoredRecord`] keeps its batch alive.
 
 use super::crc;
 use super::record::{Record, RecordRef, Records, head_len, put_head};
-use crate::aligned::Aligned;
+use crate::aligned::AlignedBuf;
 use crate::limits::{
-    COMBINE_MIN_BYTES, CRC_STEP_BYTES, DIRECT_MIN_BYTES, FRAME_HEADER_BYTES, RECORD_HEAD_BYTES,
-    TRIM_BLOCK_BYTES,
+    COMBINE_MIN_BYTES, CRC_STEP_BYTES, DIRECT_MIN_BYTES, FRAME_HEADER_BYTES, PAGE_BYTES,
+    RECORD_HEAD_BYTES,
 };
 use narad_core::ids::WallMs;
 use std::sync::Arc;
 
-/// Bytes of the time behind the last record.
+/// Bytes of the store time that follows the last record.
 const STAMP_BYTES: usize = 8;
 
-/// Records in the order in which they will be in the log. Made record by record, or from a vector.
+/// Records in log order. Built record by record or from a vector.
 #[derive(Debug, Default)]
 pub struct Batch {
     bytes: Bytes,
@@ -42,7 +41,7 @@ enum Bytes {
     /// The payload.
     Heap(Vec<u8>),
     /// Room for a header, the payload, and room for padding.
-    Aligned(Aligned),
+    Aligned(AlignedBuf),
 }
 
 impl Default for Bytes {
@@ -60,7 +59,7 @@ impl Batch {
         let bytes = if payload < DIRECT_MIN_BYTES {
             Bytes::Heap(Vec::with_capacity(payload + STAMP_BYTES))
         } else {
-            Bytes::Aligned(Aligned::new(room(payload + STAMP_BYTES)))
+            Bytes::Aligned(AlignedBuf::new(buffer_bytes(payload + STAMP_BYTES)))
         };
         Self {
             bytes,
@@ -69,7 +68,7 @@ impl Batch {
         }
     }
 
-    /// The records of a frame's payload, copied; ends early at a malformed one.
+    /// Copies and indexes a frame's payload; stops at a malformed record.
     pub(crate) fn decode(payload: &[u8], first_time: WallMs, count: u32) -> Self {
         // A record has at least three bytes.
         let at_most = (count as usize).min(payload.len() / 3);
@@ -92,14 +91,14 @@ impl Batch {
                 batch.stored = stamp.map(u64::from_le_bytes).map(WallMs);
                 return batch;
             };
-            batch.note(start, &record);
+            batch.index_record(start, &record);
         }
     }
 
     /// Adds a record.
     ///
     /// # Panics
-    /// When the batch grows beyond 4 GiB; whoever takes records from others bounds them far below.
+    /// When the batch is stamped already, or grows beyond 4 GiB; callers limit batches far below that.
     pub fn push(&mut self, record: RecordRef<'_>) {
         assert!(self.stored.is_none(), "a stamped batch is complete");
         if self.count == 0 {
@@ -108,14 +107,14 @@ impl Batch {
         let start = self.payload_len;
         let head_len = head_len(record, self.first_time);
         self.reserve(head_len + record.bytes());
-        put_head(record, self.first_time, self.next(head_len));
+        put_head(record, self.first_time, self.extend(head_len));
         if let Some(key) = record.key {
             self.put(key);
         }
         self.put(record.value);
-        self.note(start, &record);
-        while self.sums_up() && self.payload_len - self.crc_at >= CRC_STEP_BYTES {
-            // Soon after it was copied, while the processor has it at hand.
+        self.index_record(start, &record);
+        while self.has_running_crc() && self.payload_len - self.crc_at >= CRC_STEP_BYTES {
+            // Checksum the bytes while they are still in the CPU cache.
             let next = self.crc_at + CRC_STEP_BYTES;
             let step = &self.payload()[self.crc_at..next];
             (self.crc, self.crc_at) = (crc32c::crc32c_append(self.crc, step), next);
@@ -134,12 +133,12 @@ impl Batch {
         self
     }
 
-    /// Whether its checksum is made while it is filled.
-    fn sums_up(&self) -> bool {
+    /// Whether the checksum is computed while the batch is filled.
+    fn has_running_crc(&self) -> bool {
         matches!(&self.bytes, Bytes::Aligned(aligned) if aligned.bytes().len() > COMBINE_MIN_BYTES)
     }
 
-    fn note(&mut self, start: usize, record: &RecordRef<'_>) {
+    fn index_record(&mut self, start: usize, record: &RecordRef<'_>) {
         if self.count > 0 {
             let start = u32::try_from(start).expect("a batch is far below 4 GiB");
             self.starts.push(start);
@@ -158,8 +157,8 @@ impl Batch {
         let Bytes::Aligned(aligned) = &mut self.bytes else {
             return;
         };
-        if room(self.payload_len + more) > aligned.bytes().len() {
-            let mut larger = Aligned::new(room(2 * self.payload_len + more));
+        if buffer_bytes(self.payload_len + more) > aligned.bytes().len() {
+            let mut larger = AlignedBuf::new(buffer_bytes(2 * self.payload_len + more));
             let used = FRAME_HEADER_BYTES..FRAME_HEADER_BYTES + self.payload_len;
             larger.bytes_mut()[used.clone()].copy_from_slice(&aligned.bytes()[used]);
             *aligned = larger;
@@ -172,12 +171,12 @@ impl Batch {
                 heap.extend_from_slice(bytes);
                 self.payload_len += bytes.len();
             }
-            Bytes::Aligned(_) => self.next(bytes.len()).copy_from_slice(bytes),
+            Bytes::Aligned(_) => self.extend(bytes.len()).copy_from_slice(bytes),
         }
     }
 
-    /// The next bytes of the payload, for which there is room; they count from now on.
-    fn next(&mut self, len: usize) -> &mut [u8] {
+    /// Extends the payload by `len` reserved bytes and returns them.
+    fn extend(&mut self, len: usize) -> &mut [u8] {
         let before = self.payload_len;
         self.payload_len += len;
         match &mut self.bytes {
@@ -216,7 +215,7 @@ impl Batch {
         self.largest
     }
 
-    /// The bytes that a frame with these records has behind its header.
+    /// The payload of the frame that holds these records.
     #[must_use]
     pub fn payload(&self) -> &[u8] {
         match &self.bytes {
@@ -245,7 +244,7 @@ impl Batch {
         (self.earliest, self.last_time)
     }
 
-    /// Memory that it takes, in bytes.
+    /// The memory in use, in bytes.
     pub(crate) fn memory(&self) -> usize {
         let bytes = match &self.bytes {
             Bytes::Heap(heap) => heap.capacity(),
@@ -254,7 +253,7 @@ impl Batch {
         size_of::<Self>() + bytes + self.starts.capacity() * size_of::<u32>()
     }
 
-    /// The record at this place, if there are so many.
+    /// The record at `index`.
     #[must_use]
     pub fn get(&self, index: usize) -> Option<RecordRef<'_>> {
         let start = match index.checked_sub(1) {
@@ -272,7 +271,7 @@ impl Batch {
         Records::new(self.payload(), self.first_time, count)
     }
 
-    /// Copies of the records, each with memory of its own.
+    /// Owned copies of the records.
     #[must_use]
     pub fn to_records(&self) -> Vec<Record> {
         self.iter().map(|record| record.to_record()).collect()
@@ -282,7 +281,7 @@ impl Batch {
         crc32c::crc32c_append(self.crc, &self.payload()[self.crc_at..])
     }
 
-    /// Checksum that goes on from `before` with the payload.
+    /// Continues the checksum `before` over the payload.
     pub(crate) fn crc(&self, before: u32) -> u32 {
         if self.payload_len < COMBINE_MIN_BYTES || self.crc_at == 0 {
             return crc32c::crc32c_append(before, self.payload());
@@ -290,17 +289,21 @@ impl Batch {
         crc::join(before, self.plain_crc(), self.payload_len)
     }
 
-    /// Whether it can be written from where it is.
+    /// Whether the batch can be written in place.
     pub(crate) const fn is_aligned(&self) -> bool {
         matches!(self.bytes, Bytes::Aligned(_))
     }
 
-    /// Takes the memory out to be written: the frame with this header and zeros behind it up to `len`
-    /// bytes. The batch has no records until [`Self::put_back`].
+    /// Takes the memory for a write: header, payload and zero padding, `len` bytes in all. The records are unavailable
+    /// until [`Self::put_back`].
     ///
     /// # Panics
-    /// When it is not aligned, or `len` is more than the frame and one block of padding.
-    pub(crate) fn take_frame(&mut self, header: &[u8; FRAME_HEADER_BYTES], len: usize) -> Aligned {
+    /// When the batch is not aligned, or `len` exceeds the frame and its padding.
+    pub(crate) fn take_frame(
+        &mut self,
+        header: &[u8; FRAME_HEADER_BYTES],
+        len: usize,
+    ) -> AlignedBuf {
         let Bytes::Aligned(mut aligned) = std::mem::take(&mut self.bytes) else {
             unreachable!("only an aligned batch is written from where it is");
         };
@@ -311,19 +314,19 @@ impl Batch {
         aligned
     }
 
-    pub(crate) fn put_back(&mut self, aligned: Aligned) {
+    pub(crate) fn put_back(&mut self, aligned: AlignedBuf) {
         self.bytes = Bytes::Aligned(aligned);
     }
 
-    /// Its memory was taken and did not come back.
-    pub(crate) fn is_gone(&self) -> bool {
+    /// Whether the memory was taken for a write and not returned.
+    pub(crate) fn has_lost_memory(&self) -> bool {
         matches!(&self.bytes, Bytes::Heap(heap) if heap.len() < self.payload_len)
     }
 }
 
-/// Memory for a frame with this payload, whatever the disk's block is.
-const fn room(payload: usize) -> usize {
-    (FRAME_HEADER_BYTES + payload).next_multiple_of(TRIM_BLOCK_BYTES as usize)
+/// The buffer size for a frame with this payload, on a disk of any block size.
+const fn buffer_bytes(payload: usize) -> usize {
+    (FRAME_HEADER_BYTES + payload).next_multiple_of(PAGE_BYTES as usize)
 }
 
 impl<'a> FromIterator<RecordRef<'a>> for Batch {
@@ -342,17 +345,17 @@ impl From<Vec<Record>> for Batch {
     }
 }
 
-/// One record of a log, in memory that it shares with its neighbours.
+/// One record of a log, which shares memory with the rest of its batch.
 #[derive(Clone, Debug)]
 pub struct StoredRecord {
     batch: Arc<Batch>,
     index: u32,
-    /// Asked for at every step on the way to a consumer, which would decode the record each time.
+    /// Cached, because every step towards a consumer needs it and would decode the record.
     content_len: u32,
 }
 
 impl StoredRecord {
-    /// The record at this place of the batch, if there are so many.
+    /// The record at `index` of the batch.
     #[must_use]
     pub fn new(batch: &Arc<Batch>, index: usize) -> Option<Self> {
         Some(Self {
@@ -365,7 +368,7 @@ impl StoredRecord {
     /// Time, key and value.
     ///
     /// # Panics
-    /// Never: the record was there when this was made, and a batch does not change while it is shared.
+    /// Never: the record existed at construction, and a shared batch does not change.
     #[must_use]
     pub fn get(&self) -> RecordRef<'_> {
         self.batch
@@ -373,13 +376,13 @@ impl StoredRecord {
             .expect("a shared batch does not change")
     }
 
-    /// When its partition stored it; releases before 0.3.0 did not note that.
+    /// When the partition stored the record; `None` in frames of releases before 0.3.0.
     #[must_use]
     pub fn stored(&self) -> Option<WallMs> {
         self.batch.stored
     }
 
-    /// A copy with memory of its own.
+    /// An owned copy.
     #[must_use]
     pub fn to_record(&self) -> Record {
         self.get().to_record()
@@ -391,9 +394,9 @@ impl StoredRecord {
         self.content_len as usize
     }
 
-    /// Memory that it keeps alive, shared with its neighbours, in bytes.
+    /// The memory of the whole batch that this record keeps alive, in bytes.
     #[must_use]
-    pub fn held_bytes(&self) -> usize {
+    pub fn retained_bytes(&self) -> usize {
         self.batch.memory()
     }
 }
@@ -413,17 +416,17 @@ impl PartialEq for StoredRecord {
 
 impl Eq for StoredRecord {}
 
-/// Lets go of memory that a few records would keep alive: where less than a quarter of a batch is in
-/// `records`, these get copies of their own. So what a reader holds is bounded by what it asked for.
-pub(crate) fn release_neighbours<K>(records: &mut [(K, StoredRecord)]) {
+/// Copies records out of their batch if they make up less than a quarter of it. The memory that a reader keeps alive is
+/// thus bounded by the size of its request.
+pub(crate) fn compact_sparse_batches<K>(records: &mut [(K, StoredRecord)]) {
     let mut rest = records;
     while let Some((_, first)) = rest.first() {
         let batch = first.batch.clone();
         let same = |(_, record): &&(K, StoredRecord)| Arc::ptr_eq(&record.batch, &batch);
         let count = rest.iter().take_while(same).count();
         let (run, after) = rest.split_at_mut(count);
-        let held: usize = run.iter().map(|(_, record)| record.bytes()).sum();
-        if 4 * (held + run.len() * RECORD_HEAD_BYTES) < batch.payload_len() {
+        let used_bytes: usize = run.iter().map(|(_, record)| record.bytes()).sum();
+        if 4 * (used_bytes + run.len() * RECORD_HEAD_BYTES) < batch.payload_len() {
             let own = Arc::new(Batch {
                 stored: batch.stored,
                 ..run.iter().map(|(_, record)| record.get()).collect()

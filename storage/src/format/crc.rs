@@ -1,16 +1,15 @@
-//! Checksums of bytes that lie one behind the other, from the checksums of the parts.
+//! Combines the CRC32Cs of consecutive byte ranges.
 //!
-//! What this file keeps true: joining two CRC32Cs gives what going over all bytes would give, in time that
-//! does not grow with them.
+//! Invariants: the result equals the CRC of all bytes, and the cost is logarithmic in their length.
 //!
-//! A CRC is the remainder of the bytes as a polynomial, so appending n bytes multiplies what stands before
-//! them by x^8n (Peterson and Brown, Cyclic Codes for Error Detection, 1961). Powers with exponents 2^k are
-//! made at compile time; n picks some of them.
+//! A CRC is the remainder of the bytes as a polynomial, so appending n bytes multiplies the earlier remainder by x^8n
+//! (Peterson and Brown, Cyclic Codes for Error Detection, 1961). The powers with exponents 2^k are computed at compile
+//! time, and the bits of n select among them.
 
 /// The Castagnoli polynomial without its highest term, lowest power of x in the highest bit.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 
-/// 1 in that order of bits.
+/// The polynomial 1 in the same bit order.
 const ONE: u32 = 1 << 31;
 
 /// log2 of the bits of a byte.
@@ -33,7 +32,7 @@ const POWERS: [u32; usize::BITS as usize + BYTE_SHIFT] = {
 const fn product(a: u32, b: u32) -> u32 {
     let (mut a, mut b, mut sum) = (a, b, 0);
     while a != 0 {
-        // All ones where the term is there.
+        // A mask of ones if the term is present.
         sum ^= b & ((a >> 31) as i32).wrapping_neg() as u32;
         b = (b >> 1) ^ (POLYNOMIAL & ((b & 1) as i32).wrapping_neg() as u32);
         a <<= 1;
@@ -41,9 +40,8 @@ const fn product(a: u32, b: u32) -> u32 {
     sum
 }
 
-/// CRC32C of bytes of which the first part has the sum `before` and the last `len` bytes have the sum
-/// `behind`.
-pub(crate) const fn join(before: u32, behind: u32, len: usize) -> u32 {
+/// The CRC32C of two consecutive parts with the CRCs `first` and `second`; `len` is the length of the second part.
+pub(crate) const fn join(first: u32, second: u32, len: usize) -> u32 {
     let mut shift = ONE;
     let mut left = len;
     let mut k = BYTE_SHIFT;
@@ -54,7 +52,7 @@ pub(crate) const fn join(before: u32, behind: u32, len: usize) -> u32 {
         left >>= 1;
         k += 1;
     }
-    product(shift, before) ^ behind
+    product(shift, first) ^ second
 }
 
 #[cfg(test)]
@@ -63,12 +61,12 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn nothing_behind_changes_nothing() {
+    fn an_empty_second_part_changes_nothing() {
         assert_eq!(join(0xe306_9283, 0, 0), 0xe306_9283);
     }
 
     #[test]
-    fn a_length_as_long_as_numbers_are_is_joined() {
+    fn a_very_long_second_part_is_joined() {
         let len = (1 << 40) + 12_345;
         assert_eq!(join(7, 9, len), crc32c::crc32c_combine(7, 9, len));
     }
@@ -81,9 +79,9 @@ mod tests {
             seed in any::<u32>(),
         ) {
             let (front, back) = bytes.split_at(at.index(bytes.len() + 1));
-            let before = crc32c::crc32c_append(seed, front);
-            let joined = join(before, crc32c::crc32c(back), back.len());
-            prop_assert_eq!(joined, crc32c::crc32c_append(before, back));
+            let first = crc32c::crc32c_append(seed, front);
+            let joined = join(first, crc32c::crc32c(back), back.len());
+            prop_assert_eq!(joined, crc32c::crc32c_append(first, back));
         }
     }
 }

@@ -1,7 +1,7 @@
-//! The frame: one write unit of a segment, N records behind one header.
+//! The frame: the write unit of a segment, several records after one header.
 //!
-//! What this file keeps true: a header is accepted only with its own CRC right, so its length can be
-//! trusted even when the payload is damaged; both CRCs are seeded with the segment's identity.
+//! Invariants: the header has its own CRC, so its length can be trusted even when the payload is damaged. Both CRCs are
+//! seeded with the segment's identity.
 
 use super::{put, u16_at, u32_at, u64_at};
 use crate::limits::{
@@ -17,7 +17,7 @@ const FLAG_ORIGIN: u16 = 1;
 /// Header of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrameHeader {
-    /// Bytes of records behind the header.
+    /// Length of the payload, in bytes.
     pub payload_len: u32,
     /// CRC32C of the payload, seeded with the segment's identity.
     pub payload_crc: u32,
@@ -31,7 +31,7 @@ pub struct FrameHeader {
     pub first_time: WallMs,
     /// Latest time of any record in the frame.
     pub last_time: WallMs,
-    /// Where a dispatched batch came from.
+    /// The WAL and sequence of a dispatched batch.
     pub origin: Option<Origin>,
 }
 
@@ -70,7 +70,7 @@ impl FrameHeader {
         bytes
     }
 
-    /// Reads a header; `None` unless it is one of the segment with this seed.
+    /// Reads a header; `None` unless it is intact and belongs to the segment with this seed.
     #[must_use]
     pub fn decode(bytes: &[u8], seed: u32) -> Option<Self> {
         if bytes.len() < FRAME_HEADER_BYTES || u32_at(bytes, 0) != FRAME_MAGIC {

@@ -1,8 +1,10 @@
-//! `segments.list`: what is known of every sealed segment, of the active one up to a checkpoint, and
-//! the re-dispatch marks up to there. Also the footer that a sealed segment carries: its sparse index.
+//! `segments.list` and segment footers.
 //!
-//! What this file keeps true: the list is replaced as a whole; it is believed as a whole or not at
-//! all, and without it everything in it can be computed again from the segments.
+//! The list describes every sealed segment, the active one up to a checkpoint, and the dispatch marks up to that point.
+//! The footer of a sealed segment holds its sparse index.
+//!
+//! Invariants: the list is replaced atomically, and trusted entirely or not at all. A scan of the segments can rebuild
+//! it.
 
 use super::segment::Owner;
 use super::{FormatError, put, u32_at, u64_at};
@@ -23,7 +25,7 @@ const FOOTER_HEAD: usize = 64;
 const POINT: usize = 24;
 const FLAG_ACTIVE: u32 = 1;
 
-/// What a scan of a segment up to some length adds up to.
+/// The totals of a segment up to some length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Totals {
     /// Bytes from the start of the file.
@@ -43,7 +45,7 @@ pub struct Totals {
 }
 
 impl Totals {
-    /// Nothing yet, of a segment that begins at `base`.
+    /// The totals of an empty segment that begins at `base`.
     #[must_use]
     pub const fn empty(base: Offset) -> Self {
         Self {
@@ -57,7 +59,7 @@ impl Totals {
         }
     }
 
-    /// The numbers are some that a segment which begins at `base` can have.
+    /// Whether a segment that begins at `base` can have these totals.
     #[must_use]
     pub const fn possible(&self, base: Offset) -> bool {
         base.0 <= self.end.0
@@ -74,13 +76,13 @@ pub(crate) const MAX_END: u64 = MAX_OFFSET + MAX_FRAME_RECORDS as u64;
 /// One segment in the list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ListEntry {
-    /// Which segment.
+    /// The segment.
     pub id: SegmentId,
-    /// Its sums up to its durable length.
+    /// The totals up to the durable length.
     pub totals: Totals,
-    /// Still written to: the file may hold more.
+    /// The segment takes appends, so its file may hold more than the totals cover.
     pub active: bool,
-    /// When its last record was stored, at the latest; 0: a release wrote the list that did not note it.
+    /// An upper bound on the store time of the last record; 0 if an old release wrote the list.
     pub stored: WallMs,
 }
 
@@ -90,7 +92,7 @@ pub type Marks = BTreeMap<WalId, (WalSeq, Offset)>;
 /// The whole list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentList {
-    /// Whose list it is.
+    /// The partition or WAL.
     pub owner: Owner,
     /// Epoch of the copy.
     pub epoch: Epoch,
@@ -100,7 +102,7 @@ pub struct SegmentList {
     pub marks: Marks,
 }
 
-/// Drops the marks that were not used for longest, down to the bound.
+/// Evicts the least recently used marks beyond [`MAX_MARKS`].
 pub fn bound_marks(marks: &mut Marks) {
     while marks.len() > MAX_MARKS {
         let Some(oldest) = marks.iter().min_by_key(|(_, m)| m.1).map(|(wal, _)| *wal) else {
@@ -243,8 +245,8 @@ pub struct IndexPoint {
     pub time_before: WallMs,
 }
 
-/// Bytes of a footer: the sparse index of one sealed segment. It stands behind the segment's durable
-/// length, belongs to this node alone and is never copied.
+/// Encodes the sparse index of a sealed segment. The footer follows the durable length, is local to this node and is
+/// never copied.
 #[must_use]
 pub fn encode_footer(seed: u32, durable_len: u64, points: &[IndexPoint]) -> Vec<u8> {
     let mut bytes = vec![0; FOOTER_HEAD + points.len() * POINT + 4];
@@ -264,7 +266,7 @@ pub fn encode_footer(seed: u32, durable_len: u64, points: &[IndexPoint]) -> Vec<
     bytes
 }
 
-/// Length of the footer that begins with these bytes, if one does.
+/// The length of the footer that starts with `head`; `None` if these bytes start no footer.
 #[must_use]
 pub fn footer_len(head: &[u8]) -> Option<usize> {
     if head.len() < FOOTER_HEAD || &head[..8] != FOOTER_MAGIC {
@@ -275,8 +277,8 @@ pub fn footer_len(head: &[u8]) -> Option<usize> {
         .checked_add(FOOTER_HEAD + 4)
 }
 
-/// Reads a footer; `None` when it is missing, damaged or of another segment or length, in which case
-/// the index is made again from the segment.
+/// Reads a footer. `None` if it is missing, damaged, or of another segment or length; the index is then rebuilt from
+/// the segment.
 #[must_use]
 pub fn decode_footer(bytes: &[u8], seed: u32, durable_len: u64) -> Option<Vec<IndexPoint>> {
     if bytes.len() < FOOTER_HEAD + 4 || &bytes[..8] != FOOTER_MAGIC {

@@ -1,7 +1,7 @@
-//! The partition meta file: two slots, of which the newest intact one counts.
+//! The `meta` file of a partition or WAL, in two slots.
 //!
-//! What this file keeps true: a torn write of one slot leaves the other; a slot is bound to its copy,
-//! so a meta file that was moved by hand is not believed.
+//! Invariants: a torn write of one slot leaves the other intact. A slot names its owner, so a misplaced file is not
+//! trusted.
 
 use super::list::MAX_END;
 use super::segment::Owner;
@@ -30,14 +30,14 @@ const CURSORS_AT: usize = 116;
 const CURSOR_BYTES: usize = 36;
 const _: () = assert!(CURSORS_AT + CHILDREN_MAX * CURSOR_BYTES <= CRC_AT);
 
-/// What a partition (or WAL) remembers besides its records.
+/// The state of a partition or WAL besides its records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Meta {
-    /// Whose it is.
+    /// The partition or WAL.
     pub owner: Owner,
     /// Epoch of the copy.
     pub epoch: Epoch,
-    /// Counts the writes; the slot with the higher one is newer.
+    /// Counts the saves; the slot with the higher generation is newer.
     pub generation: u64,
     /// Retention's lower bound.
     pub start: Offset,
@@ -92,7 +92,7 @@ impl Meta {
         FORMAT.encode(self.generation, &bytes, &body)
     }
 
-    /// A whole file that has this slot alone.
+    /// A whole file with only this slot in use.
     pub(crate) fn encode_file(&self) -> Vec<u8> {
         let (mut file, slot) = (vec![0; 2 * META_SLOT_BYTES], self.encode());
         put(&mut file, FORMAT.position(&slot) as usize, &slot);

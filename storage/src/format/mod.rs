@@ -1,7 +1,6 @@
-//! The bytes of every file, read and written nowhere else. `FORMAT.md` has the tables.
+//! Encoding and decoding of the on-disk structures. `FORMAT.md` has the tables.
 //!
-//! What this module keeps true: all integers are little-endian, every structure carries a CRC32C,
-//! and decoding never panics whatever the bytes are.
+//! Invariants: integers are little-endian, every structure carries a CRC32C, and decoding never panics.
 
 pub mod acked;
 pub mod batch;
@@ -38,7 +37,7 @@ pub(crate) fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
 /// Why a structure on the disk is not usable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FormatError {
-    /// Not this structure, or its checksum is wrong.
+    /// The bytes are not this structure, or fail its checks.
     Damaged(&'static str),
     /// Written by a newer version.
     Newer(u32),

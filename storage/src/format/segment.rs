@@ -1,8 +1,7 @@
-//! Identity and header of a segment file, and its name.
+//! The identity, header and file name of a segment.
 //!
-//! What this file keeps true: a segment's identity follows from its directory and file name as well
-//! as from its header, so frames stay verifiable when the header is damaged; the identity seeds every
-//! CRC of the segment.
+//! Invariants: the identity follows from the directory and file name as well as from the header, so frames stay
+//! verifiable when the header is damaged. The identity seeds every frame and footer CRC.
 
 use super::{FormatError, put, u32_at, u64_at};
 use crate::limits::{FORMAT_VERSION, MAX_OFFSET, MAX_SEGMENTS, SEGMENT_HEADER_BYTES};
@@ -13,7 +12,7 @@ use std::fmt;
 const MAGIC: &[u8; 8] = b"NARADSEG";
 const _: () = assert!(MAX_SEGMENTS > 1);
 
-/// What a segment belongs to.
+/// The log to which a segment belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
     /// The log of a partition.
@@ -69,9 +68,9 @@ impl fmt::Display for Owner {
 /// Identity of one segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentIdent {
-    /// What it belongs to.
+    /// The partition or WAL.
     pub owner: Owner,
-    /// Its name.
+    /// Base offset and epoch, as in the file name.
     pub id: SegmentId,
 }
 
@@ -101,11 +100,11 @@ impl fmt::Display for SegmentIdent {
 /// Header of a segment file: the first [`SEGMENT_HEADER_BYTES`] bytes, padded to a whole block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentHeader {
-    /// Whose segment it is.
+    /// The segment's identity.
     pub ident: SegmentIdent,
-    /// Logical block of the disk on which it was made, in bytes.
+    /// Logical block size of the disk on which the segment was created, in bytes.
     pub block: u32,
-    /// When it was made, milliseconds since the Unix epoch. For people only.
+    /// Creation time, in milliseconds since the Unix epoch. Informational only.
     pub created_ms: u64,
 }
 
@@ -163,7 +162,7 @@ pub fn file_name(id: SegmentId) -> String {
     format!("{:020}-{}.seg", id.base.0, id.epoch.0)
 }
 
-/// Reads a segment's file name; `None` when it is not one.
+/// Parses a segment's file name; `None` for any other name.
 #[must_use]
 pub fn parse_file_name(name: &str) -> Option<SegmentId> {
     let (base, epoch) = name.strip_suffix(".seg")?.split_once('-')?;

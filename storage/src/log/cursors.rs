@@ -1,6 +1,6 @@
-//! What a log keeps for the children of its topic.
+//! The cursors of a topic's children in one partition's log.
 //!
-//! What this file keeps true: cursors are saved in one slot with a durable end that covers them.
+//! Invariants: cursors are saved in the same slot as a durable end that covers them.
 
 use super::Log;
 use crate::error::StorageError;
@@ -31,7 +31,7 @@ impl Log {
         state.cursors = cursors;
     }
 
-    /// Replaces or adds one.
+    /// Replaces or adds the cursor of one attachment.
     pub fn set_cursor(&self, cursor: Cursor) {
         let mut cursors = self.cursors();
         match cursors.iter_mut().find(|old| old.epoch == cursor.epoch) {
@@ -59,8 +59,8 @@ impl Log {
         Ok(low)
     }
 
-    /// Takes back the acks of records that a child still lacks, so that a salvage does not skip them. Each child comes
-    /// with the time since which it is owed records, which counts where this copy has no cursor for it.
+    /// Takes back the acks of records that a child has not received, so that a salvage includes them. For a child
+    /// without a cursor in this copy, the given time says from when it is owed records.
     ///
     /// # Errors
     /// The disk's error.
@@ -87,16 +87,16 @@ impl Log {
         Ok(())
     }
 
-    /// About how many bytes the records from an offset on take: those of one segment count as equally large.
+    /// Estimates the bytes of the records from `from` on, assuming equal sizes within a segment.
     #[must_use]
     pub fn bytes_from(&self, from: Offset) -> u64 {
         let state = self.0.state.borrow();
-        let behind = state
+        let later = state
             .segments
             .iter()
             .rev()
             .take_while(|segment| segment.totals.end > from);
-        behind
+        later
             .map(|segment| {
                 let all = segment
                     .totals
@@ -115,6 +115,6 @@ impl Log {
     /// # Errors
     /// The disk's error.
     pub async fn is_near_reserve(&self) -> Result<bool, StorageError> {
-        Ok(self.0.spare_bytes().await? < self.0.options.extent_bytes)
+        Ok(self.0.usable_bytes().await? < self.0.options.extent_bytes)
     }
 }

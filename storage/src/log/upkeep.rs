@@ -1,4 +1,4 @@
-//! What is done to a log beside appends and reads: retention, and reading segments again.
+//! Retention and scrubbing of a log.
 
 use super::Log;
 use crate::error::StorageError;
@@ -8,12 +8,13 @@ use narad_core::manifest::SegmentId;
 use narad_core::retention::Expiring;
 
 impl Log {
-    /// Deletes the segments that lie wholly below `end`, the active one too. Returns how many records went.
+    /// Deletes the segments that lie wholly below `end`, including the active one. Returns the number of offsets
+    /// deleted.
     ///
     /// # Errors
     /// The disk's error.
     pub async fn delete_before(&self, end: narad_core::ids::Offset) -> Result<u64, StorageError> {
-        let _kept = self.pin(end);
+        let _pin = self.pin(end);
         self.0
             .seal_if(|_, active| active.id.base < end && active.totals.end <= end)
             .await;
@@ -26,17 +27,17 @@ impl Log {
         self.0.durable_files(self.start())
     }
 
-    /// Notes that everything appended so far was stored by `now`. What was never stamped is never too old.
+    /// Records that all appends so far were stored by `now`. Records without a stamp never expire by age.
     pub fn stamp(&self, now: WallMs) {
         self.0.stamp(now);
     }
 
-    /// Deletes whole segments from the front: those that were stored before a time, and the oldest sealed ones while
-    /// the log is larger than `max_bytes`. Pinned and hidden records stay. Returns how many offsets went.
+    /// Deletes whole segments from the front: those stored before `stored_before`, and the oldest sealed ones while the
+    /// log exceeds `max_bytes`. Pinned and hidden records stay. Returns the number of offsets deleted.
     ///
     /// # Errors
-    /// The disk's error; what is left over is removed at the next open. [`StorageError::Closed`]: the log has
-    /// been closed or has stopped, and nothing was deleted.
+    /// The disk's error; the next open removes leftover files. [`StorageError::Closed`]: the log has stopped or was
+    /// closed, and nothing was deleted.
     pub async fn retain(
         &self,
         stored_before: Option<WallMs>,
@@ -45,12 +46,12 @@ impl Log {
         self.0.retain(stored_before, max_bytes).await
     }
 
-    /// What [`Self::retain`] would delete once nothing is pinned.
+    /// The records that [`Self::retain`] would delete if nothing were pinned.
     #[must_use]
     pub fn expiring(&self, stored_before: Option<WallMs>, max_bytes: Option<u64>) -> Expiring {
         let state = self.0.state.borrow();
-        let going = state.expiring(stored_before, max_bytes, state.hwm());
-        let end = going.last().map_or(state.start, |last| last.totals.end);
+        let expired = state.expiring(stored_before, max_bytes, state.hwm());
+        let end = expired.last().map_or(state.start, |last| last.totals.end);
         let acked = state.acked.iter().map(|run| {
             run.to
                 .min(end)
@@ -60,13 +61,13 @@ impl Log {
         Expiring {
             records: end.0.saturating_sub(state.start.0),
             unread: end.0.saturating_sub(state.frontier.0) - acked.sum::<u64>(),
-            bytes: going.iter().map(|segment| segment.totals.len).sum(),
+            bytes: expired.iter().map(|segment| segment.totals.len).sum(),
         }
     }
 
-    /// Reads every sealed segment once, at no more than `bytes_per_s`, and compares it with its digest. A
-    /// segment that has decayed is described as it is from then on: its damaged records count as
-    /// missing, and a move copies it as it is. May be dropped at any time.
+    /// Reads every sealed segment at no more than `bytes_per_s` and checks its digest. A corrupt segment gets new
+    /// totals: its damaged records count as missing, and a move copies it as it is. The future may be dropped at any
+    /// time.
     ///
     /// # Errors
     /// The disk's error; [`StorageError::Closed`] when the log has been closed or has stopped meanwhile.
@@ -74,8 +75,8 @@ impl Log {
         self.0.scrub(bytes_per_s).await
     }
 
-    /// The same for one segment, at full speed; the active one is sealed for it. Damage that was known is reported too.
-    /// Blocks that the disk refuses, while it answers for others, count as zeros.
+    /// Scrubs one segment at full speed, sealing it first if it is active. Known damage is reported too. Unreadable
+    /// blocks count as zeros, provided that the disk reads other blocks.
     ///
     /// # Errors
     /// As [`Self::scrub`].

@@ -1,10 +1,9 @@
-//! `narad dump`: one file, for people.
+//! `narad dump`: prints one file in readable form.
 //!
-//! What this file keeps true: any file is described as far as it can be read; damage is printed where it
-//! stands.
+//! Invariants: a file is printed as far as it can be read, with damage shown at its position.
 
 use super::{owner_of, scan};
-use crate::disk::read_small_now;
+use crate::disk::read_small_blocking;
 use crate::error::StorageError;
 use crate::format::list::SegmentList;
 use crate::format::meta::Meta;
@@ -23,7 +22,7 @@ const SHOWN_BYTES: usize = 80;
 /// Describes a segment, meta, list, identity or staged manifest file.
 ///
 /// # Errors
-/// The disk's error, or that of `out`.
+/// The disk's error, or a write error of `out`.
 pub fn dump(path: &Path, out: &mut dyn Write) -> Result<(), StorageError> {
     let fail = |e| StorageError::io("dump", path, e);
     let mut head = [0; 8];
@@ -37,7 +36,7 @@ pub fn dump(path: &Path, out: &mut dyn Write) -> Result<(), StorageError> {
         b"NARADLST" => dump_list(path, out).map_err(fail),
         _ if path.extension().is_some_and(|e| e == "seg") => dump_segment(path, out),
         _ if path.extension().is_some_and(|e| e == "json") => {
-            let bytes = read_small_now(path, MAX_LIST_BYTES).map_err(fail)?;
+            let bytes = read_small_blocking(path, MAX_LIST_BYTES).map_err(fail)?;
             let bytes = bytes.unwrap_or_default();
             writeln!(out, "{}", bytes.escape_ascii()).map_err(fail)
         }
@@ -49,7 +48,7 @@ pub fn dump(path: &Path, out: &mut dyn Write) -> Result<(), StorageError> {
 }
 
 fn dump_meta(path: &Path, out: &mut dyn Write) -> io::Result<()> {
-    let bytes = read_small_now(path, 2 * META_SLOT_BYTES)?.unwrap_or_default();
+    let bytes = read_small_blocking(path, 2 * META_SLOT_BYTES)?.unwrap_or_default();
     for slot in 0..2 {
         let bytes = bytes.get(slot * META_SLOT_BYTES..).unwrap_or(&[]);
         match Meta::decode(bytes) {
@@ -61,7 +60,7 @@ fn dump_meta(path: &Path, out: &mut dyn Write) -> io::Result<()> {
 }
 
 fn dump_list(path: &Path, out: &mut dyn Write) -> io::Result<()> {
-    let bytes = read_small_now(path, MAX_LIST_BYTES)?.unwrap_or_default();
+    let bytes = read_small_blocking(path, MAX_LIST_BYTES)?.unwrap_or_default();
     match SegmentList::decode(&bytes) {
         Ok(list) => {
             writeln!(out, "list of {}, epoch {}", list.owner, list.epoch)?;
@@ -163,13 +162,13 @@ fn dump_event(file: &File, event: &ScanEvent, out: &mut dyn Write) -> io::Result
             file.read_exact_at(&mut payload, pos + FRAME_HEADER_BYTES as u64)?;
             let records = Records::new(&payload, header.first_time, header.record_count);
             for (i, record) in records.enumerate() {
-                let key = record.key.map_or(String::from("-"), shown);
+                let key = record.key.map_or(String::from("-"), abbreviate);
                 writeln!(
                     out,
                     "  {} time {} key {key} value {} ({} bytes)",
                     header.base.plus(i as u64),
                     record.time,
-                    shown(record.value),
+                    abbreviate(record.value),
                     record.value.len()
                 )?;
             }
@@ -189,7 +188,7 @@ fn dump_event(file: &File, event: &ScanEvent, out: &mut dyn Write) -> io::Result
     }
 }
 
-fn shown(bytes: &[u8]) -> String {
+fn abbreviate(bytes: &[u8]) -> String {
     let cut = &bytes[..bytes.len().min(SHOWN_BYTES)];
     let more = if cut.len() < bytes.len() { "..." } else { "" };
     format!("\"{}\"{more}", cut.escape_ascii())

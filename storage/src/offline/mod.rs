@@ -1,7 +1,7 @@
-//! Looking at a data directory without a node: nothing is changed, no executor is needed.
+//! Read-only inspection of a data directory, without a node or an executor.
 //!
-//! What this module keeps true: it uses the same readers as recovery, and says everything that recovery
-//! would say, and more: every byte of every segment is checked.
+//! Invariants: the decoders are those of recovery, so every finding of recovery is reported. Unlike recovery, every
+//! byte of every segment is checked.
 
 mod dump;
 mod verify;
@@ -9,7 +9,7 @@ mod verify;
 pub use dump::dump;
 pub use verify::{LogReport, Report, verify};
 
-use crate::direct::Pieces;
+use crate::direct::ChunkReader;
 use crate::error::StorageError;
 use crate::format::list::Totals;
 use crate::format::segment::{Owner, SegmentIdent};
@@ -25,17 +25,17 @@ fn scan(
     sink: &mut dyn FnMut(ScanEvent),
 ) -> Result<FrameScanner, StorageError> {
     let fail = |e| StorageError::io("read", path, e);
-    let mut pieces = Pieces::open(path, upto).map_err(fail)?;
+    let mut reader = ChunkReader::open(path, upto).map_err(fail)?;
     let mut scanner = FrameScanner::resume(ident, Totals::empty(ident.id.base));
-    while let Some(piece) = pieces.next().map_err(fail)? {
+    while let Some(chunk) = reader.next().map_err(fail)? {
         scanner
-            .feed(piece, sink)
+            .feed(chunk, sink)
             .map_err(|e| scan_error(path, ident, &e))?;
     }
     Ok(scanner)
 }
 
-/// Whose directory this is: by its name, or, of a WAL, by its identity file.
+/// The owner of a log directory: from its name, or from the identity file of a WAL.
 fn owner_of(dir: &Path) -> Option<Owner> {
     let name = dir.file_name()?.to_str()?;
     if let Some(key) = crate::layout::key_of_name(name) {

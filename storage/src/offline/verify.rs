@@ -1,10 +1,10 @@
-//! `narad verify`: every checksum of a data directory.
+//! `narad verify`: checks every checksum in a data directory.
 //!
-//! What this file keeps true: a directory that is fine has an empty list of problems; a torn tail, which
-//! recovery removes, is told apart from damage, which stays.
+//! Invariants: a healthy directory has no problems. A torn tail, which recovery removes, is distinguished from damage,
+//! which stays.
 
 use super::{owner_of, scan};
-use crate::disk::{list_dir_now, read_small_now};
+use crate::disk::{list_dir_blocking, read_small_blocking};
 use crate::error::StorageError;
 use crate::format::FormatError;
 use crate::format::list::{ListEntry, SegmentList};
@@ -12,7 +12,7 @@ use crate::format::meta::{self, Meta};
 use crate::format::segment::{Owner, SegmentIdent, file_name, parse_file_name};
 use crate::limits::{FORMAT_VERSION, MAX_LIST_BYTES, META_SLOT_BYTES};
 use crate::scan::{Hole, ScanEvent};
-use crate::store::keep::LIST_FILE;
+use crate::store::maintenance::LIST_FILE;
 use crate::store::meta::META_FILE;
 use crate::wal::DAMAGED;
 use narad_core::ids::Offset;
@@ -20,12 +20,12 @@ use narad_core::manifest::SegmentId;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 
-/// What one log directory (a copy, a copy in progress, a WAL) holds.
+/// The findings for one log directory: a copy, a copy in progress or a WAL.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct LogReport {
     /// The directory.
     pub path: PathBuf,
-    /// Whose it is.
+    /// The partition or WAL.
     pub owner: String,
     /// Segment files.
     pub segments: usize,
@@ -45,42 +45,42 @@ pub struct LogReport {
     pub torn_bytes: u64,
     /// Damage, one line each.
     pub problems: Vec<String>,
-    /// Other things worth knowing.
+    /// Findings that are not damage.
     pub notes: Vec<String>,
 }
 
-/// What a data directory holds.
+/// The findings for a data directory.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Report {
-    /// Its logs.
+    /// One report for each log.
     pub logs: Vec<LogReport>,
 }
 
 impl Report {
-    /// No damage was found.
+    /// Whether no damage was found.
     #[must_use]
     pub fn is_clean(&self) -> bool {
         self.logs.iter().all(|l| l.problems.is_empty())
     }
 }
 
-/// Checks every log under `dir`: a data directory, or the directory of one copy or WAL. Changes nothing;
-/// a node that is running makes torn tails appear that are none.
+/// Checks every log under `dir`, which is a data directory or the directory of one copy or WAL. Changes nothing. On a
+/// running node, writes in flight appear as torn tails.
 ///
 /// # Errors
 /// The disk's error, [`StorageError::NewerVersion`] or [`StorageError::Foreign`]. Damage is in the report.
 pub fn verify(dir: &Path) -> Result<Report, StorageError> {
     let mut report = Report::default();
     if owner_of(dir).is_some() {
-        report.logs.push(one(dir)?);
+        report.logs.push(verify_log(dir)?);
         return Ok(report);
     }
-    let list = |path: &Path| list_dir_now(path).map_err(|e| StorageError::io("list", path, e));
+    let list = |path: &Path| list_dir_blocking(path).map_err(|e| StorageError::io("list", path, e));
     for group in ["partitions", "staging", "aside"] {
         for name in list(&dir.join(group))? {
             let path = dir.join(group).join(name);
             if owner_of(&path).is_some() {
-                report.logs.push(one(&path)?);
+                report.logs.push(verify_log(&path)?);
             }
         }
     }
@@ -88,7 +88,7 @@ pub fn verify(dir: &Path) -> Result<Report, StorageError> {
         let path = dir.join("shards").join(shard).join("wal");
         for path in [path.join(DAMAGED), path] {
             if path.is_dir() && owner_of(&path).is_some() {
-                report.logs.push(one(&path)?);
+                report.logs.push(verify_log(&path)?);
             }
         }
     }
@@ -105,11 +105,11 @@ fn newer(path: &Path, found: u32) -> StorageError {
 
 fn read_meta(dir: &Path, out: &mut LogReport) -> Result<Option<Meta>, StorageError> {
     let path = dir.join(META_FILE);
-    let bytes = read_small_now(&path, 2 * META_SLOT_BYTES)
+    let bytes = read_small_blocking(&path, 2 * META_SLOT_BYTES)
         .map_err(|e| StorageError::io("read", &path, e))?;
     let file = meta::decode_file(&bytes.unwrap_or_default()).map_err(|v| newer(&path, v))?;
     if let damaged @ 1.. = file.damaged.len() {
-        // One slot is torn by a crash in the middle of a write; the other is whole.
+        // A crash during a save tears one slot and leaves the other, so this is no problem.
         out.notes.push(format!("meta: {damaged} damaged slot(s)"));
     }
     Ok(file.newest)
@@ -117,8 +117,8 @@ fn read_meta(dir: &Path, out: &mut LogReport) -> Result<Option<Meta>, StorageErr
 
 fn read_list(dir: &Path, out: &mut LogReport) -> Result<Vec<ListEntry>, StorageError> {
     let path = dir.join(LIST_FILE);
-    let bytes =
-        read_small_now(&path, MAX_LIST_BYTES).map_err(|e| StorageError::io("read", &path, e))?;
+    let bytes = read_small_blocking(&path, MAX_LIST_BYTES)
+        .map_err(|e| StorageError::io("read", &path, e))?;
     match bytes.map(|b| SegmentList::decode(&b)) {
         None => Ok(Vec::new()),
         Some(Ok(list)) => Ok(list.entries),
@@ -130,7 +130,7 @@ fn read_list(dir: &Path, out: &mut LogReport) -> Result<Vec<ListEntry>, StorageE
     }
 }
 
-fn one(dir: &Path) -> Result<LogReport, StorageError> {
+fn verify_log(dir: &Path) -> Result<LogReport, StorageError> {
     let Some(owner) = owner_of(dir) else {
         return Err(StorageError::damaged(dir, "not the directory of a log"));
     };
@@ -153,7 +153,7 @@ fn one(dir: &Path) -> Result<LogReport, StorageError> {
     } else {
         read_list(dir, &mut out)?
     };
-    let names = list_dir_now(dir).map_err(|e| StorageError::io("list", dir, e))?;
+    let names = list_dir_blocking(dir).map_err(|e| StorageError::io("list", dir, e))?;
     let mut ids: Vec<SegmentId> = names.iter().filter_map(|n| parse_file_name(n)).collect();
     ids.sort_unstable();
     out.segments = ids.len();
@@ -170,12 +170,12 @@ fn one(dir: &Path) -> Result<LogReport, StorageError> {
     for (i, id) in ids.iter().enumerate() {
         let entry = list.iter().find(|e| e.id == *id);
         let next = ids.get(i + 1).map(|n| n.base);
-        segment(dir, owner, *id, entry, next, known, &mut out)?;
+        verify_segment(dir, owner, *id, entry, next, known, &mut out)?;
     }
     if matches!(owner, Owner::Wal(_)) {
-        // Entries that were delivered go with their segments.
+        // Delivered entries are deleted with their segments.
         out.end = out.end.max(out.frontier);
-        // Behind a sealed segment they may have, too; and sequences are skipped after a torn tail.
+        // Segments after a sealed one may have been deleted too, and sequences are skipped after a torn tail.
         if list
             .last()
             .is_some_and(|last| !last.active && ids.last() == Some(&last.id))
@@ -194,7 +194,7 @@ fn one(dir: &Path) -> Result<LogReport, StorageError> {
     Ok(out)
 }
 
-fn segment(
+fn verify_segment(
     dir: &Path,
     owner: Owner,
     id: SegmentId,
@@ -239,7 +239,7 @@ fn segment(
     out.torn_bytes += torn.map_or(0, |h| h.to.max(edge.len) - h.before.len);
     for hole in holes.iter().filter(|h| h.before.len < cut) {
         if hole.until.is_none() && hole.from >= durable {
-            // Behind the last frame of a sealed segment stands its footer.
+            // The footer follows the last frame of a sealed segment.
             continue;
         }
         out.problems.push(format!(

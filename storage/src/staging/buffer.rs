@@ -1,7 +1,6 @@
 //! Buffers for the chunks of a copy.
 //!
-//! What this file keeps true: a buffer is aligned and bounded, and what it holds behind its length is
-//! zeros.
+//! Invariants: a buffer is aligned and bounded, and its padding starts as zeros.
 
 use crate::disk;
 use crate::limits::STAGE_CHUNK_BYTES;
@@ -33,13 +32,13 @@ impl StageBuf {
         out
     }
 
-    /// Bytes in it.
+    /// The length of the chunk.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.len
     }
 
-    /// Nothing in it.
+    /// Whether the chunk is empty.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.len == 0

@@ -1,11 +1,10 @@
-//! Making a copy durable behind its back: while further bytes arrive.
+//! Background checkpoints, which make a copy durable while further bytes arrive.
 //!
-//! What this file keeps true: what a checkpoint saves was written before it is synced, and synced before
-//! it is named; one is under way at a time, and whoever needs the files to himself waits for it; one
-//! that failed stops the copy.
+//! Invariants: bytes are written before they are synced, and synced before `staged.json` names them. One checkpoint
+//! runs at a time, and operations that need the files exclusively wait for it. A failed checkpoint stops the copy.
 
 use super::Staging;
-use super::saved::Saved;
+use super::progress::Progress;
 use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
 use crate::layout;
@@ -13,27 +12,26 @@ use futures::future::join_all;
 use std::cell::RefCell;
 use std::rc::Rc;
 
-/// A checkpoint that was asked for.
+/// A requested checkpoint.
 #[derive(Debug)]
 pub(super) struct Checkpoint {
-    /// The writes that it covers.
+    /// The number of the last write that the checkpoint covers.
     upto: u64,
     files: Vec<Rc<DiskFile>>,
     dir: bool,
-    saved: Vec<u8>,
-    running: Option<Running>,
+    progress: Vec<u8>,
+    running: Option<CheckpointTask>,
 }
 
 #[derive(Debug)]
-struct Running {
+struct CheckpointTask {
     task: glommio::Task<()>,
     result: Rc<RefCell<Option<Result<(), StorageError>>>>,
 }
 
 impl Staging {
-    /// Asks that everything taken so far is made durable and saved, as [`Self::sync`] does, without waiting
-    /// for it: it happens while further bytes are written. Nothing new is begun while one is under way. A
-    /// failure shows at the next [`Self::write`] or [`Self::sync`].
+    /// Requests a [`Self::sync`] of all bytes so far in the background, while writes continue. Does nothing if a
+    /// checkpoint is pending. A failure is returned by the next [`Self::write`] or [`Self::sync`].
     pub fn checkpoint(&mut self) {
         if self.checkpoint.is_some() || self.failed {
             return;
@@ -43,13 +41,13 @@ impl Staging {
             upto: self.queued,
             files: dirty.map(|s| s.file.clone()).collect(),
             dir: std::mem::take(&mut self.dir_dirty),
-            saved: Saved::of(self).encode(),
+            progress: Progress::of(self).encode(),
             running: None,
         });
     }
 
-    /// Takes the checkpoint a step on, if one was asked for; never waits.
-    pub(super) fn checkpoint_on(&mut self) -> Result<(), StageError> {
+    /// Starts or completes the pending checkpoint if it is ready; never waits.
+    pub(super) fn poll_checkpoint(&mut self) -> Result<(), StageError> {
         let written = self.written;
         let dir = self.dir.clone();
         let Some(checkpoint) = &mut self.checkpoint else {
@@ -68,8 +66,8 @@ impl Staging {
         }
     }
 
-    /// Waits for a checkpoint that is under way; one that has not begun is dropped.
-    pub(super) async fn checkpointed(&mut self) -> Result<(), StorageError> {
+    /// Waits for a running checkpoint; discards one that has not started.
+    pub(super) async fn join_checkpoint(&mut self) -> Result<(), StorageError> {
         let Some(checkpoint) = &mut self.checkpoint else {
             return Ok(());
         };
@@ -100,12 +98,12 @@ impl Checkpoint {
     fn start(&mut self, dir: std::path::PathBuf) {
         let result = Rc::new(RefCell::new(None));
         let (files, sync_dir) = (std::mem::take(&mut self.files), self.dir);
-        let (saved, told) = (std::mem::take(&mut self.saved), result.clone());
+        let (progress, task_result) = (std::mem::take(&mut self.progress), result.clone());
         let task = glommio::spawn_local(async move {
-            let done = make_durable(&dir, &files, sync_dir, saved).await;
-            told.replace(Some(done));
+            let done = make_durable(&dir, &files, sync_dir, progress).await;
+            task_result.replace(Some(done));
         });
-        self.running = Some(Running { task, result });
+        self.running = Some(CheckpointTask { task, result });
     }
 }
 
@@ -113,12 +111,12 @@ async fn make_durable(
     dir: &std::path::Path,
     files: &[Rc<DiskFile>],
     sync_dir: bool,
-    saved: Vec<u8>,
+    progress: Vec<u8>,
 ) -> Result<(), StorageError> {
     let synced = join_all(files.iter().map(|file| file.sync())).await;
     synced.into_iter().collect::<Result<(), _>>()?;
     if sync_dir {
         disk::sync_dir(dir).await?;
     }
-    disk::replace_file(&dir.join(layout::STAGED_FILE), saved).await
+    disk::replace_file(&dir.join(layout::STAGED_FILE), progress).await
 }

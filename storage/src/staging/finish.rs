@@ -1,12 +1,12 @@
-//! From a staged copy to a real one, and back.
+//! Installs a staged copy as a real one, and rolls an install back.
 //!
-//! What this file keeps true: only a copy that equals the capture, byte for byte, gets an end state;
-//! under the freeze nothing is read back from the disk; the rename carries the mark "no capture" (R3, R15),
-//! which gives way to the real one only when bytes and list are durable.
+//! Invariants: only a copy that equals the capture byte for byte gets an end state. Nothing is read back from the disk
+//! during the freeze. The copy is renamed with the mark "no capture" (R3, R15), which the real mark replaces only when
+//! bytes and list are durable.
 
 use super::Staging;
-use super::installed::Installed;
-use super::saved::Saved;
+use super::installed::InstalledCopy;
+use super::progress::Progress;
 use super::segment::StagedSegment;
 use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
@@ -18,8 +18,8 @@ use crate::layout;
 use crate::limits::{ACKED_SLOT_BYTES, MAX_LIST_BYTES, META_SLOT_BYTES, MIN_BLOCK_BYTES};
 use crate::store::acked::ACKED_FILE;
 use crate::store::age::JUST_STORED;
-use crate::store::append::note_mark;
-use crate::store::keep::LIST_FILE;
+use crate::store::append::raise_mark;
+use crate::store::maintenance::LIST_FILE;
 use crate::store::meta::META_FILE;
 use crate::store::recover::pad;
 use futures::future::{join, join_all};
@@ -29,10 +29,9 @@ use std::path::Path;
 use std::rc::Rc;
 
 impl Staging {
-    /// Does ahead what can be done before the freeze: checks that no real copy is in the way, makes the
-    /// directories, the meta file and the list with their blocks written, puts the footer behind what is
-    /// staged and makes everything durable. When the capture is what was `told`, the freeze has one meta
-    /// slot to write.
+    /// Does the work that can precede the freeze: checks that no real copy exists, creates the directories, writes the
+    /// blocks of the meta file and the list, writes the footers and syncs. If the capture equals `reported`, the freeze
+    /// writes only one meta slot.
     ///
     /// # Errors
     /// [`StageError::RealCopyExists`], or the disk's error.
@@ -40,7 +39,7 @@ impl Staging {
         &mut self,
         next: CopyId,
         root: &Path,
-        told: &Manifest,
+        reported: &Manifest,
     ) -> Result<(), StageError> {
         assert!(next.key == self.key, "install of another partition");
         if let Some(copy) = layout::real_copy(root, self.key).await? {
@@ -48,9 +47,9 @@ impl Staging {
         }
         disk::create_dir(&layout::partitions_root(root)).await?;
         self.drain().await?;
-        self.checkpointed().await?;
+        self.join_checkpoint().await?;
         self.check_usable()?;
-        let result = self.prepare_files(next, told).await;
+        let result = self.prepare_files(next, reported).await;
         self.failed |= result.is_err();
         result?;
         self.sync().await?;
@@ -58,16 +57,20 @@ impl Staging {
         Ok(())
     }
 
-    /// Makes the small files of the end state, so that the freeze finds their blocks written.
-    async fn prepare_files(&mut self, next: CopyId, told: &Manifest) -> Result<(), StorageError> {
+    /// Creates the small files of the end state, so that the freeze only overwrites existing blocks.
+    async fn prepare_files(
+        &mut self,
+        next: CopyId,
+        reported: &Manifest,
+    ) -> Result<(), StorageError> {
         let list = SegmentList {
             owner: Owner::Partition(self.key),
             epoch: next.epoch,
-            entries: self.entries_now(told),
-            marks: self.marks_of(told, false),
+            entries: self.provisional_entries(reported),
+            marks: self.marks_of(reported, false),
         };
-        let end = list.entries.last().map_or(told.start, |e| e.totals.end);
-        let meta = meta_of(told, InstallMark::no_capture(self.move_id), next, end);
+        let end = list.entries.last().map_or(reported.start, |e| e.totals.end);
+        let meta = meta_of(reported, InstallMark::no_capture(self.move_id), next, end);
         let file = small_file(
             &mut self.meta_file,
             &self.dir,
@@ -76,19 +79,21 @@ impl Staging {
         )
         .await?;
         // Without consumers no acked ranges are to be expected.
-        if self.acked_file.is_none() && (told.frontier > told.start || !told.acked.is_empty()) {
+        if self.acked_file.is_none()
+            && (reported.frontier > reported.start || !reported.acked.is_empty())
+        {
             let acked = self.open_acked().await?;
             disk::write_whole(&acked, &[], ACKED_SLOT_BYTES as u64).await?;
         }
-        let (slots, listed) = join(
+        let (slots, written_list) = join(
             disk::write_whole(&file, &meta.encode_file(), 0),
             self.write_list(list.encode()),
         )
         .await;
-        slots.and(listed)
+        slots.and(written_list)
     }
 
-    /// Makes the segments and their list durable, as far as they are not. A restart removes a staging's list.
+    /// Makes the segments and their list durable, skipping unchanged ones. A restart removes a staging's list.
     async fn write_list(&mut self, bytes: Vec<u8>) -> Result<(), StorageError> {
         let file = small_file(
             &mut self.list_file,
@@ -98,16 +103,16 @@ impl Staging {
         )
         .await?;
         let listing = async {
-            if bytes == self.listed {
-                Ok(self.list_room)
+            if bytes == self.written_list {
+                Ok(self.list_file_bytes)
             } else {
-                disk::write_whole(&file, &bytes, self.list_room).await
+                disk::write_whole(&file, &bytes, self.list_file_bytes).await
             }
         };
         let data = join_all(self.segments.iter_mut().map(StagedSegment::complete));
-        // All of it has ended before a failure is told: the same files may be opened again then.
+        // All writes end before a failure is returned, because the caller may then reopen the files.
         let (data, room) = join(data, listing).await;
-        (self.list_room, self.listed) = (room?, bytes);
+        (self.list_file_bytes, self.written_list) = (room?, bytes);
         data.into_iter().collect()
     }
 
@@ -121,9 +126,9 @@ impl Staging {
         .await
     }
 
-    /// What is staged by now, as the list will name it: of the right size, if not the last word.
-    fn entries_now(&self, told: &Manifest) -> Vec<ListEntry> {
-        let stored: std::collections::BTreeMap<_, _> = told.stored.iter().copied().collect();
+    /// List entries for the bytes staged so far. They size the list file; the capture may change their content.
+    fn provisional_entries(&self, reported: &Manifest) -> Vec<ListEntry> {
+        let stored: std::collections::BTreeMap<_, _> = reported.stored.iter().copied().collect();
         let staged = self.segments.iter().filter(|s| s.len() > 0);
         staged
             .map(|segment| ListEntry {
@@ -135,10 +140,11 @@ impl Staging {
             .collect()
     }
 
-    /// Compares the installed copy with the capture, writes the end state (list, meta with exact
-    /// high-watermark, frontier, fence, marks and install mark) and makes all of it durable. Nothing is
-    /// read from the disk. Of a forced promotion (`mark.handoff_id` is `None`) the capture is what is
-    /// staged, and an incomplete frame at its end is dropped. Returns what the copy is, so that it can be opened without reading it.
+    /// Compares the installed copy with the capture and durably writes the end state: the list with its marks, and the
+    /// meta file with high-watermark, frontier, fence and install mark. Reads nothing from the disk.
+    ///
+    /// In a forced promotion (`mark.handoff_id` is `None`) the capture is the staged data, less an incomplete last
+    /// frame. The result lets the caller open the copy without reading it.
     ///
     /// # Errors
     /// [`StageError::Mismatch`] or [`StageError::Short`]: nothing was written. [`StageError::OutOfOrder`]
@@ -148,9 +154,9 @@ impl Staging {
         capture: &Manifest,
         mark: InstallMark,
         next: CopyId,
-    ) -> Result<Installed, StageError> {
+    ) -> Result<InstalledCopy, StageError> {
         self.drain().await?;
-        self.checkpointed().await?;
+        self.join_checkpoint().await?;
         self.check_usable()?;
         self.compare(capture)?;
         let promote = mark.handoff_id.is_none();
@@ -182,10 +188,10 @@ impl Staging {
         self.failed |= result.is_err();
         result?;
         let segments = self.segments.iter().map(|s| (s.id(), s.len())).collect();
-        Ok(Installed::new(
+        Ok(InstalledCopy::new(
             next,
             segments,
-            self.listed.clone(),
+            self.written_list.clone(),
             &meta,
             &acked,
         ))
@@ -206,7 +212,7 @@ impl Staging {
         if std::mem::take(&mut self.dir_dirty) {
             disk::sync_dir(&self.dir).await?;
         }
-        // Beside the mark: if a power cut takes the ranges alone, their records come again.
+        // Concurrent with the mark: if a power cut loses only the ranges, their records are delivered again.
         let (mark, ranges) = (meta.encode(), acked.encode(meta.owner, meta.epoch));
         let acks = async {
             match &acked_file {
@@ -303,7 +309,7 @@ impl Staging {
     ) -> Result<Totals, StageError> {
         let whole = segment.scanner.totals();
         if promote {
-            // The source's block counts, not this disk's: behind the smallest one its next group may begin.
+            // Pad to the smallest block, not to this disk's: the source's next group may begin there.
             let edge = pad(*segment.scanner.edge(), MIN_BLOCK_BYTES);
             return Ok(if edge.len <= whole.len { edge } else { whole });
         }
@@ -326,40 +332,39 @@ impl Staging {
         })
     }
 
-    /// The marks of what is staged and of the capture. Of a promotion those of hidden records are left
-    /// out: the source has not acked them, so they are dispatched again, and must not be taken for
-    /// duplicates of records that nobody sees.
+    /// Merges the staged marks with the capture's. A promotion drops the marks of hidden records: the source never
+    /// acked those records, so they are dispatched again and must not be rejected as duplicates.
     fn marks_of(&self, capture: &Manifest, promote: bool) -> Marks {
         let mut marks = self.marks.clone();
         marks.retain(|_, (_, end)| !promote || *end <= capture.hwm);
         for origin in &capture.marks {
-            note_mark(&mut marks, *origin, Offset(0));
+            raise_mark(&mut marks, *origin, Offset(0));
         }
         marks
     }
 
-    /// Whether it is in its real place.
+    /// Whether the copy has been renamed into its real directory.
     #[must_use]
     pub const fn is_installed(&self) -> bool {
         self.installed
     }
 
-    /// Renames the prepared copy into its real place, durably. It takes the tail and its end state there.
+    /// Durably renames the prepared copy into its real directory, where it receives the tail and the end state.
     ///
     /// # Errors
-    /// [`StageError::OutOfOrder`]; [`StageError::RealCopyExists`] (rule R1); or the disk's error, after
-    /// which it is unknown whether the copy is real: look with [`layout::scan`].
+    /// [`StageError::OutOfOrder`]; [`StageError::RealCopyExists`] (rule R1); or the disk's error, after which only
+    /// [`layout::scan`] can tell whether the rename happened.
     pub async fn install(&mut self, root: &Path, next: CopyId) -> Result<(), StageError> {
         if self.prepared != Some(next) {
             return Err(StageError::OutOfOrder { key: self.key });
         }
         self.drain().await?;
-        self.checkpointed().await?;
+        self.join_checkpoint().await?;
         let (base, key) = (root.to_path_buf(), self.key);
-        layout::names::add(root, next);
-        let free = move || Ok(layout::names::copies_now(&base, key)?.pop());
+        layout::copy_index::add(root, next);
+        let find_conflict = move || Ok(layout::copy_index::copies_blocking(&base, key)?.pop());
         let to = layout::partition_dir(root, next);
-        if let Some(copy) = disk::rename_if(&self.dir, &to, free).await? {
+        if let Some(copy) = disk::rename_if(&self.dir, &to, find_conflict).await? {
             return Err(StageError::RealCopyExists { copy });
         }
         let small = [
@@ -370,14 +375,14 @@ impl Staging {
         .into_iter()
         .flatten();
         for file in small.chain(self.segments.iter_mut().map(|s| &mut s.file)) {
-            DiskFile::moved(file, &to);
+            DiskFile::set_dir(file, &to);
         }
         (self.dir, self.installed) = (to, true);
         Ok(())
     }
 }
 
-/// A small file of the end state, made at its first use.
+/// Opens a small file of the end state, creating it on first use.
 async fn small_file(
     open: &mut Option<Rc<DiskFile>>,
     dir: &Path,
@@ -394,18 +399,18 @@ async fn small_file(
 }
 
 /// The two marks go to different slots, so that a torn write of the second leaves the first.
-fn meta_of(told: &Manifest, mark: InstallMark, next: CopyId, end: Offset) -> Meta {
+fn meta_of(reported: &Manifest, mark: InstallMark, next: CopyId, end: Offset) -> Meta {
     Meta {
         owner: Owner::Partition(next.key),
         epoch: next.epoch,
         generation: 1 + u64::from(mark.is_captured()),
-        start: told.start,
-        hwm: told.hwm.min(end),
+        start: reported.start,
+        hwm: reported.hwm.min(end),
         durable_end: end,
-        frontier: told.frontier,
-        fence: (told.hwm < end).then_some((told.hwm, end)),
+        frontier: reported.frontier,
+        fence: (reported.hwm < end).then_some((reported.hwm, end)),
         install: Some(mark),
-        cursors: told.cursors.clone(),
+        cursors: reported.cursors.clone(),
     }
 }
 
@@ -414,8 +419,8 @@ async fn read_meta(path: &Path) -> Result<Option<Meta>, StorageError> {
     Ok(bytes.and_then(|bytes| decode_file(&bytes).ok()?.newest))
 }
 
-/// The partition as it was captured for an installed copy that carries the mark of move `by`, without
-/// its segments: what the source told last. None when no such copy is installed (any more).
+/// The captured manifest, without segments, of a copy that move `by` installed and finished. `None` if there is no such
+/// copy.
 ///
 /// # Errors
 /// The disk's error.
@@ -456,12 +461,11 @@ pub async fn installed_manifest(
     }))
 }
 
-/// Takes an installed copy back into the staging of move `to`, durably, with everything that it holds.
-/// When the copy is not installed (any more) there is nothing to do. The caller has closed its log and
-/// knows that the flip was refused for good.
+/// Durably moves an installed copy, with all its data, back into the staging of move `to`. Does nothing if the copy
+/// does not exist. The caller has closed its log and knows that the flip was refused for good.
 ///
 /// # Errors
-/// [`StorageError::Damaged`] when the copy carries no install mark of that move: it is not taken back;
+/// [`StorageError::Damaged`] when the copy has no install mark of that move, and stays in place;
 /// [`StorageError::Exists`] when that move has a staging; or the disk's error.
 pub async fn roll_back_install(root: &Path, copy: CopyId, to: MoveId) -> Result<(), StorageError> {
     let from = layout::partition_dir(root, copy);
@@ -482,14 +486,14 @@ pub async fn roll_back_install(root: &Path, copy: CopyId, to: MoveId) -> Result<
     }
     let list = disk::read_small(&from.join(LIST_FILE), MAX_LIST_BYTES).await?;
     let staged = from.join(layout::STAGED_FILE);
-    let told = match disk::read_small(&staged, 4 * MAX_LIST_BYTES).await? {
-        Some(bytes) => Saved::decode(&staged, &bytes)?.told,
+    let reported = match disk::read_small(&staged, 4 * MAX_LIST_BYTES).await? {
+        Some(bytes) => Progress::decode(&staged, &bytes)?.source_report,
         None => None,
     };
     // Without a capture the list may be ahead of the bytes.
     let list = list.filter(|_| mark.is_some_and(InstallMark::is_captured));
     if let Some(Ok(list)) = list.map(|b| SegmentList::decode(&b)) {
-        let saved = Saved::of_list(&list.entries, &list.marks, told);
+        let saved = Progress::of_list(&list.entries, &list.marks, reported);
         disk::replace_file(&staged, saved.encode()).await?;
     }
     if let Some(parent) = dir.parent() {

@@ -1,14 +1,12 @@
-//! How many bytes of all the copies of one executor are on their way to the disk, and how gently.
+//! Limits the bytes that all copies of one executor have in flight to the disk, and sets their priority.
 //!
-//! What this file keeps true: more than the limit is under way only as one single write; whoever came first
-//! goes first; a waiter that is dropped leaves nothing behind and holds nobody up; where others are to be spared,
-//! one piece of a write is at the disk at a time, and none while the node's copies read from it.
+//! Invariants: only a single write may exceed the limit. Waiters are served in arrival order, and a dropped waiter
+//! blocks no other. At low priority one piece is in flight at a time, and none while the node's copies read.
 //!
-//! A disk serves what was handed to it first, so a small durable write waits for about as long as everything
-//! before it takes. A rate alone does not bound that: eight copies that each have eight chunks under way
-//! delay it by 64 of them. The bandwidth of a disk, on the other hand, is reached with a chunk or two.
+//! A small durable write waits for all requests queued before it. A rate limit does not bound that delay: eight copies
+//! with eight chunks in flight each put 64 chunks ahead of it. One or two chunks already reach the disk's bandwidth.
 
-use crate::disk::{Sparing, still_file};
+use crate::disk::{LowPriority, flush_file};
 use narad_core::throttle::piece_bytes;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -20,66 +18,65 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
-/// An open file, or that there can be none.
-type Still = Option<Arc<File>>;
+/// `None` if the file cannot be created.
+type FlushFile = Option<Arc<File>>;
 
-/// A bound on bytes under way that several stagings share; see
-/// [`Staging::set_gate`](super::Staging::set_gate). It lives on one executor.
+/// A limit on bytes in flight, shared by the stagings of one executor; see
+/// [`Staging::set_gate`](super::Staging::set_gate).
 #[derive(Debug)]
 pub struct WriteGate {
-    most_bytes: Cell<u64>,
-    under_way_bytes: Cell<u64>,
-    last: Cell<u64>,
+    max_bytes: Cell<u64>,
+    in_flight_bytes: Cell<u64>,
+    last_ticket: Cell<u64>,
     waiting: RefCell<BTreeMap<u64, Waker>>,
-    /// Others are to be spared.
-    spares: Cell<bool>,
-    /// Held by whoever copies while the disk works for it.
-    turn: Arc<Mutex<()>>,
-    /// What is synced to flush the disk's cache.
-    still: RefCell<Option<Still>>,
+    low_priority: Cell<bool>,
+    /// Serialises the disk requests of this node's copies.
+    copy_lock: Arc<Mutex<()>>,
+    /// Synced to flush the disk's cache; created on first use.
+    cache_flusher: RefCell<Option<FlushFile>>,
 }
 
 impl WriteGate {
-    /// At most so many bytes under way, or one write that is larger. `turn`: what the node's copies hold while the disk works
-    /// for them, where others are to be spared.
+    /// Allows `max_bytes` in flight, or one larger write. At low priority, the node's copies hold `copy_lock` for each
+    /// disk request.
     #[must_use]
-    pub fn new(most_bytes: u64, turn: Arc<Mutex<()>>) -> Rc<Self> {
+    pub fn new(max_bytes: u64, copy_lock: Arc<Mutex<()>>) -> Rc<Self> {
         Rc::new(Self {
-            most_bytes: Cell::new(most_bytes),
-            under_way_bytes: Cell::new(0),
-            last: Cell::new(0),
+            max_bytes: Cell::new(max_bytes),
+            in_flight_bytes: Cell::new(0),
+            last_ticket: Cell::new(0),
             waiting: RefCell::default(),
-            spares: Cell::new(false),
-            turn,
-            still: RefCell::default(),
+            low_priority: Cell::new(false),
+            copy_lock,
+            cache_flusher: RefCell::default(),
         })
     }
 
-    /// Another bound. What is under way already ends as it would have.
-    pub fn set_most_bytes(&self, most_bytes: u64) {
-        if self.most_bytes.replace(most_bytes) < most_bytes {
+    /// Changes the limit. Writes in flight are not affected.
+    pub fn set_max_bytes(&self, max_bytes: u64) {
+        if self.max_bytes.replace(max_bytes) < max_bytes {
             self.wake_first();
         }
     }
 
-    /// Whether others are to be spared: writes go in pieces of the bound then, each flushed out of the disk's cache and in
-    /// turn with what else the node copies. It costs copies some of their speed.
-    pub fn set_spares(&self, spares: bool) {
-        if self.spares.replace(spares) && !spares {
+    /// At low priority, writes are split into pieces sized by the limit. Each piece is flushed from the disk's cache
+    /// and excludes the node's other copies, which costs some copy speed.
+    pub fn set_low_priority(&self, low_priority: bool) {
+        if self.low_priority.replace(low_priority) && !low_priority {
             self.wake_first();
         }
     }
 
-    /// Bytes that are under way.
+    /// The bytes of all outstanding permits.
     #[must_use]
-    pub fn under_way_bytes(&self) -> u64 {
-        self.under_way_bytes.get()
+    pub fn in_flight_bytes(&self) -> u64 {
+        self.in_flight_bytes.get()
     }
 
     fn has_room(&self, bytes: u64) -> bool {
-        let used = self.under_way_bytes.get();
-        // Where others are spared, a second write would only hold a thread that blocks, and wait for its turn.
-        let shares = !self.spares.get() && used.saturating_add(bytes) <= self.most_bytes.get();
+        let used = self.in_flight_bytes.get();
+        // At low priority a second write would only occupy a blocking thread while it waits for the lock.
+        let shares = !self.low_priority.get() && used.saturating_add(bytes) <= self.max_bytes.get();
         used == 0 || shares
     }
 
@@ -89,99 +86,99 @@ impl WriteGate {
         }
     }
 
-    /// The file that is synced to flush the cache, made below `dir`; none where there can be no such file.
-    async fn still(&self, dir: &Path) -> Still {
-        if let Some(known) = &*self.still.borrow() {
+    /// The file for cache flushes, created in `dir` on first use.
+    async fn cache_flusher(&self, dir: &Path) -> FlushFile {
+        if let Some(known) = &*self.cache_flusher.borrow() {
             return known.clone();
         }
-        let made = still_file(dir).await;
+        let made = flush_file(dir).await;
         if let Err(error) = &made {
             tracing::warn!(%error, "calls wait for what copies leave in the disk's cache");
         }
-        self.still
+        self.cache_flusher
             .borrow_mut()
             .insert(made.ok().map(Arc::new))
             .clone()
     }
 
-    /// Waits until there is room. Dropping the future gives up its place; dropping the pass ends it.
-    pub(super) fn pass(self: &Rc<Self>, bytes: u64) -> impl Future<Output = Pass> + use<> {
-        Turn {
+    /// Waits for room for `bytes`. Dropping the future leaves the queue; dropping the permit releases the bytes.
+    pub(super) fn acquire(self: &Rc<Self>, bytes: u64) -> impl Future<Output = Permit> + use<> {
+        Acquire {
             gate: self.clone(),
             bytes,
-            place: None,
+            ticket: None,
         }
     }
 }
 
-/// Bytes that are under way until this is dropped.
+/// Counts bytes as in flight until dropped.
 #[derive(Debug)]
-pub(super) struct Pass {
+pub(super) struct Permit {
     gate: Rc<WriteGate>,
     bytes: u64,
 }
 
-impl Pass {
-    /// How the bytes, of a file below `dir`, are written where others are to be spared.
-    pub(super) async fn sparing(&self, dir: &Path) -> Option<Sparing> {
+impl Permit {
+    /// The settings for a write to a file in `dir`, if the gate is at low priority.
+    pub(super) async fn low_priority(&self, dir: &Path) -> Option<LowPriority> {
         let gate = &self.gate;
-        if !gate.spares.get() {
+        if !gate.low_priority.get() {
             return None;
         }
-        Some(Sparing {
-            piece_bytes: piece_bytes(gate.most_bytes.get()),
-            turn: gate.turn.clone(),
-            still: gate.still(dir).await,
+        Some(LowPriority {
+            piece_bytes: piece_bytes(gate.max_bytes.get()),
+            copy_lock: gate.copy_lock.clone(),
+            flush_file: gate.cache_flusher(dir).await,
         })
     }
 }
 
-impl Drop for Pass {
+impl Drop for Permit {
     fn drop(&mut self) {
-        let used = &self.gate.under_way_bytes;
+        let used = &self.gate.in_flight_bytes;
         used.set(used.get() - self.bytes);
         self.gate.wake_first();
     }
 }
 
-struct Turn {
+struct Acquire {
     gate: Rc<WriteGate>,
     bytes: u64,
-    place: Option<u64>,
+    ticket: Option<u64>,
 }
 
-impl Future for Turn {
-    type Output = Pass;
+impl Future for Acquire {
+    type Output = Permit;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Pass> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Permit> {
         let gate = self.gate.clone();
         let mut waiting = gate.waiting.borrow_mut();
-        let first = waiting.first_key_value().map(|(place, _)| *place);
-        if first.is_none_or(|first| self.place == Some(first)) && gate.has_room(self.bytes) {
-            if let Some(place) = self.place.take() {
-                waiting.remove(&place);
+        let first = waiting.first_key_value().map(|(ticket, _)| *ticket);
+        if first.is_none_or(|first| self.ticket == Some(first)) && gate.has_room(self.bytes) {
+            if let Some(ticket) = self.ticket.take() {
+                waiting.remove(&ticket);
             }
             drop(waiting);
-            gate.under_way_bytes
-                .set(gate.under_way_bytes.get() + self.bytes);
-            // There may be room for the next one as well.
+            gate.in_flight_bytes
+                .set(gate.in_flight_bytes.get() + self.bytes);
+            // The next waiter may fit as well.
             gate.wake_first();
             let bytes = self.bytes;
-            return Poll::Ready(Pass { gate, bytes });
+            return Poll::Ready(Permit { gate, bytes });
         }
-        let place = *self.place.get_or_insert_with(|| {
-            gate.last.set(gate.last.get() + 1);
-            gate.last.get()
+        let ticket = *self.ticket.get_or_insert_with(|| {
+            gate.last_ticket.set(gate.last_ticket.get() + 1);
+            gate.last_ticket.get()
         });
-        waiting.insert(place, cx.waker().clone());
+        waiting.insert(ticket, cx.waker().clone());
         Poll::Pending
     }
 }
 
-impl Drop for Turn {
+impl Drop for Acquire {
     fn drop(&mut self) {
-        if let Some(place) = self.place {
-            self.gate.waiting.borrow_mut().remove(&place);
+        if let Some(ticket) = self.ticket {
+            self.gate.waiting.borrow_mut().remove(&ticket);
             self.gate.wake_first();
         }
     }
@@ -195,38 +192,38 @@ mod tests {
     #[test]
     fn no_more_than_the_bound_and_in_order() {
         let gate = WriteGate::new(10, Arc::default());
-        let first = gate.pass(6).now_or_never().expect("there is room");
-        let mut second = Box::pin(gate.pass(6));
-        let mut third = Box::pin(gate.pass(1));
+        let first = gate.acquire(6).now_or_never().expect("there is room");
+        let mut second = Box::pin(gate.acquire(6));
+        let mut third = Box::pin(gate.acquire(1));
         assert!(second.as_mut().now_or_never().is_none());
-        // There would be room for it; but it came later.
+        // The third would fit, but must not overtake the second.
         assert!(third.as_mut().now_or_never().is_none());
         drop(first);
         assert!(third.as_mut().now_or_never().is_none());
         let second = second.now_or_never().expect("its turn");
         let third = third.now_or_never().expect("its turn");
-        assert_eq!(gate.under_way_bytes(), 7);
+        assert_eq!(gate.in_flight_bytes(), 7);
         drop((second, third));
-        assert_eq!(gate.under_way_bytes(), 0);
+        assert_eq!(gate.in_flight_bytes(), 0);
     }
 
     #[test]
     fn one_write_may_be_larger_than_the_bound() {
         let gate = WriteGate::new(10, Arc::default());
-        let large = gate.pass(100).now_or_never().expect("it is alone");
-        assert!(gate.pass(1).now_or_never().is_none());
-        gate.set_most_bytes(101);
-        assert!(gate.pass(1).now_or_never().is_some());
+        let large = gate.acquire(100).now_or_never().expect("it is alone");
+        assert!(gate.acquire(1).now_or_never().is_none());
+        gate.set_max_bytes(101);
+        assert!(gate.acquire(1).now_or_never().is_some());
         drop(large);
     }
 
     #[test]
-    fn who_gives_up_holds_nobody_up() {
+    fn a_dropped_waiter_blocks_no_other() {
         let gate = WriteGate::new(10, Arc::default());
-        let first = gate.pass(6).now_or_never().expect("there is room");
-        let mut second = Box::pin(gate.pass(6));
+        let first = gate.acquire(6).now_or_never().expect("there is room");
+        let mut second = Box::pin(gate.acquire(6));
         assert!(second.as_mut().now_or_never().is_none());
-        let mut third = Box::pin(gate.pass(1));
+        let mut third = Box::pin(gate.acquire(1));
         assert!(third.as_mut().now_or_never().is_none());
         drop(second);
         assert!(third.now_or_never().is_some());

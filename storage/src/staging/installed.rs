@@ -1,26 +1,26 @@
-//! What an installed copy is, as the staging that it was knows.
+//! The state of a copy that was just installed, as its staging knows it.
 //!
-//! What this file keeps true: it says of a directory what a look into it would find, so that opening a
-//! copy right after its install asks nothing of the disk; it is plain data and may cross executors.
+//! Invariants: the value equals the result of reading the directory, so opening the copy needs no disk access. It is
+//! plain data and may cross executors.
 
 use crate::format::acked::Acked;
 use crate::format::meta::Meta;
 use narad_core::ids::CopyId;
 use narad_core::manifest::SegmentId;
 
-/// A copy that was installed a moment ago: hand it to [`crate::Log::open_installed`]. It holds as long as
-/// nobody has opened, rolled back or deleted the copy.
+/// A copy that was just installed, for [`crate::Log::open_installed`]. Valid until the copy is opened, rolled back or
+/// deleted.
 #[derive(Clone, Debug)]
-pub struct Installed {
+pub struct InstalledCopy {
     pub(crate) copy: CopyId,
-    /// Segments, and up to where their bytes are known, in offset order.
+    /// The segments and their staged lengths, in offset order.
     pub(crate) segments: Vec<(SegmentId, u64)>,
     pub(crate) list: Vec<u8>,
     pub(crate) meta: Vec<u8>,
     pub(crate) acked: Vec<u8>,
 }
 
-impl Installed {
+impl InstalledCopy {
     pub(super) fn new(
         copy: CopyId,
         mut segments: Vec<(SegmentId, u64)>,
@@ -38,7 +38,7 @@ impl Installed {
         }
     }
 
-    /// Which copy.
+    /// The identity of the copy.
     #[must_use]
     pub const fn copy(&self) -> CopyId {
         self.copy

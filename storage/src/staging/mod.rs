@@ -1,22 +1,21 @@
 //! A copy in progress on the target of a move.
 //!
-//! What this module keeps true: staged bytes are verified as they arrive and digested, so that nothing
-//! has to be read again in the freeze; what a restart resumes from was synced and saved together; no
-//! staging exists beside a real copy of the same partition (rule R1).
+//! Invariants: bytes are verified and digested on arrival, so the freeze reads nothing back. A restart resumes only
+//! from bytes that were synced and recorded. No staging is opened beside a real copy of the same partition (rule R1).
 
 mod buffer;
 mod checkpoint;
 mod finish;
 mod gate;
 mod installed;
-mod saved;
+mod progress;
 mod segment;
 mod writes;
 
 pub use buffer::StageBuf;
 pub use finish::{installed_manifest, roll_back_install};
 pub use gate::WriteGate;
-pub use installed::Installed;
+pub use installed::InstalledCopy;
 
 use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
@@ -26,15 +25,15 @@ use crate::layout;
 use crate::limits::MAX_SEGMENTS;
 use crate::options::Options;
 use crate::store::acked::ACKED_FILE;
-use crate::store::keep::LIST_FILE;
+use crate::store::maintenance::LIST_FILE;
 use crate::store::meta::META_FILE;
 use checkpoint::Checkpoint;
 use narad_core::ids::{CopyId, MoveId, PartitionKey};
 use narad_core::leases::Run;
 use narad_core::manifest::{SegmentId, SegmentState};
 use narad_core::moves::target::SourceReport;
-pub(crate) use saved::Saved;
-use segment::{StagedSegment, Taken};
+pub(crate) use progress::Progress;
+use segment::{StagedSegment, Verdict};
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -48,33 +47,32 @@ pub struct Staging {
     options: Options,
     segments: Vec<StagedSegment>,
     marks: Marks,
-    told: Option<SourceReport>,
+    source_report: Option<SourceReport>,
     pending: VecDeque<glommio::Task<Result<(), StorageError>>>,
     gate: Option<Rc<WriteGate>>,
-    /// What the source has found damaged on its own disk, in offset order.
+    /// The offsets that the source has declared damaged on its own disk, in order.
     declared: BTreeMap<SegmentId, Vec<Run>>,
-    /// Writes sent to the disk, and those of them that have ended.
+    /// The counts of writes started and of writes ended.
     queued: u64,
     written: u64,
     checkpoint: Option<Checkpoint>,
     meta_file: Option<Rc<DiskFile>>,
     acked_file: Option<Rc<DiskFile>>,
     list_file: Option<Rc<DiskFile>>,
-    /// Bytes that the list's file holds.
-    list_room: u64,
+    /// The length of the list file.
+    list_file_bytes: u64,
     /// The list that is on the disk.
-    listed: Vec<u8>,
+    written_list: Vec<u8>,
     /// The copy whose mark "no capture" is on the disk.
     prepared: Option<CopyId>,
-    /// `dir` is that copy's real place.
+    /// `dir` is the real directory of the prepared copy.
     installed: bool,
     failed: bool,
     dir_dirty: bool,
 }
 
 impl Staging {
-    /// Opens the staging of a move, or makes an empty one. It resumes from what was saved; bytes beyond
-    /// that are dropped.
+    /// Opens the staging of a move, or creates an empty one. Resumes from the saved progress and drops later bytes.
     ///
     /// # Errors
     /// [`StageError::RealCopyExists`] (rule R1), or the disk's error.
@@ -96,7 +94,7 @@ impl Staging {
             options: options.bounded(),
             segments: Vec::new(),
             marks: Marks::new(),
-            told: None,
+            source_report: None,
             pending: VecDeque::new(),
             gate: None,
             declared: BTreeMap::new(),
@@ -106,8 +104,8 @@ impl Staging {
             meta_file: None,
             acked_file: None,
             list_file: None,
-            list_room: 0,
-            listed: Vec::new(),
+            list_file_bytes: 0,
+            written_list: Vec::new(),
             prepared: None,
             installed: false,
             failed: false,
@@ -117,9 +115,8 @@ impl Staging {
         Ok(staging)
     }
 
-    /// As [`Self::open_or_create`], but when this move has no staging yet, the one of the latest earlier
-    /// move of the partition is taken over. Its bytes count only after their digests matched the
-    /// source's (rule R4).
+    /// As [`Self::open_or_create`], but a move without a staging adopts that of the partition's latest earlier move.
+    /// Adopted bytes count only after their digests match the source's (rule R4).
     ///
     /// # Errors
     /// As [`Self::open_or_create`].
@@ -169,21 +166,21 @@ impl Staging {
         self.move_id
     }
 
-    /// Its directory.
+    /// The staging's directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// What the source told last, as saved with the staged bytes.
+    /// The source's last report, as saved with the staged bytes.
     #[must_use]
-    pub const fn told(&self) -> Option<&SourceReport> {
-        self.told.as_ref()
+    pub const fn source_report(&self) -> Option<&SourceReport> {
+        self.source_report.as_ref()
     }
 
-    /// Notes what the source told; durable with the next [`Self::sync`].
-    pub fn set_told(&mut self, told: SourceReport) {
-        self.told = Some(told);
+    /// Records the source's report; durable with the next [`Self::sync`].
+    pub fn set_source_report(&mut self, source_report: SourceReport) {
+        self.source_report = Some(source_report);
     }
 
     /// Everything staged, in offset order, with running digests.
@@ -198,12 +195,13 @@ impl Staging {
         self.segments.iter().map(|s| s.scanner.edge().missing).sum()
     }
 
-    /// The source has read a segment from its disk again and found these offsets damaged. Not saved.
-    pub fn declare(&mut self, segment: SegmentId, damaged: &[Run]) {
+    /// Accepts these offsets as damaged, after the source has confirmed the damage on its own disk. The declaration is
+    /// not saved.
+    pub fn declare_damage(&mut self, segment: SegmentId, damaged: &[Run]) {
         self.declared.insert(segment, damaged.to_vec());
     }
 
-    /// From now on writes share this bound with other copies; none with `None`.
+    /// Sets the limit that later writes share with other copies; `None` removes the limit.
     pub fn set_gate(&mut self, gate: Option<Rc<WriteGate>>) {
         self.gate = gate;
     }
@@ -214,17 +212,17 @@ impl Staging {
         StageBuf::new(len)
     }
 
-    /// Takes the next bytes of a segment. `at` must be the staged length. They are verified, digested and
-    /// on their way to the disk when this returns; [`Self::sync`] makes them durable. Lengths that are
-    /// multiples of 4096 are fastest. After dropping the future midway the staging must be opened again.
-    /// Frames with wrong checksums are refused, since the wire may have done it, unless they are
-    /// [declared](Self::declare): then they are taken, and counted in [`Self::damaged_records`].
+    /// Verifies and digests the next bytes of a segment and starts writing them; [`Self::sync`] makes them durable.
+    /// `at` must be the staged length. Multiples of 4096 bytes are fastest. If the future is dropped midway, the
+    /// staging must be reopened.
+    ///
+    /// A frame with a wrong checksum is refused, because the network may have corrupted it.
+    /// [Declared](Self::declare_damage) damage is accepted and counted in [`Self::damaged_records`].
     ///
     /// # Errors
-    /// [`StageError::NotContiguous`]: nothing was taken. [`StageError::Full`]: the disk would be left with
-    /// less than its reserve; nothing was taken, and it may be tried again. [`StageError::BadBytes`]: the
-    /// segment went back to an earlier frame; see [`Self::progress`]. The disk's error: open the staging
-    /// again.
+    /// [`StageError::NotContiguous`]: nothing was written. [`StageError::Full`]: the disk's reserve would be used;
+    /// nothing was written, and the call may be repeated. [`StageError::BadBytes`]: the segment was rewound to an
+    /// earlier frame; see [`Self::progress`]. The disk's error: reopen the staging.
     pub async fn write(
         &mut self,
         segment: SegmentId,
@@ -250,23 +248,23 @@ impl Staging {
         room?;
         let staged = &mut self.segments[i];
         let declared = self.declared.get(&segment).map_or(&[][..], Vec::as_slice);
-        let Taken { bad, marks } = staged.verify(bytes.as_ref(), declared);
+        let Verdict { bad, marks } = staged.verify(bytes.as_ref(), declared);
         if let Some((at, what)) = bad {
-            // What was on its way may lie where the segment goes on now.
+            // Writes in flight may overlap the position at which the segment resumes.
             self.drain().await?;
             self.drop_high_marks();
             return Err(StageError::BadBytes { segment, at, what });
         }
         for (origin, end) in marks {
-            crate::store::append::note_mark(&mut self.marks, origin, end);
+            crate::store::append::raise_mark(&mut self.marks, origin, end);
         }
-        let result = self.put(i, at, bytes).await;
+        let result = self.start_write(i, at, bytes).await;
         self.failed |= result.is_err();
         result
     }
 
-    /// Whether the disk has room for so many bytes more, the reserve of copies aside: asked before a copy
-    /// begins, so that one that cannot end takes nothing.
+    /// Checks that `bytes` more fit without using the reserve. Call it before a copy starts, so that a copy that cannot
+    /// finish takes no space.
     ///
     /// # Errors
     /// [`StageError::Full`]; the disk's error.
@@ -319,14 +317,14 @@ impl Staging {
         }
     }
 
-    /// Makes everything staged durable and saves where it stands, so that a restart resumes from here.
-    /// Whatever it returns, also after an earlier failure, no write is under way any more.
+    /// Makes all staged bytes durable and saves the progress, so that a restart resumes from here. On return, also with
+    /// an error, no write is in flight.
     ///
     /// # Errors
     /// The disk's error: open the staging again.
     pub async fn sync(&mut self) -> Result<(), StageError> {
         let drained = self.drain().await;
-        self.checkpointed().await?;
+        self.join_checkpoint().await?;
         drained?;
         self.check_usable()?;
         let result = self.sync_all().await;
@@ -334,10 +332,10 @@ impl Staging {
         result
     }
 
-    /// Waits until no write and no checkpoint is under way, without making anything durable: the staging
-    /// can be opened again then, and gives what was made durable before.
-    pub async fn settle(&mut self) {
-        for ended in [self.drain().await, self.checkpointed().await] {
+    /// Waits until no write or checkpoint is in flight, without syncing. The staging can then be reopened at its last
+    /// saved progress.
+    pub async fn wait_idle(&mut self) {
+        for ended in [self.drain().await, self.join_checkpoint().await] {
             if let Err(error) = ended {
                 tracing::debug!(key = %self.key, %error, "a copy that is opened again");
             }
@@ -347,16 +345,16 @@ impl Staging {
     async fn sync_all(&mut self) -> Result<(), StageError> {
         let count = self.segments.len();
         for (i, segment) in self.segments.iter_mut().enumerate() {
-            // The source has gone on to the next segment: this one is whole, and gets its footer.
+            // A later segment exists, so this one is complete and gets its footer.
             if i + 1 < count {
                 segment.write_footer().await?;
             }
             segment.sync().await?;
         }
-        // The replacement syncs the directory. If a power cut leaves it without a new segment's name, that one is
-        // copied again.
+        // `replace_file` syncs the directory. If a power cut still loses a new segment's name, that segment is copied
+        // again.
         self.dir_dirty = false;
-        let bytes = Saved::of(self).encode();
+        let bytes = Progress::of(self).encode();
         disk::replace_file(&self.dir.join(layout::STAGED_FILE), bytes).await?;
         Ok(())
     }
@@ -369,11 +367,11 @@ impl Staging {
             return Ok(());
         }
         let saved = match disk::read_small(&path, limit).await? {
-            Some(bytes) => Saved::decode(&path, &bytes)?,
-            None => Saved::default(),
+            Some(bytes) => Progress::decode(&path, &bytes)?,
+            None => Progress::default(),
         };
         for name in &names {
-            // A list or meta is left from a finish whose install did not happen, or was taken back.
+            // A list or meta file is left from an install that did not happen or was rolled back.
             let known =
                 parse_file_name(name).is_some_and(|id| saved.segments.iter().any(|s| s.id() == id));
             let own = parse_file_name(name).is_some()
@@ -401,12 +399,12 @@ impl Staging {
         self.segments.sort_by_key(StagedSegment::id);
         self.marks = saved.marks();
         self.drop_high_marks();
-        self.told = saved.told;
+        self.source_report = saved.source_report;
         Ok(())
     }
 
-    /// Forgets marks of frames that are not staged (any more): a mark that is missing costs a duplicate,
-    /// one that is too high costs a record.
+    /// Drops the marks of frames that are not staged. A missing mark costs a duplicate, but a mark that is too high
+    /// loses a record.
     fn drop_high_marks(&mut self) {
         let end = self.segments.last().map(|s| s.scanner.edge().end);
         self.marks
@@ -420,13 +418,13 @@ impl Staging {
     /// The disk's error.
     pub async fn truncate_to(&mut self, keep: &[SegmentState]) -> Result<(), StageError> {
         self.drain().await?;
-        self.checkpointed().await?;
+        self.join_checkpoint().await?;
         self.check_usable()?;
         for segment in std::mem::take(&mut self.segments) {
             match keep.iter().find(|k| k.id == segment.id()) {
                 Some(k) if k.durable_len >= segment.len() => self.segments.push(segment),
                 Some(k) => self.segments.push(segment.cut(k.durable_len).await?),
-                None => self.forget(&segment).await?,
+                None => self.remove_segment(&segment).await?,
             }
         }
         self.drop_high_marks();
@@ -454,16 +452,15 @@ impl Staging {
         self.truncate_to(&[]).await
     }
 
-    async fn forget(&mut self, segment: &StagedSegment) -> Result<(), StageError> {
+    async fn remove_segment(&mut self, segment: &StagedSegment) -> Result<(), StageError> {
         let path = self.dir.join(file_name(segment.id()));
         disk::remove_file(&path).await?;
         self.dir_dirty = true;
         Ok(())
     }
 
-    /// Takes those of these segments that are staged without damage out of the staging, durably, into
-    /// `damaged/`, where nothing is deleted: the source holds them otherwise by now. Returns where they
-    /// are.
+    /// Durably moves the given segments, if staged without damage, into `damaged/`, where nothing is deleted. The
+    /// source's version has changed, so these may be the only good copies. Returns their paths.
     ///
     /// # Errors
     /// The disk's error.
@@ -473,7 +470,7 @@ impl Staging {
         ids: &[SegmentId],
     ) -> Result<Vec<PathBuf>, StageError> {
         self.drain().await?;
-        self.checkpointed().await?;
+        self.join_checkpoint().await?;
         let mut kept = Vec::new();
         let whole = |s: &StagedSegment| s.len() > 0 && s.scanner.edge().missing == 0;
         for id in ids {
@@ -494,14 +491,14 @@ impl Staging {
         Ok(kept)
     }
 
-    /// Moves the staged bytes out of the way, durably; they are kept until
-    /// [`layout::delete_asides`], since they may be the last copy. Returns where they are.
+    /// Durably moves the staging aside and returns its path. It may be the last copy, so it stays until
+    /// [`layout::delete_asides`].
     ///
     /// # Errors
     /// The disk's error.
     pub async fn set_aside(mut self, root: &Path) -> Result<PathBuf, StageError> {
         self.drain().await?;
-        self.checkpointed().await?;
+        self.join_checkpoint().await?;
         let mut number = 0;
         let to = loop {
             let to = layout::aside_dir(root, self.key, self.move_id, number);

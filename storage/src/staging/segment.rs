@@ -1,13 +1,13 @@
 //! One segment of a copy in progress.
 //!
-//! What this file keeps true: the scanner has seen exactly the staged bytes; `safe` is the last place
-//! between two frames on a block boundary, from which copying can go on after a restart.
+//! Invariants: the scanner has seen exactly the staged bytes. `resume_point` is the last frame boundary that is also a
+//! block boundary; copying continues there after a restart.
 
 use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
 use crate::format::list::{IndexPoint, Totals, encode_footer};
 use crate::format::segment::SegmentIdent;
-use crate::limits::{FIRST_EXTENT_BYTES, MAX_HOLES, MIN_BLOCK_BYTES, TRIM_BLOCK_BYTES};
+use crate::limits::{FIRST_EXTENT_BYTES, MAX_HOLES, MIN_BLOCK_BYTES, PAGE_BYTES};
 use crate::options::Options;
 use crate::scan::{FrameScanner, ScanEvent};
 use crate::staging::StageBuf;
@@ -26,26 +26,26 @@ pub(super) struct StagedSegment {
     ident: SegmentIdent,
     pub(super) file: Rc<DiskFile>,
     pub(super) scanner: FrameScanner,
-    safe: Totals,
+    resume_point: Totals,
     index: Vec<IndexPoint>,
     /// The index has points for the whole segment.
     indexed: bool,
     /// Bytes of the last, partial block.
     tail: Vec<u8>,
     allocated: u64,
-    /// The file may hold other bytes up to here.
+    /// The file may hold stale bytes up to this position.
     stale_to: u64,
     dirty: bool,
-    /// The footer is behind the bytes, and the file ends there.
+    /// The footer is written, and the file ends with it.
     footer: bool,
-    /// The footer is behind the bytes; room that was reserved may follow it.
-    ended: bool,
+    /// The footer is written, and reserved space may follow it.
+    completed: bool,
     /// Number of the latest write, as the staging counts them.
     pub(super) last_write: u64,
 }
 
-/// What verifying a chunk gave.
-pub(super) struct Taken {
+/// The result of verifying a chunk.
+pub(super) struct Verdict {
     pub(super) bad: Option<(u64, String)>,
     pub(super) marks: Vec<(Origin, Offset)>,
 }
@@ -56,7 +56,7 @@ impl StagedSegment {
             ident,
             file,
             scanner: FrameScanner::new(ident),
-            safe: Totals::empty(ident.id.base),
+            resume_point: Totals::empty(ident.id.base),
             index: Vec::new(),
             indexed: true,
             tail: Vec::new(),
@@ -64,12 +64,12 @@ impl StagedSegment {
             stale_to: 0,
             dirty: false,
             footer: false,
-            ended: false,
+            completed: false,
             last_write: 0,
         }
     }
 
-    /// Goes on from a saved place.
+    /// Resumes from saved totals.
     pub(super) async fn resume(
         ident: SegmentIdent,
         file: Rc<DiskFile>,
@@ -79,7 +79,7 @@ impl StagedSegment {
         let len = segment.file.len().await?;
         segment.allocated = len;
         segment.stale_to = len;
-        segment.safe = saved;
+        segment.resume_point = saved;
         segment.indexed = saved.len == 0;
         segment.scanner = FrameScanner::resume(ident, saved);
         let block = segment.file.block();
@@ -100,8 +100,8 @@ impl StagedSegment {
         self.scanner.fed()
     }
 
-    pub(super) const fn safe(&self) -> &Totals {
-        &self.safe
+    pub(super) const fn resume_point(&self) -> &Totals {
+        &self.resume_point
     }
 
     pub(super) fn state(&self) -> SegmentState {
@@ -114,14 +114,14 @@ impl StagedSegment {
         }
     }
 
-    /// Scans the next bytes. When it reports something bad, the segment went back to the last safe
-    /// place before them: a damaged frame may have begun in an earlier chunk.
-    pub(super) fn verify(&mut self, bytes: &[u8], declared: &[Run]) -> Taken {
-        let mut taken = Taken {
+    /// Scans the next bytes. On bad bytes the segment is rewound to the last resume point before the chunk, because the
+    /// damaged frame may have begun in an earlier chunk.
+    pub(super) fn verify(&mut self, bytes: &[u8], declared: &[Run]) -> Verdict {
+        let mut verdict = Verdict {
             bad: None,
             marks: Vec::new(),
         };
-        let before = self.safe;
+        let before = self.resume_point;
         let index = &mut self.index;
         let mut sink = |event| match event {
             ScanEvent::Frame {
@@ -137,23 +137,25 @@ impl StagedSegment {
                         time_before: before.last_time,
                     },
                 );
-                taken.marks.extend(header.origin.map(|o| (o, header.end())));
+                verdict
+                    .marks
+                    .extend(header.origin.map(|o| (o, header.end())));
             }
             ScanEvent::Hole(hole) => {
-                // A declaration that is as long as it may be says nothing of what is behind it.
+                // A declaration of the maximum length is truncated, so later holes count as declared.
                 let at = declared.binary_search_by_key(&hole.from, |run| run.from);
                 if at.is_err_and(|at| at < MAX_HOLES) {
-                    taken.bad.get_or_insert_with(|| {
+                    verdict.bad.get_or_insert_with(|| {
                         (hole.before.len, "frames with a wrong checksum".into())
                     });
                 }
             }
             ScanEvent::Repeated { pos, header } => {
                 let what = format!("a frame of offset {} comes again", header.base);
-                taken.bad.get_or_insert((pos, what));
+                verdict.bad.get_or_insert((pos, what));
             }
         };
-        // Places between frames are looked for at every block of the smallest size.
+        // Check for a frame boundary at every multiple of the smallest block size.
         let mut rest = bytes;
         while !rest.is_empty() {
             let to_block = MIN_BLOCK_BYTES - self.scanner.fed() % MIN_BLOCK_BYTES;
@@ -168,40 +170,40 @@ impl StagedSegment {
             };
             let (now, later) = rest.split_at(rest.len().min(step as usize));
             if let Err(error) = self.scanner.feed(now, &mut sink) {
-                taken.bad = Some((before.len, error.to_string()));
+                verdict.bad = Some((before.len, error.to_string()));
                 break;
             }
             rest = later;
             let fed = self.scanner.fed();
             if fed.is_multiple_of(MIN_BLOCK_BYTES) && self.scanner.between_frames() {
-                self.safe = self.scanner.totals();
+                self.resume_point = self.scanner.totals();
             }
         }
-        if taken.bad.is_some() {
-            self.safe = before;
+        if verdict.bad.is_some() {
+            self.resume_point = before;
             self.rewind();
         }
-        taken
+        verdict
     }
 
     fn rewind(&mut self) {
-        self.scanner = FrameScanner::resume(self.ident, self.safe);
+        self.scanner = FrameScanner::resume(self.ident, self.resume_point);
         self.stale_to = self.stale_to.max(self.allocated);
-        (self.footer, self.ended) = (false, false);
-        let len = self.safe.len;
+        (self.footer, self.completed) = (false, false);
+        let len = self.resume_point.len;
         self.index.retain(|p| p.pos < len);
-        // The safe place may be inside a larger block of this disk; its bytes are read back.
+        // The resume point may lie inside a larger block of this disk; the segment then restarts from its beginning.
         self.tail.clear();
         if !len.is_multiple_of(self.file.block()) {
-            self.safe = Totals::empty(self.ident.id.base);
+            self.resume_point = Totals::empty(self.ident.id.base);
             self.scanner = FrameScanner::new(self.ident);
             self.index.clear();
             self.indexed = true;
         }
     }
 
-    /// Makes sure that space up to `end` is reserved, and that the disk of `dir` keeps the reserve of copies: a
-    /// copy may not take the room that the appends of the partitions beside it need.
+    /// Reserves space up to `end` without using the staging reserve, so that a copy cannot take the space that the
+    /// node's own appends need.
     pub(super) async fn reserve(
         &mut self,
         dir: &Path,
@@ -216,20 +218,20 @@ impl StagedSegment {
         if available < needed {
             return Err(StageError::Full { needed, available });
         }
-        let most = options.extent_bytes;
-        // Many partitions are tiny, and what is reserved here stays with the sealed segment.
+        let max_step = options.extent_bytes;
+        // Many partitions are tiny, and space reserved here stays with the sealed segment.
         let step = match self.allocated {
-            0 => end + 2 * TRIM_BLOCK_BYTES,
-            held => held.max(FIRST_EXTENT_BYTES),
+            0 => end + 2 * PAGE_BYTES,
+            allocated => allocated.max(FIRST_EXTENT_BYTES),
         }
-        .min(most);
+        .min(max_step);
         let wanted = end
             .max(self.allocated + step.min(available))
-            .next_multiple_of(TRIM_BLOCK_BYTES);
+            .next_multiple_of(PAGE_BYTES);
         let mut reached = wanted;
         let mut result = self.file.allocate(wanted).await;
         if result.as_ref().is_err_and(StorageError::is_full) {
-            reached = end.next_multiple_of(TRIM_BLOCK_BYTES);
+            reached = end.next_multiple_of(PAGE_BYTES);
             result = self.file.allocate(reached).await;
         }
         match result {
@@ -243,16 +245,20 @@ impl StagedSegment {
         Ok(())
     }
 
-    /// The bytes can be written as they are.
+    /// Whether the bytes can be written without merging them with the partial last block.
     pub(super) fn is_aligned(&self, at: u64, len: usize) -> bool {
         let block = self.file.block();
         self.tail.is_empty() && at.is_multiple_of(block) && (len as u64).is_multiple_of(block)
     }
 
     /// Turns verified bytes into one aligned write.
-    pub(super) fn place(&mut self, at: u64, bytes: StageBuf) -> (Rc<DiskFile>, Rc<DmaBuffer>, u64) {
+    pub(super) fn prepare_write(
+        &mut self,
+        at: u64,
+        bytes: StageBuf,
+    ) -> (Rc<DiskFile>, Rc<DmaBuffer>, u64) {
         self.dirty = true;
-        (self.footer, self.ended) = (false, false);
+        (self.footer, self.completed) = (false, false);
         let block = self.file.block();
         if self.is_aligned(at, bytes.len()) {
             let mut buffer = bytes.buffer;
@@ -267,7 +273,7 @@ impl StagedSegment {
         (self.file.clone(), disk::buffer_of(&all, block), begin)
     }
 
-    /// Makes the bytes durable; all writes are done.
+    /// Makes the bytes durable. No write may be in flight.
     pub(super) async fn sync(&mut self) -> Result<(), StorageError> {
         if self.dirty {
             self.file.sync().await?;
@@ -276,7 +282,7 @@ impl StagedSegment {
         Ok(())
     }
 
-    /// Writes the footer when the index is whole; clears what else the file holds behind the bytes.
+    /// Writes the footer if the index is complete, and cuts off stale bytes.
     pub(super) async fn write_footer(&mut self) -> Result<(), StorageError> {
         if self.footer || self.len() == 0 {
             return Ok(());
@@ -294,16 +300,16 @@ impl StagedSegment {
         Ok(())
     }
 
-    /// Before the end state is written: nothing but these bytes, and their footer, is in the file. What
-    /// was done before and still stands costs nothing.
+    /// Leaves only the staged bytes and their footer in the file, durably, before the end state is written. Steps that
+    /// are already done are skipped.
     pub(super) async fn complete(&mut self) -> Result<(), StorageError> {
-        if self.footer || self.ended {
+        if self.footer || self.completed {
             return self.sync().await;
         }
         let end = footer_at(self.len());
         let footer = (self.indexed && self.len() > 0).then(|| {
             let bytes = encode_footer(self.ident.seed(), self.len(), &self.index);
-            disk::buffer_of(&bytes, TRIM_BLOCK_BYTES)
+            disk::buffer_of(&bytes, PAGE_BYTES)
         });
         let whole = end + footer.as_ref().map_or(0, |bytes| bytes.len() as u64);
         // A footer that was written earlier ends before this one: the index only grows.
@@ -318,30 +324,30 @@ impl StagedSegment {
             self.allocated = self.allocated.max(whole);
             self.dirty = true;
         }
-        self.ended = true;
+        self.completed = true;
         self.sync().await
     }
 
-    /// Everything up to this write, as the staging counts them, is durable.
+    /// Records that all writes up to number `upto` are durable.
     pub(super) const fn synced(&mut self, upto: u64) {
         if self.last_write <= upto {
             self.dirty = false;
         }
     }
 
-    /// Has bytes that may not be durable.
+    /// Whether some bytes may not be durable.
     pub(super) const fn is_dirty(&self) -> bool {
         self.dirty
     }
 
-    /// The same segment with only its first `len` bytes, which are read again.
+    /// Keeps only the first `len` bytes, which are scanned again.
     pub(super) async fn cut(self, len: u64) -> Result<Self, StageError> {
-        let mut safe = Totals::empty(self.ident.id.base);
-        let from = safe;
+        let mut resume_point = Totals::empty(self.ident.id.base);
+        let from = resume_point;
         let (scanner, _) = scan_file(&self.file, self.ident, from, len, &mut |_| {}).await?;
         if scanner.between_frames() && scanner.fed() == len {
-            safe = scanner.totals();
+            resume_point = scanner.totals();
         }
-        Ok(Self::resume(self.ident, self.file, safe).await?)
+        Ok(Self::resume(self.ident, self.file, resume_point).await?)
     }
 }

@@ -1,8 +1,8 @@
 //! Writing and restoring the ranges acked above the frontier.
 //!
-//! What this file keeps true: a range never covers an offset that can be given to another record. It is written after a
-//! meta slot that knows its records as durable; where the log is found shorter all the same, the file goes before
-//! anything is appended. An older slot is never wrong, since acked records stay acked.
+//! Invariants: a range never covers an offset that may be assigned to another record. Ranges are written after a meta
+//! slot whose durable end covers them. If recovery still finds a shorter log, the file is removed before any append. An
+//! older slot is never wrong, because acked records stay acked.
 
 use super::state::Store;
 use crate::disk::{self, DiskFile};
@@ -13,7 +13,7 @@ use narad_core::leases::in_order;
 pub(crate) const ACKED_FILE: &str = "acked";
 
 impl Store {
-    /// Takes over what was found at the opening.
+    /// Adopts the recovered ranges, or removes the file if they exceed the log.
     pub(super) async fn restore_acked(&self, found: Acked) -> Result<(), StorageError> {
         let hwm = self.state.borrow().hwm();
         if !in_order(&found.ranges, hwm) {
@@ -26,17 +26,17 @@ impl Store {
         Ok(())
     }
 
-    /// The slot to write, if the file lacks something.
+    /// The next slot to write, if the ranges have changed.
     pub(super) fn unsaved_acked(&self) -> Option<Acked> {
         let state = self.state.borrow();
-        let lacks = !state.acked.is_empty() && state.acked != state.acked_saved.ranges;
-        lacks.then(|| Acked {
+        let changed = !state.acked.is_empty() && state.acked != state.acked_saved.ranges;
+        changed.then(|| Acked {
             generation: state.acked_saved.generation + 1,
             ranges: state.acked.clone(),
         })
     }
 
-    /// Under the lock of the meta file. Most partitions seldom need this file, so it is not kept open.
+    /// The caller holds the meta lock. Most partitions seldom need this file, so it is not kept open.
     pub(super) async fn save_acked(&self, slot: Acked) -> Result<(), StorageError> {
         let file = DiskFile::create_synced(&self.dir.join(ACKED_FILE)).await?;
         let bytes = slot.encode(self.owner, self.epoch);

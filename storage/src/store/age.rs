@@ -1,9 +1,9 @@
-//! When segments were stored, and which of them retention takes.
+//! The store times of segments, and the choice of segments that expire.
 //!
-//! Appends read no clock. A segment that has grown counts as stored at the next look of retention, which comes only
-//! while the clock is believed.
+//! Appends do not stamp segments. A segment that has grown counts as stored at the next retention pass, which runs only
+//! while the clock is trusted.
 //!
-//! What this file keeps true: a segment never counts as older than it is, whatever times its producers gave.
+//! Invariants: a segment never counts as older than it is, whatever times its producers gave.
 
 use super::state::{Segment, State, Store};
 use crate::format::list::SegmentList;
@@ -12,14 +12,17 @@ use narad_core::manifest::SegmentId;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// The time of a segment that has grown since the last look: later than any.
+/// The store time of a segment that has grown since the last pass: later than any real time.
 pub(crate) const JUST_STORED: WallMs = WallMs(u64::MAX);
 
-/// For each segment: up to which offset its records were stored by when.
-pub(crate) type Stored = BTreeMap<SegmentId, (Offset, WallMs)>;
+/// For each segment, an end offset and the time by which all records below it were stored.
+pub(crate) type StoreTimes = BTreeMap<SegmentId, (Offset, WallMs)>;
 
-/// What a list says. Segments of releases that noted nothing go by when their files were last `written`.
-pub(super) fn listed(list: Option<&SegmentList>, written: &BTreeMap<SegmentId, WallMs>) -> Stored {
+/// The store times in a list. Entries of old releases have none and use the file's modification time in `written`.
+pub(super) fn listed(
+    list: Option<&SegmentList>,
+    written: &BTreeMap<SegmentId, WallMs>,
+) -> StoreTimes {
     let entries = list.into_iter().flat_map(|list| &list.entries);
     let noted = entries.filter_map(|entry| {
         let time = if entry.stored.0 == 0 {
@@ -40,8 +43,8 @@ impl State {
         }
     }
 
-    /// The segments from the front, up to `floor`, that were stored before `min` or make the log larger than `max_bytes`.
-    /// The active one goes for its age only.
+    /// The leading segments below `floor` that were stored before `min` or make the log exceed `max_bytes`. The active
+    /// segment expires only by age.
     pub(crate) fn expiring(
         &self,
         min: Option<WallMs>,
@@ -50,25 +53,25 @@ impl State {
     ) -> &[Segment] {
         let mut total: u64 = self.segments.iter().map(|s| s.totals.len).sum();
         let sealed = self.segments.len() - usize::from(self.active);
-        let going = self.segments.iter().enumerate().take_while(|(i, segment)| {
+        let expired = self.segments.iter().enumerate().take_while(|(i, segment)| {
             let old = min.is_some_and(|min| self.stored_at(segment) < min);
             let large = *i < sealed && max_bytes.is_some_and(|max| total > max);
             total -= segment.totals.len;
             segment.totals.end <= floor && (old || large)
         });
-        &self.segments[..going.count()]
+        &self.segments[..expired.count()]
     }
 }
 
 impl Store {
-    /// Everything that is here was stored by `now`.
+    /// Records that all current records were stored by `now`.
     pub(crate) fn stamp(self: &Rc<Self>, now: WallMs) {
         let mut guard = self.state.borrow_mut();
         let state = &mut *guard;
         let sealed = state.segments.len() - usize::from(state.active);
         let mut relist = false;
         for (i, segment) in state.segments.iter().enumerate() {
-            // A time that has not come yet is of a clock that was ahead.
+            // A time in the future is `JUST_STORED`, or came from a clock that was ahead.
             if state.stored_at(segment) > now {
                 state.stored.insert(segment.id, (segment.totals.end, now));
                 relist |= i < sealed;
@@ -77,7 +80,7 @@ impl Store {
         let open = state.closed.is_none();
         drop(guard);
         if relist && open {
-            self.list_later();
+            self.schedule_list_write();
         }
     }
 }

@@ -1,20 +1,20 @@
-//! Appending: the queue, and the one writer that merges what waits into group writes.
+//! Appending: the queue, and the single writer that merges queued batches into group writes.
 //!
-//! What this file keeps true: one group is in flight at a time; it starts on a fresh block, so a block
-//! that holds acked bytes is never written again; nothing is acked before the sync that covers it; after
-//! a failed write or sync nothing more is written until the log is reopened.
+//! Invariants: one group is in flight at a time. A group starts on a fresh block, so a block with acked bytes is never
+//! rewritten. Nothing is acked before the sync that covers it. After a failed write or sync nothing is written until
+//! the log is reopened.
 
 use super::cache::CachedFrame;
-use super::group::{Layout, Written};
+use super::group::{Layout, WrittenGroup};
 use super::state::{Segment, State, Store};
-use crate::disk::{self, DiskFile, Urgent};
+use crate::disk::{self, DiskFile, PriorityWrite};
 use crate::error::{AppendError, StorageError};
 use crate::format::batch::Batch;
 use crate::format::frame::frame_len;
 use crate::format::list::{IndexPoint, Totals, bound_marks};
 use crate::limits::{
     CHECKPOINT_BYTES, FIRST_EXTENT_BYTES, GROUP_BYTES, INDEX_STEP_BYTES, MAX_FRAME_PAYLOAD_BYTES,
-    MAX_FRAME_RECORDS, TRIM_BLOCK_BYTES,
+    MAX_FRAME_RECORDS, PAGE_BYTES,
 };
 use futures::channel::oneshot;
 use narad_core::ids::{Offset, Origin};
@@ -22,35 +22,38 @@ use narad_core::manifest::SegmentId;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// Where appended records are.
+/// The offsets of appended records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Appended {
-    /// Offset of the first.
+pub struct AppendedRange {
+    /// The offset of the first record.
     pub base: Offset,
-    /// Offset after the last.
+    /// The offset after the last record.
     pub end: Offset,
 }
 
-/// Where records will be, and what tells when they are durable (nothing to wait for without records).
-pub(crate) type Submitted = (Appended, Option<oneshot::Receiver<Result<(), AppendError>>>);
+/// The assigned offsets, and a receiver that completes when the records are durable (`None` for an empty batch).
+pub(crate) type Submission = (
+    AppendedRange,
+    Option<oneshot::Receiver<Result<(), AppendError>>>,
+);
 
 #[derive(Debug)]
-pub(crate) struct Pending {
+pub(crate) struct QueuedAppend {
     pub(crate) base: Offset,
     pub(crate) batch: Batch,
     pub(crate) origin: Option<Origin>,
     done: oneshot::Sender<Result<(), AppendError>>,
 }
 
-impl Pending {
+impl QueuedAppend {
     fn end(&self) -> Offset {
         Offset(self.base.0 + self.batch.len() as u64)
     }
 
-    /// Bytes of its frame, and of what may lie empty in front of one that begins on a page.
+    /// The frame's length, plus the padding that may precede a page-aligned frame.
     fn room(&self) -> usize {
         let before = if self.batch.is_aligned() {
-            TRIM_BLOCK_BYTES as usize
+            PAGE_BYTES as usize
         } else {
             0
         };
@@ -58,11 +61,11 @@ impl Pending {
     }
 }
 
-/// How a group did not become durable.
+/// The reason why a group did not become durable.
 pub(crate) enum GroupError {
     /// Nothing was written: there is no room.
     Full { needed: u64, available: u64 },
-    /// It is unknown what was written.
+    /// Any part of the group may have been written.
     Failed(StorageError),
 }
 
@@ -72,12 +75,12 @@ impl From<StorageError> for GroupError {
     }
 }
 
-/// Place of a group in the active segment.
-pub(crate) struct Place {
+/// The position of a group in the active segment.
+pub(crate) struct GroupPosition {
     pub(crate) file: Rc<DiskFile>,
-    /// Where the group begins; 0 for a new segment, whose header goes with it.
+    /// The start of the group; 0 in a new segment, whose header is written with the group.
     pub(crate) pos: u64,
-    /// The segment is a new one.
+    /// The segment's id, if this group creates it.
     pub(crate) fresh: Option<SegmentId>,
 }
 
@@ -87,12 +90,12 @@ impl Store {
         self: &Rc<Self>,
         batch: Batch,
         origin: Option<Origin>,
-    ) -> Result<Submitted, AppendError> {
+    ) -> Result<Submission, AppendError> {
         let mut state = self.state.borrow_mut();
         state.check_open()?;
         if batch.is_empty() {
             let end = state.next;
-            return Ok((Appended { base: end, end }, None));
+            return Ok((AppendedRange { base: end, end }, None));
         }
         let too_large = |bytes, limit| Err(AppendError::TooLarge { bytes, limit });
         if batch.len() > MAX_FRAME_RECORDS {
@@ -118,39 +121,39 @@ impl Store {
         state.next = end;
         state.queue_bytes += payload_len;
         if let Some(origin) = origin {
-            note_mark(&mut state.marks, origin, end);
+            raise_mark(&mut state.marks, origin, end);
         }
-        state.queue.push_back(Pending {
+        state.queue.push_back(QueuedAppend {
             base,
             batch,
             origin,
             done,
         });
-        let start = !std::mem::replace(&mut state.writer_runs, true);
+        let start = !std::mem::replace(&mut state.writer_running, true);
         drop(state);
         if start {
             glommio::spawn_local(self.clone().run_writer()).detach();
         }
-        Ok((Appended { base, end }, Some(receiver)))
+        Ok((AppendedRange { base, end }, Some(receiver)))
     }
 
     async fn run_writer(self: Rc<Self>) {
         loop {
-            let Ok(_permit) = self.writing.acquire_permit(1).await else {
+            let Ok(_permit) = self.write_lock.acquire_permit(1).await else {
                 return;
             };
-            // Whoever the last group has answered may append again before the next one is taken: all that
-            // wait share it, instead of every other one.
+            // Let the callers that the last group answered append again, so that all of them share the next group
+            // instead of alternating.
             glommio::executor().yield_now().await;
             let mut group = self.state.borrow_mut().take_group();
             if group.is_empty() {
-                self.state.borrow_mut().writer_runs = false;
+                self.state.borrow_mut().writer_running = false;
                 self.waiters.wake_all();
                 return;
             }
             let began = std::time::Instant::now();
             let written = self.write_group(&mut group).await;
-            self.state.borrow_mut().trial.note(began.elapsed());
+            self.state.borrow_mut().trial.record(began.elapsed());
             match written {
                 Ok((place, written)) => self.complete(group, &place, &written),
                 Err(GroupError::Full { needed, available }) => {
@@ -163,18 +166,18 @@ impl Store {
 
     async fn write_group(
         self: &Rc<Self>,
-        group: &mut [Pending],
-    ) -> Result<(Place, Written), GroupError> {
-        let room: usize = group.iter().map(Pending::room).sum();
+        group: &mut [QueuedAppend],
+    ) -> Result<(GroupPosition, WrittenGroup), GroupError> {
+        let room: usize = group.iter().map(QueuedAppend::room).sum();
         let place = self.place(group[0].base, room as u64).await?;
         let filled = self.state.borrow().filled;
         let layout = Layout::of(group, &place, filled, self.options.io_chunk_bytes);
         let end = place.pos + layout.end as u64;
         self.reserve(&place, end).await?;
-        self.filled_up_to(end).await;
+        self.wait_for_fill(end).await;
         let durable = self.state.borrow().durable;
         let before = self.digest_before(&place);
-        let _urgent = Urgent::begins();
+        let _priority = PriorityWrite::begin();
         let written = self
             .write_frames(group, &place, layout, durable, before)
             .await?;
@@ -188,19 +191,23 @@ impl Store {
     }
 
     /// Digest of the segment up to where a group begins.
-    fn digest_before(&self, place: &Place) -> u32 {
+    fn digest_before(&self, place: &GroupPosition) -> u32 {
         if place.fresh.is_some() {
             return 0;
         }
         let state = self.state.borrow();
         let totals = state.segments[state.segments.len() - 1].totals;
-        // Not empty where the disk's block is larger than the one written with before.
+        // There is a gap if this disk's block is larger than that of the disk that wrote the segment.
         let gap = vec![0; (place.pos - totals.len) as usize];
         crc32c::crc32c_append(totals.digest, &gap)
     }
 
     /// Finds the segment for a group, sealing the active one when it is full.
-    async fn place(self: &Rc<Self>, base: Offset, frames: u64) -> Result<Place, GroupError> {
+    async fn place(
+        self: &Rc<Self>,
+        base: Offset,
+        frames: u64,
+    ) -> Result<GroupPosition, GroupError> {
         let full = {
             let state = self.state.borrow();
             state.active
@@ -209,7 +216,7 @@ impl Store {
                 })
         };
         if full {
-            self.prepared().await;
+            self.wait_for_preallocation().await;
             self.state.borrow_mut().seal_active();
             self.after_seal();
         }
@@ -219,11 +226,11 @@ impl Store {
             last.map(|s| (s.id, s.totals.len))
         };
         if let Some((id, len)) = current {
-            let Some(file) = self.file_of(id).await? else {
+            let Some(file) = self.segment_file(id).await? else {
                 unreachable!("the active segment is never removed while the writer holds it");
             };
             let pos = len.next_multiple_of(file.block());
-            return Ok(Place {
+            return Ok(GroupPosition {
                 file,
                 pos,
                 fresh: None,
@@ -243,7 +250,7 @@ impl Store {
             false => GroupError::Failed(e),
         };
         if self.state.borrow().meta_generation == 0 {
-            // Retention must be able to write it when the disk is full.
+            // Reserve the meta file early, because retention must write it on a full disk.
             self.open_meta_file().await.map_err(no_room)?;
         }
         let file = DiskFile::create(&self.path_of(id)).await.map_err(no_room)?;
@@ -253,16 +260,21 @@ impl Store {
             state.extents_from = 0;
             state.reserve_after = 0;
             state.filled = 0;
-            state.groups_here = 0;
+            state.segment_groups = 0;
         }
-        Ok(Place {
+        Ok(GroupPosition {
             file,
             pos: 0,
             fresh: Some(id),
         })
     }
 
-    fn complete(self: &Rc<Self>, group: Vec<Pending>, place: &Place, written: &Written) {
+    fn complete(
+        self: &Rc<Self>,
+        group: Vec<QueuedAppend>,
+        place: &GroupPosition,
+        written: &WrittenGroup,
+    ) {
         let mut borrow = self.state.borrow_mut();
         let state = &mut *borrow;
         if let Some(id) = place.fresh {
@@ -271,7 +283,7 @@ impl Store {
                 totals: Totals::empty(id.base),
                 index: Vec::new(),
                 unindexed: 0,
-                footed: false,
+                has_footer: false,
                 file: Some(place.file.clone()),
             });
             state.active = true;
@@ -292,12 +304,12 @@ impl Store {
         for (pending, pos) in group.into_iter().zip(&written.positions) {
             segment.add_frame(*pos, &pending);
             if let Some(origin) = pending.origin {
-                note_mark(&mut state.durable_marks, origin, pending.end());
+                raise_mark(&mut state.durable_marks, origin, pending.end());
             }
             state.work.appends += 1;
             content += pending.batch.bytes() as u64;
             finished.push(pending.done);
-            if pending.batch.is_gone() {
+            if pending.batch.has_lost_memory() {
                 state.cache.clear();
                 continue;
             }
@@ -311,26 +323,26 @@ impl Store {
         let checkpoint = len.saturating_sub(state.listed_len) >= CHECKPOINT_BYTES;
         state.advance(end);
         state.filled = state.filled.max(place.pos + written.end);
-        state.groups_here += 1;
-        state.usual_group = (3 * state.usual_group + written.len) / 4;
+        state.segment_groups += 1;
+        state.mean_group_bytes = (3 * state.mean_group_bytes + written.len) / 4;
         drop(borrow);
         self.reserve_ahead(&place.file);
         self.fill_ahead(&place.file);
         if checkpoint {
-            self.list_later();
+            self.schedule_list_write();
         }
         for done in finished {
             let _ = done.send(Ok(()));
         }
         self.waiters.wake_all();
-        let tell = self.on_durable.borrow().clone();
-        if let Some(tell) = tell {
-            (tell.0)(content);
+        let callback = self.on_durable.borrow().clone();
+        if let Some(callback) = callback {
+            (callback.0)(content);
         }
     }
 
-    /// There was no room: nothing of the group, nor of what waits behind it, was written.
-    fn refuse(&self, group: Vec<Pending>, needed: u64, available: u64) {
+    /// Fails the group and all queued appends as full; none of them was written.
+    fn refuse(&self, group: Vec<QueuedAppend>, needed: u64, available: u64) {
         let mut state = self.state.borrow_mut();
         let waiting = std::mem::take(&mut state.queue);
         state.queue_bytes = 0;
@@ -344,8 +356,8 @@ impl Store {
         }
     }
 
-    /// Stops the log for good.
-    fn stop(&self, reason: String, group: Vec<Pending>) {
+    /// Stops the log until it is reopened.
+    fn stop(&self, reason: String, group: Vec<QueuedAppend>) {
         tracing::error!(dir = %self.dir.display(), %reason, "log stopped");
         let mut state = self.state.borrow_mut();
         let waiting = std::mem::take(&mut state.queue);
@@ -362,7 +374,7 @@ impl Store {
 }
 
 impl State {
-    fn take_group(&mut self) -> Vec<Pending> {
+    fn take_group(&mut self) -> Vec<QueuedAppend> {
         let mut group = Vec::new();
         let mut bytes = 0;
         while let Some(next) = self.queue.front() {
@@ -376,7 +388,7 @@ impl State {
         group
     }
 
-    /// The active segment takes no more; its file keeps what it has.
+    /// Closes the active segment to appends, without I/O.
     pub(crate) fn seal_active(&mut self) {
         self.active = false;
         self.allocated = 0;
@@ -384,7 +396,7 @@ impl State {
 }
 
 impl Segment {
-    fn add_frame(&mut self, pos: u64, pending: &Pending) {
+    fn add_frame(&mut self, pos: u64, pending: &QueuedAppend) {
         push_point(
             &mut self.index,
             IndexPoint {
@@ -412,7 +424,7 @@ pub(crate) fn push_point(index: &mut Vec<IndexPoint>, point: IndexPoint) {
 }
 
 /// Raises the mark of the origin's WAL.
-pub(crate) fn note_mark(marks: &mut crate::format::list::Marks, origin: Origin, end: Offset) {
+pub(crate) fn raise_mark(marks: &mut crate::format::list::Marks, origin: Origin, end: Offset) {
     let mark = marks.entry(origin.wal).or_default();
     mark.0 = mark.0.max(origin.seq);
     mark.1 = mark.1.max(end);

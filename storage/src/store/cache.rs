@@ -1,7 +1,7 @@
 //! Recent frames in memory, so that a consumer at the tail reads no disk.
 //!
-//! What this file keeps true: what is cached is one run of offsets without a gap that ends at the
-//! durable end; all caches of an executor together stay below one budget.
+//! Invariants: a cache holds contiguous offsets that end at the durable end. All caches of an executor share one
+//! budget.
 
 use crate::format::batch::Batch;
 use crate::limits::EXECUTOR_CACHE_BYTES;
@@ -37,8 +37,8 @@ impl Cache {
         }
     }
 
-    /// Adds the newest frame and drops the oldest ones beyond the bounds. When the executor's budget
-    /// is used up by other logs, this one keeps its newest frame only.
+    /// Adds the newest frame and evicts the oldest beyond the limits. If other logs have used up the executor's budget,
+    /// only the newest frame stays.
     pub(crate) fn push(&mut self, frame: CachedFrame) {
         if let Some(last) = self.frames.back()
             && last.base.0 + last.batch.len() as u64 != frame.base.0
@@ -62,7 +62,7 @@ impl Cache {
         CACHED_BYTES.set(CACHED_BYTES.get().wrapping_add_signed(bytes));
     }
 
-    /// The frames from the one that holds `from` on; `None` when it is not cached.
+    /// The frames from the one that holds `from`; `None` if that offset is not cached.
     pub(crate) fn from(&self, from: Offset) -> Option<impl Iterator<Item = &CachedFrame>> {
         let first = self.frames.front()?;
         if from < first.base {

@@ -1,24 +1,25 @@
-//! Writing zeros ahead of small appends.
+//! Zero-filling ahead of small appends.
 //!
-//! What this file keeps true: space that is reserved but was never written costs a journal commit at
-//! each sync; once written it does not. Zeros go only where nothing was written yet, and the writer never
-//! writes where zeros are on their way; both are ordered by [`Store::filled_up_to`].
+//! A sync after a write into preallocated space costs a journal commit; a sync after an overwrite does not.
+//!
+//! Invariants: zeros go only to unwritten space, and the writer never writes where zeros are in flight.
+//! [`Store::wait_for_fill`] orders the two.
 
 use super::state::{State, Store};
-use super::wait::Until;
+use super::wait::WaitUntil;
 use crate::disk::{self, DiskFile};
 use crate::limits::{
-    FILL_AFTER_GROUPS, FILL_ALWAYS_BYTES, FILL_BYTES, FILL_GROUP_BYTES, TRIM_BLOCK_BYTES,
+    FILL_AFTER_GROUPS, FILL_ALWAYS_BYTES, FILL_BYTES, FILL_GROUP_BYTES, PAGE_BYTES,
 };
 use std::rc::Rc;
 
 impl State {
-    /// Starts filling when appends are small and the zeros ahead run out: the range to fill.
+    /// Claims the next range to fill, if appends are small and the filled space is running out.
     fn next_fill(&mut self) -> Option<(u64, u64)> {
         let len = self.segments.last()?.totals.len;
         let small = self.work.writes > 0
-            && self.groups_here >= FILL_AFTER_GROUPS
-            && self.usual_group
+            && self.segment_groups >= FILL_AFTER_GROUPS
+            && self.mean_group_bytes
                 <= if self.trial.fills() {
                     FILL_GROUP_BYTES
                 } else {
@@ -27,7 +28,7 @@ impl State {
         if !self.active || !small || self.filling.is_some() || self.closed.is_some() {
             return None;
         }
-        let from = self.filled.max(len).next_multiple_of(TRIM_BLOCK_BYTES);
+        let from = self.filled.max(len).next_multiple_of(PAGE_BYTES);
         let to = self.allocated.min(from + FILL_BYTES);
         if from > len + FILL_BYTES / 2 || to <= from {
             return None;
@@ -38,7 +39,7 @@ impl State {
 }
 
 impl Store {
-    /// Called after each group, by the writer alone.
+    /// Starts the next fill in the background. Only the writer calls this, after each group.
     pub(crate) fn fill_ahead(self: &Rc<Self>, file: &Rc<DiskFile>) {
         let Some((from, to)) = self.state.borrow_mut().next_fill() else {
             return;
@@ -57,7 +58,7 @@ impl Store {
                         state.work.filled_bytes += to - from;
                     }
                     Err(error) => {
-                        // The disk fails where the next appends go: they are not tried.
+                        // The disk fails at the position of the next appends, so stop the log.
                         state.closed.get_or_insert(error.to_string());
                     }
                 }
@@ -68,8 +69,8 @@ impl Store {
     }
 
     /// Waits until bytes below `end` of the active segment may be written.
-    pub(crate) async fn filled_up_to(self: &Rc<Self>, end: u64) {
-        Until::new(self.clone(), move |store: &Store| {
+    pub(crate) async fn wait_for_fill(self: &Rc<Self>, end: u64) {
+        WaitUntil::new(self.clone(), move |store: &Store| {
             store.state.borrow().filling.is_none_or(|from| end <= from)
         })
         .await;

@@ -1,19 +1,19 @@
-//! One group write: where its frames lie, and bringing them to the disk.
+//! One group write: the layout of its frames, and their way to the disk.
 //!
-//! What this file keeps true: every byte of the group is written, padding with zeros; each write begins
-//! and ends on a block; a large batch is written from the memory in which it is, smaller ones are copied
-//! together; a group of one write is durable with it, others have to be synced; when this returns, failed or not, no write of the group is under way.
+//! Invariants: every byte of a group is written, padding as zeros, and each write is block-aligned. A large batch is
+//! written in place; smaller ones are copied together. A group of one request is durable with that request, and any
+//! other needs a sync. On return, also after a failure, no write of the group is in flight.
 
-use super::append::{Pending, Place, now_ms};
+use super::append::{GroupPosition, QueuedAppend, now_ms};
 use super::state::Store;
-use crate::aligned::{Aligned, Shared};
+use crate::aligned::{AlignedBuf, SharedBuf};
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
 use crate::format::frame::{FrameHeader, frame_len};
 use crate::format::segment::{SegmentHeader, SegmentIdent};
 use crate::limits::{
-    DIRECT_SLACK_SHARE, FRAME_HEADER_BYTES, GROUP_CHUNK_BYTES, PAGE_GROUP_BYTES,
-    SEGMENT_HEADER_BYTES, TRIM_BLOCK_BYTES,
+    DIRECT_SLACK_SHARE, FRAME_HEADER_BYTES, GROUP_CHUNK_BYTES, PAGE_BYTES, PAGE_GROUP_BYTES,
+    SEGMENT_HEADER_BYTES,
 };
 use futures::future::join_all;
 use glommio::io::DmaBuffer;
@@ -21,30 +21,30 @@ use narad_core::ids::Offset;
 use std::ops::Range;
 use std::rc::Rc;
 
-const ZEROS: [u8; TRIM_BLOCK_BYTES as usize] = [0; TRIM_BLOCK_BYTES as usize];
+const ZEROS: [u8; PAGE_BYTES as usize] = [0; PAGE_BYTES as usize];
 
-/// Where the frames of a group lie, counted from where the group begins.
+/// The positions of a group's frames, relative to the group's start.
 pub(crate) struct Layout {
     runs: Vec<Run>,
-    /// Bytes up to the end of the last frame's block: by so much the segment grows, whatever the group's
-    /// size is, so that recovery finds the same length again.
+    /// Bytes up to the end of the last frame's block. The segment grows by this much even if the group is padded to a
+    /// page, so that recovery finds the same length.
     pub(crate) len: usize,
-    /// Where the zeros behind it end.
+    /// The end of the trailing padding.
     pub(crate) end: usize,
-    /// Zeros in front that are there already.
+    /// Leading padding that is already zero on the disk.
     skipped: usize,
     /// Zeros that fill blocks and pages.
     padding: usize,
 }
 
 enum Run {
-    /// Frames that are copied together, behind the segment's header where there is one.
+    /// Frames that are copied together, after the header of a new segment.
     Copied {
         at: usize,
         len: usize,
         frames: Range<usize>,
     },
-    /// One that is written from its own memory.
+    /// One frame that is written in place.
     Direct { at: usize, len: usize, frame: usize },
 }
 
@@ -57,18 +57,22 @@ impl Run {
 }
 
 impl Layout {
-    /// A large group begins and ends on a page: a disk whose physical block is larger than its logical
-    /// one takes several times as long for many bytes that begin in the middle of one. Below `filled`
-    /// everything behind the last group is zeros.
-    pub(crate) fn of(group: &[Pending], place: &Place, filled: u64, io_chunk_bytes: usize) -> Self {
+    /// A large group is page-aligned, because long writes that start inside a physical block take several times as
+    /// long. The file holds zeros from the previous group up to `filled`.
+    pub(crate) fn of(
+        group: &[QueuedAppend],
+        place: &GroupPosition,
+        filled: u64,
+        io_chunk_bytes: usize,
+    ) -> Self {
         let block = place.file.block();
         let frames = group.iter().map(|p| frame_len(p.batch.payload_len()));
         let used: usize = frames.sum();
         let unit = match used < PAGE_GROUP_BYTES {
             true => block,
-            false => TRIM_BLOCK_BYTES,
+            false => PAGE_BYTES,
         };
-        let mut laying = Laying {
+        let mut builder = LayoutBuilder {
             pos: place.pos,
             unit,
             at: 0,
@@ -78,8 +82,8 @@ impl Layout {
         };
         let head = if place.fresh.is_some() { block } else { 0 } as usize;
         if head > 0 {
-            laying.open = Some((0, 0..0));
-            laying.at = head;
+            builder.open = Some((0, 0..0));
+            builder.at = head;
         }
         let gap = (place.pos.next_multiple_of(unit) - place.pos) as usize;
         let skipped = if place.pos + gap as u64 <= filled {
@@ -88,45 +92,44 @@ impl Layout {
             0
         };
         if gap > 0 {
-            // Behind frames that end in the middle of a page.
-            laying.open = (skipped == 0).then_some((0, 0..0));
-            laying.at = gap;
-            laying.close();
+            // The previous group ended in the middle of a page.
+            builder.open = (skipped == 0).then_some((0, 0..0));
+            builder.at = gap;
+            builder.close();
         }
         let largest = io_chunk_bytes + io_chunk_bytes / DIRECT_SLACK_SHARE;
         for (frame, pending) in group.iter().enumerate() {
             let total = frame_len(pending.batch.payload_len());
             if pending.batch.is_aligned() && total <= largest {
-                laying.direct(frame, total);
+                builder.direct(frame, total);
             } else {
-                laying.copied(frame, total);
+                builder.copied(frame, total);
             }
         }
-        let len = laying.frames_end.next_multiple_of(block as usize);
-        laying.close();
-        let written: usize = laying.runs.iter().map(Run::len).sum();
+        let len = builder.frames_end.next_multiple_of(block as usize);
+        builder.close();
+        let written: usize = builder.runs.iter().map(Run::len).sum();
         Self {
             len,
-            end: laying.at,
+            end: builder.at,
             skipped,
             padding: written - head - used,
-            runs: laying.runs,
+            runs: builder.runs,
         }
     }
 }
 
-/// A layout that is being made.
-struct Laying {
+struct LayoutBuilder {
     pos: u64,
     unit: u64,
     at: usize,
     frames_end: usize,
     runs: Vec<Run>,
-    /// A run of copied frames that goes on.
+    /// The unfinished run of copied frames.
     open: Option<(usize, Range<usize>)>,
 }
 
-impl Laying {
+impl LayoutBuilder {
     fn copied(&mut self, frame: usize, total: usize) {
         let (_, frames) = self.open.get_or_insert((self.at, frame..frame));
         if frames.start == frames.end {
@@ -147,7 +150,7 @@ impl Laying {
         self.runs.push(Run::Direct { at, len, frame });
     }
 
-    /// Ends the run that goes on.
+    /// Ends the unfinished run.
     fn close(&mut self) {
         self.align();
         if let Some((at, frames)) = self.open.take() {
@@ -162,13 +165,13 @@ impl Laying {
     }
 }
 
-/// One group that is on the disk.
-pub(crate) struct Written {
-    /// It is durable already; otherwise the file has to be synced.
+/// The result of a group write.
+pub(crate) struct WrittenGroup {
+    /// If false, the file must still be synced.
     pub(crate) durable: bool,
     /// Bytes by which the segment grows.
     pub(crate) len: u64,
-    /// Bytes behind where the group began up to which there is nothing but zeros behind it.
+    /// The end of the trailing padding, relative to the group's start.
     pub(crate) end: u64,
     /// Bytes that were written.
     pub(crate) bytes: u64,
@@ -180,20 +183,21 @@ pub(crate) struct Written {
 }
 
 impl Store {
-    /// Lays the group out and writes it. Not synced. `before` is the digest of the segment up to here.
+    /// Writes a group; the result says whether a sync is still needed. `before` is the segment's digest up to the
+    /// group.
     pub(crate) async fn write_frames(
         &self,
-        group: &mut [Pending],
-        place: &Place,
+        group: &mut [QueuedAppend],
+        place: &GroupPosition,
         layout: Layout,
         durable: Offset,
         before: u32,
-    ) -> Result<Written, StorageError> {
+    ) -> Result<WrittenGroup, StorageError> {
         let id = place.fresh.unwrap_or_else(|| {
             let state = self.state.borrow();
             state.segments[state.segments.len() - 1].id
         });
-        let mut writing = Writing {
+        let mut writer = GroupWriter {
             file: place.file.clone(),
             pos: place.pos,
             ident: self.ident(id),
@@ -202,9 +206,9 @@ impl Store {
             len: layout.len,
             digest: crc32c::crc32c_append(before, &ZEROS[..layout.skipped]),
             positions: Vec::with_capacity(group.len()),
-            held: Vec::new(),
-            held_at: 0,
-            held_len: 0,
+            queued: Vec::new(),
+            queued_at: 0,
+            queued_len: 0,
             writes: Vec::new(),
             chunks: Vec::new(),
         };
@@ -212,17 +216,17 @@ impl Store {
             match run {
                 Run::Copied { at, len, frames } => {
                     let head = place.fresh.is_some() && *at == 0;
-                    writing
+                    writer
                         .copied((*at, *len), &group[frames.clone()], head)
                         .await;
                 }
                 Run::Direct { at, len, frame } => {
-                    writing.direct((*at, *len), (*frame, &mut group[*frame]));
+                    writer.direct((*at, *len), (*frame, &mut group[*frame]));
                 }
             }
         }
-        let (durable, digest, positions) = writing.finish(group).await?;
-        Ok(Written {
+        let (durable, digest, positions) = writer.finish(group).await?;
+        Ok(WrittenGroup {
             durable,
             len: layout.len as u64,
             end: layout.end as u64,
@@ -234,11 +238,11 @@ impl Store {
     }
 }
 
-/// What is to be written at a position of the file.
+/// One buffer of a group.
 enum Piece {
     Chunk(Rc<DmaBuffer>),
-    /// The memory of the batch with this number in the group.
-    Frame(usize, Shared),
+    /// The memory of the batch at this index in the group.
+    Frame(usize, SharedBuf),
 }
 
 impl Piece {
@@ -250,53 +254,52 @@ impl Piece {
     }
 }
 
-/// The memory of batches that were written; `None` when it did not come back.
-type Back = Vec<(usize, Option<Aligned>)>;
+/// The memory of written batches by index; `None` where the runtime kept a reference.
+type ReclaimedBuffers = Vec<(usize, Option<AlignedBuf>)>;
 
-/// Writes what lies behind one another from `pos` on.
+/// Writes consecutive buffers from `pos`.
 async fn write(
     file: Rc<DiskFile>,
     pieces: Vec<Piece>,
     pos: u64,
     durably: bool,
-) -> Result<Back, StorageError> {
+) -> Result<ReclaimedBuffers, StorageError> {
     let buffers: Vec<_> = pieces.iter().map(Piece::buffer).collect();
     let written = match <[_; 1]>::try_from(buffers) {
         Ok([one]) if durably => file.write_durably(one, pos).await,
         Ok([one]) => file.write(one, pos).await,
-        Err(several) => file.write_together(&several, pos, durably).await,
+        Err(several) => file.write_vectored(&several, pos, durably).await,
     };
     written?;
     let frames = pieces.into_iter().filter_map(|piece| match piece {
-        Piece::Frame(frame, shared) => Some((frame, shared.back())),
+        Piece::Frame(frame, shared) => Some((frame, shared.reclaim())),
         Piece::Chunk(_) => None,
     });
     Ok(frames.collect())
 }
 
-/// A group on its way to the disk.
-struct Writing {
+/// The state of one group write.
+struct GroupWriter {
     file: Rc<DiskFile>,
     pos: u64,
     ident: SegmentIdent,
     durable: Offset,
     chunk_bytes: usize,
-    /// Of the group: what is behind it is not in the digest.
+    /// The group's length; padding beyond it is not part of the digest.
     len: usize,
     digest: u32,
     positions: Vec<u64>,
-    /// Pieces that are not on their way yet, and where the first begins: the more there are behind one another, the fewer
-    /// requests.
-    held: Vec<Piece>,
-    held_at: u64,
-    held_len: u64,
-    writes: Vec<glommio::Task<Result<Back, StorageError>>>,
-    /// To be used again.
+    /// Consecutive buffers that are not submitted yet, and their position and length. They share one request.
+    queued: Vec<Piece>,
+    queued_at: u64,
+    queued_len: u64,
+    writes: Vec<glommio::Task<Result<ReclaimedBuffers, StorageError>>>,
+    /// Buffers to return to the pool.
     chunks: Vec<Rc<DmaBuffer>>,
 }
 
-impl Writing {
-    fn header(&self, pending: &Pending) -> [u8; FRAME_HEADER_BYTES] {
+impl GroupWriter {
+    fn header(&self, pending: &QueuedAppend) -> [u8; FRAME_HEADER_BYTES] {
         let seed = self.ident.seed();
         let batch = &pending.batch;
         FrameHeader {
@@ -317,34 +320,34 @@ impl Writing {
         self.writes.push(glommio::spawn_local(write));
     }
 
-    /// Keeps this piece for later; what was kept and is not right in front of it is sent.
-    fn hold(&mut self, piece: Piece, pos: u64) {
-        if self.held.is_empty() || self.held_at + self.held_len != pos {
-            let before = std::mem::take(&mut self.held);
+    /// Queues a buffer, after submitting the queued ones if they do not end at `pos`.
+    fn enqueue(&mut self, piece: Piece, pos: u64) {
+        if self.queued.is_empty() || self.queued_at + self.queued_len != pos {
+            let before = std::mem::take(&mut self.queued);
             if !before.is_empty() {
-                self.send(before, self.held_at);
+                self.send(before, self.queued_at);
             }
-            (self.held_at, self.held_len) = (pos, 0);
+            (self.queued_at, self.queued_len) = (pos, 0);
         }
-        self.held_len += piece.buffer().len() as u64;
-        self.held.push(piece);
+        self.queued_len += piece.buffer().len() as u64;
+        self.queued.push(piece);
     }
 
-    fn direct(&mut self, (at, len): (usize, usize), (frame, pending): (usize, &mut Pending)) {
+    fn direct(&mut self, (at, len): (usize, usize), (frame, pending): (usize, &mut QueuedAppend)) {
         let pos = self.pos + at as u64;
         self.positions.push(pos);
         let header = self.header(pending);
         let counted = len.min(self.len - at);
-        let behind = counted - FRAME_HEADER_BYTES - pending.batch.payload_len();
+        let padding_len = counted - FRAME_HEADER_BYTES - pending.batch.payload_len();
         self.digest = crc32c::crc32c_append(self.digest, &header);
         self.digest = pending.batch.crc(self.digest);
-        self.digest = crc32c::crc32c_append(self.digest, &ZEROS[..behind]);
+        self.digest = crc32c::crc32c_append(self.digest, &ZEROS[..padding_len]);
         let aligned = pending.batch.take_frame(&header, len);
-        self.hold(Piece::Frame(frame, aligned.share()), pos);
+        self.enqueue(Piece::Frame(frame, aligned.share()), pos);
     }
 
-    /// Copies frames together. What is full goes to the disk while the rest is laid out.
-    async fn copied(&mut self, (at, len): (usize, usize), group: &[Pending], head: bool) {
+    /// Copies frames into chunks. Full chunks are written while the rest is copied.
+    async fn copied(&mut self, (at, len): (usize, usize), group: &[QueuedAppend], head: bool) {
         let mut out = Chunks::new(len, self.chunk_bytes);
         let pos = self.pos + at as u64;
         if head {
@@ -380,14 +383,14 @@ impl Writing {
         }
     }
 
-    /// Sends every chunk that is full now, and says whether a write began.
+    /// Submits every full chunk and returns whether a write started.
     fn send_full(&mut self, out: &mut Chunks, pos: u64) -> bool {
         let before = self.writes.len();
         while out.sent < out.chunks.len() && out.end_of(out.sent) <= out.at {
             let at = pos + (out.sent * out.chunk_len) as u64;
             let piece = Piece::Chunk(out.chunks[out.sent].clone());
             match out.chunks.len() {
-                1 => self.hold(piece, at),
+                1 => self.enqueue(piece, at),
                 _ => self.send(vec![piece], at),
             }
             out.sent += 1;
@@ -395,22 +398,23 @@ impl Writing {
         self.writes.len() > before
     }
 
-    /// Waits for all of it. Returns whether it is durable, the digest up to the group's end, and where the
-    /// frames lie.
-    async fn finish(self, group: &mut [Pending]) -> Result<(bool, u32, Vec<u64>), StorageError> {
-        // Several writes that are each durable would be as many syncs.
-        let durable = self.writes.is_empty() && !self.held.is_empty();
-        let last = match self.held.is_empty() {
+    /// Waits for all writes. Returns whether the group is durable, the digest up to its end, and the frames' positions.
+    async fn finish(
+        self,
+        group: &mut [QueuedAppend],
+    ) -> Result<(bool, u32, Vec<u64>), StorageError> {
+        // Making each of several writes durable would cost one sync each.
+        let durable = self.writes.is_empty() && !self.queued.is_empty();
+        let last = match self.queued.is_empty() {
             true => Ok(Vec::new()),
-            false => write(self.file.clone(), self.held, self.held_at, durable).await,
+            false => write(self.file.clone(), self.queued, self.queued_at, durable).await,
         };
-        // Also behind one that failed all have ended before it is told: the log is reopened, and written
-        // to the same bytes, after that.
+        // All writes end before a failure is returned, because a reopened log writes to the same positions.
         let mut ended = join_all(self.writes).await;
         ended.push(last);
         self.chunks.into_iter().for_each(disk::recycle);
-        for back in ended {
-            for (frame, aligned) in back? {
+        for reclaimed in ended {
+            for (frame, aligned) in reclaimed? {
                 if let Some(aligned) = aligned {
                     group[frame].batch.put_back(aligned);
                 }
@@ -425,16 +429,16 @@ struct Chunks {
     chunks: Vec<Rc<DmaBuffer>>,
     chunk_len: usize,
     at: usize,
-    /// So many are on their way and do not change any more.
+    /// The number of chunks that are submitted and must not change.
     sent: usize,
 }
 
 impl Chunks {
     fn new(len: usize, about: usize) -> Self {
-        // Equal pieces: a small one at the end would be a request of its own.
+        // Equal sizes avoid a small last chunk, which would cost a request of its own.
         let chunk_len = len
             .div_ceil((len / about).max(1))
-            .next_multiple_of(TRIM_BLOCK_BYTES as usize);
+            .next_multiple_of(PAGE_BYTES as usize);
         let mut chunks = Vec::new();
         let mut left = len;
         while left > 0 {

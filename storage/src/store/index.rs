@@ -1,7 +1,6 @@
-//! The sparse index of a segment: from its footer, or made again from its bytes.
+//! The sparse index of a segment, read from its footer or rebuilt by a scan.
 //!
-//! What this file keeps true: an index only says where to begin looking; a missing or damaged footer
-//! costs a scan, never a record.
+//! Invariants: an index only says where to start reading. A missing or damaged footer costs a scan, never a record.
 
 use super::append::push_point;
 use super::recover::scan_file;
@@ -9,14 +8,14 @@ use super::state::Store;
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
 use crate::format::list::{IndexPoint, Totals, decode_footer, encode_footer, footer_len};
-use crate::limits::{IO_CHUNK_BYTES, TRIM_BLOCK_BYTES};
+use crate::limits::{IO_CHUNK_BYTES, PAGE_BYTES};
 use crate::scan::ScanEvent;
 use narad_core::ids::{Offset, WallMs};
 use narad_core::manifest::SegmentId;
 
 /// Where a sealed segment's footer begins.
 pub(crate) const fn footer_at(durable_len: u64) -> u64 {
-    durable_len.next_multiple_of(TRIM_BLOCK_BYTES)
+    durable_len.next_multiple_of(PAGE_BYTES)
 }
 
 /// Writes the footer of a sealed segment, trims the file to it and syncs it.
@@ -26,7 +25,7 @@ pub(crate) async fn write_footer(
     durable_len: u64,
     points: &[IndexPoint],
 ) -> Result<(), StorageError> {
-    let bytes = disk::buffer_of(&encode_footer(seed, durable_len, points), TRIM_BLOCK_BYTES);
+    let bytes = disk::buffer_of(&encode_footer(seed, durable_len, points), PAGE_BYTES);
     let at = footer_at(durable_len);
     let end = at + bytes.len() as u64;
     file.write(bytes, at).await?;
@@ -35,7 +34,7 @@ pub(crate) async fn write_footer(
 }
 
 impl Store {
-    /// Makes sure that the index of a segment covers it.
+    /// Loads or rebuilds the index, so that it covers the whole segment.
     pub(crate) async fn ensure_index(&self, id: SegmentId) -> Result<(), StorageError> {
         let (totals, unindexed, sealed) = {
             let state = self.state.borrow();
@@ -49,7 +48,7 @@ impl Store {
         if unindexed == 0 {
             return Ok(());
         }
-        let Some(file) = self.file_of(id).await? else {
+        let Some(file) = self.segment_file(id).await? else {
             return Ok(());
         };
         let seed = self.ident(id).seed();
@@ -103,7 +102,7 @@ impl Store {
         }
         segment.index = points;
         segment.unindexed = 0;
-        segment.footed |= whole;
+        segment.has_footer |= whole;
     }
 
     async fn read_footer(
@@ -113,7 +112,7 @@ impl Store {
         durable_len: u64,
     ) -> Result<Option<Vec<IndexPoint>>, StorageError> {
         let at = footer_at(durable_len);
-        let page = TRIM_BLOCK_BYTES as usize;
+        let page = PAGE_BYTES as usize;
         let head = file.read(at, page).await?;
         let Some(len) = footer_len(&head).map(|len| len.next_multiple_of(page)) else {
             return Ok(None);
@@ -136,7 +135,7 @@ impl Store {
         };
         let index = &state.segments[i].index;
         match index.partition_point(|p| p.base <= offset) {
-            // Where the index is not whole, frames may stand in front of its first.
+            // An incomplete index may lack points for the first frames.
             0 if state.segments[i].unindexed > 0 => 0,
             0 => index.first().map_or(0, |p| p.pos),
             n => index[n - 1].pos,

@@ -1,7 +1,7 @@
 //! Writing the two-slot meta file.
 //!
-//! What this file keeps true: one write at a time, each to the slot that does not hold the newest
-//! intact generation; the append path never waits for it.
+//! Invariants: one write runs at a time, to the slot that does not hold the newest intact generation. Appends never
+//! wait for it.
 
 use super::state::Store;
 use crate::disk::{self, DiskFile};
@@ -13,7 +13,7 @@ use std::rc::Rc;
 
 pub(crate) const META_FILE: &str = "meta";
 
-/// Opens the meta file of a directory, making it when it is missing.
+/// Opens or creates the meta file of a directory.
 pub(crate) async fn open_meta(dir: &Path) -> Result<Rc<DiskFile>, StorageError> {
     let path = dir.join(META_FILE);
     let whole = 2 * META_SLOT_BYTES as u64;
@@ -37,8 +37,8 @@ impl Store {
         Ok(file)
     }
 
-    /// Makes frontier, acked ranges, cursors, start, fence, install mark and the known durable end durable. A failure leaves
-    /// the old slot intact and may be tried again.
+    /// Makes frontier, acked ranges, cursors, start, fence, install mark and durable end durable. A failure leaves the
+    /// old slot intact, and the call may be repeated.
     pub(crate) async fn persist_meta(&self) -> Result<(), StorageError> {
         let Ok(_permit) = self.meta_lock.acquire_permit(1).await else {
             unreachable!("the meta lock is never closed");
@@ -66,7 +66,7 @@ impl Store {
             self.state.borrow_mut().meta_generation = meta.generation;
             if let Some(slot) = acked {
                 match self.save_acked(slot).await {
-                    // Retention must go on to make room; without the ranges records only come again.
+                    // Retention must continue in order to make room; unsaved ranges only cause redelivery.
                     Err(error) if error.is_full() => self.state.borrow_mut().meta_dirty = true,
                     saved => result = saved,
                 }

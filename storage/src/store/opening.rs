@@ -1,10 +1,9 @@
-//! The segments of a log that is being opened: which are believed, what a scan of the others means.
+//! Recovery of a log's segments: which are trusted from the list, and how scans of the others are applied.
 //!
-//! What this file keeps true: nothing intact is cut; what is cut is above every durable end known, and
-//! is reported as well as damage is.
+//! Invariants: no acked record is cut. A cut lies at or above every known durable end, and is reported like damage.
 
-use super::append::{note_mark, push_point};
-use super::keep::LIST_FILE;
+use super::append::{push_point, raise_mark};
+use super::maintenance::LIST_FILE;
 use super::meta::META_FILE;
 use super::recover::{Cut, Damage, RecoveryReport, pad, scan_file};
 use super::repair;
@@ -22,8 +21,8 @@ use narad_core::manifest::SegmentId;
 use std::path::Path;
 use std::rc::Rc;
 
-/// What scanning one segment gave.
-struct Scanned {
+/// The result of scanning one segment.
+struct SegmentScan {
     totals: Totals,
     index: Vec<IndexPoint>,
     origins: Vec<(Origin, Offset)>,
@@ -32,8 +31,8 @@ struct Scanned {
     max_durable_end: Offset,
 }
 
-/// A log while it is being opened.
-pub(crate) struct Opening<'a> {
+/// The state of a log during recovery.
+pub(crate) struct Recovery<'a> {
     pub(crate) dir: &'a Path,
     pub(crate) owner: Owner,
     pub(crate) report: RecoveryReport,
@@ -43,7 +42,7 @@ pub(crate) struct Opening<'a> {
     pub(crate) allocated: u64,
 }
 
-impl Opening<'_> {
+impl Recovery<'_> {
     fn newer(&self, name: &str, found: u32) -> StorageError {
         StorageError::NewerVersion {
             path: self.dir.join(name),
@@ -107,7 +106,7 @@ impl Opening<'_> {
         }
     }
 
-    /// Goes through the segment files in order: believes, scans, repairs.
+    /// Trusts, scans or repairs each segment file, in order.
     pub(crate) async fn segments(
         &mut self,
         files: &[(SegmentId, u64)],
@@ -118,7 +117,7 @@ impl Opening<'_> {
         let start = meta.map_or(Offset(0), |m| m.start);
         let (entries, marks) = list.map_or_else(Default::default, |l| (l.entries, l.marks));
         self.marks = marks;
-        self.note_lost(&entries, files, start);
+        self.report_missing_files(&entries, files, start);
         for (i, (id, len)) in files.iter().enumerate() {
             let entry = entries.iter().find(|e| e.id == *id);
             if id.epoch > epoch {
@@ -134,13 +133,16 @@ impl Opening<'_> {
                         self.drop_file(*id).await?;
                         continue;
                     }
-                    self.believe(e);
+                    self.add_listed(e);
                 }
                 _ if newest => {
                     let known = meta.map_or(Offset(0), |m| m.durable_end);
-                    self.newest(*id, *len, entry, known, epoch).await?;
+                    self.recover_newest(*id, *len, entry, known, epoch).await?;
                 }
-                _ => self.inner(*id, *len, entry, files[i + 1].0.base).await?,
+                _ => {
+                    self.recover_inner(*id, *len, entry, files[i + 1].0.base)
+                        .await?
+                }
             }
         }
         Ok(())
@@ -150,7 +152,12 @@ impl Opening<'_> {
         matches!(self.owner, Owner::Partition(_))
     }
 
-    fn note_lost(&mut self, entries: &[ListEntry], files: &[(SegmentId, u64)], start: Offset) {
+    fn report_missing_files(
+        &mut self,
+        entries: &[ListEntry],
+        files: &[(SegmentId, u64)],
+        start: Offset,
+    ) {
         for entry in entries {
             if entry.totals.end > start
                 && self.owner_is_partition()
@@ -168,13 +175,13 @@ impl Opening<'_> {
         }
     }
 
-    fn believe(&mut self, entry: &ListEntry) {
+    fn add_listed(&mut self, entry: &ListEntry) {
         self.segments.push(Segment {
             id: entry.id,
             totals: entry.totals,
             index: Vec::new(),
             unindexed: entry.totals.len,
-            footed: false,
+            has_footer: false,
             file: None,
         });
     }
@@ -190,12 +197,12 @@ impl Opening<'_> {
         id: SegmentId,
         from: Totals,
         upto: u64,
-    ) -> Result<Scanned, StorageError> {
+    ) -> Result<SegmentScan, StorageError> {
         let ident = SegmentIdent {
             owner: self.owner,
             id,
         };
-        let mut out = Scanned {
+        let mut out = SegmentScan {
             totals: from,
             index: Vec::new(),
             origins: Vec::new(),
@@ -253,8 +260,8 @@ impl Opening<'_> {
             .map_or_else(|| Totals::empty(id.base), |e| e.totals)
     }
 
-    /// A segment that has a successor but is not listed as sealed: everything in it was acked.
-    async fn inner(
+    /// Recovers a segment that has a successor but is not listed as sealed. All its records were acked.
+    async fn recover_inner(
         &mut self,
         id: SegmentId,
         len: u64,
@@ -267,15 +274,15 @@ impl Opening<'_> {
         if scanned.totals.end == id.base && next_base == id.base {
             return self.drop_file(id).await;
         }
-        self.take(id, from, scanned, file.block(), |h| {
-            // What follows the last frame is the footer, or the rest of a lost frame.
+        self.add_scanned(id, from, scanned, file.block(), |h| {
+            // The bytes after the last frame are the footer or the rest of a lost frame.
             h.until.is_some()
         });
         file.sync().await
     }
 
-    /// The segment that was written to last.
-    async fn newest(
+    /// Recovers the newest segment, the only one that can have a torn tail.
+    async fn recover_newest(
         &mut self,
         id: SegmentId,
         len: u64,
@@ -312,7 +319,7 @@ impl Opening<'_> {
         let grew = scanned.totals.len > from.len;
         let broken_tail = scanned.totals.end < durable;
         let new = scanned.last_frame.is_some() || torn.is_some();
-        self.take(id, from, scanned, file.block(), |_| true);
+        self.add_scanned(id, from, scanned, file.block(), |_| true);
         if broken_tail && let Some(segment) = self.segments.last_mut() {
             let t = &mut segment.totals;
             self.report.damage.push(Damage {
@@ -338,11 +345,11 @@ impl Opening<'_> {
         Ok(())
     }
 
-    fn take(
+    fn add_scanned(
         &mut self,
         id: SegmentId,
         from: Totals,
-        scanned: Scanned,
+        scanned: SegmentScan,
         block: u64,
         counts: impl Fn(&Hole) -> bool,
     ) {
@@ -355,19 +362,19 @@ impl Opening<'_> {
             });
         }
         for (origin, end) in &scanned.origins {
-            note_mark(&mut self.marks, *origin, *end);
+            raise_mark(&mut self.marks, *origin, *end);
         }
         self.segments.push(Segment {
             id,
             totals: pad(scanned.totals, block),
             index: scanned.index,
             unindexed: from.len,
-            footed: false,
+            has_footer: false,
             file: None,
         });
     }
 
-    /// Gaps and overlaps between segments; in a WAL, gaps are what deletion leaves.
+    /// Reports gaps and overlaps between segments. In a WAL, gaps are the normal result of deletion.
     pub(crate) fn check_order(&mut self) {
         if !self.owner_is_partition() {
             return;

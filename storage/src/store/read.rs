@@ -1,62 +1,62 @@
-//! Reading records below the high-watermark: from memory at the tail, else in large pieces from disk.
+//! Reading records below the high-watermark: from the cache at the tail, else in large chunks from the disk.
 //!
-//! What this file keeps true: nothing at or above the high-watermark is returned; every frame from the
-//! disk is checked before its records are; damaged records are skipped and counted, never returned; what the
-//! disk refuses to read counts as damaged only where the caller says so.
+//! Invariants: nothing at or above the high-watermark is returned. Frames from the disk are verified first; damaged
+//! records are skipped and counted. A read error counts as damage only at the caller's request.
 
-use super::ahead::Stash;
+use super::read_ahead::ReadAhead;
 use super::state::Store;
 use crate::error::StorageError;
-use crate::format::batch::{StoredRecord, release_neighbours};
+use crate::format::batch::{StoredRecord, compact_sparse_batches};
 use crate::limits::{OPEN_SEGMENTS, READ_AHEAD_BYTES};
 use narad_core::ids::{Offset, WallMs};
 use narad_core::manifest::SegmentId;
 
-/// Records read.
+/// The result of a read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReadBatch {
     /// The records with their offsets, ascending.
     pub records: Vec<(Offset, StoredRecord)>,
-    /// Where to read on.
+    /// The offset for the next read.
     pub next: Offset,
     /// Offsets below `next` whose records are damaged, missing or deleted.
     pub skipped: u64,
 }
 
-/// What becomes of what the disk refuses.
+/// The handling of read errors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refused {
-    /// It is an error, whatever others have made of it: the disk is asked.
-    Fails,
-    /// It is an error, but what was passed over once is not asked for again.
-    FailsAnew,
-    /// It is passed over.
-    PassedOver,
+pub(crate) enum OnReadError {
+    /// Return the error, and retry blocks that an earlier read skipped.
+    Fail,
+    /// Return the error, but do not retry blocks that an earlier read skipped.
+    FailUnlessSkipped,
+    /// Skip unreadable blocks.
+    Skip,
 }
 
-struct Want {
-    refused: Refused,
+struct ReadLimits {
+    on_error: OnReadError,
     records: usize,
     bytes: usize,
     hwm: Offset,
 }
 
 impl ReadBatch {
-    fn full(&self, want: &Want) -> bool {
-        self.records.len() >= want.records || (want.bytes == 0 && !self.records.is_empty())
+    fn full(&self, limits: &ReadLimits) -> bool {
+        self.records.len() >= limits.records || (limits.bytes == 0 && !self.records.is_empty())
     }
 
-    /// Takes one record; false when it does not fit any more.
-    fn take(&mut self, offset: Offset, record: &StoredRecord, want: &mut Want) -> bool {
+    /// Adds one record; returns false if it does not fit.
+    fn try_push(&mut self, offset: Offset, record: &StoredRecord, limits: &mut ReadLimits) -> bool {
         let size = record.bytes() + 32;
-        if self.records.len() >= want.records || (size > want.bytes && !self.records.is_empty()) {
-            want.bytes = 0;
+        if self.records.len() >= limits.records || (size > limits.bytes && !self.records.is_empty())
+        {
+            limits.bytes = 0;
             return false;
         }
         self.skipped += offset.0 - self.next.0;
         self.records.push((offset, record.clone()));
         self.next = offset.plus(1);
-        want.bytes = want.bytes.saturating_sub(size);
+        limits.bytes = limits.bytes.saturating_sub(size);
         true
     }
 }
@@ -69,42 +69,42 @@ impl Store {
         max_records: usize,
         max_bytes: usize,
     ) -> Result<ReadBatch, StorageError> {
-        self.read_as(from, max_records, max_bytes, Refused::Fails)
+        self.read_as(from, max_records, max_bytes, OnReadError::Fail)
             .await
     }
 
-    /// As [`Self::read`], for what the disk refuses.
+    /// As [`Self::read`], with the given handling of read errors.
     pub(crate) async fn read_as(
         &self,
         from: Offset,
         max_records: usize,
         max_bytes: usize,
-        refused: Refused,
+        on_error: OnReadError,
     ) -> Result<ReadBatch, StorageError> {
         let mut batch = ReadBatch::default();
-        let mut want = {
+        let mut limits = {
             let state = self.state.borrow();
             batch.next = from.max(state.start);
             batch.skipped = batch.next.0 - from.0;
-            Want {
-                refused,
+            ReadLimits {
+                on_error,
                 records: max_records,
                 bytes: max_bytes.max(1),
                 hwm: state.hwm(),
             }
         };
-        while batch.next < want.hwm && !batch.full(&want) {
-            if self.serve_cached(&mut batch, &mut want) {
+        while batch.next < limits.hwm && !batch.full(&limits) {
+            if self.serve_cached(&mut batch, &mut limits) {
                 break;
             }
-            self.serve_stored(&mut batch, &mut want).await?;
+            self.serve_stored(&mut batch, &mut limits).await?;
         }
-        release_neighbours(&mut batch.records);
+        compact_sparse_batches(&mut batch.records);
         Ok(batch)
     }
 
-    /// Serves from memory; false when the next offset is not there.
-    fn serve_cached(&self, batch: &mut ReadBatch, want: &mut Want) -> bool {
+    /// Serves from the cache; returns false if the next offset is not cached.
+    fn serve_cached(&self, batch: &mut ReadBatch, limits: &mut ReadLimits) -> bool {
         let state = self.state.borrow();
         let Some(frames) = state.cache.from(batch.next) else {
             return false;
@@ -114,7 +114,7 @@ impl Store {
             for i in skip..frame.batch.len() {
                 let offset = frame.base.plus(i as u64);
                 let record = StoredRecord::new(&frame.batch, i);
-                let fits = |record| offset < want.hwm && batch.take(offset, &record, want);
+                let fits = |record| offset < limits.hwm && batch.try_push(offset, &record, limits);
                 if !record.is_some_and(fits) {
                     return true;
                 }
@@ -126,7 +126,7 @@ impl Store {
     async fn serve_stored(
         &self,
         batch: &mut ReadBatch,
-        want: &mut Want,
+        limits: &mut ReadLimits,
     ) -> Result<(), StorageError> {
         let segment = {
             let state = self.state.borrow();
@@ -139,84 +139,89 @@ impl Store {
                 .map(|s| (s.id, s.totals.end, s.totals.len))
         };
         let Some((id, end, len)) = segment else {
-            // Known to have existed, but no file holds it.
-            skip_to(batch, want.hwm);
+            // The records existed, but no file holds them.
+            skip_to(batch, limits.hwm);
             return Ok(());
         };
-        let bound = end.min(want.hwm);
+        let bound = end.min(limits.hwm);
         skip_to(batch, id.base.min(bound));
         if batch.next >= bound {
             return Ok(());
         }
-        let around = want.refused == Refused::PassedOver;
-        let mut stash = match self.take_stash(id, batch.next, want.refused) {
-            Some(stash) => stash,
+        let skip_bad_blocks = limits.on_error == OnReadError::Skip;
+        let mut reader = match self.take_read_ahead(id, batch.next, limits.on_error) {
+            Some(reader) => reader,
             None => {
                 match self.ensure_index(id).await {
-                    // From further in front, then: the index is to be had from the refused part only.
-                    Err(error) if !around => return Err(error),
+                    // The index needs the unreadable blocks, so read from an earlier position without it.
+                    Err(error) if !skip_bad_blocks => return Err(error),
                     Err(_) | Ok(()) => {}
                 }
                 let pos = self.locate(id, batch.next);
-                Stash::new(id, self.ident(id).seed(), batch.next, pos)
+                ReadAhead::new(id, self.ident(id).seed(), batch.next, pos)
             }
         };
         loop {
-            while let Some((offset, record)) = stash.records.front() {
+            while let Some((offset, record)) = reader.records.front() {
                 if *offset >= bound {
                     break;
                 }
-                if *offset >= batch.next && !batch.take(*offset, record, want) {
+                if *offset >= batch.next && !batch.try_push(*offset, record, limits) {
                     break;
                 }
-                if let Some((_, record)) = stash.records.pop_front() {
-                    stash.bytes -= record.bytes();
+                if let Some((_, record)) = reader.records.pop_front() {
+                    reader.bytes -= record.bytes();
                 }
             }
-            if batch.full(want) || batch.next >= bound || !stash.records.is_empty() {
+            if batch.full(limits) || batch.next >= bound || !reader.records.is_empty() {
                 break;
             }
-            if stash.pos >= len || stash.next >= end {
+            if reader.pos >= len || reader.next >= end {
                 skip_to(batch, bound);
                 break;
             }
-            let Some(file) = self.file_of(id).await? else {
+            let Some(file) = self.segment_file(id).await? else {
                 skip_to(batch, bound);
                 return Ok(());
             };
             let largest = self.options.io_chunk_bytes as u64;
-            let advance = stash.advance(&file, (len, end), largest, around);
+            let advance = reader.advance(&file, (len, end), largest, skip_bad_blocks);
             let read = advance.await?;
             let mut state = self.state.borrow_mut();
             state.work.reads += 1;
             state.work.read_bytes += read as u64;
         }
-        self.keep_stash(stash);
+        self.store_read_ahead(reader);
         Ok(())
     }
 
-    /// Lets go of what was read ahead, so that the disk is asked again.
-    pub(crate) fn drop_stashes(&self) {
-        self.state.borrow_mut().stashes.clear();
+    /// Discards all read-ahead, so that the next read goes to the disk.
+    pub(crate) fn drop_read_aheads(&self) {
+        self.state.borrow_mut().read_aheads.clear();
     }
 
-    fn take_stash(&self, id: SegmentId, next: Offset, refused: Refused) -> Option<Stash> {
+    fn take_read_ahead(
+        &self,
+        id: SegmentId,
+        next: Offset,
+        on_error: OnReadError,
+    ) -> Option<ReadAhead> {
         let mut state = self.state.borrow_mut();
-        let at = state.stashes.iter().position(|s| {
+        let at = state.read_aheads.iter().position(|s| {
             s.segment == id
-                && (!s.passed_over || refused != Refused::Fails)
+                && (!s.skipped_bad_blocks || on_error != OnReadError::Fail)
                 && s.records.front().map_or(s.next, |(o, _)| *o) <= next
                 && next <= s.next
         })?;
-        Some(state.stashes.remove(at))
+        Some(state.read_aheads.remove(at))
     }
 
-    fn keep_stash(&self, stash: Stash) {
+    fn store_read_ahead(&self, reader: ReadAhead) {
         let mut state = self.state.borrow_mut();
-        state.stashes.push(stash);
-        let mut bytes: usize = state.stashes.iter().map(|s| s.bytes).sum();
-        while state.stashes.len() > OPEN_SEGMENTS || bytes > 2 * READ_AHEAD_BYTES {
-            bytes -= state.stashes.remove(0).bytes;
+        state.read_aheads.push(reader);
+        let mut bytes: usize = state.read_aheads.iter().map(|s| s.bytes).sum();
+        while state.read_aheads.len() > OPEN_SEGMENTS || bytes > 2 * READ_AHEAD_BYTES {
+            bytes -= state.read_aheads.remove(0).bytes;
         }
     }
 

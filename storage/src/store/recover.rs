@@ -1,13 +1,13 @@
-//! Opening a log: what is believed, what is scanned, what is cut.
+//! Opens a log and recovers its state from the directory.
 //!
-//! What this file keeps true: the work is bounded by the bytes that the list does not describe;
-//! recovered bytes are synced before anyone sees them; a hole below the highest durable end known is
-//! damage and stays where it is, one at or above it is a torn tail and cannot come back.
+//! Invariants: the work is bounded by the bytes that the list does not describe. Recovered bytes are synced before they
+//! become visible. A hole below the highest known durable end is damage and stays; a hole at or above it is a torn tail
+//! and is cleared for good.
 
 use super::acked::ACKED_FILE;
-use super::keep::LIST_FILE;
+use super::maintenance::LIST_FILE;
 use super::meta::META_FILE;
-use super::opening::Opening;
+use super::opening::Recovery;
 use super::state::{State, Store};
 use crate::access;
 use crate::disk::{self, DiskFile};
@@ -19,11 +19,11 @@ use crate::format::segment::{Owner, SegmentIdent, parse_file_name};
 use crate::layout::DAMAGED;
 use crate::limits::{
     ACKED_SLOT_BYTES, FORMAT_VERSION, IO_CHUNK_BYTES, IO_DEPTH, MAX_HOLES, MAX_LIST_BYTES,
-    META_SLOT_BYTES, TRIM_BLOCK_BYTES,
+    META_SLOT_BYTES, PAGE_BYTES,
 };
 use crate::options::Options;
 use crate::scan::{FrameScanner, ScanError, ScanEvent};
-use crate::staging::Installed;
+use crate::staging::InstalledCopy;
 use futures::StreamExt as _;
 use narad_core::ids::{Epoch, Offset, WallMs};
 use narad_core::manifest::SegmentId;
@@ -33,36 +33,36 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::rc::Rc;
 
-/// Damage that recovery met.
+/// Damage found by recovery or a scrub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Damage {
-    /// In which segment.
+    /// The segment.
     pub segment: SegmentId,
-    /// Position in its file.
+    /// The position in the segment's file.
     pub at: u64,
     /// First offset that is not readable.
     pub from: Offset,
-    /// Offset at which records go on.
+    /// The offset at which records resume.
     pub until: Offset,
 }
 
 /// A torn tail that recovery removed: records that were never acked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cut {
-    /// In which segment.
+    /// The segment.
     pub segment: SegmentId,
-    /// Position from which on the file was cleared.
+    /// The position from which the file was cleared.
     pub at: u64,
     /// Offset of the next record.
     pub end: Offset,
 }
 
-/// What opening a log found and did.
+/// The findings and repairs of a log's recovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryReport {
     /// Segments of the log.
     pub segments: usize,
-    /// Of those, how many were read instead of believed from the list.
+    /// The segments that were scanned instead of trusted from the list.
     pub scanned_segments: usize,
     /// Bytes read from segments.
     pub bytes_read: u64,
@@ -70,7 +70,7 @@ pub struct RecoveryReport {
     pub cut: Option<Cut>,
     /// Damage found; it stays, and reads skip it.
     pub damage: Vec<Damage>,
-    /// Everything else that was not as a clean close leaves it, for people.
+    /// Other differences from a clean close, as text for operators.
     pub notes: Vec<String>,
 }
 
@@ -82,24 +82,24 @@ impl RecoveryReport {
     }
 }
 
-/// Everything that one look at the directory tells.
-struct Found {
+/// The files in a log's directory.
+struct DirListing {
     segments: Vec<(SegmentId, u64)>,
 
-    /// When their files were last written.
+    /// The modification times of the segment files.
     written: BTreeMap<SegmentId, WallMs>,
-    strangers: Vec<String>,
+    unknown_files: Vec<String>,
     meta: Option<Vec<u8>>,
     list: Option<Vec<u8>>,
     acked: Option<Vec<u8>>,
 }
 
-impl From<Installed> for Found {
-    fn from(known: Installed) -> Self {
+impl From<InstalledCopy> for DirListing {
+    fn from(known: InstalledCopy) -> Self {
         Self {
             segments: known.segments,
             written: BTreeMap::new(),
-            strangers: Vec::new(),
+            unknown_files: Vec::new(),
             meta: Some(known.meta),
             list: Some(known.list),
             acked: Some(known.acked),
@@ -107,11 +107,11 @@ impl From<Installed> for Found {
     }
 }
 
-/// A file that could not be used later fails the opening now, where it shows, and with its name.
-fn look(dir: &Path) -> Result<Found, StorageError> {
+/// Lists the directory and checks permissions, so that an unusable file fails the open, by name, and not a later write.
+fn read_dir(dir: &Path) -> Result<DirListing, StorageError> {
     let read = |name: &str, limit| {
         let path = dir.join(name);
-        disk::read_small_now(&path, limit).map_err(|e| StorageError::io("read", &path, e))
+        disk::read_small_blocking(&path, limit).map_err(|e| StorageError::io("read", &path, e))
     };
     let usable = |path: &Path| {
         access::check(path)
@@ -119,15 +119,15 @@ fn look(dir: &Path) -> Result<Found, StorageError> {
             .map_err(|e| StorageError::io("open", path, e))
     };
     usable(dir)?;
-    let mut found = Found {
+    let mut found = DirListing {
         segments: Vec::new(),
         written: BTreeMap::new(),
-        strangers: Vec::new(),
+        unknown_files: Vec::new(),
         meta: read(META_FILE, 2 * META_SLOT_BYTES)?,
         list: read(LIST_FILE, MAX_LIST_BYTES)?,
         acked: read(ACKED_FILE, 2 * ACKED_SLOT_BYTES)?,
     };
-    for name in disk::list_dir_now(dir).map_err(|e| StorageError::io("list", dir, e))? {
+    for name in disk::list_dir_blocking(dir).map_err(|e| StorageError::io("list", dir, e))? {
         if name == META_FILE || name == ACKED_FILE {
             usable(&dir.join(&name))?;
         } else if let Some(id) = parse_file_name(&name) {
@@ -144,15 +144,15 @@ fn look(dir: &Path) -> Result<Found, StorageError> {
         {
             let _ = std::fs::remove_file(dir.join(&name));
         } else if ![LIST_FILE, "staged.json", "identity", DAMAGED].contains(&name.as_str()) {
-            found.strangers.push(name);
+            found.unknown_files.push(name);
         }
     }
     found.segments.sort_unstable();
     Ok(found)
 }
 
-/// Feeds the bytes `from.len..upto` of a file to a scanner; also returns how many bytes were read. Space that
-/// was reserved and never written is fed as the zeros that it holds, without reading it.
+/// Scans the bytes `from.len..upto` of a file; also returns the bytes read. Unwritten preallocated space is fed as
+/// zeros without a read.
 pub(crate) async fn scan_file(
     file: &Rc<DiskFile>,
     ident: SegmentIdent,
@@ -164,7 +164,7 @@ pub(crate) async fn scan_file(
     let fail = |e| scan_error(file.path(), ident, &e);
     let upto = upto.min(file.len().await?);
     let written = extents::written(file.path(), from.len, upto).await?;
-    let mut reads = futures::stream::iter(pieces(&written))
+    let mut reads = futures::stream::iter(read_requests(&written))
         .map(|(pos, len)| async move { file.read(pos, len).await.map(|bytes| (pos, bytes)) })
         .buffered(IO_DEPTH);
     let mut total = 0;
@@ -182,13 +182,13 @@ pub(crate) async fn scan_file(
     Ok((scanner, total))
 }
 
-/// Aligned requests, none of them too long, that cover all of these parts in order.
-fn pieces(parts: &[Range<u64>]) -> Vec<(u64, usize)> {
+/// Aligned read requests of bounded length that cover `parts` in order.
+fn read_requests(parts: &[Range<u64>]) -> Vec<(u64, usize)> {
     let mut out = Vec::new();
     let mut done = 0;
     for part in parts {
-        let begin = part.start - part.start % TRIM_BLOCK_BYTES;
-        let end = part.end.next_multiple_of(TRIM_BLOCK_BYTES);
+        let begin = part.start - part.start % PAGE_BYTES;
+        let end = part.end.next_multiple_of(PAGE_BYTES);
         done = begin.max(done);
         while done < end {
             let len = (end - done).min(IO_CHUNK_BYTES as u64);
@@ -228,20 +228,20 @@ pub(crate) fn scan_error(path: &Path, ident: SegmentIdent, error: &ScanError) ->
 }
 
 impl Store {
-    /// Opens what is in `dir`, recovering it first. What is `known` of it is not looked up.
+    /// Opens and recovers the log in `dir`. With `known`, the directory is not read.
     pub(crate) async fn open(
         dir: &Path,
         owner: Owner,
         epoch: Epoch,
         options: &Options,
-        known: Option<Installed>,
+        known: Option<InstalledCopy>,
     ) -> Result<(Rc<Self>, RecoveryReport), StorageError> {
         let path = dir.to_path_buf();
         let found = match known {
             Some(known) => known.into(),
-            None => disk::blocking("look into", dir, move || Ok(look(&path))).await??,
+            None => disk::blocking("look into", dir, move || Ok(read_dir(&path))).await??,
         };
-        let mut opening = Opening {
+        let mut recovery = Recovery {
             dir,
             owner,
             report: RecoveryReport::default(),
@@ -250,29 +250,30 @@ impl Store {
             active: false,
             allocated: 0,
         };
-        let meta = opening.meta(found.meta.as_deref(), !found.segments.is_empty())?;
-        let list = opening.list(found.list.as_deref(), !found.segments.is_empty())?;
-        for name in &found.strangers {
-            opening
+        let meta = recovery.meta(found.meta.as_deref(), !found.segments.is_empty())?;
+        let list = recovery.list(found.list.as_deref(), !found.segments.is_empty())?;
+        for name in &found.unknown_files {
+            recovery
                 .report
                 .note(format!("{name}: unknown file, left alone"));
         }
         let stored = super::age::listed(list.as_ref(), &found.written);
-        opening
+        recovery
             .segments(&found.segments, list, meta.as_ref(), epoch)
             .await?;
-        opening.check_order();
-        let mut report = opening.report;
-        report.segments = opening.segments.len();
+        recovery.check_order();
+        let mut report = recovery.report;
+        report.segments = recovery.segments.len();
         let mut state = State::empty(options.cache_bytes);
         let newest = meta.as_ref();
-        let first_base = opening.segments.first().map_or(Offset(0), |s| s.id.base);
-        let last_end = opening.segments.last().map_or(Offset(0), |s| s.totals.end);
+        let first_base = recovery.segments.first().map_or(Offset(0), |s| s.id.base);
+        let last_end = recovery.segments.last().map_or(Offset(0), |s| s.totals.end);
         state.start = newest.map_or(first_base, |m| m.start);
         state.durable = last_end
             .max(state.start)
             .max(newest.map_or(Offset(0), |m| m.durable_end));
-        if state.durable > last_end && !opening.segments.is_empty() && state.durable > state.start {
+        if state.durable > last_end && !recovery.segments.is_empty() && state.durable > state.start
+        {
             report.note(format!(
                 "records {last_end} up to {} are missing at the end",
                 state.durable
@@ -292,26 +293,26 @@ impl Store {
         state.cursors = cursors.map(|cursor| cursor.cut(hwm)).collect();
         state.install = newest.and_then(|m| m.install);
         state.meta_generation = newest.map_or(0, |m| m.generation);
-        state.marks = opening.marks.clone();
-        state.durable_marks = opening.marks;
-        state.listed_len = opening.segments.last().map_or(0, |s| s.totals.len);
-        state.segments = opening.segments;
+        state.marks = recovery.marks.clone();
+        state.durable_marks = recovery.marks;
+        state.listed_len = recovery.segments.last().map_or(0, |s| s.totals.len);
+        state.segments = recovery.segments;
         state.stored = stored;
-        state.active = opening.active;
-        state.allocated = opening.allocated;
-        state.extents_from = opening.allocated;
+        state.active = recovery.active;
+        state.allocated = recovery.allocated;
+        state.extents_from = recovery.allocated;
         let relist = report.scanned_segments > 0;
         let store = Self::new(dir, owner, epoch, options, state);
         let acked = Acked::decode_file(&found.acked.unwrap_or_default(), owner, epoch);
         store.restore_acked(acked).await?;
         if relist {
-            store.list_later();
+            store.schedule_list_write();
         }
         Ok((store, report))
     }
 }
 
-/// Sums up to the end of the block in which `totals` ends; the rest of the block is zeros.
+/// Extends `totals` with zeros to the end of the block.
 pub(crate) fn pad(totals: Totals, block: u64) -> Totals {
     let len = totals.len.next_multiple_of(block);
     let zeros = vec![0; (len - totals.len) as usize];

@@ -1,53 +1,52 @@
-//! Reading sealed segments again in the background, to meet decay before a consumer or a move does.
+//! Scrubbing: rereads sealed segments in the background, to find corruption before a consumer or a move does.
 //!
-//! What this file keeps true: it never changes a segment's bytes; what it finds becomes the segment's
-//! description (digest, readable and missing records), so that a damaged partition can still be moved as
-//! it is; it stays below the given rate; about a log that was closed meanwhile it says nothing and writes nothing,
-//! since whoever closed it may be removing its files, or have opened them anew.
+//! Invariants: a scrub never changes a segment's bytes and stays below the given rate. Its findings replace the
+//! segment's totals (digest, readable and missing records), so that a damaged partition can still move. After a close
+//! it reports and writes nothing, because the files may be deleted or reopened.
 
-use super::around::read_blocks;
+use super::bad_blocks::read_blocks;
 use super::recover::{Damage, scan_error};
 use super::state::Store;
 use crate::error::StorageError;
 use crate::format::list::Totals;
-use crate::limits::{MAX_HOLES, TRIM_BLOCK_BYTES};
+use crate::limits::{MAX_HOLES, PAGE_BYTES};
 use crate::scan::{FrameScanner, ScanEvent};
 use narad_core::manifest::SegmentId;
 use std::borrow::Cow;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// What a scrub found.
+/// The findings of a scrub.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScrubReport {
     /// Segments read.
     pub segments: usize,
     /// Bytes read.
     pub bytes: u64,
-    /// Segments whose bytes are not what was written, and are now described as they are.
+    /// Segments whose digest changed; their totals describe the damaged bytes.
     pub changed: Vec<SegmentId>,
     /// Damage in those segments.
     pub damage: Vec<Damage>,
-    /// Some bytes could not be read, or a file ends too early: zeros stand for them.
+    /// Some bytes were unreadable or missing at the end of a file, and count as zeros.
     pub unreadable: bool,
 }
 
-/// What becomes of blocks that the disk refuses.
+/// The handling of unreadable blocks.
 #[derive(Clone, Copy, PartialEq)]
-enum Refused {
+enum OnBadBlock {
     Fail,
-    GiveUp,
+    ReadAsZeros,
 }
 
-/// Keeps reading below a rate.
-struct Pace {
+/// A rate limiter for reads.
+struct RateLimiter {
     since: Instant,
     bytes: u64,
     bytes_per_s: u64,
 }
 
-impl Pace {
-    async fn took(&mut self, bytes: u64) {
+impl RateLimiter {
+    async fn consume(&mut self, bytes: u64) {
         self.bytes += bytes;
         let due = Duration::from_secs_f64(self.bytes as f64 / self.bytes_per_s as f64);
         let spent = self.since.elapsed();
@@ -68,7 +67,9 @@ impl Store {
             let count = state.segments.len() - usize::from(state.active);
             state.segments[..count].iter().map(|s| s.id).collect()
         };
-        let mut report = self.read_again(&sealed, bytes_per_s, Refused::Fail).await?;
+        let mut report = self
+            .scrub_segments(&sealed, bytes_per_s, OnBadBlock::Fail)
+            .await?;
         report
             .damage
             .retain(|damage| report.changed.contains(&damage.segment));
@@ -81,25 +82,27 @@ impl Store {
         id: SegmentId,
     ) -> Result<ScrubReport, StorageError> {
         self.seal_if(|_, active| active.id == id).await;
-        self.read_again(&[id], u64::MAX, Refused::GiveUp).await
+        self.scrub_segments(&[id], u64::MAX, OnBadBlock::ReadAsZeros)
+            .await
     }
 
-    async fn read_again(
+    async fn scrub_segments(
         self: &Rc<Self>,
         sealed: &[SegmentId],
         bytes_per_s: u64,
-        refused: Refused,
+        on_bad_block: OnBadBlock,
     ) -> Result<ScrubReport, StorageError> {
         let mut report = ScrubReport::default();
-        let mut pace = Pace {
+        let mut limiter = RateLimiter {
             since: Instant::now(),
             bytes: 0,
             bytes_per_s: bytes_per_s.max(1),
         };
         for id in sealed {
-            self.scrub_one(*id, refused, &mut pace, &mut report).await?;
+            self.scrub_one(*id, on_bad_block, &mut limiter, &mut report)
+                .await?;
         }
-        self.still_open()?;
+        self.ensure_open()?;
         // A bad disk may refuse this too; the damage is then found again after a restart.
         if !report.changed.is_empty()
             && let Err(error) = self.persist_list().await
@@ -112,17 +115,17 @@ impl Store {
     async fn scrub_one(
         self: &Rc<Self>,
         id: SegmentId,
-        refused: Refused,
-        pace: &mut Pace,
+        on_bad_block: OnBadBlock,
+        limiter: &mut RateLimiter,
         report: &mut ScrubReport,
     ) -> Result<(), StorageError> {
         let known = {
             let state = self.state.borrow();
             state.position_of(id).map(|i| state.segments[i].totals)
         };
-        // Retention may have deleted it meanwhile.
+        // Retention may have deleted the segment meanwhile.
         let Some(known) = known else { return Ok(()) };
-        let Some(file) = self.file_of(id).await? else {
+        let Some(file) = self.segment_file(id).await? else {
             return Ok(());
         };
         let ident = self.ident(id);
@@ -142,17 +145,17 @@ impl Store {
         };
         while scanner.fed() < known.len {
             let at = scanner.fed();
-            let begin = at - at % TRIM_BLOCK_BYTES;
+            let begin = at - at % PAGE_BYTES;
             let want = (known.len - begin).min(self.options.io_chunk_bytes as u64);
-            let want = want.next_multiple_of(TRIM_BLOCK_BYTES) as usize;
-            self.still_open()?;
+            let want = want.next_multiple_of(PAGE_BYTES) as usize;
+            self.ensure_open()?;
             let read;
             let mut bytes: Cow<'_, [u8]> = match file.read(begin, want).await {
                 Ok(whole) => {
                     read = whole;
                     Cow::Borrowed(&read)
                 }
-                Err(error) if refused == Refused::GiveUp => {
+                Err(error) if on_bad_block == OnBadBlock::ReadAsZeros => {
                     read_blocks(&file, begin, want as u64, error).await?.into()
                 }
                 Err(error) => return Err(error),
@@ -169,12 +172,12 @@ impl Store {
                 .feed(&bytes[skip..upto], &mut sink)
                 .map_err(|e| scan_error(file.path(), ident, &e))?;
             report.bytes += (upto - skip) as u64;
-            pace.took((upto - skip) as u64).await;
+            limiter.consume((upto - skip) as u64).await;
         }
         scanner.finish(&mut sink);
-        self.still_open()?;
+        self.ensure_open()?;
         report.segments += 1;
-        // Records that are missing at the end, whether garbage or zeros stand there.
+        // Records missing at the end are reported once, whether garbage or zeros replaced them.
         let edge = scanner.edge();
         damage.retain(|hole| hole.from < edge.end);
         if edge.end < known.end {
@@ -188,18 +191,18 @@ impl Store {
         report.damage.append(&mut damage);
         if scanner.digest() != known.digest {
             report.changed.push(id);
-            self.describe_as(id, known, scanner.totals());
+            self.replace_totals(id, known, scanner.totals());
         }
         Ok(())
     }
 
-    fn describe_as(&self, id: SegmentId, known: Totals, found: Totals) {
+    fn replace_totals(&self, id: SegmentId, known: Totals, found: Totals) {
         let ident = self.ident(id);
         let lost = known.end.0.saturating_sub(found.end.0);
         tracing::error!(segment = %ident, missing = found.missing + lost, "segment has decayed");
         let mut state = self.state.borrow_mut();
         if let Some(i) = state.position_of(id) {
-            // Offsets, times and the length stay what they were.
+            // Offsets, times and the length do not change.
             state.segments[i].totals = Totals {
                 digest: found.digest,
                 records: found.records,

@@ -1,27 +1,26 @@
-//! Reserving space for appends: ahead of them while there is plenty, just what is needed when there is not.
+//! Preallocation for appends: in advance while space is plentiful, and only the needed bytes otherwise.
 //!
-//! What this file keeps true: the disk keeps its reserve; a group that has no room is refused before
-//! anything of it is written; space that is being reserved in the background is waited for by whoever
-//! needs it, seals the segment or trims it.
+//! Invariants: the disk keeps its reserve. A group without room is refused before any of it is written. Appends that
+//! need the space, sealing and trimming wait for a background preallocation.
 
-use super::append::{GroupError, Place};
+use super::append::{GroupError, GroupPosition};
 use super::state::{State, Store};
-use super::wait::Until;
+use super::wait::WaitUntil;
 use crate::disk::{self, DiskFile};
 use crate::error::{StorageError, is_full};
-use crate::limits::{FIRST_EXTENT_BYTES, QUIET_EXTENT_BYTES, SPACE_SHARE, TRIM_BLOCK_BYTES};
+use crate::limits::{FIRST_EXTENT_BYTES, IDLE_EXTENT_BYTES, PAGE_BYTES, SPACE_SHARE};
 use std::rc::Rc;
 
 impl Store {
     /// Bytes that may be taken without touching the reserve.
-    pub(crate) async fn spare_bytes(&self) -> Result<u64, StorageError> {
+    pub(crate) async fn usable_bytes(&self) -> Result<u64, StorageError> {
         let free = disk::available_bytes(&self.dir).await?;
         Ok(free.saturating_sub(self.options.reserve_bytes))
     }
 
-    /// Refuses when there is no room for so many bytes; else how many there is room for.
+    /// Fails unless `bytes` fit; returns the usable bytes.
     pub(crate) async fn room_for(&self, bytes: u64) -> Result<u64, GroupError> {
-        let available = self.spare_bytes().await?;
+        let available = self.usable_bytes().await?;
         if available < bytes {
             return Err(GroupError::Full {
                 needed: bytes,
@@ -31,12 +30,12 @@ impl Store {
         Ok(available)
     }
 
-    /// How far to reserve when `have` bytes are, `since` of them since the segment was begun, opened or
-    /// trimmed: extents double up to the largest.
+    /// The end of the next extent. `have` bytes are reserved, `since` of them since the segment was created, opened or
+    /// trimmed. Extents double up to the maximum.
     fn next_extent(&self, have: u64, since: u64) -> u64 {
         let largest = self.options.extent_bytes;
         let step = match since {
-            0 => QUIET_EXTENT_BYTES,
+            0 => IDLE_EXTENT_BYTES,
             _ => since.max(FIRST_EXTENT_BYTES),
         };
         have + step.min(largest)
@@ -45,13 +44,13 @@ impl Store {
     /// Makes sure that the file has space up to `end`.
     pub(crate) async fn reserve(
         self: &Rc<Self>,
-        place: &Place,
+        place: &GroupPosition,
         end: u64,
     ) -> Result<(), GroupError> {
         if end <= self.state.borrow().allocated {
             return Ok(());
         }
-        self.reserved().await;
+        self.wait_for_reservation().await;
         let (have, since) = {
             let state = self.state.borrow();
             (state.allocated, state.allocated - state.extents_from)
@@ -65,11 +64,11 @@ impl Store {
             .next_extent(have, since)
             .min(have + available / SPACE_SHARE)
             .clamp(end, cap)
-            .next_multiple_of(TRIM_BLOCK_BYTES);
+            .next_multiple_of(PAGE_BYTES);
         let mut result = place.file.allocate(wanted).await;
         let mut reached = wanted;
         if result.as_ref().is_err_and(StorageError::is_full) {
-            reached = end.next_multiple_of(TRIM_BLOCK_BYTES);
+            reached = end.next_multiple_of(PAGE_BYTES);
             result = place.file.allocate(reached).await;
         }
         match result {
@@ -88,8 +87,8 @@ impl Store {
         Ok(())
     }
 
-    /// Called after each group, by the writer alone: reserves the next piece before it is needed, so that
-    /// no append waits for it.
+    /// Reserves the next extent in the background, so that no append waits for it. Only the writer calls this, after
+    /// each group.
     pub(crate) fn reserve_ahead(self: &Rc<Self>, file: &Rc<DiskFile>) {
         let Some((have, wanted)) = self.state.borrow_mut().next_reservation(self) else {
             return;
@@ -97,10 +96,10 @@ impl Store {
         let (store, file) = (self.clone(), file.clone());
         glommio::spawn_local(async move {
             let plenty = store
-                .spare_bytes()
+                .usable_bytes()
                 .await
-                .is_ok_and(|spare| (wanted - have).saturating_mul(SPACE_SHARE) <= spare);
-            // What fails here is tried, and told, by the append that needs it.
+                .is_ok_and(|usable| (wanted - have).saturating_mul(SPACE_SHARE) <= usable);
+            // The append that needs the space retries after a failure and reports the error.
             let done = plenty && file.allocate(wanted).await.is_ok();
             {
                 let mut state = store.state.borrow_mut();
@@ -120,23 +119,24 @@ impl Store {
     }
 
     /// Waits until no space is being reserved.
-    async fn reserved(self: &Rc<Self>) {
-        Until::new(self.clone(), |store: &Store| {
+    async fn wait_for_reservation(self: &Rc<Self>) {
+        WaitUntil::new(self.clone(), |store: &Store| {
             !store.state.borrow().reserving
         })
         .await;
     }
 
-    /// Waits until neither zeros nor space ahead are on their way, for whoever seals or trims the segment.
-    /// The caller keeps the writer from starting new ones.
-    pub(crate) async fn prepared(self: &Rc<Self>) {
-        self.reserved().await;
-        self.filled_up_to(u64::MAX).await;
+    /// Waits until no preallocation or zero-fill is in flight, before sealing or trimming. The caller keeps the writer
+    /// from starting new ones.
+    pub(crate) async fn wait_for_preallocation(self: &Rc<Self>) {
+        self.wait_for_reservation().await;
+        self.wait_for_fill(u64::MAX).await;
     }
 }
 
 impl State {
-    /// When less than half is left, of the next extent and of those so far: from where to where to reserve.
+    /// Claims the next range to reserve, once the unused space is below half of both the next extent and the growth so
+    /// far.
     fn next_reservation(&mut self, store: &Store) -> Option<(u64, u64)> {
         let len = self.segments.last()?.totals.len;
         let have = self.allocated;
@@ -144,14 +144,14 @@ impl State {
         let wanted = store
             .next_extent(have, since)
             .min(store.options.segment_bytes)
-            .next_multiple_of(TRIM_BLOCK_BYTES);
+            .next_multiple_of(PAGE_BYTES);
         if !self.active
             || self.reserving
             || self.closed.is_some()
-            // Not again where it did not succeed.
+            // Do not retry a range that failed.
             || self.reserve_after == have
             || wanted <= have
-            || len + (wanted - have).min(since.max(QUIET_EXTENT_BYTES)) / 2 < have
+            || len + (wanted - have).min(since.max(IDLE_EXTENT_BYTES)) / 2 < have
         {
             return None;
         }

@@ -1,11 +1,11 @@
 //! State of one open log.
 //!
-//! What this file keeps true: segments are in offset order and only the last may be active; `durable`
-//! never exceeds what a sync has confirmed; `next` is the offset that the next append gets.
+//! Invariants: segments are in offset order, and only the last may be active. `durable` never exceeds the last
+//! completed sync. `next` is the offset of the next append.
 
-use super::ahead::Stash;
-use super::append::Pending;
+use super::append::QueuedAppend;
 use super::cache::Cache;
+use super::read_ahead::ReadAhead;
 use super::wait::Waiters;
 use crate::disk::DiskFile;
 use crate::error::AppendError;
@@ -29,14 +29,13 @@ use std::rc::Rc;
 #[derive(Debug)]
 pub(crate) struct Segment {
     pub(crate) id: SegmentId,
-    /// Sums up to the durable length.
+    /// The totals up to the durable length.
     pub(crate) totals: Totals,
     /// Points of the sparse index, for the bytes from `unindexed` on.
     pub(crate) index: Vec<IndexPoint>,
     /// Bytes at the start for which the index has no points yet.
     pub(crate) unindexed: u64,
-    /// The file carries its footer.
-    pub(crate) footed: bool,
+    pub(crate) has_footer: bool,
     pub(crate) file: Option<Rc<DiskFile>>,
 }
 
@@ -51,7 +50,7 @@ pub struct LogStats {
     pub missing: u64,
     /// Segments.
     pub segments: usize,
-    /// Of those, how many take no more appends.
+    /// Segments that take no more appends.
     pub sealed: usize,
     /// Group writes since the log was opened.
     pub writes: u64,
@@ -59,7 +58,7 @@ pub struct LogStats {
     pub syncs: u64,
     /// Bytes of group writes since the log was opened.
     pub written_bytes: u64,
-    /// Of those, zeros that fill the last block.
+    /// The part of `written_bytes` that is padding.
     pub padding_bytes: u64,
     /// Zeros written ahead of small appends, in bytes.
     pub filled_bytes: u64,
@@ -80,52 +79,52 @@ pub(crate) struct State {
     pub(crate) active: bool,
     /// Space reserved in the active segment's file.
     pub(crate) allocated: u64,
-    /// Of that, what was there when the segment was begun, opened or trimmed.
+    /// The value of `allocated` when the segment was created, opened or trimmed.
     pub(crate) extents_from: u64,
-    /// Space is being reserved behind that.
+    /// A background preallocation is in flight.
     pub(crate) reserving: bool,
-    /// Where reserving ahead did not succeed; 0 for nowhere.
+    /// The value of `allocated` at which a background preallocation failed, or 0.
     pub(crate) reserve_after: u64,
-    /// Everything below this was written in the active segment's file, if only with zeros.
+    /// The active segment's file is written, with data or zeros, up to this position.
     pub(crate) filled: u64,
-    /// Zeros are on their way to here and behind.
+    /// The start of the zero-fill in flight.
     pub(crate) filling: Option<u64>,
-    /// Groups written to the active segment since the log was opened.
-    pub(crate) groups_here: u64,
-    /// Bytes of a group, a mean in which the last ones count most.
-    pub(crate) usual_group: u64,
-    pub(crate) trial: super::trial::Trial,
+    /// Groups written to the active segment since it was created, opened or trimmed.
+    pub(crate) segment_groups: u64,
+    /// An exponential moving average of the group size.
+    pub(crate) mean_group_bytes: u64,
+    pub(crate) trial: super::fill_trial::FillTrial,
     pub(crate) next: Offset,
     pub(crate) durable: Offset,
     pub(crate) start: Offset,
     pub(crate) frontier: Offset,
-    /// What is acked above it, and what of that the disk has.
+    /// The ranges acked above the frontier, and their last saved slot.
     pub(crate) acked: Vec<Run>,
     pub(crate) acked_saved: Acked,
     pub(crate) cursors: Vec<Cursor>,
-    pub(crate) stored: super::age::Stored,
+    pub(crate) stored: super::age::StoreTimes,
     pub(crate) fence: Option<(Offset, Offset)>,
     pub(crate) install: Option<InstallMark>,
     /// Marks of everything queued.
     pub(crate) marks: Marks,
     /// Marks of everything durable.
     pub(crate) durable_marks: Marks,
-    pub(crate) queue: VecDeque<Pending>,
+    pub(crate) queue: VecDeque<QueuedAppend>,
     pub(crate) queue_bytes: usize,
-    pub(crate) writer_runs: bool,
+    pub(crate) writer_running: bool,
     pub(crate) closed: Option<String>,
     pub(crate) cache: Cache,
-    pub(crate) stashes: Vec<Stash>,
+    pub(crate) read_aheads: Vec<ReadAhead>,
     pub(crate) meta_generation: u64,
     pub(crate) meta_dirty: bool,
     pub(crate) listed_len: u64,
-    pub(crate) list_writer_runs: bool,
+    pub(crate) list_writer_running: bool,
     pub(crate) list_dirty: bool,
     pub(crate) pins: BTreeMap<Offset, usize>,
     pub(crate) work: LogStats,
 }
 
-/// One open log: what a partition's `Log` and a `Wal` are made of.
+/// One open log: the common base of a partition's `Log` and of a `Wal`.
 #[derive(Debug)]
 pub(crate) struct Store {
     pub(crate) dir: PathBuf,
@@ -134,20 +133,20 @@ pub(crate) struct Store {
     pub(crate) options: Options,
     pub(crate) state: RefCell<State>,
     pub(crate) waiters: Waiters,
-    /// Held by whoever writes to, seals or trims the active segment.
-    pub(crate) writing: Semaphore,
-    /// Held by whoever writes the meta file.
+    /// Held to write to, seal or trim the active segment.
+    pub(crate) write_lock: Semaphore,
+    /// Held to write the meta and acked files.
     pub(crate) meta_lock: Semaphore,
-    /// Held by whoever writes the list.
+    /// Held to write the list.
     pub(crate) list_lock: Semaphore,
-    /// Held by whoever lets segments go, from the choice until no list names them.
-    pub(crate) keep_lock: Semaphore,
+    /// Held by retention from choosing segments until the list omits them.
+    pub(crate) retention_lock: Semaphore,
     pub(crate) meta_file: RefCell<Option<Rc<DiskFile>>>,
-    /// Whom every group that has become durable is told to.
+    /// Called after each durable group.
     pub(crate) on_durable: RefCell<Option<OnDurable>>,
 }
 
-/// Takes bytes of records.
+/// A callback that takes the key and value bytes of a group.
 #[derive(Clone)]
 pub(crate) struct OnDurable(pub(crate) Rc<dyn Fn(u64)>);
 
@@ -168,8 +167,8 @@ impl State {
             reserve_after: 0,
             filled: 0,
             filling: None,
-            groups_here: 0,
-            usual_group: 0,
+            segment_groups: 0,
+            mean_group_bytes: 0,
             trial: Default::default(),
             next: Offset(0),
             durable: Offset(0),
@@ -185,14 +184,14 @@ impl State {
             durable_marks: Marks::new(),
             queue: VecDeque::new(),
             queue_bytes: 0,
-            writer_runs: false,
+            writer_running: false,
             closed: None,
             cache: Cache::new(cache_bytes),
-            stashes: Vec::new(),
+            read_aheads: Vec::new(),
             meta_generation: 0,
             meta_dirty: false,
             listed_len: 0,
-            list_writer_runs: false,
+            list_writer_running: false,
             list_dirty: false,
             pins: BTreeMap::new(),
             work: LogStats::default(),
@@ -203,7 +202,7 @@ impl State {
         self.fence.map_or(self.durable, |(from, _)| from)
     }
 
-    /// Everything below `end` is durable now.
+    /// Moves the durable end to `end`, and lifts a fence that it passes.
     pub(crate) fn advance(&mut self, end: Offset) {
         assert!(end >= self.durable, "the durable end went back");
         self.durable = end;
@@ -257,10 +256,10 @@ impl Store {
             options: options.bounded(),
             state: RefCell::new(state),
             waiters: Waiters::default(),
-            writing: Semaphore::new(1),
+            write_lock: Semaphore::new(1),
             meta_lock: Semaphore::new(1),
             list_lock: Semaphore::new(1),
-            keep_lock: Semaphore::new(1),
+            retention_lock: Semaphore::new(1),
             meta_file: RefCell::new(None),
             on_durable: RefCell::new(None),
         })
@@ -293,7 +292,7 @@ impl Store {
     }
 
     /// An open file of the segment, for reading or, if it is the active one, writing.
-    pub(crate) async fn file_of(
+    pub(crate) async fn segment_file(
         &self,
         id: SegmentId,
     ) -> Result<Option<Rc<DiskFile>>, crate::error::StorageError> {

@@ -1,7 +1,6 @@
-//! Waiting for the high-watermark to pass an offset.
+//! Waiting for a condition on a store, such as the high-watermark passing an offset.
 //!
-//! What this file keeps true: a waiter that is dropped leaves nothing behind; each is woken once its
-//! condition holds or the log stops.
+//! Invariants: a dropped waiter leaves no entry behind. A waiter is woken when its condition holds or the log stops.
 
 use super::Store;
 use narad_core::ids::Offset;
@@ -24,7 +23,7 @@ struct Inner {
 }
 
 impl Waiters {
-    /// Wakes everyone who waits; each looks again at what it waits for.
+    /// Wakes all waiters; each checks its condition again.
     pub(crate) fn wake_all(&self) {
         let waiting = std::mem::take(&mut self.inner.borrow_mut().waiting);
         for waker in waiting.into_values() {
@@ -34,13 +33,13 @@ impl Waiters {
 }
 
 /// Waits until a condition on the store holds.
-pub(crate) struct Until<F> {
+pub(crate) struct WaitUntil<F> {
     store: Rc<Store>,
     ready: F,
     key: Option<u64>,
 }
 
-impl<F: Fn(&Store) -> bool> Until<F> {
+impl<F: Fn(&Store) -> bool> WaitUntil<F> {
     pub(crate) const fn new(store: Rc<Store>, ready: F) -> Self {
         Self {
             store,
@@ -50,7 +49,7 @@ impl<F: Fn(&Store) -> bool> Until<F> {
     }
 }
 
-impl<F: Fn(&Store) -> bool + Unpin> Future for Until<F> {
+impl<F: Fn(&Store) -> bool + Unpin> Future for WaitUntil<F> {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
@@ -72,7 +71,7 @@ impl<F: Fn(&Store) -> bool + Unpin> Future for Until<F> {
     }
 }
 
-impl<F> Drop for Until<F> {
+impl<F> Drop for WaitUntil<F> {
     fn drop(&mut self) {
         if let Some(key) = self.key {
             self.store.waiters.inner.borrow_mut().waiting.remove(&key);
@@ -83,17 +82,17 @@ impl<F> Drop for Until<F> {
 impl Store {
     /// Waits until the high-watermark is above `offset` or the log has stopped.
     pub(crate) fn past(self: &Rc<Self>, offset: Offset) -> impl Future<Output = ()> + use<> {
-        Until::new(self.clone(), move |store: &Store| {
+        WaitUntil::new(self.clone(), move |store: &Store| {
             let state = store.state.borrow();
             state.hwm() > offset || state.closed.is_some()
         })
     }
 
     /// Waits until no append is queued or in flight.
-    pub(crate) fn settled(self: &Rc<Self>) -> impl Future<Output = ()> + use<> {
-        Until::new(self.clone(), |store: &Store| {
+    pub(crate) fn until_idle(self: &Rc<Self>) -> impl Future<Output = ()> + use<> {
+        WaitUntil::new(self.clone(), |store: &Store| {
             let state = store.state.borrow();
-            state.queue.is_empty() && !state.writer_runs
+            state.queue.is_empty() && !state.writer_running
         })
     }
 }

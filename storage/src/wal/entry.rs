@@ -1,7 +1,7 @@
-//! How an entry is a record of the log underneath, and the identity file.
+//! The encoding of WAL entries as log records, and the WAL's identity file.
 //!
-//! What this file keeps true: an entry survives the round trip; a WAL whose memory of used sequences is
-//! lost gets a new identity, so that its entries are never taken for old ones.
+//! Invariants: an entry survives the round trip. A WAL that has lost track of its used sequences gets a new identity,
+//! so that new entries are never taken for duplicates.
 
 use super::WalEntry;
 use crate::disk;
@@ -18,13 +18,13 @@ use std::path::Path;
 const IDENTITY_FILE: &str = "identity";
 const IDENTITY_MAGIC: &[u8; 8] = b"NARADWID";
 /// Bytes of the route in front of the key.
-pub(super) const ROUTE: usize = 14;
+pub(super) const ROUTE_BYTES: usize = 14;
 const FLAG_PINNED: u8 = 1;
 const FLAG_KEY: u8 = 2;
 
 impl WalEntry {
     pub(crate) fn from_record(record: RecordRef<'_>) -> Option<Self> {
-        let (route, key) = record.key?.split_at_checked(ROUTE)?;
+        let (route, key) = record.key?.split_at_checked(ROUTE_BYTES)?;
         Some(Self {
             topic: TopicId(u64_at(route, 0)),
             partition: PartitionIndex(u32_at(route, 8)),
@@ -38,8 +38,7 @@ impl WalEntry {
     }
 }
 
-/// Entries as records of the log underneath: the route goes in front of the key. `content` is about what
-/// they take.
+/// Encodes entries as records, with the route in front of the key. `content` estimates their size.
 pub(crate) fn batch(entries: &[WalEntry], content: usize) -> Batch {
     let mut batch = Batch::with_capacity(entries.len(), content);
     let mut routed = Vec::new();
@@ -89,11 +88,11 @@ pub(crate) fn decode_identity(bytes: &[u8]) -> Result<WalId, FormatError> {
 
 /// The identity that the directory has, if any.
 pub(crate) fn known_identity(dir: &Path) -> std::io::Result<Result<Option<WalId>, u32>> {
-    let file = disk::read_small_now(&dir.join(IDENTITY_FILE), 4096)?;
+    let file = disk::read_small_blocking(&dir.join(IDENTITY_FILE), 4096)?;
     match file.map(|bytes| decode_identity(&bytes)) {
         Some(Ok(id)) => {
             // Without its meta and its segments a WAL has forgotten which sequences it used.
-            let names = disk::list_dir_now(dir)?;
+            let names = disk::list_dir_blocking(dir)?;
             let used = names
                 .iter()
                 .any(|n| n == "meta" || parse_file_name(n).is_some());
@@ -102,7 +101,7 @@ pub(crate) fn known_identity(dir: &Path) -> std::io::Result<Result<Option<WalId>
         Some(Err(FormatError::Newer(version))) => return Ok(Err(version)),
         Some(Err(FormatError::Damaged(_))) | None => {}
     }
-    for name in disk::list_dir_now(dir)? {
+    for name in disk::list_dir_blocking(dir)? {
         if parse_file_name(&name).is_none() {
             continue;
         }
@@ -118,7 +117,7 @@ pub(crate) fn known_identity(dir: &Path) -> std::io::Result<Result<Option<WalId>
     Ok(Ok(None))
 }
 
-/// The identity of the WAL in a directory, drawn now when there is none.
+/// The identity of the WAL in a directory; draws a new one if there is none.
 pub(super) async fn identity(dir: &Path) -> Result<WalId, StorageError> {
     let (path, file) = (dir.to_path_buf(), dir.join(IDENTITY_FILE));
     let known = disk::blocking("read", &file, move || known_identity(&path)).await?;
@@ -145,7 +144,8 @@ pub(super) async fn identity(dir: &Path) -> Result<WalId, StorageError> {
     }
 }
 
-/// Needs no room. Nothing was stored under either identity, so a torn write only means that another is drawn.
+/// Overwrites the identity in place, which works on a full disk. No entry is stored under either identity, so a torn
+/// write only causes another draw.
 async fn overwrite(file: &Path, id: WalId) -> Result<(), StorageError> {
     let path = file.to_path_buf();
     disk::blocking("write", file, move || {

@@ -1,9 +1,8 @@
 //! Entries of a WAL that damage has destroyed.
 //!
-//! What this file keeps true: they hold nobody up, but the bytes around them, in which somebody may still
-//! find something, are never deleted: their segment is kept in `damaged/` beside the WAL, where
-//! `narad verify` looks; a restart knows it by the segment's description, which is durable before
-//! anything passes over what is lost.
+//! Invariants: lost entries do not block delivery. Their segment is never deleted, because an operator may still
+//! recover data from it: it moves to `damaged/` in the WAL's directory, where `narad verify` finds it. The segment list
+//! records the loss durably before the frontier passes it, so a restart knows of the loss too.
 
 use super::Inner;
 use crate::disk;
@@ -17,32 +16,32 @@ use narad_core::manifest::SegmentId;
 pub(crate) const DAMAGED: &str = "damaged";
 
 impl Inner {
-    /// Whether reading from `from` on gave less than what waits there.
-    pub(super) fn misses(&self, from: u64, batch: &ReadBatch) -> bool {
+    /// Whether a read from `from` skipped a pending entry.
+    pub(super) fn skips_pending(&self, from: u64, batch: &ReadBatch) -> bool {
         let mut expected = from;
         let read = batch.records.iter().map(|(offset, _)| offset.0);
         read.chain([batch.next.0]).any(|at| {
-            let gap = self.waits(expected, at);
+            let gap = self.has_pending(expected, at);
             expected = at + 1;
             gap
         })
     }
 
-    /// Whether one of these offsets is in a segment and not done.
-    fn waits(&self, from: u64, until: u64) -> bool {
+    /// Whether any of these offsets is in a segment and not done.
+    fn has_pending(&self, from: u64, until: u64) -> bool {
         if from >= until {
             return false;
         }
         let state = self.store.state.borrow();
         let done = self.done.borrow();
         let first = state.segments.partition_point(|s| s.totals.end.0 <= from);
-        let here = |s: &&Segment| s.id.base.0 < until;
-        let mut segments = state.segments[first..].iter().take_while(here);
+        let in_range = |s: &&Segment| s.id.base.0 < until;
+        let mut segments = state.segments[first..].iter().take_while(in_range);
         segments.any(|s| Self::undone(&done, from.max(s.id.base.0), until.min(s.totals.end.0)) > 0)
     }
 
-    /// Offsets that reading has shown to be damaged or deleted wait for nobody.
-    pub(super) fn note_lost(&self, from: u64, until: u64) {
+    /// Marks offsets as done that a read found damaged or deleted.
+    pub(super) fn record_lost(&self, from: u64, until: u64) {
         if from >= until {
             return;
         }
@@ -51,13 +50,13 @@ impl Inner {
             let mut done = self.done.borrow_mut();
             let from = from.max(done.low);
             let first = state.segments.partition_point(|s| s.totals.end.0 <= from);
-            let here = |s: &&mut Segment| s.id.base.0 < until;
-            for s in state.segments[first..].iter_mut().take_while(here) {
+            let in_range = |s: &&mut Segment| s.id.base.0 < until;
+            for s in state.segments[first..].iter_mut().take_while(in_range) {
                 let (begin, end) = (from.max(s.id.base.0), until.min(s.totals.end.0));
                 let lost = done.above.add(begin, end);
                 if lost > 0 {
                     done.lost += lost;
-                    // At the least: recovery may have counted the same ones.
+                    // A maximum, not a sum: recovery may have counted the same entries.
                     s.totals.missing = s.totals.missing.max(lost);
                     done.unlisted = true;
                 }
@@ -66,8 +65,8 @@ impl Inner {
         self.advance();
     }
 
-    /// Makes it durable that segments have lost entries.
-    pub(super) async fn list_lost(&self) -> Result<(), StorageError> {
+    /// Saves the list if it lacks some lost entries.
+    pub(super) async fn persist_lost(&self) -> Result<(), StorageError> {
         if !std::mem::take(&mut self.done.borrow_mut().unlisted) {
             return Ok(());
         }
@@ -76,8 +75,8 @@ impl Inner {
         listed
     }
 
-    /// A sealed segment whose entries all wait for nobody goes, or is kept where some were lost.
-    pub(super) async fn let_go(&self, id: SegmentId) -> Result<(), StorageError> {
+    /// Deletes a sealed segment whose entries are all done, or moves it to `damaged/` if some were lost.
+    pub(super) async fn retire_segment(&self, id: SegmentId) -> Result<(), StorageError> {
         let missing = {
             let state = self.store.state.borrow();
             let at = state.position_of(id);

@@ -1,14 +1,15 @@
-//! The ingress WAL of one shard: accepted records whose partition cannot take them here and now.
+//! The ingress WAL of one shard: accepted records that their partition cannot take at the moment.
 //!
-//! What this file keeps true: an entry is on the disk from its ack until it is reported done; sequences
-//! ascend and are never used again in the life of a WAL; a segment is deleted once all its entries
-//! are done and none was lost, wherever it stands, so one partition that cannot be reached pins only what it must. What is
-//! done is known exactly while the WAL is open; the disk keeps the first entry that is not, so after a
-//! crash entries above it are delivered again, and their partitions tell them by their marks.
+//! Invariants: an entry is on the disk from its ack until it is reported done. Sequences ascend and are never reused
+//! under one WAL identity. A segment at any position is deleted once all its entries are done and none was lost, so an
+//! unreachable partition pins only the segments with its entries.
+//!
+//! The set of done entries is exact while the WAL is open. The disk records only the first pending entry, so a crash
+//! redelivers later entries, and their partitions recognise the duplicates by their marks.
 
-mod done;
 mod entry;
 mod lost;
+mod ranges;
 
 pub(crate) use entry::known_identity;
 #[cfg(feature = "failpoints")]
@@ -24,10 +25,10 @@ use crate::options::Options;
 use crate::store::Store;
 use crate::store::recover::RecoveryReport;
 use crate::store::state::{LogStats, Segment};
-use done::Runs;
-use entry::{ROUTE, identity};
+use entry::{ROUTE_BYTES, identity};
 use narad_core::ids::{Epoch, Offset, PartitionIndex, TopicId, WalId, WalSeq};
 use narad_core::manifest::SegmentId;
+use ranges::RangeSet;
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -37,8 +38,8 @@ use std::rc::Rc;
 pub struct WalOptions {
     /// Most bytes on the disk; appends beyond are refused as full.
     pub cap_bytes: u64,
-    /// Bytes above the cap that only [`Wal::append_rerouted`] may use; a few segments, since a segment's
-    /// room comes back when all of its entries went elsewhere.
+    /// Bytes above the cap that only [`Wal::append_rerouted`] may use. A few segments' worth, because a segment is
+    /// freed only when all its entries are rerouted.
     pub reroute_bytes: u64,
     /// Settings of the log underneath.
     pub log: Options,
@@ -61,48 +62,48 @@ impl Default for WalOptions {
 /// One accepted record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WalEntry {
-    /// Topic incarnation that it is for.
+    /// The destination topic incarnation.
     pub topic: TopicId,
-    /// Partition that it is for.
+    /// The destination partition.
     pub partition: PartitionIndex,
-    /// The client named the partition, so it may go to no other.
+    /// The client chose the partition, so the record must not be rerouted.
     pub pinned: bool,
     /// The record.
     pub record: Record,
 }
 
-/// What waits in a WAL.
+/// The backlog of a WAL.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WalPending {
     /// Durable entries that are not done.
     pub records: u64,
     /// Their share of the bytes on the disk, estimated by segment.
     pub bytes: u64,
-    /// Bytes on the disk, done entries included: what the cap counts.
+    /// Bytes on the disk, including done entries; the cap applies to this value.
     pub disk_bytes: u64,
-    /// The first of them.
+    /// The oldest entry that is not done.
     pub oldest: Option<WalSeq>,
     /// Entries that damage has destroyed since the WAL was opened.
     pub lost: u64,
 }
 
-/// What opening a WAL found.
+/// The result of a WAL's recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WalRecovery {
-    /// As of a log.
+    /// The report of the underlying log.
     pub report: RecoveryReport,
-    /// What waits.
+    /// The entries that are not done.
     pub pending: WalPending,
 }
 
 #[derive(Debug)]
-struct Done {
+struct DoneEntries {
     /// Everything below is done.
     low: u64,
     /// Done at or above `low`; deleted segments are done.
-    above: Runs,
+    above: RangeSet,
     lost: u64,
-    /// A segment has lost entries of which its description on the disk does not tell yet.
+    /// The list on the disk lacks some lost entries.
     unlisted: bool,
     cleaning: bool,
 }
@@ -113,7 +114,7 @@ struct Inner {
     id: WalId,
     cap_bytes: u64,
     reroute_bytes: u64,
-    done: RefCell<Done>,
+    done: RefCell<DoneEntries>,
 }
 
 /// An open WAL. Clones share it; it lives on one executor.
@@ -121,7 +122,7 @@ struct Inner {
 pub struct Wal(Rc<Inner>);
 
 impl Wal {
-    /// Opens the WAL in `dir`, making it when there is none.
+    /// Opens or creates the WAL in `dir`.
     ///
     /// # Errors
     /// The disk's error; damage is in the report.
@@ -133,7 +134,7 @@ impl Wal {
         let id = identity(dir).await?;
         let mut log = options.log.clone();
         log.segment_bytes = log.segment_bytes.min(options.cap_bytes / 4);
-        log.max_record_bytes += ROUTE;
+        log.max_record_bytes += ROUTE_BYTES;
         let (store, report) = Store::open(dir, Owner::Wal(id), Epoch(1), &log, None).await?;
         if report.cut.is_some() {
             match skip_sequences(&store).await {
@@ -150,9 +151,9 @@ impl Wal {
             id,
             cap_bytes: options.cap_bytes,
             reroute_bytes: options.reroute_bytes,
-            done: RefCell::new(Done {
+            done: RefCell::new(DoneEntries {
                 low,
-                above: Runs::default(),
+                above: RangeSet::default(),
                 lost: 0,
                 unlisted: false,
                 cleaning: false,
@@ -163,7 +164,7 @@ impl Wal {
         Ok((wal, WalRecovery { report, pending }))
     }
 
-    /// Identity of this WAL's life.
+    /// The WAL's identity, which scopes its sequences.
     #[must_use]
     pub fn id(&self) -> WalId {
         self.0.id
@@ -178,9 +179,8 @@ impl Wal {
         self.append_within(self.0.cap_bytes, entries).await
     }
 
-    /// As [`Self::append`], for records of entries that are in this WAL already and go to another
-    /// partition: they may use some room above the cap, so that a WAL full of what cannot be delivered
-    /// gets empty again. The caller reports the old entries done once this has returned.
+    /// As [`Self::append`], for entries of this WAL that are rerouted to another partition. They may exceed the cap a
+    /// little, so that a WAL full of undeliverable entries can drain. The caller then reports the old entries done.
     ///
     /// # Errors
     /// As [`Self::append`].
@@ -195,7 +195,7 @@ impl Wal {
         bytes + state.queue_bytes as u64
     }
 
-    /// Whether `bytes` more leave half of the cap and of the queue to records that have no other place.
+    /// Whether `bytes` more still leave half of the cap and of the queue for records that have no other destination.
     #[must_use]
     pub fn has_spare_room(&self, bytes: u64) -> bool {
         let state = self.0.store.state.borrow();
@@ -209,7 +209,10 @@ impl Wal {
         cap_bytes: u64,
         entries: Vec<WalEntry>,
     ) -> Result<WalSeq, AppendError> {
-        let size: usize = entries.iter().map(|e| e.record.bytes() + ROUTE + 16).sum();
+        let size: usize = entries
+            .iter()
+            .map(|e| e.record.bytes() + ROUTE_BYTES + 16)
+            .sum();
         let needed = size as u64 + 4096;
         let used = self.used_bytes();
         if used + needed > cap_bytes {
@@ -247,15 +250,15 @@ impl Wal {
             let room = max_bytes.saturating_sub(bytes).clamp(1, READ_AHEAD_BYTES);
             let want = max_records - out.len();
             let mut batch = self.0.store.read(next, want, room).await?;
-            if self.0.misses(next.0, &batch) {
-                // A disk may misread once: what is not there the second time is lost.
-                self.0.store.drop_stashes();
+            if self.0.skips_pending(next.0, &batch) {
+                // A read error may be transient, so entries count as lost only if a second read misses them too.
+                self.0.store.drop_read_aheads();
                 batch = self.0.store.read(next, want, room).await?;
             }
             let mut expected = next.0;
             let end = batch.next.0;
             for (offset, record) in batch.records {
-                self.0.note_lost(expected, offset.0);
+                self.0.record_lost(expected, offset.0);
                 expected = offset.0 + 1;
                 if self.0.is_done(offset.0) {
                     continue;
@@ -266,11 +269,11 @@ impl Wal {
                 }
                 match WalEntry::from_record(record.get()) {
                     Some(entry) => out.push((seq_of(offset.0), entry)),
-                    None => self.0.note_lost(offset.0, offset.0 + 1),
+                    None => self.0.record_lost(offset.0, offset.0 + 1),
                 }
                 bytes += size;
             }
-            self.0.note_lost(expected, end);
+            self.0.record_lost(expected, end);
             if batch.next == next {
                 break;
             }
@@ -284,8 +287,8 @@ impl Wal {
         self.0.store.past(Offset(seq.0.saturating_sub(1))).await;
     }
 
-    /// These entries were delivered (or are to be dropped). Durable with the next [`Self::checkpoint`];
-    /// after a crash before that they are delivered again.
+    /// Marks entries as delivered or dropped. Durable with the next [`Self::checkpoint`]; a crash before that delivers
+    /// them again.
     pub fn done(&self, seqs: &[WalSeq]) {
         let durable = self.0.store.state.borrow().durable.0;
         {
@@ -316,32 +319,32 @@ impl Wal {
         }
     }
 
-    /// Makes the deliveries so far durable and deletes segments whose entries are all done. A segment in
-    /// which entries are lost to damage is kept beside the WAL instead, for the operator.
+    /// Makes the deliveries so far durable and deletes segments whose entries are all done. A segment with lost entries
+    /// moves to `damaged/` instead, for the operator.
     ///
     /// # Errors
-    /// The disk's error; it may be called again.
+    /// The disk's error; the call may be repeated.
     pub async fn checkpoint(&self) -> Result<(), StorageError> {
         let inner = &self.0;
-        inner.list_lost().await?;
+        inner.persist_lost().await?;
         if inner.store.state.borrow().meta_dirty {
             inner.store.persist_meta().await?;
         }
         inner.seal_if_done().await;
         while let Some(id) = inner.finished_segment() {
-            inner.let_go(id).await?;
+            inner.retire_segment(id).await?;
             inner.advance();
         }
         Ok(())
     }
 
-    /// As [`Self::checkpoint`], by nobody who waits for it: it begins nothing more on a WAL that was
-    /// closed meanwhile, because that may be open again elsewhere.
+    /// The background form of [`Self::checkpoint`]. It starts no further step after a close, because the WAL may have
+    /// been reopened.
     async fn clean(&self) -> Result<(), StorageError> {
         let inner = &self.0;
         let over = || inner.store.state.borrow().closed.is_some();
         if !over() {
-            inner.list_lost().await?;
+            inner.persist_lost().await?;
         }
         if !over() && inner.store.state.borrow().meta_dirty {
             inner.store.persist_meta().await?;
@@ -350,13 +353,13 @@ impl Wal {
             inner.seal_if_done().await;
         }
         while let Some(id) = inner.finished_segment().filter(|_| !over()) {
-            inner.let_go(id).await?;
+            inner.retire_segment(id).await?;
             inner.advance();
         }
         Ok(())
     }
 
-    /// What waits.
+    /// The entries that are not done.
     #[must_use]
     pub fn pending(&self) -> WalPending {
         self.0.pending()
@@ -368,41 +371,42 @@ impl Wal {
         self.0.store.stats()
     }
 
-    /// Why the WAL takes no appends any more.
+    /// The reason why the WAL takes no appends, if it has stopped or was closed.
     #[must_use]
     pub fn failed(&self) -> Option<String> {
         self.0.store.state.borrow().closed.clone()
     }
 
-    /// Its directory.
+    /// The WAL's directory.
     #[must_use]
     pub fn dir(&self) -> PathBuf {
         self.0.store.dir.clone()
     }
 
-    /// Each segment's file with its durable length. They stay until the next checkpoint.
+    /// Each segment's file with its durable length. The files stay until the next checkpoint.
     #[must_use]
     pub fn durable_files(&self) -> Vec<(PathBuf, u64)> {
         self.0.store.durable_files(Offset(0))
     }
 
-    /// Takes no more appends, waits for those under way, and leaves everything in order on the disk.
+    /// Stops appends, waits for those in flight, and saves the WAL's state.
     ///
     /// # Errors
     /// The disk's error; the next open recovers.
     pub async fn close(self) -> Result<(), StorageError> {
-        // Closing waits for what is on its way to the disk, so it may not be left out.
+        // Close even after a failed checkpoint, because closing waits for I/O in flight.
         let checkpoint = self.checkpoint().await;
         self.0.store.close().await?;
         checkpoint
     }
 }
 
-/// A last group that decayed looks like a torn one, but may have been dispatched: partitions would drop new entries
-/// with its sequences as duplicates. No group has more entries than the queue has bytes.
+/// Skips the sequences that a torn tail may have used. A corrupt last group looks torn but may have been dispatched,
+/// and partitions would drop new entries with its sequences as duplicates. No group has more entries than the queue has
+/// bytes.
 async fn skip_sequences(store: &Store) -> Result<(), StorageError> {
     store.state.borrow_mut().seal_active();
-    // First, or the gap would count as lost from the active segment.
+    // List the segment as sealed first, or the gap would count as records lost from the active segment.
     store.persist_list().await?;
     {
         let mut state = store.state.borrow_mut();
@@ -422,7 +426,7 @@ impl Inner {
         offset < done.low || done.above.end_of(offset).is_some()
     }
 
-    /// Moves the checkpoint over everything that is done, and over deleted segments.
+    /// Moves the frontier past done entries and deleted segments.
     fn advance(&self) {
         let mut state = self.store.state.borrow_mut();
         let mut done = self.done.borrow_mut();
@@ -450,7 +454,7 @@ impl Inner {
         }
     }
 
-    fn undone(done: &Done, base: u64, end: u64) -> u64 {
+    fn undone(done: &DoneEntries, base: u64, end: u64) -> u64 {
         let from = base.max(done.low);
         if from >= end {
             return 0;
@@ -458,7 +462,7 @@ impl Inner {
         end - from - done.above.count(from, end)
     }
 
-    fn finished(done: &Done, s: &Segment) -> bool {
+    fn finished(done: &DoneEntries, s: &Segment) -> bool {
         done.above.covers(s.id.base.0.max(done.low), s.totals.end.0)
     }
 
@@ -476,12 +480,12 @@ impl Inner {
         self.finished_segment().is_some()
     }
 
-    /// A large active segment with nothing left in it is given up.
+    /// Seals a large active segment whose entries are all done, so that it can be deleted.
     async fn seal_if_done(&self) {
-        let Ok(_permit) = self.store.writing.acquire_permit(1).await else {
+        let Ok(_permit) = self.store.write_lock.acquire_permit(1).await else {
             return;
         };
-        self.store.filled_up_to(u64::MAX).await;
+        self.store.wait_for_fill(u64::MAX).await;
         let mut state = self.store.state.borrow_mut();
         let done = self.done.borrow();
         let large = self.store.options.segment_bytes / 4;

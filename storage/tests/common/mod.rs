@@ -1,4 +1,4 @@
-//! What the tests share: directories on a real disk, an executor, small records.
+//! Test helpers: directories on a real disk, an executor, small records.
 #![allow(dead_code, missing_docs, unreachable_pub)]
 
 pub mod power;
@@ -10,7 +10,7 @@ use std::fs;
 use std::future::Future;
 use std::path::{Path, PathBuf};
 
-// As `build.rs` asks the linker to.
+// Defines the functions that the build script makes the linker wrap.
 narad_hooks::runtime_hooks!();
 
 /// Runs `body` in a new directory on the build's disk. The directory is kept if `body` panics.
@@ -106,7 +106,7 @@ pub async fn read_all(log: &Log) -> (Vec<(u64, Record)>, u64) {
     }
 }
 
-/// Asserts that the visible records are exactly numbers `0..count` of `record`.
+/// Asserts that the visible records are exactly `record(n, len)` for the given numbers.
 pub async fn expect_numbers(log: &Log, numbers: impl IntoIterator<Item = u64>, len: usize) {
     let (got, _) = read_all(log).await;
     let want: Vec<_> = numbers.into_iter().map(|n| (n, record(n, len))).collect();
@@ -114,7 +114,7 @@ pub async fn expect_numbers(log: &Log, numbers: impl IntoIterator<Item = u64>, l
     assert_eq!(got, want);
 }
 
-/// What a power cut would leave if the disk had written everything so far: a copy of the directory.
+/// Copies a directory, which gives the state that a crash of the process would leave.
 pub fn copy_tree(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
@@ -124,7 +124,7 @@ pub fn copy_tree(from: &Path, to: &Path) {
             copy_tree(&entry.path(), &target);
         } else {
             match fs::copy(entry.path(), target) {
-                // A file that is being replaced.
+                // A temporary file was renamed during the copy.
                 Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
                 other => drop(other.unwrap()),
             }
@@ -150,7 +150,7 @@ pub fn patch(file: &Path, at: u64, bytes: &[u8]) {
     file.sync_all().unwrap();
 }
 
-/// The source reads a segment again and tells the target what is damaged.
+/// Rechecks a segment at the source and declares its damage to the target.
 pub async fn declare(
     source: &Log,
     target: &mut narad_storage::Staging,
@@ -161,7 +161,7 @@ pub async fn declare(
         from: hole.from,
         to: hole.until,
     });
-    target.declare(segment, &runs.collect::<Vec<_>>());
+    target.declare_damage(segment, &runs.collect::<Vec<_>>());
 }
 
 /// Prepares a staging and renames it into the copy of `epoch`.
@@ -169,10 +169,10 @@ pub(crate) async fn install(
     staging: &mut narad_storage::Staging,
     root: &std::path::Path,
     epoch: u64,
-    told: &narad_core::manifest::Manifest,
+    reported: &narad_core::manifest::Manifest,
 ) {
     staging
-        .prepare_install(copy(epoch), root, told)
+        .prepare_install(copy(epoch), root, reported)
         .await
         .unwrap();
     staging.install(root, copy(epoch)).await.unwrap();

@@ -1,5 +1,4 @@
-//! A disk for tests that loses power: records what was written and synced, and builds the images that a
-//! real disk could hold after a cut.
+//! A simulated power cut: records writes and syncs, and builds the images that a real disk could hold afterwards.
 #![allow(dead_code, missing_docs, unreachable_pub)]
 
 use narad_storage::fault::{self, Op, Probe};
@@ -11,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-/// One thing that happened to the disk, in order.
+/// One recorded disk operation.
 #[derive(Clone, Debug)]
 pub enum Event {
     /// Known to the file system, durable with the next sync of file or directory.
@@ -29,11 +28,11 @@ pub enum Event {
     Rename(PathBuf, PathBuf),
     /// The rename is durable.
     Renamed(PathBuf, PathBuf),
-    /// So many records were acked.
+    /// This many records were acked.
     Acked(u64),
 }
 
-/// Records what happens below one directory.
+/// Records the operations below one directory.
 #[derive(Clone)]
 pub struct Recorder {
     root: PathBuf,
@@ -94,7 +93,7 @@ impl Probe for Recorder {
     }
 }
 
-/// How many images to build: `NARAD_POWER_IMAGES` or so many.
+/// The number of images to build: `NARAD_POWER_IMAGES`, or `usual`.
 pub fn images(usual: u64) -> u64 {
     let set = std::env::var("NARAD_POWER_IMAGES").ok();
     set.and_then(|v| v.parse().ok()).unwrap_or(usual)
@@ -141,7 +140,7 @@ pub fn apply(files: &mut Files, event: &Event) {
     }
 }
 
-/// The path, when directory `from` is called `to`.
+/// The path after directory `from` is renamed to `to`.
 fn renamed(path: &Path, from: &Path, to: &Path) -> PathBuf {
     path.strip_prefix(from)
         .map_or_else(|_| path.to_path_buf(), |rest| to.join(rest))
@@ -154,8 +153,7 @@ pub fn write(files: &mut Files, path: &Path, pos: u64, bytes: &[u8]) {
     file[pos as usize..end].copy_from_slice(bytes);
 }
 
-/// What a disk may hold when the power goes after `events`: what was synced, and of the rest any subset
-/// of sectors, in any order.
+/// A possible disk image after a power cut that follows `events`: all synced data, and any subset of the other sectors.
 pub fn image(events: &[Event], rng: &mut StdRng) -> Files {
     let mut files = Files::new();
     let mut named: BTreeSet<PathBuf> = BTreeSet::new();
@@ -173,7 +171,7 @@ pub fn image(events: &[Event], rng: &mut StdRng) -> Files {
                 });
             }
             Event::Replace(at, _) | Event::SyncDir(at) => {
-                // Durable when it returned; so are the names in that directory.
+                // The operation is durable on return, and so are the names in its directory.
                 let dir = match event {
                     Event::Replace(..) => at.parent().unwrap(),
                     _ => at,
@@ -241,7 +239,7 @@ pub fn image(events: &[Event], rng: &mut StdRng) -> Files {
     files
 }
 
-/// What is there when the process dies and the power stays: everything that was issued.
+/// The files after a crash of the process alone: every issued operation has taken effect.
 pub fn everything(events: &[Event]) -> Files {
     let mut files = Files::new();
     events.iter().for_each(|e| apply(&mut files, e));
@@ -288,7 +286,7 @@ pub fn acked(events: &[Event]) -> u64 {
         .unwrap_or(0)
 }
 
-/// A recovered directory as events: everything in it is durable. (Recovery synced it.)
+/// A recovered directory as events. Recovery has synced it, so all of it is durable.
 pub fn files_of(dir: &Path) -> Vec<Event> {
     let mut out = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {

@@ -1,4 +1,4 @@
-//! A small disk that is really full sooner or later: an ext4 on a loop device.
+//! A small real disk that tests can fill: ext4 on a loop device.
 #![allow(
     dead_code,
     missing_docs,
@@ -19,18 +19,18 @@ impl Drop for Mount {
     }
 }
 
-/// Makes one of so many bytes in the file `image` and mounts it. `None` where this user may not; that is told
-/// past the test harness, which would keep it to itself.
+/// Creates a file system of `bytes` in the file `image` and mounts it. Returns `None` if this user may not mount, and
+/// writes the reason directly to stderr, which the test harness does not capture.
 pub fn small_disk(image: &Path, at: &Path, bytes: u64) -> Option<Mount> {
     disk_with_blocks(image, at, bytes, 512)
 }
 
-/// The same on a disk whose logical blocks are so long.
+/// As [`small_disk`], with logical blocks of `block` bytes.
 pub fn disk_with_blocks(image: &Path, at: &Path, bytes: u64, block: u64) -> Option<Mount> {
     or_not_run(make(image, at, bytes, block, false))
 }
 
-/// The same in the first partition of such a disk.
+/// As [`disk_with_blocks`], in the first partition of the disk.
 pub fn partition_with_blocks(image: &Path, at: &Path, bytes: u64, block: u64) -> Option<Mount> {
     or_not_run(make(image, at, bytes, block, true))
 }
@@ -74,12 +74,12 @@ fn make(image: &Path, at: &Path, bytes: u64, block: u64, parted: bool) -> Result
         run(Command::new("mkfs.ext4").args(["-q", "-F", &holder]))?;
         run(Command::new("mount").arg(&holder).arg(at))
     });
-    // The system lets go of the device once it is unmounted, or now.
+    // The kernel detaches the device when it is unmounted, or at once if the mount failed.
     let _ = run(Command::new("losetup").args(["--detach", &device]));
     mounted.map(|_| Mount(at.to_path_buf()))
 }
 
-/// Adds a partition, and makes its device file beside the image: nothing may do that in /dev.
+/// Adds a partition and creates its device file beside the image, because udev may not be running.
 fn partition(device: &str, image: &Path, bytes: u64) -> Result<String, String> {
     let sectors = (bytes / 512 - 2048).to_string();
     run(Command::new("addpart").args([device, "1", "2048", &sectors]))?;

@@ -1,4 +1,4 @@
-//! The ranges acked above the frontier: what is found of them is never more than what was acked.
+//! The ranges acked above the frontier: recovery never finds more than was acked.
 
 use crate::common::*;
 use narad_core::ids::Offset;

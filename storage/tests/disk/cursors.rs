@@ -62,7 +62,7 @@ fn cursors_and_times_are_found_again() {
 }
 
 #[test]
-fn what_a_child_lacks_counts_as_unacked_for_a_salvage() {
+fn records_that_a_child_lacks_count_as_unacked_for_a_salvage() {
     run("unack", |root| async move {
         let log = write(&root, 20).await;
         log.set_frontier(Offset(22));

@@ -1,4 +1,4 @@
-//! Disk faults: a log that cannot keep its promise stops, says so, goes on reading, and loses nothing.
+//! Disk faults: a log that cannot make appends durable stops, reports it, keeps serving reads and loses nothing.
 
 use crate::common::*;
 use narad_core::ids::{MoveId, Offset};
@@ -10,12 +10,12 @@ use std::path::Path;
 use std::rc::Rc;
 
 /// Fails operations of one kind while armed.
-struct Failing {
+struct FailingProbe {
     armed: Rc<Cell<bool>>,
     hit: fn(&Op<'_>) -> Option<i32>,
 }
 
-impl Probe for Failing {
+impl Probe for FailingProbe {
     fn before(&mut self, op: &Op<'_>) -> io::Result<()> {
         match (self.hit)(op) {
             Some(code) if self.armed.get() => Err(io::Error::from_raw_os_error(code)),
@@ -26,7 +26,7 @@ impl Probe for Failing {
 
 fn fail_when(hit: fn(&Op<'_>) -> Option<i32>) -> Rc<Cell<bool>> {
     let armed = Rc::new(Cell::new(false));
-    fault::set(Box::new(Failing {
+    fault::set(Box::new(FailingProbe {
         armed: armed.clone(),
         hit,
     }));
@@ -69,14 +69,14 @@ fn a_failed_write_or_sync_stops_the_log_and_hides_what_it_did_not_confirm() {
                 "no retry on the same bytes"
             );
             assert!(log.failed().unwrap().contains("seg"), "{:?}", log.failed());
-            log.settle().await;
+            log.wait_idle().await;
             log.wait_past(Offset(100)).await;
             assert_eq!((log.hwm(), log.end()), (Offset(10), Offset(10)));
             assert_eq!(log.manifest().end(), Offset(10));
             expect_numbers(&log, 0..10, 300).await;
             log.close().await.unwrap();
             fault::clear();
-            // What was not acked may be there or not, but never in part, and never invented.
+            // Unacked records may be present or absent, but are never partial or invented.
             let (log, report) = Log::open(&root, copy(1), &options()).await.unwrap();
             assert_eq!(report.damage, []);
             let end = log.end().0;
@@ -89,9 +89,9 @@ fn a_failed_write_or_sync_stops_the_log_and_hides_what_it_did_not_confirm() {
 }
 
 #[test]
-fn what_the_disk_refuses_for_good_is_read_around_and_a_disk_that_is_gone_has_lost_nothing() {
+fn bad_blocks_are_skipped_and_an_unreachable_disk_loses_nothing() {
     run("fault-around", |root| async move {
-        // The second page of a segment, and later all of it.
+        // Reads of a segment's second page fail; later all reads do.
         const BAD: std::ops::Range<u64> = 4096..8192;
         let armed = fail_when(|op| match op {
             Op::Read { path, pos, len } if is_segment(path) => {
@@ -107,16 +107,22 @@ fn what_the_disk_refuses_for_good_is_read_around_and_a_disk_that_is_gone_has_los
         let (log, _) = Log::open(&root, copy(1), &options()).await.unwrap();
         armed.set(true);
         log.read(Offset(0), 100, 1 << 20).await.unwrap_err();
-        let first = log.read_around(Offset(0), 1, 1 << 20).await.unwrap();
+        let first = log
+            .read_skipping_bad_blocks(Offset(0), 1, 1 << 20)
+            .await
+            .unwrap();
         assert_eq!((first.records.len(), first.skipped), (1, 0));
-        // What this one has left out while it read ahead, others ask the disk for.
+        // A normal read retries the blocks that this read-ahead skipped.
         log.read(Offset(1), 100, 1 << 20).await.unwrap_err();
-        let on = log.read_on(Offset(1), 2, 1 << 20).await.unwrap();
+        let on = log.read_without_retry(Offset(1), 2, 1 << 20).await.unwrap();
         assert_eq!(on.records.len(), 2);
         armed.set(false);
         expect_numbers(&log, 0..60, 700).await;
         armed.set(true);
-        let read = log.read_around(Offset(0), 100, 1 << 20).await.unwrap();
+        let read = log
+            .read_skipping_bad_blocks(Offset(0), 100, 1 << 20)
+            .await
+            .unwrap();
         let found: Vec<u64> = read.records.iter().map(|(at, _)| at.0).collect();
         let lost = 60 - found.len() as u64;
         assert!((1..=12).contains(&lost), "{found:?}");
@@ -125,13 +131,15 @@ fn what_the_disk_refuses_for_good_is_read_around_and_a_disk_that_is_gone_has_los
         for (at, one) in &read.records {
             assert_eq!(one.to_record(), record(at.0, 700));
         }
-        // Nothing at all is answered: that says nothing about one block.
+        // If every read fails, no single block counts as bad.
         let armed = fail_when(|op| match op {
             Op::Read { path, .. } if is_segment(path) => Some(EIO),
             _ => None,
         });
         armed.set(true);
-        log.read_around(Offset(0), 100, 1 << 20).await.unwrap_err();
+        log.read_skipping_bad_blocks(Offset(0), 100, 1 << 20)
+            .await
+            .unwrap_err();
         armed.set(false);
         expect_numbers(&log, 0..60, 700).await;
         fault::clear();
@@ -176,9 +184,9 @@ fn a_full_disk_is_refused_before_anything_is_written_and_room_brings_appends_bac
     });
 }
 
-struct LittleRoom(u64);
+struct FreeSpace(u64);
 
-impl Probe for LittleRoom {
+impl Probe for FreeSpace {
     fn available(&mut self, _: u64) -> u64 {
         self.0
     }
@@ -192,20 +200,20 @@ fn the_reserve_is_kept_free() {
             ..options()
         };
         let log = Log::create(&root, copy(1), &options).await.unwrap();
-        fault::set(Box::new(LittleRoom(100 << 20)));
+        fault::set(Box::new(FreeSpace(100 << 20)));
         let refused = log.append(records(0, 1, 300), None).await;
         let Err(AppendError::Full { available, .. }) = refused else {
             panic!("{refused:?}");
         };
         assert_eq!(available, 0);
-        fault::set(Box::new(LittleRoom(110 << 20)));
+        fault::set(Box::new(FreeSpace(110 << 20)));
         log.append(records(0, 1, 300), None).await.unwrap();
         fault::clear();
     });
 }
 
 #[test]
-fn a_read_error_is_told_and_the_log_goes_on() {
+fn a_read_error_is_returned_and_the_log_continues() {
     run("fault-read", |root| async move {
         let options = Options {
             cache_bytes: 0,
@@ -299,14 +307,14 @@ fn too_much_at_once_is_refused_with_its_own_error() {
     });
 }
 
-/// Counts writes to segments that were issued and have not ended; fails those that `hit` names.
-struct UnderWay<F> {
+/// Counts segment writes in flight, and fails those that `hit` selects.
+struct WriteCounter<F> {
     issued: Rc<Cell<u32>>,
-    under_way: Rc<Cell<u32>>,
+    in_flight: Rc<Cell<u32>>,
     hit: F,
 }
 
-impl<F: FnMut(u64, usize) -> bool> Probe for UnderWay<F> {
+impl<F: FnMut(u64, usize) -> bool> Probe for WriteCounter<F> {
     fn before(&mut self, op: &Op<'_>) -> io::Result<()> {
         if let Op::Write { path, pos, bytes } = op
             && is_segment(path)
@@ -315,27 +323,27 @@ impl<F: FnMut(u64, usize) -> bool> Probe for UnderWay<F> {
                 return Err(io::Error::from_raw_os_error(EIO));
             }
             self.issued.set(self.issued.get() + 1);
-            self.under_way.set(self.under_way.get() + 1);
+            self.in_flight.set(self.in_flight.get() + 1);
         }
         Ok(())
     }
 
     fn after(&mut self, op: &Op<'_>) {
         if matches!(op, Op::Write { path, .. } if is_segment(path)) {
-            self.under_way.set(self.under_way.get() - 1);
+            self.in_flight.set(self.in_flight.get() - 1);
         }
     }
 }
 
-/// Watches writes; returns the counts of issued ones and of those under way.
+/// Watches writes; returns the counts of writes issued and in flight.
 fn watch_writes(hit: impl FnMut(u64, usize) -> bool + 'static) -> (Rc<Cell<u32>>, Rc<Cell<u32>>) {
-    let (issued, under_way) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
-    fault::set(Box::new(UnderWay {
+    let (issued, in_flight) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
+    fault::set(Box::new(WriteCounter {
         issued: issued.clone(),
-        under_way: under_way.clone(),
+        in_flight: in_flight.clone(),
         hit,
     }));
-    (issued, under_way)
+    (issued, in_flight)
 }
 
 #[test]
@@ -346,9 +354,9 @@ fn a_group_of_which_one_write_failed_leaves_no_other_write_under_way() {
             ..options()
         };
         let log = Log::create(&root, copy(1), &options).await.unwrap();
-        let (issued, under_way) = watch_writes(|pos, _| pos == 8192);
+        let (issued, in_flight) = watch_writes(|pos, _| pos == 8192);
         let stopped = log.append(records(0, 1, 40_000), None).await;
-        let left = under_way.get();
+        let left = in_flight.get();
         assert!(
             matches!(stopped, Err(AppendError::Closed { .. })),
             "{stopped:?}"
@@ -371,7 +379,7 @@ fn closing_a_failed_log_waits_for_the_zeros_on_their_way() {
         let log = Log::create(&root, copy(1), &options).await.unwrap();
         let fills = Rc::new(Cell::new(0_u32));
         let seen = fills.clone();
-        let (_, under_way) = watch_writes(move |_, len| {
+        let (_, in_flight) = watch_writes(move |_, len| {
             let failing = seen.get() > 0;
             seen.set(seen.get() + u32::from(len > 64 << 10));
             failing
@@ -388,7 +396,7 @@ fn closing_a_failed_log_waits_for_the_zeros_on_their_way() {
             "{stopped:?}"
         );
         log.close().await.unwrap();
-        assert_eq!(under_way.get(), 0);
+        assert_eq!(in_flight.get(), 0);
         fault::clear();
         let (log, report) = Log::open(&root, copy(1), &options).await.unwrap();
         assert_eq!(report.damage, []);
@@ -397,7 +405,7 @@ fn closing_a_failed_log_waits_for_the_zeros_on_their_way() {
     });
 }
 
-/// A log's first segment and what it holds, and an empty staging for a copy of it.
+/// A log, the bytes of its first segment, and an empty staging for a copy.
 async fn staging_of_a_log(root: &Path, options: &Options) -> (Log, Vec<u8>, Staging) {
     let log = Log::create(&root.join("a"), copy(1), options)
         .await
@@ -419,18 +427,18 @@ fn a_copy_whose_disk_failed_has_no_write_under_way_once_its_sync_returned() {
     run("fault-stage", |root| async move {
         let (log, bytes, mut staging) = staging_of_a_log(&root, &options()).await;
         let id = log.manifest().segments[0].id;
-        let (issued, under_way) = watch_writes(|pos, _| pos == 8192);
-        let mut told = None;
+        let (issued, in_flight) = watch_writes(|pos, _| pos == 8192);
+        let mut write_error = None;
         for (i, chunk) in bytes.chunks_exact(4096).take(6).enumerate() {
             let buffer = StageBuf::copy_of(chunk);
             if let Err(error) = staging.write(id, i as u64 * 4096, buffer).await {
-                told.get_or_insert(error);
+                write_error.get_or_insert(error);
             }
         }
-        // By a later write, when those before it have ended by then.
+        // A later write may already have returned the error.
         let synced = staging.sync().await.unwrap_err();
-        let left = under_way.get();
-        let error = told.unwrap_or(synced);
+        let left = in_flight.get();
+        let error = write_error.unwrap_or(synced);
         assert!(error.to_string().contains("health"), "{error}");
         assert!(issued.get() >= 2, "{}", issued.get());
         assert_eq!(left, 0, "of {}", issued.get());
@@ -455,7 +463,7 @@ fn a_copy_keeps_the_reserve_free_and_goes_on_when_there_is_room() {
         };
         let (log, bytes, mut staging) = staging_of_a_log(&root, &options).await;
         let id = log.manifest().segments[0].id;
-        fault::set(Box::new(LittleRoom((100 << 20) + 4095)));
+        fault::set(Box::new(FreeSpace((100 << 20) + 4095)));
         staging.check_room(4095).await.unwrap();
         let whole = staging.check_room(8192).await;
         assert!(
@@ -475,10 +483,10 @@ fn a_copy_keeps_the_reserve_free_and_goes_on_when_there_is_room() {
             panic!("{refused:?}");
         };
         assert_eq!((needed, available), (8192, 4095));
-        // Appends beside it find room all the same.
+        // Appends still find room.
         log.append(records(1_000, 1, 300), None).await.unwrap();
         staging.sync().await.unwrap();
-        fault::set(Box::new(LittleRoom(110 << 20)));
+        fault::set(Box::new(FreeSpace(110 << 20)));
         staging
             .write(id, 0, StageBuf::copy_of(&bytes))
             .await

@@ -1,4 +1,4 @@
-//! Directories that format version 1 wrote, opened by this version for ever.
+//! Directories in format version 1, which every later release must open.
 //!
 //! `NARAD_WRITE_FIXTURES=1 cargo test -p narad-storage --test disk fixtures::` writes those of a new version;
 //! existing ones are never written again.

@@ -1,14 +1,14 @@
-//! What a freeze costs at the target: counted, and the same for every size of the partition.
+//! The disk operations of a freeze at the target, which are the same for every size of partition.
 //!
-//! What this file keeps true: between the last byte of the capture and the moment at which the log is open
-//! under its new epoch there are at most three file syncs and no rename, nothing is read back,
-//! and nothing grows with the partition or with its active segment. A copy leaves the page cache alone.
+//! Invariants: from the last byte of the capture until the log is open under its new epoch, there are at most three
+//! file syncs, no rename and no read. No cost grows with the partition or its active segment. A copy does not use the
+//! page cache.
 
 use crate::common::{copy, key, options, records, run};
 use narad_core::ids::{HandoffId, MoveId, Offset};
 use narad_core::manifest::{InstallMark, Manifest};
 use narad_storage::fault::{self, Op, Probe};
-use narad_storage::{Installed, Log, Options, RecoveryReport, StageBuf, Staging, layout};
+use narad_storage::{InstalledCopy, Log, Options, RecoveryReport, StageBuf, Staging, layout};
 use std::cell::RefCell;
 use std::io;
 use std::os::unix::fs::FileExt as _;
@@ -17,7 +17,7 @@ use std::rc::Rc;
 
 const MOVE: MoveId = MoveId(9);
 
-/// What was asked of the disk.
+/// Counts of disk operations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Cost {
     file_syncs: u32,
@@ -28,9 +28,9 @@ struct Cost {
     reserved: u32,
 }
 
-struct Counting(Rc<RefCell<Cost>>);
+struct CostProbe(Rc<RefCell<Cost>>);
 
-impl Probe for Counting {
+impl Probe for CostProbe {
     fn before(&mut self, op: &Op<'_>) -> io::Result<()> {
         let mut cost = self.0.borrow_mut();
         match op {
@@ -55,17 +55,17 @@ impl Probe for Counting {
     }
 }
 
-/// What `work` asked of the disk.
+/// Runs `work` and counts its disk operations.
 async fn cost_of<T>(work: impl Future<Output = T>) -> (T, Cost) {
     let cost = Rc::new(RefCell::new(Cost::default()));
-    fault::set(Box::new(Counting(cost.clone())));
+    fault::set(Box::new(CostProbe(cost.clone())));
     let result = work.await;
     fault::clear();
     let cost = *cost.borrow();
     (result, cost)
 }
 
-/// Copies what is not staged yet, without the page cache's bytes of the target.
+/// Copies the bytes that are not staged yet, without reading the target's files.
 async fn pass(log: &Log, staging: &mut Staging, manifest: &Manifest) {
     for segment in &manifest.segments {
         let staged = staging.progress();
@@ -102,16 +102,16 @@ fn cached_pages(path: &Path) -> (usize, usize) {
     (seen.iter().filter(|page| **page & 1 == 1).count(), pages)
 }
 
-struct Move {
+struct MoveCost {
     finish: Cost,
     open: Cost,
     segments: usize,
-    /// Pages of the installed segments in the page cache, and pages of them.
+    /// The installed segments' pages in the page cache, and their total pages.
     cached: (usize, usize),
 }
 
 /// Moves a log of `batches` batches with `tail` more after everything is prepared.
-fn moved(name: &str, options: Options, batches: u64, tail: u64) -> Move {
+fn measure_move(name: &str, options: Options, batches: u64, tail: u64) -> MoveCost {
     run(name, move |root| async move {
         let (a, b) = (root.join("a"), root.join("b"));
         let log = Log::create(&a, copy(1), &options).await.unwrap();
@@ -129,7 +129,7 @@ fn moved(name: &str, options: Options, batches: u64, tail: u64) -> Move {
                 .await
                 .unwrap();
         }
-        log.settle().await;
+        log.wait_idle().await;
         let capture = log.manifest();
         pass(&log, &mut staging, &capture).await;
         let mark = InstallMark {
@@ -149,7 +149,7 @@ fn moved(name: &str, options: Options, batches: u64, tail: u64) -> Move {
         }
         assert_eq!(layout::scan(&b).await.unwrap().copies.len(), 1);
         same_without_the_disk(&b, installed, &options, (&new, &report)).await;
-        Move {
+        MoveCost {
             finish,
             open,
             segments: capture.segments.len(),
@@ -158,11 +158,10 @@ fn moved(name: &str, options: Options, batches: u64, tail: u64) -> Move {
     })
 }
 
-/// What an install says of its copy is what a look at the disk finds, and the log that is opened with it
-/// takes records.
+/// Checks that the install's result equals the state on the disk, and that a log opened from it takes appends.
 async fn same_without_the_disk(
     root: &Path,
-    installed: Installed,
+    installed: InstalledCopy,
     options: &Options,
     (found, report): (&Log, &RecoveryReport),
 ) {
@@ -196,8 +195,8 @@ fn one_segment() -> Options {
 
 #[test]
 fn without_a_tail_a_freeze_writes_one_slot() {
-    let small = moved("freeze-small", small_segments(), 10, 0);
-    let large = moved("freeze-large", small_segments(), 160, 0);
+    let small = measure_move("freeze-small", small_segments(), 10, 0);
+    let large = measure_move("freeze-large", small_segments(), 160, 0);
     assert!(large.segments >= 6 && large.segments >= 4 * small.segments);
     for one in [&small, &large] {
         let Cost {
@@ -223,8 +222,8 @@ fn without_a_tail_a_freeze_writes_one_slot() {
 
 #[test]
 fn a_freeze_does_not_grow_with_the_active_segment() {
-    let short = moved("freeze-short", one_segment(), 10, 0);
-    let long = moved("freeze-long", one_segment(), 160, 0);
+    let short = measure_move("freeze-short", one_segment(), 10, 0);
+    let long = measure_move("freeze-long", one_segment(), 160, 0);
     assert_eq!((short.segments, long.segments), (1, 1));
     assert_eq!(short.finish, long.finish);
 }
@@ -232,7 +231,7 @@ fn a_freeze_does_not_grow_with_the_active_segment() {
 #[test]
 fn a_tail_costs_two_syncs_more() {
     for options in [small_segments(), one_segment()] {
-        let one = moved("freeze-tail", options, 11, 1);
+        let one = measure_move("freeze-tail", options, 11, 1);
         let Cost {
             file_syncs,
             dir_syncs,
@@ -247,7 +246,7 @@ fn a_tail_costs_two_syncs_more() {
 
 #[test]
 fn a_copy_leaves_the_page_cache_alone() {
-    let one = moved("freeze-cache", one_segment(), 100, 2);
+    let one = measure_move("freeze-cache", one_segment(), 100, 2);
     let (cached, pages) = one.cached;
     assert!(pages > 4_000, "{pages} pages");
     assert_eq!(cached, 0, "of {pages} pages");

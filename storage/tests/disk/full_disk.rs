@@ -40,7 +40,7 @@ fn fill_and_free(dir: &Path) {
             assert_eq!(log.failed(), None);
             expect_numbers(&log, 0..n, 10_000).await;
             if reserve > 0 {
-                // What was kept free is there for the small things.
+                // The reserve leaves room for the small files.
                 log.set_frontier(Offset(n / 2));
                 log.persist_meta().await.unwrap();
             }

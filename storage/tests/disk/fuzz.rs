@@ -42,7 +42,7 @@ fn seeds(target: &str) -> Vec<Vec<u8>> {
 }
 
 /// One random change: bytes flipped, set to edge values, cut out, doubled, taken from another file.
-fn change(bytes: &mut Vec<u8>, other: &[u8], rng: &mut StdRng) {
+fn mutate(bytes: &mut Vec<u8>, other: &[u8], rng: &mut StdRng) {
     let mut at = |len: usize| rng.random_range(0..len.max(1));
     let place = at(bytes.len());
     match at(7) {
@@ -98,7 +98,7 @@ fn fuzz(name: &str) {
         let mut bytes = seeds[rng.random_range(0..seeds.len())].clone();
         let other = &seeds[rng.random_range(0..seeds.len())];
         for _ in 0..=rng.random_range(0..4) {
-            change(&mut bytes, other, &mut rng);
+            mutate(&mut bytes, other, &mut rng);
         }
         let tried = std::panic::catch_unwind(|| target(&bytes));
         if tried.is_err() {
@@ -149,14 +149,14 @@ fn staged_manifests() {
     fuzz("staged");
 }
 
-/// The functions notice what they are made to notice: a frame that lies about its length is looked at.
+/// The targets repair checksums, so a frame with a wrong record count reaches the record decoder.
 #[test]
-fn harm_behind_a_checksum_is_reached() {
+fn damage_behind_a_checksum_is_reached() {
     let seed = readers::ident().seed();
     let mut bytes = frame_bytes(10, 10, 3, 40, None);
     bytes[16] = 0xff;
     assert_eq!(FrameHeader::decode(&bytes, seed), None);
-    // With the checksum made right by the target, 255 records are announced and three are there.
+    // With the checksum repaired, the header announces 255 records and three are present.
     readers::frame(&bytes);
     let at = crc32c::crc32c_append(seed, &bytes[8..72]);
     bytes[4..8].copy_from_slice(&at.to_le_bytes());
@@ -272,7 +272,7 @@ fn identity_of(id: u64) -> Vec<u8> {
     narad_storage::readers::wal_identity_bytes(WalId(id))
 }
 
-/// As the target takes it: the key, then as many bytes of the value.
+/// The input of the `wal` target: the key, then a value of the same length.
 fn entry_of(key: Option<Vec<u8>>) -> Vec<u8> {
     let entry = WalEntry {
         topic: TopicId(5),
@@ -304,7 +304,7 @@ fn staged_of(segments: u64) -> Vec<u8> {
         .into_bytes()
 }
 
-/// Writes the seeds. What a fuzzer or a failure added is left alone.
+/// Checks or writes the seeds. Files that a fuzzer or a failure added are left alone.
 #[test]
 fn the_corpus_can_be_made_again() {
     let origin = Some(Origin {

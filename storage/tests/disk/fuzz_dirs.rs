@@ -1,5 +1,5 @@
-//! Whole directories with random harm in any of their files: opening, reading, appending, checking and
-//! describing them ends with a result, and what is read is what was written.
+//! Whole directories with random damage in any file: open, read, append, verify and dump never panic, and reads return
+//! only records that were written.
 //!
 //! `NARAD_FUZZ_ROUNDS=100000 cargo test -p narad-storage --test disk fuzz_dirs::` runs longer.
 
@@ -52,14 +52,14 @@ fn store(tree: &Tree, root: &Path) {
     }
 }
 
-/// One random change of one file; whether its checksum was made right again.
-fn harm(tree: &mut Tree, rng: &mut StdRng) -> bool {
+/// Changes one file at random; returns whether its checksum was repaired.
+fn damage(tree: &mut Tree, rng: &mut StdRng) -> bool {
     let mut at = |len: usize| rng.random_range(0..len.max(1));
     let names: Vec<PathBuf> = tree.keys().cloned().collect();
     let name = &names[at(names.len())];
     let other = tree[&names[at(names.len())]].clone();
     let bytes = tree.get_mut(name).expect("it is there");
-    // Most of what decides is at the beginning.
+    // Most fields that steer decoding are at the start of a file.
     let near = [bytes.len(), bytes.len().min(256)][at(2)];
     let place = at(near);
     match at(9) {
@@ -78,7 +78,7 @@ fn harm(tree: &mut Tree, rng: &mut StdRng) -> bool {
             let place = place - place % width;
             let end = (place + width).min(bytes.len());
             bytes[place..end].copy_from_slice(&value[..end - place]);
-            return with_right_checksum(name, bytes);
+            return repair_checksum(name, bytes);
         }
         _ if !bytes.is_empty() => bytes[place] ^= 1 << at(8),
         _ => {}
@@ -86,11 +86,11 @@ fn harm(tree: &mut Tree, rng: &mut StdRng) -> bool {
     false
 }
 
-fn with_right_checksum(name: &Path, bytes: &mut [u8]) -> bool {
+fn repair_checksum(name: &Path, bytes: &mut [u8]) -> bool {
     let crc_at = match name.file_name().and_then(|n| n.to_str()) {
         Some("segments.list" | "identity") if bytes.len() >= 4 => bytes.len() - 4,
         Some("meta") if bytes.len() >= 4096 => 4092,
-        // It has none.
+        // This file has no checksum.
         Some("staged.json") => return true,
         _ => return false,
     };
@@ -100,7 +100,7 @@ fn with_right_checksum(name: &Path, bytes: &mut [u8]) -> bool {
 }
 
 /// A few batches from the start on.
-async fn some(log: &Log) -> Vec<(u64, Record)> {
+async fn read_some(log: &Log) -> Vec<(u64, Record)> {
     let (mut out, mut next) = (Vec::new(), log.start());
     for _ in 0..20 {
         let Ok(batch) = log.read(next, 100, 50_000).await else {
@@ -119,8 +119,8 @@ async fn use_log(root: PathBuf, forged: bool) -> bool {
     let Ok((log, _)) = Log::open(&root, copy(1), &small()).await else {
         return false;
     };
-    let read = some(&log).await;
-    // What a checksum vouches for is believed: a list that lies may hide records, but not make any.
+    let read = read_some(&log).await;
+    // Data with a valid checksum is trusted: a forged list may hide records, but cannot create any.
     for (offset, found) in &read {
         assert!(*offset < WRITTEN, "offset {offset} was never written");
         assert_eq!(*found, record(*offset, LEN), "offset {offset}");
@@ -164,7 +164,7 @@ async fn use_staging(root: PathBuf) -> bool {
         return false;
     };
     let progress = staging.progress();
-    let _ = (staging.damaged_records(), staging.told());
+    let _ = (staging.damaged_records(), staging.source_report());
     drop(staging);
     for state in progress {
         assert!(state.durable_len <= 1 << 20, "{state:?}");
@@ -173,7 +173,7 @@ async fn use_staging(root: PathBuf) -> bool {
     true
 }
 
-/// Runs `attempt` on directories with harm, each in `below` of a root of its own.
+/// Runs `attempt` on `count` damaged copies of the fixture directory `below`, each placed at `to` in its own root.
 fn fuzz<F>(name: &'static str, below: &'static str, count: u64, to: &'static str, attempt: F)
 where
     F: AsyncFn(PathBuf, bool) -> bool + Send + 'static,
@@ -191,7 +191,7 @@ where
             }
             let mut forged = false;
             for _ in 0..=rng.random_range(0..3) {
-                forged |= harm(&mut bad, &mut rng);
+                forged |= damage(&mut bad, &mut rng);
                 if bad.is_empty() {
                     break;
                 }
@@ -209,7 +209,7 @@ where
                 .catch_unwind()
                 .await;
             let (Ok(()), Ok(one)) = (&looked, &used) else {
-                // Used since, so it is written again, as it was.
+                // The attempt has changed the directory, so write the original input again.
                 let kept = root.join("kept");
                 store(&bad, &kept);
                 panic!(
@@ -228,7 +228,7 @@ where
 }
 
 #[test]
-fn a_log_with_any_harm_is_opened_or_refused_and_invents_nothing() {
+fn a_damaged_log_is_opened_or_refused_and_invents_nothing() {
     let at = "partitions/t7-p3-e1";
     fuzz(
         "fuzz-log",
@@ -240,7 +240,7 @@ fn a_log_with_any_harm_is_opened_or_refused_and_invents_nothing() {
 }
 
 #[test]
-fn a_wal_with_any_harm_is_opened_or_refused() {
+fn a_damaged_wal_is_opened_or_refused() {
     let at = "shards/0/wal";
     fuzz("fuzz-wal", at, rounds(400), at, async |root: PathBuf, _| {
         use_wal(root.join("shards/0/wal")).await
@@ -248,7 +248,7 @@ fn a_wal_with_any_harm_is_opened_or_refused() {
 }
 
 #[test]
-fn a_copy_in_progress_with_any_harm_is_resumed_or_refused() {
+fn a_damaged_staging_is_resumed_or_refused() {
     let (from, to) = ("other/partitions/t7-p3-e2", "staging/t7-p3-m9");
     fuzz(
         "fuzz-staging",

@@ -1,5 +1,5 @@
-//! What a move keeps true about bytes: frozen work is that of the tail, a source that changed below a
-//! copied prefix is found, damage moves as it is and is never hidden by a promotion.
+//! The integrity of a move: the freeze handles only the tail, a change of the source below a copied prefix is detected,
+//! and damage moves unchanged and is never hidden by a promotion.
 
 use crate::common::*;
 use narad_core::ids::{Epoch, HandoffId, MoveId, NodeId, RaftIndex};
@@ -29,8 +29,8 @@ fn bytes_of(log: &Log, id: SegmentId, from: u64, to: u64) -> Vec<u8> {
     bytes
 }
 
-/// Copies what the manifest names and is not staged; how many bytes that were. Bytes that are refused
-/// are asked for once more, after the source has declared its damage.
+/// Copies the manifest's unstaged bytes and returns their number. Refused bytes are sent once more after the source has
+/// declared its damage.
 async fn pass(log: &Log, staging: &mut Staging, manifest: &Manifest) -> u64 {
     let have = |staging: &Staging, id| {
         let staged = staging.progress().into_iter().find(|have| have.id == id);
@@ -83,8 +83,8 @@ impl Probe for Reads {
     }
 }
 
-/// Moves a log of `count` records whose tail of ten is copied in the freeze. Bytes read from the
-/// freeze on until the new owner takes a record, bytes of the tail, and of the whole.
+/// Moves a log of `count` records and copies a tail of ten in the freeze. Returns the bytes read from the freeze until
+/// the new owner's first append, the bytes of the tail, and the total bytes.
 async fn frozen_reads(root: &Path, count: u64) -> (u64, u64, u64) {
     let (a, b) = (root.join("a"), root.join("b"));
     let log = source(&a, count).await;
@@ -170,7 +170,7 @@ fn wanted(worker: &mut TargetMove, input: TargetInput) -> TargetEffect {
 }
 
 /// Damages a byte of the first segment of a closed log, and opens it again.
-async fn changed(root: &Path, log: Log, at: u64) -> Log {
+async fn corrupt_and_reopen(root: &Path, log: Log, at: u64) -> Log {
     let first = log.manifest().segments[0];
     let path = log.segment_path(first.id).unwrap();
     log.close().await.unwrap();
@@ -192,12 +192,12 @@ fn a_source_that_changed_below_a_copied_prefix_is_found_and_copied_again() {
         let before = staging.progress();
         let first = before[0];
         let good = bytes_of(&log, first.id, 0, first.durable_len);
-        let log = changed(&a, log, 9_000).await;
+        let log = corrupt_and_reopen(&a, log, 9_000).await;
         for n in 200..220 {
             log.append(records(n, 1, 400), None).await.unwrap();
         }
         let manifest = log.manifest();
-        // The decisions, over what the two disks really say: first a target that starts again.
+        // Feed the real state of both disks to the state machine: first for a target that restarts.
         let mut fresh = worker(before.clone());
         let opened = |manifest: &Manifest| TargetInput::SourceOpened {
             manifest: manifest.clone(),
@@ -211,10 +211,10 @@ fn a_source_that_changed_below_a_copied_prefix_is_found_and_copied_again() {
             },
             "not the source's bytes any more"
         );
-        // Then one that had compared before: the next pass brings lengths at which digests differ.
+        // Then for a target that had already compared: the digests differ from the new manifest's.
         let refused = staging.finish(&manifest, mark(Some(41)), copy(2)).await;
         assert!(refused.is_err(), "such a copy is never finished");
-        // What was copied while it was whole is the only good copy of it now.
+        // The segment was copied while intact, so the staged file is the only good copy.
         let kept = staging.keep_for_operator(&b, &[first.id]).await.unwrap();
         let bytes = std::fs::read(&kept[0]).unwrap();
         assert!(kept.len() == 1 && bytes[..good.len()] == good);
@@ -233,29 +233,29 @@ fn a_source_that_changed_below_a_copied_prefix_is_found_and_copied_again() {
     });
 }
 
-/// Promotes a copy of a log with a damaged frame at `at`; what the source and the new owner show.
+/// Promotes a copy of a log with a damaged frame at `at`, and compares the new owner with the source.
 async fn promoted_with_damage(root: &Path, at: u64) {
     let (a, b) = (root.join("a"), root.join("b"));
-    let log = changed(&a, source(&a, 120).await, at).await;
+    let log = corrupt_and_reopen(&a, source(&a, 120).await, at).await;
     let (want, skipped) = read_all(&log).await;
     assert!(skipped > 0 && (want.len() as u64) + skipped == 120);
-    let told = log.manifest();
+    let reported = log.manifest();
     let mut staging = open_staging(&b).await;
-    pass(&log, &mut staging, &told).await;
+    pass(&log, &mut staging, &reported).await;
     staging.sync().await.unwrap();
     assert_eq!(staging.damaged_records(), skipped, "the copy knows of it");
     drop(log);
-    // The owner is gone: what it had told, over what is staged.
+    // The owner is gone, so the capture is its last report with the staged segments.
     let capture = Manifest {
         segments: staging.progress(),
-        ..told.clone()
+        ..reported.clone()
     };
     install(&mut staging, &b, 2, &capture).await;
     staging.finish(&capture, mark(None), copy(2)).await.unwrap();
     let (new, _) = Log::open(&b, copy(2), &options()).await.unwrap();
-    assert_eq!(new.hwm(), told.hwm, "the place of what is lost is kept");
+    assert_eq!(new.hwm(), reported.hwm, "the place of what is lost is kept");
     assert_eq!(read_all(&new).await, (want, skipped));
-    // Reading every byte of it reports the damage, as it did at the source.
+    // A full scan reports the damage, as it did at the source.
     let scrubbed = new.close().await;
     scrubbed.unwrap();
     let list = narad_storage::layout::partition_dir(&b, copy(2)).join("segments.list");

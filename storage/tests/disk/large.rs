@@ -1,8 +1,8 @@
-//! Batches that are written from the memory in which they are, between small ones that are copied together.
+//! Large batches, which are written in place, mixed with small ones, which are copied.
 //!
-//! What is shown: each is one request that begins and ends on a page; the log's digest is that of the file;
-//! every mixture reads back from memory and from the disk; a power cut leaves all acked records and no
-//! others; a reader does not keep more memory than it asked for.
+//! Invariants: a large batch is one page-aligned request. The log's digest is that of the file. Every mixture reads
+//! back from memory and from the disk. A power cut keeps all acked records and invents none. A reader keeps no more
+//! memory than it asked for.
 
 use crate::common::power::{Event, Recorder, acked, image, store};
 use crate::common::*;
@@ -23,8 +23,8 @@ fn roomy() -> Options {
     }
 }
 
-/// One append of each kind at once, round by round: small ones before and behind, large ones that follow
-/// each other, and one of a single large record. Returns how many records there are.
+/// Each round appends all kinds at once: small batches first and last, consecutive large ones, and a single large
+/// record. Returns the number of records.
 async fn work(log: &Log, rounds: u64, mut acked: impl FnMut(u64)) -> u64 {
     let mut next = log.next().0;
     for round in 0..rounds {
@@ -75,7 +75,7 @@ fn every_mixture_reads_back_and_the_digest_is_that_of_the_file() {
                 let bytes = &bytes[..segment.durable_len as usize];
                 assert_eq!(crc32c::crc32c(bytes), segment.digest, "{segment:?}");
             }
-            // As after a crash: nothing that the log knew is used.
+            // Recover as after a crash, without the list.
             let crashed = root.join("crashed");
             copy_tree(&root.join("partitions"), &crashed.join("partitions"));
             let _ = fs::remove_file(crashed.join("partitions/t7-p3-e1/segments.list"));
@@ -134,7 +134,7 @@ fn a_large_batch_is_one_request_on_pages() {
                 .iter()
                 .all(|(pos, len)| pos % PAGE == 0 && len % PAGE == 0)
         );
-        // Zeros up to the page where small ones came before, and the small one itself.
+        // The extra writes are the small batch and the padding after small batches.
         assert!(writes.len() <= 5 + 3, "{writes:?}");
         let read = log.stats().read_bytes;
         expect_all(&log, next).await;
@@ -178,7 +178,7 @@ async fn check(at: &Path, acked: u64, sent: u64, what: &str) {
         "{what}: {acked} <= {end} <= {sent}"
     );
     expect_all(&log, end).await;
-    // It goes on where it is, with either kind.
+    // The recovered log takes appends of both kinds.
     let end = work(&log, 2, |_| {}).await;
     expect_all(&log, end).await;
 }
@@ -220,18 +220,22 @@ fn a_batch_is_its_records_whatever_its_size() {
 }
 
 #[test]
-fn a_reader_of_few_records_does_not_keep_their_neighbours() {
-    run("large-neighbours", |root| async move {
+fn a_reader_of_few_records_does_not_keep_the_whole_batch() {
+    run("large-retained", |root| async move {
         let log = Log::create(&root, copy(1), &roomy()).await.unwrap();
         log.append(records(0, 900, 1000), None).await.unwrap();
         let few = log.read(Offset(450), 2, 1 << 20).await.unwrap();
         let many = log.read(Offset(0), 900, 2 << 20).await.unwrap();
-        let held = |record: &StoredRecord| record.held_bytes();
-        assert!(few.records.iter().all(|(_, record)| held(record) < 10_000));
+        let retained = |record: &StoredRecord| record.retained_bytes();
+        assert!(
+            few.records
+                .iter()
+                .all(|(_, record)| retained(record) < 10_000)
+        );
         assert!(
             many.records
                 .iter()
-                .all(|(_, record)| held(record) > 900_000)
+                .all(|(_, record)| retained(record) > 900_000)
         );
         assert_eq!(few.records[1].1, many.records[451].1);
     });

@@ -3,14 +3,14 @@
 use crate::common::*;
 use narad_core::ids::{Offset, Origin, WalId, WalSeq, WallMs};
 use narad_storage::fault::{self, Op, Probe};
-use narad_storage::{Log, appends_first};
+use narad_storage::{Log, wait_for_priority_writes};
 use std::cell::Cell;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
 #[test]
-fn what_was_acked_is_read_back_and_survives_reopening() {
+fn acked_records_are_read_back_and_survive_reopening() {
     run("log-basic", |root| async move {
         let log = Log::create(&root, copy(1), &options()).await.unwrap();
         assert_eq!(
@@ -80,16 +80,16 @@ fn a_steady_append_is_one_write_and_one_sync_of_whole_blocks() {
     });
 }
 
-/// A copy that comes while records are written.
-struct Copies(Rc<Cell<u32>>);
+/// Acts as a copy during each write, and counts the writes for which it had to wait.
+struct CopyProbe(Rc<Cell<u32>>);
 
-impl Probe for Copies {
+impl Probe for CopyProbe {
     fn before(&mut self, op: &Op<'_>) -> io::Result<()> {
         if matches!(op, Op::Write { .. }) {
-            // Work earns it a wait; more of it where the last one took too long, on a machine that stood still.
+            // Work earns wait budget. An overlong wait on a stalled machine needs more work to pay it off.
             let waited = (0..1_000).any(|_| {
                 std::thread::sleep(Duration::from_millis(1));
-                appends_first() > Duration::ZERO
+                wait_for_priority_writes() > Duration::ZERO
             });
             self.0.set(self.0.get() + u32::from(waited));
         }
@@ -101,9 +101,9 @@ impl Probe for Copies {
 fn copies_let_an_append_go_first() {
     run("log-first", |root| async move {
         let log = Log::create(&root, copy(1), &options()).await.unwrap();
-        appends_first();
+        wait_for_priority_writes();
         let waits = Rc::new(Cell::new(0));
-        fault::set(Box::new(Copies(waits.clone())));
+        fault::set(Box::new(CopyProbe(waits.clone())));
         for n in 0..10 {
             log.append(records(n, 1, 100), None).await.unwrap();
         }
@@ -113,7 +113,7 @@ fn copies_let_an_append_go_first() {
 }
 
 #[test]
-fn marks_survive_and_count_what_is_queued() {
+fn marks_survive_and_include_queued_appends() {
     run("log-marks", |root| async move {
         let log = Log::create(&root, copy(1), &options()).await.unwrap();
         let origin = |seq| {
@@ -136,22 +136,22 @@ fn marks_survive_and_count_what_is_queued() {
 }
 
 #[test]
-fn what_nobody_waits_for_any_more_is_told_when_it_is_durable() {
-    run("told", |root| async move {
+fn an_abandoned_append_is_reported_when_it_is_durable() {
+    run("log-on-durable", |root| async move {
         let log = Log::create(&root, copy(1), &options()).await.unwrap();
-        let told = Rc::new(Cell::new(0));
-        let (tell, told_of) = (told.clone(), log.clone());
+        let reported = Rc::new(Cell::new(0));
+        let (counter, same_log) = (reported.clone(), log.clone());
         log.on_durable(move |bytes| {
-            assert!(told_of.hwm() > Offset(0), "it can be read by then");
-            tell.set(tell.get() + bytes);
+            assert!(same_log.hwm() > Offset(0), "it can be read by then");
+            counter.set(counter.get() + bytes);
         });
         let ticket = log.submit(records(0, 2, 300), None).unwrap();
         drop(ticket);
-        log.settle().await;
-        assert_eq!(told.get(), content(&records(0, 2, 300)));
+        log.wait_idle().await;
+        assert_eq!(reported.get(), content(&records(0, 2, 300)));
         log.append(records(2, 1, 300), None).await.unwrap();
-        assert_eq!(told.get(), content(&records(0, 3, 300)));
-        // It holds the log.
+        assert_eq!(reported.get(), content(&records(0, 3, 300)));
+        // The callback holds the log, so replace it to break the cycle.
         log.on_durable(|_| ());
     });
 }
@@ -247,7 +247,7 @@ fn a_meta_file_is_described_also_while_its_second_slot_alone_was_written() {
 }
 
 #[test]
-fn what_is_appended_to_a_page_that_was_read_ahead_is_not_passed_over() {
+fn records_appended_to_a_read_ahead_page_are_not_skipped() {
     run("log-ahead", |root| async move {
         let options = narad_storage::Options {
             cache_bytes: 0,

@@ -1,4 +1,4 @@
-//! Random sequences of everything that happens to a log, against a list in memory.
+//! Random sequences of all operations on a log, compared with a list in memory.
 
 use crate::common::*;
 use narad_core::ids::{Offset, WallMs};
@@ -12,7 +12,7 @@ enum Step {
     Frontier(u8),
     Close,
     Crash,
-    /// A crash that also tears what is behind the durable bytes.
+    /// A crash that also leaves garbage after the durable bytes.
     CrashTorn(u16),
     Trim,
     Retain(u16),

@@ -1,5 +1,4 @@
-//! A directory goes to disks with other blocks: what was written in blocks of 512 bytes is read and
-//! appended to on a disk with blocks of 4096, and back.
+//! A directory moves between disks with blocks of 512 and of 4096 bytes, and stays readable and writable.
 
 use crate::common::*;
 use narad_core::ids::{Offset, PartitionIndex, TopicId};
@@ -33,8 +32,8 @@ fn entry(n: u64) -> WalEntry {
     }
 }
 
-/// Opens what is there, reads it, and goes on in groups of odd sizes; the process dies at the end.
-async fn go_on(root: &Path, from: u64, to: u64) {
+/// Opens and checks the log and the WAL, appends `from..to`, and drops both as a crash would.
+async fn reopen_and_append(root: &Path, from: u64, to: u64) {
     let (log, report) = Log::open(root, copy(1), &small()).await.unwrap();
     assert_eq!((report.damage.len(), report.cut), (0, None), "{report:?}");
     expect_numbers(&log, 0..from, LEN).await;
@@ -50,8 +49,8 @@ async fn go_on(root: &Path, from: u64, to: u64) {
     log.set_frontier(Offset(to / 2));
     log.persist_meta().await.unwrap();
     expect_numbers(&log, 0..to, LEN).await;
-    log.settle().await;
-    // Read from the disk as well: the digests of whole segments are what the files hold.
+    log.wait_idle().await;
+    // The scrub checks the segments' digests against the files.
     let report = log.scrub(u64::MAX).await.unwrap();
     assert_eq!(report.changed, []);
 }
@@ -74,14 +73,14 @@ fn move_between_disks(dir: &Path) {
         let mut written = 0;
         for step in 1..=4u64 {
             let to = written + 17 + step * 8;
-            go_on(&here, written, to).await;
+            reopen_and_append(&here, written, to).await;
             written = to;
-            // By turns on the small disk and on the one of the build.
+            // Alternate between the loop device and the build's disk.
             let next = [root.clone(), at.clone()][(step % 2) as usize].join(step.to_string());
             copy_tree(&here, &next);
             here = next;
         }
-        go_on(&here, written, written + 1).await;
+        reopen_and_append(&here, written, written + 1).await;
         for partition in [here.join("partitions/t7-p3-e1"), here.join("wal")] {
             let report = offline::verify(&partition).unwrap();
             assert!(report.is_clean(), "{report:?}");

@@ -70,7 +70,7 @@ fn every_image_after_a_cut_recovers_with_all_acked_and_nothing_invented() {
     images_recover(0x9e37_79b9_7f4a_7c15);
 }
 
-/// The same with another seed, beside it.
+/// A second seed, as a separate test that runs in parallel.
 #[test]
 fn more_images_recover() {
     images_recover(0x2545_f491_4f6c_dd1d);
@@ -94,7 +94,7 @@ fn images_recover(seed: u64) {
             store(&files, &live, &at);
             let acked = acked(&recorded[..cut]);
             let log = check(&at, acked, sent, &format!("image {n}, cut at {cut}")).await;
-            // Now and then the power goes again while the recovered log works.
+            // Sometimes the power fails again while the recovered log is in use.
             if n % 16 == 0 {
                 let end = log.end().0;
                 drop(log);
@@ -119,14 +119,14 @@ fn images_recover(seed: u64) {
                 )
                 .await;
             }
-            // The list may just be written in the background.
+            // A background write of the list may make the removal fail.
             let _ = fs::remove_dir_all(&at);
         }
     });
 }
 
 #[test]
-fn what_a_restart_has_shown_survives_a_power_cut() {
+fn records_visible_after_a_restart_survive_a_power_cut() {
     run("power-restart", |root| async move {
         let live = root.join("live");
         drop(Log::create(&live, copy(1), &small()).await.unwrap());
@@ -173,14 +173,14 @@ fn entry(n: u64) -> WalEntry {
 }
 
 #[test]
-fn a_wal_keeps_what_was_acked_and_is_not_done() {
+fn a_wal_keeps_acked_entries_that_are_not_done() {
     run("power-wal", |root| async move {
         let live = root.join("live");
         fs::create_dir_all(&live).unwrap();
         let recorder = Recorder::start(&live);
         let (wal, _) = Wal::open(&live, &wal_options()).await.unwrap();
         let mut sent = 0;
-        // By number of events: what was reported done up to then.
+        // The entries reported done, each with the number of events recorded at that time.
         let mut done: Vec<(usize, u64)> = Vec::new();
         for round in 0..40u64 {
             let count = 1 + round % 6;

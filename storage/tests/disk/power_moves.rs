@@ -1,6 +1,5 @@
-//! Power cuts at the target of a move: whatever a disk could hold after a cut during staging, finish,
-//! install or its taking back is one copy of the partition, in one place, with everything it was told to
-//! be durable, and the move can go on from it.
+//! Power cuts at the target of a move. After a cut during staging, install, finish or rollback, the disk holds one copy
+//! of the partition in one place, with all data confirmed as durable, and the move can resume.
 
 use crate::common::power::{Recorder, acked, image, images, seeded_rng, store};
 use crate::common::*;
@@ -16,12 +15,12 @@ const MOVE: MoveId = MoveId(40);
 const RECORDS: u64 = 90;
 const LEN: usize = 400;
 
-/// What the live run has been told to be durable, in this order.
+/// The stages that the live run has confirmed as durable, in order.
 const STAGED: u64 = 1;
 const INSTALLED: u64 = 2;
 const FINISHED: u64 = 3;
-const TAKING_BACK: u64 = 4;
-const TAKEN_BACK: u64 = 5;
+const ROLLING_BACK: u64 = 4;
+const ROLLED_BACK: u64 = 5;
 
 fn small() -> Options {
     Options {
@@ -45,7 +44,7 @@ fn bytes_of(log: &Log, id: SegmentId, from: u64, to: u64) -> Vec<u8> {
     bytes
 }
 
-/// Copies what the manifest names and is not staged.
+/// Copies the manifest's unstaged bytes.
 async fn pass(log: &Log, staging: &mut Staging, manifest: &Manifest) {
     for s in &manifest.segments {
         let found = staging.progress().into_iter().find(|p| p.id == s.id);
@@ -78,13 +77,12 @@ async fn staging_at(root: &Path) -> Staging {
         .unwrap()
 }
 
-/// One move into `live`, with an install that is taken back at the end. Returns what was staged at the
-/// first sync.
+/// Runs one move into `live` and rolls its install back. Returns the progress at the first sync.
 async fn move_into(
     live: &Path,
     log: &Log,
     capture: &Manifest,
-    told: &Recorder,
+    recorder: &Recorder,
 ) -> Vec<SegmentState> {
     let mut staging = staging_at(live).await;
     // The first segments only: a move that is under way.
@@ -94,23 +92,23 @@ async fn move_into(
     };
     pass(log, &mut staging, &early).await;
     staging.sync().await.unwrap();
-    told.acked(STAGED);
+    recorder.acked(STAGED);
     let synced = staging.progress();
     install(&mut staging, live, 2, &early).await;
-    told.acked(INSTALLED);
+    recorder.acked(INSTALLED);
     pass(log, &mut staging, capture).await;
     staging.finish(capture, mark(), copy(2)).await.unwrap();
-    told.acked(FINISHED);
+    recorder.acked(FINISHED);
     // The flip is refused for good.
     let (installed, _) = Log::open(live, copy(2), &small()).await.unwrap();
     installed.close().await.unwrap();
-    told.acked(TAKING_BACK);
+    recorder.acked(ROLLING_BACK);
     roll_back_install(live, copy(2), MOVE).await.unwrap();
-    told.acked(TAKEN_BACK);
+    recorder.acked(ROLLED_BACK);
     synced
 }
 
-/// The real copy is what was captured.
+/// Checks that the real copy equals the capture.
 async fn check_copy(at: &Path, capture: &Manifest, what: &str) {
     let (log, report) = Log::open(at, copy(2), &small()).await.unwrap();
     assert_eq!((&report.damage[..], report.cut), (&[][..], None), "{what}");
@@ -123,8 +121,8 @@ async fn check_copy(at: &Path, capture: &Manifest, what: &str) {
     expect_numbers(&log, 0..RECORDS + 3, LEN).await;
 }
 
-/// What is staged is a prefix of the source, and the move ends from here.
-async fn go_on(at: &Path, log: &Log, capture: &Manifest, least: &[SegmentState], what: &str) {
+/// Checks that the staged bytes are a prefix of the source, and finishes the move.
+async fn resume_move(at: &Path, log: &Log, capture: &Manifest, least: &[SegmentState], what: &str) {
     let mut staging = staging_at(at).await;
     let found = staging.progress();
     for want in least {
@@ -150,7 +148,7 @@ fn a_copy_is_whole_and_in_one_place_wherever_the_power_goes() {
     let images = images(400);
     run("power-move", move |root| async move {
         let log = source(&root.join("source")).await;
-        log.settle().await;
+        log.wait_idle().await;
         let capture = log.manifest();
         assert!(capture.segments.len() > 2, "{capture:?}");
         let live = root.join("live");
@@ -163,37 +161,40 @@ fn a_copy_is_whole_and_in_one_place_wherever_the_power_goes() {
         let (mut real, mut staged) = (0, 0);
         for n in 0..images {
             let cut = rng.random_range(0..=recorded.len());
-            let told = acked(&recorded[..cut]);
+            let stage = acked(&recorded[..cut]);
             let at = root.join(format!("image-{n}"));
             fs::create_dir_all(&at).unwrap();
             store(&image(&recorded[..cut], &mut rng), &live, &at);
-            let what = format!("image {n}, cut at {cut} of {}, told {told}", recorded.len());
+            let what = format!(
+                "image {n}, cut at {cut} of {}, stage {stage}",
+                recorded.len()
+            );
             let found = layout::scan(&at).await.unwrap();
             let (copies, stagings) = (found.copies.len(), found.stagings.len());
             assert!(copies + stagings <= 1, "{what}: {found:?}");
-            match told {
+            match stage {
                 INSTALLED | FINISHED => assert_eq!(copies, 1, "{what}: {found:?}"),
-                TAKEN_BACK => assert_eq!(stagings, 1, "{what}: {found:?}"),
-                STAGED | TAKING_BACK => assert_eq!(copies + stagings, 1, "{what}: {found:?}"),
+                ROLLED_BACK => assert_eq!(stagings, 1, "{what}: {found:?}"),
+                STAGED | ROLLING_BACK => assert_eq!(copies + stagings, 1, "{what}: {found:?}"),
                 _ => assert_eq!(copies, 0, "{what}: {found:?}"),
             }
             let captured = found
                 .copies
                 .iter()
                 .any(|copy| copy.install.expect(&what).is_captured());
-            assert!(captured || told != FINISHED, "{what}");
+            assert!(captured || stage != FINISHED, "{what}");
             if captured {
                 real += 1;
                 check_copy(&at, &capture, &what).await;
             } else {
                 staged += 1;
                 roll_back_install(&at, copy(2), MOVE).await.unwrap();
-                let least: &[SegmentState] = match told {
+                let least: &[SegmentState] = match stage {
                     0 => &[],
-                    TAKING_BACK | TAKEN_BACK => &capture.segments,
+                    ROLLING_BACK | ROLLED_BACK => &capture.segments,
                     _ => &synced,
                 };
-                go_on(&at, &log, &capture, least, &what).await;
+                resume_move(&at, &log, &capture, least, &what).await;
             }
             let _ = fs::remove_dir_all(&at);
         }

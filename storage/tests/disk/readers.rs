@@ -1,5 +1,5 @@
-//! Readers of disk bytes meet anything: random bytes, and real files with random harm. They never panic,
-//! never invent a record, and a scanner says the same however its input is cut into pieces.
+//! Decoders under random bytes and randomly damaged files: they never panic or invent a record, and a scan does not
+//! depend on the chunk size.
 
 use crate::common::*;
 use narad_core::ids::{Epoch, Offset};
@@ -105,13 +105,13 @@ proptest! {
     }
 
     #[test]
-    fn harm_costs_what_it_hits_and_invents_nothing(
+    fn damage_loses_only_the_frames_it_hits_and_invents_nothing(
         frames in frames(),
-        harm in prop::collection::vec((any::<prop::sample::Index>(), prop::collection::vec(any::<u8>(), 1..40)), 1..4),
+        damage in prop::collection::vec((any::<prop::sample::Index>(), prop::collection::vec(any::<u8>(), 1..40)), 1..4),
         pieces in prop::collection::vec(1usize..900, 1..6)) {
         let good = segment(&frames);
         let mut bad = good.clone();
-        for (at, with) in &harm {
+        for (at, with) in &damage {
             let at = at.index(bad.len());
             for (i, byte) in with.iter().enumerate().take(good.len() - at) {
                 bad[at + i] = *byte;
@@ -131,7 +131,7 @@ proptest! {
         }
         for (pos, header) in &known {
             let range = *pos as usize..(*pos + header.total_len()) as usize;
-            // Padding between frames is nobody's; a frame is its header and payload.
+            // Damage to padding between frames loses no frame.
             if good[range.clone()] == bad[range] {
                 prop_assert!(seen.contains(&(*pos, *header)), "lost an intact frame at {}", pos);
             }

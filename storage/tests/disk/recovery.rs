@@ -1,4 +1,4 @@
-//! What opening a log makes of every kind of damage: nothing valid is cut, nothing invented is shown.
+//! Recovery from every kind of damage: no valid record is cut, and no record is invented.
 
 use crate::common::*;
 use narad_core::ids::{Offset, Origin, WalId, WalSeq};
@@ -38,8 +38,8 @@ async fn open(root: &Path) -> (Log, RecoveryReport) {
     Log::open(root, copy(1), &big()).await.unwrap()
 }
 
-/// Appends, and opens once more: what recovery left must be a sound log again.
-async fn goes_on(root: &Path, log: Log, next: u64, skipped: u64) {
+/// Appends and reopens, to check that recovery left a sound log.
+async fn append_and_reopen(root: &Path, log: Log, next: u64, skipped: u64) {
     assert_eq!(log.end(), Offset(next));
     log.append(records(next, 3, 300), None).await.unwrap();
     let (got, lost) = read_all(&log).await;
@@ -64,7 +64,7 @@ fn a_crash_at_rest_loses_nothing() {
         crashed(&root, 20).await;
         let (log, report) = open(&root).await;
         assert_eq!((report.cut, report.damage.len()), (None, 0));
-        goes_on(&root, log, 20, 0).await;
+        append_and_reopen(&root, log, 20, 0).await;
     });
 }
 
@@ -89,7 +89,7 @@ fn a_torn_tail_is_cut_wherever_it_is_torn() {
                     .iter()
                     .all(|b| *b == 0)
             );
-            goes_on(&root, log, 19, 0).await;
+            append_and_reopen(&root, log, 19, 0).await;
         }
     });
 }
@@ -103,7 +103,7 @@ fn a_group_of_which_only_later_frames_survived_is_cut_for_good() {
         let group: Vec<_> = (1..9)
             .map(|n| log.append(records(n, 1, 1000), None))
             .collect();
-        // The first is written alone, the others wait together.
+        // The first append is written alone, and the others share a group.
         futures::future::join_all(group).await;
         copy_tree(&live.join("partitions"), &root.join("partitions"));
         let file = segment_files(&root.join("partitions/t7-p3-e1"))[0].clone();
@@ -119,7 +119,7 @@ fn a_group_of_which_only_later_frames_survived_is_cut_for_good() {
         assert_eq!(report.cut.map(|c| c.end), Some(Offset(2)));
         let (got, _) = read_all(&log).await;
         assert_eq!(got.len(), 2);
-        // The frames behind the hole cannot come back behind new ones.
+        // The frames after the hole must not reappear after new appends.
         log.append(records(2, 1, 1000), None).await.unwrap();
         copy_tree(&root.join("partitions"), &root.join("again/partitions"));
         let (log, report) = Log::open(&root.join("again"), copy(1), &big())
@@ -142,7 +142,7 @@ fn a_flipped_bit_in_the_middle_costs_its_frame_only() {
             assert_eq!(report.damage.len(), 1, "byte {byte}: {report:?}");
             assert_eq!(report.damage[0].from, Offset(7));
             assert_eq!(log.stats().missing, 1);
-            goes_on(&root, log, 20, 1).await;
+            append_and_reopen(&root, log, 20, 1).await;
         }
     });
 }
@@ -162,7 +162,7 @@ fn damage_to_the_last_acked_frame_is_not_taken_for_a_torn_tail() {
         let (log, report) = open(&root).await;
         assert_eq!(report.cut, None);
         assert!(!report.damage.is_empty());
-        goes_on(&root, log, 10, 1).await;
+        append_and_reopen(&root, log, 10, 1).await;
         let bytes = fs::read(&file).unwrap();
         assert_eq!(
             bytes[at(9) as usize + 100],
@@ -255,8 +255,8 @@ fn list_meta_and_slots_may_be_missing_or_torn() {
         log.set_frontier(Offset(44));
         log.persist_meta().await.unwrap();
         log.close().await.unwrap();
-        type Harm = fn(&Path);
-        let cases: [(&str, Harm, u64); 6] = [
+        type Corruption = fn(&Path);
+        let cases: [(&str, Corruption, u64); 6] = [
             (
                 "no list",
                 |d| fs::remove_file(d.join("segments.list")).unwrap(),
@@ -293,10 +293,10 @@ fn list_meta_and_slots_may_be_missing_or_torn() {
                 44,
             ),
         ];
-        for (name, harm, frontier) in cases {
+        for (name, corrupt, frontier) in cases {
             let at = root.join(name.replace(' ', "-"));
             copy_tree(&root.join("live/partitions"), &at.join("partitions"));
-            harm(&at.join("partitions/t7-p3-e1"));
+            corrupt(&at.join("partitions/t7-p3-e1"));
             let (log, report) = Log::open(&at, copy(1), &options()).await.unwrap();
             assert_eq!(report.damage, [], "{name}");
             assert_eq!((log.end(), log.hwm()), (Offset(200), Offset(200)), "{name}");
@@ -380,7 +380,7 @@ fn opening_reads_the_active_segment_only() {
             let live = root.join(name).join("live");
             let log = many_segments(&live, count).await;
             let sealed = log.stats().segments as u64 - 1;
-            // Until the list names what was sealed.
+            // Wait until the list names the sealed segments.
             while fs::read(log.dir().join("segments.list")).map_or(0, |b| b.len() as u64)
                 < 64 + 96 * sealed
             {
@@ -421,7 +421,7 @@ fn opening_reads_the_same_bytes_behind_one_and_behind_a_hundred_sealed_segments(
                 active += 1;
                 if log.stats().segments > before {
                     active = 1;
-                    // The list names what was sealed before the new segment has more than one page.
+                    // Wait for the list, so that it is written before the new segment grows past one page.
                     let named = 64 + 96 * before;
                     while before > 0
                         && fs::read(log.dir().join("segments.list")).map_or(0, |b| b.len()) < named
@@ -442,7 +442,7 @@ fn opening_reads_the_same_bytes_behind_one_and_behind_a_hundred_sealed_segments(
 }
 
 #[test]
-fn a_new_epoch_seals_what_the_old_one_wrote() {
+fn a_new_epoch_seals_the_segments_of_the_old_one() {
     run("rec-epoch", |root| async move {
         let file = crashed(&root, 10).await;
         let next = root.join("partitions/t7-p3-e2");
@@ -463,7 +463,7 @@ fn a_new_epoch_seals_what_the_old_one_wrote() {
 }
 
 #[test]
-fn dump_and_verify_tell_what_is_there() {
+fn dump_and_verify_describe_the_files() {
     run("rec-dump", |root| async move {
         let log = many_segments(&root, 100).await;
         let path = log.segment_path(log.manifest().segments[0].id).unwrap();
@@ -478,7 +478,7 @@ fn dump_and_verify_tell_what_is_there() {
             offline::dump(&file, &mut text).unwrap();
         }
         let other = root.join("notes.txt");
-        std::fs::write(&other, "of somebody else").unwrap();
+        std::fs::write(&other, "not a file of a node").unwrap();
         let error = offline::dump(&other, &mut Vec::new()).unwrap_err();
         assert!(error.to_string().contains("no segment"), "{error}");
         let text = String::from_utf8(text).unwrap();
@@ -489,7 +489,7 @@ fn dump_and_verify_tell_what_is_there() {
 }
 
 #[test]
-fn a_scrub_meets_decay_first_and_describes_it() {
+fn a_scrub_finds_corruption_and_updates_the_totals() {
     run("rec-scrub", |root| async move {
         let log = many_segments(&root, 300).await;
         let clean = log.scrub(1 << 30).await.unwrap();

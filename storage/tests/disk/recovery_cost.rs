@@ -1,5 +1,4 @@
-//! What recovery reads: what was written, and not the space that was only reserved; and what stands behind such
-//! space is found all the same.
+//! Recovery reads written bytes and skips preallocated space, yet finds data beyond such space.
 
 use crate::common::*;
 use narad_core::ids::{Epoch, Offset};
@@ -19,13 +18,14 @@ fn large() -> Options {
     }
 }
 
-/// A log of `count` records of 100 kB whose process dies: written and reserved bytes of its segment.
-async fn died(root: &Path, count: u64) -> (u64, PathBuf) {
+/// Writes `count` records of 100 kB and drops the log as a crash would. Returns the bytes written and the segment's
+/// path.
+async fn crashed(root: &Path, count: u64) -> (u64, PathBuf) {
     let log = Log::create(root, copy(1), &large()).await.unwrap();
     for n in 0..count {
         log.append(records(n, 1, 100_000), None).await.unwrap();
     }
-    log.settle().await;
+    log.wait_idle().await;
     let written = log.stats().bytes;
     let file = segment_files(log.dir()).pop().unwrap();
     // Space is reserved ahead in the background.
@@ -36,9 +36,9 @@ async fn died(root: &Path, count: u64) -> (u64, PathBuf) {
 }
 
 #[test]
-fn a_crash_costs_reading_what_was_written_however_much_was_reserved() {
+fn recovery_reads_the_written_bytes_however_much_was_reserved() {
     run("recovery-cost", |root| async move {
-        let (written, file) = died(&root, 200).await;
+        let (written, file) = crashed(&root, 200).await;
         let reserved = std::fs::metadata(&file).unwrap().len() - written;
         let (log, report) = Log::open(&root, copy(1), &large()).await.unwrap();
         assert_eq!((report.cut, report.damage.len()), (None, 0), "{report:?}");
@@ -47,7 +47,7 @@ fn a_crash_costs_reading_what_was_written_however_much_was_reserved() {
         let more = report.bytes_read - written;
         assert!(more <= MIB && more < reserved / 4, "{more} of {reserved}");
         expect_numbers(&log, 0..200, 100_000).await;
-        // Appends go on where they ended.
+        // Appends continue at the old end.
         log.append(records(200, 1, 100_000), None).await.unwrap();
         expect_numbers(&log, 0..201, 100_000).await;
     });
@@ -79,11 +79,11 @@ fn frame(base: u64, durable: u64) -> Vec<u8> {
 }
 
 #[test]
-fn what_survived_behind_space_that_was_never_written_is_found() {
+fn frames_beyond_unwritten_space_are_found() {
     run("recovery-behind", |root| async move {
-        // A group of which only a frame far behind survived: it was never acked, and goes.
+        // Only a late frame of a group survived. The group was never acked, so it is cut.
         let torn = root.join("torn");
-        let (written, file) = died(&torn, 100).await;
+        let (written, file) = crashed(&torn, 100).await;
         let far = (written + 6 * MIB).next_multiple_of(4096);
         patch(&file, far, &frame(110, 100));
         let (log, report) = Log::open(&torn, copy(1), &large()).await.unwrap();
@@ -96,7 +96,7 @@ fn what_survived_behind_space_that_was_never_written_is_found() {
             end: Offset(100),
         };
         assert_eq!((report.cut, report.damage.len()), (Some(cut), 0));
-        // Read a second time without what was cut off.
+        // The segment is scanned a second time after the cut.
         assert!(cut.at <= written && report.bytes_read < 2 * written + 2 * MIB);
         log.append(records(100, 1, 100_000), None).await.unwrap();
         drop(log);
@@ -104,9 +104,9 @@ fn what_survived_behind_space_that_was_never_written_is_found() {
         assert_eq!((report.cut, report.damage.len()), (None, 0), "{report:?}");
         expect_numbers(&log, 0..101, 100_000).await;
 
-        // One that says that everything before it was durable: the disk has lost it, and nothing is cut.
+        // This frame says that all earlier records were durable, so they are damage and nothing is cut.
         let lost = root.join("lost");
-        let (written, file) = died(&lost, 100).await;
+        let (written, file) = crashed(&lost, 100).await;
         let far = (written + 6 * MIB).next_multiple_of(4096);
         patch(&file, far, &frame(110, 110));
         let (log, report) = Log::open(&lost, copy(1), &large()).await.unwrap();

@@ -1,5 +1,4 @@
-//! Retention: what goes, by age and by size, what holds it back, and that nobody waits for it. And what a
-//! consumer at the tail costs.
+//! Retention by age and size, pins, paced deletion that blocks no append, and the cost of a consumer at the tail.
 
 use crate::common::*;
 use futures::future::{Either, select};
@@ -40,7 +39,7 @@ fn bases(log: &Log) -> Vec<u64> {
 }
 
 #[test]
-fn what_is_too_old_goes_by_when_it_was_stored_and_whole_segments_only() {
+fn whole_segments_expire_by_their_store_time() {
     run("retain-age", |root| async move {
         let log = filled(&root, 60).await;
         let before = bases(&log);
@@ -56,7 +55,7 @@ fn what_is_too_old_goes_by_when_it_was_stored_and_whole_segments_only() {
             (Offset(third), before[2..].to_vec())
         );
         expect_numbers(&log, third..60, LEN).await;
-        // The frontier is never in what went, and neither is anything after a restart.
+        // The frontier is not below the start, and a restart brings no deleted record back.
         assert!(log.frontier() >= log.start());
         drop(log);
         let (log, report) = Log::open(&root, copy(1), &small()).await.unwrap();
@@ -66,7 +65,7 @@ fn what_is_too_old_goes_by_when_it_was_stored_and_whole_segments_only() {
             "{report:?}"
         );
         expect_numbers(&log, third..60, LEN).await;
-        // Also the segment that was written to last goes when all of it is too old; offsets go on.
+        // The active segment is deleted too once all of it has expired; offsets continue.
         log.stamp(WallMs(1_500_000));
         let gone = log.retain(Some(WallMs(2_000_000)), None).await.unwrap();
         assert_eq!((gone, bases(&log)), (60 - third, vec![]));
@@ -115,21 +114,21 @@ fn times_of_producers_count_for_nothing_and_older_lists_go_by_their_files() {
 }
 
 #[test]
-fn what_is_too_much_goes_from_the_front_and_a_pin_holds_it() {
+fn the_size_limit_deletes_from_the_front_up_to_a_pin() {
     run("retain-size", |root| async move {
         let log = filled(&root, 60).await;
         let before = bases(&log);
         let max = 24 << 10;
         let pin = log.pin(Offset(before[1]));
         let higher = log.pin(Offset(before[3]));
-        // Only what is below every pin goes, however much there is.
+        // Only segments below every pin are deleted, whatever the size of the log.
         assert_eq!(log.retain(None, Some(max)).await.unwrap(), before[1]);
         drop(higher);
         assert_eq!(log.retain(None, Some(max)).await.unwrap(), 0);
         drop(pin);
         assert!(log.retain(None, Some(max)).await.unwrap() > 0);
         assert!(log.stats().bytes <= max, "{:?}", log.stats());
-        // Not more than necessary: with the segment before, it was too much.
+        // No more than necessary was deleted: one more segment would exceed the limit.
         assert!(log.stats().bytes + (8 << 10) > max, "{:?}", log.stats());
         let start = log.start().0;
         expect_numbers(&log, start..60, LEN).await;
@@ -138,7 +137,7 @@ fn what_is_too_much_goes_from_the_front_and_a_pin_holds_it() {
 }
 
 #[test]
-fn appends_do_not_wait_for_what_is_being_deleted() {
+fn appends_do_not_wait_for_a_deletion() {
     run("retain-wait", |root| async move {
         let log = filled(&root, 600).await;
         let before = bases(&log).len();
@@ -150,7 +149,7 @@ fn appends_do_not_wait_for_what_is_being_deleted() {
                 Either::Right((appended, _)) => drop(appended.unwrap()),
             }
         }
-        // Deleting was under way, or had not begun, when they were acked.
+        // The deletion had not finished when the appends were acked.
         let left = bases(&log).len();
         assert!(left > 1, "{left} of {before}");
         assert!(retaining.await.unwrap() > 0);
@@ -168,17 +167,17 @@ fn a_consumer_at_the_tail_reads_no_disk() {
             assert_eq!(batch.records.len(), 1);
         }
         assert_eq!(log.stats().reads, 0);
-        // One that is far behind does, and memory stays within its bound.
+        // A consumer far behind the tail does read the disk, because the cache is bounded.
         let batch = log.read(Offset(0), 10, 1 << 20).await.unwrap();
         assert_eq!(batch.records.len(), 10);
         assert!(log.stats().reads > 0);
     });
 }
 
-/// Bytes of one of few large records.
+/// The length of a large record.
 const LARGE: usize = 1_000_000;
 
-/// Segments large enough that their space goes back in several steps.
+/// A log whose segments are large enough to be freed in several steps.
 async fn large(root: &std::path::Path) -> Log {
     let options = Options {
         segment_bytes: 24 << 20,
@@ -192,8 +191,7 @@ async fn large(root: &std::path::Path) -> Log {
     log
 }
 
-/// Lengths that files with such a name have while `work` goes on, in order and without repetition: looked at whenever
-/// it has come to a point at which it waits.
+/// The successive distinct lengths of the `wanted` files during `work`, sampled after each poll.
 async fn lengths_while<T>(
     dir: &std::path::Path,
     wanted: impl Fn(&str) -> bool,
@@ -221,10 +219,11 @@ fn a_large_segment_gives_its_space_back_in_steps_and_not_under_its_name() {
         let log = large(&root).await;
         assert_eq!(bases(&log).len(), 3);
         let max = 26 << 20;
-        let rest = |name: &str| name.ends_with(".tmp");
-        let (lengths, gone) = lengths_while(log.dir(), rest, log.retain(None, Some(max))).await;
+        let tombstone = |name: &str| name.ends_with(".tmp");
+        let (lengths, gone) =
+            lengths_while(log.dir(), tombstone, log.retain(None, Some(max))).await;
         assert!(gone.unwrap() > 0);
-        // Two segments one behind the other: each gets shorter, and neither in one step.
+        // Two segments shrink in sequence, each in several steps.
         let falls = lengths.windows(2).filter(|w| w[1] < w[0]).count();
         assert!(falls >= 4, "{lengths:?}");
         assert_eq!(
@@ -238,7 +237,7 @@ fn a_large_segment_gives_its_space_back_in_steps_and_not_under_its_name() {
 }
 
 #[test]
-fn a_rest_that_a_crash_left_is_removed_and_is_no_damage() {
+fn a_tombstone_left_by_a_crash_is_removed_and_is_no_damage() {
     run("retain-rest", |root| async move {
         let log = filled(&root, 60).await;
         let first = segment_files(log.dir()).remove(0);
@@ -246,21 +245,24 @@ fn a_rest_that_a_crash_left_is_removed_and_is_no_damage() {
         log.retain(Some(WallMs(1_000_000 + third + 1)), None)
             .await
             .unwrap();
-        let rest = first.with_extension("gone.tmp");
-        std::fs::write(&rest, [0x55; 100]).unwrap();
+        let tombstone = first.with_extension("gone.tmp");
+        std::fs::write(&tombstone, [0x55; 100]).unwrap();
         drop(log);
         let (log, report) = Log::open(&root, copy(1), &small()).await.unwrap();
-        assert!(report.damage.is_empty() && !rest.exists(), "{report:?}");
+        assert!(
+            report.damage.is_empty() && !tombstone.exists(),
+            "{report:?}"
+        );
         expect_numbers(&log, third..60, LEN).await;
     });
 }
 
 #[test]
-fn a_reader_of_a_segment_that_goes_reads_on() {
+fn a_read_survives_the_deletion_of_its_segment() {
     run("retain-reader", |root| async move {
         let log = large(&root).await;
         let mut reading = pin!(log.read(Offset(0), 1, 1 << 20));
-        // It has asked the disk, and no answer has come.
+        // The read is in flight.
         assert!(futures::poll!(&mut reading).is_pending());
         let (read, retained) = futures::join!(reading, log.retain(None, Some(26 << 20)));
         assert!(retained.unwrap() > 0);
@@ -269,7 +271,7 @@ fn a_reader_of_a_segment_that_goes_reads_on() {
             read.records
                 .iter()
                 .all(|(at, one)| one.to_record() == record(at.0, LARGE)),
-            "a record is whole or is not told"
+            "a record is whole or is not returned"
         );
     });
 }
@@ -281,15 +283,15 @@ fn a_deleted_copy_gives_its_space_back_in_steps() {
         let first = segment_files(log.dir()).remove(0);
         let name = first.file_name().unwrap().to_str().unwrap().to_owned();
         log.close().await.unwrap();
-        let grave = root.join("deleting").join("t7-p3-e1");
+        let trash = root.join("deleting").join("t7-p3-e1");
         let work = narad_storage::layout::delete_copy(&root, copy(1));
-        let (lengths, done) = lengths_while(&grave, |one| one == name, work).await;
+        let (lengths, done) = lengths_while(&trash, |one| one == name, work).await;
         done.unwrap();
         assert!(
             lengths.len() >= 3 && lengths.is_sorted_by(|a, b| a > b),
             "{lengths:?}"
         );
-        assert!(!grave.exists());
+        assert!(!trash.exists());
     });
 }
 
@@ -300,12 +302,12 @@ fn a_scrub_says_and_writes_nothing_about_a_log_that_was_closed() {
         for n in 0..300 {
             log.append(records(n, 1, 900), None).await.unwrap();
         }
-        // A second at that rate, or several.
+        // At this rate the scrub takes a second or more.
         let reading = log.clone();
         let scrub = glommio::spawn_local(async move { reading.scrub(128 << 10).await });
         glommio::timer::sleep(Duration::from_millis(5)).await;
         log.close().await.unwrap();
-        // Its files are on their way out, as they are when a copy is removed.
+        // Truncate the files, as the removal of a copy does.
         let place = narad_storage::layout::partition_dir(&root, copy(1));
         let list = std::fs::read(place.join("segments.list")).unwrap();
         for file in segment_files(&place) {
@@ -322,10 +324,10 @@ fn a_scrub_says_and_writes_nothing_about_a_log_that_was_closed() {
 }
 
 #[test]
-fn a_log_that_was_closed_lets_nothing_go() {
+fn a_closed_log_deletes_nothing() {
     run("ret-closed", |root| async move {
         let log = filled(&root, 60).await;
-        // One that has begun is waited for; one that comes later finds the log closed.
+        // The close waits for a running retention; a later retention finds the log closed.
         let first = log.clone();
         let first = glommio::spawn_local(async move { first.retain(None, Some(16 << 10)).await });
         let (late, old) = (log.clone(), log.clone());
@@ -338,7 +340,7 @@ fn a_log_that_was_closed_lets_nothing_go() {
         let list = std::fs::read(place.join("segments.list")).unwrap();
         let (again, _) = Log::open(&root, copy(1), &small()).await.unwrap();
         let start = again.start();
-        // What is durable is the new log's alone.
+        // Only the reopened log may write the files.
         let meta = std::fs::read(place.join("meta")).unwrap();
         let outcome = old.persist_meta().await;
         assert!(
@@ -351,7 +353,7 @@ fn a_log_that_was_closed_lets_nothing_go() {
             matches!(outcome, Err(StorageError::Closed { .. })),
             "{outcome:?}"
         );
-        // Told before the close, or refused by it: either way it says what is so.
+        // The first retention either finished before the close or was refused; its result must match the disk.
         match first.await {
             Ok(gone) => assert_eq!(gone, start.0),
             Err(error) => assert!(matches!(error, StorageError::Closed { .. }), "{error}"),

@@ -1,4 +1,4 @@
-//! Segments that do not follow one another: offsets that no segment has, and offsets that two have.
+//! Gaps and overlaps between segments.
 
 use crate::common::*;
 use narad_core::ids::Offset;
@@ -16,7 +16,7 @@ fn small() -> Options {
 }
 
 #[test]
-fn offsets_that_no_segment_has_are_told_also_without_a_list() {
+fn a_gap_between_segments_is_reported_even_without_a_list() {
     run("order-gap", |root| async move {
         let log = Log::create(&root, copy(1), &small()).await.unwrap();
         for n in 0..40 {
@@ -30,7 +30,7 @@ fn offsets_that_no_segment_has_are_told_also_without_a_list() {
         fs::remove_file(&files[1]).unwrap();
         fs::remove_file(list).unwrap();
         for _ in 0..2 {
-            // The second time it is in the list.
+            // The second open finds the gap in the list.
             let (log, report) = Log::open(&root, copy(1), &small()).await.unwrap();
             let (got, skipped) = read_all(&log).await;
             let numbers: Vec<u64> = got.iter().map(|(n, _)| *n).collect();
@@ -46,7 +46,7 @@ fn offsets_that_no_segment_has_are_told_also_without_a_list() {
 fn of_offsets_that_two_segments_have_the_later_segment_counts() {
     run("order-overlap", |root| async move {
         let big = options();
-        // One whose epoch 1 ended at offset 30, and one where it ended at 10 and epoch 2 went on.
+        // Two logs: in one, epoch 1 ends at offset 30; in the other it ends at 10, and epoch 2 continues.
         let long = root.join("long");
         let log = Log::create(&long, copy(1), &big).await.unwrap();
         log.append(records(0, 30, LEN), None).await.unwrap();
@@ -83,7 +83,7 @@ fn of_offsets_that_two_segments_have_the_later_segment_counts() {
         for (n, found) in got {
             assert_eq!(found, record(n, if n < 10 { LEN } else { LEN + 1 }), "{n}");
         }
-        // Appends go on behind the later one.
+        // Appends continue after the later segment.
         assert_eq!(
             log.append(records(15, 1, LEN), None).await.unwrap().base,
             Offset(15)

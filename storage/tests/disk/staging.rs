@@ -40,7 +40,7 @@ fn staged_len(staging: &Staging, id: SegmentId) -> u64 {
     found.map_or(0, |s| s.durable_len)
 }
 
-/// Copies what the manifest names and is not staged, in chunks of `chunk` bytes.
+/// Copies the manifest's unstaged bytes in chunks of `chunk` bytes.
 async fn pass(log: &Log, staging: &mut Staging, manifest: &Manifest, chunk: usize) {
     for s in &manifest.segments {
         let mut at = staged_len(staging, s.id);
@@ -94,7 +94,7 @@ fn a_live_log_is_copied_finished_installed_and_opened_as_it_was() {
                 .prepare_install(copy(2), &b, &log.manifest())
                 .await
                 .unwrap();
-            log.settle().await;
+            log.wait_idle().await;
             let capture = log.manifest();
             pass(&log, &mut staging, &capture, chunk).await;
             install(&mut staging, &b, 2, &capture).await;
@@ -149,7 +149,7 @@ fn staging_resumes_where_it_was_saved_and_drops_the_rest() {
         let (a, b) = (root.join("a"), root.join("b"));
         let log = source(&a, 400).await;
         let manifest = log.manifest();
-        let told = SourceReport {
+        let source_report = SourceReport {
             move_id: MOVE,
             manifest: Manifest {
                 segments: vec![],
@@ -157,7 +157,7 @@ fn staging_resumes_where_it_was_saved_and_drops_the_rest() {
             },
         };
         let mut staging = open_staging(&b).await;
-        staging.set_told(told.clone());
+        staging.set_source_report(source_report.clone());
         let half = Manifest {
             segments: manifest.segments[..2].to_vec(),
             ..manifest.clone()
@@ -166,13 +166,13 @@ fn staging_resumes_where_it_was_saved_and_drops_the_rest() {
         staging.sync().await.unwrap();
         let saved = staging.progress();
         pass(&log, &mut staging, &manifest, 10_000).await;
-        // Waiting for what is under way makes nothing durable.
-        staging.settle().await;
+        // Waiting for the writes in flight makes nothing durable.
+        staging.wait_idle().await;
         drop(staging);
         let mut staging = open_staging(&b).await;
         assert_eq!(staging.progress(), saved);
-        assert_eq!(staging.told(), Some(&told));
-        // A place in the middle of a frame is no place to resume from.
+        assert_eq!(staging.source_report(), Some(&source_report));
+        // A position inside a frame is no resume point.
         let next = manifest.segments[2];
         let bytes = bytes_of(&log, next.id, 0, 5000);
         staging
@@ -290,7 +290,7 @@ fn damage_that_the_source_has_moves_as_it_is() {
         let manifest = log.manifest();
         let mut staging = open_staging(&b).await;
         let s = manifest.segments[0];
-        // However often it comes: the wire may do the same twice.
+        // Undeclared damage is refused every time, because the network may repeat a corruption.
         for _ in 0..3 {
             let at = staging
                 .progress()
@@ -347,11 +347,11 @@ fn an_install_is_rolled_back_into_staging_with_everything_it_holds() {
         let staged = staging.progress();
         install(&mut staging, &b, 2, &manifest).await;
         staging.finish(&manifest, mark(), copy(2)).await.unwrap();
-        // What the source had told is in the copy, for whoever did not hear it.
-        let told = installed_manifest(&b, copy(2), MOVE).await.unwrap();
+        // The copy holds the source's report, for a target that has restarted.
+        let source_report = installed_manifest(&b, copy(2), MOVE).await.unwrap();
         let segments = vec![];
         assert_eq!(
-            told,
+            source_report,
             Some(Manifest {
                 segments,
                 ..manifest
@@ -390,7 +390,7 @@ fn hidden_records_stay_hidden_until_an_append_passes_them_also_after_a_second_mo
         let mut staging = open_staging(&b).await;
         let manifest = log.manifest();
         pass(&log, &mut staging, &manifest, 4096).await;
-        // A promotion: the source had told 50 as its high-watermark.
+        // A promotion: the source's last reported high-watermark was 50.
         let origin = |seq| Origin {
             wal: WalId(9),
             seq: WalSeq(seq),
@@ -415,11 +415,11 @@ fn hidden_records_stay_hidden_until_an_append_passes_them_also_after_a_second_mo
                 (Offset(50), Offset(60), Offset(20))
             );
             expect_numbers(&new, 0..50, 400).await;
-            // What is hidden is dispatched again, and is no duplicate then.
+            // Hidden records are dispatched again and must not count as duplicates.
             assert_eq!(new.mark(WalId(9)), WalSeq(46));
             new.close().await.unwrap();
         }
-        // Moved on while still hidden.
+        // A second move while the records are still hidden.
         let (new, _) = Log::open(&b, copy(2), &options()).await.unwrap();
         let manifest = new.manifest();
         assert_eq!(manifest.fence, Some((Offset(50), Offset(60))));
@@ -516,11 +516,11 @@ impl Probe for Flushes {
     }
 }
 
-/// Another copy of the node has the disk, until the answer is used.
-fn busy(turn: &Arc<Mutex<()>>) -> impl FnOnce() + use<> {
-    let (turn, (taken, is_taken), (end, ends)) = (turn.clone(), channel(), channel());
+/// Holds the copy lock, as another copy would, until the returned closure is called.
+fn hold_lock(copy_lock: &Arc<Mutex<()>>) -> impl FnOnce() + use<> {
+    let (copy_lock, (taken, is_taken), (end, ends)) = (copy_lock.clone(), channel(), channel());
     let other = std::thread::spawn(move || {
-        let _held = turn.lock();
+        let _guard = copy_lock.lock();
         taken.send(()).unwrap();
         ends.recv().unwrap();
     });
@@ -531,11 +531,11 @@ fn busy(turn: &Arc<Mutex<()>>) -> impl FnOnce() + use<> {
     }
 }
 
-/// Others wait for what a copy has handed to the disk and for what that has in its cache: where they are to be spared a copy
-/// writes in pieces, each flushed, and none while the disk works for another copy of the node.
+/// Other requests wait for a copy's queued and cached writes. At low priority a copy therefore writes and flushes in
+/// pieces, and writes none while another copy of the node uses the disk.
 #[test]
-fn a_copy_that_spares_others_writes_in_pieces_that_take_turns() {
-    run("spares", |root| async move {
+fn a_low_priority_copy_writes_in_pieces_under_the_copy_lock() {
+    run("low-priority", |root| async move {
         let (a, b) = (root.join("a"), root.join("b"));
         let log = Log::create(&a, copy(1), &options()).await.unwrap();
         for batch in 0..40 {
@@ -545,23 +545,23 @@ fn a_copy_that_spares_others_writes_in_pieces_that_take_turns() {
         let manifest = log.manifest();
         let bytes: u64 = manifest.segments.iter().map(|s| s.durable_len).sum();
         let piece = 128 << 10;
-        let turn = Arc::default();
-        let gate = WriteGate::new(piece, Arc::clone(&turn));
-        for (spares, number) in [(false, 41), (true, 42)] {
+        let copy_lock = Arc::default();
+        let gate = WriteGate::new(piece, Arc::clone(&copy_lock));
+        for (low_priority, number) in [(false, 41), (true, 42)] {
             let options = options();
             let staging = Staging::open_or_create(&b, key(), MoveId(number), &options);
             let mut staging = staging.await.unwrap();
             let staged = staging.dir().to_path_buf();
-            gate.set_spares(spares);
+            gate.set_low_priority(low_priority);
             staging.set_gate(Some(gate.clone()));
             let flushes = Rc::new(Cell::new(0));
             fault::set(Box::new(Flushes(staged.clone(), flushes.clone())));
-            let end = busy(&turn);
+            let end = hold_lock(&copy_lock);
             let mut copied = Box::pin(async {
                 pass(&log, &mut staging, &manifest, 1 << 20).await;
                 staging.sync().await.unwrap();
             });
-            if spares {
+            if low_priority {
                 let some_time = std::pin::pin!(glommio::timer::sleep(Duration::from_millis(20)));
                 let waits = select(copied.as_mut(), some_time).await;
                 assert!(matches!(waits, Either::Right(_)), "the disk is another's");
@@ -573,8 +573,8 @@ fn a_copy_that_spares_others_writes_in_pieces_that_take_turns() {
                 end();
             }
             fault::clear();
-            let least = if spares { bytes / piece } else { 0 };
-            let most = if spares { 2 * least + 8 } else { 0 };
+            let least = if low_priority { bytes / piece } else { 0 };
+            let most = if low_priority { 2 * least + 8 } else { 0 };
             assert!(
                 (least..=most).contains(&flushes.get()),
                 "{flushes:?} of {bytes}"
@@ -591,26 +591,26 @@ fn a_copy_that_spares_others_writes_in_pieces_that_take_turns() {
     });
 }
 
-/// Whoever stops a copy does not wait until the disk is free, and nothing is written afterwards.
+/// Dropping a copy does not wait for the disk, and nothing is written afterwards.
 #[test]
 fn a_copy_that_is_dropped_while_it_waits_for_the_disk_writes_nothing_more() {
-    run("spares-drop", |root| async move {
+    run("low-priority-drop", |root| async move {
         let log = source(&root.join("a"), 500).await;
         let manifest = log.manifest();
         let mut staging = open_staging(&root.join("b")).await;
         let staged = staging.dir().to_path_buf();
-        let turn = Arc::default();
-        let gate = WriteGate::new(64 << 10, Arc::clone(&turn));
-        gate.set_spares(true);
+        let copy_lock = Arc::default();
+        let gate = WriteGate::new(64 << 10, Arc::clone(&copy_lock));
+        gate.set_low_priority(true);
         staging.set_gate(Some(gate));
-        let end = busy(&turn);
+        let end = hold_lock(&copy_lock);
         {
             let copied = std::pin::pin!(pass(&log, &mut staging, &manifest, 1 << 20));
             let some_time = std::pin::pin!(glommio::timer::sleep(Duration::from_millis(20)));
             select(copied, some_time).await;
         }
         drop(staging);
-        // Its tasks end when the executor comes to them.
+        // The copy's tasks end when the executor next runs them.
         glommio::timer::sleep(Duration::from_millis(20)).await;
         end();
         glommio::timer::sleep(Duration::from_millis(20)).await;

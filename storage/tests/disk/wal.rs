@@ -44,7 +44,7 @@ fn crash(wal: &Wal, to: &Path) {
 }
 
 #[test]
-fn what_is_not_done_waits_across_a_crash() {
+fn pending_entries_survive_a_crash() {
     run("wal-crash", |root| async move {
         let (wal, found) = Wal::open(&root.join("wal"), &small()).await.unwrap();
         assert_eq!(found.pending.records, 0);
@@ -202,12 +202,12 @@ fn damage_costs_the_damaged_entries_only() {
     });
 }
 
-/// Where in a segment the damage is.
+/// The position of the damage in its segment.
 const DAMAGED_AT: u64 = 512 * 5 + 100;
-/// Entries in it.
+/// The number of entries in the damaged WAL.
 const COUNT: u64 = 300;
 
-/// A WAL with several sealed segments, one of which has a damaged entry: its file, and what was there.
+/// A WAL with several sealed segments and one damaged entry. Also returns the damaged file and its original bytes.
 async fn damaged(root: &Path) -> (Wal, PathBuf, Vec<u8>) {
     let dir = root.join("shards/0/wal");
     std::fs::create_dir_all(dir.parent().unwrap()).unwrap();
@@ -232,7 +232,7 @@ fn a_segment_that_has_lost_entries_is_kept_for_the_operator() {
         let path = wal.dir();
         let got = all(&wal).await;
         assert_eq!((got.len(), wal.pending().lost), (COUNT as usize - 1, 1));
-        // The checkpoint passes over what is lost, and the process starts again before the rest is done.
+        // The checkpoint passes the lost entry, and the process restarts before the rest is done.
         let (most, rest) = got.split_at(200);
         wal.done(&seqs(most.to_vec()));
         wal.close().await.unwrap();
@@ -247,7 +247,7 @@ fn a_segment_that_has_lost_entries_is_kept_for_the_operator() {
             damage.len() == 1 && damage[0].contains("damaged"),
             "{damage:?}"
         );
-        // And the WAL goes on.
+        // The WAL still takes appends.
         let (wal, recovery) = Wal::open(&path, &small()).await.unwrap();
         assert_eq!(recovery.pending.records, 0);
         wal.append(entries(COUNT, 1)).await.unwrap();
@@ -255,7 +255,7 @@ fn a_segment_that_has_lost_entries_is_kept_for_the_operator() {
     });
 }
 
-/// Puts the right bytes back once the file was read.
+/// Restores the original bytes after the first read of the file.
 struct Misread {
     file: PathBuf,
     right: Vec<u8>,
@@ -270,7 +270,7 @@ impl Probe for Misread {
 }
 
 #[test]
-fn what_the_disk_misreads_once_is_not_lost() {
+fn a_transient_misread_loses_no_entry() {
     run("wal-misread", |root| async move {
         let (wal, file, right) = damaged(&root).await;
         fault::set(Box::new(Misread { file, right }));

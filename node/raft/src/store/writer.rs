@@ -36,7 +36,7 @@ impl Writer {
             narad_storage::unpin_thread();
             while let Ok(job) = asked.recv() {
                 // The owner of a partition that is handed over is frozen until its flip is durable.
-                let synced = narad_storage::urgently(|| {
+                let synced = narad_storage::with_write_priority(|| {
                     job.file.write_all_at(&job.bytes, job.at)?;
                     job.file.sync_data()
                 });

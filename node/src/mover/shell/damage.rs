@@ -58,7 +58,7 @@ impl Damage {
 
     pub(super) fn declare_to(&self, staging: &mut Staging) {
         for (segment, found) in &self.declared {
-            staging.declare(*segment, &found.damaged);
+            staging.declare_damage(*segment, &found.damaged);
         }
     }
 

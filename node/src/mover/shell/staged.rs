@@ -223,7 +223,7 @@ impl MoveShell {
             }
             Err(error) => {
                 tracing::warn!(key = %self.key, %error, "what the source told is not saved");
-                staging.settle().await;
+                staging.wait_idle().await;
             }
         }
         // An installed copy is reopened after its rollback.
@@ -348,7 +348,7 @@ impl MoveShell {
                 }
                 // The files cannot be trusted. Drop the staging; the worker asks to reopen it.
                 Err(error) => {
-                    staging.settle().await;
+                    staging.wait_idle().await;
                     Err(error.to_string())
                 }
             }
@@ -397,7 +397,7 @@ impl MoveShell {
             }
             // The files cannot be trusted. Drop the staging; the worker asks to reopen it.
             Err(error) => {
-                staging.settle().await;
+                staging.wait_idle().await;
                 failed(error)
             }
         }
@@ -443,7 +443,7 @@ impl MoveShell {
 
     pub(super) async fn roll_back(&self, copy: CopyId) -> TargetInput {
         if let Some(mut staging) = self.staging.take() {
-            staging.settle().await;
+            staging.wait_idle().await;
         }
         self.installed.replace(None);
         if let Err(why) = self.save_installed_report(copy).await {

@@ -1,7 +1,7 @@
-//! Finds a partition's real copies without listing those of all others.
+//! An in-memory index of real copies, which finds one partition's copies without listing all others.
 //!
-//! A data directory belongs to one process. So it is listed once, and every name is added before it is made. A name
-//! here only says where to look: the disk decides.
+//! A data directory belongs to one process, so it is listed once, and each new copy is added before its directory is
+//! created. An entry is only a hint: the disk decides whether the copy exists.
 
 use super::{parse, partition_dir, partitions_root};
 use crate::disk;
@@ -12,13 +12,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 #[derive(Default)]
-struct Names {
+struct CopyIndex {
     listed: bool,
     copies: BTreeSet<CopyId>,
 }
 
-fn with<T>(root: &Path, work: impl FnOnce(&mut Names) -> T) -> T {
-    static ROOTS: Mutex<BTreeMap<PathBuf, Names>> = Mutex::new(BTreeMap::new());
+fn with_index<T>(root: &Path, work: impl FnOnce(&mut CopyIndex) -> T) -> T {
+    static ROOTS: Mutex<BTreeMap<PathBuf, CopyIndex>> = Mutex::new(BTreeMap::new());
     work(
         ROOTS
             .lock()
@@ -28,33 +28,33 @@ fn with<T>(root: &Path, work: impl FnOnce(&mut Names) -> T) -> T {
     )
 }
 
-/// This copy is there, or about to be.
+/// Records a copy that exists or is about to be created.
 pub(crate) fn add(root: &Path, copy: CopyId) {
-    with(root, |names| names.copies.insert(copy));
+    with_index(root, |index| index.copies.insert(copy));
 }
 
-/// This copy is gone for good.
+/// Forgets a deleted copy.
 pub(super) fn remove(root: &Path, copy: CopyId) {
-    with(root, |names| names.copies.remove(&copy));
+    with_index(root, |index| index.copies.remove(&copy));
 }
 
 /// The real copies of a partition, by epoch. Blocks.
-pub(crate) fn copies_now(root: &Path, key: PartitionKey) -> io::Result<Vec<CopyId>> {
+pub(crate) fn copies_blocking(root: &Path, key: PartitionKey) -> io::Result<Vec<CopyId>> {
     let copy = |(key, epoch)| CopyId {
         key,
         epoch: Epoch(epoch),
     };
-    if !with(root, |names| names.listed) {
-        for name in disk::list_dir_now(&partitions_root(root))?
+    if !with_index(root, |index| index.listed) {
+        for name in disk::list_dir_blocking(&partitions_root(root))?
             .iter()
             .filter_map(|name| parse(name, 'e'))
         {
             add(root, copy(name));
         }
-        with(root, |names| names.listed = true);
+        with_index(root, |index| index.listed = true);
     }
-    let named: Vec<CopyId> = with(root, |names| {
-        names
+    let named: Vec<CopyId> = with_index(root, |index| {
+        index
             .copies
             .range(copy((key, 0))..=copy((key, u64::MAX)))
             .copied()

@@ -1,7 +1,7 @@
-//! Housekeeping outside the append path: the segment list, footers, trimming, retention and closing.
+//! Maintenance outside the append path: the segment list, footers, trimming, retention and closing.
 //!
-//! Nothing here delays an append for longer than it takes to trim an idle log. The segment list may lag behind
-//! the segment files, because recovery scans unlisted ones, but it is never ahead of them.
+//! Invariants: nothing here delays an append for longer than trimming an idle log takes. The segment list may lag
+//! behind the segment files, because recovery scans unlisted ones, but it is never ahead of them.
 
 use super::index::{footer_at, write_footer};
 use super::state::{Segment, State, Store};
@@ -9,7 +9,7 @@ use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
 use crate::format::list::{ListEntry, SegmentList};
 use crate::format::segment::file_name;
-use crate::removal::{self, Rest};
+use crate::removal::{self, Tombstone};
 use glommio::sync::Permit;
 use narad_core::ids::{Offset, WallMs};
 use narad_core::manifest::SegmentId;
@@ -50,13 +50,13 @@ impl Store {
         disk::replace_file(&self.dir.join(LIST_FILE), bytes).await
     }
 
-    /// Writes the list soon, in the background; call without a borrow of the state.
-    pub(crate) fn list_later(self: &Rc<Self>) {
+    /// Writes footers and the list in the background. The caller must not hold a borrow of the state.
+    pub(crate) fn schedule_list_write(self: &Rc<Self>) {
         {
             let mut state = self.state.borrow_mut();
             state.list_dirty = true;
             state.listed_len = state.segments.last().map_or(0, |s| s.totals.len);
-            if std::mem::replace(&mut state.list_writer_runs, true) {
+            if std::mem::replace(&mut state.list_writer_running, true) {
                 return;
             }
         }
@@ -69,31 +69,31 @@ impl Store {
                     tracing::warn!(%error, "segment list not written");
                 }
             }
-            store.state.borrow_mut().list_writer_runs = false;
+            store.state.borrow_mut().list_writer_running = false;
             store.waiters.wake_all();
         })
         .detach();
     }
 
-    /// A segment was sealed: give it its footer and list it.
+    /// Schedules the footer and the list entry of a newly sealed segment.
     pub(crate) fn after_seal(self: &Rc<Self>) {
-        self.list_later();
+        self.schedule_list_write();
     }
 
-    /// Writes footers of sealed segments whose index is whole in memory, and lets go of that index: a
-    /// cold segment's is read back from the footer when it is needed.
+    /// Writes the footers of sealed segments whose index is complete, and frees those indexes. A later read loads the
+    /// index from the footer.
     async fn write_footers(&self) {
         let sealed: Vec<_> = {
             let state = self.state.borrow();
             let sealed = state.segments.len() - usize::from(state.active);
             state.segments[..sealed]
                 .iter()
-                .filter(|s| !s.footed && s.unindexed == 0)
+                .filter(|s| !s.has_footer && s.unindexed == 0)
                 .map(|s| (s.id, s.totals.len, s.index.clone()))
                 .collect()
         };
         for (id, len, index) in sealed {
-            let result = match self.file_of(id).await {
+            let result = match self.segment_file(id).await {
                 Ok(Some(file)) => write_footer(&file, self.ident(id).seed(), len, &index).await,
                 Ok(None) => continue,
                 Err(error) => Err(error),
@@ -104,14 +104,14 @@ impl Store {
             }
             let mut state = self.state.borrow_mut();
             if let Some(i) = state.position_of(id) {
-                state.segments[i].footed = true;
+                state.segments[i].has_footer = true;
                 state.segments[i].index = Vec::new();
                 state.segments[i].unindexed = len;
             }
         }
     }
 
-    /// Gives back what a move reserved behind the last segment that it copied.
+    /// Frees the space that a move reserved after its last segment.
     pub(crate) async fn trim_copied(&self) -> Result<(), StorageError> {
         let last = {
             let state = self.state.borrow();
@@ -130,13 +130,13 @@ impl Store {
                 state.segments[i].index.clone(),
             )
         };
-        if let Some(file) = self.file_of(id).await? {
+        if let Some(file) = self.segment_file(id).await? {
             write_footer(&file, self.ident(id).seed(), index.0, &index.1).await?;
         }
         Ok(())
     }
 
-    /// Leaves out what lies below `start`, which retention may be removing.
+    /// Omits segments below `start`, which retention may be removing.
     pub(crate) fn durable_files(&self, start: Offset) -> Vec<(PathBuf, u64)> {
         let state = self.state.borrow();
         state
@@ -158,15 +158,18 @@ impl Store {
             .segments
             .last()
             .is_some_and(|s| state.active && state.allocated > footer_at(s.totals.len));
-        reserved || !state.stashes.is_empty() || !state.cache.is_empty() || self.has_open_files()
+        reserved
+            || !state.read_aheads.is_empty()
+            || !state.cache.is_empty()
+            || self.has_open_files()
     }
 
-    /// Gives back the space reserved ahead and memory, and closes files; appends may go on afterwards.
+    /// Releases reserved space, memory and open files; appends may continue afterwards.
     pub(crate) async fn trim(self: &Rc<Self>) -> Result<(), StorageError> {
-        let Ok(_permit) = self.writing.acquire_permit(1).await else {
+        let Ok(_permit) = self.write_lock.acquire_permit(1).await else {
             unreachable!("the writer's lock is never closed");
         };
-        self.prepared().await;
+        self.wait_for_preallocation().await;
         let active = {
             let state = self.state.borrow();
             match state.segments.last() {
@@ -177,7 +180,7 @@ impl Store {
             }
         };
         if let Some((id, len)) = active
-            && let Some(file) = self.file_of(id).await?
+            && let Some(file) = self.segment_file(id).await?
         {
             file.truncate(len).await?;
             file.sync().await?;
@@ -186,19 +189,18 @@ impl Store {
             state.extents_from = len;
             state.reserve_after = 0;
             state.filled = state.filled.min(len);
-            state.groups_here = 0;
+            state.segment_groups = 0;
         }
         let mut state = self.state.borrow_mut();
-        state.stashes.clear();
+        state.read_aheads.clear();
         state.cache.clear();
         drop(state);
-        self.forget_files();
+        self.close_files();
         Ok(())
     }
 
-    /// Closes files and nothing else. Whoever uses one keeps it until that is done, and whoever wants one opens
-    /// it again.
-    pub(crate) fn forget_files(&self) {
+    /// Drops the file handles. Operations in flight keep theirs, and later ones reopen the files.
+    pub(crate) fn close_files(&self) {
         for segment in &mut self.state.borrow_mut().segments {
             segment.file = None;
         }
@@ -215,7 +217,7 @@ impl Store {
         open || self.meta_file.borrow().is_some()
     }
 
-    /// Takes no more appends, waits for those under way, and leaves everything in order on the disk.
+    /// Stops appends, waits for those in flight, and saves the list and the meta file.
     pub(crate) async fn close(self: &Rc<Self>) -> Result<(), StorageError> {
         let failed = {
             let mut state = self.state.borrow_mut();
@@ -223,11 +225,11 @@ impl Store {
             state.closed.get_or_insert_with(|| "closed".into());
             failed
         };
-        self.quiet().await;
+        self.quiesce().await;
         if failed.is_some() {
             return Ok(());
         }
-        // Trimming comes first: it may make the room that the others need.
+        // Trim first: it may free the space that the list and the meta file need.
         self.trim().await?;
         if !self.state.borrow().segments.is_empty() {
             self.persist_list().await?;
@@ -240,20 +242,19 @@ impl Store {
         Ok(())
     }
 
-    /// Closes without tidying up.
+    /// Closes without saving or trimming.
     pub(crate) async fn abandon(self: &Rc<Self>) {
         self.state
             .borrow_mut()
             .closed
             .get_or_insert_with(|| "closed".into());
-        self.quiet().await;
-        self.forget_files();
+        self.quiesce().await;
+        self.close_files();
         self.waiters.wake_all();
     }
 
-    /// For work that may outlive a close: whoever closed the log may be removing its files, or have opened them
-    /// anew.
-    pub(crate) fn still_open(&self) -> Result<(), StorageError> {
+    /// Guards work that may outlive a close, after which the files may be deleted or reopened.
+    pub(crate) fn ensure_open(&self) -> Result<(), StorageError> {
         match &self.state.borrow().closed {
             None => Ok(()),
             Some(reason) => Err(StorageError::Closed {
@@ -263,45 +264,41 @@ impl Store {
         }
     }
 
-    /// Waits until nothing of this log is on its way to the disk, also after a failure: whoever opens it
-    /// next writes to the same files.
-    async fn quiet(self: &Rc<Self>) {
-        drop(self.keeping().await);
-        self.settled().await;
-        self.list_settled().await;
-        self.prepared().await;
-        for lock in [&self.writing, &self.meta_lock, &self.list_lock] {
+    /// Waits until the log has no I/O in flight, even after a failure, because the next open writes to the same files.
+    async fn quiesce(self: &Rc<Self>) {
+        drop(self.lock_retention().await);
+        self.until_idle().await;
+        self.until_list_written().await;
+        self.wait_for_preallocation().await;
+        for lock in [&self.write_lock, &self.meta_lock, &self.list_lock] {
             let Ok(_permit) = lock.acquire_permit(1).await else {
                 unreachable!("the locks of a log are never closed");
             };
         }
     }
 
-    pub(crate) async fn list_settled(self: &Rc<Self>) {
-        super::wait::Until::new(self.clone(), |store: &Store| {
-            !store.state.borrow().list_writer_runs
+    pub(crate) async fn until_list_written(self: &Rc<Self>) {
+        super::wait::WaitUntil::new(self.clone(), |store: &Store| {
+            !store.state.borrow().list_writer_running
         })
         .await;
     }
 
-    /// Alone with the choice of segments that go.
-    async fn keeping(&self) -> Permit<'_> {
-        let Ok(permit) = self.keep_lock.acquire_permit(1).await else {
+    async fn lock_retention(&self) -> Permit<'_> {
+        let Ok(permit) = self.retention_lock.acquire_permit(1).await else {
             unreachable!("the locks of a log are never closed");
         };
         permit
     }
 
-    /// Deletes whole sealed segments from the front: those whose records are all too old, and the
-    /// oldest ones while the log is larger than `max_bytes`. Pinned and hidden records stay. Returns
-    /// how many records went.
+    /// See [`crate::Log::retain`].
     pub(crate) async fn retain(
         self: &Rc<Self>,
         stored_before: Option<WallMs>,
         max_bytes: Option<u64>,
     ) -> Result<u64, StorageError> {
-        let keeping = self.keeping().await;
-        self.still_open()?;
+        let retention_permit = self.lock_retention().await;
+        self.ensure_open()?;
         self.seal_if_old(stored_before).await;
         let (start, gone, before) = {
             let mut state = self.state.borrow_mut();
@@ -310,14 +307,14 @@ impl Store {
                 .first_key_value()
                 .map_or(state.hwm(), |(pin, _)| (*pin).min(state.hwm()));
             let sealed = state.segments.len() - usize::from(state.active);
-            let going = state
+            let expired = state
                 .expiring(stored_before, max_bytes, floor)
                 .iter()
                 .take(sealed);
-            let start = going
+            let start = expired
                 .clone()
                 .fold(state.start, |start, s| start.max(s.totals.end));
-            let gone: Vec<SegmentId> = going.map(|s| s.id).collect();
+            let gone: Vec<SegmentId> = expired.map(|s| s.id).collect();
             let before = state.start;
             if !gone.is_empty() {
                 state.start = start;
@@ -328,22 +325,22 @@ impl Store {
         if gone.is_empty() {
             return Ok(0);
         }
-        // The lower bound is durable before the first file goes: what recovery finds below it is rest.
+        // The new start is durable before any file is deleted, so recovery treats files below it as leftovers.
         self.persist_meta().await?;
-        let gone = self.forget(&gone);
-        let rests = self.take_names(gone).await?;
-        // On a full disk the list finds no room before the segments have given theirs back; it may lag.
+        let gone = self.detach(&gone);
+        let tombstones = self.unlink_segments(gone).await?;
+        // On a full disk the list cannot be written until the segments are freed; it may lag.
         let listed = self
             .persist_list()
             .await
             .or_else(|error| if error.is_full() { Ok(()) } else { Err(error) });
-        // What is left has no name that anybody knows.
-        drop(keeping);
-        remove_rests(rests).await?;
+        // Only tombstones remain, which no other task uses.
+        drop(retention_permit);
+        remove_tombstones(tombstones).await?;
         listed.map(|()| start.0 - before.0)
     }
 
-    /// An idle log whose newest records are too old lets them go as well.
+    /// Seals an expired active segment, so that retention can empty an idle log.
     async fn seal_if_old(self: &Rc<Self>, stored_before: Option<WallMs>) {
         if let Some(min) = stored_before {
             self.seal_if(|state, active| state.stored_at(active) < min)
@@ -351,12 +348,12 @@ impl Store {
         }
     }
 
-    /// Seals the active segment, between two writes, if it is `wanted` then.
+    /// Seals the active segment between two groups, if `wanted` holds at that point.
     pub(crate) async fn seal_if(self: &Rc<Self>, wanted: impl Fn(&State, &Segment) -> bool) {
-        let Ok(_permit) = self.writing.acquire_permit(1).await else {
+        let Ok(_permit) = self.write_lock.acquire_permit(1).await else {
             return;
         };
-        self.prepared().await;
+        self.wait_for_preallocation().await;
         let mut state = self.state.borrow_mut();
         if state.active
             && state.closed.is_none()
@@ -371,34 +368,37 @@ impl Store {
         }
     }
 
-    fn forget(&self, gone: &[SegmentId]) -> Vec<Gone> {
+    fn detach(&self, gone: &[SegmentId]) -> Vec<DetachedSegment> {
         let mut state = self.state.borrow_mut();
         state.stored.retain(|id, _| !gone.contains(id));
-        let forgotten = state.segments.extract_if(.., |s| gone.contains(&s.id));
-        let gone = forgotten
+        let detached = state.segments.extract_if(.., |s| gone.contains(&s.id));
+        let gone = detached
             .map(|segment| (segment.id, segment.file.as_ref().map(Rc::downgrade)))
             .collect();
-        state.stashes.clear();
+        state.read_aheads.clear();
         gone
     }
 
-    /// Takes the files of these segments out of the directory, durably. Returns those of which the space is to be given
-    /// back; one that is read at this moment goes as a whole when its reader lets go of it.
-    async fn take_names(&self, gone: Vec<Gone>) -> Result<Vec<Rest>, StorageError> {
-        let mut rests = Vec::new();
+    /// Durably unlinks these segments and returns their tombstones. A file that is being read gets none: its space is
+    /// freed at once when the reader closes it.
+    async fn unlink_segments(
+        &self,
+        gone: Vec<DetachedSegment>,
+    ) -> Result<Vec<Tombstone>, StorageError> {
+        let mut tombstones = Vec::new();
         for (id, file) in gone {
             let path = self.path_of(id);
             if file.is_some_and(|file| file.strong_count() > 0) {
                 disk::remove_file(&path).await?;
             } else {
-                rests.extend(removal::take_name(&path).await?);
+                tombstones.extend(removal::rename_to_tombstone(&path).await?);
             }
         }
         disk::sync_dir(&self.dir).await?;
-        Ok(rests)
+        Ok(tombstones)
     }
 
-    /// Deletes one sealed segment wherever it stands (a WAL's segment whose entries are all done).
+    /// Deletes one sealed segment at any position, for a WAL segment whose entries are all done.
     pub(crate) async fn remove_sealed(
         self: &Rc<Self>,
         id: SegmentId,
@@ -413,40 +413,40 @@ impl Store {
             );
             state.start = state.start.max(start);
         }
-        // Offsets are never used again, also when no segment is left to tell the last one.
+        // Save the durable end, so that offsets are not reused even if no segment remains.
         self.persist_meta().await?;
-        let gone = self.forget(&[id]);
-        self.list_settled().await;
+        let gone = self.detach(&[id]);
+        self.until_list_written().await;
         self.persist_list().await?;
-        remove_rests(self.take_names(gone).await?).await
+        remove_tombstones(self.unlink_segments(gone).await?).await
     }
 
-    /// As [`Self::remove_sealed`], but the file goes to another directory. Returns where it is; `None` when
-    /// somebody else is at it.
+    /// As [`Self::remove_sealed`], but moves the file to `dir`. Returns its path, or `None` if another task is removing
+    /// the segment.
     pub(crate) async fn set_sealed_aside(
         self: &Rc<Self>,
         id: SegmentId,
         dir: &Path,
     ) -> Result<Option<PathBuf>, StorageError> {
         self.persist_meta().await?;
-        if self.forget(&[id]).is_empty() {
+        if self.detach(&[id]).is_empty() {
             return Ok(None);
         }
-        // Until it is renamed a start finds it, and what is lost in it, again.
+        // Until the rename, a restart finds the segment and its lost entries again.
         let to = dir.join(file_name(id));
         disk::rename(&self.path_of(id), &to).await?;
-        self.list_settled().await;
+        self.until_list_written().await;
         self.persist_list().await?;
         Ok(Some(to))
     }
 }
 
-/// A segment that is forgotten, and its file where somebody may read it.
-type Gone = (SegmentId, Option<Weak<DiskFile>>);
+/// A segment dropped from the state, and its file handle, which a reader may still hold.
+type DetachedSegment = (SegmentId, Option<Weak<DiskFile>>);
 
-async fn remove_rests(rests: Vec<Rest>) -> Result<(), StorageError> {
-    for rest in rests {
-        rest.remove().await?;
+async fn remove_tombstones(tombstones: Vec<Tombstone>) -> Result<(), StorageError> {
+    for tombstone in tombstones {
+        tombstone.remove().await?;
     }
     Ok(())
 }

@@ -1,16 +1,16 @@
-//! Which entries of a WAL are done, as runs of offsets.
+//! A set of offsets stored as ranges, for the done entries of a WAL.
 //!
-//! What this file keeps true: nothing that was added is forgotten; runs never touch each other, so
-//! between two of them an entry waits on the disk. The WAL's cap therefore bounds how many there are.
+//! Invariants: ranges never touch, so a pending entry lies between any two of them. The WAL's cap therefore bounds
+//! their number. Only `drop_below` removes offsets.
 
 use std::collections::BTreeMap;
 
-/// Offsets, as the ends of runs by their beginnings.
+/// Maps the start of each range to its end.
 #[derive(Debug, Default)]
-pub(super) struct Runs(BTreeMap<u64, u64>);
+pub(super) struct RangeSet(BTreeMap<u64, u64>);
 
-impl Runs {
-    /// Adds the offsets from `from` up to `until`; tells how many of them are new.
+impl RangeSet {
+    /// Adds `from..until` and returns the number of new offsets.
     pub(super) fn add(&mut self, from: u64, until: u64) -> u64 {
         if from >= until {
             return 0;
@@ -36,18 +36,18 @@ impl Runs {
         run.map(|(begin, end)| (*begin, *end))
     }
 
-    /// End of the run that holds `at`.
+    /// The end of the range that holds `at`.
     pub(super) fn end_of(&self, at: u64) -> Option<u64> {
         let run = self.at_or_before(at).filter(|(_, end)| *end > at);
         run.map(|(_, end)| end)
     }
 
-    /// All offsets from `from` up to `until` are here.
+    /// Whether the set holds all of `from..until`.
     pub(super) fn covers(&self, from: u64, until: u64) -> bool {
         from >= until || self.end_of(from).is_some_and(|end| end >= until)
     }
 
-    /// How many offsets from `from` up to `until` are here.
+    /// The number of offsets of `from..until` in the set.
     pub(super) fn count(&self, from: u64, until: u64) -> u64 {
         if from >= until {
             return 0;
@@ -60,7 +60,7 @@ impl Runs {
                 .sum::<u64>()
     }
 
-    /// Lets go of runs that end at `at` or before it.
+    /// Removes the ranges that end at or before `at`.
     pub(super) fn drop_below(&mut self, at: u64) {
         while let Some(first) = self.0.first_entry()
             && *first.get() <= at
@@ -72,33 +72,33 @@ impl Runs {
 
 #[cfg(test)]
 mod tests {
-    use super::Runs;
+    use super::RangeSet;
     use proptest::prelude::*;
     use std::collections::BTreeSet;
 
     proptest! {
         #[test]
-        fn runs_are_a_set_of_offsets(adds in prop::collection::vec((0_u64..60, 0_u64..9), 0..40)) {
-            let (mut runs, mut set) = (Runs::default(), BTreeSet::new());
+        fn ranges_behave_as_a_set_of_offsets(adds in prop::collection::vec((0_u64..60, 0_u64..9), 0..40)) {
+            let (mut ranges, mut set) = (RangeSet::default(), BTreeSet::new());
             for (from, len) in adds {
                 let before = set.len();
                 set.extend(from..from + len);
-                prop_assert_eq!(runs.add(from, from + len), (set.len() - before) as u64);
+                prop_assert_eq!(ranges.add(from, from + len), (set.len() - before) as u64);
             }
             for from in 0..70 {
                 let run = (from..).take_while(|at| set.contains(at)).count() as u64;
-                prop_assert_eq!(runs.end_of(from), (run > 0).then_some(from + run));
+                prop_assert_eq!(ranges.end_of(from), (run > 0).then_some(from + run));
                 for until in from..72 {
                     let count = set.range(from..until).count() as u64;
-                    prop_assert_eq!(runs.count(from, until), count);
-                    prop_assert_eq!(runs.covers(from, until), count == until - from);
+                    prop_assert_eq!(ranges.count(from, until), count);
+                    prop_assert_eq!(ranges.covers(from, until), count == until - from);
                 }
             }
             let gaps = set.iter().filter(|at| !set.contains(&(*at + 1))).count();
-            prop_assert_eq!(runs.0.len(), gaps);
-            runs.drop_below(30);
-            prop_assert_eq!(runs.count(30, 99), set.range(30..).count() as u64);
-            prop_assert!(runs.0.values().all(|end| *end > 30));
+            prop_assert_eq!(ranges.0.len(), gaps);
+            ranges.drop_below(30);
+            prop_assert_eq!(ranges.count(30, 99), set.range(30..).count() as u64);
+            prop_assert!(ranges.0.values().all(|end| *end > 30));
         }
     }
 }

@@ -1,8 +1,7 @@
-//! `staged.json`: where a copy in progress stands, so that a restart resumes.
+//! `staged.json`: the progress of a copy, from which a restart resumes.
 //!
-//! What this file keeps true: it is written after the bytes it speaks of are durable, and replaced as a
-//! whole. Its digests are compared with the source's before they count (rule R4), so a damaged one
-//! costs a copy, not a record.
+//! Invariants: the file is replaced atomically, after the bytes that it describes are durable. Its digests count only
+//! after they match the source's (rule R4), so a damaged file costs a new copy, never a record.
 
 use super::Staging;
 use crate::error::StorageError;
@@ -15,17 +14,17 @@ use serde::{Deserialize, Serialize};
 use std::path::Path;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Saved {
+pub(crate) struct Progress {
     version: u32,
-    pub(crate) segments: Vec<SavedSegment>,
+    pub(crate) segments: Vec<SegmentProgress>,
     /// WAL, sequence, offset after the batch.
     marks: Vec<(u64, u64, u64)>,
-    #[serde(default)]
-    pub(crate) told: Option<SourceReport>,
+    #[serde(default, rename = "told")]
+    pub(crate) source_report: Option<SourceReport>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct SavedSegment {
+pub(crate) struct SegmentProgress {
     base: u64,
     epoch: u64,
     len: u64,
@@ -37,7 +36,7 @@ pub(crate) struct SavedSegment {
     last_time_ms: u64,
 }
 
-impl SavedSegment {
+impl SegmentProgress {
     fn of(id: SegmentId, t: &Totals) -> Self {
         Self {
             base: id.base.0,
@@ -72,35 +71,41 @@ impl SavedSegment {
     }
 }
 
-impl Saved {
+impl Progress {
     pub(crate) fn of(staging: &Staging) -> Self {
         Self::from_parts(
-            staging.segments.iter().map(|s| (s.id(), *s.safe())),
+            staging.segments.iter().map(|s| (s.id(), *s.resume_point())),
             &staging.marks,
-            staging.told.clone(),
+            staging.source_report.clone(),
         )
     }
 
     fn from_parts(
         segments: impl Iterator<Item = (SegmentId, Totals)>,
         marks: &Marks,
-        told: Option<SourceReport>,
+        source_report: Option<SourceReport>,
     ) -> Self {
         Self {
             version: FORMAT_VERSION,
-            segments: segments.map(|(id, t)| SavedSegment::of(id, &t)).collect(),
+            segments: segments
+                .map(|(id, t)| SegmentProgress::of(id, &t))
+                .collect(),
             marks: marks.iter().map(|(w, (s, e))| (w.0, s.0, e.0)).collect(),
-            told,
+            source_report,
         }
     }
 
-    /// What a finished copy is as a staged one.
+    /// The progress of a finished copy that returns to staging.
     pub(crate) fn of_list(
         entries: &[ListEntry],
         marks: &Marks,
-        told: Option<SourceReport>,
+        source_report: Option<SourceReport>,
     ) -> Self {
-        Self::from_parts(entries.iter().map(|e| (e.id, e.totals)), marks, told)
+        Self::from_parts(
+            entries.iter().map(|e| (e.id, e.totals)),
+            marks,
+            source_report,
+        )
     }
 
     pub(crate) fn marks(&self) -> Marks {
@@ -114,7 +119,7 @@ impl Saved {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// Reads it; one that cannot be read counts as nothing staged.
+    /// Decodes the file. An unreadable file counts as nothing staged.
     pub(crate) fn decode(path: &Path, bytes: &[u8]) -> Result<Self, StorageError> {
         let mut saved: Self = match serde_json::from_slice(bytes) {
             Ok(saved) => saved,
@@ -130,7 +135,7 @@ impl Saved {
                 supported: FORMAT_VERSION,
             });
         }
-        let possible = |s: &SavedSegment| s.totals().possible(s.id().base);
+        let possible = |s: &SegmentProgress| s.totals().possible(s.id().base);
         saved.segments.retain(possible);
         Ok(saved)
     }

@@ -1,19 +1,18 @@
-//! Reading a segment forwards: pieces are requested before they are wanted, and decoded one at a time.
+//! Read-ahead: requests chunks of a segment before they are needed, and decodes them one at a time.
 //!
-//! What this file keeps true: bytes behind the durable length are never looked at; every frame is
-//! checked; damaged frames are left out, the next intact one is found again; what one reader has read
-//! ahead is bounded by [`READ_WINDOW_BYTES`], and what all readers of an executor have by
-//! [`EXECUTOR_READ_AHEAD_BYTES`].
+//! Invariants: bytes beyond the durable length are never decoded. Every frame is checked; damaged frames are skipped up
+//! to the next intact one. [`READ_WINDOW_BYTES`] bounds one reader's requests, and [`EXECUTOR_READ_AHEAD_BYTES`] those
+//! of all readers on an executor.
 
-use super::around;
+use super::bad_blocks;
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
 use crate::format::batch::{Batch, StoredRecord};
 use crate::format::frame::{FRAME_MAGIC, FrameHeader};
 use crate::format::{u32_at, u64_at};
 use crate::limits::{
-    EXECUTOR_READ_AHEAD_BYTES, FRAME_ALIGN_BYTES, FRAME_HEADER_BYTES, IO_DEPTH, READ_WINDOW_BYTES,
-    TRIM_BLOCK_BYTES,
+    EXECUTOR_READ_AHEAD_BYTES, FRAME_ALIGN_BYTES, FRAME_HEADER_BYTES, IO_DEPTH, PAGE_BYTES,
+    READ_WINDOW_BYTES,
 };
 use glommio::io::ReadResult;
 use narad_core::ids::Offset;
@@ -23,41 +22,41 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// A piece of the file that was requested.
+/// One requested chunk of the file.
 #[derive(Debug)]
-struct Piece {
+struct Chunk {
     at: u64,
-    /// The durable length when it was requested: what it holds beyond may have been written over since.
+    /// The durable length at the time of the request. Bytes beyond it may have been overwritten since.
     len: u64,
     read: glommio::Task<Result<ReadResult, StorageError>>,
-    bytes: Ahead,
+    bytes: BudgetGuard,
 }
 
 thread_local! {
-    static AHEAD_BYTES: Cell<u64> = const { Cell::new(0) };
+    static REQUESTED_BYTES: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Bytes that were requested and not decoded yet, counted for the whole executor.
+/// Counts requested, undecoded bytes against the executor's budget until dropped.
 #[derive(Debug)]
-struct Ahead(u64);
+struct BudgetGuard(u64);
 
-impl Ahead {
+impl BudgetGuard {
     fn new(bytes: u64) -> Self {
-        AHEAD_BYTES.set(AHEAD_BYTES.get() + bytes);
+        REQUESTED_BYTES.set(REQUESTED_BYTES.get() + bytes);
         Self(bytes)
     }
 }
 
-impl Drop for Ahead {
+impl Drop for BudgetGuard {
     fn drop(&mut self) {
-        let _ = AHEAD_BYTES.try_with(|a| a.set(a.get().saturating_sub(self.0)));
+        let _ = REQUESTED_BYTES.try_with(|a| a.set(a.get().saturating_sub(self.0)));
     }
 }
 
-/// One reader of one segment: decoded records, then bytes of a frame that is not whole yet, then
-/// pieces that are on their way.
+/// One reader's position in a segment: decoded records, then the bytes of an incomplete frame, then the chunks in
+/// flight.
 #[derive(Debug)]
-pub(crate) struct Stash {
+pub(crate) struct ReadAhead {
     pub(crate) segment: SegmentId,
     seed: u32,
     pub(crate) records: VecDeque<(Offset, StoredRecord)>,
@@ -65,20 +64,20 @@ pub(crate) struct Stash {
     pub(crate) next: Offset,
     /// Position of the next frame in the file.
     pub(crate) pos: u64,
-    /// Bytes of contents in `records`.
+    /// Bytes of keys and values in `records`.
     pub(crate) bytes: usize,
-    /// Something that the disk refused was read around, and may be left out.
-    pub(crate) passed_over: bool,
+    /// Unreadable blocks were skipped, so records may be missing.
+    pub(crate) skipped_bad_blocks: bool,
     partial: Vec<u8>,
-    /// Bytes that `partial` must have before it can be looked at again.
+    /// The length that `partial` must reach before it can be parsed.
     need: usize,
-    pieces: VecDeque<Piece>,
+    chunks: VecDeque<Chunk>,
     requested: u64,
-    /// Bytes that may be on their way; a reader that goes on gets more.
+    /// The bytes that may be in flight; grows while the reader continues.
     window: u64,
 }
 
-impl Stash {
+impl ReadAhead {
     pub(crate) const fn new(segment: SegmentId, seed: u32, next: Offset, pos: u64) -> Self {
         Self {
             segment,
@@ -87,64 +86,64 @@ impl Stash {
             next,
             pos,
             bytes: 0,
-            passed_over: false,
+            skipped_bad_blocks: false,
             partial: Vec::new(),
             need: 0,
-            pieces: VecDeque::new(),
+            chunks: VecDeque::new(),
             requested: 0,
             window: 0,
         }
     }
 
-    /// Takes the next piece of the file, whose durable length is `len` and whose records end at `end`,
-    /// and decodes it; what the disk refuses of it is left out where `around` says so. Returns how many
-    /// bytes were read.
+    /// Decodes the next chunk of a file whose durable length is `len` and whose records end at `end`. Returns the bytes
+    /// read.
     pub(crate) async fn advance(
         &mut self,
         file: &Rc<DiskFile>,
         (len, end): (u64, Offset),
         largest: u64,
-        around: bool,
+        skip_bad_blocks: bool,
     ) -> Result<usize, StorageError> {
         let at = self.pos + self.partial.len() as u64;
-        let goes_on = self.window > 0;
-        let stale = |piece: &mut Piece| piece.len < len.min(piece.at + piece.bytes.0);
-        if let Some(piece) = self.pieces.pop_back_if(stale) {
-            self.requested = piece.at;
+        let sequential = self.window > 0;
+        let stale = |chunk: &mut Chunk| chunk.len < len.min(chunk.at + chunk.bytes.0);
+        if let Some(chunk) = self.chunks.pop_back_if(stale) {
+            self.requested = chunk.at;
         }
-        if self.pieces.is_empty() {
+        if self.chunks.is_empty() {
             self.request(file, at, len, largest);
         }
-        let Some(piece) = self.pieces.pop_front() else {
+        let Some(chunk) = self.chunks.pop_front() else {
             self.stop_at(len);
             return Ok(0);
         };
-        let begin = piece.at;
+        let begin = chunk.at;
         let (read, blocks);
-        let bytes: &[u8] = match piece.read.await {
+        let bytes: &[u8] = match chunk.read.await {
             Ok(whole) => {
                 read = whole;
                 &read
             }
             Err(error) => {
-                self.pieces.clear();
-                if !around {
+                self.chunks.clear();
+                if !skip_bad_blocks {
                     return Err(error);
                 }
-                blocks = around::read_blocks(file, begin, piece.bytes.0, error).await?;
-                self.passed_over = true;
+                blocks = bad_blocks::read_blocks(file, begin, chunk.bytes.0, error).await?;
+                self.skipped_bad_blocks = true;
                 &blocks
             }
         };
         let upto = bytes.len().min((len - begin) as usize);
         let skip = (at - begin) as usize;
         if skip >= upto {
-            // The file is shorter than it should be: what is missing is skipped.
+            // The file is too short; skip the missing part.
             self.stop_at(len);
             return Ok(bytes.len());
         }
-        if goes_on && self.request(file, begin + upto as u64, len, largest) {
-            // They are on their way while this one is decoded, also if all that were under way have ended at once.
+        if sequential && self.request(file, begin + upto as u64, len, largest) {
+            // Submit at once, so that the disk works while this chunk is decoded, even if all earlier reads have
+            // completed.
             disk::submit().await;
         }
         self.decode(&bytes[skip..upto], begin + upto as u64 >= len, end);
@@ -154,48 +153,47 @@ impl Stash {
         Ok(bytes.len())
     }
 
-    /// Keeps requests ahead of `at`: a small one first, then more and larger ones. Says whether it made
-    /// one.
+    /// Requests chunks ahead of `at`: a small one first, then more and larger ones. Returns whether it made a request.
     fn request(&mut self, file: &Rc<DiskFile>, at: u64, len: u64, largest: u64) -> bool {
-        let first = (largest / IO_DEPTH as u64).next_multiple_of(TRIM_BLOCK_BYTES);
-        if self.pieces.is_empty() {
-            self.requested = at - at % TRIM_BLOCK_BYTES;
+        let first = (largest / IO_DEPTH as u64).next_multiple_of(PAGE_BYTES);
+        if self.chunks.is_empty() {
+            self.requested = at - at % PAGE_BYTES;
         }
-        self.window = match AHEAD_BYTES.get() < EXECUTOR_READ_AHEAD_BYTES {
+        self.window = match REQUESTED_BYTES.get() < EXECUTOR_READ_AHEAD_BYTES {
             true => (2 * self.window).clamp(first, READ_WINDOW_BYTES.max(first)),
             false => first,
         };
-        let piece = (self.window / IO_DEPTH as u64)
-            .next_multiple_of(TRIM_BLOCK_BYTES)
+        let chunk = (self.window / IO_DEPTH as u64)
+            .next_multiple_of(PAGE_BYTES)
             .clamp(first, largest);
-        let end = len.next_multiple_of(TRIM_BLOCK_BYTES);
+        let end = len.next_multiple_of(PAGE_BYTES);
         let before = self.requested;
         while self.requested < end
-            && (self.pieces.is_empty() || self.requested + piece <= at + self.window)
+            && (self.chunks.is_empty() || self.requested + chunk <= at + self.window)
         {
             let (pos, file) = (self.requested, file.clone());
-            let want = piece.min(end - pos);
-            self.pieces.push_back(Piece {
+            let want = chunk.min(end - pos);
+            self.chunks.push_back(Chunk {
                 at: pos,
                 len,
                 read: glommio::spawn_local(async move { file.read(pos, want as usize).await }),
-                bytes: Ahead::new(want),
+                bytes: BudgetGuard::new(want),
             });
             self.requested += want;
         }
         self.requested > before
     }
 
-    /// Nothing more is to be had up to here; the next request starts afresh.
+    /// Moves to `pos` and discards the read-ahead.
     fn stop_at(&mut self, pos: u64) {
         self.pos = pos;
         self.partial.clear();
         self.need = 0;
-        self.pieces.clear();
+        self.chunks.clear();
     }
 
     fn decode(&mut self, mut rest: &[u8], last: bool, end: Offset) {
-        // First the frame that began in an earlier piece.
+        // First complete the frame that began in an earlier chunk.
         while !self.partial.is_empty() {
             let take = self.need.saturating_sub(self.partial.len()).min(rest.len());
             self.partial.extend_from_slice(&rest[..take]);
@@ -211,8 +209,7 @@ impl Stash {
         self.partial = rest[used..].to_vec();
     }
 
-    /// Decodes whole frames; returns how many bytes it used. Where more bytes are needed for the next
-    /// frame, `need` says how many in all.
+    /// Decodes whole frames and returns the bytes consumed. If the next frame is incomplete, sets `need` to its length.
     fn frames(&mut self, bytes: &[u8], last: bool, end: Offset) -> usize {
         let mut at = 0;
         while at < bytes.len() {
@@ -224,7 +221,7 @@ impl Stash {
                     break;
                 }
                 Step::Frame(header, body) => {
-                    self.take(&header, &bytes[at + body.start..at + body.end], end);
+                    self.push_frame(&header, &bytes[at + body.start..at + body.end], end);
                     at += header.total_len() as usize;
                 }
             }
@@ -233,7 +230,7 @@ impl Stash {
         at
     }
 
-    fn take(&mut self, header: &FrameHeader, payload: &[u8], end: Offset) {
+    fn push_frame(&mut self, header: &FrameHeader, payload: &[u8], end: Offset) {
         if header.end() <= self.next {
             return;
         }
@@ -254,9 +251,9 @@ impl Stash {
 }
 
 enum Step {
-    /// No frame in the next bytes.
+    /// No frame starts in this many bytes.
     Skip(usize),
-    /// The frame needs so many bytes in all.
+    /// The frame needs this many bytes in all.
     More(usize),
     /// A frame of this length whose records are damaged.
     Bad(usize),

@@ -1,7 +1,6 @@
-//! Small files, directories and names, on the executor's blocking thread.
+//! Small files, directories and renames, on the executor's blocking thread.
 //!
-//! What this file keeps true: what is said to be durable is, the directory entry with it; a small file is
-//! replaced as a whole or not at all.
+//! Invariants: a durable operation also syncs the directory entry. A small file is replaced atomically.
 
 use super::blocking;
 use crate::error::StorageError;
@@ -14,10 +13,10 @@ use std::path::Path;
 type Result<T> = std::result::Result<T, StorageError>;
 
 thread_local! {
-    static TEMPORARY: Cell<u64> = const { Cell::new(0) };
+    static TEMP_FILE_NUMBER: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Replaces a small file as a whole, durably: written beside it, synced, renamed, directory synced.
+/// Replaces a small file atomically and durably: write a temporary file, sync, rename, sync the directory.
 pub(crate) async fn replace_file(path: &Path, bytes: Vec<u8>) -> Result<()> {
     let op = Op::Replace {
         path,
@@ -26,7 +25,7 @@ pub(crate) async fn replace_file(path: &Path, bytes: Vec<u8>) -> Result<()> {
     fault::before(&op).map_err(|e| StorageError::io("replace", path, e))?;
     let target = path.to_path_buf();
     let content = bytes.clone();
-    let number = TEMPORARY.with(|t| {
+    let number = TEMP_FILE_NUMBER.with(|t| {
         t.set(t.get() + 1);
         t.get()
     });
@@ -36,7 +35,7 @@ pub(crate) async fn replace_file(path: &Path, bytes: Vec<u8>) -> Result<()> {
         file.write_all(&content)
             .and_then(|()| file.sync_all())
             .and_then(|()| fs::rename(&temporary, &target))
-            // Each attempt has a name of its own, so they would pile up.
+            // Each attempt has its own name, so failed attempts would pile up.
             .inspect_err(|_| drop(fs::remove_file(&temporary)))?;
         sync_parent(&target)
     })
@@ -48,10 +47,10 @@ pub(crate) async fn replace_file(path: &Path, bytes: Vec<u8>) -> Result<()> {
 /// A whole small file, or `None` when there is none.
 pub(crate) async fn read_small(path: &Path, limit: usize) -> Result<Option<Vec<u8>>> {
     let file = path.to_path_buf();
-    blocking("read", path, move || read_small_now(&file, limit)).await
+    blocking("read", path, move || read_small_blocking(&file, limit)).await
 }
 
-pub(crate) fn read_small_now(path: &Path, limit: usize) -> io::Result<Option<Vec<u8>>> {
+pub(crate) fn read_small_blocking(path: &Path, limit: usize) -> io::Result<Option<Vec<u8>>> {
     use std::io::Read as _;
     let file = match fs::File::open(path) {
         Ok(file) => file,
@@ -92,17 +91,17 @@ pub(crate) async fn create_dir(path: &Path) -> Result<()> {
     fault::before(&Op::CreateDir { path })
         .map_err(|e| StorageError::io("make directory", path, e))?;
     let dir = path.to_path_buf();
-    blocking("make directory", path, move || create_dir_now(&dir)).await?;
+    blocking("make directory", path, move || create_dir_blocking(&dir)).await?;
     fault::after(&Op::CreateDir { path });
     Ok(())
 }
 
-fn create_dir_now(dir: &Path) -> io::Result<()> {
+fn create_dir_blocking(dir: &Path) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
     }
     if let Some(parent) = dir.parent() {
-        create_dir_now(parent)?;
+        create_dir_blocking(parent)?;
     }
     match fs::create_dir(dir) {
         Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
@@ -116,18 +115,18 @@ pub(crate) async fn rename(from: &Path, to: &Path) -> Result<()> {
     rename_if(from, to, || Ok(None::<()>)).await.map(|_| ())
 }
 
-/// As [`rename`], unless `in_the_way` finds something, which is returned then: asked right before, on the
-/// same thread.
+/// As [`rename`], unless `find_conflict` returns a conflict. The check runs directly before the rename, on the same
+/// thread.
 pub(crate) async fn rename_if<T: Send + 'static>(
     from: &Path,
     to: &Path,
-    in_the_way: impl FnOnce() -> io::Result<Option<T>> + Send + 'static,
+    find_conflict: impl FnOnce() -> io::Result<Option<T>> + Send + 'static,
 ) -> Result<Option<T>> {
     let op = Op::Rename { from, to };
     fault::before(&op).map_err(|e| StorageError::io("rename", from, e))?;
     let (source, target) = (from.to_path_buf(), to.to_path_buf());
     let found = blocking("rename", from, move || {
-        if let Some(found) = in_the_way()? {
+        if let Some(found) = find_conflict()? {
             return Ok(Some(found));
         }
         fs::rename(&source, &target)?;
@@ -158,13 +157,13 @@ pub(crate) async fn remove_file(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Names in a directory; none when it does not exist.
+/// The sorted names in a directory; empty if the directory does not exist.
 pub(crate) async fn list_dir(path: &Path) -> Result<Vec<String>> {
     let dir = path.to_path_buf();
-    blocking("list", path, move || list_dir_now(&dir)).await
+    blocking("list", path, move || list_dir_blocking(&dir)).await
 }
 
-pub(crate) fn list_dir_now(dir: &Path) -> io::Result<Vec<String>> {
+pub(crate) fn list_dir_blocking(dir: &Path) -> io::Result<Vec<String>> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -180,7 +179,6 @@ pub(crate) fn list_dir_now(dir: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Does the path exist?
 pub(crate) async fn exists(path: &Path) -> Result<bool> {
     let file = path.to_path_buf();
     blocking("look at", path, move || file.try_exists()).await
