@@ -235,11 +235,16 @@ mod tests {
     use glommio::{LocalExecutorBuilder, Placement};
     use std::cell::Cell;
     use std::rc::Rc;
+    use std::sync::Mutex;
     use std::sync::atomic::AtomicUsize;
+
+    /// Serialises the tests that take the process-wide removal lock.
+    static SERIAL: Mutex<()> = Mutex::new(());
 
     #[test]
     fn removals_exclude_each_other_across_executors() {
         static INSIDE: AtomicUsize = AtomicUsize::new(0);
+        let _serial = SERIAL.lock();
         let executors = [(); 2].map(|()| {
             LocalExecutorBuilder::new(Placement::Unbound)
                 .spawn(|| async {
@@ -295,6 +300,7 @@ mod tests {
 
     #[test]
     fn the_freed_bytes_of_a_copy_are_counted() {
+        let _serial = SERIAL.lock();
         let dir = crate::temp_dir().keep();
         // Large only as a whole, as with small segments.
         let bytes = 2 * REMOVE_STEP_BYTES;
