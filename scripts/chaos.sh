@@ -37,6 +37,8 @@ cd "$ROOT"
 exec </dev/null
 RUN="$(scratch_dir narad-chaos)"
 trap 'rm -rf -- "$RUN"/{narad,chaos,cases-round}' EXIT
+may_run_chaos || die "this machine does not allow it" "run it as root, outside a container"
+
 # Copies, so that a build meanwhile changes nothing. Only debug builds have failpoints.
 cargo test --workspace --locked --test chaos --no-run --message-format json-render-diagnostics |
   jq -r 'select(.executable and (.target.name | IN("narad", "chaos"))) | "\(.target.name) \(.executable)"' |
@@ -48,7 +50,6 @@ began=$SECONDS first=$seed failed=()
 while ((seed == first || SECONDS - began < 60 * minutes)); do
   log="$RUN/$seed.log"
   if NARAD_CHAOS_SEED="$seed" "$RUN/chaos" --exact cases::round --ignored >"$log" 2>&1; then
-    if grep 'NOT RUN' "$log" >&2; then die "this machine does not allow it" "run it as root, outside a container"; fi
     say "seed $seed: ok"
   else
     mv "$RUN/cases-round" "$RUN/$seed"

@@ -177,3 +177,42 @@ http_get() {
   line="${line#* }"
   printf '%s\n' "${line%% *}"
 }
+
+has_commit() { git -C "$ROOT" cat-file -e "$1^{commit}" 2>/dev/null; }
+
+may_mount() { ((EUID == 0)) && [[ -w /dev/loop-control ]] && unshare --mount --net --pid --fork true 2>/dev/null; }
+
+may_run_chaos() { may_mount && [[ -c /dev/fuse && -c /dev/net/tun ]] && (: >/dev/fuse && : >/dev/net/tun) 2>/dev/null; }
+
+# step NAME COMMAND...: runs it under a heading, with its time. A failure ends the script and names the step.
+step() {
+  local began=$SECONDS
+  printf '\n=== %s\n' "$1"
+  # shellcheck disable=SC2064
+  trap "say 'FAILED in step: $1'" ERR
+  "${@:2}"
+  trap - ERR
+  printf '=== %s: ok, %d s\n' "$1" $((SECONDS - began))
+}
+
+# The exit code of a check that this machine does not allow, as automake's.
+SKIPPED=77
+
+# side_by_side SCRIPT...: runs these scripts, three at a time, with the program that the tests have built. They mostly
+# wait for nodes and downloads. Each one's output comes when it has ended.
+side_by_side() {
+  # shellcheck disable=SC2016
+  printf '%s\n' "$@" | NARAD="$TARGET_DIR/debug/narad" xargs -n 1 -P 3 bash -c '
+    output="$("$0/scripts/$2.sh" 2>&1)" && result=ok || { (($? == $1)) && result=SKIPPED || result=FAILED; }
+    printf "%s\n--- scripts/%s.sh: %s, %d s\n" "$output" "$2" "$result" "$SECONDS"
+    [[ "$result" != FAILED ]]' "$ROOT" "$SKIPPED"
+}
+
+# no_arguments ARGS...: for a script that takes none. Its first comment is its help.
+no_arguments() {
+  case "${1:-}" in
+  "") ;;
+  -h | --help) sed -n '2,/^set /s/^# \?//p' "$0" && exit 0 ;;
+  *) wrong_usage "unknown argument '$1'" ;;
+  esac
+}

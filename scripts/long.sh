@@ -15,14 +15,6 @@ esac
 
 cd "$ROOT"
 exec </dev/null
-step() {
-  local name="$1" began=$SECONDS
-  shift
-  printf '\n=== %s\n' "$name"
-  "$@" || die "step '$name' failed"
-  printf '=== %s: ok, %d s\n' "$name" $((SECONDS - began))
-}
-
 step "soak" scripts/soak.sh 5
 step "simulator" scripts/sim.sh 5
 step "power cuts" scripts/power.sh 5

@@ -22,4 +22,5 @@ if unshare --mount mount -o loop "$RUN/small.img" "$RUN/small" 2>/dev/null; then
   unshare --mount sh -c 'mount -o loop "$0.img" "$0" && exec "$@"' "$RUN/small" "${check[@]}"
 else
   "${check[@]}"
+  exit "$SKIPPED" # the alerts of a full disk
 fi

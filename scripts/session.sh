@@ -36,8 +36,8 @@ BRIDGE="${TAG}b"
 NET="198.18.77"
 
 skip() {
-  printf '%s: skipped: %s\n' "$SCRIPT_NAME" "$1"
-  exit 0
+  say "skipped: $1"
+  exit "$SKIPPED"
 }
 
 ((EUID == 0)) || skip "network namespaces want root"

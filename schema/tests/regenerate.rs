@@ -2,8 +2,7 @@
 //!
 //! What it keeps true: an interface cannot be edited without its generated code following. The
 //! Rust code is compared, not the request's bytes, because versions of the `capnp` compiler lay
-//! the request out differently. Needs the `capnp` binary; without it the test says so and passes,
-//! and CI, which installs it, is where it counts (`NARAD_REQUIRE_CAPNP=1` makes its lack a failure).
+//! the request out differently. Needs the `capnp` binary, which `scripts/test.sh` installs.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -41,24 +40,9 @@ fn checked_in_request_matches_the_interface_files() {
         .env("PWD", crate_dir())
         .stderr(Stdio::inherit())
         .output();
-    let compiled = match compiled {
-        Ok(output) => {
-            assert!(
-                output.status.success(),
-                "capnp refuses the interface files: {}",
-                output.status
-            );
-            output.stdout
-        }
-        Err(error) => {
-            assert!(
-                std::env::var_os("NARAD_REQUIRE_CAPNP").is_none(),
-                "no capnp binary: {error}; install the package capnproto"
-            );
-            eprintln!("skipped: no capnp binary ({error})");
-            return;
-        }
-    };
+    let output = compiled.expect("the package capnproto is installed");
+    assert!(output.status.success(), "capnp refuses the interface files");
+    let compiled = output.stdout;
     let checked_in = std::fs::read(crate_dir().join("schema.cgr")).expect("schema.cgr is there");
     let tmp = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
     let ours = generate(&checked_in, &tmp.join("checked-in"));

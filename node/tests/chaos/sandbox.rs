@@ -1,6 +1,5 @@
 //! Runs a test in namespaces of its own: its processes, mounts and network end with it, however it ends.
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -28,19 +27,6 @@ pub(crate) fn sleep_ms(ms: u64) {
     std::thread::sleep(Duration::from_millis(ms));
 }
 
-fn forbidden() -> Option<String> {
-    for device in ["/dev/fuse", "/dev/loop-control", "/dev/net/tun"] {
-        if let Err(error) = std::fs::File::options().write(true).open(device) {
-            return Some(format!("{device}: {error}"));
-        }
-    }
-    let allowed = command(UNSHARE)
-        .arg("true")
-        .output()
-        .is_ok_and(|output| output.status.success());
-    (!allowed).then(|| "this user may not make namespaces".into())
-}
-
 /// This namespace began with copies of their mounts, which would keep a disk in use after its test has unmounted it.
 fn release_other_tests_disks() {
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap();
@@ -64,11 +50,6 @@ pub(crate) fn sandboxed(test: impl FnOnce(&Path)) {
         return test(Path::new(&dir));
     }
     let name = std::thread::current().name().unwrap().to_owned();
-    if let Some(why) = forbidden() {
-        // Past the test harness, which would keep it to itself.
-        let _ = writeln!(std::io::stderr(), "NOT RUN: {name}: {why}");
-        return;
-    }
     let dir = std::env::var_os("NARAD_CHAOS_DIR")
         .map_or(env!("CARGO_TARGET_TMPDIR").into(), PathBuf::from)
         .join(name.replace("::", "-"));

@@ -191,13 +191,11 @@ fn decay_of_a_sealed_segment_is_told_before_a_consumer_meets_it() {
 }
 
 #[test]
-fn a_disk_that_fills_up_refuses_produce_early_and_loses_nothing() {
+fn a_disk_that_fills_up_refuses_produce_early_and_loses_nothing_as_root() {
     let mut cluster = Cluster::founders("disk-full", 1, &[]);
     let data = cluster.nodes[0].dir.clone();
     let image = cluster.dir.join("image");
-    let Some(mount) = small_disk(&image, &data, 420 * MIB) else {
-        return;
-    };
+    let mount = small_disk(&image, &data, 420 * MIB);
     cluster.start_all();
     cluster.wait_ready();
     let addrs = vec![cluster.nodes[0].addr()];

@@ -96,17 +96,13 @@ fn a_restored_node_that_is_still_starting_does_not_look_empty() {
 }
 
 #[test]
-fn a_backup_that_would_vanish_is_refused() {
+fn a_backup_that_would_vanish_is_refused_as_root() {
     let mut cluster = Cluster::founders("backup-vanishing", 1, &[]);
     let (memory, private) = (cluster.dir.join("memory"), cluster.dir.join("private"));
     let hidden = cluster.dir.join("systemd-private-0-narad.service-0/tmp");
     std::fs::create_dir_all(&hidden).unwrap();
-    let (Some(_tmpfs), Some(_bound)) = (
-        mount(&["-t", "tmpfs", "none"], &memory),
-        mount(&["--bind", hidden.to_str().unwrap()], &private),
-    ) else {
-        return;
-    };
+    let _tmpfs = mount(&["-t", "tmpfs", "none"], &memory);
+    let _bound = mount(&["--bind", hidden.to_str().unwrap()], &private);
     std::os::unix::fs::symlink(&memory, cluster.dir.join("link")).unwrap();
     let server = with_topic(&mut cluster);
     for (place, why) in [
@@ -122,16 +118,14 @@ fn a_backup_that_would_vanish_is_refused() {
 }
 
 #[test]
-fn a_backup_needs_only_the_room_that_its_clones_take() {
+fn a_backup_needs_only_the_room_that_its_clones_take_as_root() {
     let mut cluster = Cluster::founders("backup-clones", 1, &[]);
     let (image, disk) = (cluster.dir.join("xfs.img"), cluster.dir.join("xfs"));
     let file = std::fs::File::create(&image).unwrap();
     file.set_len(700 << 20).unwrap();
     let made = Command::new("mkfs.xfs").arg(&image).output();
     assert!(made.expect("xfsprogs is installed").status.success());
-    let Some(_mount) = mount(&["-o", "loop", image.to_str().unwrap()], &disk) else {
-        return;
-    };
+    let _mount = mount(&["-o", "loop", image.to_str().unwrap()], &disk);
     cluster.nodes[0].set("--data-dir", disk.join("n1").to_str().unwrap());
     let server = with_topic(&mut cluster);
     ok(&server, &["produce", "t", "--count=80", "--size=1000KiB"]);

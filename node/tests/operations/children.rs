@@ -261,11 +261,9 @@ fn a_salvage_brings_back_what_a_child_lacks_and_what_a_delay_child_held() {
 }
 
 #[test]
-fn a_cursor_holds_retention_back_until_the_disk_is_full() {
+fn a_cursor_holds_retention_back_until_the_disk_is_full_as_root() {
     let mut cluster = Cluster::founders("held-retention", 1, &[]);
-    let Some(disk) = crate::disks::on_small_disk(cluster.node("n1"), 512 << 20) else {
-        return;
-    };
+    let disk = crate::disks::on_small_disk(cluster.node("n1"), 512 << 20);
     cluster.node("n1").set("--segment-bytes", "1MiB");
     let server = &with_topic(&mut cluster);
     run(

@@ -28,16 +28,9 @@ fn bash(server: &str, script: &str) -> Command {
 }
 
 #[test]
-fn serve_alone_starts_a_node_and_what_it_says_to_type_works() {
+fn serve_alone_starts_a_node_and_what_it_says_to_type_works_as_root() {
     let home = Cluster::new("daily-dev");
     // The default ports are free in a network namespace.
-    if !bash("", "unshare -rn ip link set lo up")
-        .status()
-        .unwrap()
-        .success()
-    {
-        return eprintln!("NOT RUN: no network namespace can be made");
-    }
     let script = "ip link set lo up; narad serve 2>log & trap 'kill $!; wait' EXIT
         until grep -qs 'narad consume' log; do kill -0 $!; sleep 0.1; done
         sed -n '/another terminal/,$s/^  //p' log >typed; cat log >&2; . ./typed; narad ping";

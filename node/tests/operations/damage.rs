@@ -127,11 +127,9 @@ fn damage_from_before_a_start_moves_too() {
 }
 
 #[test]
-fn a_bad_sector_and_files_that_are_short_or_gone_cost_their_records_and_no_others() {
+fn a_bad_sector_and_files_that_are_short_or_gone_cost_their_records_and_no_others_as_root() {
     let mut cluster = Cluster::founders("bad-sector", 2, &[]);
-    let Some(mount) = on_small_disk(&mut cluster.nodes[0], 1 << 30) else {
-        return;
-    };
+    let mount = on_small_disk(&mut cluster.nodes[0], 1 << 30);
     let (mut cluster, server, lines) = filled(cluster);
     assert!(cluster.nodes[0].stop().success());
     let (_, files) = segments(&cluster.nodes[0]);
@@ -163,11 +161,9 @@ fn a_bad_sector_and_files_that_are_short_or_gone_cost_their_records_and_no_other
 }
 
 #[test]
-fn a_node_starts_on_a_disk_without_a_free_byte_and_retention_makes_room() {
+fn a_node_starts_on_a_disk_without_a_free_byte_and_retention_makes_room_as_root() {
     let mut cluster = Cluster::founders("full-start", 1, &[]);
-    let Some(mount) = on_small_disk(&mut cluster.nodes[0], 500 << 20) else {
-        return;
-    };
+    let mount = on_small_disk(&mut cluster.nodes[0], 500 << 20);
     let server = with_topic(&mut cluster);
     ok(
         &server,
@@ -210,12 +206,10 @@ fn a_node_starts_on_a_disk_without_a_free_byte_and_retention_makes_room() {
 
 /// As after a failed sync: the page cache holds, as clean, what the disk does not have.
 #[test]
-fn a_start_reads_raft_files_from_the_disk_and_not_from_the_page_cache() {
+fn a_start_reads_raft_files_from_the_disk_and_not_from_the_page_cache_as_root() {
     let mut cluster = Cluster::founders("past-the-cache", 1, &[]);
     let node = &mut cluster.nodes[0];
-    let Some(mount) = on_small_disk(node, 32 << 20) else {
-        return;
-    };
+    let mount = on_small_disk(node, 32 << 20);
     node.start();
     node.wait_ready();
     for topic in ["only-in-the-cache", "later", "last"] {

@@ -13,10 +13,10 @@ pub(crate) fn put_on(node: &mut Node, disk: &Path) {
 }
 
 /// Gives a node a disk of its own, whose image is beside the mount point.
-pub(crate) fn on_small_disk(node: &mut Node, bytes: u64) -> Option<small_disk::Mount> {
-    let mount = small_disk::small_disk(&node.dir.with_extension("image"), &node.dir, bytes)?;
+pub(crate) fn on_small_disk(node: &mut Node, bytes: u64) -> small_disk::Mount {
+    let mount = small_disk::small_disk(&node.dir.with_extension("image"), &node.dir, bytes);
     put_on(node, &mount.0);
-    Some(mount)
+    mount
 }
 
 /// The directory of a node's only partition, and its segments in order.
@@ -31,7 +31,7 @@ pub(crate) fn segments(node: &Node) -> (PathBuf, Vec<PathBuf>) {
 }
 
 #[test]
-fn a_partition_moves_between_block_sizes_both_ways_and_off_again() {
+fn a_partition_moves_between_block_sizes_both_ways_and_off_again_as_root() {
     let mut cluster = Cluster::founders("block-sizes", 3, &[]);
     let mut mounts = Vec::new();
     for (node, (block, way)) in
@@ -41,9 +41,7 @@ fn a_partition_moves_between_block_sizes_both_ways_and_off_again() {
             .zip([(512, "splice"), (4096, "splice"), (4096, "read-send")])
     {
         let (image, at) = (node.dir.with_extension("image"), node.dir.clone());
-        let Some(mount) = small_disk::partition_with_blocks(&image, &at, 2 << 30, block) else {
-            return;
-        };
+        let mount = small_disk::partition_with_blocks(&image, &at, 2 << 30, block);
         mounts.push(mount);
         put_on(node, &at);
         node.set("--copy-path", way);
@@ -130,16 +128,14 @@ fn a_partition_that_cannot_be_opened_shows_everywhere_and_heals() {
 }
 
 #[test]
-fn data_on_an_overlay_gets_a_warning() {
+fn data_on_an_overlay_gets_a_warning_as_root() {
     let mut cluster = Cluster::founders("overlay", 1, &[]);
     let layers = ["lowerdir", "upperdir", "workdir"].map(|layer| {
         std::fs::create_dir(cluster.dir.join(layer)).unwrap();
         format!("{layer}={}", cluster.dir.join(layer).display())
     });
     let args = ["-t", "overlay", "-o", &layers.join(","), "none"];
-    let Some(mount) = small_disk::mount(&args, &cluster.dir.join("layer")) else {
-        return;
-    };
+    let mount = small_disk::mount(&args, &cluster.dir.join("layer"));
     put_on(&mut cluster.nodes[0], &mount.0);
     let server = with_topic(&mut cluster);
     produce(&server, "t", &numbered("a", 1));

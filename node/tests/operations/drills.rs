@@ -171,17 +171,15 @@ fn of_two_first_nodes_at_most_one_goes_on() {
     says(&live.nodes[ended].log(), &["its cluster is running"]);
 }
 
-#[test]
-fn the_original_rejects_a_new_cluster_also_in_its_first_release() {
-    let Some(old) = crate::upgrade::first_release() else {
-        return;
-    };
-    let mut live = Cluster::founders("drill-old-live", 3, &[]);
+/// The original runs the release `commit`.
+pub(crate) fn rejects_a_new_cluster(commit: &str) {
+    let old = crate::releases::program(commit);
+    let mut live = Cluster::founders(&format!("drill-live-{commit}"), 3, &[]);
     for node in &mut live.nodes {
         node.program.clone_from(&old);
     }
     let server = with_topic(&mut live);
-    let mut drill = Cluster::founders("drill-old-copy", 3, &[]);
+    let mut drill = Cluster::founders(&format!("drill-copy-{commit}"), 3, &[]);
     let copy = &mut drill.nodes[2];
     assert!(live.nodes[2].stop().success());
     std::fs::create_dir(live.dir.join("backup")).unwrap();

@@ -4,7 +4,7 @@ use crate::support::Cluster;
 use std::process::Command;
 
 #[test]
-fn a_purge_deletes_only_inside_the_tree_that_dpkg_works_on() {
+fn a_purge_deletes_only_inside_the_tree_that_dpkg_works_on_as_root() {
     let cluster = Cluster::new("package-root");
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/package/debian/postrm");
     // A script that ignores the tree must not reach this machine's records.
@@ -17,9 +17,6 @@ fn a_purge_deletes_only_inside_the_tree_that_dpkg_works_on() {
         test ! -e plain/var/lib/narad
         sh "$0" purge
         test ! -e /var/lib/narad"#;
-    if crate::small_disk::mount(&["-t", "tmpfs", "none"], &cluster.dir.join("probe")).is_none() {
-        return;
-    }
     let output = Command::new("unshare")
         .args(["--mount", "sh", "-c", trial, script])
         .current_dir(&cluster.dir)

@@ -84,8 +84,8 @@ fn the_service_manager_hears_of_readiness_when_there_is_some_and_of_the_stop() {
     cluster.nodes[1].wait_ready();
 }
 
-/// What systemd says about a unit; `None` where there is no systemd.
-fn verified(unit: &str) -> Option<String> {
+/// What systemd says about a unit.
+fn verified(unit: &str) -> String {
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("unit-{}", std::process::id()));
     std::fs::create_dir_all(&dir).expect("a directory");
     let path = dir.join("narad.service");
@@ -97,19 +97,15 @@ fn verified(unit: &str) -> Option<String> {
         .arg(&path)
         .output();
     std::fs::remove_dir_all(&dir).expect("removed");
-    Some(crate::text(&output.ok()?))
+    crate::text(&output.expect("systemd is installed"))
 }
 
 #[test]
 fn systemd_has_nothing_to_say_about_the_unit() {
-    let Some(told) = verified(UNIT) else {
-        println!("skipped: there is no systemd-analyze");
-        return;
-    };
-    assert_eq!(told, "");
+    assert_eq!(verified(UNIT), "");
     // It would say so if there were something.
     let wrong = UNIT.replace("RestartSec=", "RestartSecs=");
-    let told = verified(&wrong).expect("it runs");
+    let told = verified(&wrong);
     assert!(told.contains("RestartSecs"), "{told}");
 }
 

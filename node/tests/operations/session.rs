@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 #[test]
-fn a_working_day_on_five_nodes_ends_as_planned_and_loses_nothing() {
+fn a_working_day_on_five_nodes_ends_as_planned_and_loses_nothing_as_root() {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/session.sh");
     let output = Command::new(script)
         .env("NARAD", env!("CARGO_BIN_EXE_narad"))
@@ -14,10 +14,6 @@ fn a_working_day_on_five_nodes_ends_as_planned_and_loses_nothing() {
         .expect("bash runs");
     let text = crate::text(&output);
     assert!(output.status.success(), "{text}");
-    if let Some(reason) = text.lines().find(|line| line.contains("skipped:")) {
-        println!("{reason}");
-        return;
-    }
     // Who reads it knows what happened, and in which order.
     let mut told = text.lines().filter(|line| line.contains("  == "));
     for event in [

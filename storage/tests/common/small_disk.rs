@@ -6,7 +6,6 @@
     reason = "each test binary uses its own part"
 )]
 
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -19,41 +18,32 @@ impl Drop for Mount {
     }
 }
 
-/// Creates a file system of `bytes` in the file `image` and mounts it. Returns `None` if this user may not mount, and
-/// writes the reason directly to stderr, which the test harness does not capture.
-pub fn small_disk(image: &Path, at: &Path, bytes: u64) -> Option<Mount> {
+/// Creates a file system of `bytes` in the file `image` and mounts it.
+pub fn small_disk(image: &Path, at: &Path, bytes: u64) -> Mount {
     disk_with_blocks(image, at, bytes, 512)
 }
 
 /// As [`small_disk`], with logical blocks of `block` bytes.
-pub fn disk_with_blocks(image: &Path, at: &Path, bytes: u64, block: u64) -> Option<Mount> {
-    or_not_run(make(image, at, bytes, block, false))
+pub fn disk_with_blocks(image: &Path, at: &Path, bytes: u64, block: u64) -> Mount {
+    required(make(image, at, bytes, block, false))
 }
 
 /// As [`disk_with_blocks`], in the first partition of the disk.
-pub fn partition_with_blocks(image: &Path, at: &Path, bytes: u64, block: u64) -> Option<Mount> {
-    or_not_run(make(image, at, bytes, block, true))
+pub fn partition_with_blocks(image: &Path, at: &Path, bytes: u64, block: u64) -> Mount {
+    required(make(image, at, bytes, block, true))
 }
 
 /// Any other file system, by the arguments of `mount`.
-pub fn mount(args: &[&str], at: &Path) -> Option<Mount> {
+pub fn mount(args: &[&str], at: &Path) -> Mount {
     std::fs::create_dir_all(at).expect("the target directory can be written");
-    or_not_run(run(Command::new("mount").args(args).arg(at)).map(|_| Mount(at.to_path_buf())))
+    required(run(Command::new("mount").args(args).arg(at)).map(|_| Mount(at.to_path_buf())))
 }
 
-fn or_not_run(mounted: Result<Mount, String>) -> Option<Mount> {
-    match mounted {
-        Ok(mount) => Some(mount),
-        Err(reason) => {
-            let test = std::thread::current().name().unwrap_or("a test").to_owned();
-            let mut out = std::io::stderr();
-            let _ = writeln!(
-                out,
-                "NOT RUN: {test}: nothing can be mounted here: {reason}"
-            );
-            None
-        }
-    }
+/// `scripts/nextest.sh` skips tests by their names where it may not mount.
+fn required(mounted: Result<Mount, String>) -> Mount {
+    mounted.unwrap_or_else(|why| {
+        panic!("this test needs root, so its name must end in _as_root: {why}")
+    })
 }
 
 fn make(image: &Path, at: &Path, bytes: u64, block: u64, parted: bool) -> Result<Mount, String> {

@@ -6,15 +6,13 @@ use narad_storage::{AppendError, Log, Options};
 use std::path::Path;
 
 #[test]
-fn a_full_disk_loses_nothing_and_goes_on_when_there_is_room() {
+fn a_full_disk_loses_nothing_and_goes_on_when_there_is_room_as_root() {
     in_temp_dir("full-disk", fill_and_free);
 }
 
 fn fill_and_free(dir: &Path) {
     let at = dir.join("disk");
-    let Some(mount) = crate::small_disk::small_disk(&dir.join("image"), &at, 48 << 20) else {
-        return;
-    };
+    let mount = crate::small_disk::small_disk(&dir.join("image"), &at, 48 << 20);
     let root = mount.0.clone();
     run_in(dir, move |_| async move {
         narad_storage::prepare_executor(&root).await.unwrap();

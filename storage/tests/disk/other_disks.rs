@@ -56,15 +56,13 @@ async fn reopen_and_append(root: &Path, from: u64, to: u64) {
 }
 
 #[test]
-fn a_directory_goes_to_a_disk_with_larger_blocks_and_back() {
+fn a_directory_goes_to_a_disk_with_larger_blocks_and_back_as_root() {
     in_temp_dir("other-disks", move_between_disks);
 }
 
 fn move_between_disks(dir: &Path) {
     let (image, at) = (dir.join("image"), dir.join("disk"));
-    let Some(_mount) = crate::small_disk::disk_with_blocks(&image, &at, 64 << 20, 4096) else {
-        return;
-    };
+    let _mount = crate::small_disk::disk_with_blocks(&image, &at, 64 << 20, 4096);
     run_in(dir, move |root| async move {
         narad_storage::prepare_executor(&at).await.unwrap();
         let mut here = root.join("0");

@@ -161,13 +161,10 @@ fn a_failed_write_stops_raft_and_a_restart_recovers() {
 }
 
 #[test]
-fn a_full_disk_refuses_entries_before_raft_sees_them() {
+fn a_full_disk_refuses_entries_before_raft_sees_them_as_root() {
     let dir = scratch("small-disk");
     let disk = dir.path().join("disk");
-    let Some(mount) = crate::small_disk::small_disk(&dir.path().join("image"), &disk, 48 << 20)
-    else {
-        return;
-    };
+    let mount = crate::small_disk::small_disk(&dir.path().join("image"), &disk, 48 << 20);
     let filler = disk.join("filler");
     let mut cluster = cluster_in(&disk.join("solo-cluster"));
     cluster.snapshot_every = 100_000;

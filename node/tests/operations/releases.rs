@@ -1,4 +1,4 @@
-//! The first release, built from history, beside this one.
+//! Earlier releases, built from history, beside this one. `scripts/outside.sh` runs these tests.
 
 use crate::support::{Cluster, wait_for};
 use crate::{
@@ -6,32 +6,43 @@ use crate::{
     with_topic,
 };
 use std::collections::BTreeSet;
-use std::io::Write;
 use std::process::Command;
 
-pub(crate) fn first_release() -> Option<String> {
-    let built = Command::new(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../scripts/first-release.sh"
-    ))
-    .output()
-    .unwrap();
+pub(crate) const FIRST: &str = "93ab33d";
+pub(crate) const PREVIOUS: &str = "e1ba752";
+
+/// The path of a release's program.
+pub(crate) fn program(commit: &str) -> String {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/release.sh");
+    let built = Command::new(script).arg(commit).output().unwrap();
     assert!(built.status.success(), "{}", text(&built));
-    // Past the test harness: it may say that there is no history.
-    std::io::stderr().write_all(&built.stderr).unwrap();
-    String::from_utf8(built.stdout)
-        .unwrap()
-        .lines()
-        .next()
-        .map(String::from)
+    String::from_utf8(built.stdout).unwrap().trim().to_owned()
 }
 
 #[test]
-fn nodes_are_upgraded_one_by_one_under_load_with_moves_both_ways() {
-    let Some(old) = first_release() else {
-        return;
-    };
-    let mut cluster = Cluster::founders("upgrade", 3, &[]);
+fn nodes_of_the_first_release_are_upgraded_one_by_one_under_load() {
+    upgrade_under_load(FIRST, "stored_times");
+}
+
+#[test]
+fn nodes_of_the_previous_release_are_upgraded_one_by_one_under_load() {
+    upgrade_under_load(PREVIOUS, "alter_without_dead_letter");
+}
+
+#[test]
+fn the_first_release_rejects_a_new_cluster() {
+    crate::drills::rejects_a_new_cluster(FIRST);
+}
+
+#[test]
+fn the_previous_release_rejects_a_new_cluster() {
+    crate::drills::rejects_a_new_cluster(PREVIOUS);
+}
+
+/// Partitions move both ways meanwhile, and old and new commands consume. The old nodes hold `feature` back.
+fn upgrade_under_load(commit: &str, feature: &str) {
+    let old = program(commit);
+    let mut cluster = Cluster::founders(&format!("upgrade-{commit}"), 3, &[]);
     for node in &mut cluster.nodes {
         node.program.clone_from(&old);
     }
@@ -49,7 +60,7 @@ fn nodes_are_upgraded_one_by_one_under_load_with_moves_both_ways() {
         ] {
             says(
                 &ok(&servers, &["cluster", "members"]),
-                &[&format!("{id} holds back"), "stored_times"],
+                &[&format!("{id} holds back"), feature],
             );
             cluster.node(id).program = env!("CARGO_BIN_EXE_narad").to_owned();
             restart(cluster.node(id));
@@ -93,15 +104,11 @@ fn nodes_are_upgraded_one_by_one_under_load_with_moves_both_ways() {
 }
 
 #[test]
-fn a_new_kind_of_entry_waits_for_the_last_old_member() {
-    let Some(old) = first_release() else {
-        return;
-    };
+fn a_new_kind_of_entry_waits_for_the_last_old_member_as_root() {
+    let old = program(FIRST);
     let mut cluster = Cluster::founders("held-back", 3, &[]);
     // Too small for a partition from the start.
-    let Some(_mount) = crate::disks::on_small_disk(cluster.node("n2"), 400 << 20) else {
-        return;
-    };
+    let _mount = crate::disks::on_small_disk(cluster.node("n2"), 400 << 20);
     let new = std::mem::replace(&mut cluster.node("n3").program, old);
     cluster.start_all();
     cluster.wait_ready();

@@ -1,0 +1,18 @@
+#!/usr/bin/env bash
+# usage: scripts/check.sh [PART OF A TEST'S NAME...]
+# Checks a change in a few minutes once target/ is warm: formatting, clippy, and the quick tests. With arguments, the
+# tests whose names contain one of them run instead of the quick ones.
+set -Eeuo pipefail
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+[[ "${1:-}" != -* ]] || no_arguments "$@"
+cd "$ROOT"
+exec </dev/null
+
+ensure_build_tools fmt clippy
+step "format" cargo fmt --all --check
+step "clippy" cargo clippy --workspace --all-targets --locked -- -D warnings
+if (($#)); then
+  step "tests" scripts/nextest.sh default "$@"
+else
+  step "quick tests" scripts/nextest.sh quick
+fi

@@ -1,0 +1,30 @@
+#!/usr/bin/env bash
+# usage: scripts/nextest.sh PROFILE [ARGS OF cargo nextest run]
+# Runs the tests of a profile of .config/nextest.toml, each in a process of its own. Installs what they need. Tests that
+# this machine does not allow are counted as skipped.
+set -Eeuo pipefail
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+(($#)) || wrong_usage "name a profile: quick, default or releases"
+NEXTEST_VERSION=0.9.143
+cd "$ROOT"
+
+ensure_build_tools
+ensure_packages ip=iproute2 jq=jq losetup=mount mkfs.ext4=e2fsprogs mkfs.xfs=xfsprogs script=bsdutils \
+  capnp=capnproto openssl=openssl systemd-analyze=systemd
+export PATH="$PATH:$TARGET_DIR/tools/bin"
+if ! cargo nextest --version >/dev/null 2>&1; then
+  say "installing cargo-nextest into $TARGET_DIR/tools"
+  # Unoptimised, it is built in a third of the time, and it only starts processes.
+  cargo install --locked --debug --root "$TARGET_DIR/tools" "cargo-nextest@$NEXTEST_VERSION" </dev/null >&2
+fi
+
+allowed='all()'
+skip() {
+  say "skipping $1: $2"
+  allowed+=" - ($1)"
+}
+may_mount || skip 'test(/_as_root$/)' "they need root, loop devices and namespaces"
+may_run_chaos || skip 'binary(chaos) & test(/^(cases|disk|found|limits)::/)' "they need root, FUSE and TUN"
+grep -qw xfs /proc/filesystems || modprobe -qn xfs 2>/dev/null || skip 'test(its_clones)' "this kernel has no XFS"
+
+RUST_BACKTRACE=1 exec cargo nextest run --workspace --locked --profile "$1" --filterset "$allowed" "${@:2}"

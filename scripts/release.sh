@@ -1,0 +1,29 @@
+#!/usr/bin/env bash
+# usage: scripts/release.sh COMMIT
+# Builds an earlier release from history and prints the path of its program. Its sources stay beside it, in `source`.
+set -Eeuo pipefail
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+[[ "${1:-}" =~ ^[0-9a-f]{7,40}$ ]] || wrong_usage "name a commit"
+BUILD="$(realpath -m "$TARGET_DIR")"
+PLACE="$BUILD/releases/$1"
+
+mkdir -p "$PLACE"
+exec 9>"$PLACE/lock"
+flock 9
+if [[ ! -x "$PLACE/narad" ]]; then
+  has_commit "$1" || die "commit $1 is not in this clone" "git fetch --unshallow"
+  mkdir -p "$PLACE/source"
+  git -C "$ROOT" archive "$1" | tar -x -C "$PLACE/source"
+  cd "$PLACE/source"
+  # Its own sources and lock file. With today's profile and build directory, it reuses the dependencies that are built
+  # already. Its own crates are not optimised, which would take longer than the tests that use them.
+  sed -i '/^\[profile\.dev\]/,$d' Cargo.toml
+  sed -n '/^\[profile\.dev\]/,$ { /^narad/!p }' "$ROOT/Cargo.toml" >>Cargo.toml
+  for crate in narad narad-core narad-storage narad-wire narad-schema; do echo "$crate.debug = false"; done >>Cargo.toml
+  CARGO_INCREMENTAL=0 CARGO_BUILD_BUILD_DIR="$BUILD" \
+    cargo build --quiet --locked --workspace --bin narad --target-dir "$PLACE/target" >&2
+  cp "$PLACE/target/debug/narad" "$PLACE/narad.new"
+  mv "$PLACE/narad.new" "$PLACE/narad"
+  rm -rf -- "$PLACE/target"
+fi
+printf '%s\n' "$PLACE/narad"
