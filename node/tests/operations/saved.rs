@@ -32,7 +32,7 @@ fn write() {
         "topic create dead --partitions 1",
         "topic create t --partitions 1 --max-deliveries 5 --dead-letter dead --visibility-ms 7s",
         "topic create child --parent t",
-        "topic create later --parent t --delay-ms 1s",
+        "topic create later --parent t --delay 1s",
     ] {
         ok(&server, &command.split(' ').collect::<Vec<_>>());
     }
