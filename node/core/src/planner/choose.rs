@@ -148,10 +148,13 @@ pub(super) struct Chosen {
     pub(super) steps: Vec<Step>,
     /// The number of partitions that must move beyond these steps, and their known bytes.
     pub(super) more: (usize, u64),
+    /// A draining node is stuck, and balance steps may have taken the room that it needs.
+    pub(super) may_block_drain: bool,
 }
 
-/// Chooses up to `max_steps` steps and applies them to `view`.
-pub(super) fn choose(view: &mut View<'_>, max_steps: usize) -> Chosen {
+/// Chooses up to `max_steps` steps and applies them to `view`. With `drains_first`, no balance step
+/// is chosen until every draining node is empty or stuck.
+pub(super) fn choose(view: &mut View<'_>, max_steps: usize, drains_first: bool) -> Chosen {
     let unplaceable = remove_unplaceable(view);
     let Some(mut shares) = Shares::new(view) else {
         return Chosen::default();
@@ -172,6 +175,9 @@ pub(super) fn choose(view: &mut View<'_>, max_steps: usize) -> Chosen {
             break;
         }
         sources.sort_by_key(|n| view.receives[*n]);
+        if drains_first && !view.receives[sources[0]] {
+            sources.retain(|n| !view.receives[*n]);
+        }
         for source in sources {
             if full(&shares, &steps) {
                 break;
@@ -197,7 +203,13 @@ pub(super) fn choose(view: &mut View<'_>, max_steps: usize) -> Chosen {
     }
     note_stuck(view, &shares, &stuck, unplaceable);
     swap_targets(view, &mut steps);
-    Chosen { steps, more }
+    let may_block_drain = (0..view.nodes.len()).any(|n| stuck[n] && !view.receives[n])
+        && steps.iter().any(|step| view.receives[step.item.owner]);
+    Chosen {
+        steps,
+        more,
+        may_block_drain,
+    }
 }
 
 /// Removes the partitions of draining nodes that fit nowhere, so that shares count only partitions

@@ -261,7 +261,13 @@ pub fn plan_up_to(
         view.note(PlanNote::Paused);
         Vec::new()
     } else {
-        let chosen = choose::choose(&mut view, max_steps.min(PLAN_STEPS_MAX));
+        let max_steps = max_steps.min(PLAN_STEPS_MAX);
+        // Balance normally shares the pass with drains, so that it can use their spare slots.
+        let mut chosen = choose::choose(&mut view, max_steps, false);
+        if chosen.may_block_drain {
+            view = View::new(state, disks);
+            chosen = choose::choose(&mut view, max_steps, true);
+        }
         (plan.more, plan.more_bytes) = chosen.more;
         chosen.steps
     };

@@ -195,6 +195,17 @@ fn a_draining_node_is_emptied_above_a_ceiling_and_balance_follows() {
 }
 
 #[test]
+fn a_balance_step_does_not_take_the_room_that_a_drain_needs() {
+    // n3 has room for two partitions: those of the draining n4, not the surplus of n2.
+    let parts = [(2, 1), (2, 1), (2, 1), (4, 1), (4, 1)];
+    let (mut world, reports) = sized(4, &parts, &[(1, 0), (2, 0), (3, 2), (4, 0)]);
+    world.done(drain(4, true));
+    let plan = whole_on(&world.state, &reports);
+    let reasons: Vec<_> = plan.steps.iter().map(|step| step.reason).collect();
+    assert_eq!(reasons, [MoveReason::Drain; 2]);
+}
+
+#[test]
 fn unplaceable_partitions_do_not_unbalance_the_receivers() {
     let parts = [(1, 900), (1, 900), (2, 1), (2, 1), (2, 1), (3, 1)];
     let (mut world, reports) = sized(3, &parts, &[(1, 0), (2, 20), (3, 20)]);
