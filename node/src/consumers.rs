@@ -12,11 +12,11 @@ use crate::consumers::handed::Handed;
 use crate::consumers::hedge::first_of;
 use crate::consumers::polls::{Poll, Polls};
 use crate::messages::{Delivered, ShardRequest};
+use crate::shard::Shard;
 use crate::shard::limits::{
     PEER_CALL_MS, REMOTE_HURRY_MS, REMOTE_NOW_MS, REMOTE_PARK_MS, REMOTE_POLLS_MAX,
 };
 use crate::shard::peers::{self, RemoteConsume};
-use crate::shard::shard::Shard;
 use crate::task;
 use futures::future::Either;
 use futures::stream::{FuturesUnordered, StreamExt};

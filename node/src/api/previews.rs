@@ -57,7 +57,7 @@ fn related(state: &MetaState, topic: &Topic) -> Vec<TopicId> {
             || [topic.parent.as_ref(), dead_letter].contains(&Some(&other.name))
             || sends_to.is_some_and(|to| *to == topic.name || Some(to) == dead_letter)
     };
-    crate::shard::describe::by_name(state)
+    crate::shard::upkeep::describe::by_name(state)
         .filter(|other| is_related(other))
         .map(|other| other.id)
         .collect()

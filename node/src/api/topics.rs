@@ -4,7 +4,7 @@ use super::Api;
 use crate::faults::{self, refusal};
 use crate::lookup::lookup;
 use crate::messages::ReplayRange;
-use crate::shard::describe::{Sources, bare_view, by_name, view};
+use crate::shard::upkeep::describe::{Sources, bare_view, by_name, view};
 use futures::StreamExt;
 use narad_core::access::{AccessChange, Operation};
 use narad_core::features::Feature;

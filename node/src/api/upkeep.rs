@@ -3,8 +3,8 @@
 use super::Api;
 use crate::lookup::lookup;
 use crate::messages::ShardRequest;
-use crate::shard::describe::local_stats;
 use crate::shard::produce::Placed;
+use crate::shard::upkeep::describe::local_stats;
 use narad_core::access::Operation;
 use narad_core::retention::Retention;
 use narad_wire::error::{ErrorCode, WireFault};

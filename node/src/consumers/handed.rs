@@ -10,9 +10,9 @@
 //! that has read it does; those leases end by their time.
 
 use crate::messages::{Delivered, LeaseRef, Settle, ShardRequest};
+use crate::shard::Shard;
 use crate::shard::limits::PEER_CALL_MS;
 use crate::shard::peers;
-use crate::shard::shard::Shard;
 use crate::task;
 use narad_core::ids::TopicId;
 use narad_core::meta::Member;

@@ -7,9 +7,9 @@
 use crate::faults;
 use crate::lookup::{lookup_for, short_barrier};
 use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle, ShardRequest};
+use crate::shard::Shard;
 use crate::shard::limits::{PEER_APPEND_MS, PEER_CALL_MS};
 use crate::shard::peers::{self};
-use crate::shard::shard::Shard;
 use futures::future::join_all;
 use narad_core::ids::{PartitionKey, ShardIndex};
 use narad_core::meta::{Member, Topic};

@@ -3,7 +3,7 @@
 use crate::api::Api;
 use crate::consumers::Router;
 use crate::messages::ControlRequest;
-use crate::shard::shard::Shard;
+use crate::shard::Shard;
 use glommio::net::{TcpListener, TcpStream};
 use narad_wire::rpc::{Door, Line};
 use std::os::fd::{AsRawFd as _, BorrowedFd};

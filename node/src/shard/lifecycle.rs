@@ -6,10 +6,11 @@
 
 use crate::context::NodeContext;
 use crate::messages::ShardRequest;
+use crate::shard::Shard;
 use crate::shard::limits::STOP_GRACE_MS;
-use crate::shard::shard::Shard;
-use crate::shard::wals::Dispatchers;
-use crate::shard::{reconcile, requests, ticks, upkeep};
+use crate::shard::produce::wals::Dispatchers;
+use crate::shard::requests;
+use crate::shard::upkeep::{idle_logs, reconcile, scrub, timers};
 use narad_core::ids::ShardIndex;
 use narad_storage::{Options, StorageError};
 use narad_wire::rpc::Door;
@@ -72,12 +73,12 @@ pub(crate) async fn open(
 pub(crate) async fn run(shard: Rc<Shard>, requests: mpsc::Receiver<ShardRequest>) {
     let background = [
         glommio::spawn_local(reconcile::run(shard.clone())),
-        glommio::spawn_local(ticks::flush_frontiers(shard.clone())),
-        glommio::spawn_local(ticks::tick_sources(shard.clone())),
-        glommio::spawn_local(ticks::retain(shard.clone())),
-        glommio::spawn_local(upkeep::trim_idle(shard.clone())),
-        glommio::spawn_local(upkeep::bound_files(shard.clone())),
-        glommio::spawn_local(upkeep::scrub(shard.clone())),
+        glommio::spawn_local(timers::flush_frontiers(shard.clone())),
+        glommio::spawn_local(timers::tick_sources(shard.clone())),
+        glommio::spawn_local(timers::retain(shard.clone())),
+        glommio::spawn_local(idle_logs::trim_idle(shard.clone())),
+        glommio::spawn_local(idle_logs::bound_files(shard.clone())),
+        glommio::spawn_local(scrub::scrub(shard.clone())),
     ];
     shard.dispatchers.start(&shard);
     requests::serve(shard.clone(), requests).await;

@@ -1,45 +1,29 @@
-//! The data plane of one shard executor: its partitions, its ingress WAL and dispatcher, and the
-//! owner's side of copy sessions.
+//! The data plane of one shard executor: its partitions, its ingress WAL and the source side of
+//! moves.
 //!
-//! What this module keeps true: a partition is touched by its shard only, so freeze, append and
-//! capture exclude each other without locks; everything acknowledged is durable; what this node
-//! does not own any more is saved before it goes.
+//! `produce` takes records in, `deliver` hands them to consumers and child topics, `moves` hands
+//! partitions to other nodes, and `upkeep` runs the background work and reports on the partitions.
+//!
+//! The files at this level are shared by all four. `state` and `partition` define the two types
+//! that the groups add methods to. `lifecycle` starts and stops the shard, `open` opens and closes
+//! logs, `requests` serves the other executors, and `peers` calls other nodes. `limits` and
+//! `budgets` hold the bounds.
+//!
+//! Invariants: only its own shard touches a partition, so freeze, append and capture exclude each
+//! other without locks; every acknowledged record is durable; a copy that this node does not own
+//! any more is salvaged before it is deleted.
 
-mod backup;
-mod children;
-mod dead_letter;
-mod depth;
-pub(crate) mod describe;
-pub(crate) mod direct;
-mod dispatcher;
-mod feeder;
-mod health;
-mod incoming;
-mod ingress;
-mod leasing;
+mod budgets;
+pub(crate) mod deliver;
 pub(crate) mod lifecycle;
 pub(crate) mod limits;
+mod moves;
 mod open;
 pub(crate) mod partition;
 pub(crate) mod peers;
 pub(crate) mod produce;
-mod rate;
-mod reconcile;
 mod requests;
-mod retire;
-mod session;
-#[expect(
-    clippy::module_inception,
-    reason = "the module is the data plane, the file its state"
-)]
-pub(crate) mod shard;
-pub(crate) mod standstill;
-mod steering;
-mod ticks;
-mod times;
-mod trim;
-mod unread;
-mod unwritten;
-mod upkeep;
-mod wal_send;
-mod wals;
+mod state;
+pub(crate) mod upkeep;
+
+pub(crate) use state::Shard;

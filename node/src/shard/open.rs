@@ -8,7 +8,7 @@ use crate::clock::mono_ms;
 use crate::faults;
 use crate::shard::limits::{OPEN_WAIT_MS, RECONCILE_RETRY_MS};
 use crate::shard::partition::Partition;
-use crate::shard::shard::{Shard, Slot, SlotState};
+use crate::shard::state::{Shard, Slot, SlotState};
 use crate::task;
 use futures::future::Either;
 use narad_core::ids::{CopyId, MoveId, PartitionKey};
@@ -196,7 +196,7 @@ impl Shard {
             tracing::info!(%copy, "log made");
             log
         };
-        if super::children::converge_cursors(&self.ctx.state(), &log) {
+        if crate::shard::deliver::children::converge_cursors(&self.ctx.state(), &log) {
             log.persist_meta()
                 .await
                 .map_err(|error| faults::open_failed(copy, &error.to_string()))?;

@@ -9,11 +9,11 @@ use crate::clock::{mono_ms, wall_ms};
 use crate::context::NodeContext;
 use crate::faults;
 use crate::messages::{Figures, ReplayBatch, ReplayRange, Sequenced, Unappended};
-use crate::shard::rate::RateMeter;
-use crate::shard::reconcile::Due;
-use crate::shard::session::Sessions;
-use crate::shard::unread::Unread;
-use crate::shard::unwritten::Unwritten;
+use crate::shard::deliver::dirty_frontier::Unwritten;
+use crate::shard::deliver::read_failures::Unread;
+use crate::shard::moves::session::Sessions;
+use crate::shard::moves::write_rate::RateMeter;
+use crate::shard::upkeep::reconcile::Due;
 use narad_core::dispatch::is_new;
 use narad_core::ids::{CopyId, Offset, Origin, PartitionKey, RaftIndex, WalId, WallMs};
 use narad_core::leases::{LeaseTable, Run};
@@ -55,7 +55,7 @@ pub(crate) struct Partition {
     pub(crate) sessions: RefCell<Sessions>,
     pub(crate) writes: Rc<RefCell<RateMeter>>,
     pub(crate) wakes: Wakes,
-    pub(super) feeders: super::children::Feeders,
+    pub(super) feeders: crate::shard::deliver::children::Feeders,
     /// A frontier that acks have moved.
     pub(crate) unwritten: Unwritten,
     /// Records acked above the frontier when a write was last asked for.

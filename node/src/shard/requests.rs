@@ -7,9 +7,9 @@
 
 use crate::faults;
 use crate::messages::{LocalCopies, ReplayRange, ShardRequest};
+use crate::shard::Shard;
 use crate::shard::limits::{FLIP_WAIT_MS, MOVE_WAIT_MS, PARKED_MAX, SHARD_TASKS_MAX};
 use crate::shard::partition::Partition;
-use crate::shard::shard::Shard;
 use crate::task;
 use narad_core::ids::{CopyId, MoveId, PartitionKey};
 use narad_core::meta::MetaState;
@@ -197,7 +197,7 @@ impl Shard {
                 local_only,
                 answer,
             } => {
-                let wanted = crate::shard::leasing::Wanted {
+                let wanted = crate::shard::deliver::leasing::Wanted {
                     topic,
                     max_records,
                     max_bytes,
@@ -238,7 +238,7 @@ impl Shard {
                 answer,
             } => match self.open_for_move(key, move_id).await {
                 Ok(_) if self.backups.get() > 0 => {
-                    drop(answer.send(Err(super::backup::under_way())))
+                    drop(answer.send(Err(crate::shard::upkeep::backup::under_way())))
                 }
                 Ok(partition) => partition.open_copy(epoch, move_id, target, answer),
                 Err(fault) => drop(answer.send(Err(fault))),

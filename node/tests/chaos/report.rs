@@ -99,7 +99,7 @@ fn every_failpoint_has_its_row() {
     let quoted = |source: &'static str| source.split('"').skip(1).step_by(2);
     let shard = [
         include_str!("../../src/shard/requests.rs"),
-        include_str!("../../src/shard/retire.rs"),
+        include_str!("../../src/shard/moves/retire.rs"),
     ];
     let names: std::collections::BTreeSet<_> = quoted(include_str!("../../src/failpoint/steps.rs"))
         .filter(|text| text.chars().all(|c| c.is_ascii_lowercase() || c == '_'))

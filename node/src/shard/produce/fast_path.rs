@@ -5,10 +5,10 @@
 //! back untouched.
 
 use crate::clock::wall_ms;
+use crate::shard::Shard;
 use crate::shard::limits::PUT_BYTES;
-use crate::shard::produce::{Placed, count};
-use crate::shard::shard::Shard;
-use crate::shard::times;
+use crate::shard::produce::placement::{Placed, count};
+use crate::shard::produce::timestamps;
 use narad_core::ids::{PartitionIndex, PartitionKey};
 use narad_core::meta::Topic;
 use narad_core::routing::{Route, Wish};
@@ -64,7 +64,7 @@ fn place(
 ) -> Option<Rc<crate::shard::partition::Partition>> {
     let state = shard.ctx.state();
     let topic = state.topics.get(state.names.get(name)?)?;
-    super::children::check_produce(&state, topic).ok()?;
+    crate::shard::deliver::children::check_produce(&state, topic).ok()?;
     let bytes = batch.bytes();
     if bytes > PUT_BYTES || batch.largest() > topic.settings.max_record_bytes as usize {
         return None;
@@ -72,7 +72,7 @@ fn place(
     let ((earliest, latest), now) = (batch.times(), wall_ms());
     if ![earliest, latest]
         .iter()
-        .all(|time| times::fits(*time, &topic.settings, now))
+        .all(|time| timestamps::fits(*time, &topic.settings, now))
     {
         return None;
     }

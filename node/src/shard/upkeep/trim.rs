@@ -1,14 +1,14 @@
 //! Giving back the space of acknowledged records.
 
-use super::shard::Shard;
 use crate::faults;
+use crate::shard::Shard;
 use narad_core::fanout;
 use narad_core::ids::TopicId;
 use narad_wire::error::WireFault;
 
 impl Shard {
     /// Answers the records and bytes that went. What a child still lacks stays, however full the disk is.
-    pub(super) async fn trim(&self, topic: TopicId) -> Result<(u64, u64), WireFault> {
+    pub(in crate::shard) async fn trim(&self, topic: TopicId) -> Result<(u64, u64), WireFault> {
         let (mut records, mut bytes) = (0, 0);
         for partition in self
             .open_of_topic(topic)

@@ -1,8 +1,8 @@
 //! A shard's part in a backup: while it holds, nothing is deleted from its logs and no copy session opens.
 
-use super::shard::Shard;
 use crate::faults;
 use crate::messages::{Answer, Files, Held};
+use crate::shard::Shard;
 use crate::shard::partition::Partition;
 use narad_core::ids::Offset;
 use narad_core::reclaim::has_log;
@@ -10,7 +10,7 @@ use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
 use tokio::sync::{mpsc, oneshot};
 
-pub(super) fn under_way() -> WireFault {
+pub(in crate::shard) fn under_way() -> WireFault {
     WireFault::new(ErrorCode::Busy, "the owner is making a backup")
         .hint("the move begins when that is done")
         .retry_after_ms(1_000)
@@ -18,7 +18,7 @@ pub(super) fn under_way() -> WireFault {
 
 impl Shard {
     /// Holds until the answer is dropped.
-    pub(super) async fn hold(&self, answer: Answer<Result<Held, WireFault>>) {
+    pub(in crate::shard) async fn hold(&self, answer: Answer<Result<Held, WireFault>>) {
         self.backups.update(|count| count + 1);
         self.holding(answer).await;
         self.backups.update(|count| count - 1);

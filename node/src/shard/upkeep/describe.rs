@@ -5,9 +5,9 @@
 
 use crate::context::NodeContext;
 use crate::messages::{PartitionStat, ShardRequest};
+use crate::shard::Shard;
 use crate::shard::limits::PEER_STATS_MS;
 use crate::shard::peers;
-use crate::shard::shard::Shard;
 use futures::future::join_all;
 use narad_core::fanout::Lag;
 use narad_core::ids::{CopyId, Epoch, NodeId, PartitionIndex, PartitionKey, TopicId};

@@ -7,8 +7,8 @@
 
 use crate::failpoint::steps;
 use crate::faults;
+use crate::shard::Shard;
 use crate::shard::limits::{PEER_CALL_MS, RECONCILE_RETRY_MS, SALVAGE_BYTES, SALVAGE_RECORDS};
-use crate::shard::shard::Shard;
 use narad_core::ids::{CopyId, Epoch, Offset, PartitionKey};
 use narad_core::manifest::InstallMark;
 use narad_core::meta::EpochEnd;

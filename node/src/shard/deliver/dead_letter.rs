@@ -5,9 +5,9 @@
 //! While that topic is missing, spent records are parked, and a task moves them once there is one.
 
 use crate::clock::mono_ms;
+use crate::shard::Shard;
 use crate::shard::limits::{DEAD_LETTER_BATCH, PUT_BYTES, RECONCILE_RETRY_MS, SALVAGE_BYTES};
 use crate::shard::partition::Partition;
-use crate::shard::shard::Shard;
 use crate::task;
 use narad_core::defaults::RECORD_MAX_BYTES;
 use narad_core::ids::Offset;

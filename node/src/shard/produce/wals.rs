@@ -5,10 +5,10 @@
 //! WAL there is never more than one that is open.
 
 use crate::context::NodeContext;
-use crate::shard::dispatcher::Dispatcher;
+use crate::shard::Shard;
 use crate::shard::lifecycle::ShardError;
 use crate::shard::limits::WAL_REPAIR_MS;
-use crate::shard::shard::Shard;
+use crate::shard::produce::dispatcher::Dispatcher;
 use narad_core::defaults::WAL_CAP_PERCENT;
 use narad_core::ids::{MonoMs, NodeId, ShardIndex, WalSeq};
 use narad_storage::{StorageError, Wal, WalOptions};
@@ -195,7 +195,7 @@ impl Dispatchers {
     }
 
     /// All dispatchers, as they run now.
-    pub(super) fn current(&self) -> Vec<Rc<Dispatcher>> {
+    pub(in crate::shard) fn current(&self) -> Vec<Rc<Dispatcher>> {
         self.all
             .iter()
             .map(|running| running.borrow().dispatcher.clone())

@@ -2,8 +2,8 @@
 
 use crate::clock::mono_ms;
 use crate::faults;
+use crate::shard::Shard;
 use crate::shard::partition::Partition;
-use crate::shard::shard::Shard;
 use narad_core::ids::{MoveId, PartitionIndex, PartitionKey};
 use narad_core::meta::{MetaState, Topic};
 use narad_core::moves::Steer;
@@ -12,7 +12,7 @@ use narad_wire::error::WireFault;
 
 impl Partition {
     /// Steers as the target of this session asks, if a sibling can take the records.
-    pub(super) fn steer(&self, move_id: MoveId, steer: Steer) {
+    pub(in crate::shard) fn steer(&self, move_id: MoveId, steer: Steer) {
         if self.source.borrow().in_session(move_id).is_err() {
             return;
         }
@@ -40,7 +40,7 @@ impl Partition {
         }
     }
 
-    pub(super) fn end_steering(&self) {
+    pub(in crate::shard) fn end_steering(&self) {
         let (state, ended) = (self.ctx.state(), self.key());
         // Also of moves that ended before they had a session.
         self.ctx.steered.table().retain(|key, _| {
@@ -49,7 +49,7 @@ impl Partition {
     }
 
     /// Dispatched records are durable where they are, so they can wait for the flip.
-    pub(super) fn check_unsteered(&self) -> Result<(), WireFault> {
+    pub(in crate::shard) fn check_unsteered(&self) -> Result<(), WireFault> {
         let steered = self
             .source
             .borrow()
@@ -63,7 +63,7 @@ impl Partition {
 
 impl Shard {
     /// Where a record goes, or a batch of `bytes` without keys. Only partitions that are `usable` are appended to.
-    pub(super) fn route_one(
+    pub(in crate::shard) fn route_one(
         &self,
         state: &MetaState,
         topic: &Topic,

@@ -3,15 +3,15 @@
 //! What this file keeps true: the cursor moves only after a whole batch is durable in the child; no batch begins under
 //! a freeze, so a capture knows the stream of all that was sent; without records a feeder sets no timer.
 
-use super::limits::{
-    DELAY_LOOK_MS, DELAY_STEP_MS, FEED_BYTES, FEED_LINGER_MS, FEED_RECORDS, FEED_RECORDS_MIN,
-    FEED_SENDS_MAX, RECONCILE_RETRY_MS,
-};
-use super::partition::Partition;
-use super::shard::Shard;
 use crate::clock::wall_ms;
 use crate::faults;
 use crate::metrics::ChildLabel;
+use crate::shard::Shard;
+use crate::shard::limits::{
+    DELAY_LOOK_MS, DELAY_STEP_MS, FEED_BYTES, FEED_LINGER_MS, FEED_RECORDS, FEED_RECORDS_MIN,
+    FEED_SENDS_MAX, RECONCILE_RETRY_MS,
+};
+use crate::shard::partition::Partition;
 use futures::{StreamExt, future::select, stream};
 use glommio::timer::sleep;
 use narad_core::fanout::{self, Cursor, Schedule, Spread};

@@ -4,8 +4,8 @@
 //! applied; every change of the metadata is looked at, and everything again from time to time. A change
 //! costs what it touches, however many partitions there are.
 
+use crate::shard::Shard;
 use crate::shard::limits::{RECONCILE_REST, RECONCILE_RETRY_MS, RECONCILE_TICK_MS};
-use crate::shard::shard::Shard;
 use futures::FutureExt;
 use narad_core::ids::PartitionKey;
 use narad_core::meta::MetaState;

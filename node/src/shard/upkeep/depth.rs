@@ -1,9 +1,9 @@
 //! What a shard adds to the metrics of each topic. Nothing is done until somebody reads them.
 
-use super::partition::Partition;
-use super::shard::Shard;
 use crate::clock::{mono_ms, wall_ms};
 use crate::metrics::Depth;
+use crate::shard::Shard;
+use crate::shard::partition::Partition;
 use narad_core::ids::TopicId;
 use narad_core::leases::Run;
 use narad_core::retention::Retention;
@@ -57,7 +57,7 @@ impl Partition {
 }
 
 impl Shard {
-    pub(super) async fn depths(&self) -> Vec<(TopicId, Depth)> {
+    pub(in crate::shard) async fn depths(&self) -> Vec<(TopicId, Depth)> {
         for (topic, flow) in self.flows.borrow().iter() {
             self.ctx.metrics.topics.count(*topic, flow);
         }

@@ -5,10 +5,10 @@
 
 use crate::faults;
 use crate::messages::{Sequenced, ShardRequest};
-use crate::shard::dispatcher::Dispatcher;
+use crate::shard::Shard;
 use crate::shard::limits::PEER_APPEND_MS;
 use crate::shard::peers;
-use crate::shard::shard::Shard;
+use crate::shard::produce::dispatcher::Dispatcher;
 use narad_core::dispatch::SendEnd;
 use narad_core::ids::{CopyId, Epoch, NodeId, Offset, PartitionKey, WalId, WalSeq};
 use narad_storage::{Record, RecordRef};
@@ -77,7 +77,7 @@ pub(crate) async fn send(dispatcher: &Dispatcher, shard: &Rc<Shard>, batch: Batc
 
 impl Shard {
     /// Appends records of one origin at a partition's owner, which drops those that it has: (end, duplicates).
-    pub(super) async fn append_at(
+    pub(in crate::shard) async fn append_at(
         &self,
         owner: &NodeId,
         copy: CopyId,

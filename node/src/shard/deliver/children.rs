@@ -2,11 +2,11 @@
 //!
 //! What this file keeps true: feeders follow the applied metadata and end with their partition.
 
-use super::feeder::{self, Progress};
-use super::limits::{FEEDS_MAX, FEEDS_PER_CHILD};
-use super::partition::Partition;
-use super::shard::Shard;
 use crate::clock::wall_ms;
+use crate::shard::Shard;
+use crate::shard::deliver::feeder::{self, Progress};
+use crate::shard::limits::{FEEDS_MAX, FEEDS_PER_CHILD};
+use crate::shard::partition::Partition;
 use crate::task;
 use futures::FutureExt;
 use futures::future::{AbortHandle, abortable};
@@ -21,10 +21,10 @@ use std::rc::{Rc, Weak};
 use tokio::sync::Semaphore;
 
 /// The feeders of one partition.
-pub(super) type Feeders = RefCell<BTreeMap<AttachEpoch, Running>>;
+pub(in crate::shard) type Feeders = RefCell<BTreeMap<AttachEpoch, Running>>;
 
 /// A feeder, which ends when this is dropped.
-pub(super) struct Running {
+pub(in crate::shard) struct Running {
     progress: Rc<Progress>,
     stop: AbortHandle,
 }
@@ -36,13 +36,13 @@ impl Drop for Running {
 }
 
 /// Bounds the batches that a shard has on their way to children.
-pub(super) struct FeedRoom {
-    pub(super) all: Semaphore,
+pub(in crate::shard) struct FeedRoom {
+    pub(in crate::shard) all: Semaphore,
     by_child: RefCell<HashMap<TopicId, Weak<Semaphore>>>,
 }
 
 impl FeedRoom {
-    pub(super) fn new() -> Self {
+    pub(in crate::shard) fn new() -> Self {
         Self {
             all: Semaphore::new(FEEDS_MAX),
             by_child: RefCell::default(),
@@ -50,7 +50,7 @@ impl FeedRoom {
     }
 
     /// One child's share.
-    pub(super) fn of(&self, child: TopicId) -> Rc<Semaphore> {
+    pub(in crate::shard) fn of(&self, child: TopicId) -> Rc<Semaphore> {
         let mut rooms = self.by_child.borrow_mut();
         rooms
             .get(&child)
@@ -65,7 +65,7 @@ impl FeedRoom {
 }
 
 /// Refuses clients' records for a delay child.
-pub(super) fn check_produce(state: &MetaState, topic: &Topic) -> Result<(), WireFault> {
+pub(in crate::shard) fn check_produce(state: &MetaState, topic: &Topic) -> Result<(), WireFault> {
     match state.feeding(topic) {
         Some((parent, child)) if child.delay_ms > 0 => {
             let message = format!(
@@ -81,7 +81,7 @@ pub(super) fn check_produce(state: &MetaState, topic: &Topic) -> Result<(), Wire
 
 /// Gives a log the cursors that it should have. Says whether it ends below a child's beginning, as a restored one may:
 /// then they must be durable before anything is appended.
-pub(super) fn converge_cursors(state: &MetaState, log: &Log) -> bool {
+pub(in crate::shard) fn converge_cursors(state: &MetaState, log: &Log) -> bool {
     let key = log.copy().key;
     let children = state.children(key.topic);
     log.set_cursors(fanout::converge(
@@ -97,7 +97,7 @@ pub(super) fn converge_cursors(state: &MetaState, log: &Log) -> bool {
 
 impl Shard {
     /// Runs one feeder for each child of an open partition.
-    pub(super) fn feed_children(self: &Rc<Self>, partition: &Rc<Partition>) {
+    pub(in crate::shard) fn feed_children(self: &Rc<Self>, partition: &Rc<Partition>) {
         let state = self.ctx.state();
         let children = state.children(partition.key().topic);
         if partition
@@ -129,7 +129,7 @@ impl Shard {
 
 impl Partition {
     /// How far each child is behind, where its beginning is known.
-    pub(super) fn lags(&self) -> Vec<Lag> {
+    pub(in crate::shard) fn lags(&self) -> Vec<Lag> {
         let lag = |(epoch, running): (&AttachEpoch, &Running)| {
             let next = self.log.cursor(*epoch)?.next;
             Some(Lag {
@@ -148,7 +148,7 @@ impl Partition {
     }
 
     /// Keeps retention away from what children lack, while the disk has room.
-    pub(super) async fn hold_for_children(
+    pub(in crate::shard) async fn hold_for_children(
         &self,
         topic: &Topic,
     ) -> Result<Option<Pin>, StorageError> {
@@ -163,7 +163,7 @@ impl Partition {
     }
 
     /// Has feeders that wait for a delay look at what retention has taken.
-    pub(super) fn wake_feeders(&self) {
+    pub(in crate::shard) fn wake_feeders(&self) {
         self.feeders
             .borrow()
             .values()

@@ -3,16 +3,12 @@
 //! What this file keeps true: an idle shard writes nothing; a frontier that changed is on the disk
 //! well within the promised time; one slow disk operation of a partition delays no other's.
 
+use crate::shard::Shard;
 use crate::shard::limits::{FLUSHES_AT_ONCE, FRONTIER_FLUSH_MS, RETENTION_TICK_MS, SOURCE_TICK_MS};
-use crate::shard::shard::Shard;
+use crate::shard::upkeep::pause;
 use futures::stream::{self, StreamExt};
 use narad_storage::StorageError;
 use std::rc::Rc;
-use std::time::Duration;
-
-async fn pause(ms: u64) {
-    glommio::timer::sleep(Duration::from_millis(ms)).await;
-}
 
 /// Writes frontiers that acks have moved.
 pub(crate) async fn flush_frontiers(shard: Rc<Shard>) {

@@ -6,11 +6,11 @@
 //! that hangs delays no other.
 
 use crate::clock::mono_ms;
+use crate::shard::Shard;
 use crate::shard::limits::{
     AGES_MAX, DISPATCH_READ_BYTES, DISPATCH_WINDOW_BYTES, PARK_SLICE_MS, WAL_CHECKPOINT_MS,
 };
-use crate::shard::shard::Shard;
-use crate::shard::wal_send;
+use crate::shard::produce::send;
 use crate::task;
 use futures::FutureExt;
 use narad_core::dispatch::{Dispatch, DispatchEffect, DispatchInput, Entry};
@@ -27,7 +27,7 @@ use tokio::sync::Notify;
 pub(crate) struct Dispatcher {
     pub(crate) wal: Wal,
     /// Held for a checkpoint, which deletes segments, and by a backup that copies them.
-    pub(super) deleting: Arc<tokio::sync::Mutex<()>>,
+    pub(in crate::shard) deleting: Arc<tokio::sync::Mutex<()>>,
     inputs: RefCell<VecDeque<DispatchInput>>,
     wake: Notify,
     arrived: Cell<bool>,
@@ -185,13 +185,13 @@ impl Dispatcher {
             } => {
                 let (this, shard) = (self.clone(), shard.clone());
                 task::spawn("a dispatch", async move {
-                    let batch = wal_send::Batch {
+                    let batch = send::Batch {
                         key,
                         to,
                         epoch,
                         seqs,
                     };
-                    let end = wal_send::send(&this, &shard, batch).await;
+                    let end = send::send(&this, &shard, batch).await;
                     this.answer(DispatchInput::Sent { key, end });
                 });
             }

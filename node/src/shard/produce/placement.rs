@@ -11,9 +11,9 @@ use crate::faults;
 use crate::lookup::lookup_for;
 use crate::messages::{ShardRequest, Unappended};
 use crate::metrics::{ProduceLabel, ProduceOutcome};
+use crate::shard::Shard;
 use crate::shard::limits::{PUT_BYTES, REROUTES_MAX};
-use crate::shard::shard::Shard;
-use crate::shard::times;
+use crate::shard::produce::timestamps;
 use futures::future::join_all;
 use narad_core::ids::{Offset, PartitionIndex, PartitionKey, TopicId, WallMs};
 use narad_core::meta::Topic;
@@ -70,7 +70,7 @@ pub(crate) async fn produce(
     let began = Instant::now();
     let topic = lookup_for(&shard.ctx, name, named).await?;
     if hops == 0 {
-        super::children::check_produce(&shard.ctx.state(), &topic)?;
+        crate::shard::deliver::children::check_produce(&shard.ctx.state(), &topic)?;
     }
     if let Some(index) = named
         && index.0 as usize >= topic.partitions.len()
@@ -119,8 +119,8 @@ fn check(topic: &Topic, records: Vec<Record>, placed: &mut [Option<Placed>]) -> 
         if record.time == WallMs(0) {
             record.time = now;
         }
-        if !times::fits(record.time, &topic.settings, now) {
-            let fault = times::refusal(record.time, &topic.settings, now);
+        if !timestamps::fits(record.time, &topic.settings, now) {
+            let fault = timestamps::refusal(record.time, &topic.settings, now);
             placed[index] = Some(Placed::Refused(fault.into()));
             continue;
         }

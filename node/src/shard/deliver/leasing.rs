@@ -9,9 +9,9 @@
 use crate::clock::{mono_ms, wall_ms};
 use crate::faults;
 use crate::messages::{Answer, Delivered, LeaseRef, Settle};
+use crate::shard::Shard;
 use crate::shard::limits::{PARK_MIN_MS, PARK_SLICE_MS, RECONCILE_RETRY_MS};
 use crate::shard::partition::Partition;
-use crate::shard::shard::Shard;
 use futures::FutureExt;
 use narad_core::ids::{MonoMs, Offset, PartitionIndex, PartitionKey, TopicId};
 use narad_core::leases::Run;

@@ -5,12 +5,12 @@
 
 use crate::context::NodeContext;
 use crate::faults;
-use crate::shard::children::FeedRoom;
-use crate::shard::incoming::Rooms;
+use crate::shard::budgets::Rooms;
+use crate::shard::deliver::children::FeedRoom;
 use crate::shard::limits::{OPENS_AT_ONCE, REPORT_EVERY_MS};
 use crate::shard::partition::{Partition, Wakes};
-use crate::shard::reconcile::Due;
-use crate::shard::wals::Dispatchers;
+use crate::shard::produce::wals::Dispatchers;
+use crate::shard::upkeep::reconcile::Due;
 use narad_core::ids::{
     CopyId, MonoMs, Nonce, Offset, PartitionIndex, PartitionKey, ShardIndex, TopicId,
 };
@@ -109,7 +109,7 @@ pub(crate) struct Shard {
     pub(super) flows: RefCell<HashMap<TopicId, Rc<crate::metrics::Flow>>>,
     /// Every owned log has been tried since the start.
     pub(super) started: Cell<bool>,
-    pub(crate) standstill: super::standstill::Standstill,
+    pub(crate) standstill: crate::shard::deliver::stall::Standstill,
     /// Where records without a key go now, by topic.
     pub(super) sticky: RefCell<HashMap<TopicId, Sticky>>,
     /// Background work on copies that runs now or waits out its pause.

@@ -1,0 +1,11 @@
+//! The source side of a move. The target side is `crate::mover`.
+//!
+//! `session` answers the target's calls, from opening the copy session to the freeze and the
+//! capture. It reports the partition's write rate, which `write_rate` measures. If the copy cannot
+//! catch up with that rate, `steering` diverts new records to sibling partitions. After the flip,
+//! `retire` salvages and deletes the old copy.
+
+mod retire;
+pub(super) mod session;
+mod steering;
+pub(super) mod write_rate;

@@ -1,0 +1,19 @@
+//! Takes records in: from a produce call to a durable place in a partition.
+//!
+//! `fast_path` appends a batch that fits one open partition of this shard. Every other batch goes
+//! through `placement`, which appends to this node's partitions and passes the remaining records to
+//! `ingress`. Both paths check record times with `timestamps`.
+//!
+//! `ingress` writes to the shard's ingress WAL, or forwards to another node while this one is
+//! leaving. `wals` opens and recovers the WALs and runs a `dispatcher` for each, which drains its
+//! WAL to the partitions' owners through `send`.
+
+mod dispatcher;
+pub(crate) mod fast_path;
+mod ingress;
+mod placement;
+mod send;
+mod timestamps;
+pub(super) mod wals;
+
+pub(crate) use placement::{Placed, produce};

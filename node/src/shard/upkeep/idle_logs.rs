@@ -1,0 +1,63 @@
+//! Releases the resources of idle logs: files, memory and preallocated space, or files alone when
+//! too many are open.
+//!
+//! Invariants: an idle node does no work once everything is released.
+
+use crate::shard::Shard;
+use crate::shard::limits::{FILES_PAUSE_MS, IDLE_TICK_MS};
+use crate::shard::upkeep::pause;
+use narad_core::ids::CopyId;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+/// Trims every log that did nothing between two looks.
+pub(crate) async fn trim_idle(shard: Rc<Shard>) {
+    let mut before: BTreeMap<CopyId, u64> = BTreeMap::new();
+    loop {
+        pause(IDLE_TICK_MS).await;
+        let mut now = BTreeMap::new();
+        for partition in shard.open_partitions() {
+            let log = &partition.log;
+            if !log.holds_resources() {
+                continue;
+            }
+            let activity = log.activity();
+            now.insert(partition.copy, activity);
+            // A copy that is being moved is about to be asked for.
+            let idle = before.get(&partition.copy) == Some(&activity)
+                && log.failed().is_none()
+                && partition.sessions.borrow().is_empty();
+            if idle && let Err(error) = log.trim().await {
+                tracing::warn!(copy = %partition.copy, %error, "an idle log keeps what it has reserved; tried again");
+            }
+        }
+        before = now;
+    }
+}
+
+/// Keeps the open files of this shard's logs within its part of what the process may open: where there are more,
+/// those that did nothing for longest are closed.
+pub(crate) async fn bound_files(shard: Rc<Shard>) {
+    let shards = u64::from(shard.ctx.config.shards).max(1);
+    // The other half is for connections, copies and Raft.
+    let most = crate::process::files::allowed() / (2 * shards);
+    let mut before: BTreeMap<CopyId, u64> = BTreeMap::new();
+    loop {
+        narad_storage::more_open_files_than(most).await;
+        let open = shard.open_partitions().into_iter();
+        let open: Vec<_> = open.filter(|one| one.log.has_open_files()).collect();
+        let (quiet, busy): (Vec<_>, Vec<_>) = open
+            .iter()
+            .partition(|one| before.get(&one.copy) == Some(&one.log.activity()));
+        for partition in quiet.into_iter().chain(busy) {
+            if narad_storage::open_files() <= most / 2 {
+                break;
+            }
+            partition.log.close_files();
+        }
+        let seen = open.iter().map(|one| (one.copy, one.log.activity()));
+        before = seen.collect();
+        // Those that are in use are closed when that is over.
+        pause(FILES_PAUSE_MS).await;
+    }
+}

@@ -1,0 +1,24 @@
+//! Background work on a shard's partitions, and reports about them.
+//!
+//! `lifecycle` starts the loops. `reconcile` opens and retires partitions as the metadata changes,
+//! `timers` flushes frontiers, expires freezes and applies retention, `idle_logs` releases unused
+//! resources, and `scrub` rereads sealed segments. `trim` and `backup` run on an operator's request.
+//!
+//! `health` reports each partition's counters and failure, `describe` merges those reports from all
+//! owners into topic views, and `depth` computes the queue depths for the metrics.
+
+pub(super) mod backup;
+mod depth;
+pub(crate) mod describe;
+mod health;
+pub(super) mod idle_logs;
+pub(super) mod reconcile;
+pub(super) mod scrub;
+pub(super) mod timers;
+mod trim;
+
+use std::time::Duration;
+
+async fn pause(ms: u64) {
+    glommio::timer::sleep(Duration::from_millis(ms)).await;
+}
