@@ -1,7 +1,7 @@
-//! Everything that a client can ask of a node, with its rules. RPC and HTTP only translate to it.
+//! Every call that a client can make, with its rules. RPC and HTTP only translate to these calls.
 //!
-//! An [`Api`] is a capability: every call begins with [`Api::enter`], which asks whether its caller may. A change goes
-//! through Raft, is audited, and is answered once it is applied on this node.
+//! An [`Api`] is a capability: every call begins with [`Api::enter`], which authorises its caller.
+//! A change goes through Raft, is audited, and is answered once it is applied on this node.
 
 pub(crate) mod backup;
 mod children;
@@ -23,7 +23,7 @@ use crate::messages::ProposeError;
 use crate::security::audit;
 use crate::shard::Shard;
 use crate::shard::limits::ANSWERS_OWED_MAX;
-use gate::{Gate, Large, Permit};
+use gate::{Gate, LargeAnswer, Permit};
 use narad_core::access::Operation;
 use narad_core::features::Feature;
 use narad_core::ids::RaftIndex;
@@ -33,7 +33,7 @@ use narad_wire::rpc::Line;
 use std::cell::Cell;
 use std::rc::Rc;
 
-/// One caller's way into the node. The sessions of a connection share its bounds.
+/// One caller's handle on the node. The sessions of a connection share its bounds.
 #[derive(Clone)]
 pub(crate) struct Api {
     router: Router,
@@ -41,12 +41,12 @@ pub(crate) struct Api {
     /// Logins of the connection that failed or still run.
     attempts: Rc<Cell<u32>>,
     pub(crate) caller: Caller,
-    /// Whether the connection stands, and how many bytes it is owed.
+    /// The connection's state: whether it is open, and its unwritten answer bytes.
     pub(crate) line: Line,
 }
 
-/// What a call holds while it runs.
-struct Turn {
+/// The permits that a call holds while it runs.
+struct CallPermits {
     _call: Permit,
     _list: Option<Permit>,
 }
@@ -70,23 +70,28 @@ impl Api {
         &self.shard().ctx
     }
 
-    /// Waits for the call's turn and checks that the caller may make it. `name` is its topic or user.
-    async fn enter(&self, operation: Operation, name: &str) -> Result<Turn, WireFault> {
+    /// Waits for the call's permits and authorises the caller. `name` is the call's topic or user.
+    async fn enter(&self, operation: Operation, name: &str) -> Result<CallPermits, WireFault> {
         let call = self.gate.enter().await?;
         if self.line.is_closing() {
             return Err(faults::shutting_down());
         }
         self.authorize(operation, name).await?;
         let list = match operation {
-            Operation::Look => Some(self.gate.begin(Large::List, &self.line).await?),
-            // Producers wait for it, so it does not queue behind lists. It is answered from memory.
+            Operation::Look => Some(
+                self.gate
+                    .reserve_answer(LargeAnswer::List, &self.line)
+                    .await?,
+            ),
+            // Producers wait for this call, so it does not queue behind lists. It is answered from
+            // memory.
             Operation::Locate => {
                 self.line.room(ANSWERS_OWED_MAX).await;
                 None
             }
             _ => None,
         };
-        Ok(Turn {
+        Ok(CallPermits {
             _call: call,
             _list: list,
         })
@@ -102,12 +107,14 @@ impl Api {
         self.caller.check(self.ctx(), operation, name)
     }
 
-    /// After a barrier the name may belong to another creator's topic.
+    /// Authorises a change again after a barrier, because the name may then belong to another
+    /// creator's topic.
     fn may_still_change(&self, name: &str) -> Result<(), WireFault> {
         self.caller.check(self.ctx(), Operation::ChangeTopic, name)
     }
 
-    /// Comes before a refusal, since the user or grant may just have been made through another node.
+    /// Updates the metadata before a refusal, because the user or grant may just have been created
+    /// through another node.
     async fn catch_up(&self) -> Result<(), WireFault> {
         match crate::lookup::short_barrier(self.ctx()).await {
             Err(_) if !*self.ctx().confirmed.borrow() => Err(crate::faults::starting("all users")),
@@ -126,7 +133,7 @@ impl Api {
         );
     }
 
-    /// Refuses what some member's release does not know.
+    /// Refuses a feature that some member's release does not know.
     fn require(&self, feature: Feature) -> Result<(), WireFault> {
         if self.ctx().state().all_know(feature) {
             return Ok(());
@@ -138,7 +145,7 @@ impl Api {
         .hint("upgrade them first; narad cluster members shows the versions"))
     }
 
-    /// Proposes a command. It has a task of its own, so a caller who hangs up is audited too.
+    /// Proposes a command in a task of its own, so that it is audited even if the caller hangs up.
     async fn propose(&self, command: Command) -> Result<Reply, WireFault> {
         let (ctx, caller) = (self.shard().ctx.clone(), self.caller.clone());
         let proposed = crate::task::run("a change", async move {

@@ -1,20 +1,22 @@
-//! Routes consumers to records: this node's shards first, then other owners, then a parked wait at all of them.
+//! Routes consumers to records: first this node's shards, then other owners, then a long poll of
+//! all of them.
 //!
-//! A [`Handed`] holds every lease until its consumer has the answer, and gives it back when dropped. A poll of another node
-//! is never cut off while it may have leased something. A node that hangs does not hold back the others' records.
+//! Invariants: a [`LeaseGuard`] holds every lease until its consumer has the answer, and gives it
+//! back on drop; a poll of another node is never cancelled while it may have leased records; a node
+//! that hangs does not hold back the records of other nodes.
 
-pub(crate) mod handed;
+pub(crate) mod guard;
 mod hedge;
 pub(crate) mod owners;
 mod polls;
 
-use crate::consumers::handed::Handed;
+use crate::consumers::guard::LeaseGuard;
 use crate::consumers::hedge::first_of;
-use crate::consumers::polls::{Poll, Polls};
+use crate::consumers::polls::{Polls, Waiter};
 use crate::messages::{Delivered, ShardRequest};
 use crate::shard::Shard;
 use crate::shard::limits::{
-    PEER_CALL_MS, REMOTE_HURRY_MS, REMOTE_NOW_MS, REMOTE_PARK_MS, REMOTE_POLLS_MAX,
+    PEER_CALL_MS, REMOTE_HEDGE_MS, REMOTE_NOW_MS, REMOTE_PARK_MS, REMOTE_POLLS_MAX,
 };
 use crate::shard::peers::{self, RemoteConsume};
 use crate::task;
@@ -46,11 +48,11 @@ impl Router {
     }
 }
 
-/// What was leased, of which incarnation of the topic, and what gives it back.
+/// Leased records, the topic incarnation they belong to, and the guard that gives them back.
 pub(crate) struct Leased {
     pub(crate) topic: TopicId,
     pub(crate) records: Vec<Delivered>,
-    pub(crate) handed: Handed,
+    pub(crate) guard: LeaseGuard,
 }
 
 impl Leased {
@@ -58,13 +60,13 @@ impl Leased {
         Self {
             topic,
             records: Vec::new(),
-            handed: Handed::new(shard, topic),
+            guard: LeaseGuard::new(shard, topic),
         }
     }
 
     fn join(&mut self, other: Self) {
         self.records.extend(other.records);
-        self.handed.join(other.handed);
+        self.guard.join(other.guard);
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -72,15 +74,15 @@ impl Leased {
         sizes.map(|one| one.record.bytes()).sum()
     }
 
-    /// What they take in an answer, in bytes.
-    pub(crate) fn room(&self) -> usize {
+    /// The bytes that these records take in an RPC answer.
+    pub(crate) fn answer_bytes(&self) -> usize {
         deliveries_room(self.records.len(), self.bytes())
     }
 }
 
-/// What a call asks for.
+/// The parameters of a consume call, with its topic resolved.
 #[derive(Clone, PartialEq)]
-pub(crate) struct Want {
+pub(crate) struct ConsumeSpec {
     pub(crate) name: String,
     pub(crate) topic: TopicId,
     pub(crate) max_records: usize,
@@ -89,29 +91,30 @@ pub(crate) struct Want {
     pub(crate) partition: Option<PartitionIndex>,
 }
 
-/// A consume that waits at one shard of this node. Dropped early, it gives back what it holds.
-struct Branch {
+/// A pending consume at one shard of this node. Dropping it gives back any records that have
+/// arrived.
+struct ShardConsume {
     shard: Rc<Shard>,
     topic: TopicId,
     at: usize,
     receiver: oneshot::Receiver<Result<Vec<Delivered>, WireFault>>,
 }
 
-impl Branch {
+impl ShardConsume {
     async fn ask(
         shard: &Rc<Shard>,
-        want: &Want,
+        spec: &ConsumeSpec,
         at: usize,
         (wait_ms, local_only): (u64, bool),
     ) -> Result<Self, WireFault> {
         let (answer, receiver) = oneshot::channel();
         shard.ctx.shards[at]
             .send(ShardRequest::Consume {
-                topic: want.topic,
-                max_records: want.max_records,
-                partition: want.partition,
-                max_bytes: want.max_bytes,
-                visibility_ms: (want.visibility_ms != 0).then_some(u64::from(want.visibility_ms)),
+                topic: spec.topic,
+                max_records: spec.max_records,
+                partition: spec.partition,
+                max_bytes: spec.max_bytes,
+                visibility_ms: (spec.visibility_ms != 0).then_some(u64::from(spec.visibility_ms)),
                 wait_ms,
                 local_only,
                 answer,
@@ -119,7 +122,7 @@ impl Branch {
             .await?;
         Ok(Self {
             shard: shard.clone(),
-            topic: want.topic,
+            topic: spec.topic,
             at,
             receiver,
         })
@@ -127,46 +130,50 @@ impl Branch {
 
     async fn wait(mut self) -> Result<Leased, WireFault> {
         match (&mut self.receiver).await {
-            Ok(Ok(records)) => Ok(self.got(records)),
+            Ok(Ok(records)) => Ok(self.guarded(records)),
             Ok(Err(fault)) => Err(fault),
             Err(_) => Err(crate::faults::shutting_down()),
         }
     }
 
-    fn got(&self, records: Vec<Delivered>) -> Leased {
+    fn guarded(&self, records: Vec<Delivered>) -> Leased {
         Leased {
             topic: self.topic,
-            handed: Handed::by_shard(&self.shard, self.topic, self.at, &records),
+            guard: LeaseGuard::by_shard(&self.shard, self.topic, self.at, &records),
             records,
         }
     }
 }
 
-impl Drop for Branch {
+impl Drop for ShardConsume {
     fn drop(&mut self) {
         self.receiver.close();
         if let Ok(Ok(records)) = self.receiver.try_recv() {
-            // Dropped, and so given back.
-            self.got(records);
+            // Dropping the result gives its leases back.
+            self.guarded(records);
         }
     }
 }
 
 /// Asks this node's shards in rotating order.
-pub(crate) async fn local_now(shard: &Rc<Shard>, want: &Want) -> Result<Leased, WireFault> {
+pub(crate) async fn local_now(shard: &Rc<Shard>, spec: &ConsumeSpec) -> Result<Leased, WireFault> {
     let count = shard.ctx.shards.len();
-    let first = shard.next_turn();
-    let mut all = Leased::nothing(shard, want.topic);
+    let first = shard.next_rotation();
+    let mut all = Leased::nothing(shard, spec.topic);
     let (mut bytes, mut fault) = (0usize, None);
     for step in 0..count {
-        let mut part = want.clone();
-        part.max_records = want.max_records - all.records.len();
-        part.max_bytes = want.max_bytes.saturating_sub(bytes);
+        let mut part = spec.clone();
+        part.max_records = spec.max_records - all.records.len();
+        part.max_bytes = spec.max_bytes.saturating_sub(bytes);
         if part.max_records == 0 || part.max_bytes == 0 {
             break;
         }
         let at = first.wrapping_add(step) % count;
-        match Branch::ask(shard, &part, at, (0, true)).await?.wait().await {
+        match ShardConsume::ask(shard, &part, at, (0, true))
+            .await?
+            .wait()
+            .await
+        {
             Ok(got) => {
                 bytes += got.bytes();
                 all.join(got);
@@ -180,15 +187,15 @@ pub(crate) async fn local_now(shard: &Rc<Shard>, want: &Want) -> Result<Leased, 
     }
 }
 
-/// The other living owners of the topic's partitions, each time from another one on.
-fn remote_owners(shard: &Rc<Shard>, want: &Want) -> Vec<Arc<Member>> {
+/// The other living owners of the topic's partitions, in rotating order.
+fn remote_owners(shard: &Rc<Shard>, spec: &ConsumeSpec) -> Vec<Arc<Member>> {
     let state = shard.ctx.state();
-    let Some(topic) = state.topics.get(&want.topic) else {
+    let Some(topic) = state.topics.get(&spec.topic) else {
         return Vec::new();
     };
     let ids: BTreeSet<_> = (0..)
         .zip(topic.partitions.iter())
-        .filter(|(index, _)| want.partition.is_none_or(|only| only.0 == *index))
+        .filter(|(index, _)| spec.partition.is_none_or(|only| only.0 == *index))
         .map(|(_, a)| &a.owner)
         .collect();
     let mut members: Vec<_> = ids
@@ -199,54 +206,59 @@ fn remote_owners(shard: &Rc<Shard>, want: &Want) -> Vec<Arc<Member>> {
         .cloned()
         .collect();
     if !members.is_empty() {
-        let first = shard.next_turn() % members.len();
+        let first = shard.next_rotation() % members.len();
         members.rotate_left(first);
     }
     members
 }
 
-fn remote(want: &Want, wait_ms: u32) -> RemoteConsume {
+fn remote(spec: &ConsumeSpec, wait_ms: u32) -> RemoteConsume {
     RemoteConsume {
-        topic: want.name.clone(),
-        max_records: want.max_records,
-        partition: want.partition,
-        max_bytes: want.max_bytes,
+        topic: spec.name.clone(),
+        max_records: spec.max_records,
+        partition: spec.partition,
+        max_bytes: spec.max_bytes,
         wait_ms,
-        visibility_ms: want.visibility_ms,
+        visibility_ms: spec.visibility_ms,
     }
 }
 
-/// What is asked of whom.
+/// Identifies interchangeable polls: the same request to the same node.
 #[derive(Clone, PartialEq)]
 pub(crate) struct PollKey {
     member: NodeId,
-    want: Want,
+    spec: ConsumeSpec,
 }
 
-/// Polls of other nodes, of one shard.
+/// One shard's polls of other nodes.
 pub(crate) type RemotePolls = Polls<PollKey, Leased>;
 
-fn key(member: &Member, want: &Want) -> PollKey {
+fn key(member: &Member, spec: &ConsumeSpec) -> PollKey {
     PollKey {
         member: member.id.clone(),
-        want: want.clone(),
+        spec: spec.clone(),
     }
 }
 
 /// Polls another node, in a task of its own.
-fn poll(router: &Router, member: Arc<Member>, want: &Want, wait_ms: u32) -> Poll<PollKey, Leased> {
-    let ends = Instant::now() + Duration::from_millis(u64::from(wait_ms));
-    let (poll, asking) = router.polls.begin(key(&member, want), ends);
-    let (shard, want) = (router.shard.clone(), want.clone());
+fn poll(
+    router: &Router,
+    member: Arc<Member>,
+    spec: &ConsumeSpec,
+    wait_ms: u32,
+) -> Waiter<PollKey, Leased> {
+    let deadline = Instant::now() + Duration::from_millis(u64::from(wait_ms));
+    let (poll, completer) = router.polls.begin(key(&member, spec), deadline);
+    let (shard, spec) = (router.shard.clone(), spec.clone());
     task::spawn("a poll of another node", async move {
-        let deadline = Duration::from_millis(u64::from(wait_ms) + PEER_CALL_MS);
-        let asked = remote(&want, wait_ms);
-        match peers::consume(&shard.pool, &member, &asked, deadline).await {
+        let timeout = Duration::from_millis(u64::from(wait_ms) + PEER_CALL_MS);
+        let asked = remote(&spec, wait_ms);
+        match peers::consume(&shard.pool, &member, &asked, timeout).await {
             Ok((records, receipt)) if !records.is_empty() => {
-                let from = (&member, want.name.as_str());
-                asking.found(Leased {
-                    topic: want.topic,
-                    handed: Handed::by_node(&shard, want.topic, from, &records, receipt),
+                let from = (&member, spec.name.as_str());
+                completer.complete(Leased {
+                    topic: spec.topic,
+                    guard: LeaseGuard::by_node(&shard, spec.topic, from, &records, receipt),
                     records,
                 });
             }
@@ -259,59 +271,60 @@ fn poll(router: &Router, member: Arc<Member>, want: &Want, wait_ms: u32) -> Poll
     poll
 }
 
-/// Asks the other owners for what they have now. A caller that parks next waits only briefly, and skips owners that
-/// a standby poll is asking already.
-pub(crate) async fn remote_now(router: &Router, want: &Want, waits: bool) -> Option<Leased> {
-    let owners = remote_owners(&router.shard, want);
-    let mut kept = owners
+/// Polls the other owners without parking there. A caller that parks next (`waits`) waits only
+/// briefly, and skips owners that have a standby poll.
+pub(crate) async fn remote_now(router: &Router, spec: &ConsumeSpec, waits: bool) -> Option<Leased> {
+    let owners = remote_owners(&router.shard, spec);
+    let mut cached = owners
         .iter()
-        .map(|member| router.polls.kept(&key(member, want)));
-    if let Some(got) = kept.find_map(|got| got) {
+        .map(|member| router.polls.take_cached(&key(member, spec)));
+    if let Some(got) = cached.find_map(|got| got) {
         return Some(got);
     }
     let polls = owners
         .into_iter()
-        .filter(|member| !(waits && router.polls.stands_by(&key(member, want))))
+        .filter(|member| !(waits && router.polls.has_standby(&key(member, spec))))
         .take(REMOTE_POLLS_MAX)
-        .map(|member| async move { poll(router, member, want, 0).await });
-    let hurry = Duration::from_millis(REMOTE_HURRY_MS);
-    let patience = match waits {
-        true => hurry,
+        .map(|member| async move { poll(router, member, spec, 0).await });
+    let hedge_delay = Duration::from_millis(REMOTE_HEDGE_MS);
+    let timeout = match waits {
+        true => hedge_delay,
         false => Duration::from_millis(REMOTE_NOW_MS),
     };
-    first_of(polls, hurry, patience).await
+    first_of(polls, hedge_delay, timeout).await
 }
 
-/// Waits for the first record anywhere.
+/// Parks at this node's shards and, unless `local_only`, at the other owners, until the first
+/// records arrive.
 pub(crate) async fn parked(
     router: &Router,
-    want: &Want,
+    spec: &ConsumeSpec,
     until: Instant,
     local_only: bool,
 ) -> Result<Leased, WireFault> {
     let shard = &router.shard;
     let left = until.saturating_duration_since(Instant::now());
     let wait_ms = u64::try_from(left.as_millis()).unwrap_or(0).max(1);
-    let mut branches = FuturesUnordered::new();
+    let mut consumes = FuturesUnordered::new();
     for at in 0..shard.ctx.shards.len() {
-        let branch = Branch::ask(shard, want, at, (wait_ms, local_only)).await?;
-        branches.push(branch.wait());
+        let consume = ShardConsume::ask(shard, spec, at, (wait_ms, local_only)).await?;
+        consumes.push(consume.wait());
     }
     let local = async {
         let mut fault = None;
-        while let Some(result) = branches.next().await {
+        while let Some(result) = consumes.next().await {
             match result {
                 Ok(got) if !got.records.is_empty() => return Ok(got),
                 Ok(_) => {}
                 Err(error) => fault = Some(error),
             }
         }
-        fault.map_or_else(|| Ok(Leased::nothing(shard, want.topic)), Err)
+        fault.map_or_else(|| Ok(Leased::nothing(shard, spec.topic)), Err)
     };
     if local_only {
         return local.await;
     }
-    let elsewhere = parked_elsewhere(router, want, until);
+    let elsewhere = parked_elsewhere(router, spec, until);
     match futures::future::select(std::pin::pin!(local), std::pin::pin!(elsewhere)).await {
         Either::Left((Ok(got), _)) => Ok(got),
         Either::Left((Err(fault), elsewhere)) => elsewhere.await.ok_or(fault),
@@ -320,9 +333,10 @@ pub(crate) async fn parked(
     }
 }
 
-/// Short polls of the other owners, who are looked up anew each time: partitions move. Each is asked
-/// again when its own poll has ended, however long another one's takes.
-async fn parked_elsewhere(router: &Router, want: &Want, until: Instant) -> Option<Leased> {
+/// Polls the other owners repeatedly. Polls are short and the owners are looked up each time,
+/// because partitions move. Each owner is polled again as soon as its own poll ends, independently
+/// of the others.
+async fn parked_elsewhere(router: &Router, spec: &ConsumeSpec, until: Instant) -> Option<Leased> {
     let mut polls = FuturesUnordered::new();
     let mut asked = BTreeSet::new();
     loop {
@@ -331,43 +345,44 @@ async fn parked_elsewhere(router: &Router, want: &Want, until: Instant) -> Optio
             return None;
         }
         let slice = left.min(Duration::from_millis(u64::from(REMOTE_PARK_MS)));
-        for member in remote_owners(&router.shard, want) {
+        for member in remote_owners(&router.shard, spec) {
             if asked.len() < REMOTE_POLLS_MAX && asked.insert(member.id.clone()) {
-                polls.push(parked_poll(router, member, want, slice));
+                polls.push(parked_poll(router, member, spec, slice));
             }
         }
         let sleep = Box::pin(glommio::timer::sleep(slice));
         match futures::future::select(polls.next(), sleep).await {
             Either::Left((Some((_, Some(got))), _)) => return Some(got),
             Either::Left((Some((id, None)), _)) => drop(asked.remove(&id)),
-            // Nobody to ask; somebody may be soon.
+            // No other node owns a partition at present, but a move may change that.
             Either::Left((None, sleep)) => sleep.await,
             Either::Right(_) => {}
         }
     }
 }
 
-/// Polls one owner, through a standby poll if there is one. An early empty answer still takes its time, to avoid a busy loop.
+/// Polls one owner, through a standby poll if there is one. An early empty answer still waits for
+/// the poll's deadline, to avoid a busy loop.
 async fn parked_poll(
     router: &Router,
     member: Arc<Member>,
-    want: &Want,
+    spec: &ConsumeSpec,
     slice: Duration,
 ) -> (NodeId, Option<Leased>) {
-    let (id, key) = (member.id.clone(), key(&member, want));
-    // What came since they were last looked for.
-    if let Some(got) = router.polls.kept(&key) {
+    let (id, key) = (member.id.clone(), key(&member, spec));
+    // A result may have been cached since the last check.
+    if let Some(got) = router.polls.take_cached(&key) {
         return (id, Some(got));
     }
     let wait_ms = u32::try_from(slice.as_millis())
         .unwrap_or(REMOTE_PARK_MS)
         .max(1);
-    let standing_by = router.polls.take_over(&key);
-    let poll = standing_by.unwrap_or_else(|| poll(router, member, want, wait_ms));
-    let ends = poll.ends();
+    let standby = router.polls.take_over(&key);
+    let poll = standby.unwrap_or_else(|| poll(router, member, spec, wait_ms));
+    let deadline = poll.deadline();
     let got = poll.await;
     if got.is_none() {
-        glommio::timer::sleep(ends.saturating_duration_since(Instant::now())).await;
+        glommio::timer::sleep(deadline.saturating_duration_since(Instant::now())).await;
     }
     (id, got)
 }

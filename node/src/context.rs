@@ -12,7 +12,7 @@ use narad_core::meta::{Command, MetaState};
 use narad_core::moves::{Steer, Steering};
 use narad_wire::error::WireFault;
 use narad_wire::pool::{PeerPool, PoolOptions};
-use narad_wire::rpc::Door;
+use narad_wire::rpc::Endpoint;
 use narad_wire::runtime::Glommio;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -233,10 +233,10 @@ impl NodeContext {
     }
 
     /// Connections to one part of other nodes, for the calling executor.
-    pub(crate) fn peer_pool(self: &Arc<Self>, door: Door) -> PeerPool {
+    pub(crate) fn peer_pool(self: &Arc<Self>, endpoint: Endpoint) -> PeerPool {
         let ctx = self.clone();
         let options = PoolOptions {
-            door,
+            door: endpoint,
             ..PoolOptions::default()
         };
         PeerPool::with(Glommio, options, self.id.clone(), self.incarnation)

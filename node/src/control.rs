@@ -42,7 +42,7 @@ use futures::future::Either;
 use narad_core::meta::MetaState;
 use narad_raft::{RaftNode, RaftOptions};
 use narad_wire::bulk::BulkServer;
-use narad_wire::rpc::Door;
+use narad_wire::rpc::Endpoint;
 use restore::Entered;
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -208,8 +208,8 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
         .await
         .map_err(|error| ControlError::Raft(error.to_string()))?;
     let machine = Rc::new(RefCell::new(MetaMachine::new(meta)));
-    let pool = ctx.peer_pool(Door::Shard);
-    let peers = ctx.peer_pool(Door::Control);
+    let pool = ctx.peer_pool(Endpoint::Shard);
+    let peers = ctx.peer_pool(Endpoint::Control);
     let reach = Rc::<reach::Reach>::default();
     let transport = Rc::new(PeerTransport::new(
         ctx.clone(),

@@ -14,9 +14,9 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 mod shard;
 
 pub use shard::{
-    CaptureView, Delivered, Figures, Files, Held, LeaseRef, LocalCopies, PartitionStat, Rechecked,
-    ReplayBatch, ReplayRange, Sequenced, SessionView, Settle, ShardRequest, ShardSummary,
-    Unappended,
+    AppendFailure, BackupHold, CaptureView, Delivered, Figures, Files, LeaseRef, LocalCopies,
+    PartitionStat, Rechecked, ReplayBatch, ReplayRange, Sequenced, SessionView, Settle,
+    ShardRequest, ShardSummary,
 };
 
 /// Where an answer goes.

@@ -27,7 +27,7 @@ use narad_core::moves::target::TargetMove;
 use narad_core::moves::{CatchUpLimits, FoundInstalled};
 use narad_storage::{Options, StorageError, layout};
 use narad_wire::pool::PeerPool;
-use narad_wire::rpc::Door;
+use narad_wire::rpc::Endpoint;
 use narad_wire::view::MoveView;
 use priority::CopyPriority;
 use std::cell::RefCell;
@@ -85,7 +85,7 @@ pub async fn run(
     };
     let found = find_installed(&root).await?;
     let mover = Rc::new(Mover {
-        pool: ctx.peer_pool(Door::Shard),
+        pool: ctx.peer_pool(Endpoint::Shard),
         root,
         options,
         throttle: Throttle::new(ctx.pace.clone()),

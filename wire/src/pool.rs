@@ -11,7 +11,7 @@ pub use slots::{NodePool, PoolOptions};
 
 use crate::convert::check;
 use crate::error::{ErrorCode, WireError, WireFault};
-use crate::rpc::Door;
+use crate::rpc::Endpoint;
 use crate::runtime::{DefaultRuntime, Runtime, within};
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation};
 use narad_schema::client_capnp::node;
@@ -52,7 +52,7 @@ impl PeerPool<DefaultRuntime> {
     #[must_use]
     pub fn of_control(my_id: NodeId, my_incarnation: NodeIncarnation) -> Self {
         let options = PoolOptions {
-            door: Door::Control,
+            door: Endpoint::Control,
             ..PoolOptions::default()
         };
         Self::with(DefaultRuntime {}, options, my_id, my_incarnation)

@@ -8,7 +8,7 @@
 //! point. Handlers whose work must not be cut in half run it in a task of their own.
 
 mod caught;
-mod door;
+mod endpoint;
 mod incoming;
 mod line;
 mod link;
@@ -18,10 +18,14 @@ mod outgoing;
 mod room;
 
 pub use caught::{OwnDispatch, new_client, panic_is_caught};
-pub use door::Door;
+pub use endpoint::Endpoint;
 pub use line::Line;
 pub use link::{Link, reader_options, serve_over};
 pub use room::{deliveries_room, outcomes_room, records_room, with_room};
+
+// Programs written against earlier releases use these names.
+#[doc(hidden)]
+pub use self::{Endpoint as Door, connect_endpoint as connect_door};
 
 use crate::error::WireError;
 use crate::runtime::{Runtime, within};
@@ -46,28 +50,29 @@ pub async fn connect_link<R: Runtime>(
     addr: &str,
     deadline: Duration,
 ) -> Result<Link, WireError> {
-    connect_door(runtime, addr, deadline, Door::Shard).await
+    connect_endpoint(runtime, addr, deadline, Endpoint::Shard).await
 }
 
-/// As [`connect_link`], to one part of the node.
+/// As [`connect_link`], to one [`Endpoint`] of the node.
 ///
 /// # Errors
 /// As [`connect_link`].
-pub async fn connect_door<R: Runtime>(
+pub async fn connect_endpoint<R: Runtime>(
     runtime: &R,
     addr: &str,
     deadline: Duration,
-    door: Door,
+    endpoint: Endpoint,
 ) -> Result<Link, WireError> {
-    Ok(dial(runtime, addr, deadline, door, None).await?.0)
+    Ok(dial(runtime, addr, deadline, endpoint, None).await?.0)
 }
 
-/// As [`connect_door`], and whom the node's certificate names. A failed handshake is [`WireError::Disconnected`].
+/// As [`connect_endpoint`], and also returns the principal of the node's certificate.
+/// A failed handshake is [`WireError::Disconnected`].
 pub(crate) async fn dial<R: Runtime>(
     runtime: &R,
     addr: &str,
     deadline: Duration,
-    door: Door,
+    endpoint: Endpoint,
     tls: Option<&crate::tls::Tls>,
 ) -> Result<(Link, Option<narad_core::access::Principal>), WireError> {
     let failed = |message: String| WireError::Connect {
@@ -78,7 +83,7 @@ pub(crate) async fn dial<R: Runtime>(
     let attempt = within(runtime, deadline, async {
         let connected = async {
             let mut stream = runtime.connect(addr, deadline).await?;
-            door.say(&mut stream).await?;
+            endpoint.write_preamble(&mut stream).await?;
             Ok::<_, std::io::Error>(stream)
         };
         let stream = connected.await.map_err(|error| failed(error.to_string()))?;

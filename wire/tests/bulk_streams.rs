@@ -96,7 +96,7 @@ fn slow_source(
             stream.write_all(piece).unwrap();
             std::thread::sleep(pause);
         }
-        // Held open: that the stream ends is not what wakes the reader.
+        // The stream stays open, so its end cannot be what wakes the reader.
         let _ = stream.read(&mut [0]);
     });
     (addr, source)

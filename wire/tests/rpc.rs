@@ -11,7 +11,7 @@ use narad_wire::convert::check;
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::limits::{BATCH_MAX_BYTES, CALL_LIMIT_WORDS};
 use narad_wire::pool::{NodePool, PeerPool, PoolOptions};
-use narad_wire::rpc::{self, Door};
+use narad_wire::rpc::{self, Endpoint};
 use narad_wire::runtime::Glommio;
 use std::time::Duration;
 
@@ -240,14 +240,14 @@ fn another_node_at_the_address_and_a_stranger_are_told() {
 }
 
 #[test]
-fn a_door_is_heard_and_a_node_without_doors_is_spoken_to_all_the_same() {
+fn the_preamble_selects_the_endpoint_and_older_nodes_are_reached_without_it() {
     use futures::io::{AsyncReadExt, AsyncWriteExt};
     run(async {
         let listener = glommio::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = listener.local_addr().unwrap().to_string();
         for (said, heard) in [
-            (&b"NARADCTLrest"[..], Some(Door::Control)),
-            (b"\0\0\0\0rest", Some(Door::Shard)),
+            (&b"NARADCTLrest"[..], Some(Endpoint::Control)),
+            (b"\0\0\0\0rest", Some(Endpoint::Shard)),
             (b"NARADxyzrest", None),
             (b"NAR", None),
             (b"", None),
@@ -256,15 +256,15 @@ fn a_door_is_heard_and_a_node_without_doors_is_spoken_to_all_the_same() {
             outward.write_all(said).await.unwrap();
             outward.shutdown(std::net::Shutdown::Write).await.unwrap();
             let mut inward = listener.accept().await.unwrap();
-            let door = Door::hear(&mut inward).await;
-            assert_eq!(door.ok(), heard, "{said:?}");
+            let endpoint = Endpoint::read_preamble(&mut inward).await;
+            assert_eq!(endpoint.ok(), heard, "{said:?}");
             if heard.is_some() {
                 let mut rest = Vec::new();
                 inward.read_to_end(&mut rest).await.unwrap();
                 assert!(rest.ends_with(b"rest") && rest.len() <= 8, "{rest:?}");
             }
         }
-        // The nodes of this test take the word for a broken message.
+        // The nodes of this test take the preamble for a broken message.
         let cluster = Cluster::start(1, 1);
         let pool = PeerPool::of_control(NodeId("me".into()), NodeIncarnation(1));
         let peer = pool.peer(&NodeId("n0".into()), &cluster.addr(0)).await;

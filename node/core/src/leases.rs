@@ -1,17 +1,22 @@
-//! The consumers' leases over one partition: what is delivered, acked, given back, due again.
+//! The consumers' leases on one partition: which records are delivered, acked, given back or due
+//! again.
 //!
-//! What this file keeps true: the frontier never passes a record that is neither acked nor skipped;
-//! every record at or above it that is visible is delivered again and again until it is acked, so
-//! none is lost; a record has at most one lease at a time, and a nonce is never used twice; memory
-//! is bounded: at most [`LEASES_MAX`] records are out, and nothing fresh goes out while
-//! [`ACKED_AHEAD_MAX`] separate ranges are acked above the frontier (leases that are out then may still be
-//! acked, so at most the sum of both is remembered). A range may have any length, so one record that is
-//! stuck holds no other back. A topic may set other bounds
-//! ([`LeaseTable::set_bounds`]). Parked records ([`LeaseTable::park_spent`]) have a bound of their own.
+//! Invariants:
+//! - the frontier never passes a record that is neither acked nor skipped;
+//! - every visible record at or above the frontier is redelivered until it is acked, so none is
+//!   lost;
+//! - a record has at most one lease at a time, and a nonce is never used twice;
+//! - memory is bounded: at most [`LEASES_MAX`] records are outstanding, and no fresh record is
+//!   delivered while [`ACKED_AHEAD_MAX`] separate ranges are acked above the frontier. Outstanding
+//!   leases may still be acked, so the table holds at most the sum of both.
+//!
+//! An acked range may have any length, so one stuck record holds no other back. A topic may set
+//! other bounds ([`LeaseTable::set_bounds`]). Parked records ([`LeaseTable::park_spent`]) have a
+//! bound of their own.
 //!
 //! Reading a record takes time, so delivery has two steps: [`LeaseTable::take`] reserves offsets,
-//! and each is then granted, given back or skipped. Whoever takes must do one of these for every
-//! offset, also when its consumer has gone away.
+//! and the caller then grants, gives back or skips each of them, even if its consumer has gone
+//! away.
 
 use crate::defaults::{ACKED_AHEAD_MAX, LEASES_MAX};
 use crate::ids::{MonoMs, Nonce, Offset};
@@ -26,7 +31,7 @@ mod spent;
 pub use backlog::{Backlog, in_order};
 use spent::Parked;
 
-/// The lease has ended: by its timeout, an ack, a nack, or because another owner gave it.
+/// The lease is not valid: it has expired, was acked or nacked, or was granted by another owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StaleLease {
     /// The record.
@@ -48,30 +53,30 @@ impl core::error::Error for StaleLease {}
 /// Offsets `from..to`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Run {
-    /// First.
+    /// The first offset.
     pub from: Offset,
-    /// After the last.
+    /// The exclusive end.
     pub to: Offset,
 }
 
-/// A lease just given.
+/// A newly granted lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Grant {
-    /// Its proof.
+    /// The value that the consumer must present to settle the lease.
     pub nonce: Nonce,
     /// Deliveries of the record by this table, this one included.
     pub deliveries: u32,
-    /// When it ends.
+    /// When the lease expires.
     pub until: MonoMs,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum State {
-    /// Somebody reads it in order to deliver it.
+    /// Being read for delivery.
     Reserved,
-    /// Delivered; ends then.
+    /// Delivered, under a lease that expires at this time.
     Leased(Nonce, MonoMs),
-    /// To be delivered again from then on.
+    /// Due for redelivery at this time.
     Waiting(MonoMs),
 }
 
@@ -81,22 +86,22 @@ struct Entry {
     deliveries: u32,
 }
 
-/// See the file's description.
+/// The delivery state of one partition's records at and above the frontier.
 #[derive(Clone, Debug, Hash)]
 pub struct LeaseTable {
     frontier: Offset,
-    /// Everything from here on was never taken.
+    /// The first offset that was never taken.
     fresh: Offset,
     next_nonce: u64,
-    /// Records between frontier and fresh that are neither done nor parked.
-    out: BTreeMap<Offset, Entry>,
+    /// Records between `frontier` and `fresh` that are neither done nor parked.
+    outstanding: BTreeMap<Offset, Entry>,
     parked: Parked,
-    /// When the leased and waiting ones among them are due.
+    /// The leased and waiting records, ordered by when they are due.
     due: BTreeSet<(MonoMs, Offset)>,
-    /// Done above the frontier: start to end, apart from each other.
+    /// Acked or skipped ranges above the frontier, from start to end. No two of them touch.
     done: BTreeMap<Offset, Offset>,
     acked_ahead: u64,
-    max_out: usize,
+    max_outstanding: usize,
     max_acked_ahead: u64,
 }
 
@@ -109,33 +114,33 @@ impl LeaseTable {
             frontier,
             fresh: frontier,
             next_nonce: first_nonce.0,
-            out: BTreeMap::new(),
+            outstanding: BTreeMap::new(),
             parked: Parked::new(),
             due: BTreeSet::new(),
             done: BTreeMap::new(),
             acked_ahead: 0,
-            max_out: LEASES_MAX,
+            max_outstanding: LEASES_MAX,
             max_acked_ahead: ACKED_AHEAD_MAX as u64,
         }
     }
 
-    /// Other bounds from now on. Lower ones take nothing back: what is out stays out, and nothing
-    /// fresh follows until there is room.
+    /// Changes the bounds. Lowering them revokes no lease; it only stops fresh deliveries until the
+    /// table is within them.
     pub fn set_bounds(&mut self, max_leases: u32, max_acked_ahead: u32) {
-        self.max_out = usize::try_from(max_leases).unwrap_or(usize::MAX);
+        self.max_outstanding = usize::try_from(max_leases).unwrap_or(usize::MAX);
         self.max_acked_ahead = u64::from(max_acked_ahead);
     }
 
-    /// Everything below is acked or skipped.
+    /// Every record below this offset is acked or skipped.
     #[must_use]
     pub const fn frontier(&self) -> Offset {
         self.frontier
     }
 
-    /// Records that are leased, reserved or wait to be delivered again.
+    /// Records that are leased, reserved or waiting for redelivery.
     #[must_use]
-    pub fn out(&self) -> usize {
-        self.out.len()
+    pub fn outstanding(&self) -> usize {
+        self.outstanding.len()
     }
 
     /// Records that are acked or skipped above the frontier.
@@ -144,13 +149,13 @@ impl LeaseTable {
         self.acked_ahead
     }
 
-    /// When the next lease ends or the next delayed record is due; `None` when nothing is out.
+    /// When the next lease expires or the next delayed record is due; `None` if there is neither.
     #[must_use]
     pub fn next_due(&self) -> Option<MonoMs> {
         self.due.first().map(|(at, _)| *at)
     }
 
-    /// Whether [`LeaseTable::take`] would find something.
+    /// Whether [`LeaseTable::take`] would reserve a record.
     #[must_use]
     pub fn has_work(&self, now: MonoMs, hwm: Offset, max_deliveries: Option<u32>) -> bool {
         self.fresh_room(hwm) > 0
@@ -160,9 +165,9 @@ impl LeaseTable {
                 .any(|offset| !self.is_spent(offset, max_deliveries))
     }
 
-    /// Reserves up to `max` records to deliver: those due again first, longest due before others,
+    /// Reserves up to `max` records for delivery: first those due again, longest overdue first,
     /// then fresh ones below `hwm`. Records that have been delivered `max_deliveries` times are
-    /// left for [`LeaseTable::take_spent`]. Answers with runs in offset order.
+    /// left for [`LeaseTable::take_spent`]. Returns runs in offset order.
     pub fn take(
         &mut self,
         now: MonoMs,
@@ -182,7 +187,7 @@ impl LeaseTable {
         while taken.len() < max && self.fresh_room(hwm) > 0 {
             let offset = self.fresh;
             self.fresh = offset.plus(1);
-            self.out.insert(
+            self.outstanding.insert(
                 offset,
                 Entry {
                     state: State::Reserved,
@@ -190,20 +195,20 @@ impl LeaseTable {
                 },
             );
             taken.push(offset);
-            self.pass_done();
+            self.advance();
         }
         taken.sort_unstable();
         runs(&taken)
     }
 
-    /// Leases a reserved record for `visibility_ms` from `now`; `None` when retention or a skip has
-    /// taken it while it was read: it is not to be delivered then.
+    /// Leases a reserved record for `visibility_ms` from `now`. Returns `None` if retention or a
+    /// skip removed the record during its read; it must not be delivered then.
     ///
     /// # Panics
-    /// When `offset` is leased or waits: it would have two leases.
+    /// When `offset` is leased or waiting, since it could get two leases.
     #[must_use]
     pub fn grant(&mut self, offset: Offset, now: MonoMs, visibility_ms: u64) -> Option<Grant> {
-        let entry = self.out.get_mut(&offset)?;
+        let entry = self.outstanding.get_mut(&offset)?;
         assert!(
             entry.state == State::Reserved,
             "offset {offset} is not reserved"
@@ -221,8 +226,8 @@ impl LeaseTable {
         })
     }
 
-    /// Gives a reserved record back undelivered; it may be taken again from `at` on. One that
-    /// retention or a skip has removed meanwhile stays removed.
+    /// Gives a reserved record back undelivered, to be due at `at`. A record that retention or a
+    /// skip has removed meanwhile stays removed.
     pub fn give_back(&mut self, offset: Offset, at: MonoMs) {
         if self.is_reserved(offset) {
             self.set(offset, State::Waiting(at));
@@ -233,31 +238,31 @@ impl LeaseTable {
     /// record is due at once.
     ///
     /// # Errors
-    /// [`StaleLease`] when it has ended already.
+    /// [`StaleLease`] when the lease has ended.
     pub fn undeliver(
         &mut self,
         offset: Offset,
         nonce: Nonce,
         now: MonoMs,
     ) -> Result<(), StaleLease> {
-        self.holds(offset, nonce, now)?;
-        let entry = self.out.get_mut(&offset).expect("held");
+        self.check_lease(offset, nonce, now)?;
+        let entry = self.outstanding.get_mut(&offset).expect("held");
         entry.deliveries -= 1;
         self.set(offset, State::Waiting(now));
         Ok(())
     }
 
-    /// Done with a leased record.
+    /// Marks a leased record as done.
     ///
     /// # Errors
     /// [`StaleLease`] when the lease has ended.
     pub fn ack(&mut self, offset: Offset, nonce: Nonce, now: MonoMs) -> Result<(), StaleLease> {
-        self.holds(offset, nonce, now)?;
+        self.check_lease(offset, nonce, now)?;
         self.finish(offset);
         Ok(())
     }
 
-    /// Keeps a lease for `visibility_ms` from `now`.
+    /// Makes a lease last `visibility_ms` from `now`.
     ///
     /// # Errors
     /// [`StaleLease`] when the lease has ended.
@@ -268,7 +273,7 @@ impl LeaseTable {
         now: MonoMs,
         visibility_ms: u64,
     ) -> Result<(), StaleLease> {
-        self.holds(offset, nonce, now)?;
+        self.check_lease(offset, nonce, now)?;
         self.set(
             offset,
             State::Leased(nonce, now.plus_ms(visibility_ms.max(1))),
@@ -287,37 +292,41 @@ impl LeaseTable {
         now: MonoMs,
         delay_ms: u64,
     ) -> Result<(), StaleLease> {
-        self.holds(offset, nonce, now)?;
+        self.check_lease(offset, nonce, now)?;
         self.set(offset, State::Waiting(now.plus_ms(delay_ms)));
         Ok(())
     }
 
-    /// A reserved record is durable in the dead-letter topic: done with it here. One that retention
-    /// or a skip has taken meanwhile is done with already.
+    /// Marks a reserved record as done, once it is durable in the dead-letter topic. Does nothing
+    /// if retention or a skip has removed the record meanwhile.
     pub fn retire(&mut self, offset: Offset) {
         if self.is_reserved(offset) {
             self.finish(offset);
         }
     }
 
-    /// The records of `run` cannot be read (corrupt), or are done: they are passed over, whatever
-    /// their state.
+    /// Marks the records of `run` as done, whatever their state: they are corrupt, deleted or were
+    /// acked earlier.
     pub fn skip(&mut self, run: Run) {
         let from = run.from.max(self.frontier);
         if from >= run.to {
             return;
         }
-        let out: Vec<Offset> = self.out.range(from..run.to).map(|(o, _)| *o).collect();
-        for offset in out {
+        let outstanding: Vec<Offset> = self
+            .outstanding
+            .range(from..run.to)
+            .map(|(o, _)| *o)
+            .collect();
+        for offset in outstanding {
             self.remove(offset);
         }
         self.parked.remove(run);
         self.add_done(from, run.to);
-        self.pass_done();
+        self.advance();
     }
 
-    /// Retention has deleted everything below `start`. Answers how many records of that were neither
-    /// acked nor skipped.
+    /// Skips everything below `start`, which retention has deleted. Returns how many of those
+    /// records were neither acked nor skipped before.
     pub fn retained_from(&mut self, start: Offset) -> u64 {
         let from = self.frontier;
         let done = self.done.range(..start).map(|(done_from, done_to)| {
@@ -337,10 +346,10 @@ impl LeaseTable {
     }
 
     fn is_spent(&self, offset: Offset, max_deliveries: Option<u32>) -> bool {
-        max_deliveries.is_some_and(|max| self.out[&offset].deliveries >= max)
+        max_deliveries.is_some_and(|max| self.outstanding[&offset].deliveries >= max)
     }
 
-    /// How many fresh records may go out now.
+    /// How many fresh records the bounds allow now.
     fn fresh_room(&self, hwm: Offset) -> u64 {
         // A gap of parked records does not count: no ack can close it.
         let most = self.max_acked_ahead + self.parked.ranges() as u64;
@@ -348,25 +357,25 @@ impl LeaseTable {
         if self.done.len() as u64 >= most && self.done.range(self.fresh..).next().is_none() {
             return 0;
         }
-        let room = self.max_out.saturating_sub(self.out.len()) as u64;
+        let room = self.max_outstanding.saturating_sub(self.outstanding.len()) as u64;
         room.min(hwm.0.saturating_sub(self.fresh.0))
     }
 
     fn is_reserved(&self, offset: Offset) -> bool {
-        self.out
+        self.outstanding
             .get(&offset)
             .is_some_and(|entry| entry.state == State::Reserved)
     }
 
-    fn holds(&self, offset: Offset, nonce: Nonce, now: MonoMs) -> Result<(), StaleLease> {
-        match self.out.get(&offset).map(|entry| entry.state) {
+    fn check_lease(&self, offset: Offset, nonce: Nonce, now: MonoMs) -> Result<(), StaleLease> {
+        match self.outstanding.get(&offset).map(|entry| entry.state) {
             Some(State::Leased(held, until)) if held == nonce && now < until => Ok(()),
             _ => Err(StaleLease { offset }),
         }
     }
 
     fn set(&mut self, offset: Offset, state: State) {
-        let entry = self.out.get_mut(&offset).expect("is out");
+        let entry = self.outstanding.get_mut(&offset).expect("is out");
         if let State::Leased(_, at) | State::Waiting(at) = entry.state {
             self.due.remove(&(at, offset));
         }
@@ -377,14 +386,14 @@ impl LeaseTable {
     }
 
     fn remove(&mut self, offset: Offset) {
-        if let Some(entry) = self.out.remove(&offset)
+        if let Some(entry) = self.outstanding.remove(&offset)
             && let State::Leased(_, at) | State::Waiting(at) = entry.state
         {
             self.due.remove(&(at, offset));
         }
     }
 
-    /// Done with one record that is out.
+    /// Marks one outstanding record as done.
     fn finish(&mut self, offset: Offset) {
         self.remove(offset);
         // Most acks come in order, and need no range of their own.
@@ -393,10 +402,10 @@ impl LeaseTable {
         } else {
             self.add_done(offset, offset.plus(1));
         }
-        self.pass_done();
+        self.advance();
     }
 
-    /// Adds `from..to` to what is done, joining neighbours.
+    /// Adds `from..to` to the done ranges, merging adjacent ones.
     fn add_done(&mut self, mut from: Offset, mut to: Offset) {
         if let Some((start, end)) = self.done.range(..=from).next_back().map(|(s, e)| (*s, *e))
             && end >= from
@@ -413,8 +422,8 @@ impl LeaseTable {
         self.acked_ahead += to.0 - from.0;
     }
 
-    /// Lets the frontier, and the first fresh record, pass over what is done.
-    fn pass_done(&mut self) {
+    /// Advances `frontier` and `fresh` past done ranges.
+    fn advance(&mut self) {
         if let Some((start, end)) = self.done.first_key_value().map(|(s, e)| (*s, *e))
             && start <= self.frontier
         {

@@ -1,10 +1,10 @@
-//! Which partition a record belongs to, which shard a partition, and where a record goes now.
+//! Maps keys to partitions and partitions to shards, and routes produced records.
 //!
-//! What this file keeps true: the hashes are part of the data format: they never change, so a key
-//! stays with its partition and a partition with its shard across versions and machines. A record
-//! is never refused because its partition is frozen, moving or its owner dead; it goes to another
-//! open partition of the topic, or to the ingress WAL. A partition that the client named is never
-//! changed for another one.
+//! Invariants: the hashes are part of the data format and never change, so a key keeps its
+//! partition and a partition its shard across versions and machines; a record is never refused
+//! because its partition is frozen or moving or its owner is dead, but goes to another open
+//! partition of the topic or to the ingress WAL; a partition that the client named is never
+//! replaced.
 
 use crate::ids::{NodeId, PartitionIndex, PartitionKey, ShardIndex};
 use crate::meta::{MetaState, Topic};
@@ -36,7 +36,7 @@ fn bucket(hash: u64, buckets: u32) -> u32 {
 /// The partition of a key in a topic of `partitions` partitions.
 ///
 /// # Panics
-/// When `partitions` is 0: no topic has none.
+/// When `partitions` is 0.
 #[must_use]
 pub fn partition_of(key: &[u8], partitions: u32) -> PartitionIndex {
     assert!(partitions > 0, "a topic has partitions");
@@ -47,7 +47,7 @@ pub fn partition_of(key: &[u8], partitions: u32) -> PartitionIndex {
 /// and index, little endian.
 ///
 /// # Panics
-/// When `shards` is 0: no node has none.
+/// When `shards` is 0.
 #[must_use]
 pub fn shard_of(key: PartitionKey, shards: u32) -> ShardIndex {
     assert!(shards > 0, "a node has shards");
@@ -57,14 +57,14 @@ pub fn shard_of(key: PartitionKey, shards: u32) -> ShardIndex {
     ShardIndex(bucket(hash(&bytes), shards))
 }
 
-/// What a producer says about where a record belongs.
+/// How a producer ties a record to a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wish<'a> {
-    /// It named the partition.
+pub enum Affinity<'a> {
+    /// The producer named the partition.
     Pinned(PartitionIndex),
-    /// It gave a key.
+    /// The record's key selects the partition.
     Keyed(&'a [u8]),
-    /// It left it to us.
+    /// Any partition will do.
     Any,
 }
 
@@ -77,77 +77,77 @@ pub enum Route {
     Wal {
         /// The partition.
         partition: PartitionIndex,
-        /// The client named it, so it may not be changed later either.
+        /// The client named the partition, so the dispatcher may not reroute the record either.
         pinned: bool,
     },
     /// The partition that was named does not exist.
     UnknownPartition {
-        /// How many there are.
+        /// The topic's number of partitions.
         partitions: u32,
     },
 }
 
-/// Bytes of records without a key after which the next partition takes over: enough for large
-/// group commits, little enough that partitions fill evenly.
+/// Bytes of records without a key after which the next partition takes over: enough for large group
+/// commits, and few enough that partitions fill evenly.
 pub const STICKY_BYTES: u64 = 1 << 20;
 
-/// The partition that records without a key stick to: one a topic and shard.
+/// The partition that records without a key stick to. Each shard has one for each topic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sticky {
     at: Option<PartitionIndex>,
     bytes: u64,
 }
 
-/// Where a shard stands when it routes.
-pub struct Here<'a> {
+/// The inputs of a routing decision on one shard.
+pub struct RouteContext<'a> {
     /// The applied metadata.
     pub state: &'a MetaState,
     /// The topic, of the same state.
     pub topic: &'a Topic,
     /// This node.
     pub node: &'a NodeId,
-    /// This shard; its own partitions are preferred, because they cost no crossing.
+    /// This shard. Its own partitions are preferred, because they need no hop to another executor.
     pub shard: ShardIndex,
     /// Number of shards of this node.
     pub shards: u32,
-    /// Whether a partition is open here for appends now (owned, not frozen, not stopped, lease in
-    /// hand where it needs one).
+    /// Whether a partition accepts appends here now: owned, not frozen, not stopped, and holding
+    /// the owner's lease if it needs one.
     pub open: &'a dyn Fn(PartitionIndex) -> bool,
 }
 
-impl Here<'_> {
-    /// Decides about one record, or about one batch of records without key, of `bytes` bytes.
+impl RouteContext<'_> {
+    /// Routes one record, or one batch of `bytes` bytes without keys.
     #[must_use]
-    pub fn route(&self, wish: Wish<'_>, bytes: u64, sticky: &mut Sticky) -> Route {
-        match wish {
-            Wish::Pinned(partition) => self.pinned(partition),
-            Wish::Keyed(key) => self.keyed(key),
-            Wish::Any => self.any(bytes, sticky),
+    pub fn route(&self, affinity: Affinity<'_>, bytes: u64, sticky: &mut Sticky) -> Route {
+        match affinity {
+            Affinity::Pinned(partition) => self.pinned(partition),
+            Affinity::Keyed(key) => self.keyed(key),
+            Affinity::Any => self.any(bytes, sticky),
         }
     }
 
-    /// As [`Self::route`], around the partitions that are `steered` here. Steering never gets a record refused:
-    /// without room in the WAL, or a sibling, it stays.
+    /// As [`Self::route`], but avoids the partitions that are `steered` here. Steering never causes
+    /// a refusal: a record keeps its route if there is no sibling, or no WAL space to reach one.
     #[must_use]
     pub fn route_around(
         &self,
         steered: impl Fn(PartitionIndex) -> Option<Steer>,
         wal_has_room: impl FnOnce() -> bool,
-        wish: Wish<'_>,
+        affinity: Affinity<'_>,
         bytes: u64,
         sticky: &mut Sticky,
     ) -> Route {
-        let route = self.route(wish, bytes, sticky);
+        let route = self.route(affinity, bytes, sticky);
         let Route::Append(partition) = route else {
             return route;
         };
-        let hash = match (wish, steered(partition)) {
-            (Wish::Any, Some(_)) => hash(&sticky.bytes.to_le_bytes()),
-            (Wish::Keyed(key), Some(Steer::All)) => hash(key),
+        let hash = match (affinity, steered(partition)) {
+            (Affinity::Any, Some(_)) => hash(&sticky.bytes.to_le_bytes()),
+            (Affinity::Keyed(key), Some(Steer::All)) => hash(key),
             _ => return route,
         };
         let (here, mut elsewhere): (Vec<_>, Vec<_>) =
-            resting(self.state, self.topic).partition(|p| self.is_open(*p));
+            stable_partitions(self.state, self.topic).partition(|p| self.is_open(*p));
         elsewhere.retain(|p| self.topic.partitions[p.0 as usize].owner != *self.node);
         let by_wal = || {
             pick(&elsewhere, hash)
@@ -190,8 +190,8 @@ impl Here<'_> {
                 pinned: false,
             };
         }
-        // Frozen here, or its owner is dead: a sibling takes it, the same one for the same key as
-        // long as the siblings stay the same.
+        // The partition is frozen here or its owner is dead. A sibling takes the record, and a key
+        // keeps its sibling as long as the set of siblings is unchanged.
         match pick(
             &self.all().filter(|p| self.is_open(*p)).collect::<Vec<_>>(),
             hash,
@@ -221,8 +221,8 @@ impl Here<'_> {
         }
         let local = !choice.is_empty();
         if !local {
-            // Nothing is open here: one that lives elsewhere, by way of the WAL. A local one that
-            // is frozen is as good as any.
+            // No partition is open here, so go through the WAL to any partition with a living
+            // owner. That includes a frozen local one.
             let alive = |p: &PartitionIndex| {
                 self.state
                     .is_alive(&self.topic.partitions[p.0 as usize].owner)
@@ -243,7 +243,7 @@ impl Here<'_> {
                 choice = self.all().collect();
             }
         }
-        // The next one after the last, round robin; each shard starts at another place.
+        // Round robin. Each shard starts at a different partition.
         let next = match sticky.at {
             Some(last) => choice.iter().copied().find(|p| *p > last),
             None => pick(&choice, hash(&self.shard.0.to_le_bytes())),
@@ -289,12 +289,13 @@ impl Here<'_> {
 
 fn pick(from: &[PartitionIndex], hash: u64) -> Option<PartitionIndex> {
     let count = u32::try_from(from.len()).expect("bounded by PARTITIONS_MAX");
-    // Other bits than those that chose the partition, or all keys of one would meet in one.
+    // Use other bits than those that chose the partition, or all its keys would pick the same
+    // sibling.
     (count > 0).then(|| from[bucket(hash.rotate_left(32), count) as usize])
 }
 
-/// The partitions that can take steered records: they are not moving, and their owners live.
-pub fn resting<'a>(
+/// The partitions that can take steered records: they are not moving, and their owners are alive.
+pub fn stable_partitions<'a>(
     state: &'a MetaState,
     topic: &'a Topic,
 ) -> impl Iterator<Item = PartitionIndex> + 'a {

@@ -9,7 +9,7 @@ use crate::data_dir::Volatile;
 use crate::data_dir::copying::Copying;
 use crate::faults;
 use crate::messages::ShardRequest;
-use crate::messages::{Files, Held};
+use crate::messages::{BackupHold, Files};
 use futures::future::try_join_all;
 use narad_core::access::Operation;
 use narad_core::meta::MetaState;
@@ -25,7 +25,7 @@ use tokio::sync::oneshot;
 pub(crate) struct Backup {
     api: Api,
     began: Arc<MetaState>,
-    parts: Cell<Option<(Copying, Vec<Held>)>>,
+    parts: Cell<Option<(Copying, Vec<BackupHold>)>>,
     /// Keeps moves away until the caller lets go, when the other nodes are done too.
     holds: RefCell<Vec<Box<dyn std::any::Any>>>,
 }
@@ -130,12 +130,12 @@ impl Backup {
         let (mut wals, mut logs, mut wal_holds) = (Files::new(), Files::new(), Vec::new());
         for shard in held {
             let (answer, cut) = oneshot::channel();
-            let _ = shard.cut.send(answer).await;
+            let _ = shard.list_files.send(answer).await;
             let [of_wals, of_logs] = cut.await.map_err(|_| faults::shutting_down())??;
             wals.extend(of_wals);
             logs.extend(of_logs);
-            wal_holds.push(shard.wals);
-            self.holds.borrow_mut().push(Box::new(shard.cut));
+            wal_holds.push(shard.wal_guard);
+            self.holds.borrow_mut().push(Box::new(shard.list_files));
         }
         let began = self.began.clone();
         on_thread(move |waits| {

@@ -1,12 +1,12 @@
-//! How many calls one connection may have running.
+//! Admission control for the calls of one connection.
 //!
-//! What this file keeps true: calls wait for their turn in the order they came, a bounded number of
-//! them; parked consumers have a bound of their own, so that they never keep other calls out. A large answer
-//! counts from before it is read, or all running calls would find room for theirs at once.
+//! Invariants: a bounded number of calls wait for a permit, in arrival order; parked consumers have
+//! a separate bound, so they never keep other calls out; a large answer is counted before its data
+//! is read, or all running calls would pass the check at once.
 
 use crate::faults;
 use crate::shard::limits::{
-    ANSWERS_BEGUN_BYTES, ANSWERS_OWED_MAX, CALLS_PER_CONNECTION, CALLS_WAITING_PER_CONNECTION,
+    ANSWERS_BUILDING_BYTES, ANSWERS_OWED_MAX, CALLS_PER_CONNECTION, CALLS_WAITING_PER_CONNECTION,
     PARKED_PER_CONNECTION,
 };
 use narad_core::defaults::RECORD_MAX_BYTES;
@@ -24,43 +24,45 @@ pub(crate) struct Gate {
     calls: Arc<Semaphore>,
     parked: Arc<Semaphore>,
     waiting: Rc<Cell<usize>>,
-    /// Bytes, for each kind of [`Large`].
-    begun: Rc<[Arc<Semaphore>; 3]>,
+    /// A byte budget for each kind of [`LargeAnswer`].
+    answer_budgets: Rc<[Arc<Semaphore>; 3]>,
 }
 
-/// Answers that may be large. Each kind has its own room, so that one which waits for a silent node stops no other.
+/// The kinds of answers that may be large. Each has its own budget, so that a kind which waits for
+/// a silent node blocks no other.
 #[derive(Clone, Copy)]
-pub(crate) enum Large {
+pub(crate) enum LargeAnswer {
     Leases { max_bytes: usize },
     Replay { max_bytes: usize },
     List,
 }
 
-/// A call that runs, or an answer that is being put together.
+/// Admits a running call, a parked consumer or an answer under construction.
 pub(crate) struct Permit {
     _permit: OwnedSemaphorePermit,
 }
 
-struct Waiting(Rc<Cell<usize>>);
+struct WaiterGuard(Rc<Cell<usize>>);
 
-impl Drop for Waiting {
+impl Drop for WaiterGuard {
     fn drop(&mut self) {
         self.0.set(self.0.get() - 1);
     }
 }
 
 impl Gate {
-    /// For a new connection.
     pub(crate) fn new() -> Self {
         Self {
             calls: Arc::new(Semaphore::new(CALLS_PER_CONNECTION)),
             parked: Arc::new(Semaphore::new(PARKED_PER_CONNECTION)),
             waiting: Rc::new(Cell::new(0)),
-            begun: Rc::new([(); 3].map(|()| Arc::new(Semaphore::new(ANSWERS_BEGUN_BYTES)))),
+            answer_budgets: Rc::new(
+                [(); 3].map(|()| Arc::new(Semaphore::new(ANSWERS_BUILDING_BYTES))),
+            ),
         }
     }
 
-    /// Waits for a turn.
+    /// Waits for a permit to run a call.
     ///
     /// # Errors
     /// `busy` when too many calls of this connection wait already.
@@ -72,7 +74,7 @@ impl Gate {
             return Err(faults::busy("this connection's queue of calls"));
         }
         self.waiting.set(self.waiting.get() + 1);
-        let _waiting = Waiting(self.waiting.clone());
+        let _waiting = WaiterGuard(self.waiting.clone());
         let permit = self
             .calls
             .clone()
@@ -82,17 +84,21 @@ impl Gate {
         Ok(Permit { _permit: permit })
     }
 
-    /// Waits until there is room for the answer, and the peer has read most of the earlier ones.
-    pub(crate) async fn begin(&self, answer: Large, line: &Line) -> Result<Permit, WireFault> {
+    /// Waits until the answer fits its budget and the peer has read most of the earlier answers.
+    pub(crate) async fn reserve_answer(
+        &self,
+        answer: LargeAnswer,
+        line: &Line,
+    ) -> Result<Permit, WireFault> {
         let (kind, bytes) = match answer {
-            Large::Leases { max_bytes } => (0, max_bytes),
-            Large::Replay { max_bytes } => (1, max_bytes),
-            Large::List => (2, READ_MAX_BYTES),
+            LargeAnswer::Leases { max_bytes } => (0, max_bytes),
+            LargeAnswer::Replay { max_bytes } => (1, max_bytes),
+            LargeAnswer::List => (2, READ_MAX_BYTES),
         };
         // The first record is sent whatever its size.
         let bytes = bytes.clamp(RECORD_MAX_BYTES as usize, READ_MAX_BYTES);
-        let room = self.begun[kind].clone();
-        let permit = room
+        let budget = self.answer_budgets[kind].clone();
+        let permit = budget
             .acquire_many_owned(u32::try_from(bytes).expect("within the bound"))
             .await
             .map_err(|_| faults::shutting_down())?;
@@ -100,7 +106,7 @@ impl Gate {
         Ok(Permit { _permit: permit })
     }
 
-    /// A place for a consumer that parks.
+    /// Takes a permit for a consumer that parks.
     ///
     /// # Errors
     /// `busy` when too many are parked already.
@@ -122,38 +128,43 @@ mod tests {
     #[test]
     fn large_answers_count_before_they_are_read_and_each_kind_apart() {
         let (gate, line) = (Gate::new(), Line::default());
-        let begin = |answer| gate.begin(answer, &line).now_or_never();
+        let reserve = |answer| gate.reserve_answer(answer, &line).now_or_never();
         let all = |answer| {
-            std::iter::from_fn(|| begin(answer))
+            std::iter::from_fn(|| reserve(answer))
                 .take(1_000)
                 .collect::<Vec<_>>()
         };
-        let largest = Large::Replay {
+        let largest = LargeAnswer::Replay {
             max_bytes: usize::MAX,
         };
         let mut replays = all(largest);
-        assert_eq!(replays.len() * READ_MAX_BYTES, ANSWERS_BEGUN_BYTES);
-        let leases = all(Large::Leases { max_bytes: 1 }).len();
-        assert_eq!(leases * RECORD_MAX_BYTES as usize, ANSWERS_BEGUN_BYTES);
-        assert_eq!(all(Large::List).len(), replays.len());
+        assert_eq!(replays.len() * READ_MAX_BYTES, ANSWERS_BUILDING_BYTES);
+        let leases = all(LargeAnswer::Leases { max_bytes: 1 }).len();
+        assert_eq!(leases * RECORD_MAX_BYTES as usize, ANSWERS_BUILDING_BYTES);
+        assert_eq!(all(LargeAnswer::List).len(), replays.len());
         replays.pop();
-        assert!(begin(largest).is_some());
+        assert!(reserve(largest).is_some());
         line.owe(ANSWERS_OWED_MAX);
-        assert!(begin(largest).is_none() && begin(Large::List).is_none());
+        assert!(reserve(largest).is_none() && reserve(LargeAnswer::List).is_none());
     }
 
     #[test]
     fn calls_wait_in_order_and_are_refused_beyond_the_bound() {
         let gate = Gate::new();
         let mut running: Vec<Permit> = (0..CALLS_PER_CONNECTION)
-            .map(|_| gate.enter().now_or_never().expect("room").expect("a turn"))
+            .map(|_| {
+                gate.enter()
+                    .now_or_never()
+                    .expect("no wait")
+                    .expect("a permit")
+            })
             .collect();
         let mut first = Box::pin(gate.enter());
         let mut second = Box::pin(gate.enter());
         assert!(first.as_mut().now_or_never().is_none());
         assert!(second.as_mut().now_or_never().is_none());
         running.pop();
-        let _first = first.as_mut().now_or_never().expect("its turn");
+        let _first = first.as_mut().now_or_never().expect("the freed permit");
         assert!(second.as_mut().now_or_never().is_none());
 
         let waiting: Vec<_> = (1..CALLS_WAITING_PER_CONNECTION)
@@ -165,10 +176,10 @@ mod tests {
             .collect();
         let refused = gate.enter().now_or_never().expect("an answer at once");
         assert!(refused.is_err());
-        // Calls that are given up make room.
+        // Cancelled calls leave the queue.
         drop(waiting);
         assert!(gate.enter().now_or_never().is_none());
-        // Parked consumers are counted apart.
+        // Parked consumers are counted separately.
         assert!(gate.park().is_ok());
     }
 }

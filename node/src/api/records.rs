@@ -1,22 +1,23 @@
 //! Produce, consume, settle and replay.
 //!
-//! A waiting call counts against its shard's memory bound, and is answered `busy` beyond it. A batch goes into one log in
-//! one piece, or is placed in a task of its own, so a client that goes away never cuts it in half.
+//! A waiting call counts against its shard's memory budget, and is answered `busy` beyond it. A
+//! batch goes into one log in one piece, or is placed in a task of its own, so a client that
+//! disconnects never splits it.
 
 use super::Api;
-use super::gate::Large;
+use super::gate::LargeAnswer;
 use crate::clock::{mono_ms, wall_ms};
 use crate::consumers::{
-    self, Leased, Want,
+    self, ConsumeSpec, Leased,
     owners::{self, Settled},
 };
 use crate::faults::{self, bounded};
 use crate::lookup::lookup;
 use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle};
 use crate::metrics::{ConsumeLabel, ConsumeOutcome};
-use crate::shard::deliver::stall::BACKLOG_MS;
+use crate::shard::deliver::stall::STALE_WINDOW_MS;
 use crate::shard::limits::{CALL_COST_BYTES, LEASES_OWED_MAX, RECORD_COST_BYTES};
-use crate::shard::produce::fast_path::direct;
+use crate::shard::produce::fast_path;
 use crate::shard::produce::{Placed, produce};
 use crate::task;
 use futures::future::{Either, select};
@@ -33,10 +34,10 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 enum Records {
-    /// They go into one partition.
-    Together(Batch),
-    /// Their keys may lead to several.
-    Apart(Vec<Record>),
+    /// All records go into one partition.
+    OnePartition(Batch),
+    /// The records' keys may lead to several partitions.
+    ByKey(Vec<Record>),
 }
 
 /// A produce call, copied out of its message.
@@ -44,7 +45,7 @@ pub(crate) struct Produce {
     topic: String,
     records: Records,
     partition: Option<PartitionIndex>,
-    /// Nodes that have passed the records on.
+    /// The number of nodes that have forwarded the records.
     hops: u8,
     cost_bytes: usize,
 }
@@ -75,9 +76,9 @@ impl Produce {
         let records = if partition.is_some() || !keyed || count == 1 {
             let mut batch = Batch::with_capacity(count, bytes);
             records.into_iter().for_each(|record| batch.push(record));
-            Records::Together(batch)
+            Records::OnePartition(batch)
         } else {
-            Records::Apart(records.iter().map(RecordRef::to_record).collect())
+            Records::ByKey(records.iter().map(RecordRef::to_record).collect())
         };
         Ok(Self {
             topic,
@@ -89,15 +90,15 @@ impl Produce {
     }
 }
 
-/// A consume call. Sizes and the wait are cut to their limits.
+/// A consume call. Its sizes and its wait are clamped to their limits.
 pub(crate) struct Consume {
     pub(crate) topic: String,
     pub(crate) max_records: usize,
     pub(crate) max_bytes: usize,
-    /// 0: the topic's.
+    /// 0 uses the topic's setting.
     pub(crate) visibility_ms: u32,
     pub(crate) wait_ms: u32,
-    /// Only this partition.
+    /// Restricts the call to one partition.
     pub(crate) partition: Option<PartitionIndex>,
     pub(crate) local_only: bool,
 }
@@ -113,7 +114,7 @@ fn check_lease_time(name: &str, ms: u64, least_ms: u64) -> Result<(), WireFault>
 }
 
 impl Api {
-    /// Stores records durably. Answers one outcome a record.
+    /// Stores records durably, and returns one outcome for each.
     pub(crate) async fn produce(&self, request: Produce) -> Result<Vec<Placed>, WireFault> {
         let mut placed = self.place(request).await?;
         self.advise_on_space(&mut placed).await;
@@ -128,29 +129,32 @@ impl Api {
             hops,
             cost_bytes,
         } = request;
-        // A delay child takes records that are passed on: from nodes, and from a user who could detach it anyway.
-        let may_pass_on = || {
+        // A delay child accepts forwarded records, so `hops` counts only from nodes and from users
+        // who could detach the child anyway.
+        let may_forward = || {
             self.caller.who.user().is_none()
                 || self
                     .caller
                     .is_granted(self.ctx(), Operation::ChangeTopic, &topic)
         };
-        let hops = if hops > 0 && may_pass_on() { hops } else { 0 };
+        let hops = if hops > 0 && may_forward() { hops } else { 0 };
         let shard = self.shard().clone();
         if shard.ctx.closing.load(Ordering::Relaxed) {
             return Err(faults::shutting_down());
         }
-        let room = shard.rooms.produced.enter(cost_bytes)?;
+        let reservation = shard.budgets.produced.reserve(cost_bytes)?;
         let _permit = self.enter(Operation::Produce, &topic).await?;
         let records = match records {
-            Records::Together(batch) => match direct(&shard, &topic, batch, partition).await {
-                Ok(placed) => return Ok(placed),
-                Err(records) => records,
-            },
-            Records::Apart(records) => records,
+            Records::OnePartition(batch) => {
+                match fast_path::try_append(&shard, &topic, batch, partition).await {
+                    Ok(placed) => return Ok(placed),
+                    Err(records) => records,
+                }
+            }
+            Records::ByKey(records) => records,
         };
         let placed = task::run("a produce", async move {
-            let _room = room;
+            let _reservation = reservation;
             produce(&shard, &topic, records, partition, hops).await
         });
         placed
@@ -160,13 +164,13 @@ impl Api {
 
     /// Leases records. They are given back if the answer is dropped before the caller has it.
     pub(crate) async fn consume(&self, request: Consume) -> Result<Leased, WireFault> {
-        let (began, came) = (Instant::now(), mono_ms());
+        let (began, arrived_at) = (Instant::now(), mono_ms());
         // A parked poll would keep a stopping node from saying goodbye.
         let leased = match select(pin!(self.lease(request)), pin!(self.line.closing())).await {
             Either::Left((leased, _)) => leased,
             Either::Right(_) => Err(faults::shutting_down()),
         };
-        let answer = leased.and_then(|leased| self.if_heard(leased, came));
+        let answer = leased.and_then(|leased| self.check_deliverable(leased, arrived_at));
         let outcome = match &answer {
             Ok(leased) if leased.records.is_empty() => ConsumeOutcome::Empty,
             Ok(_) => ConsumeOutcome::Delivered,
@@ -180,16 +184,16 @@ impl Api {
     }
 
     /// Gives the leases back if their consumer is unlikely to get them.
-    fn if_heard(&self, leased: Leased, came: MonoMs) -> Result<Leased, WireFault> {
+    fn check_deliverable(&self, leased: Leased, arrived_at: MonoMs) -> Result<Leased, WireFault> {
         if leased.records.is_empty() {
             return Ok(leased);
         }
-        if came < self.shard().standstill.look(mono_ms()) {
+        if arrived_at < self.shard().stall_detector.observe(mono_ms()) {
             let fault = WireFault::new(
                 ErrorCode::Busy,
                 "this node stood still, and the call may be old",
             );
-            return Err(fault.hint("ask again").retry_after_ms(BACKLOG_MS));
+            return Err(fault.hint("ask again").retry_after_ms(STALE_WINDOW_MS));
         }
         if self.line.owed() >= LEASES_OWED_MAX {
             return Err(faults::busy("this connection's room for unread answers"));
@@ -199,11 +203,11 @@ impl Api {
 
     async fn lease(&self, request: Consume) -> Result<Leased, WireFault> {
         check_lease_time("visibilityMs", request.visibility_ms.into(), 0)?;
-        let room = self
+        let reservation = self
             .shard()
-            .rooms
+            .budgets
             .calls
-            .enter(request.topic.len() + CALL_COST_BYTES)?;
+            .reserve(request.topic.len() + CALL_COST_BYTES)?;
         let permit = self.enter(Operation::Consume, &request.topic).await?;
         let topic = lookup(self.ctx(), &request.topic).await?;
         if let Some(partition) = request.partition {
@@ -215,7 +219,7 @@ impl Api {
                 return Err(faults::refusal::fault(&Refusal::OwnerDead));
             }
         }
-        let want = Want {
+        let spec = ConsumeSpec {
             topic: topic.id,
             partition: request.partition,
             name: request.topic,
@@ -223,19 +227,19 @@ impl Api {
             max_bytes: request.max_bytes.clamp(1, READ_MAX_BYTES),
             visibility_ms: request.visibility_ms,
         };
-        let max_bytes = want.max_bytes;
-        let begun = self
+        let max_bytes = spec.max_bytes;
+        let answer_permit = self
             .gate
-            .begin(Large::Leases { max_bytes }, &self.line)
+            .reserve_answer(LargeAnswer::Leases { max_bytes }, &self.line)
             .await?;
-        drop(room);
+        drop(reservation);
         let until = Instant::now() + Duration::from_millis(request.wait_ms.min(WAIT_MAX_MS).into());
         let waits = request.wait_ms > 0;
-        let mut leased = consumers::local_now(self.shard(), &want).await?;
-        // Other nodes may be slow, and bound what they send by themselves.
-        drop(begun);
+        let mut leased = consumers::local_now(self.shard(), &spec).await?;
+        // Release the answer budget: other nodes may be slow, and they bound their own answers.
+        drop(answer_permit);
         if leased.records.is_empty() && !request.local_only {
-            let elsewhere = consumers::remote_now(&self.router, &want, waits).await;
+            let elsewhere = consumers::remote_now(&self.router, &spec, waits).await;
             leased = elsewhere.unwrap_or(leased);
         }
         if !leased.records.is_empty() || !waits {
@@ -243,8 +247,8 @@ impl Api {
         }
         drop(permit);
         let _parked = self.gate.park()?;
-        let parked = consumers::parked(&self.router, &want, until, request.local_only);
-        self.while_allowed(&want.name, parked).await
+        let parked = consumers::parked(&self.router, &spec, until, request.local_only);
+        self.while_allowed(&spec.name, parked).await
     }
 
     /// How long a lease of the topic lasts by default.
@@ -267,7 +271,7 @@ impl Api {
             Settle::Ack | Settle::Undeliver => {}
         }
         let cost_bytes = topic.len() + size_of_val(leases.as_slice()) + CALL_COST_BYTES;
-        let _room = self.shard().rooms.calls.enter(cost_bytes)?;
+        let _reservation = self.shard().budgets.calls.reserve(cost_bytes)?;
         let _permit = self.enter(Operation::Consume, topic).await?;
         owners::settle(self.shard(), topic, how, &leases, local_only).await
     }
@@ -281,16 +285,16 @@ impl Api {
     ) -> Result<ReplayBatch, WireFault> {
         range.max_records = range.max_records.clamp(1, BATCH_MAX_RECORDS);
         range.max_bytes = range.max_bytes.clamp(1, READ_MAX_BYTES);
-        let _room = self
+        let _reservation = self
             .shard()
-            .rooms
+            .budgets
             .calls
-            .enter(topic.len() + CALL_COST_BYTES)?;
+            .reserve(topic.len() + CALL_COST_BYTES)?;
         let _permit = self.enter(Operation::Consume, topic).await?;
         let max_bytes = range.max_bytes;
-        let _begun = self
+        let _answer_permit = self
             .gate
-            .begin(Large::Replay { max_bytes }, &self.line)
+            .reserve_answer(LargeAnswer::Replay { max_bytes }, &self.line)
             .await?;
         owners::replay(self.shard(), topic, range, local_only).await
     }

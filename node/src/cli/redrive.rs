@@ -23,7 +23,7 @@ const BATCH: ConsumeRequest = ConsumeRequest {
     visibility_ms: 120_000,
     local_only: false,
 };
-/// Held leases are extended this often. One that ended would count as a delivery.
+/// Interval at which leases are extended. A lease that expired would count as a delivery.
 const RENEW_EVERY: Duration = Duration::from_millis(BATCH.visibility_ms as u64 / 3);
 /// Topics that an error names.
 const NAMED_MAX: usize = 10;

@@ -5,33 +5,33 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use std::future::Future;
 use std::time::{Duration, Instant};
 
-/// The first answer that is something. The next one is asked when an answer was nothing, or when
-/// `hurry` has passed without one; when all are asked, `patience` is left for what is under way.
-/// Questions that are not waited for any more are dropped.
+/// Returns the first non-empty answer. The next request starts when an answer is empty, or after
+/// `hedge_delay` without an answer. Once all have started, they get `timeout` to finish. Unfinished
+/// requests are dropped on return.
 pub(crate) async fn first_of<T, Q: Future<Output = Option<T>>>(
-    questions: impl IntoIterator<Item = Q>,
-    hurry: Duration,
-    patience: Duration,
+    requests: impl IntoIterator<Item = Q>,
+    hedge_delay: Duration,
+    timeout: Duration,
 ) -> Option<T> {
-    let mut questions = questions.into_iter();
-    let mut asked = FuturesUnordered::new();
+    let mut requests = requests.into_iter();
+    let mut started = FuturesUnordered::new();
     let mut until = None;
     loop {
-        let pause = match questions.next() {
-            Some(question) => {
-                asked.push(question);
-                hurry
+        let pause = match requests.next() {
+            Some(request) => {
+                started.push(request);
+                hedge_delay
             }
             None => {
-                let until = *until.get_or_insert_with(|| Instant::now() + patience);
+                let until = *until.get_or_insert_with(|| Instant::now() + timeout);
                 until.saturating_duration_since(Instant::now())
             }
         };
         let sleep = Box::pin(glommio::timer::sleep(pause));
-        match select(asked.next(), sleep).await {
+        match select(started.next(), sleep).await {
             Either::Left((Some(Some(answer)), _)) => return Some(answer),
             Either::Left((Some(None), _)) => {}
-            // Nobody is left to ask or to wait for.
+            // All requests have answered empty.
             Either::Left((None, _)) => return None,
             Either::Right(_) if until.is_some() => return None,
             Either::Right(_) => {}
@@ -54,27 +54,27 @@ mod tests {
     }
 
     #[test]
-    fn one_at_a_time_where_all_answer() {
-        let asked = Cell::new(0);
-        let questions = [None, None, Some("found"), Some("too much")].map(|answer| {
-            let asked = &asked;
+    fn requests_start_one_at_a_time_while_all_answer() {
+        let started = Cell::new(0);
+        let requests = [None, None, Some("found"), Some("too much")].map(|answer| {
+            let started = &started;
             async move {
-                asked.set(asked.get() + 1);
+                started.set(started.get() + 1);
                 answer
             }
         });
-        // No pause of these would ever end.
-        let found = run(first_of(questions, NEVER, NEVER));
-        assert_eq!((found, asked.get()), (Some("found"), 3));
+        // No timer fires, so only empty answers start further requests.
+        let found = run(first_of(requests, NEVER, NEVER));
+        assert_eq!((found, started.get()), (Some("found"), 3));
     }
 
     #[test]
-    fn one_that_hangs_is_not_waited_for() {
+    fn a_request_that_hangs_is_not_waited_for() {
         let hangs = || -> LocalBoxFuture<'_, Option<u8>> { Box::pin(std::future::pending()) };
         let says = |answer| -> LocalBoxFuture<'_, Option<u8>> { Box::pin(async move { answer }) };
-        let questions = [hangs(), says(None), hangs(), says(Some(7))];
-        assert_eq!(run(first_of(questions, SOON, NEVER)), Some(7));
-        // Those that hang end nothing, and are left alone at last.
+        let requests = [hangs(), says(None), hangs(), says(Some(7))];
+        assert_eq!(run(first_of(requests, SOON, NEVER)), Some(7));
+        // Requests that hang are abandoned at the timeout.
         assert_eq!(run(first_of([hangs(), says(None)], SOON, SOON)), None);
         assert_eq!(run(first_of([says(None)], SOON, NEVER)), None);
         assert_eq!(

@@ -1,8 +1,8 @@
-//! `ack`, `nack`, `extend` and `replay`: each goes to the owner of the partition.
+//! Routes `ack`, `nack`, `extend` and `replay` to the owner of the partition.
 //!
-//! What this file keeps true: one result a lease, in the order asked; a call is handed on at most
-//! once (`localOnly`), so that nodes with different views never send it in circles. A lease that cannot stand is answered
-//! as stale, never with an error that invites a retry.
+//! Invariants: each lease gets one result, in request order; a call is forwarded at most once
+//! (`localOnly`), so nodes with different views never send it in a loop; a lease that cannot be
+//! valid is answered as stale, never with an error that invites a retry.
 
 use crate::faults;
 use crate::lookup::{lookup_for, short_barrier};
@@ -19,12 +19,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// One result a lease.
+/// One result for each lease.
 pub(crate) type Settled = Vec<Result<(), WireFault>>;
 
-/// Where a lease's partition is.
+/// The owner of a lease's partition: a shard of this node, or an index into a list of other
+/// members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Place {
+enum Owner {
     Shard(ShardIndex),
     Node(usize),
 }
@@ -49,8 +50,8 @@ pub(crate) async fn settle(
     {
         return Ok(results);
     }
-    // A partition has moved, and a lease of its new owner still stands. If the owner in current metadata denies the
-    // partition too, it has not leased from it.
+    // A partition has moved, and a lease from its new owner is still valid, so retry under current
+    // metadata. If that owner denies owning the partition too, it has granted no lease on it.
     let topic = shard
         .ctx
         .state()
@@ -79,8 +80,9 @@ fn stale(topic: &Topic, lease: LeaseRef) -> WireFault {
     })
 }
 
-/// An owner's answers. Leases live in an open partition, so one that is unopened, failed or shut down has none.
-fn of_owner(topic: &Topic, leases: &[LeaseRef], mut answers: Settled) -> Settled {
+/// Turns an owner's "not open" errors into stale leases. Leases live in an open partition, so one
+/// that is unopened, failed or shut down has none.
+fn stale_if_not_open(topic: &Topic, leases: &[LeaseRef], mut answers: Settled) -> Settled {
     use ErrorCode::{Closed, ShuttingDown, Unavailable};
     for (answer, lease) in answers.iter_mut().zip(leases) {
         if let Err(fault) = answer
@@ -101,7 +103,7 @@ async fn at_owners(
 ) -> Settled {
     let (name, state) = (topic.name.0.as_str(), shard.ctx.state());
     let mut results: Vec<Option<Result<(), WireFault>>> = vec![None; leases.len()];
-    let mut groups: BTreeMap<Place, Vec<usize>> = BTreeMap::new();
+    let mut groups: BTreeMap<Owner, Vec<usize>> = BTreeMap::new();
     let mut members: Vec<Arc<Member>> = Vec::new();
     for (index, lease) in leases.iter().enumerate() {
         let key = PartitionKey {
@@ -114,7 +116,7 @@ async fn at_owners(
             continue;
         };
         if assignment.owner == shard.ctx.id {
-            let place = Place::Shard(shard.ctx.shard_of(key));
+            let place = Owner::Shard(shard.ctx.shard_of(key));
             groups.entry(place).or_default().push(index);
             continue;
         }
@@ -127,7 +129,7 @@ async fn at_owners(
                     members.push(owner.clone());
                     members.len() - 1
                 });
-                groups.entry(Place::Node(place)).or_default().push(index);
+                groups.entry(Owner::Node(place)).or_default().push(index);
             }
         }
     }
@@ -136,8 +138,8 @@ async fn at_owners(
         let members = &members;
         async move {
             let settled = match place {
-                Place::Shard(to) => settle_here(shard, to, topic, settle, part).await,
-                Place::Node(to) => settle_there(shard, &members[to], topic, settle, part).await,
+                Owner::Shard(to) => settle_local(shard, to, topic, settle, part).await,
+                Owner::Node(to) => settle_remote(shard, &members[to], topic, settle, part).await,
             };
             (indexes, settled)
         }
@@ -155,7 +157,7 @@ async fn at_owners(
         .collect()
 }
 
-async fn settle_here(
+async fn settle_local(
     shard: &Rc<Shard>,
     to: ShardIndex,
     topic: &Topic,
@@ -175,10 +177,10 @@ async fn settle_here(
             .await
             .unwrap_or_else(|stopped| vec![Err(stopped.into()); leases.len()])
     };
-    of_owner(topic, &leases, answers)
+    stale_if_not_open(topic, &leases, answers)
 }
 
-async fn settle_there(
+async fn settle_remote(
     shard: &Rc<Shard>,
     member: &Member,
     topic: &Topic,
@@ -197,7 +199,7 @@ async fn settle_there(
     )
     .await
     {
-        Ok(answers) => of_owner(topic, &leases, answers),
+        Ok(answers) => stale_if_not_open(topic, &leases, answers),
         Err(error) => vec![Err(error.into_fault()); count],
     }
 }

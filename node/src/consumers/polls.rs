@@ -1,45 +1,47 @@
 //! Polls of other nodes, shared by the consumers of a shard.
 //!
-//! A poll is never cut off while it may have leased something. If its consumer finds records elsewhere, the poll goes on
-//! standby for the next consumer with the same request. Otherwise abandoned polls would pile up at the other node.
+//! A poll is never cancelled while it may have leased records. If its consumer finds records
+//! elsewhere, the poll goes on standby for the next consumer with the same request. Otherwise
+//! abandoned polls would pile up at the other node.
 //!
-//! A result goes to one waiter, or is kept for [`POLL_HOLD`] and then given back. Standby polls and kept results are bounded.
+//! A result goes to one waiter, or is cached for [`POLL_HOLD`] and then given back. Standby polls
+//! and cached results are bounded.
 
-use crate::shard::limits::{POLL_HOLD_MS, POLLS_STAND_BY_MAX};
+use crate::shard::limits::{POLL_HOLD_MS, STANDBY_POLLS_MAX};
 use crate::task;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll as Ready, Waker};
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-/// How long a result waits for somebody to take it.
+/// How long a result without a waiter is cached.
 pub(crate) const POLL_HOLD: Duration = Duration::from_millis(POLL_HOLD_MS);
 
-/// The polls of one shard: `K` says what is asked of whom, `T` is what was found.
+/// The polls of one shard. `K` identifies the node and the request, and `T` is a poll's result.
 pub(crate) struct Polls<K, T> {
     waiting: RefCell<Vec<Rc<Slot<K, T>>>>,
-    standing_by: RefCell<VecDeque<Rc<Slot<K, T>>>>,
-    kept: RefCell<VecDeque<(K, T, Instant)>>,
+    standby: RefCell<VecDeque<Rc<Slot<K, T>>>>,
+    cached: RefCell<VecDeque<(K, T, Instant)>>,
 }
 
-/// One poll.
+/// The state of one poll.
 struct Slot<K, T> {
     key: K,
-    /// When the other node answers at the latest, though it has nothing.
-    ends: Instant,
+    /// When the other node answers at the latest, with or without records.
+    deadline: Instant,
     ended: Cell<bool>,
-    found: RefCell<Option<T>>,
+    result: RefCell<Option<T>>,
     waker: RefCell<Option<Waker>>,
 }
 
 impl<K, T> Slot<K, T> {
-    /// Whether its node may still have nothing to say: an answer that is late says that something is wrong there, and
-    /// whoever comes next asks afresh.
-    fn is_due(&self) -> bool {
-        !self.ended.get() && Instant::now() < self.ends
+    /// Whether the poll is running and within its deadline. An overdue answer suggests trouble at
+    /// the other node, so the next consumer starts a new poll.
+    fn is_on_time(&self) -> bool {
+        !self.ended.get() && Instant::now() < self.deadline
     }
 
     fn wake(&self) {
@@ -49,14 +51,15 @@ impl<K, T> Slot<K, T> {
     }
 }
 
-/// Waits for what a poll brings, or another one for the same; `None`: it ended with nothing. Dropped early, the poll stands by.
-pub(crate) struct Poll<K: PartialEq + Clone + 'static, T: 'static> {
+/// Waits for the result of its poll, or of another poll with the same key. Yields `None` if its
+/// poll ends empty. Dropping it early puts the poll on standby.
+pub(crate) struct Waiter<K: PartialEq + Clone + 'static, T: 'static> {
     polls: Rc<Polls<K, T>>,
     slot: Rc<Slot<K, T>>,
 }
 
-/// The other side: whoever asks the other node. Dropped, the poll has ended with nothing.
-pub(crate) struct Asked<K: PartialEq + Clone + 'static, T: 'static> {
+/// Completes a poll, in the task that calls the other node. Dropping it ends the poll empty.
+pub(crate) struct Completer<K: PartialEq + Clone + 'static, T: 'static> {
     polls: Rc<Polls<K, T>>,
     slot: Rc<Slot<K, T>>,
 }
@@ -65,8 +68,8 @@ impl<K, T> Default for Polls<K, T> {
     fn default() -> Self {
         Self {
             waiting: RefCell::default(),
-            standing_by: RefCell::default(),
-            kept: RefCell::default(),
+            standby: RefCell::default(),
+            cached: RefCell::default(),
         }
     }
 }
@@ -78,151 +81,156 @@ fn remove<K, T>(list: &mut Vec<Rc<Slot<K, T>>>, slot: &Rc<Slot<K, T>>) {
 }
 
 impl<K: PartialEq + Clone + 'static, T: 'static> Polls<K, T> {
-    /// A new poll, which the other node answers at `ends` at the latest.
-    pub(crate) fn begin(self: &Rc<Self>, key: K, ends: Instant) -> (Poll<K, T>, Asked<K, T>) {
+    /// Registers a new poll, which the other node answers by `deadline`.
+    pub(crate) fn begin(
+        self: &Rc<Self>,
+        key: K,
+        deadline: Instant,
+    ) -> (Waiter<K, T>, Completer<K, T>) {
         let slot = Rc::new(Slot {
             key,
-            ends,
+            deadline,
             ended: Cell::new(false),
-            found: RefCell::new(None),
+            result: RefCell::new(None),
             waker: RefCell::new(None),
         });
-        let asked = Asked {
+        let completer = Completer {
             polls: self.clone(),
             slot: slot.clone(),
         };
-        (self.wait_for(slot), asked)
+        (self.wait_for(slot), completer)
     }
 
-    fn wait_for(self: &Rc<Self>, slot: Rc<Slot<K, T>>) -> Poll<K, T> {
+    fn wait_for(self: &Rc<Self>, slot: Rc<Slot<K, T>>) -> Waiter<K, T> {
         self.waiting.borrow_mut().push(slot.clone());
-        Poll {
+        Waiter {
             polls: self.clone(),
             slot,
         }
     }
 
-    /// Whether one stands by for this: the other node had nothing, or is being asked.
-    pub(crate) fn stands_by(&self, key: &K) -> bool {
-        let standing = self.standing_by.borrow();
-        standing
+    /// Whether a poll with this key is on standby, which means that the other node has returned no
+    /// records so far.
+    pub(crate) fn has_standby(&self, key: &K) -> bool {
+        let standby = self.standby.borrow();
+        standby
             .iter()
-            .any(|slot| slot.key == *key && slot.is_due())
+            .any(|slot| slot.key == *key && slot.is_on_time())
     }
 
-    /// One that stands by for this.
-    pub(crate) fn take_over(self: &Rc<Self>, key: &K) -> Option<Poll<K, T>> {
-        let mut standing = self.standing_by.borrow_mut();
-        standing.retain(|slot| slot.is_due());
-        let at = standing.iter().position(|slot| slot.key == *key)?;
-        let slot = standing.remove(at)?;
-        drop(standing);
+    /// Becomes the waiter of a standby poll with this key.
+    pub(crate) fn take_over(self: &Rc<Self>, key: &K) -> Option<Waiter<K, T>> {
+        let mut standby = self.standby.borrow_mut();
+        standby.retain(|slot| slot.is_on_time());
+        let at = standby.iter().position(|slot| slot.key == *key)?;
+        let slot = standby.remove(at)?;
+        drop(standby);
         Some(self.wait_for(slot))
     }
 
-    /// What was brought for this a moment ago, when nobody waited for it.
-    pub(crate) fn kept(&self, key: &K) -> Option<T> {
-        self.let_go(Instant::now());
-        let mut kept = self.kept.borrow_mut();
-        let at = kept.iter().position(|(of, ..)| of == key)?;
-        kept.remove(at).map(|(_, found, _)| found)
+    /// Takes a recent result with this key that had no waiter.
+    pub(crate) fn take_cached(&self, key: &K) -> Option<T> {
+        self.expire(Instant::now());
+        let mut cached = self.cached.borrow_mut();
+        let at = cached.iter().position(|(of, ..)| of == key)?;
+        cached.remove(at).map(|(_, result, _)| result)
     }
 
-    /// For whoever waits for the same, or for a moment for nobody.
-    fn offer(self: &Rc<Self>, key: &K, found: T) {
+    /// Gives a result to a waiter with the same key, or caches it if there is none.
+    fn offer(self: &Rc<Self>, key: &K, result: T) {
         let waiting = self.waiting.borrow();
-        let free = |slot: &&Rc<Slot<K, T>>| slot.key == *key && slot.found.borrow().is_none();
+        let free = |slot: &&Rc<Slot<K, T>>| slot.key == *key && slot.result.borrow().is_none();
         if let Some(slot) = waiting.iter().find(free) {
-            slot.found.replace(Some(found));
+            slot.result.replace(Some(result));
             slot.wake();
             return;
         }
         drop(waiting);
-        let mut kept = self.kept.borrow_mut();
-        kept.push_back((key.clone(), found, Instant::now()));
-        let too_many = (kept.len() > POLLS_STAND_BY_MAX).then(|| kept.pop_front());
-        drop(kept);
+        let mut cached = self.cached.borrow_mut();
+        cached.push_back((key.clone(), result, Instant::now()));
+        let too_many = (cached.len() > STANDBY_POLLS_MAX).then(|| cached.pop_front());
+        drop(cached);
         drop(too_many);
         let polls = self.clone();
         task::spawn("keeping what a poll has brought", async move {
             glommio::timer::sleep(POLL_HOLD).await;
-            polls.let_go(Instant::now());
+            polls.expire(Instant::now());
         });
     }
 
-    /// Drops what nobody has taken in time.
-    fn let_go(&self, now: Instant) {
+    /// Drops the cached results that are older than [`POLL_HOLD`].
+    fn expire(&self, now: Instant) {
         let late = |at: Instant| now.saturating_duration_since(at) >= POLL_HOLD;
         loop {
-            let mut kept = self.kept.borrow_mut();
-            if !kept.front().is_some_and(|(_, _, at)| late(*at)) {
+            let mut cached = self.cached.borrow_mut();
+            if !cached.front().is_some_and(|(_, _, at)| late(*at)) {
                 return;
             }
-            let first = kept.pop_front();
-            drop(kept);
+            let first = cached.pop_front();
+            drop(cached);
             drop(first);
         }
     }
 }
 
-impl<K: PartialEq + Clone, T> Poll<K, T> {
-    /// When the other node answers at the latest, though it has nothing.
-    pub(crate) fn ends(&self) -> Instant {
-        self.slot.ends
+impl<K: PartialEq + Clone, T> Waiter<K, T> {
+    /// When the other node answers at the latest, with or without records.
+    pub(crate) fn deadline(&self) -> Instant {
+        self.slot.deadline
     }
 }
 
-impl<K: PartialEq + Clone, T> Future for Poll<K, T> {
+impl<K: PartialEq + Clone, T> Future for Waiter<K, T> {
     type Output = Option<T>;
 
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Ready<Option<T>> {
-        let found = self.slot.found.take();
-        if found.is_some() || self.slot.ended.get() {
-            return Ready::Ready(found);
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<T>> {
+        let result = self.slot.result.take();
+        if result.is_some() || self.slot.ended.get() {
+            return Poll::Ready(result);
         }
         self.slot.waker.replace(Some(cx.waker().clone()));
-        Ready::Pending
+        Poll::Pending
     }
 }
 
-impl<K: PartialEq + Clone + 'static, T: 'static> Drop for Poll<K, T> {
+impl<K: PartialEq + Clone + 'static, T: 'static> Drop for Waiter<K, T> {
     fn drop(&mut self) {
         remove(&mut self.polls.waiting.borrow_mut(), &self.slot);
         self.slot.waker.take();
-        if let Some(found) = self.slot.found.take() {
-            self.polls.offer(&self.slot.key, found);
+        if let Some(result) = self.slot.result.take() {
+            self.polls.offer(&self.slot.key, result);
         }
-        let mut standing = self.polls.standing_by.borrow_mut();
-        if self.slot.is_due() && standing.len() < POLLS_STAND_BY_MAX {
-            standing.push_back(self.slot.clone());
+        let mut standby = self.polls.standby.borrow_mut();
+        if self.slot.is_on_time() && standby.len() < STANDBY_POLLS_MAX {
+            standby.push_back(self.slot.clone());
         }
     }
 }
 
-impl<K: PartialEq + Clone + 'static, T: 'static> Asked<K, T> {
-    /// The other node has answered with something.
-    pub(crate) fn found(self, found: T) {
+impl<K: PartialEq + Clone + 'static, T: 'static> Completer<K, T> {
+    /// Ends the poll with a result.
+    pub(crate) fn complete(self, result: T) {
         let slot = &self.slot;
-        let mine = self
+        let has_waiter = self
             .polls
             .waiting
             .borrow()
             .iter()
             .any(|one| Rc::ptr_eq(one, slot));
-        if mine && slot.found.borrow().is_none() {
-            slot.found.replace(Some(found));
+        if has_waiter && slot.result.borrow().is_none() {
+            slot.result.replace(Some(result));
         } else {
-            self.polls.offer(&slot.key, found);
+            self.polls.offer(&slot.key, result);
         }
     }
 }
 
-impl<K: PartialEq + Clone + 'static, T: 'static> Drop for Asked<K, T> {
+impl<K: PartialEq + Clone + 'static, T: 'static> Drop for Completer<K, T> {
     fn drop(&mut self) {
         self.slot.ended.set(true);
-        let mut standing = self.polls.standing_by.borrow_mut();
-        standing.retain(|slot| !Rc::ptr_eq(slot, &self.slot));
-        drop(standing);
+        let mut standby = self.polls.standby.borrow_mut();
+        standby.retain(|slot| !Rc::ptr_eq(slot, &self.slot));
+        drop(standby);
         self.slot.wake();
     }
 }
@@ -235,7 +243,10 @@ mod tests {
 
     type Numbers = Rc<Polls<&'static str, Rc<u32>>>;
 
-    type Begun = (Poll<&'static str, Rc<u32>>, Asked<&'static str, Rc<u32>>);
+    type Begun = (
+        Waiter<&'static str, Rc<u32>>,
+        Completer<&'static str, Rc<u32>>,
+    );
 
     fn begin(polls: &Numbers, key: &'static str) -> Begun {
         polls.begin(key, Instant::now() + Duration::from_secs(1_000))
@@ -246,34 +257,34 @@ mod tests {
     }
 
     #[test]
-    fn a_poll_that_is_not_waited_for_any_more_serves_the_next_who_asks_for_the_same() {
+    fn an_abandoned_poll_serves_the_next_consumer_with_its_key() {
         run(async |polls| {
-            let (poll, asked) = begin(&polls, "a");
+            let (poll, completer) = begin(&polls, "a");
             drop(poll);
-            assert!(polls.stands_by(&"a") && !polls.stands_by(&"b"));
+            assert!(polls.has_standby(&"a") && !polls.has_standby(&"b"));
             assert!(polls.take_over(&"b").is_none());
             let next = polls.take_over(&"a").expect("it stands by");
-            assert!(!polls.stands_by(&"a"), "one waiter has it");
-            asked.found(Rc::new(7));
+            assert!(!polls.has_standby(&"a"), "one waiter has it");
+            completer.complete(Rc::new(7));
             assert_eq!(next.await.as_deref(), Some(&7));
-            // It has ended, and does not stand by.
-            assert!(!polls.stands_by(&"a") && polls.kept(&"a").is_none());
+            // A finished poll is not on standby.
+            assert!(!polls.has_standby(&"a") && polls.take_cached(&"a").is_none());
         });
     }
 
     #[test]
-    fn what_is_brought_goes_to_whoever_waits_for_the_same() {
+    fn a_result_goes_to_any_waiter_with_its_key() {
         run(async |polls| {
-            let (first, asked) = begin(&polls, "a");
+            let (first, completer) = begin(&polls, "a");
             let (mut second, other) = begin(&polls, "a");
             let (mut third, _third) = begin(&polls, "b");
             drop(first);
             assert!((&mut second).now_or_never().is_none());
-            asked.found(Rc::new(7));
+            completer.complete(Rc::new(7));
             assert_eq!(second.await.as_deref(), Some(&7));
             assert!((&mut third).now_or_never().is_none());
-            // Its own poll goes on, and stands by.
-            assert!(polls.stands_by(&"a"));
+            // The second waiter's own poll continues on standby.
+            assert!(polls.has_standby(&"a"));
             let next = polls.take_over(&"a").expect("it stands by");
             drop(other);
             assert!(next.await.is_none(), "it ended with nothing");
@@ -281,54 +292,54 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_takes_is_kept_for_a_moment_and_given_back() {
+    fn a_result_without_a_waiter_is_cached_briefly_and_given_back() {
         run(async |polls| {
-            let found = Rc::new(7);
-            let (poll, asked) = begin(&polls, "a");
+            let result = Rc::new(7);
+            let (poll, completer) = begin(&polls, "a");
             drop(poll);
-            asked.found(found.clone());
-            polls.let_go(Instant::now());
-            assert_eq!(Rc::strong_count(&found), 2, "kept");
-            assert!(polls.kept(&"b").is_none());
-            assert_eq!(polls.kept(&"a").as_deref(), Some(&7));
-            let (poll, asked) = begin(&polls, "a");
-            asked.found(found.clone());
-            // Found, and not taken.
+            completer.complete(result.clone());
+            polls.expire(Instant::now());
+            assert_eq!(Rc::strong_count(&result), 2, "kept");
+            assert!(polls.take_cached(&"b").is_none());
+            assert_eq!(polls.take_cached(&"a").as_deref(), Some(&7));
+            let (poll, completer) = begin(&polls, "a");
+            completer.complete(result.clone());
+            // The waiter is dropped with its result untaken.
             drop(poll);
-            polls.let_go(Instant::now() + POLL_HOLD);
-            assert_eq!(Rc::strong_count(&found), 1, "dropped");
-            assert!(polls.kept(&"a").is_none() && !polls.stands_by(&"a"));
+            polls.expire(Instant::now() + POLL_HOLD);
+            assert_eq!(Rc::strong_count(&result), 1, "dropped");
+            assert!(polls.take_cached(&"a").is_none() && !polls.has_standby(&"a"));
         });
     }
 
     #[test]
-    fn one_whose_answer_is_late_does_not_stand_by() {
+    fn an_overdue_poll_does_not_go_on_standby() {
         run(async |polls| {
-            let (poll, asked) = polls.begin("a", Instant::now());
+            let (poll, completer) = polls.begin("a", Instant::now());
             drop(poll);
-            assert!(!polls.stands_by(&"a") && polls.take_over(&"a").is_none());
-            // What it brings at last goes to whoever waits.
+            assert!(!polls.has_standby(&"a") && polls.take_over(&"a").is_none());
+            // The late result still goes to a waiter.
             let (next, _other) = begin(&polls, "a");
-            asked.found(Rc::new(7));
+            completer.complete(Rc::new(7));
             assert_eq!(next.await.as_deref(), Some(&7));
         });
     }
 
     #[test]
-    fn both_are_bounded() {
+    fn standby_polls_and_cached_results_are_bounded() {
         run(async |polls| {
-            let begun: Vec<_> = (0..POLLS_STAND_BY_MAX + 3)
+            let begun: Vec<_> = (0..STANDBY_POLLS_MAX + 3)
                 .map(|_| begin(&polls, "a"))
                 .collect();
-            let asked: Vec<_> = begun.into_iter().map(|(_, asked)| asked).collect();
-            assert_eq!(polls.standing_by.borrow().len(), POLLS_STAND_BY_MAX);
-            let found = Rc::new(7);
-            for one in asked {
-                one.found(found.clone());
+            let completer: Vec<_> = begun.into_iter().map(|(_, completer)| completer).collect();
+            assert_eq!(polls.standby.borrow().len(), STANDBY_POLLS_MAX);
+            let result = Rc::new(7);
+            for one in completer {
+                one.complete(result.clone());
             }
-            assert_eq!(polls.kept.borrow().len(), POLLS_STAND_BY_MAX);
-            assert_eq!(Rc::strong_count(&found), POLLS_STAND_BY_MAX + 1);
-            assert!(polls.standing_by.borrow().is_empty());
+            assert_eq!(polls.cached.borrow().len(), STANDBY_POLLS_MAX);
+            assert_eq!(Rc::strong_count(&result), STANDBY_POLLS_MAX + 1);
+            assert!(polls.standby.borrow().is_empty());
         });
     }
 }

@@ -340,13 +340,13 @@ fn read_join(params: &peer::JoinParams) -> Result<JoinRequest, WireFault> {
     })
 }
 
-/// The bootstrap of a connection of the control core's own.
-struct ControlDoor {
+/// The bootstrap capability of a connection that the control core serves.
+struct ControlBootstrap {
     caller: Caller,
     ctx: Arc<NodeContext>,
 }
 
-impl node::Server for ControlDoor {
+impl node::Server for ControlBootstrap {
     async fn info(
         self: Rc<Self>,
         _: node::InfoParams,
@@ -360,13 +360,13 @@ impl node::Server for ControlDoor {
 }
 
 async fn control_peer(
-    door: &ControlDoor,
+    bootstrap: &ControlBootstrap,
     params: node::PeerParams,
     results: &mut node::PeerResults,
 ) -> Handled {
-    let sender = admit(&door.ctx, &door.caller, &params)?;
+    let sender = admit(&bootstrap.ctx, &bootstrap.caller, &params)?;
     tracing::debug!(?sender, "a peer connects to the control core");
-    let calls = ControlCalls::new(door.ctx.clone(), sender);
+    let calls = ControlCalls::new(bootstrap.ctx.clone(), sender);
     results.get().set_peer(narad_wire::rpc::new_client(calls));
     Ok(())
 }
@@ -383,8 +383,8 @@ pub(crate) fn serve(ctx: Arc<NodeContext>, socket: OwnedFd, permit: OwnedSemapho
         // SAFETY: the descriptor is a connected socket that nobody else owns from here on.
         let stream = unsafe { glommio::net::TcpStream::from_raw_fd(socket.into_raw_fd()) };
         let line = Line::default();
-        let door = |caller| {
-            narad_wire::rpc::new_client(ControlDoor {
+        let bootstrap = |caller| {
+            narad_wire::rpc::new_client(ControlBootstrap {
                 caller,
                 ctx: ctx.clone(),
             })
@@ -392,7 +392,7 @@ pub(crate) fn serve(ctx: Arc<NodeContext>, socket: OwnedFd, permit: OwnedSemapho
         crate::accept::bounded(
             &ctx,
             &line,
-            crate::accept::rpc(&ctx, "control", stream, &line, door),
+            crate::accept::rpc(&ctx, "control", stream, &line, bootstrap),
         )
         .await;
     });

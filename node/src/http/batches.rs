@@ -3,7 +3,7 @@
 use super::bodies::{Batch, Lines};
 use super::call::Call;
 use super::line::NewRecord;
-use super::records::{self, Destination, Message, Wish};
+use super::records::{self, Destination, LeaseParams, Message};
 use super::reply::{Answer, Problem};
 use crate::shard::produce::Placed;
 use futures::future::Either;
@@ -89,14 +89,14 @@ const fn default_max() -> usize {
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct LeasesQuery {
     #[serde(flatten)]
-    wish: Wish,
+    params: LeaseParams,
     /// Most records; cut to 10,000.
     #[serde(default = "default_max")]
     max: usize,
 }
 
 pub(super) async fn consume(call: &Call<'_>, query: LeasesQuery, (): ()) -> Answer<Lines<Message>> {
-    let leased = query.wish.lease(call, query.max).await?;
+    let leased = query.params.lease(call, query.max).await?;
     Ok(Lines::write(
         leased.iter().map(|one| Message::leased(call.args[0], one)),
     ))

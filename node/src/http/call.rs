@@ -75,7 +75,12 @@ impl Call<'_> {
                 return Ok(data);
             }
             drop(room.take());
-            room = Some(api.shard().rooms.produced.enter(whole.len() + data.len())?);
+            room = Some(
+                api.shard()
+                    .budgets
+                    .produced
+                    .reserve(whole.len() + data.len())?,
+            );
             whole.extend_from_slice(&data);
         }
         Ok(whole.into())

@@ -177,7 +177,7 @@ pub(super) async fn produce(call: &Call<'_>, to: Destination, body: Bytes) -> An
 }
 
 #[derive(Deserialize, JsonSchema)]
-pub(super) struct Wish {
+pub(super) struct LeaseParams {
     /// How long to wait for a record, as in `10s`; cut to 60 s.
     wait: Option<String>,
     /// How long the lease lasts; default: the topic's.
@@ -186,7 +186,7 @@ pub(super) struct Wish {
     partition: Option<u32>,
 }
 
-impl Wish {
+impl LeaseParams {
     pub(super) async fn lease(
         &self,
         call: &Call<'_>,
@@ -206,7 +206,7 @@ impl Wish {
         if leased.records.is_empty() || call.connection.has_hung_up() {
             return Ok(Vec::new());
         }
-        leased.handed.taken();
+        leased.guard.disarm();
         Ok(leased.records)
     }
 
@@ -260,7 +260,7 @@ pub(super) async fn read(
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct ConsumeQuery {
     #[serde(flatten)]
-    wish: Wish,
+    params: LeaseParams,
     /// With `partition`: read this record, without a lease.
     offset: Option<u64>,
 }
@@ -271,9 +271,9 @@ pub(super) async fn consume(
     (): (),
 ) -> Answer<Either<Json<Message>, Empty>> {
     let topic = call.args[0];
-    let message = match (query.offset, query.wish.partition) {
+    let message = match (query.offset, query.params.partition) {
         (None, _) => query
-            .wish
+            .params
             .lease(call, 1)
             .await?
             .first()
@@ -285,7 +285,7 @@ pub(super) async fn consume(
             ));
         }
         (Some(offset), Some(partition)) => {
-            let batch = query.wish.await_record(call, partition, offset).await?;
+            let batch = query.params.await_record(call, partition, offset).await?;
             if batch.records.is_empty() && offset < batch.hwm.0 {
                 return Err(Problem::new(
                     410,

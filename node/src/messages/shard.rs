@@ -1,6 +1,6 @@
-//! What a shard is asked, and what it answers.
+//! The requests that a shard serves, and their answers.
 //!
-//! What this file keeps true: a partition is touched by its shard only.
+//! Invariants: only its own shard touches a partition, so other executors must send these requests.
 
 use super::Answer;
 use narad_core::fanout::Lag;
@@ -23,45 +23,47 @@ pub struct LeaseRef {
     pub partition: PartitionIndex,
     /// The record.
     pub offset: Offset,
-    /// Proof.
+    /// Distinguishes this lease from other leases of the record.
     pub nonce: Nonce,
 }
 
-/// What a consumer does with leases.
+/// An operation on leases.
 #[derive(Clone, Copy, Debug)]
 pub enum Settle {
-    /// Done with the records.
+    /// The consumer has finished with the records.
     Ack,
     /// Deliver again after a delay.
     Nack {
         /// The delay in ms.
         delay_ms: u64,
     },
-    /// Keep for longer.
+    /// Prolong the leases.
     Extend {
-        /// From now, in ms.
+        /// The new duration, counted from now.
         visibility_ms: u64,
     },
-    /// They never reached their consumer: due again at once, and not counted as delivered.
+    /// The records never reached their consumer. They are due again at once, and the delivery does
+    /// not count.
     Undeliver,
 }
 
-/// What a replay reads.
+/// The records that a replay reads.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplayRange {
     /// The partition.
     pub partition: PartitionIndex,
-    /// From this offset.
+    /// The first offset.
     pub from: Offset,
-    /// From the first record of this time or later, if that is behind `from`; 0: no matter when.
+    /// Start at the first record of this time or later, if that lies after `from`. 0 means any
+    /// time.
     pub from_time: WallMs,
-    /// Below this offset.
+    /// The exclusive end.
     pub to: Offset,
     /// Most records.
     pub max_records: usize,
     /// Most bytes.
     pub max_bytes: usize,
-    /// Leaves out what is acked or out with a consumer.
+    /// Leaves out records that are acked or leased.
     pub waiting_only: bool,
 }
 
@@ -81,13 +83,13 @@ pub struct Delivered {
 pub struct ReplayBatch {
     /// Records with their offsets.
     pub records: Vec<(Offset, StoredRecord)>,
-    /// Where the next call goes on.
+    /// The offset at which the next call continues.
     pub next: Offset,
     /// First offset that can be read.
     pub start: Offset,
     /// High-watermark.
     pub hwm: Offset,
-    /// Unreadable records passed over.
+    /// The number of unreadable records that were skipped.
     pub skipped: u64,
 }
 
@@ -99,7 +101,7 @@ impl ReplayBatch {
     }
 }
 
-/// What an owner says of one partition.
+/// An owner's report on one partition.
 #[derive(Clone, Debug)]
 pub struct PartitionStat {
     /// The partition and epoch.
@@ -108,7 +110,7 @@ pub struct PartitionStat {
     pub figures: Option<Figures>,
     /// Why it cannot be opened, written or read; empty when it can.
     pub failure: String,
-    /// How far its topic's children are behind it.
+    /// The lag of each child of its topic.
     pub lags: Vec<Lag>,
 }
 
@@ -117,13 +119,13 @@ pub struct PartitionStat {
 pub struct Figures {
     /// Why records are not delivered now.
     pub backlog: Backlog,
-    /// What the retention that was asked about would delete.
+    /// The data that the retention in the request would delete.
     pub expiring: Option<Expiring>,
     /// First offset kept.
     pub start: Offset,
     /// High-watermark.
     pub hwm: Offset,
-    /// Frontier.
+    /// All records below this offset are acked or skipped.
     pub frontier: Offset,
     /// Segment files.
     pub segments: u64,
@@ -131,75 +133,76 @@ pub struct Figures {
     pub bytes: u64,
 }
 
-/// What a copy session answers at its Open and at every refresh.
+/// The answer to opening or refreshing a copy session.
 #[derive(Clone, Debug)]
 pub struct SessionView {
-    /// The partition now.
+    /// The partition's current manifest.
     pub manifest: Manifest,
-    /// W, bytes/s.
+    /// The partition's write rate, W.
     pub write_bytes_per_s: u64,
-    /// For the bulk channel.
+    /// Authorises reads on the bulk channel.
     pub bulk_token: u64,
 }
 
-/// What an owner has found when it read a segment from its disk again.
+/// The result of rereading a segment from the owner's disk.
 #[derive(Clone, Debug, Default)]
 pub struct Rechecked {
     /// Offsets that cannot be read, in order.
     pub damaged: Vec<Run>,
-    /// Its bytes are not those that it was described with until now.
+    /// The segment's bytes differ from those that earlier manifests described.
     pub changed: bool,
 }
 
 /// A frozen partition's final capture.
 #[derive(Clone, Debug)]
 pub struct CaptureView {
-    /// The capture.
+    /// The manifest at the freeze.
     pub manifest: Manifest,
     /// Time from the freeze until appends in flight had settled, in µs.
     pub settle_us: u64,
 }
 
-/// What the mover finds on this node before it opens a session (rule R1).
+/// The copies of a partition on this node, which the mover checks before it opens a session (rule
+/// R1).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LocalCopies {
     /// No real copy of the partition and no open log of it.
     Clear,
     /// A real copy that is to be salvaged and reclaimed first.
     Occupied {
-        /// Which.
+        /// The old copy.
         copy: CopyId,
     },
     /// An installed copy whose flip is not known yet (rule R3).
     Unknown {
-        /// Which.
+        /// The installed copy.
         copy: CopyId,
     },
 }
 
-/// Records that were not appended for sure.
+/// An append that was not acknowledged.
 #[derive(Debug)]
-pub struct Unappended {
-    /// Why.
+pub struct AppendFailure {
+    /// The cause.
     pub fault: Box<WireFault>,
-    /// The records, when they may go elsewhere: nothing of them was written, or they were written
-    /// where they may not count. `None` when that is unknown or they can go nowhere else.
+    /// The records, if they may be rerouted: nothing was written, or they were written to a copy
+    /// that may not count. `None` if the outcome is unknown or no other place would take them.
     pub records: Option<Vec<Record>>,
 }
 
-impl Unappended {
-    /// Nothing was written: the records may go elsewhere.
+impl AppendFailure {
+    /// A failure before any write, so the records may be rerouted.
     #[must_use]
-    pub fn untouched(fault: WireFault, records: Vec<Record>) -> Self {
+    pub fn reroutable(fault: WireFault, records: Vec<Record>) -> Self {
         Self {
             fault: Box::new(fault),
             records: Some(records),
         }
     }
 
-    /// What became of the records is unknown, or they are refused for good.
+    /// A failure that allows no rerouting: the outcome is unknown, or the refusal is final.
     #[must_use]
-    pub fn gone(fault: WireFault) -> Self {
+    pub fn terminal(fault: WireFault) -> Self {
         Self {
             fault: Box::new(fault),
             records: None,
@@ -216,7 +219,7 @@ pub struct Sequenced {
 }
 
 impl Sequenced {
-    /// A copy of these.
+    /// Copies the records into one batch.
     #[must_use]
     pub fn of(records: &[(WalSeq, RecordRef<'_>)]) -> Self {
         Self {
@@ -229,16 +232,16 @@ impl Sequenced {
 /// Totals of one shard, for heartbeats and metrics.
 #[derive(Clone, Debug, Default)]
 pub struct ShardSummary {
-    /// Index of the metadata under which this was summed up: what a record that came later was
-    /// decided upon is not older.
+    /// The index of the metadata at the time of this summary. Records that arrive later are decided
+    /// under metadata at least this new.
     pub applied: RaftIndex,
-    /// Records in its ingress WALs, and those on their way into them.
+    /// Records in the shard's ingress WALs or being appended to them.
     pub undispatched: u64,
-    /// How many of them can go to dead owners only, by owner.
+    /// How many of those records only a dead owner can take, by owner.
     pub waiting_for: BTreeMap<NodeId, u64>,
     /// Ended copies still here.
     pub held_copies: u32,
-    /// Every partition that it owned at the start has been opened, or has failed to.
+    /// Every partition that the shard owned at the start is open or has failed to open.
     pub started: bool,
     /// Produce calls are waiting for their answers.
     pub producing: bool,
@@ -253,43 +256,43 @@ pub struct ShardSummary {
 /// Segment files with their durable lengths.
 pub type Files = Vec<(std::path::PathBuf, u64)>;
 
-/// A shard's part in a backup. It holds its logs until this is dropped.
-pub struct Held {
-    /// The directories of its logs and WALs.
+/// A shard's part in a backup. The shard's logs stay pinned until `list_files` is dropped.
+pub struct BackupHold {
+    /// The directories of the shard's logs and WALs.
     pub dirs: Vec<std::path::PathBuf>,
-    /// Asks for the files of its WALs and of its partitions, as they are then.
-    pub cut: tokio::sync::mpsc::Sender<Answer<Result<[Files; 2], WireFault>>>,
-    /// Dropping it lets the WALs delete again.
-    pub wals: Answer<()>,
+    /// Requests the current files of the WALs and of the partitions, in that order.
+    pub list_files: tokio::sync::mpsc::Sender<Answer<Result<[Files; 2], WireFault>>>,
+    /// Dropping this lets the WALs delete segments again.
+    pub wal_guard: Answer<()>,
 }
 
-/// What a shard is asked.
+/// A request to a shard.
 pub enum ShardRequest {
-    /// Delete what is acknowledged.
+    /// Delete a topic's acknowledged records.
     Trim {
         /// The topic.
         topic: TopicId,
-        /// Records and bytes.
+        /// The number of records and of bytes deleted.
         answer: Answer<Result<(u64, u64), WireFault>>,
     },
-    /// Keep every log as it is for a backup.
+    /// Pin every log for a backup.
     Hold {
-        /// The hold.
-        answer: Answer<Result<Held, WireFault>>,
+        /// The guard that keeps the logs pinned.
+        answer: Answer<Result<BackupHold, WireFault>>,
     },
-    /// Bring the topics' counters up to date, and tell their depths.
+    /// Update the topics' counters and report their depths.
     Depths {
         /// One for each open partition.
         answer: Answer<Vec<(TopicId, crate::metrics::Depth)>>,
     },
-    /// Append straight into an owned, open partition (all of one partition).
+    /// Append records to one partition that this node owns.
     Append {
         /// The partition.
         key: PartitionKey,
         /// The records.
         records: Vec<Record>,
-        /// Offset of the first, or why not; with the records when they may go elsewhere.
-        answer: Answer<Result<Offset, Unappended>>,
+        /// The offset of the first record.
+        answer: Answer<Result<Offset, AppendFailure>>,
     },
     /// Append dispatched records; those at or below the mark of their WAL are duplicates.
     Dispatched {
@@ -297,15 +300,15 @@ pub enum ShardRequest {
         key: PartitionKey,
         /// The epoch that the sender knows.
         epoch: Epoch,
-        /// Their WAL.
+        /// The WAL that the records come from.
         wal: WalId,
         /// Records by sequence, ascending.
         records: Sequenced,
-        /// (end, duplicates).
+        /// The log's end and the number of duplicates.
         answer: Answer<Result<(Offset, u32), WireFault>>,
     },
-    /// Lease records of this shard's partitions of a topic; parks up to `wait_ms`. Whoever gives
-    /// up waiting closes the receiver and gives back what it still finds in it.
+    /// Lease records of this shard's partitions of a topic, parking for up to `wait_ms`. A caller
+    /// that stops waiting closes the receiver and gives back any records it finds there.
     Consume {
         /// The topic.
         topic: TopicId,
@@ -313,49 +316,50 @@ pub enum ShardRequest {
         max_records: usize,
         /// Most bytes.
         max_bytes: usize,
-        /// Visibility, or the topic's.
+        /// `None` uses the topic's setting.
         visibility_ms: Option<u64>,
-        /// Only this partition.
+        /// Restricts the request to one partition.
         partition: Option<PartitionIndex>,
         /// How long to park.
         wait_ms: u64,
-        /// The caller asks each owner by itself: it is another node, or a client that knows them.
+        /// The caller polls each owner itself: it is another node, or a client that knows the
+        /// owners.
         local_only: bool,
-        /// What was leased.
+        /// The leased records.
         answer: Answer<Result<Vec<Delivered>, WireFault>>,
     },
-    /// Ack, nack or extend; one result a lease, in order.
+    /// Ack, nack or extend leases.
     Settle {
         /// The topic.
         topic: TopicId,
-        /// What.
+        /// The operation.
         settle: Settle,
-        /// Which.
+        /// The leases to apply it to.
         leases: Vec<LeaseRef>,
-        /// Results.
+        /// One result for each lease, in order.
         answer: Answer<Vec<Result<(), WireFault>>>,
     },
     /// Read without leases.
     Replay {
         /// The partition.
         key: PartitionKey,
-        /// Which records.
+        /// The records to read.
         range: ReplayRange,
         /// The batch.
         answer: Answer<Result<ReplayBatch, WireFault>>,
     },
-    /// What this shard says of its partitions.
+    /// Report on this shard's partitions.
     Stats {
         /// The topic, or all.
         topic: Option<TopicId>,
-        /// A retention to ask about.
+        /// A retention whose effect is to be previewed.
         retention: Retention,
-        /// Counters.
+        /// One report for each open or failed partition.
         answer: Answer<Vec<PartitionStat>>,
     },
-    /// Totals.
+    /// Report this shard's totals.
     Summary {
-        /// Totals.
+        /// The totals.
         answer: Answer<ShardSummary>,
     },
     /// Open a copy session.
@@ -366,23 +370,23 @@ pub enum ShardRequest {
         epoch: Epoch,
         /// The move.
         move_id: MoveId,
-        /// Who asks.
+        /// The node that makes the copy.
         target: NodeId,
-        /// The partition now.
+        /// The session's first manifest.
         answer: Answer<Result<SessionView, WireFault>>,
     },
-    /// The partition now, for the next pass.
+    /// Get the current manifest, for the next pass.
     RefreshCopy {
         /// The partition.
         key: PartitionKey,
         /// The move.
         move_id: MoveId,
-        /// What the target asks to be steered away.
+        /// The records that the target asks to have steered away.
         steer: Option<narad_core::moves::Steer>,
-        /// The partition now.
+        /// The current manifest.
         answer: Answer<Result<SessionView, WireFault>>,
     },
-    /// Whether this prefix is the same here.
+    /// Compare the target's prefix of a segment with the source's.
     CheckPrefix {
         /// The partition.
         key: PartitionKey,
@@ -393,15 +397,15 @@ pub enum ShardRequest {
         /// Whether they match.
         answer: Answer<Result<bool, WireFault>>,
     },
-    /// Read a segment from the disk again: the target has found it damaged.
+    /// Reread a segment from the disk, because the target has found it damaged.
     Recheck {
         /// The partition.
         key: PartitionKey,
         /// The move.
         move_id: MoveId,
-        /// Which.
+        /// The segment to reread.
         segment: SegmentId,
-        /// What the disk has.
+        /// The damage on the source's disk.
         answer: Answer<Result<Rechecked, WireFault>>,
     },
     /// Freeze, settle and capture.
@@ -410,71 +414,71 @@ pub enum ShardRequest {
         key: PartitionKey,
         /// The move.
         move_id: MoveId,
-        /// The permission.
+        /// The handoff that permits the freeze.
         handoff_id: HandoffId,
         /// The capture.
         answer: Answer<Result<CaptureView, WireFault>>,
     },
-    /// The drain makes progress.
+    /// Renew a freeze, because the target is making progress on the tail.
     RenewFreeze {
         /// The partition.
         key: PartitionKey,
-        /// The permission.
+        /// The handoff that permitted the freeze.
         handoff_id: HandoffId,
-        /// Whether it still stands.
+        /// Succeeds if the freeze still holds.
         answer: Answer<Result<(), WireFault>>,
     },
-    /// The session ends.
+    /// End the copy session.
     CloseCopy {
         /// The partition.
         key: PartitionKey,
         /// The move.
         move_id: MoveId,
-        /// Done.
+        /// Succeeds once the session is closed.
         answer: Answer<Result<(), WireFault>>,
     },
-    /// Whether this epoch's log is open here.
+    /// Ask whether this epoch's log is open here.
     Serves {
         /// The copy.
         copy: CopyId,
-        /// Whether.
+        /// True if the copy is open and serves consumers.
         answer: Answer<bool>,
     },
-    /// What is here of a partition, asked by the mover before staging and before an install.
+    /// Find this node's copies of a partition. The mover asks before staging and before an install.
     CheckLocal {
         /// The partition.
         key: PartitionKey,
-        /// What is here.
+        /// The copies found.
         answer: Answer<LocalCopies>,
     },
-    /// What the mover has installed, before it asks for the flip: whoever opens the copy next need not
-    /// look at the disk.
+    /// Describes a copy that the mover has installed, before it asks for the flip, so that opening
+    /// the copy needs no scan of the disk.
     Installed {
         /// The copy.
         copy: CopyId,
-        /// What is there.
+        /// The state of its files.
         installed: InstalledCopy,
     },
-    /// Take an installed copy back, unless it is served.
+    /// Roll an installed copy back to a staging, unless it is served.
     RollBack {
         /// The copy.
         copy: CopyId,
         /// The move that installed it.
         move_id: MoveId,
-        /// Whether it is a staging again.
+        /// Succeeds if the copy is a staging again.
         answer: Answer<Result<(), WireFault>>,
     },
     /// The mover has installed this copy and its flip is applied: open it and serve.
     Serve {
         /// The copy.
         copy: CopyId,
-        /// Since when it is served, or why not.
+        /// When the copy was opened.
         answer: Answer<Result<Instant, WireFault>>,
     },
 }
 
 impl Rechecked {
-    /// Records that are lost.
+    /// The number of lost records.
     #[must_use]
     pub fn records(&self) -> u64 {
         self.damaged.iter().fold(0, |sum, run| {
@@ -482,9 +486,9 @@ impl Rechecked {
         })
     }
 
-    /// The damage in words, if there is any.
+    /// Describes the damage for a log line or a report, if there is any.
     #[must_use]
-    pub fn named(&self, segment: SegmentId) -> Option<String> {
+    pub fn describe_damage(&self, segment: SegmentId) -> Option<String> {
         let file = narad_storage::format::segment::file_name(segment);
         let mut lost = self.damaged.iter().filter(|run| run.from < run.to);
         let Some(first) = lost.next() else {

@@ -5,7 +5,7 @@ use crate::consumers::Router;
 use crate::messages::ControlRequest;
 use crate::shard::Shard;
 use glommio::net::{TcpListener, TcpStream};
-use narad_wire::rpc::{Door, Line};
+use narad_wire::rpc::{Endpoint, Line};
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 use std::rc::Rc;
 use tokio::sync::OwnedSemaphorePermit;
@@ -39,12 +39,12 @@ async fn serve(router: Router, mut stream: TcpStream, permit: OwnedSemaphorePerm
     let (ctx, line) = (&router.shard.ctx, Line::default());
     let api = |caller| narad_wire::rpc::new_client(Api::new(router.clone(), caller, line.clone()));
     crate::accept::bounded(ctx, &line, async {
-        match Door::hear(&mut stream).await {
-            Ok(Door::Shard) => {
+        match Endpoint::read_preamble(&mut stream).await {
+            Ok(Endpoint::Shard) => {
                 let served = crate::accept::rpc(ctx, "rpc", stream, &line, api);
                 crate::accept::until_goodbye(ctx, &line, served).await;
             }
-            Ok(Door::Control) => hand_on(&router.shard, &stream, permit).await,
+            Ok(Endpoint::Control) => hand_on(&router.shard, &stream, permit).await,
             Err(error) => tracing::debug!(%error, "a connection ended before it began"),
         }
     })

@@ -50,7 +50,7 @@ impl PeerServer {
         let (key, epoch, wal, records) = read_append(&params)?;
         drop(params);
         let cost = records.batch.bytes() + (records.seqs.len() + 1) * RECORD_COST_BYTES;
-        let room = self.shard.rooms.dispatched.enter(cost)?;
+        let room = self.shard.budgets.dispatched.reserve(cost)?;
         let _permit = self.gate.enter().await?;
         let ctx = self.shard.ctx.clone();
         // In a task of its own: the sender may go away, the batch is appended as a whole.

@@ -4,7 +4,7 @@
 
 use crate::api::Api;
 use crate::api::records::{Consume, Produce};
-use crate::consumers::{Leased, handed::Receipt, owners::Settled};
+use crate::consumers::{Leased, guard::Receipt, owners::Settled};
 use crate::faults;
 use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle};
 use crate::methods::Handled;
@@ -73,7 +73,7 @@ pub(super) async fn consume(
     drop(message);
     let leased = api.consume(request).await?;
     fill_leased(
-        with_room(leased.room(), || results.get()),
+        with_room(leased.answer_bytes(), || results.get()),
         leased,
         &api.line,
     );
@@ -176,8 +176,8 @@ fn fill_placed(builder: node::produce_results::Builder<'_>, placed: &[Placed]) {
 /// Writes what was leased. Until the caller releases the receipt, or with it the answer, the leases
 /// may come back.
 fn fill_leased(mut builder: node::consume_results::Builder<'_>, got: Leased, line: &Line) {
-    if !got.handed.is_empty() {
-        let receipt = Receipt::new(got.handed, line.clone());
+    if !got.guard.is_empty() {
+        let receipt = Receipt::new(got.guard, line.clone());
         builder.set_receipt(narad_wire::rpc::new_client(receipt));
     }
     let mut list = builder.init_records(list_len(got.records.len()));

@@ -1,8 +1,8 @@
-//! Room for what clients and other nodes have sent and what is not dealt with yet: records that are not
-//! placed, and calls that wait for their turn.
+//! Memory budgets for work that a shard has received and not finished: records that are not stored
+//! yet, and calls that wait.
 //!
-//! What this file keeps true: its bytes are bounded, whatever the number of connections; what
-//! finds no room is refused at once, in words, and never waits in memory.
+//! Invariants: those bytes are bounded, however many connections there are; a call that exceeds its
+//! budget is refused at once with `busy` and never waits in memory.
 
 use crate::faults;
 use crate::shard::limits::{CALLS_PENDING_BYTES, DISPATCHED_PENDING_BYTES, PRODUCE_PENDING_BYTES};
@@ -10,82 +10,82 @@ use narad_wire::error::WireFault;
 use std::cell::Cell;
 use std::rc::Rc;
 
-/// The rooms of one shard. Apart from each other: acks are what makes room for records, and must not
-/// wait for it.
+/// The budgets of one shard. They are separate because acks free space for records and must not
+/// wait behind them.
 #[derive(Clone)]
-pub(crate) struct Rooms {
+pub(crate) struct Budgets {
     /// For produced records.
-    pub(crate) produced: Room,
+    pub(crate) produced: Budget,
     /// For records of other nodes' WALs.
-    pub(crate) dispatched: Room,
+    pub(crate) dispatched: Budget,
     /// For all other calls.
-    pub(crate) calls: Room,
+    pub(crate) calls: Budget,
 }
 
-impl Default for Rooms {
+impl Default for Budgets {
     fn default() -> Self {
-        let room = Room::new;
+        let budget = Budget::new;
         Self {
-            produced: room(
+            produced: budget(
                 PRODUCE_PENDING_BYTES,
                 "the room for records that are not stored yet",
             ),
-            dispatched: room(
+            dispatched: budget(
                 DISPATCHED_PENDING_BYTES,
                 "the room for other nodes' records",
             ),
-            calls: room(CALLS_PENDING_BYTES, "the room for calls that wait"),
+            calls: budget(CALLS_PENDING_BYTES, "the room for calls that wait"),
         }
     }
 }
 
-/// Bytes that are taken, of so many.
+/// A byte counter with a limit.
 #[derive(Clone)]
-pub(crate) struct Room {
-    taken: Rc<Cell<usize>>,
-    limit: usize,
-    what: &'static str,
+pub(crate) struct Budget {
+    used_bytes: Rc<Cell<usize>>,
+    limit_bytes: usize,
+    name: &'static str,
 }
 
-/// A share of the room, given back when it is dropped.
-pub(crate) struct Share {
-    taken: Rc<Cell<usize>>,
+/// Bytes taken from a budget, returned on drop.
+pub(crate) struct Reservation {
+    used_bytes: Rc<Cell<usize>>,
     bytes: usize,
 }
 
-impl Room {
-    fn new(limit: usize, what: &'static str) -> Self {
+impl Budget {
+    fn new(limit_bytes: usize, name: &'static str) -> Self {
         Self {
-            taken: Rc::default(),
-            limit,
-            what,
+            used_bytes: Rc::default(),
+            limit_bytes,
+            name,
         }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.taken.get() == 0
+        self.used_bytes.get() == 0
     }
 
-    /// Room for so many bytes.
+    /// Takes `bytes` from the budget.
     ///
     /// # Errors
-    /// `busy` when there is none.
-    pub(crate) fn enter(&self, bytes: usize) -> Result<Share, WireFault> {
-        let taken = self.taken.get().saturating_add(bytes);
-        if taken > self.limit {
-            return Err(faults::busy(self.what));
+    /// `busy` when they would exceed the limit.
+    pub(crate) fn reserve(&self, bytes: usize) -> Result<Reservation, WireFault> {
+        let used_bytes = self.used_bytes.get().saturating_add(bytes);
+        if used_bytes > self.limit_bytes {
+            return Err(faults::busy(self.name));
         }
-        self.taken.set(taken);
-        Ok(Share {
-            taken: self.taken.clone(),
+        self.used_bytes.set(used_bytes);
+        Ok(Reservation {
+            used_bytes: self.used_bytes.clone(),
             bytes,
         })
     }
 }
 
-impl Drop for Share {
+impl Drop for Reservation {
     fn drop(&mut self) {
-        self.taken.set(self.taken.get() - self.bytes);
+        self.used_bytes.set(self.used_bytes.get() - self.bytes);
     }
 }
 
@@ -95,17 +95,17 @@ mod tests {
     use narad_wire::error::ErrorCode;
 
     #[test]
-    fn what_finds_no_room_is_busy_and_room_comes_back() {
-        let rooms = Rooms::default();
+    fn a_full_budget_answers_busy_until_a_reservation_is_dropped() {
+        let budgets = Budgets::default();
         let half = PRODUCE_PENDING_BYTES / 2;
-        let first = rooms.produced.enter(half).expect("room");
-        let _second = rooms.produced.enter(half).expect("room");
-        let refused = rooms.produced.enter(1).err().expect("full");
+        let first = budgets.produced.reserve(half).expect("room");
+        let _second = budgets.produced.reserve(half).expect("room");
+        let refused = budgets.produced.reserve(1).err().expect("full");
         assert_eq!(refused.code, ErrorCode::Busy);
         assert!(refused.retry_after_ms > 0);
-        // Acks have room of their own.
-        assert!(rooms.calls.enter(1).is_ok());
+        // Acks have a budget of their own.
+        assert!(budgets.calls.reserve(1).is_ok());
         drop(first);
-        assert!(rooms.produced.enter(half).is_ok());
+        assert!(budgets.produced.reserve(half).is_ok());
     }
 }

@@ -1,8 +1,8 @@
-//! Starting and stopping one shard executor.
+//! Starts and stops one shard executor.
 //!
-//! What this file keeps true: the disk is prepared before anything else touches it; clients are
-//! served from the start (produce goes to the ingress WAL until ownership is confirmed); at the end
-//! no new work is taken, what runs is let finish, and logs and WAL are closed in order.
+//! Invariants: the disk is prepared before any other use; clients are served from the start
+//! (produce goes to the ingress WAL until ownership is confirmed); a stopping shard takes no new
+//! work, lets running work finish, and closes its logs before its WALs.
 
 use crate::context::NodeContext;
 use crate::messages::ShardRequest;
@@ -13,7 +13,7 @@ use crate::shard::requests;
 use crate::shard::upkeep::{idle_logs, reconcile, scrub, timers};
 use narad_core::ids::ShardIndex;
 use narad_storage::{Options, StorageError};
-use narad_wire::rpc::Door;
+use narad_wire::rpc::Endpoint;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -23,25 +23,12 @@ use tokio::sync::mpsc;
 /// Why a shard could not start or had to end.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ShardError {
-    /// The disk or a file of the WAL.
     #[error("{0}")]
     Storage(#[from] StorageError),
-    /// The listener.
     #[error("cannot listen on {addr}: {message}; choose another address with --listen")]
-    Listen {
-        /// Where.
-        addr: String,
-        /// What the system said.
-        message: String,
-    },
-    /// A directory.
+    Listen { addr: String, message: String },
     #[error("cannot read {}: {message}", path.display())]
-    Directory {
-        /// Which.
-        path: PathBuf,
-        /// What the system said.
-        message: String,
-    },
+    Directory { path: PathBuf, message: String },
 }
 
 /// The storage settings of this node's partitions.
@@ -64,7 +51,7 @@ pub(crate) async fn open(
 ) -> Result<Rc<Shard>, ShardError> {
     narad_storage::prepare_executor(&ctx.config.data_dir).await?;
     let options = options(&ctx);
-    let pool = ctx.peer_pool(Door::Shard);
+    let pool = ctx.peer_pool(Endpoint::Shard);
     let dispatchers = Dispatchers::open(&ctx, index).await?;
     Ok(Rc::new(Shard::new(ctx, index, options, pool, dispatchers)))
 }
@@ -87,7 +74,8 @@ pub(crate) async fn run(shard: Rc<Shard>, requests: mpsc::Receiver<ShardRequest>
     }
 }
 
-/// Closes what is open. Appends under way are waited for; consumers' leases end with the process.
+/// Closes the logs and WALs, after running appends have finished. Consumers' leases end with the
+/// process.
 pub(crate) async fn close(shard: &Rc<Shard>) {
     let closing = async {
         for partition in shard.open_partitions() {

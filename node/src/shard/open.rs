@@ -1,8 +1,8 @@
-//! Opening the log of a partition that this node owns, and telling Raft that it was opened.
+//! Opens and closes the logs of owned partitions, and records in Raft that a log exists.
 //!
-//! What this file keeps true: nothing is opened before a barrier of this start was applied; an
-//! empty log is made only for an epoch of which Raft says that it never had one, or after a restore; nothing of a new
-//! log is acknowledged before Raft knows that it exists.
+//! Invariants: no log is opened before a barrier has confirmed this start of the node; an empty log
+//! is created only for an epoch that Raft says never had one, or after a restore; no append to a
+//! new log is acknowledged before Raft knows that the log exists.
 
 use crate::clock::mono_ms;
 use crate::faults;
@@ -21,9 +21,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 impl Shard {
-    /// The open partition for somebody who wants to append or copy: makes the log of a partition
-    /// that never had one. Waits a bounded time; the work, one at a time for a partition, goes on
-    /// when the time is over.
+    /// Returns the partition for an append or a copy session, and creates its log if it never had
+    /// one. The wait is bounded; the open continues in its own task after a timeout. A partition
+    /// has at most one such task.
     pub(crate) async fn open_for_use(
         self: &Rc<Self>,
         key: PartitionKey,
@@ -40,13 +40,13 @@ impl Shard {
             Some(_) => {}
         }
         let slot = self.slot(key);
-        let ended = slot.attempt_ended.notified();
-        if !slot.attempting.replace(true) {
+        let ended = slot.open_finished.notified();
+        if !slot.opening.replace(true) {
             let (shard, slot) = (self.clone(), slot.clone());
             task::spawn("opening a partition", async move {
-                let attempt = Attempt(slot);
+                let attempt = OpenGuard(slot);
                 let outcome = shard.open_usable(&attempt.0).await;
-                attempt.0.refused.replace(outcome.err());
+                attempt.0.open_error.replace(outcome.err());
             });
         }
         let waited = glommio::timer::timeout(Duration::from_millis(OPEN_WAIT_MS), async move {
@@ -57,19 +57,19 @@ impl Shard {
         if let Some(partition) = slot.usable() {
             return Ok(partition);
         }
-        let refused = slot.refused.borrow().clone().filter(|_| in_time);
+        let refused = slot.open_error.borrow().clone().filter(|_| in_time);
         Err(refused.unwrap_or_else(|| faults::opening(key)))
     }
 
     async fn open_usable(self: &Rc<Self>, slot: &Rc<Slot>) -> Result<(), WireFault> {
         let partition = self.open_slot(slot).await?;
-        if !partition.marked.get() {
+        if !partition.marked_opened.get() {
             self.mark_opened(slot, &partition).await?;
         }
         Ok(())
     }
 
-    /// Opens what this node owns of the partition now, unless it is open already.
+    /// Opens the copy of the current epoch, unless it is open already.
     pub(crate) async fn open_slot(
         self: &Rc<Self>,
         slot: &Rc<Slot>,
@@ -77,7 +77,7 @@ impl Shard {
         if !*self.ctx.confirmed.borrow() {
             return Err(faults::opening(slot.key));
         }
-        let _gate = slot.gate.lock().await;
+        let _guard = slot.mutex.lock().await;
         let state = self.ctx.state();
         let Some(assignment) = state.assignment(slot.key) else {
             return Err(faults::topic_gone(slot.key));
@@ -93,8 +93,8 @@ impl Shard {
             if partition.copy == copy {
                 return Ok(partition);
             }
-            // The copy of an ended epoch is still in the slot: it is retired first.
-            self.due.add(slot.key);
+            // The copy of an ended epoch is still in the slot and must be retired first.
+            self.reconcile_queue.add(slot.key);
             return Err(faults::opening(slot.key));
         }
         let failed_at = slot.failed_at.get().plus_ms(RECONCILE_RETRY_MS);
@@ -113,13 +113,13 @@ impl Shard {
                 slot.state.replace(SlotState::Open(partition.clone()));
                 self.copies.borrow_mut().insert(copy, None);
                 self.ctx.metrics.open_partitions.inc();
-                partition.wakes.arrivals.notify_waiters();
+                partition.signals.arrivals.notify_waiters();
                 self.dispatchers.metadata_changed();
                 self.feed_children(&partition);
                 Ok(partition)
             }
             Err(fault) => {
-                // Once a cause, not once a try.
+                // Log each cause once, not each retry.
                 if slot.failure().is_none_or(|known| known != fault) {
                     tracing::error!(%copy, %fault, path = %layout::partition_dir(&self.root, copy).display(), "an owned partition cannot be served");
                 }
@@ -130,7 +130,8 @@ impl Shard {
         }
     }
 
-    /// An heir waits until the mover has finished its copy or taken it back (R15).
+    /// A node that inherits a partition waits until the mover has finished its copy or rolled it
+    /// back (R15).
     async fn check_captured(&self, copy: CopyId, assignment: &Assignment) -> Result<(), WireFault> {
         if has_log(assignment) {
             return Ok(());
@@ -149,10 +150,11 @@ impl Shard {
         }
     }
 
-    /// Makes an installed copy a staging again. Behind the gate, since this node may inherit and open it at any moment.
+    /// Turns an installed copy back into a staging. Takes the slot's mutex, because this node may
+    /// inherit and open the copy at any moment.
     pub(super) async fn roll_back(&self, copy: CopyId, move_id: MoveId) -> Result<(), WireFault> {
         let slot = self.slot(copy.key);
-        let _gate = slot.gate.lock().await;
+        let _guard = slot.mutex.lock().await;
         self.installed.borrow_mut().remove(&copy);
         if slot.open().is_some_and(|open| open.copy == copy) {
             return Err(faults::opening(copy.key));
@@ -210,19 +212,19 @@ impl Shard {
             self.ctx.clone(),
             log,
             leases,
-            self.wakes(copy.key.topic),
+            self.signals(copy.key.topic),
             // Only an epoch that never had a log waits for Raft before it acknowledges.
             has_log(assignment),
         )))
     }
 
-    /// Whether a missing log came after the restored copy was made, and is given up.
+    /// Whether a missing log was created after the restored backup was taken, and is given up.
     fn is_lost_to_a_restore(&self, assignment: &Assignment) -> bool {
         self.ctx.restored && !self.started.get() && narad_core::restore::begins_anew(assignment)
     }
 
-    /// The flip is known, so the mark of the install has done its work (R3). Not waited for: after
-    /// a crash the applied metadata says again that the copy is ours.
+    /// Clears the install mark, which a known flip makes unnecessary (R3). The write is not
+    /// awaited: after a crash the applied metadata shows again that the copy is ours.
     fn clear_install_mark(&self, log: &Log) {
         let log = log.clone();
         glommio::spawn_local(async move {
@@ -233,7 +235,7 @@ impl Shard {
         .detach();
     }
 
-    /// Tells Raft that the log of this epoch exists.
+    /// Records in Raft that the log of this epoch exists.
     pub(crate) async fn mark_opened(
         self: &Rc<Self>,
         slot: &Rc<Slot>,
@@ -247,12 +249,12 @@ impl Shard {
         };
         match self.ctx.propose(command).await {
             Ok((_, Reply::Done { .. })) => {
-                partition.marked.set(true);
+                partition.marked_opened.set(true);
                 Ok(())
             }
             Ok((_, Reply::Refused { refusal })) => {
                 tracing::warn!(%copy, ?refusal, "a new log is not wanted any more");
-                self.due.add(copy.key);
+                self.reconcile_queue.add(copy.key);
                 let state = self.ctx.state();
                 Err(match state.assignment(slot.key) {
                     None => faults::topic_gone(slot.key),
@@ -266,8 +268,8 @@ impl Shard {
         }
     }
 
-    /// Closes an open copy of an epoch that has ended; what becomes of it is decided by what the
-    /// metadata says of the copy on the disk.
+    /// Closes an open copy whose epoch has ended. The metadata then decides what happens to its
+    /// files.
     pub(crate) fn retire_if_stopped(self: &Rc<Self>, partition: &Rc<Partition>) {
         if partition.stopped.borrow().is_none() {
             return;
@@ -279,8 +281,8 @@ impl Shard {
         });
     }
 
-    /// Opens a partition of this shard when this node owns it and it has a log, and repeats what did
-    /// not work.
+    /// Opens a partition that this node owns and that has a log. Also retries a failed open,
+    /// recovers a failed log and repeats a missing `MarkOpened`.
     pub(crate) fn open_if_owned(self: &Rc<Self>, key: PartitionKey, assignment: &Assignment) {
         if !self.owns(assignment) {
             return;
@@ -292,13 +294,13 @@ impl Shard {
         let open = self.known_slot(key).and_then(|slot| slot.open());
         match open {
             Some(partition) if partition.copy == copy => {
-                partition.follow();
+                partition.follow_metadata();
                 self.feed_children(&partition);
                 if assignment.opened && partition.log.failed().is_none() {
                     return;
                 }
             }
-            // Retired first; then it is looked at again.
+            // The older copy is retired first, which queues the partition for reconciling again.
             Some(_) => return,
             None if has_log(assignment) || self.copies.borrow().contains_key(&copy) => {}
             None => return,
@@ -326,7 +328,7 @@ impl Shard {
         drop(permit);
         let opened = |a: &Assignment| a.opened || a.epoch != copy.epoch;
         if !self.ctx.state().assignment(copy.key).is_some_and(opened) {
-            Self::gather_reports().await;
+            Self::await_report_tick().await;
             self.mark_opened(&slot, &partition).await?;
         }
         Ok(partition)
@@ -334,33 +336,34 @@ impl Shard {
 
     /// Takes a copy out of its slot and closes it, after its appends have settled.
     pub(crate) async fn close_slot(self: &Rc<Self>, slot: &Rc<Slot>, copy: CopyId) {
-        let _gate = slot.gate.lock().await;
-        self.close_gated(slot, copy).await;
+        let _guard = slot.mutex.lock().await;
+        self.close_locked(slot, copy).await;
     }
 
-    /// As [`Shard::close_slot`], by whoever holds the gate.
-    pub(crate) async fn close_gated(self: &Rc<Self>, slot: &Rc<Slot>, copy: CopyId) {
+    /// As [`Shard::close_slot`], for a caller that holds the slot's mutex.
+    pub(crate) async fn close_locked(self: &Rc<Self>, slot: &Rc<Slot>, copy: CopyId) {
         let Some(partition) = slot.open().filter(|open| open.copy == copy) else {
             return;
         };
         slot.state.replace(SlotState::Idle);
         self.ctx.metrics.open_partitions.dec();
-        partition.retire();
+        partition.abort_session();
         partition.feeders.take();
-        partition.settle().await;
+        partition.settle_appends().await;
         let ended =
             standing(&self.ctx.id, &self.ctx.state(), copy, None).handed_over(partition.log.end());
         if let (Some(end), None) = (ended, partition.log.failed()) {
             self.handed_over.borrow_mut().insert(copy, end);
             return partition.log.clone().abandon().await;
         }
-        partition.tell_acked();
+        partition.update_acked_ranges();
         if let Err(error) = partition.log.clone().close().await {
             tracing::warn!(%copy, %error, "the log did not close cleanly; it is recovered when it is opened again");
         }
     }
 
-    /// Runs background work on a copy unless some runs already, and looks again when it is over.
+    /// Spawns background work on a copy, unless the copy has such a task already. The partition is
+    /// reconciled again when the work ends.
     pub(crate) fn spawn_once<W>(self: &Rc<Self>, copy: CopyId, work: W)
     where
         W: AsyncFnOnce(Rc<Shard>) + 'static,
@@ -370,7 +373,7 @@ impl Shard {
         }
         let shard = self.clone();
         task::spawn("work on a copy", async move {
-            let _done = Busy {
+            let _done = BusyGuard {
                 shard: shard.clone(),
                 copy,
             };
@@ -379,25 +382,25 @@ impl Shard {
     }
 }
 
-/// The end of an attempt to open a partition, also when it panics.
-struct Attempt(Rc<Slot>);
+/// Marks the end of an open and wakes its waiters, also after a panic.
+struct OpenGuard(Rc<Slot>);
 
-impl Drop for Attempt {
+impl Drop for OpenGuard {
     fn drop(&mut self) {
-        self.0.attempting.set(false);
-        self.0.attempt_ended.notify_waiters();
+        self.0.opening.set(false);
+        self.0.open_finished.notify_waiters();
     }
 }
 
 /// Takes a copy out of the busy set, also when its work panics.
-struct Busy {
+struct BusyGuard {
     shard: Rc<Shard>,
     copy: CopyId,
 }
 
-impl Drop for Busy {
+impl Drop for BusyGuard {
     fn drop(&mut self) {
         self.shard.busy.borrow_mut().remove(&self.copy);
-        self.shard.due.add(self.copy.key);
+        self.shard.reconcile_queue.add(self.copy.key);
     }
 }

@@ -1,19 +1,19 @@
-//! One open partition: its log, the owner's side of a move, its leases, and the rules under which
-//! records get in.
+//! One open partition: its log, its leases, the source side of a move, and the checks that guard an
+//! append.
 //!
-//! What this file keeps true: the metadata applied on this node is fed to the owner's machine
-//! before every check; nothing is queued in the log after the check said no, because nothing is
-//! awaited between the two; and the check is made again before an append is acknowledged (R8).
+//! Invariants: the source state machine sees the applied metadata before every check; nothing is
+//! awaited between the check and queueing the append in the log; the check is repeated before an
+//! append is acknowledged (R8).
 
 use crate::clock::{mono_ms, wall_ms};
 use crate::context::NodeContext;
 use crate::faults;
-use crate::messages::{Figures, ReplayBatch, ReplayRange, Sequenced, Unappended};
-use crate::shard::deliver::dirty_frontier::Unwritten;
-use crate::shard::deliver::read_failures::Unread;
+use crate::messages::{AppendFailure, Figures, ReplayBatch, ReplayRange, Sequenced};
+use crate::shard::deliver::dirty_frontier::DirtyFrontier;
+use crate::shard::deliver::read_failures::ReadFailures;
 use crate::shard::moves::session::Sessions;
 use crate::shard::moves::write_rate::RateMeter;
-use crate::shard::upkeep::reconcile::Due;
+use crate::shard::upkeep::reconcile::ReconcileQueue;
 use narad_core::dispatch::is_new;
 use narad_core::ids::{CopyId, Offset, Origin, PartitionKey, RaftIndex, WalId, WallMs};
 use narad_core::leases::{LeaseTable, Run};
@@ -28,16 +28,15 @@ use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::{Mutex, Notify};
 
-/// What an open partition wakes in its shard.
+/// The shard's signals and counters that an open partition uses.
 #[derive(Clone)]
-pub(crate) struct Wakes {
+pub(crate) struct Signals {
     /// The topic's counters.
     pub(crate) flow: Rc<crate::metrics::Flow>,
-    /// Consumers of the topic.
+    /// Wakes the topic's parked consumers.
     pub(crate) arrivals: Rc<Notify>,
-    /// The reconcile loop, for this partition.
-    pub(crate) due: Rc<Due>,
-    /// The flush of changed frontiers.
+    pub(crate) reconcile_queue: Rc<ReconcileQueue>,
+    /// Wakes the task that flushes frontiers.
     pub(crate) flush: Rc<Notify>,
 }
 
@@ -45,40 +44,37 @@ pub(crate) struct Wakes {
 pub(crate) struct Partition {
     pub(crate) copy: CopyId,
     pub(crate) log: Log,
-    /// Since when it is open.
-    pub(crate) opened: Instant,
+    pub(crate) opened_at: Instant,
     pub(crate) ctx: Arc<NodeContext>,
     pub(crate) source: RefCell<SourcePartition>,
     pub(crate) leases: RefCell<LeaseTable>,
-    /// Held while records are taken out of the lease table and read.
+    /// Locked while records are taken out of the lease table and read.
     pub(crate) delivery: Mutex<()>,
     pub(crate) sessions: RefCell<Sessions>,
     pub(crate) writes: Rc<RefCell<RateMeter>>,
-    pub(crate) wakes: Wakes,
+    pub(crate) signals: Signals,
     pub(super) feeders: crate::shard::deliver::children::Feeders,
-    /// A frontier that acks have moved.
-    pub(crate) unwritten: Unwritten,
-    /// Records acked above the frontier when a write was last asked for.
+    pub(crate) dirty_frontier: DirtyFrontier,
+    /// The number of records acked above the frontier when a flush was last requested.
     pub(super) acked_ahead: Cell<u64>,
     /// A task waits for the dead-letter topic, to move the spent records there.
     pub(super) awaits_dead_letter: Cell<bool>,
-    /// Raft knows that this epoch's log was opened; before that nothing is acknowledged.
-    pub(crate) marked: Cell<bool>,
+    /// Raft knows that this epoch's log was opened. No append is acknowledged before that.
+    pub(crate) marked_opened: Cell<bool>,
     /// Set once, when this copy is not served any more.
     pub(crate) stopped: RefCell<Option<StopReason>>,
-    /// The first waiting record when the metrics looked last, and its time.
+    /// Caches the offset and time of the first waiting record between two scrapes of the metrics.
     pub(super) first_waiting: Cell<Option<(Offset, WallMs)>>,
-    /// What the disk refuses to read.
-    pub(crate) unread: RefCell<Unread>,
-    /// Group commits that the metrics know of.
-    told_commits: Cell<u64>,
-    fed: Cell<RaftIndex>,
+    pub(crate) read_failures: RefCell<ReadFailures>,
+    /// Group commits already added to the metrics.
+    reported_commits: Cell<u64>,
+    applied_index: Cell<RaftIndex>,
     in_flight: Cell<usize>,
     idle: Notify,
     dispatching: RefCell<HashMap<WalId, Rc<Mutex<()>>>>,
 }
 
-/// An append between its check and its acknowledgement.
+/// Counts an append as in flight, from its check to its acknowledgement.
 struct InFlight<'a>(&'a Partition);
 
 impl<'a> InFlight<'a> {
@@ -99,13 +95,13 @@ impl Drop for InFlight<'_> {
 }
 
 impl Partition {
-    /// The owner's side of an opened log, under the metadata applied at this moment.
+    /// Wraps an opened log, under the currently applied metadata.
     pub(crate) fn new(
         ctx: Arc<NodeContext>,
         log: Log,
         leases: LeaseTable,
-        wakes: Wakes,
-        marked: bool,
+        signals: Signals,
+        marked_opened: bool,
     ) -> Self {
         let copy = log.copy();
         let state = ctx.state();
@@ -118,8 +114,8 @@ impl Partition {
         )
         .with_freeze_ttl_ms(ctx.config.moves.freeze_ttl_ms);
         let writes = Rc::<RefCell<RateMeter>>::default();
-        // Told by the log: whoever sent the records may be gone when they have become durable.
-        let (arrivals, meter) = (wakes.arrivals.clone(), writes.clone());
+        // The log reports durability itself, because the appending call may be dropped before then.
+        let (arrivals, meter) = (signals.arrivals.clone(), writes.clone());
         log.on_durable(move |bytes| {
             meter.borrow_mut().add(mono_ms(), bytes);
             arrivals.notify_waiters();
@@ -127,7 +123,7 @@ impl Partition {
         Self {
             copy,
             log,
-            opened: Instant::now(),
+            opened_at: Instant::now(),
             source: RefCell::new(source),
             acked_ahead: Cell::new(leases.acked_ahead()),
             leases: RefCell::new(leases),
@@ -135,15 +131,15 @@ impl Partition {
             sessions: RefCell::default(),
             feeders: RefCell::default(),
             writes,
-            unwritten: Unwritten::new(ctx.clone()),
-            wakes,
+            dirty_frontier: DirtyFrontier::new(ctx.clone()),
+            signals,
             awaits_dead_letter: Cell::new(false),
-            marked: Cell::new(marked),
+            marked_opened: Cell::new(marked_opened),
             stopped: RefCell::new(None),
-            unread: RefCell::default(),
+            read_failures: RefCell::default(),
             first_waiting: Cell::default(),
-            told_commits: Cell::default(),
-            fed: Cell::new(state.applied),
+            reported_commits: Cell::default(),
+            applied_index: Cell::new(state.applied),
             in_flight: Cell::new(0),
             idle: Notify::new(),
             dispatching: RefCell::default(),
@@ -151,24 +147,23 @@ impl Partition {
         }
     }
 
-    /// Which partition.
     pub(crate) fn key(&self) -> PartitionKey {
         self.copy.key
     }
 
-    /// Tells the owner's machine what is applied on this node now.
-    pub(crate) fn follow(self: &Rc<Self>) {
+    /// Feeds the applied metadata to the source state machine, if it has changed.
+    pub(crate) fn follow_metadata(self: &Rc<Self>) {
         let state = self.ctx.state();
-        if state.applied == self.fed.get() {
+        if state.applied == self.applied_index.get() {
             return;
         }
-        self.fed.set(state.applied);
+        self.applied_index.set(state.applied);
         let assignment = state.assignment(self.key()).cloned();
         if assignment
             .as_ref()
             .is_some_and(|a| a.owner == self.ctx.id && a.epoch == self.copy.epoch && a.opened)
         {
-            self.marked.set(true);
+            self.marked_opened.set(true);
         }
         self.step(SourceInput::AssignmentApplied {
             index: state.applied,
@@ -178,19 +173,19 @@ impl Partition {
 
     /// Whether consumers are served from here.
     pub(crate) fn may_consume(self: &Rc<Self>) -> bool {
-        self.follow();
+        self.follow_metadata();
         self.source.borrow().may_consume()
     }
 
     /// Whether an append may begin now.
     pub(crate) fn check_append(self: &Rc<Self>) -> Result<(), WireFault> {
-        // The lease is read before the metadata: control publishes what is applied before it
-        // extends the lease that waited for it (R10).
+        // Read the lease before the metadata: the control core publishes applied metadata before it
+        // extends the lease that waited for that metadata (R10).
         let lease_until = self.ctx.lease.until();
-        self.follow();
+        self.follow_metadata();
         let checked = self.source.borrow().may_append(mono_ms(), lease_until);
         match checked {
-            Ok(()) if self.marked.get() => Ok(()),
+            Ok(()) if self.marked_opened.get() => Ok(()),
             Ok(()) => Err(faults::opening(self.key())),
             Err(AppendRefusal::Frozen { .. }) => Err(faults::frozen(self.key())),
             Err(AppendRefusal::NotOwner) => Err(faults::not_owner(&self.ctx.state(), self.key())),
@@ -200,7 +195,7 @@ impl Partition {
 
     fn check_ack(self: &Rc<Self>) -> Result<(), WireFault> {
         let lease_until = self.ctx.lease.until();
-        self.follow();
+        self.follow_metadata();
         match self.source.borrow().may_ack(mono_ms(), lease_until) {
             Ok(()) => Ok(()),
             Err(AckRefusal::NotOwner | AckRefusal::NoLease) => {
@@ -209,39 +204,40 @@ impl Partition {
         }
     }
 
-    /// Appends durably. The caller keeps the future alive: it is spawned where a client could drop it.
+    /// Appends durably. A batch that is queued in the log is written even if this future is
+    /// dropped.
     pub(crate) async fn append(
         self: &Rc<Self>,
         batch: Batch,
         origin: Option<Origin>,
-    ) -> Result<AppendedRange, Unappended> {
+    ) -> Result<AppendedRange, AppendFailure> {
         if let Err(fault) = self.check_append() {
-            return Err(Unappended::untouched(fault, batch.to_records()));
+            return Err(AppendFailure::reroutable(fault, batch.to_records()));
         }
         if let Some(reason) = self.log.failed() {
-            // It is recovered soon, and until then the records go elsewhere.
-            self.wakes.due.add(self.key());
+            // The reconcile loop recovers the log. Until then the records go elsewhere.
+            self.signals.reconcile_queue.add(self.key());
             let fault = faults::append_failed(self.key(), &AppendError::Closed { reason });
-            return Err(Unappended::untouched(fault, batch.to_records()));
+            return Err(AppendFailure::reroutable(fault, batch.to_records()));
         }
-        // While it is being moved, ownership or the lease may go before the ack; then the records go
-        // another way, and nobody's produce fails because of a move.
-        let kept =
+        // During a move, ownership or the lease may be lost before the ack. Keep a copy of the
+        // records to reroute, so that no produce fails because of a move.
+        let reroutable =
             (origin.is_none() && self.source.borrow().needs_lease()).then(|| batch.to_records());
-        // Queued before anything is awaited: what was checked still holds.
+        // Nothing is awaited before the batch is queued, so the check still holds.
         let _in_flight = InFlight::enter(self);
         let failed = |error: AppendError| {
             if matches!(error, AppendError::Closed { .. }) {
-                self.wakes.due.add(self.key());
+                self.signals.reconcile_queue.add(self.key());
             }
-            Unappended::gone(faults::append_failed(self.key(), &error))
+            AppendFailure::terminal(faults::append_failed(self.key(), &error))
         };
-        // Also without children: one may be attached that this node does not know of yet.
+        // Stamp even without children: this node may not know of a newly attached child yet.
         let batch = batch.stamped(self.ctx.clock.latest());
         let ticket = self.log.submit(batch, origin).map_err(failed)?;
         let began = Instant::now();
         let appended = ticket.durable().await.map_err(failed)?;
-        self.wakes
+        self.signals
             .flow
             .appended
             .update(|sum| sum + (appended.end.0 - appended.base.0));
@@ -249,27 +245,28 @@ impl Partition {
             .metrics
             .commit_seconds
             .observe(began.elapsed().as_secs_f64());
-        self.check_ack().map_err(|fault| Unappended {
+        self.check_ack().map_err(|fault| AppendFailure {
             fault: Box::new(fault),
-            records: kept,
+            records: reroutable,
         })?;
         Ok(appended)
     }
 
-    /// Appends what of a dispatch is new. One dispatch of a WAL at a time: a repeated one waits for
-    /// the first, so that what it calls a duplicate is durable.
+    /// Appends the records of a dispatch that are not duplicates, and returns the log's end and the
+    /// number of duplicates. Dispatches of one WAL are serialised, so a record that a retry reports
+    /// as a duplicate is durable.
     pub(crate) async fn append_dispatched(
         self: &Rc<Self>,
         wal: WalId,
         Sequenced { seqs, batch }: Sequenced,
     ) -> Result<(Offset, u32), WireFault> {
-        let turn = {
+        let lock = {
             let mut dispatching = self.dispatching.borrow_mut();
-            // A turn that nobody holds or waits for says nothing; peers name their WALs freely.
-            dispatching.retain(|_, turn| Rc::strong_count(turn) > 1);
+            // Drop unused locks: peers choose the WAL ids, so the map would grow without bound.
+            dispatching.retain(|_, lock| Rc::strong_count(lock) > 1);
             dispatching.entry(wal).or_default().clone()
         };
-        let _turn = turn.lock().await;
+        let _guard = lock.lock().await;
         self.check_append()?;
         self.check_unsteered()?;
         if let Some(reason) = self.log.failed() {
@@ -292,12 +289,12 @@ impl Partition {
         let appended = self
             .append(fresh, Some(origin))
             .await
-            .map_err(|unappended| *unappended.fault)?;
+            .map_err(|failure| *failure.fault)?;
         Ok((appended.end, duplicates))
     }
 
-    /// Waits until no append is between its check and its end. New ones must be refused by then.
-    pub(crate) async fn settle(&self) {
+    /// Waits until no append is in flight. The caller has made sure that new appends are refused.
+    pub(crate) async fn settle_appends(&self) {
         loop {
             let idle = self.idle.notified();
             if self.in_flight.get() == 0 {
@@ -352,21 +349,21 @@ impl Partition {
         Ok(batch)
     }
 
-    /// Tells the metrics of the group commits since the last time.
-    pub(crate) fn tell_commits(&self) {
+    /// Adds the group commits since the last call to the metrics.
+    pub(crate) fn report_commits(&self) {
         let commits = self.log.stats().syncs;
-        let told = self.told_commits.replace(commits);
+        let reported = self.reported_commits.replace(commits);
         self.ctx
             .metrics
             .commits
-            .inc_by(commits.saturating_sub(told));
+            .inc_by(commits.saturating_sub(reported));
     }
 
-    /// Counters.
+    /// The partition's counters, with a preview of what the retention `asked` would delete.
     pub(crate) fn figures(&self, asked: Retention) -> Figures {
         let expiring = (asked != Retention::default()).then(|| {
-            self.tell_acked();
-            // What would go at the next look of retention counts as going now.
+            self.update_acked_ranges();
+            // Records that the next retention tick would delete count as expiring.
             self.ctx.clock.now().inspect(|now| self.log.stamp(*now));
             let next = wall_ms()
                 .0
@@ -390,14 +387,14 @@ impl Partition {
         }
     }
 
-    /// Deletes what retention allows.
+    /// Deletes the segments that the topic's retention allows.
     pub(crate) async fn retain(self: &Rc<Self>) -> Result<(), narad_storage::StorageError> {
         let state = self.ctx.state();
         let Some(topic) = state.topics.get(&self.key().topic) else {
             return Ok(());
         };
         let settings = &topic.settings;
-        // Also without a retention: one may be set later.
+        // Stamp even without a retention, because one may be set later.
         let now = self.ctx.clock.now().inspect(|now| self.log.stamp(*now));
         if settings.retention_ms.is_none() && settings.retention_bytes.is_none() {
             return Ok(());
@@ -405,7 +402,7 @@ impl Partition {
         let stored_before = now
             .zip(settings.retention_ms)
             .map(|(now, ms)| WallMs(now.0.saturating_sub(ms)));
-        let _held = self.hold_for_children(topic).await?;
+        let _pin = self.hold_for_children(topic).await?;
         if self
             .log
             .retain(stored_before, settings.retention_bytes)
@@ -414,12 +411,12 @@ impl Partition {
         {
             self.wake_feeders();
         }
-        self.retained();
+        self.apply_log_start();
         Ok(())
     }
 
-    /// The leases follow what retention has deleted.
-    pub(crate) fn retained(&self) {
+    /// Removes deleted records from the lease table, and counts the unacked ones as expired.
+    pub(crate) fn apply_log_start(&self) {
         let start = self.log.start();
         let unacked = self.leases.borrow_mut().retained_from(start);
         self.ctx.metrics.expired_records.inc_by(unacked);

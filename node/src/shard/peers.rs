@@ -1,7 +1,7 @@
 //! Calls to other nodes.
 //!
-//! What this file keeps true: every call has a deadline; a connection that is seen broken is
-//! dropped from the pool; an answer that was lost is reported as unknown, never as a refusal.
+//! Invariants: every call has a deadline; a broken connection is dropped from the pool; a lost
+//! answer is reported as unknown, never as a refusal.
 
 use crate::messages::{
     Delivered, Figures, LeaseRef, PartitionStat, ReplayBatch, ReplayRange, Settle,
@@ -24,24 +24,25 @@ use narad_wire::pool::PeerPool;
 use narad_wire::rpc::{call, records_room, with_room};
 use std::time::Duration;
 
-/// What a consumer asks another node for.
+/// A consume request to another node.
 #[derive(Clone, Debug)]
 pub(crate) struct RemoteConsume {
-    /// The topic's name.
     pub(crate) topic: String,
-    /// Most records.
     pub(crate) max_records: usize,
-    /// Most bytes.
     pub(crate) max_bytes: usize,
-    /// Only this partition.
+    /// Restricts the request to one partition.
     pub(crate) partition: Option<PartitionIndex>,
-    /// How long to park there, in ms.
+    /// How long to park at the other node.
     pub(crate) wait_ms: u32,
-    /// Visibility, 0 for the topic's.
+    /// 0 uses the topic's setting.
     pub(crate) visibility_ms: u32,
 }
 
-fn note<T>(pool: &PeerPool, member: &Member, result: Result<T, WireError>) -> Result<T, WireError> {
+fn evict_if_lost<T>(
+    pool: &PeerPool,
+    member: &Member,
+    result: Result<T, WireError>,
+) -> Result<T, WireError> {
     if let Err(error) = &result
         && error.connection_lost()
     {
@@ -73,10 +74,10 @@ pub(crate) async fn serves(
         Ok(answer.get_serves())
     })
     .await;
-    note(pool, member, result)
+    evict_if_lost(pool, member, result)
 }
 
-/// Appends dispatched records at their owner: (end, duplicates).
+/// Appends dispatched records at their owner. Returns the log's end and the number of duplicates.
 pub(crate) async fn append(
     pool: &PeerPool,
     member: &Member,
@@ -86,7 +87,7 @@ pub(crate) async fn append(
     deadline: Duration,
 ) -> Result<(Offset, u32), WireError> {
     let bytes = records.iter().map(|(_, record)| record.bytes());
-    // The sequences' numbers lie beside the records.
+    // Each record also takes eight bytes for its sequence.
     let room = records_room(records.len(), bytes.sum::<usize>() + 8 * records.len());
     let peer = peer_of(pool, member).await?;
     let mut request = with_room(room, || peer.append_request());
@@ -109,22 +110,20 @@ pub(crate) async fn append(
         Ok((Offset(answer.get_end()), answer.get_duplicates()))
     })
     .await;
-    note(pool, member, result)
+    evict_if_lost(pool, member, result)
 }
 
-/// Records that a node is to take as if they had been produced there.
+/// Records forwarded to another node, which stores them as if they had been produced there.
 pub(crate) struct Produce<'a> {
-    /// The topic's name.
     pub(crate) topic: &'a str,
     /// The partition that the client named.
     pub(crate) named: Option<PartitionIndex>,
-    /// The records.
     pub(crate) records: &'a [Record],
-    /// How many nodes have passed them on, this one included.
+    /// How many nodes have forwarded the records, this one included.
     pub(crate) hops: u8,
 }
 
-/// Lets a node take records; one outcome a record.
+/// Forwards records to a node, and returns one outcome for each.
 pub(crate) async fn produce(
     pool: &PeerPool,
     member: &Member,
@@ -145,7 +144,7 @@ pub(crate) async fn produce(
         let mut params = request.get();
         params.set_topic(topic);
         params.set_hops(hops);
-        // Topics have fewer partitions than that.
+        // No topic has as many as `i32::MAX` partitions.
         let index = named.map_or(-1, |index| i32::try_from(index.0).unwrap_or(i32::MAX));
         params.set_partition(index);
         let mut list = params.init_records(list_len(records.len()));
@@ -158,7 +157,7 @@ pub(crate) async fn produce(
         answer.get_results()?.iter().map(read_placed).collect()
     })
     .await;
-    note(pool, member, result)
+    evict_if_lost(pool, member, result)
 }
 
 fn read_placed(
@@ -210,7 +209,7 @@ fn read_stat(
     })
 }
 
-/// What a node says of its partitions of a topic, or of all.
+/// Statistics of another node's partitions of one topic, or of all topics.
 pub(crate) async fn local_partitions(
     pool: &PeerPool,
     member: &Member,
@@ -235,7 +234,7 @@ pub(crate) async fn local_partitions(
         open.chain(unopened).collect()
     })
     .await;
-    note(pool, member, result)
+    evict_if_lost(pool, member, result)
 }
 
 /// The moves into a node.
@@ -252,11 +251,11 @@ pub(crate) async fn local_moves(
         })
     })
     .await;
-    note(pool, member, result)
+    evict_if_lost(pool, member, result)
 }
 
-/// Leases records of a node's own partitions. The receipt stands for the answer: the node gives the
-/// leases back by itself when the connection ends while it is held.
+/// Leases records of a node's own partitions. If the connection ends while the receipt is still
+/// held, that node takes the leases back.
 pub(crate) async fn consume(
     pool: &PeerPool,
     member: &Member,
@@ -278,12 +277,12 @@ pub(crate) async fn consume(
         check(answer.has_error(), answer.get_error())?;
         let records = answer.get_records()?.iter().map(read_delivery);
         let records = records.collect::<Result<_, WireError>>()?;
-        // A node of an earlier version sends none.
+        // Nodes of earlier releases send no receipt.
         let receipt = answer.has_receipt().then(|| answer.get_receipt());
         Ok((records, receipt.transpose()?))
     })
     .await;
-    note(pool, member, result)
+    evict_if_lost(pool, member, result)
 }
 
 fn read_delivery(
@@ -301,7 +300,6 @@ fn read_delivery(
     })
 }
 
-/// Writes leases into a request.
 fn write_leases(
     mut list: capnp::struct_list::Builder<'_, narad_schema::client_capnp::lease::Owned>,
     leases: &[LeaseRef],
@@ -327,7 +325,7 @@ fn read_results(list: LeaseResults<'_>) -> Result<Vec<Result<(), WireFault>>, Wi
         .collect()
 }
 
-/// Acks, nacks or extends leases of a node's own partitions; one result a lease.
+/// Acks, nacks or extends leases of a node's own partitions, and returns one result for each.
 pub(crate) async fn settle(
     pool: &PeerPool,
     member: &Member,
@@ -384,7 +382,7 @@ pub(crate) async fn settle(
             .await
         }
     };
-    note(pool, member, result)
+    evict_if_lost(pool, member, result)
 }
 
 /// Reads from a node's own partition.
@@ -427,5 +425,5 @@ pub(crate) async fn replay(
         })
     })
     .await;
-    note(pool, member, result)
+    evict_if_lost(pool, member, result)
 }

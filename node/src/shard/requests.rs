@@ -1,9 +1,9 @@
-//! What other executors of this node ask a shard.
+//! Serves the requests that other executors of this node send to a shard.
 //!
-//! What this file keeps true: each request is worked on in its own task, so one that waits (for a
-//! disk, for Raft, for records) delays no other; consumers that park never take the room of other
-//! requests, and nothing waits for room before it has been looked at; what is short and ordered (renewing a freeze,
-//! refreshing a session) is answered at once.
+//! Invariants: a request that may wait (for the disk, for Raft, for records) runs in its own task
+//! and delays no other; parked consumers never take the permits of other requests; short requests
+//! whose order matters, such as renewing a freeze or refreshing a session, are answered inline and
+//! need no permit.
 
 use crate::faults;
 use crate::messages::{LocalCopies, ReplayRange, ShardRequest};
@@ -23,7 +23,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 /// Answers requests until the senders are gone or the node stops.
 pub(crate) async fn serve(shard: Rc<Shard>, mut requests: mpsc::Receiver<ShardRequest>) {
-    let room = Room::new();
+    let permits = RequestPermits::new();
     let mut stop = shard.ctx.stop.clone();
     loop {
         let request = futures::select_biased! {
@@ -36,21 +36,21 @@ pub(crate) async fn serve(shard: Rc<Shard>, mut requests: mpsc::Receiver<ShardRe
         if dropped_by_test(&request).await {
             continue;
         }
-        let Some(slow) = shard.at_once(request) else {
+        let Some(slow) = shard.answer_inline(request) else {
             continue;
         };
-        let Some((permit, slow)) = room.enter(slow).await else {
+        let Some((permit, slow)) = permits.acquire(slow).await else {
             continue;
         };
         let shard = shard.clone();
         task::spawn("a shard request", async move {
             let _permit = permit;
-            shard.in_time(slow).await;
+            shard.answer_in_task(slow).await;
         });
     }
 }
 
-/// Whether a test has the source of a move drop this request without an answer.
+/// Whether a failpoint makes the source of a move drop this request without an answer.
 async fn dropped_by_test(request: &ShardRequest) -> bool {
     let (step, key) = match request {
         ShardRequest::OpenCopy { key, .. } => ("source_open", key),
@@ -65,14 +65,14 @@ async fn dropped_by_test(request: &ShardRequest) -> bool {
     crate::failpoint::steps::source_fails(step, *key).await
 }
 
-/// Room for requests that are worked on. Consumers that park have their own, so that they never
-/// keep an append or a move waiting.
-struct Room {
+/// Bounds the requests that run in tasks. Parked consumers have separate permits, so that they
+/// never keep an append or a move waiting.
+struct RequestPermits {
     work: Arc<Semaphore>,
     parked: Arc<Semaphore>,
 }
 
-impl Room {
+impl RequestPermits {
     fn new() -> Self {
         Self {
             work: Arc::new(Semaphore::new(SHARD_TASKS_MAX)),
@@ -80,9 +80,9 @@ impl Room {
         }
     }
 
-    /// Waits for room; `None` when the request was refused instead: consumers over the bound do not
-    /// wait in front of others.
-    async fn enter(&self, request: ShardRequest) -> Option<(OwnedSemaphorePermit, ShardRequest)> {
+    /// Waits for a permit. A consumer beyond the bound of parked consumers is refused instead
+    /// (`None`), because its wait would block the requests behind it.
+    async fn acquire(&self, request: ShardRequest) -> Option<(OwnedSemaphorePermit, ShardRequest)> {
         if let ShardRequest::Consume { wait_ms: 1.., .. } = &request {
             return match self.parked.clone().try_acquire_owned() {
                 Ok(permit) => Some((permit, request)),
@@ -104,8 +104,8 @@ fn refuse_parked(request: ShardRequest) {
 }
 
 impl Shard {
-    /// Answers what needs no waiting; gives back what does.
-    fn at_once(self: &Rc<Self>, request: ShardRequest) -> Option<ShardRequest> {
+    /// Answers a request that needs no waiting, and returns any other.
+    fn answer_inline(self: &Rc<Self>, request: ShardRequest) -> Option<ShardRequest> {
         match request {
             ShardRequest::RefreshCopy {
                 key,
@@ -162,7 +162,7 @@ impl Shard {
         None
     }
 
-    async fn in_time(self: &Rc<Self>, request: ShardRequest) {
+    async fn answer_in_task(self: &Rc<Self>, request: ShardRequest) {
         match request {
             ShardRequest::Append {
                 key,
@@ -197,7 +197,7 @@ impl Shard {
                 local_only,
                 answer,
             } => {
-                let wanted = crate::shard::deliver::leasing::Wanted {
+                let wanted = crate::shard::deliver::leasing::LeaseRequest {
                     topic,
                     max_records,
                     max_bytes,
@@ -223,12 +223,12 @@ impl Shard {
             ShardRequest::Trim { topic, answer } => drop(answer.send(self.trim(topic).await)),
             ShardRequest::Hold { answer } => self.hold(answer).await,
             ShardRequest::Depths { answer } => drop(answer.send(self.depths().await)),
-            other => self.in_time_for_move(other).await,
+            other => self.answer_move_request(other).await,
         }
     }
 
-    /// What the mover of this node, or of another one, asks.
-    async fn in_time_for_move(self: &Rc<Self>, request: ShardRequest) {
+    /// Answers a request of this node's mover or of another node's.
+    async fn answer_move_request(self: &Rc<Self>, request: ShardRequest) {
         match request {
             ShardRequest::OpenCopy {
                 key,
@@ -238,7 +238,7 @@ impl Shard {
                 answer,
             } => match self.open_for_move(key, move_id).await {
                 Ok(_) if self.backups.get() > 0 => {
-                    drop(answer.send(Err(crate::shard::upkeep::backup::under_way())))
+                    drop(answer.send(Err(crate::shard::upkeep::backup::backup_running())))
                 }
                 Ok(partition) => partition.open_copy(epoch, move_id, target, answer),
                 Err(fault) => drop(answer.send(Err(fault))),
@@ -304,7 +304,7 @@ impl Shard {
             Err(fault) => {
                 let state = self.ctx.state();
                 match state.assignment(key) {
-                    // Never appended to: there is nothing to read, and nothing is wrong.
+                    // The partition was never appended to, so it is empty rather than failed.
                     Some(assignment) if self.owns(assignment) && !has_log(assignment) => {
                         Ok(crate::messages::ReplayBatch::default())
                     }
@@ -314,14 +314,14 @@ impl Shard {
         }
     }
 
-    /// What of a partition is on this node's disk: the disk is asked, not memory, because the mover
-    /// installs without telling.
+    /// Finds this node's copies of a partition. Reads the disk, because the mover installs copies
+    /// without updating [`Shard::copies`].
     async fn check_local(&self, key: PartitionKey) -> LocalCopies {
         let found = match layout::copies_of(&self.root, key).await {
             Ok(found) => found,
             Err(error) => {
                 tracing::error!(%key, %error, "the data directory cannot be read");
-                // Nothing is known, so nothing may be staged or installed.
+                // The state of the disk is unknown, so nothing may be staged or installed.
                 return match self.copies.borrow().keys().find(|copy| copy.key == key) {
                     Some(copy) => LocalCopies::Occupied { copy: *copy },
                     None => LocalCopies::Unknown {
@@ -345,7 +345,7 @@ impl Shard {
         }
     }
 
-    /// Whether the applied metadata shows something in time.
+    /// Waits up to `ms` for the applied metadata to satisfy `shows`, and returns whether it did.
     async fn applied_within(&self, ms: u64, shows: impl Fn(&MetaState) -> bool) -> bool {
         let mut meta = self.ctx.meta.clone();
         let applied = async {
@@ -356,7 +356,8 @@ impl Shard {
             .is_ok()
     }
 
-    /// A target often hears of its move a moment before the source; a refusal would cost it a pause.
+    /// Waits briefly for the move to be applied here, then opens the partition. A target often
+    /// learns of its move just before the source does, and a refusal would cost it a backoff.
     async fn open_for_move(
         self: &Rc<Self>,
         key: PartitionKey,
@@ -367,8 +368,8 @@ impl Shard {
         self.open_for_use(key).await
     }
 
-    /// The mover has installed this copy and its flip is applied: serve it now. Says since when it is
-    /// served: the applied metadata opens it too.
+    /// Serves a copy that the mover has installed, once its flip is applied. Returns when the copy
+    /// was opened, because the reconcile loop may have opened it first.
     async fn serve_copy(self: &Rc<Self>, copy: CopyId) -> Result<Instant, WireFault> {
         if !self
             .applied_within(FLIP_WAIT_MS, |state| {
@@ -382,7 +383,7 @@ impl Shard {
         }
         let partition = self.open_slot(&self.slot(copy.key)).await?;
         if partition.copy == copy {
-            Ok(partition.opened)
+            Ok(partition.opened_at)
         } else {
             Err(faults::not_owner(&self.ctx.state(), copy.key))
         }
@@ -412,26 +413,26 @@ mod tests {
     }
 
     #[test]
-    fn parked_consumers_leave_room_for_everything_else() {
-        let room = Room::new();
-        let enter = |request| {
-            let entered = room.enter(request).now_or_never();
-            entered.expect("nothing waits while there is room")
+    fn parked_consumers_take_no_permits_from_other_requests() {
+        let permits = RequestPermits::new();
+        let acquire = |request| {
+            let acquired = permits.acquire(request).now_or_never();
+            acquired.expect("nothing waits while there is room")
         };
         let parked: Vec<_> = (0..PARKED_MAX)
-            .map(|_| enter(consume(60_000).0).expect("room to park"))
+            .map(|_| acquire(consume(60_000).0).expect("room to park"))
             .collect();
-        // One more is refused, at once and in words.
+        // One more is refused at once, with an error.
         let (request, refused) = consume(60_000);
-        assert!(enter(request).is_none());
+        assert!(acquire(request).is_none());
         assert_eq!(refused.now_or_never(), Some(true));
-        // All of the other room is there still.
+        // All permits for other requests are still free.
         let work: Vec<_> = (0..SHARD_TASKS_MAX)
-            .map(|_| enter(consume(0).0).expect("room to work"))
+            .map(|_| acquire(consume(0).0).expect("room to work"))
             .collect();
-        assert!(room.enter(consume(0).0).now_or_never().is_none());
+        assert!(permits.acquire(consume(0).0).now_or_never().is_none());
         drop(work);
         drop(parked);
-        assert!(enter(consume(60_000).0).is_some());
+        assert!(acquire(consume(60_000).0).is_some());
     }
 }

@@ -1,16 +1,16 @@
-//! The state of one shard executor: its partitions by key, its ingress WAL, its way to other nodes.
+//! The state of one shard executor: its partitions, its ingress WALs and its pool of peers.
 //!
-//! What this file keeps true: a partition's slot is the only way to its log, and opening, retiring
-//! and deleting a partition's copies exclude each other through the slot's gate.
+//! Invariants: a partition's log is reached only through its slot; the slot's mutex serialises
+//! opening, retiring and deleting the partition's copies.
 
 use crate::context::NodeContext;
 use crate::faults;
-use crate::shard::budgets::Rooms;
-use crate::shard::deliver::children::FeedRoom;
+use crate::shard::budgets::Budgets;
+use crate::shard::deliver::children::FeedPermits;
 use crate::shard::limits::{OPENS_AT_ONCE, REPORT_EVERY_MS};
-use crate::shard::partition::{Partition, Wakes};
+use crate::shard::partition::{Partition, Signals};
 use crate::shard::produce::wals::Dispatchers;
-use crate::shard::upkeep::reconcile::Due;
+use crate::shard::upkeep::reconcile::ReconcileQueue;
 use narad_core::ids::{
     CopyId, MonoMs, Nonce, Offset, PartitionIndex, PartitionKey, ShardIndex, TopicId,
 };
@@ -28,36 +28,33 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, Notify, Semaphore};
 
-/// What a partition's slot holds.
 #[derive(Clone, Default)]
 pub(crate) enum SlotState {
-    /// Nothing is open: not opened yet, never appended to, or not owned here.
+    /// No log is open: it is not opened yet, was never appended to, or is not owned here.
     #[default]
     Idle,
-    /// Open.
     Open(Rc<Partition>),
-    /// It cannot be opened; tried again after a while unless its log is missing.
+    /// The last open failed. It is retried after a pause, unless the log is missing.
     Failed(WireFault),
 }
 
-/// The place of one partition on this shard.
+/// This shard's entry for one partition.
 pub(crate) struct Slot {
     pub(super) key: PartitionKey,
-    /// Held while the partition's copies are opened, retired or deleted.
-    pub(super) gate: Mutex<()>,
+    /// Locked while a copy of the partition is opened, retired or deleted.
+    pub(super) mutex: Mutex<()>,
     pub(super) state: RefCell<SlotState>,
-    /// When it could not be opened last.
+    /// When the last open failed.
     pub(super) failed_at: Cell<MonoMs>,
-    /// Somebody who wants to append has it opened now.
-    pub(super) attempting: Cell<bool>,
-    /// Why the last such attempt failed.
-    pub(super) refused: RefCell<Option<WireFault>>,
-    /// Wakes who waits for an attempt.
-    pub(super) attempt_ended: Notify,
+    /// A task of [`Shard::open_for_use`] is running.
+    pub(super) opening: Cell<bool>,
+    /// The error of the last such task.
+    pub(super) open_error: RefCell<Option<WireFault>>,
+    /// Notified when such a task ends.
+    pub(super) open_finished: Notify,
 }
 
 impl Slot {
-    /// The open partition, if there is one.
     pub(crate) fn open(&self) -> Option<Rc<Partition>> {
         match &*self.state.borrow() {
             SlotState::Open(partition) => Some(partition.clone()),
@@ -67,10 +64,11 @@ impl Slot {
 
     /// The open partition, once Raft knows that its log exists.
     pub(crate) fn usable(&self) -> Option<Rc<Partition>> {
-        self.open().filter(|partition| partition.marked.get())
+        self.open()
+            .filter(|partition| partition.marked_opened.get())
     }
 
-    /// Why it could not be opened.
+    /// The error of the last open, if it failed.
     pub(crate) fn failure(&self) -> Option<WireFault> {
         match &*self.state.borrow() {
             SlotState::Failed(fault) => Some(fault.clone()),
@@ -88,51 +86,48 @@ pub(crate) struct Shard {
     pub(super) options: Options,
     pub(crate) pool: PeerPool,
     pub(super) dispatchers: Dispatchers,
-    /// Real copies of this shard's partitions on the disk, as found at the start and changed since.
+    /// This shard's copies on the disk, stagings excluded: scanned at the start and updated since.
     pub(super) copies: RefCell<BTreeMap<CopyId, Option<InstallMark>>>,
-    /// What the mover has installed and nobody has opened yet.
+    /// Copies that the mover has installed and that are not opened yet.
     pub(super) installed: RefCell<BTreeMap<CopyId, InstalledCopy>>,
-    /// Ended copies whose records above the salvage point are in the WAL already, with how they ended
-    /// then.
+    /// Ended copies whose salvage is complete, with the epoch end that the salvage used.
     pub(super) salvaged: RefCell<HashMap<CopyId, EpochEnd>>,
-    /// Ended copies that were open until their flip and hold nothing beyond its capture, with how they ended.
+    /// Ended copies that stayed open until their flip and hold nothing beyond its capture, so they
+    /// need no salvage under this epoch end.
     pub(super) handed_over: RefCell<HashMap<CopyId, EpochEnd>>,
-    /// Where the salvage of an ended copy goes on, when it was cut short, while it ended so.
+    /// Where an interrupted salvage resumes. The offset is valid only under the same epoch end.
     pub(super) salvage_at: RefCell<BTreeMap<CopyId, (EpochEnd, Offset)>>,
-    /// Ended copies of which records could not be salvaged, because they are damaged.
+    /// Ended copies with damaged records that could not be salvaged.
     pub(super) damaged: RefCell<HashSet<CopyId>>,
-    /// Copies that the metadata does not account for, told once.
+    /// Copies that the metadata does not account for, kept here so that each is logged once.
     pub(super) strays: RefCell<HashSet<CopyId>>,
-    /// Backups that hold this shard's logs.
+    /// The number of backups that pin this shard's logs.
     pub(super) backups: Cell<u32>,
-    /// What has happened to each topic since the metrics were read.
+    /// Each topic's counts since the metrics were last read.
     pub(super) flows: RefCell<HashMap<TopicId, Rc<crate::metrics::Flow>>>,
     /// Every owned log has been tried since the start.
     pub(super) started: Cell<bool>,
-    pub(crate) standstill: crate::shard::deliver::stall::Standstill,
-    /// Where records without a key go now, by topic.
+    pub(crate) stall_detector: crate::shard::deliver::stall::StallDetector,
+    /// Each topic's current partition for records without a key.
     pub(super) sticky: RefCell<HashMap<TopicId, Sticky>>,
-    /// Background work on copies that runs now or waits out its pause.
+    /// Copies whose background task is running or waiting to retry.
     pub(super) busy: RefCell<HashSet<CopyId>>,
     /// Bounds the logs that are opened at once.
     pub(super) opens: Semaphore,
-    /// Partitions that the reconcile loop is to look at.
-    pub(super) due: Rc<Due>,
-    /// Wakes the flush of frontiers.
+    pub(super) reconcile_queue: Rc<ReconcileQueue>,
+    /// Wakes the task that flushes frontiers.
     pub(super) flush: Rc<Notify>,
     /// Rotates starting points, so that no partition is always served first.
-    pub(super) turn: Cell<usize>,
-    /// Records on their way into the WAL that it does not count yet.
-    pub(super) entering: Cell<u64>,
-    /// Room for records of produce calls.
-    pub(crate) rooms: Rooms,
-    pub(super) feed_room: FeedRoom,
+    pub(super) rotation: Cell<usize>,
+    /// Records being appended to the WAL, which does not count them yet.
+    pub(super) wal_in_flight: Cell<u64>,
+    pub(crate) budgets: Budgets,
+    pub(super) feed_permits: FeedPermits,
     slots: RefCell<BTreeMap<PartitionKey, Rc<Slot>>>,
     arrivals: RefCell<HashMap<TopicId, Rc<Notify>>>,
 }
 
 impl Shard {
-    /// A shard without partitions.
     pub(crate) fn new(
         ctx: Arc<NodeContext>,
         index: ShardIndex,
@@ -156,29 +151,29 @@ impl Shard {
             started: Cell::new(false),
             backups: Cell::new(0),
             flows: RefCell::default(),
-            standstill: Default::default(),
+            stall_detector: Default::default(),
             sticky: RefCell::default(),
             busy: RefCell::default(),
             opens: Semaphore::new(OPENS_AT_ONCE),
-            due: Rc::default(),
+            reconcile_queue: Rc::default(),
             flush: Rc::new(Notify::new()),
-            turn: Cell::new(0),
-            entering: Cell::new(0),
-            rooms: Rooms::default(),
-            feed_room: FeedRoom::new(),
+            rotation: Cell::new(0),
+            wal_in_flight: Cell::new(0),
+            budgets: Budgets::default(),
+            feed_permits: FeedPermits::new(),
             slots: RefCell::default(),
             arrivals: RefCell::default(),
             ctx,
         }
     }
 
-    /// This shard's ingress WAL. After an error of the disk there is another one, so it is asked for
-    /// each time.
+    /// This shard's ingress WAL. Recovery from a disk error replaces it, so callers must not cache
+    /// it.
     pub(crate) fn wal(&self) -> Wal {
         self.dispatchers.own()
     }
 
-    /// Whether this shard is the partition's on this node.
+    /// Whether the partition hashes to this shard, regardless of which node owns it.
     pub(crate) fn is_mine(&self, key: PartitionKey) -> bool {
         self.ctx.shard_of(key) == self.index
     }
@@ -188,7 +183,7 @@ impl Shard {
         assignment.owner == self.ctx.id
     }
 
-    /// The slot of a partition, made when it is not there yet.
+    /// The partition's slot, created on first use.
     pub(crate) fn slot(&self, key: PartitionKey) -> Rc<Slot> {
         self.slots
             .borrow_mut()
@@ -196,23 +191,23 @@ impl Shard {
             .or_insert_with(|| {
                 Rc::new(Slot {
                     key,
-                    gate: Mutex::new(()),
+                    mutex: Mutex::new(()),
                     state: RefCell::default(),
                     failed_at: Cell::default(),
-                    attempting: Cell::default(),
-                    refused: RefCell::default(),
-                    attempt_ended: Notify::new(),
+                    opening: Cell::default(),
+                    open_error: RefCell::default(),
+                    open_finished: Notify::new(),
                 })
             })
             .clone()
     }
 
-    /// The slot of a partition, if anything ever happened to it here.
+    /// The partition's slot, without creating one.
     pub(crate) fn known_slot(&self, key: PartitionKey) -> Option<Rc<Slot>> {
         self.slots.borrow().get(&key).cloned()
     }
 
-    /// Drops the slot of a partition that is gone.
+    /// Drops the slot of a deleted partition.
     pub(crate) fn forget_slot(&self, key: PartitionKey) {
         self.slots.borrow_mut().remove(&key);
     }
@@ -225,7 +220,7 @@ impl Shard {
             .collect()
     }
 
-    /// The slots of a topic, or all.
+    /// The slots of one topic, or of all topics.
     pub(super) fn slots_of(&self, topic: Option<TopicId>) -> Vec<Rc<Slot>> {
         let key = |or, index| PartitionKey {
             topic: topic.unwrap_or(TopicId(or)),
@@ -238,7 +233,7 @@ impl Shard {
             .collect()
     }
 
-    /// The first open partition behind `after` that is `wanted`.
+    /// The first open partition after the key `after` that satisfies `wanted`.
     pub(super) fn next_open(
         &self,
         after: Option<PartitionKey>,
@@ -252,7 +247,6 @@ impl Shard {
             .find(wanted)
     }
 
-    /// All open partitions.
     pub(crate) fn open_partitions(&self) -> Vec<Rc<Partition>> {
         self.slots
             .borrow()
@@ -261,12 +255,12 @@ impl Shard {
             .collect()
     }
 
-    /// What wakes the consumers of a topic.
+    /// The signal that wakes the topic's parked consumers.
     pub(crate) fn arrivals(&self, topic: TopicId) -> Rc<Notify> {
         self.arrivals.borrow_mut().entry(topic).or_default().clone()
     }
 
-    /// Drops what belongs to topics that are gone.
+    /// Drops the state of deleted topics, except for entries that are still in use.
     pub(crate) fn forget_topics(&self, keep: impl Fn(TopicId) -> bool) {
         self.arrivals
             .borrow_mut()
@@ -278,17 +272,16 @@ impl Shard {
         });
     }
 
-    /// What a partition of this topic wakes.
-    pub(crate) fn wakes(&self, topic: TopicId) -> Wakes {
-        Wakes {
+    pub(crate) fn signals(&self, topic: TopicId) -> Signals {
+        Signals {
             arrivals: self.arrivals(topic),
-            due: self.due.clone(),
+            reconcile_queue: self.reconcile_queue.clone(),
             flow: self.flows.borrow_mut().entry(topic).or_default().clone(),
             flush: self.flush.clone(),
         }
     }
 
-    /// The open partition, for a call that does not make one.
+    /// The partition if it is open, or else the reason why not. Never opens or creates a log.
     pub(crate) fn opened(&self, key: PartitionKey) -> Result<Rc<Partition>, WireFault> {
         if let Some(slot) = self.known_slot(key) {
             if let Some(partition) = slot.open() {
@@ -306,23 +299,23 @@ impl Shard {
         }
     }
 
-    /// Waits for the moment at which all of this node's Raft calls that are in no hurry go out, so that they share
-    /// one round and one write.
-    pub(super) async fn gather_reports() {
+    /// Waits for the next node-wide tick. Raft calls that are not urgent go out on it, so that they
+    /// share one round and one write.
+    pub(super) async fn await_report_tick() {
         glommio::timer::sleep(Duration::from_millis(
             REPORT_EVERY_MS - crate::clock::mono_ms().0 % REPORT_EVERY_MS,
         ))
         .await;
     }
 
-    /// A number that turns with every call.
-    pub(crate) fn next_turn(&self) -> usize {
-        let turn = self.turn.get();
-        self.turn.set(turn.wrapping_add(1));
-        turn
+    /// A counter that advances with every call, for round-robin starting points.
+    pub(crate) fn next_rotation(&self) -> usize {
+        let rotation = self.rotation.get();
+        self.rotation.set(rotation.wrapping_add(1));
+        rotation
     }
 
-    /// Where a lease table's nonces start: at random, so that they never repeat across restarts or
+    /// A lease table's first nonce. It is random, so that nonces do not repeat across restarts or
     /// owners.
     pub(crate) fn first_nonce() -> Nonce {
         Nonce(rand::random::<u64>())

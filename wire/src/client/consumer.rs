@@ -83,7 +83,7 @@ struct Shared<R: Runtime> {
     came: Notify,
     /// Something changed that the pollers should look at.
     changed: Notify,
-    /// Held while one node is polled and the others wait for their turn; fair.
+    /// A fair lock that lets sequential polls ask one node at a time.
     turn: Semaphore,
     /// Turns in a row that brought nothing.
     empty_turns: Cell<usize>,
@@ -241,7 +241,7 @@ impl<R: Runtime> Consumer<R> {
             let age = now.saturating_duration_since(batch.at);
             age + pace.work(batch.records.len()) >= most / limits::CONSUMER_RENEW_PART
         };
-        let leases: Vec<Held> = {
+        let leases: Vec<NodeLease> = {
             let waiting = self.shared.waiting.borrow();
             let old = waiting.iter().filter(|batch| is_old(batch));
             old.flat_map(|batch| held(&batch.records)).collect()
@@ -301,15 +301,19 @@ impl<R: Runtime> Consumer<R> {
     }
 }
 
-/// A lease and the node that gave it.
-type Held = (Rc<str>, Lease);
+/// A lease and the node that granted it.
+type NodeLease = (Rc<str>, Lease);
 
-fn held(deliveries: &[Delivery]) -> Vec<Held> {
+fn held(deliveries: &[Delivery]) -> Vec<NodeLease> {
     let held = deliveries.iter().map(|one| (one.node.clone(), one.lease));
     held.collect()
 }
 
-async fn settle_all<R: Runtime>(shared: &Shared<R>, held: &[Held], how: Settle) -> Vec<Settled> {
+async fn settle_all<R: Runtime>(
+    shared: &Shared<R>,
+    held: &[NodeLease],
+    how: Settle,
+) -> Vec<Settled> {
     let mut by_node: HashMap<&Rc<str>, Vec<usize>> = HashMap::new();
     for (index, (node, _)) in held.iter().enumerate() {
         by_node.entry(node).or_default().push(index);

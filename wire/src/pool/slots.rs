@@ -4,7 +4,7 @@ use crate::convert::read_node;
 use crate::credentials::Credentials;
 use crate::error::{ErrorCode, WireError};
 use crate::limits;
-use crate::rpc::{Door, Link, call_on, dial};
+use crate::rpc::{Endpoint, Link, call_on, dial};
 use crate::runtime::{Runtime, within};
 use crate::tls::{Tls, TlsMode};
 use crate::view::NodeView;
@@ -29,8 +29,8 @@ pub struct PoolOptions {
     pub backoff_min: Duration,
     /// Longest wait between attempts.
     pub backoff_max: Duration,
-    /// Which part of a node is spoken to. One that knows no parts is spoken to as a whole.
-    pub door: Door,
+    /// The endpoint to connect to. A node whose release has no endpoints is reached through a shard.
+    pub door: Endpoint,
 }
 
 impl Default for PoolOptions {
@@ -39,7 +39,7 @@ impl Default for PoolOptions {
             connect_deadline: Duration::from_millis(limits::CONNECT_DEADLINE_MS),
             backoff_min: Duration::from_millis(limits::BACKOFF_MIN_MS),
             backoff_max: Duration::from_millis(limits::BACKOFF_MAX_MS),
-            door: Door::default(),
+            door: Endpoint::default(),
         }
     }
 }
@@ -350,9 +350,9 @@ fn message_of(error: &WireError) -> String {
 /// Connects and asks the node who it is, so that a port that accepts but does not answer counts as
 /// a failed attempt.
 async fn establish<R: Runtime>(pool: &Inner<R>, addr: &str) -> Outcome {
-    let door = pool.options.door;
+    let endpoint = pool.options.door;
     if let Some(tls) = &pool.credentials.tls {
-        match establish_at(pool, addr, door, Some(tls)).await {
+        match establish_at(pool, addr, endpoint, Some(tls)).await {
             Err(error @ (WireError::Disconnected { .. } | WireError::Protocol { .. }))
                 if tls.mode == TlsMode::Optional =>
             {
@@ -365,12 +365,12 @@ async fn establish<R: Runtime>(pool: &Inner<R>, addr: &str) -> Outcome {
             outcome => return outcome,
         }
     }
-    match establish_at(pool, addr, door, None).await {
-        // An earlier release takes the door's word for a broken message.
+    match establish_at(pool, addr, endpoint, None).await {
+        // An earlier release takes the preamble for a broken message.
         Err(WireError::Disconnected { .. } | WireError::Protocol { .. } | WireError::Fault(_))
-            if door != Door::Shard =>
+            if endpoint != Endpoint::Shard =>
         {
-            establish_at(pool, addr, Door::Shard, None).await
+            establish_at(pool, addr, Endpoint::Shard, None).await
         }
         outcome => outcome,
     }
@@ -405,11 +405,11 @@ async fn login<R: Runtime>(
 async fn establish_at<R: Runtime>(
     pool: &Inner<R>,
     addr: &str,
-    door: Door,
+    endpoint: Endpoint,
     tls: Option<&Tls>,
 ) -> Outcome {
     let (runtime, deadline) = (&pool.runtime, pool.options.connect_deadline);
-    let (link, certified) = dial(runtime, addr, deadline, door, tls).await?;
+    let (link, certified) = dial(runtime, addr, deadline, endpoint, tls).await?;
     let asked = within(runtime, deadline, link.node().info_request().send().promise);
     let info = match asked.await {
         Ok(response) => {

@@ -23,14 +23,14 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-/// The segments of a message, in memory that is used again.
-pub(super) struct Held {
+/// The segments of one message, in a buffer that returns to the pool on drop.
+pub(super) struct MessageBuffer {
     words: Vec<Word>,
     /// Where each segment begins and ends, in bytes.
     segments: Vec<(usize, usize)>,
 }
 
-impl ReaderSegments for Held {
+impl ReaderSegments for MessageBuffer {
     fn get_segment(&self, id: u32) -> Option<&[u8]> {
         let (begin, end) = *self.segments.get(id as usize)?;
         Some(&Word::words_to_bytes(&self.words)[begin..end])
@@ -41,7 +41,7 @@ impl ReaderSegments for Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for MessageBuffer {
     fn drop(&mut self) {
         memory::give(std::mem::take(&mut self.words));
     }
@@ -149,7 +149,10 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
     ///
     /// # Errors
     /// What the stream says, the end of the stream within a message, and bytes that are no message.
-    pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Reader<Held>>>> {
+    pub(super) fn poll_next(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<Reader<MessageBuffer>>>> {
         if self.unfinished.take().is_some_and(|one| one.is_evicted()) {
             self.at = self.filled;
             self.rest();
@@ -167,8 +170,8 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
                 Head::Short(needed) => needed,
                 Head::Whole { segments, len } if read.len() >= len => {
                     self.line.allow(allowance.map(|left| left - len));
-                    let held = self.take(segments, len);
-                    return Poll::Ready(Ok(Some(Reader::new(held, self.options))));
+                    let buffer = self.take(segments, len);
+                    return Poll::Ready(Ok(Some(Reader::new(buffer, self.options))));
                 }
                 Head::Whole { len, .. } => len,
             };
@@ -234,7 +237,7 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
     }
 
     /// The message of this length, which is there.
-    fn take(&mut self, mut segments: Vec<(usize, usize)>, len: usize) -> Held {
+    fn take(&mut self, mut segments: Vec<(usize, usize)>, len: usize) -> MessageBuffer {
         self.last = len;
         let begin = self.at;
         self.at += len;
@@ -247,7 +250,7 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
             };
             Word::words_to_bytes_mut(&mut words)[..len].copy_from_slice(message);
             self.rest();
-            return Held { words, segments };
+            return MessageBuffer { words, segments };
         }
         for (from, to) in &mut segments {
             *from += begin;
@@ -261,7 +264,7 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
         }
         let left = left.len();
         (self.at, self.filled) = (0, left);
-        Held { words, segments }
+        MessageBuffer { words, segments }
     }
 }
 

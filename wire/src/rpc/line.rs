@@ -1,9 +1,9 @@
-//! How a connection stands, for those who serve it.
+//! The state of a connection, shared with the code that serves it.
 //!
-//! What this file keeps true: a capability that the peer releases is dropped while its connection
-//! stands; one that is dropped because the connection ended finds it ended already, so its owner can
-//! tell a peer that is done from one that is gone. And a peer that asks and does not read is noticed:
-//! a message is owed to it from when it is made until it is written or dropped.
+//! Invariants: a capability that the peer releases is dropped while the line is open, and one that
+//! is dropped because the connection ended sees the line as ended, so its owner can tell a finished
+//! peer from a lost one; a message counts as owed from its creation until it is written or dropped,
+//! so a peer that calls without reading is noticed.
 
 use futures::io::{AsyncRead, AsyncWrite};
 use std::cell::Cell;
@@ -16,14 +16,15 @@ use tokio::sync::Notify;
 #[derive(Debug, Default)]
 struct Standing {
     ended: Cell<bool>,
-    /// Bytes that were written to it.
+    /// Bytes written to the connection.
     written: Cell<u64>,
-    /// What that will be once everything that was sent is written.
+    /// The value that `written` will have once all sent messages are written.
     owed_to: Cell<u64>,
-    /// Bytes of messages that are made and not sent yet.
+    /// Bytes of messages that are created and not sent yet.
     drafted: Cell<u64>,
     moved: Notify,
-    /// Bytes of messages that a stranger may still send; `None` for a caller who is trusted.
+    /// Bytes of messages that an unauthenticated caller may still send; `None` for a trusted
+    /// caller.
     allowance: Cell<Option<usize>>,
     /// Calls that were read and have no answer yet.
     unanswered: Cell<usize>,
@@ -32,41 +33,43 @@ struct Standing {
     closing_changed: Notify,
 }
 
-/// How one connection stands. Clones share it.
+/// A handle on the state of one connection. Clones share the state.
 #[derive(Clone, Debug, Default)]
 pub struct Line(Rc<Standing>);
 
 impl Line {
-    /// Whether it has ended.
+    /// Whether the connection has ended.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.0.ended.get()
     }
 
-    /// Ends the connection at the message that exceeds so many bytes in all. `None` lifts the bound.
+    /// Limits the peer to `bytes` more bytes of messages; the message that exceeds them ends the
+    /// connection. `None` lifts the limit.
     pub fn allow(&self, bytes: Option<usize>) {
         self.0.allowance.set(bytes);
     }
 
-    /// What is left of that bound.
+    /// The bytes that are left of the limit set by [`Self::allow`].
     #[must_use]
     pub fn allowance(&self) -> Option<usize> {
         self.0.allowance.get()
     }
 
-    /// So many bytes are about to be written. The connection says so for each of its messages.
+    /// Counts `bytes` as queued for writing. The connection calls this for each message that it
+    /// sends.
     pub fn owe(&self, bytes: u64) {
         let from = self.0.owed_to.get().max(self.0.written.get());
         self.0.owed_to.set(from.saturating_add(bytes));
     }
 
-    /// Bytes that are owed and not written yet.
+    /// Bytes of messages that are created or queued and not written yet.
     #[must_use]
     pub fn owed(&self) -> u64 {
         self.0.owed_to.get().saturating_sub(self.0.written.get()) + self.0.drafted.get()
     }
 
-    /// A message of about so many bytes is being made.
+    /// Counts a message under construction, at its estimated size.
     pub(super) fn draft(&self, bytes: u64) -> Draft {
         self.0.drafted.set(self.0.drafted.get() + bytes);
         Draft {
@@ -75,7 +78,7 @@ impl Line {
         }
     }
 
-    /// Waits until less than this is owed, or the connection has ended.
+    /// Waits until fewer than `bytes` are owed, or the connection has ended.
     pub async fn room(&self, bytes: u64) {
         while self.owed() >= bytes && !self.has_ended() {
             let moved = self.0.moved.notified();
@@ -134,14 +137,14 @@ impl Line {
     }
 }
 
-/// A message that is not sent yet. It is owed for as long as this lives.
+/// Counts an unsent message as owed until this is dropped.
 pub(super) struct Draft {
     line: Line,
     bytes: u64,
 }
 
 impl Draft {
-    /// The message is sent, and has this length.
+    /// Replaces the estimate with the length of the sent message.
     pub(super) fn sent(self, bytes: u64) {
         self.line.owe(bytes);
     }
@@ -164,7 +167,7 @@ impl Drop for EndGuard {
     }
 }
 
-/// A stream that tells how it stands.
+/// A stream that reports its written bytes and its end to a [`Line`].
 pub(super) struct Watched<S> {
     stream: S,
     line: Line,
@@ -246,14 +249,14 @@ mod tests {
         assert!(waits.as_mut().now_or_never().is_none());
         line.wrote(21);
         waits.as_mut().now_or_never().expect("99 are owed");
-        // What else is written counts for nothing later.
+        // Bytes written beyond those owed give no credit for later messages.
         line.wrote(1_000);
         assert_eq!(line.owed(), 0);
         line.owe(100);
         let mut waits = Box::pin(line.room(100));
         assert!(waits.as_mut().now_or_never().is_none());
         line.end();
-        waits.as_mut().now_or_never().expect("nobody is there");
+        waits.as_mut().now_or_never().expect("the line has ended");
         assert!(line.has_ended());
     }
 }

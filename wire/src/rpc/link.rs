@@ -1,4 +1,4 @@
-//! One connection, as an object that knows when it has ended.
+//! Runs the client's or the server's side of one connection, and tracks when it has ended.
 
 use super::caught::Caught;
 use super::line::{EndGuard, Line, Watched};
@@ -21,7 +21,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-/// How messages are read on every connection of this program: calls at the server's side, answers at the
+/// The reader limits of every connection: for calls on the server's side, for answers on the
 /// client's.
 #[must_use]
 pub fn reader_options(side: Side) -> ReaderOptions {
@@ -92,15 +92,15 @@ pub struct Link {
     close: Option<oneshot::Sender<Closing>>,
 }
 
-/// What to do with a connection when its link is gone.
+/// Tells the driver what to do once its [`Link`] is gone.
 enum Closing {
-    /// Leave it open until the peer goes away.
+    /// Leave the connection open until the peer goes away.
     Detached,
 }
 
 impl Link {
-    /// A connection over any stream, and the future that drives it; nothing happens until that is
-    /// spawned. The future ends when the connection does.
+    /// Creates a connection over any stream, and the future that drives it. The caller must spawn
+    /// that future, which ends when the connection does.
     pub fn over<R, S>(runtime: R, stream: S) -> (Self, impl Future<Output = ()> + 'static)
     where
         R: Runtime,
@@ -141,7 +141,7 @@ impl Link {
                 }
                 Either::Right((Err(oneshot::Canceled), system)) => system,
             };
-            // A peer that takes nothing more must not keep this task alive for ever.
+            // A peer that has stopped reading must not keep this task alive for ever.
             let mut goodbye = select(Box::pin(disconnector), &mut system);
             let grace = runtime.sleep(Duration::from_millis(limits::CLOSE_GRACE_MS));
             let _ = select(&mut goodbye, grace).await;
@@ -177,7 +177,7 @@ impl Link {
 }
 
 /// Serves one connection over any stream until the peer goes away or the future is dropped. `line`
-/// has ended before anything that the peer held is dropped because of the end.
+/// is marked as ended before the peer's remaining capabilities are dropped.
 ///
 /// # Errors
 /// [`WireError`] when the connection broke or the peer broke the protocol.
@@ -190,10 +190,10 @@ where
     let network = Network::new(read, write, Side::Server, options, line.clone());
     let drain = network.drain();
     let mut system = Caught::new(RpcSystem::new(Box::new(network), Some(bootstrap.client)));
-    // Dropped before the system is, also when this future is dropped in the middle.
+    // Declared after `system` so that it is dropped first, even if this future is cancelled.
     let _ended = EndGuard(line.clone());
-    // The RPC library answers some impossible messages with a panic, which would take the whole
-    // executor along: a peer's bytes end the peer's connection and nothing else.
+    // The RPC library panics on some impossible messages, which would take the whole executor down.
+    // `Caught` confines the damage to this peer's connection.
     let ended = (&mut system).await;
     if line.is_closing() {
         // Closing a socket with unread input resets it, which could destroy the goodbye.

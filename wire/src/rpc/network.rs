@@ -1,10 +1,10 @@
-//! The RPC library's network of two parties, with reading of our own, writing of our own, and messages
-//! that begin with the room that they need and are counted until they are written.
+//! Wraps the RPC library's two-party network with our own reading and writing. Outgoing messages
+//! are allocated at their expected size and counted until they are written.
 //!
-//! What this file keeps true: the meaning and order of messages stay with the library; a goodbye is said only while
-//! every call that the library has read is answered.
+//! Invariants: the library alone decides the meaning and order of messages; the goodbye is sent
+//! only when every call that the library has read is answered.
 
-use super::incoming::{Held, Incoming};
+use super::incoming::{Incoming, MessageBuffer};
 use super::line::Draft;
 use super::outgoing::Outgoing;
 use super::room;
@@ -24,7 +24,7 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
 
-/// The reading half, while nobody reads. Who reads has taken it along: calls that are never answered keep the
+/// Holds the reading half between reads. A read takes it out, because unanswered calls keep the
 /// library's side of an ended connection alive, and the socket must not live as long as they do.
 type Resting<R> = Rc<RefCell<Option<Incoming<R>>>>;
 
@@ -158,7 +158,7 @@ impl<R: AsyncRead + Unpin + 'static> Connection<Side> for End<R> {
     }
 }
 
-/// A message that its line knows of.
+/// An outgoing message that counts as owed on its line.
 struct Counted {
     library: Box<dyn OutgoingMessage>,
     draft: Draft,
@@ -194,7 +194,7 @@ impl OutgoingMessage for Counted {
     }
 }
 
-struct Message(Reader<Held>);
+struct Message(Reader<MessageBuffer>);
 
 impl IncomingMessage for Message {
     fn get_body(&self) -> capnp::Result<any_pointer::Reader<'_>> {

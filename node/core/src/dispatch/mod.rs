@@ -1,17 +1,17 @@
-//! The dispatcher of one ingress WAL: what is delivered where next.
+//! The dispatcher of one ingress WAL: decides which records are sent where next.
 //!
-//! What this module keeps true:
-//! - a record leaves the WAL only when its owner has said that it is durable there, when it is
-//!   durable in this WAL again under another partition, or when a barrier has confirmed that its
-//!   topic is gone;
-//! - the records of one partition are sent in the order of their sequences, one batch at a time,
-//!   because the owner recognises what it has by the highest sequence that it appended;
-//! - each partition is retried by itself, so one that is frozen or unreachable delays no other; a
-//!   node that does not answer takes a few of the sends in flight, never all;
-//! - a change of owner, epoch or handoff that is applied here is acted upon at once, also when it is
-//!   applied while a batch is on its way;
-//! - a partition that the client named is never exchanged for another;
-//! - memory is bounded however long the WAL is: what does not fit is read again later.
+//! Invariants:
+//! - a record leaves the WAL only when its owner has confirmed that it is durable, when it is
+//!   durable in the WAL again under another partition, or when a barrier has confirmed that its
+//!   topic is deleted;
+//! - the records of one partition are sent in sequence order, one batch at a time, because the
+//!   owner detects duplicates by the highest sequence that it has appended;
+//! - each partition is retried independently, so one that is frozen or unreachable delays no other,
+//!   and a node that does not answer takes only a few of the sends in flight;
+//! - an applied change of owner, epoch or handoff takes effect at once, even if it is applied while
+//!   a batch is in flight;
+//! - a partition that the client named is never replaced;
+//! - memory is bounded however long the WAL is: records that do not fit are read again later.
 
 mod queue;
 mod types;
@@ -21,8 +21,8 @@ mod tests;
 
 pub use types::{
     BATCH_BYTES, BATCH_RECORDS, DispatchEffect, DispatchInput, Entry, QUEUE_LOW, QUEUE_MAX,
-    READ_MAX, RETRY_ADVICE_MAX_MS, RETRY_MAX_MS, RETRY_MIN_MS, SENDS_A_NODE_MAX, SENDS_MAX,
-    SendEnd, WINDOW_MAX,
+    READ_MAX, RETRY_ADVICE_MAX_MS, RETRY_MAX_MS, RETRY_MIN_MS, SENDS_MAX, SENDS_PER_NODE_MAX,
+    SendOutcome, WINDOW_MAX,
 };
 
 use crate::ids::{MonoMs, NodeId, PartitionKey, TopicId, WalSeq};
@@ -31,40 +31,40 @@ use crate::routing;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use queue::{Flight, Queue, Seen};
+use queue::{InFlight, OwnerState, Queue};
 
-/// Whether a record of a WAL is new to a partition whose mark says that it has everything of this WAL
-/// up to `mark` (0: nothing). One that is not was dispatched before, by a call whose answer was lost.
+/// Whether a WAL record is new to a partition that holds this WAL's records up to `mark` (0: none).
+/// Any other record is a duplicate from a call whose answer was lost.
 #[must_use]
 pub const fn is_new(seq: WalSeq, mark: WalSeq) -> bool {
     seq.0 > mark.0
 }
 
-/// See the module's description.
+/// The dispatcher's state machine.
 #[derive(Clone, Debug, Hash)]
 pub struct Dispatch {
     state: Arc<MetaState>,
     queues: BTreeMap<PartitionKey, Queue>,
-    held: usize,
+    queued: usize,
     /// Next sequence to read.
     cursor: WalSeq,
-    /// Something durable may lie at or behind the cursor.
+    /// Durable records may lie at or after the cursor.
     unread: bool,
-    /// A queue has room again for what did not fit.
+    /// A queue that overflowed has room again.
     refill: bool,
     reading: bool,
     read_at: MonoMs,
     sends: usize,
     sends_to: BTreeMap<NodeId, usize>,
-    /// Where the round over the partitions goes on.
-    turn: Option<PartitionKey>,
+    /// The position of the round robin over the partitions.
+    last_served: Option<PartitionKey>,
     /// Topics that a barrier has confirmed to be gone. An incarnation never comes back.
     gone: BTreeSet<TopicId>,
     /// Topics that are missing in the applied state and wait for a barrier.
     missing: BTreeSet<TopicId>,
-    /// A barrier is under way, for these topics.
-    asked: Option<BTreeSet<TopicId>>,
-    ask_at: MonoMs,
+    /// The topics that the barrier in flight will decide about.
+    barrier_topics: Option<BTreeSet<TopicId>>,
+    barrier_at: MonoMs,
 }
 
 impl Dispatch {
@@ -74,7 +74,7 @@ impl Dispatch {
         Self {
             state,
             queues: BTreeMap::new(),
-            held: 0,
+            queued: 0,
             cursor: WalSeq(1),
             unread: true,
             refill: false,
@@ -82,11 +82,11 @@ impl Dispatch {
             read_at: MonoMs(0),
             sends: 0,
             sends_to: BTreeMap::new(),
-            turn: None,
+            last_served: None,
             gone: BTreeSet::new(),
             missing: BTreeSet::new(),
-            asked: None,
-            ask_at: MonoMs(0),
+            barrier_topics: None,
+            barrier_at: MonoMs(0),
         }
     }
 
@@ -113,13 +113,13 @@ impl Dispatch {
             DispatchInput::Tick => {}
         }
         self.send(now, &mut effects);
-        self.ask(now, &mut effects);
+        self.request_barrier(now, &mut effects);
         self.read(now, &mut effects);
         effects
     }
 
-    /// Records that can be delivered to dead owners only, by owner, as far as they are remembered: those
-    /// whose partition was named, and all where no other owner of the topic lives.
+    /// Counts, by owner, the queued records that only a dead owner can take: pinned records, and
+    /// all records of a topic without a living owner.
     #[must_use]
     pub fn waiting_for_dead(&self) -> BTreeMap<NodeId, u64> {
         let mut waiting = BTreeMap::new();
@@ -145,56 +145,58 @@ impl Dispatch {
         waiting
     }
 
-    /// When a tick is wanted next; `None` while nothing waits for time.
+    /// When the next tick is due; `None` while no timer is pending.
     #[must_use]
     pub fn next_wake(&self) -> Option<MonoMs> {
         let retry = self
             .queues
             .values()
-            .filter(|queue| queue.flight.is_none() && !queue.is_empty())
+            .filter(|queue| queue.in_flight.is_none() && !queue.is_empty())
             .filter_map(|queue| queue.retry_at)
             .min();
         let wanted = (self.unread || self.refill) && !self.reading;
         let read = wanted.then_some(self.read_at);
-        let ask = (!self.missing.is_empty() && self.asked.is_none()).then_some(self.ask_at);
+        let ask =
+            (!self.missing.is_empty() && self.barrier_topics.is_none()).then_some(self.barrier_at);
         [retry, read, ask].into_iter().flatten().min()
     }
 
-    /// The same without what only paces it, and without the applied state (its owner has that as
-    /// well): two that do the same sooner or later are equal. For model checks.
+    /// A copy without timers, backoffs and the applied state, for model checks: two dispatchers
+    /// that eventually do the same then compare equal. The model holds the applied state itself.
     #[must_use]
     pub fn without_pacing(&self) -> Self {
         let mut same = self.clone();
         same.state = Arc::new(MetaState::default());
-        (same.read_at, same.ask_at) = (MonoMs(0), MonoMs(0));
+        (same.read_at, same.barrier_at) = (MonoMs(0), MonoMs(0));
         same.queues.values_mut().for_each(Queue::forget_pacing);
         same
     }
 
-    /// Records that are remembered now.
+    /// The number of records in all queues.
     #[must_use]
-    pub const fn held(&self) -> usize {
-        self.held
+    pub const fn queued(&self) -> usize {
+        self.queued
     }
 
     fn apply(&mut self, state: Arc<MetaState>) {
         if state.applied < self.state.applied {
-            // Told late: what was known already stands.
+            // Ignore a state that is older than the known one.
             return;
         }
         self.state = state;
         self.missing
             .retain(|topic| !self.state.topics.contains_key(topic));
         for (key, queue) in &mut self.queues {
-            if queue.retry_at.is_some() && queue.seen != Seen::of(&self.state, *key) {
-                queue.at_once();
+            if queue.retry_at.is_some() && queue.attempt_state != OwnerState::of(&self.state, *key)
+            {
+                queue.reset_backoff();
             }
         }
     }
 
     fn take(&mut self, entries: &[Entry], exhausted: bool, effects: &mut Vec<DispatchEffect>) {
         self.reading = false;
-        // What arrived while this was read has set the mark again, in `Arrived`.
+        // If records arrived during the read, `Arrived` has set `unread` already.
         self.unread |= !exhausted && !entries.is_empty();
         let mut discarded: BTreeMap<TopicId, Vec<WalSeq>> = BTreeMap::new();
         for entry in entries {
@@ -206,9 +208,9 @@ impl Dispatch {
                     .push(entry.seq);
                 continue;
             }
-            let crowded = self.held >= WINDOW_MAX;
+            let window_full = self.queued >= WINDOW_MAX;
             let queue = self.queues.entry(entry.key).or_default();
-            self.held += usize::from(queue.offer(*entry, crowded));
+            self.queued += usize::from(queue.offer(*entry, window_full));
         }
         for (topic, seqs) in discarded {
             effects.push(DispatchEffect::Discard { topic, seqs });
@@ -220,13 +222,13 @@ impl Dispatch {
         &mut self,
         now: MonoMs,
         key: PartitionKey,
-        end: SendEnd,
+        end: SendOutcome,
         effects: &mut Vec<DispatchEffect>,
     ) {
         let Some(queue) = self.queues.get_mut(&key) else {
             return;
         };
-        let Some(Flight::Send { to, count }) = queue.flight.take() else {
+        let Some(InFlight::Send { to, count }) = queue.in_flight.take() else {
             return;
         };
         self.sends -= 1;
@@ -237,19 +239,22 @@ impl Dispatch {
             }
         }
         match end {
-            SendEnd::Appended => {
+            SendOutcome::Appended => {
                 let seqs = queue.pop(count);
-                self.held -= seqs.len();
-                queue.at_once();
+                self.queued -= seqs.len();
+                queue.reset_backoff();
                 effects.push(DispatchEffect::Done { seqs });
             }
-            // What was applied while it was on its way: neither the pause nor the advice is about that.
-            SendEnd::Again { .. } if queue.seen != Seen::of(&self.state, key) => {
-                queue.at_once();
+            // The assignment changed while the batch was in flight, so the backoff and the owner's
+            // advice are obsolete.
+            SendOutcome::Again { .. }
+                if queue.attempt_state != OwnerState::of(&self.state, key) =>
+            {
+                queue.reset_backoff();
             }
-            SendEnd::Again { retry_after_ms } => queue.failed(now, retry_after_ms),
+            SendOutcome::Again { retry_after_ms } => queue.failed(now, retry_after_ms),
         }
-        self.tidy(key);
+        self.clean_up(key);
     }
 
     fn rerouted(
@@ -262,31 +267,31 @@ impl Dispatch {
         let Some(queue) = self.queues.get_mut(&key) else {
             return;
         };
-        let Some(Flight::Reroute { seqs }) = queue.flight.take() else {
+        let Some(InFlight::Reroute { seqs }) = queue.in_flight.take() else {
             return;
         };
         self.sends -= 1;
         if durable {
-            self.held -= queue.remove(&seqs);
-            queue.at_once();
+            self.queued -= queue.remove(&seqs);
+            queue.reset_backoff();
             effects.push(DispatchEffect::Done { seqs });
-        } else if queue.seen != Seen::of(&self.state, key) {
-            queue.at_once();
+        } else if queue.attempt_state != OwnerState::of(&self.state, key) {
+            queue.reset_backoff();
         } else {
             queue.failed(now, 0);
         }
-        self.tidy(key);
+        self.clean_up(key);
     }
 
     fn barrier(&mut self, now: MonoMs, confirmed: bool, effects: &mut Vec<DispatchEffect>) {
-        let Some(asked) = self.asked.take() else {
+        let Some(barrier_topics) = self.barrier_topics.take() else {
             return;
         };
-        self.ask_at = now.plus_ms(RETRY_MAX_MS);
+        self.barrier_at = now.plus_ms(RETRY_MAX_MS);
         if !confirmed {
             return;
         }
-        for topic in asked {
+        for topic in barrier_topics {
             if !self.missing.remove(&topic) {
                 continue;
             }
@@ -295,7 +300,7 @@ impl Dispatch {
         }
     }
 
-    /// Throws away what is remembered of a topic that is gone, but for what is on its way.
+    /// Discards the queued records of a deleted topic, except in queues with a batch in flight.
     fn discard(&mut self, topic: TopicId, effects: &mut Vec<DispatchEffect>) {
         let keys: Vec<PartitionKey> = self
             .queues
@@ -305,26 +310,26 @@ impl Dispatch {
             .collect();
         for key in keys {
             let queue = self.queues.get_mut(&key).expect("listed above");
-            if queue.flight.is_some() {
+            if queue.in_flight.is_some() {
                 continue;
             }
             let seqs = queue.pop(usize::MAX);
-            self.held -= seqs.len();
+            self.queued -= seqs.len();
             if !seqs.is_empty() {
                 effects.push(DispatchEffect::Discard { topic, seqs });
             }
-            self.tidy(key);
+            self.clean_up(key);
         }
     }
 
-    /// Forgets a queue that is finished, and has more read for one that did not take all.
-    fn tidy(&mut self, key: PartitionKey) {
+    /// Removes a finished queue, or requests a refill for one that overflowed.
+    fn clean_up(&mut self, key: PartitionKey) {
         let Some(queue) = self.queues.get_mut(&key) else {
             return;
         };
         self.refill |= queue.wants_more();
-        // Everything that it has seen is done, so a later reading does not find it again. A
-        // reading that is under way may: it is kept until that has ended.
+        // All records that the queue has seen are done, so a later read will not find them. A read
+        // in flight still may, so the queue stays until that read ends.
         if queue.is_finished() && !self.reading {
             self.queues.remove(&key);
         }
@@ -337,9 +342,9 @@ impl Dispatch {
             .filter(|(_, queue)| queue.is_ready(now))
             .map(|(key, _)| *key)
             .collect();
-        // Round robin: begin behind the partition that was served last.
-        let start = match self.turn {
-            Some(turn) => ready.partition_point(|key| *key <= turn),
+        // Round robin: begin after the partition that was served last.
+        let start = match self.last_served {
+            Some(last_served) => ready.partition_point(|key| *key <= last_served),
             None => 0,
         };
         let (before, behind) = ready.split_at(start);
@@ -349,7 +354,7 @@ impl Dispatch {
             }
             if let Some(effect) = self.send_one(now, *key) {
                 self.sends += 1;
-                self.turn = Some(*key);
+                self.last_served = Some(*key);
                 effects.push(effect);
             }
         }
@@ -371,8 +376,8 @@ impl Dispatch {
             }
             return None;
         };
-        // A partition that its topic does not have can only come from a damaged WAL: it waits, and
-        // shows among the undelivered records.
+        // Only a damaged WAL can name a partition that its topic lacks. Such records wait, and
+        // count as undispatched.
         let assignment = topic.partitions.get(key.partition.0 as usize)?;
         if !self.state.is_alive(&assignment.owner) {
             let seqs = queue.unpinned_batch();
@@ -381,25 +386,25 @@ impl Dispatch {
                 routing::live_sibling(&self.state, topic, key.partition, hash)
             });
             let Some(to) = to else {
-                queue.wait(now, Seen::of(&self.state, key));
+                queue.wait(now, OwnerState::of(&self.state, key));
                 return None;
             };
-            queue.flight = Some(Flight::Reroute { seqs: seqs.clone() });
-            queue.seen = Seen::of(&self.state, key);
+            queue.in_flight = Some(InFlight::Reroute { seqs: seqs.clone() });
+            queue.attempt_state = OwnerState::of(&self.state, key);
             return Some(DispatchEffect::Reroute { key, to, seqs });
         }
         let to = assignment.owner.clone();
         let sends = self.sends_to.entry(to.clone()).or_insert(0);
-        if *sends >= SENDS_A_NODE_MAX {
+        if *sends >= SENDS_PER_NODE_MAX {
             return None;
         }
         *sends += 1;
         let seqs = queue.batch();
-        queue.flight = Some(Flight::Send {
+        queue.in_flight = Some(InFlight::Send {
             to: to.clone(),
             count: seqs.len(),
         });
-        queue.seen = Seen::of(&self.state, key);
+        queue.attempt_state = OwnerState::of(&self.state, key);
         Some(DispatchEffect::Send {
             key,
             to,
@@ -408,17 +413,17 @@ impl Dispatch {
         })
     }
 
-    fn ask(&mut self, now: MonoMs, effects: &mut Vec<DispatchEffect>) {
-        if self.asked.is_none() && !self.missing.is_empty() && now >= self.ask_at {
-            self.asked = Some(self.missing.clone());
+    fn request_barrier(&mut self, now: MonoMs, effects: &mut Vec<DispatchEffect>) {
+        if self.barrier_topics.is_none() && !self.missing.is_empty() && now >= self.barrier_at {
+            self.barrier_topics = Some(self.missing.clone());
             effects.push(DispatchEffect::Barrier);
         }
     }
 
     fn read(&mut self, now: MonoMs, effects: &mut Vec<DispatchEffect>) {
         if (self.unread || self.refill) && !self.reading && now >= self.read_at {
-            // Only here, between readings, may the cursor go back: what a reading brings must
-            // join on to what its queues have seen.
+            // The cursor may go back only here, between reads, so that a read's entries follow on
+            // from what each queue has seen.
             for queue in self.queues.values_mut().filter(|q| q.wants_more()) {
                 queue.overflowed = false;
                 self.cursor = self.cursor.min(queue.known_to);

@@ -1,7 +1,7 @@
-//! What the dispatcher remembers of one partition.
+//! The dispatcher's queue for one partition.
 //!
-//! What this file keeps true: sequences ascend; everything below `known_to` has been seen, so a
-//! second reading of the WAL adds nothing twice; at most one batch is on its way.
+//! Invariants: sequences ascend; every record below `known_to` has been seen, so reading the WAL
+//! again adds no record twice; at most one batch is in flight.
 
 use super::{
     BATCH_BYTES, BATCH_RECORDS, Entry, QUEUE_LOW, QUEUE_MAX, RETRY_ADVICE_MAX_MS, RETRY_MAX_MS,
@@ -12,18 +12,19 @@ use crate::meta::MetaState;
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec::Vec;
 
-/// What of the state decides whether another attempt may fare better.
+/// The part of the metadata that decides whether a retry may succeed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Seen {
+pub(super) struct OwnerState {
     owner: NodeId,
     epoch: Epoch,
     handoff: Option<HandoffId>,
     alive: bool,
-    /// How many owners of the topic live, when this one does not: one of them may take it.
+    /// While the owner is dead, the number of the topic's partitions with a living owner. One of
+    /// them may take the records.
     siblings: usize,
 }
 
-impl Seen {
+impl OwnerState {
     pub(super) fn of(state: &MetaState, key: PartitionKey) -> Option<Self> {
         let topic = state.topics.get(&key.topic)?;
         let assignment = topic.partitions.get(key.partition.0 as usize)?;
@@ -42,10 +43,10 @@ impl Seen {
     }
 }
 
-/// What is on its way.
+/// The batch in flight.
 #[derive(Clone, Debug, Hash)]
-pub(super) enum Flight {
-    /// The first so many records, to their owner.
+pub(super) enum InFlight {
+    /// The first `count` records, to their owner.
     Send { to: NodeId, count: usize },
     /// These records, into the WAL again.
     Reroute { seqs: Vec<WalSeq> },
@@ -58,22 +59,22 @@ struct Pending {
     pinned: bool,
 }
 
-/// See the file's description.
+/// The pending records of one partition, and the state of their retries.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct Queue {
     pending: VecDeque<Pending>,
-    /// How many of them are pinned.
+    /// How many pending records are pinned.
     pinned: usize,
     /// Every record of the partition below this was seen.
     pub(super) known_to: WalSeq,
-    /// Records at or above `known_to` were met and not taken.
+    /// Records at or above `known_to` were read and did not fit.
     pub(super) overflowed: bool,
-    pub(super) flight: Option<Flight>,
-    /// Not before; `None` at once.
+    pub(super) in_flight: Option<InFlight>,
+    /// The earliest time of the next attempt; `None` means at once.
     pub(super) retry_at: Option<MonoMs>,
     pub(super) backoff_ms: u64,
-    /// The state on which the latest attempt was made.
-    pub(super) seen: Option<Seen>,
+    /// The state under which the latest attempt was made.
+    pub(super) attempt_state: Option<OwnerState>,
 }
 
 impl Queue {
@@ -90,23 +91,24 @@ impl Queue {
         self.pending.is_empty()
     }
 
-    /// Nothing is left of it, here or in the WAL.
+    /// Whether the partition has no records left, in this queue or in the part of the WAL that was
+    /// read.
     pub(super) fn is_finished(&self) -> bool {
-        self.is_empty() && self.flight.is_none() && !self.overflowed
+        self.is_empty() && self.in_flight.is_none() && !self.overflowed
     }
 
-    /// It has room again for what it did not take.
+    /// Whether the queue has overflowed and has room again.
     pub(super) fn wants_more(&self) -> bool {
         self.overflowed && self.len() < QUEUE_LOW / 2
     }
 
-    /// Takes a record that was read, unless it was seen before or there is no room. True when it
-    /// was taken.
-    pub(super) fn offer(&mut self, entry: Entry, crowded: bool) -> bool {
+    /// Queues a record that was read, unless it was seen before or does not fit. Returns whether it
+    /// was queued.
+    pub(super) fn offer(&mut self, entry: Entry, window_full: bool) -> bool {
         if entry.seq < self.known_to || self.overflowed {
             return false;
         }
-        if self.len() >= QUEUE_MAX || (crowded && self.len() >= QUEUE_LOW) {
+        if self.len() >= QUEUE_MAX || (window_full && self.len() >= QUEUE_LOW) {
             self.overflowed = true;
             self.known_to = entry.seq;
             return false;
@@ -122,7 +124,7 @@ impl Queue {
     }
 
     pub(super) fn is_ready(&self, now: MonoMs) -> bool {
-        self.flight.is_none() && !self.is_empty() && self.retry_at.is_none_or(|at| at <= now)
+        self.in_flight.is_none() && !self.is_empty() && self.retry_at.is_none_or(|at| at <= now)
     }
 
     /// The next records for the owner.
@@ -144,7 +146,7 @@ impl Queue {
             .collect()
     }
 
-    /// Removes these records; how many it had.
+    /// Removes these records, and returns how many of them were queued.
     pub(super) fn remove(&mut self, seqs: &[WalSeq]) -> usize {
         let gone: BTreeSet<&WalSeq> = seqs.iter().collect();
         let before = self.len();
@@ -154,11 +156,11 @@ impl Queue {
     }
 
     pub(super) fn forget_pacing(&mut self) {
-        (self.retry_at, self.backoff_ms, self.seen) = (None, 0, None);
+        (self.retry_at, self.backoff_ms, self.attempt_state) = (None, 0, None);
     }
 
-    /// No pause before the next attempt: the latest has succeeded, or what it was made upon is over.
-    pub(super) fn at_once(&mut self) {
+    /// Allows the next attempt at once, after a success or a change of the owner's state.
+    pub(super) fn reset_backoff(&mut self) {
         self.backoff_ms = 0;
         self.retry_at = None;
     }
@@ -169,9 +171,9 @@ impl Queue {
         self.retry_at = Some(now.plus_ms(wait_ms));
     }
 
-    /// Nothing can be done before the state changes; it is looked at again now and then.
-    pub(super) fn wait(&mut self, now: MonoMs, seen: Option<Seen>) {
-        self.seen = seen;
+    /// Waits for the metadata to change, with a slow periodic retry.
+    pub(super) fn wait(&mut self, now: MonoMs, attempt_state: Option<OwnerState>) {
+        self.attempt_state = attempt_state;
         self.retry_at = Some(now.plus_ms(RETRY_MAX_MS));
     }
 }

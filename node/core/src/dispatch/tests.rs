@@ -1,5 +1,5 @@
-//! Tests of the dispatcher: its rules one by one, then random histories over a model of the WAL
-//! and of the owners.
+//! Tests of the dispatcher: its rules one by one, then random histories over a model of the WAL and
+//! of the owners.
 
 mod model;
 
@@ -48,7 +48,7 @@ impl Shell {
         self.step(DispatchInput::Applied(state))
     }
 
-    /// The first reading finds these.
+    /// Answers the next read with these entries: sequence, partition, pinned.
     fn found(&mut self, entries: &[(u64, u32, bool)]) -> Vec<DispatchEffect> {
         if !self.d.reading {
             let effects = self.step(DispatchInput::Arrived);
@@ -71,7 +71,7 @@ impl Shell {
         }
     }
 
-    fn sent(&mut self, partition: u32, end: SendEnd) -> Vec<DispatchEffect> {
+    fn sent(&mut self, partition: u32, end: SendOutcome) -> Vec<DispatchEffect> {
         let key = key(self.topic, partition);
         self.step(DispatchInput::Sent { key, end })
     }
@@ -95,7 +95,7 @@ fn done(seqs: &[u64]) -> DispatchEffect {
     DispatchEffect::Done { seqs: list(seqs) }
 }
 
-const AGAIN: SendEnd = SendEnd::Again { retry_after_ms: 0 };
+const AGAIN: SendOutcome = SendOutcome::Again { retry_after_ms: 0 };
 
 #[test]
 fn one_batch_a_partition_in_order_and_done_only_when_appended() {
@@ -105,17 +105,17 @@ fn one_batch_a_partition_in_order_and_done_only_when_appended() {
     let effects = s.found(&[(4, 0, false)]);
     assert!(effects.is_empty(), "partition 0 has one on its way");
     assert_eq!(
-        s.sent(0, SendEnd::Appended),
+        s.sent(0, SendOutcome::Appended),
         [done(&[1, 3]), s.send(0, &[4])]
     );
-    assert_eq!(s.sent(1, SendEnd::Appended), [done(&[2])]);
-    assert_eq!(s.sent(0, SendEnd::Appended), [done(&[4])]);
-    assert_eq!((s.d.held(), s.d.next_wake()), (0, None));
+    assert_eq!(s.sent(1, SendOutcome::Appended), [done(&[2])]);
+    assert_eq!(s.sent(0, SendOutcome::Appended), [done(&[4])]);
+    assert_eq!((s.d.queued(), s.d.next_wake()), (0, None));
     assert!(s.d.queues.is_empty() && s.d.sends == 0 && s.d.sends_to.is_empty());
 }
 
 #[test]
-fn a_refused_partition_is_retried_alone_and_later_and_later() {
+fn a_refused_partition_is_retried_alone_with_backoff() {
     let mut s = Shell::new();
     s.found(&[(1, 0, false), (2, 1, false)]);
     let mut waits = vec![];
@@ -129,9 +129,9 @@ fn a_refused_partition_is_retried_alone_and_later_and_later() {
         assert_eq!(s.step(DispatchInput::Tick), [s.send(0, &[1])]);
     }
     assert_eq!(waits, [10, 20, 40, 80, 160, 320, 640, 1_000, 1_000]);
-    assert_eq!(s.sent(1, SendEnd::Appended), [done(&[2])]);
+    assert_eq!(s.sent(1, SendOutcome::Appended), [done(&[2])]);
     let retry_after_ms = 3_000;
-    s.sent(0, SendEnd::Again { retry_after_ms });
+    s.sent(0, SendOutcome::Again { retry_after_ms });
     assert_eq!(s.d.next_wake(), Some(MonoMs(s.now + 3_000)));
 }
 
@@ -179,13 +179,13 @@ fn a_flip_that_is_applied_while_a_batch_is_on_its_way_needs_no_pause_and_no_advi
     s.world.done(command);
     assert!(s.applied().is_empty(), "it is on its way to the old owner");
     let retry_after_ms = 5_000;
-    let effects = s.sent(0, SendEnd::Again { retry_after_ms });
+    let effects = s.sent(0, SendOutcome::Again { retry_after_ms });
     assert_eq!(effects, [s.send(0, &[1])]);
     assert!(
         matches!(&effects[0], DispatchEffect::Send { to, epoch: Epoch(2), .. } if *to == node(3))
     );
-    // The new owner's advice is about what stands.
-    assert!(s.sent(0, SendEnd::Again { retry_after_ms }).is_empty());
+    // The new owner's advice is current, so it is followed.
+    assert!(s.sent(0, SendOutcome::Again { retry_after_ms }).is_empty());
     assert_eq!(s.d.next_wake(), Some(MonoMs(s.now + 5_000)));
 }
 
@@ -210,7 +210,7 @@ fn a_dead_owners_records_go_to_a_living_sibling_but_for_named_partitions() {
     };
     assert_eq!((*from, &seqs[..]), (key(s.topic, 0), &list(&[1, 3])[..]));
     assert_ne!(*to, PartitionIndex(0));
-    // Not durable yet: nothing is done with.
+    // The reroute is not durable, so no record is done.
     let key0 = key(s.topic, 0);
     let durable = false;
     assert!(
@@ -225,7 +225,7 @@ fn a_dead_owners_records_go_to_a_living_sibling_but_for_named_partitions() {
     let durable = true;
     let effects = s.step(DispatchInput::Rerouted { key: key0, durable });
     assert_eq!(effects, [done(&[1, 3])]);
-    // The named one waits for its owner, which can be told.
+    // The pinned record waits for its owner, and is reported as waiting.
     s.now += 60_000;
     assert!(s.step(DispatchInput::Tick).is_empty());
     assert_eq!(s.d.waiting_for_dead(), [(node(1), 1)].into());
@@ -256,7 +256,7 @@ fn without_a_living_sibling_records_wait() {
 #[test]
 fn only_a_barrier_may_tell_that_a_topic_is_gone() {
     let mut s = Shell::new();
-    // It starts with a state that lags behind its WAL.
+    // The dispatcher starts with metadata that lags behind its WAL.
     s.d = Dispatch::new(Arc::new(MetaState::default()));
     s.step(DispatchInput::Tick);
     assert_eq!(s.found(&[(1, 0, false)]), [DispatchEffect::Barrier]);
@@ -280,11 +280,11 @@ fn only_a_barrier_may_tell_that_a_topic_is_gone() {
     };
     assert_eq!(s.step(DispatchInput::Barrier { confirmed }), [discarded(1)]);
     assert_eq!(s.found(&[(2, 1, false)]), [discarded(2)]);
-    assert_eq!(s.d.held(), 0);
+    assert_eq!(s.d.queued(), 0);
 }
 
 #[test]
-fn a_state_that_is_told_late_changes_nothing() {
+fn an_outdated_state_changes_nothing() {
     let mut s = Shell::new();
     let old = Arc::new(s.world.state.clone());
     s.world.kill(1);
@@ -295,7 +295,7 @@ fn a_state_that_is_told_late_changes_nothing() {
 }
 
 #[test]
-fn what_is_on_its_way_when_a_topic_goes_is_waited_for() {
+fn a_batch_in_flight_is_awaited_when_its_topic_is_deleted() {
     let mut s = Shell::new();
     s.found(&[(1, 0, false)]);
     let topic = s.topic;
@@ -307,7 +307,7 @@ fn what_is_on_its_way_when_a_topic_goes_is_waited_for() {
     assert!(matches!(&effects[..], [DispatchEffect::Discard { seqs, .. }] if *seqs == list(&[2])));
     let effects = s.sent(0, AGAIN);
     assert!(matches!(&effects[..], [DispatchEffect::Discard { seqs, .. }] if *seqs == list(&[1])));
-    assert_eq!((s.d.held(), s.d.sends), (0, 0));
+    assert_eq!((s.d.queued(), s.d.sends), (0, 0));
 }
 
 #[test]
@@ -364,5 +364,5 @@ fn a_node_that_hangs_leaves_sends_for_the_others() {
             .filter(|e| matches!(e, DispatchEffect::Send { to: t, .. } if *t == to))
             .count()
     };
-    assert_eq!((to(1), to(2)), (SENDS_A_NODE_MAX, 4));
+    assert_eq!((to(1), to(2)), (SENDS_PER_NODE_MAX, 4));
 }

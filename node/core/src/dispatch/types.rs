@@ -1,6 +1,6 @@
-//! What the dispatcher is told, what it wants done, and its bounds.
+//! The dispatcher's inputs, effects and bounds.
 //!
-//! What this file keeps true: every queue and every wait of the dispatcher has its bound here.
+//! Invariants: every queue and every wait of the dispatcher has its bound here.
 
 use crate::ids::{Epoch, NodeId, PartitionIndex, PartitionKey, TopicId, WalSeq};
 use crate::meta::MetaState;
@@ -11,29 +11,29 @@ use alloc::vec::Vec;
 pub const BATCH_RECORDS: usize = 1_000;
 /// Most bytes of one batch, unless a single record is larger.
 pub const BATCH_BYTES: u64 = 512 << 10;
-/// Batches on their way at once: with the bytes of a batch it bounds the memory of a dispatcher.
+/// Most batches in flight. With [`BATCH_BYTES`] this bounds a dispatcher's memory.
 pub const SENDS_MAX: usize = 64;
-/// Batches on their way to one node at once.
-pub const SENDS_A_NODE_MAX: usize = 8;
-/// Records of one partition that are remembered; the rest stays in the WAL until there is room.
+/// Most batches in flight to one node.
+pub const SENDS_PER_NODE_MAX: usize = 8;
+/// Most queued records of one partition; the rest stay in the WAL until there is room.
 pub const QUEUE_MAX: usize = 4_096;
-/// Records of one partition that are remembered however crowded it is; below half of it, more are
-/// read.
+/// Records that a partition may queue even when the window is full. An overflowed queue is refilled
+/// below half of this.
 pub const QUEUE_LOW: usize = 64;
-/// Records that are remembered in all, not counting [`QUEUE_LOW`] of every partition.
+/// Most queued records in all, not counting [`QUEUE_LOW`] for each partition.
 pub const WINDOW_MAX: usize = 131_072;
 /// Records read from the WAL at once.
 pub const READ_MAX: usize = 4_096;
-/// First wait after a refusal, in ms; it doubles.
+/// First backoff after a refusal; it doubles with each further one.
 pub const RETRY_MIN_MS: u64 = 10;
-/// Longest wait after a refusal, in ms.
+/// Longest backoff after a refusal.
 pub const RETRY_MAX_MS: u64 = 1_000;
-/// Longest wait that an owner may ask for, in ms.
+/// Longest wait that an owner may ask for.
 pub const RETRY_ADVICE_MAX_MS: u64 = 5_000;
 
 const _: () = {
     assert!(QUEUE_LOW > 1 && QUEUE_LOW < QUEUE_MAX && QUEUE_MAX <= WINDOW_MAX);
-    assert!(SENDS_A_NODE_MAX * 4 <= SENDS_MAX);
+    assert!(SENDS_PER_NODE_MAX * 4 <= SENDS_MAX);
     assert!(RETRY_MIN_MS > 0 && RETRY_MIN_MS < RETRY_MAX_MS);
 };
 
@@ -42,7 +42,7 @@ const _: () = {
 pub struct Entry {
     /// Its sequence.
     pub seq: WalSeq,
-    /// Where it belongs.
+    /// Its partition.
     pub key: PartitionKey,
     /// The client named the partition.
     pub pinned: bool,
@@ -50,59 +50,59 @@ pub struct Entry {
     pub bytes: u64,
 }
 
-/// How a batch fared.
+/// The outcome of sending a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SendEnd {
-    /// Durable at the owner (or was before).
+pub enum SendOutcome {
+    /// The batch is durable at the owner, possibly from an earlier attempt.
     Appended,
     /// Refused, unreachable, or no answer: it is sent again.
     Again {
-        /// What the owner advised to wait, in ms; 0 for no advice.
+        /// The wait that the owner advised; 0 for no advice.
         retry_after_ms: u64,
     },
 }
 
-/// What happens to the dispatcher.
+/// An event for the dispatcher.
 #[derive(Debug)]
 pub enum DispatchInput {
     /// This state is applied here.
     Applied(Arc<MetaState>),
     /// Records have become durable in the WAL.
     Arrived,
-    /// The reading that was asked for.
+    /// A read has finished.
     Read {
-        /// What was found, in order of sequences.
+        /// The records found, in sequence order.
         entries: Vec<Entry>,
-        /// Nothing durable lies behind.
+        /// No durable record follows them.
         exhausted: bool,
     },
-    /// Reading failed; it is asked for again at a tick.
+    /// A read has failed; it is retried after a pause.
     ReadFailed,
-    /// A batch has come back.
+    /// A send has finished.
     Sent {
         /// Its partition.
         key: PartitionKey,
-        /// How.
-        end: SendEnd,
+        /// Its outcome.
+        end: SendOutcome,
     },
     /// A rerouting has ended.
     Rerouted {
         /// The partition that the records belonged to.
         key: PartitionKey,
-        /// They are durable under the other partition.
+        /// The records are durable under the other partition.
         durable: bool,
     },
-    /// A barrier has ended; the state of the confirmation was told by `Applied` before.
+    /// A barrier has ended. An earlier `Applied` carried the state that it confirmed.
     Barrier {
-        /// It was confirmed.
+        /// The barrier succeeded.
         confirmed: bool,
     },
-    /// Time passes; wanted at [`super::Dispatch::next_wake`].
+    /// The time that [`super::Dispatch::next_wake`] asked for has come.
     Tick,
 }
 
-/// What the shell is to do. Effects of one step are to be begun in their order: what is done with
-/// must not be found by a reading that is asked for behind it.
+/// Work for the shell. The effects of one step must be started in order, so that a read does not
+/// find records that an earlier effect marked as done.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum DispatchEffect {
     /// Read the WAL and answer with `Read`.
@@ -120,7 +120,7 @@ pub enum DispatchEffect {
         to: NodeId,
         /// Its epoch.
         epoch: Epoch,
-        /// Which records, ascending.
+        /// The records' sequences, ascending.
         seqs: Vec<WalSeq>,
     },
     /// Make these records durable in the WAL under another partition of the topic, as new
@@ -130,21 +130,22 @@ pub enum DispatchEffect {
         key: PartitionKey,
         /// The partition that takes them.
         to: PartitionIndex,
-        /// Which records.
+        /// The records' sequences.
         seqs: Vec<WalSeq>,
     },
-    /// These records are done with in the WAL.
+    /// Mark these records as done in the WAL.
     Done {
-        /// Which.
+        /// The records' sequences.
         seqs: Vec<WalSeq>,
     },
-    /// The topic of these records is gone, confirmed: they are done with, undelivered.
+    /// Mark these records as done without sending them: a barrier has confirmed that their topic is
+    /// deleted.
     Discard {
         /// The topic.
         topic: TopicId,
-        /// Which.
+        /// The records' sequences.
         seqs: Vec<WalSeq>,
     },
-    /// Run a barrier, tell the state that it confirms, and answer with `Barrier`.
+    /// Run a barrier, feed its state in with `Applied`, and answer with `Barrier`.
     Barrier,
 }

@@ -1,7 +1,7 @@
-//! What a lease table says without being changed, and what of it outlives its owner.
+//! Read-only queries of a lease table, and the acked ranges that survive a restart or a move.
 //!
-//! What this file keeps true: a saved range holds only records that are done. Leaving one out costs deliveries, never
-//! a record.
+//! Invariants: a saved range holds only records that are done. Omitting a range causes
+//! redeliveries, never a loss.
 
 use super::{LeaseTable, Run, State};
 use crate::defaults::ACKED_AHEAD_MAX;
@@ -16,21 +16,21 @@ use serde::{Deserialize, Serialize};
 pub struct Backlog {
     /// Acked out of order.
     pub acked_ahead: u64,
-    /// Out with consumers.
+    /// Leased to consumers.
     pub in_flight: u64,
-    /// Until the last of their leases ends, in ms.
+    /// Time until the last of those leases expires.
     pub in_flight_for_ms: u64,
-    /// Given back with a delay that is not over.
+    /// Nacked with a delay that has not passed yet.
     pub delayed: u64,
-    /// Until the last of them is due, in ms.
+    /// Time until the last delayed record is due.
     pub delayed_for_ms: u64,
-    /// Behind those, because the partition is at one of its bounds.
+    /// Not delivered because the partition has reached one of its lease bounds.
     pub blocked: u64,
     /// Delivered as often as the topic allows, and not in its dead-letter topic yet.
     pub spent: u64,
 }
 
-/// Whether these can be the [`LeaseTable::acked_ranges`] of a log that ends at `end`.
+/// Whether `ranges` could be the [`LeaseTable::acked_ranges`] of a log that ends at `end`.
 #[must_use]
 pub fn in_order(ranges: &[Run], end: Offset) -> bool {
     ranges.len() <= ACKED_AHEAD_MAX
@@ -39,7 +39,8 @@ pub fn in_order(ranges: &[Run], end: Offset) -> bool {
 }
 
 impl LeaseTable {
-    /// What is done above the frontier, in offset order: the longest [`ACKED_AHEAD_MAX`] ranges.
+    /// The done ranges above the frontier in offset order, limited to the longest
+    /// [`ACKED_AHEAD_MAX`].
     #[must_use]
     pub fn acked_ranges(&self) -> Vec<Run> {
         let mut ranges: Vec<Run> = self
@@ -56,7 +57,7 @@ impl LeaseTable {
         ranges
     }
 
-    /// Goes on from the ranges that an earlier table of this log had.
+    /// Restores the acked ranges of an earlier table of this log.
     #[must_use]
     pub fn with_acked(mut self, ranges: &[Run]) -> Self {
         ranges.iter().for_each(|run| self.skip(*run));
@@ -72,7 +73,7 @@ impl LeaseTable {
             spent: due_spent as u64 + max_deliveries.map_or(0, |max| self.parked.records(max)),
             ..Backlog::default()
         };
-        for entry in self.out.values() {
+        for entry in self.outstanding.values() {
             let (count, for_ms, until) = match entry.state {
                 State::Leased(_, until) if until > now => {
                     (&mut backlog.in_flight, &mut backlog.in_flight_for_ms, until)
@@ -88,14 +89,15 @@ impl LeaseTable {
         // The next consumer moves or parks spent records, which makes room.
         let makes_room = due_spent > 0 && !self.parked.is_full();
         if !makes_room && !self.has_work(now, hwm, max_deliveries) {
-            let unspent = self.frontier.0 + self.acked_ahead + (self.out.len() - due_spent) as u64;
+            let unspent =
+                self.frontier.0 + self.acked_ahead + (self.outstanding.len() - due_spent) as u64;
             backlog.blocked = hwm.0.saturating_sub(unspent + backlog.spent);
         }
         backlog
     }
 
-    /// The first run of records in `within` that are neither done nor out with a consumer; an empty one at its end
-    /// when there is none.
+    /// The first run of records in `within` that are neither done nor leased. If there is none,
+    /// returns an empty run at the end of `within`.
     #[must_use]
     pub fn first_waiting(&self, within: Run, now: MonoMs) -> Run {
         let leased = |state: State| matches!(state, State::Leased(_, until) if until > now);
@@ -103,7 +105,11 @@ impl LeaseTable {
         while from < within.to {
             match self.done.range(..=from).next_back() {
                 Some((_, end)) if *end > from => from = *end,
-                _ if self.out.get(&from).is_some_and(|entry| leased(entry.state)) => {
+                _ if self
+                    .outstanding
+                    .get(&from)
+                    .is_some_and(|entry| leased(entry.state)) =>
+                {
                     from = from.plus(1)
                 }
                 _ => {
@@ -112,13 +118,13 @@ impl LeaseTable {
                         .range(from..within.to)
                         .next()
                         .map_or(within.to, |(at, _)| *at);
-                    let out = self
-                        .out
+                    let outstanding = self
+                        .outstanding
                         .range(from..to)
                         .find(|(_, entry)| leased(entry.state));
                     return Run {
                         from,
-                        to: out.map_or(to, |(at, _)| *at),
+                        to: outstanding.map_or(to, |(at, _)| *at),
                     };
                 }
             }

@@ -1,7 +1,8 @@
-//! Spent records: those that were delivered as often as their topic allows.
+//! Spent records, which have been delivered as often as their topic allows.
 //!
-//! While the dead-letter topic is missing they are parked. A parked record is not done, so the frontier stays below it,
-//! and it counts against neither of the table's bounds, so the records behind it are delivered.
+//! While the dead-letter topic is missing they are parked. A parked record is not done, so the
+//! frontier stays below it. It counts against neither of the table's bounds, so later records are
+//! still delivered.
 
 use super::{Entry, LeaseTable, Run, State};
 use crate::defaults::LEASE_BOUND_MAX;
@@ -34,7 +35,7 @@ impl Parked {
         self.ranges.len() >= PARKED_RANGES_MAX
     }
 
-    /// Counts the records with at least so many deliveries.
+    /// Counts the records that have been delivered at least `deliveries` times.
     pub(super) fn records(&self, deliveries: u32) -> u64 {
         let ranges = self.ranges.range((deliveries, Offset(0))..);
         ranges.map(|((_, from), to)| to.0 - from.0).sum()
@@ -59,7 +60,7 @@ impl Parked {
         self.ranges.insert((deliveries, from), to);
     }
 
-    /// Removes the record with the fewest deliveries among those that have at least so many.
+    /// Removes the least delivered record that has been delivered at least `deliveries` times.
     fn pop(&mut self, deliveries: u32) -> Option<(u32, Offset)> {
         let (&(deliveries, from), &to) = self.ranges.range((deliveries, Offset(0))..).next()?;
         self.ranges.remove(&(deliveries, from));
@@ -93,9 +94,10 @@ impl LeaseTable {
         for offset in &spent {
             self.set(*offset, State::Reserved);
         }
-        // One batch beyond the bound: consumers that hold every lease do not stop it, and failed tries do not pile up.
+        // Allow one batch beyond the bound, so that consumers holding every lease do not block
+        // dead-lettering, and failed attempts do not pile up.
         while spent.len() < max
-            && self.out.len() < self.max_out.saturating_add(max)
+            && self.outstanding.len() < self.max_outstanding.saturating_add(max)
             && let Some(offset) = self.unpark(max_deliveries)
         {
             spent.push(offset);
@@ -111,17 +113,18 @@ impl LeaseTable {
             if self.parked.is_full() {
                 return;
             }
-            self.parked.add(offset, self.out[&offset].deliveries);
+            self.parked
+                .add(offset, self.outstanding[&offset].deliveries);
             self.remove(offset);
         }
     }
 
     /// Whether a parked record may be delivered again, and there is room for its lease.
     pub(super) fn may_revive(&self, max_deliveries: Option<u32>) -> bool {
-        self.out.len() < self.max_out && self.parked.has_unspent(max_deliveries)
+        self.outstanding.len() < self.max_outstanding && self.parked.has_unspent(max_deliveries)
     }
 
-    /// Makes such records due.
+    /// Makes parked records due while [`Self::may_revive`] holds.
     pub(super) fn revive(&mut self, now: MonoMs, max_deliveries: Option<u32>) {
         while self.may_revive(max_deliveries)
             && let Some(offset) = self.unpark(0)
@@ -139,11 +142,11 @@ impl LeaseTable {
             .filter(move |offset| self.is_spent(*offset, Some(max_deliveries)))
     }
 
-    /// Reserves a parked record with at least so many deliveries.
+    /// Reserves a parked record that has been delivered at least `deliveries` times.
     fn unpark(&mut self, deliveries: u32) -> Option<Offset> {
         let (deliveries, offset) = self.parked.pop(deliveries)?;
         let state = State::Reserved;
-        self.out.insert(offset, Entry { state, deliveries });
+        self.outstanding.insert(offset, Entry { state, deliveries });
         Some(offset)
     }
 }

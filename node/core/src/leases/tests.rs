@@ -92,7 +92,7 @@ fn nothing_at_or_above_the_high_watermark_goes_out() {
 }
 
 #[test]
-fn what_is_given_back_counts_no_delivery_and_is_not_lost() {
+fn a_record_given_back_counts_no_delivery_and_is_not_lost() {
     let mut t = table();
     for offset in offsets(&t.take(MonoMs(0), Offset(2), 10, None)) {
         t.give_back(offset, MonoMs(0));
@@ -114,13 +114,13 @@ fn unreadable_records_are_passed_over() {
     t.skip(run(0, 3));
     assert_eq!(t.frontier(), Offset(3));
     t.give_back(Offset(1), MonoMs(0));
-    assert_eq!(t.out(), 2, "a skipped record does not come back");
+    assert_eq!(t.outstanding(), 2, "a skipped record does not come back");
     t.skip(run(6, 8));
     let rest = t.take(MonoMs(0), Offset(10), 10, None);
     assert_eq!(rest, [run(5, 6), run(8, 10)]);
     t.skip(run(0, 100));
     assert_eq!(
-        (t.frontier(), t.out(), t.acked_ahead()),
+        (t.frontier(), t.outstanding(), t.acked_ahead()),
         (Offset(100), 0, 0)
     );
 }
@@ -140,7 +140,7 @@ fn retention_takes_leases_along() {
     t.ack(got[6].0, got[6].1.nonce, MonoMs(1)).unwrap();
     t.ack(got[7].0, got[7].1.nonce, MonoMs(1)).unwrap();
     t.ack(got[8].0, got[8].1.nonce, MonoMs(1)).unwrap();
-    // The bound cuts a run of acked ones; what was never taken was not acked either.
+    // The new start cuts an acked range. Records that were never taken count as unacked.
     assert_eq!(t.retained_from(Offset(8)), 1);
     assert_eq!(t.retained_from(Offset(12)), 3);
 }
@@ -154,7 +154,7 @@ fn retention_may_pass_a_record_while_it_is_read() {
     t.retire(Offset(0));
     t.give_back(Offset(1), MonoMs(0));
     assert!(t.grant(Offset(2), MonoMs(0), VISIBLE).is_some());
-    assert_eq!((t.frontier(), t.out()), (Offset(2), 2));
+    assert_eq!((t.frontier(), t.outstanding()), (Offset(2), 2));
 }
 
 #[test]
@@ -203,7 +203,7 @@ fn one_stuck_record_holds_no_other_back_and_costs_one_range() {
         (1_024, VISIBLE)
     );
     assert_eq!((backlog.acked_ahead, backlog.blocked), (2_046, 6_930));
-    assert_eq!(t.done.len(), 1, "neighbours are one range");
+    assert_eq!(t.done.len(), 1, "adjacent acks are one range");
     t.ack(got[0].0, got[0].1.nonce, MonoMs(1)).unwrap();
     assert_eq!(t.frontier(), Offset(2 * LEASES_MAX as u64 - 1));
     assert!(!deliver(&mut t, 1, u64::MAX, usize::MAX).is_empty());
@@ -259,7 +259,7 @@ fn the_longest_ranges_are_kept_and_every_gap_between_them_is_delivered() {
     );
 }
 
-/// What a record is to the model.
+/// A record's state in the model.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Model {
     Free,
@@ -374,9 +374,9 @@ impl History {
             .for_each(|m| *m = Model::Free);
     }
 
-    fn look(&self) {
+    fn check_queries(&self) {
         let (now, end) = (MonoMs(self.now), self.model.len() as u64);
-        let out = |m: &Model| matches!(m, Model::Leased(_, until) if *until > self.now);
+        let outstanding = |m: &Model| matches!(m, Model::Leased(_, until) if *until > self.now);
         let (mut at, mut runs) = (0, Vec::new());
         while at < end {
             let found = self.table.first_waiting(run(at, end), now);
@@ -385,12 +385,12 @@ impl History {
         }
         let waiting = (0..)
             .zip(&self.model)
-            .filter(|(_, m)| **m != Model::Done && !out(m));
+            .filter(|(_, m)| **m != Model::Done && !outstanding(m));
         assert_eq!(
             offsets(&runs),
             waiting.map(|(at, _)| Offset(at)).collect::<Vec<_>>()
         );
-        let in_flight = self.model.iter().filter(|m| out(m)).count();
+        let in_flight = self.model.iter().filter(|m| outstanding(m)).count();
         assert_eq!(
             self.table.backlog(now, Offset(end), None).in_flight,
             in_flight as u64
@@ -411,8 +411,8 @@ impl History {
             7 if self.rng.chance(10) && !self.model.is_empty() => {
                 let from = self.rng.below(self.model.len());
                 let to = (from + self.rng.below(3)).min(self.model.len());
-                // Reserved ones are skipped by whoever reads them; the model's readers would
-                // resolve them later, so leave those alone here.
+                // Only its reader skips a reserved record. The model resolves such records later,
+                // so leave them alone here.
                 if !self.model[from..to].contains(&Model::Reserved) {
                     self.table.skip(run(from as u64, to as u64));
                     self.model[from..to].fill(Model::Done);
@@ -421,7 +421,7 @@ impl History {
             8 if self.rng.chance(10) => self.reopen(),
             _ => self.settle(),
         }
-        self.look();
+        self.check_queries();
         let first_open = self.model.iter().position(|m| *m != Model::Done);
         let expected = first_open.unwrap_or(self.model.len()) as u64;
         assert_eq!(self.table.frontier(), Offset(expected));
@@ -432,7 +432,7 @@ impl History {
         assert_eq!(self.table.next_due(), due.min());
     }
 
-    /// Acks everything until nothing is left: whatever happened, nothing is lost.
+    /// Acks every remaining record and checks that none was lost.
     fn finish(mut self) {
         for at in 0..self.model.len() {
             if self.model[at] == Model::Reserved {
@@ -459,7 +459,7 @@ impl History {
             self.model.iter().all(|m| *m == Model::Done),
             "nothing is lost"
         );
-        assert_eq!((self.table.out(), self.table.acked_ahead()), (0, 0));
+        assert_eq!((self.table.outstanding(), self.table.acked_ahead()), (0, 0));
         assert_eq!(self.table.next_due(), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of routing: vectors that hold for ever, and where records go around what is not open.
+//! Tests of routing: fixed hash vectors, and routes around partitions that are not open.
 
 use super::*;
 use crate::ids::TopicId;
@@ -62,16 +62,16 @@ fn keys_and_partitions_spread_evenly() {
     );
 }
 
-struct Place {
+struct Fixture {
     world: World,
     topic: Arc<Topic>,
     closed: BTreeSet<PartitionIndex>,
-    /// Of partition 0.
+    /// The steering of partition 0.
     steer: Option<Steer>,
     wal_has_room: bool,
 }
 
-impl Place {
+impl Fixture {
     /// Two nodes; n1 owns the even partitions of a topic of six, n2 the others.
     fn new() -> Self {
         let mut world = World::new(2);
@@ -90,9 +90,9 @@ impl Place {
         }
     }
 
-    fn route(&self, wish: Wish<'_>, sticky: &mut Sticky) -> Route {
+    fn route(&self, affinity: Affinity<'_>, sticky: &mut Sticky) -> Route {
         let open = |p| !self.closed.contains(&p);
-        let here = Here {
+        let context = RouteContext {
             state: &self.world.state,
             topic: &self.topic,
             node: &node(1),
@@ -100,10 +100,10 @@ impl Place {
             shards: 1,
             open: &open,
         };
-        here.route_around(
+        context.route_around(
             |p| self.steer.filter(|_| p.0 == 0),
             || self.wal_has_room,
-            wish,
+            affinity,
             1,
             sticky,
         )
@@ -126,89 +126,98 @@ fn wal(partition: u32, pinned: bool) -> Route {
 
 #[test]
 fn a_named_partition_is_never_changed() {
-    let mut place = Place::new();
-    let to =
-        |place: &Place, p| place.route(Wish::Pinned(PartitionIndex(p)), &mut Sticky::default());
-    assert_eq!(to(&place, 2), Route::Append(PartitionIndex(2)));
-    assert_eq!(to(&place, 3), wal(3, true));
-    place.closed.insert(PartitionIndex(2));
-    assert_eq!(to(&place, 2), wal(2, true));
-    place.world.kill(2);
-    assert_eq!(to(&place, 3), wal(3, true));
-    assert_eq!(to(&place, 6), Route::UnknownPartition { partitions: 6 });
+    let mut fixture = Fixture::new();
+    let to = |fixture: &Fixture, p| {
+        fixture.route(Affinity::Pinned(PartitionIndex(p)), &mut Sticky::default())
+    };
+    assert_eq!(to(&fixture, 2), Route::Append(PartitionIndex(2)));
+    assert_eq!(to(&fixture, 3), wal(3, true));
+    fixture.closed.insert(PartitionIndex(2));
+    assert_eq!(to(&fixture, 2), wal(2, true));
+    fixture.world.kill(2);
+    assert_eq!(to(&fixture, 3), wal(3, true));
+    assert_eq!(to(&fixture, 6), Route::UnknownPartition { partitions: 6 });
 }
 
 #[test]
 fn a_key_stays_with_its_partition_until_it_is_frozen() {
-    let mut place = Place::new();
-    let (here, there) = (place.key_of(2), place.key_of(3));
-    let to =
-        |place: &Place, key: &str| place.route(Wish::Keyed(key.as_bytes()), &mut Sticky::default());
-    assert_eq!(to(&place, &here), Route::Append(PartitionIndex(2)));
-    assert_eq!(to(&place, &there), wal(3, false));
-    place.closed.insert(PartitionIndex(2));
-    let sibling = to(&place, &here);
+    let mut fixture = Fixture::new();
+    let (here, there) = (fixture.key_of(2), fixture.key_of(3));
+    let to = |fixture: &Fixture, key: &str| {
+        fixture.route(Affinity::Keyed(key.as_bytes()), &mut Sticky::default())
+    };
+    assert_eq!(to(&fixture, &here), Route::Append(PartitionIndex(2)));
+    assert_eq!(to(&fixture, &there), wal(3, false));
+    fixture.closed.insert(PartitionIndex(2));
+    let sibling = to(&fixture, &here);
     assert!(matches!(sibling, Route::Append(PartitionIndex(0 | 4))));
-    assert_eq!(sibling, to(&place, &here), "one key, one sibling");
-    place.closed.extend([PartitionIndex(0), PartitionIndex(4)]);
+    assert_eq!(sibling, to(&fixture, &here), "one key, one sibling");
+    fixture
+        .closed
+        .extend([PartitionIndex(0), PartitionIndex(4)]);
     assert!(
-        matches!(to(&place, &here), Route::Wal { partition, pinned: false } if partition != PartitionIndex(2)),
+        matches!(to(&fixture, &here), Route::Wal { partition, pinned: false } if partition != PartitionIndex(2)),
         "nothing is open here: a living sibling by way of the WAL"
     );
 }
 
 #[test]
 fn a_dead_owners_keys_go_to_siblings() {
-    let mut place = Place::new();
-    let there = place.key_of(3);
-    place.world.kill(2);
-    let to = |place: &Place| place.route(Wish::Keyed(there.as_bytes()), &mut Sticky::default());
+    let mut fixture = Fixture::new();
+    let there = fixture.key_of(3);
+    fixture.world.kill(2);
+    let to = |fixture: &Fixture| {
+        fixture.route(Affinity::Keyed(there.as_bytes()), &mut Sticky::default())
+    };
     assert!(matches!(
-        to(&place),
+        to(&fixture),
         Route::Append(PartitionIndex(0 | 2 | 4))
     ));
-    place.closed.extend([0, 2, 4].map(PartitionIndex));
+    fixture.closed.extend([0, 2, 4].map(PartitionIndex));
     assert!(matches!(
-        to(&place),
+        to(&fixture),
         Route::Wal {
             partition: PartitionIndex(0 | 2 | 4),
             pinned: false
         }
     ));
-    place.world.kill(1);
+    fixture.world.kill(1);
     assert_eq!(
-        to(&place),
+        to(&fixture),
         wal(3, false),
-        "nobody lives: it waits for its own"
+        "no owner is alive, so the record waits for its own partition"
     );
 }
 
 #[test]
 fn records_without_a_key_stick_to_an_open_local_partition_and_go_round() {
-    let mut place = Place::new();
+    let mut fixture = Fixture::new();
     let mut sticky = Sticky::default();
-    let Route::Append(first) = place.route(Wish::Any, &mut sticky) else {
+    let Route::Append(first) = fixture.route(Affinity::Any, &mut sticky) else {
         panic!("something is open here");
     };
     for _ in 0..100 {
-        assert_eq!(place.route(Wish::Any, &mut sticky), Route::Append(first));
+        assert_eq!(
+            fixture.route(Affinity::Any, &mut sticky),
+            Route::Append(first)
+        );
     }
-    place.closed.insert(first);
-    let next = place.route(Wish::Any, &mut sticky);
+    fixture.closed.insert(first);
+    let next = fixture.route(Affinity::Any, &mut sticky);
     assert_ne!(next, Route::Append(first), "it is frozen");
-    place.closed.clear();
+    fixture.closed.clear();
     let mut counts = BTreeMap::new();
     for _ in 0..9 {
         sticky.bytes = STICKY_BYTES;
-        let Route::Append(at) = place.route(Wish::Any, &mut sticky) else {
+        let Route::Append(at) = fixture.route(Affinity::Any, &mut sticky) else {
             panic!("something is open here");
         };
         *counts.entry(at.0).or_insert(0) += 1;
     }
     assert_eq!(counts, BTreeMap::from([(0, 3), (2, 3), (4, 3)]));
-    place.closed.extend([0, 2, 4].map(PartitionIndex));
+    fixture.closed.extend([0, 2, 4].map(PartitionIndex));
     assert!(matches!(
-        place.route(Wish::Any, &mut sticky),
+        fixture.route(Affinity::Any, &mut sticky),
         Route::Wal { pinned: false, .. }
     ));
 }
@@ -219,7 +228,7 @@ fn an_own_shards_partition_is_preferred() {
     let id = world.topic("orders", 64, None);
     let topic = world.state.topics[&id].clone();
     for shard in 0..4 {
-        let here = Here {
+        let context = RouteContext {
             state: &world.state,
             topic: &topic,
             node: &node(1),
@@ -227,7 +236,7 @@ fn an_own_shards_partition_is_preferred() {
             shards: 4,
             open: &|_| true,
         };
-        let Route::Append(at) = here.route(Wish::Any, 1, &mut Sticky::default()) else {
+        let Route::Append(at) = context.route(Affinity::Any, 1, &mut Sticky::default()) else {
             panic!("all are open");
         };
         assert_eq!(shard_of(key(id, at.0), 4), ShardIndex(shard));
@@ -235,21 +244,27 @@ fn an_own_shards_partition_is_preferred() {
 }
 
 #[test]
-fn steered_records_go_to_a_resting_sibling_here_or_else_elsewhere() {
-    let mut place = Place::new();
-    let moves = |place: &mut Place, index: usize| {
-        Arc::make_mut(&mut place.topic).partitions[index].target = Some(crate::meta::MoveTarget {
-            node: node(2),
-            move_id: crate::ids::MoveId(9),
-            handoff: None,
-            manual: false,
-        });
+fn steered_records_go_to_a_stable_sibling_here_or_else_elsewhere() {
+    let mut fixture = Fixture::new();
+    let moves = |fixture: &mut Fixture, index: usize| {
+        Arc::make_mut(&mut fixture.topic).partitions[index].target =
+            Some(crate::meta::MoveTarget {
+                node: node(2),
+                move_id: crate::ids::MoveId(9),
+                handoff: None,
+                manual: false,
+            });
     };
-    let (home, key) = (PartitionIndex(0), place.key_of(0));
-    let routes = |place: &Place| {
-        [Wish::Any, Wish::Keyed(key.as_bytes()), Wish::Pinned(home)].map(|wish| {
-            place.route(
-                wish,
+    let (home, key) = (PartitionIndex(0), fixture.key_of(0));
+    let routes = |fixture: &Fixture| {
+        [
+            Affinity::Any,
+            Affinity::Keyed(key.as_bytes()),
+            Affinity::Pinned(home),
+        ]
+        .map(|affinity| {
+            fixture.route(
+                affinity,
                 &mut Sticky {
                     at: Some(home),
                     bytes: 0,
@@ -258,17 +273,17 @@ fn steered_records_go_to_a_resting_sibling_here_or_else_elsewhere() {
         })
     };
     let (stays, beside) = (Route::Append(home), Route::Append(PartitionIndex(4)));
-    (0..4).for_each(|index| moves(&mut place, index));
-    assert_eq!(routes(&place), [stays; 3]);
-    place.steer = Some(Steer::Unkeyed);
-    assert_eq!(routes(&place), [beside, stays, stays]);
-    place.steer = Some(Steer::All);
-    assert_eq!(routes(&place), [beside, beside, stays]);
-    place.closed.insert(PartitionIndex(4));
-    assert_eq!(routes(&place), [wal(5, false), wal(5, false), stays]);
-    place.wal_has_room = false;
-    assert_eq!(routes(&place), [stays; 3]);
-    place.wal_has_room = true;
-    place.world.kill(2);
-    assert_eq!(routes(&place), [stays; 3]);
+    (0..4).for_each(|index| moves(&mut fixture, index));
+    assert_eq!(routes(&fixture), [stays; 3]);
+    fixture.steer = Some(Steer::Unkeyed);
+    assert_eq!(routes(&fixture), [beside, stays, stays]);
+    fixture.steer = Some(Steer::All);
+    assert_eq!(routes(&fixture), [beside, beside, stays]);
+    fixture.closed.insert(PartitionIndex(4));
+    assert_eq!(routes(&fixture), [wal(5, false), wal(5, false), stays]);
+    fixture.wal_has_room = false;
+    assert_eq!(routes(&fixture), [stays; 3]);
+    fixture.wal_has_room = true;
+    fixture.world.kill(2);
+    assert_eq!(routes(&fixture), [stays; 3]);
 }

@@ -7,7 +7,7 @@
 use super::Check;
 use crate::world::World;
 use narad_core::ids::{PartitionIndex, ShardIndex};
-use narad_core::routing::{Here, Route, Sticky, Wish};
+use narad_core::routing::{Affinity, Route, RouteContext, Sticky};
 
 impl World {
     /// At every moment.
@@ -26,7 +26,7 @@ impl World {
                     };
                     self.may_append(n, self.number_of(key))
                 };
-                let here = Here {
+                let context = RouteContext {
                     state,
                     topic,
                     node: &node.id,
@@ -41,12 +41,13 @@ impl World {
                     });
                     node.parts[p].source.as_ref()?.steering.at(self.now)
                 };
-                let pinned = (0..self.setup.partitions).map(|p| Wish::Pinned(PartitionIndex(p)));
-                for wish in pinned.chain([Wish::Any, Wish::Keyed(b"k")]) {
-                    let stuck = match here.route_around(
+                let pinned =
+                    (0..self.setup.partitions).map(|p| Affinity::Pinned(PartitionIndex(p)));
+                for affinity in pinned.chain([Affinity::Any, Affinity::Keyed(b"k")]) {
+                    let stuck = match context.route_around(
                         steered,
                         || true,
-                        wish,
+                        affinity,
                         1,
                         &mut Sticky::default(),
                     ) {
@@ -55,7 +56,7 @@ impl World {
                         Route::UnknownPartition { .. } => true,
                     };
                     if stuck {
-                        let what = format!("{} has no way for {wish:?}", node.id);
+                        let what = format!("{} has no way for {affinity:?}", node.id);
                         self.violate(Check::P8, what);
                         return;
                     }

@@ -8,11 +8,11 @@ use super::World;
 use crate::action::How;
 use crate::check::Check;
 use crate::disk::{Record, WalRecord};
-use narad_core::dispatch::{DispatchEffect, DispatchInput, Entry, SendEnd, is_new};
+use narad_core::dispatch::{DispatchEffect, DispatchInput, Entry, SendOutcome, is_new};
 use narad_core::ids::{Epoch, NodeId, PartitionKey, WalId, WalSeq};
 use std::collections::VecDeque;
 
-const AGAIN: SendEnd = SendEnd::Again { retry_after_ms: 0 };
+const AGAIN: SendOutcome = SendOutcome::Again { retry_after_ms: 0 };
 
 impl World {
     pub(crate) fn wal_append(&mut self, n: usize, p: usize, records: &[Record], pinned: bool) {
@@ -179,7 +179,7 @@ impl World {
         epoch: Epoch,
         seqs: &[WalSeq],
         how: How,
-    ) -> SendEnd {
+    ) -> SendOutcome {
         let p = self.number_of(key);
         if how == How::Lost || !self.takes(n, p, to, epoch) {
             return AGAIN;
@@ -215,7 +215,7 @@ impl World {
             }
         }
         if how == How::Ok {
-            SendEnd::Appended
+            SendOutcome::Appended
         } else {
             AGAIN
         }

@@ -91,7 +91,7 @@ impl Damage {
         let mut all = self
             .declared
             .iter()
-            .filter_map(|(segment, found)| found.named(*segment));
+            .filter_map(|(segment, found)| found.describe_damage(*segment));
         let mut named: Vec<String> = all.by_ref().take(LISTED_SEGMENTS_MAX).collect();
         if let more @ 1.. = all.count() {
             named.push(format!("and {more} more segments"));
@@ -107,7 +107,7 @@ impl MoveShell {
         let suspects = self.damage.borrow().suspects.clone();
         for segment in &suspects {
             let mut found = self.source.recheck(*segment).await?;
-            if let Some(damage) = found.named(*segment) {
+            if let Some(damage) = found.describe_damage(*segment) {
                 tracing::error!(key = %self.key, records = found.records(), damage, "the source's disk has damaged a segment; it is taken as it is");
             }
             let mut damage = self.damage.borrow_mut();

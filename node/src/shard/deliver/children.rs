@@ -1,6 +1,7 @@
-//! An open partition's children: which feeders run, what they hold back, how far they are behind.
+//! Manages the feeders of an open partition: starts and stops them, protects their records from
+//! retention, and reports their lag.
 //!
-//! What this file keeps true: feeders follow the applied metadata and end with their partition.
+//! Invariants: feeders follow the applied metadata and end with their partition.
 
 use crate::clock::wall_ms;
 use crate::shard::Shard;
@@ -21,27 +22,27 @@ use std::rc::{Rc, Weak};
 use tokio::sync::Semaphore;
 
 /// The feeders of one partition.
-pub(in crate::shard) type Feeders = RefCell<BTreeMap<AttachEpoch, Running>>;
+pub(in crate::shard) type Feeders = RefCell<BTreeMap<AttachEpoch, FeederHandle>>;
 
-/// A feeder, which ends when this is dropped.
-pub(in crate::shard) struct Running {
+/// Stops its feeder on drop.
+pub(in crate::shard) struct FeederHandle {
     progress: Rc<Progress>,
     stop: AbortHandle,
 }
 
-impl Drop for Running {
+impl Drop for FeederHandle {
     fn drop(&mut self) {
         self.stop.abort();
     }
 }
 
-/// Bounds the batches that a shard has on their way to children.
-pub(in crate::shard) struct FeedRoom {
+/// Bounds the batches that a shard has in flight to children.
+pub(in crate::shard) struct FeedPermits {
     pub(in crate::shard) all: Semaphore,
     by_child: RefCell<HashMap<TopicId, Weak<Semaphore>>>,
 }
 
-impl FeedRoom {
+impl FeedPermits {
     pub(in crate::shard) fn new() -> Self {
         Self {
             all: Semaphore::new(FEEDS_MAX),
@@ -49,17 +50,17 @@ impl FeedRoom {
         }
     }
 
-    /// One child's share.
-    pub(in crate::shard) fn of(&self, child: TopicId) -> Rc<Semaphore> {
-        let mut rooms = self.by_child.borrow_mut();
-        rooms
+    /// The permits that the feeders of one child share.
+    pub(in crate::shard) fn for_child(&self, child: TopicId) -> Rc<Semaphore> {
+        let mut by_child = self.by_child.borrow_mut();
+        by_child
             .get(&child)
             .and_then(Weak::upgrade)
             .unwrap_or_else(|| {
-                let room = Rc::new(Semaphore::new(FEEDS_PER_CHILD));
-                rooms.retain(|_, room| room.strong_count() > 0);
-                rooms.insert(child, Rc::downgrade(&room));
-                room
+                let permits = Rc::new(Semaphore::new(FEEDS_PER_CHILD));
+                by_child.retain(|_, permits| permits.strong_count() > 0);
+                by_child.insert(child, Rc::downgrade(&permits));
+                permits
             })
     }
 }
@@ -79,8 +80,9 @@ pub(in crate::shard) fn check_produce(state: &MetaState, topic: &Topic) -> Resul
     }
 }
 
-/// Gives a log the cursors that it should have. Says whether it ends below a child's beginning, as a restored one may:
-/// then they must be durable before anything is appended.
+/// Brings a log's cursors in line with its topic's children. Returns whether the log ends below a
+/// child's beginning, as a restored log may. In that case the cursors must be durable before the
+/// next append.
 pub(in crate::shard) fn converge_cursors(state: &MetaState, log: &Log) -> bool {
     let key = log.copy().key;
     let children = state.children(key.topic);
@@ -111,7 +113,7 @@ impl Shard {
         converge_cursors(&state, &partition.log);
         let mut before = partition.feeders.take();
         for child in children {
-            let running = before.remove(&child.epoch).unwrap_or_else(|| {
+            let handle = before.remove(&child.epoch).unwrap_or_else(|| {
                 let progress = Rc::<Progress>::default();
                 let (work, stop) = abortable(feeder::run(
                     self.clone(),
@@ -120,34 +122,34 @@ impl Shard {
                     progress.clone(),
                 ));
                 task::spawn("feeding a child", work.map(drop));
-                Running { progress, stop }
+                FeederHandle { progress, stop }
             });
-            partition.feeders.borrow_mut().insert(child.epoch, running);
+            partition.feeders.borrow_mut().insert(child.epoch, handle);
         }
     }
 }
 
 impl Partition {
-    /// How far each child is behind, where its beginning is known.
+    /// The lag of each child that has a cursor.
     pub(in crate::shard) fn lags(&self) -> Vec<Lag> {
-        let lag = |(epoch, running): (&AttachEpoch, &Running)| {
+        let lag = |(epoch, handle): (&AttachEpoch, &FeederHandle)| {
             let next = self.log.cursor(*epoch)?.next;
             Some(Lag {
                 epoch: *epoch,
                 records: self.log.hwm().0.saturating_sub(next.0),
                 bytes: self.log.bytes_from(next),
-                overdue_ms: running
+                overdue_ms: handle
                     .progress
                     .due
                     .get()
                     .map_or(0, |due| wall_ms().0.saturating_sub(due.0)),
-                dropped: running.progress.dropped.get(),
+                dropped: handle.progress.dropped.get(),
             })
         };
         self.feeders.borrow().iter().filter_map(lag).collect()
     }
 
-    /// Keeps retention away from what children lack, while the disk has room.
+    /// Pins the records that children still lack against retention, unless the disk is nearly full.
     pub(in crate::shard) async fn hold_for_children(
         &self,
         topic: &Topic,
@@ -162,11 +164,11 @@ impl Partition {
         )
     }
 
-    /// Has feeders that wait for a delay look at what retention has taken.
+    /// Wakes feeders that wait for a delay, because retention may have deleted their next record.
     pub(in crate::shard) fn wake_feeders(&self) {
         self.feeders
             .borrow()
             .values()
-            .for_each(|running| running.progress.retained.notify_one());
+            .for_each(|handle| handle.progress.retained.notify_one());
     }
 }

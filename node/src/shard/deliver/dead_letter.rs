@@ -1,8 +1,9 @@
-//! Records that were delivered as often as their topic allows: they go to the dead-letter topic.
+//! Moves spent records, which have been delivered as often as their topic allows, to the
+//! dead-letter topic.
 //!
-//! What this file keeps true: a record leaves its partition only after it is durable in the ingress
-//! WAL for the dead-letter topic; while that is not possible it stays, and is not delivered again.
-//! While that topic is missing, spent records are parked, and a task moves them once there is one.
+//! Invariants: a record leaves its partition only after it is durable in the ingress WAL for the
+//! dead-letter topic; until then it stays and is not delivered again; while that topic is missing,
+//! spent records are parked, and a task moves them once it exists.
 
 use crate::clock::mono_ms;
 use crate::shard::Shard;
@@ -17,23 +18,23 @@ use narad_storage::{Record, WalEntry};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-/// How a turn of moving spent records ended.
+/// The outcome of moving one batch of spent records.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Turn {
-    /// No record is spent.
-    Nothing,
+enum BatchOutcome {
+    NoneSpent,
     /// A batch is in the WAL, and there may be more.
     Moved,
     /// A batch failed and is tried again.
     Failed,
     /// The dead-letter topic does not exist.
-    Missing,
+    TopicMissing,
 }
 
 impl Shard {
-    /// Moves what is due and spent, or parks it. The caller holds the partition's turn of delivery.
+    /// Moves or parks the spent records that are due. The caller holds the partition's `delivery`
+    /// lock.
     pub(crate) async fn dead_letters(self: &Rc<Self>, partition: &Rc<Partition>) {
-        if self.spent_turn(partition).await == Turn::Missing
+        if self.move_spent_batch(partition).await == BatchOutcome::TopicMissing
             && !partition.awaits_dead_letter.replace(true)
         {
             tracing::warn!(copy = %partition.copy, "the dead-letter topic does not exist; spent records wait until it is created or the setting is altered");
@@ -42,20 +43,21 @@ impl Shard {
         }
     }
 
-    /// Moves a partition's spent records once they have a place to go, also if no consumer asks any more.
+    /// Moves a partition's spent records once the dead-letter topic exists, even if no consumer
+    /// polls any more.
     async fn await_dead_letter(self: Rc<Self>, partition: Weak<Partition>) {
         while let Some(partition) = partition.upgrade() {
             let delivery = partition.delivery.lock().await;
-            let turn = if partition.may_consume() && partition.log.failed().is_none() {
-                self.spent_turn(&partition).await
+            let outcome = if partition.may_consume() && partition.log.failed().is_none() {
+                self.move_spent_batch(&partition).await
             } else {
-                Turn::Nothing
+                BatchOutcome::NoneSpent
             };
             drop(delivery);
-            match turn {
-                Turn::Nothing => return partition.awaits_dead_letter.set(false),
-                Turn::Moved => glommio::yield_if_needed().await,
-                Turn::Failed | Turn::Missing => {
+            match outcome {
+                BatchOutcome::NoneSpent => return partition.awaits_dead_letter.set(false),
+                BatchOutcome::Moved => glommio::yield_if_needed().await,
+                BatchOutcome::Failed | BatchOutcome::TopicMissing => {
                     drop(partition);
                     glommio::timer::sleep(Duration::from_millis(RECONCILE_RETRY_MS)).await;
                 }
@@ -63,41 +65,41 @@ impl Shard {
         }
     }
 
-    async fn spent_turn(&self, partition: &Rc<Partition>) -> Turn {
+    async fn move_spent_batch(&self, partition: &Rc<Partition>) -> BatchOutcome {
         let state = self.ctx.state();
         let source = state.topics.get(&partition.key().topic);
         let Some((max_deliveries, name)) = source.and_then(|source| {
             let settings = &source.settings;
             settings.max_deliveries.zip(settings.dead_letter.as_ref())
         }) else {
-            return Turn::Nothing;
+            return BatchOutcome::NoneSpent;
         };
         let (now, leases) = (mono_ms(), &partition.leases);
         let Some(topic) = state.topic_by_name(name) else {
             leases.borrow_mut().park_spent(now, max_deliveries);
-            return Turn::Missing;
+            return BatchOutcome::TopicMissing;
         };
         let spent = leases
             .borrow_mut()
             .take_spent(now, DEAD_LETTER_BATCH, max_deliveries);
         if spent.is_empty() {
-            return Turn::Nothing;
+            return BatchOutcome::NoneSpent;
         }
         let moved = self.move_spent(partition, topic, &spent).await;
         partition.frontier_moved();
         let Err(reason) = moved else {
-            return Turn::Moved;
+            return BatchOutcome::Moved;
         };
         tracing::warn!(copy = %partition.copy, records = spent.len(), %reason, "records cannot go to the dead-letter topic yet");
         let at = mono_ms().plus_ms(RECONCILE_RETRY_MS);
-        // Those that were moved before the failure are not reserved any more, and stay moved.
+        // Records moved before the failure are not reserved any more, so this leaves them alone.
         for offset in spent {
             leases.borrow_mut().give_back(offset, at);
         }
-        Turn::Failed
+        BatchOutcome::Failed
     }
 
-    /// Records share a write of the WAL, so that many parked ones do not cost a sync each.
+    /// Moves spent records in batches, so that many parked records do not cost a sync each.
     async fn move_spent(
         &self,
         partition: &Rc<Partition>,
@@ -109,13 +111,13 @@ impl Shard {
             let batch = match partition.read(*offset, 1, SALVAGE_BYTES).await {
                 Ok(batch) => batch,
                 Err(error) => {
-                    partition.unread(*offset, &error);
+                    partition.record_read_failure(*offset, &error);
                     self.put_spent(partition, part).await?;
                     return Err(error.to_string());
                 }
             };
             let Some((_, record)) = batch.records.first().filter(|(at, _)| at == offset) else {
-                // An unreadable record is gone either way: the read has reported it.
+                // The record is unreadable and lost either way. The read has reported it.
                 partition.leases.borrow_mut().retire(*offset);
                 continue;
             };
@@ -146,7 +148,7 @@ impl Shard {
         self.put_into_wal(entries)
             .await
             .map_err(|error| error.to_string())?;
-        let moved = &partition.wakes.flow.dead_letters;
+        let moved = &partition.signals.flow.dead_letters;
         moved.update(|sum| sum + offsets.len() as u64);
         for offset in offsets {
             partition.leases.borrow_mut().retire(offset);
@@ -155,7 +157,8 @@ impl Shard {
     }
 }
 
-/// The record as it goes into the dead-letter topic: with its key and time, to the key's partition.
+/// The WAL entry for a dead letter. The record keeps its key and time, and goes to the key's
+/// partition.
 fn dead_letter(topic: &Topic, offset: Offset, record: Record) -> WalEntry {
     let partitions = u32::try_from(topic.partitions.len()).expect("bounded by PARTITIONS_MAX");
     let unkeyed = offset.0.to_le_bytes();

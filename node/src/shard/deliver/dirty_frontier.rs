@@ -1,65 +1,65 @@
-//! Whether a partition's frontier has moved and is not on the disk yet, and for how long.
+//! Tracks whether a partition's frontier has moved without being flushed, and for how long.
 //!
-//! What this file keeps true: the gauge counts exactly the partitions of which that is so, also when one
-//! is closed in between.
+//! Invariants: the gauge `unwritten_frontiers` counts exactly those partitions, even if one is
+//! closed before its flush.
 
 use crate::context::NodeContext;
 use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// See the file's description.
-pub(crate) struct Unwritten {
+/// The time of the oldest frontier change that is not on the disk yet.
+pub(crate) struct DirtyFrontier {
     ctx: Arc<NodeContext>,
     since: Cell<Option<Instant>>,
 }
 
-impl Unwritten {
+impl DirtyFrontier {
     pub(crate) fn new(ctx: Arc<NodeContext>) -> Self {
         let since = Cell::default();
         Self { ctx, since }
     }
 
-    /// An ack has moved the frontier.
-    pub(crate) fn moved(&self) {
+    /// Records that an ack has moved the frontier.
+    pub(crate) fn mark_dirty(&self) {
         if self.since.get().is_none() {
             self.since.set(Some(Instant::now()));
             self.ctx.metrics.unwritten_frontiers.inc();
         }
     }
 
-    pub(crate) fn is_there(&self) -> bool {
+    pub(crate) fn is_dirty(&self) -> bool {
         self.since.get().is_some()
     }
 
-    /// What has moved until now is being written.
-    pub(crate) fn begin(&self) -> Writing<'_> {
-        Writing {
-            of: self,
+    /// Starts a flush that covers all changes so far.
+    pub(crate) fn begin_flush(&self) -> FlushGuard<'_> {
+        FlushGuard {
+            frontier: self,
             since: self.since.take(),
         }
     }
 }
 
-impl Drop for Unwritten {
+impl Drop for DirtyFrontier {
     fn drop(&mut self) {
-        if self.is_there() {
+        if self.is_dirty() {
             self.ctx.metrics.unwritten_frontiers.dec();
         }
     }
 }
 
-/// A write under way; unless it is told to be durable, it was none.
-pub(crate) struct Writing<'a> {
-    of: &'a Unwritten,
+/// A flush in progress. Dropping it without [`FlushGuard::durable`] marks the frontier dirty again.
+pub(crate) struct FlushGuard<'a> {
+    frontier: &'a DirtyFrontier,
     since: Option<Instant>,
 }
 
-impl Writing<'_> {
-    /// It is on the disk.
+impl FlushGuard<'_> {
+    /// Records that the flush has succeeded.
     pub(crate) fn durable(mut self) {
         if let Some(since) = self.since.take() {
-            let metrics = &self.of.ctx.metrics;
+            let metrics = &self.frontier.ctx.metrics;
             metrics
                 .frontier_seconds
                 .observe(since.elapsed().as_secs_f64());
@@ -68,14 +68,14 @@ impl Writing<'_> {
     }
 }
 
-impl Drop for Writing<'_> {
+impl Drop for FlushGuard<'_> {
     fn drop(&mut self) {
         let Some(since) = self.since.take() else {
             return;
         };
-        if self.of.since.replace(Some(since)).is_some() {
-            // It moved again meanwhile, and was counted once more.
-            self.of.ctx.metrics.unwritten_frontiers.dec();
+        if self.frontier.since.replace(Some(since)).is_some() {
+            // The frontier moved again during the flush, so the gauge counts this partition twice.
+            self.frontier.ctx.metrics.unwritten_frontiers.dec();
         }
     }
 }

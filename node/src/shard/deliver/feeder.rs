@@ -1,14 +1,15 @@
 //! Copies one partition into one child: the shell around [`narad_core::fanout`].
 //!
-//! What this file keeps true: the cursor moves only after a whole batch is durable in the child; no batch begins under
-//! a freeze, so a capture knows the stream of all that was sent; without records a feeder sets no timer.
+//! Invariants: the cursor moves only after a whole batch is durable in the child; no batch begins
+//! during a freeze, so a capture knows the stream of every record that was sent; an idle feeder
+//! sets no timer.
 
 use crate::clock::wall_ms;
 use crate::faults;
 use crate::metrics::ChildLabel;
 use crate::shard::Shard;
 use crate::shard::limits::{
-    DELAY_LOOK_MS, DELAY_STEP_MS, FEED_BYTES, FEED_LINGER_MS, FEED_RECORDS, FEED_RECORDS_MIN,
+    DELAY_CHECK_MS, DELAY_STEP_MS, FEED_BYTES, FEED_LINGER_MS, FEED_RECORDS, FEED_RECORDS_MIN,
     FEED_SENDS_MAX, RECONCILE_RETRY_MS,
 };
 use crate::shard::partition::Partition;
@@ -27,19 +28,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 
-/// What a feeder shares with its partition.
+/// The state that a feeder shares with its partition.
 #[derive(Default)]
 pub(super) struct Progress {
     /// When the record at the cursor is due, once it has been read.
     pub(super) due: Cell<Option<WallMs>>,
     pub(super) dropped: Cell<u64>,
-    /// Retention has deleted something.
+    /// Notified when retention has deleted segments.
     pub(super) retained: Notify,
 }
 
 /// Why a batch is tried again.
 #[derive(Debug, thiserror::Error)]
-enum Stalled {
+enum FeedError {
     #[error("{0}")]
     Disk(#[from] StorageError),
     #[error("{0}")]
@@ -50,9 +51,8 @@ enum Stalled {
     Clock,
 }
 
-/// What follows a batch.
-enum Then {
-    GoOn,
+enum NextStep {
+    Continue,
     Linger,
     WaitUntil(WallMs),
 }
@@ -62,11 +62,11 @@ struct Feeder {
     partition: Rc<Partition>,
     child: Arc<Child>,
     progress: Rc<Progress>,
-    room: Rc<Semaphore>,
+    child_permits: Rc<Semaphore>,
     stream: StreamId,
     schedule: Schedule,
-    /// How many records to read next: few while most would be read in vain.
-    want: usize,
+    /// How many records to read next. Small while most of them would be read in vain.
+    read_records: usize,
 }
 
 /// Runs until the log stops.
@@ -77,14 +77,14 @@ pub(super) async fn run(
     progress: Rc<Progress>,
 ) {
     let mut feeder = Feeder {
-        room: shard.feed_room.of(child.topic),
+        child_permits: shard.feed_permits.for_child(child.topic),
         shard,
         partition,
         child,
         progress,
         stream: StreamId(rand::random()),
         schedule: Schedule::default(),
-        want: FEED_RECORDS_MIN,
+        read_records: FEED_RECORDS_MIN,
     };
     let mut retry_ms = 0;
     while feeder.partition.log.failed().is_none() {
@@ -95,12 +95,12 @@ pub(super) async fn run(
             (2 * retry_ms).clamp(FEED_LINGER_MS, RECONCILE_RETRY_MS)
         };
         match fed {
-            Ok(Then::GoOn) => {}
-            Ok(Then::Linger) => sleep(Duration::from_millis(FEED_LINGER_MS)).await,
-            Ok(Then::WaitUntil(due)) => feeder.wait_until(due).await,
+            Ok(NextStep::Continue) => {}
+            Ok(NextStep::Linger) => sleep(Duration::from_millis(FEED_LINGER_MS)).await,
+            Ok(NextStep::WaitUntil(due)) => feeder.wait_until(due).await,
             Err(why) => {
                 tracing::debug!(copy = %feeder.partition.copy, child = %feeder.child.topic, %why, "a batch for a child is tried again");
-                feeder.want = FEED_RECORDS_MIN;
+                feeder.read_records = FEED_RECORDS_MIN;
                 sleep(Duration::from_millis(retry_ms)).await;
             }
         }
@@ -108,7 +108,7 @@ pub(super) async fn run(
 }
 
 impl Feeder {
-    /// The cursor, once there is a record at it or the log has stopped.
+    /// Waits until a record is at the cursor or the log has stopped, and returns the cursor.
     async fn pending(&self) -> Result<Cursor, StorageError> {
         let (log, child) = (&self.partition.log, &self.child);
         let mut cursor = match log.cursor(child.epoch) {
@@ -119,7 +119,8 @@ impl Feeder {
                 log.stored_since(child.owed_since()).await?,
             ),
         };
-        // A child that begins at the start is not owed what was gone by then.
+        // For a child that begins at the log's start, records deleted before its first batch do not
+        // count as dropped.
         if child.begins.is_empty() && cursor.stream_end == Offset(0) {
             cursor.next = cursor.next.max(log.start());
         }
@@ -131,19 +132,22 @@ impl Feeder {
         Ok(cursor)
     }
 
-    async fn batch(&mut self) -> Result<Then, Stalled> {
+    async fn batch(&mut self) -> Result<NextStep, FeedError> {
         let cursor = self.pending().await?;
-        let _room = (
-            self.room.acquire().await,
-            self.shard.feed_room.all.acquire().await,
+        let _permits = (
+            self.child_permits.acquire().await,
+            self.shard.feed_permits.all.acquire().await,
         );
         let (partition, delayed) = (&self.partition, self.child.delay_ms > 0);
         partition.check_append().map_err(WireError::Fault)?;
         let hwm = partition.log.hwm();
         let cursor = cursor.for_batch(self.stream, hwm);
         partition.log.set_cursor(cursor);
-        let read = partition.read(cursor.next, self.want, FEED_BYTES).await;
-        let mut read = read.inspect_err(|error| partition.unread(cursor.next, error))?;
+        let read = partition
+            .read(cursor.next, self.read_records, FEED_BYTES)
+            .await;
+        let mut read =
+            read.inspect_err(|error| partition.record_read_failure(cursor.next, error))?;
         read.records
             .retain(|(offset, _)| *offset < cursor.stream_end);
 
@@ -154,28 +158,35 @@ impl Feeder {
         };
         self.progress.due.set(read.records.first().map(&mut due));
         if delayed && self.shard.ctx.clock.now().is_none() {
-            return Err(Stalled::Clock);
+            return Err(FeedError::Clock);
         }
         let count = read
             .records
             .iter()
             .take_while(|record| !delayed || due(record) <= now)
             .count();
-        let (next, then) = match read.records.get(count) {
-            Some(early) => (early.0, Then::WaitUntil(due(early))),
+        let (next, step) = match read.records.get(count) {
+            Some(early) => (early.0, NextStep::WaitUntil(due(early))),
             None => {
                 let next = read.next.min(cursor.stream_end);
-                (next, if next < hwm { Then::GoOn } else { Then::Linger })
+                (
+                    next,
+                    if next < hwm {
+                        NextStep::Continue
+                    } else {
+                        NextStep::Linger
+                    },
+                )
             }
         };
         self.send(&cursor, &read.records[..count]).await?;
         self.advance(cursor, next, count as u64);
-        self.want = if delayed {
+        self.read_records = if delayed {
             (4 * count).clamp(FEED_RECORDS_MIN, FEED_RECORDS)
         } else {
             FEED_RECORDS
         };
-        Ok(then)
+        Ok(step)
     }
 
     /// Makes records durable in the child.
@@ -183,7 +194,7 @@ impl Feeder {
         &self,
         cursor: &Cursor,
         records: &[(Offset, StoredRecord)],
-    ) -> Result<(), Stalled> {
+    ) -> Result<(), FeedError> {
         let (state, from) = (self.shard.ctx.state(), self.partition.key());
         let topic = |id| {
             state
@@ -206,7 +217,7 @@ impl Feeder {
                 .push((fanout::sequence(*offset), record));
         }
         let sends = stream::iter(parts).map(async |(home, part)| {
-            let partition = fanout::destination(&state, child, home).ok_or(Stalled::NoOwner)?;
+            let partition = fanout::destination(&state, child, home).ok_or(FeedError::NoOwner)?;
             let to = &child.partitions[partition.0 as usize];
             let copy = CopyId {
                 key: PartitionKey {
@@ -226,7 +237,7 @@ impl Feeder {
             .await
     }
 
-    /// Moves the cursor over `sent` records, and counts the others that it passes as dropped.
+    /// Moves the cursor to `next`. Of the records that it passes, all but `sent` count as dropped.
     fn advance(&self, cursor: Cursor, next: Offset, sent: u64) -> Cursor {
         let dropped = next.0 - cursor.next.0 - sent;
         let ctx = &self.shard.ctx;
@@ -250,7 +261,7 @@ impl Feeder {
         let cursor = Cursor { next, ..cursor };
         self.partition.log.set_cursor(cursor);
         if self.partition.log.meta_dirty() {
-            self.partition.wakes.flush.notify_one();
+            self.partition.signals.flush.notify_one();
         }
         cursor
     }
@@ -259,7 +270,7 @@ impl Feeder {
         self.progress.due.set(Some(due));
         let time = async {
             while let left_ms @ 1.. = due.0.saturating_sub(wall_ms().0) {
-                sleep(Duration::from_millis(left_ms.min(DELAY_LOOK_MS))).await;
+                sleep(Duration::from_millis(left_ms.min(DELAY_CHECK_MS))).await;
             }
             sleep(Duration::from_millis(DELAY_STEP_MS)).await;
         };

@@ -1,10 +1,9 @@
-//! Leasing records to consumers, and what consumers do with their leases.
+//! Leases records to consumers, and applies their acks, nacks and extensions.
 //!
-//! What this file keeps true: every reserved offset is granted, skipped or given back, also when
-//! its consumer goes away while the record is read; what the disk refuses to read is tried again after
-//! a pause and holds nothing else back; the log's frontier follows the acks and never runs ahead of
-//! them; a consumer that parks wakes for a new record, for a lease that ends and for
-//! a partition that arrives.
+//! Invariants: every reserved offset is granted, skipped or given back, even if its consumer goes
+//! away during the read; a failed read is retried after a pause and holds no other record back; the
+//! log's frontier follows the acks and never runs ahead of them; a parked consumer wakes for a new
+//! record, an expired lease and a newly opened partition.
 
 use crate::clock::{mono_ms, wall_ms};
 use crate::faults;
@@ -21,26 +20,25 @@ use narad_wire::error::WireFault;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// What a consumer asks one shard for.
+/// A consumer's request to one shard.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Wanted {
-    /// The topic.
+pub(crate) struct LeaseRequest {
     pub(crate) topic: TopicId,
-    /// Most records.
     pub(crate) max_records: usize,
-    /// Most bytes; one record is given whatever its size.
+    /// One record is delivered even if it exceeds this.
     pub(crate) max_bytes: usize,
-    /// Only this partition.
+    /// Restricts the request to one partition.
     pub(crate) partition: Option<PartitionIndex>,
-    /// Visibility, or the topic's.
+    /// `None` uses the topic's setting.
     pub(crate) visibility_ms: Option<u64>,
-    /// Steps behind those who wait here for records from anywhere, when one comes: they need no other node for it.
+    /// The caller polls each owner itself. When a record arrives, such a request yields to
+    /// consumers parked at this node, which can take the record without another hop.
     pub(crate) local_only: bool,
 }
 
-/// What one partition is asked for.
+/// The limits of one delivery from one partition.
 #[derive(Clone, Copy, Debug)]
-struct Share {
+struct Quota {
     max_records: usize,
     max_bytes: usize,
     visibility_ms: u64,
@@ -49,14 +47,14 @@ struct Share {
     max_acked_ahead: u32,
 }
 
-/// Offsets taken out of the lease table and not dealt with yet; they are given back when this is dropped.
-struct Reserved<'a> {
+/// Offsets reserved in the lease table. Dropping this gives back those not yet granted or skipped.
+struct ReservedRuns<'a> {
     partition: &'a Partition,
-    /// A run's `from` follows what is dealt with.
+    /// Each run's `from` advances as its offsets are handled.
     runs: Vec<Run>,
 }
 
-impl Drop for Reserved<'_> {
+impl Drop for ReservedRuns<'_> {
     fn drop(&mut self) {
         let now = mono_ms();
         for run in &mut self.runs {
@@ -66,28 +64,30 @@ impl Drop for Reserved<'_> {
 }
 
 impl Partition {
-    /// The frontier follows what was acked or skipped.
+    /// Passes the lease table's frontier to the log, and requests a flush if it or the acked ranges
+    /// have changed.
     pub(crate) fn frontier_moved(&self) {
         let frontier = self.leases.borrow().frontier();
         let ahead = self.leases.borrow().acked_ahead();
         if self.acked_ahead.replace(ahead) != ahead || frontier > self.log.frontier() {
             self.log.set_frontier(frontier);
-            self.unwritten.moved();
-            self.wakes.flush.notify_one();
+            self.dirty_frontier.mark_dirty();
+            self.signals.flush.notify_one();
         }
     }
 
-    /// Tells the log the acked ranges: before they are written or captured, since each ack would pay for all of them.
-    pub(crate) fn tell_acked(&self) {
+    /// Copies the acked ranges to the log. This runs before a flush or a capture, not on every ack,
+    /// because it costs time in proportion to the number of ranges.
+    pub(crate) fn update_acked_ranges(&self) {
         self.log.set_acked(self.leases.borrow().acked_ranges());
     }
 
-    /// Passes over records that cannot be read.
+    /// Skips records that cannot be read.
     fn skip(&self, from: Offset, to: Offset) {
         if from >= to {
             return;
         }
-        // What retention deleted is no damage.
+        // Records that retention has deleted do not count as damaged.
         let damaged = to.0 - from.max(self.log.start()).min(to).0;
         if damaged > 0 {
             tracing::error!(copy = %self.copy, %from, %to, "corrupt records are passed over; narad verify lists them");
@@ -97,52 +97,52 @@ impl Partition {
         self.frontier_moved();
     }
 
-    async fn deliver(self: &Rc<Self>, share: Share) -> Result<Vec<Delivered>, WireFault> {
+    async fn deliver(self: &Rc<Self>, quota: Quota) -> Result<Vec<Delivered>, WireFault> {
         if !self.may_consume() {
             return Ok(Vec::new());
         }
         let now = mono_ms();
-        self.retained();
+        self.apply_log_start();
         let runs = {
             let mut leases = self.leases.borrow_mut();
-            leases.set_bounds(share.max_leases, share.max_acked_ahead);
-            leases.take(now, self.log.hwm(), share.max_records, share.max_deliveries)
+            leases.set_bounds(quota.max_leases, quota.max_acked_ahead);
+            leases.take(now, self.log.hwm(), quota.max_records, quota.max_deliveries)
         };
         self.frontier_moved();
-        let mut reserved = Reserved {
+        let mut reserved = ReservedRuns {
             partition: self,
             runs,
         };
         let mut delivered = Vec::new();
-        let (mut bytes, mut unread) = (0usize, None);
+        let (mut bytes, mut read_fault) = (0usize, None);
         for run in &mut reserved.runs {
-            while run.from < run.to && (bytes < share.max_bytes || delivered.is_empty()) {
+            while run.from < run.to && (bytes < quota.max_bytes || delivered.is_empty()) {
                 let count = usize::try_from(run.to.0 - run.from.0).unwrap_or(usize::MAX);
-                let left = share.max_bytes.saturating_sub(bytes).max(1);
+                let left = quota.max_bytes.saturating_sub(bytes).max(1);
                 match self.read(run.from, count, left).await {
                     Ok(batch) if batch.next <= run.from => break,
-                    Ok(batch) => bytes += self.grant(run, batch, share, &mut delivered),
+                    Ok(batch) => bytes += self.grant(run, batch, quota, &mut delivered),
                     Err(error) => {
-                        self.unread(run.from, &error);
-                        unread = Some(faults::read_failed(self.key(), &error));
+                        self.record_read_failure(run.from, &error);
+                        read_fault = Some(faults::read_failed(self.key(), &error));
                         self.give_back(run, mono_ms().plus_ms(RECONCILE_RETRY_MS));
                     }
                 }
             }
         }
-        match unread {
+        match read_fault {
             Some(fault) if delivered.is_empty() => Err(fault),
-            // What is leased is delivered.
+            // Records that are leased already must be delivered, even after a failed read.
             _ => Ok(delivered),
         }
     }
 
-    /// Leases what was read from the front of a reserved run, and says how many bytes that is.
+    /// Leases the records read from the front of a reserved run, and returns their bytes.
     fn grant(
         &self,
         run: &mut Run,
         batch: ReadBatch,
-        share: Share,
+        quota: Quota,
         delivered: &mut Vec<Delivered>,
     ) -> usize {
         let (now, mut bytes) = (mono_ms(), 0);
@@ -155,8 +155,8 @@ impl Partition {
             run.from = offset.plus(1);
             bytes += record.bytes();
             let mut leases = self.leases.borrow_mut();
-            let Some(grant) = leases.grant(offset, now, share.visibility_ms) else {
-                // Retention took it while it was read.
+            let Some(grant) = leases.grant(offset, now, quota.visibility_ms) else {
+                // Retention deleted the record during the read.
                 continue;
             };
             delivered.push(Delivered {
@@ -175,7 +175,7 @@ impl Partition {
         bytes
     }
 
-    /// Gives back what is left of a reserved run; it is due again from `at` on.
+    /// Gives back the rest of a reserved run, to be due again at `at`.
     fn give_back(&self, run: &mut Run, at: MonoMs) {
         let mut leases = self.leases.borrow_mut();
         for offset in run.from.0..run.to.0 {
@@ -184,27 +184,31 @@ impl Partition {
         run.from = run.to;
     }
 
-    /// Reads for consumers: around what the disk has refused for too long, and what was waited for once is not
-    /// waited for again by those who are given the records behind.
+    /// Reads for consumers, and reads around a spot that has failed for too long. Blocks given up
+    /// that way are not retried by the reads of the following records.
     pub(crate) async fn read(
         &self,
         at: Offset,
         count: usize,
         left: usize,
     ) -> Result<ReadBatch, StorageError> {
-        let lost = self.unread.borrow().is_lost(mono_ms(), at);
+        let lost = self.read_failures.borrow().is_lost(mono_ms(), at);
         if lost {
             return self.log.read_skipping_bad_blocks(at, count, left).await;
         }
         self.log.read_without_retry(at, count, left).await
     }
 
-    /// Tells of a read at `at` that the disk refused.
-    pub(crate) fn unread(&self, at: Offset, error: &StorageError) {
+    /// Records that a read at `at` has failed.
+    pub(crate) fn record_read_failure(&self, at: Offset, error: &StorageError) {
         self.ctx.metrics.failed_reads.inc();
         let cause = error.to_string();
-        // Once a cause, not once a try.
-        if self.unread.borrow_mut().refused(mono_ms(), at, &cause) {
+        // Log each cause once, not each retry.
+        if self
+            .read_failures
+            .borrow_mut()
+            .record(mono_ms(), at, &cause)
+        {
             tracing::error!(copy = %self.copy, %error, "records cannot be read; the others are delivered, these are tried every second for a minute and then passed over");
         }
     }
@@ -214,7 +218,7 @@ impl Partition {
         let now = mono_ms();
         let mut table = self.leases.borrow_mut();
         for lease in leases {
-            // Ended meanwhile: then it is due anyway.
+            // A lease that has ended meanwhile is due again anyway.
             let _ = table.undeliver(lease.offset, lease.nonce, now);
         }
     }
@@ -230,7 +234,7 @@ impl Partition {
         let result = match settle {
             Settle::Ack => leases
                 .ack(offset, nonce, now)
-                .inspect(|()| self.wakes.flow.acked.update(|sum| sum + 1)),
+                .inspect(|()| self.signals.flow.acked.update(|sum| sum + 1)),
             Settle::Nack { delay_ms } => leases.nack(offset, nonce, now, delay_ms),
             Settle::Extend { visibility_ms } => leases.extend(offset, nonce, now, visibility_ms),
             Settle::Undeliver => leases.undeliver(offset, nonce, now),
@@ -240,28 +244,31 @@ impl Partition {
 }
 
 impl Shard {
-    /// Leases records of this shard's open partitions and answers; parks while there are none.
+    /// Leases records of this shard's open partitions and answers. Parks for up to `wait_ms` while
+    /// there are none.
     pub(crate) async fn consume(
         self: &Rc<Self>,
-        wanted: Wanted,
+        request: LeaseRequest,
         wait_ms: u64,
         mut answer: Answer<Result<Vec<Delivered>, WireFault>>,
     ) {
         let until = mono_ms().plus_ms(wait_ms);
-        let arrivals = self.arrivals(wanted.topic);
+        let arrivals = self.arrivals(request.topic);
         loop {
             let arrived = arrivals.notified();
-            let got = self.collect(wanted).await;
+            let got = self.collect(request).await;
             let now = mono_ms();
             if answer.is_closed() || now >= until || !matches!(&got, Ok(none) if none.is_empty()) {
-                self.hand_over(wanted.topic, answer, got);
+                self.send_answer(request.topic, answer, got);
                 return;
             }
-            let pause = self.next_look(wanted.topic, now).min(until.since(now));
+            let pause = self
+                .park_timeout_ms(request.topic, now)
+                .min(until.since(now));
             futures::select_biased! {
                 () = Box::pin(answer.closed()).fuse() => return,
                 () = Box::pin(arrived).fuse() => {
-                    if wanted.local_only {
+                    if request.local_only {
                         glommio::executor().yield_now().await;
                     }
                 }
@@ -270,8 +277,9 @@ impl Shard {
         }
     }
 
-    /// When a parked consumer looks again though nobody woke it, in ms from now.
-    fn next_look(&self, topic: TopicId, now: MonoMs) -> u64 {
+    /// How long a parked consumer sleeps unless it is woken: until the next record is due, within
+    /// bounds.
+    fn park_timeout_ms(&self, topic: TopicId, now: MonoMs) -> u64 {
         self.open_of_topic(topic)
             .iter()
             .filter_map(|partition| partition.leases.borrow().next_due())
@@ -281,48 +289,48 @@ impl Shard {
             .clamp(PARK_MIN_MS, PARK_SLICE_MS)
     }
 
-    async fn collect(self: &Rc<Self>, wanted: Wanted) -> Result<Vec<Delivered>, WireFault> {
+    async fn collect(self: &Rc<Self>, request: LeaseRequest) -> Result<Vec<Delivered>, WireFault> {
         let state = self.ctx.state();
-        let Some(topic) = state.topics.get(&wanted.topic) else {
-            return Err(faults::topic_id_gone(wanted.topic));
+        let Some(topic) = state.topics.get(&request.topic) else {
+            return Err(faults::topic_id_gone(request.topic));
         };
         let settings: &TopicSettings = &topic.settings;
-        let mut partitions = self.open_of_topic(wanted.topic);
+        let mut partitions = self.open_of_topic(request.topic);
         partitions.retain(|open| {
-            wanted
+            request
                 .partition
                 .is_none_or(|only| only == open.key().partition)
         });
         if partitions.is_empty() {
             return Ok(Vec::new());
         }
-        let first = self.next_turn() % partitions.len();
+        let first = self.next_rotation() % partitions.len();
         partitions.rotate_left(first);
         let mut delivered: Vec<Delivered> = Vec::new();
         let mut bytes = 0usize;
         for partition in partitions {
-            if delivered.len() >= wanted.max_records || bytes >= wanted.max_bytes {
+            if delivered.len() >= request.max_records || bytes >= request.max_bytes {
                 break;
             }
-            let _turn = partition.delivery.lock().await;
+            let _guard = partition.delivery.lock().await;
             if settings.max_deliveries.is_some() {
                 self.dead_letters(&partition).await;
             }
-            let share = Share {
-                max_records: wanted.max_records - delivered.len(),
-                max_bytes: wanted.max_bytes - bytes,
-                visibility_ms: wanted.visibility_ms.unwrap_or(settings.visibility_ms),
+            let quota = Quota {
+                max_records: request.max_records - delivered.len(),
+                max_bytes: request.max_bytes - bytes,
+                visibility_ms: request.visibility_ms.unwrap_or(settings.visibility_ms),
                 max_deliveries: settings.max_deliveries,
                 max_leases: settings.max_leases,
                 max_acked_ahead: settings.max_acked_ahead,
             };
-            match partition.deliver(share).await {
+            match partition.deliver(quota).await {
                 Ok(got) => {
                     bytes += got.iter().map(|one| one.record.bytes()).sum::<usize>();
                     delivered.extend(got);
                 }
                 Err(fault) => {
-                    // The other partitions' records are not held back by one that cannot be read.
+                    // An unreadable partition does not hold back the records of the others.
                     tracing::debug!(copy = %partition.copy, %fault, "a partition cannot be read");
                 }
             }
@@ -330,8 +338,8 @@ impl Shard {
         Ok(delivered)
     }
 
-    /// Answers; what nobody takes any more is due again at once.
-    fn hand_over(
+    /// Sends the answer. If the caller is gone, its records are due again at once.
+    fn send_answer(
         &self,
         topic: TopicId,
         answer: Answer<Result<Vec<Delivered>, WireFault>>,
@@ -366,7 +374,7 @@ impl Shard {
         self.arrivals(topic).notify_waiters();
     }
 
-    /// Acks, gives back or extends; one result a lease.
+    /// Acks, nacks or extends leases, and returns one result for each.
     pub(crate) fn settle_leases(
         self: &Rc<Self>,
         topic: TopicId,
@@ -375,8 +383,8 @@ impl Shard {
     ) -> Vec<Result<(), WireFault>> {
         let now = mono_ms();
         let mut results = Vec::with_capacity(leases.len());
-        // Leases of one partition mostly stand together: it is looked up once for all of them. Nothing is
-        // awaited in between, so it stays what it was.
+        // Leases of one partition are usually adjacent, so one lookup serves them all. Nothing is
+        // awaited in between, so the lookup stays valid.
         for group in leases.chunk_by(|one, next| one.partition == next.partition) {
             let key = PartitionKey {
                 topic,
@@ -403,7 +411,7 @@ impl Shard {
             Settle::Ack => {
                 let acked = results.iter().filter(|result| result.is_ok()).count();
                 self.ctx.metrics.acked_records.inc_by(acked as u64);
-                // Room for further leases may be what a parked consumer waits for.
+                // A parked consumer may be waiting for the lease table to drop below its bounds.
                 self.arrivals(topic).notify_waiters();
             }
             Settle::Nack { .. } => self.arrivals(topic).notify_waiters(),

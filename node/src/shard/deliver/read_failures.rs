@@ -1,42 +1,43 @@
-//! How long the disk has refused to read something of a partition, place by place.
+//! Tracks how long reads of a partition have been failing, by offset.
 //!
-//! What this file keeps true: a refusal that may pass is waited for; one that lasts, try after try at the same
-//! offset, is taken for a loss, so that it does not hold the partition up for ever. What is refused elsewhere has
-//! its own time.
+//! Invariants: a failure is first treated as transient; one that persists at the same offset is
+//! treated as a loss, so that it does not block the partition for ever; each offset has its own
+//! timer.
 
-use crate::shard::limits::{READ_LULL_MS, READ_PATIENCE_MS, UNREAD_PLACES_MAX};
+use crate::shard::limits::{READ_FAILURE_OFFSETS_MAX, READ_FAILURE_RESET_MS, READ_GIVE_UP_MS};
 use narad_core::ids::{MonoMs, Offset};
 use std::collections::BTreeMap;
 
-/// See the file's description.
+/// The streaks of failed reads of one partition, and the latest cause.
 #[derive(Default)]
-pub(crate) struct Unread {
+pub(crate) struct ReadFailures {
     cause: String,
-    places: BTreeMap<Offset, Refused>,
+    streaks: BTreeMap<Offset, Streak>,
 }
 
-struct Refused {
+struct Streak {
     first: MonoMs,
     last: MonoMs,
 }
 
-impl Refused {
-    fn lasts(&self, now: MonoMs) -> bool {
-        now.since(self.last) <= READ_LULL_MS
+impl Streak {
+    fn is_ongoing(&self, now: MonoMs) -> bool {
+        now.since(self.last) <= READ_FAILURE_RESET_MS
     }
 }
 
-impl Unread {
-    /// Another refusal, of a read that begins at `at`; whether its cause is not the one of the latest.
-    pub(crate) fn refused(&mut self, now: MonoMs, at: Offset, cause: &str) -> bool {
-        self.places.retain(|_, place| place.lasts(now));
-        // Beyond the bound places wait until others have passed or are lost.
-        if self.places.len() < UNREAD_PLACES_MAX || self.places.contains_key(&at) {
-            let new = || Refused {
+impl ReadFailures {
+    /// Records a failed read that began at `at`. Returns whether its cause differs from the
+    /// previous one.
+    pub(crate) fn record(&mut self, now: MonoMs, at: Offset, cause: &str) -> bool {
+        self.streaks.retain(|_, streak| streak.is_ongoing(now));
+        // Beyond the bound, a new offset is not timed until another streak has ended.
+        if self.streaks.len() < READ_FAILURE_OFFSETS_MAX || self.streaks.contains_key(&at) {
+            let new = || Streak {
                 first: now,
                 last: now,
             };
-            self.places.entry(at).or_insert_with(new).last = now;
+            self.streaks.entry(at).or_insert_with(new).last = now;
         }
         let new = self.cause != cause;
         if new {
@@ -45,18 +46,18 @@ impl Unread {
         new
     }
 
-    /// The latest cause, while reads are being refused.
+    /// The latest cause, while reads are failing.
     pub(crate) fn cause(&self, now: MonoMs) -> Option<String> {
-        self.places
+        self.streaks
             .values()
-            .any(|place| place.lasts(now))
+            .any(|streak| streak.is_ongoing(now))
             .then(|| self.cause.clone())
     }
 
-    /// Whether it has been waited long enough for what a read at `at` is refused.
+    /// Whether reads at `at` have failed for long enough to give the records up.
     pub(crate) fn is_lost(&self, now: MonoMs, at: Offset) -> bool {
-        let place = self.places.get(&at);
-        place.is_some_and(|p| p.lasts(now) && now.since(p.first) >= READ_PATIENCE_MS)
+        let streak = self.streaks.get(&at);
+        streak.is_some_and(|p| p.is_ongoing(now) && now.since(p.first) >= READ_GIVE_UP_MS)
     }
 }
 
@@ -67,37 +68,34 @@ mod tests {
     const AT: Offset = Offset(7);
 
     #[test]
-    fn a_refusal_that_passes_is_waited_for_and_one_that_lasts_is_a_loss() {
-        let mut unread = Unread::default();
+    fn a_transient_failure_is_retried_and_a_lasting_one_is_a_loss() {
+        let mut failures = ReadFailures::default();
         assert!(
-            !unread.is_lost(MonoMs(READ_PATIENCE_MS * 2), AT),
-            "there is none"
+            !failures.is_lost(MonoMs(READ_GIVE_UP_MS * 2), AT),
+            "no read has failed"
         );
-        assert!(unread.refused(MonoMs(1_000), AT, "bad"), "told");
+        assert!(failures.record(MonoMs(1_000), AT, "bad"), "a new cause");
         let mut now = 1_000;
-        while now < READ_PATIENCE_MS {
-            assert!(!unread.is_lost(MonoMs(now), AT));
-            now += READ_LULL_MS;
-            assert!(!unread.refused(MonoMs(now), AT, "bad"), "told once");
+        while now < READ_GIVE_UP_MS {
+            assert!(!failures.is_lost(MonoMs(now), AT));
+            now += READ_FAILURE_RESET_MS;
+            assert!(!failures.record(MonoMs(now), AT, "bad"), "the same cause");
         }
-        assert!(unread.is_lost(MonoMs(now + 1_000), AT));
-        // What is refused elsewhere for the first time is waited for like any other.
-        unread.refused(MonoMs(now + 1_000), Offset(8), "bad");
-        assert!(!unread.is_lost(MonoMs(now + 1_000), Offset(8)));
-        assert!(unread.is_lost(MonoMs(now + 1_000), AT));
-        // It has passed; the next one begins anew.
-        now += READ_LULL_MS + 1;
-        assert!(!unread.is_lost(MonoMs(now), AT));
-        unread.refused(MonoMs(now), AT, "bad");
-        assert!(!unread.is_lost(MonoMs(now), AT));
-        assert!(
-            unread.refused(MonoMs(now), AT, "worse"),
-            "another cause is told"
-        );
-        // A disk that refuses everything is remembered within a bound.
-        for at in 0..10 * UNREAD_PLACES_MAX as u64 {
-            unread.refused(MonoMs(now), Offset(at), "worse");
+        assert!(failures.is_lost(MonoMs(now + 1_000), AT));
+        // A first failure at another offset starts its own timer.
+        failures.record(MonoMs(now + 1_000), Offset(8), "bad");
+        assert!(!failures.is_lost(MonoMs(now + 1_000), Offset(8)));
+        assert!(failures.is_lost(MonoMs(now + 1_000), AT));
+        // The streak has ended, so the next failure starts a new one.
+        now += READ_FAILURE_RESET_MS + 1;
+        assert!(!failures.is_lost(MonoMs(now), AT));
+        failures.record(MonoMs(now), AT, "bad");
+        assert!(!failures.is_lost(MonoMs(now), AT));
+        assert!(failures.record(MonoMs(now), AT, "worse"), "another cause");
+        // The map stays bounded when every read fails.
+        for at in 0..10 * READ_FAILURE_OFFSETS_MAX as u64 {
+            failures.record(MonoMs(now), Offset(at), "worse");
         }
-        assert_eq!(unread.places.len(), UNREAD_PLACES_MAX);
+        assert_eq!(failures.streaks.len(), READ_FAILURE_OFFSETS_MAX);
     }
 }

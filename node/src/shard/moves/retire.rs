@@ -1,9 +1,10 @@
-//! Copies that this node does not own any more: what only they hold is saved, then they go.
+//! Retires copies that this node does not own any more: salvages the records that only they hold,
+//! then deletes them.
 //!
-//! What this file keeps true: nothing is destroyed on a local view (a barrier comes first); a copy
-//! is deleted by its identity (R2), after its records above the salvage point are durable in the
-//! ingress WAL (R9) and the new owner has said that it serves, or kept aside when some of those are
-//! damaged; an installed copy whose flip is not known is left to the mover (R3).
+//! Invariants: a barrier precedes every deletion; a copy is deleted by its identity (R2), after its
+//! records above the salvage point are durable in the ingress WAL (R9) and the new owner has
+//! confirmed that it serves; a copy with damage in those records is set aside instead; an installed
+//! copy whose flip is unknown is left to the mover (R3).
 
 use crate::failpoint::steps;
 use crate::faults;
@@ -21,9 +22,9 @@ use narad_wire::error::{WireError, WireFault};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Why a copy stays for now.
+/// Why a copy cannot be retired yet.
 #[derive(Debug, thiserror::Error)]
-enum Stays {
+enum RetireError {
     #[error("{0}")]
     Storage(#[from] narad_storage::StorageError),
     #[error("its records cannot be put into the ingress WAL yet: {0}")]
@@ -43,13 +44,13 @@ enum Stays {
 }
 
 impl Shard {
-    /// Starts whatever is due for the copies on this shard's disk.
+    /// Starts retiring every copy on this shard whose epoch has ended or whose topic is deleted.
     pub(crate) fn retire_copies(self: &Rc<Self>) {
         let copies = self.copies.borrow().clone();
         self.retire_these(copies.into_iter());
     }
 
-    /// The same for the copies of one partition.
+    /// As [`Shard::retire_copies`], for one partition.
     pub(crate) fn retire_copies_of(self: &Rc<Self>, key: PartitionKey) {
         let copy = |epoch| CopyId {
             key,
@@ -80,7 +81,8 @@ impl Shard {
         }
     }
 
-    /// After a restore: copies that the original had reclaimed would hold up every move to this node, and its drain.
+    /// After a restore, sets aside the copies of partitions that have moved away since the backup.
+    /// They would block every move to this node, and its drain.
     pub(crate) async fn set_moved_aside(&self) {
         let state = self.ctx.state();
         let copies: Vec<CopyId> = self.copies.borrow().keys().copied().collect();
@@ -100,14 +102,14 @@ impl Shard {
         }
     }
 
-    /// The mover may have rolled an install back.
+    /// Forgets a copy whose directory is gone, as after the mover has rolled an install back.
     fn forget_moved_away(&self, copy: CopyId) {
         if !layout::partition_dir(&self.root, copy).exists() {
             self.copies.borrow_mut().remove(&copy);
         }
     }
 
-    /// Ended epochs of this node that have no copy here any more (or never had one) are reported.
+    /// Reports to Raft this node's ended epochs that have no copy here, or never had one.
     pub(crate) fn report_reclaimed(self: &Rc<Self>, key: PartitionKey, assignment: &Assignment) {
         let here = |epoch| self.copies.borrow().contains_key(&CopyId { key, epoch });
         for epoch in unreported(&self.ctx.id, assignment, here) {
@@ -121,11 +123,11 @@ impl Shard {
         }
     }
 
-    async fn report_gone(self: &Rc<Self>, copy: CopyId) -> Result<(), Stays> {
+    async fn report_gone(self: &Rc<Self>, copy: CopyId) -> Result<(), RetireError> {
         let slot = self.slot(copy.key);
         {
-            let _gate = slot.gate.lock().await;
-            self.close_gated(&slot, copy).await;
+            let _guard = slot.mutex.lock().await;
+            self.close_locked(&slot, copy).await;
         }
         if layout::partition_dir(&self.root, copy).exists() {
             self.copies.borrow_mut().entry(copy).or_insert(None);
@@ -134,15 +136,15 @@ impl Shard {
         self.ctx.barrier().await?;
         match standing(&self.ctx.id, &self.ctx.state(), copy, None) {
             Standing::Ended(_) => self.mark_reclaimed(copy).await,
-            other => Err(Stays::Changed(other)),
+            other => Err(RetireError::Changed(other)),
         }
     }
 
-    async fn mark_reclaimed(&self, copy: CopyId) -> Result<(), Stays> {
+    async fn mark_reclaimed(&self, copy: CopyId) -> Result<(), RetireError> {
         if steps::source_fails("source_report", copy.key).await {
-            return Err(Stays::Failpoint);
+            return Err(RetireError::Failpoint);
         }
-        Self::gather_reports().await;
+        Self::await_report_tick().await;
         let (_, reply) = self
             .ctx
             .propose(Command::MarkReclaimed {
@@ -168,10 +170,10 @@ impl Shard {
         }
     }
 
-    async fn try_retire(self: &Rc<Self>, copy: CopyId) -> Result<(), Stays> {
+    async fn try_retire(self: &Rc<Self>, copy: CopyId) -> Result<(), RetireError> {
         let slot = self.slot(copy.key);
-        let _gate = slot.gate.lock().await;
-        self.close_gated(&slot, copy).await;
+        let _guard = slot.mutex.lock().await;
+        self.close_locked(&slot, copy).await;
         let install = self.copies.borrow().get(&copy).copied().flatten();
         let mut done = Retiring {
             salvaged: self.salvaged.borrow().get(&copy).copied(),
@@ -183,10 +185,10 @@ impl Shard {
             let now = standing(&self.ctx.id, &state, copy, install);
             let step = retire(&now, done);
             if steps::retiring_fails(copy.key, &step).await {
-                return Err(Stays::Failpoint);
+                return Err(RetireError::Failpoint);
             }
             match step {
-                RetireStep::Stay => return Err(Stays::Changed(now)),
+                RetireStep::Stay => return Err(RetireError::Changed(now)),
                 RetireStep::Salvage { end } => {
                     self.salvage(copy, end).await?;
                     self.salvaged.borrow_mut().insert(copy, end);
@@ -196,7 +198,7 @@ impl Shard {
                     };
                 }
                 RetireStep::Confirm => {
-                    Self::gather_reports().await;
+                    Self::await_report_tick().await;
                     self.ctx.barrier().await?;
                     done.confirmed = true;
                 }
@@ -221,11 +223,11 @@ impl Shard {
         }
     }
 
-    async fn delete(&self, copy: CopyId) -> Result<(), Stays> {
+    async fn delete(&self, copy: CopyId) -> Result<(), RetireError> {
         match layout::delete_copy(&self.root, copy).await {
             Ok(()) => {}
-            // Renamed away by an attempt that was cut short (the next start removes the rest), or
-            // rolled back by the mover: either way this copy is not here any more.
+            // An interrupted attempt renamed the copy away (the next start removes the rest), or
+            // the mover rolled it back.
             Err(narad_storage::StorageError::NoSuchCopy { .. }) => {
                 tracing::info!(%copy, "the copy to delete is gone already");
             }
@@ -235,12 +237,12 @@ impl Shard {
         Ok(())
     }
 
-    async fn set_aside(&self, copy: CopyId) -> Result<(), Stays> {
+    async fn set_aside(&self, copy: CopyId) -> Result<(), RetireError> {
         match layout::set_copy_aside(&self.root, copy).await {
             Ok(path) => {
                 tracing::error!(%copy, kept = %path.display(), "records that only this copy held are damaged; it is kept, narad verify tells what is damaged");
             }
-            // By an attempt that was cut short.
+            // An interrupted attempt has set it aside already.
             Err(narad_storage::StorageError::NoSuchCopy { .. }) => {}
             Err(error) => return Err(error.into()),
         }
@@ -255,10 +257,10 @@ impl Shard {
         self.damaged.borrow_mut().remove(&copy);
     }
 
-    /// Puts everything from where its epoch ended on into the ingress WAL, durably. When this is cut short (a full
-    /// WAL) the next attempt goes on where it stopped; only after a restart of the node may records
-    /// get there twice. None is left out.
-    async fn salvage(&self, copy: CopyId, end: EpochEnd) -> Result<(), Stays> {
+    /// Puts the copy's unacked records above the salvage point into the ingress WAL, durably and
+    /// without gaps. After an interruption, such as a full WAL, the next attempt resumes where this
+    /// one stopped. Only a restart of the node can put records there twice.
+    async fn salvage(&self, copy: CopyId, end: EpochEnd) -> Result<(), RetireError> {
         if self.handed_over.borrow().get(&copy) == Some(&end) {
             return Ok(());
         }
@@ -288,7 +290,7 @@ impl Shard {
         log: &Log,
         end: EpochEnd,
         from: Offset,
-    ) -> Result<(u64, u64), Stays> {
+    ) -> Result<(u64, u64), RetireError> {
         let copy = log.copy();
         let reached = self.salvage_at.borrow().get(&copy).copied();
         let reached = reached.filter(|(under, _)| *under == end).map(|(_, at)| at);
@@ -316,7 +318,7 @@ impl Shard {
                 self.put_into_wal(entries).await?;
             }
             if batch.next <= at {
-                return Err(Stays::Fault(faults::internal(
+                return Err(RetireError::Fault(faults::internal(
                     "salvage makes no progress",
                     format!("at {at} of {copy}"),
                 )));
@@ -327,10 +329,10 @@ impl Shard {
         Ok((saved, skipped))
     }
 
-    async fn owner_serves(&self, state: &MetaState, copy: CopyId) -> Result<(), Stays> {
+    async fn owner_serves(&self, state: &MetaState, copy: CopyId) -> Result<(), RetireError> {
         let assignment = state
             .assignment(copy.key)
-            .ok_or(Stays::Changed(Standing::TopicGone))?;
+            .ok_or(RetireError::Changed(Standing::TopicGone))?;
         let current = CopyId {
             key: copy.key,
             epoch: assignment.epoch,
@@ -339,13 +341,13 @@ impl Shard {
             let open = self.known_slot(copy.key).and_then(|slot| slot.open());
             return match open {
                 Some(partition) if partition.copy == current => Ok(()),
-                _ => Err(Stays::NotServed),
+                _ => Err(RetireError::NotServed),
             };
         }
         let member = state
             .members
             .get(&assignment.owner)
-            .ok_or(Stays::NotServed)?;
+            .ok_or(RetireError::NotServed)?;
         let serves = crate::shard::peers::serves(
             &self.pool,
             member,
@@ -356,7 +358,7 @@ impl Shard {
         if serves {
             Ok(())
         } else {
-            Err(Stays::NotServed)
+            Err(RetireError::NotServed)
         }
     }
 }

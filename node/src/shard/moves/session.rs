@@ -1,8 +1,8 @@
-//! The copy session of one partition as its owner serves it: the shell around the owner's machine.
+//! Serves the copy session of one partition: the shell around the source state machine.
 //!
-//! What this file keeps true: each effect of the machine is carried out in order, right after the
-//! input that caused it; ranges are given to the bulk channel below durable lengths only; and the
-//! session's pin on retention lives exactly as long as the session.
+//! Invariants: the machine's effects are carried out in order, right after the input that caused
+//! them; the bulk channel is given only durable lengths; the session's retention pin lives exactly
+//! as long as the session.
 
 use crate::clock::mono_ms;
 use crate::faults;
@@ -19,7 +19,7 @@ use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
 use std::time::Instant;
 
-/// Freeze calls that may wait for one capture: the target repeats its call when it loses an answer.
+/// Freeze calls that may wait for one capture. The target repeats its call when an answer is lost.
 const FREEZE_CALLS_MAX: usize = 16;
 
 /// The open session and the calls that wait for a capture.
@@ -31,7 +31,7 @@ pub(crate) struct Sessions {
 }
 
 impl Sessions {
-    /// Nobody copies this partition.
+    /// Whether no session is open and no freeze call waits.
     pub(crate) fn is_empty(&self) -> bool {
         self.open.is_none() && self.freezes.is_empty()
     }
@@ -48,9 +48,8 @@ struct FreezeCall {
     answer: Answer<Result<CaptureView, WireFault>>,
 }
 
-/// Who waits for the answer of the input that is being stepped.
+/// The call that waits for the answer to the current input.
 enum Caller {
-    /// Nobody.
     None,
     /// A call that is answered with the manifest.
     View(Answer<Result<SessionView, WireFault>>),
@@ -59,7 +58,7 @@ enum Caller {
 }
 
 impl Partition {
-    /// Feeds an input that nobody waits for.
+    /// Feeds the state machine an input that needs no answer.
     pub(crate) fn step(self: &Rc<Self>, input: SourceInput) {
         self.step_for(input, Caller::None);
     }
@@ -117,8 +116,8 @@ impl Partition {
             SourceEffect::StopServing { reason } => {
                 tracing::info!(copy = %self.copy, ?reason, "this node stops serving the partition");
                 self.stopped.replace(Some(reason));
-                self.wakes.due.add(self.key());
-                self.wakes.arrivals.notify_waiters();
+                self.signals.reconcile_queue.add(self.key());
+                self.signals.arrivals.notify_waiters();
             }
         }
     }
@@ -143,9 +142,9 @@ impl Partition {
         tracing::info!(copy = %self.copy, %move_id, "copy session closed");
     }
 
-    /// The log goes away under this node's feet (closed for recovery, or not owned any more): the
-    /// session ends and who waits is told to come again.
-    pub(crate) fn retire(&self) {
+    /// Ends the session because the log is being closed, for recovery or after a change of owner.
+    /// Waiting freeze calls are told to retry.
+    pub(crate) fn abort_session(&self) {
         self.end_steering();
         let (open, calls) = {
             let mut sessions = self.sessions.borrow_mut();
@@ -159,8 +158,8 @@ impl Partition {
         }
     }
 
-    /// Hands the durable lengths to the bulk channel, and opens the session there when it is not:
-    /// the table has room for a bounded number of sessions.
+    /// Publishes the durable lengths to the bulk channel and returns the session's token. Registers
+    /// the session there if necessary, which fails when that bounded table is full.
     fn publish(&self, move_id: MoveId, manifest: &Manifest) -> Result<u64, WireFault> {
         let token = self
             .sessions
@@ -184,9 +183,9 @@ impl Partition {
         Ok(token)
     }
 
-    /// The partition now, without what some member's release does not know.
+    /// The current manifest, without the fields that some member's release does not know.
     fn manifest(&self) -> Manifest {
-        self.tell_acked();
+        self.update_acked_ranges();
         let (mut manifest, state) = (self.log.manifest(), self.ctx.state());
         if !state.all_know(Feature::AckedRanges) {
             manifest.acked.clear();
@@ -211,10 +210,10 @@ impl Partition {
         let partition = self.clone();
         let began = Instant::now();
         glommio::spawn_local(async move {
-            partition.settle().await;
+            partition.settle_appends().await;
             partition.sessions.borrow_mut().settle_us =
                 u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX);
-            partition.follow();
+            partition.follow_metadata();
             partition.step(SourceInput::Settled { handoff_id });
         })
         .detach();
@@ -259,7 +258,7 @@ impl Partition {
         tracing::warn!(copy = %self.copy, handoff = %handoff_id, "the freeze made no progress: asking to cancel its handoff");
         let ctx = self.ctx.clone();
         let key = self.key();
-        let due = self.wakes.due.clone();
+        let reconcile_queue = self.signals.reconcile_queue.clone();
         glommio::spawn_local(async move {
             match ctx
                 .propose(Command::CancelHandoff { key, handoff_id })
@@ -275,7 +274,7 @@ impl Partition {
                     tracing::warn!(%key, %error, "cancel of a handoff is not confirmed yet")
                 }
             }
-            due.add(key);
+            reconcile_queue.add(key);
         })
         .detach();
     }
@@ -314,7 +313,7 @@ impl Partition {
         }
     }
 
-    /// `openCopy`.
+    /// Handles `openCopy`.
     pub(crate) fn open_copy(
         self: &Rc<Self>,
         epoch: Epoch,
@@ -322,8 +321,8 @@ impl Partition {
         target: NodeId,
         answer: Answer<Result<SessionView, WireFault>>,
     ) {
-        self.follow();
-        // A catch-up begins anew.
+        self.follow_metadata();
+        // A new catch-up starts without steering.
         self.end_steering();
         let input = SourceInput::OpenSession {
             epoch,
@@ -333,27 +332,28 @@ impl Partition {
         self.step_for(input, Caller::View(answer));
     }
 
-    /// `refreshCopy`.
+    /// Handles `refreshCopy`.
     pub(crate) fn refresh_copy(
         self: &Rc<Self>,
         move_id: MoveId,
         steer: Option<Steer>,
         answer: Answer<Result<SessionView, WireFault>>,
     ) {
-        self.follow();
+        self.follow_metadata();
         if let Some(steer) = steer {
             self.steer(move_id, steer);
         }
         self.step_for(SourceInput::Refresh { move_id }, Caller::View(answer));
     }
 
-    /// `checkPrefix`: reads and compares; the bytes are immutable below the durable length.
+    /// Handles `checkPrefix`: reads the prefix and compares digests. Bytes below the durable length
+    /// are immutable.
     pub(crate) async fn check_prefix(
         self: &Rc<Self>,
         move_id: MoveId,
         segment: SegmentState,
     ) -> Result<bool, WireFault> {
-        self.follow();
+        self.follow_metadata();
         let session = self.source.borrow().in_session(move_id);
         session.map_err(|refusal| self.refused(&refusal))?;
         let digest = self
@@ -364,13 +364,13 @@ impl Partition {
         Ok(digest == Some(segment.digest))
     }
 
-    /// `recheck`.
+    /// Handles `recheck`: reads a segment from the disk again and reports its damage.
     pub(crate) async fn recheck(
         self: &Rc<Self>,
         move_id: MoveId,
         segment: SegmentId,
     ) -> Result<Rechecked, WireFault> {
-        self.follow();
+        self.follow_metadata();
         let session = self.source.borrow().in_session(move_id);
         session.map_err(|refusal| self.refused(&refusal))?;
         let report = self
@@ -379,7 +379,8 @@ impl Partition {
             .await
             .map_err(|error| faults::read_failed(self.key(), &error))?;
         if report.unreadable {
-            // Both give up the same blocks, or the digests would never match.
+            // Storage and the bulk channel must give up the same blocks, or the digests would never
+            // match.
             const _: () = assert!(
                 narad_storage::limits::PAGE_BYTES
                     == narad_wire::limits::BULK_BLOCK_MAX_BYTES as u64
@@ -400,20 +401,20 @@ impl Partition {
             .metrics
             .decayed_segments
             .inc_by(found.changed.into());
-        if let Some(damage) = found.named(segment) {
+        if let Some(damage) = found.describe_damage(segment) {
             tracing::error!(copy = %self.copy, records = found.records(), damage, "this disk has damaged a segment; it moves as it is");
         }
         Ok(found)
     }
 
-    /// `freeze`.
+    /// Handles `freeze`.
     pub(crate) fn freeze(
         self: &Rc<Self>,
         move_id: MoveId,
         handoff_id: HandoffId,
         answer: Answer<Result<CaptureView, WireFault>>,
     ) {
-        self.follow();
+        self.follow_metadata();
         {
             let mut sessions = self.sessions.borrow_mut();
             if sessions.freezes.len() >= FREEZE_CALLS_MAX {
@@ -428,32 +429,32 @@ impl Partition {
         });
     }
 
-    /// `renewFreeze`.
+    /// Handles `renewFreeze`.
     pub(crate) fn renew_freeze(
         self: &Rc<Self>,
         handoff_id: HandoffId,
         answer: Answer<Result<(), WireFault>>,
     ) {
-        self.follow();
+        self.follow_metadata();
         self.step_for(
             SourceInput::RenewFreeze { handoff_id },
             Caller::Done(answer),
         );
     }
 
-    /// `closeCopy`.
+    /// Handles `closeCopy`.
     pub(crate) fn close_copy(
         self: &Rc<Self>,
         move_id: MoveId,
         answer: Answer<Result<(), WireFault>>,
     ) {
-        self.follow();
+        self.follow_metadata();
         self.step_for(SourceInput::CloseSession { move_id }, Caller::Done(answer));
     }
 
-    /// Time passes.
+    /// Ticks the state machine if one of its deadlines has passed.
     pub(crate) fn tick(self: &Rc<Self>) {
-        self.follow();
+        self.follow_metadata();
         let due = self.source.borrow().next_deadline();
         if due.is_some_and(|due| mono_ms() >= due) {
             self.step(SourceInput::Tick);

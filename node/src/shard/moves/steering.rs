@@ -1,4 +1,5 @@
-//! Steering records away from a partition whose move does not converge, and routing with that in mind.
+//! Steers new records away from a partition whose move does not converge, and routes records around
+//! such partitions.
 
 use crate::clock::mono_ms;
 use crate::faults;
@@ -7,11 +8,11 @@ use crate::shard::partition::Partition;
 use narad_core::ids::{MoveId, PartitionIndex, PartitionKey};
 use narad_core::meta::{MetaState, Topic};
 use narad_core::moves::Steer;
-use narad_core::routing::{Here, Route, Wish, resting};
+use narad_core::routing::{Affinity, Route, RouteContext, stable_partitions};
 use narad_wire::error::WireFault;
 
 impl Partition {
-    /// Steers as the target of this session asks, if a sibling can take the records.
+    /// Applies the steering that the session's target requests, if a sibling can take the records.
     pub(in crate::shard) fn steer(&self, move_id: MoveId, steer: Steer) {
         if self.source.borrow().in_session(move_id).is_err() {
             return;
@@ -20,7 +21,7 @@ impl Partition {
         if state
             .topics
             .get(&key.topic)
-            .is_none_or(|topic| resting(&state, topic).next().is_none())
+            .is_none_or(|topic| stable_partitions(&state, topic).next().is_none())
         {
             return self.end_steering();
         }
@@ -42,13 +43,14 @@ impl Partition {
 
     pub(in crate::shard) fn end_steering(&self) {
         let (state, ended) = (self.ctx.state(), self.key());
-        // Also of moves that ended before they had a session.
+        // Also drop the entries of moves that ended before they had a session.
         self.ctx.steered.table().retain(|key, _| {
             *key != ended && state.assignment(*key).is_some_and(|a| a.target.is_some())
         });
     }
 
-    /// Dispatched records are durable where they are, so they can wait for the flip.
+    /// Refuses dispatched records while the partition is steered. They are durable at their sender,
+    /// so they can wait for the flip.
     pub(in crate::shard) fn check_unsteered(&self) -> Result<(), WireFault> {
         let steered = self
             .source
@@ -62,17 +64,18 @@ impl Partition {
 }
 
 impl Shard {
-    /// Where a record goes, or a batch of `bytes` without keys. Only partitions that are `usable` are appended to.
+    /// Routes one record, or a batch of `bytes` without keys. Only `usable` partitions are appended
+    /// to.
     pub(in crate::shard) fn route_one(
         &self,
         state: &MetaState,
         topic: &Topic,
-        wish: Wish<'_>,
+        affinity: Affinity<'_>,
         bytes: u64,
         usable: impl Fn(PartitionIndex) -> bool,
     ) -> Route {
         let target = |index: PartitionIndex| topic.partitions[index.0 as usize].target.as_ref();
-        let here = Here {
+        let context = RouteContext {
             state,
             topic,
             node: &self.ctx.id,
@@ -82,23 +85,23 @@ impl Shard {
                 usable(index) && target(index).is_none_or(|target| target.handoff.is_none())
             },
         };
-        // Only a moving partition costs the lock.
+        // The lock of the steering table is taken only for a moving partition.
         let steered = |partition| {
             target(partition).and_then(|_| {
                 let key = PartitionKey {
                     topic: topic.id,
                     partition,
                 };
-                match wish {
-                    Wish::Any => self.ctx.steered.for_steerable(key),
-                    Wish::Keyed(_) | Wish::Pinned(_) => self.ctx.steered.now(key),
+                match affinity {
+                    Affinity::Any => self.ctx.steered.for_steerable(key),
+                    Affinity::Keyed(_) | Affinity::Pinned(_) => self.ctx.steered.now(key),
                 }
             })
         };
-        here.route_around(
+        context.route_around(
             steered,
             || self.wal().has_spare_room(bytes),
-            wish,
+            affinity,
             bytes,
             self.sticky.borrow_mut().entry(topic.id).or_default(),
         )

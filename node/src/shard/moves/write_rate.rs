@@ -1,14 +1,13 @@
-//! How fast a partition is written: W of the move, in bytes per second.
+//! Measures a partition's write rate (W of a move) in bytes per second.
 //!
-//! What this file keeps true: the figure covers the last one to two seconds, so that a burst that
-//! is over does not make a move look as if it could not converge.
+//! The rate covers only the last one to two seconds, so that a past burst does not make a move look
+//! unable to converge.
 
 use narad_core::ids::MonoMs;
 
-/// Length of one window, in ms.
 const WINDOW_MS: u64 = 1_000;
 
-/// Bytes appended in the running and in the previous window.
+/// Bytes appended in the current and the previous window.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RateMeter {
     window: u64,
@@ -31,13 +30,11 @@ impl RateMeter {
         self.window = window;
     }
 
-    /// `bytes` were appended at `now`.
     pub(crate) fn add(&mut self, now: MonoMs, bytes: u64) {
         self.roll(now);
         self.current += bytes;
     }
 
-    /// Bytes per second up to `now`.
     pub(crate) fn bytes_per_s(&mut self, now: MonoMs) -> u64 {
         self.roll(now);
         let covered_ms = WINDOW_MS + now.0 % WINDOW_MS;

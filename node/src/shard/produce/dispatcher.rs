@@ -1,9 +1,8 @@
-//! Delivering what the ingress WALs hold to the partitions' owners: the shell around
-//! [`narad_core::dispatch`].
+//! Drains an ingress WAL to the partitions' owners: the shell around [`narad_core::dispatch`].
 //!
-//! What this file keeps true: a record is reported done only after its owner (or the WAL again, for
-//! another partition) has it durably; sends, reads and barriers run in tasks of their own, so one
-//! that hangs delays no other.
+//! Invariants: a record is marked done only after it is durable at its owner, or in the WAL again
+//! under another partition; sends, reads and barriers run in tasks of their own, so one that hangs
+//! delays no other.
 
 use crate::clock::mono_ms;
 use crate::shard::Shard;
@@ -23,22 +22,22 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// One WAL and what is known of its contents.
+/// Runs the dispatch state machine for one WAL.
 pub(crate) struct Dispatcher {
     pub(crate) wal: Wal,
-    /// Held for a checkpoint, which deletes segments, and by a backup that copies them.
-    pub(in crate::shard) deleting: Arc<tokio::sync::Mutex<()>>,
+    /// Locked by a checkpoint, which deletes segments, and by a backup, which copies them.
+    pub(in crate::shard) delete_lock: Arc<tokio::sync::Mutex<()>>,
     inputs: RefCell<VecDeque<DispatchInput>>,
     wake: Notify,
     arrived: Cell<bool>,
     dirty: Cell<bool>,
     window: RefCell<Window>,
     ages: RefCell<Ages>,
-    /// Records that can go to dead owners only, by owner, as the machine said last.
+    /// The state machine's latest count, by owner, of records that only a dead owner can take.
     waiting_for_dead: RefCell<BTreeMap<NodeId, u64>>,
 }
 
-/// Records read from the WAL and not delivered yet, as far as there is room for them.
+/// A bounded cache of records that were read from the WAL and are not dispatched yet.
 #[derive(Default)]
 struct Window {
     records: BTreeMap<WalSeq, Arc<Record>>,
@@ -68,7 +67,8 @@ struct Ages(VecDeque<(WalSeq, MonoMs)>);
 
 impl Ages {
     fn arrived(&mut self, first: WalSeq, at: MonoMs) {
-        // Appends that share a group commit may end out of order; they came at the same time.
+        // Appends that share a group commit may finish out of order. They arrived at about the same
+        // time, so one entry serves them all.
         if self.0.back().is_some_and(|(last, _)| *last >= first) {
             return;
         }
@@ -88,7 +88,7 @@ impl Dispatcher {
     pub(crate) fn new(wal: Wal) -> Rc<Self> {
         Rc::new(Self {
             wal,
-            deleting: Arc::default(),
+            delete_lock: Arc::default(),
             inputs: RefCell::default(),
             wake: Notify::new(),
             arrived: Cell::new(false),
@@ -99,15 +99,15 @@ impl Dispatcher {
         })
     }
 
-    /// Delivers for as long as it is let.
+    /// Dispatches until the task is cancelled.
     pub(crate) async fn run(self: Rc<Self>, shard: Rc<Shard>) {
-        let mut told = shard.ctx.state();
-        let mut machine = Dispatch::new(told.clone());
+        let mut applied = shard.ctx.state();
+        let mut machine = Dispatch::new(applied.clone());
         loop {
             let woken = self.wake.notified();
             let state = shard.ctx.state();
-            if !Arc::ptr_eq(&state, &told) {
-                told = state.clone();
+            if !Arc::ptr_eq(&state, &applied) {
+                applied = state.clone();
                 self.inputs
                     .borrow_mut()
                     .push_front(DispatchInput::Applied(state));
@@ -132,13 +132,14 @@ impl Dispatcher {
         }
     }
 
-    /// Records that can go to dead owners only, by owner.
+    /// Counts, by owner, the records that only a dead owner can take.
     pub(crate) fn waiting_for_dead(&self) -> BTreeMap<NodeId, u64> {
         self.waiting_for_dead.borrow().clone()
     }
 
     fn push(&self, input: DispatchInput) {
-        // As many as there are sends, reads and barriers under way: the machine bounds them.
+        // The queue is bounded by the sends, reads and barriers in flight, which the state machine
+        // limits.
         self.inputs.borrow_mut().push_back(input);
     }
 
@@ -146,20 +147,20 @@ impl Dispatcher {
         self.inputs.borrow_mut().pop_front()
     }
 
-    /// Records have become durable in the WAL, from this sequence on; they came at `at`.
+    /// Reports that records from sequence `first` on, accepted at `at`, are durable in the WAL.
     pub(crate) fn arrived(&self, first: WalSeq, at: MonoMs) {
         self.ages.borrow_mut().arrived(first, at);
-        self.grew();
+        self.notify_appended();
     }
 
-    /// There is more to read in the WAL.
-    pub(crate) fn grew(&self) {
+    /// Reports that the WAL has more records to read.
+    pub(crate) fn notify_appended(&self) {
         self.arrived.set(true);
         self.wake.notify_one();
     }
 
-    /// Something that it may wait for has changed.
-    pub(crate) fn look_again(&self) {
+    /// Makes the dispatcher check the metadata again.
+    pub(crate) fn notify_metadata(&self) {
         self.wake.notify_one();
     }
 
@@ -218,8 +219,8 @@ impl Dispatcher {
         }
     }
 
-    /// How long ago this record was accepted, in ms; `None` when an earlier process did, or so long
-    /// ago that it is forgotten.
+    /// Time since the record was accepted. `None` if an earlier process accepted it, or its entry
+    /// was evicted.
     pub(crate) fn age_ms(&self, seq: WalSeq) -> Option<u64> {
         let at = self.ages.borrow().of(seq)?;
         Some(mono_ms().since(at))
@@ -263,8 +264,8 @@ impl Dispatcher {
         DispatchInput::Read { entries, exhausted }
     }
 
-    /// The records of these sequences, from memory or from the WAL. One that is missing is lost to
-    /// damage, which reading has reported.
+    /// Fetches the records of these sequences from the cache or the WAL. A record missing from the
+    /// result is lost to damage, which the read has reported.
     pub(crate) async fn fetch(
         &self,
         seqs: &[WalSeq],
@@ -301,8 +302,9 @@ impl Dispatcher {
         Ok(found.into_iter().collect())
     }
 
-    /// Puts records of a dead owner's partition into the shard's own WAL, for another partition. An adopted WAL takes
-    /// nothing: it may be of a restored copy, whose next sequences have been used.
+    /// Appends the records of a dead owner's partition to the shard's own WAL, under another
+    /// partition. An adopted WAL is never appended to: it may come from a restored backup, whose
+    /// next sequences have been used already.
     async fn reroute(
         &self,
         shard: &Shard,
@@ -330,7 +332,7 @@ impl Dispatcher {
             return true;
         }
         let count = entries.len();
-        // They are in a WAL already; room is kept for saying so once more.
+        // This append may use the WAL's reserve, because the records are in a WAL already.
         match shard.wal().append_rerouted(entries).await {
             Ok(_) => {
                 tracing::info!(%key, %to, records = count, "records of a dead owner's partition go to another one");
@@ -344,14 +346,14 @@ impl Dispatcher {
         }
     }
 
-    /// Writes the checkpoint when something was delivered.
+    /// Periodically writes the WAL's checkpoint, if records were dispatched since the last one.
     pub(crate) async fn checkpoints(self: Rc<Self>) {
         loop {
             glommio::timer::sleep(Duration::from_millis(WAL_CHECKPOINT_MS)).await;
             if !self.dirty.replace(false) || self.wal.failed().is_some() {
                 continue;
             }
-            let _deleting = self.deleting.lock().await;
+            let _guard = self.delete_lock.lock().await;
             if let Err(error) = self.wal.checkpoint().await {
                 tracing::warn!(%error, "the checkpoint of the ingress WAL is not written; tried again");
                 self.dirty.set(true);

@@ -1,27 +1,26 @@
-//! The short way of a produce: a batch that goes into one open partition of the shard that took it.
+//! The fast path of produce: a whole batch goes into one open partition of the receiving shard.
 //!
-//! What this file keeps true: the batch is queued as one frame before anything is awaited, so it needs
-//! no task of its own: whoever drops the call cuts nothing in half. Whatever is not as simple goes
-//! back untouched.
+//! Invariants: the batch is queued as one frame before anything is awaited, so dropping the call
+//! cannot split it and it needs no task of its own; any other batch is returned unchanged.
 
 use crate::clock::wall_ms;
 use crate::shard::Shard;
 use crate::shard::limits::PUT_BYTES;
-use crate::shard::produce::placement::{Placed, count};
+use crate::shard::produce::placement::{Placed, record_metrics};
 use crate::shard::produce::timestamps;
 use narad_core::ids::{PartitionIndex, PartitionKey};
 use narad_core::meta::Topic;
-use narad_core::routing::{Route, Wish};
+use narad_core::routing::{Affinity, Route};
 use narad_storage::{Batch, Record};
 use std::rc::Rc;
 use std::time::Instant;
 
-/// Appends the batch here if it is as simple as that: where no partition is named, its records have no
-/// keys, or it has one record.
+/// Appends the batch if it qualifies. The caller passes only batches that name a partition, have no
+/// keys, or have one record.
 ///
 /// # Errors
-/// The batch when it does not go this way.
-pub(crate) async fn direct(
+/// The batch's records, when they must take the general path.
+pub(crate) async fn try_append(
     shard: &Rc<Shard>,
     name: &str,
     batch: Batch,
@@ -41,17 +40,17 @@ pub(crate) async fn direct(
                 offset: appended.base.plus(n),
             })
             .collect(),
-        Err(unappended) => match unappended.records {
-            Some(back) => {
+        Err(failure) => match failure.records {
+            Some(to_reroute) => {
                 let rerouted = &shard.ctx.metrics.rerouted_records;
                 rerouted.inc_by(records as u64);
-                return Err(back);
+                return Err(to_reroute);
             }
-            None => vec![Placed::Refused(unappended.fault); records],
+            None => vec![Placed::Refused(failure.fault); records],
         },
     };
     let refused = matches!(placed.first(), Some(Placed::Refused(_)));
-    count(shard, &placed, if refused { 0 } else { bytes }, began);
+    record_metrics(shard, &placed, if refused { 0 } else { bytes }, began);
     Ok(placed)
 }
 
@@ -72,7 +71,7 @@ fn place(
     let ((earliest, latest), now) = (batch.times(), wall_ms());
     if ![earliest, latest]
         .iter()
-        .all(|time| timestamps::fits(*time, &topic.settings, now))
+        .all(|time| timestamps::is_valid(*time, &topic.settings, now))
     {
         return None;
     }
@@ -95,18 +94,18 @@ fn target(
     named: Option<PartitionIndex>,
 ) -> Option<PartitionIndex> {
     let key = batch.get(0)?.key;
-    let wish = match (named, key) {
+    let affinity = match (named, key) {
         (Some(index), _) if index.0 as usize >= topic.partitions.len() => return None,
-        (Some(index), _) => Wish::Pinned(index),
-        (None, None) => Wish::Any,
-        (None, Some(key)) => Wish::Keyed(key),
+        (Some(index), _) => Affinity::Pinned(index),
+        (None, None) => Affinity::Any,
+        (None, Some(key)) => Affinity::Keyed(key),
     };
-    let unkeyed = if wish == Wish::Any {
+    let unkeyed = if affinity == Affinity::Any {
         batch.bytes() as u64
     } else {
         0
     };
-    match shard.route_one(state, topic, wish, unkeyed, |_| true) {
+    match shard.route_one(state, topic, affinity, unkeyed, |_| true) {
         Route::Append(index) => Some(index),
         Route::Wal { .. } | Route::UnknownPartition { .. } => None,
     }

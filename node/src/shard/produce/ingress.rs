@@ -1,9 +1,8 @@
-//! Records on their way into this shard's ingress WAL, and what a node that is leaving does instead.
+//! Appends records to this shard's ingress WAL, or forwards them while this node is leaving.
 //!
-//! What this file keeps true: a record is counted as waiting from before the decision to take it in
-//! until the WAL counts it itself, so that no summary misses it; nothing is taken in for others any
-//! more once the node knows that it is leaving, another node takes it instead; what another node
-//! may have taken is never offered to a second one.
+//! Invariants: a record counts as undispatched from the decision to accept it until the WAL counts
+//! it, so no summary misses it; a node that knows it is leaving accepts no more records into its
+//! WAL; records that one node may have stored are never offered to a second node.
 
 use crate::clock::mono_ms;
 use crate::faults;
@@ -21,13 +20,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Records that are on their way into a WAL.
-struct Entering<'a> {
+/// Counts records as in flight while they are appended to the WAL.
+struct WalAppendGuard<'a> {
     all: &'a Cell<u64>,
     records: u64,
 }
 
-impl<'a> Entering<'a> {
+impl<'a> WalAppendGuard<'a> {
     fn begin(all: &'a Cell<u64>, records: usize) -> Self {
         let records = records as u64;
         all.set(all.get() + records);
@@ -35,29 +34,29 @@ impl<'a> Entering<'a> {
     }
 }
 
-impl Drop for Entering<'_> {
+impl Drop for WalAppendGuard<'_> {
     fn drop(&mut self) {
         self.all.set(self.all.get() - self.records);
     }
 }
 
 impl Shard {
-    /// Whether this node is done with records. Whoever asks before [`Shard::put_into_wal`] awaits nothing
-    /// between the two.
+    /// Whether this node has stopped accepting records. Callers must not await between this check
+    /// and [`Shard::put_into_wal`].
     pub(crate) fn is_leaving(&self) -> bool {
         self.ctx.state().is_leaving(&self.ctx.id)
     }
 
     /// Puts records into this shard's WAL, durably.
     pub(crate) async fn put_into_wal(&self, entries: Vec<WalEntry>) -> Result<WalSeq, AppendError> {
-        let _entering = Entering::begin(&self.entering, entries.len());
+        let _in_flight = WalAppendGuard::begin(&self.wal_in_flight, entries.len());
         let at = mono_ms();
         let first = self.wal().append(entries).await?;
         self.dispatchers.arrived(first, at);
         Ok(first)
     }
 
-    /// What this shard holds, under the metadata of this moment.
+    /// This shard's totals under the currently applied metadata.
     pub(crate) fn summary(&self) -> ShardSummary {
         let state = self.ctx.state();
         let held = self
@@ -73,26 +72,27 @@ impl Shard {
         ShardSummary {
             applied: state.applied,
             started: self.has_started(),
-            producing: !self.rooms.produced.is_empty(),
+            producing: !self.budgets.produced.is_empty(),
             failures: self.failures(),
             lags: self
                 .open_partitions()
                 .iter()
                 .flat_map(|open| open.lags())
                 .collect(),
-            undispatched: self.dispatchers.pending_records() + self.entering.get(),
+            undispatched: self.dispatchers.pending_records() + self.wal_in_flight.get(),
             waiting_for: self.dispatchers.waiting_for_dead(),
             held_copies: u32::try_from(held).unwrap_or(u32::MAX),
             partition_bytes: self
                 .open_partitions()
                 .iter()
-                .inspect(|open| open.tell_commits())
+                .inspect(|open| open.report_commits())
                 .map(|open| (open.key(), open.log.stats().bytes))
                 .collect(),
         }
     }
 
-    /// Lets another node take records, which `hops` nodes have passed on already: one outcome a record.
+    /// Forwards records to another node and returns one outcome for each. `hops` nodes have
+    /// forwarded them already.
     pub(crate) async fn forward(
         self: &Rc<Self>,
         topic: &str,
@@ -102,7 +102,7 @@ impl Shard {
     ) -> Vec<Placed> {
         let nodes = self.receivers();
         if hops >= FORWARD_HOPS_MAX {
-            // Nodes that all leave, each with an older view of the others, would go round.
+            // Leaving nodes with stale views of each other would otherwise forward in a loop.
             return refused(
                 &faults::leaving(nodes.first().map(|node| &**node)),
                 records.len(),
@@ -134,7 +134,7 @@ impl Shard {
                     );
                     return refused(&fault, records.len());
                 }
-                Err(error) if untaken(&error) => {
+                Err(error) if stored_nothing(&error) => {
                     tracing::debug!(node = %member.id, %error, "another node takes the records");
                     node = Some(member.clone());
                 }
@@ -149,7 +149,7 @@ impl Shard {
         refused(&fault, records.len())
     }
 
-    /// Other nodes that take records, each time from another one on.
+    /// Other nodes that accept records, in rotating order.
     fn receivers(&self) -> Vec<Arc<Member>> {
         let state = self.ctx.state();
         let mut nodes: Vec<Arc<Member>> = state
@@ -159,7 +159,7 @@ impl Shard {
             .cloned()
             .collect();
         if !nodes.is_empty() {
-            let first = self.next_turn() % nodes.len();
+            let first = self.next_rotation() % nodes.len();
             nodes.rotate_left(first);
         }
         nodes.truncate(FORWARDS_MAX);
@@ -171,8 +171,8 @@ fn refused(fault: &WireFault, records: usize) -> Vec<Placed> {
     vec![Placed::Refused(Box::new(fault.clone())); records]
 }
 
-/// Whether the node has taken nothing for sure.
-fn untaken(error: &WireError) -> bool {
+/// Whether the error proves that the other node stored none of the records.
+fn stored_nothing(error: &WireError) -> bool {
     match error {
         WireError::Connect { .. } => true,
         WireError::Fault(fault) => matches!(

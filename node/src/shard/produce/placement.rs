@@ -1,15 +1,15 @@
-//! Where produced records go: their partition here when it is open, another open partition of the
-//! topic here when it is not, and this shard's ingress WAL otherwise.
+//! Places produced records: in their partition if it is open on this node, else in another open
+//! partition of the topic or in this shard's ingress WAL.
 //!
-//! What this file keeps true: a call ends after durable group commits, never waits for a move and
-//! never fails because of one; a record that was refused before anything was written, or written to
-//! a partition that changed hands before the ack, goes on to the next place; one whose write failed
-//! with an unknown outcome is reported as such. The caller runs this in a task of its own.
+//! Invariants: a call ends only after its group commits are durable, and neither waits nor fails
+//! because of a move; a record is rerouted if it was refused before any write, or if its partition
+//! changed owner before the ack; a write with an unknown outcome is reported as unknown. The caller
+//! runs [`produce`] in a task of its own.
 
 use crate::clock::wall_ms;
 use crate::faults;
 use crate::lookup::lookup_for;
-use crate::messages::{ShardRequest, Unappended};
+use crate::messages::{AppendFailure, ShardRequest};
 use crate::metrics::{ProduceLabel, ProduceOutcome};
 use crate::shard::Shard;
 use crate::shard::limits::{PUT_BYTES, REROUTES_MAX};
@@ -17,7 +17,7 @@ use crate::shard::produce::timestamps;
 use futures::future::join_all;
 use narad_core::ids::{Offset, PartitionIndex, PartitionKey, TopicId, WallMs};
 use narad_core::meta::Topic;
-use narad_core::routing::{Route, Wish};
+use narad_core::routing::{Affinity, Route};
 use narad_storage::{Record, WalEntry};
 use narad_wire::error::WireFault;
 use narad_wire::limits::BATCH_MAX_RECORDS;
@@ -25,41 +25,41 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Instant;
 
-/// What became of one record.
+/// The outcome of producing one record.
 #[derive(Clone, Debug)]
 pub(crate) enum Placed {
-    /// Appended here.
+    /// Appended to a partition.
     Committed {
-        /// To this partition.
         partition: PartitionIndex,
-        /// At this offset.
         offset: Offset,
     },
     /// Durable in the ingress WAL; delivered to its partition's owner later.
     Accepted,
-    /// Not taken. Boxed: most batches have no refusal, and an outcome for each record.
+    /// Not stored, or not known to be. Boxed to keep outcomes small: every record has one, and
+    /// refusals are rare.
     Refused(Box<WireFault>),
 }
 
-/// A record with its place in the call.
+/// A record with its index in the call.
 type Item = (usize, Record);
 
-/// Where the records of one call may go.
+/// The parts of a call that limit where its records may go.
 #[derive(Clone, Copy)]
-struct To {
+struct RouteOptions {
     /// The partition that the client named.
     named: Option<PartitionIndex>,
-    /// Nodes that have passed them on already.
+    /// The number of nodes that have forwarded the records.
     hops: u8,
 }
 
-/// Records of one call that go into one partition here.
-struct Direct {
+/// Records of one call that go into one partition of this node.
+struct LocalGroup {
     partition: PartitionIndex,
     items: Vec<Item>,
 }
 
-/// Places every record of a call, which `hops` other nodes have passed on, and says where.
+/// Stores the records of a call, which `hops` other nodes have forwarded, and returns one outcome
+/// for each.
 pub(crate) async fn produce(
     shard: &Rc<Shard>,
     name: &str,
@@ -81,9 +81,9 @@ pub(crate) async fn produce(
     let mut placed: Vec<Option<Placed>> = vec![None; records.len()];
     let sizes: Vec<usize> = records.iter().map(Record::bytes).collect();
     let items = check(&topic, records, &mut placed);
-    settle(
+    record_outcomes(
         &mut placed,
-        place(shard, &topic, items, To { named, hops }).await,
+        place(shard, &topic, items, RouteOptions { named, hops }).await,
     );
     let placed: Vec<Placed> = placed
         .into_iter()
@@ -96,12 +96,12 @@ pub(crate) async fn produce(
     let taken = placed.iter().zip(sizes);
     let taken = taken.filter(|(one, _)| !matches!(one, Placed::Refused(_)));
     let bytes = taken.map(|(_, bytes)| bytes).sum();
-    count(shard, &placed, bytes, began);
+    record_metrics(shard, &placed, bytes, began);
     Ok(placed)
 }
 
-/// Refuses records over the topic's limit or of a time that cannot be meant, and gives a time to those
-/// without one.
+/// Refuses records that exceed the topic's size limit or have an implausible time, and sets the
+/// time of records without one.
 fn check(topic: &Topic, records: Vec<Record>, placed: &mut [Option<Placed>]) -> Vec<Item> {
     let limit = topic.settings.max_record_bytes as usize;
     let now = wall_ms();
@@ -119,7 +119,7 @@ fn check(topic: &Topic, records: Vec<Record>, placed: &mut [Option<Placed>]) -> 
         if record.time == WallMs(0) {
             record.time = now;
         }
-        if !timestamps::fits(record.time, &topic.settings, now) {
+        if !timestamps::is_valid(record.time, &topic.settings, now) {
             let fault = timestamps::refusal(record.time, &topic.settings, now);
             placed[index] = Some(Placed::Refused(fault.into()));
             continue;
@@ -129,28 +129,33 @@ fn check(topic: &Topic, records: Vec<Record>, placed: &mut [Option<Placed>]) -> 
     items
 }
 
-/// Appends here what can be appended here, and keeps the rest in the WAL.
-async fn place(shard: &Rc<Shard>, topic: &Topic, mut items: Vec<Item>, to: To) -> Outcomes {
+/// Appends to this node's partitions where possible, and puts the remaining records into the WAL.
+async fn place(
+    shard: &Rc<Shard>,
+    topic: &Topic,
+    mut items: Vec<Item>,
+    options: RouteOptions,
+) -> Outcomes {
     let mut outcomes = Vec::new();
     let mut closed: Vec<PartitionIndex> = Vec::new();
     while !items.is_empty() {
         let may_append = closed.len() < REROUTES_MAX;
-        let (direct, kept) = shard.route(topic, items, to.named, &closed, may_append);
-        let direct = join_all(
-            direct
+        let (local, for_wal) = shard.route(topic, items, options.named, &closed, may_append);
+        let local = join_all(
+            local
                 .into_iter()
                 .map(|group| append(shard, topic.id, group)),
         );
-        let (direct, kept) = futures::join!(direct, keep(shard, topic, to, kept));
-        outcomes.extend(kept);
+        let (local, for_wal) = futures::join!(local, accept(shard, topic, options, for_wal));
+        outcomes.extend(for_wal);
         items = Vec::new();
-        for (partition, done, back) in direct {
+        for (partition, done, to_reroute) in local {
             outcomes.extend(done);
-            if !back.is_empty() {
-                let count = back.len() as u64;
+            if !to_reroute.is_empty() {
+                let count = to_reroute.len() as u64;
                 shard.ctx.metrics.rerouted_records.inc_by(count);
                 closed.push(partition);
-                items.extend(back);
+                items.extend(to_reroute);
             }
         }
     }
@@ -159,14 +164,14 @@ async fn place(shard: &Rc<Shard>, topic: &Topic, mut items: Vec<Item>, to: To) -
 
 type Outcomes = Vec<(usize, Placed)>;
 
-fn settle(placed: &mut [Option<Placed>], outcomes: Outcomes) {
+fn record_outcomes(placed: &mut [Option<Placed>], outcomes: Outcomes) {
     for (index, outcome) in outcomes {
         placed[index] = Some(outcome);
     }
 }
 
-/// Counts the outcomes of a call, in which `bytes` were taken.
-pub(crate) fn count(shard: &Shard, placed: &[Placed], bytes: usize, began: Instant) {
+/// Adds a call's outcomes, its stored `bytes` and its latency to the metrics.
+pub(crate) fn record_metrics(shard: &Shard, placed: &[Placed], bytes: usize, began: Instant) {
     let metrics = &shard.ctx.metrics;
     for (outcome, n) in [
         (
@@ -205,19 +210,19 @@ pub(crate) fn count(shard: &Shard, placed: &[Placed], bytes: usize, began: Insta
     shard.ctx.pace.foreground.record(us);
 }
 
-/// Appends a group to its partition here, part by part in order. What may go elsewhere comes back:
-/// after the first part that does, so does all the rest.
+/// Appends a group to its partition, part by part in order. Also returns the records to reroute:
+/// the first part that can be rerouted and all parts after it.
 async fn append(
     shard: &Rc<Shard>,
     topic: TopicId,
-    group: Direct,
+    group: LocalGroup,
 ) -> (PartitionIndex, Outcomes, Vec<Item>) {
     let partition = group.partition;
     let key = PartitionKey { topic, partition };
-    let (mut outcomes, mut back) = (Vec::new(), Vec::new());
+    let (mut outcomes, mut to_reroute) = (Vec::new(), Vec::new());
     for part in split(group.items, |(_, record)| record.bytes()) {
-        if !back.is_empty() {
-            back.extend(part);
+        if !to_reroute.is_empty() {
+            to_reroute.extend(part);
             continue;
         }
         let (indexes, records): (Vec<usize>, Vec<Record>) = part.into_iter().unzip();
@@ -226,30 +231,30 @@ async fn append(
                 let offset = base.plus(n);
                 (index, Placed::Committed { partition, offset })
             })),
-            Err(Unappended {
+            Err(AppendFailure {
                 fault,
                 records: None,
             }) => {
                 let refused = |index| (index, Placed::Refused(WireFault::clone(&fault).into()));
                 outcomes.extend(indexes.into_iter().map(refused));
             }
-            Err(Unappended {
+            Err(AppendFailure {
                 fault,
                 records: Some(records),
             }) => {
                 tracing::debug!(%key, %fault, "a batch goes elsewhere");
-                back.extend(indexes.into_iter().zip(records));
+                to_reroute.extend(indexes.into_iter().zip(records));
             }
         }
     }
-    (partition, outcomes, back)
+    (partition, outcomes, to_reroute)
 }
 
 async fn append_to(
     shard: &Rc<Shard>,
     key: PartitionKey,
     records: Vec<Record>,
-) -> Result<Offset, Unappended> {
+) -> Result<Offset, AppendFailure> {
     if shard.is_mine(key) {
         return shard.append_here(key, records).await;
     }
@@ -262,31 +267,36 @@ async fn append_to(
             answer,
         })
         .await
-        .unwrap_or_else(|_| Err(Unappended::gone(faults::shutting_down())))
+        .unwrap_or_else(|_| Err(AppendFailure::terminal(faults::shutting_down())))
 }
 
-/// Puts records into the ingress WAL, or lets another node take them when this one is leaving.
-async fn keep(shard: &Rc<Shard>, topic: &Topic, to: To, kept: Vec<(usize, WalEntry)>) -> Outcomes {
-    let mut outcomes = Vec::with_capacity(kept.len());
-    for part in split(kept, |(_, entry)| entry.record.bytes()) {
+/// Puts records into the ingress WAL, or forwards them to another node if this one is leaving.
+async fn accept(
+    shard: &Rc<Shard>,
+    topic: &Topic,
+    options: RouteOptions,
+    for_wal: Vec<(usize, WalEntry)>,
+) -> Outcomes {
+    let mut outcomes = Vec::with_capacity(for_wal.len());
+    for part in split(for_wal, |(_, entry)| entry.record.bytes()) {
         let (indexes, entries): (Vec<usize>, Vec<WalEntry>) = part.into_iter().unzip();
-        let placed = keep_part(shard, topic, to, entries).await;
+        let placed = accept_part(shard, topic, options, entries).await;
         outcomes.extend(indexes.into_iter().zip(placed));
     }
     outcomes
 }
 
-async fn keep_part(
+async fn accept_part(
     shard: &Rc<Shard>,
     topic: &Topic,
-    to: To,
+    options: RouteOptions,
     entries: Vec<WalEntry>,
 ) -> Vec<Placed> {
     let count = entries.len();
     if shard.is_leaving() {
         let records: Vec<Record> = entries.into_iter().map(|entry| entry.record).collect();
         return shard
-            .forward(topic.name.as_str(), to.named, &records, to.hops)
+            .forward(topic.name.as_str(), options.named, &records, options.hops)
             .await;
     }
     if let Some(reason) = shard.wal().failed() {
@@ -299,8 +309,8 @@ async fn keep_part(
     vec![outcome; count]
 }
 
-/// Splits what goes into one log at [`PUT_BYTES`] of content, in order. A record over that is a part
-/// of its own, which the log refuses.
+/// Splits the records for one log into ordered parts of at most [`PUT_BYTES`] of content. A larger
+/// record forms a part of its own, which the log refuses.
 fn split<T>(items: Vec<T>, bytes: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
     let mut parts = Vec::new();
     let mut part = Vec::new();
@@ -321,19 +331,19 @@ fn split<T>(items: Vec<T>, bytes: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
 }
 
 impl Shard {
-    /// Appends to a partition of this shard; gives the records back when nothing was written.
+    /// Appends to a partition of this shard. The error carries the records if they can be rerouted.
     pub(crate) async fn append_here(
         self: &Rc<Self>,
         key: PartitionKey,
         records: Vec<Record>,
-    ) -> Result<Offset, Unappended> {
+    ) -> Result<Offset, AppendFailure> {
         match self.open_for_use(key).await {
             Ok(partition) => partition.append(records.into(), None).await.map(|a| a.base),
-            Err(fault) => Err(Unappended::untouched(fault, records)),
+            Err(fault) => Err(AppendFailure::reroutable(fault, records)),
         }
     }
 
-    /// Says for each record whether it goes into a partition here or into the WAL. `closed` have
+    /// Divides records between this node's partitions and the WAL. The partitions in `closed` have
     /// refused this call already.
     fn route(
         &self,
@@ -342,13 +352,13 @@ impl Shard {
         named: Option<PartitionIndex>,
         closed: &[PartitionIndex],
         may_append: bool,
-    ) -> (Vec<Direct>, Vec<(usize, WalEntry)>) {
+    ) -> (Vec<LocalGroup>, Vec<(usize, WalEntry)>) {
         let state = self.ctx.state();
-        // The latest view: an assignment may have changed since the call began.
+        // Use the latest metadata: an assignment may have changed since the call began.
         let latest = state.topics.get(&topic.id).cloned();
         let topic = latest.as_deref().unwrap_or(topic);
-        let route = |wish: Wish<'_>, bytes| {
-            self.route_one(&state, topic, wish, bytes, |index| {
+        let route = |affinity: Affinity<'_>, bytes| {
+            self.route_one(&state, topic, affinity, bytes, |index| {
                 may_append && !closed.contains(&index)
             })
         };
@@ -358,17 +368,17 @@ impl Shard {
             .map(|(_, record)| record.bytes())
             .sum();
         let mut any = None;
-        let mut direct: BTreeMap<PartitionIndex, Direct> = BTreeMap::new();
-        let mut kept = Vec::new();
+        let mut local: BTreeMap<PartitionIndex, LocalGroup> = BTreeMap::new();
+        let mut for_wal = Vec::new();
         for (index, record) in items {
             let route = match (named, &record.key) {
-                (Some(partition), _) => route(Wish::Pinned(partition), 0),
-                (None, Some(key)) => route(Wish::Keyed(key), 0),
-                (None, None) => *any.get_or_insert_with(|| route(Wish::Any, unkeyed as u64)),
+                (Some(partition), _) => route(Affinity::Pinned(partition), 0),
+                (None, Some(key)) => route(Affinity::Keyed(key), 0),
+                (None, None) => *any.get_or_insert_with(|| route(Affinity::Any, unkeyed as u64)),
             };
             let (partition, pinned) = match route {
                 Route::Append(partition) => {
-                    let group = direct.entry(partition).or_insert_with(|| Direct {
+                    let group = local.entry(partition).or_insert_with(|| LocalGroup {
                         partition,
                         items: Vec::new(),
                     });
@@ -386,9 +396,9 @@ impl Shard {
                 pinned,
                 record,
             };
-            kept.push((index, entry));
+            for_wal.push((index, entry));
         }
-        (direct.into_values().collect(), kept)
+        (local.into_values().collect(), for_wal)
     }
 }
 
@@ -405,10 +415,10 @@ mod tests {
         let parts = split(numbered.clone(), |_| 408);
         assert!(parts.len() > 1 && parts.iter().all(|part| part.len() * 408 <= PUT_BYTES));
         assert_eq!(parts.concat(), numbered);
-        // Records of no bytes are bounded by their number.
+        // Empty records are bounded by their number.
         let parts = split(vec![0; BATCH_MAX_RECORDS + 1], |n| *n);
         assert_eq!(parts[0].len(), BATCH_MAX_RECORDS);
-        // One that is too large alone does not take others with it.
+        // An oversized record is isolated, so that its refusal affects no other record.
         assert_eq!(split(vec![1, PUT_BYTES + 1, 1], |n| *n).len(), 3);
     }
 }

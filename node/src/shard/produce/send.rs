@@ -1,7 +1,8 @@
-//! One batch on its way from an ingress WAL to a partition's owner, here or elsewhere.
+//! Sends one batch from an ingress WAL to its partition's owner, on this node or another.
 //!
-//! What this file keeps true: only a definite "durable" ends the batch; a refusal, a lost answer and
-//! an unreachable owner all mean "again", which the owner recognises by WAL and sequence.
+//! Invariants: a batch is done only when the owner confirms that it is durable. A refusal, a lost
+//! answer and an unreachable owner all lead to a retry, whose duplicates the owner recognises by
+//! WAL and sequence.
 
 use crate::faults;
 use crate::messages::{Sequenced, ShardRequest};
@@ -9,37 +10,33 @@ use crate::shard::Shard;
 use crate::shard::limits::PEER_APPEND_MS;
 use crate::shard::peers;
 use crate::shard::produce::dispatcher::Dispatcher;
-use narad_core::dispatch::SendEnd;
+use narad_core::dispatch::SendOutcome;
 use narad_core::ids::{CopyId, Epoch, NodeId, Offset, PartitionKey, WalId, WalSeq};
 use narad_storage::{Record, RecordRef};
 use narad_wire::error::WireError;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// What is sent where.
+/// A batch of WAL records and its destination.
 pub(crate) struct Batch {
-    /// The partition.
     pub(crate) key: PartitionKey,
-    /// Its owner.
+    /// The partition's owner.
     pub(crate) to: NodeId,
-    /// Its epoch.
     pub(crate) epoch: Epoch,
-    /// Which records.
     pub(crate) seqs: Vec<WalSeq>,
 }
 
-/// Sends a batch.
-pub(crate) async fn send(dispatcher: &Dispatcher, shard: &Rc<Shard>, batch: Batch) -> SendEnd {
+pub(crate) async fn send(dispatcher: &Dispatcher, shard: &Rc<Shard>, batch: Batch) -> SendOutcome {
     let records = match dispatcher.fetch(&batch.seqs).await {
         Ok(records) => records,
         Err(error) => {
             tracing::error!(%error, "the ingress WAL cannot be read; tried again");
-            return SendEnd::Again { retry_after_ms: 0 };
+            return SendOutcome::Again { retry_after_ms: 0 };
         }
     };
     if records.is_empty() {
-        // Lost to damage, all of them; reading has reported it.
-        return SendEnd::Appended;
+        // All records are lost to damage, which the read has reported.
+        return SendOutcome::Appended;
     }
     let count = records.len() as u64;
     let oldest = batch.seqs.first().copied();
@@ -63,20 +60,21 @@ pub(crate) async fn send(dispatcher: &Dispatcher, shard: &Rc<Shard>, batch: Batc
                 let age = Duration::from_millis(age_ms).as_secs_f64();
                 metrics.dispatch_lag_seconds.observe(age);
             }
-            SendEnd::Appended
+            SendOutcome::Appended
         }
         Err(error) => {
             tracing::debug!(key = %batch.key, to = %batch.to, %error, "a dispatch is tried again");
             let retry_after_ms = error
                 .fault()
                 .map_or(0, |fault| u64::from(fault.retry_after_ms));
-            SendEnd::Again { retry_after_ms }
+            SendOutcome::Again { retry_after_ms }
         }
     }
 }
 
 impl Shard {
-    /// Appends records of one origin at a partition's owner, which drops those that it has: (end, duplicates).
+    /// Appends records of one origin at a partition's owner, which drops duplicates. Returns the
+    /// log's end and the number of duplicates.
     pub(in crate::shard) async fn append_at(
         &self,
         owner: &NodeId,

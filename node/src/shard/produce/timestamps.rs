@@ -1,7 +1,7 @@
-//! Which times a record may bring along.
+//! Validates the times that producers give their records.
 //!
-//! What this file keeps true: what is taken has a time that can be meant. One in another unit would mislead a replay
-//! by time, and on an owner of release 0.1.0 retention as well.
+//! Invariants: an accepted record has a plausible time. A time in the wrong unit would mislead a
+//! replay by time, and also retention on an owner of release 0.1.0.
 
 use crate::faults;
 use crate::shard::limits::TIME_AHEAD_MAX_MS;
@@ -9,15 +9,15 @@ use narad_core::ids::WallMs;
 use narad_core::meta::TopicSettings;
 use narad_wire::error::WireFault;
 
-/// Whether a record of this time is taken at `now`.
-pub(crate) fn fits(time: WallMs, settings: &TopicSettings, now: WallMs) -> bool {
+/// Whether a record with this time is accepted at `now`.
+pub(crate) fn is_valid(time: WallMs, settings: &TopicSettings, now: WallMs) -> bool {
     let oldest = settings
         .retention_ms
         .map_or(0, |ms| now.0.saturating_sub(ms));
     (oldest..=now.0.saturating_add(TIME_AHEAD_MAX_MS)).contains(&time.0)
 }
 
-/// The refusal of a record whose time does not fit.
+/// The error for a record whose time is not valid.
 pub(crate) fn refusal(time: WallMs, settings: &TopicSettings, now: WallMs) -> WireFault {
     let what = match (settings.retention_ms, time < now) {
         (Some(kept_ms), true) => format!(
@@ -54,27 +54,27 @@ mod tests {
         let (kept, forever) = (settings(Some(7 * 86_400_000)), settings(None));
         let (in_s, in_us) = (WallMs(NOW.0 / 1_000), WallMs(NOW.0 * 1_000));
         for settings in [&kept, &forever] {
-            assert!(fits(NOW, settings, NOW));
-            assert!(!fits(in_us, settings, NOW));
+            assert!(is_valid(NOW, settings, NOW));
+            assert!(!is_valid(in_us, settings, NOW));
             let fault = refusal(in_us, settings, NOW);
             assert_eq!(fault.code, ErrorCode::Invalid);
             assert!(fault.message.contains("ahead"), "{fault}");
         }
-        assert!(!fits(in_s, &kept, NOW));
+        assert!(!is_valid(in_s, &kept, NOW));
         let fault = refusal(in_s, &kept, NOW);
         assert!(fault.message.contains("keeps records for"), "{fault}");
-        // Without retention an old time harms nobody.
-        assert!(fits(in_s, &forever, NOW));
+        // Without retention an old time does no harm.
+        assert!(is_valid(in_s, &forever, NOW));
     }
 
     #[test]
     fn the_bounds_themselves_fit() {
         let kept = settings(Some(1_000));
         for (ms, fit) in [(1_000, true), (1_001, false)] {
-            assert_eq!(fits(WallMs(NOW.0 - ms), &kept, NOW), fit);
+            assert_eq!(is_valid(WallMs(NOW.0 - ms), &kept, NOW), fit);
         }
         for (ms, fit) in [(TIME_AHEAD_MAX_MS, true), (TIME_AHEAD_MAX_MS + 1, false)] {
-            assert_eq!(fits(WallMs(NOW.0 + ms), &kept, NOW), fit);
+            assert_eq!(is_valid(WallMs(NOW.0 + ms), &kept, NOW), fit);
         }
     }
 }

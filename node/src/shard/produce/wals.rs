@@ -1,8 +1,8 @@
-//! The ingress WALs of one shard, each with its dispatcher: opening, opening again, closing.
+//! Opens, recovers and closes the ingress WALs of one shard, each with its dispatcher.
 //!
-//! What this file keeps true: WALs that another number of shards left behind are adopted; one that an
-//! error of the disk has stopped is recovered while the node runs, and takes nothing until then; of one
-//! WAL there is never more than one that is open.
+//! Invariants: WALs left behind by a run with more shards are adopted; a WAL that a disk error has
+//! stopped takes no records until it is recovered, which happens while the node runs; a WAL is
+//! never open twice.
 
 use crate::context::NodeContext;
 use crate::shard::Shard;
@@ -19,25 +19,25 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The dispatchers of one shard: of its own WAL and of those that it has adopted.
+/// The dispatchers of one shard: first that of its own WAL, then those of adopted WALs.
 pub(crate) struct Dispatchers {
-    all: Vec<RefCell<Running>>,
+    all: Vec<RefCell<RunningDispatcher>>,
     options: WalOptions,
 }
 
 /// The dispatcher of one WAL, and its tasks while they run.
-struct Running {
+struct RunningDispatcher {
     dispatcher: Rc<Dispatcher>,
     tasks: Vec<glommio::Task<()>>,
-    /// Looks after the WAL.
-    watch: Option<glommio::Task<()>>,
+    /// Recovers the WAL after a disk error.
+    supervisor: Option<glommio::Task<()>>,
 }
 
 fn wal_dir(root: &Path, index: u32) -> PathBuf {
     root.join("shards").join(index.to_string()).join("wal")
 }
 
-/// Most bytes of one WAL: this node's share of its disk, divided among its shards.
+/// The size cap of one WAL: the node's cap divided among its shards.
 fn cap_bytes(ctx: &NodeContext) -> u64 {
     let whole = ctx.config.storage.wal_cap_bytes.unwrap_or_else(|| {
         match nix::sys::statvfs::statvfs(&ctx.config.data_dir) {
@@ -78,7 +78,7 @@ fn orphans(root: &Path, shards: u32, index: ShardIndex) -> Result<Vec<u32>, Shar
 }
 
 impl Dispatchers {
-    /// Opens the shard's own WAL and those that it adopts.
+    /// Opens the shard's own WAL and the WALs that it adopts.
     pub(crate) async fn open(
         ctx: &Arc<NodeContext>,
         index: ShardIndex,
@@ -100,39 +100,39 @@ impl Dispatchers {
             } else {
                 tracing::info!(shard = %index, records = pending.records, cap_bytes = options.cap_bytes, "ingress WAL opened");
             }
-            all.push(RefCell::new(Running::new(wal)));
+            all.push(RefCell::new(RunningDispatcher::new(wal)));
         }
         Ok(Self { all, options })
     }
 
-    /// Starts delivering, and looks after WALs that stop.
+    /// Starts each WAL's dispatcher and supervisor.
     pub(crate) fn start(&self, shard: &Rc<Shard>) {
         for at in 0..self.all.len() {
             self.all[at].borrow_mut().start(shard);
             let shard = shard.clone();
-            let watch =
-                glommio::spawn_local(async move { shard.dispatchers.keep(at, &shard).await });
-            self.all[at].borrow_mut().watch = Some(watch);
+            let supervisor =
+                glommio::spawn_local(async move { shard.dispatchers.supervise(at, &shard).await });
+            self.all[at].borrow_mut().supervisor = Some(supervisor);
         }
     }
 
-    /// Opens a WAL again after an error of the disk has stopped it, for as long as the node runs.
-    async fn keep(&self, at: usize, shard: &Rc<Shard>) {
-        let mut told = String::new();
+    /// Reopens a WAL whenever a disk error has stopped it.
+    async fn supervise(&self, at: usize, shard: &Rc<Shard>) {
+        let mut logged_reason = String::new();
         loop {
             glommio::timer::sleep(Duration::from_millis(WAL_REPAIR_MS)).await;
             let dispatcher = self.all[at].borrow().dispatcher.clone();
             let Some(reason) = dispatcher.wal.failed() else {
                 continue;
             };
-            if told != reason {
+            if logged_reason != reason {
                 tracing::error!(dir = %dispatcher.wal.dir().display(), reason, "an ingress WAL has stopped; it is recovered from the disk");
             }
             match self.reopen(at, shard, &dispatcher).await {
-                Ok(()) => told.clear(),
+                Ok(()) => logged_reason.clear(),
                 Err(error) => {
                     let error = error.to_string();
-                    if told == reason {
+                    if logged_reason == reason {
                         tracing::debug!(error, "the ingress WAL cannot be recovered yet");
                     } else {
                         tracing::error!(
@@ -140,14 +140,14 @@ impl Dispatchers {
                             "the ingress WAL cannot be recovered yet: free the disk or replace it; tried again"
                         );
                     }
-                    told = reason;
+                    logged_reason = reason;
                 }
             }
         }
     }
 
-    /// A new WAL from what is on the disk, with a new dispatcher in place of the old one. What the old
-    /// one has sent and not noted is sent again, and recognised there.
+    /// Recovers the WAL from the disk and replaces its dispatcher. Records that the old dispatcher
+    /// sent but did not checkpoint are sent again, and their owners drop the duplicates.
     async fn reopen(
         &self,
         at: usize,
@@ -158,7 +158,7 @@ impl Dispatchers {
         for task in tasks {
             task.cancel().await;
         }
-        // Waits for what is on its way to the disk; that the WAL has failed is known.
+        // Closing waits for writes in flight. Its error is expected, since the WAL has failed.
         if let Err(error) = old.wal.clone().close().await {
             tracing::debug!(%error, "the stopped WAL did not close cleanly");
         }
@@ -170,13 +170,14 @@ impl Dispatchers {
         Ok(())
     }
 
-    /// Stops delivering and closes the WALs. What is on its way is recognised when it comes again.
+    /// Stops the dispatchers and closes the WALs. Batches in flight are resent after the next start
+    /// and recognised as duplicates.
     pub(crate) async fn close(&self) {
         for running in &self.all {
-            // First the one that would start others.
-            let watch = running.borrow_mut().watch.take();
-            if let Some(watch) = watch {
-                watch.cancel().await;
+            // Stop the supervisor first, or it could restart the other tasks.
+            let supervisor = running.borrow_mut().supervisor.take();
+            if let Some(supervisor) = supervisor {
+                supervisor.cancel().await;
             }
             let (tasks, dispatcher) = {
                 let mut running = running.borrow_mut();
@@ -194,7 +195,7 @@ impl Dispatchers {
         }
     }
 
-    /// All dispatchers, as they run now.
+    /// The current dispatchers. A recovery replaces them.
     pub(in crate::shard) fn current(&self) -> Vec<Rc<Dispatcher>> {
         self.all
             .iter()
@@ -202,29 +203,30 @@ impl Dispatchers {
             .collect()
     }
 
-    /// The shard's own WAL, as it is open now.
+    /// The shard's own WAL. A recovery replaces it.
     pub(crate) fn own(&self) -> Wal {
         self.all[0].borrow().dispatcher.wal.clone()
     }
 
-    /// Records have become durable in the shard's own WAL, from this sequence on; they came at `at`.
+    /// Reports that records from sequence `first` on, accepted at `at`, are durable in the shard's
+    /// own WAL.
     pub(crate) fn arrived(&self, first: WalSeq, at: MonoMs) {
         self.all[0].borrow().dispatcher.arrived(first, at);
     }
 
-    /// Records that had come earlier were put into the shard's own WAL.
+    /// Reports that rerouted records were appended to the shard's own WAL.
     pub(crate) fn rerouted(&self) {
-        self.all[0].borrow().dispatcher.grew();
+        self.all[0].borrow().dispatcher.notify_appended();
     }
 
-    /// The metadata has changed: what waits for another owner is looked at again.
+    /// Wakes the dispatchers, because records may be waiting for a change of owner.
     pub(crate) fn metadata_changed(&self) {
         for running in &self.all {
-            running.borrow().dispatcher.look_again();
+            running.borrow().dispatcher.notify_metadata();
         }
     }
 
-    /// Records in all of them that can go to dead owners only, by owner.
+    /// Counts, by owner and over all WALs, the records that only a dead owner can take.
     pub(crate) fn waiting_for_dead(&self) -> BTreeMap<NodeId, u64> {
         let mut all = BTreeMap::new();
         for running in &self.all {
@@ -235,9 +237,10 @@ impl Dispatchers {
         all
     }
 
-    /// Records that wait in all of them.
+    /// Undispatched records in all WALs.
     pub(crate) fn pending_records(&self) -> u64 {
-        let pending = |running: &RefCell<Running>| running.borrow().dispatcher.wal.pending();
+        let pending =
+            |running: &RefCell<RunningDispatcher>| running.borrow().dispatcher.wal.pending();
         self.all
             .iter()
             .map(|running| pending(running).records)
@@ -245,7 +248,7 @@ impl Dispatchers {
     }
 }
 
-/// Opens a WAL and tells what damage it has.
+/// Opens a WAL and logs any damage.
 async fn open_wal(dir: &Path, options: &WalOptions) -> Result<Wal, StorageError> {
     let (wal, recovery) = Wal::open(dir, options).await?;
     if recovery.pending.lost > 0 || !recovery.report.damage.is_empty() {
@@ -254,12 +257,12 @@ async fn open_wal(dir: &Path, options: &WalOptions) -> Result<Wal, StorageError>
     Ok(wal)
 }
 
-impl Running {
+impl RunningDispatcher {
     fn new(wal: Wal) -> Self {
         Self {
             dispatcher: Dispatcher::new(wal),
             tasks: Vec::new(),
-            watch: None,
+            supervisor: None,
         }
     }
 

@@ -1,7 +1,8 @@
-//! A shard's part in a backup: while it holds, nothing is deleted from its logs and no copy session opens.
+//! A shard's part in a backup. During a hold, no segment of its logs is deleted and no copy session
+//! opens.
 
 use crate::faults;
-use crate::messages::{Answer, Files, Held};
+use crate::messages::{Answer, BackupHold, Files};
 use crate::shard::Shard;
 use crate::shard::partition::Partition;
 use narad_core::ids::Offset;
@@ -10,21 +11,21 @@ use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
 use tokio::sync::{mpsc, oneshot};
 
-pub(in crate::shard) fn under_way() -> WireFault {
+pub(in crate::shard) fn backup_running() -> WireFault {
     WireFault::new(ErrorCode::Busy, "the owner is making a backup")
         .hint("the move begins when that is done")
         .retry_after_ms(1_000)
 }
 
 impl Shard {
-    /// Holds until the answer is dropped.
-    pub(in crate::shard) async fn hold(&self, answer: Answer<Result<Held, WireFault>>) {
+    /// Answers with a [`BackupHold`], and keeps the logs pinned until that is dropped.
+    pub(in crate::shard) async fn hold(&self, answer: Answer<Result<BackupHold, WireFault>>) {
         self.backups.update(|count| count + 1);
-        self.holding(answer).await;
+        self.run_hold(answer).await;
         self.backups.update(|count| count - 1);
     }
 
-    /// Every log that this shard owns, which must all be open.
+    /// Every partition with a log that this shard owns. Fails if one of them is not open.
     fn owned_logs(&self) -> Result<Vec<Rc<Partition>>, WireFault> {
         let state = self.ctx.state();
         state
@@ -34,7 +35,7 @@ impl Shard {
             .collect()
     }
 
-    async fn holding(&self, answer: Answer<Result<Held, WireFault>>) {
+    async fn run_hold(&self, answer: Answer<Result<BackupHold, WireFault>>) {
         let partitions = match self.owned_logs() {
             Ok(partitions) => partitions,
             Err(fault) => return drop(answer.send(Err(fault))),
@@ -44,8 +45,8 @@ impl Shard {
             .map(|open| open.log.pin(open.log.start()))
             .collect();
         for open in &partitions {
-            open.tell_acked();
-            // Also a new start of the log, which retention may be about to write.
+            open.update_acked_ranges();
+            // Also persist the log's start, which retention may have advanced and not written yet.
             if (open.log.meta_dirty() || open.log.start() > Offset(0))
                 && let Err(error) = open.log.persist_meta().await
             {
@@ -54,16 +55,21 @@ impl Shard {
         }
         let (dispatchers, mut locks) = (self.dispatchers.current(), Vec::new());
         for dispatcher in &dispatchers {
-            locks.push(dispatcher.deleting.lock().await);
+            locks.push(dispatcher.delete_lock.lock().await);
         }
         let dirs = partitions
             .iter()
             .map(|open| open.log.dir().to_owned())
             .chain(dispatchers.iter().map(|one| one.wal.dir()))
             .collect();
-        let ((cut, mut asked), (wals, wals_copied)) = (mpsc::channel(1), oneshot::channel());
-        drop(answer.send(Ok(Held { dirs, cut, wals })));
-        let cuts = async {
+        let ((list_files, mut asked), (wal_guard, wals_copied)) =
+            (mpsc::channel(1), oneshot::channel());
+        drop(answer.send(Ok(BackupHold {
+            dirs,
+            list_files,
+            wal_guard,
+        })));
+        let listings = async {
             while let Some(answer) = asked.recv().await {
                 let same_wals = self
                     .dispatchers
@@ -90,7 +96,7 @@ impl Shard {
                 }));
             }
         };
-        futures::join!(cuts, async {
+        futures::join!(listings, async {
             let _ = wals_copied.await;
             drop(locks);
         });

@@ -1,4 +1,4 @@
-//! What a shard adds to the metrics of each topic. Nothing is done until somebody reads them.
+//! Computes a shard's part of each topic's metrics. The work happens only during a scrape.
 
 use crate::clock::{mono_ms, wall_ms};
 use crate::metrics::Depth;
@@ -10,7 +10,8 @@ use narad_core::retention::Retention;
 use narad_wire::client::PartitionView;
 use std::time::{Duration, Instant};
 
-/// No further record is read for its time after so long. Times are kept, so the next scrape gets further.
+/// How long one scrape may read records to learn their times. The times are cached, so the next
+/// scrape gets further.
 const READING: Duration = Duration::from_millis(500);
 
 impl Partition {

@@ -1,7 +1,7 @@
-//! Topics as clients see them, over RPC and HTTP alike.
+//! Builds the views of topics that clients get, over RPC and HTTP alike.
 //!
-//! What this file keeps true: each owner is asked once, with a short deadline; figures that it does not tell are marked
-//! as unknown.
+//! Invariants: each owner is asked once, with a short deadline; counters that an owner does not
+//! report are marked as unknown.
 
 use crate::context::NodeContext;
 use crate::messages::{PartitionStat, ShardRequest};
@@ -51,12 +51,12 @@ impl<'a> Sources<'a> {
     }
 }
 
-/// A topic from the metadata alone.
+/// A topic's view from the metadata alone.
 pub(crate) fn view(state: &MetaState, topic: &Topic) -> TopicView {
     Sources::of(state).view(topic)
 }
 
-/// The same without its dead-letter sources, which take a pass over all topics.
+/// As [`view`], without the dead-letter sources, which cost a pass over all topics.
 pub(crate) fn bare_view(state: &MetaState, topic: &Topic) -> TopicView {
     let partitions = (0..)
         .zip(topic.partitions.iter())
@@ -103,13 +103,13 @@ pub(crate) fn bare_view(state: &MetaState, topic: &Topic) -> TopicView {
     }
 }
 
-/// All topics, by name.
+/// All topics, in order of name.
 pub(crate) fn by_name(state: &MetaState) -> impl Iterator<Item = &Arc<Topic>> {
     state.names.values().filter_map(|id| state.topics.get(id))
 }
 
 impl Shard {
-    /// A topic, or all, with what the owners say.
+    /// The view of one topic, or of all, with the counters that the owners report.
     pub(crate) async fn describe(
         &self,
         topic: Option<TopicId>,
@@ -158,7 +158,7 @@ fn with_figures(
     stats: &HashMap<CopyId, PartitionStat>,
     confirmed: bool,
 ) -> TopicView {
-    // By attachment: the sum, and of how many partitions.
+    // For each attachment: the summed lag, and the number of partitions that reported one.
     let mut lags: HashMap<u64, (Lag, usize)> = HashMap::new();
     let mut logs = 0;
     for (one, assignment) in view.partitions.iter_mut().zip(topic.partitions.iter()) {
@@ -171,14 +171,15 @@ fn with_figures(
             epoch: Epoch(one.epoch),
         });
         let figures = stat.and_then(|stat| stat.figures);
-        // A partition that was never appended to has no log. A node that starts may not have heard of the log yet.
+        // A partition that was never appended to has no log. But a starting node's metadata may not
+        // show the log yet.
         one.known = figures.is_some() || (confirmed && !has_log(assignment));
         one.failure = stat.map(|stat| stat.failure.clone()).unwrap_or_default();
         logs += usize::from(figures.is_some() || has_log(assignment));
         for lag in stat.iter().flat_map(|stat| &stat.lags) {
-            let (sum, told) = lags.entry(lag.epoch.0).or_default();
+            let (sum, reported) = lags.entry(lag.epoch.0).or_default();
             *sum += *lag;
-            *told += 1;
+            *reported += 1;
         }
         let figures = figures.unwrap_or_default();
         (one.start, one.frontier, one.hwm) = (figures.start.0, figures.frontier.0, figures.hwm.0);
@@ -187,15 +188,15 @@ fn with_figures(
         one.segments = figures.segments;
     }
     for child in &mut view.children {
-        let (lag, told) = lags.remove(&child.epoch).unwrap_or_default();
+        let (lag, reported) = lags.remove(&child.epoch).unwrap_or_default();
         (child.lag_records, child.lag_bytes, child.lag_ms) =
             (lag.records, lag.bytes, lag.overdue_ms);
-        (child.dropped_records, child.lag_complete) = (lag.dropped, told == logs);
+        (child.dropped_records, child.lag_complete) = (lag.dropped, reported == logs);
     }
     view
 }
 
-/// What this node says of its partitions of a topic, or of all.
+/// Statistics of this node's partitions of one topic, or of all topics.
 pub(crate) async fn local_stats(
     ctx: &NodeContext,
     topic: Option<TopicId>,

@@ -1,7 +1,7 @@
-//! How this shard's partitions are: their counters, and which of them fail.
+//! The health of this shard's partitions: their counters and their failures.
 //!
-//! What this file keeps true: readiness, metrics, heartbeats and descriptions have one rule for "failed"; it follows from
-//! the present state, so it ends with its cause.
+//! Invariants: readiness, metrics, heartbeats and descriptions share one definition of "failed". It
+//! is derived from the current state, so a failure ends when its cause does.
 
 use crate::clock::mono_ms;
 use crate::messages::PartitionStat;
@@ -19,7 +19,7 @@ fn failure(slot: &Slot) -> Option<String> {
         SlotState::Open(open) => open
             .log
             .failed()
-            .or_else(|| open.unread.borrow().cause(mono_ms())),
+            .or_else(|| open.read_failures.borrow().cause(mono_ms())),
     }
 }
 
@@ -41,14 +41,14 @@ impl Shard {
         })
     }
 
-    /// The partitions that fail, and why.
+    /// The failed partitions, each with its reason.
     pub(crate) fn failures(&self) -> Vec<(PartitionKey, String)> {
         self.owned_slots(None)
             .filter_map(|(copy, slot)| Some((copy.key, failure(&slot)?)))
             .collect()
     }
 
-    /// The partitions of a topic, or of all, that are open or cannot be opened.
+    /// Statistics of the open and the failed partitions of one topic, or of all topics.
     pub(crate) fn stats(&self, topic: Option<TopicId>, retention: Retention) -> Vec<PartitionStat> {
         let stats = self.owned_slots(topic).map(|(copy, slot)| PartitionStat {
             copy,
@@ -64,7 +64,8 @@ impl Shard {
             .collect()
     }
 
-    /// Whether every owned log has been tried since the start. Partitions that arrive later do not take that back.
+    /// Whether every owned log has been tried since the start. Once true it stays true, even when
+    /// more partitions arrive.
     pub(crate) fn has_started(&self) -> bool {
         if !self.started.get() && *self.ctx.confirmed.borrow() {
             let state = self.ctx.state();

@@ -10,7 +10,7 @@ use narad_core::ids::CopyId;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// Trims every log that did nothing between two looks.
+/// Trims every log that had no activity for a whole interval.
 pub(crate) async fn trim_idle(shard: Rc<Shard>) {
     let mut before: BTreeMap<CopyId, u64> = BTreeMap::new();
     loop {
@@ -23,7 +23,7 @@ pub(crate) async fn trim_idle(shard: Rc<Shard>) {
             }
             let activity = log.activity();
             now.insert(partition.copy, activity);
-            // A copy that is being moved is about to be asked for.
+            // A moving partition is about to be read.
             let idle = before.get(&partition.copy) == Some(&activity)
                 && log.failed().is_none()
                 && partition.sessions.borrow().is_empty();
@@ -35,8 +35,8 @@ pub(crate) async fn trim_idle(shard: Rc<Shard>) {
     }
 }
 
-/// Keeps the open files of this shard's logs within its part of what the process may open: where there are more,
-/// those that did nothing for longest are closed.
+/// Keeps this shard's open log files within its share of the process's limit. Beyond it, idle logs
+/// close their files first.
 pub(crate) async fn bound_files(shard: Rc<Shard>) {
     let shards = u64::from(shard.ctx.config.shards).max(1);
     // The other half is for connections, copies and Raft.
@@ -57,7 +57,7 @@ pub(crate) async fn bound_files(shard: Rc<Shard>) {
         }
         let seen = open.iter().map(|one| (one.copy, one.log.activity()));
         before = seen.collect();
-        // Those that are in use are closed when that is over.
+        // Files in use close when their append or read ends.
         pause(FILES_PAUSE_MS).await;
     }
 }

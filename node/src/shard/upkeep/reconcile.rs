@@ -1,11 +1,11 @@
-//! Bringing this shard's partitions to what the metadata says.
+//! The reconcile loop: brings this shard's partitions in line with the metadata.
 //!
-//! What this file keeps true: nothing is opened or destroyed before a barrier of this start was
-//! applied; every change of the metadata is looked at, and everything again from time to time. A change
-//! costs what it touches, however many partitions there are.
+//! Invariants: nothing is opened or destroyed before a barrier has confirmed this start of the
+//! node; every metadata change is reconciled, at a cost that depends only on the partitions it
+//! touches; a periodic full pass covers all partitions.
 
 use crate::shard::Shard;
-use crate::shard::limits::{RECONCILE_REST, RECONCILE_RETRY_MS, RECONCILE_TICK_MS};
+use crate::shard::limits::{RECONCILE_PAUSE_FACTOR, RECONCILE_RETRY_MS, RECONCILE_TICK_MS};
 use futures::FutureExt;
 use narad_core::ids::PartitionKey;
 use narad_core::meta::MetaState;
@@ -17,15 +17,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// Partitions that are to be looked at because something about them has changed on this shard.
+/// Partitions to reconcile because of a local event rather than a metadata change.
 #[derive(Default)]
-pub(crate) struct Due {
+pub(crate) struct ReconcileQueue {
     keys: RefCell<BTreeSet<PartitionKey>>,
     woken: Notify,
 }
 
-impl Due {
-    /// Has a partition looked at soon.
+impl ReconcileQueue {
+    /// Queues a partition and wakes the loop.
     pub(crate) fn add(&self, key: PartitionKey) {
         self.keys.borrow_mut().insert(key);
         self.woken.notify_one();
@@ -44,28 +44,30 @@ pub(crate) async fn run(shard: Rc<Shard>) {
     }
     let mut meta = shard.ctx.meta.clone();
     let tick = Duration::from_millis(RECONCILE_TICK_MS);
-    // The version that was looked at last, and when everything is due again.
+    // The metadata that was reconciled last.
     let mut seen: Option<Arc<MetaState>> = None;
-    let mut all_at = Instant::now();
+    let mut full_pass_at = Instant::now();
     loop {
-        let woken = shard.due.woken.notified();
+        let woken = shard.reconcile_queue.woken.notified();
         let state = meta.borrow_and_update().clone();
-        let mut keys = shard.due.keys.take();
+        let mut keys = shard.reconcile_queue.keys.take();
         let changed = seen.as_ref().and_then(|seen| state.changed_since(seen));
-        match changed.filter(|_| Instant::now() < all_at) {
+        match changed.filter(|_| Instant::now() < full_pass_at) {
             Some(changed) => {
                 keys.extend(changed.into_iter().filter(|key| shard.is_mine(*key)));
-                keys.iter().for_each(|key| look_at(&shard, &state, *key));
+                keys.iter()
+                    .for_each(|key| reconcile_one(&shard, &state, *key));
                 shard.dispatchers.metadata_changed();
             }
             None => {
                 let began = Instant::now();
-                pass(&shard);
-                all_at = began + (began.elapsed() * RECONCILE_REST).clamp(tick, 30 * tick);
+                reconcile_all(&shard);
+                full_pass_at =
+                    began + (began.elapsed() * RECONCILE_PAUSE_FACTOR).clamp(tick, 30 * tick);
             }
         }
         seen = Some(state);
-        let left = all_at.saturating_duration_since(Instant::now());
+        let left = full_pass_at.saturating_duration_since(Instant::now());
         futures::select_biased! {
             changed = Box::pin(meta.changed()).fuse() => if changed.is_err() {
                 return;
@@ -76,7 +78,8 @@ pub(crate) async fn run(shard: Rc<Shard>) {
     }
 }
 
-/// What is on the disk. Without that nothing is known, so it is asked until it answers.
+/// Scans the disk for this shard's copies. Retries until it succeeds, because nothing can be
+/// reconciled without the result.
 async fn find_copies(shard: &Rc<Shard>) {
     loop {
         match layout::scan(&shard.root).await {
@@ -103,11 +106,10 @@ async fn find_copies(shard: &Rc<Shard>) {
     }
 }
 
-/// One partition.
-fn look_at(shard: &Rc<Shard>, state: &MetaState, key: PartitionKey) {
-    // Before the lease or anything else is looked at: the machine learns what is applied.
+fn reconcile_one(shard: &Rc<Shard>, state: &MetaState, key: PartitionKey) {
+    // The source state machine must see the applied metadata before any other check.
     if let Some(partition) = shard.known_slot(key).and_then(|slot| slot.open()) {
-        partition.follow();
+        partition.follow_metadata();
         shard.retire_if_stopped(&partition);
     }
     if let Some(assignment) = state.assignment(key) {
@@ -117,11 +119,10 @@ fn look_at(shard: &Rc<Shard>, state: &MetaState, key: PartitionKey) {
     shard.retire_copies_of(key);
 }
 
-/// All partitions.
-fn pass(shard: &Rc<Shard>) {
-    // Before the lease or anything else is looked at: the machines learn what is applied.
+fn reconcile_all(shard: &Rc<Shard>) {
+    // The source state machines must see the applied metadata before any other check.
     for partition in shard.open_partitions() {
-        partition.follow();
+        partition.follow_metadata();
     }
     for partition in shard.open_partitions() {
         shard.retire_if_stopped(&partition);

@@ -4,7 +4,7 @@
 //! does not keep a closed partition alive.
 
 use crate::shard::Shard;
-use crate::shard::limits::{SCRUB_FIRST_MS, SCRUB_LOOK_MS, SCRUB_PAUSE_MS};
+use crate::shard::limits::{SCRUB_CHECK_MS, SCRUB_FIRST_MS, SCRUB_PAUSE_MS};
 use crate::shard::partition::Partition;
 use crate::shard::upkeep::pause;
 use futures::future::{Either, select};
@@ -14,7 +14,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// Reads sealed segments again, partition by partition, for ever.
+/// Scrubs the open partitions one by one, in endless rounds.
 pub(crate) async fn scrub(shard: Rc<Shard>) {
     let rate = shard.ctx.config.storage.scrub_bytes_per_s;
     if rate == 0 {
@@ -35,7 +35,7 @@ pub(crate) async fn scrub(shard: Rc<Shard>) {
     }
 }
 
-/// The open partition behind this one that has something to read.
+/// The next open partition after `done` that has sealed segments.
 fn next(shard: &Shard, done: Option<CopyId>) -> Option<Rc<Partition>> {
     shard.next_open(done.map(|done| done.key), |open| {
         open.log.stats().sealed > 0
@@ -45,10 +45,10 @@ fn next(shard: &Shard, done: Option<CopyId>) -> Option<Rc<Partition>> {
 async fn scrub_one(shard: &Shard, partition: &Rc<Partition>, rate: u64) {
     let closing = async {
         while is_open(shard, partition) {
-            pause(SCRUB_LOOK_MS).await;
+            pause(SCRUB_CHECK_MS).await;
         }
     };
-    // Dropped midway, a scrub leaves everything as it found it.
+    // A scrub is safe to cancel at any point.
     let outcome = match select(pin!(partition.log.scrub(rate)), pin!(closing)).await {
         Either::Left((outcome, _)) => outcome,
         Either::Right(_) => return,
@@ -67,7 +67,7 @@ async fn scrub_one(shard: &Shard, partition: &Rc<Partition>, rate: u64) {
                 );
             }
         }
-        // It has stopped, or its files may be gone by now.
+        // The log has stopped or was closed, so its files may be gone.
         Err(error)
             if matches!(error, StorageError::Closed { .. }) || !is_open(shard, partition) =>
         {

@@ -1,7 +1,8 @@
-//! What a shard does from time to time: writing frontiers, freezes' time-to-live, retention.
+//! A shard's periodic tasks: flushing frontiers, expiring freezes and applying retention.
 //!
-//! What this file keeps true: an idle shard writes nothing; a frontier that changed is on the disk
-//! well within the promised time; one slow disk operation of a partition delays no other's.
+//! Invariants: an idle shard writes nothing; a changed frontier is on the disk well within the
+//! promised time; flushes run concurrently, so one partition's slow write does not delay the rest
+//! of its round.
 
 use crate::shard::Shard;
 use crate::shard::limits::{FLUSHES_AT_ONCE, FRONTIER_FLUSH_MS, RETENTION_TICK_MS, SOURCE_TICK_MS};
@@ -18,17 +19,17 @@ pub(crate) async fn flush_frontiers(shard: Rc<Shard>) {
         let dirty: Vec<_> = shard
             .open_partitions()
             .into_iter()
-            .filter(|one| one.log.meta_dirty() || one.unwritten.is_there())
+            .filter(|one| one.log.meta_dirty() || one.dirty_frontier.is_dirty())
             .filter(|one| one.log.failed().is_none())
             .collect();
         stream::iter(dirty)
             .for_each_concurrent(FLUSHES_AT_ONCE, |partition| {
                 let flush = shard.flush.clone();
                 async move {
-                    let writing = partition.unwritten.begin(); partition.tell_acked();
+                    let flushing = partition.dirty_frontier.begin_flush(); partition.update_acked_ranges();
                     match partition.log.persist_meta().await {
-                        Ok(()) => writing.durable(),
-                        // Whoever closes one writes it, if the disk takes it.
+                        Ok(()) => flushing.durable(),
+                        // Closing a log writes its frontier, if the disk allows.
                         Err(StorageError::Closed { reason, .. }) => {
                             tracing::debug!(copy = %partition.copy, reason, "the frontier of a closed log");
                         }
@@ -43,13 +44,13 @@ pub(crate) async fn flush_frontiers(shard: Rc<Shard>) {
     }
 }
 
-/// Lets the owner's machines see the time.
+/// Ticks the source state machines of moving partitions, and the stall detector.
 pub(crate) async fn tick_sources(shard: Rc<Shard>) {
     let mut share = narad_core::meta::Share::default();
     loop {
-        shard.standstill.look(crate::clock::mono_ms());
+        shard.stall_detector.observe(crate::clock::mono_ms());
         pause(SOURCE_TICK_MS).await;
-        // Only a partition that moves has anything due.
+        // Only a moving partition has deadlines.
         share.follow(&shard.ctx.id, &shard.ctx.state());
         for partition in share
             .outbound
@@ -61,14 +62,15 @@ pub(crate) async fn tick_sources(shard: Rc<Shard>) {
     }
 }
 
-/// Deletes what retention allows.
+/// Applies retention to every open partition.
 pub(crate) async fn retain(shard: Rc<Shard>) {
     loop {
         pause(RETENTION_TICK_MS).await;
         for partition in shard.open_partitions() {
             match partition.retain().await {
                 Ok(()) => {}
-                // It was closed, and perhaps opened anew, while others took their time.
+                // The log was closed, and perhaps reopened, while earlier partitions were
+                // processed.
                 Err(StorageError::Closed { reason, .. }) => {
                     tracing::debug!(copy = %partition.copy, reason, "no retention of a closed log");
                 }

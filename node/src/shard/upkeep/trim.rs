@@ -1,4 +1,4 @@
-//! Giving back the space of acknowledged records.
+//! Frees the disk space of acknowledged records.
 
 use crate::faults;
 use crate::shard::Shard;
@@ -7,7 +7,8 @@ use narad_core::ids::TopicId;
 use narad_wire::error::WireFault;
 
 impl Shard {
-    /// Answers the records and bytes that went. What a child still lacks stays, however full the disk is.
+    /// Deletes a topic's acknowledged records, and returns how many records and bytes were deleted.
+    /// Records that a child still lacks stay, however full the disk is.
     pub(in crate::shard) async fn trim(&self, topic: TopicId) -> Result<(u64, u64), WireFault> {
         let (mut records, mut bytes) = (0, 0);
         for partition in self
@@ -28,7 +29,7 @@ impl Shard {
                 .delete_before(end)
                 .await
                 .map_err(|error| faults::internal("trim", error))?;
-            partition.retained();
+            partition.apply_log_start();
             bytes += before
                 .iter()
                 .filter(|segment| segment.end <= log.start())

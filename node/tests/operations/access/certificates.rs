@@ -7,7 +7,7 @@ use narad_core::access::Principal;
 use narad_core::ids::{NodeId, NodeIncarnation};
 use narad_wire::bulk::{BulkStream, BulkTls};
 use narad_wire::pool::{PeerPool, PoolOptions};
-use narad_wire::rpc::Door;
+use narad_wire::rpc::Endpoint;
 use narad_wire::runtime::Tokio;
 use std::io::{Read, Write};
 use std::sync::{Arc, Mutex};
@@ -85,13 +85,13 @@ fn only_a_node_reaches_the_peer_calls_and_only_in_its_own_name() {
         name: "root".into(),
         secret: None,
     };
-    for door in [Door::Shard, Door::Control] {
+    for endpoint in [Endpoint::Shard, Endpoint::Control] {
         on_tokio(async {
             let pool = |holder: Option<Principal>| {
                 PeerPool::with(
                     Tokio,
                     PoolOptions {
-                        door,
+                        door: endpoint,
                         ..PoolOptions::default()
                     },
                     NodeId("n2".into()),
@@ -148,7 +148,7 @@ fn only_a_node_reaches_the_peer_calls_and_only_in_its_own_name() {
                 p.set_body(vote)
             });
             as_n3!(propose_request, |p| p.set_command(opened));
-            if door == Door::Shard {
+            if endpoint == Endpoint::Shard {
                 as_n3!(open_copy_request, |p| p.set_target("n3"));
             }
         });

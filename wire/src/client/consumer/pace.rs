@@ -12,9 +12,9 @@ use std::time::Duration;
 pub(super) enum Ask {
     /// So many records, all nodes at the same time.
     Share(u32),
-    /// So many records, one node after the other and only when they are waited for: a record of
-    /// each node would be more than may wait.
-    Turn(u32),
+    /// This many records, from one node at a time and only while the application waits, because
+    /// one record from every node would exceed the prefetch limit.
+    Sequential(u32),
 }
 
 /// See the file's description.
@@ -62,7 +62,7 @@ impl Pace {
         let room = self.room(visibility);
         let pollers = u32::try_from(pollers).unwrap_or(u32::MAX).max(1);
         match room / pollers {
-            0 => Ask::Turn(room.clamp(1, most.max(1))),
+            0 => Ask::Sequential(room.clamp(1, most.max(1))),
             share => Ask::Share(share.min(most.max(1))),
         }
     }
@@ -85,7 +85,7 @@ mod tests {
     fn asked(pace: &Pace, pollers: usize) -> (u32, bool) {
         match pace.ask(pollers, VISIBILITY, 500) {
             Ask::Share(records) => (records, true),
-            Ask::Turn(records) => (records, false),
+            Ask::Sequential(records) => (records, false),
         }
     }
 

@@ -127,10 +127,10 @@ async fn leave<'a, R: Runtime>(
         match shared.ask() {
             _ if has_one => shared.changed.notified().await,
             Ask::Share(records) => return Some(parked(records)),
-            Ask::Turn(_) if !short => shared.changed.notified().await,
+            Ask::Sequential(_) if !short => shared.changed.notified().await,
             // A node that does not answer must not keep the others from theirs.
-            Ask::Turn(_) if idle || failing => return Some(parked(1)),
-            Ask::Turn(records) => {
+            Ask::Sequential(_) if idle || failing => return Some(parked(1)),
+            Ask::Sequential(records) => {
                 let turn = shared.turn.acquire().await.ok()?;
                 if shared.is_short() && !end.get() {
                     return Some(Leave {

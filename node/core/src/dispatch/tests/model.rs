@@ -3,19 +3,19 @@
 use super::*;
 use crate::testing::Rng;
 
-/// A WAL and owners that keep what they are sent.
+/// A WAL, and owners that store the records they are sent.
 struct Model {
     rng: Rng,
     s: Shell,
     /// The WAL: every record not done.
     wal: BTreeMap<WalSeq, Entry>,
     next_seq: u64,
-    /// A reading under way: what it has found.
+    /// The result of the read in flight.
     reading: Option<(Vec<Entry>, bool)>,
     flights: Vec<DispatchEffect>,
-    /// What the owners have, by partition: the highest sequence and all sequences.
+    /// The highest sequence that each partition's owner has appended.
     marks: BTreeMap<PartitionKey, WalSeq>,
-    /// Where each record was first accepted: its identity across reroutings.
+    /// Each record's identity across reroutes: its number when it was first accepted.
     origin: BTreeMap<WalSeq, u64>,
     delivered: BTreeSet<u64>,
     pinned: BTreeMap<u64, PartitionKey>,
@@ -108,7 +108,7 @@ impl Model {
                 }
                 // A reply may be lost: then it is sent again.
                 let end = match takes && self.rng.chance(85) {
-                    true => SendEnd::Appended,
+                    true => SendOutcome::Appended,
                     false => AGAIN,
                 };
                 self.feed(DispatchInput::Sent { key, end });
@@ -132,7 +132,7 @@ impl Model {
         }
     }
 
-    /// The owner: skips what is at or below its mark, as a duplicate.
+    /// Appends as an owner does: records at or below the mark are duplicates.
     fn append(&mut self, key: PartitionKey, seqs: &[WalSeq]) {
         assert!(seqs.windows(2).all(|w| w[0] < w[1]), "ascending");
         let mark = self.marks.entry(key).or_default();
@@ -187,7 +187,7 @@ impl Model {
             10 if self.rng.chance(20) => self.disturb(),
             _ => self.feed(DispatchInput::Tick),
         }
-        assert!(self.s.d.held() <= WINDOW_MAX + 3 * QUEUE_LOW);
+        assert!(self.s.d.queued() <= WINDOW_MAX + 3 * QUEUE_LOW);
         for queue in self.s.d.queues.values() {
             assert!(queue.len() <= QUEUE_MAX);
         }
@@ -233,7 +233,7 @@ impl Model {
         self.feed(DispatchInput::Applied(state));
     }
 
-    /// Everything heals: all must arrive, and nothing stay behind.
+    /// Heals all faults, and checks that every record arrives and none stays in the WAL.
     fn finish(mut self) {
         self.stuck.clear();
         for number in 1..=3 {
@@ -263,7 +263,10 @@ impl Model {
         }
         assert!(self.wal.is_empty(), "{} records stay", self.wal.len());
         assert_eq!(self.delivered.len() as u64, self.produced);
-        assert_eq!((self.s.d.held(), self.s.d.sends, self.barriers), (0, 0, 0));
+        assert_eq!(
+            (self.s.d.queued(), self.s.d.sends, self.barriers),
+            (0, 0, 0)
+        );
         assert!(self.s.d.queues.is_empty());
     }
 }
@@ -300,6 +303,6 @@ fn a_backlog_beyond_all_bounds_is_delivered_and_delays_no_other_partition() {
     }
     let others = (1..=total).filter(|n| n % 4 == 0);
     assert!(others.into_iter().all(|n| model.delivered.contains(&n)));
-    assert!(model.s.d.held() <= QUEUE_MAX);
+    assert!(model.s.d.queued() <= QUEUE_MAX);
     model.finish();
 }

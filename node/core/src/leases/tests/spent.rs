@@ -5,7 +5,8 @@ use crate::leases::spent::PARKED_RANGES_MAX;
 
 const NOW: MonoMs = MonoMs(0);
 
-/// Delivers everything below `hwm` once, without a dead-letter topic; answers how many records were acked.
+/// Delivers every record below `hwm` once, without a dead-letter topic. Returns how many were
+/// acked.
 fn work(t: &mut LeaseTable, hwm: u64, fails: impl Fn(u64) -> bool) -> u64 {
     let mut acked = 0;
     loop {
@@ -63,7 +64,7 @@ fn failed_moves_take_one_batch_beyond_the_bound_at_most() {
             t.give_back(offset, MonoMs(1));
         }
     }
-    assert_eq!(t.out(), 4 + 3);
+    assert_eq!(t.outstanding(), 4 + 3);
 }
 
 #[test]

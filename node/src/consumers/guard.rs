@@ -1,13 +1,13 @@
-//! Leases that were taken for a caller who may not have them yet.
+//! Guards leases until their consumer has received the records.
 //!
-//! What this file keeps true: records that did not reach their consumer are due again at once and
-//! not only when their leases end. They are given back when the call is dropped, when the answer
-//! cannot be sent, and when the connection ends before the caller has released the answer's
-//! receipt. A node that passes records on holds their owner's receipt until its own caller has the
-//! answer, so they also come back when that node goes away in between.
+//! Invariants: records that did not reach their consumer are due again at once, not only when their
+//! leases expire. They are given back when the call is dropped, when the answer cannot be sent, and
+//! when the connection ends before the caller has released the answer's receipt. A node that relays
+//! records holds their owner's receipt until its own caller has the answer, so the records also
+//! come back if the relaying node dies.
 //!
-//! A caller that gives a call up while the answer is on its way to it releases the receipt as one
-//! that has read it does; those leases end by their time.
+//! One case is not covered. A caller that cancels while the answer is in flight releases the
+//! receipt just like a caller that has read it, so those leases run until they expire.
 
 use crate::messages::{Delivered, LeaseRef, Settle, ShardRequest};
 use crate::shard::Shard;
@@ -23,21 +23,21 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Who leased them.
-enum Source {
-    /// This shard of this node.
+/// The grantor of some leases.
+enum Grantor {
+    /// The shard of this node with this index.
     Shard(usize),
-    /// Another node, under this name of the topic; its receipt is held as long as ours is.
+    /// Another node, with the topic's name and that node's receipt, which is held as long as ours.
     Node(Arc<Member>, String, Option<receipt::Client>),
 }
 
 struct Part {
-    source: Source,
+    grantor: Grantor,
     leases: Vec<LeaseRef>,
 }
 
-/// Gives its leases back when it is dropped, unless they were [taken](Handed::taken).
-pub(crate) struct Handed {
+/// Gives its leases back on drop, unless it was [disarmed](LeaseGuard::disarm).
+pub(crate) struct LeaseGuard {
     shard: Rc<Shard>,
     topic: TopicId,
     parts: Vec<Part>,
@@ -47,8 +47,8 @@ fn leases(records: &[Delivered]) -> Vec<LeaseRef> {
     records.iter().map(|one| one.lease).collect()
 }
 
-impl Handed {
-    /// Nothing yet.
+impl LeaseGuard {
+    /// A guard without leases.
     pub(crate) fn new(shard: &Rc<Shard>, topic: TopicId) -> Self {
         Self {
             shard: shard.clone(),
@@ -57,19 +57,19 @@ impl Handed {
         }
     }
 
-    /// Records that a shard of this node leased.
+    /// Guards records that a shard of this node has leased.
     pub(crate) fn by_shard(
         shard: &Rc<Shard>,
         topic: TopicId,
         at: usize,
         records: &[Delivered],
     ) -> Self {
-        let mut handed = Self::new(shard, topic);
-        handed.add(Source::Shard(at), records);
-        handed
+        let mut guard = Self::new(shard, topic);
+        guard.add(Grantor::Shard(at), records);
+        guard
     }
 
-    /// Records that another node leased.
+    /// Guards records that another node has leased.
     pub(crate) fn by_node(
         shard: &Rc<Shard>,
         topic: TopicId,
@@ -77,36 +77,35 @@ impl Handed {
         records: &[Delivered],
         receipt: Option<receipt::Client>,
     ) -> Self {
-        let mut handed = Self::new(shard, topic);
-        let source = Source::Node(member.clone(), name.to_owned(), receipt);
-        handed.add(source, records);
-        handed
+        let mut guard = Self::new(shard, topic);
+        let grantor = Grantor::Node(member.clone(), name.to_owned(), receipt);
+        guard.add(grantor, records);
+        guard
     }
 
-    fn add(&mut self, source: Source, records: &[Delivered]) {
+    fn add(&mut self, grantor: Grantor, records: &[Delivered]) {
         if !records.is_empty() {
             let leases = leases(records);
-            self.parts.push(Part { source, leases });
+            self.parts.push(Part { grantor, leases });
         }
     }
 
-    /// Takes over what another one holds.
+    /// Takes over the leases of another guard.
     pub(crate) fn join(&mut self, mut other: Self) {
         self.parts.append(&mut other.parts);
     }
 
-    /// Whether there is nothing to give back.
     pub(crate) fn is_empty(&self) -> bool {
         self.parts.is_empty()
     }
 
-    /// The consumer has them.
-    pub(crate) fn taken(mut self) {
+    /// Leaves the leases with the consumer, which has received the records.
+    pub(crate) fn disarm(mut self) {
         self.parts.clear();
     }
 }
 
-impl Drop for Handed {
+impl Drop for LeaseGuard {
     fn drop(&mut self) {
         for part in std::mem::take(&mut self.parts) {
             let (shard, topic) = (self.shard.clone(), self.topic);
@@ -118,11 +117,11 @@ impl Drop for Handed {
 }
 
 async fn give_back(shard: &Rc<Shard>, topic: TopicId, part: Part) {
-    let Part { source, leases } = part;
+    let Part { grantor, leases } = part;
     tracing::debug!(%topic, records = leases.len(), "records that did not reach their consumer are given back");
-    match source {
-        Source::Shard(at) => {
-            // A shard that is gone has taken its leases along.
+    match grantor {
+        Grantor::Shard(at) => {
+            // A send fails only if the shard has stopped, which ends its leases anyway.
             let _ = shard.ctx.shards[at]
                 .ask(|answer| ShardRequest::Settle {
                     topic,
@@ -132,7 +131,7 @@ async fn give_back(shard: &Rc<Shard>, topic: TopicId, part: Part) {
                 })
                 .await;
         }
-        Source::Node(member, name, receipt) => {
+        Grantor::Node(member, name, receipt) => {
             let deadline = Duration::from_millis(PEER_CALL_MS);
             let back = Settle::Undeliver;
             let given = peers::settle(&shard.pool, &member, &name, back, &leases, deadline).await;
@@ -144,17 +143,18 @@ async fn give_back(shard: &Rc<Shard>, topic: TopicId, part: Part) {
     }
 }
 
-/// What a caller holds until it has the answer.
+/// A capability that the caller holds until it has the answer. If the connection ends first, the
+/// leases are given back.
 pub(crate) struct Receipt {
-    held: RefCell<Option<Handed>>,
+    guard: RefCell<Option<LeaseGuard>>,
     line: Line,
 }
 
 impl Receipt {
-    /// For leases that go out over a connection with this end.
-    pub(crate) fn new(handed: Handed, line: Line) -> Self {
+    /// A receipt for leases that are sent over the connection `line`.
+    pub(crate) fn new(guard: LeaseGuard, line: Line) -> Self {
         Self {
-            held: RefCell::new(Some(handed)),
+            guard: RefCell::new(Some(guard)),
             line,
         }
     }
@@ -164,13 +164,13 @@ impl receipt::Server for Receipt {}
 
 impl Drop for Receipt {
     fn drop(&mut self) {
-        let Some(handed) = self.held.take() else {
+        let Some(guard) = self.guard.take() else {
             return;
         };
         if self.line.has_ended() {
-            drop(handed);
+            drop(guard);
         } else {
-            handed.taken();
+            guard.disarm();
         }
     }
 }
