@@ -19,6 +19,7 @@ mod draining;
 pub mod error;
 mod files;
 mod forget;
+mod help;
 pub mod import;
 mod input;
 pub mod interrupt;
@@ -100,6 +101,9 @@ fn without_blank_variables(command: clap::Command) -> clap::Command {
 
 /// A wrong command line says so and ends with 2; `--help` and `--version` print and end with 0.
 fn not_understood(error: &clap::Error) -> ExitCode {
+    if let Some(page) = help::page(error) {
+        page.exit();
+    }
     let as_json = std::env::args_os().skip(1).any(|arg| arg == "--json");
     if !error.use_stderr() || !as_json {
         error.exit();

@@ -1,6 +1,6 @@
 //! The command line: every command, option and its help text.
 //!
-//! What this file keeps true: names and meanings here are an interface that scripts rely on; they
+//! Invariants: names and meanings here are an interface that scripts rely on; they
 //! are only added to. Nothing here talks to a node.
 
 use super::children::FeedArgs;
@@ -34,8 +34,9 @@ pub struct Cli {
 
 /// Options of every command.
 #[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Global options")]
 pub struct GlobalArgs {
-    /// Nodes to ask, HOST:PORT[,HOST:PORT…]; the first that answers is used (default: the context's, or 127.0.0.1:7420)
+    /// Nodes to ask; the first that answers is used (default: the context's, or 127.0.0.1:7420)
     #[arg(
         long,
         global = true,
@@ -68,13 +69,18 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Run one node on loopback, with defaults for everything
+    #[command(
+        after_help = "By default the node is dev, at 127.0.0.1:7420, with HTTP two ports higher and its data in \
+                      ~/.local/share/narad. It takes every setting of narad serve; see narad serve --help."
+    )]
     Dev(Box<ServeArgs>),
     /// Run a node; without any settings, as dev
     #[command(
-        after_help = "MS is ms or a time with a unit (30s, 7d); BYTES is bytes or a size with a unit (256MiB)."
+        after_help = "MS is ms or a time with a unit (30s, 7d); BYTES is bytes or a size with a unit (256MiB). \
+                      The manual's narad.toml gives every default."
     )]
     Serve {
-        /// Check the settings, the data directory and io_uring, and start nothing
+        /// Check the settings, the data directory and io_uring, and start nothing; takes --json
         #[arg(long)]
         check: bool,
         /// Its settings
@@ -430,7 +436,7 @@ pub struct DecommissionArgs {
     /// Only show what would be moved where
     #[arg(long)]
     pub dry_run: bool,
-    /// Start only if nothing is known that keeps it from ending until somebody does something about it
+    /// Start only if nothing is known that keeps it from ending without an operator
     #[arg(long, conflicts_with_all = ["cancel", "dry_run"])]
     pub if_possible: bool,
     /// Do not ask before starting what cannot end as things are

@@ -20,7 +20,7 @@ pub(super) const DEFAULT_SERVER: &str = "127.0.0.1:7420";
 
 /// The options for TLS and the login.
 #[derive(Clone, Debug, clap::Args)]
-#[command(next_help_heading = "Login")]
+#[command(next_help_heading = "Global options for the login")]
 pub struct LoginArgs {
     /// A saved context (default: the one of narad context use)
     #[arg(long, global = true, env = "NARAD_CONTEXT", value_name = "NAME")]
@@ -28,7 +28,7 @@ pub struct LoginArgs {
     /// Directory with ca.crt; turns TLS on
     #[arg(long, global = true, env = "NARAD_CERTS_DIR", value_name = "DIR", value_parser = path_parser())]
     pub(super) certs_dir: Option<PathBuf>,
-    /// Default: required with --certs-dir, else off
+    /// Whether to use TLS; default: required with --certs-dir, else off
     #[arg(
         long,
         global = true,

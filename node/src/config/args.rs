@@ -1,7 +1,8 @@
-//! What an operator may say: flags, `NARAD_*` variables and the keys of the TOML file are the same
-//! list, in this one struct.
+//! A node's settings: one struct defines the flags, the `NARAD_*` variables and the keys of the TOML file.
 //!
-//! What this file keeps true: a knob has one name everywhere (`--freeze-ttl-ms`,
+//! `narad dev --help` lists only the settings without a `help_heading`.
+//!
+//! Invariants: a setting has one name everywhere (`--freeze-ttl-ms`,
 //! `NARAD_FREEZE_TTL_MS`, `freeze_ttl_ms`), and a flag beats a variable, which beats the file.
 
 use crate::typed::path_parser;
@@ -41,92 +42,92 @@ serve_args! {
     #[arg(long, value_name = "HOST:PORT", env = "NARAD_LISTEN")]
     listen: Option<String>,
     /// Where other nodes fetch partition bytes; default: the port after --listen.
-    #[arg(long, value_name = "HOST:PORT", env = "NARAD_BULK")]
+    #[arg(long, value_name = "HOST:PORT", help_heading = "Addresses", env = "NARAD_BULK")]
     bulk: Option<String>,
-    /// HTTP port (records, topics, cluster, health, metrics, web page); default: none, but for dev the port of --listen + 2.
+    /// HTTP port (records, topics, cluster, health, metrics, web page); serve opens none by default.
     #[arg(long, value_name = "HOST:PORT", env = "NARAD_HTTP")]
     http: Option<String>,
     /// Host that others reach this node by, when it is not the one it binds; with a port where --listen's is
     /// forwarded.
-    #[arg(long, value_name = "HOST[:PORT]", env = "NARAD_ADVERTISE")]
+    #[arg(long, value_name = "HOST[:PORT]", help_heading = "Addresses", env = "NARAD_ADVERTISE")]
     advertise: Option<String>,
     /// Where others reach --bulk; default: as far from --advertise's port as --bulk's is from --listen's.
-    #[arg(long, value_name = "HOST[:PORT]", env = "NARAD_ADVERTISE_BULK")]
+    #[arg(long, value_name = "HOST[:PORT]", help_heading = "Addresses", env = "NARAD_ADVERTISE_BULK")]
     advertise_bulk: Option<String>,
     /// The founding members, this node among them; the same list on each of them. The first start
     /// waits until all of them run.
-    #[arg(long, value_name = "ID=HOST:PORT", value_delimiter = ',', env = "NARAD_PEERS")]
+    #[arg(long, value_name = "ID=HOST:PORT", value_delimiter = ',', help_heading = "Cluster", env = "NARAD_PEERS")]
     peers: Option<Vec<String>>,
     /// Any members of a running cluster to join.
-    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', env = "NARAD_JOIN")]
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', help_heading = "Cluster", env = "NARAD_JOIN")]
     join: Option<Vec<String>>,
     /// Shard executors; default: one less than the CPUs, at least 1.
-    #[arg(long, value_name = "N", env = "NARAD_SHARDS")]
+    #[arg(long, value_name = "N", help_heading = "Resources", env = "NARAD_SHARDS")]
     shards: Option<u32>,
     /// CPUs for the executors, the control core first ("0-3,6"), or "none" to pin nothing.
-    #[arg(long, value_name = "LIST|none", env = "NARAD_CPUS")]
+    #[arg(long, value_name = "LIST|none", help_heading = "Resources", env = "NARAD_CPUS")]
     cpus: Option<String>,
-    /// A TOML file with any of these settings, by the same names with '_'.
+    /// A TOML file with any settings of serve, by the same names with '_'.
     #[arg(long, value_name = "FILE", value_parser = path_parser(), env = "NARAD_CONFIG")]
     #[serde(skip)]
     config: Option<PathBuf>,
     /// Directory with ca.crt, node.ID.crt and node.ID.key (see narad cert); read again when they change.
-    #[arg(long, value_name = "DIR", value_parser = path_parser(), env = "NARAD_CERTS_DIR")]
+    #[arg(long, value_name = "DIR", value_parser = path_parser(), help_heading = "Security", env = "NARAD_CERTS_DIR")]
     certs_dir: Option<PathBuf>,
     /// TLS on every port; default: required with --certs-dir, else off.
-    #[arg(long, value_name = "off|optional|required", env = "NARAD_TLS")]
+    #[arg(long, value_name = "off|optional|required", help_heading = "Security", env = "NARAD_TLS")]
     tls: Option<narad_wire::tls::TlsMode>,
     /// Whether calls need a login and a grant; default: required with TLS, else off.
-    #[arg(long, value_name = "MODE", env = "NARAD_ACCESS")]
+    #[arg(long, value_name = "MODE", help_heading = "Security", env = "NARAD_ACCESS")]
     access: Option<super::AccessMode>,
     /// With =false, partition copies are authenticated but not encrypted.
-    #[arg(long, value_name = "BOOL", value_parser = BoolishValueParser::new(), env = "NARAD_BULK_TLS")]
+    #[arg(long, value_name = "BOOL", value_parser = BoolishValueParser::new(), help_heading = "Security", env = "NARAD_BULK_TLS")]
     bulk_tls: Option<bool>,
     /// Allow to bind beyond loopback although TLS and access are not both required.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
-          value_name = "BOOL", value_parser = BoolishValueParser::new(), env = "NARAD_INSECURE")]
+          value_name = "BOOL", value_parser = BoolishValueParser::new(), help_heading = "Security", env = "NARAD_INSECURE")]
     insecure: Option<bool>,
     /// Topics that get metrics of their own, oldest first; the rest are summed. Default: 100.
-    #[arg(long, value_name = "N", env = "NARAD_METRICS_TOPICS")]
+    #[arg(long, value_name = "N", help_heading = "Resources", env = "NARAD_METRICS_TOPICS")]
     metrics_topics: Option<usize>,
     /// For one start: the data directory is older than what this node has done (a disk snapshot), or, with =false,
     /// a copy that is as new as its original. Default: copies of files are noticed.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", value_parser = BoolishValueParser::new(), env = "NARAD_RESTORED")]
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", value_parser = BoolishValueParser::new(), help_heading = "Storage", env = "NARAD_RESTORED")]
     restored: Option<bool>,
-    /// Interval of heartbeats to the leader, in ms.
+    /// Interval of heartbeats to the leader.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Timing", env = "NARAD_HEARTBEAT_MS")]
     heartbeat_ms: Option<u64>,
-    /// Shortest Raft election timeout, in ms.
+    /// Shortest Raft election timeout.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Timing", env = "NARAD_ELECTION_MIN_MS")]
     election_min_ms: Option<u64>,
-    /// Longest Raft election timeout, in ms.
+    /// Longest Raft election timeout.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Timing", env = "NARAD_ELECTION_MAX_MS")]
     election_max_ms: Option<u64>,
-    /// How long an answered heartbeat lets the owner of a moving partition append, in ms.
+    /// How long an answered heartbeat lets the owner of a moving partition append.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Timing", env = "NARAD_MOVE_LEASE_MS")]
     move_lease_ms: Option<u64>,
-    /// Allowance for clock drift between two machines over a lease, in ms.
+    /// Allowance for clock drift between two machines over a lease.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Timing", env = "NARAD_CLOCK_DRIFT_MS")]
     clock_drift_ms: Option<u64>,
-    /// Silence after which a node counts as dead, in ms.
+    /// Silence after which a node counts as dead.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Timing", env = "NARAD_DEAD_AFTER_MS")]
     dead_after_ms: Option<u64>,
-    /// Silence after which a target may promote the copy of a dead source, in ms.
+    /// Silence after which a target may promote the copy of a dead source.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Timing", env = "NARAD_FORCE_PROMOTE_AFTER_MS")]
     force_promote_after_ms: Option<u64>,
-    /// How often the leader plans when nothing happens, in ms.
+    /// How often the leader plans when nothing happens.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Timing", env = "NARAD_PLANNER_TICK_MS")]
     planner_tick_ms: Option<u64>,
-    /// How long a graceful stop may take, in ms.
+    /// How long a graceful stop may take.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Timing", env = "NARAD_STOP_TIMEOUT_MS")]
     stop_timeout_ms: Option<u64>,
-    /// A freeze without progress for this long is cancelled, in ms.
+    /// A freeze without progress for this long is cancelled.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Moves", env = "NARAD_FREEZE_TTL_MS")]
     freeze_ttl_ms: Option<u64>,
-    /// How long a freeze should last, in ms.
+    /// How long a freeze should last.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Moves", env = "NARAD_FREEZE_BUDGET_MS")]
     freeze_budget_ms: Option<u64>,
-    /// Largest tail at which a move freezes, in bytes.
+    /// Largest tail at which a move freezes.
     #[arg(long, value_name = "BYTES", value_parser = parse_size, help_heading = "Moves", env = "NARAD_LAG_BOUND_MAX_BYTES")]
     lag_bound_max_bytes: Option<u64>,
     /// Most catch-up passes of a move that fail to shrink its tail.
@@ -164,8 +165,7 @@ serve_args! {
     /// default: 8 MiB/s.
     #[arg(long, value_name = "BYTES/S", value_parser = parse_speed, help_heading = "Storage", env = "NARAD_SCRUB_BYTES_PER_S")]
     scrub_bytes_per_s: Option<u64>,
-    /// How long after one round of reading sealed segments again the next begins, counted from beginning to
-    /// beginning; default: a day.
+    /// Time from the start of one such round to the start of the next; default: a day.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Storage", env = "NARAD_SCRUB_EVERY_MS")]
     scrub_every_ms: Option<u64>,
     /// Changes of the metadata after which a snapshot of it takes their place in Raft's log; default: 4096.

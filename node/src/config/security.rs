@@ -10,9 +10,9 @@ use std::path::PathBuf;
 pub enum AccessMode {
     /// Every call is allowed
     Off,
-    /// Calls that would be refused are counted and logged, and allowed
+    /// Calls without them are counted, logged and allowed
     Log,
-    /// They are refused
+    /// Calls without them are refused
     Required,
 }
 

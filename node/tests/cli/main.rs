@@ -3,6 +3,7 @@
 //! What this file keeps true: exit codes, hints and JSON fields are an interface; a command that is
 //! refused leaves nothing behind.
 
+mod help;
 mod input;
 mod support;
 

@@ -66,7 +66,7 @@ fn flags(program: &str, command: &[&str], into: &mut BTreeSet<String>) {
     );
     let named = help
         .lines()
-        .filter_map(|line| line.trim().strip_prefix("--")?.split("  ").next());
+        .filter_map(|line| line.strip_prefix("      --")?.split("  ").next());
     let own =
         named.filter(|flag| command.is_empty() || !into.contains(&format!("narad  --{flag}")));
     let own: Vec<_> = own
