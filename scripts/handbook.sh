@@ -73,6 +73,7 @@ machine() {
 # settings N: the sample, changed as the handbook says, and with short waits.
 settings() {
   local edits="s/^node_id = .*/node_id = \"n$1\"/; /^\(listen\|http\) /s/10.0.0.1/10.0.0.$1/"
+  edits+='; /^certs_dir /d; s/^#= insecure/insecure/'
   (($1 <= 3)) || edits+='; /^peers /d; s/^#= join/join/'
   sed "$edits" "$DOCS/narad.toml"
   printf '%s\n' 'cpus = "none"' 'shards = 1' 'heartbeat_ms = 250' 'move_lease_ms = "3s"' 'clock_drift_ms = 200' \
@@ -99,7 +100,7 @@ boot() {
 ssh() { nsenter --all --target "$(<"$RUN/$1.pid")" env -i PATH=/usr/sbin:/usr/bin sh -c "${*:2}"; }
 scp() { cp "$1" "/proc/$(<"$RUN/${2%%:*}.pid")/root${2#*:}"; }
 
-# Somebody watches for a while and ends it with ctrl-c.
+# An operator ends a --watch with ctrl-c after a while.
 narad() {
   if [[ "$*" == *--watch* ]]; then timeout --preserve-status -s INT 3 ./narad "$@"; else ./narad "$@"; fi
 }

@@ -80,7 +80,7 @@ impl<R> Handle<R> {
     }
 }
 
-/// Until when the owner of a moving partition may append (DESIGN "leadership lease"); written by
+/// Until when the owner of a moving partition may append (the move lease); written by
 /// the control core, read by every shard before an append and again before its ack.
 ///
 /// The control core publishes the metadata that a lease depends on (R10) before it extends the

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 const UNIT: &str = include_str!("../../docs/narad.service");
+const SAMPLE: &str = include_str!("../../docs/narad.toml");
 
 /// The manager's side of `NOTIFY_SOCKET`.
 pub(crate) struct Manager(UnixDatagram);
@@ -110,14 +111,22 @@ fn systemd_has_nothing_to_say_about_the_unit() {
 }
 
 #[test]
+fn no_sample_of_the_settings_opens_a_node_to_the_network() {
+    for sample in [SAMPLE, include_str!("../../package/narad.toml")] {
+        let active: toml::Table = sample.parse().expect("TOML");
+        assert!(active.contains_key("listen"));
+        assert!(!active.contains_key("insecure"));
+    }
+}
+
+#[test]
 fn the_unit_waits_longer_for_an_orderly_stop_than_the_node_takes() {
     let setting = |name: &str| {
         let line = UNIT.lines().find_map(|line| line.strip_prefix(name));
         line.unwrap_or_else(|| panic!("{name} is missing"))
     };
     let seconds: u64 = setting("TimeoutStopSec=").parse().expect("seconds");
-    let sample = include_str!("../../docs/narad.toml");
-    let stop_ms = sample.lines().find_map(|line| {
+    let stop_ms = SAMPLE.lines().find_map(|line| {
         let (name, value) = line.trim_start_matches(['#', '=', ' ']).split_once('=')?;
         (name.trim() == "stop_timeout_ms").then(|| value.trim().parse::<u64>().ok())?
     });
