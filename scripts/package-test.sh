@@ -103,7 +103,7 @@ test_deb() {
   say "install, start, produce, consume"
   says 0 'systemctl enable --now narad' on "apt-get install -y $first"
   says 3 inactive on 'systemctl is-active narad'
-  on 'cd /usr/share; ls man/man1/narad{,-consume}.1.gz narad/{alerts.yml,dashboard.json} doc/narad/{handbook.md,narad.toml} \
+  on 'cd /usr/share; ls man/man1/narad{,-consume}.1.gz narad/{alerts.yml,dashboard.json} doc/narad/{handbook.md,narad.toml,NOTICES} \
     zsh/vendor-completions/_narad fish/vendor_completions.d/narad.fish' >/dev/null
   says 0 narad on 'source /usr/share/bash-completion/completions/narad; complete -p narad'
   on 'systemctl enable --now narad; narad topic create t --partitions 1; printf "one\ntwo\nthree\n" | narad produce t'
@@ -148,6 +148,7 @@ test_tarball() {
   boot tarball
   on 'install -d -o 1000 /home/u'
   as_user 'tar -xf /packages/narad-*.tar.gz -C ~ --strip-components 1'
+  as_user 'grep -q "^==== glommio " ~/share/doc/narad/NOTICES'
   as_user 'echo $$ >~/pid; exec narad serve' &
   local node=$!
   eventually as_user 'narad topic create t --partitions 1'
@@ -183,6 +184,7 @@ test_image() {
   container first
   eventually pod healthcheck run first
   [[ "$(stat -c %u "/proc/$(pod inspect --format '{{.State.Pid}}' first)")" == 7420 ]]
+  grep -q '^==== glommio ' "/proc/$(pod inspect --format '{{.State.Pid}}' first)/root/usr/share/doc/narad/NOTICES"
   eventually pod exec first narad topic create t --partitions 1
   echo hello | pod exec --interactive first narad produce t
   pod kill --signal STOP first >/dev/null

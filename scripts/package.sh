@@ -19,23 +19,6 @@ USAGE
 # archive DIR NAME...: a tar that depends on neither the builder nor the hour.
 archive() { tar --sort=name --mtime="@$SOURCE_DATE_EPOCH" --numeric-owner --owner=0 --group=0 -c -C "$@"; }
 
-# The licence of every crate in the program. A text that several share stands once.
-notices() {
-  local name version licence dir file sum
-  local -A seen=()
-  (cd "$ROOT" && cargo tree --locked -p narad --edges normal,no-proc-macro --prefix none --no-dedupe --format '{p} {l}') |
-    grep -v '^narad' | sort -u | while read -r name version licence; do
-    printf '\n==== %s %s: %s\n' "$name" "$version" "$licence"
-    dir=("${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/"$name-${version#v}")
-    [[ -d "${dir[0]}" ]] || die "the sources of $name are missing" "run cargo fetch --locked"
-    while read -r file; do
-      sum="$(sha256sum <"${dir[0]}/$file")"
-      printf '\n-- %s%s\n' "$file" "${seen[$sum]:-}"
-      [[ -n "${seen[$sum]:-}" ]] || { cat "${dir[0]}/$file" && seen[$sum]=": as $file of $name"; }
-    done < <(find "${dir[0]}" -type f -iregex '.*/\(licen[cs]e\|copying\|notice\)[^/]*' -printf '%P\n' | sort)
-  done
-}
-
 lay_out() {
   mkdir -p tree/{bin,share/{man/man1,bash-completion/completions,zsh/site-functions,fish/vendor_completions.d}}
   strip --remove-section=.comment -o tree/bin/narad "$NARAD"
@@ -47,8 +30,8 @@ lay_out() {
   install -Dm644 -t tree/etc/narad "$SOURCES/narad.toml"
   install -Dm644 -t tree/lib/systemd/system "$ROOT/node/docs/narad.service"
   install -Dm644 -t tree/share/narad "$SOURCES"/{alerts.yml,dashboard.json,seccomp.json}
-  install -Dm644 -t tree/share/doc/narad "$ROOT"/node/docs/{*.md,narad.toml}
-  notices >tree/share/doc/narad/NOTICES
+  "$ROOT/scripts/manual.sh" tree/share/doc/narad
+  "$ROOT/scripts/notices.sh" tree/share/doc/narad
 }
 
 deb() {
@@ -59,6 +42,9 @@ deb() {
     "$(sed -n 's/^Maintainer: //p' debian/control)" "$(date -uRd "@$SOURCE_DATE_EPOCH")" >debian/changelog
   DH_QUIET=1 DEB_RULES_REQUIRES_ROOT=no DPKG_DEB_COMPRESSOR_TYPE="$DEB_COMPRESSOR" DPKG_DEB_COMPRESSOR_LEVEL="$LEVEL" \
     make -sf debian/rules binary >&2
+  # A page that debhelper has compressed or dropped would leave dead links.
+  diff -r -x copyright -x changelog.Debian.gz {tree,debian/narad/usr}/share/doc/narad >&2 ||
+    die "debhelper has changed the manual"
   deliver ../narad_*.deb
 }
 
@@ -83,10 +69,12 @@ image_layer() {
   local file id
   id="$(jq -r '.User | split(":")[0]' "$SOURCES/image.json")"
   install -Dt root/usr/bin tree/bin/narad
-  install -Dm644 -t root/usr/share/doc/narad tree/LICENSE tree/share/doc/narad/NOTICES
+  install -Dm644 -t root/usr/share/doc/narad tree/share/doc/narad/{LICENSE,NOTICES*}
   cp -r tree/etc root/
   for file in $(ldd tree/bin/narad | grep -o '/[^ ]*'); do install -D "$file" "root$file"; done
-  for file in /usr/share/doc/{libc6,libgcc-s1}/copyright; do install -Dm644 "$file" "root$file"; done
+  for file in /usr/share/doc/{libc6,libgcc-s1}/copyright /usr/share/common-licenses/{GPL-[23],LGPL-2.1}; do
+    install -Dm644 "$file" "root$file"
+  done
   echo "narad:x:$id:$id::/var/lib/narad:/sbin/nologin" >root/etc/passwd
   echo "narad:x:$id:" >root/etc/group
   mkdir -p root/var/lib

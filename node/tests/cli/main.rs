@@ -5,6 +5,7 @@
 
 mod help;
 mod input;
+mod manual;
 mod support;
 
 use serde_json::Value;
