@@ -15,15 +15,17 @@ use super::error::{CliError, CliResult};
 use super::output::Progress;
 use crate::typed::path_parser;
 use copy::Copy;
+use narad_core::fanout::DELAY_MIN_MS;
 use narad_core::ids::TopicName;
 use narad_wire::error::ErrorCode;
 use narad_wire::tls::rustls::pki_types::CertificateDer;
 use narad_wire::tls::{CA_FILE, File};
-use narad_wire::view::{TopicSettingsView, TopicView};
+use narad_wire::view::{PartitionView, TopicSettingsView, TopicView};
 use owners::Owners;
 use report::Report;
 use source::{Partition, Source, Topic};
-use state::{Position, State};
+use state::{Position, State, key};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use target::Target;
@@ -100,6 +102,10 @@ struct Import<'a> {
     from: Source,
     owners: Owners,
     state: State,
+    /// The topics that were here when the run began. The positions of other incarnations count for nothing.
+    incarnations: BTreeSet<u64>,
+    /// The source's topics of this run, by their names here.
+    filled: BTreeMap<String, String>,
     report: Report,
     progress: Progress,
 }
@@ -108,6 +114,9 @@ pub(super) async fn run(session: &Session, args: ImportArgs) -> CliResult {
     let (user, timeout) = (args.from_user.as_deref(), session.options().deadline);
     let from = Source::new(&args.from, user, args.authorities()?, timeout)?;
     let mut state = State::open(&args.state, &from.url)?;
+    // Only this call tells a cluster's identity. The node that it asks about does not matter.
+    let cluster = session.farewell("import", None).await?;
+    state.bind(cluster.cluster)?;
     let mut names = Vec::new();
     for topic in &args.topics {
         names.push(match topic.split_once('=') {
@@ -128,6 +137,8 @@ pub(super) async fn run(session: &Session, args: ImportArgs) -> CliResult {
         owners: Owners::new(from.clone(), &args.from_node),
         from,
         state,
+        incarnations: cluster.topics.iter().map(|topic| topic.id).collect(),
+        filled: BTreeMap::new(),
         report: Report::default(),
         progress: Progress::new(session.json),
     };
@@ -136,7 +147,11 @@ pub(super) async fn run(session: &Session, args: ImportArgs) -> CliResult {
             import.report.skip_topic(name, error);
         }
     }
-    import.report.finish(import.progress, session.json)
+    if args.topics.is_empty() {
+        import.abandon(|there, _| names.iter().all(|name| name != there));
+    }
+    let finished = import.report.finish(import.progress, session.json);
+    import.state.save().and(finished)
 }
 
 /// The error that is to be listed. One that would stop the other topics too is passed on.
@@ -152,29 +167,41 @@ impl Import<'_> {
         let name = crate::lookup::topic_name(&self.state.name_here(there)).map_err(|fault| {
             fault.hint("import it under another name: narad import … -- OLD=NEW")
         })?;
-        let topic = self.from.topic(there).await?;
-        let mut here = self.create(&topic, name.as_str()).await?;
+        let Some(topic) = self.from.find(there).await? else {
+            let names = self.from.names().await?;
+            self.abandon(|topic, _| topic == there);
+            return Err(self.from.lacks(there, &names));
+        };
+        self.abandon(|name, position| name == there && !position.is_of(topic.created_at));
+        let parent = TopicName::parse(&self.state.name_here(&topic.parent)).ok();
+        if parent.as_ref() == Some(&name) {
+            return Err(CliError::new(
+                "refused",
+                format!("its parent goes into {name} too, which would get their records twice"),
+                format!("give it a name of its own: narad import … -- {there}=NEW"),
+            ));
+        }
+        if let Some(other) = self.filled.insert(name.to_string(), there.into())
+            && other != there
+        {
+            self.progress.note(&format!(
+                "{other:?} and {there:?} of the source are merged into {name}"
+            ));
+        }
+        let here = self.create(&topic, name.as_str()).await?;
         self.report.topics += 1;
         // Attached now, a child would get its parent's records on top of its own.
-        if let Ok(parent) = TopicName::parse(&self.state.name_here(&topic.parent))
-            && !here.attached
-        {
-            let delay = match topic.fanout_delay_ms {
-                0 => String::new(),
-                ms => format!(" --delay {ms}ms"),
-            };
-            let command = format!("narad topic attach {name} --to {parent}{delay}");
-            self.report.attach.push(command);
+        if let Some(parent) = parent.as_ref().filter(|_| !here.attached) {
+            self.advise_attach(&topic, &name, parent);
         }
         if self.args.no_records {
             return Ok(());
         }
-        let until = Instant::now() + OPENING;
-        while here.partitions.iter().any(|one| !one.known) && Instant::now() < until {
-            tokio::time::sleep(OPENING_PAUSE).await;
-            here = self.session.describe_topic(name.as_str()).await?;
+        let here = self.opened(&topic, here).await?;
+        if here.attached && parent.is_some_and(|parent| parent.as_str() == here.parent) {
+            return self.leave_to_parent(&topic, &here);
         }
-        let is_new = |index| self.state.position(&key(&topic, &here, index)).is_none();
+        let is_new = |index| self.state.position(&key(there, here.id, index)).is_none();
         if (0..topic.partitions).all(is_new) && here.partitions.iter().any(|one| one.hwm > 0) {
             self.progress.note(&format!(
                 "{name} has records already, and {} has no position for it: all records of the source are added",
@@ -185,6 +212,105 @@ impl Import<'_> {
             self.partition(&topic, partition, &here).await?;
         }
         Ok(())
+    }
+
+    /// Lists the records that were left in the source's deleted topics.
+    fn abandon(&mut self, is_deleted: impl Fn(&str, &Position) -> bool) {
+        let abandoned = self.state.abandon(|there, incarnation, position| {
+            self.incarnations.contains(&incarnation) && is_deleted(there, position)
+        });
+        self.report.skip_abandoned(abandoned);
+    }
+
+    fn advise_attach(&mut self, topic: &Topic, name: &TopicName, parent: &TopicName) {
+        let delay = match topic.fanout_delay_ms {
+            0 => String::new(),
+            ms => format!(" --delay {}ms", ms.max(DELAY_MIN_MS)),
+        };
+        if (1..DELAY_MIN_MS).contains(&topic.fanout_delay_ms) {
+            self.progress.note(&format!(
+                "{name} has a delay of {} ms at the source; the shortest here is {DELAY_MIN_MS} ms",
+                topic.fanout_delay_ms
+            ));
+        }
+        let command = format!("narad topic attach {name} --to {parent}{delay}");
+        self.report.attach.push(command);
+    }
+
+    /// The saved position, or the partition's start.
+    fn position(&self, topic: &Topic, partition: &Partition, here: &TopicView) -> Position {
+        let saved = self
+            .state
+            .position(&key(&topic.name, here.id, partition.index));
+        let saved = saved.filter(|saved| saved.is_of(topic.created_at));
+        saved.unwrap_or_else(|| Position {
+            next: partition.oldest_offset,
+            ..Position::default()
+        })
+    }
+
+    /// A partition here that ends before the records which earlier runs have stored in it.
+    fn shortened<'a>(&self, topic: &Topic, here: &'a TopicView) -> Option<&'a PartitionView> {
+        let mut pairs = topic.partition_stats.iter().zip(&here.partitions);
+        let short = pairs.find(|(there, one)| {
+            let saved = self.position(topic, there, here);
+            let has_stored = saved.bare && saved.next > there.oldest_offset;
+            one.known && one.hwm < saved.end_here.max(has_stored.into())
+        });
+        short.map(|(_, one)| one)
+    }
+
+    /// Waits until the partitions are open, and have the records of earlier runs, which may be on their way.
+    async fn opened(&self, topic: &Topic, mut here: TopicView) -> CliResult<TopicView> {
+        let until = Instant::now() + OPENING;
+        while Instant::now() < until
+            && (here.partitions.iter().any(|one| !one.known)
+                || self.shortened(topic, &here).is_some())
+        {
+            tokio::time::sleep(OPENING_PAUSE).await;
+            here = self.session.describe_topic(&here.name).await?;
+        }
+        let Some(short) = self.shortened(topic, &here) else {
+            return Ok(here);
+        };
+        Err(CliError::new(
+            "refused",
+            format!(
+                "{}/{} ends at {} here, so it lacks records that {} counts as imported",
+                here.name,
+                short.index,
+                short.hwm,
+                self.args.state.display()
+            ),
+            "if a node is away, import again when it is back; after a restore or a loss, \
+             delete the topic here, or import it with another --state, to get all its records again",
+        ))
+    }
+
+    /// The source's child has copies of its parent's records, which the child here gets from its own parent. Records
+    /// that were produced to the child itself cannot be told from those, so what is left out is listed.
+    fn leave_to_parent(&self, topic: &Topic, here: &TopicView) -> CliResult {
+        let left = topic.partition_stats.iter().map(|partition| {
+            let mut position = self.position(topic, partition, here);
+            position.next = position.next.max(partition.oldest_offset);
+            position.end_there = partition.high_watermark;
+            position.left()
+        });
+        match left.fold(0, u64::saturating_add) {
+            0 => Ok(()),
+            left => Err(CliError::new(
+                "refused",
+                format!(
+                    "{} feeds it here, so {left} records are left out that it could get twice",
+                    here.parent
+                ),
+                format!(
+                    "if all are copies of the parent's, nothing is missing: name only the other topics; \
+                     otherwise detach {}, import again, and attach it",
+                    here.name
+                ),
+            )),
+        }
     }
 
     async fn create(&self, topic: &Topic, name: &str) -> CliResult<TopicView> {
@@ -231,14 +357,9 @@ impl Import<'_> {
         partition: &Partition,
         here: &TopicView,
     ) -> CliResult {
-        let (index, key) = (partition.index, key(topic, here, partition.index));
-        let saved = self.state.position(&key);
-        // A topic that was made anew at the source has other records at the same offsets.
-        let saved = saved.filter(|saved| [0, topic.created_at].contains(&saved.created_at));
-        let mut position = saved.unwrap_or_else(|| Position {
-            next: partition.oldest_offset,
-            ..Position::default()
-        });
+        let (index, key) = (partition.index, key(&topic.name, here.id, partition.index));
+        let mut position = self.position(topic, partition, here);
+        position.abandoned = false;
         position.created_at = topic.created_at;
         let known = here.partitions.get(index as usize).filter(|one| one.known);
         if let Some(known) = known.filter(|_| position.sent.is_empty()) {
@@ -270,8 +391,4 @@ impl Import<'_> {
         self.report.skip_in(&topic.name, index, &position, stop);
         Ok(())
     }
-}
-
-fn key(topic: &Topic, here: &TopicView, index: u32) -> String {
-    format!("{}@{}/{index}", topic.name, here.id)
 }

@@ -74,6 +74,7 @@ class GoNarad(ThreadingHTTPServer):
         self.members = {name: f"127.0.0.1:{self.server_port}"}
         self.logins = 0
         self.unavailable_once: set[int] = set()
+        self.failing: set[int] = set()
         self.stall_at: int | None = None
         self.stalled, self.released = threading.Event(), threading.Event()
 
@@ -108,6 +109,8 @@ class GoNarad(ThreadingHTTPServer):
             return 204, b""
         if not (record := topic.partitions[index].get(offset)):
             return 410, {"error": "gone"}
+        if offset in self.failing:
+            return 500, {"error": "internal"}
         key = record.quoted_key and f'"key":{record.quoted_key},'
         head = f'{{"topic":"{name}","partition":{index},"offset":{offset},{key}"payload":'
         body = b'%s%s,"timestamp":%d}\n' % (head.encode(), record.payload_field(), record.timestamp)

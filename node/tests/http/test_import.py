@@ -64,6 +64,13 @@ def skipped(node: Node, go: GoNarad, *args: str, **options: str) -> list[Any]:
     return imported(node, go, *args, exit_code=1, **options)["skipped"]
 
 
+def notes(node: Node, go: GoNarad, *args: str) -> str:
+    process = start(node, go, *args)
+    out, errors = process.communicate(timeout=PATIENCE_S)
+    assert process.returncode == 0, out + errors
+    return errors
+
+
 def one_partition(*payloads: bytes, owner: str = "g1") -> Topic:
     return Topic([dict(enumerate(map(Record, payloads)))], owner=owner)
 
@@ -209,7 +216,7 @@ def test_records_that_do_not_fit_are_listed_by_every_run(node: Node, go: GoNarad
         assert "max_record_bytes" in too_large["reason"] and "its key" in keyless["reason"]
         assert payloads(node, name, 2) == [b"end", largest]
     del go.topics[name].partitions[0][0]
-    assert [one["offset"] for one in skipped(node, go)] == [0, 1]
+    assert [one["offset"] for one in skipped(node, go)] == [1]
 
 
 def test_a_refused_topic_stops_no_other(node: Node, go: GoNarad, name: str) -> None:
@@ -277,3 +284,83 @@ def test_our_own_go_routes_are_a_source_too(node: Node, go: GoNarad, name: str, 
     node.fill(topic, [{"payload": "a<b"}, {"payload": '{"a": 1}'}])
     imported(node, go, f"{name}={name}-copy", "--timeout", "2", url=f"{node.url}/go")
     assert payloads(node, f"{name}-copy", 2) == [b"a<b", b'{"a": 1}']
+
+
+def test_a_state_is_trusted_only_where_its_records_are(tmp_path: Path, go: GoNarad, name: str) -> None:
+    go.topics[name] = one_partition(b"a", b"b")
+    with Node(tmp_path).running() as first, Node(tmp_path, "n2").running() as second:
+        imported(first, go)
+        saved = json.loads((first.directory / f"{name}.json").read_text())
+        go.topics[name] = one_partition(b"a", b"b", b"c")
+        state = second.directory / f"{name}.json"
+        state.write_text(json.dumps(saved))
+        assert "another cluster" in imported(second, go, exit_code=1)["error"]["message"]
+        assert second.get("/v1/topics")["topics"] == []
+
+        # As after a restore: the same cluster and topic, with fewer records.
+        topic = second.create(name)
+        second.fill(topic, [{"payload": "a"}])
+        del saved["cluster"]
+        for field in "next", "partitions":
+            [position] = saved[field].values()
+            saved[field] = {f"{name}@{second.get(topic)['id']}/0": position}
+        state.write_text(json.dumps(saved))
+        [refused] = skipped(second, go)
+        assert "ends at 1 here" in refused["reason"] and second.stored(topic) == 1
+        second.http.delete(topic).raise_for_status()
+        assert imported(second, go)["records"] == 3
+
+
+def test_a_child_that_is_fed_here_gets_no_record_twice(node: Node, go: GoNarad, name: str) -> None:
+    child = f"{name}-child"
+    go.topics = {name: one_partition(b"a"), child: Topic([{0: Record(b"a")}], {"parent": name})}
+    [command] = imported(node, go)["attach"]
+    for topic in go.topics:
+        arrived(node, topic, 1)
+    node.narad(*command.split()[1:])
+    until(lambda: node.get(f"/v1/topics/{name}/children")["children"][0]["lag_complete"])
+    assert imported(node, go)["records"] == 0
+    for topic in go.topics.values():
+        topic.partitions[0][1] = Record(b"b")
+    report = imported(node, go, exit_code=1)
+    assert report["records"] == 1 and f"{name} feeds it here, so 1 records" in report["skipped"][0]["reason"]
+    assert payloads(node, child, 2) == [b"a", b"b"]
+
+
+def test_a_skipped_record_that_ages_out_is_counted_once(node: Node, go: GoNarad, name: str) -> None:
+    go.topics[name], go.failing = one_partition(b"a", b"b"), {0}
+    assert skipped(node, go)[0]["offset"] == 0
+    del go.topics[name].partitions[0][0]
+    assert [imported(node, go)["gone"] for _ in range(2)] == [1, 0]
+
+
+@pytest.mark.parametrize("made_anew", [False, True])
+def test_skipped_records_of_a_deleted_topic_are_listed_once(
+    node: Node, go: GoNarad, name: str, made_anew: bool
+) -> None:
+    deleted, go.failing = f"a-{name}", {0}
+    go.topics = {deleted: Topic([{0: Record(b"a")}], {"created_at": 1}), name: Topic([{}])}
+    skipped(node, go)
+    del go.topics[deleted]
+    if made_anew:
+        go.topics[deleted] = Topic([{}], {"created_at": 2})
+    [lost] = skipped(node, go)
+    assert lost["topic"] == deleted and "deleted the topic, with 1 records" in lost["reason"]
+    imported(node, go)
+
+
+def test_advice_fits_the_cause(node: Node, go: GoNarad, name: str) -> None:
+    child = f"{name}-child"
+    go.topics = {name: one_partition(b"a", b"b"), child: Topic([{}], {"parent": name, "fanout_delay_ms": 500})}
+    assert "Schemas do not come over" in (said := notes(node, go)) and "delay of 500 ms" in said
+    [command] = imported(node, go)["attach"]
+    node.narad(*command.split()[1:])
+    [misspelt] = skipped(node, go, f"{child}x")
+    assert f"did you mean {child}?" in misspelt["reason"] and "--from" not in misspelt["hint"]
+    del go.topics[name].partitions[0][1]
+    [short] = skipped(node, go)
+    assert "before the saved position" in short["reason"] and "--from" not in short["hint"]
+    report = imported(node, go, f"{name}={name}-x", f"{child}={name}-x", exit_code=1)
+    assert report["attach"] == [] and "twice" in report["skipped"][0]["reason"]
+    go.topics[child].settings = {}
+    assert f"merged into {name}-x" in notes(node, go)

@@ -53,8 +53,14 @@ impl Copy<'_> {
                 "it ends at {end}, before the saved position {}",
                 position.next
             );
-            return Err(self.from.failed(why));
+            return Err(CliError {
+                hint: "if the partition's owner is starting, import again later; if the source has lost records, \
+                       import this topic with another --state, which adds all its records again"
+                    .into(),
+                ..self.from.failed(why)
+            });
         }
+        position.end_there = end;
         self.report.gone += oldest.saturating_sub(position.next);
         position.next = position.next.max(oldest);
         let again = position
@@ -174,15 +180,9 @@ impl Copy<'_> {
                 missing.insert(offset, Missing::Unreadable);
                 return None;
             }
-            // A record that was skipped stays listed after it has aged out.
             Read::Gone => {
-                if missing
-                    .get(&offset)
-                    .is_none_or(|why| *why == Missing::NotStored)
-                {
-                    missing.remove(&offset);
-                    self.report.gone += 1;
-                }
+                self.report.skipped_and_gone += usize::from(missing.remove(&offset).is_some());
+                self.report.gone += 1;
                 return None;
             }
         };

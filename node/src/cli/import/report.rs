@@ -1,6 +1,6 @@
 //! What an import has done, and what it has left out.
 
-use super::state::{Missing, Position};
+use super::state::{Abandoned, Missing, Position};
 use crate::cli::output::{Out, Progress};
 use crate::cli::{CliError, CliResult};
 use serde::Serialize;
@@ -58,6 +58,9 @@ pub(super) struct Report {
     pub(super) attach: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     skipped: Vec<Skipped>,
+    /// Records in `gone` that an earlier run has skipped.
+    #[serde(skip)]
+    pub(super) skipped_and_gone: usize,
     /// Payloads that were taken for text.
     #[serde(skip)]
     pub(super) ambiguous: usize,
@@ -70,6 +73,21 @@ impl Report {
     pub(super) fn skip_topic(&mut self, topic: &str, error: CliError) {
         let skipped = Skipped::new(topic, error.message, error.hint);
         self.skipped.push(skipped);
+    }
+
+    pub(super) fn skip_abandoned(&mut self, partitions: Vec<Abandoned>) {
+        self.skipped
+            .extend(partitions.into_iter().map(|one| Skipped {
+                partition: Some(one.index),
+                ..Skipped::new(
+                    &one.topic,
+                    format!(
+                        "the source has deleted the topic, with {} records that had not come over",
+                        one.records
+                    ),
+                    "they cannot be imported any more, and later runs do not list them",
+                )
+            }));
     }
 
     /// Lists what this run and earlier ones have left out of a partition.
@@ -123,6 +141,16 @@ impl Report {
                 "keys hash to other partitions here: a new record may go to another partition \
                  than the imported records with its key",
             );
+            // The source's description of a topic does not tell whether it has one.
+            progress.note(
+                "JSON Schemas do not come over: if a topic has one at the source, its payloads are not checked here",
+            );
+        }
+        if self.skipped_and_gone > 0 {
+            progress.note(&format!(
+                "{} records that earlier runs skipped have aged out at the source, and will not come over",
+                self.skipped_and_gone
+            ));
         }
         if self.ambiguous > 0 {
             progress.note(&format!(

@@ -2,6 +2,7 @@
 
 use super::message::Message;
 use crate::cli::{CliError, CliResult};
+use crate::typed::spelling::suggestion;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use narad_wire::tls::rustls::{self, pki_types::CertificateDer};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -213,7 +214,11 @@ impl Source {
     }
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> CliResult<T> {
-        match self.call(path).await? {
+        self.parse(path, self.call(path).await?)
+    }
+
+    fn parse<T: DeserializeOwned>(&self, path: &str, answer: (u16, Vec<u8>)) -> CliResult<T> {
+        match answer {
             (200, body) => serde_json::from_slice(&body).map_err(|why| {
                 self.failed(format!("{path} is not answered as by a Go Narad: {why}"))
             }),
@@ -254,15 +259,32 @@ impl Source {
         Ok(self.get::<List>("/v1/cluster/members").await?.members)
     }
 
-    /// Its `partition_stats` are complete and in order.
     pub(super) async fn topic(&self, name: &str) -> CliResult<Topic> {
-        let mut topic: Topic = self.get(&topic_path(name)).await?;
+        self.find(name).await?.ok_or_else(|| self.lacks(name, &[]))
+    }
+
+    /// The error for a topic that is not among `names`.
+    pub(super) fn lacks(&self, name: &str, names: &[String]) -> CliError {
+        let meant = suggestion(name, names.iter().map(String::as_str));
+        CliError {
+            hint: "check the name; without names, all topics are imported".into(),
+            ..self.failed(format!("it has no topic {name:?}{meant}"))
+        }
+    }
+
+    /// Its `partition_stats` are complete and in order.
+    pub(super) async fn find(&self, name: &str) -> CliResult<Option<Topic>> {
+        let path = topic_path(name);
+        let mut topic: Topic = match self.call(&path).await? {
+            (404, _) => return Ok(None),
+            answer => self.parse(&path, answer)?,
+        };
         topic.partition_stats.sort_by_key(|one| one.index);
         let indexes = topic.partition_stats.iter().map(|one| one.index);
         if topic.name != name || !indexes.eq(0..topic.partitions) {
             return Err(self.failed(format!("it does not describe every partition of {name:?}")));
         }
-        Ok(topic)
+        Ok(Some(topic))
     }
 
     pub(super) async fn record(

@@ -31,6 +31,14 @@ pub(super) struct Position {
     pub(super) created_at: u64,
     /// What is sent next lands at this offset here, or later.
     pub(super) end_here: u64,
+    /// The partition's end at the source, as last seen.
+    pub(super) end_there: u64,
+    /// The source has deleted the topic, and a run has listed the records that were left.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) abandoned: bool,
+    /// The file has only `next` for it, as the first releases wrote it.
+    #[serde(skip)]
+    pub(super) bare: bool,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) missing: BTreeMap<u64, Missing>,
     /// Digests of the records whose outcome is unknown.
@@ -38,9 +46,45 @@ pub(super) struct Position {
     pub(super) sent: BTreeMap<u64, String>,
 }
 
+impl Position {
+    /// Records of the source that are not known to be here.
+    pub(super) fn left(&self) -> u64 {
+        let skipped = self.missing.values().filter(|why| **why != Missing::Key);
+        let unread = self.end_there.saturating_sub(self.next);
+        unread.saturating_add((skipped.count() + self.sent.len()) as u64)
+    }
+
+    /// Whether it is of the source's topic that was created at that time. A topic that was made anew has other records
+    /// at the same offsets.
+    pub(super) fn is_of(&self, created_at: u64) -> bool {
+        [0, created_at].contains(&self.created_at)
+    }
+}
+
+/// A partition whose topic the source has deleted before all records were here.
+pub(super) struct Abandoned {
+    pub(super) topic: String,
+    pub(super) index: u32,
+    pub(super) records: u64,
+}
+
+/// Names a partition of the source's topic `there`, for the incarnation of the topic here.
+pub(super) fn key(there: &str, incarnation: u64, index: u32) -> String {
+    format!("{there}@{incarnation}/{index}")
+}
+
+fn parse_key(key: &str) -> Option<(&str, u64, u32)> {
+    let (there, rest) = key.rsplit_once('@')?;
+    let (incarnation, index) = rest.split_once('/')?;
+    Some((there, incarnation.parse().ok()?, index.parse().ok()?))
+}
+
 #[derive(Default, Serialize, Deserialize)]
 struct Saved {
     from: String,
+    /// The identity of the cluster that has the records; 0: not known. Topics of two clusters can have equal incarnations.
+    #[serde(default)]
+    cluster: u64,
     /// By `TOPIC@INCARNATION/PARTITION`, so that a topic which was made anew here is filled anew.
     next: BTreeMap<String, u64>,
     /// By the same keys.
@@ -95,6 +139,51 @@ impl State {
         })
     }
 
+    /// Refuses a cluster other than the one that the positions are for. Starting over in the same file would lose them,
+    /// and would fill a restored copy a second time.
+    pub(super) fn bind(&mut self, cluster: u64) -> CliResult {
+        if cluster == 0 {
+            return Ok(());
+        }
+        if ![0, cluster].contains(&self.saved.cluster) && !self.saved.next.is_empty() {
+            return Err(CliError::new(
+                "file",
+                format!(
+                    "{}: it belongs to an import into another cluster, or into one that was wiped since",
+                    self.path.display()
+                ),
+                "check --server, or name another --state to import all records into this cluster",
+            ));
+        }
+        self.saved.cluster = cluster;
+        Ok(())
+    }
+
+    /// The incomplete partitions for which `is_deleted` holds, given the source's name and the incarnation here.
+    /// Each is returned by one run only, since no later one could do anything for it.
+    pub(super) fn abandon(
+        &mut self,
+        is_deleted: impl Fn(&str, u64, &Position) -> bool,
+    ) -> Vec<Abandoned> {
+        let mut all = Vec::new();
+        for (key, position) in &mut self.saved.partitions {
+            position.next = self.saved.next.get(key).copied().unwrap_or_default();
+            if let Some((there, incarnation, index)) = parse_key(key)
+                && !position.abandoned
+                && is_deleted(there, incarnation, position)
+                && position.left() > 0
+            {
+                position.abandoned = true;
+                all.push(Abandoned {
+                    topic: there.into(),
+                    index,
+                    records: position.left(),
+                });
+            }
+        }
+        all
+    }
+
     pub(super) fn rename(&mut self, there: &str, here: &str) {
         self.saved.renamed.insert(there.into(), here.into());
     }
@@ -107,6 +196,7 @@ impl State {
     pub(super) fn position(&self, key: &str) -> Option<Position> {
         Some(Position {
             next: *self.saved.next.get(key)?,
+            bare: !self.saved.partitions.contains_key(key),
             ..self.saved.partitions.get(key).cloned().unwrap_or_default()
         })
     }
