@@ -4,7 +4,7 @@ use super::batches::{Outcome, Outcomes, answer};
 use super::bodies::{Batch, Empty};
 use super::call::Call;
 use super::options::quoted;
-use super::records::millis;
+use super::records::lease_millis;
 use super::reply::{Answer, Problem};
 use crate::consumers::owners::Settled;
 use crate::messages::{LeaseRef, Settle};
@@ -71,15 +71,32 @@ pub(super) trait Verdict {
 
 impl Verdict for Nack {
     fn how(&self) -> Answer<Settle> {
-        let delay_ms = millis("delay", self.delay.as_deref())?.into();
+        let delay_ms = lease_millis("delay", self.delay.as_deref())?.into();
         Ok(Settle::Nack { delay_ms })
     }
 }
 
-impl Verdict for Extend {
-    fn how(&self) -> Answer<Settle> {
-        let visibility_ms = millis("visibility", self.visibility.as_deref())?.into();
+impl Extend {
+    fn extension(&self) -> Answer<Settle> {
+        let visibility_ms = lease_millis("visibility", self.visibility.as_deref())?.into();
         Ok(Settle::Extend { visibility_ms })
+    }
+}
+
+impl Verdict for Extend {
+    /// Other queues give a record back for 0. `ack?extend=true` is promised to take it for the topic's visibility.
+    fn how(&self) -> Answer<Settle> {
+        let is_given = self
+            .visibility
+            .as_ref()
+            .is_some_and(|text| !text.is_empty());
+        match self.extension()? {
+            Settle::Extend { visibility_ms: 0 } if is_given => Err(Problem::invalid(
+                "a lease cannot be extended by a visibility of 0",
+                "nack gives the record back; without visibility, the topic's counts",
+            )),
+            how => Ok(how),
+        }
     }
 }
 
@@ -89,7 +106,7 @@ impl Verdict for Ack {
         let how = match (self.extend.as_str(), crate::typed::boolean(&self.extend)) {
             ("0", _) => self.later.how()?,
             ("", _) | (_, Some(false)) => Settle::Ack,
-            (_, Some(true)) => self.longer.how()?,
+            (_, Some(true)) => self.longer.extension()?,
             (other, None) => {
                 let message = format!("extend={} is neither true, false nor 0", quoted(other));
                 return Err(Problem::invalid(message, hint));
@@ -119,12 +136,21 @@ async fn settle(call: &Call<'_>, mut how: Settle, handles: &[Handle]) -> Answer<
         }
     };
     let settled = call.counted(counted, api.settle(topic, how, leases, false).await)?;
-    Ok(settled.into_iter().map(|one| one.map_err(gone)).collect())
+    let explained = settled
+        .into_iter()
+        .map(|one| one.map_err(|fault| gone(fault, topic)));
+    Ok(explained.collect())
 }
 
 /// A handle is opaque, so the partition and topic incarnation behind it are not something that its sender could correct.
-fn gone(fault: WireFault) -> WireFault {
+fn gone(fault: WireFault, topic: &str) -> WireFault {
     match fault.code {
+        ErrorCode::StaleLease => WireFault {
+            message: format!(
+                "topic {topic} has no such lease: it has ended, or it is another topic's"
+            ),
+            ..fault
+        },
         ErrorCode::UnknownPartition | ErrorCode::UnknownTopic => WireFault::new(
             ErrorCode::StaleLease,
             format!("there is no such lease: {}", fault.message),

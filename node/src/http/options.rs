@@ -7,19 +7,19 @@ use super::routes::ROUTES;
 use crate::typed::spelling::{Difference, Spelling};
 use std::sync::LazyLock;
 
+const NO_DELAY: &str =
+    "a new record cannot be delayed; a child topic can hold records back, and a nack takes a delay";
+const NO_HEADERS: &str = "records have no headers; put them into the payload";
+const NO_DEDUPLICATION: &str =
+    "records are not deduplicated; put an id into the payload and check it in the consumer";
+
 /// Options that no route takes, or that need more advice than the routes which do.
 const ADVICE: &[(&[&str], &str)] = &[
-    (
-        &["delay", "at", "deliver_at"],
-        "a new record cannot be delayed; a child topic can hold records back, and a nack takes a delay",
-    ),
-    (
-        &["header", "headers"],
-        "records have no headers; put them into the payload",
-    ),
+    (&["delay", "at", "deliver_at"], NO_DELAY),
+    (&["header", "headers"], NO_HEADERS),
     (
         &["dedup_id", "dedup", "deduplication_id", "dedup_window"],
-        "records are not deduplicated; put an id into the payload and check it in the consumer",
+        NO_DEDUPLICATION,
     ),
     (
         &["retry_backoff", "ordered", "delete_acked"],
@@ -32,6 +32,10 @@ const ADVICE: &[(&[&str], &str)] = &[
     (
         &["cancel"],
         "DELETE of a member's decommission cancels it; leave the option out",
+    ),
+    (
+        &["if_empty", "if_unused"],
+        "a delete has no condition; GET of the topic shows its records and children",
     ),
     (
         &["nack", "requeue"],
@@ -102,6 +106,81 @@ const SYNONYMS: &[(&str, &[&str])] = &[
     ("from_start", &["from"]),
 ];
 
+/// The names that mark the places where leases are settled: the queries of those routes, and their lines.
+const SETTLING: &[&str] = &["receipt_handle", "extend", "delay"];
+/// The name that marks the places of new records.
+const PRODUCING: &[&str] = &["timestamp_ms"];
+
+/// Options of other queues that have no counterpart: the places, the names and the advice. Many are everyday words, so
+/// they count only in those places, and without slips.
+const FOREIGN: &[(&[&str], &[&str], &str)] = &[
+    (
+        SETTLING,
+        &[
+            "ack_mode", "action", "bury", "discard", "error", "failed", "failure", "nak",
+            "outcome", "retry", "status", "success", "term",
+        ],
+        "the route alone decides: ack removes a record, nack gives it back, extend renews its lease",
+    ),
+    (
+        SETTLING,
+        &["multiple"],
+        "a receipt_handle stands for one record; acks, nacks and extends take many",
+    ),
+    (
+        &["wait"],
+        &["ack_mode", "auto_ack"],
+        "a leased record is acked only on request; GET /v1/topics/{topic}/records reads without leases",
+    ),
+    (
+        PRODUCING,
+        &["ttl", "time_to_live", "expiration", "expires", "expires_at"],
+        "a record has no lifetime of its own; the topic's retention_ms bounds all",
+    ),
+    (
+        PRODUCING,
+        &["priority", "pri"],
+        "records have no priority; use a topic for each",
+    ),
+    (
+        PRODUCING,
+        &[
+            "countdown",
+            "eta",
+            "not_before",
+            "run_at",
+            "schedule_time",
+            "scheduled_at",
+        ],
+        NO_DELAY,
+    ),
+    (
+        PRODUCING,
+        &[
+            "exchange",
+            "message_group_id",
+            "ordering_key",
+            "routing_key",
+        ],
+        "the path names the topic, and key chooses the partition",
+    ),
+    (
+        PRODUCING,
+        &["idempotency_key", "message_deduplication_id"],
+        NO_DEDUPLICATION,
+    ),
+    (
+        PRODUCING,
+        &["attributes", "message_attributes", "properties", "reply_to"],
+        NO_HEADERS,
+    ),
+    (
+        PRODUCING,
+        &["max_attempts", "max_retries", "ttr"],
+        "the topic's max_deliveries and visibility_ms hold for all its records",
+    ),
+];
+
 /// Cache busters, proxies and other formats use these too, so they count only on the routes that take them.
 const COMMON: &[&str] = &[
     "name",
@@ -137,6 +216,11 @@ const NO_SLIPS: &[&str] = &[
     "yes",
 ];
 
+/// How the words begin with which a worker says that a job is not done.
+const FAILURES: &[&str] = &[
+    "abandon", "err", "extend", "fail", "nack", "nak", "reject", "release", "requeue", "retry",
+];
+
 /// Characters of a user's text that a message quotes.
 const QUOTED_CHARS: usize = 64;
 
@@ -170,7 +254,15 @@ pub(super) fn quoted(text: &str) -> String {
 pub(super) fn asks_nothing(name: &str, value: &str) -> bool {
     match name {
         "delay" | "delay_ms" => matches!(value, "0" | "0s" | "0ms"),
-        "dry_run" => crate::typed::boolean(value) == Some(false),
+        "countdown" | "priority" | "ttl" => value == "0",
+        "auto_ack" | "dry_run" | "error" | "failed" | "if_empty" | "if_unused" | "multiple"
+        | "retry" => crate::typed::boolean(value) == Some(false),
+        "success" => crate::typed::boolean(value) == Some(true),
+        // Workers note their results in the lines that they send back.
+        "action" | "outcome" | "status" => {
+            let value = value.to_ascii_lowercase();
+            !FAILURES.iter().any(|word| value.starts_with(word))
+        }
         _ => false,
     }
 }
@@ -224,7 +316,7 @@ pub(crate) struct Names {
     own: Vec<String>,
     /// Names that are ignored although they are known.
     passed: &'static [&'static str],
-    /// The own names, their synonyms, and the names of the other part of the request.
+    /// The own names, their synonyms, other queues' options for this place, and the names of the other part of the request.
     near: Vec<Known>,
     /// Whether every other name is refused.
     closed: bool,
@@ -243,6 +335,14 @@ impl Names {
                     spelling: Spelling::known(synonym),
                     slips: false,
                     ..known(name)
+                }));
+            }
+        }
+        for (marks, names, hint) in FOREIGN {
+            if own.iter().any(|own| marks.contains(&own.as_str())) {
+                near.extend(names.iter().map(|name| Known {
+                    slips: false,
+                    ..Known::new(name, *hint)
                 }));
             }
         }

@@ -2,6 +2,7 @@
 
 use super::bodies::{Empty, Json};
 use super::call::Call;
+use super::options::quoted;
 use super::payload::{Encoding, encode};
 use super::reply::{Answer, Problem};
 use crate::api::records::{Consume, Produce};
@@ -10,6 +11,7 @@ use crate::metrics::Call as Counted;
 use crate::shard::produce::Placed;
 use futures::future::Either;
 use hyper::body::Bytes;
+use narad_core::defaults::VISIBILITY_MAX_MS;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_storage::RecordRef;
 use narad_wire::error::WireFault;
@@ -106,6 +108,19 @@ pub(super) fn millis(name: &str, text: Option<&str>) -> Answer<u32> {
     Ok(time.as_millis().try_into().unwrap_or(u32::MAX))
 }
 
+/// The length of a lease or of a nack's delay. The API's own refusal would quote the field of the RPC schema.
+pub(super) fn lease_millis(name: &str, text: Option<&str>) -> Answer<u32> {
+    let ms = millis(name, text)?;
+    if u64::from(ms) <= VISIBILITY_MAX_MS {
+        return Ok(ms);
+    }
+    let most = humantime::format_duration(Duration::from_millis(VISIBILITY_MAX_MS));
+    Err(Problem::invalid(
+        format!("{name}={} is too long", quoted(text.unwrap_or_default())),
+        format!("{most} is the most"),
+    ))
+}
+
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Destination {
     /// Records of one key go to one partition.
@@ -196,7 +211,7 @@ impl LeaseParams {
             topic: call.args[0].into(),
             max_records,
             max_bytes: READ_MAX_BYTES,
-            visibility_ms: millis("visibility", self.visibility.as_deref())?,
+            visibility_ms: lease_millis("visibility", self.visibility.as_deref())?,
             wait_ms: millis("wait", self.wait.as_deref())?,
             partition: self.partition.map(PartitionIndex),
             local_only: false,

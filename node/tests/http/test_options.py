@@ -189,3 +189,40 @@ def test_parameters_in_the_body(node: Node, topic: str) -> None:
     assert state(node, topic) == (1, 0, 1, 0)
     assert node.http.post(ack, data={**handle, "extend": "0", "delay": "1h"}).status_code == 204
     assert state(node, topic) == (1, 0, 0, 1)
+
+
+def test_options_of_other_queues(node: Node, plain: httpx.Client, topic: str) -> None:
+    message = lease(node, topic)
+    ack = f"POST {topic}/ack?receipt_handle={message['receipt_handle']}&"
+    for request, options, advice in [
+        (ack, "ackmode=reject_requeue_true success=false success= status=Failed error=timeout", "nack gives it back"),
+        (f"DELETE {topic}?", "if_empty=true if-empty=true if_unused=true", "no condition"),
+        (f"GET {topic}/consume?", "ackmode=ack_requeue_true autoAck=true", "only on request"),
+        (f"POST {topic}/produce?", "ttl=5 expiration=5", "retention_ms"),
+        (f"POST {topic}/produce?", "priority=1", "no priority"),
+        (f"POST {topic}/produce?", "countdown=5 eta=2030-01-01", "cannot be delayed"),
+        (f"POST {topic}/produce?", "routing_key=a MessageGroupId=a", "key chooses"),
+        (f"POST {topic}/produce?", "idempotency_key=a", "not deduplicated"),
+    ]:
+        method, url = request.split()
+        for option in options.split():
+            text = said(plain.request(method, url + option, content="x" if "produce" in url else None))
+            assert f'"{option.partition("=")[0]}"' in text and advice in text, text
+    assert "success" in said(plain.post(f"{topic}/acks", json={**message, "success": False}))
+    assert "ttl" in said(plain.post(f"{topic}/records", json={"payload": "a", "ttl": 5}))
+    assert state(node, topic) == (1, 0, 1, 0)
+    plain.post(f"{topic}/records", json={"payload": "a", "priority": 0, "status": "failed"}).raise_for_status()
+    done = {**message, "success": True, "status": "done", "error": None, "priority": 3}
+    assert lines(plain.post(f"{topic}/acks", json=done)) == [{"ok": True}]
+
+
+def test_refusals_of_leases_speak_of_the_request(node: Node, topic: str, name: str) -> None:
+    handle = f"receipt_handle={lease(node, topic)['receipt_handle']}"
+    for zero in "0", "0s":
+        assert "nack gives" in said(node.http.post(f"{topic}/extend?{handle}&visibility={zero}"))
+    assert node.http.post(f"{topic}/ack?{handle}&extend=true&visibility=0").status_code == 204
+    for request in f"nack?{handle}&delay", f"extend?{handle}&visibility", "leases?visibility":
+        assert '="400d" is too long 12h' in said(node.http.post(f"{topic}/{request}=400d"))
+    text = said(node.http.post(f"{node.create(f'{name}-other')}/ack?{handle}"), 410)
+    assert f"topic {name}-other" in text and "another topic's" in text
+    assert state(node, topic) == (1, 0, 1, 0)
