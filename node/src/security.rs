@@ -68,7 +68,10 @@ impl Security {
             std::thread::sleep(RELOAD);
             let reloaded = tls.reload();
             match &reloaded {
-                Ok(true) => tracing::info!("new certificates are in use"),
+                Ok(true) => {
+                    tracing::info!("new certificates are in use");
+                    warn_of_other_clients(&tls);
+                }
                 Err(error) if told.as_ref() != Some(error) => {
                     tracing::warn!(%error, "the earlier certificates stay in use")
                 }
@@ -96,10 +99,14 @@ fn load_tls(dir: &Path, config: &Config) -> Result<Arc<Tls>, TlsError> {
         Err(error) => tracing::warn!(%error, "this node can only work without other nodes"),
         Ok(()) => {}
     }
+    warn_of_other_clients(&tls);
+    Ok(tls)
+}
+
+fn warn_of_other_clients(tls: &Tls) {
     if let Err(error) = tls.check(suits_other_clients) {
         tracing::warn!(%error, "clients on OpenSSL or Go, such as Python and curl, refuse this node");
     }
-    Ok(tls)
 }
 
 fn suits_other_clients(certificates: &Certificates) -> Result<(), String> {

@@ -4,7 +4,7 @@ mod issuer;
 
 use super::args::GlobalArgs;
 use super::error::{CliError, CliResult};
-use super::files::replace;
+use super::files::{replace, unwritable};
 use super::output::{Progress, render, table};
 use crate::security::chain;
 use crate::units::parse_seconds;
@@ -28,7 +28,7 @@ const LIFETIME_MAX: Duration = Duration::from_secs(36_500 * 24 * 3_600);
 pub enum CertCommand {
     /// Make the cluster's authority: ca.crt for everybody, ca.key for you alone
     Ca {
-        /// Replace ca.key, and put the new authority before the old ones in ca.crt
+        /// Make a new ca.key, keep the old one beside it, and put the new authority before the old ones in ca.crt
         #[arg(long)]
         rotate: bool,
         /// How long it is valid
@@ -87,7 +87,7 @@ pub(super) fn run(command: CertCommand, global: &GlobalArgs) -> CliResult {
         CertCommand::Ca { .. } | CertCommand::List => usize::MAX,
     };
     let files = match command {
-        CertCommand::Ca { rotate, lifetime } => vec![authority(dir, rotate, lifetime)?],
+        CertCommand::Ca { rotate, lifetime } => vec![authority(dir, rotate, lifetime, note)?],
         CertCommand::Node { leaves, host } => {
             let mut hosts = crate::typed::list(&host);
             if let Some(wrong) = hosts
@@ -155,7 +155,12 @@ fn keep(files: &[PathBuf], flag: &str) -> CliResult {
     }
 }
 
-fn authority(dir: &Path, rotate: bool, lifetime: Duration) -> CliResult<PathBuf> {
+fn authority(
+    dir: &Path,
+    rotate: bool,
+    lifetime: Duration,
+    note: impl Fn(&str),
+) -> CliResult<PathBuf> {
     let files = [CA_FILE, CA_KEY_FILE].map(|name| dir.join(name));
     let older = if rotate {
         as_pem(&files[0])?
@@ -172,9 +177,26 @@ fn authority(dir: &Path, rotate: bool, lifetime: Duration) -> CliResult<PathBuf>
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     let key = KeyPair::generate()?;
     let [crt, key_file] = files;
+    if key_file.exists() {
+        let kept = set_aside(&key_file)?;
+        note(&format!(
+            "the earlier key is kept as {}; delete it when its authority is needed no more",
+            kept.display()
+        ));
+    }
     replace(&key_file, &key.serialize_pem(), 0o600)?;
     replace(&crt, &(params.self_signed(&key)?.pem() + &older), 0o644)?;
     Ok(crt)
+}
+
+/// Renames a key to the first free name of `ca.key.1`, `ca.key.2` and so on. It may be a company's only copy.
+fn set_aside(key_file: &Path) -> CliResult<PathBuf> {
+    let kept = (1..u64::MAX)
+        .map(|number| key_file.with_added_extension(number.to_string()))
+        .find(|path| path.symlink_metadata().is_err())
+        .expect("a directory has fewer files");
+    std::fs::rename(key_file, &kept).map_err(|error| unwritable(&kept, &error))?;
+    Ok(kept)
 }
 
 /// The certificates of a file in PEM format, with the comments that it has.

@@ -63,7 +63,8 @@ impl Link<'_> {
             return Ok(());
         };
         let name = one.subject().to_string();
-        Err(format!("the authority {name:?} {why}"))
+        let place = if self.trusted { " in ca.crt" } else { "" };
+        Err(format!("the authority {name:?}{place} {why}"))
     }
 }
 
@@ -93,6 +94,10 @@ impl<'a> Chain<'a> {
                     && (issuer.trusted || !issuer.is_root())
                     && path.iter().all(|link| link.der != issuer.der)
             });
+            // OpenSSL takes an issuer from `ca.crt` if there is one, even an expired one for which the holder sends a
+            // renewal.
+            let has_trusted = above.clone().any(|issuer| issuer.trusted);
+            let above = above.filter(|issuer| issuer.trusted || !has_trusted);
             let before = open.len();
             open.extend(above.map(|issuer| [&path[..], std::slice::from_ref(issuer)].concat()));
             if open.len() == before

@@ -5,6 +5,31 @@ use narad_core::access::Principal;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use webpki::{EndEntityCert, Error, KeyUsage};
 
+/// The identifier of RSA-PSS, 1.2.840.113549.1.1.10, in DER.
+const RSA_PSS: &[u8] = b"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0a";
+/// The extensions below 2.5.29 that webpki refuses if they are critical, by the last number of their identifiers.
+const UNSUPPORTED_EXTENSIONS: [(u8, &str); 7] = [
+    (14, "subjectKeyIdentifier"),
+    (18, "issuerAltName"),
+    (32, "certificatePolicies"),
+    (33, "policyMappings"),
+    (35, "authorityKeyIdentifier"),
+    (36, "policyConstraints"),
+    (54, "inhibitAnyPolicy"),
+];
+
+/// Names a certificate's unsupported critical extension, which webpki's error does not. Only a message depends on it,
+/// so a search for the identifier and the flag does in place of a parser.
+fn critical_extension(der: &CertificateDer<'_>) -> Option<&'static str> {
+    let is_critical = |number| {
+        let start = [0x06, 0x03, 0x55, 0x1d, number, 0x01, 0x01, 0xff];
+        der.windows(start.len()).any(|bytes| bytes == start)
+    };
+    UNSUPPORTED_EXTENSIONS
+        .iter()
+        .find_map(|&(number, name)| is_critical(number).then_some(name))
+}
+
 /// The side of a connection on which a certificate is shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
@@ -21,6 +46,8 @@ pub struct Unfit {
     side: Side,
     /// The fault is in the first certificate, whatever the authority.
     in_leaf: bool,
+    /// See [`critical_extension`].
+    extension: Option<&'static str>,
 }
 
 impl Unfit {
@@ -84,8 +111,21 @@ impl std::fmt::Display for Unfit {
                 f,
                 "{which} is not X.509 v3; it was signed without its extensions"
             ),
-            Error::UnsupportedCriticalExtension => {
-                write!(f, "{which} has a critical extension that is not supported")
+            Error::UnsupportedCriticalExtension => write!(
+                f,
+                "{which} has a critical extension that is not supported{}; only keyUsage, extendedKeyUsage, \
+                 subjectAltName, basicConstraints, nameConstraints and crlDistributionPoints may be critical",
+                self.extension
+                    .map(|name| format!(": {name}"))
+                    .unwrap_or_default()
+            ),
+            Error::UnsupportedSignatureAlgorithmContext(used)
+                if used.signature_algorithm_id.starts_with(RSA_PSS) =>
+            {
+                f.write_str(
+                    "a signature in the chain is RSA-PSS with an unsupported salt length or hash; it needs SHA-256, \
+                     SHA-384 or SHA-512 and a salt as long as the hash: openssl's -sigopt rsa_pss_saltlen:digest",
+                )
             }
             Error::UnsupportedSignatureAlgorithmContext(_)
             | Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => f.write_str(
@@ -111,6 +151,11 @@ pub fn verify(
         error,
         side,
         in_leaf,
+        extension: if in_leaf {
+            critical_extension(leaf)
+        } else {
+            intermediates.iter().find_map(critical_extension)
+        },
     };
     let leaf = EndEntityCert::try_from(leaf).map_err(|error| unfit(error, true))?;
     let anchors: Vec<_> = authorities
@@ -149,6 +194,7 @@ pub(super) fn put_first(chain: &mut [CertificateDer<'_>], who: &Principal) -> Re
             error,
             side: Side::Client,
             in_leaf: true,
+            extension: critical_extension(&chain[0]),
         };
         return Err(unreadable.to_string());
     }

@@ -146,6 +146,10 @@ fn an_unfit_certificate_is_refused_with_its_reason_and_replaces_nothing() {
             "critical extension",
         ),
         (
+            format!("{NAMES} -addext 2.5.29.32=critical,DER:30:06:30:04:06:02:2a:03"),
+            "not supported: certificatePolicies",
+        ),
+        (
             format!("{NAMES} -pkeyopt ec_paramgen_curve:P-521"),
             "P-256 or P-384",
         ),
@@ -172,6 +176,10 @@ fn an_unfit_certificate_is_refused_with_its_reason_and_replaces_nothing() {
         company.make("leaf", "middle", NAMES);
         refuses(&["leaf", "middle"], why);
     }
+    company.make("middle", "root", &format!("{CA} -newkey rsa:2048"));
+    let pss = "-sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:max";
+    company.make("leaf", "middle", &format!("{NAMES} {pss}"));
+    refuses(&["leaf", "middle"], "RSA-PSS with an unsupported salt");
     company.make("middle", "root", CA);
     company.make("leaf", "middle", NAMES);
     refuses(&["leaf"], "intermediate certificates belong after it");
@@ -222,6 +230,16 @@ fn set_ups_that_work_without_a_usage_or_a_valid_authority_start() {
     let checked = company.check(",n2=127.0.0.1:1").output().unwrap();
     assert!(checked.status.success());
     says(&crate::text(&checked), &["expired at 2002-01-01"]);
+
+    // OpenSSL prefers the intermediate of ca.crt to the renewed one that the node sends.
+    company.make("middle", "root", CA);
+    company.make("leaf", "middle", NAMES);
+    company.install(&["leaf", "middle"]);
+    company.dated("middle", "old", "root", [2001, 2002]);
+    company.join("ca.crt", &["old", "root"]);
+    let checked = company.check("").output().unwrap();
+    assert!(checked.status.success());
+    says(&crate::text(&checked), &["in ca.crt expired at 2002"]);
 
     // Nodes may trust the authority of a user although the user's ca.crt lacks it.
     let load_user = |options: &str| {
@@ -332,6 +350,20 @@ fn a_company_authority_signs_what_peers_accept_or_nothing() {
 }
 
 #[test]
+fn rotating_keeps_every_earlier_key() {
+    let company = Company::new("company-rotates");
+    company.sign_as(&["root"]);
+    for kept in ["ca.key.1", "ca.key.2"] {
+        let key = company.read("ca.key");
+        let rotated = company.secure.narad("cert ca --rotate").output().unwrap();
+        says(&crate::text(&rotated), &[kept]);
+        assert_eq!(company.read(kept), key);
+        assert_ne!(company.read("ca.key"), key);
+    }
+    assert_eq!(company.read("ca.key.1"), company.read("root.key"));
+}
+
+#[test]
 fn the_expiry_metric_is_the_earliest_end_in_the_chain() {
     let mut company = Company::new("company-expiry");
     company.make("unrelated", "", &format!("{CA} -days 5"));
@@ -345,6 +377,11 @@ fn the_expiry_metric_is_the_earliest_end_in_the_chain() {
     company.dated("short", "renewed", "short", [2001, 2200]);
     company.dated("short", "expired", "short", [2001, 2002]);
     company.dated("middle", "long", "short", [2001, 2200]);
+    company.make(
+        "brief",
+        "short",
+        &format!("{CA} -subj /CN=middle -key middle.key -days 3"),
+    );
     company.install(&["leaf", "middle"]);
     company.join("ca.crt", &["unrelated", "short"]);
     let tls = company.load().unwrap();
@@ -365,6 +402,7 @@ fn the_expiry_metric_is_the_earliest_end_in_the_chain() {
         (&["unrelated", "short"][..], 10),
         (&["short", "renewed"], 20),
         (&["middle", "short"], 10),
+        (&["brief", "renewed"], 3),
         (&["long", "renewed"], 30),
     ] {
         company.join("ca.crt", authorities);
