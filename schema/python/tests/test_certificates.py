@@ -81,3 +81,19 @@ class Certificates(Case):
         key = self.dir / "user.web.key"
         key.write_text(await run("openssl", "pkey", "-in", str(key), "-aes128", "-passout", "pass:sesame"))
         self.assertIn("the key is encrypted", str(await self.refusal("web")))
+
+    async def test_user_chain_in_either_order_and_without_its_name(self) -> None:
+        for name in ("ca.crt", "ca.key"):
+            shutil.copy(CERTS / name, self.dir)
+        self.openssl("user.web", "-CA ca.crt -CAkey ca.key -addext subjectAltName=DNS:web")
+        self.assertIn("lack URI:narad:user:web", str(await self.refusal("web")))
+        await run(NARAD, "user", "add", "reversed", "consume:*", "--no-password")
+        await run(NARAD, "cert", "user", "reversed", "--certs-dir", str(self.dir))
+        chain = self.dir / "user.reversed.crt"
+        chain.write_text((self.dir / "ca.crt").read_text() + chain.read_text())
+        await self.connect(self.servers, credentials=Credentials(self.dir, "reversed")).describe_topic(self.topic)
+
+    async def test_an_expired_authority_is_named(self) -> None:
+        expire = ["-in", str(CERTS / "ca.crt"), "-key", str(CERTS / "ca.key"), "-days", "-1"]
+        (self.dir / "ca.crt").write_text(await run("openssl", "x509", *expire))
+        self.assertRegex(str(await self.refusal()), "the authority 'Narad CA .* in ca.crt.* has expired")

@@ -5,8 +5,9 @@ import itertools
 import logging
 import signal
 import threading
+from unittest import mock
 
-from support import PROGRAMS, Case, numbered
+from support import PROGRAMS, Case, numbered, until
 
 import narad
 
@@ -95,6 +96,34 @@ class Stops(Case):
             with self.assertRaises(SystemExit):
                 await self.client.work(self.topic, handle)
         self.assertEqual([signal.getsignal(signal.SIGINT), signal.getsignal(signal.SIGTERM)], [own, own])
+
+    async def test_an_ignored_signal_stays_ignored(self):
+        async def handle(_):
+            seen.append(signal.getsignal(signal.SIGINT))
+            signal.raise_signal(signal.SIGTERM)
+
+        seen = []
+        self.addCleanup(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, signal.SIG_IGN))
+        await self.client.produce(self.topic, numbered(1))
+        await self.client.work(self.topic, handle)
+        self.assertEqual(seen, [signal.SIG_IGN])
+
+    async def test_a_stopping_worker_names_the_handlers_that_it_waits_for(self):
+        async def handle(_):
+            stop.set()
+            await until(lambda: logs.output)
+
+        stop = asyncio.Event()
+        await self.client.produce(self.topic, numbered(1))
+        with mock.patch("narad._worker._STOP_REPORT_S", 0.01), self.assertLogs("narad") as logs:
+            await self.client.work(self.topic, handle, stop=stop)
+        self.assertIn(f"still run: 1, for {self.topic}/0@0", logs.output[0])
+
+    async def test_a_wrong_kind_of_stop_is_refused(self):
+        with self.assertRaisesRegex(TypeError, "asyncio.Event"):
+            await self.client.work(self.topic, asyncio.sleep, stop=threading.Event())
+        with narad.BlockingClient() as client, self.assertRaisesRegex(TypeError, "threading.Event"):
+            client.work(self.topic, print, stop=True)
 
     async def test_a_log_handler_that_uses_the_client_is_refused(self):
         stop, refusals = threading.Event(), []

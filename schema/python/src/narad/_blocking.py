@@ -150,6 +150,8 @@ class BlockingClient:
         stop: threading.Event | None = None,
     ) -> None:
         """As `Client.work`. The handlers run on `concurrency` threads of their own."""
+        if stop is not None and not hasattr(stop, "is_set"):
+            raise TypeError(f"stop must be a threading.Event, not {type(stop).__name__}")
         threads = HandlerThreads(handler)
         work = _Work(threads, stop)
         worker = Worker(self._client, topic, work.handle, concurrency, visibility_ms, retry_delay_ms)

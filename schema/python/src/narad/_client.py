@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import inspect
 import random
 import re
 import time
@@ -155,6 +156,8 @@ class Client:
         Runs until `stop` is set or, without one, until SIGINT or SIGTERM. Running handlers finish first.
         A handler learns from `delivery.lease_lost` that the record may go to another worker.
         """
+        if stop is not None and not inspect.iscoroutinefunction(getattr(stop, "wait", None)):
+            raise TypeError("stop must be an asyncio.Event; BlockingClient takes a threading.Event")
         worker = Worker(self, topic, handler, concurrency, visibility_ms, retry_delay_ms)
         loop, stopping = asyncio.get_running_loop(), asyncio.Event() if stop is None else stop
 

@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 import capnp
 
 from . import _fork
-from ._credentials import NODE_NAME, Credentials, certificate_error, load
+from ._credentials import NODE_NAME, Credentials, certificate_error, explain_no_login, load
 from ._errors import ELSEWHERE, TRANSIENT, NaradError
 from ._green import NativeLocal, NativeSocket, log, native_getaddrinfo
 from ._records import schema
@@ -239,7 +239,7 @@ class Line:
                 raise result
             if not isinstance(result, NaradError):
                 return result
-            error = result
+            error = explain_no_login(result, self._credentials)
             if error.code in ELSEWHERE or error.detail == "login_ended":
                 self._retire(connection)
             if error.detail != "login_ended":  # else once more: the file may have the new secret
@@ -281,7 +281,7 @@ class Line:
         return errors[0]
 
     async def _dial(self, host: str, port: int) -> Connection | NaradError:
-        connection = None
+        connection, tls = None, None
         try:
             tls, login = load(self._credentials)
             connection = Connection(await within(_CONNECT_S, _open_stream(host, port, tls)))
@@ -295,7 +295,7 @@ class Line:
             server, why = f"{host}:{port}", _words(cause)
             if getattr(cause, "type", None) == "UNIMPLEMENTED":
                 return NaradError("unsupported", f"{server} is too old for logins", "upgrade it")
-            return certificate_error(server, why) or NaradError("unavailable", f"{server}: {why}")
+            return certificate_error(server, why, tls) or NaradError("unavailable", f"{server}: {why}")
         finally:
             if connection and connection is not self._connection:
                 connection.close()

@@ -7,9 +7,11 @@ import codecs
 import os
 import re
 import ssl
+import tempfile
+import time
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from ._errors import NaradError
 
@@ -110,7 +112,7 @@ def load(credentials: Credentials) -> tuple[ssl.SSLContext | None, tuple[str, st
         if holder:
             path = path.parent / f"user.{holder}.crt"
             what = f"{path} with its key"
-            context.load_cert_chain(path, path.with_suffix(".key"), password=_refuse_passphrase)
+            _identify(context, path, holder)
     except OSError as cause:
         raise _no_certificate(f"cannot read {what}: {cause.strerror}") from None
     except ValueError as cause:
@@ -118,12 +120,31 @@ def load(credentials: Credentials) -> tuple[ssl.SSLContext | None, tuple[str, st
     return context, login
 
 
-def _trust(context: ssl.SSLContext, path: Path) -> None:
-    """Reads ca.crt in every form that the command line does: PEM in any encoding, with text around it, or DER."""
+def _read(path: Path) -> tuple[bytes, str]:
+    """The bytes of a file of certificates, and its text."""
     with path.open("rb") as file:
         data = file.read(_AUTHORITIES_MAX_BYTES)
     is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    text = data.decode("utf-16" if is_utf16 else "utf-8", "replace").replace("\ufeff", "")
+    return data, data.decode("utf-16" if is_utf16 else "utf-8", "replace").replace("\ufeff", "")
+
+
+def _identify(context: ssl.SSLContext, path: Path, user: str) -> None:
+    """Loads a user's chain in either order. OpenSSL takes the first certificate for the user's, and only files."""
+    key, uri = path.with_suffix(".key"), f"narad:user:{user}".encode()
+    chain = [base64.b64decode(block) for block in _PEM_CERTIFICATE.findall(_read(path)[1])]
+    ordered = sorted(chain, key=lambda der: uri not in der)
+    if ordered == chain:
+        context.load_cert_chain(path, key, password=_refuse_passphrase)
+        return
+    with tempfile.TemporaryDirectory() as directory:
+        copy = Path(directory, path.name)
+        copy.write_text("".join(map(ssl.DER_cert_to_PEM_cert, ordered)))
+        context.load_cert_chain(copy, key, password=_refuse_passphrase)
+
+
+def _trust(context: ssl.SSLContext, path: Path) -> None:
+    """Reads ca.crt in every form that the command line does: PEM in any encoding, with text around it, or DER."""
+    data, text = _read(path)
     if re.search("-----BEGIN (TRUSTED|X509) ", text):
         context.load_verify_locations(path)  # only OpenSSL reads these
     elif blocks := _PEM_CERTIFICATE.findall(text):
@@ -138,13 +159,37 @@ def _refuse_passphrase() -> NoReturn:
     raise ValueError("the key is encrypted; openssl pkey writes it without the passphrase")
 
 
-def certificate_error(server: str, why: str) -> NaradError | None:
+def certificate_error(server: str, why: str, context: ssl.SSLContext | None) -> NaradError | None:
     """What is wrong with a certificate, if that is why a connection broke."""
     whose = "our certificate" if " alert " in why else "the node's certificate"
     for words, detail, message, hint in _FAULTS:
         if "[SSL" in why and re.search(words, why):
+            # OpenSSL does not say which certificate of the chain it means.
+            if context and " alert " not in why and (authority := _authority_out_of_date(context, detail)):
+                whose = f"the authority {authority!r} in ca.crt, or else the node's certificate,"
+                hint = "replace that authority in ca.crt with a valid one, and compare the clocks"
             return NaradError("refused", f"{server}: {message.format(whose, why=why)}", hint, detail=detail)
     return None
+
+
+def _authority_out_of_date(context: ssl.SSLContext, detail: str) -> str | None:
+    """The subject of an authority that has the fault `expired` or `not_yet_valid`."""
+    authorities: list[Any] = context.get_ca_certs()
+    for one in authorities:
+        start, end = (ssl.cert_time_to_seconds(one[field]) for field in ("notBefore", "notAfter"))
+        if {"expired": end < time.time(), "not_yet_valid": start > time.time()}.get(detail):
+            return ", ".join(value for names in one["subject"] for _, value in names)
+    return None
+
+
+def explain_no_login(error: NaradError, credentials: Credentials) -> NaradError:
+    """A node takes a certificate that names no user for none at all."""
+    user = credentials.user
+    has_secret = credentials.password or credentials.password_file or credentials.token or credentials.token_file
+    if error.detail != "no_login" or not user or has_secret:
+        return error
+    message = f"wrong name: the subject alternative names of user.{user}.crt lack URI:narad:user:{user}"
+    return NaradError(error.code, message, "have it issued with that name", detail=error.detail)
 
 
 def _no_certificate(why: str) -> NaradError:

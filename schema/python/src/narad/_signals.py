@@ -21,6 +21,8 @@ _masks: dict[int, set[Any]] = {}
 
 def _install() -> None:
     for number in _DEFAULTS:
+        if signal.getsignal(number) == signal.SIG_IGN:
+            continue
         try:
             former = signal.signal(number, _on_signal)
         except ValueError:
@@ -47,7 +49,10 @@ def _on_signal(number: int, _: object) -> None:
 
 @contextlib.contextmanager
 def working(stop: Job | None) -> Iterator[None]:
-    """Surrounds a worker. With `stop`, the first SIGINT or SIGTERM calls that; a second does what it did before."""
+    """Surrounds a worker. With `stop`, the first SIGINT or SIGTERM calls that; a second does what it did before.
+
+    A signal that the program ignores stays ignored.
+    """
     worker = object()
     _workers[worker] = stop
     try:

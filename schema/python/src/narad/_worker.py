@@ -39,6 +39,10 @@ _CANCEL_GRACE_S = 0.5
 _LAST_POLL_S = 0.2
 #: Acks and nacks share one timer, since a timer for each would show in the time of every record.
 _TICK_S = 0.25
+#: How often a worker that stops names the handlers that it waits for: once before a supervisor's 10 s are over.
+_STOP_REPORT_S = 5.0
+#: The records that such a line names.
+_REPORTED_MAX = 10
 
 NO_GENERATOR = "the handler must not be a generator: its body would never run"
 
@@ -96,7 +100,7 @@ class Worker:
         self.signalled = False
         self._pid = os.getpid()
         self._keeper = Keeper(self.client, self.topic, self.visibility_ms)
-        self._running: set[asyncio.Task[None]] = set()
+        self._running: dict[asyncio.Task[None], Delivery] = {}
         #: The tasks that are past their handler, each with the seconds that its ack or nack has left.
         self._settling: dict[asyncio.Task[Any], float] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -117,8 +121,7 @@ class Worker:
         try:
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             self._wind_down(_STOP_GRACE_S)
-            if self._running:
-                await asyncio.wait(self._running)
+            await self._await_handlers()
         finally:
             self._cancel_handlers()
             try:
@@ -134,6 +137,16 @@ class Worker:
             if self._ending is None and not task.cancelled():
                 task.result()
         return self._ending
+
+    async def _await_handlers(self) -> None:
+        """A handler may never end, as when the stop signal has also killed the processes of its pool."""
+        began = time.monotonic()
+        while self._running and (await asyncio.wait(list(self._running), timeout=_STOP_REPORT_S))[1]:
+            busy = [one.lease for task, one in self._running.items() if not task.done() and task not in self._settling]
+            if busy:
+                records = ", ".join(f"{self.topic}/{lease[0]}@{lease[1]}" for lease in busy[:_REPORTED_MAX])
+                message = "stopping for %d s; handlers that still run: %d, for %s"
+                log(logging.WARNING, message, time.monotonic() - began, len(busy), records)
 
     def _wind_down(self, grace_s: float) -> None:
         """From here on no handler starts, and no ack or nack takes longer than `grace_s`."""
@@ -152,7 +165,7 @@ class Worker:
     def _cancel_handlers(self) -> None:
         self._cancelled = True
         self._wind_down(_CANCEL_GRACE_S)
-        for task in self._running.difference(self._settling):
+        for task in self._running.keys() - self._settling.keys():
             task.cancel()
 
     async def _fetch(self, stop: asyncio.Event) -> None:
@@ -161,7 +174,7 @@ class Worker:
 
         while wanted():
             for task in [task for task in self._running if task.done()]:
-                self._running.remove(task)
+                del self._running[task]
                 if not task.cancelled():
                     task.result()
             if len(self._running) >= self.concurrency:
@@ -172,7 +185,7 @@ class Worker:
             if not wanted():
                 return await self._give_back(deliveries)
             for delivery in deliveries:
-                self._running.add(asyncio.create_task(self._handle(delivery, self._keeper.hold(delivery))))
+                self._running[asyncio.create_task(self._handle(delivery, self._keeper.hold(delivery)))] = delivery
 
     async def _give_back(self, unread: list[Delivery]) -> None:
         self._unread = unread
