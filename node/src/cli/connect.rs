@@ -5,6 +5,7 @@
 
 use super::args::GlobalArgs;
 use super::error::{CliError, CliResult};
+use super::output::Progress;
 use crate::typed;
 use narad_wire::client::{Client, ClientOptions};
 use narad_wire::runtime::Tokio;
@@ -62,6 +63,20 @@ impl Session {
             error.hint = hint;
         }
         Err(error)
+    }
+}
+
+/// Says when `NARAD_SERVER` leads away from the servers of a context that was asked for by name.
+pub(super) fn note_overridden_servers(global: &GlobalArgs, is_named: bool, saved: &[String]) {
+    let servers = typed::list(&global.server);
+    let from_variable =
+        std::env::var("NARAD_SERVER").is_ok_and(|value| typed::list(&[value]) == servers);
+    if is_named && from_variable && servers.iter().any(|one| !saved.contains(one)) {
+        Progress::new(global.json).note(&format!(
+            "NARAD_SERVER overrides the context: this goes to {}, not to {}",
+            servers.join(","),
+            saved.join(",")
+        ));
     }
 }
 

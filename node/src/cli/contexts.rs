@@ -271,6 +271,7 @@ pub(super) fn resolve(global: &GlobalArgs) -> CliResult<(Vec<String>, Credential
     {
         Progress::new(global.json).note(&doubt);
     }
+    super::connect::note_overridden_servers(global, named, &context.server);
     let Context { server, sources } = merged(global, context)?;
     let ask = |user: &str| {
         std::io::stderr().is_terminal().then(|| {
@@ -295,9 +296,12 @@ pub(super) fn run(command: ContextCommand, global: &GlobalArgs) -> CliResult {
                 CliError::usage(format!("the name {error}"), "choose another one")
             })?;
             saved.current.get_or_insert(name.clone());
-            saved
-                .contexts
-                .insert(name, merged(global, Context::default())?);
+            let context = merged(global, Context::default())?;
+            if let Some(old) = saved.contexts.insert(name.clone(), context) {
+                let servers = old.server.join(",");
+                let note = format!("this replaces the context {name:?}, which was for {servers}");
+                Progress::new(global.json).note(&note);
+            }
         }
         ContextCommand::Use { name } => {
             saved.get(&name)?;

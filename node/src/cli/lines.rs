@@ -69,11 +69,14 @@ pub struct Bounds {
 }
 
 impl Source {
-    /// Opens a file.
+    /// Opens a file; `-` is standard input.
     ///
     /// # Errors
     /// When it cannot be opened.
     pub fn file(path: &Path) -> CliResult<Self> {
+        if path.as_os_str() == "-" {
+            return Ok(Self::Stdin);
+        }
         let file = File::open(path).map_err(|error| CliError::file(path, &error))?;
         Ok(Self::File(file))
     }

@@ -64,7 +64,7 @@ fn wide_text_is_named_and_binary_records_are_stored() {
     }
     assert_eq!(ok(&server, &["replay", "t"]), "");
     ends(
-        produce(&[], b"kept\n\xff\xfea\0\n\0"),
+        produce(&["--file", "-"], b"kept\n\xff\xfea\0\n\0"),
         1,
         "UTF-16LE from line 2",
     );
@@ -164,6 +164,18 @@ fn a_context_that_cannot_be_followed_is_an_error_and_can_be_repaired() {
         0,
         "test",
     );
+    ends(
+        run("context add test --server 127.0.0.1:1"),
+        0,
+        &format!("replaces the context \"test\", which was for {server}"),
+    );
+    let overridden = |words| with(("NARAD_SERVER", &server), words);
+    ends(
+        overridden("ping --context test"),
+        0,
+        "NARAD_SERVER overrides",
+    );
+    assert!(!overridden("ping --context prod").1.contains("overrides"));
     ends(
         with(("NARAD_CONTEXT", "test"), "context use prod"),
         0,
