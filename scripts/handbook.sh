@@ -19,8 +19,8 @@ outside() {
   groups="$(findmnt -fn -t cgroup2 -o TARGET || true)"
   GROUP="$groups$(sed -n 's/^0:://p' /proc/self/cgroup)/narad-handbook-$$"
   if [[ -z "$groups" ]] || ! unshare --mount --net true 2>/dev/null || ! mkdir "$GROUP" 2>/dev/null; then
-    say "NOT RUN: it needs root, namespaces and a cgroup2 that it may write"
-    return 0
+    say "it needs root, namespaces and a cgroup2 that it may write"
+    exit "$SKIPPED"
   fi
   RUN="$(scratch_dir narad-handbook)"
   trap 'rm -rf --one-file-system -- "$RUN"; find "$GROUP" -depth -type d -delete' EXIT

@@ -28,11 +28,11 @@ seed="${NARAD_POWER_SEED:-$RANDOM$RANDOM}"
 ensure_build_tools
 cd "$ROOT"
 exec </dev/null
-cargo test --locked -p narad-storage --test disk --no-run
+cargo test --locked -p narad-storage-tests --test disk --no-run
 end=$((SECONDS + 60 * MINUTES))
 rounds=0 images=0
 while ((rounds == 0 || SECONDS < end)); do
-  said="$(NARAD_POWER_SEED="$seed" cargo test --locked --quiet -p narad-storage --test disk \
+  said="$(NARAD_POWER_SEED="$seed" cargo test --locked --quiet -p narad-storage-tests --test disk \
     -- power:: power_moves:: 2>&1)" || {
     printf '%s\n' "$said" >&2
     die "a round failed after $images images" "NARAD_POWER_SEED=$seed scripts/power.sh 1"

@@ -153,7 +153,11 @@ pub(crate) async fn until_goodbye(
     let closing = async {
         let _ = goodbye.wait_for(|now| *now).await;
         line.begin_closing();
-        line.ready_for_goodbye().await;
+        line.answered().await;
+        // The leases of an answer whose receipt is still out go back when the connection ends.
+        select(pin!(line.receipts_released()), pin!(sleep(LINGER))).await;
+        line.say_goodbye();
+        line.answered().await;
         // An idle client may not notice the goodbye and close.
         sleep(LINGER).await;
     };

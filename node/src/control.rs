@@ -160,7 +160,8 @@ pub enum ControlError {
     /// A restored copy finds no leader.
     #[error(
         "{dir} is a restored copy, and finds no majority of the other voters. Start them first, and name one with --join \
-         or --peers: a copy does not use the addresses that it remembers. If they are lost, or too few (one of two), \
+         or --peers: a copy does not use the addresses that it remembers. If the whole cluster is being restored, restore one node with \
+         --first. If they are lost, or too few (one of two), \
          stop every node, run `narad recover-quorum DIR` on each, add --accept-loss on the one with the highest term and \
          index, and start that one first. If the original never ran after it was copied, start once with --restored=false",
         dir = .0.display()

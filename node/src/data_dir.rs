@@ -5,6 +5,7 @@
 //! share a directory; a directory keeps its node id and its disk identity for ever, so a wiped
 //! disk under an old id is recognised; once it is known which cluster it belongs to, that stays as well.
 
+pub(crate) mod contents;
 pub(crate) mod copying;
 mod lasting;
 mod ports;
@@ -143,6 +144,9 @@ pub struct NodeFile {
     /// The name that `restore --new-cluster` gave that cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_name: Option<String>,
+    /// In a backup that nothing has changed: the amount that it was made with.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<contents::Contents>,
 }
 
 /// A data directory held by this process until it is dropped.
@@ -255,6 +259,7 @@ pub fn open(config: &Config) -> Result<DataDir, DataDirError> {
         None => (write_node(path, config)?, true),
     };
     remove_leftovers(path);
+    contents::forget(path)?;
     private::close_to_others(path);
     Ok(DataDir {
         path: path.to_path_buf(),
@@ -287,6 +292,7 @@ pub fn hold(path: &Path) -> Result<DataDir, DataDirError> {
         });
     }
     let lock = lock(path)?;
+    contents::forget(path)?;
     Ok(DataDir {
         // The runtime opens no directory by a relative path.
         path: std::path::absolute(path).map_err(io("find", path))?,
@@ -295,6 +301,12 @@ pub fn hold(path: &Path) -> Result<DataDir, DataDirError> {
         restored: false,
         _lock: lock,
     })
+}
+
+/// Whether a node runs on the directory. Changes nothing.
+pub(crate) fn is_in_use(path: &Path) -> bool {
+    File::open(path.join(LOCK))
+        .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
 fn io(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> DataDirError {
@@ -443,6 +455,7 @@ fn write_node(path: &Path, config: &Config) -> Result<NodeFile, DataDirError> {
         created_ms: wall_ms(),
         cluster: None,
         cluster_name: None,
+        backup: None,
     };
     save_node(path, &node)?;
     // The entry of a directory that the operator has just made must survive as well.

@@ -16,7 +16,7 @@ pub(crate) fn unknown_topic(name: &str) -> WireFault {
         ErrorCode::UnknownTopic,
         format!("there is no topic {name:?}"),
     )
-    .hint("create it first: narad topic create NAME --partitions N")
+    .hint("narad topic list shows the names; or create it first: narad topic create NAME --partitions N")
 }
 
 /// No topic of this name is known here, and nobody can say whether there is one.
@@ -169,13 +169,13 @@ pub(crate) fn missing(copy: CopyId) -> WireFault {
         ErrorCode::Closed,
         format!("the log of partition {copy} is missing from this node's data directory"),
     )
-    .hint("restore the data directory, or delete the topic; an empty log is never put in its place (handbook: Copying and restoring)")
+    .hint("restore the data directory, or delete the topic; an empty log is never put in its place (handbook: Restoring)")
 }
 
 /// The copy is older than the flip that made this node its owner.
 pub(crate) fn without_tail(copy: CopyId) -> WireFault {
     WireFault::new(ErrorCode::Closed, format!("the log of partition {copy} is from before the end of its move to this node"))
-    .hint("the old owner keeps the whole log; restore a later copy of this node (handbook: Copying and restoring)")
+    .hint("the old owner keeps the whole log; restore a later copy of this node (handbook: Restoring)")
 }
 
 /// The log could not be opened.

@@ -78,7 +78,7 @@ pub enum SalvageError {
     },
     /// A record that can never be taken.
     #[error(
-        "a record of topic {topic} is refused for good ({fault}); it and those behind it are still on the disk"
+        "a record of topic {topic} is refused for good ({fault}); it and those behind it in its log are still on the disk"
     )]
     Refused {
         /// The topic.
@@ -127,16 +127,25 @@ pub fn run(
             root: root.clone(),
             topics: None,
         };
-        let mut handed = Handed::default();
+        let (mut handed, mut refused) = (Handed::default(), None);
+        // A record that one topic refuses does not hold up the other logs.
+        let mut count = |outcome| {
+            match outcome {
+                Ok(more) => handed += more,
+                Err(error @ SalvageError::Refused { .. }) => refused = Some(error),
+                Err(error) => return Err(error),
+            }
+            Ok(())
+        };
         for wal in wals {
-            handed += salvage.wal(&wal).await?;
+            count(salvage.wal(&wal).await)?;
         }
         if what == What::Everything {
             for found in layout::scan(&root).await?.copies {
-                handed += salvage.copy(&root, found.copy).await?;
+                count(salvage.copy(&root, found.copy).await)?;
             }
         }
-        Ok(handed)
+        refused.map_or(Ok(handed), Err)
     })
 }
 

@@ -230,13 +230,14 @@ fn what_a_client_of_the_admin_port_claims_or_leaves_out_harms_nobody() {
     cluster.wait_ready();
     let node = &cluster.nodes[0];
     let path = "/v1/cluster/members/n1/decommission";
-    for header in [
-        "Content-Length: 99999999999999",
-        "Content-Length: 5000",
-        "Transfer-Encoding: chunked",
+    let endless_chunk = format!("fffffff\r\n{}", "a".repeat(5_000));
+    for (header, body) in [
+        ("Content-Length: 99999999999999", "abc"),
+        ("Content-Length: 5000", "abc"),
+        ("Transfer-Encoding: chunked", &endless_chunk),
     ] {
         for line in [format!("POST {path}"), "GET /healthz".into()] {
-            let text = format!("{line} HTTP/1.1\r\nHost: a\r\n{header}\r\n\r\nabc");
+            let text = format!("{line} HTTP/1.1\r\nHost: a\r\n{header}\r\n\r\n{body}");
             let answer = raw_http(node, text.as_bytes());
             assert!(answer.starts_with("HTTP/1.1 413 "), "{header}: {answer}");
         }

@@ -7,10 +7,13 @@ pub(crate) mod copy_index;
 
 use crate::disk;
 use crate::error::StorageError;
+use crate::format::list::SegmentList;
 use crate::format::meta;
 use crate::format::segment::file_name;
-use crate::limits::{FORMAT_VERSION, META_SLOT_BYTES};
+use crate::limits::{FORMAT_VERSION, MAX_LIST_BYTES, META_SLOT_BYTES};
 use crate::removal;
+use crate::store::maintenance::LIST_FILE;
+use crate::store::meta::META_FILE;
 use narad_core::ids::{CopyId, Epoch, MoveId, Offset, PartitionIndex, PartitionKey, TopicId};
 use narad_core::manifest::{InstallMark, SegmentId};
 use std::io;
@@ -311,6 +314,37 @@ pub async fn set_copy_aside(root: &Path, copy: CopyId) -> Result<PathBuf, Storag
     // An epoch of a partition has one copy on a disk, so the name is free.
     disk::rename(&path, &to).await?;
     Ok(to)
+}
+
+/// Makes a closed copy that of a later epoch. It can be repeated after a crash. Acks beyond the frontier are dropped.
+///
+/// # Errors
+/// The disk's error.
+pub async fn adopt_copy(root: &Path, copy: CopyId, epoch: Epoch) -> Result<CopyId, StorageError> {
+    let dir = partition_dir(root, copy);
+    let path = dir.join(META_FILE);
+    let bytes = disk::read_small(&path, 2 * META_SLOT_BYTES).await?;
+    if let Ok(Some(saved)) = meta::decode_file(&bytes.unwrap_or_default()).map(|file| file.newest) {
+        let install = None;
+        disk::replace_file(
+            &path,
+            meta::Meta {
+                epoch,
+                install,
+                ..saved
+            }
+            .encode_file(),
+        )
+        .await?;
+    }
+    let path = dir.join(LIST_FILE);
+    let bytes = disk::read_small(&path, MAX_LIST_BYTES).await?;
+    if let Ok(list) = SegmentList::decode(&bytes.unwrap_or_default()) {
+        disk::replace_file(&path, SegmentList { epoch, ..list }.encode()).await?;
+    }
+    let adopted = CopyId { epoch, ..copy };
+    disk::rename(&dir, &partition_dir(root, adopted)).await?;
+    Ok(adopted)
 }
 
 /// Durably deletes a copy in progress, if it exists.

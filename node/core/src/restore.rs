@@ -8,7 +8,7 @@
 //! has caught up with everything that was committed before; it uses no address that only the copy names; it does not
 //! lead beside a leader of its cluster.
 
-use crate::ids::{ClusterId, CopyId, NodeId, NodeIncarnation};
+use crate::ids::{ClusterId, CopyId, Epoch, NodeId, NodeIncarnation};
 use crate::meta::{Assignment, Member, MetaState};
 use crate::reclaim::{Standing, standing};
 use alloc::sync::Arc;
@@ -20,6 +20,14 @@ pub fn moved_away(me: &NodeId, state: &MetaState, copy: CopyId) -> bool {
         && state
             .assignment(copy.key)
             .is_some_and(|now| copy.epoch < now.epoch)
+}
+
+/// The epoch under which a copy that has [`moved_away`] is served again: its partition has come back, and no other
+/// disk has the records.
+#[must_use]
+pub fn moved_back(me: &NodeId, state: &MetaState, copy: CopyId) -> Option<Epoch> {
+    let now = state.assignment(copy.key)?;
+    (now.owner == *me && begins_anew(now) && now.born <= copy.epoch).then_some(now.epoch)
 }
 
 /// Whether a partition that the restored disk lacks begins empty: no other node can still have its records.

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 
 /// Crates that only these directories may use. What is not listed is free for all but the core.
 const KEPT_TO: [(&str, &[&str]); 10] = [
-    ("openraft", &["node"]),
-    ("openraft-rt", &["node"]),
+    ("openraft", &["node/raft"]),
+    ("openraft-rt", &["node/raft"]),
     ("hyper", &["node", "bench"]),
     ("prometheus-client", &["node"]),
     ("clap_complete", &["node"]),
@@ -21,7 +21,14 @@ const KEPT_TO: [(&str, &[&str]); 10] = [
     ("zerocopy", &["storage"]),
     (
         "glommio",
-        &["node/hooks", "storage", "wire", "node", "bench"],
+        &[
+            "node/hooks",
+            "node/raft",
+            "storage",
+            "wire",
+            "node",
+            "bench",
+        ],
     ),
 ];
 

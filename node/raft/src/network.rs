@@ -296,7 +296,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             tracing::error!(
                 %node, %addr,
                 "this node confirmed Raft entries that it no longer has: was its data directory replaced? It gets no \
-                 entries until it is removed from the cluster and joins again"
+                 entries until it is started once with --restored"
             );
             let lost = format!("{node} lost Raft entries that it had confirmed");
             return Err(RPCError::Unreachable(Unreachable::from_string(lost)));

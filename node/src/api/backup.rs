@@ -162,6 +162,7 @@ impl Backup {
             let logs = narad_storage::offline::verify(&copying.partial)
                 .map_err(io::Error::other)?
                 .logs;
+            crate::data_dir::contents::note(&copying.partial).map_err(io::Error::other)?;
             let danger = Volatile::of(&copying.partial);
             copying.finish()?;
             let damaged = logs.iter().filter_map(|log| {

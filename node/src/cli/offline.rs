@@ -41,6 +41,7 @@ pub fn verify(args: &VerifyArgs, as_json: bool) -> CliResult {
         out.line(text(&report, &args.dir))?;
     }
     out.flush()?;
+    check_complete(&args.dir)?;
     if report.is_clean() {
         if !as_json {
             eprintln!("narad: no damage found");
@@ -57,6 +58,18 @@ pub fn verify(args: &VerifyArgs, as_json: bool) -> CliResult {
         format!("{damaged} of {} logs are damaged", report.logs.len()),
         "the readable records are still served; keep the directory, and look at the disk (kernel log, SMART)",
     ))
+}
+
+/// Fails for a backup that lacks files which it was made with.
+pub(super) fn check_complete(dir: &Path) -> CliResult {
+    match crate::data_dir::contents::missing(dir) {
+        None => Ok(()),
+        Some(missing) => Err(CliError::new(
+            "corrupt",
+            missing,
+            "copy it again; a node that is restored from it serves only what is there",
+        )),
+    }
 }
 
 /// Runs `narad dump`.

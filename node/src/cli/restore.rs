@@ -5,7 +5,7 @@
 use super::error::{CliError, CliResult};
 use super::output::answer;
 use crate::data_dir::copying::{Copying, walk};
-use crate::data_dir::{self, DataDirError, private, restored};
+use crate::data_dir::{self, DataDirError, Volatile, private, restored};
 use crate::typed::path_parser;
 use narad_core::ids::NodeId;
 use serde_json::json;
@@ -67,6 +67,7 @@ fn copy(from: &Path, to: &Path) -> io::Result<Copying> {
 }
 
 fn mark_as_copy(dir: &Path, args: &RestoreArgs) -> Result<(), DataDirError> {
+    data_dir::contents::forget(dir)?;
     restored::note(dir, true)?;
     restored::note_recovered(dir, args.first)?;
     match &args.new_cluster {
@@ -118,6 +119,16 @@ pub(super) fn run(args: &RestoreArgs, as_json: bool) -> CliResult {
             "name DIR/ID of narad backup DIR",
         ));
     }
+    if data_dir::is_in_use(from) {
+        return Err(CliError::new(
+            "file",
+            format!("nothing is restored: a node runs on {}", from.display()),
+            "copy a running node with narad backup",
+        ));
+    }
+    if let Some(danger) = Volatile::of(to).filter(|danger| danger.refuses_backup()) {
+        eprintln!("narad: warning: {} is {danger}", to.display());
+    }
     private::restrict_new_files();
     let owner = to.metadata().or_else(|_| from.metadata());
     let owner = owner.map_err(not_restored)?;
@@ -127,9 +138,11 @@ pub(super) fn run(args: &RestoreArgs, as_json: bool) -> CliResult {
         make_first(&copying.partial)?;
     }
     install(&copying, to, &owner).map_err(not_restored)?;
-    let clean = narad_storage::offline::verify(to)
-        .map_err(super::offline::storage)?
-        .is_clean();
+    let complete = super::offline::check_complete(from);
+    let clean = complete.is_ok()
+        && narad_storage::offline::verify(to)
+            .map_err(super::offline::storage)?
+            .is_clean();
     let dir = to.display().to_string();
     let text = match &args.new_cluster {
         Some(name) => format!(
@@ -141,6 +154,7 @@ pub(super) fn run(args: &RestoreArgs, as_json: bool) -> CliResult {
     };
     let fields = json!({ "data_dir": dir, "first": args.first, "new_cluster": args.new_cluster, "clean": clean });
     answer(as_json, &fields, text)?;
+    complete?;
     if clean {
         Ok(())
     } else {

@@ -83,6 +83,9 @@ fn created(topic: &TopicView, out: &mut Out) -> CliResult {
             "narad: its records are kept for ever, also when acknowledged; see --retention-ms and narad topic trim"
         );
     }
+    if let Some(warning) = dead_letter_loop(&topic) {
+        eprintln!("narad: {warning}");
+    }
     if !topic.dead_letter_sources.is_empty() {
         eprintln!(
             "narad: it gets the dead letters of {}, also those that have waited for it",
@@ -226,6 +229,9 @@ fn describe(topic: &TopicView, out: &mut Out) -> CliResult {
     for reason in Remaining::of(&topic.partitions).held_back() {
         out.line(wrap(&reason))?;
     }
+    if let Some(warning) = dead_letter_loop(topic) {
+        out.line(wrap(&warning))?;
+    }
     if topic.dead_letter_missing {
         let missing = &topic.settings.dead_letter;
         out.line(wrap(&format!(
@@ -245,6 +251,17 @@ fn describe(topic: &TopicView, out: &mut Out) -> CliResult {
         )?;
     }
     Ok(())
+}
+
+/// Warns of a child whose dead letters go to its parent, which feeds them to it again.
+fn dead_letter_loop(topic: &TopicView) -> Option<String> {
+    let (name, parent) = (&topic.name, &topic.parent);
+    (topic.attached && topic.settings.dead_letter == *parent).then(|| {
+        format!(
+            "the dead letters of {name} go to its parent {parent}, which feeds them to it again without end: name \
+             another topic with narad topic alter {name} --dead-letter"
+        )
+    })
 }
 
 fn settings(topic: &TopicView, out: &mut Out) -> CliResult {

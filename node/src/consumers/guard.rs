@@ -153,6 +153,7 @@ pub(crate) struct Receipt {
 impl Receipt {
     /// A receipt for leases that are sent over the connection `line`.
     pub(crate) fn new(guard: LeaseGuard, line: Line) -> Self {
+        line.receipt_sent();
         Self {
             guard: RefCell::new(Some(guard)),
             line,
@@ -164,6 +165,7 @@ impl receipt::Server for Receipt {}
 
 impl Drop for Receipt {
     fn drop(&mut self) {
+        self.line.receipt_released();
         let Some(guard) = self.guard.take() else {
             return;
         };

@@ -73,6 +73,7 @@ impl Core {
             .map_err(|error| unproposed(self.unconfirmed(error)))?;
         self.refuse_stranger(&request)?;
         self.refuse_strange_founder(&request)?;
+        self.refuse_replaced_original(&request).await?;
         self.part_with_old_disk(&request).await?;
         let (index, reply) = self
             .propose_here(&register(&request))
@@ -141,6 +142,26 @@ impl Core {
             "start it with --join {} instead of --peers to add it to that cluster",
             self.ctx.config.addr
         )))
+    }
+
+    /// A directory that has missed the latest registration of its own id must not end the process that made it: that
+    /// one runs on a restored copy, which has records of its own by now.
+    async fn refuse_replaced_original(&self, request: &JoinRequest) -> Result<(), WireFault> {
+        let Some(known) = self.state().members.get(&request.node).cloned() else {
+            return Ok(());
+        };
+        let is_behind = request.heritage.has_log
+            && request.incarnation != known.incarnation
+            && !known.past.contains(&request.incarnation)
+            && request.heritage.applied.index < known.registered;
+        if !is_behind || !self.registered_process_answers(&request.node).await {
+            return Ok(());
+        }
+        let why = format!(
+            "{} runs at {}, on a copy that has replaced this directory",
+            request.node, known.addr
+        );
+        Err(WireFault::new(ErrorCode::Refused, why).detail(refused::OTHER_DISK))
     }
 
     /// A known id with an empty disk has forgotten its votes and its log. Raft must forget it too

@@ -25,6 +25,8 @@ pub(crate) mod refused {
     pub(crate) const FORGOTTEN: &str = "member_forgotten";
     /// Another data directory is known under the id.
     pub(crate) const OTHER_DISK: &str = "other_disk";
+    /// The process that a restored copy would replace still answers.
+    pub(crate) const ORIGINAL_RUNS: &str = "original_runs";
     /// A newer process has registered.
     pub(crate) const REPLACED: &str = "old_incarnation";
     /// The data directory belongs to another cluster.

@@ -40,7 +40,7 @@ pub(super) fn start(core: Rc<Core>, mut requests: mpsc::Receiver<ControlRequest>
                 | ControlRequest::Connection { .. } => &calls,
             };
             let Ok(permit) = bound.clone().try_acquire_owned() else {
-                refuse(request);
+                refuse(request, "has too much to do");
                 continue;
             };
             let core = core.clone();
@@ -72,24 +72,21 @@ pub(super) async fn refuse_all(
             };
             called.set(called.get().max(caller));
         }
-        refuse(request);
+        refuse(request, "of this restored node still looks for its cluster");
     }
 }
 
-fn busy() -> WireFault {
-    WireFault::new(ErrorCode::Busy, "the control core has too much to do")
-        .hint("try again in a moment")
-        .retry_after_ms(100)
-}
-
-fn overloaded() -> ProposeError {
-    ProposeError::Unavailable {
-        reason: "the control core has too much to do".into(),
-    }
-}
-
-/// Answers a request for which there is no room.
-fn refuse(request: ControlRequest) {
+/// Answers a request that is not taken; `why` completes a sentence about the control core.
+fn refuse(request: ControlRequest, why: &str) {
+    let reason = format!("the control core {why}");
+    let busy = || {
+        WireFault::new(ErrorCode::Busy, &reason)
+            .hint("try again in a moment")
+            .retry_after_ms(100)
+    };
+    let overloaded = || ProposeError::Unavailable {
+        reason: reason.clone(),
+    };
     match request {
         ControlRequest::Raft { answer, .. } => send(answer, Err(busy())),
         ControlRequest::Propose { answer, .. } | ControlRequest::ProposeHere { answer, .. } => {

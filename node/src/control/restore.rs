@@ -193,6 +193,7 @@ async fn be_taken_out(
     );
     // Time for an election, and for the original's silence to be noticed after it.
     let until = Instant::now() + 3 * Duration::from_millis(ctx.config.timings.dead_after_ms);
+    let mut warned = false;
     loop {
         addrs.extend(more());
         let mut refusal = None;
@@ -209,11 +210,18 @@ async fn be_taken_out(
                 Err(fault) if fault.code == ErrorCode::NotMember => {
                     return Err(ControlError::Removed(ctx.id.to_string()));
                 }
+                // Waiting would let the copy take over as soon as the original restarts.
+                Err(fault) if fault.detail == refused::ORIGINAL_RUNS => {
+                    return Err(ControlError::Refused(fault.to_string()));
+                }
                 Err(fault) if fault.detail == refused::OTHER_CLUSTER => {
-                    refusal.get_or_insert(format!(
+                    let why = refusal.get_or_insert(format!(
                         "{}. Check --peers or --join, and that every node was restored with the same --new-cluster",
                         fault.message
                     ));
+                    if !std::mem::replace(&mut warned, true) {
+                        tracing::warn!("{why}");
+                    }
                 }
                 Err(fault) if fault.code == ErrorCode::Refused => refusal = Some(fault.to_string()),
                 Err(fault) if fault.code == ErrorCode::Unsupported => {
@@ -269,19 +277,36 @@ impl Core {
             }
             _ => {}
         }
+        let running = WireFault::new(
+            ErrorCode::Refused,
+            format!("this is a copy of {id}, whose original is running"),
+        )
+        .hint("stop one of the two; to try a backup beside its cluster, restore it with --new-cluster NAME");
+        if id == self.id() || self.registered_process_answers(id).await {
+            return Err(running.detail(refused::ORIGINAL_RUNS));
+        }
         // After a lease's time of silence the original, should it live, appends to nothing that moves.
         let silent_ms = self.clock.borrow().silent_ms(mono_ms(), id);
-        if id == self.id()
-            || silent_ms.is_some_and(|ms| ms <= self.ctx.config.timings.move_lease_ms)
-        {
-            return refuse(format!(
-                "this is a copy of {id}, whose original is running; stop one of the two"
-            ));
+        if silent_ms.is_some_and(|ms| ms <= self.ctx.config.timings.move_lease_ms) {
+            return Err(running);
         }
         // Also when it is out already: only a change that ends shows that no other one is half done.
         self.expel(id).await.map_err(|error| not_changed(&error))?;
         tracing::warn!(%id, "a node on a restored copy is taken out of Raft; it comes back as a learner");
         self.raft.confirm_leadership().await.map_err(unconfirmed)
+    }
+
+    /// Whether the process that registered last as `id` answers at its address now.
+    pub(super) async fn registered_process_answers(&self, id: &NodeId) -> bool {
+        let Some(member) = self.state().members.get(id).cloned() else {
+            return false;
+        };
+        let asked = async {
+            let info = self.peers.node(&member.addr).await?.info_request().send();
+            Ok::<_, WireError>(info.promise.await?.get()?.get_info()?.get_incarnation())
+        };
+        let answer = rpc::with_deadline(Duration::from_millis(limits::JOIN_REACH_MS), asked).await;
+        answer.is_ok_and(|incarnation| incarnation == member.incarnation.0)
     }
 
     /// This node has applied its own registration, and so all that the original had confirmed.

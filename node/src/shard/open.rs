@@ -190,7 +190,7 @@ impl Shard {
             return Err(faults::missing(copy));
         } else {
             if has_log(assignment) {
-                tracing::error!(%copy, "this partition is younger than the restored copy: its records are lost, it begins anew");
+                tracing::error!(%copy, "the restored copy does not have this partition: any records that it has had are lost, it begins anew");
             }
             let log = Log::create(&self.root, copy, &self.options)
                 .await

@@ -203,3 +203,21 @@ fn the_boot_time_of_another_machine_is_no_leap_of_the_clock() {
     });
     says(&noted, &["\"doubted\": false"]);
 }
+
+#[test]
+fn a_backup_that_lacks_files_and_a_running_node_are_no_backups() {
+    let mut cluster = Cluster::founders("backup-incomplete", 1, &[]);
+    let server = with_topic(&mut cluster);
+    produce(&server, "t", &numbered("r", 1));
+    let path = |name: &str| cluster.dir.join(name).display().to_string();
+    ok(&server, &["backup", &path("backup")]);
+    let restore =
+        |from: &str, to: &str| fails("", &["restore", &path(from), "--data-dir", &path(to)]);
+    says(&restore("n1", "live"), &["a node runs on"]);
+    for part in ["partitions", "raft"] {
+        crate::support::copy_dir(&cluster.dir.join("backup/n1"), &cluster.dir.join(part));
+        std::fs::remove_dir_all(cluster.dir.join(part).join(part)).unwrap();
+        says(&fails("", &["verify", &path(part)]), &["incomplete"]);
+        says(&restore(part, &format!("{part}-restored")), &["incomplete"]);
+    }
+}

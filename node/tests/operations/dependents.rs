@@ -385,3 +385,15 @@ fn the_delete_routes_name_what_they_touched_in_a_header() {
         assert_eq!(cluster.nodes[0].http("DELETE", path).unwrap().0, 404);
     }
 }
+
+#[test]
+fn a_child_whose_dead_letters_go_to_its_parent_is_warned_of() {
+    let mut cluster = Cluster::founders("dependents-loop", 1, &[]);
+    let server = crate::with_topic(&mut cluster);
+    let create = words("topic create child --parent t --dead-letter t --max-deliveries 1");
+    says(
+        &crate::lines_and_notes(&server, &create).1,
+        &["without end"],
+    );
+    says(&run(&server, "topic describe child"), &["its parent t"]);
+}

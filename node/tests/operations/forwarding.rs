@@ -56,7 +56,21 @@ struct Mirror {
     seen: RefCell<Vec<u8>>,
 }
 
+impl narad_schema::peer_capnp::peer::Server for Shared {}
+
 impl node::Server for Shared {
+    /// A node passes records only to one that accepts it as a peer.
+    async fn peer(
+        self: CapRc<Self>,
+        _: node::PeerParams,
+        mut answer: node::PeerResults,
+    ) -> Result<(), capnp::Error> {
+        answer
+            .get()
+            .set_peer(capnp_rpc::new_client(Shared(self.0.clone())));
+        Ok(())
+    }
+
     async fn produce(
         self: CapRc<Self>,
         params: node::ProduceParams,

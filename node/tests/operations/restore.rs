@@ -128,7 +128,7 @@ fn a_copy_beside_its_original_is_refused() {
     let twin = &mut cluster.nodes[twin];
     twin.set("--node-id", "n3");
     copy_dir(&backup, &twin.dir);
-    is_refused(twin, &["whose original is running"]);
+    is_refused(twin, &["whose original is running", "--new-cluster"]);
     assert!(
         cluster.nodes[0]
             .member("n3")
@@ -242,4 +242,51 @@ fn a_restored_sole_voter_reuses_no_topic_id_and_a_learner_that_knows_more_does_n
         &cluster.nodes[1].log(),
         &["cannot go on with the cluster's metadata"],
     );
+}
+
+#[test]
+fn an_original_does_not_end_the_copy_that_has_replaced_it() {
+    let mut cluster = Cluster::founders("restored-replaced", 3, &[]);
+    let server = with_topic(&mut cluster);
+    let backup = back_up(&mut cluster.nodes[2]);
+    cluster.wait_ready();
+    assert!(cluster.nodes[2].stop().success());
+    let at = cluster.add("twin", &[&format!("--join={server}")]);
+    let twin = &mut cluster.nodes[at];
+    twin.set("--node-id", "n3");
+    copy_dir(&backup, &twin.dir);
+    twin.start();
+    twin.wait_ready();
+    is_refused(&mut cluster.nodes[2], &["has replaced this directory"]);
+    move_to(&server, "n3");
+    assert!(cluster.nodes[at].runs());
+}
+
+#[test]
+fn a_partition_that_moved_away_and_back_is_restored_with_its_records_and_frontier() {
+    let mut cluster = Cluster::founders("restored-back", 3, &[]);
+    let server = with_topic(&mut cluster);
+    let lines = numbered("saved", 10);
+    produce(&server, "t", &lines);
+    ok(&server, &["consume", "t", "--count=4"]);
+    let backup = back_up(&mut cluster.nodes[0]);
+    cluster.wait_ready();
+    let reclaimed = |node: &Node| node.log().matches("copy reclaimed").count();
+    let before = reclaimed(&cluster.nodes[1]);
+    move_to(&server, "n2");
+    move_to(&server, "n1");
+    wait_for("no other node has it", || {
+        (reclaimed(&cluster.nodes[1]) > before).then_some(())
+    });
+    wait_for("the leader knows that", || {
+        let loss = cluster.nodes[0].get("/v1/cluster/members/n2/forget")?;
+        loss["copies"].as_array()?.is_empty().then_some(())
+    });
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    restore(node, &backup);
+    node.start();
+    node.wait_ready();
+    move_to(&server, "n3");
+    assert!(ok(&server, &["peek", "t"]).lines().eq(&lines[4..]));
 }

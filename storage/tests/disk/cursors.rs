@@ -47,7 +47,7 @@ async fn check(root: &Path, record_bytes: usize) {
 #[test]
 fn cursors_and_times_are_found_again() {
     run("cursors", |root| async move {
-        let saved = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/v1-fan-out");
+        let saved = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/v1-fan-out");
         for record_bytes in [20, 30_000] {
             let root = root.join(record_bytes.to_string());
             write(&root, record_bytes).await.close().await.unwrap();

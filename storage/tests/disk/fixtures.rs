@@ -1,6 +1,6 @@
 //! Directories in format version 1, which every later release must open.
 //!
-//! `NARAD_WRITE_FIXTURES=1 cargo test -p narad-storage --test disk fixtures::` writes those of a new version;
+//! `NARAD_WRITE_FIXTURES=1 cargo test -p narad-storage-tests --test disk fixtures::` writes those of a new version;
 //! existing ones are never written again.
 
 use crate::common::*;
@@ -10,7 +10,7 @@ use narad_storage::{Log, Options, StageBuf, Staging, Wal, WalEntry, WalOptions, 
 use std::path::{Path, PathBuf};
 
 fn fixture() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/v1")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/v1")
 }
 
 fn small() -> Options {

@@ -1,6 +1,6 @@
 //! A short run of the fuzz targets: every file of the corpus, and random changes of each.
 //!
-//! `NARAD_FUZZ_ROUNDS=1000000 cargo test -p narad-storage --test disk fuzz::` runs longer;
+//! `NARAD_FUZZ_ROUNDS=1000000 cargo test -p narad-storage-tests --test disk fuzz::` runs longer;
 //! `NARAD_WRITE_CORPUS=1` writes the seeds of the corpus again, from files that this version makes.
 //! `scripts/fuzz.sh` runs cargo-fuzz on the same functions.
 
@@ -23,7 +23,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 fn corpus() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus")
 }
 
 fn rounds() -> u64 {

@@ -1,7 +1,7 @@
 //! Whole directories with random damage in any file: open, read, append, verify and dump never panic, and reads return
 //! only records that were written.
 //!
-//! `NARAD_FUZZ_ROUNDS=100000 cargo test -p narad-storage --test disk fuzz_dirs::` runs longer.
+//! `NARAD_FUZZ_ROUNDS=100000 cargo test -p narad-storage-tests --test disk fuzz_dirs::` runs longer.
 
 use crate::common::*;
 use futures::FutureExt as _;
@@ -34,7 +34,7 @@ fn small() -> Options {
 type Tree = BTreeMap<PathBuf, Vec<u8>>;
 
 fn tree(below: &str) -> Tree {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/v1");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/v1");
     let mut found = Tree::new();
     for entry in fs::read_dir(root.join(below)).unwrap() {
         let entry = entry.unwrap();

@@ -54,7 +54,7 @@ fn raise_version(file: &Path, start: usize, crc_at: Option<usize>) {
 #[test]
 fn both_files_have_the_bytes_of_version_1() {
     run("slots-bytes", |root| async move {
-        let saved = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/v1-slots");
+        let saved = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/v1-slots");
         let dir = write(&root).await;
         for name in ["meta", "acked"] {
             // The disk's block size decides how many zeros follow the last slot.

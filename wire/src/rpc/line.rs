@@ -28,8 +28,11 @@ struct Standing {
     allowance: Cell<Option<usize>>,
     /// Calls that were read and have no answer yet.
     unanswered: Cell<usize>,
+    /// Capabilities whose release tells that the peer has an answer.
+    receipts: Cell<usize>,
     closing: Cell<bool>,
-    /// Wakes waiters when `closing` is set, and from then on after each answer.
+    goodbye: Cell<bool>,
+    /// Wakes waiters after each change of these four fields, once `closing` is set.
     closing_changed: Notify,
 }
 
@@ -89,7 +92,7 @@ impl Line {
         }
     }
 
-    /// Ends the connection with [`GOODBYE`](super::GOODBYE) as soon as every call that was read has its answer.
+    /// Announces the end of the connection; see [`Self::is_closing`].
     pub fn begin_closing(&self) {
         self.0.closing.set(true);
         self.0.closing_changed.notify_waiters();
@@ -108,11 +111,42 @@ impl Line {
         }
     }
 
-    /// Waits until the connection is closing and no call is left unanswered.
-    pub async fn ready_for_goodbye(&self) {
-        while !self.is_closing() || self.0.unanswered.get() > 0 {
+    /// Waits until every call that was read has its answer. Call it after [`Self::begin_closing`].
+    pub async fn answered(&self) {
+        while self.0.unanswered.get() > 0 {
             self.0.closing_changed.notified().await;
         }
+    }
+
+    /// Waits until the peer has released every receipt. Call it after [`Self::begin_closing`].
+    pub async fn receipts_released(&self) {
+        while self.0.receipts.get() > 0 {
+            self.0.closing_changed.notified().await;
+        }
+    }
+
+    /// Ends the connection with [`GOODBYE`](super::GOODBYE) as soon as no call is left unanswered.
+    pub fn say_goodbye(&self) {
+        self.0.goodbye.set(true);
+        self.begin_closing();
+    }
+
+    /// Waits for that moment, and marks the line as ended.
+    pub(super) async fn goodbye(&self) {
+        while !self.0.goodbye.get() || self.0.unanswered.get() > 0 {
+            self.0.closing_changed.notified().await;
+        }
+        self.end();
+    }
+
+    /// Counts a receipt that is sent to the peer.
+    pub fn receipt_sent(&self) {
+        self.0.receipts.update(|receipts| receipts + 1);
+    }
+
+    /// Counts a receipt as released.
+    pub fn receipt_released(&self) {
+        self.count_down(&self.0.receipts);
     }
 
     pub(super) fn call_read(&self) {
@@ -120,7 +154,11 @@ impl Line {
     }
 
     pub(super) fn call_answered(&self) {
-        self.0.unanswered.update(|calls| calls.saturating_sub(1));
+        self.count_down(&self.0.unanswered);
+    }
+
+    fn count_down(&self, count: &Cell<usize>) {
+        count.update(|count| count.saturating_sub(1));
         if self.is_closing() {
             self.0.closing_changed.notify_waiters();
         }

@@ -132,7 +132,7 @@ impl<R: AsyncRead + Unpin + 'static> Connection<Side> for End<R> {
         let line = self.line.clone();
         Promise::from_future(async move {
             let next = poll_fn(|cx| incoming.poll_next(cx));
-            let message = match select(pin!(line.ready_for_goodbye()), next).await {
+            let message = match select(pin!(line.goodbye()), next).await {
                 Either::Left(_) => None,
                 Either::Right((message, _)) => Some(message?),
             };

@@ -22,7 +22,7 @@ use std::rc::Rc;
 use tokio::sync::Mutex;
 
 /// The files, used by one operation at a time.
-struct Disk {
+pub(super) struct Disk {
     segments: Segments,
     vote: SlotFile,
     purged: SlotFile,
@@ -38,7 +38,7 @@ struct Mark {
 #[derive(Clone)]
 pub struct LogStore {
     pub(super) memory: Rc<RefCell<Memory>>,
-    disk: Rc<Mutex<Disk>>,
+    pub(super) disk: Rc<Mutex<Disk>>,
     room: Rc<Room>,
     /// Apart from `disk`, so that a commit mark never waits for a sync.
     committed: Rc<Mutex<Mark>>,

@@ -236,11 +236,15 @@ fn the_commit_mark_never_runs_ahead_of_what_is_synced() {
     GlommioRuntime::run(async {
         let dir = scratch("mark");
         let mut log = filled(dir.path(), 2).await;
+        // The writer thread could otherwise sync the entry before the mark is saved.
+        let disk = log.disk.clone();
+        let paused = disk.lock().await;
         log.append([entry(1, 2, 10)], openraft::storage::IOFlushed::noop())
             .await
             .unwrap();
         log.save_committed(Some(id(1, 2))).await.unwrap();
         assert_eq!(log.read_committed().await.unwrap(), Some(id(1, 1)));
+        drop(paused);
         log.flush().await.unwrap();
         log.save_committed(Some(id(1, 2))).await.unwrap();
         assert_eq!(log.read_committed().await.unwrap(), Some(id(1, 2)));

@@ -88,11 +88,33 @@ impl Shard {
         let copies: Vec<CopyId> = self.copies.borrow().keys().copied().collect();
         for copy in copies
             .into_iter()
+            // The newest copy of a partition comes first.
+            .rev()
             .filter(|copy| narad_core::restore::moved_away(&self.ctx.id, &state, *copy))
         {
+            let back = narad_core::restore::moved_back(&self.ctx.id, &state, copy);
+            let is_free = |epoch: &_| {
+                !self.copies.borrow().contains_key(&CopyId {
+                    epoch: *epoch,
+                    ..copy
+                })
+            };
+            if let Some(epoch) = back.filter(is_free) {
+                match layout::adopt_copy(&self.root, copy, epoch).await {
+                    Ok(adopted) => {
+                        tracing::warn!(%adopted, "this partition has moved away and back since the restored copy was made; it is served as it was then");
+                        self.forget_copy(copy);
+                        self.copies.borrow_mut().insert(adopted, None);
+                        continue;
+                    }
+                    Err(error) => {
+                        tracing::error!(%copy, %error, "the restored records cannot be served")
+                    }
+                }
+            }
             match layout::set_copy_aside(&self.root, copy).await {
                 Ok(path) => {
-                    tracing::warn!(%copy, kept = %path.display(), "this partition has moved away since the restored copy was made; what is kept may be deleted");
+                    tracing::warn!(%copy, kept = %path.display(), "this partition has moved away since the restored copy was made; its old files may be deleted if its owner has the records");
                     self.forget_copy(copy);
                 }
                 Err(error) => {

@@ -1,0 +1,58 @@
+//! The amount that a backup holds, so that one which was copied incompletely is noticed.
+
+use super::{DataDirError, copying::walk, io, read_node_file, save_node};
+use serde::{Deserialize, Serialize};
+use std::path::Path;
+
+/// The files of logs, WALs and Raft in a directory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Contents {
+    files: u64,
+    bytes: u64,
+}
+
+impl Contents {
+    fn of(dir: &Path) -> Result<Self, DataDirError> {
+        let mut found = Self::default();
+        let parts = ["partitions", "raft", "shards"].map(|name| dir.join(name));
+        for part in parts.iter().filter(|part| part.exists()) {
+            let paths = walk(part).map_err(io("read", part))?;
+            for file in paths
+                .iter()
+                .flat_map(|path| path.metadata())
+                .filter(|file| file.is_file())
+            {
+                found.files += 1;
+                found.bytes += file.len();
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// Notes in a finished backup what it holds.
+pub(crate) fn note(dir: &Path) -> Result<(), DataDirError> {
+    let mut node = read_node_file(dir)?;
+    node.backup = Some(Contents::of(dir)?);
+    save_node(dir, &node)
+}
+
+/// Removes that note from a directory that is about to change.
+pub(crate) fn forget(dir: &Path) -> Result<(), DataDirError> {
+    let mut node = read_node_file(dir)?;
+    match node.backup.take() {
+        Some(_) => save_node(dir, &node),
+        None => Ok(()),
+    }
+}
+
+/// A sentence about the files that a backup has lost; `None` also for a directory without a note.
+pub(crate) fn missing(dir: &Path) -> Option<String> {
+    let (noted, found) = (read_node_file(dir).ok()?.backup?, Contents::of(dir).ok()?);
+    (found.files < noted.files || found.bytes < noted.bytes).then(|| {
+        format!(
+            "the backup is incomplete: it was made with {} files of {} bytes, and has {} of {}",
+            noted.files, noted.bytes, found.files, found.bytes
+        )
+    })
+}
