@@ -197,7 +197,7 @@ fn a_copy_from_before_the_cluster_grew_founds_no_second_one_and_its_moved_partit
     move_to(&other, "n1");
     wait_consumed(&other, "t", &lines);
 
-    // The partition is younger than the copy now.
+    // The partition's epoch is younger than the copy now.
     wait_for("no other node has it", || {
         cluster.nodes[1].log().find("copy reclaimed")
     });
@@ -206,7 +206,8 @@ fn a_copy_from_before_the_cluster_grew_founds_no_second_one_and_its_moved_partit
     restore(node, &backup);
     node.start();
     node.wait_ready();
-    says(&node.log(), &["it begins anew"]);
+    says(&node.log(), &["it is served as it was then"]);
+    wait_consumed(&other, "t", &lines);
 }
 
 #[test]
