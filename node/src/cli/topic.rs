@@ -83,7 +83,7 @@ fn created(topic: &TopicView, out: &mut Out) -> CliResult {
             "narad: its records are kept for ever, also when acknowledged; see --retention-ms and narad topic trim"
         );
     }
-    if let Some(warning) = dead_letter_loop(&topic) {
+    if let Some(warning) = dead_letter_loop(topic) {
         eprintln!("narad: {warning}");
     }
     if !topic.dead_letter_sources.is_empty() {
