@@ -40,10 +40,10 @@ scripts/cluster.sh up 3 >/dev/null
 eval "$(scripts/cluster.sh env)"
 began "running the examples of $PREVIOUS with today's packages"
 timeout 300 "$MADE/jobs"
-timeout 300 "$MADE/work_queue" "$NARAD_SERVER"
+timeout 300 "$MADE/work_queue" "${NARAD_SERVER%%,*}"
 cp "$MADE/$PREVIOUS/source/schema/examples/python/example.py" "$RUN"
-PYTHONPATH="$ROOT/schema/python/src" timeout 300 "$MADE/python/bin/python" -B "$RUN/example.py" "$NARAD_SERVER" --records 1000
+PYTHONPATH="$ROOT/schema/python/src" timeout 300 "$MADE/python/bin/python" -B "$RUN/example.py" "${NARAD_SERVER%%,*}" --records 1000
 for commit in "$FIRST" "$PREVIOUS"; do
   began "running the Python client of $commit"
-  timeout 300 "$MADE/python/bin/python" -B "$MADE/$commit/source/schema/examples/python/example.py" "$NARAD_SERVER" --records 1000
+  timeout 300 "$MADE/python/bin/python" -B "$MADE/$commit/source/schema/examples/python/example.py" "${NARAD_SERVER%%,*}" --records 1000
 done
