@@ -29,12 +29,15 @@ interface Node {
   ack @3 (topic :Text, leases :List(Lease), localOnly :Bool = false)
       -> (results :List(LeaseResult), error :Common.Error);
   # One result a lease, in order. Each lease goes to its partition's owner; localOnly: a lease of
-  # another node's partition is answered notOwner instead.
+  # another node's partition is answered notOwner instead. A lease outlives restarts and moves: after any error
+  # but staleLease, ask again. After its end it is still accepted until another consumer is given the record.
   nack @4 (topic :Text, leases :List(Lease), delayMs :UInt32 = 0, localOnly :Bool = false,
-           unread :Bool = false)
+           unread :Bool = false, unconfirmed :Bool = false)
       -> (results :List(LeaseResult), error :Common.Error);
   # Gives records back for delivery after delayMs: at most 43200000 (12 h), more is invalid.
+  # delayMs 0: after the topic's retry backoff, or at once if it has none.
   # unread: nobody has looked at them, so the delivery does not count; it takes no delay.
+  # unconfirmed (with unread; for nodes): their consumer's connection ended before it released the Receipt.
   extend @5 (topic :Text, leases :List(Lease), visibilityMs :UInt32, localOnly :Bool = false)
       -> (results :List(LeaseResult), error :Common.Error);
   # Keeps leases for visibilityMs from now: 1 to 43200000 (12 h), anything else is invalid.
@@ -181,7 +184,7 @@ struct User {
 interface Receipt {
   # Proof that the answer of a consume call arrived. A client has nothing to do: the capability is
   # released with the answer that brought it. When the connection ends before that, nobody has the
-  # records, and the node gives their leases back at once.
+  # records, and the node gives their leases back at once. The first such delivery of a record does not count.
 }
 
 struct NodeInfo {
@@ -214,8 +217,10 @@ struct Lease {
 struct Delivery {
   lease @0 :Lease;
   record @1 :Common.Record;
-  deliveries @2 :UInt32;   # how many times it has been delivered by this owner, this one included
+  deliveries @2 :UInt32;   # how many times it has been delivered, this one included
   topicId @3 :UInt64;
+  alone @4 :Bool;          # its consumers fell silent, so it may be what kills them. It is the only record of its
+                           # answer: run it while holding no other lease, and only it becomes a dead letter
 }
 
 struct LeaseResult {
@@ -237,8 +242,9 @@ struct TopicSettings {
   maxRecordBytes @3 :UInt32;     # 0: default
   maxDeliveries @4 :UInt32;      # 0: no limit; a limit needs a deadLetter
   deadLetter @5 :Text;           # empty: none
-  maxLeases @6 :UInt32;          # records of a partition that are out at a time; 0: default
-  maxAckedAhead @7 :UInt32;      # separate ranges of a partition acked out of order; 0: default
+  maxLeases @6 :UInt32;          # records of a partition that consumers hold at a time; 0: default
+  maxAckedAhead @7 :UInt32;      # accepted, and without effect from release 0.5.0 on
+  retryBackoff @8 :Text;         # as in "1s..10m": the first and the longest wait for a retry; empty: none
 }
 
 enum Setting {
@@ -251,6 +257,7 @@ enum Setting {
   deadLetter @5;
   maxLeases @6;
   maxAckedAhead @7;
+  retryBackoff @8;
 }
 
 struct Topic {
@@ -290,6 +297,7 @@ struct Child {
   lagMs @7 :UInt64;        # how long the oldest has been due
   droppedRecords @8 :UInt64;  # taken by retention or damage first, since the parent's logs were opened
   lagComplete @9 :Bool;    # every owner answered; otherwise the figures are lower bounds
+  notDueRecords @10 :UInt64;  # of lagRecords, those whose delay is not over
 }
 
 struct PartitionInfo {

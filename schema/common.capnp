@@ -16,7 +16,7 @@ enum ErrorCode {
   notOwner @8;            # this node does not own the partition now; `node` may say who does
   frozen @9;              # the partition takes no appends for a moment (handoff)
   closed @10;             # the partition's log stopped after an I/O error; it is reopened by itself where it can be
-  staleLease @11;         # the lease has ended (timeout, ack, or another owner)
+  staleLease @11;         # the lease was settled, or its record has gone to another consumer
   notLeader @12;          # metadata command must go to `node`
   unknownOutcome @13;     # it may or may not have happened; ask before undoing anything
   unavailable @14;        # needed peer or quorum cannot be reached now; retry
@@ -56,10 +56,12 @@ struct Backlog {
   ackedAhead @0 :UInt64;     # acked out of order
   inFlight @1 :UInt64;       # out with consumers
   inFlightForMs @2 :UInt64;  # until the last of their leases ends
-  delayed @3 :UInt64;        # given back with a delay that is not over
+  delayed @3 :UInt64;        # waiting for a retry
   delayedForMs @4 :UInt64;   # until the last of them is due
-  blocked @5 :UInt64;        # behind those, because the partition is at maxLeases or maxAckedAhead
+  blocked @5 :UInt64;        # behind those, because the partition is at maxLeases or its limit of waiting records
   spent @6 :UInt64;          # delivered maxDeliveries times, and not in the dead-letter topic yet
+  oldestLeaseMs @7 :UInt64;  # how long the oldest lease has been held
+  oldestReadyMs @8 :UInt64;  # how long the oldest record has been due; 0: none is, or its owner has not looked yet
 }
 
 struct Expiring {

@@ -71,6 +71,14 @@ interface Peer {
     -> (damaged :List(Range), changed :Bool, error :Common.Error);
   # At the owner: reads a segment from the disk again, and describes it as it is there from now on. damaged: offsets
   # that cannot be read; a range is empty where the damage costs no record. changed: its digest is another one now.
+
+  leaseUpdate @18 (partition :Common.Partition, epoch :UInt64, bulkToken :UInt64, stream :UInt64, seq :UInt64,
+                   applied :UInt64, handover :Bool)
+    -> (update :Data, error :Common.Error);
+  # At the owner of that epoch: the next changes of its lease table (storage/FORMAT.md, "Update"). The caller draws
+  # `stream`, numbers its calls in `seq`, and names in `applied` the call whose answer it has applied last.
+  # Before the flip the call needs the session's bulkToken. handover: the caller owns the next epoch, so this node
+  # stops serving consumers for good. refused: this node does not have the table, or the call is late.
 }
 
 struct Heartbeat {
@@ -154,6 +162,7 @@ struct Lag {
   bytes @2 :UInt64;
   overdueMs @3 :UInt64;
   dropped @4 :UInt64;
+  notDue @5 :UInt64;
 }
 
 struct Range {

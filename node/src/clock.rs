@@ -69,6 +69,18 @@ impl TrustedClock {
         }
     }
 
+    /// Both clocks at one moment, for due times that outlive the process. After a leap, the wall time is the one that
+    /// the believed setting gives.
+    #[must_use]
+    pub fn believed(&self) -> (MonoMs, WallMs) {
+        let (now, mono, trusted) = (wall_ms(), mono_ms(), self.trusted());
+        if trusted == BootTime::UNKNOWN || trusted.agrees(BootTime::of(now, mono)) {
+            (mono, now)
+        } else {
+            (mono, WallMs(mono.0.saturating_add_signed(trusted.0)))
+        }
+    }
+
     /// The setting of the clock that is believed.
     #[must_use]
     pub fn trusted(&self) -> BootTime {

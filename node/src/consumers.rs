@@ -60,7 +60,7 @@ impl Leased {
         Self {
             topic,
             records: Vec::new(),
-            guard: LeaseGuard::new(shard, topic),
+            guard: LeaseGuard::new(shard, topic, &[], None),
         }
     }
 
@@ -96,7 +96,6 @@ pub(crate) struct ConsumeSpec {
 struct ShardConsume {
     shard: Rc<Shard>,
     topic: TopicId,
-    at: usize,
     receiver: oneshot::Receiver<Result<Vec<Delivered>, WireFault>>,
 }
 
@@ -106,6 +105,7 @@ impl ShardConsume {
         spec: &ConsumeSpec,
         at: usize,
         (wait_ms, local_only): (u64, bool),
+        is_empty: bool,
     ) -> Result<Self, WireFault> {
         let (answer, receiver) = oneshot::channel();
         shard.ctx.shards[at]
@@ -117,13 +117,13 @@ impl ShardConsume {
                 visibility_ms: (spec.visibility_ms != 0).then_some(u64::from(spec.visibility_ms)),
                 wait_ms,
                 local_only,
+                is_empty,
                 answer,
             })
             .await?;
         Ok(Self {
             shard: shard.clone(),
             topic: spec.topic,
-            at,
             receiver,
         })
     }
@@ -139,7 +139,7 @@ impl ShardConsume {
     fn guarded(&self, records: Vec<Delivered>) -> Leased {
         Leased {
             topic: self.topic,
-            guard: LeaseGuard::by_shard(&self.shard, self.topic, self.at, &records),
+            guard: LeaseGuard::new(&self.shard, self.topic, &records, None),
             records,
         }
     }
@@ -165,11 +165,12 @@ pub(crate) async fn local_now(shard: &Rc<Shard>, spec: &ConsumeSpec) -> Result<L
         let mut part = spec.clone();
         part.max_records = spec.max_records - all.records.len();
         part.max_bytes = spec.max_bytes.saturating_sub(bytes);
-        if part.max_records == 0 || part.max_bytes == 0 {
+        let is_alone = all.records.first().is_some_and(|one| one.alone);
+        if is_alone || part.max_records == 0 || part.max_bytes == 0 {
             break;
         }
         let at = first.wrapping_add(step) % count;
-        match ShardConsume::ask(shard, &part, at, (0, true))
+        match ShardConsume::ask(shard, &part, at, (0, true), all.records.is_empty())
             .await?
             .wait()
             .await
@@ -255,10 +256,9 @@ fn poll(
         let asked = remote(&spec, wait_ms);
         match peers::consume(&shard.pool, &member, &asked, timeout).await {
             Ok((records, receipt)) if !records.is_empty() => {
-                let from = (&member, spec.name.as_str());
                 completer.complete(Leased {
                     topic: spec.topic,
-                    guard: LeaseGuard::by_node(&shard, spec.topic, from, &records, receipt),
+                    guard: LeaseGuard::new(&shard, spec.topic, &records, receipt),
                     records,
                 });
             }
@@ -307,7 +307,7 @@ pub(crate) async fn parked(
     let wait_ms = u64::try_from(left.as_millis()).unwrap_or(0).max(1);
     let mut consumes = FuturesUnordered::new();
     for at in 0..shard.ctx.shards.len() {
-        let consume = ShardConsume::ask(shard, spec, at, (wait_ms, local_only)).await?;
+        let consume = ShardConsume::ask(shard, spec, at, (wait_ms, local_only), true).await?;
         consumes.push(consume.wait());
     }
     let local = async {

@@ -56,6 +56,12 @@ pub struct Metrics {
     pub redelivered_records: Counter,
     /// Records passed over because their bytes are corrupt.
     pub skipped_records: Counter,
+    /// Leases that ran out.
+    pub expired_leases: Counter,
+    /// Moves into this node that brought the whole lease table along.
+    pub handovers_answered: Counter,
+    /// Moves into this node that did not.
+    pub handovers_unanswered: Counter,
     /// Frontiers that acks have moved and that are not on the disk yet.
     pub unwritten_frontiers: Gauge,
     /// Time until a moved frontier is durable.
@@ -175,6 +181,9 @@ impl Metrics {
             redelivery_age_seconds: long_durations(),
             redelivered_records: Counter::default(),
             skipped_records: Counter::default(),
+            expired_leases: Counter::default(),
+            handovers_answered: Counter::default(),
+            handovers_unanswered: Counter::default(),
             unwritten_frontiers: Gauge::default(),
             frontier_seconds: durations(),
             failed_reads: Counter::default(),

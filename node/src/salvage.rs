@@ -241,6 +241,7 @@ impl Salvage {
     }
 
     async fn unacked(&mut self, log: &Log, handed: &mut Handed) -> Result<(), SalvageError> {
+        log.restore_acked().await;
         let key = log.copy().key;
         let until = Instant::now() + Duration::from_millis(SALVAGE_GIVE_UP_MS);
         if log.start() < log.hwm()

@@ -3,6 +3,8 @@
 //! What this file keeps true: a unit is never guessed. `KiB MiB GiB TiB` are powers of 1024,
 //! `KB MB GB TB` powers of 1000, a bare number is bytes; anything else is refused with an example.
 
+use narad_wire::duration::parse_duration;
+
 const UNITS: [(&str, u64); 9] = [
     ("b", 1),
     ("kib", 1 << 10),
@@ -69,21 +71,6 @@ pub fn parse_speed(text: &str) -> Result<u64, String> {
             .or_else(|| text.strip_suffix("ps"))
             .unwrap_or(text),
     )
-}
-
-/// Parses a length of time as `500ms`, `30s`, `1h30m` or `7d`, in ms. A bare number counts in `bare_ms`.
-fn parse_duration(text: &str, bare_ms: u64) -> Result<u64, String> {
-    let text = text.trim();
-    let ms = match text.parse::<u64>() {
-        Ok(number) => number.checked_mul(bare_ms),
-        // To the library `5M` is five months; people also write it for minutes.
-        Err(_) if text.contains('M') => None,
-        // Rounded up: 0 often means "no limit".
-        Err(_) => humantime::parse_duration(text)
-            .ok()
-            .and_then(|time| time.as_nanos().div_ceil(1_000_000).try_into().ok()),
-    };
-    ms.ok_or_else(|| format!("'{text}' is not a length of time; write 500ms, 30s, 15m, 2h or 7d"))
 }
 
 /// Parses a length of time with a unit, or a number of ms; ms.

@@ -329,6 +329,7 @@ pub async fn adopt_copy(root: &Path, copy: CopyId, epoch: Epoch) -> Result<CopyI
         disk::replace_file(
             &path,
             meta::Meta {
+                has_journal: false,
                 epoch,
                 install,
                 ..saved

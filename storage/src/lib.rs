@@ -48,7 +48,7 @@ pub use files::{more_open_files_than, open_files};
 pub use format::batch::{Batch, StoredRecord};
 pub use format::record::{Record, RecordRef};
 pub use layout::{FoundCopy, FoundStaging};
-pub use log::{Log, PendingAppend, Pin};
+pub use log::{Log, PendingAppend, Pin, Saved};
 pub use options::Options;
 pub use removal::{removed_bytes, set_low_priority_removal};
 pub use scan::{FrameScanner, ScanEvent};

@@ -31,6 +31,12 @@ pub const FRAME_HEADER_BYTES: usize = 72;
 /// Frames start at multiples of this.
 pub const FRAME_ALIGN_BYTES: usize = 8;
 
+/// Longest file of a journal that is read: several times the description of the largest lease table.
+pub const JOURNAL_MAX_BYTES: usize = 256 << 20;
+/// Bytes of changes that a journal takes before a small table is described again: some ten seconds of saves.
+pub const JOURNAL_SLACK_BYTES: u64 = 256 << 10;
+/// A journal's file grows in these steps, because a write that lengthens a file costs a commit of the file system.
+pub const JOURNAL_GROWTH_BYTES: u64 = 32 << 10;
 /// Bytes of one slot of the `acked` file: whole pages, with room for all ranges that are kept.
 pub const ACKED_SLOT_BYTES: usize = 5 * PAGE_BYTES as usize;
 

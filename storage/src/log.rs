@@ -18,13 +18,16 @@ use crate::store::recover::{RecoveryReport, scan_file};
 use crate::store::state::{LogStats, OnDurable, State};
 use futures::channel::oneshot;
 use narad_core::ids::{CopyId, Offset, Origin, PartitionKey, WalId, WalSeq, WallMs};
-use narad_core::leases::{Run, in_order};
+use narad_core::leases::Run;
 use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 mod cursors;
+mod leases;
 mod upkeep;
+
+pub use leases::Saved;
 
 /// An open partition log. Clones share it; it lives on one executor.
 #[derive(Clone, Debug)]
@@ -232,7 +235,8 @@ impl Log {
         }
     }
 
-    /// The ranges acked above the frontier, as last set or recovered.
+    /// The ranges acked above the frontier, as the move that brought this copy told them. A lease table has
+    /// the later ones.
     #[must_use]
     pub fn acked(&self) -> Vec<Run> {
         self.0.state.borrow().acked.clone()
@@ -247,24 +251,13 @@ impl Log {
             .is_some_and(|run| run.from <= offset)
     }
 
-    /// Replaces the acked ranges; durable with the next [`Self::persist_meta`].
-    pub fn set_acked(&self, ranges: Vec<Run>) {
-        let mut state = self.0.state.borrow_mut();
-        assert!(
-            in_order(&ranges, state.hwm()),
-            "only visible records are acked"
-        );
-        state.meta_dirty |= state.acked != ranges;
-        state.acked = ranges;
-    }
-
     /// Whether changes wait for [`Self::persist_meta`].
     #[must_use]
     pub fn meta_dirty(&self) -> bool {
         self.0.state.borrow().meta_dirty
     }
 
-    /// Makes the frontier, acked ranges, cursors and the rest of the meta file durable.
+    /// Makes the frontier, cursors and the rest of the meta file durable.
     ///
     /// # Errors
     /// The disk's error: the previous state stays intact, and the call may be repeated. [`StorageError::Closed`]: the

@@ -35,6 +35,7 @@ mod model;
 mod previews;
 mod producer;
 mod replayer;
+mod settling;
 mod upkeep;
 mod users;
 
@@ -43,7 +44,7 @@ pub use crate::credentials::Credentials;
 pub use crate::view::{
     Attach, AttachedView, ChildView, FreezeSplitView, LocationView, LossView, LostCopyView,
     LostPartitionView, MemberView, MembersView, MoveView, MovesView, NodeView, PartitionView,
-    PlanStepView, PlanView, TopicSettingsView, TopicView, TouchView,
+    PlanStepView, PlanView, Settings, TopicSettingsView, TopicView, TouchView,
 };
 pub use consumer::{Consumer, ConsumerOptions, Settled};
 pub use handle::{Client, ClientOptions};

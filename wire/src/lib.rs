@@ -13,6 +13,7 @@ pub mod bulk;
 pub mod client;
 pub mod convert;
 pub mod credentials;
+pub mod duration;
 pub mod error;
 pub mod limits;
 pub mod pool;

@@ -236,6 +236,10 @@ pub const CONSUMER_WAIT_MS: u32 = 5_000;
 pub const CONSUMER_LOOK_MS: u64 = 1_000;
 /// Nodes that a consumer polls at a time.
 pub const CONSUMER_MAX_POLLERS: usize = 256;
+/// How long an ack is repeated in the background while its owner is away, in ms: longer than a restart takes.
+pub const SETTLE_REPEAT_MS: u64 = 120_000;
+/// Calls that one client repeats in that way: one for each lease of a partition. Further ones are given up.
+pub const SETTLES_REPEATED_MAX: usize = 1_024;
 /// Failed polls in a row after which other nodes are asked for an owner's records.
 pub const CONSUMER_UNREACHABLE_FAILURES: u32 = 2;
 

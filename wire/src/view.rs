@@ -8,9 +8,11 @@ mod children;
 pub use children::{Attach, AttachedView, ChildView};
 mod holds;
 mod schemas;
+mod settings;
 mod touches;
 
 pub use holds::{HoldKind, HoldView};
+pub use settings::{Settings, TopicSettingsView};
 pub use touches::{Count, Relation, TouchView};
 
 pub use narad_core::leases::Backlog;
@@ -36,16 +38,6 @@ pub struct NodeView {
     /// Which life of the process.
     pub incarnation: u64,
 }
-
-macro_rules! settings_view {
-    ($($(#[$doc:meta])* $variant:ident $field:ident: $stored:ty = $default:expr, $sent:ty, $unit:ident;)*) => {
-        /// Settings of a topic. 0 or empty means the default.
-        #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-        #[serde(default)]
-        pub struct TopicSettingsView { $($(#[$doc])* pub $field: $sent,)* }
-    };
-}
-narad_core::topic_settings!(settings_view);
 
 /// One partition of a topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -97,6 +89,15 @@ impl PartitionView {
             .saturating_sub(self.backlog.acked_ahead)
             .saturating_sub(self.backlog.in_flight)
     }
+
+    /// Waiting records that a consumer would get now.
+    #[must_use]
+    pub const fn ready(&self) -> u64 {
+        self.waiting()
+            .saturating_sub(self.backlog.delayed)
+            .saturating_sub(self.backlog.blocked)
+            .saturating_sub(self.backlog.spent)
+    }
 }
 
 /// One topic.
@@ -123,8 +124,14 @@ pub struct TopicView {
     /// The topics whose dead-letter topic it is. A [`LocationView`] leaves them out.
     #[serde(default)]
     pub dead_letter_sources: Vec<String>,
-    /// Settings.
+    /// The settings that every release has.
+    #[serde(skip_serializing)]
+    #[schemars(skip)]
     pub settings: TopicSettingsView,
+    /// All settings.
+    #[serde(rename(serialize = "settings"), default)]
+    #[schemars(rename = "settings")]
+    pub all_settings: Settings,
     /// Partitions by index.
     pub partitions: Vec<PartitionView>,
 }

@@ -26,9 +26,18 @@ pub const MAX_VOTERS: usize = 5;
 pub const VISIBILITY_MS: u64 = 30_000;
 /// Leases a partition.
 pub const LEASES_MAX: usize = 1_024;
-/// Separate ranges acked above the frontier, a partition; also how many of them are saved and moved.
+/// Ranges acked above the frontier that a manifest carries, for a target that gets no handover.
 pub const ACKED_AHEAD_MAX: usize = 1_024;
-/// Most that a topic may set for either of the two: what one partition's lease table may cost in memory.
+/// Records of a partition that may wait for a retry or for the dead-letter topic before no fresh record is delivered:
+/// at most 128 MiB of memory.
+pub const WAITING_MAX: usize = 2_000_000;
+/// Changes in one update of a lease table: about a millisecond of a shard's time, and less than 1 MiB.
+pub const UPDATE_CHANGES_MAX: usize = 8_192;
+/// The least that a lease lasts after a restart or an unanswered handover, in ms: its consumer has to find the owner first.
+pub const LEASE_GRACE_MS: u64 = 5_000;
+/// How long a new owner waits for an answer to its handover, in ms: longer than a stalled process is silent.
+pub const HANDOVER_WAIT_MS: u64 = 5_000;
+/// Most leases that a topic may allow a partition; it bounds their memory.
 pub const LEASE_BOUND_MAX: u32 = 65_536;
 /// Largest tail at which a move freezes, in bytes; the bound is what B moves in the freeze budget.
 pub const LAG_BOUND_MAX_BYTES: u64 = 4 << 20;
@@ -97,6 +106,7 @@ const _: () = {
     assert!(MOVE_LEASE_MS + CLOCK_DRIFT_MS < DEAD_AFTER_MS);
     assert!(DEAD_AFTER_MS < FORCE_PROMOTE_AFTER_MS);
     assert!(ELECTION_MAX_MS + STALL_MS < MOVE_LEASE_MS);
+    assert!(2 * STALL_MS < HANDOVER_WAIT_MS && 2 * STALL_MS < LEASE_GRACE_MS);
     assert!(MIN_VOTERS <= MAX_VOTERS);
     assert!(FREEZE_BUDGET_MS < STEER_KEYED_MS && STEER_KEYED_MS < STEER_MS);
     assert!(MAX_MOVES_IN <= MAX_IN_FLIGHT_MOVES && MAX_MOVES_OUT <= MAX_IN_FLIGHT_MOVES);

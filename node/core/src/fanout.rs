@@ -215,6 +215,8 @@ pub struct Lag {
     pub overdue_ms: u64,
     /// Records that retention or damage took first, since the parent's log was opened.
     pub dropped: u64,
+    /// Of `records`, those whose delay is not over.
+    pub not_due: u64,
 }
 
 impl core::ops::AddAssign for Lag {
@@ -223,6 +225,7 @@ impl core::ops::AddAssign for Lag {
         self.bytes = self.bytes.saturating_add(other.bytes);
         self.overdue_ms = self.overdue_ms.max(other.overdue_ms);
         self.dropped = self.dropped.saturating_add(other.dropped);
+        self.not_due = self.not_due.saturating_add(other.not_due);
     }
 }
 

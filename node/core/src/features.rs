@@ -22,11 +22,13 @@ pub enum Feature {
     FanOut,
     /// [`crate::meta::Command::AlterWithoutDeadLetter`].
     AlterWithoutDeadLetter,
+    /// Leases move with their partition, and topics may have a retry backoff.
+    DeliveryState,
 }
 
 impl Feature {
     /// Each with the name that operators see and the first version that knows it.
-    const ALL: [(Self, &str, [u32; 3]); 6] = [
+    const ALL: [(Self, &str, [u32; 3]); 7] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
         (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
@@ -37,6 +39,7 @@ impl Feature {
             "alter_without_dead_letter",
             [0, 4, 0],
         ),
+        (Self::DeliveryState, "delivery_state", [0, 5, 0]),
     ];
 
     /// Those that a version does not know, with their names.

@@ -1,57 +1,47 @@
-//! The consumers' leases on one partition: which records are delivered, acked, given back or due
-//! again.
+//! The delivery state of one partition: which records are leased, wait for a retry, or are done.
+//!
+//! A record is in exactly one place: `unseen`, `held`, `waiting` or `spent`. It is done once it has
+//! left all four, which only an ack, a dead letter or a skip brings about. Acks therefore cost no
+//! memory. An [`Update`], which may be lost on its way, names done records explicitly.
 //!
 //! Invariants:
-//! - the frontier never passes a record that is neither acked nor skipped;
-//! - every visible record at or above the frontier is redelivered until it is acked, so none is
-//!   lost;
+//! - the frontier never passes a record that is not done;
+//! - every visible record that is not done is delivered again;
 //! - a record has at most one lease at a time, and a nonce is never used twice;
-//! - memory is bounded: at most [`LEASES_MAX`] records are outstanding, and no fresh record is
-//!   delivered while [`ACKED_AHEAD_MAX`] separate ranges are acked above the frontier. Outstanding
-//!   leases may still be acked, so the table holds at most the sum of both.
-//!
-//! An acked range may have any length, so one stuck record holds no other back. A topic may set
-//! other bounds ([`LeaseTable::set_bounds`]). Parked records ([`LeaseTable::park_spent`]) have a
-//! bound of their own.
+//! - memory is bounded: no fresh record is delivered while [`WAITING_MAX`] records wait.
 //!
 //! Reading a record takes time, so delivery has two steps: [`LeaseTable::take`] reserves offsets,
 //! and the caller then grants, gives back or skips each of them, even if its consumer has gone
 //! away.
 
-use crate::defaults::{ACKED_AHEAD_MAX, LEASES_MAX};
+use crate::defaults::WAITING_MAX;
 use crate::ids::{MonoMs, Nonce, Offset};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
-use core::fmt;
 use serde::{Deserialize, Serialize};
 
 mod backlog;
-mod spent;
+mod follow;
+mod handover;
+mod policy;
+mod ranges;
+mod settle;
+mod tracker;
+mod update;
+mod waiting;
 
 pub use backlog::{Backlog, in_order};
-use spent::Parked;
-
-/// The lease is not valid: it has expired, was acked or nacked, or was granted by another owner.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StaleLease {
-    /// The record.
-    pub offset: Offset,
-}
-
-impl fmt::Display for StaleLease {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "the lease on offset {} has ended; the record is delivered again unless it was acked",
-            self.offset
-        )
-    }
-}
-
-impl core::error::Error for StaleLease {}
+pub use follow::Follower;
+pub use handover::{Call, Handover, Stream};
+pub use policy::{Backoff, Policy};
+use ranges::Ranges;
+pub use settle::{Settle, StaleLease};
+use tracker::Tracker;
+pub use update::{BadUpdate, Change, Hint, Update};
+use waiting::Waiting;
 
 /// Offsets `from..to`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Run {
     /// The first offset.
     pub from: Offset,
@@ -59,397 +49,373 @@ pub struct Run {
     pub to: Offset,
 }
 
+impl Run {
+    /// The run of one record.
+    #[must_use]
+    pub const fn of(offset: Offset) -> Self {
+        Self {
+            from: offset,
+            to: offset.plus(1),
+        }
+    }
+
+    /// Joins ascending offsets into runs.
+    #[must_use]
+    pub fn join(sorted: impl IntoIterator<Item = Offset>) -> Vec<Self> {
+        let mut runs: Vec<Self> = Vec::new();
+        for offset in sorted {
+            match runs.last_mut() {
+                Some(run) if run.to == offset => run.to = offset.plus(1),
+                _ => runs.push(Self::of(offset)),
+            }
+        }
+        runs
+    }
+
+    const fn records(self) -> u64 {
+        self.to.0.saturating_sub(self.from.0)
+    }
+}
+
+/// No log reaches this offset.
+const END: Offset = Offset(u64::MAX);
+
 /// A newly granted lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Grant {
     /// The value that the consumer must present to settle the lease.
     pub nonce: Nonce,
-    /// Deliveries of the record by this table, this one included.
+    /// Deliveries of the record, this one included.
     pub deliveries: u32,
     /// When the lease expires.
     pub until: MonoMs,
+    /// The record may be what kills its consumers, so it is to run while no other does.
+    pub alone: bool,
 }
 
+/// What is remembered about a record that has been taken and is not done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum State {
-    /// Being read for delivery.
-    Reserved,
-    /// Delivered, under a lease that expires at this time.
-    Leased(Nonce, MonoMs),
-    /// Due for redelivery at this time.
-    Waiting(MonoMs),
+struct Job {
+    offset: Offset,
+    /// When its lease expires, or when it may be delivered again.
+    due: MonoMs,
+    /// The nonce of its last lease. It counts only while `unsettled` is set.
+    nonce: Nonce,
+    unsettled: bool,
+    deliveries: u32,
+    /// Consecutive leases that ended without a word from their consumer.
+    silences: u8,
 }
 
 #[derive(Clone, Copy, Debug, Hash)]
-struct Entry {
-    state: State,
-    deliveries: u32,
+struct Held {
+    job: Job,
+    /// When the lease was granted. `None`: the record is reserved, and being read.
+    since: Option<MonoMs>,
 }
 
-/// The delivery state of one partition's records at and above the frontier.
+/// The delivery state of one partition's records.
 #[derive(Clone, Debug, Hash)]
 pub struct LeaseTable {
-    frontier: Offset,
-    /// The first offset that was never taken.
-    fresh: Offset,
+    /// Records that were never taken. The last range includes all future records.
+    unseen: Ranges,
+    held: BTreeMap<Offset, Held>,
+    /// The leases of `held`, ordered by when they expire.
+    expiry: BTreeSet<(MonoMs, Offset)>,
+    /// Records that wait for their next delivery.
+    waiting: Waiting,
+    /// Records that have used up their deliveries, and wait for the dead-letter topic.
+    spent: Waiting,
+    policy: Policy,
     next_nonce: u64,
-    /// Records between `frontier` and `fresh` that are neither done nor parked.
-    outstanding: BTreeMap<Offset, Entry>,
-    parked: Parked,
-    /// The leased and waiting records, ordered by when they are due.
-    due: BTreeSet<(MonoMs, Offset)>,
-    /// Acked or skipped ranges above the frontier, from start to end. No two of them touch.
-    done: BTreeMap<Offset, Offset>,
-    acked_ahead: u64,
-    max_outstanding: usize,
-    max_acked_ahead: u64,
+    /// What each [`Follower`] has not been told yet.
+    trackers: [Option<Tracker>; 2],
+    /// Until the handover ends, the previous owner may have changed the records below this offset.
+    uncertain_below: Option<Offset>,
+    closed: bool,
 }
 
 impl LeaseTable {
-    /// A table that starts at the durable `frontier`. `first_nonce` is drawn at random for every
-    /// opening of the partition, so that nonces do not repeat across restarts and owners.
+    /// A table in which the records below `frontier` are done. `first_nonce` is drawn at random for
+    /// every table, so that nonces do not repeat across restarts and owners.
     #[must_use]
-    pub const fn new(frontier: Offset, first_nonce: Nonce) -> Self {
+    pub fn new(frontier: Offset, first_nonce: Nonce) -> Self {
         Self {
-            frontier,
-            fresh: frontier,
+            unseen: Ranges::starting_at(frontier),
+            held: BTreeMap::new(),
+            expiry: BTreeSet::new(),
+            waiting: Waiting::default(),
+            spent: Waiting::default(),
+            policy: Policy::default(),
             next_nonce: first_nonce.0,
-            outstanding: BTreeMap::new(),
-            parked: Parked::new(),
-            due: BTreeSet::new(),
-            done: BTreeMap::new(),
-            acked_ahead: 0,
-            max_outstanding: LEASES_MAX,
-            max_acked_ahead: ACKED_AHEAD_MAX as u64,
+            trackers: [None, None],
+            uncertain_below: None,
+            closed: false,
         }
     }
 
-    /// Changes the bounds. Lowering them revokes no lease; it only stops fresh deliveries until the
-    /// table is within them.
-    pub fn set_bounds(&mut self, max_leases: u32, max_acked_ahead: u32) {
-        self.max_outstanding = usize::try_from(max_leases).unwrap_or(usize::MAX);
-        self.max_acked_ahead = u64::from(max_acked_ahead);
+    /// Applies the topic's settings. A lower bound revokes no lease; it only stops deliveries until
+    /// the table is within it.
+    pub fn set_policy(&mut self, policy: Policy) {
+        let before = core::mem::replace(&mut self.policy, policy);
+        if before.max_deliveries == policy.max_deliveries {
+            return;
+        }
+        let revived = self.spent.extract(|job| !policy.is_spent(job));
+        let spent = self.waiting.extract(|job| policy.is_spent(job));
+        for job in revived.into_iter().chain(spent) {
+            self.wait(job);
+        }
     }
 
-    /// Every record below this offset is acked or skipped.
+    /// Every record below this offset is done.
     #[must_use]
-    pub const fn frontier(&self) -> Offset {
-        self.frontier
+    pub fn frontier(&self) -> Offset {
+        let firsts = [
+            self.unseen.first().map(|run| run.from),
+            self.held.keys().next().copied(),
+            self.waiting.first_offset(),
+            self.spent.first_offset(),
+        ];
+        firsts.into_iter().flatten().min().unwrap_or(END)
     }
 
-    /// Records that are leased, reserved or waiting for redelivery.
+    /// Records that are reserved, leased, waiting or spent.
     #[must_use]
     pub fn outstanding(&self) -> usize {
-        self.outstanding.len()
+        self.held.len() + self.waiting.len() + self.spent.len()
     }
 
-    /// Records that are acked or skipped above the frontier.
+    /// Whether so many records wait that no fresh one is delivered.
     #[must_use]
-    pub const fn acked_ahead(&self) -> u64 {
-        self.acked_ahead
+    pub fn is_full(&self) -> bool {
+        self.outstanding() >= WAITING_MAX && self.held.len() < self.policy.max_leases as usize
     }
 
-    /// When the next lease expires or the next delayed record is due; `None` if there is neither.
+    /// When a consumer may next find a record that it cannot have now.
     #[must_use]
     pub fn next_due(&self) -> Option<MonoMs> {
-        self.due.first().map(|(at, _)| *at)
+        let retry = self
+            .waiting
+            .first_due()
+            .filter(|_| self.is_in_charge() && self.room() > 0);
+        retry.into_iter().chain(self.next_expiry()).min()
     }
 
-    /// Whether [`LeaseTable::take`] would reserve a record.
+    /// When the owner next has to call [`Self::expire`].
     #[must_use]
-    pub fn has_work(&self, now: MonoMs, hwm: Offset, max_deliveries: Option<u32>) -> bool {
-        self.fresh_room(hwm) > 0
-            || self.may_revive(max_deliveries)
-            || self
-                .due_by(now)
-                .any(|offset| !self.is_spent(offset, max_deliveries))
+    pub fn next_expiry(&self) -> Option<MonoMs> {
+        let expiry = self.expiry.first().map(|(at, _)| *at);
+        expiry.filter(|_| self.is_in_charge())
+    }
+
+    /// When the owner next has to call [`Self::take_spent`].
+    #[must_use]
+    pub fn next_spent(&self) -> Option<MonoMs> {
+        self.spent.first_due().filter(|_| self.is_in_charge())
+    }
+
+    /// Whether [`Self::take`] would reserve a record.
+    #[must_use]
+    pub fn has_work(&self, now: MonoMs, hwm: Offset) -> bool {
+        if self.next_expiry().is_some_and(|at| at <= now) {
+            let mut later = self.clone();
+            later.expire(now);
+            return later.has_work(now, hwm);
+        }
+        self.next_retry(now).is_some() || self.next_fresh(hwm, 1).is_some()
     }
 
     /// Reserves up to `max` records for delivery: first those due again, longest overdue first,
-    /// then fresh ones below `hwm`. Records that have been delivered `max_deliveries` times are
-    /// left for [`LeaseTable::take_spent`]. Returns runs in offset order.
-    pub fn take(
-        &mut self,
-        now: MonoMs,
-        hwm: Offset,
-        max: usize,
-        max_deliveries: Option<u32>,
-    ) -> Vec<Run> {
-        self.revive(now, max_deliveries);
-        let mut taken: Vec<Offset> = self
-            .due_by(now)
-            .filter(|offset| !self.is_spent(*offset, max_deliveries))
-            .take(max)
-            .collect();
-        for offset in &taken {
-            self.set(*offset, State::Reserved);
+    /// then fresh ones below `hwm`. Returns runs in offset order. A record that has to run
+    /// [alone](Grant::alone) is taken by itself, and only if the answer `is_empty` so far.
+    pub fn take(&mut self, now: MonoMs, hwm: Offset, max: usize, is_empty: bool) -> Vec<Run> {
+        self.expire(now);
+        let mut retries = Vec::new();
+        while retries.len() < max
+            && let Some(job) = self.next_retry(now)
+        {
+            let alone = self.policy.runs_alone(&job);
+            if alone && !(is_empty && retries.is_empty()) {
+                break;
+            }
+            self.waiting.remove(job.offset);
+            self.held.insert(job.offset, Held { job, since: None });
+            retries.push(job.offset);
+            if alone {
+                return Run::join(retries);
+            }
         }
-        while taken.len() < max && self.fresh_room(hwm) > 0 {
-            let offset = self.fresh;
-            self.fresh = offset.plus(1);
-            self.outstanding.insert(
-                offset,
-                Entry {
-                    state: State::Reserved,
+        let mut left = (max - retries.len()) as u64;
+        retries.sort_unstable();
+        let mut runs = Run::join(retries);
+        while let Some(run) = self.next_fresh(hwm, left) {
+            self.unseen.remove(run);
+            for offset in (run.from.0..run.to.0).map(Offset) {
+                let job = Job {
+                    offset,
+                    due: now,
+                    nonce: Nonce(0),
+                    unsettled: false,
                     deliveries: 0,
-                },
-            );
-            taken.push(offset);
-            self.advance();
+                    silences: 0,
+                };
+                self.held.insert(offset, Held { job, since: None });
+            }
+            left -= run.records();
+            runs.push(run);
         }
-        taken.sort_unstable();
-        runs(&taken)
+        runs.sort_unstable();
+        runs.dedup_by(|next, run| (run.to == next.from).then(|| run.to = next.to).is_some());
+        runs
     }
 
-    /// Leases a reserved record for `visibility_ms` from `now`. Returns `None` if retention or a
-    /// skip removed the record during its read; it must not be delivered then.
+    /// Leases a reserved record for `visibility_ms` from `now`. Returns `None` if the record was
+    /// skipped or the table closed during its read; it must not be delivered then.
     ///
     /// # Panics
-    /// When `offset` is leased or waiting, since it could get two leases.
+    /// When `offset` is leased, since it would get two leases.
     #[must_use]
     pub fn grant(&mut self, offset: Offset, now: MonoMs, visibility_ms: u64) -> Option<Grant> {
-        let entry = self.outstanding.get_mut(&offset)?;
-        assert!(
-            entry.state == State::Reserved,
-            "offset {offset} is not reserved"
-        );
-        let nonce = Nonce(self.next_nonce);
+        let held = self.held.get_mut(&offset).filter(|_| !self.closed)?;
+        assert!(held.since.is_none(), "offset {offset} is not reserved");
+        let grant = Grant {
+            nonce: Nonce(self.next_nonce),
+            deliveries: held.job.deliveries.saturating_add(1),
+            until: now.plus_ms(visibility_ms.max(1)),
+            alone: self.policy.runs_alone(&held.job),
+        };
         self.next_nonce = self.next_nonce.wrapping_add(1);
-        let until = now.plus_ms(visibility_ms.max(1));
-        entry.state = State::Leased(nonce, until);
-        self.due.insert((until, offset));
-        entry.deliveries = entry.deliveries.saturating_add(1);
-        Some(Grant {
-            nonce,
-            deliveries: entry.deliveries,
-            until,
-        })
+        held.since = Some(now);
+        held.job = Job {
+            due: grant.until,
+            nonce: grant.nonce,
+            unsettled: true,
+            deliveries: grant.deliveries,
+            ..held.job
+        };
+        self.expiry.insert((grant.until, offset));
+        self.changed(Run::of(offset));
+        Some(grant)
     }
 
-    /// Gives a reserved record back undelivered, to be due at `at`. A record that retention or a
-    /// skip has removed meanwhile stays removed.
+    /// Gives a reserved record back undelivered, to be due at `at`. A record that was skipped
+    /// meanwhile stays done.
     pub fn give_back(&mut self, offset: Offset, at: MonoMs) {
-        if self.is_reserved(offset) {
-            self.set(offset, State::Waiting(at));
+        if let Some(Held { job, since: None }) = self.held.get(&offset).copied() {
+            self.held.remove(&offset);
+            self.wait(Job { due: at, ..job });
         }
     }
 
-    /// Takes a lease back that did not reach its consumer: the delivery does not count and the
-    /// record is due at once.
-    ///
-    /// # Errors
-    /// [`StaleLease`] when the lease has ended.
-    pub fn undeliver(
-        &mut self,
-        offset: Offset,
-        nonce: Nonce,
-        now: MonoMs,
-    ) -> Result<(), StaleLease> {
-        self.check_lease(offset, nonce, now)?;
-        let entry = self.outstanding.get_mut(&offset).expect("held");
-        entry.deliveries -= 1;
-        self.set(offset, State::Waiting(now));
-        Ok(())
-    }
-
-    /// Marks a leased record as done.
-    ///
-    /// # Errors
-    /// [`StaleLease`] when the lease has ended.
-    pub fn ack(&mut self, offset: Offset, nonce: Nonce, now: MonoMs) -> Result<(), StaleLease> {
-        self.check_lease(offset, nonce, now)?;
-        self.finish(offset);
-        Ok(())
-    }
-
-    /// Makes a lease last `visibility_ms` from `now`.
-    ///
-    /// # Errors
-    /// [`StaleLease`] when the lease has ended.
-    pub fn extend(
-        &mut self,
-        offset: Offset,
-        nonce: Nonce,
-        now: MonoMs,
-        visibility_ms: u64,
-    ) -> Result<(), StaleLease> {
-        self.check_lease(offset, nonce, now)?;
-        self.set(
-            offset,
-            State::Leased(nonce, now.plus_ms(visibility_ms.max(1))),
-        );
-        Ok(())
-    }
-
-    /// Gives a leased record back; it is delivered again `delay_ms` from `now`.
-    ///
-    /// # Errors
-    /// [`StaleLease`] when the lease has ended.
-    pub fn nack(
-        &mut self,
-        offset: Offset,
-        nonce: Nonce,
-        now: MonoMs,
-        delay_ms: u64,
-    ) -> Result<(), StaleLease> {
-        self.check_lease(offset, nonce, now)?;
-        self.set(offset, State::Waiting(now.plus_ms(delay_ms)));
-        Ok(())
-    }
-
-    /// Marks a reserved record as done, once it is durable in the dead-letter topic. Does nothing
-    /// if retention or a skip has removed the record meanwhile.
-    pub fn retire(&mut self, offset: Offset) {
-        if self.is_reserved(offset) {
-            self.finish(offset);
+    /// Up to `max` due records that have used up their deliveries, in offset order. They stay in the
+    /// table, but take no late ack any more. The caller makes them durable in the dead-letter topic,
+    /// and then [skips](Self::skip) them.
+    pub fn take_spent(&mut self, now: MonoMs, max: usize) -> Vec<Run> {
+        self.expire(now);
+        if !self.is_in_charge() {
+            return Vec::new();
         }
+        let mut offsets = self.spent.settle_due(now, max);
+        offsets.sort_unstable();
+        Run::join(offsets)
     }
 
-    /// Marks the records of `run` as done, whatever their state: they are corrupt, deleted or were
-    /// acked earlier.
+    /// Marks the records of `run` as done, whatever their state: they are corrupt, deleted, dead
+    /// letters or were acked earlier.
     pub fn skip(&mut self, run: Run) {
-        let from = run.from.max(self.frontier);
-        if from >= run.to {
-            return;
+        if run.from < run.to {
+            self.unseen.remove(run);
+            self.remove_jobs(run);
+            self.changed(run);
         }
-        let outstanding: Vec<Offset> = self
-            .outstanding
-            .range(from..run.to)
-            .map(|(o, _)| *o)
-            .collect();
-        for offset in outstanding {
-            self.remove(offset);
-        }
-        self.parked.remove(run);
-        self.add_done(from, run.to);
-        self.advance();
     }
 
     /// Skips everything below `start`, which retention has deleted. Returns how many of those
-    /// records were neither acked nor skipped before.
+    /// records were not done before.
     pub fn retained_from(&mut self, start: Offset) -> u64 {
-        let from = self.frontier;
-        let done = self.done.range(..start).map(|(done_from, done_to)| {
-            let (from, to) = ((*done_from).max(from), (*done_to).min(start));
-            to.0.saturating_sub(from.0)
-        });
-        let done: u64 = done.sum();
-        self.skip(Run { from, to: start });
-        start.0.saturating_sub(from.0) - done
-    }
-
-    fn due_by(&self, now: MonoMs) -> impl Iterator<Item = Offset> {
-        self.due
-            .iter()
-            .take_while(move |(at, _)| *at <= now)
-            .map(|(_, offset)| *offset)
-    }
-
-    fn is_spent(&self, offset: Offset, max_deliveries: Option<u32>) -> bool {
-        max_deliveries.is_some_and(|max| self.outstanding[&offset].deliveries >= max)
-    }
-
-    /// How many fresh records the bounds allow now.
-    fn fresh_room(&self, hwm: Offset) -> u64 {
-        // A gap of parked records does not count: no ack can close it.
-        let most = self.max_acked_ahead + self.parked.ranges() as u64;
-        // Gaps between restored ranges are always delivered: only their acks make the ranges fewer.
-        if self.done.len() as u64 >= most && self.done.range(self.fresh..).next().is_none() {
+        let from = self.frontier();
+        if start <= from {
             return 0;
         }
-        let room = self.max_outstanding.saturating_sub(self.outstanding.len()) as u64;
-        room.min(hwm.0.saturating_sub(self.fresh.0))
+        let unfinished = self.unfinished_below(start);
+        self.skip(Run { from, to: start });
+        unfinished
     }
 
-    fn is_reserved(&self, offset: Offset) -> bool {
-        self.outstanding
-            .get(&offset)
-            .is_some_and(|entry| entry.state == State::Reserved)
+    /// Stops granting and settling for good, so that the followers' next updates are final.
+    pub fn close(&mut self) {
+        self.closed = true;
     }
 
-    fn check_lease(&self, offset: Offset, nonce: Nonce, now: MonoMs) -> Result<(), StaleLease> {
-        match self.outstanding.get(&offset).map(|entry| entry.state) {
-            Some(State::Leased(held, until)) if held == nonce && now < until => Ok(()),
-            _ => Err(StaleLease { offset }),
+    /// Whether [`Self::close`] was called.
+    #[must_use]
+    pub const fn is_closed(&self) -> bool {
+        self.closed
+    }
+
+    /// Whether no other table may hold a newer state of any record.
+    const fn is_in_charge(&self) -> bool {
+        !self.closed && self.uncertain_below.is_none()
+    }
+
+    /// How many more records consumers may hold.
+    fn room(&self) -> usize {
+        (self.policy.max_leases as usize).saturating_sub(self.held.len())
+    }
+
+    fn next_retry(&self, now: MonoMs) -> Option<Job> {
+        let is_due = self.waiting.first_due().is_some_and(|due| due <= now);
+        (is_due && self.is_in_charge() && self.room() > 0)
+            .then(|| self.waiting.earliest())
+            .flatten()
+    }
+
+    /// The next fresh records that the bounds allow, at most `max`.
+    fn next_fresh(&self, hwm: Offset, max: u64) -> Option<Run> {
+        let mut room = self.room();
+        if self.closed || (self.policy.keeps_order() && !self.is_in_charge()) {
+            return None;
+        } else if self.policy.keeps_order() {
+            room = room.saturating_sub(self.waiting.len());
         }
+        let room = room.min(WAITING_MAX.saturating_sub(self.outstanding()));
+        let certain = self.uncertain_below.unwrap_or_default();
+        let Run { from, to } = self.unseen.from(certain).next()?;
+        let to = to.min(hwm).min(from.plus(max.min(room as u64)));
+        (from < to).then_some(Run { from, to })
     }
 
-    fn set(&mut self, offset: Offset, state: State) {
-        let entry = self.outstanding.get_mut(&offset).expect("is out");
-        if let State::Leased(_, at) | State::Waiting(at) = entry.state {
-            self.due.remove(&(at, offset));
-        }
-        entry.state = state;
-        if let State::Leased(_, at) | State::Waiting(at) = state {
-            self.due.insert((at, offset));
-        }
-    }
-
-    fn remove(&mut self, offset: Offset) {
-        if let Some(entry) = self.outstanding.remove(&offset)
-            && let State::Leased(_, at) | State::Waiting(at) = entry.state
-        {
-            self.due.remove(&(at, offset));
-        }
-    }
-
-    /// Marks one outstanding record as done.
-    fn finish(&mut self, offset: Offset) {
-        self.remove(offset);
-        // Most acks come in order, and need no range of their own.
-        if offset == self.frontier {
-            self.frontier = offset.plus(1);
+    fn wait(&mut self, job: Job) {
+        if self.policy.is_spent(&job) {
+            self.spent.insert(job);
         } else {
-            self.add_done(offset, offset.plus(1));
+            self.waiting.insert(job);
         }
-        self.advance();
     }
 
-    /// Adds `from..to` to the done ranges, merging adjacent ones.
-    fn add_done(&mut self, mut from: Offset, mut to: Offset) {
-        if let Some((start, end)) = self.done.range(..=from).next_back().map(|(s, e)| (*s, *e))
-            && end >= from
-        {
-            from = start;
-            to = to.max(end);
-        }
-        while let Some((start, end)) = self.done.range(from..=to).next().map(|(s, e)| (*s, *e)) {
-            self.done.remove(&start);
-            self.acked_ahead -= end.0 - start.0;
-            to = to.max(end);
-        }
-        self.done.insert(from, to);
-        self.acked_ahead += to.0 - from.0;
+    fn hold(&mut self, job: Job, since: MonoMs) {
+        let since = Some(since);
+        self.expiry.insert((job.due, job.offset));
+        self.held.insert(job.offset, Held { job, since });
     }
 
-    /// Advances `frontier` and `fresh` past done ranges.
-    fn advance(&mut self) {
-        if let Some((start, end)) = self.done.first_key_value().map(|(s, e)| (*s, *e))
-            && start <= self.frontier
-        {
-            self.done.remove(&start);
-            self.acked_ahead -= end.0 - start.0;
-            self.frontier = end;
-        }
-        if let Some((_, end)) = self.done.range(..=self.fresh).next_back() {
-            self.fresh = self.fresh.max(*end);
-        }
-        self.fresh = self.fresh.max(self.frontier);
+    /// Takes a record's job out of its place. The record is done unless the caller puts it back.
+    fn remove_job(&mut self, offset: Offset) -> Option<Job> {
+        let Some(held) = self.held.remove(&offset) else {
+            return self.waiting.remove(offset).or(self.spent.remove(offset));
+        };
+        self.expiry.remove(&(held.job.due, offset));
+        Some(held.job)
     }
-}
 
-fn runs(sorted: &[Offset]) -> Vec<Run> {
-    let mut runs: Vec<Run> = Vec::new();
-    for offset in sorted {
-        match runs.last_mut() {
-            Some(run) if run.to == *offset => run.to = offset.plus(1),
-            _ => runs.push(Run {
-                from: *offset,
-                to: offset.plus(1),
-            }),
+    fn remove_jobs(&mut self, run: Run) {
+        while let Some((&offset, _)) = self.held.range(run.from..run.to).next() {
+            self.remove_job(offset);
         }
+        self.waiting.remove_run(run);
+        self.spent.remove_run(run);
     }
-    runs
 }
 
 #[cfg(test)]

@@ -103,6 +103,7 @@ impl Api {
             for dir in dirs {
                 copying.small_files(&dir, |name| {
                     ["meta", "acked", "segments.list", "identity"].contains(&name)
+                        || narad_storage::format::journal::FILES.contains(&name)
                 })?;
             }
             Ok(copying)

@@ -25,7 +25,7 @@ impl Api {
         attach: &Attach,
     ) -> Result<AttachedView, WireFault> {
         let _permit = self.enter(Operation::CreateTopic, name.as_str()).await?;
-        self.may_dead_letter(name.as_str(), &settings).await?;
+        self.check_settings(name.as_str(), &settings).await?;
         let attached = self
             .attach(name.as_str(), attach, |parent, attachment| {
                 Command::CreateChild {

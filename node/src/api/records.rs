@@ -268,7 +268,7 @@ impl Api {
         match how {
             Settle::Nack { delay_ms } => check_lease_time("delayMs", delay_ms, 0)?,
             Settle::Extend { visibility_ms } => check_lease_time("visibilityMs", visibility_ms, 1)?,
-            Settle::Ack | Settle::Undeliver => {}
+            Settle::Ack | Settle::Undeliver | Settle::Abandon => {}
         }
         let cost_bytes = topic.len() + size_of_val(leases.as_slice()) + CALL_COST_BYTES;
         let _reservation = self.shard().budgets.calls.reserve(cost_bytes)?;

@@ -62,7 +62,7 @@ impl Api {
         settings: TopicSettings,
     ) -> Result<TopicView, WireFault> {
         let _permit = self.enter(Operation::CreateTopic, name.as_str()).await?;
-        self.may_dead_letter(name.as_str(), &settings).await?;
+        self.check_settings(name.as_str(), &settings).await?;
         let ctx = self.ctx();
         let starting = !*ctx.confirmed.borrow();
         let command = Command::CreateTopic {
@@ -102,12 +102,16 @@ impl Api {
             })
     }
 
-    /// A dead-letter topic carries records from one topic into another, so it takes the grants for that.
-    pub(super) async fn may_dead_letter(
+    /// Every member must know the settings. A dead-letter topic carries records from one topic into another, so it takes
+    /// the grants for that.
+    pub(super) async fn check_settings(
         &self,
         name: &str,
         settings: &TopicSettings,
     ) -> Result<(), WireFault> {
+        if settings.retry_backoff.is_some() {
+            self.require(Feature::DeliveryState)?;
+        }
         let Some(target) = &settings.dead_letter else {
             return Ok(());
         };
@@ -115,20 +119,13 @@ impl Api {
         self.authorize(Operation::Produce, target.as_str()).await
     }
 
-    /// The time of the first record of each partition that has one and answers; with `waiting_only`, of the first that waits.
+    /// The time of the first record of each partition that has one and answers.
     pub(crate) async fn first_times(
         &self,
         topic: &TopicView,
-        waiting_only: bool,
     ) -> Result<BTreeMap<u32, WallMs>, WireFault> {
         let _permit = self.enter(Operation::Look, &topic.name).await?;
-        let filled = topic.partitions.iter().filter(|one| {
-            if waiting_only {
-                one.waiting() > 0
-            } else {
-                one.hwm > one.start
-            }
-        });
+        let filled = topic.partitions.iter().filter(|one| one.hwm > one.start);
         let reads = filled.map(async |one| {
             let range = ReplayRange {
                 partition: PartitionIndex(one.index),
@@ -137,7 +134,7 @@ impl Api {
                 to: Offset(u64::MAX),
                 max_records: 1,
                 max_bytes: 1,
-                waiting_only,
+                waiting_only: false,
             };
             let batch = crate::consumers::owners::replay(self.shard(), &topic.name, range, false)
                 .await
@@ -159,7 +156,10 @@ impl Api {
         change: Vec<Setting>,
     ) -> Result<TopicView, WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
-        self.may_dead_letter(name, &settings).await?;
+        self.check_settings(name, &settings).await?;
+        if change.contains(&Setting::RetryBackoff) {
+            self.require(Feature::DeliveryState)?;
+        }
         let found = lookup(self.ctx(), name).await?;
         let (topic, state) = (found.id, self.ctx().state());
         let stays_missing =

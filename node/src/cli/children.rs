@@ -101,6 +101,7 @@ pub(super) fn lags(children: &[ChildView]) -> String {
         ">lag bytes",
         ">overdue",
         ">dropped",
+        ">not due",
     ]);
     for child in children {
         let more = if child.lag_complete { "" } else { "+" };
@@ -119,6 +120,7 @@ pub(super) fn lags(children: &[ChildView]) -> String {
             units::size(child.lag_bytes) + more,
             time(child.lag_ms),
             units::count(child.dropped_records),
+            units::count(child.not_due_records) + more,
         ]);
     }
     let complete = children.iter().all(|child| child.lag_complete);

@@ -17,8 +17,10 @@ const NAMED_MAX: usize = 10;
 pub(super) struct Remaining {
     /// A consumer would get these now.
     ready: u64,
+    oldest_ready_ms: u64,
     in_flight: u64,
     in_flight_for_ms: u64,
+    oldest_lease_ms: u64,
     delayed: u64,
     delayed_for_ms: u64,
     blocked: u64,
@@ -68,12 +70,9 @@ impl Remaining {
                 sum.unreachable.push(absent());
             }
             let backlog = one.backlog;
-            let ready = one
-                .waiting()
-                .saturating_sub(backlog.delayed)
-                .saturating_sub(backlog.blocked)
-                .saturating_sub(backlog.spent);
-            sum.ready = sum.ready.saturating_add(ready);
+            sum.ready = sum.ready.saturating_add(one.ready());
+            sum.oldest_ready_ms = sum.oldest_ready_ms.max(backlog.oldest_ready_ms);
+            sum.oldest_lease_ms = sum.oldest_lease_ms.max(backlog.oldest_lease_ms);
             sum.in_flight = sum.in_flight.saturating_add(backlog.in_flight);
             sum.delayed = sum.delayed.saturating_add(backlog.delayed);
             sum.blocked = sum.blocked.saturating_add(backlog.blocked);
@@ -89,16 +88,15 @@ impl Remaining {
         let reasons = [
             (
                 self.in_flight,
-                format!("still out with consumers, {}", until(self.in_flight_for_ms)),
+                format!("still out with consumers, {}; the oldest lease is {} old", until(self.in_flight_for_ms), units::millis(self.oldest_lease_ms)),
             ),
             (
                 self.delayed,
-                format!("given back with a delay, {}", until(self.delayed_for_ms)),
+                format!("waiting for a retry, the last {}", until(self.delayed_for_ms)),
             ),
             (
                 self.blocked,
-                "waiting behind those: their partition is at --max-leases or --max-acked-ahead"
-                    .into(),
+                format!("waiting behind those: their partition is at --max-leases, or has {} records that wait for a retry or are spent", units::count(narad_core::defaults::WAITING_MAX as u64)),
             ),
             (
                 self.spent,

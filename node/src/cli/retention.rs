@@ -6,7 +6,7 @@ use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::output::{Out, Progress};
 use super::units;
-use narad_wire::view::{Expiring, Retention, TopicSettingsView};
+use narad_wire::view::{Expiring, Retention, Settings};
 use serde_json::json;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -14,7 +14,7 @@ use std::time::{Duration, UNIX_EPOCH};
 pub(super) async fn check_loss(
     session: &Session,
     name: &str,
-    wanted: &TopicSettingsView,
+    wanted: &Settings,
     accepted: bool,
 ) -> CliResult {
     let retention = Retention {

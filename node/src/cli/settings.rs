@@ -2,7 +2,7 @@
 
 use crate::units::{parse_ms, parse_size};
 use narad_core::meta::Setting;
-use narad_wire::view::TopicSettingsView;
+use narad_wire::view::Settings;
 
 fn size<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
     parse_size(text)?
@@ -16,6 +16,9 @@ macro_rules! parser {
     };
     (SIZE, $sent:ty) => {
         size::<$sent>
+    };
+    (RANGE, $sent:ty) => {
+        |text: &str| narad_wire::duration::parse_backoff(text).map(|_| text.to_owned())
     };
     ($plain:ident, $sent:ty) => {
         clap::value_parser!($sent)
@@ -34,9 +37,10 @@ macro_rules! flags {
 
         impl TopicSettingArgs {
             /// The values that were given, and which settings these are.
-            pub(super) fn named(self) -> (TopicSettingsView, Vec<Setting>) {
+            pub(super) fn named(self) -> (Settings, Vec<Setting>) {
                 let named = [$(self.$field.is_some().then_some(Setting::$variant)),*];
-                let view = TopicSettingsView { $($field: self.$field.unwrap_or_default()),* };
+                let mut view = Settings::default();
+                $(view.$field = self.$field.unwrap_or_default();)*
                 (view, named.into_iter().flatten().collect())
             }
         }

@@ -60,7 +60,7 @@ async fn create(session: &Session, args: TopicCreateArgs, out: &mut Out) -> CliR
     let partitions = args.partitions.unwrap_or(0);
     if let Some(parent) = args.parent {
         let attached = session
-            .create_child(&args.name, partitions, &settings, &args.feed.by(parent))
+            .create_child_with(&args.name, partitions, &settings, &args.feed.by(parent))
             .await?;
         if !session.json {
             created(&attached.topic, out)?;
@@ -68,7 +68,7 @@ async fn create(session: &Session, args: TopicCreateArgs, out: &mut Out) -> CliR
         return children::attached(session, &attached, out);
     }
     let topic = session
-        .create_topic(&args.name, partitions, None, &settings)
+        .create_topic_with(&args.name, partitions, None, &settings)
         .await?;
     if session.json {
         out.json(&topic)
@@ -105,7 +105,11 @@ async fn alter(session: &Session, args: TopicAlterArgs, out: &mut Out) -> CliRes
     super::retention::check_loss(session, &args.name, &wanted, args.accept_loss).await?;
     let mut topic = None;
     if !change.is_empty() {
-        topic = Some(session.alter_topic(&args.name, &wanted, &change).await?);
+        topic = Some(
+            session
+                .alter_topic_with(&args.name, &wanted, &change)
+                .await?,
+        );
     }
     // Last, because it cannot be undone.
     if let Some(partitions) = args.partitions {
@@ -220,6 +224,8 @@ fn describe(topic: &TopicView, out: &mut Out) -> CliResult {
         ">waiting",
         ">bytes",
         ">out",
+        ">ready",
+        ">retry",
     ];
     let mut rows = table(&heads);
     for partition in &topic.partitions {
@@ -265,7 +271,7 @@ fn dead_letter_loop(topic: &TopicView) -> Option<String> {
 }
 
 fn settings(topic: &TopicView, out: &mut Out) -> CliResult {
-    let settings = &topic.settings;
+    let settings = &topic.all_settings;
     let or_default = |value: u64, shown: String, without: &str| {
         if value == 0 {
             without.to_owned()
@@ -292,10 +298,15 @@ fn settings(topic: &TopicView, out: &mut Out) -> CliResult {
     let record = or_default(record, units::size(record), "default");
     out.line(format_args!("record max  {record}"))?;
     out.line(format_args!(
-        "out         {} a partition at a time, {} ranges acked ahead",
-        units::count(settings.max_leases.into()),
-        units::count(settings.max_acked_ahead.into())
+        "in flight   at most {} a partition",
+        units::count(settings.max_leases.into())
     ))?;
+    if !settings.retry_backoff.is_empty() {
+        out.line(format_args!(
+            "retry after {}, doubling",
+            settings.retry_backoff
+        ))?;
+    }
     if settings.max_deliveries > 0 {
         let then = if settings.dead_letter.is_empty() {
             "nowhere"
@@ -339,6 +350,8 @@ fn partition_row(partition: &PartitionView) -> Vec<String> {
         figure(partition.waiting()),
         bytes,
         figure(partition.backlog.in_flight),
+        figure(partition.ready()),
+        figure(partition.backlog.delayed),
     ]
 }
 

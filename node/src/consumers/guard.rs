@@ -9,137 +9,81 @@
 //! One case is not covered. A caller that cancels while the answer is in flight releases the
 //! receipt just like a caller that has read it, so those leases run until they expire.
 
-use crate::messages::{Delivered, LeaseRef, Settle, ShardRequest};
+use crate::consumers::owners;
+use crate::messages::{Delivered, LeaseRef, Settle};
 use crate::shard::Shard;
-use crate::shard::limits::PEER_CALL_MS;
-use crate::shard::peers;
 use crate::task;
 use narad_core::ids::TopicId;
-use narad_core::meta::Member;
 use narad_schema::client_capnp::receipt;
 use narad_wire::rpc::Line;
 use std::cell::RefCell;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::time::Duration;
-
-/// The grantor of some leases.
-enum Grantor {
-    /// The shard of this node with this index.
-    Shard(usize),
-    /// Another node, with the topic's name and that node's receipt, which is held as long as ours.
-    Node(Arc<Member>, String, Option<receipt::Client>),
-}
-
-struct Part {
-    grantor: Grantor,
-    leases: Vec<LeaseRef>,
-}
+use std::sync::atomic::Ordering;
 
 /// Gives its leases back on drop, unless it was [disarmed](LeaseGuard::disarm).
 pub(crate) struct LeaseGuard {
     shard: Rc<Shard>,
     topic: TopicId,
-    parts: Vec<Part>,
-}
-
-fn leases(records: &[Delivered]) -> Vec<LeaseRef> {
-    records.iter().map(|one| one.lease).collect()
+    leases: Vec<LeaseRef>,
+    /// The receipts of other nodes that granted the leases. They are held as long as ours.
+    receipts: Vec<receipt::Client>,
 }
 
 impl LeaseGuard {
-    /// A guard without leases.
-    pub(crate) fn new(shard: &Rc<Shard>, topic: TopicId) -> Self {
-        Self {
-            shard: shard.clone(),
-            topic,
-            parts: Vec::new(),
-        }
-    }
-
-    /// Guards records that a shard of this node has leased.
-    pub(crate) fn by_shard(
+    /// Guards records that a shard of this node or, with its `receipt`, another node has leased.
+    pub(crate) fn new(
         shard: &Rc<Shard>,
         topic: TopicId,
-        at: usize,
-        records: &[Delivered],
-    ) -> Self {
-        let mut guard = Self::new(shard, topic);
-        guard.add(Grantor::Shard(at), records);
-        guard
-    }
-
-    /// Guards records that another node has leased.
-    pub(crate) fn by_node(
-        shard: &Rc<Shard>,
-        topic: TopicId,
-        (member, name): (&Arc<Member>, &str),
         records: &[Delivered],
         receipt: Option<receipt::Client>,
     ) -> Self {
-        let mut guard = Self::new(shard, topic);
-        let grantor = Grantor::Node(member.clone(), name.to_owned(), receipt);
-        guard.add(grantor, records);
-        guard
-    }
-
-    fn add(&mut self, grantor: Grantor, records: &[Delivered]) {
-        if !records.is_empty() {
-            let leases = leases(records);
-            self.parts.push(Part { grantor, leases });
+        Self {
+            shard: shard.clone(),
+            topic,
+            leases: records.iter().map(|one| one.lease).collect(),
+            receipts: Vec::from_iter(receipt),
         }
     }
 
     /// Takes over the leases of another guard.
     pub(crate) fn join(&mut self, mut other: Self) {
-        self.parts.append(&mut other.parts);
+        self.leases.append(&mut other.leases);
+        self.receipts.append(&mut other.receipts);
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.parts.is_empty()
+        self.leases.is_empty()
     }
 
     /// Leaves the leases with the consumer, which has received the records.
     pub(crate) fn disarm(mut self) {
-        self.parts.clear();
+        self.leases.clear();
+    }
+
+    /// Gives the leases back at their present owners, since a partition may have moved.
+    fn give_back(&mut self, how: Settle) {
+        if self.leases.is_empty() {
+            return;
+        }
+        let (leases, receipts) = (
+            std::mem::take(&mut self.leases),
+            std::mem::take(&mut self.receipts),
+        );
+        let (shard, topic) = (self.shard.clone(), self.topic);
+        tracing::debug!(%topic, records = leases.len(), "records that did not reach their consumer are given back");
+        task::spawn("giving leases back", async move {
+            // Leases that cannot be given back come again by their timeout.
+            if let Some(topic) = shard.ctx.state().topics.get(&topic) {
+                owners::settle_following(&shard, topic, how, &leases).await;
+            }
+            drop(receipts);
+        });
     }
 }
 
 impl Drop for LeaseGuard {
     fn drop(&mut self) {
-        for part in std::mem::take(&mut self.parts) {
-            let (shard, topic) = (self.shard.clone(), self.topic);
-            task::spawn("giving leases back", async move {
-                give_back(&shard, topic, part).await;
-            });
-        }
-    }
-}
-
-async fn give_back(shard: &Rc<Shard>, topic: TopicId, part: Part) {
-    let Part { grantor, leases } = part;
-    tracing::debug!(%topic, records = leases.len(), "records that did not reach their consumer are given back");
-    match grantor {
-        Grantor::Shard(at) => {
-            // A send fails only if the shard has stopped, which ends its leases anyway.
-            let _ = shard.ctx.shards[at]
-                .ask(|answer| ShardRequest::Settle {
-                    topic,
-                    settle: Settle::Undeliver,
-                    leases,
-                    answer,
-                })
-                .await;
-        }
-        Grantor::Node(member, name, receipt) => {
-            let deadline = Duration::from_millis(PEER_CALL_MS);
-            let back = Settle::Undeliver;
-            let given = peers::settle(&shard.pool, &member, &name, back, &leases, deadline).await;
-            if let Err(error) = given {
-                tracing::debug!(node = %member.id, %error, "leases come back by their timeout");
-            }
-            drop(receipt);
-        }
+        self.give_back(Settle::Undeliver);
     }
 }
 
@@ -166,13 +110,13 @@ impl receipt::Server for Receipt {}
 impl Drop for Receipt {
     fn drop(&mut self) {
         self.line.receipt_released();
-        let Some(guard) = self.guard.take() else {
+        let Some(mut guard) = self.guard.take() else {
             return;
         };
-        if self.line.has_ended() {
-            drop(guard);
-        } else {
-            guard.disarm();
+        // A stopping node ends its connections itself, and their consumers go on working.
+        if self.line.has_ended() && !guard.shard.ctx.closing.load(Ordering::Relaxed) {
+            guard.give_back(Settle::Abandon);
         }
+        guard.disarm();
     }
 }

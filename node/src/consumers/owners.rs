@@ -1,14 +1,14 @@
 //! Routes `ack`, `nack`, `extend` and `replay` to the owner of the partition.
 //!
 //! Invariants: each lease gets one result, in request order; a call is forwarded at most once
-//! (`localOnly`), so nodes with different views never send it in a loop; a lease that cannot be
-//! valid is answered as stale, never with an error that invites a retry.
+//! (`localOnly`), so nodes with different views never send it in a loop; a lease is called
+//! stale only by its partition's owner, and every other error invites a retry.
 
 use crate::faults;
 use crate::lookup::{lookup_for, short_barrier};
 use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle, ShardRequest};
 use crate::shard::Shard;
-use crate::shard::limits::{PEER_APPEND_MS, PEER_CALL_MS};
+use crate::shard::limits::{PEER_APPEND_MS, PEER_CALL_MS, SETTLE_HOPS_MAX};
 use crate::shard::peers::{self};
 use futures::future::join_all;
 use narad_core::ids::{PartitionKey, ShardIndex};
@@ -44,54 +44,57 @@ pub(crate) async fn settle(
         leases.iter().map(|lease| lease.partition).max(),
     )
     .await?;
-    let mut results = at_owners(shard, &topic, settle, leases, local_only).await;
-    let is_misdirected = |result: &Result<(), WireFault>| matches!(result, Err(fault) if fault.code == ErrorCode::NotOwner);
-    if local_only || !results.iter().any(is_misdirected) || short_barrier(&shard.ctx).await.is_err()
-    {
-        return Ok(results);
+    if local_only {
+        return Ok(at_owners(shard, &topic, settle, leases, true).await);
     }
-    // A partition has moved, and a lease from its new owner is still valid, so retry under current
-    // metadata. If that owner denies owning the partition too, it has granted no lease on it.
-    let topic = shard
-        .ctx
-        .state()
-        .topics
-        .get(&topic.id)
-        .cloned()
-        .unwrap_or(topic);
-    let indexes: Vec<usize> = (0..leases.len())
-        .filter(|index| is_misdirected(&results[*index]))
-        .collect();
-    let again: Vec<LeaseRef> = indexes.iter().map(|index| leases[*index]).collect();
-    let settled = at_owners(shard, &topic, settle, &again, false).await;
-    for (index, result) in indexes.into_iter().zip(settled) {
-        results[index] = match is_misdirected(&result) {
-            true => Err(stale(&topic, leases[index])),
-            false => result,
+    Ok(settle_following(shard, &topic, settle, leases).await)
+}
+
+/// As [`settle`], following partitions that have moved.
+pub(super) async fn settle_following(
+    shard: &Rc<Shard>,
+    topic: &Arc<Topic>,
+    settle: Settle,
+    leases: &[LeaseRef],
+) -> Settled {
+    let mut topic = topic.clone();
+    let mut results = at_owners(shard, &topic, settle, leases, false).await;
+    for hops in 0..=SETTLE_HOPS_MAX {
+        let is_misdirected = |index: &usize| matches!(&results[*index], Err(fault) if fault.code == ErrorCode::NotOwner);
+        let indexes: Vec<usize> = (0..leases.len()).filter(is_misdirected).collect();
+        if indexes.is_empty() {
+            break;
+        }
+        let again: Vec<LeaseRef> = indexes.iter().map(|index| leases[*index]).collect();
+        let current = || shard.ctx.state().topics.get(&topic.id).cloned();
+        let epoch = |topic: &Topic| {
+            topic
+                .partitions
+                .get(again[0].partition.0 as usize)
+                .map(|a| a.epoch)
         };
-    }
-    Ok(results)
-}
-
-fn stale(topic: &Topic, lease: LeaseRef) -> WireFault {
-    faults::stale_lease(PartitionKey {
-        topic: topic.id,
-        partition: lease.partition,
-    })
-}
-
-/// Turns an owner's "not open" errors into stale leases. Leases live in an open partition, so one
-/// that is unopened, failed or shut down has none.
-fn stale_if_not_open(topic: &Topic, leases: &[LeaseRef], mut answers: Settled) -> Settled {
-    use ErrorCode::{Closed, ShuttingDown, Unavailable};
-    for (answer, lease) in answers.iter_mut().zip(leases) {
-        if let Err(fault) = answer
-            && matches!(fault.code, Unavailable | Closed | ShuttingDown)
-        {
-            *fault = stale(topic, *lease);
+        let has_moved = current().is_some_and(|now| epoch(&now) != epoch(&topic));
+        let settled =
+            if hops < SETTLE_HOPS_MAX && (has_moved || short_barrier(&shard.ctx).await.is_ok()) {
+                topic = current().unwrap_or(topic);
+                at_owners(shard, &topic, settle, &again, false).await
+            } else {
+                let fault = WireFault::new(
+                    ErrorCode::Unavailable,
+                    "the lease's partition is changing its owner",
+                );
+                vec![
+                    Err(fault
+                        .hint("the lease still counts; ask again shortly")
+                        .retry_after_ms(100));
+                    again.len()
+                ]
+            };
+        for (index, result) in indexes.into_iter().zip(settled) {
+            results[index] = result;
         }
     }
-    answers
+    results
 }
 
 async fn at_owners(
@@ -115,7 +118,8 @@ async fn at_owners(
             results[index] = Some(Err(faults::unknown_partition(name, lease.partition, count)));
             continue;
         };
-        if assignment.owner == shard.ctx.id {
+        // A caller that names this node as the owner may have seen the flip first.
+        if assignment.owner == shard.ctx.id || (local_only && shard.is_receiving(&state, key)) {
             let place = Owner::Shard(shard.ctx.shard_of(key));
             groups.entry(place).or_default().push(index);
             continue;
@@ -164,8 +168,8 @@ async fn settle_local(
     settle: Settle,
     leases: Vec<LeaseRef>,
 ) -> Settled {
-    let answers = if to == shard.index {
-        shard.settle_leases(topic.id, settle, &leases)
+    if to == shard.index {
+        shard.settle_leases(topic.id, settle, &leases).await
     } else {
         shard.ctx.shards[to.0 as usize]
             .ask(|answer| ShardRequest::Settle {
@@ -176,8 +180,7 @@ async fn settle_local(
             })
             .await
             .unwrap_or_else(|stopped| vec![Err(stopped.into()); leases.len()])
-    };
-    stale_if_not_open(topic, &leases, answers)
+    }
 }
 
 async fn settle_remote(
@@ -199,7 +202,7 @@ async fn settle_remote(
     )
     .await
     {
-        Ok(answers) => stale_if_not_open(topic, &leases, answers),
+        Ok(answers) => answers,
         Err(error) => vec![Err(error.into_fault()); count],
     }
 }

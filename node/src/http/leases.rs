@@ -42,7 +42,7 @@ impl Handle {
 
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Nack {
-    /// How long until the record is delivered again, as in `30s`; default: at once.
+    /// How long until the record is delivered again, as in `30s`; default: the topic's retry backoff, or at once.
     delay: Option<String>,
 }
 
@@ -127,7 +127,7 @@ async fn settle(call: &Call<'_>, mut how: Settle, handles: &[Handle]) -> Answer<
     let leases = handles.iter().map(Handle::lease).collect::<Answer<_>>()?;
     let counted = match &mut how {
         Settle::Ack => Counted::Ack,
-        Settle::Nack { .. } | Settle::Undeliver => Counted::Nack,
+        Settle::Nack { .. } | Settle::Undeliver | Settle::Abandon => Counted::Nack,
         Settle::Extend { visibility_ms } => {
             if *visibility_ms == 0 {
                 *visibility_ms = api.visibility_ms(topic).await?;

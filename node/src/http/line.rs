@@ -27,6 +27,7 @@ pub(super) const PRINTED: &[&str] = &[
     "time_ms",
     "receipt_handle",
     "deliveries",
+    "alone",
 ];
 
 /// The names of a line outside a request.

@@ -47,9 +47,12 @@ pub(super) struct Message {
     /// Names the lease; opaque.
     #[serde(skip_serializing_if = "Option::is_none")]
     receipt_handle: Option<String>,
-    /// Deliveries by this owner, this one included.
+    /// Deliveries of the record, this one included.
     #[serde(skip_serializing_if = "Option::is_none")]
     deliveries: Option<u32>,
+    /// True if the record may be what kills its workers: run it while holding no other lease.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    alone: Option<bool>,
 }
 
 impl Message {
@@ -68,6 +71,7 @@ impl Message {
             timestamp_ms: record.time.0,
             receipt_handle: None,
             deliveries: None,
+            alone: None,
         }
     }
 
@@ -80,6 +84,7 @@ impl Message {
         Self {
             receipt_handle: Some(format!("{}:{}:{}", partition.0, offset.0, nonce.0)),
             deliveries: Some(one.deliveries),
+            alone: one.alone.then_some(true),
             ..Self::read(topic, partition.0, offset, one.record.get())
         }
     }

@@ -4,13 +4,12 @@ use super::bodies::{Empty, Json, NoQuery};
 use super::call::Call;
 use super::line::agreed;
 use super::reply::{Answer, Problem};
-use crate::clock::wall_ms;
 use crate::lookup::topic_name;
 use narad_core::ids::{PartitionIndex, TopicId};
 use narad_core::meta::{Setting, TopicSettings};
 use narad_wire::convert::settings_from_view;
 use narad_wire::error::{ErrorCode, WireFault};
-use narad_wire::view::{Attach, Retention, TopicSettingsView, TopicView, TouchView};
+use narad_wire::view::{Attach, Retention, Settings, TopicView, TouchView};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -165,7 +164,7 @@ pub(super) async fn describe(call: &Call<'_>, which: Which, (): ()) -> Answer<Js
         .into());
     }
     let times = if call.go {
-        call.api().await?.first_times(&view, false).await?
+        call.api().await?.first_times(&view).await?
     } else {
         Default::default()
     };
@@ -191,21 +190,18 @@ pub(super) async fn describe(call: &Call<'_>, which: Which, (): ()) -> Answer<Js
 
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Age {
-    /// By the record's time; null if none waits at an owner that answers.
+    /// Since it became due; null if none is due at an owner that answers.
     oldest_waiting_ms: Option<u64>,
 }
 
 pub(super) async fn age(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Age>> {
-    let times = call
-        .api()
-        .await?
-        .first_times(&named(call).await?, true)
-        .await?;
+    let topic = named(call).await?;
+    let due = topic
+        .partitions
+        .iter()
+        .filter(|one| one.ready() + one.backlog.blocked > 0);
     Ok(Json(Age {
-        oldest_waiting_ms: times
-            .values()
-            .min()
-            .map(|time| wall_ms().0.saturating_sub(time.0)),
+        oldest_waiting_ms: due.map(|one| one.backlog.oldest_ready_ms).max(),
     }))
 }
 
@@ -237,9 +233,10 @@ macro_rules! wanted {
         }
 
         impl TopicRequest {
-            fn named(&mut self) -> (TopicSettingsView, Vec<Setting>) {
+            fn named(&mut self) -> (Settings, Vec<Setting>) {
                 let named = [$(self.$field.is_some().then_some(Setting::$variant)),*];
-                let view = TopicSettingsView { $($field: self.$field.take().unwrap_or_default()),* };
+                let mut view = Settings::default();
+                $(view.$field = self.$field.take().unwrap_or_default();)*
                 (view, named.into_iter().flatten().collect())
             }
         }

@@ -8,7 +8,8 @@ use narad_core::ids::{
     CopyId, Epoch, HandoffId, MoveId, NodeId, Nonce, Offset, PartitionIndex, PartitionKey,
     RaftIndex, TopicId, WalId, WalSeq, WallMs,
 };
-use narad_core::leases::{Backlog, Run};
+pub use narad_core::leases::Settle;
+use narad_core::leases::{Backlog, Call, Run};
 use narad_core::manifest::{Manifest, SegmentId, SegmentState};
 use narad_core::retention::{Expiring, Retention};
 use narad_storage::{Batch, InstalledCopy, Record, RecordRef, StoredRecord};
@@ -25,26 +26,6 @@ pub struct LeaseRef {
     pub offset: Offset,
     /// Distinguishes this lease from other leases of the record.
     pub nonce: Nonce,
-}
-
-/// An operation on leases.
-#[derive(Clone, Copy, Debug)]
-pub enum Settle {
-    /// The consumer has finished with the records.
-    Ack,
-    /// Deliver again after a delay.
-    Nack {
-        /// The delay in ms.
-        delay_ms: u64,
-    },
-    /// Prolong the leases.
-    Extend {
-        /// The new duration, counted from now.
-        visibility_ms: u64,
-    },
-    /// The records never reached their consumer. They are due again at once, and the delivery does
-    /// not count.
-    Undeliver,
 }
 
 /// The records that a replay reads.
@@ -74,8 +55,10 @@ pub struct Delivered {
     pub lease: LeaseRef,
     /// The record.
     pub record: StoredRecord,
-    /// Deliveries by this owner, this one included.
+    /// Deliveries of the record, this one included.
     pub deliveries: u32,
+    /// The record may be what kills its consumers, and is the only one of its answer.
+    pub alone: bool,
 }
 
 /// A batch of a replay.
@@ -325,6 +308,8 @@ pub enum ShardRequest {
         /// The caller polls each owner itself: it is another node, or a client that knows the
         /// owners.
         local_only: bool,
+        /// The caller has no records for its answer yet.
+        is_empty: bool,
         /// The leased records.
         answer: Answer<Result<Vec<Delivered>, WireFault>>,
     },
@@ -437,11 +422,31 @@ pub enum ShardRequest {
         /// Succeeds once the session is closed.
         answer: Answer<Result<(), WireFault>>,
     },
+    /// Bring this node's copy of a moving partition's lease table up to date.
+    FollowLeases {
+        /// The source's copy.
+        copy: CopyId,
+        /// Identifies the source's session.
+        bulk_token: u64,
+        /// Sent when the table has caught up, or the source has not answered.
+        answer: Answer<()>,
+    },
+    /// Tell the target of a move the next changes of a lease table.
+    LeaseUpdate {
+        /// This node's copy.
+        copy: CopyId,
+        /// Identifies the session.
+        bulk_token: u64,
+        /// The target's place in the changes.
+        call: Call,
+        /// The encoded update.
+        answer: Answer<Result<Vec<u8>, WireFault>>,
+    },
     /// Ask whether this epoch's log is open here.
     Serves {
         /// The copy.
         copy: CopyId,
-        /// True if the copy is open and serves consumers.
+        /// True if the copy is open, serves consumers and needs nothing more of the previous owner.
         answer: Answer<bool>,
     },
     /// Find this node's copies of a partition. The mover asks before staging and before an install.

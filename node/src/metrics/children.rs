@@ -37,6 +37,7 @@ impl ChildLabel {
 #[derive(Default)]
 pub struct ChildMetrics {
     lag_records: Family<ChildLabel, Gauge>,
+    not_due_records: Family<ChildLabel, Gauge>,
     lag_bytes: Family<ChildLabel, Gauge>,
     lag_seconds: Family<ChildLabel, Seconds>,
     /// Records that retention or damage took before a child had them.
@@ -52,6 +53,11 @@ impl ChildMetrics {
             "fanout_lag_records",
             "Records that a child has not received, due or not",
             self.lag_records.clone(),
+        );
+        r.register(
+            "fanout_not_due_records",
+            "Records whose delay for a child is not over",
+            self.not_due_records.clone(),
         );
         r.register_with_unit(
             "fanout_lag",
@@ -92,6 +98,9 @@ impl ChildMetrics {
             self.lag_records
                 .get_or_create(&label)
                 .set(lag.records as i64);
+            self.not_due_records
+                .get_or_create(&label)
+                .set(lag.not_due as i64);
             self.lag_bytes.get_or_create(&label).set(lag.bytes as i64);
             self.lag_seconds
                 .get_or_create(&label)
@@ -102,6 +111,7 @@ impl ChildMetrics {
         }
         for gone in before.difference(&shown) {
             self.lag_records.remove(gone);
+            self.not_due_records.remove(gone);
             self.lag_bytes.remove(gone);
             self.lag_seconds.remove(gone);
             self.dropped_records.remove(gone);

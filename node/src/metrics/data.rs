@@ -75,18 +75,33 @@ impl Metrics {
             self.redelivered_records.clone(),
         );
         r.register(
+            "expired_leases",
+            "Leases that ran out without an ack, a nack or an extension",
+            self.expired_leases.clone(),
+        );
+        r.register(
+            "handovers_answered",
+            "Moves into this node that brought all leases, counts and delays along",
+            self.handovers_answered.clone(),
+        );
+        r.register(
+            "handovers_unanswered",
+            "Moves into this node after which records may be delivered again",
+            self.handovers_unanswered.clone(),
+        );
+        r.register(
             "skipped_records",
             "Records passed over because their bytes are corrupt",
             self.skipped_records.clone(),
         );
         r.register(
             "unwritten_frontiers",
-            "Partitions whose frontier acks have moved and that is not on the disk yet",
+            "Partitions whose frontier or delivery state has changed and is not on the disk yet",
             self.unwritten_frontiers.clone(),
         );
         r.register_with_unit(
             "frontier",
-            "Time from an ack that moves a frontier until it is durable",
+            "Time from a change of a frontier or of delivery state until it is durable",
             Unit::Seconds,
             self.frontier_seconds.clone(),
         );

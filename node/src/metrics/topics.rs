@@ -3,6 +3,7 @@
 //! The oldest topics have series of their own, so all nodes choose the same ones. The rest share one.
 
 use narad_core::ids::TopicId;
+use narad_core::leases::Backlog;
 use narad_core::meta::MetaState;
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
 use prometheus_client::registry::Registry;
@@ -27,24 +28,57 @@ pub struct Flow {
 #[derive(Clone, Copy, Default)]
 pub struct Depth {
     pub(crate) waiting: u64,
-    pub(crate) in_flight: u64,
+    pub(crate) ready: u64,
+    pub(crate) backlog: Backlog,
     pub(crate) bytes: u64,
-    pub(crate) oldest_ms: u64,
 }
 
-const GAUGES: [(&str, &str); 4] = [
+/// A gauge's name, its help, and how it takes in one more partition.
+type DepthGauge = (&'static str, &'static str, fn(u64, &Depth) -> u64);
+
+const GAUGES: [DepthGauge; 9] = [
     (
         "topic_waiting_records",
-        "Records that are neither acked nor in flight",
+        "Records that are neither acked nor in flight: ready, for a retry, blocked or spent",
+        |sum, one| sum + one.waiting,
+    ),
+    (
+        "topic_ready_records",
+        "Records that a consumer would get now",
+        |sum, one| sum + one.ready,
+    ),
+    (
+        "topic_retry_records",
+        "Records whose retry is not due yet",
+        |sum, one| sum + one.backlog.delayed,
+    ),
+    (
+        "topic_blocked_records",
+        "Due records whose partition is at its limit of leases or of waiting records",
+        |sum, one| sum + one.backlog.blocked,
+    ),
+    (
+        "topic_spent_records",
+        "Records that have used up their deliveries and are not in the dead-letter topic yet",
+        |sum, one| sum + one.backlog.spent,
     ),
     (
         "topic_in_flight_records",
         "Records that are out with consumers",
+        |sum, one| sum + one.backlog.in_flight,
     ),
-    ("topic_size_bytes", "Size of the logs"),
+    ("topic_size_bytes", "Size of the logs", |sum, one| {
+        sum + one.bytes
+    }),
     (
         "topic_oldest_waiting_seconds",
-        "Age of the oldest waiting record, by its time",
+        "How long the oldest record has been due without being delivered",
+        |most, one| most.max(one.backlog.oldest_ready_ms / 1_000),
+    ),
+    (
+        "topic_oldest_lease_seconds",
+        "How long the oldest lease has been held",
+        |most, one| most.max(one.backlog.oldest_lease_ms / 1_000),
     ),
 ];
 const COUNTERS: [(&str, &str); 3] = [
@@ -67,7 +101,7 @@ pub struct TopicMetrics {
 
 impl TopicMetrics {
     pub(super) fn register(&self, r: &mut Registry) {
-        for ((name, help), family) in GAUGES.into_iter().zip(&self.gauges) {
+        for ((name, help, _), family) in GAUGES.into_iter().zip(&self.gauges) {
             r.register(name, help, family.clone());
         }
         for ((name, help), family) in COUNTERS.into_iter().zip(&self.counters) {
@@ -136,25 +170,18 @@ impl TopicMetrics {
 
     pub(crate) fn publish(&self, depths: impl Iterator<Item = (TopicId, Depth)>) {
         let labels = self.labels();
-        let mut sums: HashMap<&Label, Depth> = labels
+        let mut sums: HashMap<&Label, [u64; GAUGES.len()]> = labels
             .values()
-            .map(|label| (label, Depth::default()))
+            .map(|label| (label, Default::default()))
             .collect();
         for (label, depth) in depths.filter_map(|(topic, depth)| Some((labels.get(&topic)?, depth)))
         {
-            let sum = sums.entry(label).or_default();
-            sum.waiting += depth.waiting;
-            sum.in_flight += depth.in_flight;
-            sum.bytes += depth.bytes;
-            sum.oldest_ms = sum.oldest_ms.max(depth.oldest_ms);
+            for (value, (_, _, add)) in sums.entry(label).or_default().iter_mut().zip(GAUGES) {
+                *value = add(*value, &depth);
+            }
         }
-        for (label, sum) in sums {
-            for (family, value) in self.gauges.iter().zip([
-                sum.waiting,
-                sum.in_flight,
-                sum.bytes,
-                sum.oldest_ms / 1_000,
-            ]) {
+        for (label, values) in sums {
+            for (family, value) in self.gauges.iter().zip(values) {
                 family.get_or_create(label).set(value as i64);
             }
             // An alert on an increase needs the zero.

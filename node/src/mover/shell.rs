@@ -181,11 +181,12 @@ impl MoveShell {
 
     async fn open_source(&self) -> TargetInput {
         let opening = async {
-            let copy = self.source.open(self.epoch).await?;
+            let mut copy = self.source.open(self.epoch).await?;
             if self.recheck_suspects().await? {
-                return self.source.refresh(None).await.map(|(copy, _)| copy);
+                (copy, _) = self.source.refresh(None).await?;
             }
-            Ok(copy)
+            self.follow_leases(copy.bulk_token).await;
+            Ok::<_, super::source::CallError>(copy)
         };
         match self.interrupt.race(opening).await {
             Ok(Ok(copy)) => {
@@ -201,8 +202,25 @@ impl MoveShell {
         }
     }
 
+    /// Has the shard copy the changes of the source's lease table, which leaves few for the handover.
+    async fn follow_leases(&self, bulk_token: u64) {
+        let (key, epoch) = (self.key, self.epoch);
+        let request = |answer| ShardRequest::FollowLeases {
+            copy: CopyId { key, epoch },
+            bulk_token,
+            answer,
+        };
+        // The request fails only when the node is stopping.
+        let _ = self.mover.ctx.shard(key).ask(request).await;
+    }
+
     async fn refresh(&self, steer: Option<Steer>) -> TargetInput {
-        match self.interrupt.race(self.source.refresh(steer)).await {
+        let refreshing = async {
+            // The tail is measured last, because it grows meanwhile.
+            self.follow_leases(self.token.get()).await;
+            self.source.refresh(steer).await
+        };
+        match self.interrupt.race(refreshing).await {
             Ok(Ok((copy, steering))) => {
                 self.token.set(copy.bulk_token);
                 self.damage.borrow_mut().set_manifest(&copy.manifest);

@@ -4,7 +4,8 @@ use super::peer::PeerServer;
 use crate::faults::node_id;
 use crate::messages::{SessionView, ShardRequest};
 use crate::methods::Handled;
-use narad_core::ids::{Epoch, HandoffId, MoveId};
+use narad_core::ids::{CopyId, Epoch, HandoffId, MoveId};
+use narad_core::leases::Call;
 use narad_core::moves::Steer;
 use narad_schema::peer_capnp::{manifest, peer};
 use narad_wire::convert::{
@@ -154,4 +155,30 @@ pub(super) async fn close(
         answer,
     };
     server.ctx().shard(key).ask(request).await?
+}
+
+pub(super) async fn lease_update(
+    server: &PeerServer,
+    params: peer::LeaseUpdateParams,
+    results: &mut peer::LeaseUpdateResults,
+) -> Handled {
+    let params = params.get()?;
+    let copy = CopyId {
+        key: read_partition_key(params.get_partition()?),
+        epoch: Epoch(params.get_epoch()),
+    };
+    let request = |answer| ShardRequest::LeaseUpdate {
+        copy,
+        bulk_token: params.get_bulk_token(),
+        call: Call {
+            stream: params.get_stream(),
+            seq: params.get_seq(),
+            applied: params.get_applied(),
+            handover: params.get_handover(),
+        },
+        answer,
+    };
+    let update = server.ctx().shard(copy.key).ask(request).await??;
+    results.get().set_update(&update);
+    Ok(())
 }

@@ -139,6 +139,7 @@ impl peer::Server for PeerServer {
         freeze => copy_session::freeze,
         renew_freeze => copy_session::renew,
         close_copy => copy_session::close,
+        lease_update => copy_session::lease_update,
         serves => serves,
         local_moves => local_moves,
         local_partitions => local_partitions,

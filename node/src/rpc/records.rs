@@ -113,6 +113,7 @@ pub(super) async fn nack(
         params.get()?.get_delay_ms().into(),
     ) {
         (false, delay_ms) => Settle::Nack { delay_ms },
+        (true, 0) if params.get()?.get_unconfirmed() => Settle::Abandon,
         (true, 0) => Settle::Undeliver,
         (true, _) => {
             return Err(faults::invalid(
@@ -184,6 +185,7 @@ fn fill_leased(mut builder: node::consume_results::Builder<'_>, got: Leased, lin
     for (index, one) in (0u32..).zip(&got.records) {
         let mut delivery = list.reborrow().get(index);
         delivery.set_deliveries(one.deliveries);
+        delivery.set_alone(one.alone);
         delivery.set_topic_id(got.topic.0);
         let mut lease = delivery.reborrow().init_lease();
         lease.set_partition(one.lease.partition.0);

@@ -7,6 +7,7 @@
 use crate::context::NodeContext;
 use crate::messages::ShardRequest;
 use crate::shard::Shard;
+use crate::shard::deliver::{deadlines, saving};
 use crate::shard::limits::STOP_GRACE_MS;
 use crate::shard::produce::wals::Dispatchers;
 use crate::shard::requests;
@@ -60,7 +61,8 @@ pub(crate) async fn open(
 pub(crate) async fn run(shard: Rc<Shard>, requests: mpsc::Receiver<ShardRequest>) {
     let background = [
         glommio::spawn_local(reconcile::run(shard.clone())),
-        glommio::spawn_local(timers::flush_frontiers(shard.clone())),
+        glommio::spawn_local(saving::run(shard.clone())),
+        glommio::spawn_local(deadlines::run(shard.clone())),
         glommio::spawn_local(timers::tick_sources(shard.clone())),
         glommio::spawn_local(timers::retain(shard.clone())),
         glommio::spawn_local(idle_logs::trim_idle(shard.clone())),
@@ -74,8 +76,7 @@ pub(crate) async fn run(shard: Rc<Shard>, requests: mpsc::Receiver<ShardRequest>
     }
 }
 
-/// Closes the logs and WALs, after running appends have finished. Consumers' leases end with the
-/// process.
+/// Closes the logs and WALs, after running appends have finished.
 pub(crate) async fn close(shard: &Rc<Shard>) {
     let closing = async {
         for partition in shard.open_partitions() {

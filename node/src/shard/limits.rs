@@ -89,6 +89,19 @@ pub(crate) const RECONCILE_TICK_MS: u64 = 2_000;
 /// Delay from a frontier change to its flush: half of the 100 ms within which an ack is to be
 /// durable.
 pub(crate) const FRONTIER_FLUSH_MS: u64 = 50;
+/// Updates of one lease table that a round of saves writes: enough for a shard's changes, and few
+/// enough that a large table does not delay the next round.
+pub(crate) const SAVES_PER_ROUND: usize = 4;
+/// How long an ack waits for its partition to open or be handed over. A node that has forwarded
+/// the ack still waits for the answer then.
+pub(crate) const SETTLE_WAIT_MS: u64 = PEER_CALL_MS - 1_000;
+/// How often an ack follows its partition to another owner before its caller is told to ask again.
+pub(crate) const SETTLE_HOPS_MAX: usize = 4;
+/// Pause before a new owner repeats a handover call, or looks whether it has saved the answer.
+pub(crate) const HANDOVER_PAUSE_MS: u64 = 10;
+/// Updates that one catch-up of a lease table applies: twice those of the largest table.
+pub(crate) const FOLLOW_UPDATES_MAX: usize =
+    2 * narad_core::defaults::WAITING_MAX / narad_core::defaults::UPDATE_CHANGES_MAX;
 /// Frontiers written at once by one flush.
 pub(crate) const FLUSHES_AT_ONCE: usize = 16;
 /// Interval at which freezes are checked for expiry and proposals are repeated. Far below the
@@ -159,8 +172,8 @@ pub(crate) const DISPATCH_WINDOW_BYTES: usize = 16 << 20;
 /// Appends to an ingress WAL whose time is remembered, for the dispatch lag.
 pub(crate) const AGES_MAX: usize = 16_384;
 
-/// Most records that one consume moves to the dead-letter topic; the next consume continues.
-pub(crate) const DEAD_LETTER_BATCH: usize = 256;
+/// Most dead letters that share one write of the ingress WAL. Their bytes are bounded as a salvage's are.
+pub(crate) const DEAD_LETTER_BATCH: usize = SALVAGE_RECORDS;
 
 const _: () = {
     // A batch may exceed its bound by one record, and a peer still accepts it.

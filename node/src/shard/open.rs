@@ -12,7 +12,6 @@ use crate::shard::state::{Shard, Slot, SlotState};
 use crate::task;
 use futures::future::Either;
 use narad_core::ids::{CopyId, MoveId, PartitionKey};
-use narad_core::leases::LeaseTable;
 use narad_core::meta::{Assignment, Command, Reply};
 use narad_core::reclaim::{has_log, lacks_tail, may_open, standing};
 use narad_storage::{Log, layout};
@@ -206,16 +205,21 @@ impl Shard {
         if exists {
             self.clear_install_mark(&log);
         }
-        let leases = LeaseTable::new(log.frontier(), Self::first_nonce()).with_acked(&log.acked());
-        log.set_frontier(leases.frontier());
-        Ok(Rc::new(Partition::new(
+        let (leases, asking) = self.open_leases(&log, assignment).await;
+        let partition = Rc::new(Partition::new(
             self.ctx.clone(),
             log,
             leases,
             self.signals(copy.key.topic),
             // Only an epoch that never had a log waits for Raft before it acknowledges.
             has_log(assignment),
-        )))
+        ));
+        partition.leases_changed();
+        if let Some(asking) = asking {
+            let work = self.clone().take_over(partition.clone(), asking);
+            task::spawn("a handover", work);
+        }
+        Ok(partition)
     }
 
     /// Whether a missing log was created after the restored backup was taken, and is given up.
@@ -349,6 +353,8 @@ impl Shard {
         self.ctx.metrics.open_partitions.dec();
         partition.abort_session();
         partition.feeders.take();
+        partition.leases.borrow_mut().close();
+        self.keep_for_handover(&partition);
         partition.settle_appends().await;
         let ended =
             standing(&self.ctx.id, &self.ctx.state(), copy, None).handed_over(partition.log.end());
@@ -356,7 +362,12 @@ impl Shard {
             self.handed_over.borrow_mut().insert(copy, end);
             return partition.log.clone().abandon().await;
         }
-        partition.update_acked_ranges();
+        drop(partition.dead_lettering.lock().await);
+        if partition.log.failed().is_none()
+            && let Err(error) = self.save_leases(&partition, usize::MAX).await
+        {
+            tracing::warn!(%copy, %error, "the latest delivery state is not written; some records may be delivered again");
+        }
         if let Err(error) = partition.log.clone().close().await {
             tracing::warn!(%copy, %error, "the log did not close cleanly; it is recovered when it is opened again");
         }

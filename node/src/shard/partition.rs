@@ -9,14 +9,15 @@ use crate::clock::{mono_ms, wall_ms};
 use crate::context::NodeContext;
 use crate::faults;
 use crate::messages::{AppendFailure, Figures, ReplayBatch, ReplayRange, Sequenced};
+use crate::shard::deliver::deadlines::Deadlines;
 use crate::shard::deliver::dirty_frontier::DirtyFrontier;
 use crate::shard::deliver::read_failures::ReadFailures;
 use crate::shard::moves::session::Sessions;
 use crate::shard::moves::write_rate::RateMeter;
 use crate::shard::upkeep::reconcile::ReconcileQueue;
 use narad_core::dispatch::is_new;
-use narad_core::ids::{CopyId, Offset, Origin, PartitionKey, RaftIndex, WalId, WallMs};
-use narad_core::leases::{LeaseTable, Run};
+use narad_core::ids::{CopyId, MonoMs, Offset, Origin, PartitionKey, RaftIndex, WalId, WallMs};
+use narad_core::leases::{Follower, LeaseTable, Run};
 use narad_core::moves::{AckRefusal, AppendRefusal, SourceInput, SourcePartition, StopReason};
 use narad_core::retention::Retention;
 use narad_storage::{AppendError, AppendedRange, Batch, Log};
@@ -38,6 +39,7 @@ pub(crate) struct Signals {
     pub(crate) reconcile_queue: Rc<ReconcileQueue>,
     /// Wakes the task that flushes frontiers.
     pub(crate) flush: Rc<Notify>,
+    pub(crate) deadlines: Rc<Deadlines>,
 }
 
 /// An open partition of this shard.
@@ -47,7 +49,10 @@ pub(crate) struct Partition {
     pub(crate) opened_at: Instant,
     pub(crate) ctx: Arc<NodeContext>,
     pub(crate) source: RefCell<SourcePartition>,
-    pub(crate) leases: RefCell<LeaseTable>,
+    /// After a move, the table outlives the partition until it has been handed over.
+    pub(crate) leases: Rc<RefCell<LeaseTable>>,
+    /// Locked while spent records are on their way into the ingress WAL.
+    pub(super) dead_lettering: Rc<Mutex<()>>,
     /// Locked while records are taken out of the lease table and read.
     pub(crate) delivery: Mutex<()>,
     pub(crate) sessions: RefCell<Sessions>,
@@ -55,16 +60,21 @@ pub(crate) struct Partition {
     pub(crate) signals: Signals,
     pub(super) feeders: crate::shard::deliver::children::Feeders,
     pub(crate) dirty_frontier: DirtyFrontier,
-    /// The number of records acked above the frontier when a flush was last requested.
-    pub(super) acked_ahead: Cell<u64>,
-    /// A task waits for the dead-letter topic, to move the spent records there.
-    pub(super) awaits_dead_letter: Cell<bool>,
+    /// The partition's entry in the shard's [`Deadlines`].
+    pub(super) deadline: Cell<Option<MonoMs>>,
+    /// A task moves the spent records to the dead-letter topic.
+    pub(super) moves_spent: Cell<bool>,
+    /// The handover is not over, or not saved yet, so the previous owner has to keep its table.
+    pub(super) needs_source: Cell<bool>,
+    /// These keep a warning from being logged again.
+    pub(super) save_failed: Cell<bool>,
+    pub(super) was_full: Cell<bool>,
     /// Raft knows that this epoch's log was opened. No append is acknowledged before that.
     pub(crate) marked_opened: Cell<bool>,
     /// Set once, when this copy is not served any more.
     pub(crate) stopped: RefCell<Option<StopReason>>,
-    /// Caches the offset and time of the first waiting record between two scrapes of the metrics.
-    pub(super) first_waiting: Cell<Option<(Offset, WallMs)>>,
+    /// Caches the offset of the first fresh record, and when it was stored.
+    pub(super) first_stored: Cell<Option<(Offset, WallMs)>>,
     pub(crate) read_failures: RefCell<ReadFailures>,
     /// Group commits already added to the metrics.
     reported_commits: Cell<u64>,
@@ -99,7 +109,7 @@ impl Partition {
     pub(crate) fn new(
         ctx: Arc<NodeContext>,
         log: Log,
-        leases: LeaseTable,
+        mut leases: LeaseTable,
         signals: Signals,
         marked_opened: bool,
     ) -> Self {
@@ -113,6 +123,9 @@ impl Partition {
             mono_ms(),
         )
         .with_freeze_ttl_ms(ctx.config.moves.freeze_ttl_ms);
+        if let Some(topic) = state.topics.get(&copy.key.topic) {
+            leases.set_policy(topic.settings.policy());
+        }
         let writes = Rc::<RefCell<RateMeter>>::default();
         // The log reports durability itself, because the appending call may be dropped before then.
         let (arrivals, meter) = (signals.arrivals.clone(), writes.clone());
@@ -125,19 +138,23 @@ impl Partition {
             log,
             opened_at: Instant::now(),
             source: RefCell::new(source),
-            acked_ahead: Cell::new(leases.acked_ahead()),
-            leases: RefCell::new(leases),
+            needs_source: Cell::new(leases.awaits_handover()),
+            leases: Rc::new(RefCell::new(leases)),
+            dead_lettering: Rc::default(),
             delivery: Mutex::new(()),
             sessions: RefCell::default(),
             feeders: RefCell::default(),
             writes,
             dirty_frontier: DirtyFrontier::new(ctx.clone()),
             signals,
-            awaits_dead_letter: Cell::new(false),
+            deadline: Cell::default(),
+            moves_spent: Cell::default(),
+            save_failed: Cell::default(),
+            was_full: Cell::default(),
             marked_opened: Cell::new(marked_opened),
             stopped: RefCell::new(None),
             read_failures: RefCell::default(),
-            first_waiting: Cell::default(),
+            first_stored: Cell::default(),
             reported_commits: Cell::default(),
             applied_index: Cell::new(state.applied),
             in_flight: Cell::new(0),
@@ -151,7 +168,7 @@ impl Partition {
         self.copy.key
     }
 
-    /// Feeds the applied metadata to the source state machine, if it has changed.
+    /// Feeds the applied metadata to the lease table and the source state machine, if it has changed.
     pub(crate) fn follow_metadata(self: &Rc<Self>) {
         let state = self.ctx.state();
         if state.applied == self.applied_index.get() {
@@ -165,6 +182,16 @@ impl Partition {
         {
             self.marked_opened.set(true);
         }
+        if let Some(topic) = state.topics.get(&self.key().topic) {
+            self.leases.borrow_mut().set_policy(topic.settings.policy());
+            self.leases_changed();
+        }
+        if assignment
+            .as_ref()
+            .is_some_and(|a| a.epoch == self.copy.epoch && a.target.is_none())
+        {
+            self.leases.borrow_mut().unfollow(Follower::Target);
+        }
         self.step(SourceInput::AssignmentApplied {
             index: state.applied,
             assignment,
@@ -174,7 +201,7 @@ impl Partition {
     /// Whether consumers are served from here.
     pub(crate) fn may_consume(self: &Rc<Self>) -> bool {
         self.follow_metadata();
-        self.source.borrow().may_consume()
+        self.source.borrow().may_consume() && !self.leases.borrow().is_closed()
     }
 
     /// Whether an append may begin now.
@@ -362,23 +389,26 @@ impl Partition {
     /// The partition's counters, with a preview of what the retention `asked` would delete.
     pub(crate) fn figures(&self, asked: Retention) -> Figures {
         let expiring = (asked != Retention::default()).then(|| {
-            self.update_acked_ranges();
             // Records that the next retention tick would delete count as expiring.
             self.ctx.clock.now().inspect(|now| self.log.stamp(*now));
             let next = wall_ms()
                 .0
                 .saturating_add(crate::shard::limits::RETENTION_TICK_MS);
             let before = (asked.ms > 0).then(|| WallMs(next.saturating_sub(asked.ms)));
-            self.log
-                .expiring(before, (asked.bytes > 0).then_some(asked.bytes))
+            let mut expiring = self
+                .log
+                .expiring(before, (asked.bytes > 0).then_some(asked.bytes));
+            let end = self.log.start().plus(expiring.records);
+            expiring.unread = self.leases.borrow().unfinished_below(end);
+            expiring
         });
-        let state = self.ctx.state();
-        let topic = state.topics.get(&self.key().topic);
-        let max_deliveries = topic.and_then(|topic| topic.settings.max_deliveries);
-        let leases = self.leases.borrow();
+        let now = mono_ms();
+        self.expire_leases(now);
+        let mut backlog = self.leases.borrow().backlog(now, self.log.hwm());
+        backlog.oldest_ready_ms = backlog.oldest_ready_ms.max(self.fresh_age_ms());
         Figures {
             expiring,
-            backlog: leases.backlog(mono_ms(), self.log.hwm(), max_deliveries),
+            backlog,
             start: self.log.start(),
             hwm: self.log.hwm(),
             frontier: self.log.frontier(),
@@ -419,6 +449,9 @@ impl Partition {
     pub(crate) fn apply_log_start(&self) {
         let start = self.log.start();
         let unacked = self.leases.borrow_mut().retained_from(start);
-        self.ctx.metrics.expired_records.inc_by(unacked);
+        if unacked > 0 {
+            self.ctx.metrics.expired_records.inc_by(unacked);
+            self.leases_changed();
+        }
     }
 }

@@ -10,6 +10,7 @@ use crate::shard::produce::Placed;
 use narad_core::ids::{
     CopyId, Epoch, Nonce, Offset, PartitionIndex, PartitionKey, TopicId, WalId, WalSeq,
 };
+use narad_core::leases::{Call, Update};
 use narad_core::meta::Member;
 use narad_core::record::{Record, RecordRef};
 use narad_schema::client_capnp::{node, receipt};
@@ -72,6 +73,31 @@ pub(crate) async fn serves(
     let result = call(deadline, request.send(), |answer| {
         check(answer.has_error(), answer.get_error())?;
         Ok(answer.get_serves())
+    })
+    .await;
+    evict_if_lost(pool, member, result)
+}
+
+/// The next changes of a moving partition's lease table, from its source.
+pub(crate) async fn lease_update(
+    pool: &PeerPool,
+    member: &Member,
+    copy: CopyId,
+    bulk_token: u64,
+    at: Call,
+    deadline: Duration,
+) -> Result<Update, WireError> {
+    let mut request = peer_of(pool, member).await?.lease_update_request();
+    let mut params = request.get();
+    write_partition_key(params.reborrow().init_partition(), copy.key);
+    params.set_epoch(copy.epoch.0);
+    params.set_bulk_token(bulk_token);
+    narad_wire::write_fields!(params, at; stream, seq, applied, handover);
+    let result = call(deadline, request.send(), |answer| {
+        check(answer.has_error(), answer.get_error())?;
+        Update::decode(answer.get_update()?).map_err(|error| WireError::Protocol {
+            message: error.to_string(),
+        })
     })
     .await;
     evict_if_lost(pool, member, result)
@@ -297,6 +323,7 @@ fn read_delivery(
         },
         record: read_record(delivery.get_record()?)?.into(),
         deliveries: delivery.get_deliveries(),
+        alone: delivery.get_alone(),
     })
 }
 
@@ -350,17 +377,18 @@ pub(crate) async fn settle(
             })
             .await
         }
-        Settle::Nack { .. } | Settle::Undeliver => {
+        Settle::Nack { .. } | Settle::Undeliver | Settle::Abandon => {
             let delay_ms = match settle {
                 Settle::Nack { delay_ms } => delay_ms,
-                Settle::Ack | Settle::Undeliver | Settle::Extend { .. } => 0,
+                Settle::Ack | Settle::Undeliver | Settle::Abandon | Settle::Extend { .. } => 0,
             };
             let mut request = node.nack_request();
             let mut params = request.get();
             params.set_topic(topic);
             params.set_local_only(true);
             params.set_delay_ms(narrow(delay_ms));
-            params.set_unread(matches!(settle, Settle::Undeliver));
+            params.set_unread(matches!(settle, Settle::Undeliver | Settle::Abandon));
+            params.set_unconfirmed(settle == Settle::Abandon);
             write_leases(params.init_leases(count), leases);
             call(deadline, request.send(), |answer| {
                 check(answer.has_error(), answer.get_error())?;

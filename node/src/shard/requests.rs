@@ -60,6 +60,9 @@ async fn dropped_by_test(request: &ShardRequest) -> bool {
         ShardRequest::Freeze { key, .. } => ("source_freeze", key),
         ShardRequest::RenewFreeze { key, .. } => ("source_renew", key),
         ShardRequest::CloseCopy { key, .. } => ("source_close", key),
+        ShardRequest::LeaseUpdate { copy, call, .. } if call.handover => {
+            ("source_handover", &copy.key)
+        }
         _ => return false,
     };
     crate::failpoint::steps::source_fails(step, *key).await
@@ -141,18 +144,11 @@ impl Shard {
                 Ok(partition) => partition.close_copy(move_id, answer),
                 Err(fault) => drop(answer.send(Err(fault))),
             },
-            ShardRequest::Serves { copy, answer } => {
-                let serves = self
-                    .known_slot(copy.key)
-                    .and_then(|slot| slot.open())
-                    .is_some_and(|open| open.copy == copy && open.may_consume());
-                let _ = answer.send(serves);
-            }
             ShardRequest::Stats {
-                topic,
+                topic: None,
                 retention,
                 answer,
-            } => drop(answer.send(self.stats(topic, retention))),
+            } => drop(answer.send(self.stats(None, retention))),
             ShardRequest::Summary { answer } => drop(answer.send(self.summary())),
             ShardRequest::Installed { copy, installed } => {
                 self.installed.borrow_mut().insert(copy, installed);
@@ -195,6 +191,7 @@ impl Shard {
                 partition,
                 wait_ms,
                 local_only,
+                is_empty,
                 answer,
             } => {
                 let wanted = crate::shard::deliver::leasing::LeaseRequest {
@@ -204,6 +201,7 @@ impl Shard {
                     visibility_ms,
                     partition,
                     local_only,
+                    is_empty,
                 };
                 self.consume(wanted, wait_ms, answer).await;
             }
@@ -213,12 +211,20 @@ impl Shard {
                 leases,
                 answer,
             } => {
-                let results = self.settle_leases(topic, settle, &leases);
+                let results = self.settle_leases(topic, settle, &leases).await;
                 let _ = answer.send(results);
             }
             ShardRequest::Replay { key, range, answer } => {
                 let result = self.replay(key, range).await;
                 let _ = answer.send(result);
+            }
+            ShardRequest::Stats {
+                topic: Some(topic),
+                retention,
+                answer,
+            } => {
+                crate::shard::upkeep::depth::read_ages(&self.open_of_topic(topic)).await;
+                let _ = answer.send(self.stats(Some(topic), retention));
             }
             ShardRequest::Trim { topic, answer } => drop(answer.send(self.trim(topic).await)),
             ShardRequest::Hold { answer } => self.hold(answer).await,
@@ -264,6 +270,25 @@ impl Shard {
                 let rechecked = async { self.opened(key)?.recheck(move_id, segment).await };
                 let _ = answer.send(rechecked.await);
             }
+            ShardRequest::FollowLeases {
+                copy,
+                bulk_token,
+                answer,
+            } => {
+                self.follow_leases(copy, bulk_token).await;
+                let _ = answer.send(());
+            }
+            ShardRequest::LeaseUpdate {
+                copy,
+                bulk_token,
+                call,
+                answer,
+            } => {
+                let _ = answer.send(self.lease_update(copy, bulk_token, call).await);
+            }
+            ShardRequest::Serves { copy, answer } => {
+                let _ = answer.send(self.serves(copy).await);
+            }
             ShardRequest::CheckLocal { key, answer } => {
                 let _ = answer.send(self.check_local(key).await);
             }
@@ -284,7 +309,6 @@ impl Shard {
             | ShardRequest::Freeze { .. }
             | ShardRequest::RenewFreeze { .. }
             | ShardRequest::CloseCopy { .. }
-            | ShardRequest::Serves { .. }
             | ShardRequest::Stats { .. }
             | ShardRequest::Summary { .. }
             | ShardRequest::Trim { .. }
@@ -407,6 +431,7 @@ mod tests {
             visibility_ms: None,
             wait_ms,
             local_only: false,
+            is_empty: true,
             answer,
         };
         (request, async { matches!(answered.await, Ok(Err(_))) })

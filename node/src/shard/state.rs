@@ -7,7 +7,9 @@ use crate::context::NodeContext;
 use crate::faults;
 use crate::shard::budgets::Budgets;
 use crate::shard::deliver::children::FeedPermits;
+use crate::shard::deliver::deadlines::Deadlines;
 use crate::shard::limits::{OPENS_AT_ONCE, REPORT_EVERY_MS};
+use crate::shard::moves::handover::Tables;
 use crate::shard::partition::{Partition, Signals};
 use crate::shard::produce::wals::Dispatchers;
 use crate::shard::upkeep::reconcile::ReconcileQueue;
@@ -103,6 +105,11 @@ pub(crate) struct Shard {
     pub(super) strays: RefCell<HashSet<CopyId>>,
     /// The number of backups that pin this shard's logs.
     pub(super) backups: Cell<u32>,
+    /// How many of them are copying the journals.
+    pub(super) journal_pins: Cell<u32>,
+    /// Lease tables of partitions that are arriving or have left.
+    pub(super) tables: Tables,
+    pub(super) deadlines: Rc<Deadlines>,
     /// Each topic's counts since the metrics were last read.
     pub(super) flows: RefCell<HashMap<TopicId, Rc<crate::metrics::Flow>>>,
     /// Every owned log has been tried since the start.
@@ -150,6 +157,9 @@ impl Shard {
             strays: RefCell::default(),
             started: Cell::new(false),
             backups: Cell::new(0),
+            journal_pins: Cell::new(0),
+            tables: Tables::default(),
+            deadlines: Rc::default(),
             flows: RefCell::default(),
             stall_detector: Default::default(),
             sticky: RefCell::default(),
@@ -278,6 +288,7 @@ impl Shard {
             reconcile_queue: self.reconcile_queue.clone(),
             flow: self.flows.borrow_mut().entry(topic).or_default().clone(),
             flush: self.flush.clone(),
+            deadlines: self.deadlines.clone(),
         }
     }
 

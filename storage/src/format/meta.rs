@@ -26,6 +26,7 @@ const CRC_AT: usize = META_SLOT_BYTES - 4;
 const FLAG_FENCE: u32 = 1;
 const FLAG_INSTALLED: u32 = 2;
 const FLAG_HANDOFF: u32 = 4;
+const FLAG_JOURNAL: u32 = 8;
 const CURSORS_AT: usize = 116;
 const CURSOR_BYTES: usize = 36;
 const _: () = assert!(CURSORS_AT + CHILDREN_MAX * CURSOR_BYTES <= CRC_AT);
@@ -53,6 +54,8 @@ pub struct Meta {
     pub install: Option<InstallMark>,
     /// How far each child has received the partition.
     pub cursors: Vec<Cursor>,
+    /// The files of the journal count.
+    pub has_journal: bool,
 }
 
 impl Meta {
@@ -60,7 +63,7 @@ impl Meta {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = [0; CURSORS_AT];
-        let mut flags = 0;
+        let mut flags = if self.has_journal { FLAG_JOURNAL } else { 0 };
         self.owner.encode(&mut bytes, 16);
         put(&mut bytes, 32, &self.epoch.0.to_le_bytes());
         put(&mut bytes, 48, &self.start.0.to_le_bytes());
@@ -133,6 +136,7 @@ impl Meta {
             durable_end: offset(64),
             frontier: offset(72),
             cursors: body.chunks_exact(CURSOR_BYTES).map(cursor).collect(),
+            has_journal: flags & FLAG_JOURNAL != 0,
             fence: (flags & FLAG_FENCE != 0).then(|| (offset(80), offset(88))),
             install: (flags & FLAG_INSTALLED != 0).then(|| InstallMark {
                 move_id: MoveId(u64_at(bytes, 96)),
@@ -168,6 +172,7 @@ mod tests {
             durable_end: Offset(12),
             frontier: Offset(5),
             cursors: vec![Cursor::new(TopicId(8), AttachEpoch(9), Offset(7)); CHILDREN_MAX],
+            has_journal: true,
             fence: Some((Offset(9), Offset(12))),
             install: Some(InstallMark {
                 move_id: MoveId(6),

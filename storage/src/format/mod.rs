@@ -6,6 +6,7 @@ pub mod acked;
 pub mod batch;
 pub(crate) mod crc;
 pub mod frame;
+pub mod journal;
 pub mod list;
 pub mod meta;
 pub mod record;

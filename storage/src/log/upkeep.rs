@@ -46,21 +46,15 @@ impl Log {
         self.0.retain(stored_before, max_bytes).await
     }
 
-    /// The records that [`Self::retain`] would delete if nothing were pinned.
+    /// The records that [`Self::retain`] would delete if nothing were pinned. All above the frontier count as unread.
     #[must_use]
     pub fn expiring(&self, stored_before: Option<WallMs>, max_bytes: Option<u64>) -> Expiring {
         let state = self.0.state.borrow();
         let expired = state.expiring(stored_before, max_bytes, state.hwm());
         let end = expired.last().map_or(state.start, |last| last.totals.end);
-        let acked = state.acked.iter().map(|run| {
-            run.to
-                .min(end)
-                .0
-                .saturating_sub(run.from.max(state.frontier).0)
-        });
         Expiring {
             records: end.0.saturating_sub(state.start.0),
-            unread: end.0.saturating_sub(state.frontier.0) - acked.sum::<u64>(),
+            unread: end.0.saturating_sub(state.frontier.0),
             bytes: expired.iter().map(|segment| segment.totals.len).sum(),
         }
     }

@@ -5,13 +5,15 @@
 use super::{owner_of, scan};
 use crate::disk::read_small_blocking;
 use crate::error::StorageError;
+use crate::format::journal::{self, Content};
 use crate::format::list::SegmentList;
 use crate::format::meta::Meta;
 use crate::format::record::Records;
 use crate::format::segment::{SegmentHeader, SegmentIdent, parse_file_name};
-use crate::limits::{FRAME_HEADER_BYTES, MAX_LIST_BYTES, META_SLOT_BYTES};
+use crate::limits::{FRAME_HEADER_BYTES, JOURNAL_MAX_BYTES, MAX_LIST_BYTES, META_SLOT_BYTES};
 use crate::scan::ScanEvent;
 use crate::store::meta::META_FILE;
+use narad_core::leases::{Change, Update};
 use std::fs::File;
 use std::io::{self, Read as _, Write};
 use std::os::unix::fs::FileExt as _;
@@ -19,7 +21,7 @@ use std::path::Path;
 
 const SHOWN_BYTES: usize = 80;
 
-/// Describes a segment, meta, list, identity or staged manifest file.
+/// Describes a segment, meta, journal, list, identity or staged manifest file.
 ///
 /// # Errors
 /// The disk's error, or a write error of `out`.
@@ -33,6 +35,10 @@ pub fn dump(path: &Path, out: &mut dyn Write) -> Result<(), StorageError> {
         b"NARADMET" => dump_meta(path, out).map_err(fail),
         // The first slot may not have been written yet.
         _ if path.file_name().is_some_and(|n| n == META_FILE) => dump_meta(path, out).map_err(fail),
+        _ if journal::FILES.iter().any(|name| path.ends_with(name)) => {
+            dump_journal(path, out).map_err(fail)
+        }
+        b"NARADJOB" => dump_journal(path, out).map_err(fail),
         b"NARADLST" => dump_list(path, out).map_err(fail),
         _ if path.extension().is_some_and(|e| e == "seg") => dump_segment(path, out),
         _ if path.extension().is_some_and(|e| e == "json") => {
@@ -42,7 +48,7 @@ pub fn dump(path: &Path, out: &mut dyn Write) -> Result<(), StorageError> {
         }
         _ => Err(StorageError::damaged(
             path,
-            "this is no segment (*.seg), meta, list or JSON file of a node",
+            "this is no segment (*.seg), meta, deliveries.*, list or JSON file of a node",
         )),
     }
 }
@@ -57,6 +63,36 @@ fn dump_meta(path: &Path, out: &mut dyn Write) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+fn dump_journal(path: &Path, out: &mut dyn Write) -> io::Result<()> {
+    let bytes = read_small_blocking(path, JOURNAL_MAX_BYTES)?.unwrap_or_default();
+    let content = Content::decode(&bytes, |_| true);
+    for (at, frame) in &content.frames {
+        let update = Update::decode(&frame.update).map_err(io::Error::other)?;
+        let partial = if update.whole { "" } else { ", not whole yet" };
+        writeln!(
+            out,
+            "at {at}: {}, epoch {}, generation {}, time {}, frontier {}, hwm {}{partial}",
+            frame.owner, frame.epoch, frame.generation, frame.time, update.frontier, frame.hwm
+        )?;
+        for change in update.changes {
+            match change {
+                Change::Done(run) => writeln!(out, "  {} to before {}: done", run.from, run.to)?,
+                Change::Job(job) => writeln!(
+                    out,
+                    "  {}: {} {} ms, deliveries {}, silences {}",
+                    job.offset,
+                    job.held_ms.map_or("due in", |_| "leased for another"),
+                    job.due_in_ms,
+                    job.deliveries,
+                    job.silences
+                )?,
+            }
+        }
+    }
+    let mut damage = content.damage.iter();
+    damage.try_for_each(|at| writeln!(out, "at {at}: damaged"))
 }
 
 fn dump_list(path: &Path, out: &mut dyn Write) -> io::Result<()> {

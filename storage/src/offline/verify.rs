@@ -7,10 +7,11 @@ use super::{owner_of, scan};
 use crate::disk::{list_dir_blocking, read_small_blocking};
 use crate::error::StorageError;
 use crate::format::FormatError;
+use crate::format::journal::{self, Content};
 use crate::format::list::{ListEntry, SegmentList};
 use crate::format::meta::{self, Meta};
 use crate::format::segment::{Owner, SegmentIdent, file_name, parse_file_name};
-use crate::limits::{FORMAT_VERSION, MAX_LIST_BYTES, META_SLOT_BYTES};
+use crate::limits::{FORMAT_VERSION, JOURNAL_MAX_BYTES, MAX_LIST_BYTES, META_SLOT_BYTES};
 use crate::scan::{Hole, ScanEvent};
 use crate::store::maintenance::LIST_FILE;
 use crate::store::meta::META_FILE;
@@ -130,6 +131,35 @@ fn read_list(dir: &Path, out: &mut LogReport) -> Result<Vec<ListEntry>, StorageE
     }
 }
 
+fn verify_journal(dir: &Path, meta: &Meta, out: &mut LogReport) {
+    const COST: &str = "no record is lost, but some may be delivered again";
+    let mut missing = 0;
+    for name in journal::FILES {
+        match read_small_blocking(&dir.join(name), JOURNAL_MAX_BYTES) {
+            Ok(None) => missing += 1,
+            Ok(Some(bytes)) => {
+                let content = Content::decode(&bytes, |frame| {
+                    (frame.owner, frame.epoch) == (meta.owner, meta.epoch)
+                });
+                match content.damage.first() {
+                    Some(at) if *at < content.end => out
+                        .problems
+                        .push(format!("{name}: damaged at byte {at}; {COST}")),
+                    // A crash during a save leaves the same.
+                    Some(at) => out
+                        .notes
+                        .push(format!("{name}: torn or damaged from byte {at} on; {COST}")),
+                    None => {}
+                }
+            }
+            Err(error) => out.problems.push(format!("{name}: {error}; {COST}")),
+        }
+    }
+    if missing == journal::FILES.len() {
+        out.notes.push(format!("deliveries.*: missing; {COST}"));
+    }
+}
+
 fn verify_log(dir: &Path) -> Result<LogReport, StorageError> {
     let Some(owner) = owner_of(dir) else {
         return Err(StorageError::damaged(dir, "not the directory of a log"));
@@ -141,6 +171,9 @@ fn verify_log(dir: &Path) -> Result<LogReport, StorageError> {
     };
     let meta = read_meta(dir, &mut out)?;
     let meta = meta.as_ref();
+    if let Some(meta) = meta.filter(|meta| meta.has_journal) {
+        verify_journal(dir, meta, &mut out);
+    }
     let list = if meta
         .and_then(|m| m.install)
         .is_some_and(|mark| !mark.is_captured())

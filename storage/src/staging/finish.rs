@@ -401,6 +401,7 @@ async fn small_file(
 /// The two marks go to different slots, so that a torn write of the second leaves the first.
 fn meta_of(reported: &Manifest, mark: InstallMark, next: CopyId, end: Offset) -> Meta {
     Meta {
+        has_journal: false,
         owner: Owner::Partition(next.key),
         epoch: next.epoch,
         generation: 1 + u64::from(mark.is_captured()),

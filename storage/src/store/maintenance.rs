@@ -270,7 +270,12 @@ impl Store {
         self.until_idle().await;
         self.until_list_written().await;
         self.wait_for_preallocation().await;
-        for lock in [&self.write_lock, &self.meta_lock, &self.list_lock] {
+        for lock in [
+            &self.write_lock,
+            &self.journal_lock,
+            &self.meta_lock,
+            &self.list_lock,
+        ] {
             let Ok(_permit) = lock.acquire_permit(1).await else {
                 unreachable!("the locks of a log are never closed");
             };

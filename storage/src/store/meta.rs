@@ -37,7 +37,7 @@ impl Store {
         Ok(file)
     }
 
-    /// Makes frontier, acked ranges, cursors, start, fence, install mark and durable end durable. A failure leaves the
+    /// Makes frontier, cursors, start, fence, install mark and durable end durable. A failure leaves the
     /// old slot intact, and the call may be repeated.
     pub(crate) async fn persist_meta(&self) -> Result<(), StorageError> {
         let Ok(_permit) = self.meta_lock.acquire_permit(1).await else {
@@ -58,19 +58,12 @@ impl Store {
                 fence: state.fence,
                 install: state.install,
                 cursors: state.cursors.clone(),
+                has_journal: state.journal.is_some(),
             }
         };
-        let acked = self.unsaved_acked();
-        let mut result = file.write_slot(&FORMAT, &meta.encode()).await;
+        let result = file.write_slot(&FORMAT, &meta.encode()).await;
         if result.is_ok() {
             self.state.borrow_mut().meta_generation = meta.generation;
-            if let Some(slot) = acked {
-                match self.save_acked(slot).await {
-                    // Retention must continue in order to make room; unsaved ranges only cause redelivery.
-                    Err(error) if error.is_full() => self.state.borrow_mut().meta_dirty = true,
-                    saved => result = saved,
-                }
-            }
         }
         self.state.borrow_mut().meta_dirty |= result.is_err();
         result

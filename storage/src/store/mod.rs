@@ -12,6 +12,7 @@ pub(crate) mod fill;
 mod fill_trial;
 pub(crate) mod group;
 pub(crate) mod index;
+pub(crate) mod journal;
 pub(crate) mod maintenance;
 pub(crate) mod meta;
 pub(crate) mod opening;

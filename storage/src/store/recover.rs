@@ -14,6 +14,7 @@ use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
 use crate::extents;
 use crate::format::acked::Acked;
+use crate::format::journal;
 use crate::format::list::{Marks, Totals};
 use crate::format::segment::{Owner, SegmentIdent, parse_file_name};
 use crate::layout::DAMAGED;
@@ -92,6 +93,8 @@ struct DirListing {
     meta: Option<Vec<u8>>,
     list: Option<Vec<u8>>,
     acked: Option<Vec<u8>>,
+    /// Which files of the journal exist.
+    journal: [bool; 2],
 }
 
 impl From<InstalledCopy> for DirListing {
@@ -103,6 +106,7 @@ impl From<InstalledCopy> for DirListing {
             meta: Some(known.meta),
             list: Some(known.list),
             acked: Some(known.acked),
+            journal: [false; 2],
         }
     }
 }
@@ -126,10 +130,13 @@ fn read_dir(dir: &Path) -> Result<DirListing, StorageError> {
         meta: read(META_FILE, 2 * META_SLOT_BYTES)?,
         list: read(LIST_FILE, MAX_LIST_BYTES)?,
         acked: read(ACKED_FILE, 2 * ACKED_SLOT_BYTES)?,
+        journal: [false; 2],
     };
     for name in disk::list_dir_blocking(dir).map_err(|e| StorageError::io("list", dir, e))? {
         if name == META_FILE || name == ACKED_FILE {
             usable(&dir.join(&name))?;
+        } else if let Some(at) = journal::FILES.iter().position(|file| *file == name) {
+            found.journal[at] = true;
         } else if let Some(id) = parse_file_name(&name) {
             let file = usable(&dir.join(&name))?;
             found.segments.push((id, file.len()));
@@ -305,6 +312,10 @@ impl Store {
         let store = Self::new(dir, owner, epoch, options, state);
         let acked = Acked::decode_file(&found.acked.unwrap_or_default(), owner, epoch);
         store.restore_acked(acked).await?;
+        let named = newest.is_some_and(|meta| meta.has_journal);
+        store
+            .recover_journal(named, found.journal, &mut report)
+            .await?;
         if relist {
             store.schedule_list_write();
         }

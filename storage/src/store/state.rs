@@ -9,7 +9,7 @@ use super::read_ahead::ReadAhead;
 use super::wait::Waiters;
 use crate::disk::DiskFile;
 use crate::error::AppendError;
-use crate::format::acked::Acked;
+use crate::format::journal::Frame;
 use crate::format::list::{IndexPoint, Marks, Totals};
 use crate::format::segment::{Owner, SegmentIdent, file_name};
 use crate::limits::OPEN_SEGMENTS;
@@ -98,9 +98,13 @@ pub(crate) struct State {
     pub(crate) durable: Offset,
     pub(crate) start: Offset,
     pub(crate) frontier: Offset,
-    /// The ranges acked above the frontier, and their last saved slot.
+    /// The recovered ranges acked above the frontier.
     pub(crate) acked: Vec<Run>,
-    pub(crate) acked_saved: Acked,
+    pub(crate) journal: Option<super::journal::Journal>,
+    /// The journal's frames, from recovery until a lease table is restored from them.
+    pub(crate) recovered: Vec<Frame>,
+    /// One of those frames has described the whole table.
+    pub(crate) was_whole: bool,
     pub(crate) cursors: Vec<Cursor>,
     pub(crate) stored: super::age::StoreTimes,
     pub(crate) fence: Option<(Offset, Offset)>,
@@ -135,7 +139,9 @@ pub(crate) struct Store {
     pub(crate) waiters: Waiters,
     /// Held to write to, seal or trim the active segment.
     pub(crate) write_lock: Semaphore,
-    /// Held to write the meta and acked files.
+    /// Held to write the journal. It is taken before the meta lock.
+    pub(crate) journal_lock: Semaphore,
+    /// Held to write the meta file.
     pub(crate) meta_lock: Semaphore,
     /// Held to write the list.
     pub(crate) list_lock: Semaphore,
@@ -175,7 +181,9 @@ impl State {
             start: Offset(0),
             frontier: Offset(0),
             acked: Vec::new(),
-            acked_saved: Acked::default(),
+            journal: None,
+            recovered: Vec::new(),
+            was_whole: false,
             cursors: Vec::new(),
             stored: BTreeMap::new(),
             fence: None,
@@ -257,6 +265,7 @@ impl Store {
             state: RefCell::new(state),
             waiters: Waiters::default(),
             write_lock: Semaphore::new(1),
+            journal_lock: Semaphore::new(1),
             meta_lock: Semaphore::new(1),
             list_lock: Semaphore::new(1),
             retention_lock: Semaphore::new(1),

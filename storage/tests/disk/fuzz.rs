@@ -240,6 +240,7 @@ fn lists_of(segments: u64, marks: u64) -> Vec<u8> {
 
 fn metas_of(generation: u64, full: bool) -> Vec<u8> {
     Meta {
+        has_journal: false,
         owner: Owner::Partition(key()),
         epoch: Epoch(3),
         generation,

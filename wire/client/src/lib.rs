@@ -54,7 +54,7 @@ pub struct Job {
     pub record: Record,
     /// For ack, nack and extend.
     pub lease: Lease,
-    /// Deliveries by its present owner, this one included.
+    /// Deliveries of the record, this one included.
     pub deliveries: u32,
 }
 
@@ -193,7 +193,7 @@ impl Client {
         self.settle(topic, leases, Settle::Ack).await
     }
 
-    /// The records are delivered again after `delay`.
+    /// The records are delivered again after `delay`; zero leaves that to the topic's retry backoff.
     pub async fn nack(&self, topic: &str, leases: &[Lease], delay: Duration) -> Settled {
         self.settle(
             topic,

@@ -8,16 +8,31 @@ use super::handle::answer;
 use crate::convert::{
     check, list_len, read_loss, read_node, read_topic, setting_to_wire, write_settings_view,
 };
-use crate::error::WireError;
+use crate::duration::parse_backoff;
+use crate::error::{ErrorCode, WireError, WireFault};
 use crate::read_fields;
 use crate::rpc::call_on;
 use crate::runtime::Runtime;
 use crate::view::{
     FarewellView, LocationView, LossView, MembersView, MovesView, NodeView, PlanView, Retention,
-    TopicSettingsView, TopicView,
+    Settings, TopicSettingsView, TopicView,
 };
 use narad_core::ids::{ClusterId, PartitionIndex, RecoveryId};
 use narad_core::meta::Setting;
+
+/// A node of an earlier release does not see the settings that it does not know.
+pub(super) fn check_adopted(wanted: &Settings, created: &TopicView) -> Result<(), WireError> {
+    let has_backoff =
+        |settings: &Settings| matches!(parse_backoff(&settings.retry_backoff), Ok(Some(_)));
+    if has_backoff(wanted) && !has_backoff(&created.all_settings) {
+        let message = "the topic is created, but without its retry backoff: the node's release does not know that";
+        let fault = WireFault::new(ErrorCode::Unsupported, message);
+        return Err(fault
+            .hint("upgrade every member, then alter the topic")
+            .into());
+    }
+    Ok(())
+}
 
 impl<R: Runtime> Client<R> {
     /// Who answers.
@@ -46,16 +61,33 @@ impl<R: Runtime> Client<R> {
         parent: Option<&str>,
         settings: &TopicSettingsView,
     ) -> Result<TopicView, WireError> {
-        self.change(async |node, _, time| {
-            let mut request = node.create_topic_request();
-            let mut params = request.get();
-            params.set_name(name);
-            params.set_partitions(partitions);
-            params.set_parent(parent.unwrap_or_default());
-            write_settings_view(params.init_settings(), settings);
-            answer!(self, time, request, |r| read_topic(r.get_topic()?))
-        })
-        .await
+        self.create_topic_with(name, partitions, parent, &settings.into())
+            .await
+    }
+
+    /// As [`Self::create_topic`], with all settings.
+    ///
+    /// # Errors
+    /// As [`Self::create_topic`]; also when the node's release has left a setting out.
+    pub async fn create_topic_with(
+        &self,
+        name: &str,
+        partitions: u32,
+        parent: Option<&str>,
+        settings: &Settings,
+    ) -> Result<TopicView, WireError> {
+        let created = self
+            .change(async |node, _, time| {
+                let mut request = node.create_topic_request();
+                let mut params = request.get();
+                params.set_name(name);
+                params.set_partitions(partitions);
+                params.set_parent(parent.unwrap_or_default());
+                write_settings_view(params.init_settings(), settings);
+                answer!(self, time, request, |r| read_topic(r.get_topic()?))
+            })
+            .await?;
+        check_adopted(settings, &created).map(|()| created)
     }
 
     /// Changes the named settings of a topic to the values in `settings` and leaves the others.
@@ -66,6 +98,19 @@ impl<R: Runtime> Client<R> {
         &self,
         name: &str,
         settings: &TopicSettingsView,
+        change: &[Setting],
+    ) -> Result<TopicView, WireError> {
+        self.alter_topic_with(name, &settings.into(), change).await
+    }
+
+    /// As [`Self::alter_topic`], with all settings.
+    ///
+    /// # Errors
+    /// As [`Self::alter_topic`].
+    pub async fn alter_topic_with(
+        &self,
+        name: &str,
+        settings: &Settings,
         change: &[Setting],
     ) -> Result<TopicView, WireError> {
         self.change(async |node, _, time| {

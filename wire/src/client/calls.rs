@@ -129,6 +129,27 @@ pub async fn consume<R: Runtime>(
     topic: &str,
     ask: ConsumeRequest,
 ) -> Result<Vec<Delivery>, WireError> {
+    Ok(lease(runtime, node, addr, deadline, topic, ask)
+        .await?
+        .records)
+}
+
+/// The answer to a consume call.
+pub(super) struct Leased {
+    pub(super) records: Vec<Delivery>,
+    /// Its one record is to run while no other lease is held.
+    pub(super) alone: bool,
+}
+
+/// As [`consume`].
+pub(super) async fn lease<R: Runtime>(
+    runtime: &R,
+    node: &node::Client,
+    addr: &Rc<str>,
+    deadline: Duration,
+    topic: &str,
+    ask: ConsumeRequest,
+) -> Result<Leased, WireError> {
     let mut request = node.consume_request();
     let mut params = request.get();
     params.set_topic(topic);
@@ -140,9 +161,12 @@ pub async fn consume<R: Runtime>(
     let deadline = deadline + Duration::from_millis(ask.wait_ms.into());
     call_on(runtime, deadline, request.send(), |r| {
         check(r.has_error(), r.get_error())?;
-        r.get_records()?
+        let mut alone = false;
+        let records = r
+            .get_records()?
             .iter()
             .map(|delivery| {
+                alone |= delivery.get_alone();
                 let lease = delivery.get_lease()?;
                 Ok(Delivery {
                     lease: Lease {
@@ -156,7 +180,8 @@ pub async fn consume<R: Runtime>(
                     node: addr.clone(),
                 })
             })
-            .collect()
+            .collect::<Result<_, WireError>>()?;
+        Ok(Leased { records, alone })
     })
     .await
 }

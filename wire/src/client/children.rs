@@ -4,7 +4,7 @@ use super::handle::{Client, answer};
 use crate::convert::{read_attached, read_topic, write_attach, write_settings_view};
 use crate::error::WireError;
 use crate::runtime::Runtime;
-use crate::view::{Attach, AttachedView, TopicSettingsView, TopicView};
+use crate::view::{Attach, AttachedView, Settings, TopicSettingsView, TopicView};
 
 impl<R: Runtime> Client<R> {
     /// Creates a topic and attaches it, or does neither. With 0 `partitions` it gets as many as its parent has.
@@ -18,15 +18,32 @@ impl<R: Runtime> Client<R> {
         settings: &TopicSettingsView,
         attach: &Attach,
     ) -> Result<AttachedView, WireError> {
-        self.change(async |node, _, time| {
-            let mut request = node.create_child_request();
-            request.get().set_name(name);
-            request.get().set_partitions(partitions);
-            write_settings_view(request.get().init_settings(), settings);
-            write_attach(request.get().init_attach(), attach);
-            answer!(self, time, request, |r| read_attached(r.get_attached()?))
-        })
-        .await
+        self.create_child_with(name, partitions, &settings.into(), attach)
+            .await
+    }
+
+    /// As [`Self::create_child`], with all settings.
+    ///
+    /// # Errors
+    /// As [`Self::create_topic_with`].
+    pub async fn create_child_with(
+        &self,
+        name: &str,
+        partitions: u32,
+        settings: &Settings,
+        attach: &Attach,
+    ) -> Result<AttachedView, WireError> {
+        let created = self
+            .change(async |node, _, time| {
+                let mut request = node.create_child_request();
+                request.get().set_name(name);
+                request.get().set_partitions(partitions);
+                write_settings_view(request.get().init_settings(), settings);
+                write_attach(request.get().init_attach(), attach);
+                answer!(self, time, request, |r| read_attached(r.get_attached()?))
+            })
+            .await?;
+        super::admin::check_adopted(settings, &created.topic).map(|()| created)
     }
 
     /// Has a topic receive every record that the parent commits from now on.

@@ -1,17 +1,19 @@
-//! The consumer: a long poll at every owner, leases settled where they were given.
+//! The consumer: a long poll at every owner, leases settled through moves and restarts.
 //!
 //! What this file keeps true: a record is handed out under a lease that has time left: no more is
 //! fetched ahead than the application works off in a part of the visibility, and a batch that waited
 //! longer all the same gets its leases anew before it leaves, without what has run out; a move, a
-//! lost connection or a stale lease is no error: the records come again.
+//! lost connection or a stale lease is no error: the records come again. While a record that has
+//! to run alone waits or is worked on, no other lease is held.
 
 mod pace;
 mod poll;
 
-use super::calls::{self, Settle};
+use super::calls::Settle;
 use super::handle::Client;
 use super::locator::Locator;
 use super::model::{Delivery, Lease};
+use super::settling::{Verdict, is_open};
 use crate::error::{ErrorCode, WireError};
 use crate::limits;
 use crate::runtime::Runtime;
@@ -54,9 +56,9 @@ impl Default for ConsumerOptions {
 pub enum Settled {
     /// As asked for.
     Done,
-    /// The lease had ended (time, a move, another settle): the record has come, or comes, again.
+    /// The lease had been settled, or its record given to another consumer.
     Stale,
-    /// The node could not be asked, or its answer was lost: at worst the record comes again.
+    /// The owner is away. An ack or a nack is repeated in the background; at worst the record comes again.
     Unknown,
 }
 
@@ -67,6 +69,7 @@ struct Waiting {
     from: Rc<str>,
     /// When it came. Its leases began a little earlier.
     at: Instant,
+    alone: bool,
 }
 
 struct Shared<R: Runtime> {
@@ -77,6 +80,10 @@ struct Shared<R: Runtime> {
     /// An error that no waiting cures, until it is told.
     error: RefCell<Option<WireError>>,
     pace: Cell<Pace>,
+    /// The application works on a record that has to run alone.
+    runs_alone: Cell<bool>,
+    /// Such a record has come, and the others are being given back.
+    clearing: Cell<bool>,
     /// Whether [`Consumer::next`] stands and waits.
     wanted: Cell<bool>,
     /// Something came for [`Consumer::next`].
@@ -130,6 +137,13 @@ impl<R: Runtime> Shared<R> {
         self.wanted.get() && self.waiting.borrow().is_empty()
     }
 
+    /// Whether a record that has to run alone waits or is worked on.
+    fn is_isolating(&self) -> bool {
+        self.runs_alone.get()
+            || self.clearing.get()
+            || self.waiting.borrow().iter().any(|batch| batch.alone)
+    }
+
     fn fail(&self, error: WireError) {
         *self.error.borrow_mut() = Some(error);
         self.came.notify_one();
@@ -175,6 +189,8 @@ impl<R: Runtime> Client<R> {
             waiting: RefCell::default(),
             error: RefCell::default(),
             pace: Cell::new(Pace::new()),
+            runs_alone: Cell::new(false),
+            clearing: Cell::new(false),
             wanted: Cell::new(false),
             came: Notify::new(),
             changed: Notify::new(),
@@ -209,6 +225,7 @@ impl<R: Runtime> Consumer<R> {
     /// # Errors
     /// [`WireError`] that no waiting cures, as an unknown topic. Outages are waited out.
     pub async fn next(&mut self) -> Result<Vec<Delivery>, WireError> {
+        self.shared.runs_alone.set(false);
         if let Some((at, records)) = self.handed.take() {
             let mut pace = self.shared.pace.get();
             pace.took(self.shared.now().saturating_duration_since(at), records);
@@ -222,6 +239,7 @@ impl<R: Runtime> Consumer<R> {
             let next = self.shared.waiting.borrow_mut().pop_front();
             self.shared.changed.notify_waiters();
             if let Some(batch) = next {
+                self.shared.runs_alone.set(batch.alone);
                 self.handed = Some((self.shared.now(), batch.records.len()));
                 return Ok(batch.records);
             }
@@ -229,6 +247,14 @@ impl<R: Runtime> Consumer<R> {
             let _wanted = Wanted(&self.shared.wanted);
             self.shared.came.notified().await;
         }
+    }
+
+    /// Whether the last batch is one record that may be what kills its workers. An application that works on several
+    /// batches at once finishes the others first, and this one before it calls [`Self::next`] again. Then only that
+    /// record becomes a dead letter.
+    #[must_use]
+    pub fn runs_alone(&self) -> bool {
+        self.shared.runs_alone.get()
     }
 
     /// Begins the leases of what waits anew where there may not be time enough left to work on it,
@@ -250,7 +276,8 @@ impl<R: Runtime> Consumer<R> {
             return;
         }
         let visibility_ms = self.shared.visibility_ms();
-        let settled = settle_all(&self.shared, &leases, Settle::Extend { visibility_ms }).await;
+        let extend = Verdict::Settle(Settle::Extend { visibility_ms });
+        let settled = settle_all(&self.shared, &leases, extend).await;
         let lost: HashSet<Lease> = leases
             .iter()
             .zip(settled)
@@ -273,7 +300,7 @@ impl<R: Runtime> Consumer<R> {
         self.settle(deliveries, Settle::Ack).await
     }
 
-    /// Gives records back for delivery after `delay_ms`.
+    /// Gives records back for delivery after `delay_ms`; 0 leaves that to the topic's retry backoff.
     pub async fn nack(&self, deliveries: &[Delivery], delay_ms: u32) -> Vec<Settled> {
         self.settle(deliveries, Settle::Nack { delay_ms }).await
     }
@@ -284,10 +311,11 @@ impl<R: Runtime> Consumer<R> {
             .await
     }
 
-    /// Settles leases at the nodes that gave them, one call a node, at the same time. One answer a
-    /// delivery, in order. None of them is an error of the consumer.
+    /// Settles leases at the nodes that gave them, one call a node, at the same time. While an
+    /// owner is away, it goes on as [`Client::settle_once`] does. One answer a delivery, in order.
+    /// None of them is an error of the consumer.
     pub async fn settle(&self, deliveries: &[Delivery], how: Settle) -> Vec<Settled> {
-        settle_all(&self.shared, &held(deliveries), how).await
+        settle_all(&self.shared, &held(deliveries), Verdict::Settle(how)).await
     }
 
     /// Stops fetching and gives back what was fetched and not handed out, so that others get it at
@@ -296,7 +324,7 @@ impl<R: Runtime> Consumer<R> {
         self.shared.end();
         let waiting = self.shared.waiting.take();
         for batch in waiting {
-            self.nack(&batch.records, 0).await;
+            settle_all(&self.shared, &held(&batch.records), Verdict::Unread).await;
         }
     }
 }
@@ -312,7 +340,7 @@ fn held(deliveries: &[Delivery]) -> Vec<NodeLease> {
 async fn settle_all<R: Runtime>(
     shared: &Shared<R>,
     held: &[NodeLease],
-    how: Settle,
+    how: Verdict,
 ) -> Vec<Settled> {
     let mut by_node: HashMap<&Rc<str>, Vec<usize>> = HashMap::new();
     for (index, (node, _)) in held.iter().enumerate() {
@@ -342,43 +370,51 @@ async fn settle_at<R: Runtime>(
     shared: &Shared<R>,
     addr: &Rc<str>,
     leases: &[Lease],
-    how: Settle,
+    how: Verdict,
 ) -> Vec<Settled> {
-    let client = shared.locator.client();
-    let deadline = client.options().attempt;
-    let topic = shared.locator.topic();
-    // Settling twice does no harm: one more attempt over a new connection.
-    for _ in 0..2 {
-        let result = async {
-            let node = client.pool().node(addr).await?;
-            calls::settle(client.runtime(), &node, deadline, topic, leases, how).await
-        };
-        match result.await {
-            Ok(results) => return results.into_iter().map(settled).collect(),
-            Err(error) if error.connection_lost() => {
+    let (client, topic) = (shared.locator.client(), shared.locator.topic());
+    let direct = async {
+        let node = client.pool().node(addr).await?;
+        let to = (&node, client.options().attempt);
+        how.send(client.runtime(), to, topic, leases).await
+    };
+    let (mut out, open): (_, Vec<usize>) = match direct.await {
+        Ok(results) => {
+            let open = (0..leases.len())
+                .filter(|at| is_open(&results[*at]))
+                .collect();
+            (results.into_iter().map(settled).collect(), open)
+        }
+        Err(error) => {
+            if error.connection_lost() {
                 client.pool().failed(addr);
-                shared.locator.suspect();
             }
-            Err(error) if error.code() == Some(ErrorCode::NotOwner) => {
-                return vec![Settled::Stale; leases.len()];
-            }
-            Err(error) => {
-                tracing::debug!(%error, node = %addr, "leases could not be settled");
-                break;
-            }
+            (
+                vec![Settled::Unknown; leases.len()],
+                (0..leases.len()).collect(),
+            )
+        }
+    };
+    if !open.is_empty() {
+        shared.locator.suspect();
+        let again: Vec<Lease> = open.iter().map(|at| leases[*at]).collect();
+        // The application's other leases run meanwhile.
+        let patience = client.options().deadline.min(shared.visibility() / 3);
+        let results = client.settle_patiently(topic, &again, how, patience).await;
+        for (at, result) in open.into_iter().zip(results.unwrap_or_default()) {
+            out[at] = settled(result);
         }
     }
-    vec![Settled::Unknown; leases.len()]
+    out
 }
 
 fn settled(result: Result<(), crate::error::WireFault>) -> Settled {
     match result {
         Ok(()) => Settled::Done,
         Err(fault) => match fault.code {
-            ErrorCode::StaleLease
-            | ErrorCode::NotOwner
-            | ErrorCode::UnknownTopic
-            | ErrorCode::UnknownPartition => Settled::Stale,
+            ErrorCode::StaleLease | ErrorCode::UnknownTopic | ErrorCode::UnknownPartition => {
+                Settled::Stale
+            }
             _ => Settled::Unknown,
         },
     }

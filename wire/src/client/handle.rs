@@ -4,8 +4,8 @@
 //! passes; a change goes on to the next node only when it certainly had no effect. Nodes are
 //! learned from every answer that names members, within a bound.
 
-use super::calls::{self, ConsumeRequest, ReplayRequest, Settle};
-use super::model::{Delivery, Lease, Produced, ReplayBatch};
+use super::calls::{self, ConsumeRequest, ReplayRequest};
+use super::model::{Delivery, Produced, ReplayBatch};
 use crate::convert::Record;
 use crate::credentials::Credentials;
 use crate::error::{ErrorCode, WireError};
@@ -52,6 +52,8 @@ pub(super) struct Inner<R: Runtime> {
     servers: RefCell<Vec<Rc<str>>>,
     /// Index of the one that answered last.
     last_good: Cell<usize>,
+    /// Settles that are being repeated in the background.
+    repeating: Cell<usize>,
 }
 
 /// A client of a cluster. Clones share connections. Not `Send`: one an executor.
@@ -77,7 +79,7 @@ impl Client<DefaultRuntime> {
 
 /// Whether a call changes something, and so what may be tried again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+pub(super) enum Kind {
     Question,
     Change,
 }
@@ -100,6 +102,7 @@ impl<R: Runtime> Client<R> {
                 options,
                 servers: RefCell::new(servers),
                 last_good: Cell::new(0),
+                repeating: Cell::new(0),
             }),
         }
     }
@@ -126,6 +129,10 @@ impl<R: Runtime> Client<R> {
     #[must_use]
     pub fn servers(&self) -> Vec<Rc<str>> {
         self.inner.servers.borrow().clone()
+    }
+
+    pub(super) fn repeating(&self) -> &Cell<usize> {
+        &self.inner.repeating
     }
 
     /// Remembers addresses that an answer named.
@@ -157,7 +164,7 @@ impl<R: Runtime> Client<R> {
             .await
     }
 
-    async fn run<T>(
+    pub(super) async fn run<T>(
         &self,
         kind: Kind,
         deadline: Duration,
@@ -320,42 +327,18 @@ impl<R: Runtime> Client<R> {
         topic: &str,
         ask: ConsumeRequest,
     ) -> Result<Vec<Delivery>, WireError> {
+        Ok(self.consume_anywhere(topic, ask).await?.records)
+    }
+
+    pub(super) async fn consume_anywhere(
+        &self,
+        topic: &str,
+        ask: ConsumeRequest,
+    ) -> Result<calls::Leased, WireError> {
         let wait = Duration::from_millis(ask.wait_ms.into());
         let deadline = self.inner.options.deadline + wait;
         self.run(Kind::Question, deadline, async |node, addr, time| {
-            calls::consume(self.runtime(), &node, &addr, time, topic, ask).await
-        })
-        .await
-    }
-
-    /// Settles leases through any one node, which forwards them to the owners. Asked again after a
-    /// lost answer: settling twice does no harm, the second time the lease is stale.
-    ///
-    /// # Errors
-    /// [`WireError`]; at worst the records come again.
-    pub async fn settle_once(
-        &self,
-        topic: &str,
-        leases: &[Lease],
-        how: Settle,
-    ) -> Result<Vec<Result<(), crate::error::WireFault>>, WireError> {
-        self.question(async |node, _, time| {
-            calls::settle(self.runtime(), &node, time, topic, leases, how).await
-        })
-        .await
-    }
-
-    /// Gives back records that nobody has looked at: they are due at once, and their delivery does not count.
-    ///
-    /// # Errors
-    /// As [`Self::settle_once`].
-    pub async fn return_unread(
-        &self,
-        topic: &str,
-        leases: &[Lease],
-    ) -> Result<Vec<Result<(), crate::error::WireFault>>, WireError> {
-        self.question(async |node, _, time| {
-            calls::nack(self.runtime(), &node, time, topic, leases, None).await
+            calls::lease(self.runtime(), &node, &addr, time, topic, ask).await
         })
         .await
     }

@@ -36,11 +36,11 @@ pub struct Delivery {
     pub lease: Lease,
     /// The record.
     pub record: Record,
-    /// How many times this owner has delivered it, this one included.
+    /// How many times it has been delivered, this one included.
     pub deliveries: u32,
     /// The topic's incarnation.
     pub topic: TopicId,
-    /// Who leased it: the lease is settled there.
+    /// Who leased it: that node is asked first to settle it.
     pub node: Rc<str>,
 }
 

@@ -11,9 +11,9 @@ use narad_schema::peer_capnp::{cursor, lag};
 mirror!(attach, attach, Attach; parent, delay_ms, from_start);
 mirror!(attached, attached, AttachedView; topic(topic), epoch, begins[], unanswered[]);
 mirror!(child, child, ChildView;
-    id, name, epoch, delay_ms, owed_since_ms, lag_records, lag_bytes, lag_ms, dropped_records, lag_complete);
+    id, name, epoch, delay_ms, owed_since_ms, lag_records, lag_bytes, lag_ms, dropped_records, lag_complete, not_due_records);
 mirror!(cursor, cursor, Cursor; child, epoch, next, stream, stream_end);
-mirror!(lag, lag, Lag; epoch, records, bytes, overdue_ms, dropped);
+mirror!(lag, lag, Lag; epoch, records, bytes, overdue_ms, dropped, not_due);
 
 macro_rules! numbers {
     ($($name:ident($inner:ty)),*) => { $(

@@ -55,6 +55,8 @@ pub fn read_backlog(reader: backlog::Reader<'_>) -> Backlog {
         delayed_for_ms: reader.get_delayed_for_ms(),
         blocked: reader.get_blocked(),
         spent: reader.get_spent(),
+        oldest_lease_ms: reader.get_oldest_lease_ms(),
+        oldest_ready_ms: reader.get_oldest_ready_ms(),
     }
 }
 
@@ -67,6 +69,8 @@ pub fn write_backlog(mut builder: backlog::Builder<'_>, backlog: &Backlog) {
     builder.set_delayed_for_ms(backlog.delayed_for_ms);
     builder.set_blocked(backlog.blocked);
     builder.set_spent(backlog.spent);
+    builder.set_oldest_lease_ms(backlog.oldest_lease_ms);
+    builder.set_oldest_ready_ms(backlog.oldest_ready_ms);
 }
 
 /// Reads what a retention would delete.

@@ -1,9 +1,11 @@
 //! Topic settings on the wire, where 0 or empty stands for the default.
 
 use super::fields::mirror;
+use crate::duration::{parse_backoff, show_backoff};
 use crate::error::WireError;
-use crate::view::TopicSettingsView;
+use crate::view::Settings;
 use narad_core::ids::TopicName;
+use narad_core::leases::Backoff;
 use narad_core::meta::{Setting, TopicSettings};
 use narad_schema::client_capnp::{Setting as WireSetting, topic_settings};
 
@@ -48,15 +50,25 @@ impl Stored<String> for Option<TopicName> {
     }
 }
 
+impl Stored<String> for Option<Backoff> {
+    fn store(sent: &String) -> Result<Self, WireError> {
+        parse_backoff(sent).map_err(|message| WireError::Protocol { message })
+    }
+
+    fn sent(&self) -> String {
+        self.map_or_else(String::new, show_backoff)
+    }
+}
+
 macro_rules! conversions {
     ($($(#[$doc:meta])* $variant:ident $field:ident: $stored:ty = $default:expr, $sent:ty, $unit:ident;)*) => {
-        mirror!(settings_view, topic_settings, TopicSettingsView; $($field),*);
+        mirror!(settings_view, topic_settings, Settings; $($field),*);
 
         /// Settings with their defaults filled in.
         ///
         /// # Errors
-        /// [`WireError::Protocol`] for a topic name that is not valid.
-        pub fn settings_from_view(view: &TopicSettingsView) -> Result<TopicSettings, WireError> {
+        /// [`WireError::Protocol`] for a topic name or a backoff that is not valid.
+        pub fn settings_from_view(view: &Settings) -> Result<TopicSettings, WireError> {
             let mut settings = TopicSettings::default();
             $(if view.$field != <$sent>::default() {
                 settings.$field = Stored::store(&view.$field)?;
@@ -66,8 +78,8 @@ macro_rules! conversions {
 
         /// Settings as clients see them.
         #[must_use]
-        pub fn settings_to_view(settings: &TopicSettings) -> TopicSettingsView {
-            TopicSettingsView { $($field: settings.$field.sent(),)* }
+        pub fn settings_to_view(settings: &TopicSettings) -> Settings {
+            Settings { $($field: settings.$field.sent(),)* }
         }
 
         /// A setting's name on the wire.

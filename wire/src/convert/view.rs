@@ -15,9 +15,6 @@ use narad_schema::client_capnp::{
 
 mirror!(node, node_info, NodeView;
     id, version, shards, max_record_bytes, max_batch_bytes, max_batch_records, incarnation);
-mirror!(topic, topic, TopicView;
-    id, name, parent, attached, delay_ms, children[child], settings(settings_view), partitions[partition],
-    dead_letter_missing, dead_letter_sources[]);
 mirror!(touch, touch, TouchView; topic, relation, records, exact, note);
 mirror!(split, freeze_split, FreezeSplitView;
     settle_us, drain_us, persist_us, install_us, flip_us, takeover_us);
@@ -30,6 +27,27 @@ mirror!(user, user, UserView; name, login, grants[], created_ms, updated_ms);
 mirror!(lost_copy, lost_copy, LostCopyView; topic, partition, epoch, end, from);
 mirror!(loss, loss, LossView;
     partitions[lost_partition], inbound, undispatched, told, copies[lost_copy], deaths, notes[]);
+
+/// Reads a topic.
+///
+/// # Errors
+/// [`WireError::Protocol`] when the bytes are not valid.
+pub fn read_topic(reader: topic::Reader<'_>) -> Result<TopicView, WireError> {
+    let all_settings = super::read_settings_view(reader.get_settings()?)?;
+    Ok(TopicView {
+        settings: (&all_settings).into(),
+        all_settings,
+        ..crate::read_fields!(reader, TopicView; id, name, parent, attached, delay_ms, children[child],
+            partitions[partition], dead_letter_missing, dead_letter_sources[])
+    })
+}
+
+/// Writes a topic.
+pub fn write_topic(mut builder: topic::Builder<'_>, view: &TopicView) {
+    super::write_settings_view(builder.reborrow().init_settings(), &view.all_settings);
+    crate::write_fields!(builder, view; id, name, parent, attached, delay_ms, children[child],
+        partitions[partition], dead_letter_missing, dead_letter_sources[]);
+}
 
 /// Reads one partition.
 ///

@@ -51,4 +51,7 @@ pub struct ChildView {
     pub dropped_records: u64,
     /// Every owner answered; otherwise the figures are lower bounds.
     pub lag_complete: bool,
+    /// Of `lag_records`, those whose delay is not over.
+    #[serde(default)]
+    pub not_due_records: u64,
 }

@@ -55,4 +55,6 @@ pub(super) struct Backlog {
     delayed_for_ms: u64,
     blocked: u64,
     spent: u64,
+    oldest_lease_ms: u64,
+    oldest_ready_ms: u64,
 }

@@ -1,13 +1,10 @@
-//! Read-only queries of a lease table, and the acked ranges that survive a restart or a move.
-//!
-//! Invariants: a saved range holds only records that are done. Omitting a range causes
-//! redeliveries, never a loss.
+//! Read-only queries of a lease table.
 
-use super::{LeaseTable, Run, State};
+use super::follow::Entry;
+use super::{END, LeaseTable, Run};
 use crate::defaults::ACKED_AHEAD_MAX;
 use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
-use core::cmp::Reverse;
 use serde::{Deserialize, Serialize};
 
 /// The records between frontier and high-watermark that a consumer does not get now, by reason.
@@ -20,15 +17,22 @@ pub struct Backlog {
     pub in_flight: u64,
     /// Time until the last of those leases expires.
     pub in_flight_for_ms: u64,
-    /// Nacked with a delay that has not passed yet.
+    /// Waiting for a retry.
     pub delayed: u64,
     /// Time until the last delayed record is due.
     pub delayed_for_ms: u64,
-    /// Not delivered because the partition has reached one of its lease bounds.
+    /// Not delivered because the partition has reached its bound of leases or of waiting records.
     pub blocked: u64,
     /// Delivered as often as the topic allows, and not in its dead-letter topic yet.
     pub spent: u64,
+    /// How long the oldest lease has been held.
+    pub oldest_lease_ms: u64,
+    /// How long the oldest record has been due without being delivered.
+    pub oldest_ready_ms: u64,
 }
+
+/// Entries that a query of a part of the table looks at, so that its cost does not grow with the table.
+const ENTRIES_MAX: usize = 2 * ACKED_AHEAD_MAX;
 
 /// Whether `ranges` could be the [`LeaseTable::acked_ranges`] of a log that ends at `end`.
 #[must_use]
@@ -39,99 +43,106 @@ pub fn in_order(ranges: &[Run], end: Offset) -> bool {
 }
 
 impl LeaseTable {
-    /// The done ranges above the frontier in offset order, limited to the longest
-    /// [`ACKED_AHEAD_MAX`].
-    #[must_use]
-    pub fn acked_ranges(&self) -> Vec<Run> {
-        let mut ranges: Vec<Run> = self
-            .done
-            .iter()
-            .map(|(&from, &to)| Run { from, to })
-            .collect();
-        if ranges.len() > ACKED_AHEAD_MAX {
-            ranges
-                .select_nth_unstable_by_key(ACKED_AHEAD_MAX, |run| Reverse(run.to.0 - run.from.0));
-            ranges.truncate(ACKED_AHEAD_MAX);
-            ranges.sort_unstable_by_key(|run| run.from);
-        }
-        ranges
+    /// The done ranges above the frontier, in offset order.
+    pub fn done_ranges(&self) -> impl Iterator<Item = Run> {
+        gaps(self.frontier(), self.entries(Offset(0)))
     }
 
-    /// Restores the acked ranges of an earlier table of this log.
+    /// The first [`Self::done_ranges`], for a manifest.
+    #[must_use]
+    pub fn acked_ranges(&self) -> Vec<Run> {
+        if self.acked_ahead() == 0 {
+            return Vec::new();
+        }
+        let entries = self.entries(Offset(0)).take(ENTRIES_MAX);
+        let ranges = gaps(self.frontier(), entries);
+        ranges.take(ACKED_AHEAD_MAX).collect()
+    }
+
+    /// Marks the acked ranges of a manifest as done.
     #[must_use]
     pub fn with_acked(mut self, ranges: &[Run]) -> Self {
         ranges.iter().for_each(|run| self.skip(*run));
         self
     }
 
-    /// Why records below `hwm` are not delivered now.
+    /// The number of done records above the frontier.
     #[must_use]
-    pub fn backlog(&self, now: MonoMs, hwm: Offset, max_deliveries: Option<u32>) -> Backlog {
-        let due_spent = max_deliveries.map_or(0, |max| self.due_and_spent(now, max).count());
+    pub fn acked_ahead(&self) -> u64 {
+        END.0 - self.frontier().0 - self.unseen.offsets() - self.outstanding() as u64
+    }
+
+    /// The number of records below `end` that are not done.
+    #[must_use]
+    pub fn unfinished_below(&self, end: Offset) -> u64 {
+        let runs = self.entries(Offset(0)).map(Entry::run);
+        let below = runs.take_while(|run| run.from < end);
+        below.map(|run| run.to.min(end).0 - run.from.0).sum()
+    }
+
+    /// Why records below `hwm` are not delivered now. Call [`Self::expire`] first. The age leaves out
+    /// [fresh records](Self::first_fresh), whose times are in the log.
+    #[must_use]
+    pub fn backlog(&self, now: MonoMs, hwm: Offset) -> Backlog {
+        let (delayed, last_due) = self.waiting.not_due(now);
+        let last_expiry = self.expiry.last().map_or(now, |(at, _)| *at);
+        let oldest = self.held.values().filter_map(|held| held.since).min();
         let mut backlog = Backlog {
-            acked_ahead: self.acked_ahead,
-            spent: due_spent as u64 + max_deliveries.map_or(0, |max| self.parked.records(max)),
-            ..Backlog::default()
+            acked_ahead: self.acked_ahead(),
+            in_flight: self.expiry.len() as u64,
+            in_flight_for_ms: last_expiry.since(now),
+            delayed,
+            delayed_for_ms: last_due.since(now),
+            blocked: 0,
+            spent: self.spent.len() as u64,
+            oldest_lease_ms: oldest.map_or(0, |since| now.since(since)),
+            oldest_ready_ms: self.waiting.first_due().map_or(0, |due| now.since(due)),
         };
-        for entry in self.outstanding.values() {
-            let (count, for_ms, until) = match entry.state {
-                State::Leased(_, until) if until > now => {
-                    (&mut backlog.in_flight, &mut backlog.in_flight_for_ms, until)
-                }
-                State::Waiting(until) if until > now => {
-                    (&mut backlog.delayed, &mut backlog.delayed_for_ms, until)
-                }
-                State::Reserved | State::Leased(..) | State::Waiting(_) => continue,
-            };
-            *count += 1;
-            *for_ms = until.since(now).max(*for_ms);
-        }
-        // The next consumer moves or parks spent records, which makes room.
-        let makes_room = due_spent > 0 && !self.parked.is_full();
-        if !makes_room && !self.has_work(now, hwm, max_deliveries) {
-            let unspent =
-                self.frontier.0 + self.acked_ahead + (self.outstanding.len() - due_spent) as u64;
-            backlog.blocked = hwm.0.saturating_sub(unspent + backlog.spent);
+        if self.is_in_charge() && !self.has_work(now, hwm) {
+            let unseen = self.unseen.offsets().saturating_sub(END.0 - hwm.0);
+            backlog.blocked = unseen + self.waiting.len() as u64 - delayed;
         }
         backlog
     }
 
-    /// The first run of records in `within` that are neither done nor leased. If there is none,
-    /// returns an empty run at the end of `within`.
+    /// The first record below `hwm` that no consumer has had. It has been due since it was stored.
+    #[must_use]
+    pub fn first_fresh(&self, hwm: Offset) -> Option<Offset> {
+        let unread = self.waiting.earliest().filter(|job| job.deliveries == 0);
+        let unseen = self.unseen.first().map(|run| run.from);
+        let fresh = unseen.into_iter().chain(unread.map(|job| job.offset));
+        fresh.min().filter(|first| *first < hwm)
+    }
+
+    /// The first run of records in `within` that are neither done nor leased, or its beginning. If
+    /// there is none, returns an empty run at the end of `within`.
     #[must_use]
     pub fn first_waiting(&self, within: Run, now: MonoMs) -> Run {
-        let leased = |state: State| matches!(state, State::Leased(_, until) if until > now);
-        let mut from = within.from.max(self.frontier);
-        while from < within.to {
-            match self.done.range(..=from).next_back() {
-                Some((_, end)) if *end > from => from = *end,
-                _ if self
-                    .outstanding
-                    .get(&from)
-                    .is_some_and(|entry| leased(entry.state)) =>
-                {
-                    from = from.plus(1)
-                }
-                _ => {
-                    let to = self
-                        .done
-                        .range(from..within.to)
-                        .next()
-                        .map_or(within.to, |(at, _)| *at);
-                    let outstanding = self
-                        .outstanding
-                        .range(from..to)
-                        .find(|(_, entry)| leased(entry.state));
-                    return Run {
-                        from,
-                        to: outstanding.map_or(to, |(at, _)| *at),
-                    };
-                }
+        let waiting = self.entries(within.from).filter_map(|entry| match entry {
+            Entry::Job(job, Some(_)) if job.due > now => None,
+            _ => Some(entry.run()),
+        });
+        let mut runs = waiting.take_while(|run| run.from < within.to);
+        let end = within.to.max(within.from);
+        let Some(Run { from, mut to }) = runs.next() else {
+            return Run { from: end, to: end };
+        };
+        for next in runs.take(ENTRIES_MAX) {
+            if next.from != to {
+                break;
             }
+            to = next.to;
         }
-        Run {
-            from: within.to.max(within.from),
-            to: within.to.max(within.from),
-        }
+        let to = to.min(end);
+        Run { from, to }
     }
+}
+
+/// The ranges from `at` on that lie between the entries.
+fn gaps<'a>(mut at: Offset, entries: impl Iterator<Item = Entry<'a>>) -> impl Iterator<Item = Run> {
+    entries.filter_map(move |entry| {
+        let (from, to) = (at, entry.run().from);
+        at = entry.run().to;
+        (from < to).then_some(Run { from, to })
+    })
 }

@@ -111,6 +111,10 @@ pub enum ProposalEnd {
 
 /// What the shell is to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "effects are carried out at once, not stored"
+)]
 pub enum LivenessEffect {
     /// Answer a heartbeat.
     Answer {

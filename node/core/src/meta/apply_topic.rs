@@ -12,6 +12,7 @@ use crate::defaults::{
     VISIBILITY_MAX_MS,
 };
 use crate::ids::{Epoch, NodeId, PartitionKey, RaftIndex, TopicId, TopicName};
+use crate::leases::Backoff;
 use crate::meta::{Assignment, Command, MetaState, Refusal, Topic, TopicSettings};
 use alloc::format;
 use alloc::sync::Arc;
@@ -211,7 +212,15 @@ impl MetaState {
             dead_letter,
             max_leases,
             max_acked_ahead,
+            retry_backoff,
         } = settings;
+        if let Some(Backoff { min_ms, max_ms }) = *retry_backoff
+            && (min_ms == 0 || min_ms > max_ms || max_ms > VISIBILITY_MAX_MS)
+        {
+            return Err(bad_settings(
+                "retry_backoff goes from the shortest to the longest wait, within 1ms..12h",
+            ));
+        }
         if *visibility_ms == 0 || *visibility_ms > VISIBILITY_MAX_MS {
             return Err(bad_settings(format!(
                 "visibility_ms must be 1 to {VISIBILITY_MAX_MS}, not {visibility_ms}"

@@ -2,6 +2,7 @@
 
 use crate::defaults::{ACKED_AHEAD_MAX, LEASES_MAX, RECORD_MAX_BYTES, VISIBILITY_MS};
 use crate::ids::TopicName;
+use crate::leases::{Backoff, Policy};
 use serde::{Deserialize, Serialize};
 
 /// Calls a macro with one row a setting: help, names, stored type and default, type on the wire, unit of the flag.
@@ -21,10 +22,12 @@ macro_rules! topic_settings {
             MaxDeliveries max_deliveries: Option<u32> = None, u32, N;
             /// The dead-letter topic; "" for none
             DeadLetter dead_letter: Option<TopicName> = None, String, TOPIC;
-            /// Records of a partition that are out at a time (default: 1024)
+            /// Records of a partition that consumers hold at a time; below the default of 1024, retries count too
             MaxLeases max_leases: u32 = LEASES_MAX as u32, u32, N;
-            /// Separate ranges of a partition acked out of order before nothing fresh follows (default: 1024)
+            /// Has no effect on nodes from release 0.5.0 on: acks out of order need no limit
             MaxAckedAhead max_acked_ahead: u32 = ACKED_AHEAD_MAX as u32, u32, N;
+            /// Wait before a retry, doubling with each delivery, as in 1s..10m; "" for none (the default)
+            RetryBackoff retry_backoff: Option<Backoff> = None, String, RANGE;
         }
     };
 }
@@ -70,3 +73,15 @@ macro_rules! stored {
     };
 }
 topic_settings!(stored);
+
+impl TopicSettings {
+    /// The settings that a lease table follows.
+    #[must_use]
+    pub const fn policy(&self) -> Policy {
+        Policy {
+            max_leases: self.max_leases,
+            max_deliveries: self.max_deliveries,
+            backoff: self.retry_backoff,
+        }
+    }
+}

@@ -10,6 +10,7 @@ use crate::disk::Record;
 use crate::hash::Hash128;
 use crate::limits::HELD_MAX;
 use narad_core::ids::{Nonce, Offset};
+use narad_core::leases::Settle;
 
 /// How long a consumer has for a record, in ms: most stretches of time are longer.
 const VISIBILITY_MS: u64 = 5_000;
@@ -35,8 +36,7 @@ impl World {
         };
         let copy = part.copies.get(&source.side.copy().epoch);
         let hwm = copy.map(|copy| Offset(copy.hwm));
-        hwm.is_some_and(|hwm| source.leases.has_work(self.now, hwm, None))
-            && self.held.len() < HELD_MAX
+        hwm.is_some_and(|hwm| source.leases.has_work(self.now, hwm)) && self.held.len() < HELD_MAX
     }
 
     pub(crate) fn deliver(&mut self, n: usize, p: usize) {
@@ -47,7 +47,7 @@ impl World {
         let part = self.part(n, p);
         let source = part.source.as_mut().expect("looked at above");
         let copy = &part.copies[&source.side.copy().epoch];
-        let runs = source.leases.take(now, Offset(copy.hwm), 1, None);
+        let runs = source.leases.take(now, Offset(copy.hwm), 1, true);
         let Some(offset) = runs.first().map(|run| run.from) else {
             return;
         };
@@ -78,7 +78,12 @@ impl World {
         let Some(source) = &mut self.part(n, held.p).source else {
             return;
         };
-        if source.side.may_consume() && source.leases.ack(held.offset, held.nonce, now).is_ok() {
+        if source.side.may_consume()
+            && source
+                .leases
+                .settle(held.offset, held.nonce, Settle::Ack, now)
+                .is_ok()
+        {
             self.ghost().consumed.insert(held.record);
         }
     }
@@ -91,7 +96,10 @@ impl World {
             && source.side.may_consume()
         {
             // One that has ended is told so, and needs nothing.
-            let _ = source.leases.nack(held.offset, held.nonce, now, 0);
+            let _ =
+                source
+                    .leases
+                    .settle(held.offset, held.nonce, Settle::Nack { delay_ms: 0 }, now);
         }
     }
 
@@ -104,7 +112,7 @@ impl World {
         let copy = part.copies.get(&source.side.copy().epoch)?;
         let mut leases = source.leases.clone();
         let later = self.now.plus_ms(2 * VISIBILITY_MS);
-        let runs = leases.take(later, Offset(copy.hwm), usize::MAX, None);
+        let runs = leases.take(later, Offset(copy.hwm), usize::MAX, true);
         let mut shown = copy.segments.iter().filter(|(at, _)| *at < copy.hwm);
         let stuck = shown.find(|(at, record)| {
             let taken = runs.iter().any(|run| run.from.0 <= *at && *at < run.to.0);

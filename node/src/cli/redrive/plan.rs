@@ -143,8 +143,7 @@ impl<'a> Plan<'a> {
                 "see narad cluster members",
             ));
         }
-        let room = u64::from(settings.max_leases.min(settings.max_acked_ahead))
-            .saturating_sub(partition.backlog.in_flight);
+        let room = u64::from(settings.max_leases).saturating_sub(partition.backlog.in_flight);
         let mut ask = ReplayRequest {
             partition: PartitionIndex(partition.index),
             from: Offset(partition.frontier),

@@ -144,6 +144,11 @@ impl Partition {
                     .get()
                     .map_or(0, |due| wall_ms().0.saturating_sub(due.0)),
                 dropped: handle.progress.dropped.get(),
+                not_due: handle
+                    .progress
+                    .due_below
+                    .get()
+                    .map_or(0, |end| self.log.hwm().0.saturating_sub(end.max(next).0)),
             })
         };
         self.feeders.borrow().iter().filter_map(lag).collect()

@@ -2,158 +2,134 @@
 //! dead-letter topic.
 //!
 //! Invariants: a record leaves its partition only after it is durable in the ingress WAL for the
-//! dead-letter topic; until then it stays and is not delivered again; while that topic is missing,
-//! spent records are parked, and a task moves them once it exists.
+//! dead-letter topic; until then it stays and is not delivered again; a partition has one task for
+//! this, for which no consumer waits.
 
 use crate::clock::mono_ms;
 use crate::shard::Shard;
-use crate::shard::limits::{DEAD_LETTER_BATCH, PUT_BYTES, RECONCILE_RETRY_MS, SALVAGE_BYTES};
+use crate::shard::limits::{DEAD_LETTER_BATCH, RECONCILE_RETRY_MS, SALVAGE_BYTES};
 use crate::shard::partition::Partition;
+use crate::shard::upkeep::pause;
 use crate::task;
-use narad_core::defaults::RECORD_MAX_BYTES;
-use narad_core::ids::Offset;
+use narad_core::ids::{MonoMs, Offset};
+use narad_core::leases::Run;
 use narad_core::meta::Topic;
 use narad_core::routing;
 use narad_storage::{Record, WalEntry};
 use std::rc::{Rc, Weak};
-use std::time::Duration;
 
-/// The outcome of moving one batch of spent records.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum BatchOutcome {
-    NoneSpent,
-    /// A batch is in the WAL, and there may be more.
-    Moved,
-    /// A batch failed and is tried again.
-    Failed,
-    /// The dead-letter topic does not exist.
+/// Why spent records stay where they are.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum Obstacle {
+    #[error("it does not exist; they wait until it is created or the setting is altered")]
     TopicMissing,
+    #[error("this node is leaving; the partition's next owner moves them")]
+    Leaving,
+    #[error("{0}")]
+    Disk(String),
 }
 
 impl Shard {
-    /// Moves or parks the spent records that are due. The caller holds the partition's `delivery`
-    /// lock.
-    pub(crate) async fn dead_letters(self: &Rc<Self>, partition: &Rc<Partition>) {
-        if self.move_spent_batch(partition).await == BatchOutcome::TopicMissing
-            && !partition.awaits_dead_letter.replace(true)
-        {
-            tracing::warn!(copy = %partition.copy, "the dead-letter topic does not exist; spent records wait until it is created or the setting is altered");
-            let waiting = self.clone().await_dead_letter(Rc::downgrade(partition));
-            task::spawn("waiting for a dead-letter topic", waiting);
+    /// Starts the partition's task if spent records are due.
+    pub(super) fn start_dead_letters(self: &Rc<Self>, partition: &Rc<Partition>, now: MonoMs) {
+        let due = partition.leases.borrow().next_spent();
+        if due.is_some_and(|due| due <= now) && !partition.moves_spent.replace(true) {
+            let work = self.clone().move_all_spent(Rc::downgrade(partition));
+            task::spawn("moving dead letters", work);
         }
     }
 
-    /// Moves a partition's spent records once the dead-letter topic exists, even if no consumer
-    /// polls any more.
-    async fn await_dead_letter(self: Rc<Self>, partition: Weak<Partition>) {
+    async fn move_all_spent(self: Rc<Self>, partition: Weak<Partition>) {
+        let mut logged = None;
         while let Some(partition) = partition.upgrade() {
-            let delivery = partition.delivery.lock().await;
-            let outcome = if partition.may_consume() && partition.log.failed().is_none() {
-                self.move_spent_batch(&partition).await
-            } else {
-                BatchOutcome::NoneSpent
-            };
-            drop(delivery);
-            match outcome {
-                BatchOutcome::NoneSpent => return partition.awaits_dead_letter.set(false),
-                BatchOutcome::Moved => glommio::yield_if_needed().await,
-                BatchOutcome::Failed | BatchOutcome::TopicMissing => {
+            let moved = self.move_spent_batch(&partition).await;
+            partition.moves_spent.set(moved != Ok(false));
+            partition.leases_changed();
+            match moved {
+                Ok(false) => return,
+                Ok(true) => glommio::yield_if_needed().await,
+                Err(obstacle) => {
+                    if logged.as_ref() != Some(&obstacle) {
+                        tracing::warn!(copy = %partition.copy, %obstacle, "spent records cannot go to the dead-letter topic yet");
+                    }
+                    logged = Some(obstacle);
                     drop(partition);
-                    glommio::timer::sleep(Duration::from_millis(RECONCILE_RETRY_MS)).await;
+                    pause(RECONCILE_RETRY_MS).await;
                 }
             }
         }
     }
 
-    async fn move_spent_batch(&self, partition: &Rc<Partition>) -> BatchOutcome {
+    /// Returns whether there were spent records.
+    async fn move_spent_batch(&self, partition: &Rc<Partition>) -> Result<bool, Obstacle> {
+        let _moving = partition.dead_lettering.lock().await;
+        if !partition.may_consume() || partition.leases.borrow().next_spent().is_none() {
+            return Ok(false);
+        }
         let state = self.ctx.state();
         let source = state.topics.get(&partition.key().topic);
-        let Some((max_deliveries, name)) = source.and_then(|source| {
-            let settings = &source.settings;
-            settings.max_deliveries.zip(settings.dead_letter.as_ref())
-        }) else {
-            return BatchOutcome::NoneSpent;
-        };
-        let (now, leases) = (mono_ms(), &partition.leases);
-        let Some(topic) = state.topic_by_name(name) else {
-            leases.borrow_mut().park_spent(now, max_deliveries);
-            return BatchOutcome::TopicMissing;
-        };
-        let spent = leases
-            .borrow_mut()
-            .take_spent(now, DEAD_LETTER_BATCH, max_deliveries);
-        if spent.is_empty() {
-            return BatchOutcome::NoneSpent;
-        }
-        let moved = self.move_spent(partition, topic, &spent).await;
-        partition.frontier_moved();
-        let Err(reason) = moved else {
-            return BatchOutcome::Moved;
-        };
-        tracing::warn!(copy = %partition.copy, records = spent.len(), %reason, "records cannot go to the dead-letter topic yet");
-        let at = mono_ms().plus_ms(RECONCILE_RETRY_MS);
-        // Records moved before the failure are not reserved any more, so this leaves them alone.
-        for offset in spent {
-            leases.borrow_mut().give_back(offset, at);
-        }
-        BatchOutcome::Failed
-    }
-
-    /// Moves spent records in batches, so that many parked records do not cost a sync each.
-    async fn move_spent(
-        &self,
-        partition: &Rc<Partition>,
-        topic: &Topic,
-        spent: &[Offset],
-    ) -> Result<(), String> {
-        let (mut part, mut bytes) = (Vec::new(), 0);
-        for offset in spent {
-            let batch = match partition.read(*offset, 1, SALVAGE_BYTES).await {
-                Ok(batch) => batch,
-                Err(error) => {
-                    partition.record_read_failure(*offset, &error);
-                    self.put_spent(partition, part).await?;
-                    return Err(error.to_string());
-                }
-            };
-            let Some((_, record)) = batch.records.first().filter(|(at, _)| at == offset) else {
-                // The record is unreadable and lost either way. The read has reported it.
-                partition.leases.borrow_mut().retire(*offset);
-                continue;
-            };
-            let entry = dead_letter(topic, *offset, record.to_record());
-            bytes += entry.record.bytes();
-            part.push((*offset, entry));
-            if bytes + RECORD_MAX_BYTES as usize > PUT_BYTES {
-                self.put_spent(partition, std::mem::take(&mut part)).await?;
-                bytes = 0;
-            }
-        }
-        self.put_spent(partition, part).await
-    }
-
-    /// Makes records durable in the WAL, and then retires them.
-    async fn put_spent(
-        &self,
-        partition: &Partition,
-        part: Vec<(Offset, WalEntry)>,
-    ) -> Result<(), String> {
-        if part.is_empty() {
-            return Ok(());
-        }
+        let name = source.and_then(|source| source.settings.dead_letter.as_ref());
+        let topic = name.and_then(|name| state.topic_by_name(name));
+        let topic = topic.ok_or(Obstacle::TopicMissing)?;
         if self.is_leaving() {
-            return Err("this node is leaving; the partition's owner moves them".into());
+            return Err(Obstacle::Leaving);
         }
-        let (offsets, entries): (Vec<Offset>, Vec<WalEntry>) = part.into_iter().unzip();
-        self.put_into_wal(entries)
-            .await
-            .map_err(|error| error.to_string())?;
+        partition.apply_log_start();
+        let now = mono_ms();
+        let runs = partition
+            .leases
+            .borrow_mut()
+            .take_spent(now, DEAD_LETTER_BATCH);
+        if runs.is_empty() {
+            return Ok(false);
+        }
+        let (letters, read) = partition.read_spent(runs, topic).await;
+        let (offsets, entries): (Vec<Offset>, Vec<WalEntry>) = letters.into_iter().unzip();
+        if !entries.is_empty() {
+            let put = self.put_into_wal(entries).await;
+            put.map_err(|error| Obstacle::Disk(error.to_string()))?;
+        }
         let moved = &partition.signals.flow.dead_letters;
         moved.update(|sum| sum + offsets.len() as u64);
-        for offset in offsets {
-            partition.leases.borrow_mut().retire(offset);
+        for run in Run::join(offsets) {
+            partition.leases.borrow_mut().skip(run);
         }
-        Ok(())
+        read.map(|()| true)
+    }
+}
+
+impl Partition {
+    /// Reads as many spent records as one write of the WAL takes. Those before a failed read are
+    /// returned too.
+    async fn read_spent(
+        &self,
+        runs: Vec<Run>,
+        topic: &Topic,
+    ) -> (Vec<(Offset, WalEntry)>, Result<(), Obstacle>) {
+        let (mut letters, mut bytes) = (Vec::new(), 0);
+        for Run { mut from, to } in runs {
+            while from < to && bytes < SALVAGE_BYTES {
+                let count = (to.0 - from.0) as usize;
+                let batch = match self.read(from, count, SALVAGE_BYTES - bytes).await {
+                    Ok(batch) if batch.next > from => batch,
+                    Ok(_) => return (letters, Err(Obstacle::Disk(format!("no record at {from}")))),
+                    Err(error) => {
+                        self.record_read_failure(from, &error);
+                        return (letters, Err(Obstacle::Disk(error.to_string())));
+                    }
+                };
+                for (offset, record) in batch.records.iter().filter(|(at, _)| *at < to) {
+                    self.skip(from, *offset);
+                    from = offset.plus(1);
+                    bytes += record.bytes();
+                    letters.push((*offset, dead_letter(topic, *offset, record.to_record())));
+                }
+                let next = batch.next.min(to);
+                self.skip(from, next);
+                from = from.max(next);
+            }
+        }
+        (letters, Ok(()))
     }
 }
 

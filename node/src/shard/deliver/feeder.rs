@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::{Notify, Semaphore};
 
 /// The state that a feeder shares with its partition.
@@ -33,6 +33,8 @@ use tokio::sync::{Notify, Semaphore};
 pub(super) struct Progress {
     /// When the record at the cursor is due, once it has been read.
     pub(super) due: Cell<Option<WallMs>>,
+    /// With a delay: the end of the records that are due, as last found.
+    pub(super) due_below: Cell<Option<Offset>>,
     pub(super) dropped: Cell<u64>,
     /// Notified when retention has deleted segments.
     pub(super) retained: Notify,
@@ -86,7 +88,12 @@ pub(super) async fn run(
         schedule: Schedule::default(),
         read_records: FEED_RECORDS_MIN,
     };
-    let mut retry_ms = 0;
+    let (mut retry_ms, mut searched_at) = (0, Instant::now());
+    let delay_ms = feeder.child.delay_ms;
+    feeder
+        .progress
+        .due_below
+        .set((delay_ms > 0).then_some(Offset(0)));
     while feeder.partition.log.failed().is_none() {
         let fed = feeder.batch().await;
         retry_ms = if fed.is_ok() {
@@ -94,6 +101,18 @@ pub(super) async fn run(
         } else {
             (2 * retry_ms).clamp(FEED_LINGER_MS, RECONCILE_RETRY_MS)
         };
+        // The cursor tells where the due records end, unless the feeder is behind.
+        let is_behind = matches!(fed, Ok(NextStep::Continue) | Err(_));
+        if delay_ms > 0
+            && is_behind
+            && searched_at.elapsed() > Duration::from_millis(RECONCILE_RETRY_MS)
+        {
+            let stored = WallMs(wall_ms().0.saturating_sub(delay_ms));
+            if let Ok(end) = feeder.partition.log.stored_since(stored).await {
+                feeder.progress.due_below.set(Some(end));
+            }
+            searched_at = Instant::now();
+        }
         match fed {
             Ok(NextStep::Continue) => {}
             Ok(NextStep::Linger) => sleep(Duration::from_millis(FEED_LINGER_MS)).await,

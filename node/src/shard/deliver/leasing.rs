@@ -1,9 +1,8 @@
-//! Leases records to consumers, and applies their acks, nacks and extensions.
+//! Leases records to consumers.
 //!
 //! Invariants: every reserved offset is granted, skipped or given back, even if its consumer goes
-//! away during the read; a failed read is retried after a pause and holds no other record back; the
-//! log's frontier follows the acks and never runs ahead of them; a parked consumer wakes for a new
-//! record, an expired lease and a newly opened partition.
+//! away during the read; a failed read is retried after a pause and holds no other record back; a
+//! parked consumer wakes for a new record, an expired lease and a newly opened partition.
 
 use crate::clock::{mono_ms, wall_ms};
 use crate::faults;
@@ -12,7 +11,7 @@ use crate::shard::Shard;
 use crate::shard::limits::{PARK_MIN_MS, PARK_SLICE_MS, RECONCILE_RETRY_MS};
 use crate::shard::partition::Partition;
 use futures::FutureExt;
-use narad_core::ids::{MonoMs, Offset, PartitionIndex, PartitionKey, TopicId};
+use narad_core::ids::{MonoMs, Offset, PartitionIndex, TopicId};
 use narad_core::leases::Run;
 use narad_core::meta::TopicSettings;
 use narad_storage::{ReadBatch, StorageError};
@@ -34,6 +33,8 @@ pub(crate) struct LeaseRequest {
     /// The caller polls each owner itself. When a record arrives, such a request yields to
     /// consumers parked at this node, which can take the record without another hop.
     pub(crate) local_only: bool,
+    /// The caller has no records for its answer yet.
+    pub(crate) is_empty: bool,
 }
 
 /// The limits of one delivery from one partition.
@@ -42,9 +43,7 @@ struct Quota {
     max_records: usize,
     max_bytes: usize,
     visibility_ms: u64,
-    max_deliveries: Option<u32>,
-    max_leases: u32,
-    max_acked_ahead: u32,
+    is_empty: bool,
 }
 
 /// Offsets reserved in the lease table. Dropping this gives back those not yet granted or skipped.
@@ -60,30 +59,13 @@ impl Drop for ReservedRuns<'_> {
         for run in &mut self.runs {
             self.partition.give_back(run, now);
         }
+        self.partition.leases_changed();
     }
 }
 
 impl Partition {
-    /// Passes the lease table's frontier to the log, and requests a flush if it or the acked ranges
-    /// have changed.
-    pub(crate) fn frontier_moved(&self) {
-        let frontier = self.leases.borrow().frontier();
-        let ahead = self.leases.borrow().acked_ahead();
-        if self.acked_ahead.replace(ahead) != ahead || frontier > self.log.frontier() {
-            self.log.set_frontier(frontier);
-            self.dirty_frontier.mark_dirty();
-            self.signals.flush.notify_one();
-        }
-    }
-
-    /// Copies the acked ranges to the log. This runs before a flush or a capture, not on every ack,
-    /// because it costs time in proportion to the number of ranges.
-    pub(crate) fn update_acked_ranges(&self) {
-        self.log.set_acked(self.leases.borrow().acked_ranges());
-    }
-
     /// Skips records that cannot be read.
-    fn skip(&self, from: Offset, to: Offset) {
+    pub(super) fn skip(&self, from: Offset, to: Offset) {
         if from >= to {
             return;
         }
@@ -94,7 +76,6 @@ impl Partition {
             self.ctx.metrics.skipped_records.inc_by(damaged);
         }
         self.leases.borrow_mut().skip(Run { from, to });
-        self.frontier_moved();
     }
 
     async fn deliver(self: &Rc<Self>, quota: Quota) -> Result<Vec<Delivered>, WireFault> {
@@ -103,12 +84,10 @@ impl Partition {
         }
         let now = mono_ms();
         self.apply_log_start();
-        let runs = {
-            let mut leases = self.leases.borrow_mut();
-            leases.set_bounds(quota.max_leases, quota.max_acked_ahead);
-            leases.take(now, self.log.hwm(), quota.max_records, quota.max_deliveries)
-        };
-        self.frontier_moved();
+        self.expire_leases(now);
+        let (hwm, max) = (self.log.hwm(), quota.max_records);
+        let runs = self.leases.borrow_mut().take(now, hwm, max, quota.is_empty);
+        self.warn_if_full();
         let mut reserved = ReservedRuns {
             partition: self,
             runs,
@@ -156,7 +135,7 @@ impl Partition {
             bytes += record.bytes();
             let mut leases = self.leases.borrow_mut();
             let Some(grant) = leases.grant(offset, now, quota.visibility_ms) else {
-                // Retention deleted the record during the read.
+                // Retention deleted the record during the read, or the partition was handed over.
                 continue;
             };
             delivered.push(Delivered {
@@ -167,6 +146,7 @@ impl Partition {
                 },
                 record,
                 deliveries: grant.deliveries,
+                alone: grant.alone,
             });
         }
         let next = batch.next.min(run.to);
@@ -213,33 +193,11 @@ impl Partition {
         }
     }
 
-    /// Takes leases back that did not reach their consumer.
-    fn undeliver(&self, leases: impl Iterator<Item = LeaseRef>) {
-        let now = mono_ms();
-        let mut table = self.leases.borrow_mut();
-        for lease in leases {
-            // A lease that has ended meanwhile is due again anyway.
-            let _ = table.undeliver(lease.offset, lease.nonce, now);
+    /// Logs once that the partition has reached its limit of waiting records.
+    fn warn_if_full(&self) {
+        if self.leases.borrow().is_full() && !self.was_full.replace(true) {
+            tracing::warn!(copy = %self.copy, limit = narad_core::defaults::WAITING_MAX, "too many records wait for a retry or for the dead-letter topic: fresh ones are kept, and delivered as those become fewer");
         }
-    }
-
-    fn settle_lease(
-        self: &Rc<Self>,
-        settle: Settle,
-        lease: LeaseRef,
-        now: MonoMs,
-    ) -> Result<(), WireFault> {
-        let (offset, nonce) = (lease.offset, lease.nonce);
-        let mut leases = self.leases.borrow_mut();
-        let result = match settle {
-            Settle::Ack => leases
-                .ack(offset, nonce, now)
-                .inspect(|()| self.signals.flow.acked.update(|sum| sum + 1)),
-            Settle::Nack { delay_ms } => leases.nack(offset, nonce, now, delay_ms),
-            Settle::Extend { visibility_ms } => leases.extend(offset, nonce, now, visibility_ms),
-            Settle::Undeliver => leases.undeliver(offset, nonce, now),
-        };
-        result.map_err(|_| faults::stale_lease(self.key()))
     }
 }
 
@@ -259,8 +217,7 @@ impl Shard {
             let got = self.collect(request).await;
             let now = mono_ms();
             if answer.is_closed() || now >= until || !matches!(&got, Ok(none) if none.is_empty()) {
-                self.send_answer(request.topic, answer, got);
-                return;
+                return self.send_answer(request.topic, answer, got).await;
             }
             let pause = self
                 .park_timeout_ms(request.topic, now)
@@ -309,20 +266,16 @@ impl Shard {
         let mut delivered: Vec<Delivered> = Vec::new();
         let mut bytes = 0usize;
         for partition in partitions {
-            if delivered.len() >= request.max_records || bytes >= request.max_bytes {
+            let is_alone = delivered.first().is_some_and(|one| one.alone);
+            if is_alone || delivered.len() >= request.max_records || bytes >= request.max_bytes {
                 break;
             }
             let _guard = partition.delivery.lock().await;
-            if settings.max_deliveries.is_some() {
-                self.dead_letters(&partition).await;
-            }
             let quota = Quota {
                 max_records: request.max_records - delivered.len(),
                 max_bytes: request.max_bytes - bytes,
                 visibility_ms: request.visibility_ms.unwrap_or(settings.visibility_ms),
-                max_deliveries: settings.max_deliveries,
-                max_leases: settings.max_leases,
-                max_acked_ahead: settings.max_acked_ahead,
+                is_empty: request.is_empty && delivered.is_empty(),
             };
             match partition.deliver(quota).await {
                 Ok(got) => {
@@ -339,8 +292,8 @@ impl Shard {
     }
 
     /// Sends the answer. If the caller is gone, its records are due again at once.
-    fn send_answer(
-        &self,
+    async fn send_answer(
+        self: &Rc<Self>,
         topic: TopicId,
         answer: Answer<Result<Vec<Delivered>, WireFault>>,
         got: Result<Vec<Delivered>, WireFault>,
@@ -356,72 +309,9 @@ impl Shard {
                 metrics.redelivery_age_seconds.observe(age);
             }
         }
-        let Err(Ok(untaken)) = answer.send(got) else {
-            return;
-        };
-        if untaken.is_empty() {
-            return;
+        if let Err(Ok(untaken)) = answer.send(got) {
+            let leases: Vec<LeaseRef> = untaken.iter().map(|one| one.lease).collect();
+            self.settle_leases(topic, Settle::Undeliver, &leases).await;
         }
-        for partition in self.open_of_topic(topic) {
-            let leases = untaken
-                .iter()
-                .map(|one| one.lease)
-                .filter(|lease| lease.partition == partition.key().partition);
-            partition.undeliver(leases);
-        }
-        let count = untaken.len() as u64;
-        self.ctx.metrics.returned_records.inc_by(count);
-        self.arrivals(topic).notify_waiters();
-    }
-
-    /// Acks, nacks or extends leases, and returns one result for each.
-    pub(crate) fn settle_leases(
-        self: &Rc<Self>,
-        topic: TopicId,
-        settle: Settle,
-        leases: &[LeaseRef],
-    ) -> Vec<Result<(), WireFault>> {
-        let now = mono_ms();
-        let mut results = Vec::with_capacity(leases.len());
-        // Leases of one partition are usually adjacent, so one lookup serves them all. Nothing is
-        // awaited in between, so the lookup stays valid.
-        for group in leases.chunk_by(|one, next| one.partition == next.partition) {
-            let key = PartitionKey {
-                topic,
-                partition: group[0].partition,
-            };
-            let partition = self.opened(key).and_then(|partition| {
-                if partition.may_consume() {
-                    Ok(partition)
-                } else {
-                    Err(faults::not_owner(&self.ctx.state(), key))
-                }
-            });
-            match partition {
-                Ok(partition) => {
-                    let settled = group.iter();
-                    results
-                        .extend(settled.map(|lease| partition.settle_lease(settle, *lease, now)));
-                    partition.frontier_moved();
-                }
-                Err(fault) => results.extend(group.iter().map(|_| Err(fault.clone()))),
-            }
-        }
-        match settle {
-            Settle::Ack => {
-                let acked = results.iter().filter(|result| result.is_ok()).count();
-                self.ctx.metrics.acked_records.inc_by(acked as u64);
-                // A parked consumer may be waiting for the lease table to drop below its bounds.
-                self.arrivals(topic).notify_waiters();
-            }
-            Settle::Nack { .. } => self.arrivals(topic).notify_waiters(),
-            Settle::Undeliver => {
-                let returned = results.iter().filter(|result| result.is_ok()).count();
-                self.ctx.metrics.returned_records.inc_by(returned as u64);
-                self.arrivals(topic).notify_waiters();
-            }
-            Settle::Extend { .. } => {}
-        }
-        results
     }
 }

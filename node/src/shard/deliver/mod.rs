@@ -1,17 +1,21 @@
 //! Hands stored records out: to consumers, to the dead-letter topic and to child topics.
 //!
-//! `leasing` reads records, leases them and applies acks. It passes records that have used up their
-//! deliveries to `dead_letter`. `read_failures` decides when an unreadable record is given up, and
-//! `dirty_frontier` tracks acks that are not on the disk yet. `stall` detects a pause of the shard,
-//! after which a consume call may have lost its caller.
+//! `leasing` reads records and leases them, and `settling` applies acks. `deadlines` ends leases by
+//! the owner's clock, and passes records that have used up their deliveries to `dead_letter`.
+//! `saving` writes lease tables, and `dirty_frontier` tracks changes that are not on the disk yet.
+//! `read_failures` decides when an unreadable record is given up. `stall` detects a pause of the
+//! shard, after which a consume call may have lost its caller.
 //!
 //! `children` runs one `feeder` for each child of an open partition's topic. A feeder reads through
 //! the same path as a consumer, but follows a cursor and takes no leases.
 
 pub(super) mod children;
 mod dead_letter;
+pub(super) mod deadlines;
 pub(super) mod dirty_frontier;
 mod feeder;
 pub(super) mod leasing;
 pub(super) mod read_failures;
+pub(super) mod saving;
+mod settling;
 pub(crate) mod stall;

@@ -277,6 +277,7 @@ impl Shard {
         self.salvage_at.borrow_mut().remove(&copy);
         self.handed_over.borrow_mut().remove(&copy);
         self.damaged.borrow_mut().remove(&copy);
+        self.tables.forget(copy);
     }
 
     /// Puts the copy's unacked records above the salvage point into the ingress WAL, durably and
@@ -288,6 +289,7 @@ impl Shard {
         }
         let (log, report) = Log::open(&self.root, copy, &self.options).await?;
         let state = self.ctx.state();
+        log.restore_acked().await;
         let children = state.children(copy.key.topic).iter();
         log.unack_for_children(
             children.map(|child| (child.topic, child.epoch, child.owed_since())),

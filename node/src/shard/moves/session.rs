@@ -31,6 +31,11 @@ pub(crate) struct Sessions {
 }
 
 impl Sessions {
+    /// The token of the open session.
+    pub(super) fn token(&self) -> Option<u64> {
+        self.open.as_ref().map(|open| open.token)
+    }
+
     /// Whether no session is open and no freeze call waits.
     pub(crate) fn is_empty(&self) -> bool {
         self.open.is_none() && self.freezes.is_empty()
@@ -161,12 +166,7 @@ impl Partition {
     /// Publishes the durable lengths to the bulk channel and returns the session's token. Registers
     /// the session there if necessary, which fails when that bounded table is full.
     fn publish(&self, move_id: MoveId, manifest: &Manifest) -> Result<u64, WireFault> {
-        let token = self
-            .sessions
-            .borrow()
-            .open
-            .as_ref()
-            .map_or(0, |open| open.token);
+        let token = self.sessions.borrow().token().unwrap_or(0);
         self.ctx
             .sessions
             .open(self.key(), move_id, token)
@@ -185,10 +185,10 @@ impl Partition {
 
     /// The current manifest, without the fields that some member's release does not know.
     fn manifest(&self) -> Manifest {
-        self.update_acked_ranges();
         let (mut manifest, state) = (self.log.manifest(), self.ctx.state());
-        if !state.all_know(Feature::AckedRanges) {
-            manifest.acked.clear();
+        manifest.acked.clear();
+        if state.all_know(Feature::AckedRanges) {
+            manifest.acked = self.leases.borrow().acked_ranges();
         }
         if !state.all_know(Feature::StoredTimes) {
             manifest.stored.clear();

@@ -17,6 +17,22 @@ pub(in crate::shard) fn backup_running() -> WireFault {
         .retry_after_ms(1_000)
 }
 
+/// Keeps the files of a shard's journals in place.
+struct JournalPin<'a>(&'a Shard);
+
+impl<'a> JournalPin<'a> {
+    fn new(shard: &'a Shard) -> Self {
+        shard.journal_pins.update(|count| count + 1);
+        Self(shard)
+    }
+}
+
+impl Drop for JournalPin<'_> {
+    fn drop(&mut self) {
+        self.0.journal_pins.update(|count| count - 1);
+    }
+}
+
 impl Shard {
     /// Answers with a [`BackupHold`], and keeps the logs pinned until that is dropped.
     pub(in crate::shard) async fn hold(&self, answer: Answer<Result<BackupHold, WireFault>>) {
@@ -44,12 +60,17 @@ impl Shard {
             .iter()
             .map(|open| open.log.pin(open.log.start()))
             .collect();
+        let mut journal_pin = Some(JournalPin::new(self));
         for open in &partitions {
-            open.update_acked_ranges();
-            // Also persist the log's start, which retention may have advanced and not written yet.
-            if (open.log.meta_dirty() || open.log.start() > Offset(0))
-                && let Err(error) = open.log.persist_meta().await
-            {
+            let saved = async {
+                self.save_leases(open, usize::MAX).await?;
+                // Also persist the log's start, which retention may have advanced and not written yet.
+                if open.log.start() > Offset(0) {
+                    open.log.persist_meta().await?;
+                }
+                Ok::<_, narad_storage::StorageError>(())
+            };
+            if let Err(error) = saved.await {
                 return drop(answer.send(Err(faults::internal("backup", error))));
             }
         }
@@ -71,6 +92,8 @@ impl Shard {
         })));
         let listings = async {
             while let Some(answer) = asked.recv().await {
+                // The journals are copied before the segments are listed.
+                journal_pin.take();
                 let same_wals = self
                     .dispatchers
                     .current()

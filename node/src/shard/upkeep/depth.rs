@@ -1,60 +1,58 @@
-//! Computes a shard's part of each topic's metrics. The work happens only during a scrape.
+//! Computes a shard's part of each topic's metrics, and the age of its oldest records. The work
+//! happens only when somebody asks.
 
-use crate::clock::{mono_ms, wall_ms};
+use crate::clock::wall_ms;
 use crate::metrics::Depth;
 use crate::shard::Shard;
 use crate::shard::partition::Partition;
-use narad_core::ids::TopicId;
-use narad_core::leases::Run;
+use narad_core::ids::{Offset, TopicId};
 use narad_core::retention::Retention;
 use narad_wire::client::PartitionView;
-use std::time::{Duration, Instant};
+use std::rc::Rc;
+use std::time::Duration;
 
-/// How long one scrape may read records to learn their times. The times are cached, so the next
-/// scrape gets further.
-const READING: Duration = Duration::from_millis(500);
+/// How long one question may read records to learn their times. The times are cached, so the next
+/// one gets further. It leaves a peer's question time for its answer.
+const READING: Duration = Duration::from_millis(crate::shard::limits::PEER_STATS_MS / 3);
 
 impl Partition {
-    async fn depth(&self, may_read: bool) -> Depth {
-        let figures = self.figures(Retention::default());
-        let backlog = figures.backlog;
-        let waiting = self.leases.borrow().first_waiting(
-            Run {
-                from: figures.frontier,
-                to: figures.hwm,
-            },
-            mono_ms(),
-        );
-        let known = || {
-            self.first_waiting
-                .get()
-                .filter(|(offset, _)| *offset == waiting.from && waiting.from < waiting.to)
-        };
-        if may_read
-            && waiting.from < waiting.to
-            && known().is_none()
-            && let Ok(batch) = self.log.read(waiting.from, 1, 1).await
-        {
-            self.first_waiting.set(
-                batch
-                    .records
-                    .first()
-                    .map(|(_, record)| (waiting.from, record.get().time)),
-            );
+    fn first_fresh(&self) -> Option<Offset> {
+        self.leases.borrow().first_fresh(self.log.hwm())
+    }
+
+    /// How long the first record that no consumer has had has been stored, as far as that is known.
+    pub(in crate::shard) fn fresh_age_ms(&self) -> u64 {
+        let known = self.first_stored.get();
+        let known = known.filter(|(offset, _)| Some(*offset) == self.first_fresh());
+        known.map_or(0, |(_, stored)| wall_ms().0.saturating_sub(stored.0))
+    }
+
+    async fn read_first_stored(&self) {
+        let first = self.first_fresh();
+        if first == self.first_stored.get().map(|(offset, _)| offset) {
+            return;
         }
-        Depth {
-            waiting: PartitionView {
-                hwm: figures.hwm.0,
-                frontier: figures.frontier.0,
-                backlog,
-                ..PartitionView::default()
-            }
-            .waiting(),
-            in_flight: backlog.in_flight,
-            bytes: figures.bytes,
-            oldest_ms: known().map_or(0, |(_, time)| wall_ms().0.saturating_sub(time.0)),
+        self.first_stored.set(None);
+        if let Some(offset) = first
+            && let Ok(batch) = self.log.read(offset, 1, 1).await
+            && let Some((_, record)) = batch.records.first()
+        {
+            let stored = record.stored().unwrap_or(record.get().time);
+            self.first_stored.set(Some((offset, stored)));
         }
     }
+}
+
+/// Learns the ages of these partitions' oldest records.
+pub(in crate::shard) async fn read_ages(partitions: &[Rc<Partition>]) {
+    let reading = async {
+        for partition in partitions {
+            partition.read_first_stored().await;
+            glommio::yield_if_needed().await;
+        }
+        Ok::<_, glommio::GlommioError<()>>(())
+    };
+    let _ = glommio::timer::timeout(READING, reading).await;
 }
 
 impl Shard {
@@ -62,14 +60,23 @@ impl Shard {
         for (topic, flow) in self.flows.borrow().iter() {
             self.ctx.metrics.topics.count(*topic, flow);
         }
-        let (began, mut depths) = (Instant::now(), Vec::new());
-        for partition in self.open_partitions() {
-            if partition.may_consume() {
-                depths.push((
-                    partition.key().topic,
-                    partition.depth(began.elapsed() < READING).await,
-                ));
-            }
+        let (partitions, mut depths) = (self.open_partitions(), Vec::new());
+        read_ages(&partitions).await;
+        for partition in partitions.iter().filter(|one| one.may_consume()) {
+            let figures = partition.figures(Retention::default());
+            let view = PartitionView {
+                hwm: figures.hwm.0,
+                frontier: figures.frontier.0,
+                backlog: figures.backlog,
+                ..PartitionView::default()
+            };
+            let depth = Depth {
+                waiting: view.waiting(),
+                ready: view.ready(),
+                backlog: figures.backlog,
+                bytes: figures.bytes,
+            };
+            depths.push((partition.key().topic, depth));
             glommio::yield_if_needed().await;
         }
         depths

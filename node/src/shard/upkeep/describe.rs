@@ -84,7 +84,7 @@ pub(crate) fn bare_view(state: &MetaState, topic: &Topic) -> TopicView {
         owed_since_ms: child.owed_since().0,
         ..ChildView::default()
     });
-    let fed = state.feeding(topic);
+    let (fed, all_settings) = (state.feeding(topic), settings_to_view(&topic.settings));
     TopicView {
         attached: fed.is_some(),
         delay_ms: fed.map_or(0, |(_, child)| child.delay_ms),
@@ -98,7 +98,8 @@ pub(crate) fn bare_view(state: &MetaState, topic: &Topic) -> TopicView {
             .as_ref()
             .map(|p| p.0.clone())
             .unwrap_or_default(),
-        settings: settings_to_view(&topic.settings),
+        settings: (&all_settings).into(),
+        all_settings,
         partitions: partitions.collect(),
     }
 }
@@ -191,6 +192,7 @@ fn with_figures(
         let (lag, reported) = lags.remove(&child.epoch).unwrap_or_default();
         (child.lag_records, child.lag_bytes, child.lag_ms) =
             (lag.records, lag.bytes, lag.overdue_ms);
+        child.not_due_records = lag.not_due;
         (child.dropped_records, child.lag_complete) = (lag.dropped, reported == logs);
     }
     view

@@ -8,7 +8,7 @@
 //! owners into topic views, and `depth` computes the queue depths for the metrics.
 
 pub(super) mod backup;
-mod depth;
+pub(super) mod depth;
 pub(crate) mod describe;
 mod health;
 pub(super) mod idle_logs;
@@ -19,6 +19,6 @@ mod trim;
 
 use std::time::Duration;
 
-async fn pause(ms: u64) {
+pub(super) async fn pause(ms: u64) {
     glommio::timer::sleep(Duration::from_millis(ms)).await;
 }

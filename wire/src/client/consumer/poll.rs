@@ -6,8 +6,8 @@
 //! nobody will take any more is given back.
 
 use super::{Ask, Shared, Waiting, held, settle_all};
-use crate::client::calls::{self, ConsumeRequest, Settle};
-use crate::client::model::Delivery;
+use crate::client::calls::{self, ConsumeRequest, Leased};
+use crate::client::settling::Verdict;
 use crate::error::WireError;
 use crate::limits;
 use crate::runtime::Runtime;
@@ -47,12 +47,9 @@ pub(super) async fn manage<R: Runtime>(shared: Rc<Shared<R>>) {
     }
     // What waits when the consumer is dropped.
     for batch in shared.waiting.take() {
-        settle_all(&shared, &held(&batch.records), GIVE_BACK).await;
+        settle_all(&shared, &held(&batch.records), Verdict::Unread).await;
     }
 }
-
-/// Giving back at once.
-const GIVE_BACK: Settle = Settle::Nack { delay_ms: 0 };
 
 /// Starts and ends pollers so that they fit the owners.
 fn arrange<R: Runtime>(shared: &Rc<Shared<R>>, owners: &[Rc<str>]) {
@@ -125,7 +122,7 @@ async fn leave<'a, R: Runtime>(
         // After a round that brought nothing all of them park: whoever gets a record first tells.
         let idle = shared.empty_turns.get() >= shared.pollers.borrow().len();
         match shared.ask() {
-            _ if has_one => shared.changed.notified().await,
+            _ if has_one || shared.is_isolating() => shared.changed.notified().await,
             Ask::Share(records) => return Some(parked(records)),
             Ask::Sequential(_) if !short => shared.changed.notified().await,
             // A node that does not answer must not keep the others from theirs.
@@ -154,7 +151,7 @@ async fn poll<R: Runtime>(shared: &Shared<R>, node: &Rc<str>, end: &Cell<bool>) 
         let in_turn = leave.turn.is_some();
         let fetched = fetch(shared, node, leave.records, leave.wait_ms).await;
         match fetched {
-            Ok(batch) if batch.is_empty() => {
+            Ok(batch) if batch.records.is_empty() => {
                 failures = 0;
                 reached(shared, node);
                 shared
@@ -196,16 +193,28 @@ async fn poll<R: Runtime>(shared: &Shared<R>, node: &Rc<str>, end: &Cell<bool>) 
     }
 }
 
-/// Lets a batch wait for the application; when that has gone meanwhile, others get it at once.
-async fn keep<R: Runtime>(shared: &Shared<R>, node: &Rc<str>, records: Vec<Delivery>) {
-    if shared.closing.get() {
-        settle_all(shared, &held(&records), GIVE_BACK).await;
+/// Lets a batch wait for the application. Others get it at once when that has gone meanwhile, and
+/// get all other records when one has to run alone.
+async fn keep<R: Runtime>(shared: &Shared<R>, node: &Rc<str>, Leased { records, alone }: Leased) {
+    if shared.closing.get() || shared.is_isolating() {
+        settle_all(shared, &held(&records), Verdict::Unread).await;
         return;
+    }
+    if alone {
+        let others = shared.waiting.take();
+        let others: Vec<_> = others
+            .iter()
+            .flat_map(|batch| held(&batch.records))
+            .collect();
+        shared.clearing.set(true);
+        settle_all(shared, &others, Verdict::Unread).await;
+        shared.clearing.set(false);
     }
     shared.waiting.borrow_mut().push_back(Waiting {
         records,
         from: node.clone(),
         at: shared.now(),
+        alone,
     });
     shared.came.notify_one();
 }
@@ -219,7 +228,7 @@ async fn fetch<R: Runtime>(
     node: &Rc<str>,
     max_records: u32,
     wait_ms: u32,
-) -> Result<Vec<Delivery>, WireError> {
+) -> Result<Leased, WireError> {
     let client = shared.locator.client();
     let topic = shared.locator.topic();
     let mut ask = ConsumeRequest {
@@ -231,12 +240,12 @@ async fn fetch<R: Runtime>(
     };
     if **node == *ANY_NODE {
         ask.local_only = false;
-        return client.consume_once(topic, ask).await;
+        return client.consume_anywhere(topic, ask).await;
     }
     let result = async {
         let to = client.pool().node(node).await?;
         let deadline = client.options().attempt;
-        calls::consume(client.runtime(), &to, node, deadline, topic, ask).await
+        calls::lease(client.runtime(), &to, node, deadline, topic, ask).await
     };
     let result = result.await;
     if result.as_ref().is_err_and(WireError::connection_lost) {

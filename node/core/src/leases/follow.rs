@@ -1,0 +1,218 @@
+//! Describes a lease table to its followers, and builds a table from such descriptions.
+//!
+//! Invariants: an update costs what has changed, and is bounded; a record below the frontier costs
+//! nothing; a hint never revives a record that is done; nothing at or beyond a log's end is applied.
+
+use super::{Change, END, Held, Hint, Job, LeaseTable, Run, Tracker, Update};
+use crate::defaults::{LEASE_BOUND_MAX, LEASE_GRACE_MS, UPDATE_CHANGES_MAX, WAITING_MAX};
+use crate::ids::{MonoMs, Offset};
+use alloc::vec::Vec;
+
+/// A receiver of a table's changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Follower {
+    /// The file from which the table is restored.
+    Journal,
+    /// The target of a move.
+    Target,
+}
+
+/// Records that are not done.
+#[derive(Clone, Copy)]
+pub(super) enum Entry<'a> {
+    Unseen(Run),
+    /// A job, and since when it is leased.
+    Job(&'a Job, Option<MonoMs>),
+}
+
+impl Entry<'_> {
+    pub(super) const fn run(self) -> Run {
+        match self {
+            Self::Unseen(run) => run,
+            Self::Job(job, _) => Run::of(job.offset),
+        }
+    }
+}
+
+/// Merges two sequences that are in offset order.
+fn merge<'a>(
+    one: impl Iterator<Item = Entry<'a>>,
+    other: impl Iterator<Item = Entry<'a>>,
+) -> impl Iterator<Item = Entry<'a>> {
+    let (mut one, mut other) = (one.peekable(), other.peekable());
+    core::iter::from_fn(move || match (one.peek(), other.peek()) {
+        (Some(a), Some(b)) if b.run().from < a.run().from => other.next(),
+        (Some(_), _) => one.next(),
+        (None, _) => other.next(),
+    })
+}
+
+impl LeaseTable {
+    /// Starts to track changes for a follower that has the table as it is now.
+    pub fn follow(&mut self, follower: Follower) {
+        self.trackers[follower as usize] = Some(Tracker::default());
+    }
+
+    /// Starts to describe the whole table to a follower, beside the changes.
+    pub fn follow_anew(&mut self, follower: Follower) {
+        let tracker = self.trackers[follower as usize].get_or_insert_default();
+        tracker.scan = Some(Offset(0));
+    }
+
+    /// Stops tracking changes for a follower.
+    pub fn unfollow(&mut self, follower: Follower) {
+        self.trackers[follower as usize] = None;
+    }
+
+    /// Whether the follower has to be told something.
+    #[must_use]
+    pub fn owes(&self, follower: Follower) -> bool {
+        let tracker = self.trackers[follower as usize].as_ref();
+        tracker.is_some_and(|tracker| tracker.scan.is_some() || !tracker.dirty.is_empty())
+    }
+
+    /// Notes that the follower's last update may not have arrived.
+    pub fn repeat(&mut self, follower: Follower) {
+        if let Some(tracker) = &mut self.trackers[follower as usize] {
+            tracker.repeat();
+        }
+    }
+
+    /// The follower's next update. Changes go first, so a long scan does not delay them.
+    pub fn next_update(&mut self, follower: Follower, now: MonoMs) -> Update {
+        self.next_update_of(follower, now, UPDATE_CHANGES_MAX)
+    }
+
+    /// As [`Self::next_update`], describing at most `budget` entries of the table.
+    pub fn next_update_of(&mut self, follower: Follower, now: MonoMs, mut budget: usize) -> Update {
+        let mut tracker = self.trackers[follower as usize].take().unwrap_or_default();
+        let (frontier, mut changes) = (self.frontier(), Vec::new());
+        let mut describe = |from: Offset, to| {
+            let from = from.max(frontier).min(to);
+            self.describe(Run { from, to }, now, &mut budget, &mut changes)
+        };
+        tracker.sort();
+        let mut sent = Vec::new();
+        tracker.dirty.retain_mut(|run| {
+            let (from, to) = (run.from, describe(run.from, run.to));
+            sent.extend((from.max(frontier) < to).then_some(Run { from, to }));
+            run.from = to;
+            to < run.to
+        });
+        tracker.sent = (sent, tracker.scan);
+        let reached = tracker.scan.map(|from| describe(from, END));
+        tracker.scan = reached.filter(|reached| *reached < END);
+        let whole = tracker.scan.is_none() && self.uncertain_below.is_none();
+        self.trackers[follower as usize] = Some(tracker);
+        Update {
+            frontier,
+            whole,
+            more: self.owes(follower),
+            changes,
+        }
+    }
+
+    /// Applies an update of another table of this log, as far as it is about records below `end`.
+    /// The update was made `age_ms` before `now`.
+    pub fn apply(&mut self, update: &Update, end: Offset, now: MonoMs, age_ms: u64) {
+        let end = end.min(Offset(END.0 - 1));
+        self.retained_from(update.frontier.min(end));
+        for change in &update.changes {
+            match *change {
+                Change::Done(Run { from, to }) => self.skip(Run {
+                    from,
+                    to: to.min(end),
+                }),
+                Change::Job(hint) if hint.offset < end => self.apply_hint(hint, now, age_ms),
+                Change::Job(_) => {}
+            }
+        }
+    }
+
+    fn apply_hint(&mut self, hint: Hint, now: MonoMs, age_ms: u64) {
+        let run = Run::of(hint.offset);
+        let has_room = self.outstanding() < WAITING_MAX + LEASE_BOUND_MAX as usize;
+        if !(has_room && self.unseen.remove(run)) && self.remove_job(hint.offset).is_none() {
+            return;
+        }
+        let due_in_ms = hint.due_in_ms.saturating_sub_unsigned(age_ms);
+        let job = Job {
+            offset: hint.offset,
+            due: MonoMs(now.0.saturating_add_signed(due_in_ms)),
+            nonce: hint.nonce.unwrap_or_default(),
+            unsettled: hint.nonce.is_some(),
+            deliveries: hint.deliveries,
+            silences: hint.silences,
+        };
+        match hint.held_ms.map(|held_ms| held_ms.saturating_add(age_ms)) {
+            Some(held_ms) => self.hold(job, MonoMs(now.0.saturating_sub(held_ms))),
+            None => self.wait(job),
+        }
+        self.changed(run);
+    }
+
+    /// Forgets everything about the records from `end` on, whose offsets may be used again.
+    pub fn cut(&mut self, end: Offset) {
+        self.remove_jobs(Run { from: end, to: END });
+        self.unseen.add_from(end);
+    }
+
+    /// Makes every lease last at least [`LEASE_GRACE_MS`], after a time in which nobody could extend it.
+    pub fn grant_grace(&mut self, now: MonoMs) {
+        let until = now.plus_ms(LEASE_GRACE_MS);
+        while let Some(&(_, offset)) = self.expiry.first().filter(|(at, _)| *at < until) {
+            let Held { job, since } = self.held[&offset];
+            self.remove_job(offset);
+            self.hold(Job { due: until, ..job }, since.unwrap_or(now));
+        }
+    }
+
+    pub(super) fn changed(&mut self, run: Run) {
+        for tracker in self.trackers.iter_mut().flatten() {
+            tracker.mark(run);
+        }
+    }
+
+    /// The records at and above `at` that are not done, in offset order. The last entry reaches the
+    /// end of all offsets.
+    pub(super) fn entries(&self, at: Offset) -> impl Iterator<Item = Entry<'_>> {
+        let held = self.held.range(at..);
+        let held = held.map(|(_, held)| Entry::Job(&held.job, held.since));
+        let waits = |job| Entry::Job(job, None);
+        merge(
+            merge(self.unseen.from(at).map(Entry::Unseen), held),
+            merge(
+                self.waiting.from(at).map(waits),
+                self.spent.from(at).map(waits),
+            ),
+        )
+    }
+
+    /// Describes the records of a run while the budget lasts, and returns how far it got.
+    fn describe(&self, run: Run, now: MonoMs, budget: &mut usize, out: &mut Vec<Change>) -> Offset {
+        let mut at = run.from;
+        if at == run.to || *budget == 0 {
+            return at;
+        }
+        for entry in self.entries(at) {
+            *budget -= 1;
+            let to = entry.run().from.min(run.to);
+            out.extend((at < to).then_some(Change::Done(Run { from: at, to })));
+            if let (Entry::Job(job, since), true) = (entry, to < run.to) {
+                out.push(Change::Job(Hint {
+                    offset: job.offset,
+                    deliveries: job.deliveries,
+                    silences: job.silences,
+                    due_in_ms: job.due.0.wrapping_sub(now.0).cast_signed(),
+                    nonce: job.unsettled.then_some(job.nonce),
+                    held_ms: since.map(|since| now.since(since)),
+                }));
+            }
+            at = entry.run().to.min(run.to);
+            if at == run.to || *budget == 0 {
+                break;
+            }
+        }
+        at
+    }
+}

@@ -1,0 +1,143 @@
+//! How a lease table moves with its partition.
+//!
+//! The target follows the source's table during the catch-up. After the flip it asks for the last
+//! changes: the handover. The first such call closes the source's table.
+//!
+//! Invariants: at most one table grants or settles a lease of a record, unless the target gives up
+//! waiting; a lost, late or repeated call loses no change; the freeze does none of this work.
+
+use super::{Follower, LeaseTable, Update};
+use crate::ids::{Epoch, MonoMs, NodeId, Offset};
+use crate::meta::{Assignment, EpochEnd};
+
+/// One request of a target for the next update.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Call {
+    /// Identifies the target's table.
+    pub stream: u64,
+    /// Counts the stream's calls, from 1.
+    pub seq: u64,
+    /// The call whose answer the target has applied last; 0 if none.
+    pub applied: u64,
+    /// The target owns the partition now.
+    pub handover: bool,
+}
+
+/// The target's place in the source's changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Stream(Call);
+
+impl Stream {
+    /// A stream for a table that knows nothing yet. `id` is drawn at random.
+    #[must_use]
+    pub const fn new(id: u64) -> Self {
+        Self(Call {
+            stream: id,
+            seq: 0,
+            applied: 0,
+            handover: false,
+        })
+    }
+
+    /// The next call. It makes the answers to all earlier calls late.
+    pub fn call(&mut self, handover: bool) -> Call {
+        (self.0.seq, self.0.handover) = (self.0.seq + 1, handover);
+        self.0
+    }
+
+    /// Whether the answer to `call` is to be applied. If so, the next call confirms it.
+    #[must_use]
+    pub fn accept(&mut self, call: Call) -> bool {
+        let is_latest = call == self.0;
+        if is_latest {
+            self.0.applied = call.seq;
+        }
+        is_latest
+    }
+}
+
+/// What the owner of an epoch can learn from the owner before it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Handover {
+    /// The move was completed, so its source can be asked about the records below `end`.
+    Ask {
+        /// The source.
+        from: NodeId,
+        /// The source's epoch.
+        epoch: Epoch,
+        /// The end of the capture.
+        end: Offset,
+    },
+    /// The source is dead, so what was copied before the promotion counts.
+    Promoted,
+    /// There was no move, or its source has been reclaimed.
+    Nothing,
+}
+
+impl Handover {
+    /// Looks at how the previous epoch has ended.
+    #[must_use]
+    pub fn of(assignment: &Assignment) -> Self {
+        let mut ended = assignment.ended.iter();
+        let Some(previous) = ended.find(|ended| ended.epoch.next() == assignment.epoch) else {
+            return Self::Nothing;
+        };
+        match previous.end {
+            EpochEnd::Completed { captured_end } => Self::Ask {
+                from: previous.owner.clone(),
+                epoch: previous.epoch,
+                end: captured_end,
+            },
+            EpochEnd::Promoted { .. } => Self::Promoted,
+            EpochEnd::Forgotten => Self::Nothing,
+        }
+    }
+}
+
+impl LeaseTable {
+    /// Prepares the source's [next update](Self::next_update) for a call of its target. Returns
+    /// false if the call gets no update: it is late, or it is a handover while this table still
+    /// awaits its own.
+    #[must_use]
+    pub fn accept_call(&mut self, call: Call) -> bool {
+        let tracker = self.trackers[Follower::Target as usize].as_ref();
+        let last = tracker.and_then(|tracker| tracker.call);
+        match last.filter(|last| last.stream == call.stream) {
+            _ if call.handover && self.awaits_handover() => return false,
+            Some(last) if call.seq <= last.seq => return false,
+            Some(last) if call.applied != last.seq => self.repeat(Follower::Target),
+            Some(_) => {}
+            None => self.follow_anew(Follower::Target),
+        }
+        if let Some(tracker) = &mut self.trackers[Follower::Target as usize] {
+            tracker.call = Some(call);
+        }
+        self.closed |= call.handover;
+        true
+    }
+
+    /// Leaves the records below `end` alone until the handover is over.
+    pub fn await_handover(&mut self, end: Offset) {
+        self.uncertain_below = Some(end);
+    }
+
+    /// Whether the handover is not over.
+    #[must_use]
+    pub const fn awaits_handover(&self) -> bool {
+        self.uncertain_below.is_some()
+    }
+
+    /// Applies an answer to a handover call. The last one ends the handover.
+    pub fn take_over(&mut self, update: &Update, now: MonoMs) {
+        if let Some(end) = self.uncertain_below {
+            self.apply(update, end, now, 0);
+            self.uncertain_below = update.more.then_some(end);
+        }
+    }
+
+    /// Goes on from what the table has. Records may be delivered a second time.
+    pub fn give_up_handover(&mut self, now: MonoMs) {
+        self.uncertain_below = None;
+        self.grant_grace(now);
+    }
+}

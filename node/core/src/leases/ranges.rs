@@ -1,0 +1,71 @@
+//! A set of offsets, kept as ranges.
+
+use super::{END, Run};
+use crate::ids::Offset;
+use alloc::collections::BTreeMap;
+
+/// Disjoint ranges.
+#[derive(Clone, Debug, Hash)]
+pub(super) struct Ranges {
+    /// The start of each range by its end, since ranges shrink from the front.
+    starts: BTreeMap<Offset, Offset>,
+    offsets: u64,
+}
+
+impl Ranges {
+    /// All offsets from `from` on.
+    pub(super) fn starting_at(from: Offset) -> Self {
+        Self {
+            starts: BTreeMap::from([(END, from)]),
+            offsets: END.0 - from.0,
+        }
+    }
+
+    /// The number of offsets in the set.
+    pub(super) const fn offsets(&self) -> u64 {
+        self.offsets
+    }
+
+    pub(super) fn first(&self) -> Option<Run> {
+        let (&to, &from) = self.starts.first_key_value()?;
+        Some(Run { from, to })
+    }
+
+    /// The part of the set at and above `at`.
+    pub(super) fn from(&self, at: Offset) -> impl Iterator<Item = Run> {
+        use core::ops::Bound::{Excluded, Unbounded};
+        let later = self.starts.range((Excluded(at), Unbounded));
+        later.map(move |(&to, &from)| Run {
+            from: from.max(at),
+            to,
+        })
+    }
+
+    /// Removes the offsets of a run, and returns whether the set had any of them.
+    pub(super) fn remove(&mut self, run: Run) -> bool {
+        let before = self.offsets;
+        loop {
+            let next = self.from(run.from).next();
+            let Some(found) = next.filter(|found| found.from < run.to) else {
+                return self.offsets < before;
+            };
+            let start = if run.to < found.to {
+                self.starts.insert(found.to, run.to)
+            } else {
+                self.starts.remove(&found.to)
+            };
+            if let Some(start) = start.filter(|start| *start < found.from) {
+                self.starts.insert(found.from, start);
+            }
+            self.offsets -= found.to.min(run.to).0 - found.from.0;
+        }
+    }
+
+    /// Adds all offsets from `from` on.
+    pub(super) fn add_from(&mut self, from: Offset) {
+        self.remove(Run { from, to: END });
+        let start = self.starts.remove(&from).unwrap_or(from);
+        self.starts.insert(END, start);
+        self.offsets += END.0 - from.0;
+    }
+}

@@ -1,0 +1,135 @@
+//! How leases end: by their consumer's word, or by time.
+//!
+//! Invariants: a lease is settled only with its own nonce. That nonce stays valid after the lease
+//! has expired, until the record is reserved for somebody else.
+
+use super::{Held, Job, LeaseTable, Run};
+use crate::ids::{MonoMs, Nonce, Offset};
+use core::fmt;
+
+/// An operation on a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Settle {
+    /// The consumer has finished with the record.
+    Ack,
+    /// Deliver again after a delay.
+    Nack {
+        /// The delay in ms. 0 leaves it to the topic's backoff.
+        delay_ms: u64,
+    },
+    /// Prolong the lease.
+    Extend {
+        /// The new duration, counted from now.
+        visibility_ms: u64,
+    },
+    /// Nobody has looked at the record. It is due again at once, and the delivery does not count.
+    Undeliver,
+    /// The record was sent, and its consumer's connection ended before it confirmed that. The first
+    /// time is taken for an accident. After that the delivery counts, since the record itself may
+    /// be the cause.
+    Abandon,
+}
+
+/// The lease is not valid: it was settled, or its record has been given to somebody else.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StaleLease {
+    /// The record.
+    pub offset: Offset,
+}
+
+impl fmt::Display for StaleLease {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "the lease on offset {} has ended; the record is delivered again unless it was acked",
+            self.offset
+        )
+    }
+}
+
+impl core::error::Error for StaleLease {}
+
+impl LeaseTable {
+    /// Whether this table can judge a lease of the record now. Otherwise the caller waits for the
+    /// handover or, if the table is closed, asks the next owner.
+    #[must_use]
+    pub fn may_settle(&self, offset: Offset) -> bool {
+        !self.closed && self.uncertain_below.is_none_or(|end| offset >= end)
+    }
+
+    /// Applies an operation to a lease.
+    ///
+    /// # Errors
+    /// [`StaleLease`] when the lease is not valid.
+    ///
+    /// # Panics
+    /// Unless [`Self::may_settle`] holds, since the answer could be wrong or the change lost.
+    pub fn settle(
+        &mut self,
+        offset: Offset,
+        nonce: Nonce,
+        how: Settle,
+        now: MonoMs,
+    ) -> Result<(), StaleLease> {
+        assert!(self.may_settle(offset), "another table may have the lease");
+        let found = match self.held.get(&offset) {
+            Some(Held { job, since }) => since.map(|since| (*job, since)),
+            // An expiry has counted this delivery's silence already.
+            None if how == Settle::Abandon => None,
+            None => (self.waiting.get(offset).or(self.spent.get(offset))).map(|job| (*job, now)),
+        };
+        let valid = found.filter(|(job, _)| job.unsettled && job.nonce == nonce);
+        let (mut job, since) = valid.ok_or(StaleLease { offset })?;
+        self.remove_job(offset);
+        self.changed(Run::of(offset));
+        job.due = now;
+        match how {
+            Settle::Ack => {}
+            Settle::Extend { visibility_ms } => {
+                job.due = now.plus_ms(visibility_ms.max(1));
+                self.hold(job, since);
+            }
+            Settle::Nack { delay_ms } => {
+                job.due = now.plus_ms(match delay_ms {
+                    0 => self.policy.backoff_ms(&job),
+                    named => named,
+                });
+                (job.unsettled, job.silences) = (false, 0);
+                self.wait(job);
+            }
+            Settle::Undeliver => {
+                (job.unsettled, job.deliveries) = (false, job.deliveries.saturating_sub(1));
+                self.wait(job);
+            }
+            Settle::Abandon if job.silences == 0 => {
+                (job.silences, job.deliveries) = (1, job.deliveries.saturating_sub(1));
+                self.wait(job);
+            }
+            Settle::Abandon => self.fall_silent(job),
+        }
+        Ok(())
+    }
+
+    /// Ends the leases whose time is over, and returns their number.
+    pub fn expire(&mut self, now: MonoMs) -> usize {
+        let mut expired = 0;
+        while self.is_in_charge()
+            && let Some(&(_, offset)) = self.expiry.first().filter(|(at, _)| *at <= now)
+        {
+            let job = self.remove_job(offset).expect("a lease has its job");
+            self.fall_silent(job);
+            self.changed(Run::of(offset));
+            expired += 1;
+        }
+        expired
+    }
+
+    /// Makes a job wait whose lease has ended at `job.due` without a word from its consumer.
+    fn fall_silent(&mut self, job: Job) {
+        self.wait(Job {
+            due: job.due.plus_ms(self.policy.backoff_ms(&job)),
+            silences: job.silences.saturating_add(1),
+            ..job
+        });
+    }
+}

@@ -1,0 +1,64 @@
+//! The offsets about which one follower of a lease table has to be told.
+//!
+//! Invariants: an offset is forgotten only once an update that describes it has arrived. Describing
+//! an offset too often does no harm, so the list may be made coarser to bound its memory.
+
+use super::{Call, Run};
+use crate::ids::Offset;
+use alloc::vec::Vec;
+
+/// Runs at which the list is compacted: 2 MiB, and more than changes between two saves.
+const RUNS_MAX: usize = 1 << 17;
+
+/// One follower's debt.
+#[derive(Clone, Debug, Default, Hash)]
+pub(super) struct Tracker {
+    /// Offsets that have changed, in any order.
+    pub(super) dirty: Vec<Run>,
+    /// Where a description of the whole table goes on.
+    pub(super) scan: Option<Offset>,
+    /// What the last update took from `dirty`, and where `scan` stood before it.
+    pub(super) sent: (Vec<Run>, Option<Offset>),
+    /// The last call of a move's target.
+    pub(super) call: Option<Call>,
+}
+
+impl Tracker {
+    pub(super) fn mark(&mut self, run: Run) {
+        match self.dirty.last_mut() {
+            Some(last) if last.from <= run.from && run.from <= last.to => {
+                last.to = last.to.max(run.to);
+            }
+            _ => self.dirty.push(run),
+        }
+        if self.dirty.len() >= RUNS_MAX {
+            self.sort();
+            if self.dirty.len() >= RUNS_MAX / 2 {
+                let joined = self.dirty.chunks(2).map(|pair| Run {
+                    from: pair[0].from,
+                    to: pair[pair.len() - 1].to,
+                });
+                self.dirty = joined.collect();
+            }
+        }
+    }
+
+    /// Sorts the runs, and joins those that touch.
+    pub(super) fn sort(&mut self) {
+        self.dirty.sort_unstable();
+        self.dirty.dedup_by(|next, run| {
+            let touch = next.from <= run.to;
+            if touch {
+                run.to = run.to.max(next.to);
+            }
+            touch
+        });
+    }
+
+    /// Owes again what the last update described.
+    pub(super) fn repeat(&mut self) {
+        let (runs, scan) = core::mem::take(&mut self.sent);
+        runs.into_iter().for_each(|run| self.mark(run));
+        self.scan = scan.into_iter().chain(self.scan).min();
+    }
+}

@@ -1,0 +1,213 @@
+//! Jobs that wait, found by offset and by due time.
+//!
+//! Two trees with an entry for each job would cost about 90 bytes a job. So jobs lie in sorted
+//! chunks, and the trees have an entry for each chunk.
+//!
+//! Invariants: a chunk has at most [`CHUNK_MAX`] jobs, and at least [`CHUNK_MIN`] unless it is the
+//! only one; the first chunk's key is offset 0.
+
+use super::{Job, Run};
+use crate::ids::{MonoMs, Offset};
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+
+/// A chunk is scanned after every change, so it fills at most one page.
+const CHUNK_MAX: usize = 128;
+/// Enough jobs to make a chunk's own memory negligible.
+const CHUNK_MIN: usize = 32;
+/// Jobs by which a chunk's memory grows.
+const GROWTH: usize = 8;
+
+const _: () = assert!(size_of::<Job>() == 32 && 2 * CHUNK_MIN <= CHUNK_MAX);
+
+#[derive(Clone, Debug, Hash)]
+struct Chunk {
+    /// In offset order, and never empty.
+    jobs: Vec<Job>,
+    first_due: MonoMs,
+    last_due: MonoMs,
+}
+
+/// A set of jobs.
+#[derive(Clone, Debug, Default, Hash)]
+pub(super) struct Waiting {
+    /// A chunk has the jobs from its key up to the next key.
+    chunks: BTreeMap<Offset, Chunk>,
+    /// The first due time and the key of each chunk.
+    by_due: BTreeSet<(MonoMs, Offset)>,
+    len: usize,
+}
+
+impl Waiting {
+    pub(super) const fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) fn first_offset(&self) -> Option<Offset> {
+        Some(self.chunks.values().next()?.jobs[0].offset)
+    }
+
+    pub(super) fn first_due(&self) -> Option<MonoMs> {
+        self.by_due.first().map(|(due, _)| *due)
+    }
+
+    /// The job that is due first. Of several, it is the one with the lowest offset.
+    pub(super) fn earliest(&self) -> Option<Job> {
+        let (due, key) = self.by_due.first()?;
+        let jobs = &self.chunks[key].jobs;
+        jobs.iter().find(|job| job.due == *due).copied()
+    }
+
+    pub(super) fn get(&self, offset: Offset) -> Option<&Job> {
+        let (_, chunk) = self.chunks.range(..=offset).next_back()?;
+        let at = chunk.jobs.binary_search_by_key(&offset, |job| job.offset);
+        Some(&chunk.jobs[at.ok()?])
+    }
+
+    /// The jobs at and above `at`, in offset order.
+    pub(super) fn from(&self, at: Offset) -> impl Iterator<Item = &Job> {
+        let chunks = self.chunks.range(self.key_of(at)..);
+        chunks.flat_map(move |(_, Chunk { jobs, .. })| {
+            &jobs[jobs.partition_point(|job| job.offset < at)..]
+        })
+    }
+
+    /// The number of jobs that are due after `now`, and the last due time.
+    pub(super) fn not_due(&self, now: MonoMs) -> (u64, MonoMs) {
+        let later = self.chunks.values().filter(|chunk| chunk.last_due > now);
+        later.fold((0, now), |(count, last), chunk| {
+            let jobs = if chunk.first_due > now {
+                chunk.jobs.len()
+            } else {
+                chunk.jobs.iter().filter(|job| job.due > now).count()
+            };
+            (count + jobs as u64, last.max(chunk.last_due))
+        })
+    }
+
+    /// Ends the late acks of up to `max` due jobs, and returns their offsets.
+    pub(super) fn settle_due(&mut self, now: MonoMs, max: usize) -> Vec<Offset> {
+        let mut offsets = Vec::new();
+        for (due, key) in &self.by_due {
+            if *due > now || offsets.len() == max {
+                break;
+            }
+            let jobs = self.chunks.get_mut(key).map(|chunk| &mut chunk.jobs);
+            let due = jobs.into_iter().flatten().filter(|job| job.due <= now);
+            for job in due.take(max - offsets.len()) {
+                job.unsettled = false;
+                offsets.push(job.offset);
+            }
+        }
+        offsets
+    }
+
+    /// Adds a job whose offset is not in the set.
+    pub(super) fn insert(&mut self, job: Job) {
+        let key = self.key_of(job.offset);
+        // Most jobs change neither the chunk's place in `by_due` nor the number of chunks.
+        if let Some(chunk) = self.chunks.get_mut(&key)
+            && chunk.jobs.len() < CHUNK_MAX
+            && chunk.first_due <= job.due
+        {
+            chunk.last_due = chunk.last_due.max(job.due);
+            self.len += 1;
+            return insert_sorted(&mut chunk.jobs, job);
+        }
+        let mut jobs = self.take_chunk(key);
+        insert_sorted(&mut jobs, job);
+        self.put_chunk(key, jobs);
+    }
+
+    pub(super) fn remove(&mut self, offset: Offset) -> Option<Job> {
+        let job = *self.get(offset)?;
+        self.remove_run(Run::of(offset));
+        Some(job)
+    }
+
+    pub(super) fn remove_run(&mut self, run: Run) {
+        loop {
+            let next = self.from(run.from).next().map(|job| job.offset);
+            let Some(first) = next.filter(|first| *first < run.to) else {
+                return;
+            };
+            let key = self.key_of(first);
+            let mut jobs = self.take_chunk(key);
+            let [from, to] = [first, run.to].map(|at| jobs.partition_point(|job| job.offset < at));
+            jobs.drain(from..to);
+            self.put_chunk(key, jobs);
+        }
+    }
+
+    /// Removes and returns the jobs that satisfy `wanted`.
+    pub(super) fn extract(&mut self, wanted: impl Fn(&Job) -> bool) -> Vec<Job> {
+        let all = self.from(Offset(0));
+        let found: Vec<Job> = all.filter(|job| wanted(job)).copied().collect();
+        for run in Run::join(found.iter().map(|job| job.offset)) {
+            self.remove_run(run);
+        }
+        found
+    }
+
+    fn key_of(&self, offset: Offset) -> Offset {
+        let below = self.chunks.range(..=offset).next_back();
+        below.map_or(Offset(0), |(key, _)| *key)
+    }
+
+    fn take_chunk(&mut self, key: Offset) -> Vec<Job> {
+        let Some(chunk) = self.chunks.remove(&key) else {
+            return Vec::new();
+        };
+        self.by_due.remove(&(chunk.first_due, key));
+        self.len -= chunk.jobs.len();
+        chunk.jobs
+    }
+
+    /// Stores a chunk, after joining it with a neighbour or splitting it if its size asks for that.
+    fn put_chunk(&mut self, key: Offset, mut jobs: Vec<Job>) {
+        if jobs.len() < CHUNK_MIN {
+            if let Some((&next, _)) = self.chunks.range(key..).next() {
+                jobs.extend(self.take_chunk(next));
+            } else if let Some((&previous, _)) = self.chunks.last_key_value() {
+                let mut joined = self.take_chunk(previous);
+                joined.extend(jobs);
+                return self.put_chunk(previous, joined);
+            }
+        }
+        if jobs.len() > CHUNK_MAX {
+            let upper = jobs.split_off(jobs.len() / 2);
+            self.put_chunk(upper[0].offset, upper);
+        }
+        if jobs.capacity() > jobs.len() + jobs.len() / 8 + GROWTH {
+            jobs.shrink_to_fit();
+        }
+        let times = || jobs.iter().map(|job| job.due);
+        if let Some((first_due, last_due)) = times().min().zip(times().max()) {
+            self.len += jobs.len();
+            self.by_due.insert((first_due, key));
+            let chunk = Chunk {
+                jobs,
+                first_due,
+                last_due,
+            };
+            self.chunks.insert(key, chunk);
+        }
+    }
+
+    /// The bytes that the chunks have allocated, with the trees' entries at half-full nodes.
+    #[cfg(test)]
+    pub(super) fn memory_bytes(&self) -> usize {
+        let entries = 2 * (size_of::<(Offset, Chunk)>() + size_of::<(MonoMs, Offset)>());
+        let chunks = self.chunks.values();
+        chunks
+            .map(|chunk| chunk.jobs.capacity() * size_of::<Job>() + entries)
+            .sum()
+    }
+}
+
+fn insert_sorted(jobs: &mut Vec<Job>, job: Job) {
+    if jobs.len() == jobs.capacity() {
+        jobs.reserve_exact(GROWTH);
+    }
+    jobs.insert(jobs.partition_point(|one| one.offset < job.offset), job);
+}

@@ -1,0 +1,82 @@
+//! Ends leases and starts dead letters by the owner's clock, whether or not a consumer polls.
+//!
+//! Invariants: a partition has at most one entry, no later than its next deadline; partitions
+//! without a lease or a spent record cost nothing.
+
+use crate::clock::mono_ms;
+use crate::shard::Shard;
+use crate::shard::partition::Partition;
+use futures::future::select;
+use narad_core::ids::{MonoMs, PartitionKey};
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::Notify;
+
+/// When each partition of a shard is to be looked at.
+#[derive(Default)]
+pub(crate) struct Deadlines {
+    entries: RefCell<BTreeSet<(MonoMs, PartitionKey)>>,
+    added: Notify,
+}
+
+impl Partition {
+    /// Enters the partition's next deadline, unless an earlier one is entered.
+    pub(super) fn arm_deadline(&self) {
+        let table = self.leases.borrow();
+        let spent = table.next_spent().filter(|_| !self.moves_spent.get());
+        let Some(at) = spent.into_iter().chain(table.next_expiry()).min() else {
+            return;
+        };
+        if self.deadline.get().is_some_and(|entered| entered <= at) {
+            return;
+        }
+        let deadlines = &self.signals.deadlines;
+        let mut entries = deadlines.entries.borrow_mut();
+        if let Some(entered) = self.deadline.replace(Some(at)) {
+            entries.remove(&(entered, self.key()));
+        }
+        entries.insert((at, self.key()));
+        deadlines.added.notify_one();
+    }
+
+    /// Ends the leases whose time is over.
+    pub(crate) fn expire_leases(&self, now: MonoMs) {
+        let expired = self.leases.borrow_mut().expire(now);
+        if expired > 0 {
+            self.ctx.metrics.expired_leases.inc_by(expired as u64);
+            self.leases_changed();
+        }
+    }
+}
+
+/// Looks at each partition when its deadline has come.
+pub(crate) async fn run(shard: Rc<Shard>) {
+    let deadlines = &shard.deadlines;
+    loop {
+        let (first, now) = (deadlines.entries.borrow().first().copied(), mono_ms());
+        let Some((at, key)) = first else {
+            deadlines.added.notified().await;
+            continue;
+        };
+        if at > now {
+            let timeout = glommio::timer::sleep(Duration::from_millis(at.since(now)));
+            select(pin!(deadlines.added.notified()), pin!(timeout)).await;
+            continue;
+        }
+        deadlines.entries.borrow_mut().pop_first();
+        let open = shard.known_slot(key).and_then(|slot| slot.open());
+        // The entry may be left from an earlier opening of the partition.
+        if let Some(partition) = open.filter(|open| open.deadline.get() == Some(at)) {
+            partition.deadline.set(None);
+            if partition.may_consume() {
+                partition.expire_leases(now);
+                shard.start_dead_letters(&partition, now);
+                partition.arm_deadline();
+            }
+        }
+        glommio::yield_if_needed().await;
+    }
+}

@@ -1,0 +1,90 @@
+//! Writes lease tables and frontiers to the disk.
+//!
+//! Invariants: an idle shard writes nothing; a change is on the disk well within the promised time;
+//! saves run concurrently, so one partition's slow write does not delay the rest of its round; the
+//! log's frontier follows the acks and never runs ahead of them.
+
+use crate::shard::Shard;
+use crate::shard::limits::{FLUSHES_AT_ONCE, FRONTIER_FLUSH_MS, SAVES_PER_ROUND};
+use crate::shard::partition::Partition;
+use crate::shard::upkeep::pause;
+use futures::stream::{self, StreamExt};
+use narad_core::leases::Follower;
+use narad_storage::StorageError;
+use std::rc::Rc;
+
+impl Partition {
+    /// Follows every change of the lease table: passes the frontier to the log, requests a save and
+    /// enters the next deadline.
+    pub(crate) fn leases_changed(&self) {
+        let table = self.leases.borrow();
+        if table.owes(Follower::Journal) {
+            self.log.set_frontier(table.frontier());
+            self.request_save();
+        }
+        self.arm_deadline();
+    }
+
+    pub(crate) fn request_save(&self) {
+        self.dirty_frontier.mark_dirty();
+        self.signals.flush.notify_one();
+    }
+}
+
+impl Shard {
+    /// Saves up to `updates` updates of a partition's table. Returns whether more is to be saved.
+    pub(crate) async fn save_leases(
+        &self,
+        partition: &Partition,
+        updates: usize,
+    ) -> Result<bool, StorageError> {
+        let Partition { log, leases, .. } = partition;
+        for _ in 0..updates {
+            let pinned = self.journal_pins.get() > 0;
+            let saved = log.save_leases(leases, pinned, || self.ctx.clock.believed());
+            let saved = saved.await;
+            // A disk that takes no state must not keep the previous owner from leaving.
+            let is_over = !leases.borrow().awaits_handover();
+            if saved.as_ref().map_or(is_over, |saved| saved.whole) {
+                partition.needs_source.set(false);
+            }
+            if !saved?.more {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    async fn flush_partition(&self, partition: Rc<Partition>) {
+        let flushing = partition.dirty_frontier.begin_flush();
+        match self.save_leases(&partition, SAVES_PER_ROUND).await {
+            Ok(false) => flushing.durable(),
+            Ok(true) => self.flush.notify_one(),
+            // Closing a log writes its state, if the disk allows.
+            Err(StorageError::Closed { reason, .. }) => {
+                tracing::debug!(copy = %partition.copy, reason, "the delivery state of a closed log");
+            }
+            Err(error) => {
+                if !partition.save_failed.replace(true) {
+                    tracing::warn!(copy = %partition.copy, %error, "the delivery state is not written; tried again");
+                }
+                return self.flush.notify_one();
+            }
+        }
+        partition.save_failed.set(false);
+    }
+}
+
+/// Saves the partitions that have changed.
+pub(crate) async fn run(shard: Rc<Shard>) {
+    loop {
+        shard.flush.notified().await;
+        pause(FRONTIER_FLUSH_MS).await;
+        let mut dirty = shard.open_partitions();
+        dirty.retain(|one| one.log.meta_dirty() || one.dirty_frontier.is_dirty());
+        dirty.retain(|one| one.log.failed().is_none());
+        stream::iter(dirty)
+            .for_each_concurrent(FLUSHES_AT_ONCE, |one| shard.flush_partition(one))
+            .await;
+    }
+}

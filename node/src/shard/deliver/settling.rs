@@ -1,0 +1,125 @@
+//! Applies acks, nacks and extensions.
+//!
+//! Invariants: a lease is called stale only by a table that can know it. A lease of a partition
+//! that is arriving or opening here waits, for a bounded time; after that its caller is told to
+//! ask again.
+
+use crate::clock::mono_ms;
+use crate::faults;
+use crate::messages::{LeaseRef, Settle};
+use crate::shard::Shard;
+use crate::shard::limits::SETTLE_WAIT_MS;
+use crate::shard::partition::Partition;
+use futures::future::{join_all, select};
+use narad_core::ids::{PartitionKey, TopicId};
+use narad_core::meta::MetaState;
+use narad_core::reclaim::has_log;
+use narad_wire::error::{ErrorCode, WireFault};
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+impl Shard {
+    /// Settles leases, and returns one result for each.
+    pub(crate) async fn settle_leases(
+        self: &Rc<Self>,
+        topic: TopicId,
+        how: Settle,
+        leases: &[LeaseRef],
+    ) -> Vec<Result<(), WireFault>> {
+        // Leases of one partition are usually adjacent, so one lookup serves them all.
+        let groups = leases.chunk_by(|one, next| one.partition == next.partition);
+        let settled = join_all(groups.map(|group| self.settle_group(topic, how, group))).await;
+        let results = settled.concat();
+        let taken = results.iter().filter(|result| result.is_ok()).count() as u64;
+        let metrics = &self.ctx.metrics;
+        match how {
+            Settle::Ack => drop(metrics.acked_records.inc_by(taken)),
+            Settle::Undeliver | Settle::Abandon => drop(metrics.returned_records.inc_by(taken)),
+            Settle::Nack { .. } => {}
+            Settle::Extend { .. } => return results,
+        }
+        // A parked consumer may be waiting for these records, or for the room of their leases.
+        if taken > 0 {
+            self.arrivals(topic).notify_waiters();
+        }
+        results
+    }
+
+    async fn settle_group(
+        &self,
+        topic: TopicId,
+        how: Settle,
+        leases: &[LeaseRef],
+    ) -> Vec<Result<(), WireFault>> {
+        let key = PartitionKey {
+            topic,
+            partition: leases[0].partition,
+        };
+        let until = mono_ms().plus_ms(SETTLE_WAIT_MS);
+        loop {
+            let now = mono_ms();
+            let fault = match self.judge_of(key, leases) {
+                Ok(partition) => return partition.settle(how, leases),
+                Err(fault) => fault,
+            };
+            let is_stopping = self.ctx.closing.load(Ordering::Relaxed);
+            if fault.code != ErrorCode::Unavailable || now >= until || is_stopping {
+                return vec![Err(fault); leases.len()];
+            }
+            let arrivals = self.arrivals(topic);
+            let timeout = glommio::timer::sleep(Duration::from_millis(until.since(now)));
+            select(pin!(arrivals.notified()), pin!(timeout)).await;
+        }
+    }
+
+    /// The partition whose table can judge these leases now. `unavailable` means that it soon may.
+    fn judge_of(&self, key: PartitionKey, leases: &[LeaseRef]) -> Result<Rc<Partition>, WireFault> {
+        let state = self.ctx.state();
+        let partition = match self.opened(key) {
+            Ok(partition) => partition,
+            Err(_) if self.is_receiving(&state, key) => return Err(faults::opening(key)),
+            Err(fault) => {
+                let never_opened = state.assignment(key).is_some_and(|now| !has_log(now));
+                let is_known = fault.code == ErrorCode::Unavailable && *self.ctx.confirmed.borrow();
+                return Err(if never_opened && is_known {
+                    faults::stale_lease(key)
+                } else {
+                    fault
+                });
+            }
+        };
+        if !partition.may_consume() {
+            return Err(faults::not_owner(&state, key));
+        }
+        let table = partition.leases.borrow();
+        let knows = leases.iter().all(|lease| table.may_settle(lease.offset));
+        drop(table);
+        knows
+            .then_some(partition)
+            .ok_or_else(|| faults::opening(key))
+    }
+
+    /// Whether a move of the partition to this node is about to flip, or has flipped elsewhere.
+    pub(crate) fn is_receiving(&self, state: &MetaState, key: PartitionKey) -> bool {
+        let target = state.assignment(key).and_then(|now| now.target.as_ref());
+        target.is_some_and(|target| target.node == self.ctx.id && target.handoff.is_some())
+    }
+}
+
+impl Partition {
+    fn settle(&self, how: Settle, leases: &[LeaseRef]) -> Vec<Result<(), WireFault>> {
+        let (now, mut table) = (mono_ms(), self.leases.borrow_mut());
+        let settled = leases.iter().map(|lease| {
+            let result = table.settle(lease.offset, lease.nonce, how, now);
+            let acked = u64::from(how == Settle::Ack && result.is_ok());
+            self.signals.flow.acked.update(|sum| sum + acked);
+            result.map_err(|_| faults::stale_lease(self.key()))
+        });
+        let results = settled.collect();
+        drop(table);
+        self.leases_changed();
+        results
+    }
+}

@@ -1,0 +1,293 @@
+//! Moves a lease table with its partition: the shell around [`narad_core::leases::Handover`].
+//!
+//! Invariants: the target's standby table comes from one session of the source, so it describes the
+//! same history as the staged bytes; it is cut to the log before it is used; the source keeps its
+//! table until its copy is reclaimed, which waits until the target has saved the handover.
+
+use crate::clock::mono_ms;
+use crate::shard::limits::{FOLLOW_UPDATES_MAX, HANDOVER_PAUSE_MS, PEER_CALL_MS, SETTLE_WAIT_MS};
+use crate::shard::partition::Partition;
+use crate::shard::upkeep::pause;
+use crate::shard::{Shard, peers};
+use narad_core::defaults::HANDOVER_WAIT_MS;
+use narad_core::features::Feature;
+use narad_core::ids::{CopyId, NodeId, Offset, PartitionKey};
+use narad_core::leases::{Call, Follower, Handover, LeaseTable, Stream, Update};
+use narad_core::meta::Assignment;
+use narad_storage::Log;
+use narad_wire::error::{ErrorCode, WireFault};
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::Mutex;
+
+/// The target's copy of a source's table.
+struct Standby {
+    source: CopyId,
+    bulk_token: u64,
+    stream: Stream,
+    table: LeaseTable,
+}
+
+/// A source's table, with the lock of its dead letters.
+type Leaving = (Rc<RefCell<LeaseTable>>, Rc<Mutex<()>>);
+
+/// A shard's lease tables that belong to no open partition.
+#[derive(Default)]
+pub(crate) struct Tables {
+    standbys: RefCell<HashMap<PartitionKey, Standby>>,
+    left: RefCell<HashMap<CopyId, Leaving>>,
+}
+
+impl Tables {
+    /// Drops the table of a copy that has been reclaimed.
+    pub(super) fn forget(&self, copy: CopyId) {
+        self.left.borrow_mut().remove(&copy);
+    }
+}
+
+/// Whom a new owner asks for the handover.
+pub(crate) struct Asking {
+    node: NodeId,
+    source: CopyId,
+    stream: Stream,
+}
+
+fn no_table(copy: CopyId) -> WireFault {
+    let message = format!("this node has no lease table of {copy} for that call");
+    WireFault::new(ErrorCode::Refused, message).hint("go on without it")
+}
+
+impl Shard {
+    async fn ask_for_update(
+        &self,
+        (node, source): (&NodeId, CopyId),
+        bulk_token: u64,
+        call: Call,
+    ) -> Result<Update, WireFault> {
+        let state = self.ctx.state();
+        let member = state.members.get(node).filter(|_| state.is_alive(node));
+        let member = member.ok_or_else(|| no_table(source))?;
+        let deadline = Duration::from_millis(PEER_CALL_MS.min(HANDOVER_WAIT_MS / 2));
+        let asked = peers::lease_update(&self.pool, member, source, bulk_token, call, deadline);
+        asked
+            .await
+            .map_err(narad_wire::error::WireError::into_fault)
+    }
+
+    /// Brings the standby table of an inbound move up to date. A failure only leaves more for the
+    /// handover.
+    pub(crate) async fn follow_leases(&self, source: CopyId, bulk_token: u64) {
+        let (state, standbys) = (self.ctx.state(), &self.tables.standbys);
+        let is_ours =
+            |standby: &Standby| (standby.source, standby.bulk_token) == (source, bulk_token);
+        if !standbys.borrow().get(&source.key).is_some_and(is_ours) {
+            let standby = Standby {
+                source,
+                bulk_token,
+                stream: Stream::new(rand::random()),
+                table: self.new_table(source.key, Offset(0)),
+            };
+            standbys.borrow_mut().insert(source.key, standby);
+        }
+        let assignment = state.assignment(source.key);
+        let Some(assignment) = assignment.filter(|_| state.all_know(Feature::DeliveryState)) else {
+            return;
+        };
+        // The partition may open, or a new session begin, while a call is on its way.
+        let with_standby = |work: &mut dyn FnMut(&mut Standby)| {
+            let mut standbys = standbys.borrow_mut();
+            standbys
+                .get_mut(&source.key)
+                .filter(|one| is_ours(one))
+                .map(work);
+        };
+        for _ in 0..FOLLOW_UPDATES_MAX {
+            let (mut call, mut more) = (None, false);
+            with_standby(&mut |standby| call = Some(standby.stream.call(false)));
+            let Some(call) = call else { return };
+            match self
+                .ask_for_update((&assignment.owner, source), bulk_token, call)
+                .await
+            {
+                Ok(update) => with_standby(&mut |standby| {
+                    if standby.stream.accept(call) {
+                        standby.table.apply(&update, Offset(u64::MAX), mono_ms(), 0);
+                        more = update.more;
+                    }
+                }),
+                Err(fault) => tracing::debug!(%source, %fault, "the lease table is not copied now"),
+            }
+            if !more {
+                return;
+            }
+        }
+    }
+
+    /// Drops the standby tables of moves that have ended elsewhere.
+    pub(crate) fn drop_unwanted_standbys(&self) {
+        let state = self.ctx.state();
+        self.tables.standbys.borrow_mut().retain(|key, standby| {
+            state.assignment(*key).is_some_and(|now| {
+                let is_target = now.target.as_ref().is_some_and(|t| t.node == self.ctx.id);
+                is_target || (self.owns(now) && now.epoch == standby.source.epoch.next())
+            })
+        });
+    }
+
+    fn new_table(&self, key: PartitionKey, frontier: Offset) -> LeaseTable {
+        let mut table = LeaseTable::new(frontier, Self::first_nonce());
+        if let Some(topic) = self.ctx.state().topics.get(&key.topic) {
+            table.set_policy(topic.settings.policy());
+        }
+        table
+    }
+
+    /// Builds the table of a log that is being opened. If that table awaits a handover, the caller
+    /// runs [`Shard::take_over`].
+    pub(crate) async fn open_leases(
+        &self,
+        log: &Log,
+        assignment: &Assignment,
+    ) -> (LeaseTable, Option<Asking>) {
+        let (copy, handover) = (log.copy(), Handover::of(assignment));
+        let standby = self.tables.standbys.borrow_mut().remove(&copy.key);
+        let standby = standby
+            .filter(|one| handover != Handover::Nothing && one.source.epoch.next() == copy.epoch);
+        let (mut table, stream) = match standby {
+            Some(standby) => (standby.table, standby.stream),
+            None => (
+                self.new_table(copy.key, log.frontier()),
+                Stream::new(rand::random()),
+            ),
+        };
+        table.cut(log.hwm());
+        let was_whole = log
+            .restore_leases(&mut table, self.ctx.clock.believed())
+            .await;
+        log.set_frontier(table.frontier());
+        match handover {
+            Handover::Ask { from, epoch, end }
+                if !was_whole && self.ctx.state().all_know(Feature::DeliveryState) =>
+            {
+                table.await_handover(end.min(log.hwm()));
+                let source = CopyId { epoch, ..copy };
+                return (
+                    table,
+                    Some(Asking {
+                        node: from,
+                        source,
+                        stream,
+                    }),
+                );
+            }
+            Handover::Ask { .. } | Handover::Promoted if !was_whole => {
+                self.ctx.metrics.handovers_unanswered.inc();
+            }
+            Handover::Ask { .. } | Handover::Promoted | Handover::Nothing => {}
+        }
+        table.grant_grace(mono_ms());
+        (table, None)
+    }
+
+    /// Asks the previous owner for the last changes of its table.
+    pub(crate) async fn take_over(self: Rc<Self>, partition: Rc<Partition>, mut asking: Asking) {
+        let (mut answered_at, mut failures, mut updates) = (mono_ms(), 0, 0);
+        while partition.leases.borrow().awaits_handover() {
+            let call = asking.stream.call(true);
+            let answer = self
+                .ask_for_update((&asking.node, asking.source), 0, call)
+                .await;
+            let now = mono_ms();
+            match answer {
+                Ok(update) if updates < FOLLOW_UPDATES_MAX && asking.stream.accept(call) => {
+                    partition.leases.borrow_mut().take_over(&update, now);
+                    (answered_at, failures, updates) = (now, 0, updates + 1);
+                    self.ctx
+                        .metrics
+                        .handovers_answered
+                        .inc_by((!update.more).into());
+                }
+                // One failure proves nothing: this process may have been the one that stood still.
+                Err(fault)
+                    if fault.code != ErrorCode::Refused
+                        && (failures == 0 || now.since(answered_at) < HANDOVER_WAIT_MS) =>
+                {
+                    failures += 1;
+                    pause(HANDOVER_PAUSE_MS).await;
+                }
+                answer => {
+                    let cause = answer.err().map(|fault| fault.message);
+                    tracing::warn!(copy = %partition.copy, from = %asking.node, cause, "the handover is not answered: some records may be delivered again");
+                    partition.leases.borrow_mut().give_up_handover(now);
+                    self.ctx.metrics.handovers_unanswered.inc();
+                }
+            }
+        }
+        partition.request_save();
+        partition.leases_changed();
+        partition.signals.arrivals.notify_waiters();
+    }
+
+    /// Keeps the table of a partition that is being closed, if its next owner may ask for it.
+    pub(crate) fn keep_for_handover(&self, partition: &Partition) {
+        let state = self.ctx.state();
+        let now = state.assignment(partition.key());
+        if now.is_some_and(|now| now.epoch > partition.copy.epoch) {
+            let leaving = (partition.leases.clone(), partition.dead_lettering.clone());
+            self.tables
+                .left
+                .borrow_mut()
+                .insert(partition.copy, leaving);
+        }
+    }
+
+    /// Handles `leaseUpdate`.
+    pub(crate) async fn lease_update(
+        &self,
+        copy: CopyId,
+        bulk_token: u64,
+        call: Call,
+    ) -> Result<Vec<u8>, WireFault> {
+        let open = self.known_slot(copy.key).and_then(|slot| slot.open());
+        let open = open.filter(|open| open.copy == copy);
+        let may_ask = if call.handover {
+            self.ctx.state().assignment(copy.key).is_some_and(|now| {
+                now.epoch > copy.epoch || now.target.as_ref().is_some_and(|t| t.handoff.is_some())
+            })
+        } else {
+            open.as_ref()
+                .is_some_and(|open| open.sessions.borrow().token() == Some(bulk_token))
+        };
+        let found = match open {
+            Some(open) => Some((open.leases.clone(), open.dead_lettering.clone())),
+            None => self.tables.left.borrow().get(&copy).cloned(),
+        };
+        let (table, dead_lettering) = found.filter(|_| may_ask).ok_or_else(|| no_table(copy))?;
+        // Dead letters that are on their way would otherwise be sent again by the next owner.
+        let _idle = match call.handover {
+            true => Some(dead_lettering.lock().await),
+            false => None,
+        };
+        let mut table = table.borrow_mut();
+        if !table.accept_call(call) {
+            return Err(crate::faults::opening(copy.key));
+        }
+        Ok(table.next_update(Follower::Target, mono_ms()).encode())
+    }
+
+    /// Handles `serves`. It waits briefly for the handover to be saved, since a refusal delays the
+    /// reclaim by a second.
+    pub(crate) async fn serves(&self, copy: CopyId) -> bool {
+        let until = mono_ms().plus_ms(SETTLE_WAIT_MS);
+        loop {
+            let open = self.known_slot(copy.key).and_then(|slot| slot.open());
+            match open.filter(|open| open.copy == copy && open.may_consume()) {
+                Some(open) if !open.needs_source.get() => return true,
+                Some(_) if mono_ms() < until => pause(HANDOVER_PAUSE_MS).await,
+                _ => return false,
+            }
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Saves and restores a partition's lease table.
+//!
+//! Invariants: a save costs what has changed, and writes nothing for records that the frontier has passed. A change
+//! that could not be saved is owed again.
+
+use super::Log;
+use crate::error::StorageError;
+use crate::format::journal::Frame;
+use narad_core::ids::{MonoMs, Nonce, WallMs};
+use narad_core::leases::{Follower, LeaseTable, Update};
+use std::cell::RefCell;
+
+/// The outcome of one [`Log::save_leases`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Saved {
+    /// See [`Update::whole`].
+    pub whole: bool,
+    /// Another save has something to write.
+    pub more: bool,
+}
+
+impl Log {
+    /// Applies the recovered state to a table, once. From then on the table tracks what [`Self::save_leases`] has to
+    /// write. Returns whether the journal has ever described the whole table.
+    pub async fn restore_leases(&self, table: &mut LeaseTable, now: (MonoMs, WallMs)) -> bool {
+        let frames = std::mem::take(&mut self.0.state.borrow_mut().recovered);
+        let is_new = frames.is_empty() && table.outstanding() == 0 && table.acked_ahead() == 0;
+        table.retained_from(self.frontier());
+        self.acked().into_iter().for_each(|run| table.skip(run));
+        for frame in frames {
+            // The bytes were checked by the recovery.
+            if let Ok(update) = Update::decode(&frame.update) {
+                let age_ms = now.1.0.saturating_sub(frame.time.0);
+                table.apply(&update, frame.hwm, now.0, age_ms);
+            }
+            glommio::yield_if_needed().await;
+        }
+        let state = self.0.state.borrow();
+        table.follow(Follower::Journal);
+        let is_saved = |journal: crate::store::journal::Journal| {
+            journal.whole_at.is_some() && !journal.is_due_for_compaction(false)
+        };
+        if !state.journal.map_or(is_new, is_saved) {
+            table.follow_anew(Follower::Journal);
+        }
+        state.was_whole
+    }
+
+    /// Adds the acks of the journal to the [acked ranges](Self::acked), for a salvage.
+    pub async fn restore_acked(&self) {
+        let mut table = LeaseTable::new(self.frontier(), Nonce(0));
+        self.restore_leases(&mut table, Default::default()).await;
+        self.set_frontier(table.frontier());
+        self.0.state.borrow_mut().acked = table.done_ranges().collect();
+    }
+
+    /// Makes the table's next update and the meta file durable. While the journal is `pinned`, its files are only
+    /// appended to, so that they can be copied.
+    ///
+    /// # Errors
+    /// As [`Self::persist_meta`].
+    pub async fn save_leases(
+        &self,
+        table: &RefCell<LeaseTable>,
+        pinned: bool,
+        clock: impl Fn() -> (MonoMs, WallMs),
+    ) -> Result<Saved, StorageError> {
+        let store = &self.0;
+        let Ok(_permit) = store.journal_lock.acquire_permit(1).await else {
+            unreachable!("the journal lock is never closed");
+        };
+        store.ensure_open()?;
+        let journal = || store.state.borrow().journal;
+        // A full disk must not keep the frontier from being saved. The old file takes the update then.
+        if journal().is_some_and(|journal| journal.is_due_for_compaction(pinned))
+            && store.begin_journal_file().await.is_ok()
+        {
+            table.borrow_mut().follow_anew(Follower::Journal);
+        }
+        let (now, time) = clock();
+        let update = table.borrow_mut().next_update(Follower::Journal, now);
+        self.set_frontier(update.frontier);
+        let Update { whole, more, .. } = update;
+        let completes = whole && journal().is_some_and(|journal| journal.whole_at.is_none());
+        let mut appended = Ok(());
+        if completes || !update.changes.is_empty() {
+            let frame = Frame {
+                owner: store.owner,
+                epoch: store.epoch,
+                generation: 0,
+                hwm: self.hwm(),
+                time,
+                update: update.encode(),
+            };
+            appended = store.append_journal(frame, whole, pinned).await;
+        }
+        if appended.is_err() {
+            table.borrow_mut().repeat(Follower::Journal);
+        }
+        if self.meta_dirty() {
+            store.persist_meta().await?;
+        }
+        appended.map(|()| Saved { whole, more })
+    }
+}

@@ -1,0 +1,195 @@
+//! The journal of a partition's lease table: its recovery, and the writing of its files.
+//!
+//! Updates are appended to one file. When that has grown, the other file begins with a description of the whole table,
+//! and takes all further changes. The old file goes once that description is complete.
+//!
+//! Invariants: the journal never covers an offset that may be given to another record. A frame is written after a meta
+//! slot whose durable end covers it, and frames beyond a shorter log are removed before any append. The files count only
+//! while the meta slot says so; a release that does not know them clears that flag. No damage fails an open.
+
+use super::recover::RecoveryReport;
+use super::state::Store;
+use crate::disk::{self, DiskFile};
+use crate::error::StorageError;
+use crate::format::journal::{Content, FILES, Frame};
+use crate::limits::{JOURNAL_GROWTH_BYTES, JOURNAL_MAX_BYTES, JOURNAL_SLACK_BYTES};
+use narad_core::ids::Offset;
+use std::path::PathBuf;
+
+/// The file that takes updates.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Journal {
+    generation: u64,
+    /// The position after the last frame.
+    end: u64,
+    /// The file's length.
+    len: u64,
+    /// See [`Content::whole_at`].
+    pub(crate) whole_at: Option<u64>,
+    has_older_file: bool,
+    is_damaged: bool,
+    /// A saved meta slot has the journal's flag, and a durable end of at least this.
+    covered: Offset,
+}
+
+impl Journal {
+    /// Whether the next file should begin. The table is described again only after as many bytes of changes as that
+    /// costs. A `pinned` journal grows as far as it can still be read.
+    pub(crate) fn is_due_for_compaction(&self, pinned: bool) -> bool {
+        self.whole_at.is_some_and(|whole_at| {
+            let has_grown = self.end > 2 * whole_at + JOURNAL_SLACK_BYTES;
+            self.end > JOURNAL_MAX_BYTES as u64 / 2 || (!pinned && (has_grown || self.is_damaged))
+        })
+    }
+}
+
+impl Store {
+    fn journal_path(&self, generation: u64) -> PathBuf {
+        self.dir.join(FILES[(generation % 2) as usize])
+    }
+
+    /// Reads the journal's files, if the meta slot has `named` them. `present` says which of them exist.
+    pub(super) async fn recover_journal(
+        &self,
+        named: bool,
+        present: [bool; 2],
+        report: &mut RecoveryReport,
+    ) -> Result<(), StorageError> {
+        let mut files = Vec::new();
+        for parity in (0..2).filter(|parity| present[*parity as usize]) {
+            match self.recover_file(parity, named, report).await? {
+                Some(file) => files.push(file),
+                None => {
+                    disk::remove_file(&self.journal_path(parity)).await?;
+                    disk::sync_dir(&self.dir).await?;
+                }
+            }
+        }
+        if named && present == [false; 2] {
+            self.warn_of_journal(report, "the files deliveries.* are missing");
+        }
+        files.sort_by_key(|(journal, _)| journal.generation);
+        let mut state = self.state.borrow_mut();
+        state.journal = files.last().map(|(newest, _)| Journal {
+            has_older_file: files.len() > 1,
+            ..*newest
+        });
+        state.meta_dirty |= named && files.is_empty();
+        state.was_whole = files.iter().any(|(journal, _)| journal.whole_at.is_some());
+        let frames = files.into_iter().flat_map(|(_, content)| content.frames);
+        state.recovered = frames.map(|(_, frame)| frame).collect();
+        Ok(())
+    }
+
+    /// Reads one file, and cuts it to the log. `None`: nothing in it is of use.
+    async fn recover_file(
+        &self,
+        parity: u64,
+        named: bool,
+        report: &mut RecoveryReport,
+    ) -> Result<Option<(Journal, Content)>, StorageError> {
+        let (path, name) = (self.journal_path(parity), FILES[parity as usize]);
+        if !named {
+            report.note(format!("{name}: not named by meta; removed"));
+            return Ok(None);
+        }
+        let (owner, epoch, hwm) = (self.owner, self.epoch, self.state.borrow().hwm());
+        let file = path.clone();
+        let read = disk::blocking("read", &path, move || {
+            crate::access::check(&file)?;
+            let bytes = disk::read_small_blocking(&file, JOURNAL_MAX_BYTES)?.unwrap_or_default();
+            let content = Content::decode(&bytes, |frame| {
+                (frame.owner, frame.epoch, frame.generation % 2) == (owner, epoch, parity)
+                    && frame.hwm <= hwm
+            });
+            Ok((content, bytes.len() as u64))
+        });
+        let (content, mut len) = match read.await {
+            Ok(found) => found,
+            Err(error) => {
+                self.warn_of_journal(report, &error.to_string());
+                return Ok(None);
+            }
+        };
+        if let Some(at) = content.damage.first() {
+            self.warn_of_journal(report, &format!("{name} cannot be used at byte {at}"));
+        }
+        let Some((_, last)) = content.frames.last() else {
+            return Ok(None);
+        };
+        // Frames beyond the log are the last ones. They would fit the records that are appended next.
+        if content.damage.last().is_some_and(|at| *at >= content.end) {
+            let file = DiskFile::open(&path).await?;
+            file.truncate(content.end).await?;
+            file.sync().await?;
+            len = content.end;
+        }
+        let journal = Journal {
+            generation: last.generation,
+            end: content.end,
+            len,
+            whole_at: content.whole_at,
+            is_damaged: content.damage.iter().any(|at| *at < content.end),
+            ..Journal::default()
+        };
+        Ok(Some((journal, content)))
+    }
+
+    fn warn_of_journal(&self, report: &mut RecoveryReport, cause: &str) {
+        tracing::warn!(dir = %self.dir.display(), cause, "delivery state is lost: no record is, but some may be delivered again, early or with a lower count");
+        report.note(format!("delivery state: {cause}"));
+    }
+
+    /// Begins the first or the next file. The caller holds the journal lock.
+    pub(crate) async fn begin_journal_file(&self) -> Result<(), StorageError> {
+        let before = self.state.borrow().journal;
+        let generation = before.map_or(0, |before| before.generation + 1);
+        let path = self.journal_path(generation);
+        disk::remove_file(&path).await?;
+        DiskFile::create(&path).await?;
+        disk::sync_dir(&self.dir).await?;
+        self.state.borrow_mut().journal = Some(Journal {
+            generation,
+            has_older_file: before.is_some(),
+            covered: before.unwrap_or_default().covered,
+            ..Journal::default()
+        });
+        Ok(())
+    }
+
+    /// Appends a frame durably, under the journal's generation. The caller holds the journal lock.
+    pub(crate) async fn append_journal(
+        &self,
+        mut frame: Frame,
+        whole: bool,
+        pinned: bool,
+    ) -> Result<(), StorageError> {
+        if self.state.borrow().journal.is_none() {
+            self.begin_journal_file().await?;
+        }
+        let mut journal = self.state.borrow().journal.unwrap_or_default();
+        if journal.covered < frame.hwm || self.state.borrow().meta_dirty {
+            self.persist_meta().await?;
+            journal.covered = frame.hwm;
+        }
+        // Most partitions seldom need this file, so it is not kept open.
+        let file = DiskFile::create_synced(&self.journal_path(journal.generation)).await?;
+        frame.generation = journal.generation;
+        let mut bytes = frame.encode();
+        let at = journal.end.next_multiple_of(file.block());
+        journal.end = at + bytes.len() as u64;
+        if journal.end > journal.len {
+            journal.len = journal.end.next_multiple_of(JOURNAL_GROWTH_BYTES);
+            bytes.resize((journal.len - at) as usize, 0);
+        }
+        let buffer = disk::buffer_of(&bytes, file.block());
+        file.write_durably(buffer, at).await?;
+        journal.whole_at = journal.whole_at.or(whole.then_some(journal.end));
+        if whole && journal.has_older_file && !pinned {
+            disk::remove_file(&self.journal_path(journal.generation + 1)).await?;
+            journal.has_older_file = false;
+        }
+        self.state.borrow_mut().journal = Some(journal);
+        Ok(())
+    }
+}

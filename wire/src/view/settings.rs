@@ -1,0 +1,46 @@
+//! The settings of a topic, as clients give and see them.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+macro_rules! all_settings {
+    ($($(#[$doc:meta])* $variant:ident $field:ident: $stored:ty = $default:expr, $sent:ty, $unit:ident;)*) => {
+        /// Settings of a topic. 0 or empty means the default.
+        #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+        #[serde(default)]
+        #[schemars(rename = "TopicSettingsView")]
+        #[non_exhaustive]
+        pub struct Settings { $($(#[$doc])* pub $field: $sent,)* }
+    };
+}
+narad_core::topic_settings!(all_settings);
+
+macro_rules! first_settings {
+    ($($field:ident: $sent:ty),*) => {
+        /// The [`Settings`] that every release has. Programs name all its fields, so it gets no more.
+        #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+        #[serde(default)]
+        pub struct TopicSettingsView { $(
+            #[doc = concat!("See [`Settings::", stringify!($field), "`].")]
+            pub $field: $sent,
+        )* }
+
+        impl From<&TopicSettingsView> for Settings {
+            fn from(first: &TopicSettingsView) -> Self {
+                let TopicSettingsView { $($field),* } = first.clone();
+                Self { $($field,)* ..Self::default() }
+            }
+        }
+
+        impl From<&Settings> for TopicSettingsView {
+            fn from(all: &Settings) -> Self {
+                let Settings { $($field,)* .. } = all.clone();
+                Self { $($field),* }
+            }
+        }
+    };
+}
+first_settings!(
+    visibility_ms: u64, retention_ms: u64, retention_bytes: u64, max_record_bytes: u32,
+    max_deliveries: u32, dead_letter: String, max_leases: u32, max_acked_ahead: u32
+);
