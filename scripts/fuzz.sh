@@ -10,9 +10,9 @@ source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 # Targets, each with the directory of its crate.
 declare -A CRATES=(
   [frame]=storage [segment]=storage [meta]=storage [list]=storage [footer]=storage [wal]=storage
-  [staged]=storage [raft]=node
+  [staged]=storage [journal]=storage [raft]=node
 )
-ALL=(frame segment meta list footer wal staged raft)
+ALL=(frame segment meta list footer wal staged journal raft)
 
 keep=0
 seconds=60

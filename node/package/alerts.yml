@@ -92,8 +92,25 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A record of {{ $labels.topic }} has waited {{ $value | humanizeDuration }}
+          summary: A record of {{ $labels.topic }} has been due for {{ $value | humanizeDuration }}
           description: Its consumers are away or too slow.
+
+      - alert: NaradJobStuck
+        expr: max by (job, topic) (narad_topic_oldest_lease_seconds) > 60 * 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A record of {{ $labels.topic }} has been leased for {{ $value | humanizeDuration }}
+          description: Its worker keeps the lease and does not finish.
+
+      - alert: NaradRetriesPileUp
+        expr: |
+          sum by (job, topic) (narad_topic_retry_records + narad_topic_spent_records) > 10 * 1000
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanize }} records of {{ $labels.topic }} have failed and wait"
+          description: What its workers depend on is down, or its dead-letter topic is missing.
 
       - alert: NaradDeadLetters
         expr: |

@@ -4,9 +4,13 @@
 //! that mutations reach the code behind the checksums. A decoder never panics, never returns more than its input can
 //! hold, and its result survives a round trip.
 
-use narad_core::ids::{Epoch, Offset, PartitionIndex, PartitionKey, TopicId, WallMs};
+use narad_core::ids::{
+    Epoch, MonoMs, Nonce, Offset, PartitionIndex, PartitionKey, TopicId, WallMs,
+};
+use narad_core::leases::{Follower, LeaseTable, Update};
 use narad_core::manifest::SegmentId;
 use narad_storage::format::frame::{FRAME_MAGIC, FrameHeader};
+use narad_storage::format::journal::Content;
 use narad_storage::format::list::{SegmentList, Totals, decode_footer, encode_footer, footer_len};
 use narad_storage::format::meta::{self, Meta};
 use narad_storage::format::record::{Record, Records};
@@ -21,7 +25,7 @@ use narad_storage::{FrameScanner, ScanEvent, readers};
 pub(crate) type Target = fn(&[u8]);
 
 /// The targets, by the names of their corpora.
-pub(crate) const TARGETS: [(&str, Target); 7] = [
+pub(crate) const TARGETS: [(&str, Target); 8] = [
     ("frame", frame),
     ("segment", segment),
     ("meta", meta_file),
@@ -29,6 +33,7 @@ pub(crate) const TARGETS: [(&str, Target); 7] = [
     ("footer", footer),
     ("wal", wal),
     ("staged", staged),
+    ("journal", journal_file),
 ];
 
 /// The identity under which the input is decoded.
@@ -291,4 +296,28 @@ pub(crate) fn staged(bytes: &[u8]) {
     }
     let read = readers::staged(&again).expect("what was written is read");
     assert_eq!((&read.0, &read.1), (&segments, &marks));
+}
+
+/// A file of a journal. The bytes behind a frame's header also count as an update, which is what a peer sends.
+pub(crate) fn journal_file(bytes: &[u8]) {
+    const END: Offset = Offset(1_000);
+    let content = Content::decode(bytes, |_| true);
+    assert!(content.frames.len() + content.damage.len() <= bytes.len().div_ceil(512));
+    let framed = content.frames.iter().map(|(_, frame)| &frame.update[..]);
+    let (mut table, now) = (LeaseTable::new(Offset(0), Nonce(0)), MonoMs(500));
+    for update in framed
+        .chain(bytes.get(64..))
+        .filter_map(|bytes| Update::decode(bytes).ok())
+    {
+        assert_eq!(Update::decode(&update.encode()).as_ref(), Ok(&update));
+        table.apply(&update, END, now, 7);
+    }
+    table.grant_grace(now);
+    table.expire(now);
+    let backlog = table.backlog(now, END);
+    assert!(table.frontier().0 + backlog.acked_ahead + table.outstanding() as u64 <= END.0);
+    table.follow_anew(Follower::Journal);
+    let mut copy = LeaseTable::new(Offset(0), Nonce(0));
+    copy.apply(&table.next_update(Follower::Journal, now), END, now, 0);
+    assert!(copy.frontier() == table.frontier() && copy.done_ranges().eq(table.done_ranges()));
 }

@@ -254,6 +254,10 @@ fn keys_views_and_settings_survive() {
     let settings = TopicSettings {
         retention_ms: Some(4),
         max_deliveries: Some(3),
+        retry_backoff: Some(narad_core::leases::Backoff {
+            min_ms: 1_001,
+            max_ms: 5_400_000,
+        }),
         ..TopicSettings::default()
     };
     let back = through!(
@@ -262,13 +266,13 @@ fn keys_views_and_settings_survive() {
         |r| convert::read_settings(r).unwrap()
     );
     assert_eq!(back, settings);
-    let zeros = convert::settings_from_view(&TopicSettingsView::default()).unwrap();
+    let zeros = convert::settings_from_view(&Default::default()).unwrap();
     assert_eq!(zeros, TopicSettings::default());
     let bad = TopicSettingsView {
         dead_letter: "../x".into(),
         ..TopicSettingsView::default()
     };
-    assert!(convert::settings_from_view(&bad).is_err());
+    assert!(convert::settings_from_view(&(&bad).into()).is_err());
     let topic = TopicView {
         attached: true,
         dead_letter_missing: true,
@@ -281,7 +285,8 @@ fn keys_views_and_settings_survive() {
         id: 1,
         name: "t".into(),
         parent: "p".into(),
-        settings: convert::settings_to_view(&settings),
+        settings: (&convert::settings_to_view(&settings)).into(),
+        all_settings: convert::settings_to_view(&settings),
         partitions: vec![PartitionView {
             segments: 3,
             backlog: narad_wire::view::Backlog {
@@ -292,6 +297,8 @@ fn keys_views_and_settings_survive() {
                 delayed_for_ms: 5,
                 blocked: 6,
                 spent: 7,
+                oldest_lease_ms: 8,
+                oldest_ready_ms: 9,
             },
             failure: "a bad disk".into(),
             expiring: Some(narad_wire::view::Expiring {

@@ -12,4 +12,5 @@ mod dispatch;
 mod nodes;
 mod receipts;
 mod records;
+mod retries;
 mod settings;

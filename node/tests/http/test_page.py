@@ -82,14 +82,19 @@ def test_from_an_empty_node_through_a_move_to_an_outage(browser: Browser, tmp_pa
         node.create("reminders", parent="orders", fanout_delay_ms=1_800_000)
         node.fill(orders, [{"payload": "x" * 2_500, "timestamp_ms": int(time.time() - 3 * 86_400) * 1_000}] * 1_200)
         node.http.post(f"{orders}/leases?max=7&visibility=1h&wait=30s")
+        node.http.post(f"{orders}/acks?extend=0&delay=1h", content=node.http.post(f"{orders}/leases?max=3").content)
         with Node(tmp_path, "n2").running("--join", node.address):
             node.narad("cluster", "throttle", "16KiB/s")
             node.narad("cluster", "move", "orders/0", "--to", "n2")
             expect(cell(page, "moves", "orders/0", "Phase")).to_have_text("catch up")
             expect(cell(page, "moves", "orders/0", "Copied")).to_contain_text(re.compile(r"of [\d.]+ MiB"))
             expect(cell(page, "nodes", "n2", "Disk")).to_contain_text("free")
-            for column, text in ("Waiting", "1,193"), ("Leased", "7"), ("Oldest waiting", "3 d"):
+            for column, text in ("Waiting", "1,193"), ("Ready", "1,190"), ("For retry", "3"), ("Leased", "7"):
                 expect(cell(page, "topics", "orders", column).first).to_have_text(text)
+            # The records' own time is three days ago, but they have been due only since they were stored.
+            for column in "Oldest waiting", "Oldest lease":
+                expect(cell(page, "topics", "orders", column).first).to_have_text(re.compile(r"^[\d.]+ (ms|s|min)"))
+            expect(cell(page, "topics", "reminders", "Not due")).to_have_text("1,200")
             look(page, "moving")
             node.narad("cluster", "throttle", "unlimited")
             expect(cell(page, "moves", "orders/0", "Phase")).to_contain_text("done")

@@ -116,6 +116,13 @@ def node_dies() -> None:
     fires("ChildBehind", child="audit")
     fires("BacklogOld", topic="orders")
     prometheus.sees('sum(narad_topic_waiting_records{topic="orders"}) == 7')
+    orders = "/v1/topics/orders"
+    request(n1.http, f"{orders}/leases?max=1&visibility=1h", b"\n")
+    failed = request(n1.http, f"{orders}/leases?max=4", b"\n")[1]
+    request(n1.http, f"{orders}/acks?extend=0&delay=1h", failed)
+    fires("JobStuck", topic="orders")
+    fires("RetriesPileUp", topic="orders")
+    prometheus.sees('sum(narad_topic_ready_records{topic="orders"}) == 2')
     fires("RecordsExpired", instance=n1.http)
 
 

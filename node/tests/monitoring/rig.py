@@ -98,7 +98,7 @@ class Prometheus(Server):
         rules = re.sub(r"for: \w+", "for: 1s", RULES)
         rules = rules.replace("15m", "20s").replace("[5m]", "[6s]")
         # Ages are written as minutes times 60.
-        (RUN / "alerts.yml").write_text(re.sub(r"> \d+ \* 60\b", "> 2", rules))
+        (RUN / "alerts.yml").write_text(re.sub(r"> \d+ \* (60|1000)\b", "> 2", rules))
         jobs = [
             {
                 "job_name": "narad",

@@ -8,6 +8,7 @@ mod support;
 mod deaths;
 mod frozen;
 mod handoffs;
+mod jobs;
 mod sources;
 mod stage;
 mod steering;

@@ -177,3 +177,18 @@ pub(crate) async fn install(
         .unwrap();
     staging.install(root, copy(epoch)).await.unwrap();
 }
+
+/// Writes an `acked` file with one slot for each list of ranges, as releases before 0.5.0 did.
+pub fn write_acked(dir: &Path, saves: [Vec<narad_core::leases::Run>; 2]) {
+    use narad_storage::format::{acked::Acked, segment::Owner};
+    let mut file = Vec::new();
+    for (generation, ranges) in (1..).zip(saves) {
+        file.resize(
+            file.len()
+                .next_multiple_of(narad_storage::limits::ACKED_SLOT_BYTES),
+            0,
+        );
+        file.extend(Acked { generation, ranges }.encode(Owner::Partition(key()), copy(1).epoch));
+    }
+    std::fs::write(dir.join("acked"), file).unwrap();
+}

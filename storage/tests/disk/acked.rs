@@ -20,9 +20,7 @@ fn ranges(to: u64) -> Vec<Run> {
 async fn written(root: &Path) -> PathBuf {
     let log = Log::create(root, copy(1), &options()).await.unwrap();
     log.append(records(0, 10, 20), None).await.unwrap();
-    log.set_acked(ranges(7));
-    log.persist_meta().await.unwrap();
-    log.set_acked(ranges(10));
+    write_acked(log.dir(), [ranges(7), ranges(10)]);
     log.clone().close().await.unwrap();
     log.dir().to_owned()
 }

@@ -2,8 +2,8 @@
 
 use crate::common::*;
 use narad_core::fanout::Cursor;
-use narad_core::ids::{AttachEpoch, Offset, StreamId, TopicId, WallMs};
-use narad_core::leases::Run;
+use narad_core::ids::{AttachEpoch, Nonce, Offset, StreamId, TopicId, WallMs};
+use narad_core::leases::{LeaseTable, Run};
 use narad_storage::{Batch, Log, offline};
 use std::path::Path;
 
@@ -66,10 +66,18 @@ fn records_that_a_child_lacks_count_as_unacked_for_a_salvage() {
     run("unack", |root| async move {
         let log = write(&root, 20).await;
         log.set_frontier(Offset(22));
-        log.set_acked(vec![Run {
+        let mut table = LeaseTable::new(Offset(0), Nonce(0));
+        log.restore_leases(&mut table, Default::default()).await;
+        table.skip(Run {
             from: Offset(23),
             to: Offset(40),
-        }]);
+        });
+        log.save_leases(&table.into(), false, Default::default)
+            .await
+            .unwrap();
+        log.close().await.unwrap();
+        let (log, _) = Log::open(&root, copy(1), &options()).await.unwrap();
+        log.restore_acked().await;
         log.unack_for_children([(CURSOR.child, CURSOR.epoch, WallMs(0))])
             .await
             .unwrap();

@@ -120,6 +120,11 @@ fn frames() {
 }
 
 #[test]
+fn journals() {
+    fuzz("journal");
+}
+
+#[test]
 fn segments() {
     fuzz("segment");
 }
@@ -258,6 +263,38 @@ fn metas_of(generation: u64, full: bool) -> Vec<u8> {
     .encode()
 }
 
+/// Each frame has leased, acked and waiting records.
+fn journal_of(frames: usize, records: usize) -> Vec<u8> {
+    use narad_core::ids::{MonoMs, Nonce};
+    use narad_core::leases::{Follower, LeaseTable, Settle};
+    let (mut table, now, hwm) = (LeaseTable::new(Offset(2), Nonce(9)), MonoMs(5), Offset(100));
+    table.follow(Follower::Journal);
+    let mut file = Vec::new();
+    for _ in 0..frames {
+        let hows = [
+            Settle::Extend { visibility_ms: 900 },
+            Settle::Ack,
+            Settle::Nack { delay_ms: 70_000 },
+        ];
+        for how in hows.into_iter().cycle().take(records) {
+            let offset = table.take(now, hwm, 1, true)[0].from;
+            let nonce = table.grant(offset, now, 50).unwrap().nonce;
+            table.settle(offset, nonce, how, now).unwrap();
+        }
+        let frame = narad_storage::format::journal::Frame {
+            owner: Owner::Partition(key()),
+            epoch: Epoch(3),
+            generation: 0,
+            hwm,
+            time: WallMs(1_000_000),
+            update: table.next_update(Follower::Journal, now).encode(),
+        };
+        file.resize(file.len().next_multiple_of(512), 0);
+        file.extend(frame.encode());
+    }
+    file
+}
+
 fn footers_of(points: u64) -> Vec<u8> {
     let points: Vec<_> = (0..points)
         .map(|n| IndexPoint {
@@ -338,6 +375,9 @@ fn the_corpus_can_be_made_again() {
             "torn",
             [&metas_of(4, true)[..], &metas_of(5, true)[..2048]].concat(),
         ),
+        ("journal", "one", journal_of(1, 1)),
+        ("journal", "jobs", journal_of(1, 30)),
+        ("journal", "frames", journal_of(4, 5)),
         ("list", "empty", lists_of(0, 0)),
         ("list", "segments", lists_of(5, 0)),
         ("list", "marks", lists_of(2, 20)),

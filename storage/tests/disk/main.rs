@@ -14,6 +14,7 @@ mod full_disk;
 mod fuzz;
 mod fuzz_dirs;
 mod integrity;
+mod journal;
 mod large;
 mod log;
 mod model;

@@ -25,12 +25,12 @@ async fn write(root: &Path) -> PathBuf {
     log.append(records(0, 10, 20), None).await.unwrap();
     for save in 1..=2 {
         log.set_frontier(Offset(save));
-        log.set_acked(acked(save));
         log.set_cursor(Cursor::new(TopicId(8), AttachEpoch(save), Offset(save)));
         log.persist_meta().await.unwrap();
     }
     let dir = log.dir().to_owned();
     log.abandon().await;
+    write_acked(&dir, [acked(1), acked(2)]);
     dir
 }
 

@@ -6,9 +6,7 @@ use narad_core::ids::{Offset, PartitionIndex};
 use narad_core::routing::partition_of;
 use narad_schema::client_capnp::node;
 use narad_schema::peer_capnp::peer;
-use narad_wire::client::{
-    Lease, MemberView, NodeView, PartitionView, PlanStepView, TopicSettingsView, TopicView,
-};
+use narad_wire::client::{Lease, MemberView, NodeView, PartitionView, PlanStepView, TopicView};
 use narad_wire::convert::{self, Record};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::{Rc, Weak};
@@ -393,12 +391,11 @@ impl node::Server for TestNode {
             return Ok(());
         }
         let params = params.get()?;
-        let settings: TopicSettingsView =
-            convert::read_settings_view(params.get_settings()?).unwrap();
+        let all_settings = convert::read_settings_view(params.get_settings()?).unwrap();
         let view = TopicView {
             name: params.get_name()?.to_str()?.into(),
             parent: params.get_parent()?.to_str()?.into(),
-            settings,
+            all_settings,
             ..TopicView::default()
         };
         convert::write_topic(r.get().init_topic(), &view);

@@ -177,12 +177,14 @@ function showMoves() {
 
 const settled = (partition) => partition.frontier + partition.acked_ahead;
 const waiting = (partition) => Math.max(0, partition.hwm - settled(partition) - partition.in_flight);
+const ready = (partition) => Math.max(0, waiting(partition) - partition.delayed - partition.blocked - partition.spent);
 
 // Rates compare partitions that answered both times, so an owner's return is no burst.
 function sample(topics) {
   const nowMs = performance.now();
   const seconds = (nowMs - state.sampledMs) / 1_000;
   const before = new Map(state.topics?.map((topic) => [topic.id, topic.partitions]));
+  const notDue = new Map(topics.flatMap((topic) => topic.children).map((child) => [child.id, child.not_due_records]));
   state.sampledMs = nowMs;
   state.topics = topics.map((topic) => {
     const old = before.get(topic.id);
@@ -193,6 +195,10 @@ function sample(topics) {
     return {
       ...topic,
       waiting: total(waiting),
+      ready: total(ready),
+      retry: total((one) => one.delayed),
+      notDue: notDue.get(topic.id) ?? 0,
+      oldestLeaseMs: known.reduce((most, one) => Math.max(most, one.oldest_lease_ms), 0),
       leased: total((one) => one.in_flight),
       spent: total((one) => one.spent),
       bytes: total((one) => one.bytes),
@@ -214,8 +220,12 @@ function topicRow(topic) {
       unavailable && small(`${unavailable} of ${topic.partitions.length} partitions unavailable`, "bad"),
     ],
     atLeast(topic.waiting, unavailable),
+    count(topic.ready),
+    count(topic.retry),
+    count(topic.notDue),
     duration(topic.waiting ? state.ages.get(topic.id)?.ms : null),
     count(topic.leased),
+    duration(topic.leased ? topic.oldestLeaseMs : null),
     count(topic.producedPerS),
     count(topic.ackedPerS),
     size(topic.bytes),
@@ -232,7 +242,8 @@ function showTopics() {
   state.page = Math.max(0, Math.min(state.page, last));
   const first = state.page * ROWS_MAX;
   state.shown = found.slice(first, first + ROWS_MAX);
-  const heads = ["Topic", ">Waiting", ">Oldest waiting", ">Leased", ">Produced/s", ">Acked/s", ">Size"];
+  const heads = ["Topic", ">Waiting", ">Ready", ">For retry", ">Not due", ">Oldest waiting", ">Leased", ">Oldest lease",
+    ">Produced/s", ">Acked/s", ">Size"];
   if (found.length) show("topics", table(heads, state.shown.map(topicRow)));
   else if (state.topics.length) show("topics", note("No topic matches the filter."));
   else show("topics", note("No topics yet. Create one:"), element("pre", {}, "narad topic create orders --partitions 3"));
@@ -268,7 +279,8 @@ function showSummary() {
     tile("Nodes alive", `${alive} of ${members.length}`, leader ? `${leader} leads` : "no leader", !leader || alive < members.length),
     tile("Topics", count(topics.length),
       unavailable ? `partitions unavailable: ${count(unavailable)}` : `${size(total("bytes"))} on disk`, unavailable),
-    tile("Records waiting", atLeast(total("waiting"), unavailable), `${count(total("leased"))} leased`),
+    tile("Records waiting", atLeast(total("waiting"), unavailable),
+      `${count(total("ready"))} ready, ${count(total("retry"))} for retry; ${count(total("leased"))} leased`),
     tile("Produced/s", count(total("producedPerS")), `${count(total("ackedPerS"))} acked/s`));
 }
 
@@ -301,7 +313,7 @@ function recordCard(record) {
 }
 
 function partitionRow(one) {
-  const figures = [count(waiting(one)), count(one.in_flight), count(one.hwm), size(one.bytes)];
+  const figures = [count(waiting(one)), count(ready(one)), count(one.delayed), count(one.in_flight), count(one.hwm), size(one.bytes)];
   return [
     [`Partition ${one.index}`, small(one.failure || (!one.known && "its owner does not answer"), "bad")],
     one.target ? `${one.owner} → ${one.target}` : one.owner,
@@ -322,7 +334,7 @@ async function readTopic() {
     const chosen = all.sort((a, b) => b.hwm - a.hwm).slice(0, PARTITIONS_MAX).sort((a, b) => a.index - b.index);
     show("partitions",
       all.length
-        ? table(["Partition", "Owner", ">Waiting", ">Leased", ">Next offset", ">Size"], chosen.map(partitionRow))
+        ? table(["Partition", "Owner", ">Waiting", ">Ready", ">For retry", ">Leased", ">Next offset", ">Size"], chosen.map(partitionRow))
         : note(`The partitions are 0 to ${partitions.length - 1}.`, "warn"),
       all.length > chosen.length && note(`The ${chosen.length} longest of ${count(all.length)} partitions. Enter a number to see another.`));
     let records = [];

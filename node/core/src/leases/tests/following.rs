@@ -1,0 +1,121 @@
+//! Updates of a table: their cost, their bytes, and their way to the next owner.
+
+use super::*;
+use crate::defaults::{LEASE_GRACE_MS, UPDATE_CHANGES_MAX};
+
+const NOW: MonoMs = MonoMs(0);
+
+#[test]
+fn an_update_costs_what_has_changed() {
+    let mut t = table();
+    t.follow(Follower::Journal);
+    for (offset, grant) in deliver(&mut t, 0, 100, 100) {
+        t.settle(offset, grant.nonce, Settle::Ack, NOW).unwrap();
+    }
+    assert_eq!(t.next_update(Follower::Journal, NOW).changes, []);
+    for _ in 0..20 {
+        for (offset, grant) in deliver(&mut t, 0, u64::MAX, 1_000) {
+            t.settle(offset, grant.nonce, nack(9), NOW).unwrap();
+        }
+    }
+    let sizes = [(); 4].map(|()| t.next_update(Follower::Journal, NOW).changes.len());
+    assert_eq!(
+        sizes,
+        [
+            UPDATE_CHANGES_MAX,
+            UPDATE_CHANGES_MAX,
+            20_000 - 2 * UPDATE_CHANGES_MAX,
+            0
+        ]
+    );
+    deliver(&mut t, 9, u64::MAX, 1);
+    assert_eq!(t.next_update(Follower::Journal, NOW).changes.len(), 1);
+    assert!(!t.owes(Follower::Journal));
+}
+
+#[test]
+fn a_follower_that_stalls_costs_bounded_memory_and_misses_nothing() {
+    let (mut t, mut copy) = (table(), table());
+    t.follow(Follower::Target);
+    (0..300_000).for_each(|n| t.skip(run(2 * n + 1, 2 * n + 2)));
+    assert!(
+        t.trackers[Follower::Target as usize]
+            .as_ref()
+            .unwrap()
+            .dirty
+            .len()
+            < 150_000
+    );
+    while t.owes(Follower::Target) {
+        copy.apply(&t.next_update(Follower::Target, NOW), END, NOW, 0);
+    }
+    assert!(copy.done_ranges().eq(t.done_ranges()));
+}
+
+#[test]
+fn an_update_has_the_bytes_of_version_1() {
+    let mut t = table();
+    t.follow(Follower::Journal);
+    let got = deliver(&mut t, 0, 3, 3);
+    t.settle(got[1].0, got[1].1.nonce, Settle::Ack, NOW)
+        .unwrap();
+    t.settle(got[2].0, got[2].1.nonce, nack(4), NOW).unwrap();
+    let update = t.next_update(Follower::Journal, MonoMs(5));
+    let bytes = [
+        &[1, 0, 1, 0, 3][..],
+        &[1, 0, 1, 0, 190, 1, 1, 232, 7, 1, 5],
+        &[0, 1, 2],
+        &[1, 2, 1, 0, 1, 0, 0],
+    ]
+    .concat();
+    assert_eq!(
+        (update.encode(), Update::decode(&bytes)),
+        (bytes.clone(), Ok(update))
+    );
+    assert!((0..bytes.len()).all(|len| Update::decode(&bytes[..len]).is_err()));
+    assert!(Update::decode(&[&[2], &bytes[1..]].concat()).is_err());
+}
+
+#[test]
+fn time_passes_while_a_table_is_saved_and_leases_get_a_grace() {
+    let mut t = table();
+    t.follow(Follower::Journal);
+    let got = deliver(&mut t, 0, 2, 2);
+    t.settle(got[1].0, got[1].1.nonce, nack(60_000), NOW)
+        .unwrap();
+    let (mut later, now) = (table(), MonoMs(50_000));
+    later.apply(
+        &t.next_update(Follower::Journal, NOW),
+        Offset(2),
+        now,
+        20_000,
+    );
+    later.grant_grace(now);
+    let backlog = later.backlog(now, Offset(2));
+    assert_eq!(
+        (backlog.in_flight_for_ms, backlog.oldest_lease_ms),
+        (LEASE_GRACE_MS, 20_000)
+    );
+    assert_eq!(backlog.delayed_for_ms, 40_000);
+}
+
+#[test]
+fn a_new_owner_delivers_only_new_records_until_the_handover() {
+    let (mut source, mut target, mut stream) = (table(), table(), Stream::new(9));
+    let (offset, grant) = deliver(&mut source, 0, 3, 1)[0];
+    target.await_handover(Offset(3));
+    assert_eq!(deliver(&mut target, 0, 4, 9)[0].0, Offset(3));
+    assert!(!target.may_settle(offset) && target.may_settle(Offset(3)));
+    source.take(NOW, Offset(3), 1, true);
+    let (lost, call) = (stream.call(true), stream.call(true));
+    assert!(source.accept_call(lost));
+    source.next_update(Follower::Target, NOW);
+    assert_eq!(source.grant(Offset(1), NOW, VISIBLE), None);
+    assert!(source.accept_call(call) && !source.accept_call(lost) && !source.may_settle(offset));
+    assert!(!stream.accept(lost) && stream.accept(call));
+    target.take_over(&source.next_update(Follower::Target, NOW), NOW);
+    assert_eq!(target.take(NOW, Offset(4), 9, true), [run(1, 3)]);
+    target
+        .settle(offset, grant.nonce, Settle::Ack, NOW)
+        .unwrap();
+}

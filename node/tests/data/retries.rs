@@ -1,0 +1,154 @@
+//! Jobs that fail or end late: backoff, late acks, dead letters by the owner's clock, and jobs that run alone.
+
+use crate::client::{ask, leases, one_node, text, three_nodes, topic, value, with_client};
+use crate::support::PATIENCE;
+use narad_core::ids::PartitionIndex;
+use narad_core::meta::Setting;
+use narad_wire::client::calls::{ConsumeRequest, Settle};
+use narad_wire::client::{
+    Client, ConsumerOptions, Delivery, Settings, TopicSettingsView, TopicView,
+};
+use narad_wire::error::ErrorCode;
+use std::time::{Duration, Instant};
+
+async fn wait_until(client: &Client, name: &str, holds: impl Fn(&TopicView) -> bool) -> TopicView {
+    let until = Instant::now() + PATIENCE;
+    loop {
+        let topic = client.describe_topic(name).await.unwrap();
+        if holds(&topic) {
+            return topic;
+        }
+        assert!(Instant::now() < until, "{topic:?}");
+        glommio::timer::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+async fn fill(client: &Client, partition: u32, values: &[&str]) {
+    let records: Vec<_> = values.iter().map(|value| text(value)).collect();
+    let produced = client.produce_once("t", &records, Some(PartitionIndex(partition)));
+    assert!(produced.await.unwrap().iter().all(Result::is_ok));
+    let is_stored =
+        |topic: &TopicView| topic.partitions[partition as usize].hwm >= values.len() as u64;
+    wait_until(client, "t", is_stored).await;
+}
+
+/// Leases records for a moment.
+async fn glance(client: &Client, max_records: u32) -> Vec<Delivery> {
+    let brief = ConsumeRequest {
+        visibility_ms: 1,
+        ..ask(max_records, 10_000)
+    };
+    client.consume_once("t", brief).await.unwrap()
+}
+
+fn limited(max_deliveries: u32) -> TopicSettingsView {
+    TopicSettingsView {
+        visibility_ms: 600_000,
+        max_deliveries,
+        dead_letter: "dead".into(),
+        ..TopicSettingsView::default()
+    }
+}
+
+#[test]
+fn a_backoff_delays_nacks_and_expiries_and_a_late_ack_counts() {
+    let (_cluster, addrs) = one_node("retries-backoff", &[]);
+    with_client(addrs, async |client| {
+        topic(&client, "t", 1, TopicSettingsView::default()).await;
+        let alter = async |text: &str| {
+            let mut settings = Settings::default();
+            settings.retry_backoff = text.into();
+            client
+                .alter_topic_with("t", &settings, &[Setting::RetryBackoff])
+                .await
+        };
+        for bad in ["10m..1s", "1s..13h", "0s..1s", "soon"] {
+            assert_eq!(
+                alter(bad).await.unwrap_err().code(),
+                Some(ErrorCode::Invalid),
+                "{bad}"
+            );
+        }
+        assert_eq!(
+            alter("60m..4h").await.unwrap().all_settings.retry_backoff,
+            "1h..4h"
+        );
+        fill(&client, 0, &["nacked", "expired", "late"]).await;
+        let nacked = leases(&client.consume_once("t", ask(1, 0)).await.unwrap());
+        client
+            .settle_once("t", &nacked, Settle::Nack { delay_ms: 0 })
+            .await
+            .unwrap();
+        let ended = leases(&glance(&client, 2).await);
+        let waiting = wait_until(&client, "t", |topic| {
+            topic.partitions[0].backlog.delayed == 3
+        })
+        .await;
+        let one = &waiting.partitions[0];
+        assert_eq!((one.ready(), one.backlog.oldest_ready_ms), (0, 0));
+        assert!((1_800_000..=4_500_000).contains(&one.backlog.delayed_for_ms));
+        let late = client.settle_once("t", &ended[1..], Settle::Ack).await;
+        assert_eq!(late.unwrap(), [Ok(())]);
+        alter("").await.unwrap();
+        fill(&client, 0, &["plain"]).await;
+        for deliveries in 1..=2 {
+            assert_eq!(glance(&client, 9).await[0].deliveries, deliveries);
+        }
+    });
+}
+
+#[test]
+fn spent_records_go_without_a_consumer_and_once() {
+    let (_cluster, addrs) = one_node("retries-dead", &[]);
+    with_client(addrs, async |client| {
+        topic(&client, "dead", 1, TopicSettingsView::default()).await;
+        topic(&client, "t", 1, limited(1)).await;
+        // More than one write of the WAL takes.
+        let large = "x".repeat(3_000);
+        fill(&client, 0, &[large.as_str(); 1_000]).await;
+        let mut got = 0;
+        while got < 1_000 {
+            got += glance(&client, 1_000).await.len();
+        }
+        wait_until(&client, "dead", |topic| topic.partitions[0].hwm == 1_000).await;
+        wait_until(&client, "t", |topic| topic.partitions[0].frontier == 1_000).await;
+    });
+}
+
+#[test]
+fn a_consumer_holds_no_other_lease_while_a_job_runs_alone() {
+    let (_cluster, addrs) = three_nodes("retries-alone");
+    with_client(addrs, async |client| {
+        topic(&client, "dead", 1, TopicSettingsView::default()).await;
+        topic(&client, "t", 6, limited(2)).await;
+        fill(&client, 0, &["suspect"; 2]).await;
+        assert_eq!(glance(&client, 2).await.len(), 2);
+        for partition in 0..6 {
+            fill(&client, partition, &["good"; 5]).await;
+        }
+        let mut consumer = client.consumer("t", ConsumerOptions::default());
+        let mut done = 0;
+        while done < 32 {
+            let batch = consumer.next().await.unwrap();
+            let is_suspect = batch.iter().any(|one| value(one) == "suspect");
+            assert_eq!(consumer.runs_alone(), is_suspect);
+            if is_suspect {
+                let in_flight = |topic: &TopicView| {
+                    topic
+                        .partitions
+                        .iter()
+                        .map(|one| one.backlog.in_flight)
+                        .sum::<u64>()
+                };
+                wait_until(&client, "t", |topic| in_flight(topic) == 1).await;
+            }
+            assert!(
+                batch
+                    .iter()
+                    .all(|one| one.deliveries == 1 + u32::from(is_suspect))
+            );
+            consumer.ack(&batch).await;
+            done += batch.len();
+        }
+    });
+}

@@ -1,0 +1,301 @@
+//! Jobs keep their leases, counts and delays through restarts and moves.
+
+use crate::client::{ask, leases, text, topic, with_client};
+use crate::stage::{TOPIC, order, partitions};
+use crate::support::{Cluster, Node, PATIENCE, wait_for};
+use narad_wire::client::calls::Settle;
+use narad_wire::client::{Client, Lease, TopicSettingsView};
+use narad_wire::error::ErrorCode;
+use nix::sys::signal::Signal;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+const HOUR_MS: u32 = 3_600_000;
+const RUNNING: usize = 200;
+/// More than one update carries, with more acked ranges between them than a manifest does.
+const WAITING: usize = 9_000;
+
+/// A cluster with one partition, whose moves only the test orders.
+fn stage(name: &str, nodes: usize) -> (Cluster, Vec<String>) {
+    let mut cluster = Cluster::founders(name, nodes, &[]);
+    cluster.start_all();
+    cluster.wait_ready();
+    let addrs: Vec<String> = cluster.nodes.iter().map(Node::addr).collect();
+    with_client(addrs.clone(), async |client| {
+        let settings = TopicSettingsView {
+            visibility_ms: HOUR_MS.into(),
+            ..TopicSettingsView::default()
+        };
+        topic(&client, TOPIC, 1, settings).await;
+        client.pause_rebalance(Some(true)).await.unwrap();
+    });
+    (cluster, addrs)
+}
+
+async fn fill(client: &Client, count: usize) {
+    for part in vec![text("job"); count].chunks(10_000) {
+        let produced = client.produce_once(TOPIC, part, None).await.unwrap();
+        assert!(produced.iter().all(Result::is_ok));
+    }
+}
+
+/// Leases exactly `count` records; returns their leases and deliveries.
+async fn take(client: &Client, count: usize) -> (Vec<Lease>, Vec<u32>) {
+    let (until, mut got) = (Instant::now() + PATIENCE, Vec::new());
+    while got.len() < count {
+        assert!(Instant::now() < until, "{} of {count}", got.len());
+        let more = client.consume_once(TOPIC, ask((count - got.len()) as u32, 500));
+        got.extend(more.await.unwrap());
+    }
+    (leases(&got), got.iter().map(|one| one.deliveries).collect())
+}
+
+async fn settle(client: &Client, leases: &[Lease], how: Settle) {
+    for result in client.settle_once(TOPIC, leases, how).await.unwrap() {
+        result.unwrap();
+    }
+}
+
+/// Leaves waiting, acked and running jobs. The running ones are in their second delivery.
+fn busy(addrs: &[String]) -> Vec<Lease> {
+    with_client(addrs.to_vec(), async |client| {
+        fill(&client, 2 * WAITING + RUNNING).await;
+        for _ in 0..WAITING / 500 {
+            let (leases, _) = take(&client, 1_000).await;
+            let (even, odd): (Vec<_>, Vec<_>) =
+                leases.iter().partition(|one| one.offset.0 % 2 == 0);
+            settle(&client, &even, Settle::Nack { delay_ms: HOUR_MS }).await;
+            settle(&client, &odd, Settle::Ack).await;
+        }
+        let (first, _) = take(&client, RUNNING).await;
+        settle(&client, &first, Settle::Nack { delay_ms: 0 }).await;
+        take(&client, RUNNING).await.0
+    })
+}
+
+/// Checks that the state of [`busy`] is whole, and works its running jobs off through `addrs`.
+fn finish(addrs: &[String], running: Vec<Lease>) {
+    with_client(addrs.to_vec(), async move |client| {
+        settle(
+            &client,
+            &running,
+            Settle::Extend {
+                visibility_ms: HOUR_MS,
+            },
+        )
+        .await;
+        let backlog = partitions(&client).await[0].backlog;
+        let figures = [backlog.in_flight, backlog.delayed, backlog.acked_ahead];
+        assert_eq!(
+            figures,
+            [RUNNING, WAITING, WAITING].map(|count| count as u64)
+        );
+        assert_eq!(client.consume_once(TOPIC, ask(10, 0)).await.unwrap(), []);
+        settle(&client, &running[1..], Settle::Ack).await;
+        settle(&client, &running[..1], Settle::Nack { delay_ms: 0 }).await;
+        assert_eq!(take(&client, 1).await.1, [3]);
+        let stale = client.settle_once(TOPIC, &running[..1], Settle::Ack).await;
+        assert_eq!(
+            stale.unwrap()[0].as_ref().unwrap_err().code,
+            ErrorCode::StaleLease
+        );
+    });
+}
+
+fn owner(addrs: &[String]) -> String {
+    with_client(addrs.to_vec(), async |client| {
+        partitions(&client).await[0].owner.clone()
+    })
+}
+
+fn move_to(addrs: &[String], to: &str) {
+    let wanted = to.to_owned();
+    with_client(addrs.to_vec(), async move |client| {
+        order(&client, 0, &wanted).await
+    });
+    wait_for("the flip", || (owner(addrs) == to).then_some(()));
+}
+
+fn metric(node: &Node, name: &str) -> Option<u64> {
+    let (_, text) = node.http("GET", "/metrics")?;
+    let mut values = text.lines().filter_map(|line| line.strip_prefix(name));
+    values.find_map(|value| value.trim().parse().ok())
+}
+
+fn wait_metric(node: &Node, name: &str, value: u64) {
+    wait_for(name, || (metric(node, name)? == value).then_some(()));
+}
+
+/// The owner and another node, both not the leader of a cluster of three.
+fn source_and_target(cluster: &mut Cluster, addrs: &[String]) -> (String, String) {
+    let leader = cluster.leader();
+    let mut ids: Vec<String> = cluster.nodes.iter().map(|node| node.id.clone()).collect();
+    ids.retain(|id| *id != leader);
+    let from = owner(addrs);
+    if from == leader {
+        move_to(addrs, &ids[0]);
+    }
+    ids.sort_by_key(|id| *id != from);
+    (ids.remove(0), ids.remove(0))
+}
+
+#[test]
+fn jobs_outlive_a_stop_and_a_crash_and_an_ack_waits_for_its_owner() {
+    let (mut cluster, addrs) = stage("jobs-restart", 1);
+    let running = busy(&addrs);
+    let node = &mut cluster.nodes[0];
+    assert!(node.stop().success());
+    let (early, leases) = (addrs.clone(), running.clone());
+    let how = Settle::Extend {
+        visibility_ms: HOUR_MS,
+    };
+    let extending = std::thread::spawn(move || {
+        with_client(early, async move |client| {
+            settle(&client, &leases, how).await
+        })
+    });
+    node.start();
+    extending.join().unwrap();
+    wait_metric(node, "narad_unwritten_frontiers", 0);
+    node.kill();
+    node.start();
+    finish(&addrs, running);
+}
+
+#[test]
+fn jobs_move_there_and_back_and_are_settled_through_any_node() {
+    let (mut cluster, addrs) = stage("jobs-move", 3);
+    let (from, to) = source_and_target(&mut cluster, &addrs);
+    let running = busy(&addrs);
+    move_to(&addrs, &to);
+    move_to(&addrs, &from);
+    // What has arrived is on the new owner's disk before the old copy goes.
+    let copies = cluster.node(&to).dir.join("partitions");
+    wait_for("the reclaim", || {
+        copies.read_dir().unwrap().next().is_none().then_some(())
+    });
+    cluster.node(&from).kill();
+    cluster.node(&from).start();
+    wait_metric(cluster.node(&to), "narad_handovers_answered_total", 1);
+    finish(&[cluster.node(&to).addr()], running);
+}
+
+#[test]
+fn jobs_are_in_the_backup_of_a_busy_node() {
+    let (mut cluster, addrs) = stage("jobs-backup", 1);
+    let running = busy(&addrs);
+    let narad = |args: &[&str]| {
+        let output = std::process::Command::new(env!("CARGO_BIN_EXE_narad"))
+            .args(args)
+            .output();
+        assert!(output.as_ref().unwrap().status.success(), "{output:?}");
+    };
+    let dir = cluster.dir.join("backup").display().to_string();
+    narad(&["backup", &dir, "--server", &addrs[0]]);
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    std::fs::remove_dir_all(&node.dir).unwrap();
+    let (from, to) = (format!("{dir}/{}", node.id), node.dir.display().to_string());
+    narad(&["restore", &from, "--data-dir", &to, "--first"]);
+    node.start();
+    node.wait_ready();
+    finish(&addrs, running);
+}
+
+/// Moves the partition from a source that does `what` to itself when it is asked for the handover.
+fn move_from_failing_source(name: &str, what: &str) -> (Cluster, String, String, Vec<Lease>) {
+    let (mut cluster, addrs) = stage(name, 3);
+    let (from, to) = source_and_target(&mut cluster, &addrs);
+    let source = cluster.node(&from);
+    assert!(source.stop().success());
+    source
+        .next_env
+        .push((what.into(), "source_handover".into()));
+    source.start();
+    source.wait_ready();
+    let running = busy(&addrs);
+    move_to(&[cluster.node(&to).addr()], &to);
+    (cluster, from, to, running)
+}
+
+#[test]
+fn without_an_answer_the_new_owner_goes_on_from_what_it_has_copied() {
+    let (mut cluster, _, to, running) = move_from_failing_source("jobs-dead", "NARAD_DIE_BEFORE");
+    let target = cluster.node(&to);
+    wait_metric(target, "narad_handovers_unanswered_total", 1);
+    finish(&[target.addr()], running);
+}
+
+#[test]
+fn a_stalled_source_keeps_no_new_record_from_consumers() {
+    let (mut cluster, from, to, running) =
+        move_from_failing_source("jobs-stall", "NARAD_STOP_BEFORE");
+    let addrs = [cluster.node(&to).addr()];
+    with_client(addrs.to_vec(), async |client| {
+        fill(&client, 1).await;
+        let (new, _) = take(&client, 1).await;
+        assert_eq!(new[0].offset.0 as usize, 2 * WAITING + RUNNING);
+        settle(&client, &new, Settle::Extend { visibility_ms: 1 }).await;
+        settle(&client, &new, Settle::Nack { delay_ms: 0 }).await;
+    });
+    cluster.node(&from).signal(Signal::SIGCONT);
+    with_client(addrs.to_vec(), async move |client| {
+        settle(&client, &running, Settle::Ack).await;
+        assert_eq!(take(&client, 1).await.1, [2]);
+    });
+}
+
+#[test]
+fn no_job_runs_twice_while_its_partition_circles() {
+    let (cluster, addrs) = stage("jobs-circle", 3);
+    let stop = Arc::new(AtomicBool::new(false));
+    let workers = addrs.iter().map(|addr| {
+        let (addrs, stop) = (vec![addr.clone()], stop.clone());
+        std::thread::spawn(move || {
+            with_client(addrs, async move |client| {
+                let (mut runs, mut held) = (Vec::new(), Vec::new());
+                while !stop.load(Ordering::Relaxed) {
+                    fill(&client, 5).await;
+                    let got = client.consume_once(TOPIC, ask(10, 20)).await.unwrap();
+                    runs.extend(got.iter().map(|one| (one.lease.offset, one.deliveries)));
+                    settle(
+                        &client,
+                        &std::mem::replace(&mut held, leases(&got)),
+                        Settle::Ack,
+                    )
+                    .await;
+                    glommio::timer::sleep(Duration::from_millis(2)).await;
+                }
+                settle(&client, &held, Settle::Ack).await;
+                runs
+            })
+        })
+    });
+    let workers: Vec<_> = workers.collect();
+    let first = cluster
+        .nodes
+        .iter()
+        .position(|node| node.id == owner(&addrs));
+    for node in cluster
+        .nodes
+        .iter()
+        .cycle()
+        .skip(first.unwrap() + 1)
+        .take(6)
+    {
+        move_to(&addrs, &node.id);
+    }
+    stop.store(true, Ordering::Relaxed);
+    let runs: Vec<_> = workers
+        .into_iter()
+        .flat_map(|one| one.join().unwrap())
+        .collect();
+    let distinct: BTreeMap<_, _> = runs.iter().copied().collect();
+    assert!(!runs.is_empty() && runs.len() == distinct.len());
+    assert!(distinct.values().all(|deliveries| *deliveries == 1));
+    for node in &cluster.nodes {
+        assert_eq!(metric(node, "narad_handovers_unanswered_total"), Some(0));
+    }
+}

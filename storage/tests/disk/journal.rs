@@ -1,0 +1,299 @@
+//! The journal of a lease table: what is saved is found again, and nothing that is lost of it costs a record.
+
+use crate::common::power::{Recorder, acked, image, images, seeded_rng, store};
+use crate::common::*;
+use narad_core::ids::{MonoMs, Nonce, Offset, WallMs};
+use narad_core::leases::{LeaseTable, Run, Settle};
+use narad_storage::fault::{self, Op, Probe};
+use narad_storage::format::journal::FILES;
+use narad_storage::limits::{JOURNAL_GROWTH_BYTES, JOURNAL_SLACK_BYTES};
+use narad_storage::{Log, RecoveryReport, offline};
+use rand::Rng as _;
+use std::cell::RefCell;
+use std::fs;
+use std::path::Path;
+
+const NOW: MonoMs = MonoMs(1_000);
+const TIME: WallMs = WallMs(1_700_000_000_000);
+const HOUR_MS: u64 = 3_600_000;
+
+struct Queue {
+    log: Log,
+    table: RefCell<LeaseTable>,
+    report: RecoveryReport,
+}
+
+impl Queue {
+    async fn open(root: &Path) -> Self {
+        fs::create_dir_all(narad_storage::layout::partition_dir(root, copy(1))).unwrap();
+        let (log, report) = Log::open(root, copy(1), &options()).await.unwrap();
+        let mut table = LeaseTable::new(Offset(0), Nonce(500));
+        log.restore_leases(&mut table, (NOW, TIME)).await;
+        let table = table.into();
+        Self { log, table, report }
+    }
+
+    /// Appends and delivers records. Those at odd offsets are acked, the others wait for an hour.
+    async fn work(&self, count: u64) {
+        let from = self.log.hwm().0;
+        self.log
+            .append(records(from, count, 20), None)
+            .await
+            .unwrap();
+        let mut table = self.table.borrow_mut();
+        for _ in 0..count {
+            let offset = table.take(NOW, self.log.hwm(), 1, true)[0].from;
+            let nonce = table.grant(offset, NOW, HOUR_MS).unwrap().nonce;
+            let nack = Settle::Nack { delay_ms: HOUR_MS };
+            let how = [nack, Settle::Ack][offset.0 as usize % 2];
+            table.settle(offset, nonce, how, NOW).unwrap();
+        }
+    }
+
+    async fn save_once(&self, pinned: bool) -> bool {
+        let saved = self.log.save_leases(&self.table, pinned, || (NOW, TIME));
+        saved.await.unwrap().more
+    }
+
+    async fn save(&self) {
+        while self.save_once(false).await {}
+    }
+
+    /// The numbers of waiting and of acked records. Fails if one counts as acked that was not.
+    fn figures(&self) -> (u64, u64) {
+        let table = self.table.borrow();
+        let is_odd = |run: Run| run.from.0 % 2 == 1 && run == Run::of(run.from);
+        assert!(table.frontier() == Offset(0) && table.done_ranges().all(is_odd));
+        let backlog = table.backlog(NOW, self.log.hwm());
+        (backlog.delayed, backlog.acked_ahead)
+    }
+
+    fn files(&self) -> [Option<u64>; 2] {
+        FILES.map(|name| Some(self.log.dir().join(name).metadata().ok()?.len()))
+    }
+}
+
+/// Three saves of ten records each.
+async fn written(root: &Path) -> std::path::PathBuf {
+    let queue = Queue::open(root).await;
+    for _ in 0..3 {
+        queue.work(10).await;
+        queue.save().await;
+    }
+    queue.log.clone().close().await.unwrap();
+    queue.log.dir().join(FILES[0])
+}
+
+#[test]
+fn a_saved_directory_of_release_0_5_keeps_its_state() {
+    run("journal-saved", |root| async move {
+        let saved = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/v1-jobs");
+        let file = written(&root.join("new")).await;
+        if std::env::var_os("NARAD_WRITE_FIXTURES").is_some() && !saved.exists() {
+            copy_tree(&root.join("new"), &saved);
+        }
+        copy_tree(&saved, &root.join("old"));
+        for root in [root.join("new"), root.join("old")] {
+            let queue = Queue::open(&root).await;
+            assert_eq!(
+                (queue.figures(), &queue.report.notes[..]),
+                ((15, 15), &[][..])
+            );
+            let mut table = queue.table.into_inner();
+            let later = NOW.plus_ms(HOUR_MS);
+            table.take(later, Offset(30), 1, true);
+            assert_eq!(table.grant(Offset(0), later, 1).unwrap().deliveries, 2);
+        }
+        let mut text = Vec::new();
+        offline::dump(&file, &mut text).unwrap();
+        let text = String::from_utf8(text).unwrap();
+        assert!(
+            text.contains("28: due in 3600000 ms, deliveries 1")
+                && text.contains("29 to before 30: done")
+        );
+    });
+}
+
+#[test]
+fn records_that_are_acked_in_order_write_no_journal() {
+    run("journal-none", |root| async move {
+        let queue = Queue::open(&root).await;
+        queue.log.append(records(0, 1, 20), None).await.unwrap();
+        queue.table.borrow_mut().retained_from(Offset(1));
+        queue.save().await;
+        assert_eq!(queue.files(), [None, None]);
+        queue.log.abandon().await;
+        assert_eq!(Queue::open(&root).await.log.frontier(), Offset(1));
+    });
+}
+
+#[test]
+fn damage_costs_its_frame_and_a_warning() {
+    run("journal-damage", |root| async move {
+        let file = written(&root.join("whole")).await;
+        let bytes = fs::read(&file).unwrap();
+        let second = (512..).step_by(512).find(|at| bytes[*at] != 0).unwrap();
+        let file = root
+            .join("case")
+            .join(file.strip_prefix(root.join("whole")).unwrap());
+        let flipped = (second..second + 120).step_by(3).map(|at| {
+            let mut bytes = bytes.clone();
+            bytes[at] ^= 0x81;
+            (Some(bytes), 10, false)
+        });
+        let others = [
+            (Some(bytes[..second + 70].to_vec()), 5, true),
+            (Some(vec![0xa5; 5_000]), 0, true),
+            (None, 0, true),
+        ];
+        for (bytes, left, may_be_torn) in flipped.chain(others) {
+            let root = root.join("case");
+            let _ = fs::remove_dir_all(&root);
+            copy_tree(&root.with_file_name("whole"), &root);
+            bytes
+                .map_or_else(|| fs::remove_file(&file), |bytes| fs::write(&file, bytes))
+                .unwrap();
+            let found = offline::verify(&root).unwrap().logs.remove(0);
+            let told = if may_be_torn {
+                found.notes
+            } else {
+                found.problems
+            };
+            assert!(told[0].starts_with("deliveries."), "{told:?}");
+            let queue = Queue::open(&root).await;
+            assert_eq!(queue.figures(), (left, left));
+            assert!(queue.report.notes[0].starts_with("delivery state"));
+            expect_numbers(&queue.log, 0..30, 20).await;
+            queue.save().await;
+            queue.log.close().await.unwrap();
+            let healed = Queue::open(&root).await;
+            assert_eq!(
+                (healed.figures(), healed.report.notes),
+                ((left, left), vec![])
+            );
+        }
+    });
+}
+
+#[test]
+fn state_beyond_a_shorter_log_never_fits_new_records() {
+    run("journal-shorter", |root| async move {
+        let queue = Queue::open(&root.join("live")).await;
+        queue.work(10).await;
+        queue.save().await;
+        copy_tree(&root.join("live"), &root.join("old"));
+        queue.work(10).await;
+        queue.save().await;
+        let old = narad_storage::layout::partition_dir(&root.join("old"), copy(1));
+        fs::copy(queue.log.dir().join(FILES[0]), old.join(FILES[0])).unwrap();
+        let (log, _) = Log::open(&root.join("old"), copy(1), &options())
+            .await
+            .unwrap();
+        log.append(records(10, 10, 20), None).await.unwrap();
+        log.abandon().await;
+        assert_eq!(Queue::open(&root.join("old")).await.figures(), (5, 5));
+    });
+}
+
+#[test]
+fn a_journal_does_not_count_after_a_release_that_does_not_know_it() {
+    run("journal-older", |root| async move {
+        let meta = written(&root).await.with_file_name("meta");
+        let slots = narad_storage::format::meta::decode_file(&fs::read(&meta).unwrap());
+        let mut slot = slots.unwrap().newest.unwrap();
+        (slot.generation, slot.has_journal) = (slot.generation + 1, false);
+        patch(&meta, slot.generation % 2 * 4096, &slot.encode());
+        let queue = Queue::open(&root).await;
+        assert_eq!((queue.figures(), queue.files()), ((0, 0), [None, None]));
+    });
+}
+
+struct FullDisk;
+
+impl Probe for FullDisk {
+    fn before(&mut self, op: &Op<'_>) -> std::io::Result<()> {
+        match op {
+            Op::Write { path, .. } if path.ends_with(FILES[0]) => {
+                Err(std::io::Error::from_raw_os_error(28))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+#[test]
+fn a_failed_save_is_made_up_for_by_the_next() {
+    run("journal-full", |root| async move {
+        let queue = Queue::open(&root).await;
+        queue.work(10).await;
+        fault::set(Box::new(FullDisk));
+        let failed = queue.log.save_leases(&queue.table, false, || (NOW, TIME));
+        assert!(failed.await.unwrap_err().is_full());
+        fault::clear();
+        queue.work(2).await;
+        queue.save().await;
+        queue.log.abandon().await;
+        assert_eq!(Queue::open(&root).await.figures(), (6, 6));
+    });
+}
+
+#[test]
+fn a_journal_stays_near_the_size_of_its_table_unless_it_is_pinned() {
+    run("journal-size", |root| async move {
+        let queue = Queue::open(&root).await;
+        let most = JOURNAL_SLACK_BYTES + 2 * JOURNAL_GROWTH_BYTES;
+        while queue.files()[0] <= Some(most) {
+            queue.work(2_000).await;
+            queue.save_once(true).await;
+            assert_eq!(queue.files()[1], None);
+        }
+        let (figures, grown) = (queue.figures(), queue.files()[0]);
+        // The table takes several frames, and a stop after the first leaves both files.
+        assert!(queue.save_once(false).await);
+        queue.log.abandon().await;
+        let queue = Queue::open(&root).await;
+        assert_eq!((queue.figures(), queue.files()[0]), (figures, grown));
+        queue.save().await;
+        assert_eq!(queue.files()[0], None);
+        queue.log.abandon().await;
+        assert_eq!(Queue::open(&root).await.figures(), figures);
+    });
+}
+
+#[test]
+fn every_image_after_a_power_cut_has_what_was_saved_and_no_more_than_was_done() {
+    run("journal-power", |root| async move {
+        let live = root.join("live");
+        let queue = Queue::open(&live).await;
+        let events = Recorder::start(&live);
+        let mut compacted = 0;
+        while compacted < 3 {
+            queue.work(3_000).await;
+            // Saving the whole table again and again makes the journal grow quickly.
+            queue
+                .table
+                .borrow_mut()
+                .follow_anew(narad_core::leases::Follower::Journal);
+            queue.save().await;
+            events.acked(queue.log.hwm().0);
+            compacted += u32::from(queue.files()[0].is_none() || compacted > 0);
+        }
+        fault::clear();
+        let (recorded, mut rng) = (events.events.borrow().clone(), seeded_rng(0x10b5));
+        for n in 0..images(100) {
+            let cut = rng.random_range(0..=recorded.len());
+            let at = root.join(format!("image-{n}"));
+            store(&image(&recorded[..cut], &mut rng), &live, &at);
+            let found = Queue::open(&at).await;
+            let ((waiting, done), saved) = (found.figures(), acked(&recorded[..cut]));
+            assert!(
+                waiting.min(done) >= saved / 2,
+                "image {n}, cut at {cut}: {:?}",
+                found.report
+            );
+            assert!(waiting + done <= found.log.hwm().0);
+            found.log.abandon().await;
+            let _ = fs::remove_dir_all(&at);
+        }
+    });
+}
