@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # The main job in one command, on a bare machine: builds, starts three nodes, produces and consumes
 # real text, joins a fourth node and decommissions one of the first three meanwhile, and checks
-# every acknowledged record by its content. The last line is `lost: N`; the exit code is 0 only when
-# nothing is lost and every step has succeeded. Everything that was started is ended and removed.
+# every acknowledged record by its content. Each job takes seconds, so partitions move under running
+# jobs. The last lines are `duplicates: N` and `lost: N`; the exit code is 0 only when both are 0 and
+# every step has succeeded. Everything that was started is ended and removed.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 
@@ -12,6 +13,9 @@ WARM_UP=15
 KEEP=0
 PROFILE=release
 PARTITIONS=12
+JOB_TIME=5s
+# Every record of the last JOB_TIME is leased at once: far more than the default allows.
+MAX_LEASES=65536
 
 usage() {
   cat <<USAGE
@@ -22,7 +26,8 @@ usage: scripts/quickstart.sh [--input FILE] [--rate RATE] [--keep] [--debug]
   --keep         leave the logs of the run in place and say where they are
   --debug        use a debug build, which is built faster and runs slower
 
-Everything else is decided here: three secure nodes, a topic of $PARTITIONS partitions, one node more, one less.
+Everything else is decided here: three secure nodes, a topic of $PARTITIONS partitions, jobs of $JOB_TIME,
+one node more, one less.
 USAGE
 }
 
@@ -108,10 +113,10 @@ scripts/cluster.sh up 3 --secure
 eval "$(scripts/cluster.sh env)"
 
 began "creating a topic of $PARTITIONS partitions"
-"$NARAD" topic create quickstart --partitions "$PARTITIONS"
+"$NARAD" topic create quickstart --partitions "$PARTITIONS" --max-leases "$MAX_LEASES"
 
-began "producing and consuming: lines of $INPUT at $RATE"
-"$BENCH" check --topic quickstart --input "$INPUT" --rate "$RATE" </dev/null >"$RUN/report" &
+began "producing and consuming: lines of $INPUT at $RATE, $JOB_TIME for each job"
+"$BENCH" check --topic quickstart --input "$INPUT" --rate "$RATE" --job-time "$JOB_TIME" </dev/null >"$RUN/report" &
 LOAD=$!
 remember_process "$RUN/load.pid" "$LOAD"
 
@@ -138,6 +143,10 @@ signal_remembered TERM "$RUN/load.pid"
 if ! wait "$LOAD"; then
   cat "$RUN/report"
   die "records are missing or the check failed" "$0 --keep leaves the nodes' logs"
+fi
+if ! grep -qx 'duplicates: 0' "$RUN/report"; then
+  cat "$RUN/report"
+  die "jobs have run twice" "$0 --keep leaves the nodes' logs"
 fi
 
 began "ending the cluster"

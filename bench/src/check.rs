@@ -47,6 +47,9 @@ pub struct CheckArgs {
     /// Give the topic so many children, every second one delayed, and prove that each gets every record
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub children: u64,
+    /// Hold each record for so long before its ack, as in 5s or 200ms; many are in progress at once
+    #[arg(long, default_value = "0s", value_parser = humantime::parse_duration, value_name = "TIME")]
+    pub job_time: Duration,
 }
 
 /// Why a check has no result.
@@ -81,6 +84,10 @@ pub struct Outcome {
     pub failed_calls: u64,
     /// Records sent again after a lost answer.
     pub sent_again: u64,
+    /// The most jobs that were in progress at once.
+    pub jobs_max: usize,
+    /// Acks of records that were not confirmed.
+    pub failed_acks: u64,
     /// Numbers of some lost records.
     pub lost_numbers: Vec<usize>,
     /// What each child holds.
@@ -126,6 +133,7 @@ pub async fn run(
     })?;
     let children = children::create(&servers, &topic, args.children).await?;
     let load = Load::new(&args.topic, None, run_name());
+    load.job_time.set(args.job_time);
     let seen = Rc::new(RefCell::new(BTreeMap::new()));
     let running_moves = Rc::new(Cell::new(0));
     let consumers: Vec<_> = (0..CONSUMERS)
@@ -148,7 +156,7 @@ pub async fn run(
     };
     load::produce(&load, &servers, &mut lines, args.rate, None).await;
     let produced_for = began.elapsed();
-    let drained = drain(&load, Duration::from_secs(args.drain_seconds)).await;
+    let drained = drain(&load, &servers, Duration::from_secs(args.drain_seconds)).await;
     load.done.set(true);
     for consumer in consumers {
         consumer.await;
@@ -177,6 +185,8 @@ pub async fn run(
         produced_for,
         failed_calls: load.failed_calls.get(),
         sent_again: load.sent_again.get(),
+        jobs_max: load.jobs_max.get(),
+        failed_acks: load.failed_acks.get(),
         lost_numbers: ledger.lost_numbers(LOST_SHOWN),
     })
 }
@@ -220,15 +230,32 @@ async fn end_in_time(
 }
 
 /// Waits until every acknowledged record was delivered.
-async fn drain(load: &Load, within: Duration) -> bool {
+async fn drain(load: &Load, servers: &Servers, within: Duration) -> bool {
     let began = Instant::now();
-    while began.elapsed() < within && !load.failed() {
-        if load.ledger.borrow().complete() {
+    loop {
+        let delivered = load.ledger.borrow().complete();
+        if delivered && (load.job_time.get().is_zero() || all_acked(load, servers).await) {
             return true;
+        }
+        if began.elapsed() >= within || load.failed() {
+            return false;
         }
         glommio::timer::sleep(LOOK_EVERY).await;
     }
-    load.ledger.borrow().complete()
+}
+
+/// Whether the topic has nothing left. A job whose ack was forgotten shows as a duplicate only when its lease has run out.
+async fn all_acked(load: &Load, servers: &Servers) -> bool {
+    if load.jobs.get() > 0 {
+        return false;
+    }
+    let topic = servers.next().describe_topic(&load.topic).await;
+    topic.is_ok_and(|topic| {
+        topic
+            .partitions
+            .iter()
+            .all(|one| one.known && one.frontier >= one.hwm)
+    })
 }
 
 /// Collects finished moves, so that none falls out of the nodes' bounded memory of them.
@@ -275,6 +302,8 @@ impl Outcome {
             "produce_us": self.produce_us,
             "failed_calls": self.failed_calls,
             "sent_again": self.sent_again,
+            "jobs_max": self.jobs_max,
+            "failed_acks": self.failed_acks,
             "moves": self.moves,
             "replayed": self.replayed.records,
             "unreadable": self.replayed.skipped,
@@ -284,9 +313,7 @@ impl Outcome {
         })
     }
 
-    /// For people; the last line is `lost: N`.
-    #[must_use]
-    pub fn text(&self) -> String {
+    fn table(&self) -> String {
         let totals = &self.totals;
         let mut rows = table(&["", ">"]);
         let mut row = |name: &str, value: String| {
@@ -323,7 +350,13 @@ impl Outcome {
             format!("{} ms", spread_ms(&self.produce_us)),
         );
         row("delivered", totals.delivered.to_string());
+        if self.jobs_max > 0 {
+            row("most jobs in progress", self.jobs_max.to_string());
+        }
+        row("acks not confirmed", self.failed_acks.to_string());
         row("duplicates", totals.duplicates.to_string());
+        row("  redelivered", totals.redelivered.to_string());
+        row("  stored twice", totals.stored_twice.to_string());
         row("found in the logs", self.replayed.records.to_string());
         row("answers unknown at the end", totals.unknown.to_string());
         row("wrong content", totals.wrong.to_string());
@@ -333,7 +366,13 @@ impl Outcome {
                 format!("{} ({} missing)", child.records, child.lost),
             );
         }
-        let mut text = render(&rows);
+        render(&rows)
+    }
+
+    /// For people; the last lines are `duplicates: N` and `lost: N`.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let mut text = self.table();
         if !self.drained {
             text.push_str(
                 "\nconsumers did not get everything in time; --drain-seconds gives them more",
@@ -351,6 +390,7 @@ impl Outcome {
                 self.lost_numbers
             ));
         }
+        text.push_str(&format!("\nduplicates: {}", self.totals.duplicates));
         text.push_str(&format!("\nlost: {}", self.lost()));
         text
     }

@@ -3,6 +3,7 @@
 //! What this file keeps true: a flow ends when every record that it produced is acked; a record that does
 //! not come is a failed run, not a slow one.
 
+mod baseline;
 mod fan_out;
 pub mod moving;
 
@@ -65,9 +66,19 @@ pub struct FlowArgs {
     /// Measure produce with a child, and how fast a child takes a backlog of so many bytes; 0: do not
     #[arg(long, default_value = "1GiB", value_parser = parse_bytes, value_name = "SIZE")]
     pub backlog: u64,
+    /// Another narad program: compare the server's processor time a record with it, in turns
+    #[arg(long, value_name = "PATH", conflicts_with = "server")]
+    pub baseline: Option<std::path::PathBuf>,
     /// Exit with 1 when a bar falls short
     #[arg(long)]
     pub check: bool,
+}
+
+impl FlowArgs {
+    /// Produce calls of one measurement.
+    fn calls(&self) -> u64 {
+        (self.bytes / (BATCH * RECORD_BYTES) as u64).max(1)
+    }
 }
 
 /// Consumers that count what they ack.
@@ -173,6 +184,11 @@ pub async fn run(args: &FlowArgs, stop: &Stop) -> Result<BarReport, RigError> {
         }
         cluster.delete(TOPIC).await?;
     }
+    if let Some(program) = &args.baseline {
+        let (bar, told) = baseline::measure(args, program, stop).await?;
+        bars.push(bar);
+        figures.insert("baseline".into(), told);
+    }
     if args.backlog > 0 && args.cluster.server.is_empty() {
         let (more, told) = fan_out::measure(args, stop).await?;
         bars.extend(more);
@@ -203,7 +219,7 @@ async fn pairs(
     nodes: usize,
     stop: &Stop,
 ) -> Result<(Vec<f64>, Value), RigError> {
-    let calls = (args.bytes / (BATCH * RECORD_BYTES) as u64).max(1);
+    let calls = args.calls();
     let partitions = PARTITIONS * u32::try_from(nodes).unwrap_or(1);
     let (mut ratios, mut alones, mut flows) = (Vec::new(), Vec::new(), Vec::new());
     let (mut rates, mut times) = (Vec::new(), Value::Null);

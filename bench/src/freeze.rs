@@ -6,6 +6,7 @@
 
 mod bare;
 mod bars;
+mod jobs;
 mod moving;
 mod outcome;
 mod partition;
@@ -90,6 +91,12 @@ pub struct FreezeArgs {
         value_name = "SIZE,…"
     )]
     pub sizes: Vec<u64>,
+    /// Leases of a further partition, which is moved in turns with one that has no jobs
+    #[arg(long, default_value_t = 1_000, value_name = "N", value_parser = clap::value_parser!(u32).range(..=64_000))]
+    pub leases: u32,
+    /// Records that wait for a retry in that partition; 0 and --leases 0 leave it out
+    #[arg(long, default_value_t = 1_000_000, value_name = "N", value_parser = crate::rig::stock::waiting_parser())]
+    pub waiting: u64,
     /// Text whose lines become records (default: the sources that cargo has downloaded)
     #[arg(long, value_name = "FILE")]
     pub input: Option<PathBuf>,
@@ -116,6 +123,9 @@ pub enum FreezeError {
     /// The load.
     #[error(transparent)]
     Load(#[from] LoadError),
+    /// The partitions with and without jobs.
+    #[error(transparent)]
+    Jobs(#[from] crate::rig::RigError),
     /// The same steps without the product.
     #[error("cannot replay the bare steps: {0}; name another directory with --dir")]
     Bare(std::io::Error),
@@ -217,19 +227,24 @@ pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, FreezeError>
     let before = call("looking at the throttle", mover.limit(None).await)?;
     let paused = call("looking at the controller", mover.paused(None).await)?;
     call("pausing the controller", mover.paused(Some(true)).await)?;
-    let points = all(args, &mover, &mut bare).await;
+    let measured = async {
+        call("lifting the throttle", mover.throttle(0).await)?;
+        let jobs = jobs::measure(args, &mover, stop).await?;
+        Ok::<_, FreezeError>((all(args, &mover, &mut bare).await?, jobs))
+    }
+    .await;
     call(
         "setting the controller back",
         mover.paused(Some(paused)).await,
     )?;
     call("setting the throttle back", mover.limit(Some(before)).await)?;
-    let mut points = points?;
+    let (mut points, jobs) = measured?;
     points.sort_by(|a, b| {
         (a.throttled, a.sibling, a.size)
             .cmp(&(b.throttled, b.sibling, b.size))
             .then(a.ratio.total_cmp(&b.ratio))
     });
-    Ok(Outcome::new(args, machine, points))
+    Ok(Outcome::new(args, machine, points, jobs))
 }
 
 async fn all(
@@ -238,7 +253,6 @@ async fn all(
     bare: &mut Option<bare::Bare>,
 ) -> Result<Vec<Point>, FreezeError> {
     let mut points = Vec::new();
-    call("lifting the throttle", mover.throttle(0).await)?;
     let mut sizes: Vec<Partition<'_>> = args
         .sizes
         .iter()

@@ -4,6 +4,8 @@
 //! value) is what was sent under its number; an acknowledged record that never came back is lost,
 //! whatever the counters of the cluster say.
 
+use narad_wire::client::Lease;
+use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 /// Where a record stands on its way out.
@@ -53,6 +55,10 @@ pub struct Totals {
     pub delivered: u64,
     /// Deliveries beyond the first of a record.
     pub duplicates: u64,
+    /// Duplicates from an offset that had been delivered before.
+    pub redelivered: u64,
+    /// Duplicates from another offset: the logs hold the record more than once.
+    pub stored_twice: u64,
     /// Deliveries whose content was not what was sent.
     pub wrong: u64,
     /// Deliveries that belong to no record of this run.
@@ -72,6 +78,9 @@ pub struct Ledger {
     acked_delivered: u64,
     wrong: u64,
     foreign: u64,
+    /// One bit for each offset that was delivered, by partition and offset / 64.
+    places: HashMap<(u32, u64), u64>,
+    stored_twice: u64,
 }
 
 fn content(key: Option<&[u8]>, value: &[u8]) -> u64 {
@@ -100,6 +109,8 @@ impl Ledger {
             acked_delivered: 0,
             wrong: 0,
             foreign: 0,
+            places: HashMap::new(),
+            stored_twice: 0,
         }
     }
 
@@ -161,6 +172,19 @@ impl Ledger {
         }
         self.acked_delivered += u64::from(entry.sent == Sent::Acked);
         Delivery::First
+    }
+
+    /// As [`Ledger::delivered`]. The lease tells a second copy from a second delivery of the same one.
+    pub fn leased(&mut self, lease: Lease, key: Option<&[u8]>, value: &[u8]) -> Delivery {
+        let seen = self.delivered(key, value);
+        let word = (lease.partition.0, lease.offset.0 / 64);
+        let (bits, bit) = (
+            self.places.entry(word).or_default(),
+            1 << (lease.offset.0 % 64),
+        );
+        self.stored_twice += u64::from(seen == Delivery::Again && *bits & bit == 0);
+        *bits |= bit;
+        seen
     }
 
     /// A replay found a record in a log; false when it is not what was sent.
@@ -228,6 +252,8 @@ impl Ledger {
             totals.delivered += u64::from(entry.delivered > 0);
             totals.duplicates += u64::from(entry.delivered.saturating_sub(1));
         }
+        totals.stored_twice = self.stored_twice;
+        totals.redelivered = totals.duplicates.saturating_sub(self.stored_twice);
         totals
     }
 }
@@ -257,6 +283,23 @@ mod tests {
             (2, 1, 1, 1)
         );
         assert_eq!(ledger.lost_numbers(10), vec![b]);
+    }
+
+    #[test]
+    fn a_second_copy_is_told_from_a_second_delivery() {
+        use narad_core::ids::{Nonce, Offset, PartitionIndex};
+        let mut ledger = Ledger::new("r1".into());
+        let (_, value) = ledger.next(None, b"x");
+        for (partition, offset) in [(0, 1), (0, 1), (1, 1), (0, 65), (0, 2)] {
+            let lease = Lease {
+                partition: PartitionIndex(partition),
+                offset: Offset(offset),
+                nonce: Nonce(0),
+            };
+            ledger.leased(lease, None, &value);
+        }
+        let totals = ledger.totals(false);
+        assert_eq!((totals.redelivered, totals.stored_twice), (1, 3));
     }
 
     #[test]

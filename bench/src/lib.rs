@@ -12,6 +12,7 @@ pub mod drain;
 pub mod flow;
 pub mod freeze;
 pub mod http;
+pub mod jobs;
 pub mod ledger;
 pub mod limits;
 pub mod lines;

@@ -11,7 +11,7 @@ use crate::limits::{
 use crate::lines::Lines;
 use crate::servers::Servers;
 use hdrhistogram::Histogram;
-use narad_wire::client::Record;
+use narad_wire::client::{Lease, Record};
 use narad_wire::error::WireError;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -109,6 +109,14 @@ pub struct Load {
     pub sent_again: Cell<u64>,
     /// Calls that failed and were repeated.
     pub failed_calls: Cell<u64>,
+    /// How long consumers hold each record before they ack it.
+    pub job_time: Cell<Duration>,
+    /// Records that are held now.
+    pub jobs: Cell<usize>,
+    /// The most that were held at once.
+    pub jobs_max: Cell<usize>,
+    /// Acks of records that were not confirmed.
+    pub failed_acks: Cell<u64>,
     /// No more is produced.
     pub stop: Cell<bool>,
     /// Consumers end.
@@ -147,6 +155,10 @@ impl Load {
             moving: Cell::new(false),
             sent_again: Cell::new(0),
             failed_calls: Cell::new(0),
+            job_time: Cell::default(),
+            jobs: Cell::new(0),
+            jobs_max: Cell::new(0),
+            failed_acks: Cell::new(0),
             stop: Cell::new(false),
             done: Cell::new(false),
             failure: RefCell::new(None),
@@ -353,7 +365,7 @@ pub async fn consume(load: &Rc<Load>, servers: &Rc<Servers>) {
         {
             let mut ledger = load.ledger.borrow_mut();
             for one in &deliveries {
-                let seen = ledger.delivered(one.record.key.as_deref(), &one.record.value);
+                let seen = ledger.leased(one.lease, one.record.key.as_deref(), &one.record.value);
                 if seen == Delivery::First
                     && let Some(number) = ledger.number_of(&one.record.value)
                 {
@@ -364,9 +376,40 @@ pub async fn consume(load: &Rc<Load>, servers: &Rc<Servers>) {
                 leases.push(one.lease);
             }
         }
-        // A lost or refused acknowledgement means a duplicate later, nothing else.
-        if let Err(error) = servers.ack(&load.topic, &leases).await {
-            load.count_failed("ack", &error);
+        if load.job_time.get().is_zero() {
+            ack(load, servers, &leases).await;
+        } else {
+            start_jobs(load.clone(), servers.clone(), leases);
         }
     }
+}
+
+/// Holds records for the job time beside their consumer, which goes on. The topic's `max_leases` bounds their number.
+fn start_jobs(load: Rc<Load>, servers: Rc<Servers>, leases: Vec<Lease>) {
+    load.jobs.update(|jobs| jobs + leases.len());
+    load.jobs_max.update(|most| most.max(load.jobs.get()));
+    glommio::spawn_local(async move {
+        glommio::timer::sleep(load.job_time.get()).await;
+        ack(&load, &servers, &leases).await;
+        load.jobs.update(|jobs| jobs - leases.len());
+    })
+    .detach();
+}
+
+/// A lost or refused acknowledgement means a duplicate later, nothing else.
+async fn ack(load: &Load, servers: &Servers, leases: &[Lease]) {
+    let failed = match servers.ack(&load.topic, leases).await {
+        Ok(results) => {
+            let faults = results.iter().filter_map(|result| result.as_ref().err());
+            if let (Some(fault), 0) = (faults.clone().next(), load.failed_acks.get()) {
+                eprintln!("the first ack that is refused: {:?}: {fault}", fault.code);
+            }
+            faults.count()
+        }
+        Err(error) => {
+            load.count_failed("ack", &error);
+            leases.len()
+        }
+    };
+    load.failed_acks.update(|count| count + failed as u64);
 }

@@ -9,6 +9,7 @@ use narad_bench::copy::{self, CopyArgs};
 use narad_bench::drain::{self, DrainArgs};
 use narad_bench::flow::{self, FlowArgs};
 use narad_bench::freeze::{self, FreezeArgs};
+use narad_bench::jobs::{self, JobsArgs};
 use narad_bench::peers::{self, PeersArgs};
 use narad_bench::produce::{self, ProduceArgs};
 use narad_bench::report::Outcome;
@@ -71,6 +72,8 @@ enum Command {
     Throttle(ThrottleArgs),
     /// How fast many small partitions leave a node, and topics are created, with bars
     Drain(DrainArgs),
+    /// What waiting records and dead letters cost, with bars
+    Jobs(JobsArgs),
     /// The same produce work on Narad, Redis and NATS, with bars
     Peers(PeersArgs),
     /// Answer calls with the bytes that came, until standard input ends: one side of produce
@@ -152,6 +155,11 @@ fn main() -> ExitCode {
                 cli.json,
                 args.check,
                 drain::run(&args, &stop).await.map(|r| (drain::text(&r), r)),
+            ),
+            Command::Jobs(args) => judge(
+                cli.json,
+                args.check,
+                jobs::run(&args, &stop).await.map(|r| (flow::text(&r), r)),
             ),
             Command::Peers(args) => judge(cli.json, args.check, peers::run(&args, &stop).await),
             Command::Echo { bare } => match echo::serve(EchoKind::of(bare)).await {

@@ -54,6 +54,7 @@ pub enum NodeError {
 #[derive(Debug)]
 pub struct Node {
     id: String,
+    command: Command,
     child: Child,
     listen: String,
     http: String,
@@ -146,6 +147,29 @@ impl Cluster {
         self.nodes.last_mut().expect("pushed").wait_ready()
     }
 
+    /// Stops the first node in order and starts it again, without waiting until it is ready.
+    pub(crate) fn restart_first(&mut self) -> Result<(), NodeError> {
+        let node = &mut self.nodes[0];
+        node.signal(nix::sys::signal::Signal::SIGTERM);
+        let began = Instant::now();
+        while node.running() {
+            if began.elapsed() >= STOP_WITHIN {
+                return Err(NodeError::NotReady {
+                    id: node.id.clone(),
+                    why: "it does not stop".into(),
+                    log: node.log.clone(),
+                });
+            }
+            // This wait is part of a measured time.
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        node.child = node.command.spawn().map_err(|error| NodeError::Start {
+            program: node.command.get_program().into(),
+            error,
+        })?;
+        Ok(())
+    }
+
     /// Addresses for clients.
     #[must_use]
     pub fn servers(&self) -> Vec<String> {
@@ -219,7 +243,8 @@ fn launch(
     std::fs::create_dir_all(&home).map_err(|error| at(&home, error))?;
     let out = File::create(&log).map_err(|error| at(&log, error))?;
     let err = out.try_clone().map_err(|error| at(&log, error))?;
-    let child = Command::new(program)
+    let mut command = Command::new(program);
+    let child = command
         .args(["serve", "--node-id", id, "--cpus", "none", "--shards", "1"])
         .arg("--data-dir")
         .arg(&home)
@@ -240,6 +265,7 @@ fn launch(
         })?;
     Ok(Node {
         id: id.to_owned(),
+        command,
         child,
         listen: format!("127.0.0.1:{listen}"),
         http: format!("127.0.0.1:{http}"),

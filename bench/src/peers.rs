@@ -195,6 +195,8 @@ async fn rate(
 /// The rows about moves, as `freeze` and `drain` measure them.
 async fn moves(cluster: &ClusterArgs, stop: &Stop) -> Result<Vec<[String; 2]>, RigError> {
     let args = FreezeArgs {
+        leases: 0,
+        waiting: 0,
         narad: cluster.narad.clone(),
         dir: cluster.dir.clone(),
         nodes: 3,

@@ -12,6 +12,7 @@ pub mod drive;
 pub mod echo;
 pub mod moves;
 pub mod place;
+pub(crate) mod stock;
 
 use crate::node::NodeError;
 use narad_wire::error::WireError;

@@ -133,6 +133,16 @@ impl Mover {
         bytes: u64,
         bandwidth: u64,
     ) -> Result<MoveView, FreezeError> {
+        Ok(self.timed(topic, bytes, bandwidth).await?.1)
+    }
+
+    /// As [`Self::once`], and says when the order was answered.
+    pub(super) async fn timed(
+        &self,
+        topic: &str,
+        bytes: u64,
+        bandwidth: u64,
+    ) -> Result<(Instant, MoveView), FreezeError> {
         let (owner, _) = self.owner(topic).await?;
         let at = self.nodes.iter().position(|one| one.id == owner);
         let target = &self.nodes[at.map_or(0, |at| at + 1) % self.nodes.len()].id;
@@ -148,7 +158,7 @@ impl Mover {
             let view = self.servers.next().moves().await;
             let view = call("looking at the moves", view)?;
             if let Some(done) = view.finished.iter().find(|one| one.move_id == move_id) {
-                return Ok(done.clone());
+                return Ok((began, done.clone()));
             }
             self.go_on()?;
             if began.elapsed().as_secs_f64() > patience {

@@ -3,6 +3,7 @@
 //! What this file keeps true: quantiles come from every sample; the model stands beside what was measured;
 //! a figure that has no samples is shown as `-`.
 
+use super::jobs::Compared;
 use super::{FreezeArgs, bars};
 use crate::load::Timings;
 use crate::plot::{Chart, Series};
@@ -156,22 +157,35 @@ pub(super) fn lag_bound(bytes_per_s: u64) -> u64 {
 pub struct Outcome {
     report: BarReport,
     pub(crate) points: Vec<Point>,
+    jobs: Option<Compared>,
 }
 
 impl Outcome {
-    pub(super) fn new(args: &FreezeArgs, machine: Machine, points: Vec<Point>) -> Self {
+    pub(super) fn new(
+        args: &FreezeArgs,
+        machine: Machine,
+        points: Vec<Point>,
+        jobs: Option<Compared>,
+    ) -> Self {
         let figures = json!({
             "bandwidth_bytes_per_s": args.bandwidth,
             "moves_a_point": args.moves,
             "points": points.iter().map(Point::json).collect::<Vec<_>>(),
+            "jobs": jobs,
         });
+        let mut bars = bars::of(&points);
+        bars.extend(jobs.iter().flat_map(Compared::bars));
         let report = BarReport {
             command: "freeze",
             machine,
-            bars: bars::of(&points),
+            bars,
             figures,
         };
-        Self { report, points }
+        Self {
+            report,
+            points,
+            jobs,
+        }
     }
 
     fn points_table(&self) -> String {
@@ -342,9 +356,12 @@ impl report::Outcome for Outcome {
     fn text(&self) -> String {
         format!(
             "{}\n\nparts of the freeze are medians in ms; produce and delivery are p99 in ms, outside / during \
-             moves\n\n{}\n\n{}\n\nlost: {}",
+             moves\n\n{}\n\n{}{}\n\nlost: {}",
             self.points_table(),
             self.tails_table(),
+            self.jobs
+                .as_ref()
+                .map_or_else(String::new, |jobs| jobs.table() + "\n\n"),
             self.report.text(),
             self.lost()
         )

@@ -92,6 +92,11 @@ impl Measured {
         Ok(())
     }
 
+    /// The processes of a cluster of its own.
+    pub(crate) fn own(&mut self) -> &mut Cluster {
+        self.own.as_mut().expect("a cluster of its own")
+    }
+
     /// A client of it.
     #[must_use]
     pub fn client(&self) -> &Client {

@@ -1,0 +1,56 @@
+//! The server's processor time for a record that is produced, consumed and acked, against another program's.
+//!
+//! What this file keeps true: both programs run side by side and get the same flows in turns; the time counts
+//! until the last ack.
+
+use super::{FlowArgs, PARTITIONS, TOPIC, flow};
+use crate::report::bars::{Bar, Bound, Pairs};
+use crate::rig::RigError;
+use crate::rig::bench_cluster::{ClusterArgs, Measured};
+use crate::rig::place::temp_dir_in;
+use crate::stop::Stop;
+use serde_json::{Value, json};
+use std::path::Path;
+
+pub(super) async fn measure(
+    args: &FlowArgs,
+    program: &Path,
+    stop: &Stop,
+) -> Result<(Bar, Value), RigError> {
+    let dir = temp_dir_in(&args.cluster.dir)?;
+    let other = ClusterArgs {
+        narad: Some(program.to_owned()),
+        dir: dir.path().to_owned(),
+        ..args.cluster.clone()
+    };
+    let clusters = [
+        Measured::start(&args.cluster, 1).await?,
+        Measured::start(&other, 1).await?,
+    ];
+    let mut used_us = [Vec::new(), Vec::new()];
+    for turn in 0..=args.pairs {
+        eprintln!(
+            "measuring: against the baseline, pair {turn} of {}",
+            args.pairs
+        );
+        for side in [turn % 2, 1 - turn % 2] {
+            let cluster = &clusters[side];
+            cluster.fresh(TOPIC, PARTITIONS).await?;
+            let seconds = || cluster.cpu().seconds().unwrap_or(f64::NAN);
+            let before = seconds();
+            let (slot, ..) = flow(cluster, args.calls(), stop).await?;
+            if turn > 0 {
+                used_us[side].push((seconds() - before) * 1e6 / slot.records as f64);
+            }
+        }
+    }
+    let [ours, theirs] = &used_us;
+    let ratios: Vec<f64> = ours.iter().zip(theirs).map(|(a, b)| a / b).collect();
+    let name = "batched flow: server CPU a record / the baseline's";
+    let told = json!({
+        "program": program.display().to_string(),
+        "record_cpu_us": Pairs::of(ours),
+        "baseline_record_cpu_us": Pairs::of(theirs),
+    });
+    Ok((Bar::paired(name, &ratios, Bound::AtMost(1.1)), told))
+}
