@@ -41,7 +41,7 @@ fn known(path: &[&str]) -> bool {
         | [
             "partitions",
             _,
-            "meta" | "segments.list" | "acked" | "staged.json",
+            "meta" | "segments.list" | "acked" | "staged.json" | "deliveries.0" | "deliveries.1",
         ]
         | ["shards", _, "wal"]
         | ["shards", _, "wal", "meta" | "segments.list" | "identity"] => true,

@@ -2,7 +2,7 @@
 
 use crate::damage::{self, Part};
 use crate::disk::{Health, list};
-use crate::history::Recorder;
+use crate::history::{ANSWERED, ORDERLY, Recorder, Span, now};
 use crate::load::Job;
 use crate::plan::Fault::{self, *};
 use crate::plan::Role::{self, *};
@@ -10,6 +10,8 @@ use crate::plan::{self, ANY_TIME, Episode};
 use crate::report;
 use crate::sandbox::sandboxed;
 use crate::world::World;
+use narad_core::ids::PartitionIndex;
+use nix::sys::signal::Signal;
 use std::fs;
 
 #[test]
@@ -19,7 +21,7 @@ fn round() {
         let number = |name| std::env::var(name).expect(name).parse::<u64>().expect(name);
         let seed = number("NARAD_CHAOS_SEED");
         let mut world = World::new(dir, number("NARAD_CHAOS_NODES") as usize, seed);
-        world.start(&[Job::Produce, Job::Consume, Job::Operate]);
+        world.start(&[Job::Produce, Job::Consume, Job::Hold, Job::Operate]);
         let played = plan::round(seed).iter().try_for_each(|episode| {
             // The operator or the planner may take the move away.
             for _ in 0..3 {
@@ -70,7 +72,7 @@ pub(crate) fn without_planner(dir: &std::path::Path, hosts: usize) -> World {
 fn survives(lines: &[Line]) {
     sandboxed(|dir| {
         let mut world = without_planner(dir, 3);
-        world.start(&[Job::Produce, Job::Consume]);
+        world.start(&[Job::Produce, Job::Consume, Job::Hold]);
         play_all(&mut world, lines);
         let verdict = world.finish();
         eprint!("{}", report::figures(&verdict.counts));
@@ -130,13 +132,75 @@ fn disks_fill_fail_and_decay() {
     ]);
 }
 
+/// Moves every partition to the next host, and waits until the old copies are gone.
+fn move_all(world: &mut World) {
+    let ids: Vec<_> = world.machines.iter().map(|machine| machine.id()).collect();
+    for topic in world
+        .until(|world| world.ask(async |client| client.describe_topics().await))
+        .unwrap()
+    {
+        for one in &topic.partitions {
+            let owner = ids.iter().position(|id| *id == one.owner).unwrap();
+            let (index, next) = (PartitionIndex(one.index), &ids[(owner + 1) % ids.len()]);
+            world
+                .until(|world| {
+                    world.ask(async |client| client.move_to(&topic.name, index, next).await)
+                })
+                .unwrap();
+        }
+    }
+    world
+        .until(
+            |world| match world.ask(async |client| client.moves().await)?.moves.len() {
+                0 => world.files(),
+                left => Err(format!("stuck: {left} moves")),
+            },
+        )
+        .unwrap();
+}
+
+#[test]
+fn moves_and_orderly_restarts_run_no_job_twice() {
+    sandboxed(|dir| {
+        let mut world = without_planner(dir, 3);
+        world.start(&[Job::Hold, Job::Produce, Job::Consume]);
+        let mut answered = 0;
+        for host in 0..3 {
+            move_all(&mut world);
+            let [yes, no] = world.machines[host].handovers();
+            assert_eq!(no, 0, "unanswered handovers");
+            answered += yes;
+            let began = now();
+            world.machines[host].signal(Signal::SIGTERM);
+            world.heal().unwrap();
+            world.load.recorder.get().outages.push(Span(began, now()));
+        }
+        for [yes, no] in world.machines.iter().map(|machine| machine.handovers()) {
+            assert_eq!(no, 0, "unanswered handovers");
+            answered += yes;
+        }
+        let verdict = world.finish();
+        eprint!("{}", report::figures(&verdict.counts));
+        verdict.assert_clean();
+        assert_eq!(answered, verdict.counts["moves: completed"]);
+        for event in [ANSWERED, ORDERLY] {
+            assert!(
+                verdict
+                    .counts
+                    .contains_key(&format!("held across: {event}")),
+                "{event}"
+            );
+        }
+    });
+}
+
 #[test]
 fn a_node_leaves_and_another_joins_among_orders() {
     sandboxed(|dir| {
         let mut world = World::new(dir, 4, 1);
         let id = world.machines[3].id();
         world.load.recorder.get().dismissed.insert(id.clone());
-        world.start(&[Job::Produce, Job::Consume]);
+        world.start(&[Job::Produce, Job::Consume, Job::Hold]);
         world
             .until(|world| world.ask(async |client| client.decommission(&id, false, false).await))
             .unwrap();
@@ -196,7 +260,7 @@ fn leftovers_damage_and_deaths_are_found_out() {
                 .unwrap();
             fs::remove_dir(data.join(left)).unwrap();
         }
-        world.machines[0].signal(nix::sys::signal::Signal::SIGKILL);
+        world.machines[0].signal(Signal::SIGKILL);
         let sealed = &damage::segments(&list(&data.join("partitions"))[0])[0];
         // The world's recorder is not told.
         damage::flip_at(sealed, 100_000, 0, &Recorder::default()).unwrap();

@@ -1,13 +1,14 @@
 //! The checker of a finished history. A violation begins with its kind and a colon.
 
-use crate::history::{Ack, History, Id, Key, PROMOTION, Place, Span, Time};
+use crate::history::{History, Id, Key, PROMOTION, Place, Span, Time};
+use crate::redeliveries::{held_across, redeliveries};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A thing to count, or a violation.
-type Finding = Result<String, String>;
+pub(crate) type Finding = Result<String, String>;
 
 pub(crate) fn check(history: &mut History) {
-    for finding in [losses, redeliveries, copies, places, frontiers]
+    for finding in [losses, redeliveries, held_across, copies, places, frontiers]
         .map(|check| check(history))
         .concat()
     {
@@ -41,7 +42,7 @@ pub(crate) fn check(history: &mut History) {
     }
 }
 
-fn grouped<K: Ord, V>(pairs: impl Iterator<Item = (K, V)>) -> BTreeMap<K, Vec<V>> {
+pub(crate) fn grouped<K: Ord, V>(pairs: impl Iterator<Item = (K, V)>) -> BTreeMap<K, Vec<V>> {
     let mut groups = BTreeMap::<K, Vec<V>>::new();
     pairs.for_each(|(key, value)| groups.entry(key).or_default().push(value));
     groups
@@ -85,40 +86,6 @@ fn losses(history: &History) -> Vec<Finding> {
                 (Some(acks), false) => Err(format!("lost from the log: {id} {sent:?} {acks:?}")),
                 (None, stored) => Err(format!("lost: {id} {sent:?}, in a log: {stored}")),
             })
-        })
-        .collect()
-}
-
-fn redeliveries(history: &History) -> Vec<Finding> {
-    let acks = grouped(
-        history
-            .acks
-            .iter()
-            .filter(|ack| ack.confirmed)
-            .map(|ack| ((ack.id, ack.place), ack)),
-    );
-    let mut seen = BTreeSet::new();
-    let again = history
-        .deliveries
-        .iter()
-        .filter(|one| !seen.insert((one.id, one.place)));
-    again
-        .map(|one| {
-            let before = |ack: &&&Ack| ack.call.1 < one.call.0;
-            let Some(ack) = acks
-                .get(&(one.id, one.place))
-                .and_then(|acks| acks.iter().rfind(before))
-            else {
-                return Ok("delivered again: no confirmed ack".into());
-            };
-            let excuse = history.excuses.iter().rfind(|excuse| {
-                excuse.key == one.place.0
-                    && excuse.acks.overlaps(ack.call)
-                    && excuse.event <= one.call.1
-            });
-            excuse
-                .map(|excuse| format!("delivered again: after its ack, {}", excuse.reason))
-                .ok_or_else(|| format!("delivered after its ack: {one:?} {ack:?}"))
         })
         .collect()
 }
@@ -221,7 +188,7 @@ fn frontiers(history: &History) -> Vec<Finding> {
 
 mod tests {
     use super::*;
-    use crate::history::{Delivered, Excuse, Sent};
+    use crate::history::{ANSWERED, Ack, Delivered, Excuse, ORDERLY, Sent};
 
     const KEY: Key = (1, 0);
 
@@ -241,6 +208,7 @@ mod tests {
                 id,
                 place,
                 call: Span(20, 21),
+                free: (1_000_000, "its lease ran out"),
             });
             history.acks.push(Ack {
                 id,
@@ -304,6 +272,39 @@ mod tests {
     }
 
     #[test]
+    fn answered_handovers_and_orderly_restarts_excuse_nothing() {
+        let again = |reason, acked: bool, at, unanswered: Option<Time>| {
+            kinds(|h| {
+                h.acks[0].confirmed = acked;
+                h.deliveries.push(Delivered {
+                    id: 0,
+                    place: (KEY, 0),
+                    call: Span(at, at + 1),
+                    free: (Time::MAX, "its lease ran out"),
+                });
+                h.excuses.push(Excuse {
+                    reason,
+                    key: KEY,
+                    node: "source".into(),
+                    acks: Span(25, 35),
+                    event: 35,
+                });
+                unanswered.inspect(|at| h.unanswered(KEY, "target", *at));
+            })
+        };
+        for (acked, kind) in [
+            (true, "delivered after its ack"),
+            (false, "delivered before its time"),
+        ] {
+            assert_eq!(again(ORDERLY, acked, 50, None), kind);
+            assert_eq!(again(ANSWERED, acked, 50, None), kind);
+            assert_eq!(again(ANSWERED, acked, 50, Some(34)), kind);
+            assert_eq!(again(ANSWERED, acked, 50, Some(40)), "");
+        }
+        assert_eq!(again(ANSWERED, false, 1_000_000, None), "");
+    }
+
+    #[test]
     fn an_excuse_covers_only_its_partition_and_its_time() {
         let again = |key, acks, event| {
             kinds(|h| {
@@ -311,6 +312,7 @@ mod tests {
                     id: 0,
                     place: (KEY, 0),
                     call: Span(50, 51),
+                    free: (1_000_000, "its lease ran out"),
                 });
                 h.excuses.push(Excuse {
                     reason: "crash",

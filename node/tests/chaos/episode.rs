@@ -55,11 +55,25 @@ impl World {
         ));
         let began = now();
         let held = self.reach(episode.step, &cast);
+        // The way to some steps has faults of its own.
+        let struck = if detour(episode.step).is_empty() {
+            now()
+        } else {
+            began
+        };
         let done =
             (held.is_some() || episode.step == ANY_TIME) && self.strike(episode, &cast, held);
         say(if done { "  healing" } else { "  missed" });
         let healed = self.heal();
-        self.load.recorder.get().outages.push(Span(began, now()));
+        let mut history = self.load.recorder.get();
+        history.outages.push(Span(began, now()));
+        let faults = || episode.faults.iter().map(|(fault, _)| *fault);
+        if struck == began || faults().any(Fault::breaks_connections) {
+            history.breaks.push(Span(struck, now()));
+        }
+        if faults().any(|fault| fault == Fault::Clock) {
+            history.leaps.push(Span(struck, now()));
+        }
         healed.map(|()| done)
     }
 

@@ -45,6 +45,8 @@ pub(crate) struct Delivered {
     pub(crate) id: Id,
     pub(crate) place: Place,
     pub(crate) call: Span,
+    /// The earliest time at which the record may go to another consumer, and why.
+    pub(crate) free: (Time, &'static str),
 }
 
 #[derive(Debug)]
@@ -55,7 +57,7 @@ pub(crate) struct Ack {
     pub(crate) confirmed: bool,
 }
 
-/// What was acked in a partition within `acks` may be delivered again after `event`.
+/// What was acked in a partition within `acks` may be delivered again after `event`, unless the reason is one of [`NO_EXCUSE`].
 #[derive(Debug)]
 pub(crate) struct Excuse {
     pub(crate) reason: &'static str,
@@ -66,6 +68,11 @@ pub(crate) struct Excuse {
 }
 
 pub(crate) const PROMOTION: &str = "forced promotion";
+pub(crate) const UNANSWERED: &str = "move with an unanswered handover";
+pub(crate) const ANSWERED: &str = "move with an answered handover";
+pub(crate) const ORDERLY: &str = "orderly restart";
+/// Events that are noted only to name the cause of a violation.
+pub(crate) const NO_EXCUSE: [&str; 2] = [ANSWERED, ORDERLY];
 
 #[derive(Default)]
 pub(crate) struct History {
@@ -78,6 +85,10 @@ pub(crate) struct History {
     pub(crate) excuses: Vec<Excuse>,
     /// When some node could not be reached, or could not write.
     pub(crate) outages: Vec<Span>,
+    /// Outages in which connections may have broken.
+    pub(crate) breaks: Vec<Span>,
+    /// Outages in which a wall clock was wrong.
+    pub(crate) leaps: Vec<Span>,
     /// Records of the frames in which the test flipped a bit, and their places.
     pub(crate) destroyed: BTreeSet<Id>,
     pub(crate) holes: BTreeSet<Place>,
@@ -136,6 +147,19 @@ impl History {
             self.violations.push(format!("altered: {id} at {place:?}"));
         }
         Some(id)
+    }
+
+    /// The new owner `node` had given up the handover of a partition at that time.
+    pub(crate) fn unanswered(&mut self, key: Key, node: &str, at: Time) {
+        let flip = self.excuses.iter_mut().rfind(|one| {
+            [ANSWERED, UNANSWERED].contains(&one.reason)
+                && one.key == key
+                && one.node != node
+                && one.event <= at
+        });
+        if let Some(flip) = flip {
+            flip.reason = UNANSWERED;
+        }
     }
 
     pub(crate) fn count(&mut self, what: impl Into<String>, times: u64) {

@@ -1,6 +1,6 @@
 //! Producers, consumers and an operator, who go on whatever happens and tell the recorder everything.
 
-use crate::history::{Ack, Delivered, Id, Place, Recorder, Span, now, say};
+use crate::history::{Ack, Delivered, Id, Recorder, Span, Time, now, say};
 use crate::setup::{self, Client, SCRATCH};
 use futures::future::join_all;
 use narad_core::ids::PartitionIndex;
@@ -13,6 +13,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread::JoinHandle;
 use std::time::Duration;
+
+/// The shortest visibility that a topic ever has.
+const VISIBILITY_MIN_MS: u32 = 1_000;
+/// The lease of a slow job: longer than the job and most episodes together.
+const SLOW_LEASE_MS: u32 = 20_000;
+const RAN_OUT: &str = "its lease ran out";
+
+/// A delivery's index in the history, and its lease.
+type Held = (usize, Lease);
+
+fn after_ms(at: Time, ms: u32) -> Time {
+    at + Time::from(ms) * 1_000
+}
 
 async fn pause(ms: u64) {
     tokio::time::sleep(Duration::from_millis(ms)).await;
@@ -50,6 +63,8 @@ pub(crate) async fn produce(
 pub(crate) enum Job {
     Produce,
     Consume,
+    /// Consumers whose jobs take seconds, so that faults and moves meet leases.
+    Hold,
     Operate,
 }
 
@@ -102,7 +117,15 @@ impl Load {
     async fn work(&self, job: Job, topic: &TopicView, mut rng: StdRng, go_on: &AtomicBool) {
         let mut unanswered = Vec::new();
         while go_on.load(Relaxed) {
-            let client = setup::client([setup::addr(rng.random_range(0..self.hosts))]);
+            // A slow job's ack goes through whichever node is there by then.
+            let known = if matches!(job, Job::Hold) {
+                self.hosts
+            } else {
+                1
+            };
+            let first = rng.random_range(0..self.hosts);
+            let client =
+                setup::client((first..first + known).map(|host| setup::addr(host % self.hosts)));
             while go_on.load(Relaxed) {
                 let (lives, rest_ms) = match job {
                     Job::Produce => (
@@ -110,6 +133,7 @@ impl Load {
                         400,
                     ),
                     Job::Consume => (self.consume(&client, topic, &mut rng).await, 400),
+                    Job::Hold => (self.hold(&client, topic, &mut rng).await, 10),
                     Job::Operate => (self.operate(&client, &mut rng).await.is_ok(), 2_500),
                 };
                 pause(rng.random_range(0..rest_ms)).await;
@@ -151,37 +175,69 @@ impl Load {
         ids.is_empty()
     }
 
-    /// Takes a batch and settles it out of order, or dies with it.
-    async fn consume(&self, client: &Client, topic: &TopicView, rng: &mut StdRng) -> bool {
+    /// Leases records; a visibility of 0 is the topic's.
+    async fn take(
+        &self,
+        client: &Client,
+        topic: &TopicView,
+        max_records: u32,
+        visibility_ms: u32,
+    ) -> Option<Vec<Held>> {
         let ask = ConsumeRequest {
-            max_records: 200,
+            max_records,
             max_bytes: 1 << 20,
             wait_ms: 300,
-            visibility_ms: 0,
+            visibility_ms,
             local_only: false,
         };
         let began = now();
-        let Ok(got) = client.consume_once(&topic.name, ask).await else {
-            return false;
-        };
-        let mut held = Vec::new();
+        let got = client.consume_once(&topic.name, ask).await.ok()?;
+        let (mut held, mut history) = (Vec::new(), self.recorder.get());
         for one in got {
             let place = ((topic.id, one.lease.partition.0), one.lease.offset.0);
-            let mut history = self.recorder.get();
             if let Some(id) = history.identify(place, &one.record) {
+                held.push((history.deliveries.len(), one.lease));
                 history.deliveries.push(Delivered {
                     id,
                     place,
                     call: Span(began, now()),
+                    free: (
+                        after_ms(began, visibility_ms.max(VISIBILITY_MIN_MS)),
+                        RAN_OUT,
+                    ),
                 });
-                held.push((id, place, one.lease));
             }
         }
+        Some(held)
+    }
+
+    async fn hold(&self, client: &Client, topic: &TopicView, rng: &mut StdRng) -> bool {
+        let Some(held) = self.take(client, topic, 10, SLOW_LEASE_MS).await else {
+            return false;
+        };
+        if !held.is_empty() {
+            pause(rng.random_range(2_000..6_000)).await;
+            self.settle(client, topic, &held, Settle::Ack).await;
+        }
+        true
+    }
+
+    /// Takes a batch and settles it out of order, or dies with it.
+    async fn consume(&self, client: &Client, topic: &TopicView, rng: &mut StdRng) -> bool {
+        let Some(mut held) = self.take(client, topic, 200, 0).await else {
+            return false;
+        };
         held.shuffle(rng);
         for part in held.chunks(held.len().div_ceil(2).max(1)) {
             match rng.random_range(0..30) {
                 0 => {
-                    self.recorder.get().count("consumers: deaths", 1);
+                    let mut history = self.recorder.get();
+                    history.count("consumers: deaths", 1);
+                    // The node may not have heard yet that the answer has arrived.
+                    for (index, _) in &held {
+                        let free = &mut history.deliveries[*index].free;
+                        *free = (now(), "its consumer died").min(*free);
+                    }
                     return false;
                 }
                 1 | 2 => {
@@ -219,13 +275,7 @@ impl Load {
         true
     }
 
-    async fn settle(
-        &self,
-        client: &Client,
-        topic: &TopicView,
-        held: &[(Id, Place, Lease)],
-        how: Settle,
-    ) {
+    async fn settle(&self, client: &Client, topic: &TopicView, held: &[Held], how: Settle) {
         let leases: Vec<_> = held.iter().map(|(.., lease)| *lease).collect();
         let began = now();
         let results = client
@@ -233,8 +283,16 @@ impl Load {
             .await
             .unwrap_or_default();
         let mut history = self.recorder.get();
-        for (nth, &(id, place, _)) in held.iter().enumerate() {
+        for (nth, &(index, _)) in held.iter().enumerate() {
             let confirmed = matches!(results.get(nth), Some(Ok(())));
+            let one = &mut history.deliveries[index];
+            let (id, place) = (one.id, one.place);
+            let free = match how {
+                Settle::Ack => one.free,
+                Settle::Nack { delay_ms } => (after_ms(began, delay_ms), "given back"),
+                Settle::Extend { visibility_ms } => (after_ms(began, visibility_ms), RAN_OUT),
+            };
+            one.free = if confirmed { free } else { free.min(one.free) };
             match how {
                 Settle::Ack => history.acks.push(Ack {
                     id,
@@ -315,7 +373,7 @@ async fn alter(
     rng: &mut StdRng,
 ) -> Result<TopicView, WireError> {
     let settings = TopicSettingsView {
-        visibility_ms: rng.random_range(1_000..3_000),
+        visibility_ms: rng.random_range(VISIBILITY_MIN_MS.into()..3_000),
         max_leases: rng.random_range(50..1_000),
         ..TopicSettingsView::default()
     };

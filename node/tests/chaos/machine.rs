@@ -3,7 +3,7 @@
 //! What this file keeps true: a node that ends without a cause that the test gave it is a violation.
 
 use crate::disk::{Disk, list, name};
-use crate::history::{Excuse, Key, Recorder, Span, Time, now, say};
+use crate::history::{Excuse, Key, ORDERLY, Recorder, Span, Time, now, say};
 use crate::steps::{self, Steps};
 use crate::{sandbox, setup};
 use nix::sys::signal::{Signal, kill};
@@ -206,7 +206,10 @@ impl Machine {
     }
 
     pub(crate) fn signal(&mut self, signal: Signal) {
-        self.stopping |= signal == Signal::SIGTERM;
+        if signal == Signal::SIGTERM {
+            self.stopping = true;
+            self.excuse(ORDERLY, now());
+        }
         if let Some(child) = &self.child {
             kill(nix::unistd::Pid::from_raw(child.id() as i32), signal).unwrap();
         }
@@ -241,18 +244,50 @@ impl Machine {
             .count("disks: unflushed blocks dropped", dropped);
     }
 
+    fn get(&self, path: &str) -> std::io::Result<String> {
+        let mut stream = TcpStream::connect(setup::http_addr(self.host))?;
+        stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+        let request = format!("GET {path} HTTP/1.1\r\nHost: narad\r\nConnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes())?;
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).map(|_| answer)
+    }
+
     pub(crate) fn ready(&self) -> Result<(), String> {
-        let ask = || {
-            let mut stream = TcpStream::connect(setup::http_addr(self.host))?;
-            stream.set_read_timeout(Some(Duration::from_secs(5)))?;
-            stream
-                .write_all(b"GET /readyz HTTP/1.1\r\nHost: narad\r\nConnection: close\r\n\r\n")?;
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).map(|_| answer)
-        };
-        match ask() {
+        match self.get("/readyz") {
             Ok(answer) if answer.starts_with("HTTP/1.1 200") && !self.stopping => Ok(()),
             other => Err(format!("not ready: {}: {other:?}", self.id())),
+        }
+    }
+
+    /// The handovers that this process has seen answered, and unanswered.
+    pub(crate) fn handovers(&self) -> [u64; 2] {
+        let metrics = self.get("/metrics").unwrap();
+        ["answered", "unanswered"].map(|kind| {
+            let name = format!("narad_handovers_{kind}_total ");
+            let value = metrics.lines().find_map(|line| line.strip_prefix(&name));
+            value.expect(&name).parse().unwrap()
+        })
+    }
+
+    /// Tells the recorder which handovers the node has given up. The metric names no partition and ends with its process.
+    pub(crate) fn note_unanswered(&self) {
+        let log = self.log();
+        for line in log
+            .lines()
+            .filter(|line| line.contains("the handover is not answered"))
+        {
+            let read = || {
+                let (topic, rest) = line.split_once(" copy=t")?.1.split_once('/')?;
+                let partition = rest.split_once('@')?.0.trim_start_matches('p');
+                let at = humantime::parse_rfc3339(line.split(' ').next()?).ok()?;
+                let at = now().checked_sub(at.elapsed().ok()?.as_micros() as Time)?;
+                Some(((topic.parse().ok()?, partition.parse().ok()?), at))
+            };
+            let (key, at) = read().expect(line);
+            let mut history = self.recorder.get();
+            history.unanswered(key, &self.id(), at);
+            history.count("moves: handover unanswered", 1);
         }
     }
 }

@@ -16,6 +16,7 @@ mod load;
 mod machine;
 mod network;
 mod plan;
+mod redeliveries;
 mod report;
 mod sandbox;
 mod setup;

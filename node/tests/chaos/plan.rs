@@ -77,6 +77,10 @@ impl Fault {
         )
     }
 
+    pub(crate) fn breaks_connections(self) -> bool {
+        !matches!(self, Self::Error | Self::Delay | Self::Stop | Self::Clock)
+    }
+
     pub(crate) fn needs_step(self) -> bool {
         matches!(self, Self::Error | Self::Delay)
     }

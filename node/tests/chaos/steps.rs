@@ -1,6 +1,6 @@
 //! The test's end of the failpoints: it hears every step of every move, and holds those of one partition.
 
-use crate::history::{Excuse, Key, PROMOTION, Recorder, Span, Time, now};
+use crate::history::{ANSWERED, Excuse, Key, PROMOTION, Recorder, Span, Time, now};
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -70,9 +70,8 @@ impl Steps {
             };
             match step {
                 "freeze" => *frozen = now(),
-                "flip" => history
-                    .excuses
-                    .push(excuse("acked after a move's capture", *frozen)),
+                // Until the new owner's log says otherwise.
+                "flip" => history.excuses.push(excuse(ANSWERED, *frozen)),
                 "force" => history.excuses.push(excuse(PROMOTION, *began)),
                 _ => {}
             }

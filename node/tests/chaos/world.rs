@@ -210,6 +210,7 @@ impl World {
         say("coming to rest");
         self.jobs.clear();
         let audited = self.audit();
+        self.machines.iter().for_each(Machine::note_unanswered);
         let mut history = std::mem::take(&mut *self.load.recorder.get());
         match audited {
             Ok(()) => check::check(&mut history),

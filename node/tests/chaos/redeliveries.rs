@@ -1,0 +1,109 @@
+//! Says why each record was delivered again. An answered handover or an orderly restart is never a reason.
+
+use crate::check::{Finding, grouped};
+use crate::history::{Ack, Delivered, Excuse, History, NO_EXCUSE, Span, Time};
+use std::collections::BTreeSet;
+
+/// Nodes count in ms, and a lease crosses a restart by the wall clock.
+const ROUNDING_US: Time = 50_000;
+/// A node learns that its answer has arrived within a round trip; a busy machine gets a second.
+const RECEIPT_US: Time = 1_000_000;
+
+pub(crate) fn redeliveries(history: &History) -> Vec<Finding> {
+    let acks = history.acks.iter().filter(|ack| ack.confirmed);
+    let acks = grouped(acks.map(|ack| ((ack.id, ack.place), ack)));
+    let deliveries = grouped(
+        history
+            .deliveries
+            .iter()
+            .map(|one| ((one.id, one.place), one)),
+    );
+    let pairs = deliveries.values().flat_map(|all| all.windows(2));
+    pairs
+        .map(|pair| {
+            let (first, again) = (pair[0], pair[1]);
+            let acks = acks.get(&(again.id, again.place));
+            match acks.and_then(|acks| acks.iter().rfind(|ack| ack.call.1 < again.call.0)) {
+                Some(ack) => after_ack(history, ack, again),
+                None => before_ack(history, first, again),
+            }
+        })
+        .collect()
+}
+
+/// The latest event that excuses a delivery; else the one to blame, if any.
+fn cause(
+    history: &History,
+    again: &Delivered,
+    covers: impl Fn(&Excuse) -> bool,
+) -> Result<&'static str, &'static str> {
+    let events = history
+        .excuses
+        .iter()
+        .filter(|one| one.key == again.place.0 && one.event <= again.call.1 && covers(one));
+    let mut reasons = events.map(|one| one.reason);
+    let excuse = reasons.clone().rfind(|reason| !NO_EXCUSE.contains(reason));
+    excuse.ok_or_else(|| reasons.next_back().unwrap_or("no event"))
+}
+
+fn after_ack(history: &History, ack: &Ack, again: &Delivered) -> Finding {
+    cause(history, again, |one| one.acks.overlaps(ack.call))
+        .map(|reason| format!("delivered again: after its ack, {reason}"))
+        .map_err(|blamed| format!("delivered after its ack: {blamed}: {again:?} {ack:?}"))
+}
+
+fn before_ack(history: &History, first: &Delivered, again: &Delivered) -> Finding {
+    // Answers may overtake each other.
+    let in_time = [(first, again), (again, first)]
+        .into_iter()
+        .find(|(one, next)| one.free.0 <= next.call.1 + ROUNDING_US);
+    if let Some((one, _)) = in_time {
+        return Ok(format!("delivered again: {}", one.free.1));
+    }
+    let (between, receipt) = (
+        Span(first.call.0, again.call.1),
+        Span(first.call.0, first.call.1 + RECEIPT_US),
+    );
+    let within = |spans: &[Span], then| spans.iter().any(|span| span.overlaps(then));
+    let reason = match cause(history, again, |one| {
+        one.event >= between.0 || one.acks.overlaps(first.call)
+    }) {
+        Ok(reason) => reason,
+        Err(_) if within(&history.breaks, receipt) => "leased while connections broke",
+        Err(_) if within(&history.leaps, between) => "a wrong clock",
+        Err(blamed) => {
+            return Err(format!(
+                "delivered before its time: {blamed}: {again:?} after {first:?}"
+            ));
+        }
+    };
+    Ok(format!("delivered again: before its time, {reason}"))
+}
+
+/// Counts the jobs whose lease was given before an event and acked after it.
+pub(crate) fn held_across(history: &History) -> Vec<Finding> {
+    let deliveries = grouped(
+        history
+            .deliveries
+            .iter()
+            .map(|one| ((one.id, one.place), one)),
+    );
+    let mut found = Vec::new();
+    for ack in history.acks.iter().filter(|ack| ack.confirmed) {
+        let Some([only]) = deliveries.get(&(ack.id, ack.place)).map(Vec::as_slice) else {
+            continue;
+        };
+        let held = only.call.1..ack.call.0;
+        let events = history
+            .excuses
+            .iter()
+            .filter(|one| one.key == ack.place.0 && held.contains(&one.event));
+        let reasons: BTreeSet<_> = events.map(|one| one.reason).collect();
+        found.extend(
+            reasons
+                .iter()
+                .map(|reason| Ok(format!("held across: {reason}"))),
+        );
+    }
+    found
+}
