@@ -4,9 +4,9 @@
 //! dead-letter topic, and once there is one every record ends acked or in it.
 
 use narad_core::ids::{MonoMs, Nonce, Offset};
-use narad_core::leases::LeaseTable;
+use narad_core::leases::{LeaseTable, Policy, Settle};
 use narad_sim::hash::Hash128;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 const HWM: Offset = Offset(4);
 const NOW: MonoMs = MonoMs(0);
@@ -16,10 +16,11 @@ const DELIVERIES_MAX: u8 = 6;
 /// A rule that is switched off.
 #[derive(Clone, Copy, Debug, PartialEq, Hash)]
 enum Mutation {
-    RetiredWithoutTopic,
-    RetiredBeforeDurable,
-    NeverParked,
-    ParkedStay,
+    SkippedWithoutTopic,
+    SkippedBeforeDurable,
+    SpentOnlyWithTopic,
+    /// A new limit does not reach the records that wait.
+    SpentStay,
 }
 
 #[derive(Clone, Hash)]
@@ -29,67 +30,64 @@ struct World {
     has_topic: bool,
     max_deliveries: u32,
     deliveries: u8,
-    has_parked: bool,
-    /// Delivered since the last restart.
-    seen: BTreeSet<Offset>,
+    /// Deliveries of each record since the last restart.
+    counts: BTreeMap<Offset, u32>,
     /// Acked, or durable in the dead-letter topic.
     safe: BTreeSet<Offset>,
 }
 
 impl World {
+    fn set_policy(&mut self) {
+        let knows = self.has_topic || self.off != Some(Mutation::SpentOnlyWithTopic);
+        if self.off != Some(Mutation::SpentStay) || self.table.outstanding() == 0 {
+            self.table.set_policy(Policy {
+                max_leases: 1,
+                max_deliveries: knows.then_some(self.max_deliveries),
+                backoff: None,
+            });
+        }
+    }
+
+    /// A restart that loses every count.
     fn restart(&mut self) {
         self.table =
             LeaseTable::new(self.table.frontier(), Nonce(0)).with_acked(&self.table.acked_ranges());
-        self.table.set_bounds(1, 1);
-        self.seen.clone_from(&self.safe);
-        self.has_parked = false;
+        self.counts.clear();
     }
 
-    /// What a shard does before it delivers.
     fn dead_letters(&mut self, durable: bool) {
         let is_off = |mutation| self.off == Some(mutation);
-        if !self.has_topic && !is_off(Mutation::RetiredWithoutTopic) {
-            if !is_off(Mutation::NeverParked) {
-                self.table.park_spent(NOW, self.max_deliveries);
-                self.has_parked = true;
-            }
+        if !self.has_topic && !is_off(Mutation::SkippedWithoutTopic) {
             return;
         }
-        if self.has_parked && is_off(Mutation::ParkedStay) {
-            return;
-        }
-        for offset in self.table.take_spent(NOW, 2, self.max_deliveries) {
+        for run in self.table.take_spent(NOW, 2) {
             if durable && self.has_topic {
-                self.safe.insert(offset);
+                self.safe.extend((run.from.0..run.to.0).map(Offset));
             }
-            if durable || is_off(Mutation::RetiredBeforeDurable) {
-                self.table.retire(offset);
-            } else {
-                self.table.give_back(offset, NOW);
+            if durable || is_off(Mutation::SkippedBeforeDurable) {
+                self.table.skip(run);
             }
         }
     }
 
-    fn deliver(&mut self, ack: bool) {
-        let runs = self.table.take(NOW, HWM, 1, Some(self.max_deliveries));
+    fn deliver(&mut self, how: Settle) {
+        let runs = self.table.take(NOW, HWM, 1, true);
         let Some(offset) = runs.first().map(|run| run.from) else {
             return;
         };
         let nonce = self.table.grant(offset, NOW, 1).unwrap().nonce;
         self.deliveries += 1;
-        self.seen.insert(offset);
-        if ack {
-            self.table.ack(offset, nonce, NOW).unwrap();
+        *self.counts.entry(offset).or_default() += 1;
+        self.table.settle(offset, nonce, how, NOW).unwrap();
+        if how == Settle::Ack {
             self.safe.insert(offset);
-        } else {
-            self.table.nack(offset, nonce, NOW, 0).unwrap();
         }
     }
 
     fn work_off(&mut self) {
         for _ in 0..2 * HWM.0 {
             self.dead_letters(true);
-            self.deliver(true);
+            self.deliver(Settle::Ack);
         }
     }
 
@@ -100,12 +98,18 @@ impl World {
         if passed.any(|at| !self.safe.contains(&Offset(at))) {
             return Err("lost");
         }
+        let is_spent = |at: &Offset| self.counts.get(at) >= Some(&self.max_deliveries);
         let mut later = self.clone();
         later.work_off();
-        if later.seen.len() as u64 != HWM.0 {
-            return Err("blocked");
+        for at in (0..HWM.0).map(Offset) {
+            if is_spent(&at) && later.counts[&at] > self.counts[&at] {
+                return Err("delivered too often");
+            } else if !is_spent(&at) && !later.safe.contains(&at) {
+                return Err("blocked");
+            }
         }
         later.has_topic = true;
+        later.set_policy();
         later.work_off();
         if later.table.frontier() != HWM {
             return Err("never healed");
@@ -115,8 +119,8 @@ impl World {
 }
 
 const ACTIONS: [fn(&mut World); 7] = [
-    |world| world.deliver(true),
-    |world| world.deliver(false),
+    |world| world.deliver(Settle::Ack),
+    |world| world.deliver(Settle::Nack { delay_ms: 0 }),
     |world| world.dead_letters(true),
     |world| world.dead_letters(false),
     |world| world.has_topic = !world.has_topic,
@@ -132,11 +136,10 @@ fn explore(off: Option<Mutation>) -> (usize, BTreeSet<&'static str>) {
         has_topic: true,
         max_deliveries: 1,
         deliveries: 0,
-        has_parked: false,
-        seen: BTreeSet::new(),
+        counts: BTreeMap::new(),
         safe: BTreeSet::new(),
     };
-    first.restart();
+    first.set_policy();
     let (mut known, mut found, mut open) = (BTreeSet::new(), BTreeSet::new(), vec![first]);
     while let Some(world) = open.pop() {
         if world.deliveries > DELIVERIES_MAX || !known.insert(Hash128::of(&world)) {
@@ -146,6 +149,7 @@ fn explore(off: Option<Mutation>) -> (usize, BTreeSet<&'static str>) {
         open.extend(ACTIONS.map(|action| {
             let mut next = world.clone();
             action(&mut next);
+            next.set_policy();
             next
         }));
     }
@@ -158,10 +162,10 @@ fn spent_records_are_kept_block_nothing_and_heal_and_each_rule_is_needed() {
     narad_sim::report::say(&format!("spent records: {states} states"));
     assert!(found.is_empty(), "{found:?}");
     for (off, what) in [
-        (Mutation::RetiredWithoutTopic, "lost"),
-        (Mutation::RetiredBeforeDurable, "lost"),
-        (Mutation::NeverParked, "blocked"),
-        (Mutation::ParkedStay, "never healed"),
+        (Mutation::SkippedWithoutTopic, "lost"),
+        (Mutation::SkippedBeforeDurable, "lost"),
+        (Mutation::SpentOnlyWithTopic, "delivered too often"),
+        (Mutation::SpentStay, "blocked"),
     ] {
         assert!(explore(Some(off)).1.contains(what), "{off:?}");
     }
