@@ -160,7 +160,7 @@ class Example {
 
   // What becomes of a record that is not acked.
   void leases(kj::WaitScope& wait) {
-    // Nobody acks in time: it comes again, and the old lease is worth nothing.
+    // Nobody acks in time: it comes again, and from then on the old lease is worth nothing.
     client.produce(wait, topic, {{"forgotten", "k"}});
     auto first = one(client.consume(wait, topic, consumeFor(5'000, 300)));
     auto second = one(client.consume(wait, topic, consumeFor(5'000)));
@@ -248,7 +248,7 @@ class Example {
     for (auto& [value, times] : work.consumed) again += times - 1;
     say("work: ", work.produced.size(), " produced, ", work.consumed.size(), " consumed and acked, ",
         work.givenBack.size(), " given back on purpose, ", again, " delivered once more, ", work.staleLeases,
-        " leases had ended");
+        " leases were stale");
     // A move is nothing that a client has to know of.
     std::string repeated;
     for (auto& [code, times] : client.repeated()) {
@@ -434,7 +434,7 @@ class Example {
     check(next == log.size(), "the replay of partition ", partition, " by time ends early");
   }
 
-  // Acks that went to a former owner in the last moment of a move may have been left behind.
+  // Acks move with their partition. Only if the former owner did not answer the handover do records come again.
   void waitUntilAllIsAcked(kj::WaitScope& wait) {
     for (auto began = timer.now();;) {
       auto left = client.consume(wait, topic);

@@ -98,7 +98,7 @@ struct Replayed {
   Record record;
 };
 
-// A delivery that could not be settled, and why: usually its lease had ended, and it comes again.
+// A delivery that could not be settled, and why: usually its record has gone to another consumer.
 using Unsettled = std::vector<std::pair<Delivery, Error>>;
 
 struct Options {
@@ -130,7 +130,7 @@ class Client {
 
   // Done with these.
   Unsettled ack(kj::WaitScope& wait, const std::string& topic, const std::vector<Delivery>& deliveries);
-  // Gives these back; they are delivered again after delayMs.
+  // Gives these back; they are delivered again after delayMs. 0: after the topic's retry backoff, if any.
   Unsettled nack(kj::WaitScope& wait, const std::string& topic, const std::vector<Delivery>& deliveries,
                  uint32_t delayMs = 0);
   // Keeps these for visibilityMs from now.

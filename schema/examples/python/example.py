@@ -169,7 +169,7 @@ def only(deliveries: list[narad.Delivery]) -> narad.Delivery:
 
 async def leases(client: narad.Client, topic: str) -> None:
     """What becomes of a record that is not acked."""
-    # Nobody acks in time: it comes again, and the old lease is worth nothing.
+    # Nobody acks in time: it comes again, and from then on the old lease is worth nothing.
     await client.produce(topic, [Record(b"forgotten", key=b"k")])
     first = only(await client.consume(topic, wait_ms=5_000, visibility_ms=300))
     second = only(await client.consume(topic, wait_ms=5_000))
@@ -189,6 +189,12 @@ async def leases(client: narad.Client, topic: str) -> None:
     check(await client.consume(topic, wait_ms=2_500) == [], "it came back in spite of the extension")
     check(await client.ack(topic, [third]) == [], "the ack after the extension failed")
 
+    # Late, but nobody else has had it: the ack counts.
+    await client.produce(topic, [Record(b"slow")])
+    slow = only(await client.consume(topic, wait_ms=5_000, visibility_ms=50))
+    await asyncio.sleep(0.2)
+    check(await client.ack(topic, [slow]) == [], "a late ack was refused")
+
     # A long poll is woken by the next record.
     poll = asyncio.ensure_future(client.consume(topic, wait_ms=20_000))
     await asyncio.sleep(0.3)
@@ -197,7 +203,7 @@ async def leases(client: narad.Client, topic: str) -> None:
     woken = await poll
     check(len(woken) == 1 and time.monotonic() - began < 10.0, "the long poll was not woken")
     await client.ack(topic, woken)
-    say("leases: timeout, stale ack, nack with delay, extend, a woken long poll")
+    say("leases: timeout, stale ack, nack with delay, extend, late ack, a woken long poll")
 
 
 class Work:
@@ -322,7 +328,7 @@ async def through_moves(client: narad.Client, admin: narad.Client, topic: str, c
     say(
         f"work: {len(work.produced)} produced, {len(work.consumed)} consumed and acked, "
         f"{len(work.given_back)} given back on purpose, {again} delivered once more, "
-        f"{work.stale_acks} leases had ended"
+        f"{work.stale_acks} leases were stale"
     )
     # A move is nothing that a client has to know of.
     visible = {code: client.repeated[code] for code in ("notOwner", "frozen") if client.repeated[code]}
@@ -369,7 +375,7 @@ async def compare(client: narad.Client, topic: str, work: Work) -> None:
             by_time = [one async for one in client.replay(topic, partition, from_time_ms=since)]
             check(by_time == log[first:], f"the replay of partition {partition} by time differs")
 
-    # Acks that went to the former owner in the last moment of the move may have been left behind.
+    # Acks move with their partition. Only if the former owner did not answer the handover do records come again.
     until = time.monotonic() + PATIENCE_S
     while True:
         for one in await client.consume(topic, max_records=1_000):

@@ -15,6 +15,8 @@ CLUSTER = str(Path(__file__).resolve().parents[3] / "scripts/cluster.sh")
 PROGRAMS = Path(__file__).resolve().with_name("programs")
 NARAD = os.environ["NARAD"]
 CERTS = Path(os.environ["NARAD_CERTS_DIR"])
+#: The environment of a program that imports gunicorn, gevent or eventlet.
+HOSTED = {"PYTHONPATH": os.environ["NARAD_TEST_PACKAGES"]}
 
 
 async def run(*command: str, stdin: bytes = b"") -> str:

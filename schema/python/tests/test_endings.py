@@ -114,7 +114,8 @@ class Endings(Case):
         for handler in (str, generator, hidden(async_generator), forgets_await):
             with self.assertLogs("narad"), self.assertRaises(TypeError):
                 await self.client.work(self.topic, handler, **options)
-        self.assertEqual([one.deliveries for one in await self.client.consume(self.topic)], [8])
+        # Only `str` and `forgets_await` have seen the record.
+        self.assertEqual([one.deliveries for one in await self.client.consume(self.topic, wait_ms=60_000)], [3])
 
     async def test_a_cancelled_worker_gives_its_records_back(self):
         begun = []

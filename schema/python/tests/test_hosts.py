@@ -1,13 +1,10 @@
 """The client under gunicorn, gevent and eventlet."""
 
 import asyncio
-import os
 import socket
 import urllib.request
 
-from support import PROGRAMS, Case
-
-HOSTED = {"PYTHONPATH": os.environ["NARAD_TEST_PACKAGES"]}
+from support import HOSTED, PROGRAMS, Case
 
 
 class Hosts(Case):

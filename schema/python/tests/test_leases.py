@@ -1,4 +1,4 @@
-"""A lost lease is told to the handler and to the log."""
+"""A lost lease is told to the handler and to the log. One whose owner is away is not lost."""
 
 import asyncio
 import contextlib
@@ -59,18 +59,6 @@ class LostLeases(Leases):
                 await self.client.delete_topic(self.topic)
                 await self.told(delivery, log, "unknownTopic")
 
-    async def test_the_partition_moves(self):
-        with mock.patch("narad._leases._INTERVAL_MAX_S", 0.2):
-            async with self.working(self.client, visibility_ms=3_600_000) as ((delivery,), log):
-                await self.move(0)
-                await self.told(delivery, log, "staleLease")
-
-    async def test_the_owner_restarts(self):
-        with mock.patch("narad._leases._INTERVAL_MAX_S", 0.2):
-            async with self.working(self.client, visibility_ms=3_600_000) as ((delivery,), log):
-                await run(CLUSTER, "restart", (await self.client.info()).id)
-                await self.told(delivery, log, "staleLease")
-
     async def test_the_record_comes_again_while_it_runs(self):
         async with self.working(self.client, concurrency=2, visibility_ms=3_600_000) as (begun, log):
             await self.client.nack(self.topic, begun)
@@ -80,14 +68,28 @@ class LostLeases(Leases):
 
     async def test_the_node_is_away_for_longer_than_the_lease(self):
         relay = await self.start_relay()
-        async with self.working(self.connect([relay.address]), visibility_ms=600) as ((delivery,), log):
+        client = self.connect([relay.address, self.servers[0]])
+        async with self.working(client, visibility_ms=600) as ((delivery,), log):
             relay.silence()
-            await self.told(delivery, log, "not extended in time")
+            await until(lambda: log)
+            await asyncio.sleep(0.6)
+            self.assertFalse(delivery.lease_lost)
             relay.refuse()
+        self.assertEqual((len(log), await self.frontier()), (1, 1), log)
+        self.assertIn("still trying", log[0])
+
+    async def test_another_consumer_gets_the_record_meanwhile(self):
+        relay = await self.start_relay()
+        client = self.connect([relay.address, self.servers[0]])
+        async with self.working(client, visibility_ms=600) as ((delivery,), log):
+            relay.silence()
+            self.assertTrue(await self.client.consume(self.topic, wait_ms=60_000))
+            relay.refuse()
+            await self.told(delivery, log, "staleLease")
 
     async def test_work_that_was_dropped_is_not_acked(self):
         async with self.working(self.client, visibility_ms=3_600_000) as ((delivery,), log):
-            # As if the answers to extensions had been lost: the node still honours the lease.
+            # As if the process had stood still: the node still honours the lease.
             with mock.patch("narad._leases.time", monotonic=lambda: time.monotonic() + 3_600):
                 self.assertTrue(delivery.lease_lost)
         await self.told(delivery, log, "not extended in time")
@@ -108,7 +110,7 @@ class LostLeases(Leases):
 class OwnerAway(Leases):
     partitions = 3
 
-    async def test_only_the_absent_owners_leases_are_lost(self):
+    async def test_the_absent_owners_leases_are_logged_and_kept(self):
         owners = [one.owner for one in (await self.client.describe_topic(self.topic)).partitions]
         leader = next(member.id for member in await self.client.members() if member.role == "leader")
         away = next(owner for owner in owners if owner not in (owners[0], leader))
@@ -121,6 +123,8 @@ class OwnerAway(Leases):
                 await asyncio.sleep(1.1)  # another round of extensions
             finally:
                 await run(CLUSTER, "resume", away)
-            lost = [one.lease.partition for one in begun if one.lease_lost]
-        self.assertEqual(sorted(lost), [partition for partition, owner in enumerate(owners) if owner == away])
-        self.assertEqual(len(log), len(lost), log)
+            self.assertEqual([one.lease_lost for one in begun], [False] * 3)
+        logged = [partition for partition in range(3) for line in log if f"/{partition}@0: cannot reach" in line]
+        self.assertEqual(logged, [partition for partition, owner in enumerate(owners) if owner == away])
+        self.assertEqual(len(log), len(logged), log)
+        self.assertEqual([one.frontier for one in (await self.client.describe_topic(self.topic)).partitions], [1] * 3)

@@ -146,7 +146,7 @@ class BlockingClient:
         *,
         concurrency: int = 1,
         visibility_ms: int = 30_000,
-        retry_delay_ms: int = 1_000,
+        retry_delay_ms: int | None = None,
         stop: threading.Event | None = None,
     ) -> None:
         """As `Client.work`. The handlers run on `concurrency` threads of their own."""

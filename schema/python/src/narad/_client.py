@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import inspect
+import math
 import random
 import re
 import time
@@ -19,6 +20,7 @@ from ._batching import CALL_MAX_BYTES, Attempt, Joiner, size_bytes, split
 from ._connection import Line, Send
 from ._credentials import Credentials
 from ._errors import ELSEWHERE, TRANSIENT, TRY_AGAIN, UNKNOWN, NaradError, ProduceError
+from ._floor import Floor
 from ._records import (
     Delivery,
     Fields,
@@ -26,7 +28,7 @@ from ._records import (
     Record,
     Replayed,
     lease_fields,
-    read_delivery,
+    read_deliveries,
     read_placed,
     read_record,
     read_settled,
@@ -44,6 +46,8 @@ LAST_OFFSET = (1 << 64) - 1
 #: Between attempts: a freeze is over by the first, and a node that is back is found within the longest.
 _PAUSE_S = 0.05
 _PAUSE_MAX_S = 1.0
+#: Turns of the event loop until a dropped answer's receipt is released on the wire: one frees it, and one writes.
+_RELEASE_TURNS = 2
 
 
 class _Backoff:
@@ -79,6 +83,7 @@ class Client:
         self._line = Line(servers, credentials or Credentials.from_env(), call_s)
         self._give_up_s = give_up_s
         self._joiner = Joiner()
+        self._floor = Floor()
         #: Calls and records that were sent again, by error code.
         self.repeated: Counter[str] = Counter()
         #: The same for leases.
@@ -119,23 +124,37 @@ class Client:
         self, topic: str, max_records: int = 100, max_bytes: int = 1 << 20, wait_ms: int = 0, visibility_ms: int = 0
     ) -> list[Delivery]:
         """Leases records for `visibility_ms` (0: the topic's setting). Waits up to `wait_ms` for the first."""
-        return await self._call(
+        deliveries = await self._call(
             lambda node: node.consume(
                 topic=topic, maxRecords=max_records, maxBytes=max_bytes, waitMs=wait_ms, visibilityMs=visibility_ms
             ),
-            lambda answer: [read_delivery(one) for one in answer.records],
+            read_deliveries,
             wait_s=max(wait_ms, 0) / 1000,
         )
+        # Without the release, a caller that dies of a record at once would look like one that never got it.
+        for _ in range(_RELEASE_TURNS if deliveries else 0):
+            await asyncio.sleep(0)
+        return deliveries
 
     async def ack(self, topic: str, deliveries: Iterable[Delivery]) -> Unsettled:
-        """Done with these. Returns those that could not be settled, usually `staleLease`: they come again."""
-        return await self._settle(
-            deliveries, lambda node, leases: node.ack(topic=topic, leases=leases), join=(topic, "ack")
-        )
+        """Done with these. Asks again for `give_up_s` while an owner is away. Returns those that were not settled.
 
-    async def nack(self, topic: str, deliveries: Iterable[Delivery], delay_ms: int = 0) -> Unsettled:
-        """Gives these back, for delivery after `delay_ms`. Returns as `ack`."""
-        return await self._settle(deliveries, lambda node, leases: node.nack(topic, leases, delay_ms))
+        After `staleLease` the record is settled already, or has gone to another consumer.
+        """
+        return await self._settle(deliveries, lambda node, leases: node.ack(topic=topic, leases=leases), (topic, "ack"))
+
+    async def nack(
+        self, topic: str, deliveries: Iterable[Delivery], delay_ms: int = 0, *, unread: bool = False
+    ) -> Unsettled:
+        """Gives these back, for delivery after `delay_ms`; 0: the topic's retry backoff, if any. Returns as `ack`.
+
+        `unread`: nobody has looked at them, so they come again at once, and this delivery does not count.
+        """
+        return await self._settle(
+            deliveries,
+            lambda node, leases: node.nack(topic=topic, leases=leases, delayMs=delay_ms, unread=unread),
+            (topic, "nack", delay_ms, unread),
+        )
 
     async def extend(self, topic: str, deliveries: Iterable[Delivery], visibility_ms: int) -> Unsettled:
         """Keeps these for `visibility_ms` from now. Returns as `ack`."""
@@ -148,12 +167,13 @@ class Client:
         *,
         concurrency: int = 1,
         visibility_ms: int = 30_000,
-        retry_delay_ms: int = 1_000,
+        retry_delay_ms: int | None = None,
         stop: asyncio.Event | None = None,
     ) -> None:
         """Calls `handler` for each record and extends the lease meanwhile. Acks when it returns, retries if it raises.
 
         Runs until `stop` is set or, without one, until SIGINT or SIGTERM. Running handlers finish first.
+        Without `retry_delay_ms`, the topic's retry backoff decides when a record comes again, or else 1 s, doubling.
         A handler learns from `delivery.lease_lost` that the record may go to another worker.
         """
         if stop is not None and not inspect.iscoroutinefunction(getattr(stop, "wait", None)):
@@ -187,14 +207,16 @@ class Client:
     async def create_topic(self, /, topic: str, partitions: int, parent: str = "", **settings: int | str) -> Topic:
         """`settings` are fields of `TopicSettings`, as in `retention_ms=86_400_000` or the schema's `retentionMs`."""
         settings = _in_camel_case(settings)
-        return await self._call(
+        created = await self._call(
             lambda node: node.createTopic(topic, partitions, parent, settings), _read_topic, TRY_AGAIN
         )
+        return _with_backoff(created, settings, "created")
 
     async def alter_topic(self, /, topic: str, **settings: int | str) -> Topic:
         """Changes these settings and leaves the others."""
         settings = _in_camel_case(settings)
-        return await self._call(lambda node: node.alterTopic(topic, settings, list(settings)), _read_topic)
+        altered = await self._call(lambda node: node.alterTopic(topic, settings, list(settings)), _read_topic)
+        return _with_backoff(altered, settings, "altered")
 
     async def describe_topic(self, topic: str) -> Topic:
         """Its settings, and its partitions with owners and offsets."""
@@ -231,6 +253,17 @@ class Client:
             raise copy.copy(connection)
         return connection.node
 
+    def _patient(self) -> Client:
+        """This client, on the same connection, for a caller that bounds the time of its calls by itself."""
+        patient = copy.copy(self)
+        patient._give_up_s = math.inf
+        return patient
+
+    async def _has_backoff(self, topic: str) -> bool:
+        return await self._call(
+            lambda node: node.locate(topic), lambda answer: answer.topic.settings.retryBackoff != ""
+        )
+
     async def _page(
         self, topic: str, partition: int, start: int, end: int, from_time_ms: int
     ) -> tuple[list[Replayed], int]:
@@ -256,10 +289,13 @@ class Client:
 
     async def _settle(self, deliveries: Iterable[Delivery], send: SendItems, join: Hashable = None) -> Unsettled:
         deliveries = list(deliveries)
+        leases = [lease_fields(one) for one in deliveries]
         attempt: Attempt = partial(self._attempt, send, read_settled)
         if join:
-            attempt = partial(self._joiner.send, join, attempt)
-        results = await self._each([lease_fields(one) for one in deliveries], attempt, self.settled_again)
+            # Only calls for the same partitions are joined: an owner that is away must not hold up other leases.
+            partitions = frozenset([lease["partition"] for lease in leases])
+            attempt = partial(self._joiner.send, (join, partitions), attempt)
+        results = await self._each(leases, attempt, self.settled_again)
         if not any(results):
             return []
         for error in results:
@@ -317,12 +353,20 @@ _clients: weakref.WeakSet[Client] = weakref.WeakSet()
 def _start_anew() -> None:
     """An inherited client makes a connection of its own, and sends nothing that the parent had queued."""
     for client in _clients:
-        _fork.inherited.append((client._line, client._joiner))
-        client._line, client._joiner = client._line.unconnected(), Joiner()
+        _fork.inherited.append((client._line, client._joiner, client._floor))
+        client._line, client._joiner, client._floor = client._line.unconnected(), Joiner(), Floor()
 
 
 def _in_camel_case(settings: dict[str, int | str]) -> dict[str, int | str]:
     return {re.sub("_(.)", lambda found: found[1].upper(), name): value for name, value in settings.items()}
+
+
+def _with_backoff(topic: Topic, settings: dict[str, int | str], done: str) -> Topic:
+    """A node of an older release drops a field that it does not know without a word."""
+    if str(settings.get("retryBackoff", "")).strip() not in ("", "0", "none") and not topic.settings.retryBackoff:
+        message = f"the topic is {done}, but without its retry backoff: the node's release does not know that"
+        raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
+    return topic
 
 
 def _read_topic(answer: Any) -> Topic:

@@ -63,7 +63,7 @@ class ProduceError(NaradError):
 
 
 class Retry(Exception):
-    """Raised by a worker's handler: deliver the record again after `delay_ms`."""
+    """Raised by a worker's handler: deliver the record again after `delay_ms`. 0: as a nack without a delay."""
 
     #: For subclasses with a constructor of their own.
     delay_ms = 0

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from . import _fork, _green
 from ._background import resolve
 from ._records import Delivery
-from ._worker import NO_GENERATOR, Abandoned, WrongHandler, check_handler, check_result
+from ._worker import NO_GENERATOR, Abandoned, NeverRan, Unread, WrongHandler, check_handler, check_result
 
 _NOT_ASYNC = "the handler must be a plain function; Client takes async ones"
 
@@ -37,6 +37,8 @@ class HandlerThreads:
         self._threads = 0
         #: The calls that wait for a thread or run on one.
         self.unfinished: set[asyncio.Future[BaseException | None]] = set()
+        #: Those that wait. Either a thread or a cancellation pops one, which is atomic.
+        self._waiting: dict[asyncio.Future[BaseException | None], bool] = {}
 
     async def call(self, delivery: Delivery) -> None:
         """Raises what the handler raises. That travels as a result, since futures treat some exceptions specially."""
@@ -45,11 +47,12 @@ class HandlerThreads:
             self._start()
             self._threads += 1
         self.unfinished.add(ended)
+        self._waiting[ended] = True
         self._from_loop(functools.partial(self._jobs.put, (delivery, ended)))
         try:
             error = await ended
         except asyncio.CancelledError:
-            raise Abandoned from None
+            raise (Unread if self._waiting.pop(ended, False) else Abandoned) from None
         if error is not None:
             raise error
 
@@ -79,8 +82,8 @@ class HandlerThreads:
     def _run(self, delivery: Delivery, ended: asyncio.Future[BaseException | None]) -> None:
         error = None
         try:
-            if not ended.cancelled():
-                check_result(self._handler(delivery), _NOT_ASYNC)
+            if self._waiting.pop(ended, False):
+                check_result(self._handler(delivery), _NOT_ASYNC, NeverRan)
         except BaseException as raised:
             error = raised
         if self._pid == os.getpid():

@@ -1,4 +1,7 @@
-"""Extends the leases of running handlers, and tells the handler and the log when one is lost."""
+"""Extends the leases of running handlers, and tells the handler and the log when one is lost.
+
+A lease whose owner is away is not lost, however long that takes: nobody else can be given the record meanwhile.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ if TYPE_CHECKING:
 
 #: One extension can be lost, and the next is still in time.
 _EXTENSIONS_PER_LEASE = 3
-#: Only an extension shows that a restart or a move has ended a lease, so long leases are extended this often too.
+#: Only an extension shows that a record has gone to another consumer, so long leases are extended this often too.
 _INTERVAL_MAX_S = 10.0
 #: Codes after which no call can use the lease.
 _FINAL = frozenset({"staleLease", "unknownTopic", "unknownPartition"})
@@ -29,19 +32,19 @@ _FINAL = frozenset({"staleLease", "unknownTopic", "unknownPartition"})
 class Hold:
     """What a worker knows about one lease. The handler's thread calls `lost`; all else runs on the event loop."""
 
-    __slots__ = ("_logged", "_name", "_pid", "gone", "told", "trouble", "until")
+    __slots__ = ("_logged", "_name", "_pid", "_warned", "gone", "told", "trouble", "until")
 
     def __init__(self, name: tuple[str, int, int], until: float, pid: int) -> None:
         self._name = name
         self._pid = pid
-        self._logged = False
-        #: Up to this time of the monotonic clock a node has promised the lease.
+        self._logged = self._warned = False
+        #: Of the monotonic clock. It passes only if the worker stands still, or its extensions are refused.
         self.until = until
-        #: The lease is certainly of no use. One that is only past `until` may have been extended without an answer.
+        #: The lease is certainly of no use. One that is only past `until` counts until another consumer has it.
         self.gone = False
         #: The handler has learnt of the loss, and so may have left its work undone.
         self.told = False
-        #: Why the latest extension failed.
+        #: Why the latest extension was refused.
         self.trouble = ""
 
     def lost(self) -> bool:
@@ -55,8 +58,13 @@ class Hold:
         self._report(why)
 
     def report_overdue(self) -> None:
-        why = self.trouble or "no node has answered, or this process or its event loop stood still"
+        why = self.trouble or "this process or its event loop stood still"
         self._report(f"it was not extended in time: {why}")
+
+    def report_unanswered(self) -> None:
+        if not self._warned and not self._logged:
+            self._warned = True
+            log(logging.WARNING, "%s/%d@%d: cannot reach its owner to extend the lease, still trying", *self._name)
 
     def settled(self) -> None:
         self.until = math.inf
@@ -69,6 +77,8 @@ class Hold:
 
 
 class Keeper:
+    """Its client repeats a call until that is cancelled."""
+
     def __init__(self, client: Client, topic: str, visibility_ms: int) -> None:
         self._client = client
         self._topic = topic
@@ -106,7 +116,9 @@ class Keeper:
                 for delivery, hold in self._held.values():
                     if not hold.gone:
                         partitions[delivery.lease.partition].append((delivery, hold))
-                        if now >= hold.until:
+                        if not hold.trouble and now < hold.until:
+                            hold.until = now + self._visibility_ms / 1000
+                        elif hold.trouble and now >= hold.until:
                             hold.report_overdue()
                 calls = {call for call in calls if not call.done()}
                 calls.update(asyncio.create_task(self._extend(held)) for held in partitions.values())
@@ -122,6 +134,9 @@ class Keeper:
             call = self._client.extend(self._topic, deliveries, self._visibility_ms)
             errors = {one.lease: error for one, error in await within(self._interval_s * _EXTENSIONS_PER_LEASE, call)}
         except asyncio.TimeoutError:  # later calls have taken over
+            for delivery, hold in held:
+                if self._holds(delivery):
+                    hold.report_unanswered()
             return
         except (NaradError, RuntimeError) as failure:  # the latter: the client is closed
             errors = {one.lease: failure for one in deliveries}

@@ -49,11 +49,15 @@ class _Delivery(NamedTuple):
 
 
 class Delivery(_Delivery):
-    """A leased record. `deliveries` includes this one, and starts again when the partition moves."""
+    """A leased record. `deliveries` includes this one."""
 
-    #: Set by a worker. An attribute and no field, so that the tuple keeps its three items.
+    # Attributes and no fields, so that the tuple keeps its three items.
     if TYPE_CHECKING:
+        alone: bool
         _hold: Hold | None
+    #: The record may be what kills its consumers: run it while holding no other lease. Workers do that by themselves.
+    alone = False
+    #: Set by a worker.
     _hold = None
 
     @property
@@ -62,7 +66,8 @@ class Delivery(_Delivery):
         return self._hold is not None and self._hold.lost()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), tuple(self)  # a copy in another process would see no extensions
+        # Without the hold: a copy in another process would see no extensions.
+        return type(self), tuple(self), {"alone": True} if self.alone else None
 
 
 class Replayed(NamedTuple):
@@ -105,6 +110,7 @@ def lease_fields(delivery: Delivery) -> Fields:
 # Reading is most of a consumer's CPU time. Fields that are looked up once take a fifth of the time of pycapnp's
 # attributes, and `tuple.__new__` half of that of a constructor.
 _LEASE, _RECORD, _DELIVERIES = map(schema.Delivery.schema.fields.get, ("lease", "record", "deliveries"))
+_ALONE = schema.Delivery.schema.fields["alone"]
 _PARTITION, _OFFSET, _NONCE = map(_LEASE.schema.fields.get, ("partition", "offset", "nonce"))
 _VALUE, _KEY, _TIME_MS = map(_RECORD.schema.fields.get, ("value", "key", "timeMs"))
 _COMMITTED = schema.ProduceResult.schema.fields["committed"]
@@ -118,11 +124,19 @@ def read_record(record: Any) -> Record:
     return _new(Record, (get(_VALUE), get(_KEY) if record._has_by_field(_KEY) else None, get(_TIME_MS)))
 
 
-def read_delivery(one: Any) -> Delivery:
+def _read_delivery(one: Any) -> Delivery:
     get = one._get_by_field
     of_lease = get(_LEASE)._get_by_field
     lease = _new(Lease, (of_lease(_PARTITION), of_lease(_OFFSET), of_lease(_NONCE)))
     return _new(Delivery, (read_record(get(_RECORD)), lease, get(_DELIVERIES)))
+
+
+def read_deliveries(answer: Any) -> list[Delivery]:
+    records = answer.records
+    deliveries = [_read_delivery(one) for one in records]
+    if len(deliveries) == 1 and records[0]._get_by_field(_ALONE):  # such a record comes without others
+        deliveries[0].alone = True
+    return deliveries
 
 
 def read_placed(result: Any) -> Placed | NaradError:

@@ -28,6 +28,20 @@ class TopicSettings(View):
     maxRecordBytes: int
     maxDeliveries: int
     deadLetter: str
+    retryBackoff: str
+
+
+class Backlog(View):
+    inFlight: int
+    delayed: int
+    oldestLeaseMs: int
+    oldestReadyMs: int
+
+
+class Child(View):
+    name: str
+    lagRecords: int
+    notDueRecords: int
 
 
 class PartitionInfo(View):
@@ -38,12 +52,14 @@ class PartitionInfo(View):
     hwm: int
     frontier: int
     known: bool
+    backlog: Backlog
 
 
 class Topic(View):
     name: str
     settings: TopicSettings
     partitions: list[PartitionInfo]
+    children: list[Child]
 
 
 class Member(View):

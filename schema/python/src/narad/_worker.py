@@ -15,7 +15,6 @@ from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any
 
 from ._batching import CALL_MAX_ITEMS
-from ._connection import within
 from ._errors import LEASE_MAX_MS, TRANSIENT, NaradError, Retry
 from ._fork import exit_child
 from ._green import log
@@ -29,8 +28,18 @@ if TYPE_CHECKING:
 _POLL_MS = 10_000
 #: After a poll has given up, so that a short `give_up_s` makes no busy loop.
 _OUTAGE_PAUSE_S = 1.0
-#: The default delay grows to about four minutes.
+#: The first delay of a failed record, where neither the caller nor the topic names one.
+_RETRY_DELAY_MS = 1_000
+#: That delay grows to about four minutes.
 _DOUBLINGS_MAX = 8
+#: The shortest delay that a nack can name, since 0 asks for the topic's backoff.
+_AT_ONCE_MS = 1
+#: How long a failure waits to hear whether the topic has a backoff: enough to find another node.
+_LOOKUP_S = 2.0
+#: How long an ack or nack is repeated, unless `give_up_s` is more: longer than a restart takes.
+_SETTLE_S = 120.0
+#: Slow acks and nacks that leave their handler's place to other records. Each keeps its record in memory.
+_SLOW_MAX = 1_024
 #: How long a worker that stops waits for an ack or nack: well within the 10 s after which supervisors begin to kill.
 _STOP_GRACE_S = 3.0
 #: The same for a cancelled worker: enough for a node that is there.
@@ -51,6 +60,14 @@ class WrongHandler(TypeError):
     """Ends the worker, since every record would fail."""
 
 
+class NeverRan(WrongHandler):
+    """The call of the handler has only made a generator or a coroutine, so nothing has seen the record."""
+
+
+class Unread(Exception):
+    """The record goes back before a handler was called with it."""
+
+
 class Abandoned(Exception):
     """The worker is cancelled, and the handler goes on: a thread cannot be cancelled."""
 
@@ -63,13 +80,13 @@ def check_handler(handler: object) -> None:
         raise WrongHandler(NO_GENERATOR)
 
 
-def check_result(result: object, if_coroutine: str) -> None:
+def check_result(result: object, if_coroutine: str, error: type[WrongHandler] = WrongHandler) -> None:
     """Refuses the result of a handler whose work has not run."""
     if isinstance(result, CoroutineType):
         result.close()
-        raise WrongHandler(if_coroutine)
+        raise error(if_coroutine)
     if isinstance(result, (GeneratorType, AsyncGeneratorType)):
-        raise WrongHandler(NO_GENERATOR)
+        raise error(NO_GENERATOR)
 
 
 def _asks_to_exit(error: BaseException) -> bool:
@@ -85,37 +102,43 @@ class Worker:
     handler: Callable[[Delivery], Awaitable[object]]
     concurrency: int
     visibility_ms: int
-    retry_delay_ms: int
+    retry_delay_ms: int | None
 
     def __post_init__(self) -> None:
-        for name, least, most in (
-            ("concurrency", 1, CALL_MAX_ITEMS),
-            ("visibility_ms", 1, LEASE_MAX_MS),
-            ("retry_delay_ms", 0, LEASE_MAX_MS),
+        for name, value, least, most in (
+            ("concurrency", self.concurrency, 1, CALL_MAX_ITEMS),
+            ("visibility_ms", self.visibility_ms, 1, LEASE_MAX_MS),
+            ("retry_delay_ms", 0 if self.retry_delay_ms is None else self.retry_delay_ms, 0, LEASE_MAX_MS),
         ):
-            if type(value := getattr(self, name)) is not int or not least <= value <= most:
+            if type(value) is not int or not least <= value <= most:
                 raise ValueError(f"{name} must be an int from {least} to {most}")
         check_handler(self.handler)
         #: A stop signal has come, so a KeyboardInterrupt in a handler is the second one.
         self.signalled = False
         self._pid = os.getpid()
-        self._keeper = Keeper(self.client, self.topic, self.visibility_ms)
         self._running: dict[asyncio.Task[None], Delivery] = {}
+        #: The tasks that are in their handler.
+        self._handling: set[asyncio.Task[Any]] = set()
         #: The tasks that are past their handler, each with the seconds that its ack or nack has left.
         self._settling: dict[asyncio.Task[Any], float] = {}
+        #: Those that the last tick saw, and those that the tick before saw too.
+        self._ticked: set[asyncio.Task[Any]] = set()
+        self._slow: set[asyncio.Task[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._grace_s = math.inf
         self._cancelled = False
         self._ending: BaseException | None = None
-        #: What the last poll has brought after the stop.
-        self._unread: list[Delivery] = []
+        self._lookup: asyncio.Task[None] | None = None
+        self._has_backoff = False
 
     async def run(self, stop: asyncio.Event) -> BaseException | None:
         """Returns what a handler has ended the worker with. Raising a SystemExit would end the event loop too."""
+        self._stop, self._floor, self._patient = stop, self.client._floor, self.client._patient()
+        self._keeper = Keeper(self._patient, self.topic, self.visibility_ms)
         keeping = asyncio.create_task(self._keeper.run())
         self._stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._freed = asyncio.Event()
-        fetching = asyncio.create_task(self._fetch(stop))
+        fetching = asyncio.create_task(self._fetch())
         asked = asyncio.create_task(stop.wait())
         ends: list[asyncio.Future[Any]] = [fetching, asked, self._stopping]
         try:
@@ -127,12 +150,13 @@ class Worker:
             try:
                 await asyncio.gather(*self._running, return_exceptions=True)
                 await asyncio.wait([fetching], timeout=_LAST_POLL_S)
-                if self._unread:
-                    await asyncio.wait([fetching])
+                fetching.cancel()
+                await asyncio.gather(*self._running, return_exceptions=True)  # what the last poll has brought
             finally:
-                for task in (keeping, fetching, asked):
-                    task.cancel()
-                await asyncio.gather(keeping, fetching, asked, return_exceptions=True)
+                helpers = [task for task in (keeping, fetching, asked, self._lookup) if task is not None]
+                for helper in helpers:
+                    helper.cancel()
+                await asyncio.gather(*helpers, return_exceptions=True)
         for task in (fetching, *self._running):
             if self._ending is None and not task.cancelled():
                 task.result()
@@ -142,7 +166,7 @@ class Worker:
         """A handler may never end, as when the stop signal has also killed the processes of its pool."""
         began = time.monotonic()
         while self._running and (await asyncio.wait(list(self._running), timeout=_STOP_REPORT_S))[1]:
-            busy = [one.lease for task, one in self._running.items() if not task.done() and task not in self._settling]
+            busy = [one.lease for task, one in self._running.items() if task in self._handling]
             if busy:
                 records = ", ".join(f"{self.topic}/{lease[0]}@{lease[1]}" for lease in busy[:_REPORTED_MAX])
                 message = "stopping for %d s; handlers that still run: %d, for %s"
@@ -160,39 +184,45 @@ class Worker:
             self._settling[task] = left_s - _TICK_S
             if left_s <= 0:
                 task.cancel()
+        self._slow, self._ticked = self._ticked & self._settling.keys(), set(self._settling)
+        for task in self._slow:
+            self._floor.leave(task)
+            self._freed.set()
         self._timer = asyncio.get_running_loop().call_later(_TICK_S, self._tick) if self._settling else None
 
     def _cancel_handlers(self) -> None:
         self._cancelled = True
         self._wind_down(_CANCEL_GRACE_S)
-        for task in self._running.keys() - self._settling.keys():
+        for task in self._handling:
             task.cancel()
 
-    async def _fetch(self, stop: asyncio.Event) -> None:
-        def wanted() -> bool:
-            return not stop.is_set() and not self._stopping.done()
+    def _wanted(self) -> bool:
+        return not self._stop.is_set() and not self._stopping.done()
 
-        while wanted():
+    async def _fetch(self) -> None:
+        while self._wanted():
             for task in [task for task in self._running if task.done()]:
                 del self._running[task]
                 if not task.cancelled():
                     task.result()
-            if len(self._running) >= self.concurrency:
+            room = self.concurrency - len(self._running) + min(len(self._slow), _SLOW_MAX)
+            if self._floor.taken is not None:
+                await asyncio.wait([self._floor.taken, self._stopping], return_when=asyncio.FIRST_COMPLETED)
+            elif room <= 0:
                 self._freed.clear()
                 await self._freed.wait()
-                continue
-            deliveries = await self._poll(self.concurrency - len(self._running))
-            if not wanted():
-                return await self._give_back(deliveries)
-            for delivery in deliveries:
-                self._running[asyncio.create_task(self._handle(delivery, self._keeper.hold(delivery)))] = delivery
+            else:
+                with self._floor.polling():
+                    for delivery in await self._poll(room):
+                        self._start(delivery)
 
-    async def _give_back(self, unread: list[Delivery]) -> None:
-        self._unread = unread
-        # A failure needs no log line: no work was done, and the leases end by themselves.
-        with contextlib.suppress(NaradError, asyncio.TimeoutError):
-            call = self.client._settle(unread, lambda node, leases: node.nack(self.topic, leases, unread=True))
-            await within(min(self._grace_s, _STOP_GRACE_S), call)
+    def _start(self, delivery: Delivery) -> None:
+        may_run = self._floor.taken is None
+        task = asyncio.create_task(self._handle(delivery, self._keeper.hold(delivery), may_run))
+        self._running[task] = delivery
+        self._floor.add(task)
+        if may_run and delivery.alone:
+            self._floor.take(task)
 
     async def _poll(self, count: int) -> list[Delivery]:
         try:
@@ -206,11 +236,20 @@ class Worker:
         await asyncio.sleep(_OUTAGE_PAUSE_S)
         return []
 
-    async def _handle(self, delivery: Delivery, hold: Hold) -> None:
+    async def _handle(self, delivery: Delivery, hold: Hold, may_run: bool) -> None:
         task, error = asyncio.current_task(), None
         assert task is not None
         try:
+            if may_run and delivery.alone:
+                try:
+                    await self._floor.cleared(self._stopping)
+                except asyncio.CancelledError:  # by `asyncio.run`, which ends all tasks
+                    raise Unread from None
+            if not may_run or hold.gone or not self._wanted():
+                raise Unread
+            self._handling.add(task)
             if not inspect.isawaitable(work := self.handler(delivery)):
+                check_result(work, "", NeverRan)
                 raise WrongHandler("the handler must be async; BlockingClient takes plain functions")
             if (result := await work) is not None:
                 check_result(result, "the handler has returned a coroutine that never ran; await it")
@@ -220,55 +259,77 @@ class Worker:
             error = raised
         if self._pid != os.getpid():
             exit_child(error)
+        self._handling.discard(task)
         self._keeper.release(delivery)
-        # Trying beyond the end of the lease would only keep a handler's place from other records.
-        self._settling[task] = min(max(hold.until - time.monotonic(), _STOP_GRACE_S), self._grace_s)
+        self._settling[task] = min(max(_SETTLE_S, self.client._give_up_s), self._grace_s)
         if self._timer is None:
             self._tick()
         try:
             if isinstance(error, asyncio.CancelledError):
                 await asyncio.sleep(0)  # `asyncio.run` cancels all tasks at once, and `run` may hear of it later
-            delay_ms = None if error is None else self._failed(delivery, hold, error)
+            delay_ms = None if error is None else await self._failed(delivery, hold, error)
             if hold.told and not hold.gone:
                 hold.report_overdue()
                 delay_ms = delay_ms or 0  # an ack might succeed, for work that the handler has dropped
             if not hold.gone:
-                await self._settle(delivery, hold, delay_ms)
+                await self._settle(delivery, hold, delay_ms, isinstance(error, (Unread, NeverRan)))
             if isinstance(error, asyncio.CancelledError):
                 hold.gone = True  # for a thread that the handler has left running
         finally:
             del self._settling[task]
+            self._slow.discard(task)
             self._freed.set()
 
-    def _failed(self, delivery: Delivery, hold: Hold, error: BaseException) -> int:
-        """Logs how a handler has ended, and returns the delay of the record's next delivery."""
+    async def _failed(self, delivery: Delivery, hold: Hold, error: BaseException) -> int:
+        """Logs how a handler has ended, and returns the delay for its nack."""
         where = (self.topic, *delivery.lease[:2])
         if isinstance(error, Retry):
             return error.delay_ms
+        if isinstance(error, Unread):
+            return 0
         if isinstance(error, Abandoned):
             hold.lose("the worker was interrupted while the handler ran")
             return 0
         if isinstance(error, asyncio.CancelledError) and self._cancelled:
             log(logging.WARNING, "%s/%d@%d was cancelled with the worker; again at once", *where)
-            return 0
-        doublings = min(max(delivery.deliveries - 1, 0), _DOUBLINGS_MAX)
-        delay_ms = 0 if isinstance(error, WrongHandler) else min(self.retry_delay_ms << doublings, LEASE_MAX_MS)
-        log(logging.ERROR, "%s/%d@%d failed; again in %d ms", *where, delay_ms, error=error)
+            return _AT_ONCE_MS
         if isinstance(error, WrongHandler) or _asks_to_exit(error):
             if self._ending is None:
                 self._ending = error
             self._wind_down(_STOP_GRACE_S)
             if self.signalled and isinstance(error, KeyboardInterrupt):
                 self._cancel_handlers()
-        return delay_ms
+        first_ms = 0 if isinstance(error, WrongHandler) else self.retry_delay_ms
+        doublings = min(max(delivery.deliveries - 1, 0), _DOUBLINGS_MAX)
+        delay_ms = min((_RETRY_DELAY_MS if first_ms is None else first_ms) << doublings, LEASE_MAX_MS)
+        try:
+            if first_ms is None:
+                await self._look_up_backoff()
+        finally:
+            by_topic = first_ms is None and self._has_backoff
+            when = "after the topic's backoff" if by_topic else f"in {delay_ms} ms"
+            log(logging.ERROR, "%s/%d@%d failed; again %s", *where, when, error=error)
+        return 0 if by_topic or isinstance(error, NeverRan) else max(delay_ms, _AT_ONCE_MS)
 
-    async def _settle(self, delivery: Delivery, hold: Hold, delay_ms: int | None) -> None:
+    async def _look_up_backoff(self) -> None:
+        """For each failure, since the setting can change. Failures at the same time share a call."""
+
+        async def ask() -> None:
+            with contextlib.suppress(NaradError, RuntimeError):  # the last answer stays, and the nack reports the error
+                self._has_backoff = await self.client._has_backoff(self.topic)
+
+        if self._lookup is None or self._lookup.done():
+            self._lookup = asyncio.create_task(ask())
+        await asyncio.wait([self._lookup], timeout=_LOOKUP_S)
+
+    async def _settle(self, delivery: Delivery, hold: Hold, delay_ms: int | None, unread: bool) -> None:
+        """Asks until the owner answers, or `_tick` cancels it."""
         verb = "ack" if delay_ms is None else "nack"
         try:
             if delay_ms is None:
-                unsettled = await self.client.ack(self.topic, [delivery])
+                unsettled = await self._patient.ack(self.topic, [delivery])
             else:
-                unsettled = await self.client.nack(self.topic, [delivery], delay_ms)
+                unsettled = await self._patient.nack(self.topic, [delivery], delay_ms, unread=unread)
         except asyncio.CancelledError:
             hold.lose(f"its {verb} got no answer in time")
             raise

@@ -1,0 +1,115 @@
+"""The topic's retry backoff, and what goes back in spite of it."""
+
+import asyncio
+
+import capnp
+from support import CERTS, CLUSTER, Case, numbered, run, until
+
+import narad
+
+HOUR_MS = 3_600_000
+
+
+class OldNode(narad.schema.Node.Server):
+    """Answers with a topic that has no settings."""
+
+    async def info(self, **_):
+        pass
+
+    async def createTopic_context(self, _):
+        pass
+
+    async def alterTopic_context(self, _):
+        pass
+
+
+class Backoff(Case):
+    async def backlog(self, topic=""):
+        return (await self.client.describe_topic(topic or self.topic)).partitions[0].backlog
+
+    async def test_the_setting_and_the_figures(self):
+        created = await self.client.create_topic("with-backoff", 1, retry_backoff="1s..10m")
+        described = await self.client.describe_topic("with-backoff")
+        cleared = await self.client.alter_topic("with-backoff", retry_backoff="")
+        self.assertEqual([one.settings.retryBackoff for one in (created, described, cleared)], ["1s..10m"] * 2 + [""])
+        with self.assertRaisesRegex(narad.NaradError, "invalid"):
+            await self.client.alter_topic(self.topic, retry_backoff="soon")
+        await (await self.client.connected()).createChild(
+            "not-due", 0, {}, {"parent": self.topic, "delayMs": HOUR_MS, "fromStart": True}
+        )
+        await self.client.produce(self.topic, numbered(2))
+        await self.client.consume(self.topic, 1)
+        for _ in range(600):
+            topic = await self.client.describe_topic(self.topic)
+            backlog, (child,) = topic.partitions[0].backlog, topic.children
+            if shown := backlog.oldestLeaseMs and backlog.oldestReadyMs and child.notDueRecords == 2:
+                break
+            await asyncio.sleep(0.05)
+        self.assertTrue(shown, topic)
+        self.assertEqual((type(backlog), type(child)), (narad.Backlog, narad.Child))
+
+    async def test_an_old_node_does_not_drop_it_silently(self):
+        async def serve(stream):
+            await capnp.TwoPartyServer(stream, bootstrap=OldNode()).on_disconnect()
+
+        port = int(await run(CLUSTER.replace("cluster.sh", "ports.sh"), str(CERTS)))
+        server = await capnp.AsyncIoStream.create_server(serve, "127.0.0.1", port)
+        self.addCleanup(server.close)
+        async with narad.Client([f"127.0.0.1:{port}"], credentials=narad.Credentials()) as client:
+            with self.assertRaisesRegex(narad.NaradError, "created, but without its retry backoff.*unsupported"):
+                await client.create_topic("old", 1, retry_backoff="1s..10m")
+            with self.assertRaisesRegex(narad.NaradError, "altered, but without its retry backoff.*unsupported"):
+                await client.alter_topic("old", retryBackoff="1s..10m")
+            await client.create_topic("old", 1, retry_backoff="")
+        await asyncio.sleep(0.1)  # the server sees the end of the connection
+
+    async def test_a_worker_follows_the_setting_while_it_runs(self):
+        stop, seen = asyncio.Event(), []
+
+        async def handle(delivery):
+            seen.append(delivery.record.value)
+            if delivery.deliveries == 1:
+                raise KeyError
+
+        with self.assertLogs("narad") as logs:
+            worker = asyncio.create_task(self.client.work(self.topic, handle, stop=stop))
+            for count, backoff in enumerate(("", "1h..1h", ""), 1):
+                await self.client.alter_topic(self.topic, retry_backoff=backoff)
+                await self.client.produce(self.topic, [narad.Record(b"%d" % count)])
+                await until(lambda count=count: len(logs.records) == count)
+            await until(lambda: seen.count(b"3") == 2)
+            stop.set()
+            await worker
+        whens = [line.getMessage().partition("again ")[2] for line in logs.records]
+        self.assertEqual(whens, ["in 1000 ms", "after the topic's backoff", "in 1000 ms"])
+        self.assertEqual(sorted(seen), [b"1", b"1", b"2", b"3", b"3"])
+        self.assertGreater((await self.backlog()).delayedForMs, HOUR_MS / 2)
+
+    async def test_a_delay_of_the_caller_wins(self):
+        stop = asyncio.Event()
+
+        async def handle(delivery):
+            if delivery.deliveries == 1:
+                raise KeyError
+            if delivery.deliveries == 2:
+                raise narad.Retry(5)
+            stop.set()
+            raise narad.Retry
+
+        await self.client.alter_topic(self.topic, retry_backoff="1h..1h")
+        await self.client.produce(self.topic, numbered(1))
+        with self.assertLogs("narad"):
+            await asyncio.wait_for(self.client.work(self.topic, handle, retry_delay_ms=0, stop=stop), 60)
+        self.assertGreater((await self.backlog()).delayedForMs, HOUR_MS / 2)
+
+    async def test_unseen_records_neither_wait_nor_count(self):
+        stop = asyncio.Event()
+
+        async def handle(_):
+            stop.set()
+
+        await self.client.alter_topic(self.topic, retry_backoff="1h..1h")
+        await self.client.produce(self.topic, numbered(3))
+        self.assertEqual(await self.client.nack(self.topic, await self.client.consume(self.topic), unread=True), [])
+        await asyncio.wait_for(self.client.work(self.topic, handle, concurrency=3, stop=stop), 60)
+        self.assertEqual([one.deliveries for one in await self.client.consume(self.topic)], [1, 1])
