@@ -96,6 +96,22 @@ class Outage(Case):
         again = await self.client.consume(self.topic, wait_ms=60_000)
         self.assertEqual([(one.lease.offset, one.deliveries) for one in again], [(1, 2)])
 
+    async def test_a_silent_owner_holds_up_no_other_acks(self):
+        leased = []
+        for partition in (self.its, 0):
+            await self.client.produce(self.topic, numbered(1), partition)
+            leased.append(await self.client.consume(self.topic, wait_ms=60_000))
+        await run(CLUSTER, "pause", self.away)
+        try:
+            waiting = asyncio.create_task(self.client.ack(self.topic, leased[0]))
+            await asyncio.sleep(0.05)
+            self.assertEqual(await self.client.ack(self.topic, leased[1]), [])
+            await asyncio.sleep(0.2)  # a call that has failed is counted after its pause
+            self.assertFalse(self.client.settled_again, "it has waited for the end of the other call")
+        finally:
+            await run(CLUSTER, "resume", self.away)
+        await waiting
+
     async def test_a_silent_owner_stalls_no_other_jobs(self):
         stop, begun = asyncio.Event(), []
 
