@@ -68,7 +68,7 @@ impl How {
 pub enum Left {
     /// Nothing.
     Nothing,
-    /// All of it.
+    /// All of it. For the lease tables this is an orderly stop.
     All,
     /// Of the group that was being written the blocks whose bit is set, and of a longer group every
     /// eighth block behind each. With the highest bit, the others hold what was written there in an
@@ -110,6 +110,8 @@ pub enum Action {
     AckLease(usize, usize),
     /// It gives the record back, at `n`.
     Nack(usize, usize),
+    /// A new owner makes one call of its handover, or gives up.
+    TakeOver(usize, usize, How),
     /// Retention takes the oldest segment, on a disk so full that children do not hold it back.
     Retain(usize, usize),
     /// Retention takes the oldest segment, which the children have.
@@ -229,6 +231,7 @@ impl Action {
             Self::Work(_, _, how)
             | Self::Tick(_, _, how)
             | Self::Mark(_, _, how)
+            | Self::TakeOver(_, _, how)
             | Self::Reclaim(_, _, how)
             | Self::Dispatch(_, how)
             | Self::Beat(_, _, how)

@@ -2,6 +2,7 @@
 //!
 //! What this file keeps true: a checker only looks; the first promise that is broken ends the run.
 
+mod ledger;
 mod p1;
 mod p10;
 mod p2;
@@ -12,6 +13,8 @@ mod p6;
 mod p7;
 mod p8;
 mod p9;
+
+pub use ledger::{Lease, Ledger};
 
 use crate::world::World;
 use narad_core::meta::MetaState;
@@ -40,6 +43,12 @@ pub enum Check {
     P9,
     /// A child gets every record, none early.
     P10,
+    /// Delivery state is exact as far as it was saved, and its loss leaves no gap.
+    J1,
+    /// Consumers do not notice a move whose handover is answered.
+    J2,
+    /// Records that wait hold no other record back.
+    J3,
     /// The metadata's own invariants.
     Metadata,
 }

@@ -3,6 +3,7 @@
 //! What this file keeps true: what a crash takes is what was not synced; a record is a number that
 //! no other record has.
 
+use crate::delivery::Frame;
 use narad_core::fanout::Cursor;
 use narad_core::ids::{Epoch, MoveId, Offset, Origin, WalId, WalSeq};
 use narad_core::leases::{LeaseTable, Run};
@@ -105,8 +106,10 @@ pub struct Copy {
     pub hwm: u64,
     /// The frontier on the disk.
     pub frontier: u64,
-    /// The ranges acked above it, on the disk.
+    /// The ranges acked above it that came with a move.
     pub acked: Vec<Run>,
+    /// The saved updates of the lease table.
+    pub journal: Vec<Frame>,
     /// The children's cursors on the disk.
     pub cursors: Vec<Cursor>,
     /// Records from the first up to the second stay hidden until an append passes them.

@@ -5,6 +5,7 @@
 
 use crate::check::Check;
 use crate::explore::{Limits, explore};
+use crate::jobs;
 use crate::models;
 use crate::mutation::Mutation;
 use crate::scenarios;
@@ -15,6 +16,8 @@ use crate::setup::Setup;
 pub enum Lab {
     /// Explore at most so many states.
     Explore(Box<Setup>, usize),
+    /// Explore the model of delivery state that has this name.
+    Jobs(&'static str),
     /// Play every scenario that is about it.
     Play,
 }
@@ -45,6 +48,19 @@ pub fn lab(mutation: Mutation) -> Lab {
         Mutation::CursorsStay | Mutation::CursorsBeginAgain => {
             Lab::Explore(Box::new(models::fed_complete(0, 1)), 200_000)
         }
+        Mutation::UnlistedIsDone
+        | Mutation::NoGrace
+        | Mutation::NoncesRepeat
+        | Mutation::AckWithAnyNonce
+        | Mutation::WaitingCountsAsLease => Lab::Jobs("restarts"),
+        Mutation::JournalNotCut | Mutation::JournalCutInMemory => Lab::Jobs("torn tails"),
+        Mutation::SavesOneUpdate => Lab::Jobs("long saves"),
+        Mutation::ServesAfterHandover
+        | Mutation::UncertainDelivered
+        | Mutation::UncertainLeasesStale => Lab::Jobs("there and back"),
+        Mutation::LostAnswerNotRepeated | Mutation::LateAnswerApplied => Lab::Jobs("calls"),
+        Mutation::StandbyNotCut => Lab::Jobs("failures"),
+        Mutation::StandbyOfOtherSession => Lab::Jobs("sessions"),
         Mutation::PromoteWithoutGate
         | Mutation::CursorAheadOfChild
         | Mutation::BeginsWhenApplied
@@ -93,6 +109,16 @@ pub fn catch(mutation: Mutation) -> Option<Caught> {
                 what: violation.what,
                 place: format!("model {}, {} states", setup.name, found.states),
                 actions: actions.len(),
+            })
+        }
+        Lab::Jobs(name) => {
+            let bounds = jobs::MODELS.iter().find(|bounds| bounds.0 == name)?;
+            let (violation, steps) = jobs::explore(*bounds, Some(mutation)).err()?;
+            Some(Caught {
+                check: violation.check,
+                what: violation.what,
+                place: format!("jobs, {name}"),
+                actions: steps.len(),
             })
         }
         Lab::Play => {

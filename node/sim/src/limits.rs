@@ -25,3 +25,5 @@ pub const BEATS_WAITING: usize = 1;
 pub const PLAY_STEPS_MAX: usize = 60;
 /// Attachments of a run: children that change all the time would be owed little.
 pub const ATTACHMENTS_MAX: usize = 5;
+/// Entries in one update of a lease table: so few that a handful of records takes several updates.
+pub const UPDATE_ENTRIES_MAX: usize = 2;

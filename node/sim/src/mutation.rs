@@ -77,6 +77,36 @@ mutations! {
     RetentionPassesCursors = "retention passes a cursor while the disk has room",
     /// A salvage goes by the parent's consumers alone.
     SalvageSkipsAcked = "a salvage skips acked records that a child lacks",
+    /// An update counts the records before its first entry as done.
+    UnlistedIsDone = "whatever an update does not list is done",
+    /// Frames beyond the log are applied.
+    JournalNotCut = "saved state beyond the high-watermark is not cut",
+    /// Frames beyond the log are passed over, and stay in the file.
+    JournalCutInMemory = "saved state is cut, but not durably",
+    /// A save does not go on while there is more.
+    SavesOneUpdate = "an orderly stop saves only one update",
+    /// Leases run out although nobody could extend them.
+    NoGrace = "leases get no grace after a start",
+    /// Every table begins with the same nonce.
+    NoncesRepeat = "nonces are not drawn anew",
+    /// An ack goes by the offset alone.
+    AckWithAnyNonce = "a late ack ends another consumer's lease",
+    /// The handover does not close the source's table.
+    ServesAfterHandover = "the source serves on after the handover",
+    /// The new owner does not wait for the handover.
+    UncertainDelivered = "the target delivers records of uncertain state",
+    /// An ack does not wait for the handover.
+    UncertainLeasesStale = "the target calls leases stale that it does not know yet",
+    /// The source takes every answer for applied.
+    LostAnswerNotRepeated = "the changes of a lost answer are not sent again",
+    /// The target takes answers in any order.
+    LateAnswerApplied = "a late answer is applied over a newer one",
+    /// The standby keeps what it knows beyond the promoted log.
+    StandbyNotCut = "the standby is not cut at a promotion",
+    /// The standby outlives a restart of the source.
+    StandbyOfOtherSession = "the standby of another session is kept",
+    /// Retries use up the bound of leases.
+    WaitingCountsAsLease = "a waiting record counts as a lease",
     /// R1.
     R1 = "R1: a session and an install beside an old copy",
     /// R2.

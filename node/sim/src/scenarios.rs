@@ -129,6 +129,58 @@ pub const ALL: &[Scenario] = &[
         },
     },
     Scenario {
+        name: "a lease and a retry move there and back, and an answer is lost",
+        about: &[
+            Mutation::ServesAfterHandover,
+            Mutation::UncertainDelivered,
+            Mutation::UncertainLeasesStale,
+            Mutation::LostAnswerNotRepeated,
+        ],
+        script: |play| {
+            play.append(0).append(0).until(1, At::Flip);
+            play.act(Action::Deliver(0, 0))
+                .act(Action::Deliver(0, 0))
+                .act(Action::Nack(0, 0));
+            play.until(1, At::Serve).act(Action::Work(1, 0, How::Ok));
+            play.act(Action::TakeOver(1, 0, How::NoReply))
+                .act(Action::TakeOver(1, 0, How::Ok));
+            play.may(Action::TakeOver(1, 0, How::Ok))
+                .act(Action::Deliver(1, 0))
+                .apply(0);
+            play.may(Action::Salvage(0, 0))
+                .act(Action::Reclaim(0, 0, How::Ok))
+                .go_on(1, 2);
+            play.act(Action::MoveTo(0, 0))
+                .apply(0)
+                .apply(1)
+                .until(0, At::Serve)
+                .act(Action::Work(0, 0, How::Ok));
+            play.act(Action::TakeOver(0, 0, How::Ok))
+                .may(Action::TakeOver(0, 0, How::Ok));
+            play.act(Action::AckLease(0, 0)).act(Action::AckLease(0, 0));
+            let is_mutated = play.world.setup.mutation.is_some();
+            assert!(is_mutated || play.world.ghost.consumed.len() == 2);
+        },
+    },
+    Scenario {
+        name: "leases and retries outlast an orderly stop",
+        about: &[
+            Mutation::SavesOneUpdate,
+            Mutation::NoGrace,
+            Mutation::WaitingCountsAsLease,
+        ],
+        script: |play| {
+            play.append(0)
+                .append(0)
+                .act(Action::Deliver(0, 0))
+                .act(Action::Nack(0, 0));
+            play.act(Action::Deliver(0, 0)).act(Action::Deliver(0, 0));
+            play.act(Action::Crash(0, Left::All))
+                .act(Action::Advance(Span::Second));
+            play.act(Action::Restart(0)).act(Action::Confirm(0));
+        },
+    },
+    Scenario {
         name: "flip committed, its reply lost",
         about: &[Mutation::UnknownIsRejected],
         script: |play| {

@@ -13,6 +13,7 @@ mod copying;
 mod dispatching;
 mod enumerate;
 mod fair;
+mod handover;
 mod lifecycle;
 mod raft;
 mod retire;
@@ -21,17 +22,17 @@ mod step;
 mod target;
 
 use crate::action::How;
-use crate::check::Violation;
+use crate::check::{Lease, Ledger, Violation};
+use crate::delivery::{Standby, Table};
 use crate::disk::{Copy, Record, Staging, WalRecord};
 use crate::mutation::Mutation;
 use crate::setup::Setup;
 use narad_core::dispatch::{Dispatch, DispatchEffect};
 use narad_core::fanout::Cursor;
 use narad_core::ids::{
-    AttachEpoch, Epoch, HandoffId, MonoMs, NodeId, Nonce, Offset, PartitionIndex, PartitionKey,
-    RaftIndex, TopicId, WalSeq, WallMs,
+    AttachEpoch, Epoch, HandoffId, MonoMs, NodeId, PartitionIndex, PartitionKey, RaftIndex,
+    TopicId, WalSeq, WallMs,
 };
-use narad_core::leases::LeaseTable;
 use narad_core::liveness::Liveness;
 use narad_core::manifest::Manifest;
 use narad_core::meta::{Assignment, Command, EpochEnd, MetaState};
@@ -58,7 +59,7 @@ pub struct Source {
     /// A sync failed: nothing is appended before it is recovered.
     pub failed: bool,
     /// The consumers' leases, and the frontier in memory.
-    pub leases: LeaseTable,
+    pub table: Table,
     /// The children's cursors in memory.
     pub cursors: Vec<Cursor>,
     /// The metadata knows that the log exists.
@@ -87,6 +88,10 @@ pub struct Part {
     pub source: Option<Source>,
     /// The move into this node.
     pub worker: Option<Worker>,
+    /// The copy of a source's table, with that source's epoch.
+    pub standby: Option<(Epoch, Standby)>,
+    /// Tables of ended epochs, kept for their handover.
+    pub left: BTreeMap<Epoch, Table>,
     /// Real copies on the disk.
     pub copies: BTreeMap<Epoch, Copy>,
     /// What is staged.
@@ -181,8 +186,8 @@ pub struct Ghost {
     pub retained: BTreeSet<Record>,
     /// Proofs of leases that were ever given.
     pub nonces: BTreeSet<u64>,
-    /// Openings of logs.
-    pub openings: u64,
+    /// Random numbers that were drawn.
+    pub draws: u64,
     /// A node was given up: what consumers had acked of its partitions went with their logs.
     pub given_up: bool,
     /// The children, by attachment.
@@ -194,12 +199,8 @@ pub struct Ghost {
 pub struct ConsumerLease {
     /// The partition.
     pub p: usize,
-    /// The record's place.
-    pub offset: Offset,
-    /// The proof.
-    pub nonce: Nonce,
-    /// The record.
-    pub record: Record,
+    /// The lease.
+    pub lease: Lease,
 }
 
 /// A call that arrives late.
@@ -220,6 +221,10 @@ pub struct Count {
     pub flips: u32,
     /// ForcePromote took effect.
     pub promotions: u32,
+    /// Handovers that were answered to their end.
+    pub handovers: u32,
+    /// Handovers that were given up.
+    pub unanswered: u32,
     /// Handoffs cancelled.
     pub cancels: u32,
     /// Installs rolled back.
@@ -259,6 +264,8 @@ pub struct World {
     pub term: u64,
     /// For the checkers.
     pub ghost: Arc<Ghost>,
+    /// What consumers were told, by partition.
+    pub ledgers: Arc<Vec<Ledger>>,
     /// When each record was first stored. Not in the fingerprint: models feed the delay child only at their end.
     pub stored: Arc<BTreeMap<Record, WallMs>>,
     /// Faults that are left.
@@ -355,6 +362,7 @@ impl World {
             });
         }
         let count = self.keys.len();
+        Arc::make_mut(&mut self.ledgers).resize_with(count, Ledger::default);
         for n in 0..self.nodes.len() {
             self.node(n).parts.resize_with(count, Part::default);
         }

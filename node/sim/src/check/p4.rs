@@ -52,7 +52,7 @@ impl World {
                 .source
                 .as_ref()
                 .filter(|source| source.side.copy().epoch == view.epoch)
-                .map_or(copy.frontier, |source| source.leases.frontier().0);
+                .map_or(copy.frontier, |source| source.table.leases.frontier().0);
             let frontier = memory.max(copy.frontier);
             let passed = copy.segments.iter().find(|(at, record)| {
                 let saved = copy
@@ -62,6 +62,8 @@ impl World {
                 (*at < frontier || saved)
                     && *at >= copy.start
                     && !self.ghost.consumed.contains(record)
+                    // The handover tells of what the old owner's retention took after the capture.
+                    && !self.ghost.retained.contains(record)
             });
             if let Some((at, record)) = passed {
                 let what = format!(

@@ -25,6 +25,9 @@ impl World {
             self.hash_node(node, &mut hash);
         }
         self.held.hash(&mut hash);
+        if self.setup.allow.consume {
+            self.ledgers.hash(&mut hash);
+        }
         self.ghost.hash(&mut hash);
         (self.leader, self.faults, self.commands, self.advances).hash(&mut hash);
         self.last_command.is_some().hash(&mut hash);
@@ -65,7 +68,7 @@ impl World {
                 source.steering.rebased(self.now).hash(hash);
                 (&source.in_flight, source.settling, source.stopped).hash(hash);
                 (source.failed, source.marked, source.written).hash(hash);
-                (&source.leases, &source.cursors).hash(hash);
+                (&source.table, &source.cursors).hash(hash);
             }
         }
         match &part.worker {
@@ -80,6 +83,7 @@ impl World {
                 (worker.interrupted, worker.asked).hash(hash);
             }
         }
+        (&part.standby, &part.left).hash(hash);
         part.copies.hash(hash);
         part.staging.hash(hash);
         part.aside.hash(hash);

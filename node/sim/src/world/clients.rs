@@ -143,7 +143,7 @@ impl World {
 
     /// A stopped log is closed, recovered and opened again.
     pub(crate) fn reopen(&mut self, n: usize, p: usize) {
-        self.part(n, p).source = None;
+        self.close_source_copy(n, p);
         self.open_source(n, p);
     }
 
@@ -158,7 +158,7 @@ impl World {
             return;
         };
         let taken = copy.retain();
-        source.leases.retained_from(Offset(copy.start));
+        source.table.leases.retained_from(Offset(copy.start));
         let ghost = self.ghost();
         for record in taken {
             ghost.acked.remove(&record);

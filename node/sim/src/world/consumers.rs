@@ -9,22 +9,23 @@ use crate::check::Check;
 use crate::disk::Record;
 use crate::hash::Hash128;
 use crate::limits::HELD_MAX;
-use narad_core::ids::{Nonce, Offset};
+use narad_core::ids::Offset;
 use narad_core::leases::Settle;
 
 /// How long a consumer has for a record, in ms: most stretches of time are longer.
 const VISIBILITY_MS: u64 = 5_000;
+/// How long every other record waits when it is given back, in ms.
+const DELAY_MS: u64 = 7_000;
 
 impl World {
-    /// The proof of the first lease of a log that is opened: drawn at random, in reality.
-    pub(super) fn first_nonce(&mut self) -> Nonce {
+    /// A number that is drawn at random, in reality. Only consumers could tell two of them apart.
+    pub(super) fn draw(&mut self) -> u64 {
         if !self.setup.allow.consume {
-            return Nonce(0);
+            return 0;
         }
         let ghost = self.ghost();
-        ghost.openings += 1;
-        let drawn = Hash128::of(&ghost.openings) & u128::from(u64::MAX);
-        Nonce(u64::try_from(drawn).expect("masked"))
+        ghost.draws += 1;
+        u64::try_from(Hash128::of(&ghost.draws) & u128::from(u64::MAX)).expect("masked")
     }
 
     /// Whether a consumer gets a record of `p` from `n`.
@@ -36,7 +37,8 @@ impl World {
         };
         let copy = part.copies.get(&source.side.copy().epoch);
         let hwm = copy.map(|copy| Offset(copy.hwm));
-        hwm.is_some_and(|hwm| source.leases.has_work(self.now, hwm)) && self.held.len() < HELD_MAX
+        hwm.is_some_and(|hwm| source.table.leases.has_work(self.now, hwm))
+            && self.held.len() < HELD_MAX
     }
 
     pub(crate) fn deliver(&mut self, n: usize, p: usize) {
@@ -46,13 +48,14 @@ impl World {
         let now = self.now;
         let part = self.part(n, p);
         let source = part.source.as_mut().expect("looked at above");
-        let copy = &part.copies[&source.side.copy().epoch];
-        let runs = source.leases.take(now, Offset(copy.hwm), 1, true);
+        let epoch = source.side.copy().epoch;
+        let copy = &part.copies[&epoch];
+        let runs = source.table.leases.take(now, Offset(copy.hwm), 1, true);
         let Some(offset) = runs.first().map(|run| run.from) else {
             return;
         };
         let record = copy.segments.iter().find(|(at, _)| *at == offset.0);
-        let grant = source.leases.grant(offset, now, VISIBILITY_MS);
+        let grant = source.table.leases.grant(offset, now, VISIBILITY_MS);
         let (Some((_, record)), Some(grant)) = (record, grant) else {
             self.violate(Check::P4, format!("offset {offset} of p{p} is not there"));
             return;
@@ -63,44 +66,40 @@ impl World {
                 format!("a lease's proof repeats at {offset} of p{p}"),
             );
         }
-        self.held.push(ConsumerLease {
-            p,
-            offset,
-            nonce: grant.nonce,
-            record,
-        });
+        let lease = self.ledger(p).granted(epoch, (offset, record), grant);
+        self.held.push(ConsumerLease { p, lease });
+        self.audit(p);
     }
 
-    /// The consumer that holds the lease acks it at `n`, which may have never heard of it.
-    pub(crate) fn ack_lease(&mut self, n: usize, at: usize) {
-        let now = self.now;
-        let held = self.held.remove(at);
-        let Some(source) = &mut self.part(n, held.p).source else {
+    /// The consumer that holds the lease acks it or gives it back at `n`, which may have never heard
+    /// of it. It keeps a lease that `n` cannot judge now.
+    pub(crate) fn settle_lease(&mut self, n: usize, at: usize, acks: bool) {
+        let (now, ConsumerLease { p, lease }) = (self.now, self.held[at]);
+        let delay_ms = u64::from(lease.record % 2) * DELAY_MS;
+        let how = if acks {
+            Settle::Ack
+        } else {
+            Settle::Nack { delay_ms }
+        };
+        let source = self.part(n, p).source.as_mut();
+        let Some(source) = source.filter(|source| source.side.may_consume()) else {
             return;
         };
-        if source.side.may_consume()
-            && source
-                .leases
-                .settle(held.offset, held.nonce, Settle::Ack, now)
-                .is_ok()
-        {
-            self.ghost().consumed.insert(held.record);
+        let epoch = source.side.copy().epoch;
+        let Some(is_valid) = source.table.settle(lease.offset, lease.nonce, how, now) else {
+            return;
+        };
+        self.held.remove(at);
+        if acks && is_valid {
+            self.ghost().consumed.insert(lease.record);
         }
-    }
-
-    /// It gives the record back.
-    pub(crate) fn nack_lease(&mut self, n: usize, at: usize) {
-        let now = self.now;
-        let held = self.held.remove(at);
-        if let Some(source) = &mut self.part(n, held.p).source
-            && source.side.may_consume()
-        {
-            // One that has ended is told so, and needs nothing.
-            let _ =
-                source
-                    .leases
-                    .settle(held.offset, held.nonce, Settle::Nack { delay_ms: 0 }, now);
+        if !is_valid && self.ghost.retained.contains(&lease.record) {
+            return;
         }
+        if let Err(violation) = self.ledger(p).settled(epoch, lease, (how, is_valid), now) {
+            self.violate(violation.check, violation.what);
+        }
+        self.audit(p);
     }
 
     /// Every record that an owner shows and no consumer has acked, and that the owner would not
@@ -110,13 +109,13 @@ impl World {
         let part = &self.nodes[n].parts[p];
         let source = part.source.as_ref()?;
         let copy = part.copies.get(&source.side.copy().epoch)?;
-        let mut leases = source.leases.clone();
+        let mut leases = source.table.leases.clone();
         let later = self.now.plus_ms(2 * VISIBILITY_MS);
         let runs = leases.take(later, Offset(copy.hwm), usize::MAX, true);
         let mut shown = copy.segments.iter().filter(|(at, _)| *at < copy.hwm);
         let stuck = shown.find(|(at, record)| {
             let taken = runs.iter().any(|run| run.from.0 <= *at && *at < run.to.0);
-            !taken && !self.ghost.consumed.contains(record)
+            !taken && !self.ghost.consumed.contains(record) && !self.ghost.retained.contains(record)
         });
         stuck.map(|(_, record)| record)
     }

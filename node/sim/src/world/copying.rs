@@ -24,7 +24,7 @@ fn at(offset: u64) -> usize {
 }
 
 impl World {
-    fn move_of(&self, n: usize, p: usize) -> MoveId {
+    pub(super) fn move_of(&self, n: usize, p: usize) -> MoveId {
         let worker = self.nodes[n].parts[p].worker.as_ref();
         worker.expect("asked for by a worker").machine.move_id()
     }
@@ -149,9 +149,14 @@ impl World {
                 input: input.clone(),
             });
         }
+        if !open {
+            self.follow_leases(n, p, source, how);
+        }
         let answer = self.feed_source(source, p, input);
         if how == How::NoReply {
             return unreachable();
+        } else if open {
+            self.follow_leases(n, p, source, how);
         }
         match answer {
             Some(SourceEffect::AnswerManifest { .. }) => match self.manifest(source, p) {
@@ -419,6 +424,7 @@ impl World {
             } else {
                 capture.acked.clone()
             },
+            journal: Vec::new(),
             fence: (hwm < end).then_some((hwm, end)),
             marks: capture.marks.iter().map(|o| (o.wal, o.seq)).collect(),
             mark: Some(mark),

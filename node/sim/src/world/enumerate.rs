@@ -67,6 +67,11 @@ impl World {
         for p in 0..self.keys.len() {
             self.client_actions(n, p, out);
             self.worker_actions(n, p, out);
+            if self.asking(n, p).is_some() {
+                self.push_all(out, &[How::Ok, How::NoReply], |how| {
+                    Action::TakeOver(n, p, how)
+                });
+            }
             if self.tick_due(n, p) {
                 self.push_all(out, &[How::Ok, How::Late], |how| Action::Tick(n, p, how));
             }

@@ -114,6 +114,7 @@ impl World {
         {
             self.step(Action::Reopen(n, p));
         }
+        self.finish_handover(n, p);
         if self.unmarked(n, p) {
             self.step(Action::Mark(n, p, How::Ok));
         }
@@ -162,7 +163,8 @@ impl World {
         let owners = self.last().assignments().all(|(key, a)| {
             let n = self.index_of(&a.owner);
             let p = self.number_of(key);
-            a.target.is_none() && a.ended.is_empty() && self.may_open(n, p)
+            let is_moved = a.target.is_none() && a.ended.is_empty() && self.asking(n, p).is_none();
+            is_moved && self.may_open(n, p)
         });
         let wals = self
             .nodes

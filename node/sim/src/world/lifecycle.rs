@@ -43,6 +43,7 @@ impl World {
             nodes,
             keys: Vec::new(),
             held: Vec::new(),
+            ledgers: Arc::default(),
             stored: Arc::default(),
             leader: setup.leader,
             term: 1,
@@ -189,11 +190,19 @@ impl World {
         let most = self.setup.segment;
         let keep = left == Left::All;
         for p in 0..self.keys.len() {
-            let key = self.keys[p];
-            let part = self.part(n, p);
-            if let Some(source) = part.source.take() {
-                crashed(key, part, &source, left, most);
+            let (key, now) = (self.keys[p], self.now);
+            match left {
+                Left::Nothing => {}
+                Left::Torn(_) => self.save(n, p, 1),
+                Left::All => self.save(n, p, usize::MAX),
             }
+            if let Some(source) = self.part(n, p).source.take() {
+                crashed(key, self.part(n, p), &source, left, most);
+                self.ledger(p).stopped(source.side.copy().epoch, now);
+            }
+            let part = self.part(n, p);
+            part.standby = None;
+            part.left.clear();
             part.worker = None;
             part.salvaged.clear();
             part.again = None;
@@ -387,6 +396,10 @@ impl World {
     }
 
     pub(crate) fn pass(&mut self, ms: u64) {
+        // Every stretch of time is longer than the pause between two saves.
+        for n in 0..self.nodes.len() {
+            (0..self.keys.len()).for_each(|p| self.save(n, p, usize::MAX));
+        }
         let end = self.now.plus_ms(ms);
         while self.now < end {
             self.now = MonoMs(end.0.min(self.now.0 + SLICE_MS));
@@ -469,8 +482,6 @@ fn crashed(key: PartitionKey, part: &mut Part, source: &Source, left: Left, most
             for record in unsynced {
                 copy.segments.push(copy.start, *record, most);
             }
-            copy.frontier = source.leases.frontier().0;
-            copy.acked = source.leases.acked_ranges();
             copy.cursors.clone_from(&source.cursors);
         }
         Left::Torn(blocks) => {

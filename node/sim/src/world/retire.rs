@@ -134,16 +134,22 @@ impl World {
         }
     }
 
-    fn owner_serves(&self, n: usize, p: usize) -> bool {
+    /// The owner answers once it has had its handover and has saved it.
+    fn owner_serves(&mut self, n: usize, p: usize) -> bool {
         let Some(view) = self.view_of(n, p) else {
             return false;
         };
         let owner = self.index_of(&view.owner);
-        self.reach(n, owner)
+        let serves = self.reach(n, owner)
             && self.nodes[owner].parts[p]
                 .source
                 .as_ref()
-                .is_some_and(|s| s.side.copy().epoch == view.epoch && s.side.may_consume())
+                .is_some_and(|s| s.side.copy().epoch == view.epoch && s.side.may_consume());
+        if serves {
+            self.finish_handover(owner, p);
+            self.save(owner, p, usize::MAX);
+        }
+        serves && self.asking(owner, p).is_none()
     }
 
     fn delete_copy(&mut self, n: usize, p: usize, epoch: Epoch) {
@@ -151,6 +157,7 @@ impl World {
         let part = self.part(n, p);
         part.copies.remove(&epoch);
         part.salvaged.remove(&epoch);
+        part.left.remove(&epoch);
         self.count.reclaims += 1;
     }
 

@@ -7,8 +7,7 @@ use super::{Source, World};
 use crate::action::How;
 use crate::disk::acks;
 use crate::mutation::Mutation;
-use narad_core::ids::{CopyId, Epoch, HandoffId, MonoMs, Offset};
-use narad_core::leases::LeaseTable;
+use narad_core::ids::{CopyId, Epoch, HandoffId, MonoMs};
 use narad_core::manifest::Manifest;
 use narad_core::meta::{Assignment, Command};
 use narad_core::moves::target::{ProposeOutcome, TargetEffect, TargetInput};
@@ -55,7 +54,6 @@ impl World {
         let shown = self.opened_under(&view);
         let copy = self.copy_id(p, epoch);
         let side = SourcePartition::open(me, copy, index, Some(&shown), self.now);
-        let nonce = self.first_nonce();
         let joined = self.off(Mutation::AckedRangesJoined);
         let part = self.part(n, p);
         let held = part.copies.get_mut(&epoch).expect("looked at above");
@@ -64,8 +62,9 @@ impl World {
         if joined && let Some(last) = held.acked.last().copied() {
             held.acked[0].to = last.to;
         }
-        let leases = LeaseTable::new(Offset(held.frontier), nonce).with_acked(&held.acked);
-        part.source = Some(Source {
+        let cursors = held.cursors.clone();
+        let table = self.open_table(n, p, &view);
+        self.part(n, p).source = Some(Source {
             side,
             in_flight: Vec::new(),
             steering: Default::default(),
@@ -73,10 +72,11 @@ impl World {
             settling: None,
             stopped: false,
             failed: false,
-            leases,
-            cursors: held.cursors.clone(),
+            table,
+            cursors,
             marked,
         });
+        self.audit(p);
         self.note_shown(n, p);
         self.converge_cursors(n, p);
     }
@@ -230,7 +230,7 @@ impl World {
             .as_ref()
             .is_some_and(|source| source.stopped && source.in_flight.is_empty());
         if settled {
-            self.part(n, p).source = None;
+            self.close_source_copy(n, p);
             self.open_source(n, p);
         }
     }
@@ -242,7 +242,7 @@ impl World {
         let source = part.source.as_ref()?;
         let copy = part.copies.get(&source.side.copy().epoch)?;
         Some(copy.manifest(
-            &source.leases,
+            &source.table.leases,
             &source.cursors,
             self.setup.record_bytes,
             self.off(Mutation::R4),

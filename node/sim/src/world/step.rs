@@ -79,8 +79,11 @@ impl World {
             Action::Reopen(n, p) => self.reopen(n, p),
             Action::Mark(n, p, how) => self.mark_opened(n, p, how),
             Action::Deliver(n, p) => self.deliver(n, p),
-            Action::AckLease(n, at) => self.ack_lease(n, at),
-            Action::Nack(n, at) => self.nack_lease(n, at),
+            Action::AckLease(n, at) => self.settle_lease(n, at, true),
+            Action::Nack(n, at) => self.settle_lease(n, at, false),
+            Action::TakeOver(n, p, how) => {
+                self.take_over(n, p, how);
+            }
             Action::Retain(n, p) => self.retain(n, p),
             Action::Expire(n, p) => {
                 self.check_expiry(n, p);
@@ -165,6 +168,7 @@ pub(super) fn cost(action: Action) -> u8 {
         Action::Work(_, _, how)
         | Action::Tick(_, _, how)
         | Action::Mark(_, _, how)
+        | Action::TakeOver(_, _, how)
         | Action::Reclaim(_, _, how)
         | Action::Dispatch(_, how)
         | Action::Beat(_, _, how)

@@ -1,0 +1,248 @@
+//! What a node does around a lease table: its journal, the target's standby, the opening and the
+//! handover. The main world and the model of [`crate::jobs`] both use it.
+//!
+//! What this file keeps true: it follows `node/src/shard/moves/handover.rs` and
+//! `storage/src/log/leases.rs`; every rule of delivery state is switched off here and nowhere else.
+
+use crate::disk::Copy;
+use crate::limits::UPDATE_ENTRIES_MAX;
+use crate::mutation::Mutation;
+use narad_core::ids::{MonoMs, Nonce, Offset};
+use narad_core::leases::{
+    Call, Change, Follower, Handover, LeaseTable, Policy, Run, Settle, Stream, Update,
+};
+
+/// One saved update.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Frame {
+    hwm: u64,
+    time: MonoMs,
+    update: Update,
+}
+
+/// A new owner's wait for the handover.
+#[derive(Clone, Debug, Hash)]
+pub struct Asking {
+    /// The records below this offset are uncertain.
+    pub end: Offset,
+    /// When the source was last heard of.
+    pub answered_at: MonoMs,
+    /// Its calls.
+    pub stream: Stream,
+}
+
+/// The table of an owner, or of a move's target.
+#[derive(Clone, Debug, Hash)]
+pub struct Table {
+    /// The real decisions.
+    pub leases: LeaseTable,
+    /// Set until the handover is over.
+    pub asking: Option<Asking>,
+    /// Tells this opening from all others. A session does not outlive it.
+    pub opening: u64,
+    /// The topic's bound of leases.
+    pub max_leases: u32,
+    off: Option<Mutation>,
+}
+
+/// The target's copy of a source's table.
+#[derive(Clone, Debug, Hash)]
+pub struct Standby {
+    table: Table,
+    /// The [`Table::opening`] that it follows.
+    pub session: u64,
+    /// Its calls.
+    pub stream: Stream,
+}
+
+impl Standby {
+    /// The standby for a session with `source`, given the one that the target has.
+    #[must_use]
+    pub fn of(source: &Table, old: Option<Self>, drawn: u64) -> Self {
+        let session = source.opening;
+        match old {
+            Some(old) if old.session == session => old,
+            Some(old) if source.is_off(Mutation::StandbyOfOtherSession) => Self { session, ..old },
+            _ => Self {
+                table: Table::new(Offset(0), drawn, source.off),
+                session,
+                stream: Stream::new(drawn),
+            },
+        }
+    }
+
+    /// Takes the answer to a call. Returns whether it was applied.
+    pub fn answered(&mut self, call: Call, update: &Update, now: MonoMs) -> bool {
+        let is_taken = self.stream.accept(call) || self.table.is_off(Mutation::LateAnswerApplied);
+        if is_taken {
+            self.table.leases.apply(update, Offset(u64::MAX), now, 0);
+        }
+        is_taken
+    }
+}
+
+impl Table {
+    fn new(frontier: Offset, drawn: u64, off: Option<Mutation>) -> Self {
+        let repeats = off == Some(Mutation::NoncesRepeat);
+        let mut leases = LeaseTable::new(frontier, Nonce(if repeats { 0 } else { drawn }));
+        let mut policy = Policy::default();
+        if off == Some(Mutation::WaitingCountsAsLease) {
+            // Only under a low bound does the real table count them.
+            policy.max_leases = 1;
+        }
+        leases.set_policy(policy);
+        Self {
+            leases,
+            asking: None,
+            opening: drawn,
+            max_leases: policy.max_leases,
+            off,
+        }
+    }
+
+    fn is_off(&self, mutation: Mutation) -> bool {
+        self.off == Some(mutation)
+    }
+
+    /// The table of a recovered copy. `drawn` is a random number.
+    #[must_use]
+    pub fn open(
+        copy: &mut Copy,
+        (handover, standby): (&Handover, Option<Standby>),
+        drawn: u64,
+        now: MonoMs,
+        off: Option<Mutation>,
+    ) -> Self {
+        copy.frontier = copy.frontier.min(copy.hwm);
+        let (mut table, stream) = match standby.filter(|_| *handover != Handover::Nothing) {
+            Some(standby) => (standby.table, standby.stream),
+            None => (
+                Self::new(Offset(copy.frontier), drawn, off),
+                Stream::new(drawn),
+            ),
+        };
+        if !table.is_off(Mutation::StandbyNotCut) {
+            table.leases.cut(Offset(copy.hwm));
+        }
+        let was_whole = table.restore(copy, now);
+        copy.frontier = table.leases.frontier().0;
+        match *handover {
+            Handover::Ask { end, .. } if !was_whole => {
+                let end = end.min(Offset(copy.hwm));
+                if !table.is_off(Mutation::UncertainDelivered) {
+                    table.leases.await_handover(end);
+                }
+                table.asking = Some(Asking {
+                    end,
+                    answered_at: now,
+                    stream,
+                });
+            }
+            _ if table.is_off(Mutation::NoGrace) => {}
+            _ => table.leases.grant_grace(now),
+        }
+        table
+    }
+
+    /// Cuts the journal to the log and applies it. Returns whether it has ever described the whole table.
+    fn restore(&mut self, copy: &mut Copy, now: MonoMs) -> bool {
+        let mut frames = copy.journal.clone();
+        frames.retain(|frame| frame.hwm <= copy.hwm || self.is_off(Mutation::JournalNotCut));
+        if !self.is_off(Mutation::JournalCutInMemory) {
+            copy.journal.clone_from(&frames);
+        }
+        let leases = &mut self.leases;
+        let is_new = frames.is_empty() && leases.outstanding() == 0 && leases.acked_ahead() == 0;
+        leases.retained_from(Offset(copy.frontier));
+        copy.acked.iter().for_each(|run| leases.skip(*run));
+        for frame in &frames {
+            leases.apply(&frame.update, Offset(frame.hwm), now, now.since(frame.time));
+        }
+        let was_whole = frames.iter().any(|frame| frame.update.whole);
+        leases.follow(Follower::Journal);
+        if !is_new && !was_whole {
+            leases.follow_anew(Follower::Journal);
+        }
+        was_whole
+    }
+
+    fn next_update(&mut self, follower: Follower, now: MonoMs) -> Update {
+        let mut update = self
+            .leases
+            .next_update_of(follower, now, UPDATE_ENTRIES_MAX);
+        if self.is_off(Mutation::UnlistedIsDone)
+            && let Some(Change::Job(first)) = update.changes.first().copied()
+        {
+            let (from, to) = (update.frontier, first.offset);
+            update.changes.push(Change::Done(Run { from, to }));
+        }
+        update
+    }
+
+    /// Saves at most so many updates. Returns whether that was all.
+    pub fn save(&mut self, copy: &mut Copy, updates: usize, time: MonoMs) -> bool {
+        (0..updates).any(|_| {
+            let update = self.next_update(Follower::Journal, time);
+            copy.frontier = copy.frontier.max(update.frontier.0);
+            let is_partial = !copy.journal.iter().any(|frame| frame.update.whole);
+            let completes = update.whole && is_partial && !copy.journal.is_empty();
+            let is_all = !update.more || self.is_off(Mutation::SavesOneUpdate);
+            if completes || !update.changes.is_empty() {
+                let hwm = copy.hwm;
+                copy.journal.push(Frame { hwm, time, update });
+            }
+            is_all
+        })
+    }
+
+    /// The source's answer to a call, if it gives one.
+    pub fn answer(&mut self, mut call: Call, now: MonoMs) -> Option<Update> {
+        call.handover &= !self.is_off(Mutation::ServesAfterHandover);
+        if self.is_off(Mutation::LostAnswerNotRepeated) {
+            call.applied = call.seq - 1;
+        }
+        let is_accepted = self.leases.accept_call(call);
+        is_accepted.then(|| self.next_update(Follower::Target, now))
+    }
+
+    /// Takes the answer to a handover call. Returns whether it was applied.
+    pub fn take_over(&mut self, call: Call, update: &Update, now: MonoMs) -> bool {
+        let takes_any = self.is_off(Mutation::LateAnswerApplied);
+        let Some(asking) = &mut self.asking else {
+            return false;
+        };
+        let is_taken = asking.stream.accept(call) || takes_any;
+        if is_taken {
+            asking.answered_at = now;
+            self.leases.take_over(update, now);
+            self.asking.take_if(|_| !self.leases.awaits_handover());
+        }
+        is_taken
+    }
+
+    /// Goes on without the handover.
+    pub fn give_up(&mut self, now: MonoMs) {
+        self.asking = None;
+        self.leases.give_up_handover(now);
+    }
+
+    /// Whether the lease was valid. `None`: the consumer has to wait, or to ask the next owner.
+    pub fn settle(
+        &mut self,
+        offset: Offset,
+        nonce: Nonce,
+        how: Settle,
+        now: MonoMs,
+    ) -> Option<bool> {
+        if !self.leases.may_settle(offset) {
+            let is_hasty = self.is_off(Mutation::UncertainLeasesStale) && self.asking.is_some();
+            return is_hasty.then_some(false);
+        }
+        let is_valid = self.leases.settle(offset, nonce, how, now).is_ok();
+        if !is_valid && how == Settle::Ack && self.is_off(Mutation::AckWithAnyNonce) {
+            self.leases.skip(Run::of(offset));
+            return Some(true);
+        }
+        Some(is_valid)
+    }
+}
