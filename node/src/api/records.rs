@@ -203,6 +203,9 @@ impl Api {
 
     async fn lease(&self, request: Consume) -> Result<Leased, WireFault> {
         check_lease_time("visibilityMs", request.visibility_ms.into(), 0)?;
+        if self.ctx().closing.load(Ordering::Relaxed) {
+            return Err(faults::shutting_down());
+        }
         let reservation = self
             .shard()
             .budgets

@@ -10,15 +10,18 @@
 //! receipt just like a caller that has read it, so those leases run until they expire.
 
 use crate::consumers::owners;
+use crate::limits::CLOSING_MAX_MS;
 use crate::messages::{Delivered, LeaseRef, Settle};
 use crate::shard::Shard;
 use crate::task;
 use narad_core::ids::TopicId;
 use narad_schema::client_capnp::receipt;
+use narad_wire::error::ErrorCode;
 use narad_wire::rpc::Line;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 /// Gives its leases back on drop, unless it was [disarmed](LeaseGuard::disarm).
 pub(crate) struct LeaseGuard {
@@ -72,9 +75,18 @@ impl LeaseGuard {
         let (shard, topic) = (self.shard.clone(), self.topic);
         tracing::debug!(%topic, records = leases.len(), "records that did not reach their consumer are given back");
         task::spawn("giving leases back", async move {
-            // Leases that cannot be given back come again by their timeout.
-            if let Some(topic) = shard.ctx.state().topics.get(&topic) {
-                owners::settle_following(&shard, topic, how, &leases).await;
+            let Some(topic) = shard.ctx.state().topics.get(&topic).cloned() else {
+                return;
+            };
+            let given = owners::settle_following(&shard, &topic, how, &leases).await;
+            // Their owner takes them back if this node's connection ends first, as it does after a
+            // removal. Otherwise they come again by their timeout.
+            if given
+                .iter()
+                .flat_map(|one| one.as_ref().err())
+                .any(|fault| fault.code == ErrorCode::ShuttingDown)
+            {
+                glommio::timer::sleep(Duration::from_millis(3 * CLOSING_MAX_MS)).await;
             }
             drop(receipts);
         });

@@ -203,6 +203,10 @@ async fn settle_remote(
     .await
     {
         Ok(answers) => answers,
+        // An owner refuses this node only after its removal, which it is about to learn of.
+        Err(error) if error.code() == Some(ErrorCode::Refused) => {
+            vec![Err(faults::shutting_down()); count]
+        }
         Err(error) => vec![Err(error.into_fault()); count],
     }
 }

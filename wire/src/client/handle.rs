@@ -131,6 +131,13 @@ impl<R: Runtime> Client<R> {
         self.inner.servers.borrow().clone()
     }
 
+    /// Has the next call begin at another node.
+    pub(super) fn turn_to_next(&self) {
+        self.inner
+            .last_good
+            .update(|index| (index + 1) % self.inner.servers.borrow().len().max(1));
+    }
+
     pub(super) fn repeating(&self) -> &Cell<usize> {
         &self.inner.repeating
     }

@@ -142,6 +142,8 @@ impl<R: Runtime> Client<R> {
                 return Ok(results);
             }
             self.runtime().sleep(pause).await;
+            // This node may be the one that cannot reach the owner.
+            self.turn_to_next();
             pause = (2 * pause).min(Duration::from_millis(limits::CLIENT_PAUSE_MAX_MS));
             let again: Vec<Lease> = open.iter().map(|at| leases[*at]).collect();
             for (at, result) in open.into_iter().zip(ask(&again).await.unwrap_or_default()) {
