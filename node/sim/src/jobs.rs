@@ -283,7 +283,12 @@ impl Model {
     }
 
     fn settle(&mut self, at: usize, held: usize, how: Settle) -> Result<(), Violation> {
-        let (Owner { epoch, table, .. }, lease) = (&mut self.owners[at], self.held[held]);
+        let latest = self.owners.iter().map(|owner| owner.epoch).max();
+        let (Owner { epoch, table, copy }, lease) = (&mut self.owners[at], self.held[held]);
+        // A frozen source leaves leases beyond its log to the next owner.
+        if Some(*epoch) < latest && lease.offset.0 >= copy.hwm {
+            return Ok(());
+        }
         let Some(is_valid) = table.settle(lease.offset, lease.nonce, how, self.now) else {
             return Ok(());
         };

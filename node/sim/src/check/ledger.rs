@@ -177,10 +177,7 @@ impl Ledger {
             .entry((lease.offset, lease.record))
             .or_default();
         let is_bound = epoch >= self.first_bound;
-        // Until the handover closes its table, the old owner calls the first leases of the new one stale.
-        let is_ahead =
-            self.in_charge == epoch && history.exact.is_some_and(|exact| exact.by > epoch);
-        if is_bound && (is_valid || !is_ahead) {
+        if is_bound {
             history.check_verdict(lease, epoch, is_valid)?;
         }
         if !is_valid {

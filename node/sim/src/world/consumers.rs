@@ -81,11 +81,17 @@ impl World {
         } else {
             Settle::Nack { delay_ms }
         };
-        let source = self.part(n, p).source.as_mut();
+        let part = self.part(n, p);
+        let source = part.source.as_mut();
         let Some(source) = source.filter(|source| source.side.may_consume()) else {
             return;
         };
         let epoch = source.side.copy().epoch;
+        // A frozen source leaves leases beyond its log to the next owner.
+        let is_beyond = |copy: &crate::disk::Copy| lease.offset.0 >= copy.hwm;
+        if source.side.is_frozen() && part.copies.get(&epoch).is_some_and(is_beyond) {
+            return;
+        }
         let Some(is_valid) = source.table.settle(lease.offset, lease.nonce, how, now) else {
             return;
         };

@@ -90,7 +90,12 @@ impl Shard {
                 });
             }
         };
-        if !partition.may_consume() {
+        // The next owner leases the records that it has appended, perhaps before the flip is known here.
+        let is_ahead = partition.source.borrow().is_frozen()
+            && leases
+                .iter()
+                .any(|lease| lease.offset >= partition.log.hwm());
+        if is_ahead || !partition.may_consume() {
             return Err(faults::not_owner(&state, key));
         }
         let table = partition.leases.borrow();
