@@ -30,10 +30,10 @@ pub fn parse_backoff(text: &str) -> Result<Option<Backoff>, String> {
         return Ok(None);
     }
     let (min, max) = text.split_once("..").unwrap_or((text, text));
-    // In `1..10m` the first number would be taken for minutes by people, and for ms here.
+    // People would mean seconds or minutes by a bare number.
     let has_unit = |part: &str| part.trim().parse::<u64>().is_err();
     match (parse_duration(min, 1), parse_duration(max, 1)) {
-        (Ok(min_ms), Ok(max_ms)) if has_unit(min) == has_unit(max) => {
+        (Ok(min_ms), Ok(max_ms)) if has_unit(min) && has_unit(max) => {
             Ok(Some(Backoff { min_ms, max_ms }))
         }
         _ => Err(format!(
@@ -63,7 +63,6 @@ mod tests {
             ("1s..10m", "1s..10m"),
             (" 500ms .. 90m ", "500ms..1h30m"),
             ("5s", "5s..5s"),
-            ("100..2000", "100ms..2s"),
         ] {
             let backoff = parse_backoff(text).unwrap().unwrap();
             assert_eq!(show_backoff(backoff), shown);
@@ -76,6 +75,7 @@ mod tests {
             "..10m",
             "1s..",
             "1..10m",
+            "30",
             "1s..10M",
             "1s..2s..3s",
         ] {

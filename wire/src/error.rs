@@ -140,11 +140,11 @@ impl WireFault {
     /// The answer to a request that cannot be read.
     #[must_use]
     pub fn malformed(error: impl Into<WireError>) -> Self {
-        Self::new(
-            ErrorCode::Invalid,
-            format!("malformed request: {}", error.into()),
-        )
-        .hint("check the client against the interface files of this version")
+        match error.into() {
+            WireError::Fault(fault) => fault,
+            error => Self::new(ErrorCode::Invalid, format!("malformed request: {error}"))
+                .hint("check the client against the interface files of this version"),
+        }
     }
 
     /// Adds what to do next.

@@ -25,7 +25,7 @@ use narad_core::access::Operation;
 use narad_core::defaults::VISIBILITY_MAX_MS;
 use narad_core::features::Feature;
 use narad_core::ids::{MonoMs, PartitionIndex, WallMs};
-use narad_core::meta::Refusal;
+use narad_core::meta::{Refusal, TopicSettings};
 use narad_storage::{Batch, Record, RecordRef};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::limits::{BATCH_MAX_BYTES, BATCH_MAX_RECORDS, READ_MAX_BYTES, WAIT_MAX_MS};
@@ -254,10 +254,10 @@ impl Api {
         self.while_allowed(&spec.name, parked).await
     }
 
-    /// How long a lease of the topic lasts by default.
-    pub(crate) async fn visibility_ms(&self, topic: &str) -> Result<u64, WireFault> {
+    /// The topic's settings, for a consumer that leaves a time to them.
+    pub(crate) async fn lease_settings(&self, topic: &str) -> Result<TopicSettings, WireFault> {
         let _permit = self.enter(Operation::Consume, topic).await?;
-        Ok(lookup(self.ctx(), topic).await?.settings.visibility_ms)
+        Ok(lookup(self.ctx(), topic).await?.settings.clone())
     }
 
     /// Acks, nacks or extends leases.

@@ -118,7 +118,7 @@ pub enum Command {
     Import(super::import::ImportArgs),
     /// Check the files of a node that does not run; changes nothing
     Verify(VerifyArgs),
-    /// Print the frames of one segment or WAL file; changes nothing
+    /// Print the frames of one segment, WAL or deliveries file; changes nothing
     Dump(DumpArgs),
     /// Give a cluster whose quorum is lost for good a new one, from the disk of a survivor that is stopped
     RecoverQuorum(RecoverQuorumArgs),
@@ -276,7 +276,7 @@ pub struct ConsumeArgs {
     /// Stop after so many records
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub count: Option<u64>,
-    /// Do not acknowledge: the records are given back and delivered again
+    /// Do not acknowledge: the records are given back at the end, so a partition yields --max-leases at most
     #[arg(long)]
     pub no_ack: bool,
     /// End with 1 if there was no record

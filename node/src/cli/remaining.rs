@@ -100,7 +100,7 @@ impl Remaining {
             ),
             (
                 self.spent,
-                "spent, and waiting to go to the dead-letter topic; narad topic describe says if that is missing"
+                "spent, and will go to the dead-letter topic once it exists and the time set for a retry has come"
                     .into(),
             ),
         ];

@@ -301,11 +301,10 @@ fn settings(topic: &TopicView, out: &mut Out) -> CliResult {
         "in flight   at most {} a partition",
         units::count(settings.max_leases.into())
     ))?;
-    if !settings.retry_backoff.is_empty() {
-        out.line(format_args!(
-            "retry after {}, doubling",
-            settings.retry_backoff
-        ))?;
+    match settings.retry_backoff.split_once("..") {
+        Some((min, max)) if min == max => out.line(format_args!("retry after {min}"))?,
+        Some((min, max)) => out.line(format_args!("retry after {min}, doubling up to {max}"))?,
+        None => {}
     }
     if settings.max_deliveries > 0 {
         let then = if settings.dead_letter.is_empty() {

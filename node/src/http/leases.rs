@@ -67,12 +67,21 @@ pub(super) struct Ack {
 pub(super) trait Verdict {
     /// An extension by 0 ms stands for the topic's visibility.
     fn how(&self) -> Answer<Settle>;
+
+    /// Whether a delay is given, be it 0.
+    fn names_delay(&self) -> bool {
+        false
+    }
 }
 
 impl Verdict for Nack {
     fn how(&self) -> Answer<Settle> {
         let delay_ms = lease_millis("delay", self.delay.as_deref())?.into();
         Ok(Settle::Nack { delay_ms })
+    }
+
+    fn names_delay(&self) -> bool {
+        self.delay.as_ref().is_some_and(|text| !text.is_empty())
     }
 }
 
@@ -120,17 +129,28 @@ impl Verdict for Ack {
         }
         Ok(how)
     }
+
+    fn names_delay(&self) -> bool {
+        self.later.names_delay()
+    }
 }
 
-async fn settle(call: &Call<'_>, mut how: Settle, handles: &[Handle]) -> Answer<Settled> {
+async fn settle(call: &Call<'_>, verdict: &impl Verdict, handles: &[Handle]) -> Answer<Settled> {
+    let mut how = verdict.how()?;
     let (api, topic) = (call.api().await?, call.args[0]);
     let leases = handles.iter().map(Handle::lease).collect::<Answer<_>>()?;
     let counted = match &mut how {
         Settle::Ack => Counted::Ack,
+        // To the owner, 0 asks for the topic's backoff.
+        Settle::Nack { delay_ms } if *delay_ms == 0 && verdict.names_delay() => {
+            let backoff = api.lease_settings(topic).await?.retry_backoff;
+            *delay_ms = backoff.is_some().into();
+            Counted::Nack
+        }
         Settle::Nack { .. } | Settle::Undeliver | Settle::Abandon => Counted::Nack,
         Settle::Extend { visibility_ms } => {
             if *visibility_ms == 0 {
-                *visibility_ms = api.visibility_ms(topic).await?;
+                *visibility_ms = api.lease_settings(topic).await?.visibility_ms;
             }
             Counted::Extend
         }
@@ -169,7 +189,7 @@ pub(super) struct One<V> {
 }
 
 pub(super) async fn one<V: Verdict>(call: &Call<'_>, query: One<V>, (): ()) -> Answer<Empty> {
-    let mut settled = settle(call, query.verdict.how()?, &[query.handle]).await?;
+    let mut settled = settle(call, &query.verdict, &[query.handle]).await?;
     settled.pop().transpose()?;
     Ok(Empty)
 }
@@ -181,7 +201,7 @@ pub(super) async fn many<V: Verdict>(
 ) -> Answer<Outcomes> {
     let handles = body.parse()?;
     drop(body);
-    let settled = settle(call, verdict.how()?, &handles).await?;
+    let settled = settle(call, &verdict, &handles).await?;
     let outcomes = settled.into_iter().map(|one| match one {
         Ok(()) => Outcome::Done { ok: true },
         Err(fault) => Outcome::Refused {

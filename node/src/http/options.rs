@@ -22,7 +22,7 @@ const ADVICE: &[(&[&str], &str)] = &[
         NO_DEDUPLICATION,
     ),
     (
-        &["retry_backoff", "ordered", "delete_acked"],
+        &["ordered", "delete_acked"],
         "topics have no such setting; see narad topic create --help",
     ),
     (
@@ -121,6 +121,11 @@ const FOREIGN: &[(&[&str], &[&str], &str)] = &[
             "outcome", "retry", "status", "success", "term",
         ],
         "the route alone decides: ack removes a record, nack gives it back, extend renews its lease",
+    ),
+    (
+        SETTLING,
+        &["unread"],
+        "over HTTP every delivery counts; the Rust and Python clients can give back unread records",
     ),
     (
         SETTLING,
@@ -256,7 +261,7 @@ pub(super) fn asks_nothing(name: &str, value: &str) -> bool {
         "delay" | "delay_ms" => matches!(value, "0" | "0s" | "0ms"),
         "countdown" | "priority" | "ttl" => value == "0",
         "auto_ack" | "dry_run" | "error" | "failed" | "if_empty" | "if_unused" | "multiple"
-        | "retry" => crate::typed::boolean(value) == Some(false),
+        | "retry" | "unread" => crate::typed::boolean(value) == Some(false),
         "success" => crate::typed::boolean(value) == Some(true),
         // Workers note their results in the lines that they send back.
         "action" | "outcome" | "status" => {

@@ -192,6 +192,8 @@ pub(super) async fn describe(call: &Call<'_>, which: Which, (): ()) -> Answer<Js
 pub(super) struct Age {
     /// Since it became due; null if none is due at an owner that answers.
     oldest_waiting_ms: Option<u64>,
+    /// Partitions that the figure leaves out, since their owner does not answer or cannot serve them.
+    unknown_partitions: usize,
 }
 
 pub(super) async fn age(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Age>> {
@@ -200,7 +202,9 @@ pub(super) async fn age(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Age>
         .partitions
         .iter()
         .filter(|one| one.ready() + one.backlog.blocked > 0);
+    let unknown = (topic.partitions.iter()).filter(|one| !one.known || !one.failure.is_empty());
     Ok(Json(Age {
+        unknown_partitions: unknown.count(),
         oldest_waiting_ms: due.map(|one| one.backlog.oldest_ready_ms).max(),
     }))
 }

@@ -97,7 +97,7 @@ pub(crate) enum Role {
 pub(crate) const ROLES: [Role; 4] = [Role::Source, Role::Target, Role::Leader, Role::Other];
 
 /// The node's failpoints.
-pub(crate) const STEPS: [&str; 32] = [
+pub(crate) const STEPS: [&str; 33] = [
     "check_local",
     "open_staging",
     "open_source",
@@ -124,6 +124,7 @@ pub(crate) const STEPS: [&str; 32] = [
     "source_refresh",
     "source_freeze",
     "source_renew",
+    "source_handover",
     "source_close",
     "source_salvage",
     "source_confirm",

@@ -10,7 +10,7 @@ import pytest
 from contract import CONTRACT, lines, refusal
 from nodes import Node, ndjson
 
-PLANNED = ["delay", "at", "header", "headers", "dedup_id", "dedup_window", "retry_backoff", "ordered", "delete_acked"]
+PLANNED = ["delay", "at", "header", "headers", "dedup_id", "dedup_window", "ordered", "delete_acked"]
 UNKNOWN = "_ t ts cb v rand nocache trace_id request_id order_id utm_source date site relay leader id note".split()
 
 

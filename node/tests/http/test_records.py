@@ -50,6 +50,19 @@ def test_extend_and_give_back(node: Node, topic: str) -> None:
     assert node.get(topic)["partitions"][0]["delayed"] == 1
 
 
+def test_a_delay_of_0_overrides_the_backoff(node: Node, topic: str) -> None:
+    typo = node.http.patch(topic, json={"retry_backoff": "30"})
+    assert refusal(typo) == (400, "invalid") and "1s..10m" in typo.text and "version" not in typo.text
+    assert node.http.patch(topic, json={"retry_backoff": "1h"}).status_code == 200
+    node.fill(topic, [{"payload": "a"}])
+    for query in {"delay": "0"}, {"delay": "0s"}, {}:
+        query["receipt_handle"] = node.get(f"{topic}/consume", wait="30s")["receipt_handle"]
+        assert refusal(node.http.post(f"{topic}/nack", params={**query, "unread": "true"})) == (400, "invalid")
+        assert node.http.post(f"{topic}/nack", params=query).status_code == 204
+    assert node.get(topic)["partitions"][0]["delayed"] == 1
+    assert node.get(f"{topic}/age") == {"oldest_waiting_ms": None, "unknown_partitions": 0}
+
+
 def test_batches(node: Node, topic: str) -> None:
     node.fill(topic, [{"payload": n} for n in range(1_000)], key="k")
     leased = lines(node.http.post(f"{topic}/leases?max=1000"))

@@ -93,6 +93,8 @@ class Backoff(Case):
                 raise KeyError
             if delivery.deliveries == 2:
                 raise narad.Retry(5)
+            if delivery.deliveries == 3:
+                raise narad.Retry(0)
             stop.set()
             raise narad.Retry
 

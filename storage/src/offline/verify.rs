@@ -149,6 +149,7 @@ fn verify_journal(dir: &Path, meta: &Meta, out: &mut LogReport) {
                     Some(at) => out
                         .notes
                         .push(format!("{name}: torn or damaged from byte {at} on; {COST}")),
+                    None if content.frames.is_empty() => missing += 1,
                     None => {}
                 }
             }
@@ -156,7 +157,8 @@ fn verify_journal(dir: &Path, meta: &Meta, out: &mut LogReport) {
         }
     }
     if missing == journal::FILES.len() {
-        out.notes.push(format!("deliveries.*: missing; {COST}"));
+        out.notes
+            .push(format!("deliveries.*: missing or empty; {COST}"));
     }
 }
 

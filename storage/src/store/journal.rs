@@ -55,7 +55,7 @@ impl Store {
         present: [bool; 2],
         report: &mut RecoveryReport,
     ) -> Result<(), StorageError> {
-        let mut files = Vec::new();
+        let (mut files, noted) = (Vec::new(), report.notes.len());
         for parity in (0..2).filter(|parity| present[*parity as usize]) {
             match self.recover_file(parity, named, report).await? {
                 Some(file) => files.push(file),
@@ -65,8 +65,8 @@ impl Store {
                 }
             }
         }
-        if named && present == [false; 2] {
-            self.warn_of_journal(report, "the files deliveries.* are missing");
+        if named && files.is_empty() && report.notes.len() == noted {
+            self.warn_of_journal(report, "the files deliveries.* are missing or empty");
         }
         files.sort_by_key(|(journal, _)| journal.generation);
         let mut state = self.state.borrow_mut();

@@ -144,6 +144,8 @@ fn damage_costs_its_frame_and_a_warning() {
         let others = [
             (Some(bytes[..second + 70].to_vec()), 5, true),
             (Some(vec![0xa5; 5_000]), 0, true),
+            (Some(vec![0; 5_000]), 0, true),
+            (Some(Vec::new()), 0, true),
             (None, 0, true),
         ];
         for (bytes, left, may_be_torn) in flipped.chain(others) {

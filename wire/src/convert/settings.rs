@@ -2,7 +2,7 @@
 
 use super::fields::mirror;
 use crate::duration::{parse_backoff, show_backoff};
-use crate::error::WireError;
+use crate::error::{ErrorCode, WireError, WireFault};
 use crate::view::Settings;
 use narad_core::ids::TopicName;
 use narad_core::leases::Backoff;
@@ -35,13 +35,18 @@ impl<T: Copy + Default> Stored<T> for Option<T> {
     }
 }
 
+fn invalid(message: String) -> WireError {
+    let fault = WireFault::new(ErrorCode::Invalid, message);
+    fault
+        .hint("correct that setting; nothing was changed")
+        .into()
+}
+
 impl Stored<String> for Option<TopicName> {
     fn store(sent: &String) -> Result<Self, WireError> {
         TopicName::parse(sent)
             .map(Some)
-            .map_err(|error| WireError::Protocol {
-                message: format!("dead-letter topic name {error}"),
-            })
+            .map_err(|error| invalid(format!("dead-letter topic name {error}")))
     }
 
     fn sent(&self) -> String {
@@ -52,7 +57,7 @@ impl Stored<String> for Option<TopicName> {
 
 impl Stored<String> for Option<Backoff> {
     fn store(sent: &String) -> Result<Self, WireError> {
-        parse_backoff(sent).map_err(|message| WireError::Protocol { message })
+        parse_backoff(sent).map_err(invalid)
     }
 
     fn sent(&self) -> String {
@@ -67,7 +72,7 @@ macro_rules! conversions {
         /// Settings with their defaults filled in.
         ///
         /// # Errors
-        /// [`WireError::Protocol`] for a topic name or a backoff that is not valid.
+        /// [`WireError::Fault`] for a topic name or a backoff that is not valid.
         pub fn settings_from_view(view: &Settings) -> Result<TopicSettings, WireError> {
             let mut settings = TopicSettings::default();
             $(if view.$field != <$sent>::default() {

@@ -63,13 +63,15 @@ class ProduceError(NaradError):
 
 
 class Retry(Exception):
-    """Raised by a worker's handler: deliver the record again after `delay_ms`. 0: as a nack without a delay."""
+    """Raised by a worker's handler: deliver the record again after `delay_ms`. None: as a nack without a delay."""
 
     #: For subclasses with a constructor of their own.
     delay_ms = 0
+    _names_delay = False
 
-    def __init__(self, delay_ms: int = 0) -> None:
-        if not 0 <= delay_ms <= LEASE_MAX_MS:
+    def __init__(self, delay_ms: int | None = None) -> None:
+        if not 0 <= (delay_ms or 0) <= LEASE_MAX_MS:
             raise ValueError(f"delay_ms must be from 0 to {LEASE_MAX_MS}")
-        super().__init__(delay_ms)
-        self.delay_ms = int(delay_ms)
+        super().__init__(delay_ms or 0)
+        self._names_delay = delay_ms is not None
+        self.delay_ms = int(delay_ms or 0)

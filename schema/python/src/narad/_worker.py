@@ -284,7 +284,7 @@ class Worker:
         """Logs how a handler has ended, and returns the delay for its nack."""
         where = (self.topic, *delivery.lease[:2])
         if isinstance(error, Retry):
-            return error.delay_ms
+            return max(error.delay_ms, _AT_ONCE_MS) if error._names_delay else error.delay_ms
         if isinstance(error, Unread):
             return 0
         if isinstance(error, Abandoned):
