@@ -7,7 +7,7 @@
 use narad_core::ids::{
     Epoch, MonoMs, Nonce, Offset, PartitionIndex, PartitionKey, TopicId, WallMs,
 };
-use narad_core::leases::{Follower, LeaseTable, Update};
+use narad_core::leases::{Follower, LeaseTable};
 use narad_core::manifest::SegmentId;
 use narad_storage::format::frame::{FRAME_MAGIC, FrameHeader};
 use narad_storage::format::journal::Content;
@@ -15,6 +15,7 @@ use narad_storage::format::list::{SegmentList, Totals, decode_footer, encode_foo
 use narad_storage::format::meta::{self, Meta};
 use narad_storage::format::record::{Record, Records};
 use narad_storage::format::segment::{Owner, SegmentHeader, SegmentIdent};
+use narad_storage::format::update::{decode_update, encode_update};
 use narad_storage::limits::{
     FRAME_ALIGN_BYTES, FRAME_HEADER_BYTES, MAX_MARKS, MAX_SEGMENTS, META_SLOT_BYTES,
     SEGMENT_HEADER_BYTES,
@@ -307,9 +308,9 @@ pub(crate) fn journal_file(bytes: &[u8]) {
     let (mut table, now) = (LeaseTable::new(Offset(0), Nonce(0)), MonoMs(500));
     for update in framed
         .chain(bytes.get(64..))
-        .filter_map(|bytes| Update::decode(bytes).ok())
+        .filter_map(|bytes| decode_update(bytes).ok())
     {
-        assert_eq!(Update::decode(&update.encode()).as_ref(), Ok(&update));
+        assert_eq!(decode_update(&encode_update(&update)).as_ref(), Ok(&update));
         table.apply(&update, END, now, 7);
     }
     table.grant_grace(now);

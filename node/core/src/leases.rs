@@ -37,7 +37,7 @@ pub use policy::{Backoff, Policy};
 use ranges::Ranges;
 pub use settle::{Settle, StaleLease};
 use tracker::Tracker;
-pub use update::{BadUpdate, Change, Hint, Update};
+pub use update::{Change, Hint, Update};
 use waiting::Waiting;
 
 /// Offsets `from..to`.

@@ -15,6 +15,7 @@ use narad_core::meta::Member;
 use narad_core::record::{Record, RecordRef};
 use narad_schema::client_capnp::{node, receipt};
 use narad_schema::peer_capnp::peer;
+use narad_storage::format::update::decode_update;
 use narad_wire::client::MovesView;
 use narad_wire::convert::{
     check, list_len, read_backlog, read_expiring, read_fault, read_lag, read_record, text,
@@ -95,7 +96,7 @@ pub(crate) async fn lease_update(
     narad_wire::write_fields!(params, at; stream, seq, applied, handover);
     let result = call(deadline, request.send(), |answer| {
         check(answer.has_error(), answer.get_error())?;
-        Update::decode(answer.get_update()?).map_err(|error| WireError::Protocol {
+        decode_update(answer.get_update()?).map_err(|error| WireError::Protocol {
             message: error.to_string(),
         })
     })

@@ -204,7 +204,13 @@ fn leases_that_another_node_passes_on_come_back_when_it_or_its_client_is_gone() 
                 told.send(()).unwrap();
                 let waited = move || wait.recv().unwrap();
                 glommio::executor().spawn_blocking(waited).await;
-                take_over(&client, "jobs", values(&held)).await;
+                if round == 0 {
+                    take_over(&client, "jobs", values(&held)).await;
+                } else {
+                    // A node that stops in order has delivered its answers, so their leases go on.
+                    let topic = client.describe_topic("jobs").await.unwrap();
+                    assert_eq!(topic.partitions[0].backlog.in_flight, 50);
+                }
                 drop(passed_on);
             });
         });

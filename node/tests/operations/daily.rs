@@ -110,9 +110,10 @@ fn keys_json_replay_completion_and_reports() {
             "topics_without_series 1\n",
         ],
     );
+    // Its record calls itself decades old, but has only just become due.
     assert!(metrics.lines().any(|line| {
         line.strip_prefix("narad_topic_oldest_waiting_seconds{topic=\"t\"} ")
-            .is_some_and(|age| age.len() >= 10)
+            .is_some_and(|age| age.parse::<f64>().unwrap() < 1e6)
     }));
 
     for (line, offered) in [

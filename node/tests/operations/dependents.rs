@@ -162,7 +162,9 @@ fn spent_records_survive_a_restart_and_follow_an_altered_setting() {
     produce(server, "t", &bad);
     work(server, "t", 10);
     crate::restart(&mut cluster.nodes[0]);
-    work(server, "t", 10);
+    wait_for("they are still spent", || {
+        (crate::partition(server)["spent"] == 10).then_some(())
+    });
     says(
         &run(server, "topic alter t --visibility-ms 1m"),
         &["visibility  1m00s", "dead (missing)"],
@@ -328,6 +330,8 @@ fn a_dry_run_of_redrive_counts_only_what_can_go() {
     let lines = ["bad".into(), "x".repeat(21), "small".into()];
     produce(server, "dead", &lines);
     wait_stored(server, "dead", 3);
+    // Without its dead-letter topic, the spent record stays.
+    run(server, "topic delete last");
     work(server, "dead", 1);
 
     let dry = ask(server, "topic redrive dead --to other --dry-run");
@@ -346,6 +350,7 @@ fn a_dry_run_of_redrive_counts_only_what_can_go() {
     run(server, "topic alter late --max-record-bytes 21");
     let (_, touches) = agreed(server, "topic redrive dead", 1);
     assert_eq!(touches, json!([["last", "dead_letter", 1]]));
+    run(server, "topic create last --partitions 1");
     wait_consumed(server, "last", &lines[..1]);
     wait_consumed(server, "late", &lines[1..]);
 

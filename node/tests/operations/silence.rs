@@ -36,12 +36,12 @@ fn shell(server: &str, line: &str) -> String {
 }
 
 #[test]
-fn one_stuck_record_holds_nothing_back_and_only_it_comes_again() {
+fn one_stuck_record_holds_nothing_back_and_keeps_its_lease() {
     let mut cluster = Cluster::founders("stuck", 2, &[]);
     let server = with_topic(&mut cluster);
     produce(&server, "t", &["stuck".to_owned()]);
+    strand_one(&server);
     for event in ["kill", "stop", "move"] {
-        strand_one(&server);
         produce(&server, "t", &numbered(event, 5_000));
         wait_for("all wait", || {
             (lines_and_notes(&server, &["peek", "t"]).0.len() == 5_000).then_some(())
@@ -66,11 +66,8 @@ fn one_stuck_record_holds_nothing_back_and_only_it_comes_again() {
         }
         node.start();
         node.wait_ready();
-        assert_eq!(
-            ok(&node.addr(), &["peek", "t"]),
-            "stuck\n",
-            "after a {event}"
-        );
+        assert_eq!(ok(&node.addr(), &["peek", "t"]), "", "after a {event}");
+        assert_eq!(partition(&node.addr())["in_flight"], 1, "after a {event}");
     }
 }
 

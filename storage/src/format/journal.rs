@@ -5,9 +5,9 @@
 
 use super::list::MAX_END;
 use super::segment::Owner;
+use super::update::decode_update;
 use super::{put, u32_at, u64_at};
 use narad_core::ids::{Epoch, Offset, WallMs};
-use narad_core::leases::Update;
 
 /// The files of even and of odd generations.
 pub const FILES: [&str; 2] = ["deliveries.0", "deliveries.1"];
@@ -29,7 +29,7 @@ pub struct Frame {
     pub hwm: Offset,
     /// The moment from which the update's times count.
     pub time: WallMs,
-    /// The encoded [`Update`].
+    /// The encoded [update](super::update).
     pub update: Vec<u8>,
 }
 
@@ -51,7 +51,7 @@ impl Frame {
         bytes
     }
 
-    /// Reads the frame at the start of `bytes`. Also returns whether its update is [whole](Update::whole).
+    /// Reads the frame at the start of `bytes`. Also returns whether its update is [whole](narad_core::leases::Update::whole).
     fn decode(bytes: &[u8]) -> Option<(Self, bool)> {
         let header = bytes.get(..HEADER_BYTES).filter(|h| h.starts_with(MAGIC))?;
         let bytes = bytes.get(..HEADER_BYTES + u32_at(header, 12) as usize)?;
@@ -66,7 +66,7 @@ impl Frame {
             time: WallMs(u64_at(header, 56)),
             update: bytes[HEADER_BYTES..].to_vec(),
         };
-        let whole = Update::decode(&frame.update).ok()?.whole;
+        let whole = decode_update(&frame.update).ok()?.whole;
         Some((frame, whole))
     }
 }

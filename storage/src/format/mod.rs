@@ -12,6 +12,7 @@ pub mod meta;
 pub mod record;
 pub mod segment;
 pub mod slots;
+pub mod update;
 
 pub(crate) fn u16_at(bytes: &[u8], at: usize) -> u16 {
     u16::from_le_bytes(array(bytes, at))

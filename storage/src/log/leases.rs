@@ -6,6 +6,7 @@
 use super::Log;
 use crate::error::StorageError;
 use crate::format::journal::Frame;
+use crate::format::update::{decode_update, encode_update};
 use narad_core::ids::{MonoMs, Nonce, WallMs};
 use narad_core::leases::{Follower, LeaseTable, Update};
 use std::cell::RefCell;
@@ -29,7 +30,7 @@ impl Log {
         self.acked().into_iter().for_each(|run| table.skip(run));
         for frame in frames {
             // The bytes were checked by the recovery.
-            if let Ok(update) = Update::decode(&frame.update) {
+            if let Ok(update) = decode_update(&frame.update) {
                 let age_ms = now.1.0.saturating_sub(frame.time.0);
                 table.apply(&update, frame.hwm, now.0, age_ms);
             }
@@ -90,7 +91,7 @@ impl Log {
                 generation: 0,
                 hwm: self.hwm(),
                 time,
-                update: update.encode(),
+                update: encode_update(&update),
             };
             appended = store.append_journal(frame, whole, pinned).await;
         }

@@ -10,10 +10,11 @@ use crate::format::list::SegmentList;
 use crate::format::meta::Meta;
 use crate::format::record::Records;
 use crate::format::segment::{SegmentHeader, SegmentIdent, parse_file_name};
+use crate::format::update::decode_update;
 use crate::limits::{FRAME_HEADER_BYTES, JOURNAL_MAX_BYTES, MAX_LIST_BYTES, META_SLOT_BYTES};
 use crate::scan::ScanEvent;
 use crate::store::meta::META_FILE;
-use narad_core::leases::{Change, Update};
+use narad_core::leases::Change;
 use std::fs::File;
 use std::io::{self, Read as _, Write};
 use std::os::unix::fs::FileExt as _;
@@ -69,7 +70,7 @@ fn dump_journal(path: &Path, out: &mut dyn Write) -> io::Result<()> {
     let bytes = read_small_blocking(path, JOURNAL_MAX_BYTES)?.unwrap_or_default();
     let content = Content::decode(&bytes, |_| true);
     for (at, frame) in &content.frames {
-        let update = Update::decode(&frame.update).map_err(io::Error::other)?;
+        let update = decode_update(&frame.update).map_err(io::Error::other)?;
         let partial = if update.whole { "" } else { ", not whole yet" };
         writeln!(
             out,

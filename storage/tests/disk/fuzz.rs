@@ -287,7 +287,9 @@ fn journal_of(frames: usize, records: usize) -> Vec<u8> {
             generation: 0,
             hwm,
             time: WallMs(1_000_000),
-            update: table.next_update(Follower::Journal, now).encode(),
+            update: narad_storage::format::update::encode_update(
+                &table.next_update(Follower::Journal, now),
+            ),
         };
         file.resize(file.len().next_multiple_of(512), 0);
         file.extend(frame.encode());

@@ -1,4 +1,5 @@
-//! The one form in which delivery state is saved and moved. `storage/FORMAT.md` has its bytes.
+//! The one form in which delivery state is saved and moved. `storage/FORMAT.md` has its bytes, so a new field needs a
+//! new version there.
 //!
 //! Invariants: only the frontier and [`Change::Done`] mean that a record is done. Everything else is
 //! a hint, so an update that is lost or repeated costs at most a redelivery. Times are relative,
@@ -7,11 +8,7 @@
 use super::Run;
 use crate::ids::{Nonce, Offset};
 use alloc::vec::Vec;
-use core::fmt;
 use serde::{Deserialize, Serialize};
-
-/// The first byte of an encoded update. A new field needs a new version.
-const VERSION: u8 = 1;
 
 /// What is known about a record that is not done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -50,35 +47,4 @@ pub struct Update {
     pub more: bool,
     /// In the order in which they are applied.
     pub changes: Vec<Change>,
-}
-
-/// The bytes are damaged, or of a later version.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BadUpdate;
-
-impl fmt::Display for BadUpdate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("delivery state that this release cannot read")
-    }
-}
-
-impl core::error::Error for BadUpdate {}
-
-impl Update {
-    /// The update's bytes.
-    #[must_use]
-    pub fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(&(VERSION, self)).expect("integers and lists can be encoded")
-    }
-
-    /// Reads an update.
-    ///
-    /// # Errors
-    /// [`BadUpdate`].
-    pub fn decode(bytes: &[u8]) -> Result<Self, BadUpdate> {
-        match bytes.split_first() {
-            Some((&VERSION, rest)) => postcard::from_bytes(rest).map_err(|_| BadUpdate),
-            _ => Err(BadUpdate),
-        }
-    }
 }

@@ -15,6 +15,7 @@ use narad_core::ids::{CopyId, NodeId, Offset, PartitionKey};
 use narad_core::leases::{Call, Follower, Handover, LeaseTable, Stream, Update};
 use narad_core::meta::Assignment;
 use narad_storage::Log;
+use narad_storage::format::update::encode_update;
 use narad_wire::error::{ErrorCode, WireFault};
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -274,7 +275,9 @@ impl Shard {
         if !table.accept_call(call) {
             return Err(crate::faults::opening(copy.key));
         }
-        Ok(table.next_update(Follower::Target, mono_ms()).encode())
+        Ok(encode_update(
+            &table.next_update(Follower::Target, mono_ms()),
+        ))
     }
 
     /// Handles `serves`. It waits briefly for the handover to be saved, since a refusal delays the

@@ -53,30 +53,6 @@ fn a_follower_that_stalls_costs_bounded_memory_and_misses_nothing() {
 }
 
 #[test]
-fn an_update_has_the_bytes_of_version_1() {
-    let mut t = table();
-    t.follow(Follower::Journal);
-    let got = deliver(&mut t, 0, 3, 3);
-    t.settle(got[1].0, got[1].1.nonce, Settle::Ack, NOW)
-        .unwrap();
-    t.settle(got[2].0, got[2].1.nonce, nack(4), NOW).unwrap();
-    let update = t.next_update(Follower::Journal, MonoMs(5));
-    let bytes = [
-        &[1, 0, 1, 0, 3][..],
-        &[1, 0, 1, 0, 190, 1, 1, 232, 7, 1, 5],
-        &[0, 1, 2],
-        &[1, 2, 1, 0, 1, 0, 0],
-    ]
-    .concat();
-    assert_eq!(
-        (update.encode(), Update::decode(&bytes)),
-        (bytes.clone(), Ok(update))
-    );
-    assert!((0..bytes.len()).all(|len| Update::decode(&bytes[..len]).is_err()));
-    assert!(Update::decode(&[&[2], &bytes[1..]].concat()).is_err());
-}
-
-#[test]
 fn time_passes_while_a_table_is_saved_and_leases_get_a_grace() {
     let mut t = table();
     t.follow(Follower::Journal);

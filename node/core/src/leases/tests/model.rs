@@ -94,8 +94,7 @@ impl History {
             self.table.repeat(Follower::Journal);
             return true;
         }
-        self.saved
-            .apply(&Update::decode(&update.encode()).unwrap(), END, now, 0);
+        self.saved.apply(&update, END, now, 0);
         let done = self
             .saved
             .done_ranges()
