@@ -32,6 +32,8 @@ class Poison(Case):
                 await program.kill()
                 self.assertEqual(await line, "")
         self.assertEqual(deaths, list(range(1, max_deliveries + 1)), kind)
+        # A letter may still be in an ingress WAL when its record has left.
+        await self.client.consume(dead, wait_ms=60_000)
         self.assertEqual([one.record.value async for one in self.client.replay(dead, 0)], [b"poison"], kind)
 
     async def test_a_death_at_once_is_counted(self):
