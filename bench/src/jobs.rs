@@ -21,6 +21,8 @@ const DEAD_TOPIC: &str = "narad-bench-jobs-dead";
 const LETTER_BYTES: usize = 1 << 10;
 /// Restarts and moves of each size. They have no bar, so a few are enough.
 const REPEATS: usize = 3;
+/// The node's allocator has returned freed memory by then.
+const FREED_WITHIN: Duration = Duration::from_millis(narad_storage::limits::FREED_MEMORY_KEPT_MS as u64 * 3 / 2);
 /// Between two attempts to reach a node that starts; it is part of the measured time.
 const CONNECT_EVERY: Duration = Duration::from_millis(2);
 /// Attempts until the client takes over, which says what is wrong.
@@ -100,6 +102,9 @@ impl Waiting {
         stock.fill(all, SMALL_BYTES).await?;
         let before = resident_bytes(pid);
         stock.work_off(all, ways).await?;
+        let at_once = (resident_bytes(pid) - before) / records as f64;
+        eprintln!("with what the allocator keeps for a while: {at_once:.1} bytes a record");
+        glommio::timer::sleep(FREED_WITHIN).await;
         Ok(Self {
             record_bytes: (resident_bytes(pid) - before) / records as f64,
             cluster,

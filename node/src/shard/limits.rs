@@ -172,7 +172,7 @@ pub(crate) const DISPATCH_WINDOW_BYTES: usize = 16 << 20;
 /// Appends to an ingress WAL whose time is remembered, for the dispatch lag.
 pub(crate) const AGES_MAX: usize = 16_384;
 
-/// Most dead letters that share one write of the ingress WAL. Their bytes are bounded as a salvage's are.
+/// Most dead letters that share one write. Their bytes are bounded as a salvage's are.
 pub(crate) const DEAD_LETTER_BATCH: usize = SALVAGE_RECORDS;
 
 const _: () = {

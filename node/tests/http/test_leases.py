@@ -53,7 +53,7 @@ def test_a_lease_that_cannot_stand_is_gone(pair: tuple[Node, Node], name: str) -
     are_gone(old)
 
 
-def test_a_lease_of_a_moved_partition_is_gone(pair: tuple[Node, Node], topic: str, name: str) -> None:
+def test_a_lease_moves_with_its_partition(pair: tuple[Node, Node], topic: str, name: str) -> None:
     node = pair[0]
     node.fill(topic, [{"payload": "a"}])
     query = {"receipt_handle": node.get(f"{topic}/consume", wait="30s")["receipt_handle"]}
@@ -61,13 +61,13 @@ def test_a_lease_of_a_moved_partition_is_gone(pair: tuple[Node, Node], topic: st
     with ThreadPoolExecutor() as pool:
         move = pool.submit(node.narad, "cluster", "move", f"{name}/0", "--to", target)
 
-        def is_gone() -> bool:
-            statuses = {one.http.post(f"{topic}/extend", params=query).status_code for one in pair}
-            assert statuses <= {204, 410}
-            return statuses == {410}
+        def has_moved() -> bool:
+            assert {one.http.post(f"{topic}/extend", params=query).status_code for one in pair} == {204}
+            return node.get(topic)["partitions"][0]["owner"] == target
 
-        until(is_gone)
+        until(has_moved)
         move.result()
+    assert node.http.post(f"{topic}/ack", params=query).status_code == 204
 
 
 def test_an_owner_that_is_away_may_still_hold_the_lease(tmp_path: Path) -> None:
@@ -80,4 +80,4 @@ def test_an_owner_that_is_away_may_still_hold_the_lease(tmp_path: Path) -> None:
             leased = json.dumps(lines(node.http.post(f"{topic}/leases?wait=30s"))[0])
         assert node.http.post(f"{topic}/acks", content=leased).status_code in (503, 504)
         with other.running("--join", node.address, *args):
-            until(lambda: node.http.post(f"{topic}/acks", content=leased).status_code == 410)
+            until(lambda: node.http.post(f"{topic}/acks", content=leased).status_code == 200)

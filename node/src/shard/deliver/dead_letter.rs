@@ -1,21 +1,20 @@
 //! Moves spent records, which have been delivered as often as their topic allows, to the
 //! dead-letter topic.
 //!
-//! Invariants: a record leaves its partition only after it is durable in the ingress WAL for the
-//! dead-letter topic; until then it stays and is not delivered again; a partition has one task for
+//! Invariants: a record leaves its partition only after it is durable in the dead-letter topic or in
+//! the ingress WAL; until then it stays and is not delivered again; a partition has one task for
 //! this, for which no consumer waits.
 
 use crate::clock::mono_ms;
 use crate::shard::Shard;
 use crate::shard::limits::{DEAD_LETTER_BATCH, RECONCILE_RETRY_MS, SALVAGE_BYTES};
 use crate::shard::partition::Partition;
+use crate::shard::produce::{Placed, store};
 use crate::shard::upkeep::pause;
 use crate::task;
 use narad_core::ids::{MonoMs, Offset};
 use narad_core::leases::Run;
-use narad_core::meta::Topic;
-use narad_core::routing;
-use narad_storage::{Record, WalEntry};
+use narad_storage::Record;
 use std::rc::{Rc, Weak};
 
 /// Why spent records stay where they are.
@@ -61,7 +60,10 @@ impl Shard {
     }
 
     /// Returns whether there were spent records.
-    async fn move_spent_batch(&self, partition: &Rc<Partition>) -> Result<bool, Obstacle> {
+    async fn move_spent_batch(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+    ) -> Result<bool, Obstacle> {
         let _moving = partition.dead_lettering.lock().await;
         if !partition.may_consume() || partition.leases.borrow().next_spent().is_none() {
             return Ok(false);
@@ -83,29 +85,29 @@ impl Shard {
         if runs.is_empty() {
             return Ok(false);
         }
-        let (letters, read) = partition.read_spent(runs, topic).await;
-        let (offsets, entries): (Vec<Offset>, Vec<WalEntry>) = letters.into_iter().unzip();
-        if !entries.is_empty() {
-            let put = self.put_into_wal(entries).await;
-            put.map_err(|error| Obstacle::Disk(error.to_string()))?;
+        let (letters, mut result) = partition.read_spent(runs).await;
+        let (read, records): (Vec<Offset>, Vec<Record>) = letters.into_iter().unzip();
+        let mut offsets = Vec::with_capacity(read.len());
+        for (index, placed) in store(self, topic, records).await {
+            match placed {
+                Placed::Refused(fault) => result = Err(Obstacle::Disk(fault.message)),
+                Placed::Committed { .. } | Placed::Accepted => offsets.push(read[index]),
+            }
         }
+        offsets.sort_unstable();
         let moved = &partition.signals.flow.dead_letters;
         moved.update(|sum| sum + offsets.len() as u64);
         for run in Run::join(offsets) {
             partition.leases.borrow_mut().skip(run);
         }
-        read.map(|()| true)
+        result.map(|()| true)
     }
 }
 
 impl Partition {
-    /// Reads as many spent records as one write of the WAL takes. Those before a failed read are
+    /// Reads as many spent records as one write takes. Those before a failed read are
     /// returned too.
-    async fn read_spent(
-        &self,
-        runs: Vec<Run>,
-        topic: &Topic,
-    ) -> (Vec<(Offset, WalEntry)>, Result<(), Obstacle>) {
+    async fn read_spent(&self, runs: Vec<Run>) -> (Vec<(Offset, Record)>, Result<(), Obstacle>) {
         let (mut letters, mut bytes) = (Vec::new(), 0);
         for Run { mut from, to } in runs {
             while from < to && bytes < SALVAGE_BYTES {
@@ -122,7 +124,7 @@ impl Partition {
                     self.skip(from, *offset);
                     from = offset.plus(1);
                     bytes += record.bytes();
-                    letters.push((*offset, dead_letter(topic, *offset, record.to_record())));
+                    letters.push((*offset, record.to_record()));
                 }
                 let next = batch.next.min(to);
                 self.skip(from, next);
@@ -130,19 +132,5 @@ impl Partition {
             }
         }
         (letters, Ok(()))
-    }
-}
-
-/// The WAL entry for a dead letter. The record keeps its key and time, and goes to the key's
-/// partition.
-fn dead_letter(topic: &Topic, offset: Offset, record: Record) -> WalEntry {
-    let partitions = u32::try_from(topic.partitions.len()).expect("bounded by PARTITIONS_MAX");
-    let unkeyed = offset.0.to_le_bytes();
-    let by = record.key.as_deref().unwrap_or(&unkeyed);
-    WalEntry {
-        topic: topic.id,
-        partition: routing::partition_of(by, partitions),
-        pinned: false,
-        record,
     }
 }

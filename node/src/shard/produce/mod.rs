@@ -16,4 +16,5 @@ mod send;
 mod timestamps;
 pub(super) mod wals;
 
+pub(super) use placement::store;
 pub(crate) use placement::{Placed, produce};

@@ -100,6 +100,25 @@ pub(crate) async fn produce(
     Ok(placed)
 }
 
+/// Stores records that were accepted earlier, so the topic's limits do not apply. Returns each outcome with its record's index.
+pub(in crate::shard) async fn store(
+    shard: &Rc<Shard>,
+    topic: &Topic,
+    records: Vec<Record>,
+) -> Outcomes {
+    let options = RouteOptions {
+        named: None,
+        hops: 0,
+    };
+    place(
+        shard,
+        topic,
+        records.into_iter().enumerate().collect(),
+        options,
+    )
+    .await
+}
+
 /// Refuses records that exceed the topic's size limit or have an implausible time, and sets the
 /// time of records without one.
 fn check(topic: &Topic, records: Vec<Record>, placed: &mut [Option<Placed>]) -> Vec<Item> {
