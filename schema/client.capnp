@@ -157,6 +157,9 @@ interface Node {
 
   previewRemoval @38 (name :Text, detach :Bool) -> (touches :List(Touch), error :Common.Error);
   # What deleteTopic, or with detach detachChild, would touch. Nothing is changed. It is refused where those would be.
+
+  setQuota @39 (name :Text, partitions :UInt32) -> (user :User, error :Common.Error);
+  # How many partitions the topics that the user creates may have together; 0: no quota.
 }
 
 struct Touch {
@@ -179,6 +182,7 @@ struct User {
   grants @2 :List(Text);
   createdMs @3 :UInt64;
   updatedMs @4 :UInt64;
+  quotaPartitions @5 :UInt32;  # 0: none
 }
 
 interface Receipt {
@@ -245,6 +249,7 @@ struct TopicSettings {
   maxLeases @6 :UInt32;          # records of a partition that consumers hold at a time; 0: default
   maxAckedAhead @7 :UInt32;      # accepted, and without effect from release 0.5.0 on
   retryBackoff @8 :Text;         # as in "1s..10m": the first and the longest wait for a retry; empty: none
+  quotaBytes @9 :UInt64;         # produce is refused once the topic holds so much; 0: none. Needs admin on *
 }
 
 enum Setting {
@@ -258,6 +263,7 @@ enum Setting {
   maxLeases @6;
   maxAckedAhead @7;
   retryBackoff @8;
+  quotaBytes @9;
 }
 
 struct Topic {
@@ -271,6 +277,7 @@ struct Topic {
   children @7 :List(Child);
   deadLetterMissing @8 :Bool;        # settings.deadLetter names no topic, so spent records wait in their partitions
   deadLetterSources @9 :List(Text);  # the topics whose dead-letter topic it is; locate leaves them out
+  atQuota @10 :Bool;                 # it holds settings.quotaBytes, so produce is refused
 }
 
 struct Attach {

@@ -193,15 +193,7 @@ pub async fn run(args: &CopyArgs, stop: &Stop) -> Result<Outcome, CopyError> {
 }
 
 fn certificates(narad: &Path, dir: &Path) -> std::io::Result<std::sync::Arc<Tls>> {
-    for args in [&["ca"][..], &["node", "b1", "b2"]] {
-        Command::new(narad)
-            .arg("--certs-dir")
-            .arg(dir)
-            .arg("cert")
-            .args(args)
-            .stdout(Stdio::null())
-            .status()?;
-    }
+    crate::node::certificates(narad, dir, &[&["node", "b1", "b2"]])?;
     Tls::load(dir, Principal::Node(NodeId("b1".into())), TlsMode::Required)
         .map_err(std::io::Error::other)
 }

@@ -21,8 +21,8 @@ const DEAD_TOPIC: &str = "narad-bench-jobs-dead";
 const LETTER_BYTES: usize = 1 << 10;
 /// Restarts and moves of each size. They have no bar, so a few are enough.
 const REPEATS: usize = 3;
-/// The node's allocator has returned freed memory by then.
-const FREED_WITHIN: Duration = Duration::from_millis(narad_storage::limits::FREED_MEMORY_KEPT_MS as u64 * 3 / 2);
+/// A node has returned the memory of its buffers by then.
+const FREED_WITHIN: Duration = Duration::from_secs(3);
 /// Between two attempts to reach a node that starts; it is part of the measured time.
 const CONNECT_EVERY: Duration = Duration::from_millis(2);
 /// Attempts until the client takes over, which says what is wrong.

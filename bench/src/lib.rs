@@ -17,6 +17,7 @@ pub mod ledger;
 pub mod limits;
 pub mod lines;
 pub mod load;
+pub mod neighbours;
 pub mod node;
 pub mod peers;
 pub mod plot;

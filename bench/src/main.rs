@@ -10,6 +10,7 @@ use narad_bench::drain::{self, DrainArgs};
 use narad_bench::flow::{self, FlowArgs};
 use narad_bench::freeze::{self, FreezeArgs};
 use narad_bench::jobs::{self, JobsArgs};
+use narad_bench::neighbours::{self, NeighboursArgs};
 use narad_bench::peers::{self, PeersArgs};
 use narad_bench::produce::{self, ProduceArgs};
 use narad_bench::report::Outcome;
@@ -74,6 +75,8 @@ enum Command {
     Drain(DrainArgs),
     /// What waiting records and dead letters cost, with bars
     Jobs(JobsArgs),
+    /// A quiet user's p99 beside a user who sends all it can
+    Neighbours(NeighboursArgs),
     /// The same produce work on Narad, Redis and NATS, with bars
     Peers(PeersArgs),
     /// Answer calls with the bytes that came, until standard input ends: one side of produce
@@ -160,6 +163,13 @@ fn main() -> ExitCode {
                 cli.json,
                 args.check,
                 jobs::run(&args, &stop).await.map(|r| (flow::text(&r), r)),
+            ),
+            Command::Neighbours(args) => judge(
+                cli.json,
+                false,
+                neighbours::run(&args, &stop)
+                    .await
+                    .map(|r| (flow::text(&r), r)),
             ),
             Command::Peers(args) => judge(cli.json, args.check, peers::run(&args, &stop).await),
             Command::Echo { bare } => match echo::serve(EchoKind::of(bare)).await {

@@ -50,6 +50,16 @@ pub enum NodeError {
     },
 }
 
+/// Makes an authority in `dir`, and runs `narad cert` with each of these arguments.
+pub(crate) fn certificates(narad: &Path, dir: &Path, holders: &[&[&str]]) -> std::io::Result<()> {
+    for args in [&["ca"][..]].iter().chain(holders) {
+        let mut command = Command::new(narad);
+        command.arg("--certs-dir").arg(dir).arg("cert").args(*args);
+        command.stdout(Stdio::null()).status()?;
+    }
+    Ok(())
+}
+
 /// One running node.
 #[derive(Debug)]
 pub struct Node {

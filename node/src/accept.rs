@@ -1,11 +1,12 @@
 //! New connections: the accept loop, the TLS handshake, and the bounds for strangers.
 //!
-//! Where TLS or a login is needed, a caller is a stranger until it has given them. Strangers get few bytes and little
+//! Where TLS or a login is needed, a caller is a stranger until it has given them. A caller beyond its
+//! share of the connections stays one. Strangers get few bytes and little
 //! time, and the oldest is closed when there are too many.
 
 use crate::caller::Caller;
-use crate::config::AccessMode;
 use crate::context::NodeContext;
+use crate::memory::{Memory, Seat};
 use crate::security::audit;
 use crate::task;
 use futures::future::select;
@@ -18,19 +19,16 @@ use narad_wire::runtime::Socket;
 use narad_wire::tls::{Stream, starts_handshake};
 use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Connections that one listener of a shard serves at once. Further ones wait in the kernel's backlog.
-const CONNECTIONS_MAX: usize = 4_096;
 /// Pause after a failed accept, which usually means that descriptors are used up.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Strangers of one executor. They leave room for everybody else.
 const STRANGERS_MAX: usize = 512;
-const _: () = assert!(STRANGERS_MAX <= CONNECTIONS_MAX / 4);
 /// Time for a handshake and a login, also behind a full queue of passwords.
 const STRANGER_TIME: Duration = Duration::from_secs(10);
 /// Bytes of messages before a login.
@@ -43,14 +41,13 @@ thread_local! {
     static STRANGERS: RefCell<VecDeque<(Line, oneshot::Sender<()>)>> = RefCell::default();
 }
 
-/// Serves each connection in a task of its own, until this future is dropped. A connection counts while its permit lives.
+/// Serves each connection in a task of its own, until this future is dropped.
 pub(crate) async fn each<F: Future<Output = ()> + 'static>(
     listener: TcpListener,
-    serve: impl Fn(TcpStream, OwnedSemaphorePermit) -> F,
+    serve: impl Fn(TcpStream) -> F,
 ) {
-    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut refused = 0u64;
-    while let Ok(permit) = room.clone().acquire_owned().await {
+    loop {
         match listener.accept().await {
             Ok(stream) if crate::process::files::is_reserved(&stream) => {
                 refused += 1;
@@ -61,7 +58,7 @@ pub(crate) async fn each<F: Future<Output = ()> + 'static>(
                     );
                 }
             }
-            Ok(stream) => task::spawn("a connection", serve(stream, permit)),
+            Ok(stream) => task::spawn("a connection", serve(stream)),
             Err(error) => {
                 tracing::warn!(%error, "a connection could not be accepted");
                 glommio::timer::sleep(PAUSE).await;
@@ -70,9 +67,38 @@ pub(crate) async fn each<F: Future<Output = ()> + 'static>(
     }
 }
 
+/// Runs a client's connection at a shard, and cuts it if its caller stays a stranger or loses its seat.
+pub(crate) async fn seated(
+    ctx: &Arc<NodeContext>,
+    seat: &Seat,
+    from: SocketAddr,
+    connection: impl Future<Output = ()>,
+) {
+    let anybody = Caller {
+        from,
+        encrypted: false,
+        who: Principal::Nobody,
+    };
+    let is_admitted =
+        ctx.security.tls.is_none() && Memory::here(ctx).admit(ctx, seat, &anybody).is_ok();
+    select(
+        pin!(bounded(!is_admitted, &seat.line, connection)),
+        pin!(seat.closing.notified()),
+    )
+    .await;
+}
+
+/// Admits a connection whose certificate is enough, or that needs none. Others wait for their login.
+pub(crate) fn admit_known(ctx: &Arc<NodeContext>, seat: &Seat, caller: &Caller) {
+    if !seat.is_admitted() && caller.is_known(ctx) {
+        // Without room it stays a stranger, and its calls are told why.
+        let _ = Memory::here(ctx).admit(ctx, seat, caller);
+    }
+}
+
 /// Runs a connection, and cuts it if its caller stays a stranger. Lifting the line's allowance ends that state.
-pub(crate) async fn bounded(ctx: &NodeContext, line: &Line, connection: impl Future<Output = ()>) {
-    if ctx.security.tls.is_none() {
+pub(crate) async fn bounded(is_stranger: bool, line: &Line, connection: impl Future<Output = ()>) {
+    if !is_stranger {
         return connection.await;
     }
     line.allow(Some(STRANGER_BYTES));
@@ -98,7 +124,6 @@ pub(crate) async fn greet(
     ctx: &NodeContext,
     port: &'static str,
     stream: TcpStream,
-    line: &Line,
 ) -> Option<(Stream<Socket>, Caller)> {
     let from = stream.peer_addr().ok()?;
     let tls = ctx.security.tls.as_deref();
@@ -125,11 +150,6 @@ pub(crate) async fn greet(
         encrypted: hello,
         who: stream.peer().unwrap_or_default(),
     };
-    let needs_login =
-        ctx.config.security.access == AccessMode::Required && caller.who == Principal::Nobody;
-    if !needs_login && !caller.lacks_tls(ctx) {
-        line.allow(None);
-    }
     Some((stream, caller))
 }
 
@@ -178,7 +198,7 @@ pub(crate) async fn rpc(
             self.0.metrics.connections.dec();
         }
     }
-    let Some((stream, caller)) = greet(ctx, port, stream, line).await else {
+    let Some((stream, caller)) = greet(ctx, port, stream).await else {
         return;
     };
     ctx.metrics.connections.inc();

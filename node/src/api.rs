@@ -1,6 +1,7 @@
 //! Every call that a client can make, with its rules. RPC and HTTP only translate to these calls.
 //!
-//! An [`Api`] is a capability: every call begins with [`Api::enter`], which authorises its caller.
+//! An [`Api`] is a capability: every call begins with [`Api::enter`], which authorises its caller
+//! and waits for room in the memory budget.
 //! A change goes through Raft, is audited, and is answered once it is applied on this node.
 
 pub(crate) mod backup;
@@ -10,8 +11,9 @@ mod login;
 pub(crate) mod moves;
 mod orders;
 mod previews;
+mod privacy;
 pub(crate) mod records;
-mod topics;
+pub(crate) mod topics;
 mod upkeep;
 pub(crate) mod users;
 
@@ -19,17 +21,19 @@ use crate::caller::Caller;
 use crate::consumers::Router;
 use crate::context::NodeContext;
 use crate::faults::{self, refusal};
+use crate::memory::Seat;
 use crate::messages::ProposeError;
 use crate::security::audit;
 use crate::shard::Shard;
 use crate::shard::limits::ANSWERS_OWED_MAX;
 use gate::{Gate, LargeAnswer, Permit};
 use narad_core::access::Operation;
+use narad_core::budget::CONNECTION_BYTES;
 use narad_core::features::Feature;
 use narad_core::ids::RaftIndex;
 use narad_core::meta::{Command, Reply};
 use narad_wire::error::{ErrorCode, WireFault};
-use narad_wire::rpc::Line;
+use narad_wire::rpc::{Line, Share};
 use std::cell::Cell;
 use std::rc::Rc;
 
@@ -43,6 +47,7 @@ pub(crate) struct Api {
     pub(crate) caller: Caller,
     /// The connection's state: whether it is open, and its unwritten answer bytes.
     pub(crate) line: Line,
+    seat: Rc<Seat>,
 }
 
 /// The permits that a call holds while it runs.
@@ -52,13 +57,14 @@ struct CallPermits {
 }
 
 impl Api {
-    pub(crate) fn new(router: Router, caller: Caller, line: Line) -> Self {
+    pub(crate) fn new(router: Router, caller: Caller, seat: Rc<Seat>) -> Self {
         Self {
             router,
             gate: Gate::new(),
             attempts: Rc::default(),
             caller,
-            line,
+            line: seat.line.clone(),
+            seat,
         }
     }
 
@@ -77,6 +83,14 @@ impl Api {
             return Err(faults::shutting_down());
         }
         self.authorize(operation, name).await?;
+        if operation != Operation::Greet {
+            self.admit()?;
+        }
+        faults::check_name(name)?;
+        // Even a small answer waits on a connection that has left many. The user's other connections go on.
+        if self.line.held_bytes(Share::Answers) > CONNECTION_BYTES {
+            drop(self.line.take(Share::Answers, 0).await);
+        }
         let list = match operation {
             Operation::Look => Some(
                 self.gate
@@ -97,7 +111,35 @@ impl Api {
         })
     }
 
-    async fn authorize(&self, operation: Operation, name: &str) -> Result<(), WireFault> {
+    /// Makes sure that the connection is charged to somebody. A user may have been added since it began.
+    fn admit(&self) -> Result<(), WireFault> {
+        if self.seat.is_admitted() {
+            return Ok(());
+        }
+        self.shard()
+            .memory
+            .admit(self.ctx(), &self.seat, &self.caller)
+    }
+
+    /// Refuses what [`Self::enter`] will refuse, before a request's body is read.
+    pub(crate) async fn precheck(&self, operation: Operation, name: &str) -> Result<(), WireFault> {
+        if self.caller.is_denied(self.ctx(), operation, name) {
+            self.authorize(operation, name).await?;
+        }
+        self.admit()
+    }
+
+    async fn authorize(&self, mut operation: Operation, name: &str) -> Result<(), WireFault> {
+        // The refusal is the same whether or not the topic exists.
+        if matches!(operation, Operation::Look | Operation::Locate)
+            && !name.is_empty()
+            && !self.sees(name)
+        {
+            Box::pin(self.catch_up()).await?;
+            if !self.sees(name) {
+                operation = Operation::Consume;
+            }
+        }
         if self.caller.is_granted(self.ctx(), operation, name) {
             return Ok(());
         }
@@ -148,8 +190,9 @@ impl Api {
     /// Proposes a command in a task of its own, so that it is audited even if the caller hangs up.
     async fn propose(&self, command: Command) -> Result<Reply, WireFault> {
         let (ctx, caller) = (self.shard().ctx.clone(), self.caller.clone());
+        let what = serde_json::to_value(&command).unwrap_or_default();
+        let command = self.within_quota(command);
         let proposed = crate::task::run("a change", async move {
-            let what = serde_json::to_value(&command).unwrap_or_default();
             let proposed = ctx.propose(command).await;
             let outcome = match &proposed {
                 Ok((_, Reply::Done { .. })) => "done",
@@ -168,6 +211,11 @@ impl Api {
 
     /// Proposes a command. A refusal becomes a fault.
     async fn change(&self, command: Command) -> Result<RaftIndex, WireFault> {
-        refusal::done(self.propose(command).await?)
+        self.done(self.propose(command).await?)
+    }
+
+    /// The index of a command that took effect, or its refusal as this caller may see it.
+    fn done(&self, reply: Reply) -> Result<RaftIndex, WireFault> {
+        refusal::done(reply).map_err(|fault| self.screen_refusal(fault))
     }
 }

@@ -38,6 +38,11 @@ impl Caller {
         !self.encrypted && ctx.config.security.tls == TlsMode::Required
     }
 
+    /// Whether the caller needs no further proof. The certificate of a deleted user is none.
+    pub(crate) fn is_known(&self, ctx: &NodeContext) -> bool {
+        !self.lacks_tls(ctx) && !self.is_denied(ctx, Operation::Locate, "")
+    }
+
     /// Whether the metadata applied here refuses a call. Nothing is counted or logged.
     pub(crate) fn is_denied(&self, ctx: &NodeContext, operation: Operation, name: &str) -> bool {
         self.enforces(ctx, operation) && ctx.state().authorize(&self.who, operation, name).is_err()
@@ -67,8 +72,14 @@ impl Caller {
         if decided.is_ok() && !self.lacks_tls(ctx) {
             return Ok(());
         }
-        // What callers send as a name is shown only if it is one.
-        let name = if name.is_empty() || TopicName::parse(name).is_ok() {
+        // What callers send as a name is shown only if it is one. A user's name may be a password in the wrong place.
+        let is_name = match operation {
+            Operation::ManageUsers | Operation::Account => {
+                ctx.state().access.users.contains_key(name)
+            }
+            _ => TopicName::parse(name).is_ok(),
+        };
+        let name = if name.is_empty() || is_name {
             name
         } else {
             "?"

@@ -105,15 +105,15 @@ fn not_understood(error: &clap::Error) -> ExitCode {
         page.exit();
     }
     let as_json = std::env::args_os().skip(1).any(|arg| arg == "--json");
-    if !error.use_stderr() || !as_json {
+    let text = error.to_string();
+    if !error.use_stderr() || (!as_json && crate::typed::without_tokens(&text) == text) {
         error.exit();
     }
-    let text = error.to_string();
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     let first = lines.next().unwrap_or("a wrong command line");
     let message = first.strip_prefix("error: ").unwrap_or(first).to_owned();
     let rest: Vec<&str> = lines.collect();
-    finish(Err(CliError::usage(message, rest.join("; "))), true)
+    finish(Err(CliError::usage(message, rest.join("; "))), as_json)
 }
 
 fn serve(args: crate::config::ServeArgs, when_ready: fn(&crate::config::Config)) -> ExitCode {

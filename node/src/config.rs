@@ -141,6 +141,8 @@ pub struct Config {
     pub security: SecuritySettings,
     /// Shard executors.
     pub shards: u32,
+    /// The memory budget, at least the least for these shards.
+    pub memory_bytes: u64,
     /// CPU placement.
     pub cpus: Cpus,
     /// Timings.

@@ -345,12 +345,31 @@ async fn parked_elsewhere(router: &Router, spec: &ConsumeSpec, until: Instant) -
             return None;
         }
         let slice = left.min(Duration::from_millis(u64::from(REMOTE_PARK_MS)));
+        let (mut meta, known) = (
+            router.shard.ctx.meta.clone(),
+            router.shard.ctx.state().topics.get(&spec.topic).cloned(),
+        );
         for member in remote_owners(&router.shard, spec) {
             if asked.len() < REMOTE_POLLS_MAX && asked.insert(member.id.clone()) {
                 polls.push(parked_poll(router, member, spec, slice));
             }
         }
-        let sleep = Box::pin(glommio::timer::sleep(slice));
+        // A new owner is asked at once.
+        let changed = meta.wait_for(|state| {
+            state.topics.get(&spec.topic).map(Arc::as_ptr) != known.as_ref().map(Arc::as_ptr)
+        });
+        let sleep = Box::pin(async {
+            let changed = async {
+                if changed.await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            };
+            futures::future::select(
+                std::pin::pin!(glommio::timer::sleep(slice)),
+                std::pin::pin!(changed),
+            )
+            .await;
+        });
         match futures::future::select(polls.next(), sleep).await {
             Either::Left((Some((_, Some(got))), _)) => return Some(got),
             Either::Left((Some((id, None)), _)) => drop(asked.remove(&id)),

@@ -10,11 +10,34 @@ use narad_core::meta::{Member, MetaState};
 use narad_storage::{AppendError, StorageError};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 
+/// Longest name of anything, in bytes.
+const NAME_MAX_BYTES: usize = 255;
+
+/// What a caller has sent as a name, fit to be repeated: within the limit of names, and without a token.
+pub(crate) fn shown(text: &str) -> &str {
+    if text.contains("narad~") {
+        return "(a token)";
+    }
+    &text[..text.floor_char_boundary(NAME_MAX_BYTES)]
+}
+
+/// Refuses what is too long to be a name.
+pub(crate) fn check_name(name: &str) -> Result<(), WireFault> {
+    if name.len() > NAME_MAX_BYTES {
+        let message = format!(
+            "a name of {} bytes is too long; the most is {NAME_MAX_BYTES}",
+            name.len()
+        );
+        return Err(invalid(message, "choose another name"));
+    }
+    Ok(())
+}
+
 /// No topic of this name.
 pub(crate) fn unknown_topic(name: &str) -> WireFault {
     WireFault::new(
         ErrorCode::UnknownTopic,
-        format!("there is no topic {name:?}"),
+        format!("there is no topic {:?}", shown(name)),
     )
     .hint("narad topic list shows the names; or create it first: narad topic create NAME --partitions N")
 }
@@ -95,7 +118,7 @@ pub(crate) fn bounded(what: &str, size: usize, limit: usize) -> Result<(), WireF
 pub(crate) fn node_id(text: &str) -> Result<NodeId, WireFault> {
     NodeId::parse(text).map_err(|error| {
         invalid(
-            format!("the node id {text:?} {error}"),
+            format!("the node id {:?} {error}", shown(text)),
             "see narad cluster members for the ids",
         )
     })

@@ -24,6 +24,7 @@ mod faults;
 mod http;
 pub mod limits;
 mod lookup;
+mod memory;
 pub mod messages;
 mod methods;
 pub mod metrics;

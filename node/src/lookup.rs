@@ -22,7 +22,7 @@ const WAIT: Duration = Duration::from_millis(LOOKUP_WAIT_MS);
 pub(crate) fn topic_name(name: &str) -> Result<TopicName, WireFault> {
     TopicName::parse(name).map_err(|error| {
         faults::invalid(
-            format!("the topic name {name:?} {error}"),
+            format!("the topic name {:?} {error}", faults::shown(name)),
             "choose another name",
         )
     })

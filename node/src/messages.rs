@@ -9,7 +9,7 @@ use narad_core::meta::{Command, Heritage, Reply};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::oneshot;
 
 mod shard;
 
@@ -135,8 +135,6 @@ pub enum ControlRequest {
     Connection {
         /// Its socket.
         socket: OwnedFd,
-        /// Its room among the connections of that shard.
-        permit: OwnedSemaphorePermit,
     },
     /// A command of this node: forwarded to the leader, retried while that is certainly safe, and
     /// answered after it is applied on this node too.

@@ -8,6 +8,7 @@ mod access;
 mod children;
 mod data;
 mod labels;
+mod memory;
 mod topics;
 
 pub use access::AccessMetrics;
@@ -56,6 +57,8 @@ pub struct Metrics {
     pub redelivered_records: Counter,
     /// Records passed over because their bytes are corrupt.
     pub skipped_records: Counter,
+    /// The memory budget.
+    pub memory: memory::MemoryMetrics,
     /// Leases that ran out.
     pub expired_leases: Counter,
     /// Moves into this node that brought the whole lease table along.
@@ -224,11 +227,13 @@ impl Metrics {
             planned_moves: Counter::default(),
             connections: Gauge::default(),
             access: AccessMetrics::default(),
+            memory: memory::MemoryMetrics::default(),
             topics: TopicMetrics::default(),
         };
         made.register_data();
         made.topics.register(&mut made.registry);
         made.children.register(&mut made.registry);
+        made.memory.register(&mut made.registry);
         made.access.register(&mut made.registry);
         made.register_moves();
         made.register_cluster();

@@ -8,6 +8,7 @@ pub mod executors;
 pub mod files;
 pub(crate) mod log;
 pub mod memlock;
+pub mod memory;
 pub mod notify;
 pub mod panics;
 pub mod signals;

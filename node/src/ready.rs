@@ -17,17 +17,21 @@ pub(crate) async fn check(ctx: &NodeContext) -> Result<(), String> {
     if failures.is_empty() {
         return Ok(());
     }
+    let failed = format!(
+        "{} of this node's partitions failed, the others are served",
+        failures.len()
+    );
+    // Anybody may ask.
+    if ctx.config.security.private_topics {
+        return Err(format!("{failed}. The log names them"));
+    }
     failures.sort_unstable();
     let state = ctx.state();
     let name = |(key, why): &(PartitionKey, String)| {
         format!("{}/{}: {why}", topic_name(&state, *key), key.partition)
     };
     let named: Vec<String> = failures.iter().take(NAMED_MAX).map(name).collect();
-    Err(format!(
-        "{} of this node's partitions failed, the others are served. {}",
-        failures.len(),
-        named.join("; ")
-    ))
+    Err(format!("{failed}. {}", named.join("; ")))
 }
 
 /// `Ok` when the start is over, with the partitions that fail; else what it waits for.

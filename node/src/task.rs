@@ -5,6 +5,7 @@
 //! ends that task alone, and its answer channel closes, which the asker sees.
 
 use futures::FutureExt;
+use futures::future::LocalBoxFuture;
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
 
@@ -28,6 +29,25 @@ pub(crate) async fn run<T: 'static>(
         let _ = answer.send(work.await);
     });
     done.await.ok()
+}
+
+/// As [`run`] for the hot path: `work` gets a task of its own only if its caller goes away.
+pub(crate) async fn to_the_end<T: 'static>(
+    what: &'static str,
+    work: impl Future<Output = T> + 'static,
+) -> T {
+    struct Rest<T: 'static>(&'static str, Option<LocalBoxFuture<'static, T>>);
+    impl<T> Drop for Rest<T> {
+        fn drop(&mut self) {
+            if let Some(work) = self.1.take().filter(|_| !std::thread::panicking()) {
+                spawn(self.0, work.map(drop));
+            }
+        }
+    }
+    let mut rest = Rest(what, None);
+    let done = rest.1.insert(work.boxed_local()).await;
+    rest.1 = None;
+    done
 }
 
 fn text(panic: &(dyn std::any::Any + Send)) -> String {

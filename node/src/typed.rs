@@ -112,6 +112,17 @@ pub fn path_parser() -> impl clap::builder::TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(path)
 }
 
+/// A message without the tokens that were typed in a wrong place.
+pub(crate) fn without_tokens(text: &str) -> String {
+    let mut parts = text.split("narad~");
+    let mut shown = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        shown += "(a token)";
+        shown += part.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || "~._-".contains(c));
+    }
+    shown
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -56,6 +56,7 @@ pub use staging::{
     InstalledCopy, StageBuf, Staging, WriteGate, installed_manifest, roll_back_install,
 };
 pub use store::append::AppendedRange;
+pub use store::cache::{cached_bytes, limit_caches};
 pub use store::read::ReadBatch;
 pub use store::recover::{Cut, Damage, RecoveryReport};
 pub use store::scrub::ScrubReport;

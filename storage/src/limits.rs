@@ -146,16 +146,13 @@ pub const OPEN_SEGMENTS: usize = 4;
 /// the disk in large chunks and returns small batches.
 pub const READ_AHEAD_BYTES: usize = 4 << 20;
 
-/// Recent frames kept in memory over all logs of one executor, in bytes.
+/// Recent frames kept in memory over all logs of one executor, in bytes, and as much read-ahead, unless the program
+/// sets another limit.
 pub const EXECUTOR_CACHE_BYTES: usize = 64 << 20;
 
 /// Bytes of a segment that one reader has requested ahead: [`IO_DEPTH`] requests of the largest size keep
 /// a disk busy while the piece before them is decoded.
 pub const READ_WINDOW_BYTES: u64 = (IO_DEPTH * IO_CHUNK_BYTES) as u64;
-
-/// Bytes that all readers of one executor have requested ahead; beyond it a reader gets one small request
-/// at a time.
-pub const EXECUTOR_READ_AHEAD_BYTES: u64 = 64 << 20;
 
 /// Allocations of this size or more get huge pages where the system has them. A mover's registered memory is larger;
 /// the allocations of a call are smaller.
@@ -248,7 +245,7 @@ const _: () = {
     assert!(POOLED_BUFFERS * GROUP_CHUNK_BYTES > GROUP_BYTES);
     assert!(FILL_BYTES.is_multiple_of(PAGE_BYTES));
     assert!(FILL_BYTES <= IO_CHUNK_BYTES as u64);
-    assert!(EXECUTOR_READ_AHEAD_BYTES >= READ_WINDOW_BYTES);
+    assert!(EXECUTOR_CACHE_BYTES as u64 >= READ_WINDOW_BYTES);
     assert!(IDLE_EXTENT_BYTES.is_multiple_of(PAGE_BYTES) && IDLE_EXTENT_BYTES < FIRST_EXTENT_BYTES);
     assert!(FIRST_EXTENT_BYTES.is_multiple_of(PAGE_BYTES));
 };

@@ -72,6 +72,12 @@ pub fn keep_freed() {
     unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, FREED_MEMORY_KEPT_MS as c_long) };
 }
 
+/// Returns freed memory to the system: `all`, or what has been kept long enough. An idle allocator returns nothing by itself.
+pub fn return_freed(all: bool) {
+    // SAFETY: it may be called on any thread at any time, and touches no block that is in use.
+    unsafe { libmimalloc_sys::mi_collect(all) };
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -16,11 +16,17 @@ pub const RPC_READ_BUFFER_BYTES: usize = 16 << 10;
 pub const MESSAGE_KEPT_BYTES: usize = 256 << 10;
 /// Memory of messages that a thread keeps to use it again, in bytes: 64 batches of 100 KiB under way.
 pub const MESSAGES_KEPT_BYTES: usize = 8 << 20;
-/// Memory of a thread's half-received messages, beyond which the longest silent connection is ended. Half of it may be
-/// empty; the other half is as much as a shard takes of produce calls before it answers `busy`.
+/// Memory of a thread's half-received messages, beyond which the longest silent connection is ended. It bounds those
+/// that no memory budget counts.
 pub const UNFINISHED_MAX_BYTES: usize = 512 << 20;
 /// While they hold less, a message gets all its memory at once, which saves copies: 16 of the largest batches.
 pub const UNFINISHED_AHEAD_BYTES: usize = 64 << 20;
+/// Unwritten answers at which a connection is not read further, in bytes. Its calls with large answers wait long before.
+pub const OWED_MAX_BYTES: u64 = 96 << 20;
+/// The memory of a call that waits, beside its message, in bytes: the state of the library and of its handler.
+pub const CALL_COST_BYTES: usize = 6 << 10;
+/// What the RPC library keeps of a call beside its answer, until the caller finishes it, in bytes.
+pub const ANSWER_COST_BYTES: u64 = 1 << 10;
 /// Most segments of a message; the RPC library allows as many.
 pub const MESSAGE_MAX_SEGMENTS: usize = 511;
 /// What a call or an answer takes in a message beside its records, in bytes, with a topic's longest name.

@@ -13,15 +13,18 @@ mod incoming;
 mod line;
 mod link;
 mod memory;
+mod meter;
 mod network;
 mod outgoing;
 mod room;
+mod share;
 
 pub use caught::{OwnDispatch, new_client, panic_is_caught};
 pub use endpoint::Endpoint;
-pub use line::Line;
+pub use line::{Line, Watched};
 pub use link::{Link, reader_options, serve_over};
 pub use room::{deliveries_room, outcomes_room, records_room, with_room};
+pub use share::{Account, Charge, Pool, Share};
 
 // Programs written against earlier releases use these names.
 #[doc(hidden)]

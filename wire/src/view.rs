@@ -20,6 +20,9 @@ pub use narad_core::retention::{Expiring, Retention};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+/// Stands for the name of a private topic on which the caller has no grant. No topic can be called this.
+pub const HIDDEN_TOPIC: &str = "(hidden)";
+
 /// Who answers a connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NodeView {
@@ -121,6 +124,9 @@ pub struct TopicView {
     /// Its dead-letter topic does not exist, so spent records wait in their partitions.
     #[serde(default)]
     pub dead_letter_missing: bool,
+    /// It holds as many bytes as its quota allows, so produce is refused.
+    #[serde(default)]
+    pub at_quota: bool,
     /// The topics whose dead-letter topic it is. A [`LocationView`] leaves them out.
     #[serde(default)]
     pub dead_letter_sources: Vec<String>,
@@ -149,6 +155,9 @@ pub struct UserView {
     pub created_ms: u64,
     /// When the user was last changed.
     pub updated_ms: u64,
+    /// How many partitions the topics that the user creates may have together; 0: no quota.
+    #[serde(default)]
+    pub quota_partitions: u32,
 }
 
 /// One member of the cluster.

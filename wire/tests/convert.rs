@@ -276,6 +276,7 @@ fn keys_views_and_settings_survive() {
     let topic = TopicView {
         attached: true,
         dead_letter_missing: true,
+        at_quota: true,
         dead_letter_sources: vec!["s".into()],
         delay_ms: 5,
         children: vec![narad_wire::view::ChildView {

@@ -3,6 +3,7 @@
 //! A session holds only a [`Principal`]. Its grants are looked up for every call, so a revocation counts at once.
 
 mod operations;
+mod quotas;
 #[cfg(test)]
 mod tests;
 mod users;
@@ -91,7 +92,11 @@ impl MetaState {
             .access
             .users
             .get(user_name)
-            .filter(|user| secret.is_none_or(|secret| secret == user.secret_changed))
+            // A certificate outlives its user, so it does not count for a later one who has a secret.
+            .filter(|user| match secret {
+                Some(secret) => *secret == user.secret_changed,
+                None => user.hash.is_none() || !self.access.is_retired(user_name),
+            })
             .ok_or(Denial::LoginEnded)?;
         let (action, name) = match need {
             Need::Nothing | Need::Login => return Ok(()),
@@ -99,7 +104,8 @@ impl MetaState {
             Need::Creator
                 if self
                     .creation(name)
-                    .is_some_and(|creation| creation.user == *user_name) =>
+                    .is_some_and(|creation| creation.user == *user_name)
+                    && user.may(Action::Create, name) =>
             {
                 return Ok(());
             }
@@ -117,6 +123,14 @@ impl MetaState {
             action,
             pattern: name.into(),
         }))
+    }
+
+    /// Whether a caller is a node, or a user with any grant on a topic's name.
+    #[must_use]
+    pub fn has_grant_on(&self, who: &Principal, topic: &str) -> bool {
+        let user = who.user().and_then(|name| self.access.users.get(name));
+        matches!(who, Principal::Node(_))
+            || user.is_some_and(|user| Action::ALL.iter().any(|action| user.may(*action, topic)))
     }
 
     /// Who made the topic that has this name now, and when, if that was noted.

@@ -24,11 +24,13 @@ pub enum Feature {
     AlterWithoutDeadLetter,
     /// Leases move with their partition, and topics may have a retry backoff.
     DeliveryState,
+    /// Quotas of users and topics, and keeping the names of deleted users.
+    Quotas,
 }
 
 impl Feature {
     /// Each with the name that operators see and the first version that knows it.
-    const ALL: [(Self, &str, [u32; 3]); 7] = [
+    const ALL: [(Self, &str, [u32; 3]); 8] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
         (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
@@ -40,6 +42,7 @@ impl Feature {
             [0, 4, 0],
         ),
         (Self::DeliveryState, "delivery_state", [0, 5, 0]),
+        (Self::Quotas, "quotas", [0, 5, 0]),
     ];
 
     /// Those that a version does not know, with their names.

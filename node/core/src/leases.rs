@@ -14,6 +14,7 @@
 //! and the caller then grants, gives back or skips each of them, even if its consumer has gone
 //! away.
 
+use crate::budget::{LEASE_BYTES, WAITING_BYTES};
 use crate::defaults::WAITING_MAX;
 use crate::ids::{MonoMs, Nonce, Offset};
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -133,6 +134,8 @@ pub struct LeaseTable {
     /// Until the handover ends, the previous owner may have changed the records below this offset.
     uncertain_below: Option<Offset>,
     closed: bool,
+    /// The node has no memory for further jobs of this table.
+    crowded: bool,
 }
 
 impl LeaseTable {
@@ -151,6 +154,7 @@ impl LeaseTable {
             trackers: [None, None],
             uncertain_below: None,
             closed: false,
+            crowded: false,
         }
     }
 
@@ -189,7 +193,19 @@ impl LeaseTable {
     /// Whether so many records wait that no fresh one is delivered.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.outstanding() >= WAITING_MAX && self.held.len() < self.policy.max_leases as usize
+        self.crowded || (self.outstanding() >= WAITING_MAX && self.room() > 0)
+    }
+
+    /// About how much memory the table takes.
+    #[must_use]
+    pub fn memory_bytes(&self) -> u64 {
+        (self.waiting.len() + self.spent.len()) as u64 * WAITING_BYTES
+            + self.held.len() as u64 * LEASE_BYTES
+    }
+
+    /// While a table is crowded, it delivers no fresh record. Retries go on, since they make room.
+    pub fn set_crowded(&mut self, crowded: bool) {
+        self.crowded = crowded;
     }
 
     /// When a consumer may next find a record that it cannot have now.
@@ -374,7 +390,7 @@ impl LeaseTable {
     /// The next fresh records that the bounds allow, at most `max`.
     fn next_fresh(&self, hwm: Offset, max: u64) -> Option<Run> {
         let mut room = self.room();
-        if self.closed || (self.policy.keeps_order() && !self.is_in_charge()) {
+        if self.closed || self.crowded || (self.policy.keeps_order() && !self.is_in_charge()) {
             return None;
         } else if self.policy.keeps_order() {
             room = room.saturating_sub(self.waiting.len());

@@ -9,6 +9,7 @@
 extern crate alloc;
 
 pub mod access;
+pub mod budget;
 pub mod defaults;
 pub mod dispatch;
 pub mod fanout;

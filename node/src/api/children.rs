@@ -89,7 +89,10 @@ impl Api {
         self.may_still_change(name)?;
         let unattached = || {
             refusal::fault(&Refusal::Conflict {
-                detail: format!("{name} is not attached to {}", parent.unwrap_or("a parent")),
+                detail: format!(
+                    "{name} is not attached to {}",
+                    faults::shown(parent.unwrap_or("a parent"))
+                ),
             })
         };
         state
@@ -116,7 +119,7 @@ impl Api {
         })
         .await?;
         let state = self.ctx().state();
-        topic_of(&state, name).map(|topic| view(&state, &topic))
+        topic_of(&state, name).map(|topic| self.screen_topic(view(&state, &topic)))
     }
 
     /// Catches up with the leader, and refuses while a member could not apply these commands.
@@ -153,7 +156,7 @@ impl Api {
                 true => None,
                 false => self
                     .shard()
-                    .describe(Some(parent.id), Retention::default())
+                    .describe(&[parent.id], Retention::default())
                     .await
                     .pop(),
             };
@@ -184,7 +187,7 @@ impl Api {
                 Reply::Refused {
                     refusal: Refusal::ChangedSince { .. },
                 } => {}
-                reply => return refusal::done(reply).and_then(|_| self.attached(name)),
+                reply => return self.done(reply).and_then(|_| self.attached(name)),
             }
         }
         Err(WireFault::new(
@@ -201,7 +204,7 @@ impl Api {
             .feeding(&topic)
             .ok_or_else(|| faults::internal("attach", "the child was detached at once"))?;
         Ok(AttachedView {
-            topic: view(&state, &topic),
+            topic: self.screen_topic(view(&state, &topic)),
             epoch: child.epoch.0,
             begins: child
                 .begins

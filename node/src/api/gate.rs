@@ -7,12 +7,12 @@
 use crate::faults;
 use crate::shard::limits::{
     ANSWERS_BUILDING_BYTES, ANSWERS_OWED_MAX, CALLS_PER_CONNECTION, CALLS_WAITING_PER_CONNECTION,
-    PARKED_PER_CONNECTION,
+    LIST_BYTES, PARKED_PER_CONNECTION,
 };
 use narad_core::defaults::RECORD_MAX_BYTES;
 use narad_wire::error::WireFault;
 use narad_wire::limits::READ_MAX_BYTES;
-use narad_wire::rpc::Line;
+use narad_wire::rpc::{Charge, Line, Share};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -40,6 +40,7 @@ pub(crate) enum LargeAnswer {
 /// Admits a running call, a parked consumer or an answer under construction.
 pub(crate) struct Permit {
     _permit: OwnedSemaphorePermit,
+    _charge: Charge,
 }
 
 struct WaiterGuard(Rc<Cell<usize>>);
@@ -68,7 +69,10 @@ impl Gate {
     /// `busy` when too many calls of this connection wait already.
     pub(crate) async fn enter(&self) -> Result<Permit, WireFault> {
         if let Ok(permit) = self.calls.clone().try_acquire_owned() {
-            return Ok(Permit { _permit: permit });
+            return Ok(Permit {
+                _permit: permit,
+                _charge: Charge::NONE,
+            });
         }
         if self.waiting.get() >= CALLS_WAITING_PER_CONNECTION {
             return Err(faults::busy("this connection's queue of calls"));
@@ -81,7 +85,10 @@ impl Gate {
             .acquire_owned()
             .await
             .map_err(|_| faults::shutting_down())?;
-        Ok(Permit { _permit: permit })
+        Ok(Permit {
+            _permit: permit,
+            _charge: Charge::NONE,
+        })
     }
 
     /// Waits until the answer fits its budget and the peer has read most of the earlier answers.
@@ -103,20 +110,34 @@ impl Gate {
             .await
             .map_err(|_| faults::shutting_down())?;
         line.room(ANSWERS_OWED_MAX).await;
-        Ok(Permit { _permit: permit })
+        // Lists of topics add what they need once their size is known.
+        let bytes = if matches!(answer, LargeAnswer::List) {
+            LIST_BYTES
+        } else {
+            bytes as u64
+        };
+        Ok(Permit {
+            _permit: permit,
+            _charge: line.take(Share::Answers, bytes).await,
+        })
     }
 
     /// Takes a permit for a consumer that parks.
     ///
     /// # Errors
     /// `busy` when too many are parked already.
-    pub(crate) fn park(&self) -> Result<Permit, WireFault> {
+    pub(crate) fn park(&self, line: &Line, bytes: u64) -> Result<Permit, WireFault> {
         let permit = self
             .parked
             .clone()
             .try_acquire_owned()
             .map_err(|_| faults::busy("this connection's number of parked consumers"))?;
-        Ok(Permit { _permit: permit })
+        let charge = line.try_take(Share::Polls, bytes);
+        Ok(Permit {
+            _permit: permit,
+            _charge: charge
+                .ok_or_else(|| faults::busy("the caller's share of this node's long polls"))?,
+        })
     }
 }
 
@@ -180,6 +201,6 @@ mod tests {
         drop(waiting);
         assert!(gate.enter().now_or_never().is_none());
         // Parked consumers are counted separately.
-        assert!(gate.park().is_ok());
+        assert!(gate.park(&Line::default(), 1).is_ok());
     }
 }

@@ -18,38 +18,61 @@ const RECHECK: Duration = Duration::from_secs(1);
 impl Api {
     /// A session of this user on the same connection. A token names its user by itself.
     pub(crate) async fn login(&self, name: &str, secret: &str) -> Result<Self, WireFault> {
+        let name = secrets::token_user(secret).unwrap_or(name);
+        let mut session = self.clone();
+        session.caller.who = self.prove(name, secret).await?;
+        self.shard()
+            .memory
+            .admit(self.ctx(), &self.seat, &session.caller)?;
+        Ok(session)
+    }
+
+    /// Refuses anything but this user's password.
+    pub(crate) async fn check_password(&self, name: &str, password: &str) -> Result<(), WireFault> {
+        let is_token = secrets::token_user(password).is_some();
+        self.prove(name, if is_token { "" } else { password })
+            .await
+            .map(drop)
+    }
+
+    /// Checks a secret, and reports a refusal.
+    async fn prove(&self, name: &str, secret: &str) -> Result<Principal, WireFault> {
         let _permit = self.enter(Operation::Greet, "").await?;
-        if self.attempts.get() >= ATTEMPTS_MAX || Rc::strong_count(&self.attempts) > SESSIONS_MAX {
+        let proved = self.try_secret(name, secret).await;
+        let reasons = [denied::WRONG_SECRET, denied::TOO_MANY_LOGINS];
+        let refusal = proved.as_ref().err();
+        if let Some(reason) =
+            refusal.and_then(|fault| reasons.into_iter().find(|one| fault.detail == *one))
+        {
+            // An unknown name may be a password in the wrong field.
+            let known = self.ctx().state().access.users.contains_key(name);
+            let what = serde_json::json!({ "user": known.then_some(name) });
+            audit::log_bounded("login", &self.caller.who, self.caller.from, what, reason);
+            let denied = &self.ctx().metrics.access.denied;
+            denied.get_or_create(&[("reason", reason)]).inc();
+        }
+        proved
+    }
+
+    async fn try_secret(&self, name: &str, secret: &str) -> Result<Principal, WireFault> {
+        // The session that is being made counts already.
+        if self.attempts.get() >= ATTEMPTS_MAX
+            || Rc::strong_count(&self.attempts) > SESSIONS_MAX + 1
+        {
             return Err(secrets::too_many_logins());
         }
         self.attempts.update(|attempts| attempts + 1);
-        let name = secrets::token_user(secret).unwrap_or(name);
         let find = || self.ctx().state().access.users.get(name).cloned();
         let mut user = find();
-        let mut right = self.verify(user.as_deref(), secret).await?;
+        let mut right = self.verify(name, user.as_deref(), secret).await?;
         if !right {
             self.catch_up().await?;
             if find() != user {
                 user = find();
-                right = self.verify(user.as_deref(), secret).await?;
+                right = self.verify(name, user.as_deref(), secret).await?;
             }
         }
         let Some(user) = user.as_ref().filter(|_| right) else {
-            // An unknown name may be a password in the wrong field.
-            let what = serde_json::json!({ "user": user.map(|_| name) });
-            audit::log_bounded(
-                "login",
-                &self.caller.who,
-                self.caller.from,
-                what,
-                denied::WRONG_SECRET,
-            );
-            self.ctx()
-                .metrics
-                .access
-                .denied
-                .get_or_create(&[("reason", denied::WRONG_SECRET)])
-                .inc();
             let message = if name.is_empty() || secrets::token_user(secret).is_some() {
                 "wrong token"
             } else {
@@ -62,16 +85,18 @@ impl Api {
             ));
         };
         self.attempts.update(|attempts| attempts - 1);
-        self.line.allow(None);
-        let mut session = self.clone();
-        session.caller.who = Principal::User {
+        Ok(Principal::User {
             name: name.into(),
             secret: Some(user.secret_changed),
-        };
-        Ok(session)
+        })
     }
 
-    async fn verify(&self, user: Option<&User>, secret: &str) -> Result<bool, WireFault> {
+    async fn verify(
+        &self,
+        name: &str,
+        user: Option<&User>,
+        secret: &str,
+    ) -> Result<bool, WireFault> {
         let hash = user.and_then(|user| user.hash.as_ref());
         if secrets::token_user(secret).is_some() {
             return Ok(hash.is_some_and(|hash| secrets::token_matches(secret, hash)));
@@ -82,7 +107,11 @@ impl Api {
         self.ctx()
             .security
             .passwords
-            .matches(Secret(secret.into()), hash.cloned(), self.caller.from.ip())
+            .matches(
+                Secret(secret.into()),
+                hash.cloned(),
+                (self.caller.from.ip(), name),
+            )
             .await
     }
 

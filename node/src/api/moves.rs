@@ -192,7 +192,7 @@ impl super::Api {
     /// Running and latest finished moves.
     pub(crate) async fn moves(&self) -> Result<MovesView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
-        Ok(all(self.shard()).await)
+        Ok(self.screen_moves(all(self.shard()).await))
     }
 
     /// Starts a move by hand.

@@ -18,14 +18,14 @@ impl Api {
     pub(crate) async fn members(&self) -> Result<MembersView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
         let request = |answer| ControlRequest::Members { answer };
-        self.ctx().control.ask(request).await?
+        Ok(self.screen_members(self.ctx().control.ask(request).await??))
     }
 
     /// What the planner would do now, or if `draining` were draining.
     pub(crate) async fn plan(&self, draining: Option<NodeId>) -> Result<PlanView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
         let request = |answer| ControlRequest::Plan { draining, answer };
-        self.ctx().control.ask(request).await?
+        Ok(self.screen_plan(self.ctx().control.ask(request).await??))
     }
 
     /// The plan that goes with [`Self::set_draining`].
@@ -97,7 +97,7 @@ impl Api {
     /// What giving up a dead node would lose, as the leader sees it.
     pub(crate) async fn loss(&self, id: &NodeId) -> Result<LossView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
-        self.ask_loss(id.clone()).await
+        Ok(self.screen_loss(self.ask_loss(id.clone()).await?))
     }
 
     async fn ask_loss(&self, node: NodeId) -> Result<LossView, WireFault> {

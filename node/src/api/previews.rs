@@ -10,9 +10,6 @@ use narad_core::retention::Retention;
 use narad_wire::error::WireFault;
 use narad_wire::view::{TopicView, TouchView};
 
-/// Topics whose figures are asked for one by one. Beyond that, one question about all topics costs the owners less.
-const ASKED_APART_MAX: usize = 8;
-
 impl Api {
     /// What [`Self::delete_topic`] would touch.
     pub(crate) async fn preview_delete(&self, name: &str) -> Result<Vec<TouchView>, WireFault> {
@@ -21,8 +18,10 @@ impl Api {
         let state = self.ctx().state();
         let topic = topic_of(&state, name)?;
         self.may_still_change(name)?;
-        let topics = self.figures_of(&related(&state, &topic)).await;
-        Ok(TouchView::of_delete(named(&topics, name)?, &topics))
+        let topics = self
+            .described(&related(&state, &topic), Retention::default())
+            .await;
+        Ok(self.screen_touches(TouchView::of_delete(named(&topics, name)?, &topics)))
     }
 
     /// What [`Self::detach_child`] would touch.
@@ -33,18 +32,10 @@ impl Api {
     ) -> Result<Vec<TouchView>, WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
         let (parent, child) = self.attachment(name, parent).await?;
-        let topics = self.figures_of(&[parent, child.topic]).await;
-        Ok(TouchView::of_detach(named(&topics, name)?, &topics))
-    }
-
-    /// These topics with their figures, and perhaps others.
-    async fn figures_of(&self, topics: &[TopicId]) -> Vec<TopicView> {
-        let describe = |topic| self.shard().describe(topic, Retention::default());
-        if topics.len() > ASKED_APART_MAX {
-            return describe(None).await;
-        }
-        let asked = topics.iter().copied().map(Some).map(describe);
-        futures::future::join_all(asked).await.concat()
+        let topics = self
+            .described(&[parent, child.topic], Retention::default())
+            .await;
+        Ok(self.screen_touches(TouchView::of_detach(named(&topics, name)?, &topics)))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Produce, consume, settle and replay.
 //!
-//! A waiting call counts against its shard's memory budget, and is answered `busy` beyond it. A
+//! A waiting call is charged to its caller, in place of the message that it came in. A
 //! batch goes into one log in one piece, or is placed in a task of its own, so a client that
 //! disconnects never splits it.
 
@@ -16,19 +16,23 @@ use crate::lookup::lookup;
 use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle};
 use crate::metrics::{ConsumeLabel, ConsumeOutcome};
 use crate::shard::deliver::stall::STALE_WINDOW_MS;
-use crate::shard::limits::{CALL_COST_BYTES, LEASES_OWED_MAX, RECORD_COST_BYTES};
+use crate::shard::limits::{LEASES_OWED_MAX, RECORD_COST_BYTES, SETTLED_COST_BYTES};
 use crate::shard::produce::fast_path;
 use crate::shard::produce::{Placed, produce};
 use crate::task;
 use futures::future::{Either, select};
 use narad_core::access::Operation;
+use narad_core::budget::poll_bytes;
 use narad_core::defaults::VISIBILITY_MAX_MS;
 use narad_core::features::Feature;
 use narad_core::ids::{MonoMs, PartitionIndex, WallMs};
-use narad_core::meta::{Refusal, TopicSettings};
+use narad_core::meta::{MetaState, Refusal, TopicSettings};
 use narad_storage::{Batch, Record, RecordRef};
 use narad_wire::error::{ErrorCode, WireFault};
-use narad_wire::limits::{BATCH_MAX_BYTES, BATCH_MAX_RECORDS, READ_MAX_BYTES, WAIT_MAX_MS};
+use narad_wire::limits::{
+    BATCH_MAX_BYTES, BATCH_MAX_RECORDS, CALL_COST_BYTES, READ_MAX_BYTES, WAIT_MAX_MS,
+};
+use narad_wire::rpc::{Charge, Share};
 use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -113,10 +117,36 @@ fn check_lease_time(name: &str, ms: u64, least_ms: u64) -> Result<(), WireFault>
     ))
 }
 
+fn check_quota(state: &MetaState, name: &str) -> Result<(), WireFault> {
+    let id = state
+        .names
+        .get(name)
+        .filter(|id| state.at_quota.contains(id));
+    let Some(quota_bytes) = id.and_then(|id| state.topics.get(id)?.settings.quota_bytes) else {
+        return Ok(());
+    };
+    let message = format!(
+        "topic {name} has reached its quota of {}",
+        crate::units::size(quota_bytes)
+    );
+    let hint = "let consumers finish and run narad topic trim, or ask an administrator for a larger --quota-bytes";
+    Err(WireFault::new(ErrorCode::Refused, message)
+        .hint(hint)
+        .detail("quota_bytes"))
+}
+
 impl Api {
+    fn charge_call(&self, bytes: usize) -> Charge {
+        self.line
+            .charge(Share::Requests, (bytes + CALL_COST_BYTES) as u64)
+    }
+
     /// Stores records durably, and returns one outcome for each.
     pub(crate) async fn produce(&self, request: Produce) -> Result<Vec<Placed>, WireFault> {
-        let mut placed = self.place(request).await?;
+        let mut placed = self
+            .place(request)
+            .await
+            .map_err(|fault| self.screen_refusal(fault))?;
         self.advise_on_space(&mut placed).await;
         Ok(placed)
     }
@@ -142,8 +172,15 @@ impl Api {
         if shard.ctx.closing.load(Ordering::Relaxed) {
             return Err(faults::shutting_down());
         }
-        let reservation = shard.budgets.produced.reserve(cost_bytes)?;
+        let reservation = (
+            self.line.charge(Share::Requests, cost_bytes as u64),
+            shard.producing.clone(),
+        );
         let _permit = self.enter(Operation::Produce, &topic).await?;
+        // What another node forwards was accepted there.
+        if hops == 0 || self.caller.who.user().is_some() {
+            check_quota(&shard.ctx.state(), &topic)?;
+        }
         let records = match records {
             Records::OnePartition(batch) => {
                 match fast_path::try_append(&shard, &topic, batch, partition).await {
@@ -195,7 +232,8 @@ impl Api {
             );
             return Err(fault.hint("ask again").retry_after_ms(STALE_WINDOW_MS));
         }
-        if self.line.owed() >= LEASES_OWED_MAX {
+        // A parked consumer has reserved nothing.
+        if self.line.owed() >= LEASES_OWED_MAX || self.line.try_take(Share::Answers, 0).is_none() {
             return Err(faults::busy("this connection's room for unread answers"));
         }
         Ok(leased)
@@ -206,11 +244,7 @@ impl Api {
         if self.ctx().closing.load(Ordering::Relaxed) {
             return Err(faults::shutting_down());
         }
-        let reservation = self
-            .shard()
-            .budgets
-            .calls
-            .reserve(request.topic.len() + CALL_COST_BYTES)?;
+        let reservation = self.charge_call(request.topic.len());
         let permit = self.enter(Operation::Consume, &request.topic).await?;
         let topic = lookup(self.ctx(), &request.topic).await?;
         if let Some(partition) = request.partition {
@@ -238,9 +272,16 @@ impl Api {
         drop(reservation);
         let until = Instant::now() + Duration::from_millis(request.wait_ms.min(WAIT_MAX_MS).into());
         let waits = request.wait_ms > 0;
-        let mut leased = consumers::local_now(self.shard(), &spec).await?;
-        // Release the answer budget: other nodes may be slow, and they bound their own answers.
-        drop(answer_permit);
+        // The permit ends with the read, which goes on when its caller has gone. Other nodes may be
+        // slow, and they bound their own answers.
+        let shard = self.shard().clone();
+        let (spec, leased) = task::to_the_end("a consume", async move {
+            let _permit = answer_permit;
+            let leased = consumers::local_now(&shard, &spec).await;
+            (spec, leased)
+        })
+        .await;
+        let mut leased = leased?;
         if leased.records.is_empty() && !request.local_only {
             let elsewhere = consumers::remote_now(&self.router, &spec, waits).await;
             leased = elsewhere.unwrap_or(leased);
@@ -249,7 +290,9 @@ impl Api {
             return Ok(leased);
         }
         drop(permit);
-        let _parked = self.gate.park()?;
+        let _parked = self
+            .gate
+            .park(&self.line, poll_bytes(self.ctx().config.shards))?;
         let parked = consumers::parked(&self.router, &spec, until, request.local_only);
         self.while_allowed(&spec.name, parked).await
     }
@@ -273,9 +316,12 @@ impl Api {
             Settle::Extend { visibility_ms } => check_lease_time("visibilityMs", visibility_ms, 1)?,
             Settle::Ack | Settle::Undeliver | Settle::Abandon => {}
         }
-        let cost_bytes = topic.len() + size_of_val(leases.as_slice()) + CALL_COST_BYTES;
-        let _reservation = self.shard().budgets.calls.reserve(cost_bytes)?;
+        let _reservation = self.charge_call(topic.len() + size_of_val(leases.as_slice()));
         let _permit = self.enter(Operation::Consume, topic).await?;
+        let _answer = self
+            .line
+            .take(Share::Answers, leases.len() as u64 * SETTLED_COST_BYTES)
+            .await;
         owners::settle(self.shard(), topic, how, &leases, local_only).await
     }
 
@@ -288,18 +334,19 @@ impl Api {
     ) -> Result<ReplayBatch, WireFault> {
         range.max_records = range.max_records.clamp(1, BATCH_MAX_RECORDS);
         range.max_bytes = range.max_bytes.clamp(1, READ_MAX_BYTES);
-        let _reservation = self
-            .shard()
-            .budgets
-            .calls
-            .reserve(topic.len() + CALL_COST_BYTES)?;
+        let _reservation = self.charge_call(topic.len());
         let _permit = self.enter(Operation::Consume, topic).await?;
         let max_bytes = range.max_bytes;
-        let _answer_permit = self
+        let answer_permit = self
             .gate
             .reserve_answer(LargeAnswer::Replay { max_bytes }, &self.line)
             .await?;
-        owners::replay(self.shard(), topic, range, local_only).await
+        let (shard, topic) = (self.shard().clone(), topic.to_owned());
+        task::to_the_end("a replay", async move {
+            let _permit = answer_permit;
+            owners::replay(&shard, &topic, range, local_only).await
+        })
+        .await
     }
 }
 

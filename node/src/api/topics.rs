@@ -1,9 +1,10 @@
 //! Topics: create, list, describe, alter, delete and locate.
 
 use super::Api;
-use crate::faults::{self, refusal};
+use crate::faults;
 use crate::lookup::lookup;
 use crate::messages::ReplayRange;
+use crate::shard::limits::LISTED_BYTES;
 use crate::shard::upkeep::describe::{Sources, bare_view, by_name, view};
 use futures::StreamExt;
 use narad_core::access::{AccessChange, Operation};
@@ -16,24 +17,84 @@ use narad_core::meta::{Member, MetaState, Setting, TopicSettings};
 use narad_core::retention::Retention;
 use narad_wire::client::MemberView;
 use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::rpc::{Charge, Share};
 use narad_wire::view::{FarewellView, LocationView, TopicView};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Partitions that one call reads at once. Each may bring a frame of some MiB.
 const READS_AT_ONCE: usize = 8;
 
+/// How much a list tells of each topic.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Detail {
+    /// No partitions.
+    Settings,
+    /// Where the partitions are.
+    Placement,
+    /// Also what their owners report.
+    Figures,
+}
+
 impl Api {
-    /// The topics applied here, which may be too few while the node starts. See [`Self::farewell`] for a confirmed list.
-    pub(crate) async fn topics(&self, figures: bool) -> Result<Vec<TopicView>, WireFault> {
+    /// The topics applied here by name, which may be too few while the node starts. See [`Self::farewell`] for a
+    /// confirmed list.
+    pub(crate) async fn topics(&self, detail: Detail) -> Result<Vec<TopicView>, WireFault> {
+        let (mut topics, _) = self.page_of_topics(detail, TopicId(0), usize::MAX).await?;
+        topics.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+        Ok(topics)
+    }
+
+    /// At most `limit` topics by incarnation, from `from` on, and where the next page begins.
+    pub(crate) async fn page_of_topics(
+        &self,
+        detail: Detail,
+        from: TopicId,
+        limit: usize,
+    ) -> Result<(Vec<TopicView>, Option<TopicId>), WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
+        let state = self.ctx().state();
         // An empty list would pass for lost data.
-        if !*self.ctx().confirmed.borrow() && self.ctx().state().names.is_empty() {
+        if !*self.ctx().confirmed.borrow() && state.names.is_empty() {
             return Err(faults::starting("the topics"));
         }
-        Ok(match figures {
-            true => self.shard().describe(None, Retention::default()).await,
-            false => all(&self.ctx().state()),
-        })
+        let mut shown = state
+            .topics
+            .values()
+            .filter(|topic| topic.id >= from && self.sees(topic.name.as_str()));
+        let ids: Vec<TopicId> = shown.by_ref().take(limit).map(|topic| topic.id).collect();
+        let views = if detail == Detail::Figures {
+            self.described(&ids, Retention::default()).await
+        } else {
+            let placed = detail == Detail::Placement;
+            let _charge = self.room_for(&ids, placed).await;
+            let sources = Sources::of(&state);
+            let topics = ids.iter().filter_map(|id| state.topics.get(id));
+            topics
+                .map(|topic| sources.view_with(topic, placed))
+                .collect()
+        };
+        let views = views.into_iter().map(|view| self.screen_topic(view));
+        Ok((views.collect(), shown.next().map(|topic| topic.id)))
+    }
+
+    /// Waits for the memory that the views of these topics take.
+    async fn room_for(&self, ids: &[TopicId], with_partitions: bool) -> Charge {
+        let state = self.ctx().state();
+        let topics = ids.iter().filter_map(|id| state.topics.get(id));
+        let items: usize = topics
+            .map(|topic| {
+                1 + topic.children.len() + usize::from(with_partitions) * topic.partitions.len()
+            })
+            .sum();
+        self.line
+            .take(Share::Answers, items as u64 * LISTED_BYTES)
+            .await
+    }
+
+    /// These topics with their figures.
+    pub(super) async fn described(&self, ids: &[TopicId], retention: Retention) -> Vec<TopicView> {
+        let _charge = self.room_for(ids, true).await;
+        self.shard().describe(ids, retention).await
     }
 
     /// Whether a node was removed, and all topics. A barrier comes first because the caller discards records of other topics.
@@ -43,7 +104,13 @@ impl Api {
         cluster: Option<ClusterId>,
         recovery: Option<RecoveryId>,
     ) -> Result<FarewellView, WireFault> {
-        let _permit = self.enter(Operation::Locate, "").await?;
+        // A list without some topics would have their records discarded.
+        let operation = if self.sees("*") {
+            Operation::Locate
+        } else {
+            Operation::Order
+        };
+        let _permit = self.enter(operation, "").await?;
         self.ctx().barrier().await?;
         let state = self.ctx().state();
         Ok(FarewellView {
@@ -76,7 +143,7 @@ impl Api {
             Reply::Refused {
                 refusal: Refusal::NoReceiver,
             } if starting => return Err(faults::starting("the members")),
-            reply => refusal::done(reply)?,
+            reply => self.done(reply)?,
         };
         let id = ctx.state().topic_id_at(index);
         if self.caller.who.user().is_some() {
@@ -85,7 +152,7 @@ impl Api {
         let state = ctx.state();
         let topic = state.topics.get(&id);
         topic
-            .map(|topic| view(&state, topic))
+            .map(|topic| self.screen_topic(view(&state, topic)))
             .ok_or_else(|| faults::internal("create", "the topic was deleted at once"))
     }
 
@@ -102,6 +169,11 @@ impl Api {
             })
     }
 
+    async fn may_set_quota(&self) -> Result<(), WireFault> {
+        self.authorize(Operation::Order, "").await?;
+        self.require(Feature::Quotas)
+    }
+
     /// Every member must know the settings. A dead-letter topic carries records from one topic into another, so it takes
     /// the grants for that.
     pub(super) async fn check_settings(
@@ -111,6 +183,9 @@ impl Api {
     ) -> Result<(), WireFault> {
         if settings.retry_backoff.is_some() {
             self.require(Feature::DeliveryState)?;
+        }
+        if settings.quota_bytes.is_some() {
+            self.may_set_quota().await?;
         }
         let Some(target) = &settings.dead_letter else {
             return Ok(());
@@ -157,6 +232,9 @@ impl Api {
     ) -> Result<TopicView, WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
         self.check_settings(name, &settings).await?;
+        if change.contains(&Setting::QuotaBytes) {
+            self.may_set_quota().await?;
+        }
         if change.contains(&Setting::RetryBackoff) {
             self.require(Feature::DeliveryState)?;
         }
@@ -188,7 +266,10 @@ impl Api {
             fault
         })?;
         let state = self.ctx().state();
-        let altered = state.topics.get(&topic).map(|topic| view(&state, topic));
+        let altered = state
+            .topics
+            .get(&topic)
+            .map(|topic| self.screen_topic(view(&state, topic)));
         altered.ok_or_else(|| faults::unknown_topic(name))
     }
 
@@ -206,14 +287,17 @@ impl Api {
     ) -> Result<TopicView, WireFault> {
         let _permit = self.enter(Operation::Look, name).await?;
         let topic = lookup(self.ctx(), name).await?;
-        let described = self.shard().describe(Some(topic.id), retention).await.pop();
-        described.ok_or_else(|| faults::unknown_topic(name))
+        let described = self.described(&[topic.id], retention).await.pop();
+        described
+            .map(|view| self.screen_topic(view))
+            .ok_or_else(|| faults::unknown_topic(name))
     }
 
     /// Where a topic's partitions are.
     pub(crate) async fn locate(&self, name: &str) -> Result<LocationView, WireFault> {
         let _permit = self.enter(Operation::Locate, name).await?;
         let topic = lookup(self.ctx(), name).await?;
+        let _charge = self.room_for(&[topic.id], true).await;
         let state = self.ctx().state();
         let ids: BTreeSet<&NodeId> = topic
             .partitions
@@ -223,7 +307,7 @@ impl Api {
         let members = ids.into_iter().filter_map(|id| state.members.get(id));
         let holdings = state.holdings();
         Ok(LocationView {
-            topic: bare_view(&state, &topic),
+            topic: self.screen_topic(bare_view(&state, &topic, true)),
             nodes: members
                 .map(|member| member_view(holdings[&member.id], member))
                 .collect(),

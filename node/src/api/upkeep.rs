@@ -51,7 +51,10 @@ impl Api {
                 .entry(crate::control::views::topic_name(&state, stat.copy.key))
                 .or_default() += stat.figures.map_or(0, |figures| figures.bytes);
         }
-        let mut sizes: Vec<_> = sizes.into_iter().collect();
+        let mut sizes: Vec<_> = sizes
+            .into_iter()
+            .filter(|(name, _)| self.sees(name))
+            .collect();
         sizes.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
         let largest: Vec<_> = sizes
             .iter()

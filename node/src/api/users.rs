@@ -33,6 +33,7 @@ fn view(name: &str, user: &User) -> UserView {
         grants: user.grants.iter().map(Grant::to_string).collect(),
         created_ms: user.created_ms,
         updated_ms: user.updated_ms,
+        quota_partitions: user.quota_partitions.unwrap_or(0),
     }
 }
 
@@ -96,9 +97,71 @@ impl Api {
         Ok(token)
     }
 
+    /// 0 lifts the quota.
+    pub(crate) async fn set_quota(
+        &self,
+        name: &str,
+        partitions: u32,
+    ) -> Result<UserView, WireFault> {
+        let _permit = self.enter(Operation::ManageUsers, name).await?;
+        self.require(Feature::Quotas)?;
+        let partitions = (partitions > 0).then_some(partitions);
+        self.change_access(name, AccessChange::Quota { partitions })
+            .await?;
+        self.user_now(name)
+    }
+
+    /// Has a command that makes partitions count against the caller's quota. Without one, the quota of a
+    /// grown topic's creator counts, unless an administrator asks.
+    pub(super) fn within_quota(&self, command: Command) -> Command {
+        let state = self.ctx().state();
+        let has_quota = |name: &&str| {
+            state
+                .access
+                .users
+                .get(*name)
+                .is_some_and(|user| user.quota_partitions.is_some())
+        };
+        let creator = || match &command {
+            Command::GrowTopic { topic, .. }
+                if self.caller.is_denied(self.ctx(), Operation::Order, "") =>
+            {
+                state
+                    .access
+                    .creations
+                    .get(topic)
+                    .map(|creation| creation.user.as_str())
+            }
+            _ => None,
+        };
+        let user = self
+            .caller
+            .who
+            .user()
+            .filter(has_quota)
+            .or_else(|| creator().filter(has_quota));
+        match (&command, user) {
+            (
+                Command::CreateTopic { .. }
+                | Command::CreateChild { .. }
+                | Command::GrowTopic { .. },
+                Some(user),
+            ) => Command::WithinQuota {
+                user: user.into(),
+                at_ms: wall_ms().0,
+                change: Box::new(command),
+            },
+            _ => command,
+        }
+    }
+
     pub(crate) async fn delete_user(&self, name: &str) -> Result<(), WireFault> {
         let _permit = self.enter(Operation::ManageUsers, name).await?;
-        self.change_access(name, AccessChange::Delete).await
+        let change = match self.require(Feature::Quotas) {
+            Ok(()) => AccessChange::Retire,
+            Err(_) => AccessChange::Delete,
+        };
+        self.change_access(name, change).await
     }
 
     fn user_now(&self, name: &str) -> Result<UserView, WireFault> {
@@ -138,6 +201,16 @@ impl Api {
         // A node that has just started may not know every member yet.
         self.ctx().barrier().await?;
         self.require(Feature::Access)?;
+        // What is no user's name may be a secret in the wrong place, so it reaches neither Raft nor the audit log.
+        match change {
+            AccessChange::Created { .. } => {}
+            AccessChange::Add { .. } => {
+                drop(narad_core::ids::NodeId::parse(user).map_err(|error| {
+                    faults::invalid(format!("a user's name {error}"), "choose another name")
+                })?)
+            }
+            _ => drop(self.user_now(user)?),
+        }
         self.change(Command::ChangeAccess {
             user: user.into(),
             change,

@@ -16,6 +16,7 @@ pub struct Session {
     client: Client<Tokio>,
     /// Machine-readable output is wanted.
     pub json: bool,
+    has_tls: bool,
 }
 
 impl Deref for Session {
@@ -37,6 +38,7 @@ impl Session {
             deadline: global.timeout,
             ..ClientOptions::new(servers.clone())
         };
+        let has_tls = credentials.tls.is_some();
         let client = Client::secure(Tokio, options, credentials);
         let mut last = None;
         for server in &servers {
@@ -45,6 +47,7 @@ impl Session {
                     return Ok(Self {
                         client,
                         json: global.json,
+                        has_tls,
                     });
                 }
                 Err(error) if error.fault().is_some() => return Err(error.into()),
@@ -63,6 +66,13 @@ impl Session {
             error.hint = hint;
         }
         Err(error)
+    }
+
+    /// Says what the removal of a node does not take away.
+    pub(super) fn note_valid_key(&self, node: &str) {
+        if self.has_tls {
+            Progress::new(self.json).note(&format!("the key of {node} stays valid until the authority is rotated: wipe it, or see narad cert ca --rotate"));
+        }
     }
 }
 

@@ -52,6 +52,7 @@ pub(super) fn left(
     damaged: &Damaged,
     out: &mut Out,
 ) -> CliResult {
+    session.note_valid_key(node);
     if session.json {
         let damaged: Vec<&MoveView> = damaged.0.values().collect();
         return out.json(

@@ -92,12 +92,13 @@ impl CliError {
         if self.quiet {
             return;
         }
+        let [message, hint] =
+            [&self.message, &self.hint].map(|text| crate::typed::without_tokens(text));
         if as_json {
-            let body =
-                json!({"error": {"code": self.code, "message": self.message, "hint": self.hint}});
+            let body = json!({"error": {"code": self.code, "message": message, "hint": hint}});
             eprintln!("{body}");
         } else {
-            eprintln!("narad: {}\n  hint: {}", self.message, self.hint);
+            eprintln!("narad: {message}\n  hint: {hint}");
         }
     }
 }

@@ -53,6 +53,7 @@ pub(super) async fn run(
             "try again, or name another node with --server",
         ));
     }
+    session.note_valid_key(node);
     if session.json {
         out.json(&json!({"node": node, "forgotten": true, "loss": loss}))
     } else {

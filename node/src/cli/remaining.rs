@@ -100,7 +100,7 @@ impl Remaining {
             ),
             (
                 self.spent,
-                "spent, and will go to the dead-letter topic once it exists and the time set for a retry has come"
+                "spent, and on the way to the dead-letter topic; they wait while that is missing, or for a retry's time"
                     .into(),
             ),
         ];

@@ -30,7 +30,7 @@ pub async fn run(session: &Session, command: TopicCommand, interrupt: &mut Inter
             } else {
                 describe(&topic, &mut out)?;
                 let mut fed = topic.children;
-                if topic.attached {
+                if topic.attached && topic.parent != narad_wire::view::HIDDEN_TOPIC {
                     fed = session.describe_topic(&topic.parent).await?.children;
                     fed.retain(|child| child.id == topic.id);
                 }
@@ -301,6 +301,17 @@ fn settings(topic: &TopicView, out: &mut Out) -> CliResult {
         "in flight   at most {} a partition",
         units::count(settings.max_leases.into())
     ))?;
+    if settings.quota_bytes > 0 {
+        let now = if topic.at_quota {
+            " (reached: produce is refused)"
+        } else {
+            ""
+        };
+        out.line(format_args!(
+            "quota       {}{now}",
+            units::size(settings.quota_bytes)
+        ))?;
+    }
     match settings.retry_backoff.split_once("..") {
         Some((min, max)) if min == max => out.line(format_args!("retry after {min}"))?,
         Some((min, max)) => out.line(format_args!("retry after {min}, doubling up to {max}"))?,

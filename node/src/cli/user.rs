@@ -29,6 +29,14 @@ pub enum UserCommand {
     Revoke(GrantArgs),
     /// Replace a user's password or token, and end the logins made with it
     Passwd(SecretArgs),
+    /// Limit the partitions that a user may create
+    Quota {
+        /// The user
+        name: String,
+        /// Partitions of all topics that the user has created; 0 lifts the quota
+        #[arg(long, value_name = "N")]
+        partitions: u32,
+    },
     /// Delete a user
     Delete {
         /// The user
@@ -106,7 +114,11 @@ impl SecretArgs {
 fn listed(users: &[UserView]) -> String {
     let mut rows = table(&["user", "login", "grants"]);
     for user in users {
-        rows.add_row([&user.name, &user.login, &user.grants.join(" ")]);
+        let mut grants = user.grants.join(" ");
+        if user.quota_partitions > 0 {
+            grants += &format!(" (quota: {} partitions)", user.quota_partitions);
+        }
+        rows.add_row([&user.name, &user.login, &grants]);
     }
     render(&rows)
 }
@@ -136,6 +148,9 @@ pub(super) async fn run(session: &Session, command: UserCommand) -> CliResult {
                 json!({ "name": who.name }),
                 format!("the login of {} is changed", who.name),
             )
+        }
+        UserCommand::Quota { name, partitions } => {
+            one(session.set_quota(&name, partitions).await?)
         }
         UserCommand::Delete { name } => {
             session.delete_user(&name).await?;

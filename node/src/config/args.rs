@@ -87,7 +87,14 @@ serve_args! {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
           value_name = "BOOL", value_parser = BoolishValueParser::new(), help_heading = "Security", env = "NARAD_INSECURE")]
     insecure: Option<bool>,
-    /// Topics that get metrics of their own, oldest first; the rest are summed. Default: 100.
+    /// Show a topic only to users with a grant on it.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
+          value_name = "BOOL", value_parser = BoolishValueParser::new(), help_heading = "Security", env = "NARAD_PRIVATE_TOPICS")]
+    private_topics: Option<bool>,
+    /// Memory of the whole node, as in 2GiB. Default: half of the machine's, or three quarters of the cgroup's limit.
+    #[arg(long, value_name = "BYTES", value_parser = parse_size, help_heading = "Resources", env = "NARAD_MEMORY")]
+    memory: Option<u64>,
+    /// Topics that get metrics of their own, oldest first; the rest are summed. Default: 100, or 0 with private topics.
     #[arg(long, value_name = "N", help_heading = "Resources", env = "NARAD_METRICS_TOPICS")]
     metrics_topics: Option<usize>,
     /// For one start: the data directory is older than what this node has done (a disk snapshot), or, with =false,

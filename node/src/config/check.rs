@@ -94,7 +94,7 @@ pub(super) fn resolve(args: ServeArgs) -> Result<Config, ConfigErrors> {
     let start = start(&args, &node_id, &mut problems);
     let security = super::SecuritySettings::of(&args, &mut problems);
     let binds = binds(&args, security.is_closed(), &mut problems);
-    let (shards, cpus) = executors(&args, &mut problems);
+    let (shards, cpus, memory_bytes) = executors(&args, &mut problems);
     let addrs = binds
         .as_ref()
         .and_then(|binds| advertised(&args, binds, &start, node_id.as_ref(), &mut problems));
@@ -118,9 +118,14 @@ pub(super) fn resolve(args: ServeArgs) -> Result<Config, ConfigErrors> {
             http_addr,
             start,
             restored: args.restored,
-            metrics_topics: args.metrics_topics.unwrap_or(limits::METRICS_TOPICS),
+            metrics_topics: args.metrics_topics.unwrap_or(if security.private_topics {
+                0
+            } else {
+                limits::METRICS_TOPICS
+            }),
             security,
             shards,
+            memory_bytes,
             cpus,
             timings,
             moves,
@@ -189,7 +194,9 @@ fn setting(key: &str, value: toml::Value) -> Result<ServeArgs, String> {
     };
     let value = match value.as_str() {
         Some(text) if key.ends_with("_ms") => number(units::parse_ms(text)?)?,
-        Some(text) if key.ends_with("_bytes") => number(units::parse_size(text)?)?,
+        Some(text) if key.ends_with("_bytes") || key == "memory" => {
+            number(units::parse_size(text)?)?
+        }
         Some(text) if key.ends_with("_bytes_per_s") => number(units::parse_speed(text)?)?,
         _ => value,
     };

@@ -5,6 +5,7 @@
 use super::check::Problems;
 use super::{Cpus, ServeArgs, Start};
 use crate::{limits, typed};
+use narad_core::budget::least_bytes;
 use narad_core::ids::NodeId;
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -177,7 +178,7 @@ pub(super) fn binds(args: &ServeArgs, closed: bool, problems: &mut Problems) -> 
     Some(Binds { listen, bulk, http })
 }
 
-pub(super) fn executors(args: &ServeArgs, problems: &mut Problems) -> (u32, Cpus) {
+pub(super) fn executors(args: &ServeArgs, problems: &mut Problems) -> (u32, Cpus, u64) {
     let cpus = match args.cpus.as_deref().map(str::trim) {
         None => Cpus::Auto,
         Some("none") => Cpus::None,
@@ -194,13 +195,24 @@ pub(super) fn executors(args: &ServeArgs, problems: &mut Problems) -> (u32, Cpus
         Cpus::Auto | Cpus::None => std::thread::available_parallelism().map_or(1, Into::into),
     };
     let default = u32::try_from(usable).unwrap_or(1).saturating_sub(1).max(1);
-    let shards = args.shards.unwrap_or(default);
+    let memory = args
+        .memory
+        .unwrap_or_else(crate::process::memory::default_bytes);
+    let fitting = (1..=default)
+        .rev()
+        .find(|shards| least_bytes(*shards) <= memory);
+    let shards = args.shards.or(fitting).unwrap_or(1);
     problems.check(
         (1..=limits::SHARDS_MAX).contains(&shards),
         "--shards",
         || format!("must be 1 to {}", limits::SHARDS_MAX),
     );
-    (shards, cpus)
+    let least = least_bytes(shards.min(limits::SHARDS_MAX));
+    problems.check(args.memory.is_none() || memory >= least, "--memory", || {
+        let least_mib = least.div_ceil(1 << 20);
+        format!("must be at least {least_mib}MiB with --shards {shards}")
+    });
+    (shards, cpus, memory.max(least))
 }
 
 fn parse_cpus(text: &str) -> Result<Vec<usize>, String> {

@@ -27,6 +27,8 @@ pub struct SecuritySettings {
     pub access: AccessMode,
     /// Copies are encrypted.
     pub bulk_tls: bool,
+    /// A topic is shown only to those with a grant on it.
+    pub private_topics: bool,
 }
 
 impl SecuritySettings {
@@ -54,6 +56,12 @@ impl SecuritySettings {
             "--access",
             || "must be named beside --tls optional: off, log or required".into(),
         );
+        let private_topics = args.private_topics.unwrap_or(false);
+        problems.check(
+            !private_topics || access == AccessMode::Required,
+            "--private-topics",
+            || "needs --access required, or callers without a login would see everything".into(),
+        );
         let certs_dir = args.certs_dir.clone().filter(|_| on).and_then(|dir| {
             crate::typed::path(dir)
                 .map_err(|why| problems.add("--certs-dir", why))
@@ -64,6 +72,7 @@ impl SecuritySettings {
             tls,
             access,
             bulk_tls: args.bulk_tls.unwrap_or(true),
+            private_topics,
         }
     }
 

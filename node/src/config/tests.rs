@@ -311,3 +311,12 @@ fn what_is_advertised_is_a_host_with_or_without_a_port() {
     );
     assert!(told(&["--join", "127.0.0.2:7000"]).is_ok());
 }
+
+#[test]
+fn a_memory_budget_takes_units_and_must_fit_the_shards() {
+    let resolve = |more: &[&str]| Config::resolve(args(&with(more)));
+    let config = resolve(&["--memory", "256MiB"]).unwrap();
+    assert_eq!((config.memory_bytes, config.shards), (256 << 20, 1));
+    let refused = resolve(&["--memory", "256MiB", "--shards", "4"]).unwrap_err();
+    assert!(refused.to_string().contains("at least 644MiB"), "{refused}");
+}

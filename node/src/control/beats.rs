@@ -55,6 +55,11 @@ impl Beats {
         self.found = None;
     }
 
+    /// A partition's bytes, as its owner last told them.
+    pub(super) fn size(&self, key: PartitionKey) -> Option<u64> {
+        self.sizes.get(&key).copied()
+    }
+
     /// Keeps what a pass found over a state.
     pub(super) fn keep(&mut self, applied: RaftIndex, plan: &Rc<Plan>) {
         self.found = Some((applied, plan.clone()));

@@ -22,7 +22,6 @@ use narad_wire::view::NodeView;
 use std::os::fd::{FromRawFd as _, IntoRawFd as _, OwnedFd};
 use std::rc::Rc;
 use std::sync::Arc;
-use tokio::sync::OwnedSemaphorePermit;
 
 /// Answers `info`.
 pub(crate) fn fill_info(mut results: node::info_results::Builder<'_>, ctx: &NodeContext) {
@@ -69,8 +68,11 @@ pub(crate) fn admit(
     let params = params.get()?;
     let node = params.get_node()?.to_string()?;
     let id = NodeId::parse(&node).map_err(|error| {
-        WireFault::new(ErrorCode::Invalid, format!("the node id {node:?} {error}"))
-            .hint("a node names itself when it asks for the interface between nodes")
+        WireFault::new(
+            ErrorCode::Invalid,
+            format!("the node id {:?} {error}", crate::faults::shown(&node)),
+        )
+        .hint("a node names itself when it asks for the interface between nodes")
     })?;
     let certified = match &caller.who {
         Principal::Node(id) => Some(id.clone()),
@@ -377,20 +379,23 @@ impl peer::Server for ControlCalls {
 
 /// Serves, on the calling executor, a connection that a shard has accepted and whose first bytes asked for
 /// the control core.
-pub(crate) fn serve(ctx: Arc<NodeContext>, socket: OwnedFd, permit: OwnedSemaphorePermit) {
+pub(crate) fn serve(ctx: Arc<NodeContext>, socket: OwnedFd) {
     task::spawn("a connection to the control core", async move {
-        let _permit = permit;
         // SAFETY: the descriptor is a connected socket that nobody else owns from here on.
         let stream = unsafe { glommio::net::TcpStream::from_raw_fd(socket.into_raw_fd()) };
         let line = Line::default();
-        let bootstrap = |caller| {
+        let bootstrap = |caller: Caller| {
+            // Only nodes have business here.
+            if caller.is_granted(&ctx, Operation::Peer, "") {
+                line.allow(None);
+            }
             narad_wire::rpc::new_client(ControlBootstrap {
                 caller,
                 ctx: ctx.clone(),
             })
         };
         crate::accept::bounded(
-            &ctx,
+            ctx.security.tls.is_some(),
             &line,
             crate::accept::rpc(&ctx, "control", stream, &line, bootstrap),
         )

@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 
 /// Runs passes for as long as this node leads, beginning at once.
 pub(super) async fn run(core: &Rc<Core>, term: u64) {
+    let _quotas = glommio::spawn_local(watch_quotas(core.clone()));
     let tick = Duration::from_millis(core.ctx.config.timings.planner_tick_ms);
     let mut meta = core.ctx.meta.clone();
     let leads = || core.leads() && core.raft.term() == term;
@@ -56,6 +57,53 @@ pub(super) async fn run(core: &Rc<Core>, term: u64) {
             core.beats.borrow_mut().keep(state.applied, &plan);
             if !set_targets(core, &steps).await {
                 break;
+            }
+        }
+    }
+}
+
+/// Compares the sizes that the heartbeats bring with the topics' quotas, until it is dropped.
+async fn watch_quotas(core: Rc<Core>) {
+    let mut meta = core.ctx.meta.clone();
+    let has_quota = |state: &Arc<MetaState>| {
+        state
+            .topics
+            .values()
+            .any(|topic| topic.settings.quota_bytes.is_some())
+    };
+    loop {
+        glommio::timer::sleep(Duration::from_millis(core.ctx.config.timings.heartbeat_ms)).await;
+        let state = meta.borrow_and_update().clone();
+        if !has_quota(&state) && meta.changed().await.is_err() {
+            return;
+        }
+        let changes = state.quota_changes(|key| core.beats.borrow().size(key));
+        for command in changes {
+            let told = tell(&core, command.clone()).await;
+            if let Command::SetAtQuota {
+                topic,
+                quota_bytes,
+                full,
+            } = command
+            {
+                let (topic, outcome) = (
+                    state.topics.get(&topic).map(|topic| topic.name.as_str()),
+                    outcome(&told),
+                );
+                match full {
+                    true => tracing::warn!(
+                        topic,
+                        quota_bytes,
+                        outcome,
+                        "a topic has reached its quota, and refuses produce"
+                    ),
+                    false => tracing::info!(
+                        topic,
+                        quota_bytes,
+                        outcome,
+                        "a topic is below its quota again"
+                    ),
+                }
             }
         }
     }
@@ -242,6 +290,18 @@ impl Core {
     /// The command that keeps new partitions off the disks without room for a segment; only the leader knows them.
     pub(super) fn off_full_disks(&self, command: &Command) -> Option<Command> {
         let mut command = match command.clone() {
+            Command::WithinQuota {
+                user,
+                at_ms,
+                change: command,
+            } => {
+                let command = Box::new(self.off_full_disks(&command)?);
+                return Some(Command::WithinQuota {
+                    user,
+                    at_ms,
+                    change: command,
+                });
+            }
             Command::CreateTopic {
                 name,
                 partitions,

@@ -109,9 +109,11 @@ fn publish(core: &Core, summaries: &[ShardSummary]) {
         .undispatched_records
         .set(gauge(summaries.iter().map(|s| s.undispatched).sum()));
     metrics.failed_partitions.set(failed(summaries).into());
-    metrics
-        .children
-        .publish(&core.state(), summaries.iter().flat_map(|s| &s.lags));
+    metrics.children.publish(
+        &core.state(),
+        core.ctx.config.metrics_topics > 0,
+        summaries.iter().flat_map(|s| &s.lags),
+    );
     metrics
         .held_copies
         .set(summaries.iter().map(|s| i64::from(s.held_copies)).sum());

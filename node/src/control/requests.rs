@@ -168,8 +168,8 @@ async fn answer(core: &Rc<Core>, request: ControlRequest) {
         ControlRequest::TransferLeader { to, answer } => {
             reply(answer, transfer(core, &to)).await;
         }
-        ControlRequest::Connection { socket, permit } => {
-            crate::control::calls::serve(core.ctx.clone(), socket, permit);
+        ControlRequest::Connection { socket } => {
+            crate::control::calls::serve(core.ctx.clone(), socket);
         }
     }
 }

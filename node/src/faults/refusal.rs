@@ -37,6 +37,10 @@ pub(crate) fn fault(refusal: &Refusal) -> WireFault {
 fn words(refusal: &Refusal) -> (String, &'static str) {
     match refusal {
         Refusal::UnknownUser | Refusal::UserExists => (refusal.to_string(), "see narad user list"),
+        Refusal::OverQuota { .. } => (
+            refusal.to_string(),
+            "delete a topic, or ask an administrator: narad user quota NAME --partitions N",
+        ),
         Refusal::UnknownMember => (
             "there is no such member".into(),
             "see narad cluster members for the ids",

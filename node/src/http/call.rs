@@ -12,6 +12,7 @@ use hyper::body::{Body, Bytes, Incoming};
 use hyper::http::request::Parts;
 use narad_core::access::Operation;
 use narad_wire::error::WireFault;
+use narad_wire::rpc::{Charge, Share};
 use serde::de::DeserializeOwned;
 use std::rc::Rc;
 
@@ -22,6 +23,8 @@ pub(super) struct Call<'a> {
     pub(super) args: Vec<&'a str>,
     /// The path began with [`super::go::PREFIX`].
     pub(super) go: bool,
+    /// What the route needs of its caller.
+    pub(super) operation: Operation,
     pub(super) body_unread: std::cell::Cell<bool>,
 }
 
@@ -39,9 +42,9 @@ impl Call<'_> {
         takes: &'static Takes,
         handler: impl AsyncFn(&Call<'_>, Q, B) -> Answer<R>,
     ) -> Answer<Reply> {
-        let (body, parameters) = match B::MAX_BYTES {
+        let ((body, _charge), parameters) = match B::MAX_BYTES {
             Some(max_bytes) => (self.read(body, max_bytes).await?, Vec::new()),
-            None => (Bytes::new(), read_parameters(body).await?),
+            None => (Default::default(), read_parameters(body).await?),
         };
         self.body_unread.set(false);
         self.connection.allow(None);
@@ -54,36 +57,43 @@ impl Call<'_> {
             .into_reply())
     }
 
-    async fn read(&self, mut body: Incoming, max_bytes: usize) -> Answer<Bytes> {
+    /// Reads a body, once its caller may use the route and there is room for it.
+    async fn read(&self, mut body: Incoming, max_bytes: usize) -> Answer<(Bytes, Charge)> {
         self.connection.allow(Some(limits::BODY));
         let api = self.api().await?;
-        // A stranger's body is not read.
-        if api.line.allowance().is_some() {
-            api.caller.check(api.ctx(), Operation::Look, "")?;
+        match (self.operation, self.args.first()) {
+            // The body names the topic, or may ask for a dry run.
+            (Operation::CreateTopic | Operation::Order, _) => {
+                api.precheck(Operation::Look, "").await?
+            }
+            (operation, name) => api.precheck(operation, name.unwrap_or(&"")).await?,
         }
         let bounded = |bytes| crate::faults::bounded("the length of the body", bytes, max_bytes);
         bounded(body.size_hint().lower() as usize)?;
-        // Memory is counted as bytes arrive, so a length that is only claimed takes none.
-        let (mut whole, mut room) = (Vec::new(), None);
-        while let Some(frame) = body.frame().await {
-            let data = frame
-                .map_err(|why| Problem::unreadable("the body", why))?
-                .into_data()
-                .unwrap_or_default();
-            bounded(whole.len() + data.len())?;
-            if whole.is_empty() && body.is_end_stream() {
-                return Ok(data);
+        // All of it is taken at once. Uploads that each had a part could keep one another from their rest.
+        let most_bytes = body.size_hint().upper().unwrap_or(max_bytes as u64);
+        let mut charge = api.line.take(Share::Requests, most_bytes).await;
+        api.line.set_arriving(most_bytes);
+        let read = async {
+            let mut whole = Vec::new();
+            while let Some(frame) = body.frame().await {
+                let frame = frame.map_err(|why| Problem::unreadable("the body", why))?;
+                let data = frame.into_data().unwrap_or_default();
+                bounded(whole.len() + data.len())?;
+                if whole.is_empty() && body.is_end_stream() {
+                    return Ok(data);
+                }
+                // Pages that are never written cost nothing, and growing would copy them.
+                whole.reserve_exact(most_bytes as usize - whole.len());
+                whole.extend_from_slice(&data);
             }
-            drop(room.take());
-            room = Some(
-                api.shard()
-                    .budgets
-                    .produced
-                    .reserve(whole.len() + data.len())?,
-            );
-            whole.extend_from_slice(&data);
-        }
-        Ok(whole.into())
+            Answer::Ok(whole.into())
+        };
+        let read = read.await;
+        api.line.set_arriving(0);
+        let whole = read?;
+        charge.resize(whole.len() as u64);
+        Ok((whole, charge))
     }
 
     /// Counts a call of the data plane.

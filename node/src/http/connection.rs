@@ -8,24 +8,27 @@ use crate::config::AccessMode;
 use crate::consumers::Router;
 use crate::context::NodeContext;
 use crate::faults;
+use crate::memory::{Memory, Seat};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures::channel::oneshot;
 use futures::future::{Shared, select};
 use glommio::net::{TcpListener, TcpStream};
 use glommio::timer::sleep;
+use hyper::body::{Body, Bytes, Frame, SizeHint};
 use hyper::header::HeaderValue;
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use narad_wire::error::WireFault;
-use narad_wire::rpc::Line;
+use narad_wire::rpc::{Line, Watched};
 use narad_wire::runtime::Socket;
 use narad_wire::tls::Stream;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::cell::{Cell, OnceCell, RefCell};
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use subtle::ConstantTimeEq;
 use tokio_util::compat::FuturesAsyncReadCompatExt;
@@ -37,6 +40,7 @@ pub(super) struct Connection {
     pub(super) ctx: Arc<NodeContext>,
     pub(super) caller: Caller,
     pub(super) line: Line,
+    seat: Rc<Seat>,
     socket: RawFd,
     opening: Opening,
     /// For requests without an `Authorization` header.
@@ -47,33 +51,61 @@ pub(super) struct Connection {
     deadline: Cell<Option<Instant>>,
 }
 
+/// An answer's body. The HTTP library copies each piece into a buffer that the connection keeps.
+struct Pieces(Bytes);
+
+impl Body for Pieces {
+    type Data = Bytes;
+    type Error = std::convert::Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        let len = self.0.len().min(limits::BUFFER_MAX_BYTES);
+        Poll::Ready((len > 0).then(|| Ok(Frame::data(self.0.split_to(len)))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.0.len() as u64)
+    }
+}
+
 /// Accepts connections until the future is dropped.
 pub(crate) async fn listen(ctx: Arc<NodeContext>, opening: Opening, listener: TcpListener) {
-    accept::each(listener, |stream, permit| {
+    accept::each(listener, |stream| {
         let (ctx, opening) = (ctx.clone(), opening.clone());
         async move {
-            let line = Line::default();
-            accept::bounded(
-                &ctx,
-                &line,
-                serve(ctx.clone(), opening, stream, line.clone()),
-            )
-            .await;
-            drop(permit);
+            let seat = Memory::here(&ctx).seat();
+            if let Ok(from) = stream.peer_addr() {
+                accept::seated(
+                    &ctx,
+                    &seat,
+                    from,
+                    serve(ctx.clone(), opening, stream, seat.clone()),
+                )
+                .await;
+            }
         }
     })
     .await;
 }
 
-async fn serve(ctx: Arc<NodeContext>, opening: Opening, stream: TcpStream, line: Line) {
+async fn serve(ctx: Arc<NodeContext>, opening: Opening, stream: TcpStream, seat: Rc<Seat>) {
     let socket = stream.as_raw_fd();
-    let Some((stream, caller)) = accept::greet(&ctx, "http", stream, &line).await else {
+    let Some((stream, caller)) = accept::greet(&ctx, "http", stream).await else {
         return;
     };
+    accept::admit_known(&ctx, &seat, &caller);
     let connection = Connection {
         ctx,
         caller,
-        line,
+        line: seat.line.clone(),
+        seat,
         socket,
         opening,
         anonymous: OnceCell::new(),
@@ -112,7 +144,7 @@ impl Connection {
                     .await
                     .map_err(|_| faults::shutting_down())?;
                 self.anonymous.get_or_init(|| {
-                    Rc::new(Api::new(router, self.caller.clone(), self.line.clone()))
+                    Rc::new(Api::new(router, self.caller.clone(), self.seat.clone()))
                 })
             }
         };
@@ -148,6 +180,16 @@ impl Connection {
         poll(&mut [PollFd::new(socket, closed)], PollTimeout::ZERO) == Ok(1)
     }
 
+    /// Waits for that. The HTTP library reads nothing while a request is being answered.
+    pub(super) async fn until_hung_up(&self) {
+        loop {
+            sleep(limits::HANG_UP_CHECK).await;
+            if self.has_hung_up() {
+                return;
+            }
+        }
+    }
+
     /// Gives the client so long for its next step.
     pub(super) fn allow(&self, time: Option<Duration>) {
         self.deadline.set(time.map(|time| Instant::now() + time));
@@ -170,14 +212,18 @@ impl Connection {
         let service = hyper::service::service_fn(|request| async move {
             let reply = routes::answer(self, request).await;
             self.allow(Some(limits::IDLE));
-            Ok::<_, std::convert::Infallible>(reply.map(http_body_util::Full::new))
+            self.line.owe(reply.body().len() as u64);
+            Ok::<_, std::convert::Infallible>(reply.map(Pieces))
         });
         let served = http1::Builder::new()
             .half_close(true)
             .title_case_headers(true)
             .header_read_timeout(None)
             .max_buf_size(limits::BUFFER_MAX_BYTES)
-            .serve_connection(TokioIo::new((&mut stream).compat()), service);
+            .serve_connection(
+                TokioIo::new(Watched::new(&mut stream, self.line.clone()).compat()),
+                service,
+            );
         if let Err(error) = served.await {
             tracing::debug!(%error, "an HTTP connection ended");
         }

@@ -32,10 +32,13 @@ fn topic(value: &mut Value) {
     if let Some(Value::Array(topics)) = value.get_mut("topics") {
         return topics.iter_mut().for_each(topic);
     }
-    let Some(partitions) = value["partitions"].as_array().map(Vec::len) else {
+    let count = value
+        .as_object_mut()
+        .and_then(|fields| fields.remove("partition_count"));
+    let Some(count) = count else {
         return;
     };
-    value["partitions"] = partitions.into();
+    value["partitions"] = count;
     for child in value["children"].as_array_mut().into_iter().flatten() {
         *child = child["name"].take();
     }

@@ -6,6 +6,10 @@ use std::time::Duration;
 pub(super) const HEAD_MAX_BYTES: usize = 8 << 10;
 /// Most headers of a request.
 pub(super) const HEADERS_MAX: usize = 64;
+/// How often a long poll looks whether its client has left, which frees that user's share.
+pub(super) const HANG_UP_CHECK: Duration = Duration::from_secs(1);
+/// Longest reason of a parser that an answer repeats.
+pub(super) const REASON_MAX_BYTES: usize = 1 << 10;
 /// Largest read buffer of a connection, and so the most of an endless head that is read.
 pub(super) const BUFFER_MAX_BYTES: usize = 64 << 10;
 /// Largest body of a route which takes only parameters.

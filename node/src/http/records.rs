@@ -10,6 +10,7 @@ use crate::messages::{Delivered, LeaseRef, ReplayBatch, ReplayRange};
 use crate::metrics::Call as Counted;
 use crate::shard::produce::Placed;
 use futures::future::Either;
+use futures::future::{self, select};
 use hyper::body::Bytes;
 use narad_core::defaults::VISIBILITY_MAX_MS;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
@@ -19,6 +20,7 @@ use narad_wire::limits::{READ_MAX_BYTES, WAIT_MAX_MS};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 #[derive(Serialize, JsonSchema)]
@@ -221,7 +223,12 @@ impl LeaseParams {
             partition: self.partition.map(PartitionIndex),
             local_only: false,
         };
-        let leased = call.counted(Counted::Consume, call.api().await?.consume(request).await)?;
+        let api = call.api().await?;
+        let left = pin!(call.connection.until_hung_up());
+        let leased = match select(pin!(api.consume(request)), left).await {
+            future::Either::Left((leased, _)) => call.counted(Counted::Consume, leased)?,
+            future::Either::Right(_) => return Ok(Vec::new()),
+        };
         // Dropping them gives them back.
         if leased.records.is_empty() || call.connection.has_hung_up() {
             return Ok(Vec::new());

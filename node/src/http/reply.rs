@@ -72,7 +72,7 @@ impl Problem {
             status,
             retry_after_ms: 0,
             code,
-            message: message.into(),
+            message: crate::typed::without_tokens(&message.into()),
             hint: hint.into(),
         }
     }
@@ -83,8 +83,13 @@ impl Problem {
 
     /// A part of the request that does not have the form which its route takes.
     pub(super) fn unreadable(part: &str, why: impl std::fmt::Display) -> Self {
+        // The parser repeats a value of any length.
+        let why = why.to_string();
         Self::invalid(
-            format!("{part}: {why}"),
+            format!(
+                "{part}: {}",
+                &why[..why.floor_char_boundary(super::limits::REASON_MAX_BYTES)]
+            ),
             "/v1/openapi.json describes what this route takes",
         )
     }

@@ -17,6 +17,7 @@ pub(super) struct Route {
     pub(super) method: &'static str,
     pub(super) path: &'static str,
     pub(super) summary: &'static str,
+    operation: Operation,
     pub(super) describe: fn(&mut schemars::SchemaGenerator) -> serde_json::Value,
     pub(super) takes: fn() -> &'static Takes,
     run: for<'a> fn(&'a Call<'a>, Incoming, &'static Takes) -> LocalBoxFuture<'a, Answer<Reply>>,
@@ -28,6 +29,7 @@ macro_rules! routes {
             method: stringify!($method),
             path: $path,
             summary: $summary,
+            operation: Operation::of(concat!(stringify!($method), " ", $path)),
             describe: |schemas| openapi::operation(schemas, $handler),
             takes: || {
                 static TAKES: LazyLock<Takes> = LazyLock::new(|| Takes::of($handler));
@@ -65,6 +67,7 @@ pub(super) static ROUTES: &[Route] = routes! {
     GET "/v1/users/{username}" => users::describe, "Describe a user";
     DELETE "/v1/users/{username}" => users::delete, "Delete a user";
     PUT "/v1/users/{username}/grants" => users::set_grants, "Replace a user's grants";
+    PUT "/v1/users/{username}/quota" => users::set_quota, "Set how many partitions a user may create";
     PUT "/v1/users/{username}/password" => users::set_password, "Replace a user's password";
     GET "/v1/cluster/members" => cluster::members, "List members";
     GET "/v1/cluster/moves" => cluster::moves, "List running and finished moves";
@@ -129,6 +132,7 @@ pub(super) async fn answer(connection: &Connection, request: hyper::Request<Inco
         head: &head,
         args: args.unwrap_or_default(),
         go,
+        operation: route.map_or(Operation::Greet, |route| route.operation),
         body_unread: (!hyper::body::Body::is_end_stream(&body)).into(),
     };
     let answered = async {
@@ -224,7 +228,7 @@ fn no_route(path: &str) -> Reply {
         return Problem::new(
             404,
             "unknownPath",
-            format!("there is nothing at {path}"),
+            format!("there is nothing at {}", crate::faults::shown(path)),
             hint,
         )
         .into_reply();

@@ -4,6 +4,7 @@ use super::bodies::{Empty, Json, NoQuery};
 use super::call::Call;
 use super::line::agreed;
 use super::reply::{Answer, Problem};
+use crate::api::topics::Detail;
 use crate::lookup::topic_name;
 use narad_core::ids::{PartitionIndex, TopicId};
 use narad_core::meta::{Setting, TopicSettings};
@@ -35,6 +36,10 @@ pub(super) struct Topic {
     fanout_delay_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     partition_stats: Option<Vec<PartitionStats>>,
+    /// Under `/go` it takes the place of `partitions`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(skip)]
+    partition_count: Option<usize>,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -74,6 +79,12 @@ impl Topic {
             attach_epoch: fed.map(|(_, child)| child.epoch.0.to_string()),
             fanout_delay_ms: Some(view.delay_ms).filter(|ms| *ms > 0),
             partition_stats: None,
+            partition_count: call.go.then(|| {
+                state
+                    .topics
+                    .get(&TopicId(view.id))
+                    .map_or(view.partitions.len(), |topic| topic.partitions.len())
+            }),
             view,
         }
     }
@@ -95,18 +106,24 @@ pub(super) struct Topics {
 }
 
 pub(super) async fn list(call: &Call<'_>, paging: Paging, (): ()) -> Answer<Json<Topics>> {
-    let mut all = call.api().await?.topics(!call.go).await?;
-    all.retain(|topic| Some(topic.id) >= paging.page_token);
-    all.sort_by_key(|topic| topic.id);
-    let limit = paging.limit.map_or(usize::MAX, usize::from);
+    let detail = if call.go {
+        Detail::Settings
+    } else {
+        Detail::Figures
+    };
+    let (from, limit) = (
+        TopicId(paging.page_token.unwrap_or(0)),
+        paging.limit.map_or(usize::MAX, usize::from),
+    );
+    let (topics, next) = call
+        .api()
+        .await?
+        .page_of_topics(detail, from, limit)
+        .await?;
     Ok(Json(Topics {
-        next_page_token: all
-            .get(limit)
-            .map(|next| next.id.to_string())
-            .unwrap_or_default(),
-        topics: all
+        next_page_token: next.map(|next| next.to_string()).unwrap_or_default(),
+        topics: topics
             .into_iter()
-            .take(limit)
             .map(|view| Topic::of(call, view))
             .collect(),
     }))

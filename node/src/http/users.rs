@@ -44,6 +44,8 @@ pub(super) struct User {
     updated_at_ms: u64,
     /// `password`, `token` or `certificate`.
     login: String,
+    /// How many partitions the topics that the user creates may have together; 0: no quota.
+    quota_partitions: u32,
     /// Only in the answer that made it.
     #[serde(skip_serializing_if = "Option::is_none")]
     token: Option<String>,
@@ -72,6 +74,7 @@ impl From<UserView> for User {
             created_at_ms: view.created_ms,
             updated_at_ms: view.updated_ms,
             login: view.login,
+            quota_partitions: view.quota_partitions,
             token: None,
         }
     }
@@ -170,7 +173,7 @@ pub(super) async fn set_password(
             .caller
             .is_denied(api.ctx(), Operation::ManageUsers, name)
     {
-        api.login(name, &new.current_password).await?;
+        api.check_password(name, &new.current_password).await?;
     }
     api.set_secret(name, NewSecret::Password(Secret(new.new_password)))
         .await?;
@@ -180,4 +183,24 @@ pub(super) async fn set_password(
 pub(super) async fn delete(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Empty> {
     call.api().await?.delete_user(call.args[0]).await?;
     Ok(Empty)
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NewQuota {
+    /// 0 lifts the quota.
+    partitions: u32,
+}
+
+pub(super) async fn set_quota(
+    call: &Call<'_>,
+    _: NoQuery,
+    Json(new): Json<NewQuota>,
+) -> Answer<Json<User>> {
+    let user = call
+        .api()
+        .await?
+        .set_quota(call.args[0], new.partitions)
+        .await?;
+    Ok(Json(user.into()))
 }

@@ -22,13 +22,14 @@ pub struct ChildLabel {
 }
 
 impl ChildLabel {
-    /// Of a topic that is attached.
+    /// Of a topic that is attached. Children that are not `named` share one label.
     #[must_use]
-    pub fn of(state: &MetaState, child: narad_core::ids::TopicId) -> Option<Self> {
+    pub fn of(state: &MetaState, child: narad_core::ids::TopicId, named: bool) -> Option<Self> {
         let child = state.topics.get(&child)?;
+        let shown = |name: &str| if named { name } else { super::topics::OTHER }.to_owned();
         Some(Self {
-            parent: child.parent.clone()?.0,
-            child: child.name.0.clone(),
+            parent: shown(child.parent.as_ref()?.as_str()),
+            child: shown(child.name.as_str()),
         })
     }
 }
@@ -85,16 +86,19 @@ impl ChildMetrics {
     }
 
     /// Shows the lag behind this node's partitions.
-    pub fn publish<'a>(&self, state: &MetaState, lags: impl Iterator<Item = &'a Lag>) {
+    pub fn publish<'a>(&self, state: &MetaState, named: bool, lags: impl Iterator<Item = &'a Lag>) {
         let mut sums: HashMap<AttachEpoch, Lag> = HashMap::new();
         lags.for_each(|lag| *sums.entry(lag.epoch).or_default() += *lag);
         let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
         let before = std::mem::take(&mut *shown);
+        let mut labelled: HashMap<ChildLabel, Lag> = HashMap::new();
         for child in state.topics.values().flat_map(|topic| &topic.children) {
-            let Some(label) = ChildLabel::of(state, child.topic) else {
-                continue;
-            };
-            let lag = sums.remove(&child.epoch).unwrap_or_default();
+            if let Some(label) = ChildLabel::of(state, child.topic, named) {
+                *labelled.entry(label).or_default() +=
+                    sums.remove(&child.epoch).unwrap_or_default();
+            }
+        }
+        for (label, lag) in labelled {
             self.lag_records
                 .get_or_create(&label)
                 .set(lag.records as i64);

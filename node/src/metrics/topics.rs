@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// No topic can have this name.
-const OTHER: &str = "(other)";
+pub(super) const OTHER: &str = "(other)";
 
 type Label = [(&'static str, String); 1];
 
@@ -31,12 +31,18 @@ pub struct Depth {
     pub(crate) ready: u64,
     pub(crate) backlog: Backlog,
     pub(crate) bytes: u64,
+    pub(crate) at_quota: bool,
 }
 
 /// A gauge's name, its help, and how it takes in one more partition.
 type DepthGauge = (&'static str, &'static str, fn(u64, &Depth) -> u64);
 
-const GAUGES: [DepthGauge; 9] = [
+const GAUGES: [DepthGauge; 10] = [
+    (
+        "topic_at_quota",
+        "1 while the topic has reached its quota and refuses produce",
+        |most, one| most.max(one.at_quota.into()),
+    ),
     (
         "topic_waiting_records",
         "Records that are neither acked nor in flight: ready, for a retry, blocked or spent",

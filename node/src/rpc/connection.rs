@@ -2,22 +2,22 @@
 
 use crate::api::Api;
 use crate::consumers::Router;
+use crate::memory::Memory;
 use crate::messages::ControlRequest;
 use crate::shard::Shard;
 use glommio::net::{TcpListener, TcpStream};
-use narad_wire::rpc::{Endpoint, Line};
+use narad_wire::rpc::Endpoint;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 use std::rc::Rc;
-use tokio::sync::OwnedSemaphorePermit;
 
 /// Gives a connection to the control core.
-async fn hand_on(shard: &Rc<Shard>, stream: &TcpStream, permit: OwnedSemaphorePermit) {
+async fn hand_on(shard: &Rc<Shard>, stream: &TcpStream) {
     // SAFETY: the descriptor belongs to `stream`, which is borrowed for longer than `fd` is used.
     let fd = unsafe { BorrowedFd::borrow_raw(stream.as_raw_fd()) };
     // A descriptor of its own: the stream's closes with the stream, on this executor.
     match fd.try_clone_to_owned() {
         Ok(socket) => {
-            let request = ControlRequest::Connection { socket, permit };
+            let request = ControlRequest::Connection { socket };
             // A node that is stopping takes none: the peer sees the end of the connection.
             let _ = shard.ctx.control.send(request).await;
         }
@@ -29,22 +29,26 @@ async fn hand_on(shard: &Rc<Shard>, stream: &TcpStream, permit: OwnedSemaphorePe
 
 /// Accepts connections until the future is dropped.
 pub(crate) async fn listen(router: Router, listener: TcpListener) {
-    crate::accept::each(listener, |stream, permit| {
-        serve(router.clone(), stream, permit)
-    })
-    .await;
+    crate::accept::each(listener, |stream| serve(router.clone(), stream)).await;
 }
 
-async fn serve(router: Router, mut stream: TcpStream, permit: OwnedSemaphorePermit) {
-    let (ctx, line) = (&router.shard.ctx, Line::default());
-    let api = |caller| narad_wire::rpc::new_client(Api::new(router.clone(), caller, line.clone()));
-    crate::accept::bounded(ctx, &line, async {
+async fn serve(router: Router, mut stream: TcpStream) {
+    let (ctx, Ok(from)) = (&router.shard.ctx, stream.peer_addr()) else {
+        return;
+    };
+    let seat = Memory::here(ctx).seat();
+    let api = |caller| {
+        crate::accept::admit_known(ctx, &seat, &caller);
+        narad_wire::rpc::new_client(Api::new(router.clone(), caller, seat.clone()))
+    };
+    let line = &seat.line;
+    crate::accept::seated(ctx, &seat, from, async {
         match Endpoint::read_preamble(&mut stream).await {
             Ok(Endpoint::Shard) => {
-                let served = crate::accept::rpc(ctx, "rpc", stream, &line, api);
-                crate::accept::until_goodbye(ctx, &line, served).await;
+                let served = crate::accept::rpc(ctx, "rpc", stream, line, api);
+                crate::accept::until_goodbye(ctx, line, served).await;
             }
-            Ok(Endpoint::Control) => hand_on(&router.shard, &stream, permit).await,
+            Ok(Endpoint::Control) => hand_on(&router.shard, &stream).await,
             Err(error) => tracing::debug!(%error, "a connection ended before it began"),
         }
     })

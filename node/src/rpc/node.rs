@@ -53,6 +53,7 @@ impl node::Server for Api {
         add_user => users::add,
         change_grants => users::change_grants,
         set_secret => users::set_secret,
+        set_quota => users::set_quota,
         delete_user => users::delete,
         trim_topic => upkeep::trim,
         report => upkeep::report,
@@ -64,6 +65,7 @@ async fn peer(api: &Api, params: node::PeerParams, results: &mut node::PeerResul
     let server = PeerServer::new(
         api.shard().clone(),
         calls::admit(api.ctx(), &api.caller, &params)?,
+        api.line.clone(),
     );
     results.get().set_peer(narad_wire::rpc::new_client(server));
     Ok(())

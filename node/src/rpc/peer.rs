@@ -22,23 +22,29 @@ use narad_wire::convert::{
 };
 use narad_wire::error::WireFault;
 use narad_wire::limits::{BATCH_MAX_BYTES, BATCH_MAX_RECORDS};
+use narad_wire::rpc::{Line, Share};
 use std::rc::Rc;
 
 /// The peer interface, given to one node.
 pub(crate) struct PeerServer {
     pub(crate) shard: Rc<Shard>,
     pub(crate) gate: Gate,
+    line: Line,
     calls: ControlCalls,
 }
 
 impl PeerServer {
     /// For this peer.
-    pub(crate) fn new(shard: Rc<Shard>, sender: Sender) -> Self {
+    pub(crate) fn new(shard: Rc<Shard>, sender: Sender, line: Line) -> Self {
+        // Without TLS this is how a node is told from a client.
+        line.account()
+            .inspect(|account| account.is_privileged.set(true));
         tracing::debug!(?sender, "a peer connects");
         Self {
             calls: ControlCalls::new(shard.ctx.clone(), sender),
             shard,
             gate: Gate::new(),
+            line,
         }
     }
 
@@ -50,7 +56,7 @@ impl PeerServer {
         let (key, epoch, wal, records) = read_append(&params)?;
         drop(params);
         let cost = records.batch.bytes() + (records.seqs.len() + 1) * RECORD_COST_BYTES;
-        let room = self.shard.budgets.dispatched.reserve(cost)?;
+        let room = self.line.charge(Share::Requests, cost as u64);
         let _permit = self.gate.enter().await?;
         let ctx = self.shard.ctx.clone();
         // In a task of its own: the sender may go away, the batch is appended as a whole.

@@ -1,6 +1,7 @@
 //! The topic calls on the wire.
 
 use crate::api::Api;
+use crate::api::topics::Detail;
 use crate::faults::{self, node_id};
 use crate::lookup::topic_name;
 use crate::methods::Handled;
@@ -36,7 +37,13 @@ pub(super) async fn list(
     params: node::ListTopicsParams,
     results: &mut node::ListTopicsResults,
 ) -> Handled {
-    let topics = api.topics(params.get()?.get_figures()).await?;
+    let topics = api
+        .topics(if params.get()?.get_figures() {
+            Detail::Figures
+        } else {
+            Detail::Placement
+        })
+        .await?;
     write_each(
         results.get().init_topics(list_len(topics.len())),
         &topics,

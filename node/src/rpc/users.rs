@@ -108,3 +108,16 @@ pub(super) async fn delete(
 ) -> Handled {
     api.delete_user(params.get()?.get_name()?.to_str()?).await
 }
+
+pub(super) async fn set_quota(
+    api: &Api,
+    params: node::SetQuotaParams,
+    results: &mut node::SetQuotaResults,
+) -> Handled {
+    let params = params.get()?;
+    let user = api
+        .set_quota(params.get_name()?.to_str()?, params.get_partitions())
+        .await?;
+    write_user(results.get().init_user(), &user);
+    Ok(())
+}

@@ -21,10 +21,13 @@ const TOKEN_HASH_PREFIX: &str = "sha256:";
 pub(crate) const PASSWORD_BYTES: std::ops::RangeInclusive<usize> = 8..=1_024;
 /// Passwords that may wait for the thread: some seconds of work.
 const QUEUE_MAX: usize = 256;
-/// Passwords of one address that are wrong or still waiting, within [`WINDOW_MS`]. A pool of 64 connections can log in at once.
+/// Passwords for one user from one address that are wrong or still waiting, within [`WINDOW_MS`]. A pool of 64
+/// connections can log in at once.
 const ATTEMPTS_MAX: u32 = 64;
+/// The same for all users together, so that one user's wrong password locks nobody else out.
+const ADDRESS_ATTEMPTS_MAX: u32 = 2 * ATTEMPTS_MAX;
 const WINDOW_MS: u64 = 10_000;
-const _: () = assert!(ATTEMPTS_MAX as usize <= QUEUE_MAX / 4);
+const _: () = assert!(ADDRESS_ATTEMPTS_MAX as usize <= QUEUE_MAX / 2);
 /// Addresses that are counted in one window. Further ones share a count.
 const ADDRESSES_MAX: usize = 4_096;
 
@@ -81,11 +84,14 @@ fn hash(password: &str) -> Secret {
 
 type Job = Box<dyn FnOnce() + Send>;
 
+/// The attempts of one address, by the checksum of the user's name. They are too few to be worth a map.
+type Attempts = Vec<u32>;
+
 /// The hashing thread, started when it is first needed.
 #[derive(Default)]
 pub(crate) struct Passwords {
     jobs: OnceLock<mpsc::SyncSender<Job>>,
-    attempts: Mutex<(u64, HashMap<Option<IpAddr>, u32>)>,
+    attempts: Mutex<(u64, HashMap<Option<IpAddr>, Attempts>)>,
 }
 
 impl Passwords {
@@ -119,8 +125,8 @@ impl Passwords {
         done.await.map_err(|_| faults::shutting_down())
     }
 
-    /// Changes the attempts of an address in this window, and answers what they were.
-    fn attempts(&self, from: IpAddr, by: i32) -> u32 {
+    /// Changes the attempts of an address in this window.
+    fn attempts<T>(&self, from: IpAddr, change: impl FnOnce(&mut Attempts) -> T) -> T {
         let mut attempts = self
             .attempts
             .lock()
@@ -131,8 +137,7 @@ impl Passwords {
         }
         let key = (attempts.1.len() < ADDRESSES_MAX || attempts.1.contains_key(&Some(from)))
             .then_some(from);
-        let count = attempts.1.entry(key).or_default();
-        std::mem::replace(count, count.saturating_add_signed(by).min(ATTEMPTS_MAX))
+        change(attempts.1.entry(key).or_default())
     }
 
     pub(crate) async fn hash(&self, password: Secret) -> Result<Secret, WireFault> {
@@ -151,9 +156,16 @@ impl Passwords {
         &self,
         password: Secret,
         stored: Option<Secret>,
-        from: IpAddr,
+        (from, name): (IpAddr, &str),
     ) -> Result<bool, WireFault> {
-        if self.attempts(from, 1) >= ATTEMPTS_MAX {
+        let user = crc32c::crc32c(name.as_bytes());
+        let may_try = self.attempts(from, |all| {
+            let own = all.iter().filter(|one| **one == user).count();
+            let may_try = own < ATTEMPTS_MAX as usize && all.len() < ADDRESS_ATTEMPTS_MAX as usize;
+            all.extend(may_try.then_some(user));
+            may_try
+        });
+        if !may_try {
             return Err(too_many_logins());
         }
         let right = self
@@ -172,7 +184,10 @@ impl Passwords {
                 }
             })
             .await?;
-        self.attempts(from, -i32::from(right));
+        self.attempts(from, |all| {
+            let at = all.iter().position(|one| *one == user).filter(|_| right);
+            at.map(|at| all.swap_remove(at))
+        });
         Ok(right)
     }
 }

@@ -30,16 +30,12 @@ pub(crate) const FORWARD_HOPS_MAX: u8 = 2;
 
 /// Settings that one call may name; more than exist.
 pub(crate) const SETTINGS_MAX: u32 = 64;
-/// One shard's budget for produce calls whose records are not stored yet; beyond it they are
-/// answered `busy`. It bounds memory when the disk is slower than the clients, however many they
-/// are.
-pub(crate) const PRODUCE_PENDING_BYTES: usize = 256 << 20;
-/// One shard's budget for records from other nodes' dispatchers that are not appended yet.
-pub(crate) const DISPATCHED_PENDING_BYTES: usize = 64 << 20;
-/// One shard's budget for the names and leases of all other unanswered calls.
-pub(crate) const CALLS_PENDING_BYTES: usize = 32 << 20;
-/// The fixed cost of such a call, on top of its names and leases.
-pub(crate) const CALL_COST_BYTES: usize = 1 << 10;
+/// The memory of one lease's result while it is built and encoded, if that is an error with its texts.
+pub(crate) const SETTLED_COST_BYTES: u64 = 512;
+/// The memory of a list that does not grow with the topics.
+pub(crate) const LIST_BYTES: u64 = 128 << 10;
+/// The memory of one topic or partition in a list, as a view and as JSON.
+pub(crate) const LISTED_BYTES: u64 = 1 << 10;
 /// Unwritten answer bytes of one connection at which calls with a large answer wait.
 pub(crate) const ANSWERS_OWED_MAX: u64 = 32 << 20;
 /// Bytes of large answers of one kind that one connection may have under construction: eight of the
@@ -60,10 +56,6 @@ pub(crate) const REROUTES_MAX: usize = 4;
 /// Consumers of one connection that may be parked at once. A peer parks one for each of its
 /// clients.
 pub(crate) const PARKED_PER_CONNECTION: usize = 1_024;
-/// Consumers that may be parked on one shard at once; further ones are answered `busy`. They have a
-/// separate bound because each may stay for a minute, and appends and moves must never wait behind
-/// them.
-pub(crate) const PARKED_MAX: usize = 2_048;
 
 /// How long a first append waits for its log to be created and recorded in Raft. After that the
 /// records go through the ingress WAL.
@@ -198,16 +190,6 @@ const _: () = {
         SALVAGE_BYTES + RECORD_MAX_BYTES as usize + SALVAGE_RECORDS * RECORD_OVERHEAD_BYTES
             <= MAX_FRAME_PAYLOAD_BYTES
     );
-    assert!(PARKED_MAX < SHARD_TASKS_MAX);
-    // One connection's largest calls leave budget for other connections.
-    assert!(
-        PRODUCE_PENDING_BYTES >= 32 * (BATCH_MAX_BYTES + BATCH_MAX_RECORDS * RECORD_COST_BYTES)
-    );
-    assert!(
-        DISPATCHED_PENDING_BYTES >= 8 * (BATCH_MAX_BYTES + BATCH_MAX_RECORDS * RECORD_COST_BYTES)
-    );
-    // All calls that one connection may have waiting fit the budget, if they are small.
-    assert!(CALLS_PENDING_BYTES >= 4 * CALLS_WAITING_PER_CONNECTION * CALL_COST_BYTES);
     assert!(SALVAGE_BYTES < READ_MAX_BYTES);
     assert!(ANSWERS_OWED_MAX as usize >= 4 * READ_MAX_BYTES);
     assert!(FRONTIER_FLUSH_MS * 2 <= 100);

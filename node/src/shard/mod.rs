@@ -13,7 +13,6 @@
 //! other without locks; every acknowledged record is durable; a copy that this node does not own
 //! any more is salvaged before it is deleted.
 
-mod budgets;
 pub(crate) mod deliver;
 pub(crate) mod lifecycle;
 pub(crate) mod limits;

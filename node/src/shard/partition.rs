@@ -69,6 +69,8 @@ pub(crate) struct Partition {
     /// These keep a warning from being logged again.
     pub(super) save_failed: Cell<bool>,
     pub(super) was_full: Cell<bool>,
+    /// What the lease table is counted with in the node's share for delivery state.
+    pub(super) counted_bytes: Cell<u64>,
     /// Raft knows that this epoch's log was opened. No append is acknowledged before that.
     pub(crate) marked_opened: Cell<bool>,
     /// Set once, when this copy is not served any more.
@@ -101,6 +103,13 @@ impl Drop for InFlight<'_> {
         if left == 0 {
             self.0.idle.notify_waiters();
         }
+    }
+}
+
+impl Drop for Partition {
+    fn drop(&mut self) {
+        let counted = &self.ctx.metrics.memory.delivery_bytes;
+        counted.dec_by(self.counted_bytes.get() as i64);
     }
 }
 
@@ -151,6 +160,7 @@ impl Partition {
             moves_spent: Cell::default(),
             save_failed: Cell::default(),
             was_full: Cell::default(),
+            counted_bytes: Cell::default(),
             marked_opened: Cell::new(marked_opened),
             stopped: RefCell::new(None),
             read_failures: RefCell::default(),

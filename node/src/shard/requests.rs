@@ -8,7 +8,7 @@
 use crate::faults;
 use crate::messages::{LocalCopies, ReplayRange, ShardRequest};
 use crate::shard::Shard;
-use crate::shard::limits::{FLIP_WAIT_MS, MOVE_WAIT_MS, PARKED_MAX, SHARD_TASKS_MAX};
+use crate::shard::limits::{FLIP_WAIT_MS, MOVE_WAIT_MS, SHARD_TASKS_MAX};
 use crate::shard::partition::Partition;
 use crate::task;
 use narad_core::ids::{CopyId, MoveId, PartitionKey};
@@ -23,7 +23,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 /// Answers requests until the senders are gone or the node stops.
 pub(crate) async fn serve(shard: Rc<Shard>, mut requests: mpsc::Receiver<ShardRequest>) {
-    let permits = RequestPermits::new();
+    let permits = Arc::new(Semaphore::new(SHARD_TASKS_MAX));
     let mut stop = shard.ctx.stop.clone();
     loop {
         let request = futures::select_biased! {
@@ -39,9 +39,7 @@ pub(crate) async fn serve(shard: Rc<Shard>, mut requests: mpsc::Receiver<ShardRe
         let Some(slow) = shard.answer_inline(request) else {
             continue;
         };
-        let Some((permit, slow)) = permits.acquire(slow).await else {
-            continue;
-        };
+        let permit = permit_for(&permits, &slow).await;
         let shard = shard.clone();
         task::spawn("a shard request", async move {
             let _permit = permit;
@@ -68,41 +66,15 @@ async fn dropped_by_test(request: &ShardRequest) -> bool {
     crate::failpoint::steps::source_fails(step, *key).await
 }
 
-/// Bounds the requests that run in tasks. Parked consumers have separate permits, so that they
-/// never keep an append or a move waiting.
-struct RequestPermits {
-    work: Arc<Semaphore>,
-    parked: Arc<Semaphore>,
-}
-
-impl RequestPermits {
-    fn new() -> Self {
-        Self {
-            work: Arc::new(Semaphore::new(SHARD_TASKS_MAX)),
-            parked: Arc::new(Semaphore::new(PARKED_MAX)),
-        }
-    }
-
-    /// Waits for a permit. A consumer beyond the bound of parked consumers is refused instead
-    /// (`None`), because its wait would block the requests behind it.
-    async fn acquire(&self, request: ShardRequest) -> Option<(OwnedSemaphorePermit, ShardRequest)> {
-        if let ShardRequest::Consume { wait_ms: 1.., .. } = &request {
-            return match self.parked.clone().try_acquire_owned() {
-                Ok(permit) => Some((permit, request)),
-                Err(_) => {
-                    refuse_parked(request);
-                    None
-                }
-            };
-        }
-        let permit = self.work.clone().acquire_owned().await.ok()?;
-        Some((permit, request))
-    }
-}
-
-fn refuse_parked(request: ShardRequest) {
-    if let ShardRequest::Consume { answer, .. } = request {
-        let _ = answer.send(Err(faults::busy("the number of parked consumers")));
+/// Waits for a permit to run a request in a task. A consumer that may park needs none, so that it
+/// never keeps an append or a move waiting; its caller's share of the polls bounds those.
+async fn permit_for(
+    permits: &Arc<Semaphore>,
+    request: &ShardRequest,
+) -> Option<OwnedSemaphorePermit> {
+    match request {
+        ShardRequest::Consume { wait_ms: 1.., .. } => None,
+        _ => permits.clone().acquire_owned().await.ok(),
     }
 }
 
@@ -421,43 +393,24 @@ mod tests {
     use narad_core::ids::TopicId;
     use tokio::sync::oneshot;
 
-    fn consume(wait_ms: u64) -> (ShardRequest, impl Future<Output = bool>) {
-        let (answer, answered) = oneshot::channel();
-        let request = ShardRequest::Consume {
-            partition: None,
-            topic: TopicId(1),
-            max_records: 1,
-            max_bytes: 1,
-            visibility_ms: None,
-            wait_ms,
-            local_only: false,
-            is_empty: true,
-            answer,
-        };
-        (request, async { matches!(answered.await, Ok(Err(_))) })
-    }
-
     #[test]
     fn parked_consumers_take_no_permits_from_other_requests() {
-        let permits = RequestPermits::new();
-        let acquire = |request| {
-            let acquired = permits.acquire(request).now_or_never();
-            acquired.expect("nothing waits while there is room")
+        let permits = Arc::new(Semaphore::new(1));
+        let acquire = |wait_ms| {
+            let request = ShardRequest::Consume {
+                partition: None,
+                topic: TopicId(1),
+                max_records: 1,
+                max_bytes: 1,
+                visibility_ms: None,
+                wait_ms,
+                local_only: false,
+                is_empty: true,
+                answer: oneshot::channel().0,
+            };
+            permit_for(&permits, &request).now_or_never()
         };
-        let parked: Vec<_> = (0..PARKED_MAX)
-            .map(|_| acquire(consume(60_000).0).expect("room to park"))
-            .collect();
-        // One more is refused at once, with an error.
-        let (request, refused) = consume(60_000);
-        assert!(acquire(request).is_none());
-        assert_eq!(refused.now_or_never(), Some(true));
-        // All permits for other requests are still free.
-        let work: Vec<_> = (0..SHARD_TASKS_MAX)
-            .map(|_| acquire(consume(0).0).expect("room to work"))
-            .collect();
-        assert!(permits.acquire(consume(0).0).now_or_never().is_none());
-        drop(work);
-        drop(parked);
-        assert!(acquire(consume(60_000).0).is_some());
+        let (_parked, work) = (acquire(60_000).unwrap(), acquire(0).unwrap());
+        assert!(work.is_some() && acquire(0).is_none() && acquire(60_000).is_some());
     }
 }

@@ -5,7 +5,7 @@
 
 use crate::context::NodeContext;
 use crate::faults;
-use crate::shard::budgets::Budgets;
+use crate::memory::Memory;
 use crate::shard::deliver::children::FeedPermits;
 use crate::shard::deliver::deadlines::Deadlines;
 use crate::shard::limits::{OPENS_AT_ONCE, REPORT_EVERY_MS};
@@ -128,7 +128,9 @@ pub(crate) struct Shard {
     pub(super) rotation: Cell<usize>,
     /// Records being appended to the WAL, which does not count them yet.
     pub(super) wal_in_flight: Cell<u64>,
-    pub(crate) budgets: Budgets,
+    pub(crate) memory: Rc<Memory>,
+    /// Each produce call holds a clone until it is answered.
+    pub(crate) producing: Rc<()>,
     pub(super) feed_permits: FeedPermits,
     slots: RefCell<BTreeMap<PartitionKey, Rc<Slot>>>,
     arrivals: RefCell<HashMap<TopicId, Rc<Notify>>>,
@@ -169,7 +171,8 @@ impl Shard {
             flush: Rc::new(Notify::new()),
             rotation: Cell::new(0),
             wal_in_flight: Cell::new(0),
-            budgets: Budgets::default(),
+            memory: Memory::here(&ctx),
+            producing: Rc::default(),
             feed_permits: FeedPermits::new(),
             slots: RefCell::default(),
             arrivals: RefCell::default(),

@@ -5,6 +5,9 @@ mod company;
 mod dependents;
 mod logins;
 mod matrix;
+mod neighbours;
+mod privacy;
+mod quotas;
 mod switching;
 
 use crate::on_tokio;
@@ -76,13 +79,21 @@ impl Secure {
 
     /// Closed from its first start, with a topic `t`.
     fn start(name: &str, nodes: usize) -> Self {
+        let log = "narad=debug,narad_wire=debug";
+        Self::start_with(name, nodes, &[("NARAD_LOG", log)])
+    }
+
+    fn start_with(name: &str, nodes: usize, variables: &[(&str, &str)]) -> Self {
         let mut this = Self::prepare(name, nodes);
         let tls = this.tls(Principal::Nobody);
         for node in &mut this.cluster.nodes {
             node.set("--certs-dir", &this.certs);
             node.tls = Some(tls.clone());
-            node.next_env
-                .push(("NARAD_LOG".into(), "narad=debug,narad_wire=debug".into()));
+            node.next_env.extend(
+                variables
+                    .iter()
+                    .map(|(name, value)| (name.to_string(), value.to_string())),
+            );
         }
         this.cluster.start_all();
         this.cluster.wait_ready();
@@ -100,6 +111,22 @@ impl Secure {
         let mut command = command(&self.servers, line);
         command.env("NARAD_CERTS_DIR", &self.certs);
         command
+    }
+
+    /// A command with a token.
+    fn user(&self, token: &str, line: &str) -> Command {
+        let mut command = self.narad(line);
+        command.env("NARAD_TOKEN", token);
+        command
+    }
+
+    /// Status and body of a request to the first node.
+    fn http(&self, token: &str, way: &str, body: &str) -> (u16, String) {
+        let (method, path) = way.split_once(' ').unwrap();
+        let login = format!("Authorization: Bearer {token}\r\n");
+        self.cluster.nodes[0]
+            .send(method, path, &login, body)
+            .unwrap()
     }
 
     #[track_caller]
@@ -121,11 +148,18 @@ impl Secure {
 
     /// Moves `t/0` and waits until it is served there.
     fn move_to(&self, id: &str, narad: impl Fn(&str) -> Command) {
+        Self::move_topic("t", id, narad);
+    }
+
+    /// The same for another topic's first partition.
+    fn move_topic(name: &str, id: &str, narad: impl Fn(&str) -> Command) {
         crate::support::wait_for("the move", || {
-            let _ = narad(&format!("cluster move t/0 --to {id}")).output();
+            let _ = narad(&format!("cluster move {name}/0 --to {id}")).output();
             loop {
-                let topic: serde_json::Value =
-                    serde_json::from_str(&done(&mut narad("topic describe t --json"))).unwrap();
+                let topic: serde_json::Value = serde_json::from_str(&done(&mut narad(&format!(
+                    "topic describe {name} --json"
+                ))))
+                .unwrap();
                 let now = &topic["partitions"][0];
                 if now["target"] == "" {
                     return (now["owner"] == id).then_some(());

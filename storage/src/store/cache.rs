@@ -12,6 +12,23 @@ use std::sync::Arc;
 
 thread_local! {
     static CACHED_BYTES: Cell<usize> = const { Cell::new(0) };
+    static LIMIT_BYTES: Cell<usize> = const { Cell::new(EXECUTOR_CACHE_BYTES) };
+}
+
+/// Sets the memory that all logs of this executor may keep: half for recent frames, half for read-ahead.
+pub fn limit_caches(bytes: u64) {
+    LIMIT_BYTES.set(usize::try_from(bytes / 2).unwrap_or(usize::MAX));
+}
+
+/// The memory that all logs of this executor keep.
+#[must_use]
+pub fn cached_bytes() -> u64 {
+    CACHED_BYTES.get() as u64 + super::read_ahead::used_bytes()
+}
+
+/// What recent frames may take, and read-ahead as well.
+pub(super) fn limit_bytes() -> usize {
+    LIMIT_BYTES.get()
 }
 
 #[derive(Clone, Debug)]
@@ -38,7 +55,7 @@ impl Cache {
     }
 
     /// Adds the newest frame and evicts the oldest beyond the limits. If other logs have used up the executor's budget,
-    /// only the newest frame stays.
+    /// nothing stays, and readers go to the disk.
     pub(crate) fn push(&mut self, frame: CachedFrame) {
         if let Some(last) = self.frames.back()
             && last.base.0 + last.batch.len() as u64 != frame.base.0
@@ -47,9 +64,7 @@ impl Cache {
         }
         self.add(frame.bytes as isize);
         self.frames.push_back(frame);
-        while self.bytes > self.limit
-            || (self.frames.len() > 1 && CACHED_BYTES.get() > EXECUTOR_CACHE_BYTES)
-        {
+        while self.bytes > self.limit || CACHED_BYTES.get() > limit_bytes() {
             let Some(old) = self.frames.pop_front() else {
                 return;
             };

@@ -216,7 +216,10 @@ impl Store {
         Some(state.read_aheads.remove(at))
     }
 
-    fn store_read_ahead(&self, reader: ReadAhead) {
+    fn store_read_ahead(&self, mut reader: ReadAhead) {
+        if !reader.rest() {
+            return;
+        }
         let mut state = self.state.borrow_mut();
         state.read_aheads.push(reader);
         let mut bytes: usize = state.read_aheads.iter().map(|s| s.bytes).sum();

@@ -1,18 +1,18 @@
 //! Read-ahead: requests chunks of a segment before they are needed, and decodes them one at a time.
 //!
 //! Invariants: bytes beyond the durable length are never decoded. Every frame is checked; damaged frames are skipped up
-//! to the next intact one. [`READ_WINDOW_BYTES`] bounds one reader's requests, and [`EXECUTOR_READ_AHEAD_BYTES`] those
-//! of all readers on an executor.
+//! to the next intact one. [`READ_WINDOW_BYTES`] bounds one reader's requests, and [`limit_bytes`] what all
+//! readers of an executor have requested and decoded.
 
 use super::bad_blocks;
+use super::cache::limit_bytes;
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
 use crate::format::batch::{Batch, StoredRecord};
 use crate::format::frame::{FRAME_MAGIC, FrameHeader};
 use crate::format::{u32_at, u64_at};
 use crate::limits::{
-    EXECUTOR_READ_AHEAD_BYTES, FRAME_ALIGN_BYTES, FRAME_HEADER_BYTES, IO_DEPTH, PAGE_BYTES,
-    READ_WINDOW_BYTES,
+    FRAME_ALIGN_BYTES, FRAME_HEADER_BYTES, IO_DEPTH, PAGE_BYTES, READ_WINDOW_BYTES,
 };
 use glommio::io::ReadResult;
 use narad_core::ids::Offset;
@@ -36,7 +36,12 @@ thread_local! {
     static REQUESTED_BYTES: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Counts requested, undecoded bytes against the executor's budget until dropped.
+/// The bytes that all readers of this executor have requested or keep decoded.
+pub(super) fn used_bytes() -> u64 {
+    REQUESTED_BYTES.get()
+}
+
+/// Counts bytes against the executor's budget until dropped.
 #[derive(Debug)]
 struct BudgetGuard(u64);
 
@@ -75,6 +80,8 @@ pub(crate) struct ReadAhead {
     requested: u64,
     /// The bytes that may be in flight; grows while the reader continues.
     window: u64,
+    /// The decoded bytes, while the reader rests.
+    resting: BudgetGuard,
 }
 
 impl ReadAhead {
@@ -92,7 +99,15 @@ impl ReadAhead {
             chunks: VecDeque::new(),
             requested: 0,
             window: 0,
+            resting: BudgetGuard(0),
         }
+    }
+
+    /// Counts what the reader keeps until its next read, and returns whether the executor has room for that.
+    pub(crate) fn rest(&mut self) -> bool {
+        let records = self.records.capacity() * size_of::<(Offset, StoredRecord)>();
+        self.resting = BudgetGuard::new((self.bytes + records + self.partial.capacity()) as u64);
+        used_bytes() <= limit_bytes() as u64
     }
 
     /// Decodes the next chunk of a file whose durable length is `len` and whose records end at `end`. Returns the bytes
@@ -159,7 +174,7 @@ impl ReadAhead {
         if self.chunks.is_empty() {
             self.requested = at - at % PAGE_BYTES;
         }
-        self.window = match REQUESTED_BYTES.get() < EXECUTOR_READ_AHEAD_BYTES {
+        self.window = match REQUESTED_BYTES.get() < (limit_bytes() as u64) {
             true => (2 * self.window).clamp(first, READ_WINDOW_BYTES.max(first)),
             false => first,
         };

@@ -24,8 +24,9 @@ use narad_core::meta::Setting;
 pub(super) fn check_adopted(wanted: &Settings, created: &TopicView) -> Result<(), WireError> {
     let has_backoff =
         |settings: &Settings| matches!(parse_backoff(&settings.retry_backoff), Ok(Some(_)));
-    if has_backoff(wanted) && !has_backoff(&created.all_settings) {
-        let message = "the topic is created, but without its retry backoff: the node's release does not know that";
+    let got = &created.all_settings;
+    if (has_backoff(wanted) && !has_backoff(got)) || wanted.quota_bytes != got.quota_bytes {
+        let message = "the topic is created, but without its retry backoff or quota: the node's release does not know those";
         let fault = WireFault::new(ErrorCode::Unsupported, message);
         return Err(fault
             .hint("upgrade every member, then alter the topic")

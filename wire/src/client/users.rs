@@ -90,6 +90,20 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
+    /// Sets how many partitions the topics that a user creates may have together; 0 lifts the quota.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn set_quota(&self, name: &str, partitions: u32) -> Result<UserView, WireError> {
+        self.change(async |node, _, time| {
+            let mut request = node.set_quota_request();
+            request.get().set_name(name);
+            request.get().set_partitions(partitions);
+            answer!(self, time, request, |r| read_user(r.get_user()?))
+        })
+        .await
+    }
+
     /// Replaces a password or token, which ends the logins made with it. Answers the new token, if one was asked for.
     ///
     /// # Errors

@@ -23,7 +23,7 @@ mirror!(move, move_, MoveView;
     write_bytes_per_s, passes, converged, elapsed_ms, freeze_us, split(split), last_error,
     handoff_id, outcome, tails[], manual, frozen_for_us, damaged_records, damage);
 mirror!(plan_step, plan_step, PlanStepView; topic, partition, from, to, reason, bytes);
-mirror!(user, user, UserView; name, login, grants[], created_ms, updated_ms);
+mirror!(user, user, UserView; name, login, grants[], created_ms, updated_ms, quota_partitions);
 mirror!(lost_copy, lost_copy, LostCopyView; topic, partition, epoch, end, from);
 mirror!(loss, loss, LossView;
     partitions[lost_partition], inbound, undispatched, told, copies[lost_copy], deaths, notes[]);
@@ -38,7 +38,7 @@ pub fn read_topic(reader: topic::Reader<'_>) -> Result<TopicView, WireError> {
         settings: (&all_settings).into(),
         all_settings,
         ..crate::read_fields!(reader, TopicView; id, name, parent, attached, delay_ms, children[child],
-            partitions[partition], dead_letter_missing, dead_letter_sources[])
+            partitions[partition], dead_letter_missing, at_quota, dead_letter_sources[])
     })
 }
 
@@ -46,7 +46,7 @@ pub fn read_topic(reader: topic::Reader<'_>) -> Result<TopicView, WireError> {
 pub fn write_topic(mut builder: topic::Builder<'_>, view: &TopicView) {
     super::write_settings_view(builder.reborrow().init_settings(), &view.all_settings);
     crate::write_fields!(builder, view; id, name, parent, attached, delay_ms, children[child],
-        partitions[partition], dead_letter_missing, dead_letter_sources[]);
+        partitions[partition], dead_letter_missing, at_quota, dead_letter_sources[]);
 }
 
 /// Reads one partition.

@@ -14,20 +14,23 @@
 mod unfinished;
 
 use self::unfinished::Unfinished;
-use super::memory;
+use super::{Charge, Share, memory};
 use crate::limits;
 use capnp::message::{Reader, ReaderOptions, ReaderSegments};
 use capnp::{Error, Result, Word};
+use futures::FutureExt;
+use futures::future::LocalBoxFuture;
 use futures::io::AsyncRead;
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 /// The segments of one message, in a buffer that returns to the pool on drop.
 pub(super) struct MessageBuffer {
     words: Vec<Word>,
     /// Where each segment begins and ends, in bytes.
     segments: Vec<(usize, usize)>,
+    charge: Charge,
 }
 
 impl ReaderSegments for MessageBuffer {
@@ -125,6 +128,10 @@ pub(super) struct Incoming<R> {
     /// Length of the message before, in bytes: the next one is often alike.
     last: usize,
     pub(super) line: super::Line,
+    /// The memory of the next message, once its length is known and there is room for it.
+    charge: Option<Charge>,
+    /// The wait for that room, during which nothing is read.
+    charging: Option<LocalBoxFuture<'static, Charge>>,
 }
 
 impl<R: AsyncRead + Unpin> Incoming<R> {
@@ -138,6 +145,8 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
             filled: 0,
             last: 0,
             line: super::Line::default(),
+            charge: None,
+            charging: None,
         }
     }
 
@@ -162,18 +171,29 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
         loop {
             let read = &Word::words_to_bytes(&self.words)[self.at..self.filled];
             let allowance = self.line.allowance();
-            let needed = match head(read, &self.options)? {
+            let (head, read_len) = (head(read, &self.options)?, read.len());
+            let needed = match head {
                 Head::Whole { len, .. } if allowance.is_some_and(|left| len > left) => {
                     let why = "too many bytes before a login; this node needs TLS and a login";
                     return Poll::Ready(Err(Error::failed(why.into())));
                 }
                 Head::Short(needed) => needed,
-                Head::Whole { segments, len } if read.len() >= len => {
-                    self.line.allow(allowance.map(|left| left - len));
-                    let buffer = self.take(segments, len);
-                    return Poll::Ready(Ok(Some(Reader::new(buffer, self.options))));
+                Head::Whole { segments, len } => {
+                    if self.charge.is_none() {
+                        let bytes = (len + limits::CALL_COST_BYTES) as u64;
+                        self.charge = Some(ready!(self.poll_charge(cx, bytes)));
+                    }
+                    if read_len < len {
+                        self.line.set_arriving(len as u64);
+                        len
+                    } else {
+                        self.line.allow(allowance.map(|left| left - len));
+                        self.line.set_arriving(0);
+                        let mut buffer = self.take(segments, len);
+                        buffer.charge = self.charge.take().unwrap_or_default();
+                        return Poll::Ready(Ok(Some(Reader::new(buffer, self.options))));
+                    }
                 }
-                Head::Whole { len, .. } => len,
             };
             self.make_room(needed);
             let room = &mut Word::words_to_bytes_mut(&mut self.words)[self.filled..];
@@ -197,6 +217,19 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(error.into())),
             }
         }
+    }
+
+    fn poll_charge(&mut self, cx: &mut Context<'_>, bytes: u64) -> Poll<Charge> {
+        if self.charging.is_none()
+            && let Some(charge) = self.line.try_take(Share::Requests, bytes)
+        {
+            return Poll::Ready(charge);
+        }
+        let line = self.line.clone();
+        let wait = || async move { line.take(Share::Requests, bytes).await }.boxed_local();
+        let charge = ready!(self.charging.get_or_insert_with(wait).poll_unpin(cx));
+        self.charging = None;
+        Poll::Ready(charge)
     }
 
     /// Nothing is there: no memory is held for it.
@@ -250,7 +283,11 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
             };
             Word::words_to_bytes_mut(&mut words)[..len].copy_from_slice(message);
             self.rest();
-            return MessageBuffer { words, segments };
+            return MessageBuffer {
+                words,
+                segments,
+                charge: Charge::NONE,
+            };
         }
         for (from, to) in &mut segments {
             *from += begin;
@@ -264,7 +301,11 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
         }
         let left = left.len();
         (self.at, self.filled) = (0, left);
-        MessageBuffer { words, segments }
+        MessageBuffer {
+            words,
+            segments,
+            charge: Charge::NONE,
+        }
     }
 }
 

@@ -34,6 +34,7 @@ struct Standing {
     goodbye: Cell<bool>,
     /// Wakes waiters after each change of these four fields, once `closing` is set.
     closing_changed: Notify,
+    meter: super::meter::Meter,
 }
 
 /// A handle on the state of one connection. Clones share the state.
@@ -41,6 +42,10 @@ struct Standing {
 pub struct Line(Rc<Standing>);
 
 impl Line {
+    pub(super) fn meter(&self) -> &super::meter::Meter {
+        &self.0.meter
+    }
+
     /// Whether the connection has ended.
     #[must_use]
     pub fn has_ended(&self) -> bool {
@@ -64,6 +69,7 @@ impl Line {
     pub fn owe(&self, bytes: u64) {
         let from = self.0.owed_to.get().max(self.0.written.get());
         self.0.owed_to.set(from.saturating_add(bytes));
+        self.count_answers();
     }
 
     /// Bytes of messages that are created or queued and not written yet.
@@ -171,6 +177,8 @@ impl Line {
 
     fn wrote(&self, bytes: usize) {
         self.0.written.set(self.0.written.get() + bytes as u64);
+        self.progressed(bytes as u64);
+        self.count_answers();
         self.0.moved.notify_waiters();
     }
 }
@@ -183,8 +191,12 @@ pub(super) struct Draft {
 
 impl Draft {
     /// Replaces the estimate with the length of the sent message.
-    pub(super) fn sent(self, bytes: u64) {
-        self.line.owe(bytes);
+    /// Returns the memory that the message takes.
+    pub(super) fn sent(self, bytes: u64) -> u64 {
+        let (line, drafted) = (self.line.clone(), self.bytes);
+        drop(self);
+        line.owe(bytes);
+        bytes.max(drafted)
     }
 }
 
@@ -206,13 +218,14 @@ impl Drop for EndGuard {
 }
 
 /// A stream that reports its written bytes and its end to a [`Line`].
-pub(super) struct Watched<S> {
+pub struct Watched<S> {
     stream: S,
     line: Line,
 }
 
 impl<S> Watched<S> {
-    pub(super) fn new(stream: S, line: Line) -> Self {
+    /// Watches a stream.
+    pub fn new(stream: S, line: Line) -> Self {
         Self { stream, line }
     }
 
@@ -233,6 +246,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
         into: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         let result = ready!(Pin::new(&mut self.stream).poll_read(cx, into));
+        self.line.progressed(*result.as_ref().unwrap_or(&0) as u64);
         if matches!(result, Ok(0)) && !into.is_empty() {
             self.line.end();
         }

@@ -176,6 +176,16 @@ impl Link {
     }
 }
 
+/// Disconnects when it is dropped. Running calls and the library's state hold each other, so dropping the system
+/// alone would free neither.
+struct DisconnectGuard(Caught<capnp_rpc::Disconnector<Side>>);
+
+impl Drop for DisconnectGuard {
+    fn drop(&mut self) {
+        let _ = futures::FutureExt::now_or_never(&mut self.0);
+    }
+}
+
 /// Serves one connection over any stream until the peer goes away or the future is dropped. `line`
 /// is marked as ended before the peer's remaining capabilities are dropped.
 ///
@@ -189,7 +199,10 @@ where
     let options = reader_options(Side::Server);
     let network = Network::new(read, write, Side::Server, options, line.clone());
     let drain = network.drain();
-    let mut system = Caught::new(RpcSystem::new(Box::new(network), Some(bootstrap.client)));
+    let system = RpcSystem::new(Box::new(network), Some(bootstrap.client));
+    let disconnector = system.get_disconnector();
+    let mut system = Caught::new(system);
+    let _disconnect = DisconnectGuard(Caught::new(disconnector));
     // Declared after `system` so that it is dropped first, even if this future is cancelled.
     let _ended = EndGuard(line.clone());
     // The RPC library panics on some impossible messages, which would take the whole executor down.

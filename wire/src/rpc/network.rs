@@ -131,8 +131,14 @@ impl<R: AsyncRead + Unpin + 'static> Connection<Side> for End<R> {
         };
         let line = self.line.clone();
         Promise::from_future(async move {
-            let next = poll_fn(|cx| incoming.poll_next(cx));
-            let message = match select(pin!(line.goodbye()), next).await {
+            line.sweep(false);
+            let next = async {
+                if line.is_overdrawn() {
+                    Box::pin(line.until_readable()).await;
+                }
+                poll_fn(|cx| incoming.poll_next(cx)).await
+            };
+            let message = match select(pin!(line.goodbye()), pin!(next)).await {
                 Either::Left(_) => None,
                 Either::Right((message, _)) => Some(message?),
             };
@@ -177,7 +183,7 @@ impl OutgoingMessage for Counted {
     fn send(self: Box<Self>) -> (Promise<(), Error>, Rc<Builder<HeapAllocator>>) {
         let (written, message) = self.library.send();
         let words = compute_serialized_size_in_words(&*message);
-        self.draft.sent(words as u64 * 8);
+        self.line.keep(&message, self.draft.sent(words as u64 * 8));
         let root = message.get_root_as_reader::<message::Reader<'_>>();
         if root.is_ok_and(|root| root.has_return()) {
             self.line.call_answered();

@@ -13,7 +13,7 @@ pub enum Need {
     Login,
     /// This grant, or `admin`, on the topic.
     Grant(Action),
-    /// To have created the topic, or `admin` on it.
+    /// To have created the topic and still hold `create` on it, or `admin` on it.
     Creator,
     /// To be the user in question, or `admin` on `*`.
     SameUser,
@@ -84,7 +84,7 @@ operations! {
     ];
     /// Lists, adds and deletes users, and changes their grants.
     ManageUsers: Need::Admin, [
-        "listUsers", "addUser", "changeGrants", "deleteUser",
+        "listUsers", "addUser", "changeGrants", "deleteUser", "setQuota", "PUT /v1/users/{username}/quota",
         "GET /v1/users", "POST /v1/users", "PUT /v1/users/{username}/grants", "DELETE /v1/users/{username}",
     ];
     /// Reads a user, or replaces a user's password or token.
@@ -94,6 +94,19 @@ operations! {
 }
 
 impl Operation {
+    /// The operation of a method or route.
+    ///
+    /// # Panics
+    /// When the table lacks it. In a constant, that is an error at compile time.
+    #[must_use]
+    pub const fn of(way: &str) -> Self {
+        let mut at = 0;
+        while !Self::WAYS[at].0.eq_ignore_ascii_case(way) {
+            at += 1;
+        }
+        Self::WAYS[at].1
+    }
+
     /// Whether it is checked while access is off. Otherwise anybody could plant an administrator in an open cluster.
     #[must_use]
     pub const fn is_always_checked(self) -> bool {

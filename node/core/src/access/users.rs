@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 
 /// Most users. With [`GRANTS_MAX`] they stay a small part of a snapshot.
 const USERS_MAX: usize = 1_000;
+/// Most names of deleted users that are kept. Beyond that, every name counts as one.
+const RETIRED_MAX: usize = 10_000;
 /// Most grants of a user: every call scans them.
 const GRANTS_MAX: usize = 64;
 
@@ -105,6 +107,9 @@ pub struct User {
     pub created_ms: u64,
     /// When the user was last changed.
     pub updated_ms: u64,
+    /// How many partitions the topics that the user creates may have together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quota_partitions: Option<u32>,
 }
 
 impl User {
@@ -141,13 +146,21 @@ pub struct Access {
     pub users: BTreeMap<String, Arc<User>>,
     /// Creators by topic incarnation.
     pub creations: BTreeMap<TopicId, Creation>,
+    /// Names of deleted users, whose certificates are still about.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub retired: BTreeSet<String>,
 }
 
 impl Access {
     /// An empty one is not stored, since older releases refuse unknown fields.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.users.is_empty() && self.creations.is_empty()
+        self.users.is_empty() && self.creations.is_empty() && self.retired.is_empty()
+    }
+
+    /// Whether a certificate of this name may be that of a deleted user.
+    pub(super) fn is_retired(&self, name: &str) -> bool {
+        self.retired.len() >= RETIRED_MAX || self.retired.contains(name)
     }
 }
 
@@ -174,8 +187,15 @@ pub enum AccessChange {
         /// Grants to add.
         grant: BTreeSet<Grant>,
     },
-    /// Deletes the user.
+    /// Sets or lifts the user's quota.
+    Quota {
+        /// See [`User::quota_partitions`].
+        partitions: Option<u32>,
+    },
+    /// Deletes the user, as releases before 0.5.0 do.
     Delete,
+    /// Deletes the user, and keeps the name in [`Access::retired`].
+    Retire,
     /// Notes that the user has created a topic.
     Created {
         /// Its incarnation.
@@ -217,6 +237,7 @@ impl MetaState {
                     grants: grants.clone(),
                     created_ms: at_ms,
                     updated_ms: at_ms,
+                    quota_partitions: None,
                 }
             }
             AccessChange::Secret { hash } => User {
@@ -236,10 +257,17 @@ impl MetaState {
                     ..user
                 }
             }
-            AccessChange::Delete => {
+            AccessChange::Quota { partitions } => User {
+                quota_partitions: *partitions,
+                ..known?
+            },
+            AccessChange::Delete | AccessChange::Retire => {
                 known?;
                 let access = Arc::make_mut(&mut self.access);
                 access.users.remove(name);
+                if *change == AccessChange::Retire && !access.is_retired(name) {
+                    access.retired.insert(name.into());
+                }
                 // A later user of the same name inherits nothing.
                 access
                     .creations

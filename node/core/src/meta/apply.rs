@@ -65,6 +65,30 @@ impl MetaState {
                 self.throttle_bytes_per_s = *bytes_per_s;
                 Ok(index)
             }
+            Command::WithinQuota {
+                user,
+                at_ms,
+                change: command,
+            } => {
+                self.check_quota(user, command)?;
+                let done = self.dispatch(index, command)?;
+                self.note_creator(index, user, *at_ms);
+                Ok(done)
+            }
+            Command::SetAtQuota {
+                topic,
+                quota_bytes,
+                full,
+            } => {
+                let now = self.topics.get(topic).ok_or(Refusal::UnknownTopic)?;
+                // The quota may have been raised since the leader looked.
+                if *full && now.settings.quota_bytes == Some(*quota_bytes) {
+                    self.at_quota.insert(*topic);
+                } else {
+                    self.at_quota.remove(topic);
+                }
+                Ok(index)
+            }
             Command::SetRebalancePaused { paused } => {
                 self.rebalance_paused = *paused;
                 Ok(index)

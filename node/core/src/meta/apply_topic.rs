@@ -65,6 +65,9 @@ impl MetaState {
                 now.children
                     .iter()
                     .try_for_each(|child| check_retention(&new, child.delay_ms))?;
+                if new.quota_bytes.is_none() || new.quota_bytes > now.settings.quota_bytes {
+                    self.at_quota.remove(topic);
+                }
                 self.change_topic(*topic, |topic| topic.settings = new);
                 Ok(index)
             }
@@ -75,6 +78,7 @@ impl MetaState {
             } => self.grow_topic(index, *topic, *partitions, full),
             Command::DeleteTopic { topic } => {
                 self.unlink(*topic);
+                self.at_quota.remove(topic);
                 let topic = self.topics.remove(topic).ok_or(Refusal::UnknownTopic)?;
                 self.names.remove(&topic.name);
                 Ok(index)
@@ -213,6 +217,7 @@ impl MetaState {
             max_leases,
             max_acked_ahead,
             retry_backoff,
+            quota_bytes: _,
         } = settings;
         if let Some(Backoff { min_ms, max_ms }) = *retry_backoff
             && (min_ms == 0 || min_ms > max_ms || max_ms > VISIBILITY_MAX_MS)

@@ -281,6 +281,24 @@ pub enum Command {
         /// The proposer's wall clock.
         at_ms: u64,
     },
+    /// Create or grow a topic within a user's quota.
+    WithinQuota {
+        /// The user, who becomes the creator of a new topic.
+        user: String,
+        /// When, in ms since the Unix epoch.
+        at_ms: u64,
+        /// What makes the partitions.
+        change: alloc::boxed::Box<Command>,
+    },
+    /// The leader has found that a topic has reached its quota of bytes, or is below it again.
+    SetAtQuota {
+        /// The topic.
+        topic: TopicId,
+        /// The quota that it was compared with.
+        quota_bytes: u64,
+        /// It takes no more records.
+        full: bool,
+    },
     /// Pause or resume the planner.
     SetRebalancePaused {
         /// New value.
@@ -319,6 +337,13 @@ pub enum Reply {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(tag = "refusal", rename_all = "snake_case")]
 pub enum Refusal {
+    /// The user's topics would have more partitions than the quota allows.
+    OverQuota {
+        /// The quota.
+        quota: u32,
+        /// What they would have.
+        partitions: u64,
+    },
     /// No such user.
     UnknownUser,
     /// The name is taken by another user.
@@ -420,6 +445,7 @@ impl Refusal {
             Self::UnknownMember
             | Self::UnknownUser
             | Self::UserExists
+            | Self::OverQuota { .. }
             | Self::MemberRemoved
             | Self::OtherDisk
             | Self::OldIncarnation
@@ -444,6 +470,7 @@ impl Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::OverQuota { quota, partitions } => write!(f, "the user's topics would have {partitions} partitions, and the quota is {quota}"),
             Self::UnknownUser => f.write_str("there is no such user"),
             Self::UserExists => f.write_str("a user of this name exists"),
             Self::UnknownMember => f.write_str("no such member; see `narad cluster members`"),

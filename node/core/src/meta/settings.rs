@@ -28,6 +28,8 @@ macro_rules! topic_settings {
             MaxAckedAhead max_acked_ahead: u32 = ACKED_AHEAD_MAX as u32, u32, N;
             /// Wait before a retry, doubling with each delivery, as in 1s..10m; "" for none (the default)
             RetryBackoff retry_backoff: Option<Backoff> = None, String, RANGE;
+            /// Refuse produce once the topic holds so much, as in 50GiB; only for administrators (default: no quota)
+            QuotaBytes quota_bytes: Option<u64> = None, u64, SIZE;
         }
     };
 }

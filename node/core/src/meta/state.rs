@@ -213,6 +213,9 @@ pub struct MetaState {
     /// Users and the creators of topics.
     #[serde(default, skip_serializing_if = "crate::access::Access::is_empty")]
     pub access: Arc<crate::access::Access>,
+    /// Topics that hold as many bytes as their quota allows.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub at_quota: BTreeSet<TopicId>,
     /// For placement.
     #[serde(skip)]
     pub loads: super::Loads,

@@ -261,7 +261,8 @@ impl Feeder {
         let dropped = next.0 - cursor.next.0 - sent;
         let ctx = &self.shard.ctx;
         if dropped > 0
-            && let Some(child) = ChildLabel::of(&ctx.state(), cursor.child)
+            && let Some(child) =
+                ChildLabel::of(&ctx.state(), cursor.child, ctx.config.metrics_topics > 0)
         {
             ctx.metrics
                 .children

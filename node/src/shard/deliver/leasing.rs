@@ -11,6 +11,7 @@ use crate::shard::Shard;
 use crate::shard::limits::{PARK_MIN_MS, PARK_SLICE_MS, RECONCILE_RETRY_MS};
 use crate::shard::partition::Partition;
 use futures::FutureExt;
+use narad_core::budget::Standing;
 use narad_core::ids::{MonoMs, Offset, PartitionIndex, TopicId};
 use narad_core::leases::Run;
 use narad_core::meta::TopicSettings;
@@ -44,6 +45,8 @@ struct Quota {
     max_bytes: usize,
     visibility_ms: u64,
     is_empty: bool,
+    /// The node's share for delivery state.
+    delivery_bytes: u64,
 }
 
 /// Offsets reserved in the lease table. Dropping this gives back those not yet granted or skipped.
@@ -85,9 +88,9 @@ impl Partition {
         let now = mono_ms();
         self.apply_log_start();
         self.expire_leases(now);
+        self.check_room(quota);
         let (hwm, max) = (self.log.hwm(), quota.max_records);
         let runs = self.leases.borrow_mut().take(now, hwm, max, quota.is_empty);
-        self.warn_if_full();
         let mut reserved = ReservedRuns {
             partition: self,
             runs,
@@ -193,10 +196,28 @@ impl Partition {
         }
     }
 
-    /// Logs once that the partition has reached its limit of waiting records.
-    fn warn_if_full(&self) {
-        if self.leases.borrow().is_full() && !self.was_full.replace(true) {
-            tracing::warn!(copy = %self.copy, limit = narad_core::defaults::WAITING_MAX, "too many records wait for a retry or for the dead-letter topic: fresh ones are kept, and delivered as those become fewer");
+    /// Stops fresh deliveries while the node has no memory for this table, and reports either limit.
+    fn check_room(&self, quota: Quota) {
+        let metrics = &self.ctx.metrics.memory;
+        let standing = Standing {
+            limit: quota.delivery_bytes,
+            used: metrics.delivery_bytes.get() as u64,
+            held: self.counted_bytes.get(),
+            is_privileged: false,
+        };
+        let mut table = self.leases.borrow_mut();
+        // A partition that holds nothing always gets a batch.
+        let is_crowded = standing.held > 0 && !standing.admits(0);
+        table.set_crowded(is_crowded);
+        if is_crowded {
+            metrics
+                .shortages
+                .get_or_create(&[("share", "delivery")])
+                .inc();
+        }
+        if table.is_full() && !self.was_full.replace(true) {
+            let (records, for_memory) = (table.outstanding(), is_crowded);
+            tracing::warn!(copy = %self.copy, records, for_memory, "too many records wait for a retry or for the dead-letter topic: fresh ones are kept, and delivered as those become fewer");
         }
     }
 }
@@ -276,6 +297,7 @@ impl Shard {
                 max_bytes: request.max_bytes - bytes,
                 visibility_ms: request.visibility_ms.unwrap_or(settings.visibility_ms),
                 is_empty: request.is_empty && delivered.is_empty(),
+                delivery_bytes: self.memory.shares.delivery,
             };
             match partition.deliver(quota).await {
                 Ok(got) => {

@@ -14,13 +14,18 @@ use narad_storage::StorageError;
 use std::rc::Rc;
 
 impl Partition {
-    /// Follows every change of the lease table: passes the frontier to the log, requests a save and
-    /// enters the next deadline.
+    /// Follows every change of the lease table: passes the frontier to the log, requests a save,
+    /// counts its memory and enters the next deadline.
     pub(crate) fn leases_changed(&self) {
         let table = self.leases.borrow();
         if table.owes(Follower::Journal) {
             self.log.set_frontier(table.frontier());
             self.request_save();
+        }
+        let bytes = table.memory_bytes();
+        let grown = bytes as i64 - self.counted_bytes.replace(bytes) as i64;
+        if grown != 0 {
+            self.ctx.metrics.memory.delivery_bytes.inc_by(grown);
         }
         self.arm_deadline();
     }

@@ -72,7 +72,7 @@ impl Shard {
         ShardSummary {
             applied: state.applied,
             started: self.has_started(),
-            producing: !self.budgets.produced.is_empty(),
+            producing: Rc::strong_count(&self.producing) > 1,
             failures: self.failures(),
             lags: self
                 .open_partitions()

@@ -60,6 +60,7 @@ impl Shard {
         for (topic, flow) in self.flows.borrow().iter() {
             self.ctx.metrics.topics.count(*topic, flow);
         }
+        self.memory.publish(&self.ctx);
         let (partitions, mut depths) = (self.open_partitions(), Vec::new());
         read_ages(&partitions).await;
         for partition in partitions.iter().filter(|one| one.may_consume()) {
@@ -75,6 +76,7 @@ impl Shard {
                 ready: view.ready(),
                 backlog: figures.backlog,
                 bytes: figures.bytes,
+                at_quota: self.ctx.state().at_quota.contains(&partition.key().topic),
             };
             depths.push((partition.key().topic, depth));
             glommio::yield_if_needed().await;

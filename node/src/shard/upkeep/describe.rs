@@ -1,6 +1,6 @@
 //! Builds the views of topics that clients get, over RPC and HTTP alike.
 //!
-//! Invariants: each owner is asked once, with a short deadline; counters that an owner does not
+//! Invariants: owners are asked at the same time, with a short deadline; counters that an owner does not
 //! report are marked as unknown.
 
 use crate::context::NodeContext;
@@ -18,6 +18,9 @@ use narad_wire::view::{ChildView, PartitionView, Retention, TopicView};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
+
+/// Topics whose figures are asked for one by one. Beyond that, one question about all topics costs the owners less.
+const ASKED_APART_MAX: usize = 8;
 
 /// The topics that send dead letters, by the name of their dead-letter topic. One pass serves the views of all topics.
 pub(crate) struct Sources<'a> {
@@ -42,11 +45,16 @@ impl<'a> Sources<'a> {
 
     /// As [`view`].
     pub(crate) fn view(&self, topic: &Topic) -> TopicView {
+        self.view_with(topic, true)
+    }
+
+    /// As [`view`], with or without the partitions.
+    pub(crate) fn view_with(&self, topic: &Topic, partitions: bool) -> TopicView {
         let sources = self.by_dead_letter.get(topic.name.as_str());
         let sources = sources.into_iter().flatten();
         TopicView {
             dead_letter_sources: sources.map(|name| (*name).to_owned()).collect(),
-            ..bare_view(self.state, topic)
+            ..bare_view(self.state, topic, partitions)
         }
     }
 }
@@ -57,9 +65,10 @@ pub(crate) fn view(state: &MetaState, topic: &Topic) -> TopicView {
 }
 
 /// As [`view`], without the dead-letter sources, which cost a pass over all topics.
-pub(crate) fn bare_view(state: &MetaState, topic: &Topic) -> TopicView {
+pub(crate) fn bare_view(state: &MetaState, topic: &Topic, with_partitions: bool) -> TopicView {
     let partitions = (0..)
         .zip(topic.partitions.iter())
+        .take_while(|_| with_partitions)
         .map(|(index, assignment)| {
             let target = assignment.target.as_ref();
             PartitionView {
@@ -90,6 +99,7 @@ pub(crate) fn bare_view(state: &MetaState, topic: &Topic) -> TopicView {
         delay_ms: fed.map_or(0, |(_, child)| child.delay_ms),
         children: children.collect(),
         dead_letter_missing: state.lacks_dead_letter(topic),
+        at_quota: state.at_quota.contains(&topic.id),
         dead_letter_sources: Vec::new(),
         id: topic.id.0,
         name: topic.name.0.clone(),
@@ -110,35 +120,34 @@ pub(crate) fn by_name(state: &MetaState) -> impl Iterator<Item = &Arc<Topic>> {
 }
 
 impl Shard {
-    /// The view of one topic, or of all, with the counters that the owners report.
-    pub(crate) async fn describe(
-        &self,
-        topic: Option<TopicId>,
-        retention: Retention,
-    ) -> Vec<TopicView> {
+    /// The views of some topics, with the counters that the owners report.
+    pub(crate) async fn describe(&self, ids: &[TopicId], retention: Retention) -> Vec<TopicView> {
         let confirmed = *self.ctx.confirmed.borrow();
         let state = self.ctx.state();
-        let topics: Vec<&Arc<Topic>> = match topic {
-            Some(id) => state.topics.get(&id).into_iter().collect(),
-            None => by_name(&state).collect(),
-        };
-        let owners: BTreeSet<&NodeId> = topics
-            .iter()
-            .flat_map(|topic| topic.partitions.iter())
-            .map(|a| &a.owner)
-            .collect();
-        let asked = owners
-            .into_iter()
-            .map(async |owner| match state.members.get(owner) {
-                _ if *owner == self.ctx.id => local_stats(&self.ctx, topic, retention).await,
-                Some(member) if state.is_alive(owner) => {
-                    let deadline = Duration::from_millis(PEER_STATS_MS);
-                    peers::local_partitions(&self.pool, member, topic, retention, deadline)
-                        .await
-                        .unwrap_or_default()
-                }
-                _ => Vec::new(),
-            });
+        let topics: Vec<&Arc<Topic>> = ids.iter().filter_map(|id| state.topics.get(id)).collect();
+        let apart = topics.len() <= ASKED_APART_MAX;
+        let mut questions: BTreeSet<(&NodeId, Option<TopicId>)> = BTreeSet::new();
+        for topic in &topics {
+            questions.extend(
+                topic
+                    .partitions
+                    .iter()
+                    .map(|a| (&a.owner, apart.then_some(topic.id))),
+            );
+        }
+        let asked =
+            questions
+                .into_iter()
+                .map(async |(owner, topic)| match state.members.get(owner) {
+                    _ if *owner == self.ctx.id => local_stats(&self.ctx, topic, retention).await,
+                    Some(member) if state.is_alive(owner) => {
+                        let deadline = Duration::from_millis(PEER_STATS_MS);
+                        peers::local_partitions(&self.pool, member, topic, retention, deadline)
+                            .await
+                            .unwrap_or_default()
+                    }
+                    _ => Vec::new(),
+                });
         let stats = join_all(asked)
             .await
             .into_iter()

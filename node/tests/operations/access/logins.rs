@@ -95,6 +95,30 @@ fn passwords_tokens_certificates_and_contexts_log_in_and_no_secret_is_kept() {
     done(&mut saved("produce t --count 1 --size 9 --user app"));
     secure.root("user delete app");
     refused(&mut saved("topic list --user app"), "does not exist");
+    let later = secure.root("user add app admin --token");
+    refused(&mut saved("topic list --user app"), "app");
+    done(secure.narad("topic list").env("NARAD_TOKEN", &later));
+    refused(
+        secure
+            .narad(&format!("user delete {later}"))
+            .env("NARAD_TOKEN", &later),
+        "no such user",
+    );
+    for slip in [
+        "topic list --token-file",
+        "topic list --context",
+        "user add zed --token",
+        "user list",
+    ] {
+        let shown = crate::text(&ann(&format!("{slip} {later}")).output().unwrap());
+        assert!(
+            shown.contains("(a token)") && !shown.contains(&later),
+            "{shown}"
+        );
+    }
+    done(&mut ann("topic create ann.c --partitions 1"));
+    secure.root("user revoke ann create:ann.*");
+    refused(&mut ann("topic delete ann.c"), "lacks the grant");
 
     let log = secure.cluster.nodes[0].log();
     let audit: Vec<serde_json::Value> = log
@@ -111,7 +135,7 @@ fn passwords_tokens_certificates_and_contexts_log_in_and_no_secret_is_kept() {
     );
     let shown = log + &secure.root("user list --json");
     assert!(
-        ["horse", &token, "argon2", "sha256"]
+        ["horse", &token, &later, "argon2", "sha256"]
             .iter()
             .all(|secret| !shown.contains(secret))
     );

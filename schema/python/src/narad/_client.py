@@ -210,13 +210,13 @@ class Client:
         created = await self._call(
             lambda node: node.createTopic(topic, partitions, parent, settings), _read_topic, TRY_AGAIN
         )
-        return _with_backoff(created, settings, "created")
+        return _adopted(created, settings, "created")
 
     async def alter_topic(self, /, topic: str, **settings: int | str) -> Topic:
         """Changes these settings and leaves the others."""
         settings = _in_camel_case(settings)
         altered = await self._call(lambda node: node.alterTopic(topic, settings, list(settings)), _read_topic)
-        return _with_backoff(altered, settings, "altered")
+        return _adopted(altered, settings, "altered")
 
     async def describe_topic(self, topic: str) -> Topic:
         """Its settings, and its partitions with owners and offsets."""
@@ -361,10 +361,13 @@ def _in_camel_case(settings: dict[str, int | str]) -> dict[str, int | str]:
     return {re.sub("_(.)", lambda found: found[1].upper(), name): value for name, value in settings.items()}
 
 
-def _with_backoff(topic: Topic, settings: dict[str, int | str], done: str) -> Topic:
+def _adopted(topic: Topic, settings: dict[str, int | str], done: str) -> Topic:
     """A node of an older release drops a field that it does not know without a word."""
-    if str(settings.get("retryBackoff", "")).strip() not in ("", "0", "none") and not topic.settings.retryBackoff:
-        message = f"the topic is {done}, but without its retry backoff: the node's release does not know that"
+    has_backoff = str(settings.get("retryBackoff", "")).strip() not in ("", "0", "none")
+    if (has_backoff and not topic.settings.retryBackoff) or (
+        settings.get("quotaBytes") and not topic.settings.quotaBytes
+    ):
+        message = f"the topic is {done}, but without its retry backoff or quota: the node's release knows neither"
         raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
     return topic
 

@@ -29,6 +29,7 @@ class TopicSettings(View):
     maxDeliveries: int
     deadLetter: str
     retryBackoff: str
+    quotaBytes: int
 
 
 class Backlog(View):

@@ -1,0 +1,185 @@
+//! `narad-bench neighbours`: what a user who sends all it can costs a quiet one.
+//!
+//! Invariants: the two users run on separate threads, so the quiet one's times hold no wait of this program's own. A
+//! call that fails ends the run, but the loud user may be answered `busy`.
+
+use crate::limits::PAIRS_MIN;
+use crate::node::{Cluster, certificates};
+use crate::report::bars::{BarReport, Pairs};
+use crate::report::machine::Machine;
+use crate::rig::bench_cluster::ClusterArgs;
+use crate::rig::callers::{Caller, value};
+use crate::rig::cpu::Cpu;
+use crate::rig::drive::{self, Slot, Until};
+use crate::rig::{RigError, call};
+use crate::stop::Stop;
+use narad_core::access::Principal;
+use narad_wire::client::{Client, ClientOptions, Credentials, Record, TopicSettingsView};
+use narad_wire::error::{ErrorCode, WireError};
+use narad_wire::runtime::Glommio;
+use narad_wire::tls::{Tls, TlsMode};
+use serde_json::json;
+use std::path::Path;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// The quiet user's calls a second, of one record each.
+const QUIET_RATE: f64 = 200.0;
+const RECORD_BYTES: usize = 1 << 10;
+/// The loud user's connections, its calls at a time, and the records of a call.
+const LOUD: (usize, usize, usize) = (16, 256, 1_000);
+
+/// Arguments.
+#[derive(Clone, Debug, clap::Args)]
+pub struct NeighboursArgs {
+    #[command(flatten)]
+    #[allow(missing_docs)]
+    pub cluster: ClusterArgs,
+    /// The node's memory budget
+    #[arg(long, default_value = "512MiB", value_name = "BYTES")]
+    pub memory: String,
+    /// Length of each measurement, in ms
+    #[arg(long, default_value_t = 2_000, value_name = "MS")]
+    pub slot_ms: u64,
+}
+
+/// Produces to the topic of the user's own name.
+struct User {
+    name: &'static str,
+    clients: Vec<Client>,
+    batch: Vec<Record>,
+}
+
+impl User {
+    fn new(
+        name: &'static str,
+        (server, certs): (&str, &Path),
+        connections: usize,
+        records: usize,
+    ) -> Result<Rc<Self>, RigError> {
+        let holder = Principal::User {
+            name: name.into(),
+            secret: None,
+        };
+        let tls = Tls::load(certs, holder, TlsMode::Required).map_err(std::io::Error::other)?;
+        let client = |_| {
+            let credentials = Credentials {
+                tls: Some(tls.clone()),
+                login: None,
+            };
+            Client::secure(
+                Glommio,
+                ClientOptions::new(vec![server.into()]),
+                credentials,
+            )
+        };
+        Ok(Rc::new(Self {
+            name,
+            clients: (0..connections).map(client).collect(),
+            batch: vec![Record::new(value(RECORD_BYTES)); records],
+        }))
+    }
+}
+
+impl Caller for User {
+    async fn call(&self, at: usize) -> Result<u64, WireError> {
+        let client = &self.clients[at % self.clients.len()];
+        let mut stored = 0;
+        for result in client.produce_once(self.name, &self.batch, None).await? {
+            match result {
+                Ok(_) => stored += 1,
+                Err(fault) if fault.code == ErrorCode::Busy && self.name == "loud" => {}
+                Err(fault) => return Err(fault.into()),
+            }
+        }
+        Ok(stored)
+    }
+
+    fn record_bytes(&self) -> u64 {
+        RECORD_BYTES as u64
+    }
+}
+
+fn flood(node: (&str, &Path), time: Duration, stop: &Stop) -> Result<Slot, RigError> {
+    let executor = glommio::LocalExecutorBuilder::default()
+        .io_memory(256 << 10)
+        .make();
+    executor.map_err(std::io::Error::from)?.run(async {
+        let (connections, calls, records) = LOUD;
+        let loud = User::new("loud", node, connections, records)?;
+        drive::closed(&loud, calls, Until::Time(time), &Cpu::default(), stop).await
+    })
+}
+
+/// Runs everything.
+///
+/// # Errors
+/// [`RigError`].
+pub async fn run(args: &NeighboursArgs, stop: &Stop) -> Result<BarReport, RigError> {
+    args.cluster.own_only()?;
+    let machine = Machine::of(&args.cluster.dir);
+    let narad = crate::freeze::program(args.cluster.narad.as_ref());
+    let mut place = Cluster::start(&narad, &args.cluster.dir, 0)?;
+    place.keep = args.cluster.keep;
+    let certs = place.dir().join("certs");
+    certificates(
+        &narad,
+        &certs,
+        &[&["node", "b1"], &["user", "quiet"], &["user", "loud"]],
+    )?;
+    let flags = [
+        "--certs-dir",
+        &certs.to_string_lossy(),
+        "--tls=optional",
+        "--access=off",
+        "--memory",
+        &args.memory,
+    ];
+    let mut cluster = Cluster::start_with(&narad, place.dir(), 1, &flags)?;
+    cluster.keep = args.cluster.keep;
+    let (server, time) = (
+        cluster.servers().remove(0),
+        Duration::from_millis(args.slot_ms),
+    );
+    let quiet = User::new("quiet", (&server, &certs), 1, 1)?;
+    let create = async |name| {
+        let settings = TopicSettingsView::default();
+        call(
+            "creating a topic",
+            quiet.clients[0]
+                .create_topic(name, 1, None, &settings)
+                .await,
+        )
+    };
+    create("quiet").await?;
+    let p99_us = async || {
+        let slot = drive::open(&quiet, 1, QUIET_RATE, time, (&Cpu::default(), stop)).await?;
+        Ok::<_, RigError>(slot.us(0.99) as f64)
+    };
+    let mut turns = Vec::new();
+    for turn in 0..=PAIRS_MIN {
+        eprintln!("measuring: neighbours, pair {turn} of {PAIRS_MIN}");
+        create("loud").await?;
+        let alone = p99_us().await?;
+        let own = (server.clone(), certs.clone(), stop.clone());
+        let loud = std::thread::spawn(move || flood((&own.0, &own.1), time, &own.2));
+        let beside = p99_us().await;
+        let loud = loud.join().expect("the loud user does not panic")?;
+        let beside = beside?;
+        turns.push([alone, beside, beside / alone, loud.bytes_per_s()]);
+        call(
+            "deleting a topic",
+            quiet.clients[0].delete_topic("loud").await,
+        )?;
+        // Its space is freed in steps.
+        glommio::timer::sleep(time).await;
+    }
+    let of = |at: usize| Pairs::of(&turns[1..].iter().map(|turn| turn[at]).collect::<Vec<_>>());
+    let figures = json!({"p99_alone_us": of(0), "p99_beside_us": of(1), "beside_over_alone": of(2), "loud_bytes_per_s": of(3)});
+    Ok(BarReport {
+        command: "neighbours",
+        machine,
+        bars: Vec::new(),
+        figures,
+    })
+}

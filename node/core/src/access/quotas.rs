@@ -1,0 +1,85 @@
+//! Quotas: the partitions that a user may create, and the bytes that a topic may hold.
+//!
+//! Invariants: a user's quota is checked in the entry that creates the partitions, so calls at the
+//! same time cannot pass it together. A topic counts as below its quota only once every owner has said so.
+
+use super::AccessChange;
+use crate::ids::{PartitionIndex, PartitionKey, RaftIndex};
+use crate::meta::{Command, MetaState, Refusal};
+use crate::reclaim::has_log;
+use alloc::vec::Vec;
+
+impl MetaState {
+    /// Refuses a command that would give a user's topics more partitions than the quota allows. A
+    /// topic of somebody else counts while the user grows it.
+    pub(crate) fn check_quota(&self, user: &str, command: &Command) -> Result<(), Refusal> {
+        let (wanted, grown) = match command {
+            // These are refused with a better reason.
+            Command::CreateTopic { name, .. }
+            | Command::CreateTopicAvoiding { name, .. }
+            | Command::CreateChild { name, .. }
+                if self.names.get(name.as_str()).is_some() =>
+            {
+                return Ok(());
+            }
+            Command::CreateTopic { partitions, .. }
+            | Command::CreateTopicAvoiding { partitions, .. }
+            | Command::CreateChild { partitions, .. } => (*partitions, None),
+            Command::GrowTopic {
+                topic, partitions, ..
+            } => (*partitions, Some(*topic)),
+            _ => {
+                return Err(Refusal::BadSettings {
+                    detail: "this command makes no partitions".into(),
+                });
+            }
+        };
+        let known = self.access.users.get(user).ok_or(Refusal::UnknownUser)?;
+        let own = self.access.creations.iter();
+        let own = own.filter(|(id, creation)| creation.user == user && Some(**id) != grown);
+        let topics = own.filter_map(|(id, _)| self.topics.get(id));
+        let others: u64 = topics.map(|topic| topic.partitions.len() as u64).sum();
+        match known.quota_partitions {
+            Some(quota) if others + u64::from(wanted) > u64::from(quota) => {
+                Err(Refusal::OverQuota {
+                    quota,
+                    partitions: others + u64::from(wanted),
+                })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Notes the creator of the topic that the entry at `index` has made, if it has made one.
+    pub(crate) fn note_creator(&mut self, index: RaftIndex, user: &str, at_ms: u64) {
+        let topic = self.topic_id_at(index);
+        // An entry that has grown a topic has made none.
+        let _ = self.change_access(index, user, &AccessChange::Created { topic }, at_ms);
+    }
+
+    /// The commands for topics that have reached or left their quota. `size` gives a partition's
+    /// bytes, if its owner has told them.
+    #[must_use]
+    pub fn quota_changes(&self, size: impl Fn(PartitionKey) -> Option<u64>) -> Vec<Command> {
+        let changes = self.topics.values().filter_map(|topic| {
+            let quota_bytes = topic.settings.quota_bytes?;
+            let (mut bytes, mut is_known) = (0_u64, true);
+            for (index, assignment) in (0..).zip(topic.partitions.iter()) {
+                let told = size(PartitionKey {
+                    topic: topic.id,
+                    partition: PartitionIndex(index),
+                });
+                is_known &= told.is_some() || !has_log(assignment);
+                bytes = bytes.saturating_add(told.unwrap_or(0));
+            }
+            let full = bytes >= quota_bytes;
+            let changed = full != self.at_quota.contains(&topic.id) && (full || is_known);
+            changed.then_some(Command::SetAtQuota {
+                topic: topic.id,
+                quota_bytes,
+                full,
+            })
+        });
+        changes.collect()
+    }
+}

@@ -1,0 +1,146 @@
+//! How a node's memory is divided, and who may have how much of a share.
+//!
+//! Invariants: the shares and the fixed parts add up to at most the budget. Whatever others hold, a
+//! caller that holds little finds room, and nodes and operators find room after that.
+
+const KIB: u64 = 1 << 10;
+const MIB: u64 = 1 << 20;
+
+/// The program, its threads, the metadata, and the buffers that are pinned for I/O.
+const BASE_BYTES: u64 = 100 * MIB;
+/// A shard's pools of buffers, its dispatcher's window and its batches for children.
+const SHARD_BYTES: u64 = 40 * MIB;
+/// The least that is divided for each shard: every share then takes several of the largest batches.
+const DIVIDED_MIN_BYTES: u64 = 96 * MIB;
+/// An idle connection with its TLS state and buffers.
+pub const CONNECTION_BYTES: u64 = 48 * KIB;
+/// A record that waits for a retry.
+pub const WAITING_BYTES: u64 = 48;
+/// A record that a consumer holds.
+pub const LEASE_BYTES: u64 = 160;
+
+/// A long poll, which parks at every shard.
+#[must_use]
+pub const fn poll_bytes(shards: u32) -> u64 {
+    (18 + 4 * shards as u64) * KIB
+}
+
+const fn fixed_bytes(shards: u32) -> u64 {
+    BASE_BYTES + shards as u64 * SHARD_BYTES
+}
+
+/// The smallest budget for so many shards.
+#[must_use]
+pub const fn least_bytes(shards: u32) -> u64 {
+    fixed_bytes(shards) + shards as u64 * DIVIDED_MIN_BYTES
+}
+
+/// The budget of a node that is given none. It leaves half of a machine to others, and a quarter of
+/// a cgroup's limit for what the allocator and the kernel keep.
+#[must_use]
+pub fn default_bytes(machine_bytes: u64, cgroup_bytes: Option<u64>) -> u64 {
+    let of_cgroup = cgroup_bytes.map_or(u64::MAX, |limit| limit / 4 * 3);
+    (machine_bytes / 2).min(of_cgroup)
+}
+
+/// The shares of a budget, in bytes. All but `delivery` are those of one shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Shares {
+    /// Requests, from their first byte until they are answered.
+    pub requests: u64,
+    /// Answers, from before they are built until their caller has them.
+    pub answers: u64,
+    /// Open connections.
+    pub connections: u64,
+    /// Long polls.
+    pub polls: u64,
+    /// Recent records and read-ahead of all logs.
+    pub caches: u64,
+    /// Leases and waiting records of the whole node, since one partition may need most of it.
+    pub delivery: u64,
+}
+
+impl Shares {
+    /// Divides a budget of at least [`least_bytes`].
+    #[must_use]
+    pub const fn of(memory_bytes: u64, shards: u32) -> Self {
+        let percent = memory_bytes.saturating_sub(fixed_bytes(shards)) / 100;
+        let each = percent / shards as u64;
+        Self {
+            requests: 22 * each,
+            answers: 22 * each,
+            connections: 13 * each,
+            polls: 18 * each,
+            caches: 10 * each,
+            delivery: 15 * percent,
+        }
+    }
+}
+
+/// One share, as one holder sees it.
+#[derive(Clone, Copy, Debug)]
+pub struct Standing {
+    /// The size of the share.
+    pub limit: u64,
+    /// What all holders have.
+    pub used: u64,
+    /// What this holder has.
+    pub held: u64,
+    /// The holder is a node or an operator.
+    pub is_privileged: bool,
+}
+
+impl Standing {
+    /// Whether the holder may take more. Seven tenths go to whoever asks. Of the rest, nobody gets
+    /// more than is still free, so each further large holder leaves half. The last tenth is for the
+    /// privileged.
+    #[must_use]
+    pub const fn admits(self, more: u64) -> bool {
+        let tenth = self.limit / 10;
+        let ceiling = if self.is_privileged {
+            self.limit
+        } else {
+            9 * tenth
+        };
+        let used = self.used.saturating_add(more);
+        used <= 7 * tenth || (used <= ceiling && self.held.saturating_add(more) <= ceiling - used)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_shares_never_exceed_the_budget() {
+        for shards in [1, 2, 7, 64, 512] {
+            for memory in [1, 3, 100].map(|times| times * least_bytes(shards)) {
+                let one = Shares::of(memory, shards);
+                let each = one.requests + one.answers + one.connections + one.polls + one.caches;
+                let all = fixed_bytes(shards) + u64::from(shards) * each + one.delivery;
+                assert!(all <= memory && all > memory / 100 * 99);
+                assert!(one.requests > 20 * MIB);
+            }
+        }
+        assert!(least_bytes(1) <= 256 * MIB && least_bytes(2) <= 512 * MIB);
+    }
+
+    #[test]
+    fn greedy_holders_leave_room_for_a_modest_one_and_for_operators() {
+        let (limit, mut used, mut taken) = (100_000, 0, [0; 20]);
+        let standing = |used, held, is_privileged| Standing {
+            limit,
+            used,
+            held,
+            is_privileged,
+        };
+        for (greedy, held) in taken.iter_mut().enumerate() {
+            while standing(used, *held, false).admits(1) {
+                (used, *held) = (used + 1, *held + 1);
+            }
+            assert!(greedy > 3 || standing(used, 0, false).admits(1_000));
+        }
+        assert_eq!(taken[..3], [70_000, 10_000, 5_000]);
+        assert!(standing(used, 0, true).admits(5_000));
+    }
+}

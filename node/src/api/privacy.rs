@@ -1,0 +1,111 @@
+//! What a caller is shown of other people's topics under `private_topics`.
+//!
+//! Invariants: a topic's name reaches only nodes, and users with a grant on that name. Counts over all topics stay.
+
+use super::Api;
+use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::view::{
+    HIDDEN_TOPIC, LossView, MembersView, MovesView, PlanView, TopicView, TouchView,
+};
+
+impl Api {
+    /// Whether the caller may know of a topic of this name. Only administrators see `*`.
+    pub(super) fn sees(&self, topic: &str) -> bool {
+        let ctx = self.ctx();
+        !ctx.config.security.private_topics || ctx.state().has_grant_on(&self.caller.who, topic)
+    }
+
+    /// Whether a sentence names no topic that is hidden from the caller.
+    fn may_read(&self, text: &str) -> bool {
+        let state = self.ctx().state();
+        let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c));
+        let mut names = words.flat_map(|word| [word, word.trim_end_matches('.')]);
+        names.all(|name| state.names.get(name).is_none() || self.sees(name))
+    }
+
+    /// A refusal without the names of hidden topics, such as that of a parent.
+    pub(super) fn screen_refusal(&self, mut fault: WireFault) -> WireFault {
+        if fault.code != ErrorCode::Refused || self.sees("*") {
+            return fault;
+        }
+        for text in [&mut fault.message, &mut fault.hint] {
+            let shown = |word| {
+                if self.may_read(word) {
+                    word
+                } else {
+                    HIDDEN_TOPIC
+                }
+            };
+            *text = text.split(' ').map(shown).collect::<Vec<_>>().join(" ");
+        }
+        if !self.may_read(&fault.detail) {
+            fault.detail.clear();
+        }
+        fault
+    }
+
+    /// A topic without the names of its hidden relatives.
+    pub(super) fn screen_topic(&self, mut topic: TopicView) -> TopicView {
+        topic.children.retain(|child| self.sees(&child.name));
+        let relatives = [
+            &mut topic.parent,
+            &mut topic.settings.dead_letter,
+            &mut topic.all_settings.dead_letter,
+        ];
+        for name in relatives.into_iter().chain(&mut topic.dead_letter_sources) {
+            if !name.is_empty() && !self.sees(name) {
+                *name = HIDDEN_TOPIC.into();
+            }
+        }
+        topic
+    }
+
+    pub(super) fn screen_moves(&self, mut view: MovesView) -> MovesView {
+        for moves in [&mut view.moves, &mut view.finished] {
+            moves.retain(|one| self.sees(&one.topic));
+        }
+        view
+    }
+
+    pub(super) fn screen_plan(&self, mut plan: PlanView) -> PlanView {
+        for steps in [&mut plan.steps, &mut plan.later] {
+            steps.retain(|step| self.sees(&step.topic));
+        }
+        for notes in [&mut plan.notes, &mut plan.blocked] {
+            notes.retain(|note| self.may_read(note));
+        }
+        plan
+    }
+
+    pub(super) fn screen_loss(&self, mut loss: LossView) -> LossView {
+        loss.partitions.retain(|one| self.sees(&one.topic));
+        loss.copies.retain(|one| self.sees(&one.topic));
+        loss.notes.retain(|note| self.may_read(note));
+        loss
+    }
+
+    pub(super) fn screen_members(&self, mut view: MembersView) -> MembersView {
+        // These reasons name the partitions that hold a drain back.
+        for member in view
+            .members
+            .iter_mut()
+            .filter(|one| !self.may_read(&one.held))
+        {
+            (member.held, member.holds) = (HIDDEN_TOPIC.into(), Vec::new());
+        }
+        view
+    }
+
+    /// A preview still says what would happen to hidden topics.
+    pub(super) fn screen_touches(&self, mut touches: Vec<TouchView>) -> Vec<TouchView> {
+        for touch in &mut touches {
+            if !self.sees(&touch.topic) {
+                touch.topic = HIDDEN_TOPIC.into();
+            }
+            if !self.may_read(&touch.note) {
+                touch.note = "it concerns a topic on which you have no grant".into();
+            }
+        }
+        touches
+    }
+}

@@ -1,0 +1,346 @@
+//! One shard's part of the memory budget: whose account a connection is charged to, and what happens
+//! when a share is short. [`narad_core::budget`] divides the budget and decides who gets room.
+//!
+//! Invariants: a connection is a stranger's until it is admitted; waiters ask again while anybody
+//! waits, and nothing runs while nobody does; a connection is closed only if it holds memory that
+//! others wait for and does not move, or if its user is deleted.
+
+use crate::context::NodeContext;
+use crate::{caller::Caller, faults};
+use glommio::timer::sleep;
+use narad_core::access::{Operation, Principal};
+use narad_core::budget::{CONNECTION_BYTES, Shares};
+use narad_storage::memory::return_freed;
+use narad_wire::error::WireFault;
+use narad_wire::rpc::{Account, Charge, Line, Pool, Share};
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::Notify;
+
+/// A connection has stalled if it moves less than this in [`STALL`]. A reader on a slow link moves more.
+const PROGRESS_BYTES: u64 = 256 << 10;
+/// Longer than a stalled process is silent.
+const STALL: Duration = Duration::from_secs(2);
+/// Pause before waiters ask again. It grows with their number, which bounds their cost.
+const RETRY: Duration = Duration::from_millis(1);
+const RETRY_PER_WAITER: Duration = Duration::from_micros(200);
+/// While a share is short, the resident memory is looked at this often.
+const TRIM_EVERY: Duration = Duration::from_millis(50);
+/// Growth of the delivery state between two looks that no steady flow has.
+const PILING_BYTES: i64 = 2 << 20;
+/// A short share is logged this often.
+const LOG_EVERY: Duration = Duration::from_secs(10);
+/// How long a deleted user's connections stay, so that their calls are told why they fail.
+const DELETED_GRACE: Duration = Duration::from_secs(10);
+
+/// One connection of a shard.
+#[derive(Default)]
+pub(crate) struct Seat {
+    pub(crate) line: Line,
+    /// Its caller and its part of the connections' share, once it is admitted.
+    admitted: RefCell<Option<(Principal, SocketAddr, Charge)>>,
+    /// Its progress when it was last looked at, if it held memory then.
+    progress_bytes: Cell<Option<u64>>,
+    /// Notified when it is to be closed.
+    pub(crate) closing: Notify,
+}
+
+/// The shares of one shard, and who draws on them.
+pub(crate) struct Memory {
+    pub(crate) shares: Shares,
+    pool: Rc<Pool>,
+    users: RefCell<HashMap<String, Weak<Account>>>,
+    seats: RefCell<Vec<Weak<Seat>>>,
+    /// What this shard has added to the gauges: the shares of the pool, and the caches.
+    published: [Cell<u64>; Share::ALL.len() + 1],
+    /// The node's delivery state at that time.
+    delivery_bytes: Cell<i64>,
+}
+
+thread_local! {
+    static MEMORY: OnceCell<Rc<Memory>> = const { OnceCell::new() };
+}
+
+impl Memory {
+    /// The memory of the calling shard. Its first use sets it up.
+    pub(crate) fn here(ctx: &Arc<NodeContext>) -> Rc<Self> {
+        MEMORY.with(|memory| memory.get_or_init(|| Self::start(ctx)).clone())
+    }
+
+    fn start(ctx: &Arc<NodeContext>) -> Rc<Self> {
+        let config = &ctx.config;
+        let mut shares = Shares::of(config.memory_bytes, config.shards);
+        let descriptors = crate::process::files::allowed() / 4 * 3 / u64::from(config.shards);
+        shares.connections = shares.connections.min(descriptors * CONNECTION_BYTES);
+        narad_storage::limit_caches(shares.caches);
+        let memory = Rc::new(Self {
+            shares,
+            pool: Pool::new(shares),
+            users: RefCell::default(),
+            seats: RefCell::default(),
+            published: Default::default(),
+            delivery_bytes: Cell::default(),
+        });
+        let metrics = &ctx.metrics.memory;
+        if metrics.budget_bytes.set(config.memory_bytes as i64) == 0 {
+            crate::process::memory::check(config.memory_bytes);
+        }
+        let of_pool = Share::ALL.map(|(share, name)| (name, memory.pool.limit(share)));
+        let each = of_pool.into_iter().chain([("caches", shares.caches)]);
+        let all = each.map(|(name, bytes)| (name, bytes * u64::from(config.shards)));
+        for (name, bytes) in all.chain([("delivery", shares.delivery)]) {
+            metrics
+                .limit_bytes
+                .get_or_create(&[("share", name)])
+                .set(bytes as i64);
+            // An alert on an increase needs the zero.
+            metrics
+                .shortages
+                .get_or_create(&[("share", name)])
+                .inc_by(0);
+        }
+        crate::task::spawn("keeping the shares", memory.clone().keep(ctx.clone()));
+        crate::task::spawn(
+            "following the users",
+            memory.clone().close_deleted(ctx.clone()),
+        );
+        memory
+    }
+
+    /// A place for a new connection.
+    pub(crate) fn seat(&self) -> Rc<Seat> {
+        let (seat, mut seats) = (Rc::<Seat>::default(), self.seats.borrow_mut());
+        if seats.len() == seats.capacity() {
+            seats.retain(|seat| seat.strong_count() > 0);
+            let len = seats.len();
+            seats.reserve(len);
+        }
+        seats.push(Rc::downgrade(&seat));
+        seat
+    }
+
+    fn seats(&self) -> Vec<Rc<Seat>> {
+        self.seats
+            .borrow()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .collect()
+    }
+
+    /// A user's connections share an account. Any other connection has its own, so that a node's
+    /// moves do not wait for the calls that it forwards.
+    fn account_of(&self, who: &Principal) -> Rc<Account> {
+        let Some(name) = who.user() else {
+            return Account::new(&self.pool);
+        };
+        let mut users = self.users.borrow_mut();
+        users.get(name).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let account = Account::new(&self.pool);
+            users.retain(|_, account| account.strong_count() > 0);
+            users.insert(name.to_owned(), Rc::downgrade(&account));
+            account
+        })
+    }
+
+    /// Charges a connection to its caller, which lifts the bounds for strangers.
+    ///
+    /// # Errors
+    /// `busy` when the caller has too many connections already.
+    pub(crate) fn admit(
+        &self,
+        ctx: &NodeContext,
+        seat: &Seat,
+        caller: &Caller,
+    ) -> Result<(), WireFault> {
+        let account = self.account_of(&caller.who);
+        let is_operator = ctx
+            .state()
+            .authorize(&caller.who, Operation::Order, "")
+            .is_ok();
+        account.is_privileged.set(is_operator);
+        if !account.admits(Share::Connections, CONNECTION_BYTES) {
+            account.note_shortage(Share::Connections);
+            return Err(
+                faults::busy("the caller's share of this node's connections")
+                    .hint("use fewer connections"),
+            );
+        }
+        let charge = account.charge(Share::Connections, CONNECTION_BYTES);
+        seat.admitted
+            .replace(Some((caller.who.clone(), caller.from, charge)));
+        seat.line.charge_to(account);
+        seat.line.allow(None);
+        Ok(())
+    }
+
+    /// Brings this shard's part of the gauges up to date, and returns freed memory.
+    pub(crate) fn publish(&self, ctx: &NodeContext) {
+        self.seats().iter().for_each(|seat| seat.line.sweep(true));
+        let gauges = &ctx.metrics.memory;
+        let of_pool = Share::ALL.map(|(share, name)| (name, self.pool.used(share)));
+        let all = of_pool
+            .into_iter()
+            .chain([("caches", narad_storage::cached_bytes())]);
+        for ((name, bytes), published) in all.zip(&self.published) {
+            let grown = bytes as i64 - published.replace(bytes) as i64;
+            gauges
+                .used_bytes
+                .get_or_create(&[("share", name)])
+                .inc_by(grown);
+        }
+        let delivery = gauges.delivery_bytes.get();
+        // Jobs that pile up stay for long, and cannot use the pages of the buffers that brought them.
+        let piles_up = delivery - self.delivery_bytes.replace(delivery) > PILING_BYTES;
+        return_freed(piles_up || is_near_budget(ctx));
+        gauges
+            .used_bytes
+            .get_or_create(&[("share", "delivery")])
+            .set(delivery);
+    }
+
+    /// Wakes waiters, reports shortages, and closes connections that keep others waiting.
+    async fn keep(self: Rc<Self>, ctx: Arc<NodeContext>) {
+        let (mut looked_at, mut logged_at) = (None::<Instant>, [None::<Instant>; Share::ALL.len()]);
+        let mut trimmed_at = Instant::now();
+        loop {
+            self.pool.short.notified().await;
+            if trimmed_at.elapsed() >= TRIM_EVERY {
+                return_freed(is_near_budget(&ctx));
+                trimmed_at = Instant::now();
+            }
+            sleep(RETRY + RETRY_PER_WAITER * self.pool.waiters.take()).await;
+            for (share, name) in Share::ALL {
+                let count = self.pool.take_shortages(share);
+                ctx.metrics
+                    .memory
+                    .shortages
+                    .get_or_create(&[("share", name)])
+                    .inc_by(count);
+                let logged_at = &mut logged_at[share as usize];
+                if count > 0 && logged_at.is_none_or(|at| at.elapsed() > LOG_EVERY) {
+                    *logged_at = Some(Instant::now());
+                    self.log_shortage(share, name);
+                }
+            }
+            match looked_at.map(|at| at.elapsed()) {
+                Some(since) if since < STALL => {}
+                since => {
+                    // After a pause, of the shortage or of this shard, nobody has been watched.
+                    self.close_stalled(&ctx, since.is_some_and(|since| since < 2 * STALL));
+                    looked_at = Some(Instant::now());
+                }
+            }
+            self.pool.retry.notify_waiters();
+        }
+    }
+
+    fn log_shortage(&self, share: Share, name: &str) {
+        let held = |seat: &Rc<Seat>| seat.line.account().map_or(0, |account| account.held(share));
+        let largest = self.seats().into_iter().max_by_key(held);
+        let holder = largest.as_deref().map(Seat::describe);
+        let (used_bytes, limit_bytes) = (self.pool.used(share), self.pool.limit(share));
+        tracing::warn!(
+            share = name,
+            used_bytes,
+            limit_bytes,
+            holder,
+            "a share of the memory is short: its largest holders wait or are answered busy"
+        );
+    }
+
+    /// Closes stalled connections, largest first, until their share is half empty.
+    fn close_stalled(&self, ctx: &NodeContext, was_watched: bool) {
+        const HELD: [Share; 2] = [Share::Requests, Share::Answers];
+        let mut stalled = self.seats();
+        stalled.retain(|seat| {
+            seat.line.sweep(true);
+            let holds = HELD
+                .iter()
+                .any(|share| seat.line.held_bytes(*share) > CONNECTION_BYTES);
+            let now = seat.line.progress_bytes();
+            let before = seat.progress_bytes.replace(holds.then_some(now));
+            was_watched && holds && before.is_some_and(|before| now - before < PROGRESS_BYTES)
+        });
+        for share in HELD {
+            let mut excess = self
+                .pool
+                .used(share)
+                .saturating_sub(self.pool.limit(share) / 2);
+            stalled.sort_by_key(|seat| std::cmp::Reverse(seat.line.held_bytes(share)));
+            for seat in &stalled {
+                let held_bytes = seat.line.held_bytes(share);
+                if excess == 0 || held_bytes <= CONNECTION_BYTES {
+                    break;
+                }
+                excess = excess.saturating_sub(held_bytes);
+                tracing::warn!(
+                    holder = seat.describe(),
+                    ?share,
+                    held_bytes,
+                    "a connection is closed: it has stalled, and others wait for its memory"
+                );
+                ctx.metrics.memory.closed_connections.inc();
+                seat.closing.notify_one();
+            }
+        }
+    }
+
+    /// Closes the connections whose login has ended.
+    async fn close_deleted(self: Rc<Self>, ctx: Arc<NodeContext>) {
+        let mut meta = ctx.meta.clone();
+        if ctx.config.security.access != crate::config::AccessMode::Required {
+            return;
+        }
+        loop {
+            let known = ctx.state().access.clone();
+            if meta
+                .wait_for(|state| !Arc::ptr_eq(&state.access, &known))
+                .await
+                .is_err()
+            {
+                return;
+            }
+            let mut ended = self.seats();
+            let has_ended = |seat: &Rc<Seat>| {
+                let admitted = seat.admitted.borrow();
+                admitted.as_ref().is_some_and(|(who, ..)| {
+                    who.user().is_some() && ctx.state().authorize(who, Operation::Look, "").is_err()
+                })
+            };
+            ended.retain(has_ended);
+            for seat in ended {
+                // Another login on it, or a call of another session, admits it again.
+                seat.admitted.take();
+                let seat = Rc::downgrade(&seat);
+                crate::task::spawn("closing a deleted user's connection", async move {
+                    sleep(DELETED_GRACE).await;
+                    if let Some(seat) = seat.upgrade().filter(|seat| !seat.is_admitted()) {
+                        seat.closing.notify_one();
+                    }
+                });
+            }
+        }
+    }
+}
+
+/// The allocator keeps freed memory for a while, which is faster, but not close to the budget.
+fn is_near_budget(ctx: &NodeContext) -> bool {
+    crate::process::memory::resident_bytes() > Some(ctx.config.memory_bytes / 4 * 3)
+}
+
+impl Seat {
+    pub(crate) fn is_admitted(&self) -> bool {
+        self.admitted.borrow().is_some()
+    }
+
+    fn describe(&self) -> String {
+        let admitted = self.admitted.borrow();
+        admitted
+            .as_ref()
+            .map_or_else(String::new, |(who, from, _)| format!("{who} at {from}"))
+    }
+}

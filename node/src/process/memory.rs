@@ -1,0 +1,84 @@
+//! How much memory the machine and this process's cgroups allow.
+
+use std::fs::read_to_string;
+use std::path::Path;
+
+/// The machine's memory, and the limit of this process's cgroups, in bytes.
+fn limits() -> (u64, Option<u64>) {
+    let machine = nix::sys::sysinfo::sysinfo().map_or(0, |info| info.ram_total());
+    let groups = read_to_string("/proc/self/cgroup").unwrap_or_default();
+    (machine, cgroup_limit(Path::new("/sys/fs/cgroup"), &groups))
+}
+
+/// The budget of a node that is given none, in bytes.
+#[must_use]
+pub fn default_bytes() -> u64 {
+    let (machine, cgroup) = limits();
+    narad_core::budget::default_bytes(machine, cgroup)
+}
+
+/// Warns of a budget that protects nothing.
+pub(crate) fn check(memory_bytes: u64) {
+    let (machine, cgroup) = limits();
+    let available_bytes = machine.min(cgroup.unwrap_or(u64::MAX));
+    if memory_bytes > available_bytes {
+        tracing::warn!(
+            memory_bytes,
+            available_bytes,
+            "the setting memory is more than the machine or the cgroup has: the kernel may end the node under load"
+        );
+    }
+}
+
+/// The resident memory of this process, in bytes.
+pub(crate) fn resident_bytes() -> Option<u64> {
+    let status = read_to_string("/proc/self/status").ok()?;
+    let kib = status.split_once("VmRSS:")?.1.split_whitespace().next()?;
+    Some(kib.parse::<u64>().ok()? << 10)
+}
+
+/// The lowest limit of the cgroups that `groups` lists and of their ancestors, in either version.
+fn cgroup_limit(root: &Path, groups: &str) -> Option<u64> {
+    let places = groups.lines().filter_map(|line| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+        match controllers {
+            "" => Some((root.to_owned(), "memory.max", path)),
+            "memory" => Some((root.join("memory"), "memory.limit_in_bytes", path)),
+            _ => None,
+        }
+    });
+    let limits = places.flat_map(|(base, file, path)| {
+        let groups = Path::new(path.trim_start_matches('/')).ancestors();
+        groups.filter_map(move |group| {
+            read_to_string(base.join(group).join(file))
+                .ok()?
+                .trim()
+                .parse()
+                .ok()
+        })
+    });
+    limits.min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_limit_on_the_way_to_the_root_counts() {
+        let root = tempfile::tempdir().unwrap();
+        for (file, limit) in [
+            ("a/memory.max", "700\n"),
+            ("a/b/memory.max", "max\n"),
+            ("memory/memory.limit_in_bytes", "900\n"),
+        ] {
+            let path = root.path().join(file);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, limit).unwrap();
+        }
+        let limit = |groups| cgroup_limit(root.path(), groups);
+        assert_eq!(limit("0::/a/b\n"), Some(700));
+        assert_eq!(limit("3:cpu:/a\n4:memory:/docker/x\n"), Some(900));
+        assert_eq!((limit("0::/other\n"), limit("")), (None, None));
+    }
+}

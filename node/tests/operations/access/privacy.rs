@@ -1,0 +1,80 @@
+//! Private topics.
+
+use super::{Secure, done};
+use crate::says;
+use crate::support::wait_for;
+
+#[test]
+fn a_private_topic_is_named_only_to_those_with_a_grant_on_it() {
+    let secure = Secure::start_with("access-private", 2, &[("NARAD_PRIVATE_TOPICS", "true")]);
+    for line in [
+        "topic create mine --partitions 1",
+        "topic create merger --partitions 2 --max-deliveries 1 --dead-letter mine",
+        "topic create merger.copy --parent mine",
+        "topic create late --parent merger --delay 1h",
+        "produce mine --count 1 --size 9",
+        "produce merger --count 9 --size 9",
+    ] {
+        secure.root(line);
+    }
+    let ann = secure.root("user add ann admin:mine admin:late --token");
+    let root = secure.root("user add root admin --token");
+    for to in ["n1", "n2"] {
+        Secure::move_topic("merger", to, |line| secure.user(&root, line));
+    }
+    wait_for("a finished move", || {
+        secure
+            .http(&root, "GET /v1/cluster/moves", "")
+            .1
+            .contains("merger")
+            .then_some(())
+    });
+    wait_for("a child's series", || {
+        secure
+            .http(&ann, "GET /metrics", "")
+            .1
+            .contains("narad_fanout_lag_records{")
+            .then_some(())
+    });
+    for path in [
+        "/v1/topics",
+        "/go/v1/topics",
+        "/v1/topics/mine",
+        "/v1/topics/mine/children",
+        "/v1/cluster/moves",
+        "/v1/cluster/members/n2/forget",
+    ] {
+        let way = format!("GET {path}");
+        says(&secure.http(&root, &way, "").1, &["merger"]);
+        let (status, shown) = secure.http(&ann, &way, "");
+        assert!(
+            status == 200 && !shown.contains("merger"),
+            "{path}: {shown}"
+        );
+    }
+    assert!(!secure.http(&ann, "GET /metrics", "").1.contains("merger"));
+    for line in [
+        "topic list",
+        "topic describe mine",
+        "topic delete mine --dry-run",
+        "topic describe merge",
+        "produce late --count 1 --size 9",
+        "topic attach late --to mine",
+        "topic attach mine --to late",
+        "topic redrive mine",
+        "cluster moves --history",
+    ] {
+        let shown = crate::text(&secure.user(&ann, line).output().unwrap());
+        assert!(!shown.contains("merger"), "{line}: {shown}");
+    }
+    let ask = |name| {
+        let (status, body) = secure.http(&ann, &format!("GET /v1/topics/{name}"), "");
+        (status, body.replace(name, ""))
+    };
+    assert_eq!(ask("merger"), ask("absent"));
+    secure.root("user grant ann produce:merger");
+    says(
+        &done(&mut secure.user(&ann, "topic list")),
+        &["merger", "mine"],
+    );
+}

@@ -1,0 +1,186 @@
+//! Charges a connection's requests and answers to its account.
+//!
+//! Invariants: an answer counts until it is written and the RPC library has let go of it, which waits for the peer's
+//! `Finish`. A connection has one waiter at the pool, however many of its calls wait. Without an account nothing is
+//! counted and nothing waits.
+
+use super::Line;
+use super::share::{Account, Charge, Share};
+use crate::limits::{ANSWER_COST_BYTES, OWED_MAX_BYTES};
+use capnp::message::{Builder, HeapAllocator};
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::rc::{Rc, Weak};
+use tokio::sync::Mutex;
+
+/// So few kept answers are all looked at after each message.
+const SWEPT_ALWAYS: usize = 8;
+
+#[derive(Debug, Default)]
+pub(super) struct Meter {
+    account: RefCell<Option<Rc<Account>>>,
+    answers: RefCell<Charge>,
+    /// Sent messages that may still be in memory, oldest first, with their sizes.
+    kept: RefCell<VecDeque<(Weak<Builder<HeapAllocator>>, u64)>>,
+    kept_bytes: Cell<u64>,
+    /// The length of `kept` after it was last looked at as a whole.
+    swept_len: Cell<usize>,
+    /// The size of the request that the peer is sending.
+    arriving_bytes: Cell<u64>,
+    progress_bytes: Cell<u64>,
+    turn: Mutex<()>,
+}
+
+impl Line {
+    /// Charges this connection's memory to an account from now on.
+    pub fn charge_to(&self, account: Rc<Account>) {
+        let meter = self.meter();
+        meter.answers.replace(account.charge(Share::Answers, 0));
+        meter.account.replace(Some(account));
+        self.count_answers();
+    }
+
+    /// The account that is charged.
+    #[must_use]
+    pub fn account(&self) -> Option<Rc<Account>> {
+        self.meter().account.borrow().clone()
+    }
+
+    /// Counts bytes that are in memory already.
+    #[must_use]
+    pub fn charge(&self, share: Share, bytes: u64) -> Charge {
+        let account = self.meter().account.borrow();
+        account
+            .as_ref()
+            .map_or(Charge::NONE, |account| account.charge(share, bytes))
+    }
+
+    fn admits(&self, share: Share, bytes: u64) -> bool {
+        let account = self.meter().account.borrow();
+        account
+            .as_ref()
+            .is_none_or(|account| account.admits(share, bytes))
+    }
+
+    /// Takes bytes if the share has room for them.
+    #[must_use]
+    pub fn try_take(&self, share: Share, bytes: u64) -> Option<Charge> {
+        if self.admits(share, bytes) {
+            return Some(self.charge(share, bytes));
+        }
+        self.account()?.note_shortage(share);
+        None
+    }
+
+    /// Takes bytes as soon as the share has room for them.
+    pub async fn take(&self, share: Share, bytes: u64) -> Charge {
+        if let Some(charge) = self.try_take(share, bytes) {
+            return charge;
+        }
+        // Boxed, so that the future of every call stays small.
+        Box::pin(async {
+            // The reader waits apart from the calls, since what it reads may release their answers.
+            let _turn = match share {
+                Share::Answers => Some(self.meter().turn.lock().await),
+                _ => None,
+            };
+            while let Some(account) = self.account().filter(|_| !self.admits(share, bytes)) {
+                account.until_retry().await;
+                self.sweep(true);
+            }
+            self.charge(share, bytes)
+        })
+        .await
+    }
+
+    /// Whether the peer has left so many answers that nothing more is to be read from it.
+    pub(super) fn is_overdrawn(&self) -> bool {
+        let account = self.meter().account.borrow();
+        account.as_ref().is_some_and(|account| {
+            let (pool, share) = (account.pool(), Share::Answers);
+            // Calls wait earlier than this, so a peer that keeps up can still send its `Finish`.
+            let is_beyond =
+                pool.used(share) > pool.limit(share) / 10 * 8 && !account.admits(share, 0);
+            self.owed() >= OWED_MAX_BYTES || (is_beyond && self.held_bytes(share) > 0)
+        })
+    }
+
+    /// Waits while [`Self::is_overdrawn`] holds.
+    pub(super) async fn until_readable(&self) {
+        self.room(OWED_MAX_BYTES).await;
+        let Some(account) = self.account().filter(|_| self.is_overdrawn()) else {
+            return;
+        };
+        account.note_shortage(Share::Answers);
+        while self.is_overdrawn() && !self.has_ended() {
+            account.until_retry().await;
+            self.sweep(true);
+        }
+    }
+
+    /// The bytes of a share that only the peer can release, by reading or by sending the rest.
+    #[must_use]
+    pub fn held_bytes(&self, share: Share) -> u64 {
+        let meter = self.meter();
+        match share {
+            Share::Requests => meter.arriving_bytes.get(),
+            Share::Answers => self.owed().max(meter.kept_bytes.get()),
+            Share::Connections | Share::Polls => 0,
+        }
+    }
+
+    /// Says how large the request is that the peer is sending; 0 when it has arrived.
+    pub fn set_arriving(&self, bytes: u64) {
+        self.meter().arriving_bytes.set(bytes);
+    }
+
+    /// A counter that grows as the peer sends, reads and releases.
+    #[must_use]
+    pub fn progress_bytes(&self) -> u64 {
+        self.meter().progress_bytes.get()
+    }
+
+    pub(super) fn progressed(&self, bytes: u64) {
+        self.meter().progress_bytes.update(|sum| sum + bytes);
+    }
+
+    /// Counts a sent message for as long as it is in memory.
+    pub(super) fn keep(&self, message: &Rc<Builder<HeapAllocator>>, bytes: u64) {
+        let (meter, bytes) = (self.meter(), bytes + ANSWER_COST_BYTES);
+        if meter.account.borrow().is_some() {
+            meter
+                .kept
+                .borrow_mut()
+                .push_back((Rc::downgrade(message), bytes));
+            meter.kept_bytes.update(|sum| sum + bytes);
+            self.count_answers();
+        }
+    }
+
+    /// Stops counting the answers that have left the memory. Unless it is to be `thorough`, it may miss those behind
+    /// one that has not.
+    pub fn sweep(&self, thorough: bool) {
+        let (meter, mut released) = (self.meter(), 0);
+        let mut is_gone = |(message, bytes): &(Weak<_>, u64)| {
+            let is_gone = message.strong_count() == 0;
+            released += if is_gone { *bytes } else { 0 };
+            is_gone
+        };
+        let mut kept = meter.kept.borrow_mut();
+        while kept.pop_front_if(|first| is_gone(first)).is_some() {}
+        if thorough || kept.len() <= SWEPT_ALWAYS || kept.len() > 2 * meter.swept_len.get() {
+            kept.retain(|one| !is_gone(one));
+            meter.swept_len.set(kept.len());
+        }
+        if released > 0 {
+            meter.kept_bytes.update(|sum| sum - released);
+            self.progressed(released);
+            self.count_answers();
+        }
+    }
+
+    pub(super) fn count_answers(&self) {
+        let bytes = self.held_bytes(Share::Answers);
+        self.meter().answers.borrow_mut().resize(bytes);
+    }
+}
