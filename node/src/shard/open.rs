@@ -27,7 +27,7 @@ impl Shard {
         self: &Rc<Self>,
         key: PartitionKey,
     ) -> Result<Rc<Partition>, WireFault> {
-        if let Some(partition) = self.known_slot(key).and_then(|slot| slot.usable()) {
+        if let Some(partition) = self.known_slot(key).and_then(|slot| slot.usable_at_once()) {
             return Ok(partition);
         }
         let state = self.ctx.state();
@@ -40,7 +40,8 @@ impl Shard {
         }
         let slot = self.slot(key);
         let ended = slot.open_finished.notified();
-        if !slot.opening.replace(true) {
+        let must_wait = slot.usable().is_none();
+        if must_wait && !slot.opening.replace(true) {
             let (shard, slot) = (self.clone(), slot.clone());
             task::spawn("opening a partition", async move {
                 let attempt = OpenGuard(slot);
@@ -48,8 +49,11 @@ impl Shard {
                 attempt.0.open_error.replace(outcome.err());
             });
         }
-        let waited = glommio::timer::timeout(Duration::from_millis(OPEN_WAIT_MS), async move {
-            ended.await;
+        let waited = glommio::timer::timeout(Duration::from_millis(OPEN_WAIT_MS), async {
+            let _turn = slot.turn.lock().await;
+            if must_wait {
+                ended.await;
+            }
             Ok::<_, glommio::GlommioError<()>>(())
         });
         let in_time = waited.await.is_ok();

@@ -54,6 +54,8 @@ pub(crate) struct Slot {
     pub(super) open_error: RefCell<Option<WireFault>>,
     /// Notified when such a task ends.
     pub(super) open_finished: Notify,
+    /// Callers that wait for that task leave in the order in which they came.
+    pub(super) turn: Mutex<()>,
 }
 
 impl Slot {
@@ -68,6 +70,11 @@ impl Slot {
     pub(crate) fn usable(&self) -> Option<Rc<Partition>> {
         self.open()
             .filter(|partition| partition.marked_opened.get())
+    }
+
+    /// As [`Self::usable`], unless a new call would overtake those that have waited for the log.
+    pub(crate) fn usable_at_once(&self) -> Option<Rc<Partition>> {
+        self.usable().filter(|_| self.turn.try_lock().is_ok())
     }
 
     /// The error of the last open, if it failed.
@@ -210,6 +217,7 @@ impl Shard {
                     opening: Cell::default(),
                     open_error: RefCell::default(),
                     open_finished: Notify::new(),
+                    turn: Mutex::default(),
                 })
             })
             .clone()

@@ -83,7 +83,7 @@ fn place(
     if !shard.is_mine(key) {
         return None;
     }
-    shard.known_slot(key)?.usable()
+    shard.known_slot(key)?.usable_at_once()
 }
 
 fn target(
