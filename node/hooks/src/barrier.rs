@@ -101,7 +101,8 @@ mod tests {
         before_sleep(|| DONE.set(DONE.get() + 1));
         let sleeps = || async {
             let before = DONE.get();
-            for _ in 0..10 {
+            // On a busy machine a timer may be over before the executor gets to sleep.
+            for _ in (0..1_000).take_while(|_| DONE.get() - before < 10) {
                 glommio::timer::sleep(Duration::from_millis(1)).await;
             }
             DONE.get() - before

@@ -170,10 +170,12 @@ fn moves_and_orderly_restarts_run_no_job_twice() {
             let [yes, no] = world.machines[host].handovers();
             assert_eq!(no, 0, "unanswered handovers");
             answered += yes;
-            let began = now();
-            world.machines[host].signal(Signal::SIGTERM);
-            world.heal().unwrap();
-            world.load.recorder.get().outages.push(Span(began, now()));
+            world.load.clone().hold_across(|| {
+                let began = now();
+                world.machines[host].signal(Signal::SIGTERM);
+                world.heal().unwrap();
+                world.load.recorder.get().outages.push(Span(began, now()));
+            });
         }
         for [yes, no] in world.machines.iter().map(|machine| machine.handovers()) {
             assert_eq!(no, 0, "unanswered handovers");

@@ -18,6 +18,10 @@ use std::time::Duration;
 const VISIBILITY_MIN_MS: u32 = 1_000;
 /// The lease of a slow job: longer than the job and most episodes together.
 const SLOW_LEASE_MS: u32 = 20_000;
+/// Longer than a restart on a busy machine.
+const ACROSS_LEASE_MS: u32 = 90_000;
+/// Tries to get a job past the other consumers, or an ack to an owner that is opening its logs.
+const TRIES_MAX: usize = 20;
 const RAN_OUT: &str = "its lease ran out";
 
 /// A delivery's index in the history, and its lease.
@@ -220,6 +224,52 @@ impl Load {
             self.settle(client, topic, &held, Settle::Ack).await;
         }
         true
+    }
+
+    /// Leases jobs at every node, and acks them after `event`.
+    pub(crate) fn hold_across(&self, event: impl FnOnce()) {
+        let topic = &self.topics[0];
+        let client = |host| setup::client([setup::addr(host)]);
+        let mut held = Vec::new();
+        for host in 0..self.hosts {
+            setup::block_on(async {
+                let client = client(host);
+                for _ in 0..TRIES_MAX {
+                    let before = held.len();
+                    held.extend(
+                        self.take(&client, topic, 10, ACROSS_LEASE_MS)
+                            .await
+                            .into_iter()
+                            .flatten(),
+                    );
+                    // This call also tells the node that the answer has arrived.
+                    let view = client.describe_topic(&topic.name).await.unwrap();
+                    let owner =
+                        |(_, lease): &Held| &view.partitions[lease.partition.0 as usize].owner;
+                    let here = client.info().await.unwrap().id;
+                    if held[before..].iter().any(|one| *owner(one) == here) {
+                        break;
+                    }
+                }
+            });
+        }
+        event();
+        setup::block_on(async {
+            for _ in 0..TRIES_MAX {
+                self.settle(&client(0), topic, &held, Settle::Ack).await;
+                let history = self.recorder.get();
+                held.retain(|(index, _)| {
+                    let place = history.deliveries[*index].place;
+                    !history
+                        .acks
+                        .iter()
+                        .any(|ack| ack.confirmed && ack.place == place)
+                });
+                if held.is_empty() {
+                    break;
+                }
+            }
+        });
     }
 
     /// Takes a batch and settles it out of order, or dies with it.
