@@ -78,6 +78,9 @@ def test_an_owner_that_is_away_may_still_hold_the_lease(tmp_path: Path) -> None:
             [index] = [one["index"] for one in node.get(topic)["partitions"] if one["owner"] == "n2"]
             node.fill(topic, [{"payload": "a"}], partition=index)
             leased = json.dumps(lines(node.http.post(f"{topic}/leases?wait=30s"))[0])
+            # A kill would lose a lease that is so young.
+            other.process.terminate()
+            other.process.wait()
         assert node.http.post(f"{topic}/acks", content=leased).status_code in (503, 504)
         with other.running("--join", node.address, *args):
             until(lambda: node.http.post(f"{topic}/acks", content=leased).status_code == 200)

@@ -30,6 +30,14 @@ def test_a_user_with_a_password(secure: Node, name: str) -> None:
     assert refusal(secure.http.get(user)) == (404, "unknownUser")
 
 
+def test_a_quota_of_partitions(secure: Node, name: str) -> None:
+    secure.add_user(name, "admin", f"{name}*")
+    secure.http.put(f"/v1/users/{name}/quota", json={"partitions": 2}).raise_for_status()
+    with secure.client(auth=(name, PASSWORD)) as http:
+        assert "quota" in http.post("/v1/topics", json={"name": name, "partitions": 3}).json()["error"]["message"]
+        assert http.post("/v1/topics", json={"name": name, "partitions": 2}).status_code == 201
+
+
 def test_a_token_with_curl(secure: Node, name: str) -> None:
     user = {"username": name, "token": True, "grants": [{"action": "admin"}]}
     token = secure.http.post("/v1/users", json=user).json()["token"]

@@ -38,16 +38,18 @@ def lease(node: Node, topic: str) -> Any:
     return node.get(f"{topic}/consume")
 
 
-def test_every_route_refuses_the_options_of_the_others(plain: httpx.Client) -> None:
+def test_every_route_refuses_the_options_of_the_others(secure: Node) -> None:
     taken = {
         (method, path): {one["name"] for one in CONTRACT.document["paths"][path][method]["parameters"]}
         for method, path in CONTRACT.routes()
     }
     known = set(PLANNED).union(["dry_run", "cancel"], *taken.values())
-    for (method, path), own in taken.items():
-        for count, name in enumerate(known - own):
-            url = ["", "/go"][count % 2] + re.sub(r"{\w+}", "none", path)
-            assert f'"{name}"' in said(plain.request(method, url, params={name: "1"}))
+    # A missing login is refused before any option is read.
+    with secure.client(event_hooks={}, headers={"Connection": "keep-alive"}, auth=("root", secure.token)) as root:
+        for (method, path), own in taken.items():
+            for count, name in enumerate(known - own):
+                url = ["", "/go"][count % 2] + re.sub(r"{\w+}", "none", path)
+                assert f'"{name}"' in said(root.request(method, url, params={name: "1"}))
 
 
 def test_the_flags_of_the_command_line_are_known(node: Node, plain: httpx.Client) -> None:
