@@ -30,6 +30,8 @@ const RETRY: Duration = Duration::from_millis(1);
 const RETRY_PER_WAITER: Duration = Duration::from_micros(200);
 /// While a share is short, the resident memory is looked at this often.
 const TRIM_EVERY: Duration = Duration::from_millis(50);
+/// Otherwise it is looked at this often.
+const IDLE_TRIM_EVERY: Duration = Duration::from_secs(1);
 /// Growth of the delivery state between two looks that no steady flow has.
 const PILING_BYTES: i64 = 2 << 20;
 /// A short share is logged this often.
@@ -57,8 +59,6 @@ pub(crate) struct Memory {
     seats: RefCell<Vec<Weak<Seat>>>,
     /// What this shard has added to the gauges: the shares of the pool, and the caches.
     published: [Cell<u64>; Share::ALL.len() + 1],
-    /// The node's delivery state at that time.
-    delivery_bytes: Cell<i64>,
 }
 
 thread_local! {
@@ -83,7 +83,6 @@ impl Memory {
             users: RefCell::default(),
             seats: RefCell::default(),
             published: Default::default(),
-            delivery_bytes: Cell::default(),
         });
         let metrics = &ctx.metrics.memory;
         if metrics.budget_bytes.set(config.memory_bytes as i64) == 0 {
@@ -104,6 +103,7 @@ impl Memory {
                 .inc_by(0);
         }
         crate::task::spawn("keeping the shares", memory.clone().keep(ctx.clone()));
+        crate::task::spawn("returning freed memory", Self::trim(ctx.clone()));
         crate::task::spawn(
             "following the users",
             memory.clone().close_deleted(ctx.clone()),
@@ -177,7 +177,7 @@ impl Memory {
         Ok(())
     }
 
-    /// Brings this shard's part of the gauges up to date, and returns freed memory.
+    /// Brings this shard's part of the gauges up to date.
     pub(crate) fn publish(&self, ctx: &NodeContext) {
         self.seats().iter().for_each(|seat| seat.line.sweep(true));
         let gauges = &ctx.metrics.memory;
@@ -192,14 +192,22 @@ impl Memory {
                 .get_or_create(&[("share", name)])
                 .inc_by(grown);
         }
-        let delivery = gauges.delivery_bytes.get();
-        // Jobs that pile up stay for long, and cannot use the pages of the buffers that brought them.
-        let piles_up = delivery - self.delivery_bytes.replace(delivery) > PILING_BYTES;
-        return_freed(piles_up || is_near_budget(ctx));
         gauges
             .used_bytes
             .get_or_create(&[("share", "delivery")])
-            .set(delivery);
+            .set(gauges.delivery_bytes.get());
+    }
+
+    /// Returns freed memory to the system, which an idle allocator does not do by itself.
+    async fn trim(ctx: Arc<NodeContext>) {
+        let mut before = 0;
+        loop {
+            sleep(IDLE_TRIM_EVERY).await;
+            let delivery = ctx.metrics.memory.delivery_bytes.get();
+            // Jobs that pile up stay for long, and cannot use the pages of the buffers that brought them.
+            let piles_up = delivery - std::mem::replace(&mut before, delivery) > PILING_BYTES;
+            return_freed(piles_up || is_near_budget(&ctx));
+        }
     }
 
     /// Wakes waiters, reports shortages, and closes connections that keep others waiting.
