@@ -32,10 +32,11 @@ interface Node {
   # another node's partition is answered notOwner instead. A lease outlives restarts and moves: after any error
   # but staleLease, ask again. After its end it is still accepted until another consumer is given the record.
   nack @4 (topic :Text, leases :List(Lease), delayMs :UInt32 = 0, localOnly :Bool = false,
-           unread :Bool = false, unconfirmed :Bool = false)
+           unread :Bool = false, unconfirmed :Bool = false, reason :Text)
       -> (results :List(LeaseResult), error :Common.Error);
   # Gives records back for delivery after delayMs: at most 43200000 (12 h), more is invalid.
   # delayMs 0: after the topic's retry backoff, or at once if it has none.
+  # reason: why they failed, cut to 512 bytes. If this was a record's last delivery, its dead letter has it as narad.reason.
   # unread: nobody has looked at them, so the delivery does not count; it takes no delay.
   # unconfirmed (with unread; for nodes): their consumer's connection ended before it released the Receipt.
   extend @5 (topic :Text, leases :List(Lease), visibilityMs :UInt32, localOnly :Bool = false)
@@ -160,6 +161,11 @@ interface Node {
 
   setQuota @39 (name :Text, partitions :UInt32) -> (user :User, error :Common.Error);
   # How many partitions the topics that the user creates may have together; 0: no quota.
+
+  produceFull @40 (topic :Text, records :List(Common.Record), partition :Int32 = -1, hops :UInt8 = 0)
+      -> (results :List(ProduceResult), error :Common.Error);
+  # The same as produce. Use it for records with headers or a delay: releases before 0.6.0 do not have this method,
+  # whereas their produce would drop those fields in silence. Until every member knows them, such records are unsupported.
 }
 
 struct Touch {

@@ -44,6 +44,15 @@ struct Record {
   value @1 :Data;
   timeMs @2 :UInt64;      # record time, ms since the Unix epoch; 0 = the node's clock decides. More than a
                           # day ahead of that, or longer ago than the topic's retention: invalid
+  headers @3 :List(Header);  # at most 64, with 64 KiB of names and values; they come on top of the limit for key and value
+  delayMs @4 :UInt64;     # produce only: not delivered until so long after it was accepted. At most 365 days, and
+                          # less than the topic's retention by age
+  atMs @5 :UInt64;        # the same as a time, ms since the Unix epoch; 0: none. A delayed record is read with this set
+}
+
+struct Header {
+  name @0 :Text;          # 1 to 256 bytes, no control characters, once a record. "narad." begins only those that Narad writes
+  value @1 :Data;
 }
 
 struct Partition {
@@ -56,7 +65,7 @@ struct Backlog {
   ackedAhead @0 :UInt64;     # acked out of order
   inFlight @1 :UInt64;       # out with consumers
   inFlightForMs @2 :UInt64;  # until the last of their leases ends
-  delayed @3 :UInt64;        # waiting for a retry
+  delayed @3 :UInt64;        # waiting for a retry, or for their own due time
   delayedForMs @4 :UInt64;   # until the last of them is due
   blocked @5 :UInt64;        # behind those, because the partition is at maxLeases or its limit of waiting records
   spent @6 :UInt64;          # delivered maxDeliveries times, and not in the dead-letter topic yet
@@ -69,4 +78,5 @@ struct Expiring {
   records @0 :UInt64;
   unread @1 :UInt64;         # of them, those that nobody has acked
   bytes @2 :UInt64;
+  notDue @3 :UInt64;         # of the unread ones, those whose own due time has not come
 }

@@ -30,8 +30,9 @@ interface Peer {
 
   append @5 (partition :Common.Partition, epoch :UInt64, wal :UInt64, seqs :List(UInt64),
              records :List(Common.Record))
-      -> (end :UInt64, duplicates :UInt32, error :Common.Error);
+      -> (end :UInt64, duplicates :UInt32, error :Common.Error, fullOfDelays :Bool);
   # At the owner: dispatched records, seqs ascending, at most 4 MiB. Durable when answered.
+  # fullOfDelays: the caller should accept no more delayed records for this partition.
 
   openCopy @6 (partition :Common.Partition, epoch :UInt64, moveId :UInt64, target :Text)
       -> (manifest :Manifest, error :Common.Error);

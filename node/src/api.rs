@@ -32,7 +32,7 @@ use narad_core::budget::CONNECTION_BYTES;
 use narad_core::features::Feature;
 use narad_core::ids::RaftIndex;
 use narad_core::meta::{Command, Reply};
-use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::error::WireFault;
 use narad_wire::rpc::{Line, Share};
 use std::cell::Cell;
 use std::rc::Rc;
@@ -177,14 +177,7 @@ impl Api {
 
     /// Refuses a feature that some member's release does not know.
     fn require(&self, feature: Feature) -> Result<(), WireFault> {
-        if self.ctx().state().all_know(feature) {
-            return Ok(());
-        }
-        Err(WireFault::new(
-            ErrorCode::Unsupported,
-            "not every member's release knows this",
-        )
-        .hint("upgrade them first; narad cluster members shows the versions"))
+        faults::require(&self.ctx().state(), feature, "this")
     }
 
     /// Proposes a command in a task of its own, so that it is audited even if the caller hangs up.

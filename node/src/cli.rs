@@ -44,7 +44,6 @@ pub mod topic;
 pub mod totals;
 mod upkeep;
 pub mod user;
-pub mod when;
 
 use crate::process::memlock::Budget;
 use crate::units;

@@ -4,6 +4,7 @@
 //! What this file keeps true: `narad-core` is handed time from here and from nowhere else.
 
 use narad_core::ids::{MonoMs, WallMs};
+use narad_core::leases::Clock;
 use narad_core::retention::BootTime;
 use nix::time::{ClockId, clock_gettime};
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -37,7 +38,7 @@ pub fn boot_time() -> BootTime {
     BootTime::of(wall_ms(), mono_ms())
 }
 
-/// The wall clock as far as retention may believe it. Every reading is checked, so a leap is never acted upon before
+/// The wall clock as far as retention and due times may believe it. Every reading is checked, so a leap is never acted upon before
 /// somebody has noticed it.
 #[derive(Debug)]
 pub struct TrustedClock(AtomicI64);
@@ -78,6 +79,17 @@ impl TrustedClock {
             (mono, now)
         } else {
             (mono, WallMs(mono.0.saturating_add_signed(trusted.0)))
+        }
+    }
+
+    /// The believed time, as a lease table takes it.
+    #[must_use]
+    pub fn reading(&self) -> Clock {
+        let ((mono, wall), is_trusted) = (self.believed(), self.now().is_some());
+        Clock {
+            mono,
+            wall,
+            is_trusted,
         }
     }
 

@@ -187,6 +187,7 @@ pub struct NodeContext {
     pub steered: Steered,
     /// The time, for retention.
     pub clock: crate::clock::TrustedClock,
+    pub(crate) full_of_delays: crate::delays::FullOfDelays,
     /// The control core.
     pub control: Handle<ControlRequest>,
     /// The shards, by index.

@@ -5,6 +5,7 @@
 
 pub(crate) mod refusal;
 
+use narad_core::features::Feature;
 use narad_core::ids::{CopyId, NodeId, PartitionIndex, PartitionKey, TopicId};
 use narad_core::meta::{Member, MetaState};
 use narad_storage::{AppendError, StorageError};
@@ -327,4 +328,22 @@ pub(crate) fn unassigned(state: &MetaState, key: PartitionKey) -> WireFault {
     } else {
         topic_gone(key)
     }
+}
+
+/// Refuses `what` while some member's release does not know its feature, and names those members.
+pub(crate) fn require(state: &MetaState, feature: Feature, what: &str) -> Result<(), WireFault> {
+    /// Members that the message names.
+    const NAMED_MAX: usize = 20;
+    let old = state.holding_back(feature);
+    let mut old = old.map(|member| format!("{} ({})", member.id, member.version));
+    let mut named = old.by_ref().take(NAMED_MAX).collect::<Vec<_>>().join(", ");
+    if named.is_empty() {
+        return Ok(());
+    }
+    if let more @ 1.. = old.count() {
+        named += &format!(" and {more} more");
+    }
+    let message = format!("not every member's release knows {what}: it is held back by {named}");
+    Err(WireFault::new(ErrorCode::Unsupported, message)
+        .hint("upgrade them first; narad cluster members shows the versions"))
 }

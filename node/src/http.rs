@@ -7,6 +7,7 @@ mod children;
 mod cluster;
 mod connection;
 mod exposition;
+pub(crate) mod extras;
 pub(crate) mod fields;
 mod go;
 mod leases;

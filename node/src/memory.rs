@@ -53,7 +53,6 @@ pub(crate) struct Seat {
 
 /// The shares of one shard, and who draws on them.
 pub(crate) struct Memory {
-    pub(crate) shares: Shares,
     pool: Rc<Pool>,
     users: RefCell<HashMap<String, Weak<Account>>>,
     seats: RefCell<Vec<Weak<Seat>>>,
@@ -78,7 +77,6 @@ impl Memory {
         shares.connections = shares.connections.min(descriptors * CONNECTION_BYTES);
         narad_storage::limit_caches(shares.caches);
         let memory = Rc::new(Self {
-            shares,
             pool: Pool::new(shares),
             users: RefCell::default(),
             seats: RefCell::default(),

@@ -16,7 +16,7 @@ mod shard;
 pub use shard::{
     AppendFailure, BackupHold, CaptureView, Delivered, Figures, Files, LeaseRef, LocalCopies,
     PartitionStat, Rechecked, ReplayBatch, ReplayRange, Sequenced, SessionView, Settle,
-    ShardRequest, ShardSummary,
+    ShardRequest, ShardSummary, Verdict,
 };
 
 /// Where an answer goes.

@@ -73,6 +73,8 @@ pub struct Metrics {
     pub failed_reads: Counter,
     /// Records that retention deleted before they were acked.
     pub expired_records: Counter,
+    /// Those of them whose own due time had not come.
+    pub expired_delayed_records: Counter,
     /// Records dispatched to an owner.
     pub dispatched_records: Counter,
     /// Time from accepting a batch's oldest record until its owner has the batch.
@@ -191,6 +193,7 @@ impl Metrics {
             frontier_seconds: durations(),
             failed_reads: Counter::default(),
             expired_records: Counter::default(),
+            expired_delayed_records: Counter::default(),
             dispatched_records: Counter::default(),
             dispatch_lag_seconds: long_durations(),
             undispatched_records: Gauge::default(),

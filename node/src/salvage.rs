@@ -16,8 +16,8 @@ use narad_core::ids::{
 };
 use narad_core::restore::may_salvage_into;
 use narad_raft::rescue;
-use narad_storage::{Log, Options, StorageError, Wal, WalEntry, WalOptions, layout};
-use narad_wire::client::{Client, ClientOptions, Record};
+use narad_storage::{Log, Options, Record, StorageError, Wal, WalEntry, WalOptions, layout};
+use narad_wire::client::{Client, ClientOptions};
 use narad_wire::credentials::Credentials;
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::runtime::Glommio;
@@ -307,7 +307,7 @@ impl Salvage {
             return Ok(unwanted);
         };
         while !records.is_empty() {
-            let produced = self.client.hand_over(&name, &records, named).await;
+            let produced = self.client.hand_over_full(&name, &records, named).await;
             let error = match produced {
                 Ok(outcomes) => match keep_untaken(&mut records, outcomes) {
                     None => break,
@@ -466,8 +466,7 @@ mod tests {
     fn what_was_not_taken_is_kept_in_order_with_the_first_reason() {
         let record = |n: u8| Record {
             time: WallMs(1),
-            key: None,
-            value: vec![n],
+            ..Record::new([n])
         };
         let fault = |text: &str| WireFault::new(ErrorCode::Busy, text);
         let mut records: Vec<Record> = (0..4).map(record).collect();

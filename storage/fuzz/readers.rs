@@ -89,12 +89,12 @@ fn one_frame(bytes: &[u8], seed: u32) {
     let payload = &bytes[FRAME_HEADER_BYTES..];
     let payload = &payload[..payload.len().min(header.payload_len as usize)];
     let (mut count, mut content) = (0, 0);
-    for record in Records::new(payload, header.first_time, header.record_count) {
+    for record in Records::new(payload, header.encoding(), header.record_count) {
         count += 1;
         content += record.bytes();
         let mut again = Vec::new();
         narad_storage::format::record::encode(record, header.first_time, &mut again);
-        let mut read = Records::new(&again, header.first_time, 2);
+        let mut read = Records::new(&again, header.encoding(), 2);
         assert_eq!((read.next(), read.next()), (Some(record), None));
     }
     assert!(count <= header.record_count && content <= payload.len());
@@ -225,6 +225,7 @@ fn check_resume(id: SegmentId, done: Totals) {
         first_time: WallMs(1),
         last_time: WallMs(1),
         origin: None,
+        ..FrameHeader::default()
     };
     let mut scanner = FrameScanner::resume(ident, done);
     let fed = [&header.encode(ident.seed())[..], &[0x5a; 24]].concat();
@@ -269,6 +270,7 @@ pub(crate) fn wal(bytes: &[u8]) {
         time: WallMs(7),
         key: Some(key.to_vec()),
         value: value.to_vec(),
+        extras: Default::default(),
     };
     if let Some(entry) = readers::wal_entry(&record) {
         assert!(entry.record.bytes() <= bytes.len());

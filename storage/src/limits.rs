@@ -6,7 +6,10 @@
 use std::time::Duration;
 
 /// Newest on-disk format that this build reads and writes.
-pub const FORMAT_VERSION: u32 = 1;
+pub const FORMAT_VERSION: u32 = 2;
+
+/// The format of every file that holds or lists no record with extras, so that every release reads it.
+pub const PLAIN_VERSION: u32 = 1;
 
 /// Smallest logical block of a disk; every position that is written is a multiple of it.
 pub const MIN_BLOCK_BYTES: u64 = 512;
@@ -56,8 +59,8 @@ pub const MAX_FRAME_RECORDS: usize = 1 << 16;
 /// that an append never waits long for the rest of its group.
 pub const GROUP_BYTES: usize = 4 << 20;
 
-/// The longest record header in a payload: three varints of at most ten bytes each.
-pub const RECORD_HEAD_MAX_BYTES: usize = 30;
+/// The longest record header in a payload: four varints of at most ten bytes each.
+pub const RECORD_HEAD_MAX_BYTES: usize = 40;
 
 /// The usual size of a record header; a batch reserves this much for each record.
 pub const RECORD_HEAD_BYTES: usize = 12;

@@ -4,12 +4,13 @@
 //! frames are damaged or missing, and keeps the running digest. It trusts only checksums and never panics.
 
 use crate::format::FormatError;
+use crate::format::batch::STAMP_BYTES;
 use crate::format::frame::{FRAME_MAGIC, FrameHeader};
 use crate::format::list::Totals;
 use crate::format::segment::{SegmentHeader, SegmentIdent};
 use crate::format::{u32_at, u64_at};
-use crate::limits::{FRAME_ALIGN_BYTES, FRAME_HEADER_BYTES, SEGMENT_HEADER_BYTES};
-use narad_core::ids::Offset;
+use crate::limits::{FORMAT_VERSION, FRAME_ALIGN_BYTES, FRAME_HEADER_BYTES, SEGMENT_HEADER_BYTES};
+use narad_core::ids::{Offset, WallMs};
 
 /// A range of a segment in which bytes are damaged or records are missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,6 +98,8 @@ pub struct FrameScanner {
     hole_start: Option<Totals>,
     max_durable_end: Offset,
     header_damaged: bool,
+    /// The last bytes of the current payload, if it has a due time there.
+    stamp: [u8; STAMP_BYTES],
 }
 
 impl FrameScanner {
@@ -114,6 +117,7 @@ impl FrameScanner {
             hole_start: None,
             max_durable_end: Offset(0),
             header_damaged: false,
+            stamp: [0; STAMP_BYTES],
         }
     }
 
@@ -299,6 +303,10 @@ impl FrameScanner {
                 self.begin_frame(header, &window[..FRAME_HEADER_BYTES], sink);
                 return Ok(FRAME_HEADER_BYTES);
             }
+            // As a hole it could be cut off with a torn tail.
+            if FrameHeader::is_newer(window, self.seed) {
+                return Err(ScanError::Newer(FORMAT_VERSION + 1));
+            }
         }
         self.hole_start.get_or_insert(self.edge);
         self.consume(&window[..FRAME_ALIGN_BYTES]);
@@ -365,10 +373,22 @@ impl FrameScanner {
     }
 
     fn payload(&mut self, data: &[u8], sink: &mut dyn FnMut(ScanEvent)) -> usize {
-        let State::Payload { left, pad, crc, .. } = &mut self.state else {
+        let State::Payload {
+            header,
+            left,
+            pad,
+            crc,
+            ..
+        } = &mut self.state
+        else {
             return 0;
         };
         let body = data.len().min(*left);
+        if header.has_due_stamp {
+            let kept = body.min(STAMP_BYTES);
+            self.stamp.rotate_left(kept);
+            self.stamp[STAMP_BYTES - kept..].copy_from_slice(&data[body - kept..body]);
+        }
         *crc = crc32c::crc32c_append(*crc, &data[..body]);
         *left -= body;
         let padding = (data.len() - body).min(*pad);
@@ -400,6 +420,7 @@ impl FrameScanner {
         }
         let count = u64::from(header.record_count);
         self.edge.end = header.end();
+        self.edge.has_extras |= header.has_extras;
         if crc != header.payload_crc {
             self.edge.missing += count;
             sink(ScanEvent::Hole(Hole {
@@ -413,6 +434,9 @@ impl FrameScanner {
         self.edge.records += count;
         self.edge.first_time = self.edge.first_time.min(header.first_time);
         self.edge.last_time = self.edge.last_time.max(header.last_time);
+        if header.has_due_stamp {
+            self.edge.last_due = self.edge.last_due.max(WallMs(u64_at(&self.stamp, 0)));
+        }
         sink(ScanEvent::Frame {
             pos,
             header,

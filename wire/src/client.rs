@@ -34,12 +34,13 @@ mod locator;
 mod model;
 mod previews;
 mod producer;
+mod records;
 mod replayer;
 mod settling;
 mod upkeep;
 mod users;
 
-pub use crate::convert::Record;
+pub use crate::convert::{FullRecord, Record};
 pub use crate::credentials::Credentials;
 pub use crate::view::{
     Attach, AttachedView, ChildView, FreezeSplitView, LocationView, LossView, LostCopyView,
@@ -49,6 +50,7 @@ pub use crate::view::{
 pub use consumer::{Consumer, ConsumerOptions, Settled};
 pub use handle::{Client, ClientOptions};
 pub use model::{Delivery, Lease, Produced, ReplayBatch, Replayed};
+pub use narad_core::ids::WallMs;
 pub use producer::{Producer, ProducerOptions, Receipt};
 pub use replayer::Replay;
 pub use upkeep::{Backup, BackupView};

@@ -19,8 +19,8 @@ pub use partition::*;
 #[doc(hidden)]
 pub use pastey::paste;
 pub use record::{
-    Record, RecordRef, read_record, read_records, record_ref, records_bytes, write_record,
-    write_records,
+    FullRecord, FullRecordRef, Record, RecordRef, full_record_refs, read_full_record, read_record,
+    read_records, record_ref, records_bytes, write_record, write_records,
 };
 pub use settings::*;
 pub use view::*;

@@ -345,3 +345,15 @@ impl From<std::str::Utf8Error> for WireFault {
         Self::malformed(error)
     }
 }
+
+/// Explains the RPC library's answer when a node does not have `produceFull`.
+pub(crate) fn without_extras(fault: WireFault) -> WireFault {
+    if fault.code != ErrorCode::Unsupported {
+        return fault;
+    }
+    WireFault::new(
+        ErrorCode::Unsupported,
+        "records with headers or a delay need release 0.6.0, and the node that was asked is older",
+    )
+    .hint("upgrade every member; narad cluster members shows the versions")
+}

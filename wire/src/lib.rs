@@ -17,6 +17,7 @@ pub mod duration;
 pub mod error;
 pub mod limits;
 pub mod pool;
+mod record;
 pub mod rpc;
 pub mod runtime;
 pub mod text;

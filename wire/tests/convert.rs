@@ -306,6 +306,7 @@ fn keys_views_and_settings_survive() {
                 records: 3,
                 unread: 2,
                 bytes: 1,
+                not_due: 4,
             }),
             index: 2,
             owner: "a".into(),

@@ -78,8 +78,7 @@ pub fn records(seed: u64, count: usize, len: usize) -> Vec<Record> {
             rng.fill_bytes(&mut value);
             Record {
                 time: WallMs(1_700_000_000_000 + n),
-                key: None,
-                value,
+                ..Record::new(value)
             }
         })
         .collect()

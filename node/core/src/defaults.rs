@@ -28,9 +28,16 @@ pub const VISIBILITY_MS: u64 = 30_000;
 pub const LEASES_MAX: usize = 1_024;
 /// Ranges acked above the frontier that a manifest carries, for a target that gets no handover.
 pub const ACKED_AHEAD_MAX: usize = 1_024;
-/// Records of a partition that may wait for a retry or for the dead-letter topic before no fresh record is delivered:
-/// at most 128 MiB of memory.
+/// Records of a partition that may wait for their time, a retry or the dead-letter topic before no fresh record is
+/// delivered: at most 128 MiB of memory.
 pub const WAITING_MAX: usize = 2_000_000;
+/// Records that may wait in a partition before it refuses delayed ones. The rest of [`WAITING_MAX`] is for retries,
+/// and for delayed records that other nodes have accepted.
+pub const DELAYED_MAX: usize = 1_500_000;
+/// The reason of a nack is cut to so many bytes: a line of an exception.
+pub const REASON_MAX_BYTES: usize = 512;
+/// Reasons that a partition keeps for records on their way to the dead-letter topic: at most 40 MiB.
+pub const REASONS_MAX: usize = 65_536;
 /// Changes in one update of a lease table: about a millisecond of a shard's time, and less than 1 MiB.
 pub const UPDATE_CHANGES_MAX: usize = 8_192;
 /// The least that a lease lasts after a restart or an unanswered handover, in ms: its consumer has to find the owner first.
@@ -107,7 +114,7 @@ const _: () = {
     assert!(DEAD_AFTER_MS < FORCE_PROMOTE_AFTER_MS);
     assert!(ELECTION_MAX_MS + STALL_MS < MOVE_LEASE_MS);
     assert!(2 * STALL_MS < HANDOVER_WAIT_MS && 2 * STALL_MS < LEASE_GRACE_MS);
-    assert!(MIN_VOTERS <= MAX_VOTERS);
+    assert!(MIN_VOTERS <= MAX_VOTERS && DELAYED_MAX < WAITING_MAX);
     assert!(FREEZE_BUDGET_MS < STEER_KEYED_MS && STEER_KEYED_MS < STEER_MS);
     assert!(MAX_MOVES_IN <= MAX_IN_FLIGHT_MOVES && MAX_MOVES_OUT <= MAX_IN_FLIGHT_MOVES);
     assert!(FREEZE_BUDGET_MS < FREEZE_TTL_MS && STALL_MS < FREEZE_TTL_MS);

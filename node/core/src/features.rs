@@ -5,7 +5,8 @@
 //!
 //! What this file keeps true: a version that cannot be read knows nothing; a dead member counts, since it may come back.
 
-use crate::meta::MetaState;
+use crate::meta::{Member, MetaState};
+use alloc::sync::Arc;
 
 /// Something new in metadata, manifests or files that move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,11 +27,13 @@ pub enum Feature {
     DeliveryState,
     /// Quotas of users and topics, and keeping the names of deleted users.
     Quotas,
+    /// Records with headers or a due time, in segments of format 2, and the reasons of nacks.
+    Extras,
 }
 
 impl Feature {
     /// Each with the name that operators see and the first version that knows it.
-    const ALL: [(Self, &str, [u32; 3]); 8] = [
+    const ALL: [(Self, &str, [u32; 3]); 9] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
         (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
@@ -43,6 +46,7 @@ impl Feature {
         ),
         (Self::DeliveryState, "delivery_state", [0, 5, 0]),
         (Self::Quotas, "quotas", [0, 5, 0]),
+        (Self::Extras, "headers_and_delays", [0, 6, 0]),
     ];
 
     /// Those that a version does not know, with their names.
@@ -57,15 +61,25 @@ impl Feature {
             .filter(move |(_, _, since)| version < *since)
             .map(|(feature, name, _)| (feature, name))
     }
+
+    /// Whether a version knows it.
+    #[must_use]
+    pub fn is_known_to(self, version: &str) -> bool {
+        Self::unknown_to(version).all(|(unknown, _)| unknown != self)
+    }
 }
 
 impl MetaState {
+    /// The members that do not know a feature.
+    pub fn holding_back(&self, feature: Feature) -> impl Iterator<Item = &Arc<Member>> {
+        let members = self.members.values();
+        members.filter(move |member| !feature.is_known_to(&member.version))
+    }
+
     /// Whether every member knows a feature.
     #[must_use]
     pub fn all_know(&self, feature: Feature) -> bool {
-        self.members.values().all(|member| {
-            Feature::unknown_to(&member.version).all(|(unknown, _)| unknown != feature)
-        })
+        self.holding_back(feature).next().is_none()
     }
 }
 

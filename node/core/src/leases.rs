@@ -1,7 +1,7 @@
-//! The delivery state of one partition: which records are leased, wait for a retry, or are done.
+//! The delivery state of one partition: which records are leased, wait, or are done.
 //!
-//! A record is in exactly one place: `unseen`, `held`, `waiting` or `spent`. It is done once it has
-//! left all four, which only an ack, a dead letter or a skip brings about. Acks therefore cost no
+//! A record is in exactly one place: `unseen`, `scheduled`, `held`, `waiting` or `spent`. It is done once it has
+//! left all five, which only an ack, a dead letter or a skip brings about. Acks therefore cost no
 //! memory. An [`Update`], which may be lost on its way, names done records explicitly.
 //!
 //! Invariants:
@@ -11,13 +11,14 @@
 //! - memory is bounded: no fresh record is delivered while [`WAITING_MAX`] records wait.
 //!
 //! Reading a record takes time, so delivery has two steps: [`LeaseTable::take`] reserves offsets,
-//! and the caller then grants, gives back or skips each of them, even if its consumer has gone
+//! and the caller then grants, defers, gives back or skips each of them, even if its consumer has gone
 //! away.
 
 use crate::budget::{LEASE_BYTES, WAITING_BYTES};
-use crate::defaults::WAITING_MAX;
+use crate::defaults::{REASON_MAX_BYTES, WAITING_MAX};
 use crate::ids::{MonoMs, Nonce, Offset};
 use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +27,9 @@ mod follow;
 mod handover;
 mod policy;
 mod ranges;
+mod schedule;
 mod settle;
+mod spent;
 mod tracker;
 mod update;
 mod waiting;
@@ -36,6 +39,7 @@ pub use follow::Follower;
 pub use handover::{Call, Handover, Stream};
 pub use policy::{Backoff, Policy};
 use ranges::Ranges;
+pub use schedule::Clock;
 pub use settle::{Settle, StaleLease};
 use tracker::Tracker;
 pub use update::{Change, Hint, Update};
@@ -108,6 +112,20 @@ struct Job {
     silences: u8,
 }
 
+impl Job {
+    /// The job of a record that no consumer has had.
+    const fn fresh(offset: Offset, due: MonoMs) -> Self {
+        Self {
+            offset,
+            due,
+            nonce: Nonce(0),
+            unsettled: false,
+            deliveries: 0,
+            silences: 0,
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug, Hash)]
 struct Held {
     job: Job,
@@ -120,6 +138,10 @@ struct Held {
 pub struct LeaseTable {
     /// Records that were never taken. The last range includes all future records.
     unseen: Ranges,
+    /// Records that wait for their own due time. Unlike retries, they never count as leases.
+    scheduled: Waiting,
+    /// The wall clock by which those times were converted.
+    clock: Option<Clock>,
     held: BTreeMap<Offset, Held>,
     /// The leases of `held`, ordered by when they expire.
     expiry: BTreeSet<(MonoMs, Offset)>,
@@ -127,6 +149,8 @@ pub struct LeaseTable {
     waiting: Waiting,
     /// Records that have used up their deliveries, and wait for the dead-letter topic.
     spent: Waiting,
+    /// Why their last deliveries failed, where a nack has said so.
+    reasons: BTreeMap<Offset, String>,
     policy: Policy,
     next_nonce: u64,
     /// What each [`Follower`] has not been told yet.
@@ -145,10 +169,13 @@ impl LeaseTable {
     pub fn new(frontier: Offset, first_nonce: Nonce) -> Self {
         Self {
             unseen: Ranges::starting_at(frontier),
+            scheduled: Waiting::default(),
+            clock: None,
             held: BTreeMap::new(),
             expiry: BTreeSet::new(),
             waiting: Waiting::default(),
             spent: Waiting::default(),
+            reasons: BTreeMap::new(),
             policy: Policy::default(),
             next_nonce: first_nonce.0,
             trackers: [None, None],
@@ -167,6 +194,9 @@ impl LeaseTable {
         }
         let revived = self.spent.extract(|job| !policy.is_spent(job));
         let spent = self.waiting.extract(|job| policy.is_spent(job));
+        for job in &revived {
+            self.reasons.remove(&job.offset);
+        }
         for job in revived.into_iter().chain(spent) {
             self.wait(job);
         }
@@ -178,16 +208,17 @@ impl LeaseTable {
         let firsts = [
             self.unseen.first().map(|run| run.from),
             self.held.keys().next().copied(),
+            self.scheduled.first_offset(),
             self.waiting.first_offset(),
             self.spent.first_offset(),
         ];
         firsts.into_iter().flatten().min().unwrap_or(END)
     }
 
-    /// Records that are reserved, leased, waiting or spent.
+    /// Records that are scheduled, reserved, leased, waiting or spent.
     #[must_use]
     pub fn outstanding(&self) -> usize {
-        self.held.len() + self.waiting.len() + self.spent.len()
+        self.scheduled.len() + self.held.len() + self.waiting.len() + self.spent.len()
     }
 
     /// Whether so many records wait that no fresh one is delivered.
@@ -199,8 +230,9 @@ impl LeaseTable {
     /// About how much memory the table takes.
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
-        (self.waiting.len() + self.spent.len()) as u64 * WAITING_BYTES
+        (self.outstanding() - self.held.len()) as u64 * WAITING_BYTES
             + self.held.len() as u64 * LEASE_BYTES
+            + (self.reasons.len() * REASON_MAX_BYTES) as u64
     }
 
     /// While a table is crowded, it delivers no fresh record. Retries go on, since they make room.
@@ -211,10 +243,7 @@ impl LeaseTable {
     /// When a consumer may next find a record that it cannot have now.
     #[must_use]
     pub fn next_due(&self) -> Option<MonoMs> {
-        let retry = self
-            .waiting
-            .first_due()
-            .filter(|_| self.is_in_charge() && self.room() > 0);
+        let retry = self.next_to_be_due().and_then(Waiting::first_due);
         retry.into_iter().chain(self.next_expiry()).min()
     }
 
@@ -223,12 +252,6 @@ impl LeaseTable {
     pub fn next_expiry(&self) -> Option<MonoMs> {
         let expiry = self.expiry.first().map(|(at, _)| *at);
         expiry.filter(|_| self.is_in_charge())
-    }
-
-    /// When the owner next has to call [`Self::take_spent`].
-    #[must_use]
-    pub fn next_spent(&self) -> Option<MonoMs> {
-        self.spent.first_due().filter(|_| self.is_in_charge())
     }
 
     /// Whether [`Self::take`] would reserve a record.
@@ -255,7 +278,7 @@ impl LeaseTable {
             if alone && !(is_empty && retries.is_empty()) {
                 break;
             }
-            self.waiting.remove(job.offset);
+            self.remove_job(job.offset);
             self.held.insert(job.offset, Held { job, since: None });
             retries.push(job.offset);
             if alone {
@@ -268,14 +291,7 @@ impl LeaseTable {
         while let Some(run) = self.next_fresh(hwm, left) {
             self.unseen.remove(run);
             for offset in (run.from.0..run.to.0).map(Offset) {
-                let job = Job {
-                    offset,
-                    due: now,
-                    nonce: Nonce(0),
-                    unsettled: false,
-                    deliveries: 0,
-                    silences: 0,
-                };
+                let job = Job::fresh(offset, now);
                 self.held.insert(offset, Held { job, since: None });
             }
             left -= run.records();
@@ -324,19 +340,6 @@ impl LeaseTable {
         }
     }
 
-    /// Up to `max` due records that have used up their deliveries, in offset order. They stay in the
-    /// table, but take no late ack any more. The caller makes them durable in the dead-letter topic,
-    /// and then [skips](Self::skip) them.
-    pub fn take_spent(&mut self, now: MonoMs, max: usize) -> Vec<Run> {
-        self.expire(now);
-        if !self.is_in_charge() {
-            return Vec::new();
-        }
-        let mut offsets = self.spent.settle_due(now, max);
-        offsets.sort_unstable();
-        Run::join(offsets)
-    }
-
     /// Marks the records of `run` as done, whatever their state: they are corrupt, deleted, dead
     /// letters or were acked earlier.
     pub fn skip(&mut self, run: Run) {
@@ -380,22 +383,43 @@ impl LeaseTable {
         (self.policy.max_leases as usize).saturating_sub(self.held.len())
     }
 
+    /// How many more records may be delivered for the first time.
+    fn fresh_room(&self) -> usize {
+        let retries = if self.policy.keeps_order() {
+            self.waiting.len()
+        } else {
+            0
+        };
+        self.room().saturating_sub(retries)
+    }
+
+    /// The set whose first job is the next that a consumer may get, once it is due.
+    fn next_to_be_due(&self) -> Option<&Waiting> {
+        let may_release = self.fresh_room() > 0 && self.clock.is_none_or(|clock| clock.is_trusted);
+        let sets = [
+            (&self.waiting, self.room() > 0),
+            (&self.scheduled, may_release),
+        ];
+        let open = sets
+            .into_iter()
+            .filter(|(set, is_open)| *is_open && set.len() > 0);
+        let first = open.map(|(set, _)| set).min_by_key(|set| set.first_due());
+        first.filter(|_| self.is_in_charge())
+    }
+
     fn next_retry(&self, now: MonoMs) -> Option<Job> {
-        let is_due = self.waiting.first_due().is_some_and(|due| due <= now);
-        (is_due && self.is_in_charge() && self.room() > 0)
-            .then(|| self.waiting.earliest())
-            .flatten()
+        let set = self.next_to_be_due()?;
+        (set.first_due()? <= now).then(|| set.earliest())?
     }
 
     /// The next fresh records that the bounds allow, at most `max`.
     fn next_fresh(&self, hwm: Offset, max: u64) -> Option<Run> {
-        let mut room = self.room();
         if self.closed || self.crowded || (self.policy.keeps_order() && !self.is_in_charge()) {
             return None;
-        } else if self.policy.keeps_order() {
-            room = room.saturating_sub(self.waiting.len());
         }
-        let room = room.min(WAITING_MAX.saturating_sub(self.outstanding()));
+        let room = self
+            .fresh_room()
+            .min(WAITING_MAX.saturating_sub(self.outstanding()));
         let certain = self.uncertain_below.unwrap_or_default();
         let Run { from, to } = self.unseen.from(certain).next()?;
         let to = to.min(hwm).min(from.plus(max.min(room as u64)));
@@ -419,7 +443,9 @@ impl LeaseTable {
     /// Takes a record's job out of its place. The record is done unless the caller puts it back.
     fn remove_job(&mut self, offset: Offset) -> Option<Job> {
         let Some(held) = self.held.remove(&offset) else {
-            return self.waiting.remove(offset).or(self.spent.remove(offset));
+            self.reasons.remove(&offset);
+            let sets = [&mut self.waiting, &mut self.scheduled, &mut self.spent];
+            return sets.into_iter().find_map(|set| set.remove(offset));
         };
         self.expiry.remove(&(held.job.due, offset));
         Some(held.job)
@@ -429,6 +455,10 @@ impl LeaseTable {
         while let Some((&offset, _)) = self.held.range(run.from..run.to).next() {
             self.remove_job(offset);
         }
+        while let Some((&offset, _)) = self.reasons.range(run.from..run.to).next() {
+            self.reasons.remove(&offset);
+        }
+        self.scheduled.remove_run(run);
         self.waiting.remove_run(run);
         self.spent.remove_run(run);
     }

@@ -1,9 +1,18 @@
-//! The record, as clients, the wire and storage all see it.
+//! The record, as the wire, the node and storage all see it.
 
 use crate::ids::WallMs;
 use alloc::vec::Vec;
+use core::time::Duration;
 
-/// One record. Client programs build it with a literal, so a new field would break them.
+mod extras;
+mod rules;
+mod story;
+
+pub use extras::{Extras, ExtrasRef, Fields};
+pub use rules::{Breach, EXTRAS_MAX_BYTES, OWN_PREFIX, Sender};
+pub use story::{Story, header};
+
+/// One record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
     /// Record time; 0 lets the accepting node's clock decide.
@@ -12,16 +21,17 @@ pub struct Record {
     pub key: Option<Vec<u8>>,
     /// The value.
     pub value: Vec<u8>,
+    /// Its headers, and when it is due.
+    pub extras: Extras,
 }
 
 impl Record {
-    /// A record without key and time.
+    /// A record that has only a value.
     #[must_use]
     pub fn new(value: impl Into<Vec<u8>>) -> Self {
         Self {
-            time: WallMs(0),
-            key: None,
             value: value.into(),
+            ..Self::default()
         }
     }
 
@@ -32,7 +42,48 @@ impl Record {
         self
     }
 
-    /// The size that every limit and metric counts: key and value.
+    /// Gives it a header, in place of any other of that name.
+    #[must_use]
+    pub fn header(mut self, name: &str, value: impl AsRef<[u8]>) -> Self {
+        let (old, name) = (self.extras.as_ref(), name.as_bytes());
+        let others = old.raw_headers().filter(|(other, _)| *other != name);
+        self.extras = Extras::new(old.fields(), others.chain([(name, value.as_ref())]));
+        self
+    }
+
+    /// Holds it back for so long after a node has accepted it.
+    #[must_use]
+    pub fn delay(self, delay: Duration) -> Self {
+        let delay_ms = delay.as_nanos().div_ceil(1_000_000);
+        self.timed(None, delay_ms.try_into().unwrap_or(u64::MAX))
+    }
+
+    /// Holds it back until this time.
+    #[must_use]
+    pub fn at(self, time: WallMs) -> Self {
+        self.timed(Some(time), 0)
+    }
+
+    fn timed(mut self, at: Option<WallMs>, delay_ms: u64) -> Self {
+        let old = self.extras.as_ref();
+        let fields = Fields {
+            at,
+            delay_ms,
+            ..old.fields()
+        };
+        self.extras = Extras::new(fields, old.raw_headers());
+        self
+    }
+
+    /// The same record as one to be produced again: it keeps its producer's headers, and loses its due time and
+    /// the `narad.` headers.
+    #[must_use]
+    pub fn renewed(mut self) -> Self {
+        self.extras = Extras::new(Fields::default(), self.extras.as_ref().producers_headers());
+        self
+    }
+
+    /// See [`RecordRef::bytes`].
     #[must_use]
     #[inline]
     pub fn bytes(&self) -> usize {
@@ -47,12 +98,13 @@ impl Record {
             time: self.time,
             key: self.key.as_deref(),
             value: &self.value,
+            extras: self.extras.as_ref(),
         }
     }
 }
 
 /// One record, borrowed from a message or a frame.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecordRef<'a> {
     /// Record time; 0 lets the accepting node's clock decide.
     pub time: WallMs,
@@ -60,14 +112,23 @@ pub struct RecordRef<'a> {
     pub key: Option<&'a [u8]>,
     /// The value.
     pub value: &'a [u8],
+    /// Its headers, and when it is due.
+    pub extras: ExtrasRef<'a>,
 }
 
 impl RecordRef<'_> {
-    /// The size that every limit and metric counts: key and value.
+    /// The size that a topic's limit for one record counts: key and value.
+    #[must_use]
+    #[inline]
+    pub fn content_bytes(&self) -> usize {
+        self.key.map_or(0, <[u8]>::len) + self.value.len()
+    }
+
+    /// The size that batches, buffers and metrics count: key, value and extras.
     #[must_use]
     #[inline]
     pub fn bytes(&self) -> usize {
-        self.key.map_or(0, <[u8]>::len) + self.value.len()
+        self.content_bytes() + self.extras.cost_bytes()
     }
 
     /// Copies it.
@@ -77,6 +138,10 @@ impl RecordRef<'_> {
             time: self.time,
             key: self.key.map(<[u8]>::to_vec),
             value: self.value.to_vec(),
+            extras: self.extras.to_extras(),
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -104,6 +104,9 @@ pub struct Expiring {
     pub records: u64,
     /// Of them, those that nobody has acked.
     pub unread: u64,
+    /// Of those, the ones whose own due time has not come.
+    #[serde(default)]
+    pub not_due: u64,
     /// Bytes on the disk.
     pub bytes: u64,
 }

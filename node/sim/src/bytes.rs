@@ -27,8 +27,7 @@ fn frame(ident: SegmentIdent, at: u64, durable: u64, record: Record, out: &mut V
     value[..4].copy_from_slice(&record.to_le_bytes());
     let record = record::Record {
         time: WallMs(1),
-        key: None,
-        value,
+        ..record::Record::new(value)
     };
     let mut payload = Vec::new();
     record::encode(record.as_ref(), record.time, &mut payload);
@@ -41,7 +40,7 @@ fn frame(ident: SegmentIdent, at: u64, durable: u64, record: Record, out: &mut V
         durable_end: Offset(durable),
         first_time: record.time,
         last_time: record.time,
-        origin: None,
+        ..FrameHeader::default()
     };
     let begin = out.len();
     out.extend_from_slice(&header.encode(seed));
@@ -61,6 +60,7 @@ fn image(ident: SegmentIdent, synced: &[Record], group: &[Record]) -> (Vec<u8>, 
         ident,
         block: u32::try_from(BLOCK_BYTES).expect("small"),
         created_ms: 1,
+        has_extras: false,
     };
     let mut out = header.encode().to_vec();
     assert!(out.len() == SEGMENT_HEADER_BYTES && out.len() <= BLOCK_BYTES);
@@ -125,7 +125,7 @@ fn recover(ident: SegmentIdent, bytes: &[u8], known: Offset) -> Vec<Record> {
     for (pos, header) in frames {
         let from = usize::try_from(pos).expect("small") + FRAME_HEADER_BYTES;
         let payload = &bytes[from..from + header.payload_len as usize];
-        for record in Records::new(payload, header.first_time, header.record_count) {
+        for record in Records::new(payload, header.encoding(), header.record_count) {
             let number = record.value[..4].try_into().expect("four bytes");
             found.push(Record::from_le_bytes(number));
         }

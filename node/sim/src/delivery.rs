@@ -171,7 +171,7 @@ impl Table {
             .leases
             .next_update_of(follower, now, UPDATE_ENTRIES_MAX);
         if self.is_off(Mutation::UnlistedIsDone)
-            && let Some(Change::Job(first)) = update.changes.first().copied()
+            && let Some(Change::Job(first)) = update.changes.first().cloned()
         {
             let (from, to) = (update.frontier, first.offset);
             update.changes.push(Change::Done(Run { from, to }));

@@ -13,12 +13,12 @@ use crate::consumers::{
 };
 use crate::faults::{self, bounded};
 use crate::lookup::lookup;
-use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle};
+use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle, Verdict};
 use crate::metrics::{ConsumeLabel, ConsumeOutcome};
 use crate::shard::deliver::stall::STALE_WINDOW_MS;
 use crate::shard::limits::{LEASES_OWED_MAX, RECORD_COST_BYTES, SETTLED_COST_BYTES};
 use crate::shard::produce::fast_path;
-use crate::shard::produce::{Placed, produce};
+use crate::shard::produce::{Placed, Terms, produce};
 use crate::task;
 use futures::future::{Either, select};
 use narad_core::access::Operation;
@@ -27,6 +27,7 @@ use narad_core::defaults::VISIBILITY_MAX_MS;
 use narad_core::features::Feature;
 use narad_core::ids::{MonoMs, PartitionIndex, WallMs};
 use narad_core::meta::{MetaState, Refusal, TopicSettings};
+use narad_core::record::{Fields, Sender};
 use narad_storage::{Batch, Record, RecordRef};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::limits::{
@@ -38,10 +39,10 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 enum Records {
-    /// All records go into one partition.
+    /// All records go into one partition, and need no check of their own.
     OnePartition(Batch),
-    /// The records' keys may lead to several partitions.
-    ByKey(Vec<Record>),
+    /// The records' keys may lead to several partitions, or some may be refused or delayed.
+    Each(Vec<Record>),
 }
 
 /// A produce call, copied out of its message.
@@ -51,44 +52,46 @@ pub(crate) struct Produce {
     partition: Option<PartitionIndex>,
     /// The number of nodes that have forwarded the records.
     hops: u8,
+    has_extras: bool,
     cost_bytes: usize,
 }
 
 impl Produce {
-    /// Checks the bounds of a batch, and gives a time to records without one.
-    pub(crate) fn new<'a>(
+    /// Checks the bytes of a batch, and gives a time to records without one. The caller has bounded their number.
+    pub(crate) fn new(
         topic: String,
-        sent: impl ExactSizeIterator<Item = Result<RecordRef<'a>, WireFault>>,
+        mut records: Vec<RecordRef<'_>>,
         partition: Option<PartitionIndex>,
         hops: u8,
     ) -> Result<Self, WireFault> {
-        let count = sent.len();
-        bounded("records in a batch", count, BATCH_MAX_RECORDS)?;
-        let now = wall_ms();
-        let mut records = Vec::with_capacity(count);
-        let (mut bytes, mut keyed) = (0usize, false);
-        for record in sent {
-            let mut record = record?;
+        let (count, now) = (records.len(), wall_ms());
+        let (mut bytes, mut keyed, mut has_extras, mut is_simple) = (0usize, false, false, true);
+        for record in &mut records {
             bytes = bytes.saturating_add(record.bytes());
             bounded("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
             keyed |= record.key.is_some();
             if record.time == WallMs(0) {
                 record.time = now;
             }
-            records.push(record);
+            if !record.extras.is_empty() {
+                has_extras = true;
+                is_simple &= record.extras.fields() == Fields::default()
+                    && record.extras.check_headers(Sender::Producer).is_ok();
+            }
         }
-        let records = if partition.is_some() || !keyed || count == 1 {
+        let records = if is_simple && (partition.is_some() || !keyed || count == 1) {
             let mut batch = Batch::with_capacity(count, bytes);
             records.into_iter().for_each(|record| batch.push(record));
             Records::OnePartition(batch)
         } else {
-            Records::ByKey(records.iter().map(RecordRef::to_record).collect())
+            Records::Each(records.iter().map(RecordRef::to_record).collect())
         };
         Ok(Self {
             topic,
             records,
             partition,
             hops,
+            has_extras,
             cost_bytes: bytes + (count + 1) * RECORD_COST_BYTES,
         })
     }
@@ -157,6 +160,7 @@ impl Api {
             records,
             partition,
             hops,
+            has_extras,
             cost_bytes,
         } = request;
         // A delay child accepts forwarded records, so `hops` counts only from nodes and from users
@@ -166,6 +170,15 @@ impl Api {
                 || self
                     .caller
                     .is_granted(self.ctx(), Operation::ChangeTopic, &topic)
+        };
+        // A redrive puts dead letters back at the end of their own topic, with their stories.
+        let may_requeue = || {
+            self.caller
+                .is_granted(self.ctx(), Operation::Consume, &topic)
+        };
+        let sender = match hops > 0 && (may_forward() || may_requeue()) {
+            true => Sender::Forwarder,
+            false => Sender::Producer,
         };
         let hops = if hops > 0 && may_forward() { hops } else { 0 };
         let shard = self.shard().clone();
@@ -181,18 +194,29 @@ impl Api {
         if hops == 0 || self.caller.who.user().is_some() {
             check_quota(&shard.ctx.state(), &topic)?;
         }
+        let no_extras = match has_extras {
+            true => Box::pin(shard.allow_extras_in(&topic)).await?,
+            false => None,
+        };
         let records = match records {
+            Records::OnePartition(batch) if no_extras.is_some() => batch.to_records(),
             Records::OnePartition(batch) => {
                 match fast_path::try_append(&shard, &topic, batch, partition).await {
                     Ok(placed) => return Ok(placed),
                     Err(records) => records,
                 }
             }
-            Records::ByKey(records) => records,
+            Records::Each(records) => records,
+        };
+        let terms = Terms {
+            named: partition,
+            hops,
+            sender,
+            no_extras,
         };
         let placed = task::run("a produce", async move {
             let _reservation = reservation;
-            produce(&shard, &topic, records, partition, hops).await
+            produce(&shard, &topic, records, terms).await
         });
         placed
             .await
@@ -307,11 +331,11 @@ impl Api {
     pub(crate) async fn settle(
         &self,
         topic: &str,
-        how: Settle,
+        verdict: Verdict,
         leases: Vec<LeaseRef>,
         local_only: bool,
     ) -> Result<Settled, WireFault> {
-        match how {
+        match verdict.how {
             Settle::Nack { delay_ms } => check_lease_time("delayMs", delay_ms, 0)?,
             Settle::Extend { visibility_ms } => check_lease_time("visibilityMs", visibility_ms, 1)?,
             Settle::Ack | Settle::Undeliver | Settle::Abandon => {}
@@ -322,7 +346,7 @@ impl Api {
             .line
             .take(Share::Answers, leases.len() as u64 * SETTLED_COST_BYTES)
             .await;
-        owners::settle(self.shard(), topic, how, &leases, local_only).await
+        owners::settle(self.shard(), topic, &verdict, &leases, local_only).await
     }
 
     /// Reads without leases.

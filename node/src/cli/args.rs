@@ -6,9 +6,9 @@
 use super::children::FeedArgs;
 pub use super::settings::TopicSettingArgs;
 use super::units::{parse_ms, parse_rate, parse_seconds, parse_size};
-use super::when::parse_time;
 use crate::config::ServeArgs;
 use crate::typed::path_parser;
+use crate::when::parse_time;
 use clap::{Args, Parser, Subcommand};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -257,6 +257,15 @@ pub struct ProduceArgs {
     /// Partition to append to; without it keys or the node decide
     #[arg(long, value_name = "P")]
     pub partition: Option<u32>,
+    /// A header of every record; may be repeated
+    #[arg(long, value_name = "NAME=VALUE", value_parser = super::input::parse_header)]
+    pub header: Vec<(String, String)>,
+    /// Deliver each record only so long after it is stored, as in 10m; at most 365d
+    #[arg(long, value_name = "TIME", value_parser = super::input::parse_delay, conflicts_with = "at")]
+    pub delay: Option<u64>,
+    /// Deliver them only from this time on, as in 2027-01-31T06:00:00Z
+    #[arg(long, value_name = "TIME", value_parser = crate::when::parse_due)]
+    pub at: Option<u64>,
     /// Produce so many generated records instead of reading lines
     #[arg(long, value_name = "N", requires = "size")]
     pub count: Option<u64>,

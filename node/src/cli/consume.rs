@@ -15,9 +15,11 @@ use super::replay::record_json;
 use super::totals::Totals;
 use super::units;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
-use narad_wire::client::{Delivery, Lease};
+use narad_wire::client::{self, FullRecord, Lease};
 use serde_json::Value;
 use std::time::{Duration, Instant};
+
+type Delivery = client::Delivery<FullRecord>;
 
 /// Records asked for at a time.
 const BATCH_RECORDS: u32 = 1_000;
@@ -197,7 +199,10 @@ impl Run<'_> {
                 visibility_ms: self.args.visibility_ms.unwrap_or(0),
                 local_only: false,
             };
-            let deliveries = self.session.consume_once(&self.args.topic, ask).await?;
+            let deliveries = self
+                .session
+                .consume_once_full(&self.args.topic, ask)
+                .await?;
             if deliveries.is_empty() {
                 if self.args.follow {
                     continue;

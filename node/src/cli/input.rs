@@ -4,11 +4,12 @@ use super::args::ProduceArgs;
 use super::error::{CliError, CliResult};
 use super::lines::Batch;
 use crate::clock::wall_ms;
+use crate::http::extras::merged;
 use crate::http::fields::{self, Reader};
 use crate::http::line::{self, NewRecord};
 use crate::http::options::Misread;
 use narad_core::ids::WallMs;
-use narad_wire::client::Record;
+use narad_core::record::{EXTRAS_MAX_BYTES, Extras, Fields, Record, Sender};
 use narad_wire::text::Wide;
 use narad_wire::view::TopicView;
 
@@ -32,7 +33,38 @@ pub(super) fn within_retention(mut record: Record, topic: &TopicView) -> Record 
     record
 }
 
+/// Parses `NAME=VALUE`.
+pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.split_once('=').ok_or("write NAME=VALUE")?;
+    Ok((name.into(), value.into()))
+}
+
+/// Parses a delay in ms. Other queues count seconds, so a bare number would run a job far too early.
+pub(super) fn parse_delay(text: &str) -> Result<u64, String> {
+    match text.trim().parse::<u64>() {
+        Ok(1..) => Err(format!("write it with its unit, as in {text}s or {text}ms")),
+        _ => crate::units::parse_ms(text),
+    }
+}
+
 impl ProduceArgs {
+    /// What the flags give to every record.
+    pub(super) fn extras(&self) -> CliResult<Extras> {
+        let fields = Fields {
+            at: self.at.map(WallMs),
+            delay_ms: self.delay.unwrap_or(0),
+            dedup_id: None,
+        };
+        let headers = self.header.iter();
+        let extras = Extras::new(
+            fields,
+            headers.map(|(name, value)| (name.as_bytes(), value.as_bytes())),
+        );
+        let checked = extras.as_ref().check_headers(Sender::Producer);
+        checked.map_err(|breach| CliError::usage(breach.to_string(), breach.hint()))?;
+        Ok(extras)
+    }
+
     /// Whether each line is a value, byte for byte.
     fn is_plain(&self) -> bool {
         !self.from_json && self.key_separator.is_none()
@@ -41,7 +73,7 @@ impl ProduceArgs {
     /// The longest line that a record of so many bytes can take.
     pub(super) fn line_max(&self, record_bytes: usize) -> usize {
         if self.from_json {
-            record_bytes * JSON_GROWTH + JSON_FIELDS_BYTES
+            (record_bytes + EXTRAS_MAX_BYTES) * JSON_GROWTH + JSON_FIELDS_BYTES
         } else {
             record_bytes + self.key_separator.as_ref().map_or(0, String::len)
         }
@@ -79,7 +111,7 @@ impl ProduceArgs {
 
     /// Adds the records of a batch with their line numbers, up to the first line that cannot be read.
     pub(super) fn records(&self, batch: Batch, into: &mut Vec<(u64, Record)>) -> CliResult {
-        let mut reader = Reader::new(&line::NAMES);
+        let (mut reader, extras) = (Reader::new(&line::NAMES), self.extras()?);
         for (number, line) in (batch.first..).zip(batch.values) {
             if self.is_plain() {
                 let key = self.key.clone().map(String::into_bytes);
@@ -87,6 +119,7 @@ impl ProduceArgs {
                     number,
                     Record {
                         key,
+                        extras: extras.clone(),
                         ..Record::new(line)
                     },
                 ));
@@ -110,19 +143,15 @@ impl ProduceArgs {
                     format!("{hint}; the lines before it are stored, so go on from there"),
                 )
             })?;
-            into.push((number, record));
+            let extras = merged(record.extras.as_ref(), extras.as_ref());
+            into.push((number, Record { extras, ..record }));
         }
         Ok(())
     }
 
     fn parse(&self, line: &[u8], reader: &mut Reader) -> Result<Record, Misread> {
         let line: NewRecord<'_> = reader.one(fields::text(line)?)?;
-        let record = line.decode(self.partition)?;
-        Ok(Record {
-            time: record.time,
-            key: record.key.map(Vec::from),
-            value: record.value.into(),
-        })
+        Ok(line.decode(self.partition)?.as_ref().to_record())
     }
 }
 

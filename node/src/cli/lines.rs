@@ -66,6 +66,8 @@ pub struct Bounds {
     pub batch_bytes: usize,
     /// Bytes of the key that every record gets.
     pub key_bytes: usize,
+    /// Likewise of its headers and due time, which the limit for a record does not count.
+    pub extras_bytes: usize,
 }
 
 impl Source {
@@ -201,7 +203,7 @@ fn read<R: Read>(
             send(Err(error));
             return;
         }
-        bytes += value.len() + bounds.key_bytes;
+        bytes += value.len() + bounds.key_bytes + bounds.extras_bytes;
         batch.values.push(value);
         // Whoever types or pipes slowly wants each line to leave at once; a full buffer means that
         // more is there already and is worth waiting for.
@@ -238,7 +240,7 @@ fn generate(
         )));
         return;
     }
-    let record = (size + bounds.key_bytes).max(1);
+    let record = (size + bounds.key_bytes + bounds.extras_bytes).max(1);
     let most = BATCH_RECORDS.min((bounds.batch_bytes / record).max(1)) as u64;
     let mut at = 0;
     while at < count {
@@ -274,6 +276,7 @@ mod tests {
             record_max,
             batch_bytes: BATCH_BYTES,
             key_bytes,
+            extras_bytes: 0,
         }
     }
 

@@ -44,7 +44,7 @@ pub(super) async fn run(session: &Session, args: PeekArgs) -> CliResult {
                 max_records: (most - records).min(BATCH.0) as u32,
                 max_bytes: BATCH.1,
             };
-            let batch = session.peek_once(&args.topic, ask).await?;
+            let batch = session.peek_once_full(&args.topic, ask).await?;
             for one in &batch.records {
                 if session.json {
                     let mut line = record_json(one.offset.0, &one.record);

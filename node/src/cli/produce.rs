@@ -16,7 +16,8 @@ use futures::FutureExt;
 use futures::future::select;
 use futures::stream::{FuturesUnordered, StreamExt};
 use narad_core::ids::PartitionIndex;
-use narad_wire::client::{Produced, Record};
+use narad_core::record::Record;
+use narad_wire::client::Produced;
 use narad_wire::error::{WireError, WireFault};
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -46,6 +47,7 @@ struct Tally {
 /// # Errors
 /// [`CliError`] naming the first record that was not acknowledged.
 pub async fn run(session: &Session, args: ProduceArgs, interrupt: &mut Interrupt) -> CliResult {
+    let extras_bytes = args.extras()?.as_ref().cost_bytes();
     let source = match (&args.file, args.count, args.size) {
         (Some(path), _, _) => Source::file(path)?,
         (None, Some(count), Some(size)) => Source::Generated {
@@ -69,6 +71,7 @@ pub async fn run(session: &Session, args: ProduceArgs, interrupt: &mut Interrupt
         record_max: args.line_max((record_max as usize).saturating_sub(key_bytes)),
         batch_bytes: batch_bytes(args.rate),
         key_bytes,
+        extras_bytes,
     };
     let began = Instant::now();
     let mut tally = Tally::default();
@@ -256,7 +259,8 @@ async fn send(
     let mut pause = PAUSE.0;
     loop {
         let calls: Vec<Record> = records.iter().map(|(_, record)| record.clone()).collect();
-        let call = session.produce_once(&args.topic, &calls, args.partition.map(PartitionIndex));
+        let call =
+            session.produce_once_full(&args.topic, &calls, args.partition.map(PartitionIndex));
         let Some(answer) = interrupt.with_grace(call).await else {
             break;
         };

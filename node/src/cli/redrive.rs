@@ -9,11 +9,13 @@ mod plan;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::output::answer;
-use narad_core::ids::WallMs;
+use narad_core::ids::{PartitionIndex, WallMs};
+use narad_core::record::Record;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
-use narad_wire::client::{Delivery, Lease, ProducerOptions, Record};
+use narad_wire::client::{Delivery, Lease, ProducerOptions};
 use narad_wire::view::{Count, TopicView};
 use plan::{Fate, Plan};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 const BATCH: ConsumeRequest = ConsumeRequest {
@@ -25,15 +27,13 @@ const BATCH: ConsumeRequest = ConsumeRequest {
 };
 /// Interval at which leases are extended. A lease that expired would count as a delivery.
 const RENEW_EVERY: Duration = Duration::from_millis(BATCH.visibility_ms as u64 / 3);
-/// Topics that an error names.
-const NAMED_MAX: usize = 10;
 
 /// `narad topic redrive`.
 #[derive(Debug, clap::Args)]
 pub struct RedriveArgs {
     /// The dead-letter topic
     name: String,
-    /// Where the records go (default: the topic whose dead letters these are)
+    /// Where the records go (default: each to the topic and partition that it came from)
     #[arg(long, value_name = "TOPIC")]
     to: Option<String>,
     /// Only records whose value contains this; the others stay in the dead-letter topic
@@ -42,6 +42,9 @@ pub struct RedriveArgs {
     /// Only records with this key
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
+    /// Only records with this header, as in narad.topic=orders; may be repeated, and all must match
+    #[arg(long, value_name = "NAME=VALUE", value_parser = super::input::parse_header)]
+    header: Vec<(String, String)>,
     /// Only count them, and say what else would be touched
     #[arg(long)]
     dry_run: bool,
@@ -49,9 +52,12 @@ pub struct RedriveArgs {
 
 impl RedriveArgs {
     fn wants(&self, record: &Record) -> bool {
-        self.key
-            .as_ref()
-            .is_none_or(|key| record.key.as_deref() == Some(key.as_bytes()))
+        let mut headers = self.header.iter();
+        headers.all(|(name, value)| record.extras.header(name) == Some(value.as_bytes()))
+            && self
+                .key
+                .as_ref()
+                .is_none_or(|key| record.key.as_deref() == Some(key.as_bytes()))
             && self
                 .contains
                 .as_ref()
@@ -66,33 +72,91 @@ async fn sources(session: &Session, name: &str) -> CliResult<Vec<String>> {
     Ok(topics.into_iter().map(|topic| topic.name).collect())
 }
 
-fn destination<'a>(args: &'a RedriveArgs, from: &'a TopicView) -> CliResult<&'a str> {
-    match (&args.to, &from.dead_letter_sources[..]) {
-        (Some(to), _) if *to == args.name => Err(CliError::usage(
-            "--to is the dead-letter topic itself",
-            "name another",
-        )),
-        (Some(to), _) | (None, [to]) => Ok(to),
-        (None, all) => {
-            let (count, name) = (all.len(), &args.name);
-            let mut message = format!("{count} topics send their dead letters to {name}");
-            if (1..=NAMED_MAX).contains(&count) {
-                message += &format!(": {}", all.join(", "));
-            }
-            Err(CliError::usage(
-                message,
-                "say where they go with --to TOPIC",
-            ))
+/// The topics that records may go to. A record's header alone names none, because a consumer of the dead-letter
+/// topic can write it.
+async fn destinations(
+    session: &Session,
+    args: &RedriveArgs,
+    from: &TopicView,
+) -> CliResult<Vec<TopicView>> {
+    let names = match &args.to {
+        Some(to) if *to == args.name => {
+            return Err(CliError::usage(
+                "--to is the dead-letter topic itself",
+                "name another",
+            ));
         }
+        Some(to) => std::slice::from_ref(to),
+        None if from.dead_letter_sources.is_empty() => return Err(plan::no_destination(from, 0)),
+        None => &from.dead_letter_sources,
+    };
+    let mut topics = Vec::with_capacity(names.len());
+    for name in names {
+        topics.push(session.locate(name).await?.topic);
     }
+    Ok(topics)
 }
 
-/// Follows a plan and answers how many records it moved. `held` gets the leases that are to be given back.
-async fn drive(session: &Session, plan: &Plan<'_>, held: &mut Vec<Lease>) -> CliResult<u64> {
-    let (from, to) = (&plan.from.name, &plan.to.name);
-    let [back, again] = [to, from].map(|name| session.producer(name, ProducerOptions::default()));
-    let (mut moved, mut renewed) = (0, Instant::now());
-    while moved < plan.wanted {
+/// Stores leased records where their fates say, and counts those that are moved by destination.
+async fn store(
+    session: &Session,
+    plan: &Plan<'_>,
+    leased: Vec<(Fate, Delivery<Record>)>,
+    moved: &mut [u64],
+) -> CliResult {
+    let (mut producers, mut receipts) = (BTreeMap::new(), Vec::new());
+    // A plain produce takes neither a story, nor records for a delay child.
+    let mut passed_on: BTreeMap<(&str, Option<PartitionIndex>), Vec<Record>> = BTreeMap::new();
+    for (fate, Delivery { record, lease, .. }) in leased {
+        let (topic, partition, record, is_plain) = if let Fate::Move(index) = fate {
+            moved[index] += 1;
+            let to = &plan.to[index];
+            let origin = record.origin().filter(|(name, _)| *name == to.name);
+            let partition = origin
+                .map(|(_, index)| index)
+                .filter(|index| (index.0 as usize) < to.partitions.len());
+            let record = Record {
+                time: WallMs(0),
+                ..record.renewed()
+            };
+            (to, partition, record, !plan.skips_delay(to))
+        } else {
+            let is_plain = record.origin().is_none();
+            (
+                &plan.from,
+                Some(lease.partition),
+                super::input::within_retention(record, &plan.from),
+                is_plain,
+            )
+        };
+        if is_plain {
+            let producer = producers
+                .entry(&topic.name)
+                .or_insert_with(|| session.producer(&topic.name, ProducerOptions::default()));
+            receipts.push(producer.send_full(record, partition).await?);
+        } else {
+            passed_on
+                .entry((&topic.name, partition))
+                .or_default()
+                .push(record);
+        }
+    }
+    for ((topic, partition), records) in passed_on {
+        let stored = session.hand_over_full(topic, &records, partition).await?;
+        stored.into_iter().try_for_each(|one| one.map(drop))?;
+    }
+    for receipt in receipts {
+        receipt.await?;
+    }
+    Ok(())
+}
+
+/// Follows a plan and answers how many records it moved to each destination. `held` gets the leases that are to be
+/// given back.
+async fn drive(session: &Session, plan: &Plan<'_>, held: &mut Vec<Lease>) -> CliResult<Vec<u64>> {
+    let from = &plan.from.name;
+    let (mut moved, mut renewed) = (vec![0; plan.to.len()], Instant::now());
+    while moved.iter().sum::<u64>() < plan.wanted {
         if renewed.elapsed() >= RENEW_EVERY {
             renewed = Instant::now();
             let visibility_ms = BATCH.visibility_ms;
@@ -101,9 +165,10 @@ async fn drive(session: &Session, plan: &Plan<'_>, held: &mut Vec<Lease>) -> Cli
                 session.settle_once(from, leases, extend).await?;
             }
         }
-        let fate = |one: &Delivery| plan.fate(one.lease.partition, one.lease.offset, &one.record);
+        let fate =
+            |one: &Delivery<Record>| plan.fate(one.lease.partition, one.lease.offset, &one.record);
         let (stay, go): (Vec<_>, Vec<_>) = session
-            .consume_once(from, BATCH)
+            .consume_once_full(from, BATCH)
             .await?
             .into_iter()
             .map(|one| (fate(&one), one))
@@ -113,31 +178,7 @@ async fn drive(session: &Session, plan: &Plan<'_>, held: &mut Vec<Lease>) -> Cli
         }
         held.extend(stay.iter().chain(&go).map(|(_, one)| one.lease));
         let first = held.len() - go.len();
-        let (mut receipts, mut undelayed) = (Vec::new(), Vec::new());
-        for (fate, Delivery { record, lease, .. }) in go {
-            if fate == Fate::Requeue {
-                let record = super::input::within_retention(record, &plan.from);
-                receipts.push(again.send(record, Some(lease.partition)).await?);
-                continue;
-            }
-            moved += 1;
-            let record = Record {
-                time: WallMs(0),
-                ..record
-            };
-            if plan.skips_delay() {
-                undelayed.push(record);
-            } else {
-                receipts.push(back.send(record, None).await?);
-            }
-        }
-        if !undelayed.is_empty() {
-            let stored = session.hand_over(to, &undelayed, None).await?;
-            stored.into_iter().try_for_each(|one| one.map(drop))?;
-        }
-        for receipt in receipts {
-            receipt.await?;
-        }
+        store(session, plan, go, &mut moved).await?;
         if first < held.len() {
             let done = held.split_off(first);
             let acked = session.settle_once(from, &done, Settle::Ack).await?;
@@ -148,7 +189,7 @@ async fn drive(session: &Session, plan: &Plan<'_>, held: &mut Vec<Lease>) -> Cli
 }
 
 /// Moves the records of a plan, and gives back the leases of all others.
-async fn carry_out(session: &Session, plan: &Plan<'_>) -> CliResult<u64> {
+async fn carry_out(session: &Session, plan: &Plan<'_>) -> CliResult<Vec<u64>> {
     if let Some(refusal) = &plan.refused {
         return Err(refusal.clone());
     }
@@ -168,9 +209,16 @@ fn check_complete(plan: &Plan<'_>, moved: u64) -> CliResult {
     if plan.too_large > 0 {
         return Err(CliError::new(
             "tooLarge",
-            format!("{} more are too large for {}", plan.too_large, plan.to.name),
+            format!(
+                "{} more are too large for {}",
+                plan.too_large,
+                plan.names(|count| count.too_large)
+            ),
             "narad topic alter --max-record-bytes raises its limit; then run it again",
         ));
+    }
+    if plan.homeless > 0 {
+        return Err(plan::no_destination(&plan.from, plan.homeless));
     }
     if moved < plan.wanted {
         return Err(CliError::new(
@@ -190,21 +238,31 @@ pub(super) async fn run(session: &Session, args: RedriveArgs) -> CliResult {
     if from.dead_letter_sources.is_empty() {
         from.dead_letter_sources = sources(session, &args.name).await?;
     }
-    let to = session.locate(destination(&args, &from)?).await?.topic;
+    let to = destinations(session, &args, &from).await?;
     let plan = Plan::make(session, &args, from, to).await?;
+    if plan.wanted == 0 && plan.homeless > 0 {
+        return Err(plan::no_destination(&plan.from, plan.homeless));
+    }
     let touches = plan.touches();
     super::removal::tell(session, &touches);
-    let (moved, verb) = if args.dry_run {
-        (plan.expected, "would go")
+    let (moved, each, verb) = if args.dry_run {
+        let each = (0..plan.to.len()).map(|index| plan.expected_in(index).records());
+        (plan.expected, each.collect(), "would go")
     } else {
-        (Count::Exactly(carry_out(session, &plan).await?), "went")
+        let each = carry_out(session, &plan).await?;
+        (Count::Exactly(each.iter().sum()), each, "went")
     };
-    let (to, waiting) = (&plan.to.name, plan.waiting);
+    let names = plan.to.iter().map(|topic| &topic.name);
+    let each: BTreeMap<_, _> = names
+        .zip(each)
+        .filter(|(_, records)| *records > 0)
+        .collect();
+    let (to, waiting) = (plan.names(|count| count.moves), plan.waiting);
     answer(
         session.json,
         &serde_json::json!({
             "to": to, "waiting": waiting, "records": moved.records(), "exact": matches!(moved, Count::Exactly(_)),
-            "dry_run": args.dry_run, "touches": touches,
+            "dry_run": args.dry_run, "touches": touches, "records_by_topic": each,
         }),
         format_args!("{moved} of {waiting} waiting records {verb} to {to}"),
     )?;

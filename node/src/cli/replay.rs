@@ -12,7 +12,7 @@ use super::output::{Out, Progress, bytes_for_json};
 use super::totals::Totals;
 use super::units;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
-use narad_wire::client::Record;
+use narad_core::record::Record;
 use narad_wire::client::calls::ReplayRequest;
 use narad_wire::limits::READ_MAX_BYTES;
 use serde_json::{Map, Value};
@@ -123,7 +123,7 @@ async fn pump(
             max_records: BATCH_RECORDS,
             max_bytes,
         };
-        let call = session.replay_once(&args.topic, ask);
+        let call = session.replay_once_full(&args.topic, ask);
         let Some(batch) = interrupt.unless(call).await else {
             out.flush()?;
             return Err(CliError::interrupted(
@@ -196,6 +196,10 @@ pub(super) fn record_json(offset: u64, record: &Record) -> Value {
     line.insert("offset".into(), offset.into());
     put_bytes(&mut line, record.key.as_deref(), &record.value);
     line.insert("time_ms".into(), record.time.0.into());
+    if let Some(headers) = crate::http::extras::print_headers(record.extras.as_ref()) {
+        line.insert("headers".into(), serde_json::json!(headers));
+    }
+    line.extend(record.extras.at().map(|at| ("at_ms".into(), at.0.into())));
     Value::Object(line)
 }
 

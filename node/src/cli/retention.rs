@@ -53,6 +53,9 @@ pub(super) async fn check_loss(
         units::size(sum(|of| of.bytes)),
         units::count(sum(|of| of.unread))
     );
+    if let not_due @ 1.. = sum(|of| of.not_due) {
+        loss.push_str(&format!(" and {} not due yet", units::count(not_due)));
+    }
     if silent > 0 {
         loss.push_str(&format!(
             ", and perhaps more in {silent} partitions whose owners do not tell"

@@ -78,7 +78,7 @@ impl LeaseGuard {
             let Some(topic) = shard.ctx.state().topics.get(&topic).cloned() else {
                 return;
             };
-            let given = owners::settle_following(&shard, &topic, how, &leases).await;
+            let given = owners::settle_following(&shard, &topic, &how.into(), &leases).await;
             // Their owner takes them back if this node's connection ends first, as it does after a
             // removal. Otherwise they come again by their timeout.
             if given

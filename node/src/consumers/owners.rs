@@ -6,7 +6,7 @@
 
 use crate::faults;
 use crate::lookup::{lookup_for, short_barrier};
-use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle, ShardRequest};
+use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, ShardRequest, Verdict};
 use crate::shard::Shard;
 use crate::shard::limits::{PEER_APPEND_MS, PEER_CALL_MS, SETTLE_HOPS_MAX};
 use crate::shard::peers::{self};
@@ -34,7 +34,7 @@ enum Owner {
 pub(crate) async fn settle(
     shard: &Rc<Shard>,
     name: &str,
-    settle: Settle,
+    settle: &Verdict,
     leases: &[LeaseRef],
     local_only: bool,
 ) -> Result<Settled, WireFault> {
@@ -54,7 +54,7 @@ pub(crate) async fn settle(
 pub(super) async fn settle_following(
     shard: &Rc<Shard>,
     topic: &Arc<Topic>,
-    settle: Settle,
+    settle: &Verdict,
     leases: &[LeaseRef],
 ) -> Settled {
     let mut topic = topic.clone();
@@ -100,7 +100,7 @@ pub(super) async fn settle_following(
 async fn at_owners(
     shard: &Rc<Shard>,
     topic: &Topic,
-    settle: Settle,
+    settle: &Verdict,
     leases: &[LeaseRef],
     local_only: bool,
 ) -> Settled {
@@ -165,7 +165,7 @@ async fn settle_local(
     shard: &Rc<Shard>,
     to: ShardIndex,
     topic: &Topic,
-    settle: Settle,
+    settle: &Verdict,
     leases: Vec<LeaseRef>,
 ) -> Settled {
     if to == shard.index {
@@ -174,7 +174,7 @@ async fn settle_local(
         shard.ctx.shards[to.0 as usize]
             .ask(|answer| ShardRequest::Settle {
                 topic: topic.id,
-                settle,
+                settle: settle.clone(),
                 leases: leases.clone(),
                 answer,
             })
@@ -187,7 +187,7 @@ async fn settle_remote(
     shard: &Rc<Shard>,
     member: &Member,
     topic: &Topic,
-    settle: Settle,
+    settle: &Verdict,
     leases: Vec<LeaseRef>,
 ) -> Settled {
     let count = leases.len();

@@ -89,7 +89,7 @@ async fn watch(core: &Core) {
             warned = Some(Instant::now());
             tracing::warn!(
                 "the clock has leapt by more than a minute, or most members do not confirm it: nothing is deleted for its \
-                 age. Set it right, or if it is right, run narad cluster confirm-clock {}",
+                 age, and no delayed record is released. Set it right, or if it is right, run narad cluster confirm-clock {}",
                 core.id()
             );
         }

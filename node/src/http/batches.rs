@@ -2,12 +2,11 @@
 
 use super::bodies::{Batch, Lines};
 use super::call::Call;
-use super::line::NewRecord;
+use super::line::{Decoded, NewRecord};
 use super::records::{self, Destination, LeaseParams, Message};
 use super::reply::{Answer, Problem};
 use crate::shard::produce::Placed;
 use futures::future::Either;
-use narad_storage::RecordRef;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -55,14 +54,7 @@ pub(super) async fn produce(
                 .map_err(|why| why.at(format_args!("object {number}")))
         });
     let decoded = decoded.collect::<Result<Vec<_>, _>>()?;
-    let request = to.request(
-        call,
-        decoded.iter().map(|record| RecordRef {
-            time: record.time,
-            key: record.key.as_deref(),
-            value: &record.value,
-        }),
-    )?;
+    let request = to.request(call, decoded.iter().map(Decoded::as_ref).collect())?;
     drop(decoded);
     drop(body);
     let placed = call.counted(

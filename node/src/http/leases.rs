@@ -7,43 +7,43 @@ use super::options::quoted;
 use super::records::lease_millis;
 use super::reply::{Answer, Problem};
 use crate::consumers::owners::Settled;
-use crate::messages::{LeaseRef, Settle};
+use crate::messages::{self, LeaseRef, Settle};
 use crate::metrics::Call as Counted;
 use narad_core::ids::{Nonce, Offset, PartitionIndex};
 use narad_wire::error::{ErrorCode, WireFault};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-#[derive(Deserialize, JsonSchema)]
-pub(super) struct Handle {
-    receipt_handle: String,
-}
-
-impl Handle {
-    fn lease(&self) -> Answer<LeaseRef> {
-        let parse = || {
-            let (partition, rest) = self.receipt_handle.split_once(':')?;
-            let (offset, nonce) = rest.split_once(':')?;
-            Some(LeaseRef {
-                partition: PartitionIndex(partition.parse().ok()?),
-                offset: Offset(offset.parse().ok()?),
-                nonce: Nonce(nonce.parse().ok()?),
-            })
-        };
-        parse().ok_or_else(|| {
-            let message = format!(
-                "a malformed receipt_handle: {}",
-                quoted(&self.receipt_handle)
-            );
-            Problem::invalid(message, "send it as it was delivered")
+fn lease(receipt_handle: &str) -> Answer<LeaseRef> {
+    let parse = || {
+        let (partition, rest) = receipt_handle.split_once(':')?;
+        let (offset, nonce) = rest.split_once(':')?;
+        Some(LeaseRef {
+            partition: PartitionIndex(partition.parse().ok()?),
+            offset: Offset(offset.parse().ok()?),
+            nonce: Nonce(nonce.parse().ok()?),
         })
-    }
+    };
+    parse().ok_or_else(|| {
+        let message = format!("a malformed receipt_handle: {}", quoted(receipt_handle));
+        Problem::invalid(message, "send it as it was delivered")
+    })
 }
 
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Nack {
     /// How long until the record is delivered again, as in `30s`; default: the topic's retry backoff, or at once.
     delay: Option<String>,
+    /// Why the job has failed; cut to 512 bytes. A dead letter has that of its last delivery.
+    reason: Option<String>,
+}
+
+/// A line of `acks`, `nacks` or `extends`.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct Line {
+    receipt_handle: String,
+    /// In `nacks`: why this job has failed, in place of the query's reason.
+    reason: Option<serde_json::Value>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -72,6 +72,11 @@ pub(super) trait Verdict {
     fn names_delay(&self) -> bool {
         false
     }
+
+    /// Why the jobs have failed; empty if that is not said.
+    fn reason(&self) -> &str {
+        ""
+    }
 }
 
 impl Verdict for Nack {
@@ -82,6 +87,10 @@ impl Verdict for Nack {
 
     fn names_delay(&self) -> bool {
         self.delay.as_ref().is_some_and(|text| !text.is_empty())
+    }
+
+    fn reason(&self) -> &str {
+        self.reason.as_deref().unwrap_or_default()
     }
 }
 
@@ -133,12 +142,17 @@ impl Verdict for Ack {
     fn names_delay(&self) -> bool {
         self.later.names_delay()
     }
+
+    fn reason(&self) -> &str {
+        self.later.reason()
+    }
 }
 
-async fn settle(call: &Call<'_>, verdict: &impl Verdict, handles: &[Handle]) -> Answer<Settled> {
+async fn settle(call: &Call<'_>, verdict: &impl Verdict, lines: &[Line]) -> Answer<Settled> {
     let mut how = verdict.how()?;
     let (api, topic) = (call.api().await?, call.args[0]);
-    let leases = handles.iter().map(Handle::lease).collect::<Answer<_>>()?;
+    let leases = lines.iter().map(|line| lease(&line.receipt_handle));
+    let mut leases = leases.collect::<Answer<Vec<_>>>()?.into_iter();
     let counted = match &mut how {
         Settle::Ack => Counted::Ack,
         // To the owner, 0 asks for the topic's backoff.
@@ -155,7 +169,23 @@ async fn settle(call: &Call<'_>, verdict: &impl Verdict, handles: &[Handle]) -> 
             Counted::Extend
         }
     };
-    let settled = call.counted(counted, api.settle(topic, how, leases, false).await)?;
+    // Workers note their results in the lines that they ack, too.
+    let is_nack = matches!(how, Settle::Nack { .. });
+    let mut settled = Vec::with_capacity(lines.len());
+    let runs = lines.chunk_by(|one, next| !is_nack || one.reason == next.reason);
+    for run in runs.chain(lines.is_empty().then_some(lines)) {
+        let own = run
+            .first()
+            .and_then(|line| line.reason.as_ref())
+            .filter(|_| is_nack);
+        let own = own.map(|json| {
+            json.as_str()
+                .map_or_else(|| json.to_string(), str::to_owned)
+        });
+        let said = messages::Verdict::new(how, own.as_deref().unwrap_or(verdict.reason()))?;
+        let leases = leases.by_ref().take(run.len()).collect();
+        settled.extend(call.counted(counted, api.settle(topic, said, leases, false).await)?);
+    }
     let explained = settled
         .into_iter()
         .map(|one| one.map_err(|fault| gone(fault, topic)));
@@ -182,14 +212,17 @@ fn gone(fault: WireFault, topic: &str) -> WireFault {
 
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct One<V> {
-    #[serde(flatten)]
-    handle: Handle,
+    receipt_handle: String,
     #[serde(flatten)]
     verdict: V,
 }
 
 pub(super) async fn one<V: Verdict>(call: &Call<'_>, query: One<V>, (): ()) -> Answer<Empty> {
-    let mut settled = settle(call, &query.verdict, &[query.handle]).await?;
+    let line = Line {
+        receipt_handle: query.receipt_handle,
+        reason: None,
+    };
+    let mut settled = settle(call, &query.verdict, &[line]).await?;
     settled.pop().transpose()?;
     Ok(Empty)
 }
@@ -197,11 +230,11 @@ pub(super) async fn one<V: Verdict>(call: &Call<'_>, query: One<V>, (): ()) -> A
 pub(super) async fn many<V: Verdict>(
     call: &Call<'_>,
     verdict: V,
-    body: Batch<Handle>,
+    body: Batch<Line>,
 ) -> Answer<Outcomes> {
-    let handles = body.parse()?;
+    let lines = body.parse()?;
     drop(body);
-    let settled = settle(call, &verdict, &handles).await?;
+    let settled = settle(call, &verdict, &lines).await?;
     let outcomes = settled.into_iter().map(|one| match one {
         Ok(()) => Outcome::Done { ok: true },
         Err(fault) => Outcome::Refused {

@@ -1,9 +1,11 @@
 //! A record as a line of JSON. The batch route and `narad produce --from-json` both read it, in HTTP's form and in the
 //! command line's.
 
+use super::extras::{GivenHeaders, timing};
 use super::options::{Misread, Names};
 use super::payload::{Encoding, decode};
 use narad_core::ids::WallMs;
+use narad_core::record::{Extras, Fields, OWN_PREFIX, RecordRef};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
@@ -25,6 +27,8 @@ pub(super) const PRINTED: &[&str] = &[
     "timestamp",
     "timestamp_ms",
     "time_ms",
+    "headers",
+    "at_ms",
     "receipt_handle",
     "deliveries",
     "alone",
@@ -60,6 +64,19 @@ pub(crate) struct NewRecord<'a> {
     timestamp_ms: Option<u64>,
     /// The same as `timestamp_ms`.
     time_ms: Option<u64>,
+    /// Names and values: a string, or `{"base64":"…"}` for other bytes. Other JSON is stored as it is written.
+    #[serde(borrow)]
+    headers: Option<GivenHeaders<'a>>,
+    /// Not delivered until so long from now, as in `10m`.
+    #[serde(borrow)]
+    delay: Option<&'a RawValue>,
+    /// The same as `delay`.
+    delay_ms: Option<u64>,
+    /// Not delivered before this time: RFC 3339, or seconds or ms since 1970.
+    #[serde(borrow)]
+    at: Option<&'a RawValue>,
+    /// The same as `at`.
+    at_ms: Option<u64>,
     /// Marks a record that was read, whose `partition` and `timestamp` describe it and ask for nothing.
     #[serde(borrow)]
     #[schemars(skip)]
@@ -83,6 +100,18 @@ pub(crate) struct Decoded<'a> {
     pub(crate) time: WallMs,
     pub(crate) key: Option<Cow<'a, [u8]>>,
     pub(crate) value: Cow<'a, [u8]>,
+    pub(crate) extras: Extras,
+}
+
+impl Decoded<'_> {
+    pub(crate) fn as_ref(&self) -> RecordRef<'_> {
+        RecordRef {
+            time: self.time,
+            key: self.key.as_deref(),
+            value: &self.value,
+            extras: self.extras.as_ref(),
+        }
+    }
 }
 
 /// The one value of fields that mean the same.
@@ -178,6 +207,22 @@ impl<'a> NewRecord<'a> {
             time: WallMs(time_ms.unwrap_or(0)),
             key,
             value: value.ok_or_else(missing)?,
+            extras: self.extras()?,
         })
+    }
+
+    fn extras(&self) -> Result<Extras, Misread> {
+        let text = |json: Option<&'a RawValue>| json.map(|json| json.get().trim_matches('"'));
+        let fields = timing(
+            (text(self.delay), self.delay_ms),
+            (text(self.at), self.at_ms),
+        )?;
+        // The story of a dead letter that was read describes it too.
+        let is_story = |name: &str| self.offset.is_some() && name.starts_with(OWN_PREFIX);
+        match &self.headers {
+            Some(headers) => headers.encode(fields, is_story),
+            None if fields == Fields::default() => Ok(Extras::default()),
+            None => Ok(Extras::new(fields, std::iter::empty())),
+        }
     }
 }

@@ -7,16 +7,12 @@ use super::routes::ROUTES;
 use crate::typed::spelling::{Difference, Spelling};
 use std::sync::LazyLock;
 
-const NO_DELAY: &str =
-    "a new record cannot be delayed; a child topic can hold records back, and a nack takes a delay";
-const NO_HEADERS: &str = "records have no headers; put them into the payload";
 const NO_DEDUPLICATION: &str =
     "records are not deduplicated; put an id into the payload and check it in the consumer";
 
 /// Options that no route takes, or that need more advice than the routes which do.
 const ADVICE: &[(&[&str], &str)] = &[
-    (&["delay", "at", "deliver_at"], NO_DELAY),
-    (&["header", "headers"], NO_HEADERS),
+    (&["deliver_at"], "a new record takes at, or a delay"),
     (
         &["dedup_id", "dedup", "deduplication_id", "dedup_window"],
         NO_DEDUPLICATION,
@@ -102,12 +98,24 @@ const SYNONYMS: &[(&str, &[&str])] = &[
         ],
     ),
     ("key_encoding", &["key_base64"]),
+    (
+        "at",
+        &[
+            "deliver_at",
+            "eta",
+            "not_before",
+            "run_at",
+            "schedule_time",
+            "scheduled_at",
+        ],
+    ),
+    ("delay", &["countdown"]),
     ("fanout_delay_ms", &["delay"]),
     ("from_start", &["from"]),
 ];
 
 /// The names that mark the places where leases are settled: the queries of those routes, and their lines.
-const SETTLING: &[&str] = &["receipt_handle", "extend", "delay"];
+const SETTLING: &[&str] = &["receipt_handle", "extend", "reason"];
 /// The name that marks the places of new records.
 const PRODUCING: &[&str] = &["timestamp_ms"];
 
@@ -120,7 +128,7 @@ const FOREIGN: &[(&[&str], &[&str], &str)] = &[
             "ack_mode", "action", "bury", "discard", "error", "failed", "failure", "nak",
             "outcome", "retry", "status", "success", "term",
         ],
-        "the route alone decides: ack removes a record, nack gives it back, extend renews its lease",
+        "the route alone decides: ack removes a record, nack gives it back and takes a reason, extend renews its lease",
     ),
     (
         SETTLING,
@@ -150,18 +158,6 @@ const FOREIGN: &[(&[&str], &[&str], &str)] = &[
     (
         PRODUCING,
         &[
-            "countdown",
-            "eta",
-            "not_before",
-            "run_at",
-            "schedule_time",
-            "scheduled_at",
-        ],
-        NO_DELAY,
-    ),
-    (
-        PRODUCING,
-        &[
             "exchange",
             "message_group_id",
             "ordering_key",
@@ -177,7 +173,7 @@ const FOREIGN: &[(&[&str], &[&str], &str)] = &[
     (
         PRODUCING,
         &["attributes", "message_attributes", "properties", "reply_to"],
-        NO_HEADERS,
+        "put them into headers: header=NAME=VALUE in the query, or the object headers in a line",
     ),
     (
         PRODUCING,
@@ -191,6 +187,7 @@ const COMMON: &[&str] = &[
     "name",
     "owner",
     "password",
+    "reason",
     "schema",
     "time",
     "timestamp",

@@ -28,6 +28,8 @@ struct Parameter {
 
 enum Kind {
     Text,
+    /// Text that may be given several times.
+    List,
     Boolean,
     Number(std::ops::RangeInclusive<u64>),
 }
@@ -63,6 +65,7 @@ impl Parameter {
             name: name.clone(),
             optional: nullable.is_some(),
             kind: match nullable.unwrap_or(&schema["type"]).as_str() {
+                Some("array") => Kind::List,
                 Some("boolean") => Kind::Boolean,
                 Some("integer") => Kind::Number(schema["minimum"].as_u64().unwrap_or(0)..=most),
                 _ => Kind::Text,
@@ -82,6 +85,7 @@ impl Parameter {
         let wrong = |what, hint| Misread::new(format!("{name}={} is {what}", quoted(text)), hint);
         match &self.kind {
             Kind::Text => Ok(text.into()),
+            Kind::List => Ok(Value::Array(vec![text.into()])),
             _ if self.optional && text.is_empty() => Ok(Value::Null),
             Kind::Boolean => crate::typed::boolean(text).map(Value::from).ok_or_else(|| {
                 wrong(
@@ -187,10 +191,12 @@ impl Takes {
             }
             let text = value.as_deref().map(String::from_utf8_lossy);
             if let Some(parameter) = self.parameters.iter().find(|one| one.name == name) {
-                if all
-                    .insert(name.into(), parameter.read(text.as_deref())?)
-                    .is_some()
+                let value = parameter.read(text.as_deref())?;
+                if let (Some(Value::Array(list)), Value::Array(more)) =
+                    (all.get_mut(&*name), &value)
                 {
+                    list.extend_from_slice(more);
+                } else if all.insert(name.into(), value).is_some() {
                     return Err(Misread::new(
                         format!("{} is given twice", parameter.name),
                         "send it once",

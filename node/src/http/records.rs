@@ -2,10 +2,12 @@
 
 use super::bodies::{Empty, Json};
 use super::call::Call;
+use super::extras::{self, HeaderValue};
 use super::options::quoted;
 use super::payload::{Encoding, encode};
 use super::reply::{Answer, Problem};
 use crate::api::records::{Consume, Produce};
+use crate::faults;
 use crate::messages::{Delivered, LeaseRef, ReplayBatch, ReplayRange};
 use crate::metrics::Call as Counted;
 use crate::shard::produce::Placed;
@@ -14,12 +16,13 @@ use futures::future::{self, select};
 use hyper::body::Bytes;
 use narad_core::defaults::VISIBILITY_MAX_MS;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
+use narad_core::record::{Extras, Fields};
 use narad_storage::RecordRef;
-use narad_wire::error::WireFault;
-use narad_wire::limits::{READ_MAX_BYTES, WAIT_MAX_MS};
+use narad_wire::limits::{BATCH_MAX_BYTES, READ_MAX_BYTES, WAIT_MAX_MS};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
@@ -46,6 +49,11 @@ pub(super) struct Message {
     /// The record's time in seconds since 1970.
     timestamp: u64,
     timestamp_ms: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    headers: Option<BTreeMap<String, HeaderValue>>,
+    /// The record is not delivered before this time, in ms since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    at_ms: Option<u64>,
     /// Names the lease; opaque.
     #[serde(skip_serializing_if = "Option::is_none")]
     receipt_handle: Option<String>,
@@ -71,6 +79,8 @@ impl Message {
             payload_encoding,
             timestamp: record.time.0 / 1_000,
             timestamp_ms: record.time.0,
+            headers: extras::print_headers(record.extras),
+            at_ms: record.extras.at().map(|at| at.0),
             receipt_handle: None,
             deliveries: None,
             alone: None,
@@ -135,41 +145,81 @@ pub(super) struct Destination {
     pub(super) partition: Option<u32>,
     /// The time of the records; default: the node's clock.
     timestamp_ms: Option<u64>,
+    /// A header of the records, as `NAME=VALUE`; it may be repeated.
+    #[serde(default)]
+    header: Vec<String>,
+    /// They are not delivered until so long from now, as in `10m`.
+    delay: Option<String>,
+    /// They are not delivered before this time: RFC 3339, or seconds or ms since 1970.
+    at: Option<String>,
 }
 
 impl Destination {
-    /// The call for these records. Those without a key or time get the query's.
-    pub(super) fn request<'a>(
-        &'a self,
-        call: &Call<'_>,
-        records: impl ExactSizeIterator<Item = RecordRef<'a>>,
-    ) -> Result<Produce, WireFault> {
-        // A key may be any bytes, and the parsed one has lost those that are not UTF-8.
-        let key = self
-            .key
-            .as_ref()
-            .filter(|key| !key.is_empty())
-            .and_then(|_| {
-                super::query::pairs(call.head.uri.query()?)
-                    .find(|(name, _)| name == "key")?
-                    .1
+    /// The call for these records. The query counts where a record says nothing else.
+    pub(super) fn request(&self, call: &Call<'_>, records: Vec<RecordRef<'_>>) -> Answer<Produce> {
+        let key = self.key.as_ref().filter(|key| !key.is_empty());
+        let key = key.and_then(|_| raw_values(call, "key").next());
+        let all = self.extras(call)?;
+        let merged: Vec<Extras> = match all.as_ref().is_empty() {
+            true => Vec::new(),
+            false => {
+                let bytes = records.len() * all.as_ref().cost_bytes();
+                faults::bounded("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
+                let each = records.iter();
+                each.map(|record| extras::merged(record.extras, all.as_ref()))
+                    .collect()
+            }
+        };
+        let records = records
+            .into_iter()
+            .enumerate()
+            .map(|(index, record)| RecordRef {
+                key: record.key.or(key.as_deref()),
+                time: match record.time {
+                    WallMs(0) => WallMs(self.timestamp_ms.unwrap_or(0)),
+                    time => time,
+                },
+                extras: merged.get(index).map_or(record.extras, Extras::as_ref),
+                ..record
             });
-        Produce::new(
+        let partition = self.partition.map(PartitionIndex);
+        Ok(Produce::new(
             call.args[0].into(),
-            records.map(|record| {
-                Ok(RecordRef {
-                    key: record.key.or(key.as_deref()),
-                    time: match record.time {
-                        WallMs(0) => WallMs(self.timestamp_ms.unwrap_or(0)),
-                        time => time,
-                    },
-                    ..record
-                })
-            }),
-            self.partition.map(PartitionIndex),
+            records.collect(),
+            partition,
             0,
-        )
+        )?)
     }
+
+    fn extras(&self, call: &Call<'_>) -> Answer<Extras> {
+        let fields = extras::timing((self.delay.as_deref(), None), (self.at.as_deref(), None))?;
+        if self.header.is_empty() && fields == Fields::default() {
+            return Ok(Extras::default());
+        }
+        let given: Vec<Vec<u8>> = raw_values(call, "header")
+            .filter(|text| !text.is_empty())
+            .collect();
+        let headers = given.iter().map(|text| {
+            let at = text.iter().position(|byte| *byte == b'=').ok_or_else(|| {
+                let message = format!(
+                    "header={} has no value",
+                    quoted(&String::from_utf8_lossy(text))
+                );
+                Problem::invalid(message, "write header=NAME=VALUE")
+            })?;
+            Ok((&text[..at], &text[at + 1..]))
+        });
+        Ok(Extras::new(
+            fields,
+            headers.collect::<Answer<Vec<_>>>()?.into_iter(),
+        ))
+    }
+}
+
+/// The values of a parameter as bytes. The parsed ones have lost those that are not UTF-8.
+fn raw_values<'a>(call: &'a Call<'_>, name: &'a str) -> impl Iterator<Item = Vec<u8>> + 'a {
+    let pairs = super::query::pairs(call.head.uri.query().unwrap_or_default());
+    pairs.filter_map(move |(other, value)| value.filter(|_| other == name))
 }
 
 pub(super) async fn produce(call: &Call<'_>, to: Destination, body: Bytes) -> Answer<Empty<202>> {
@@ -179,15 +229,11 @@ pub(super) async fn produce(call: &Call<'_>, to: Destination, body: Bytes) -> An
             "send the record as the body",
         ));
     }
-    let request = to.request(
-        call,
-        [RecordRef {
-            time: WallMs(0),
-            key: None,
-            value: &body,
-        }]
-        .into_iter(),
-    )?;
+    let record = RecordRef {
+        value: &body,
+        ..RecordRef::default()
+    };
+    let request = to.request(call, vec![record])?;
     drop(body);
     match call
         .counted(Counted::Produce, call.api().await?.produce(request).await)?

@@ -3,6 +3,7 @@
 //! Invariants: only its own shard touches a partition, so other executors must send these requests.
 
 use super::Answer;
+use narad_core::defaults::REASON_MAX_BYTES;
 use narad_core::fanout::Lag;
 use narad_core::ids::{
     CopyId, Epoch, HandoffId, MoveId, NodeId, Nonce, Offset, PartitionIndex, PartitionKey,
@@ -13,8 +14,9 @@ use narad_core::leases::{Backlog, Call, Run};
 use narad_core::manifest::{Manifest, SegmentId, SegmentState};
 use narad_core::retention::{Expiring, Retention};
 use narad_storage::{Batch, InstalledCopy, Record, RecordRef, StoredRecord};
-use narad_wire::error::WireFault;
+use narad_wire::error::{ErrorCode, WireFault};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Instant;
 
 /// A lease that a consumer names.
@@ -26,6 +28,40 @@ pub struct LeaseRef {
     pub offset: Offset,
     /// Distinguishes this lease from other leases of the record.
     pub nonce: Nonce,
+}
+
+/// What a consumer says about leases.
+#[derive(Clone, Debug)]
+pub struct Verdict {
+    /// What becomes of them.
+    pub how: Settle,
+    /// Why their records are nacked.
+    pub reason: Option<Arc<str>>,
+}
+
+impl Verdict {
+    /// An empty reason is none, and a long one is cut: refusing the nack for that would only delay the retry.
+    ///
+    /// # Errors
+    /// `invalid` for a reason without a nack.
+    pub fn new(how: Settle, reason: &str) -> Result<Self, WireFault> {
+        let reason = &reason[..reason.floor_char_boundary(REASON_MAX_BYTES)];
+        let reason = (!reason.is_empty()).then(|| reason.into());
+        if reason.is_some() && !matches!(how, Settle::Nack { .. }) {
+            let fault = WireFault::new(
+                ErrorCode::Invalid,
+                "a reason goes only with a nack that counts",
+            );
+            return Err(fault.hint("leave it out, or nack the record"));
+        }
+        Ok(Self { how, reason })
+    }
+}
+
+impl From<Settle> for Verdict {
+    fn from(how: Settle) -> Self {
+        Self { how, reason: None }
+    }
 }
 
 /// The records that a replay reads.
@@ -318,7 +354,7 @@ pub enum ShardRequest {
         /// The topic.
         topic: TopicId,
         /// The operation.
-        settle: Settle,
+        settle: Verdict,
         /// The leases to apply it to.
         leases: Vec<LeaseRef>,
         /// One result for each lease, in order.

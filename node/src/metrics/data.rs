@@ -116,6 +116,11 @@ impl Metrics {
             self.expired_records.clone(),
         );
         r.register(
+            "expired_delayed_records",
+            "Delayed records that a limit of bytes deleted before they were due",
+            self.expired_delayed_records.clone(),
+        );
+        r.register(
             "dispatched_records",
             "Records dispatched from the ingress WALs to their owners",
             self.dispatched_records.clone(),

@@ -112,6 +112,7 @@ impl SourceNode {
                     time: WallMs(1_000 + batch),
                     key: None,
                     value: format!("{batch}/{i}:").repeat(60).into_bytes(),
+                    extras: Default::default(),
                 })
                 .collect();
             self.log.append(records, None).await.expect("append");

@@ -20,6 +20,7 @@ impl node::Server for Api {
 
     methods! { node:
         produce [Produce] => records::produce,
+        produce_full [Produce] => records::produce_full,
         consume [Consume] => records::consume,
         ack [Ack] => records::ack,
         nack [Nack] => records::nack,

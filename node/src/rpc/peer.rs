@@ -18,7 +18,7 @@ use narad_core::ids::{CopyId, Epoch, PartitionKey, TopicId, WalId, WalSeq};
 use narad_core::retention::Retention;
 use narad_schema::peer_capnp::{partition_stat, peer};
 use narad_wire::convert::{
-    list_len, read_partition_key, record_ref, write_backlog, write_expiring,
+    full_record_refs, list_len, read_partition_key, write_backlog, write_expiring,
 };
 use narad_wire::error::WireFault;
 use narad_wire::limits::{BATCH_MAX_BYTES, BATCH_MAX_RECORDS};
@@ -77,6 +77,8 @@ impl PeerServer {
             .unwrap_or_else(|| Err(faults::internal("append", "its task ended early")))?;
         results.get().set_end(end.0);
         results.get().set_duplicates(duplicates);
+        let is_full = self.shard.ctx.full_of_delays.refusal(key).is_some();
+        results.get().set_full_of_delays(is_full);
         Ok(())
     }
 }
@@ -98,7 +100,9 @@ fn read_append(params: &peer::AppendParams) -> Result<Batch, WireFault> {
     let mut records = Vec::with_capacity(list.len() as usize);
     let mut bytes = 0usize;
     let mut last = WalSeq(0);
-    for (seq, reader) in seqs.iter().zip(list.iter()) {
+    let mut extras = Vec::new();
+    let sent = full_record_refs(list, &mut extras).map_err(WireFault::malformed)?;
+    for (seq, record) in seqs.iter().zip(sent) {
         if seq <= last.0 {
             return Err(faults::invalid(
                 format!("sequence {seq} does not come after {last}"),
@@ -106,7 +110,6 @@ fn read_append(params: &peer::AppendParams) -> Result<Batch, WireFault> {
             ));
         }
         last = WalSeq(seq);
-        let record = record_ref(reader).map_err(WireFault::malformed)?;
         bytes = bytes.saturating_add(record.bytes());
         bounded("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
         records.push((last, record));

@@ -6,13 +6,12 @@ use crate::api::Api;
 use crate::api::records::{Consume, Produce};
 use crate::consumers::{Leased, guard::Receipt, owners::Settled};
 use crate::faults;
-use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle};
+use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle, Verdict};
 use crate::methods::Handled;
 use crate::shard::produce::Placed;
 use narad_core::ids::{Nonce, Offset, PartitionIndex, WallMs};
 use narad_schema::client_capnp::{lease, lease_result, node};
-use narad_wire::convert::record_ref;
-use narad_wire::convert::{list_len, write_fault, write_record};
+use narad_wire::convert::{full_record_refs, list_len, write_fault, write_record};
 use narad_wire::error::WireFault;
 use narad_wire::limits::BATCH_MAX_RECORDS;
 use narad_wire::rpc::{Line, outcomes_room};
@@ -32,6 +31,19 @@ pub(super) async fn produce(
     Ok(())
 }
 
+/// The two methods have the same parameters and results.
+pub(super) async fn produce_full(
+    api: &Api,
+    params: node::ProduceFullParams,
+    results: &mut node::ProduceFullResults,
+) -> Handled {
+    let request = read_produce(node::ProduceParams::new(params.hook))?;
+    let placed = api.produce(request).await?;
+    let answer = with_room(outcomes_room(placed.len()), || results.hook.get());
+    fill_placed(answer?.get_as()?, &placed);
+    Ok(())
+}
+
 fn read_produce(params: node::ProduceParams) -> Result<Produce, WireFault> {
     let params = params.get()?;
     let partition = match params.get_partition() {
@@ -43,8 +55,9 @@ fn read_produce(params: node::ProduceParams) -> Result<Produce, WireFault> {
             )
         })?)),
     };
-    let records = params.get_records()?.iter();
-    let records = records.map(|reader| record_ref(reader).map_err(WireFault::malformed));
+    let (list, mut extras) = (params.get_records()?, Vec::new());
+    faults::bounded("records in a batch", list.len() as usize, BATCH_MAX_RECORDS)?;
+    let records = full_record_refs(list, &mut extras).map_err(WireFault::malformed)?;
     Produce::new(
         params.get_topic()?.to_string()?,
         records,
@@ -82,13 +95,13 @@ pub(super) async fn consume(
 
 /// The three calls that settle leases have the same fields in different types.
 macro_rules! settle {
-    ($api:ident, $message:ident, $results:ident, $how:expr) => {{
+    ($api:ident, $message:ident, $results:ident, $verdict:expr) => {{
         let params = $message.get()?;
         let topic = params.get_topic()?.to_string()?;
         let leases = read_leases(params.get_leases()?)?;
         let local_only = params.get_local_only();
         drop($message);
-        let settled = $api.settle(&topic, $how, leases, local_only).await?;
+        let settled = $api.settle(&topic, $verdict, leases, local_only).await?;
         let list = $results.get().init_results(list_len(settled.len()));
         fill_settled(list, &settled);
         Ok(())
@@ -100,7 +113,7 @@ pub(super) async fn ack(
     params: node::AckParams,
     results: &mut node::AckResults,
 ) -> Handled {
-    settle!(api, params, results, Settle::Ack)
+    settle!(api, params, results, Settle::Ack.into())
 }
 
 pub(super) async fn nack(
@@ -122,7 +135,9 @@ pub(super) async fn nack(
             ));
         }
     };
-    settle!(api, params, results, how)
+    let reason = String::from_utf8_lossy(params.get()?.get_reason()?.as_bytes());
+    let verdict = Verdict::new(how, &reason)?;
+    settle!(api, params, results, verdict)
 }
 
 pub(super) async fn extend(
@@ -131,7 +146,12 @@ pub(super) async fn extend(
     results: &mut node::ExtendResults,
 ) -> Handled {
     let visibility_ms = params.get()?.get_visibility_ms().into();
-    settle!(api, params, results, Settle::Extend { visibility_ms })
+    settle!(
+        api,
+        params,
+        results,
+        Settle::Extend { visibility_ms }.into()
+    )
 }
 
 pub(super) async fn replay(

@@ -117,6 +117,7 @@ impl Parts {
             lease: LeaseCell::default(),
             steered: Default::default(),
             clock: Default::default(),
+            full_of_delays: Default::default(),
             control: control_handle,
             shards,
             mover,

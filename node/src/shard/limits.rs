@@ -164,30 +164,41 @@ pub(crate) const DISPATCH_WINDOW_BYTES: usize = 16 << 20;
 /// Appends to an ingress WAL whose time is remembered, for the dispatch lag.
 pub(crate) const AGES_MAX: usize = 16_384;
 
+/// How long a delayed record waits for the first verdict on a starting node's clock, in ms: one round of questions.
+pub(crate) const CLOCK_WAIT_MS: u64 = HEARTBEAT_MS;
+
+/// Records that are read at a time in the search for a ready one behind delayed ones, after their due times were lost.
+pub(crate) const SIFT_RECORDS: usize = 4_096;
+/// How long one consume call searches in one partition, in ms. The next call goes on from there.
+pub(crate) const SIFT_MS: u64 = 100;
+
+/// The largest record with all that it carries.
+const FULL_RECORD_BYTES: usize = RECORD_MAX_BYTES as usize + narad_core::record::EXTRAS_MAX_BYTES;
+
 /// Most dead letters that share one write. Their bytes are bounded as a salvage's are.
 pub(crate) const DEAD_LETTER_BATCH: usize = SALVAGE_RECORDS;
 
 const _: () = {
     // A batch may exceed its bound by one record, and a peer still accepts it.
     assert!(
-        dispatch::BATCH_BYTES as usize + RECORD_MAX_BYTES as usize <= BATCH_MAX_BYTES
+        dispatch::BATCH_BYTES as usize + FULL_RECORD_BYTES <= BATCH_MAX_BYTES
             && dispatch::BATCH_RECORDS <= BATCH_MAX_RECORDS
     );
     assert!(DISPATCH_READ_BYTES <= DISPATCH_WINDOW_BYTES);
     // Every batch that a client may send, and every one that is dispatched, fits the logs' frames.
-    assert!(PUT_BYTES <= GROUP_BYTES && RECORD_MAX_BYTES as usize <= PUT_BYTES);
+    assert!(PUT_BYTES <= GROUP_BYTES && FULL_RECORD_BYTES <= PUT_BYTES);
     assert!(
         PUT_BYTES + BATCH_MAX_RECORDS * RECORD_OVERHEAD_BYTES <= MAX_FRAME_PAYLOAD_BYTES
             && BATCH_MAX_RECORDS <= MAX_FRAME_RECORDS
     );
     assert!(
         dispatch::BATCH_BYTES as usize
-            + RECORD_MAX_BYTES as usize
+            + FULL_RECORD_BYTES
             + dispatch::BATCH_RECORDS * RECORD_OVERHEAD_BYTES
             <= MAX_FRAME_PAYLOAD_BYTES
     );
     assert!(
-        SALVAGE_BYTES + RECORD_MAX_BYTES as usize + SALVAGE_RECORDS * RECORD_OVERHEAD_BYTES
+        SALVAGE_BYTES + FULL_RECORD_BYTES + SALVAGE_RECORDS * RECORD_OVERHEAD_BYTES
             <= MAX_FRAME_PAYLOAD_BYTES
     );
     assert!(SALVAGE_BYTES < READ_MAX_BYTES);

@@ -271,9 +271,20 @@ impl Partition {
         };
         // Stamp even without children: this node may not know of a newly attached child yet.
         let batch = batch.stamped(self.ctx.clock.latest());
+        let mut dues = Vec::new();
+        if batch.last_due() > WallMs(0) {
+            let each = (0..).zip(batch.iter());
+            dues.extend(each.filter_map(|(index, record)| Some((index, record.extras.at()?))));
+        }
         let ticket = self.log.submit(batch, origin).map_err(failed)?;
         let began = Instant::now();
         let appended = ticket.durable().await.map_err(failed)?;
+        if !dues.is_empty() {
+            self.schedule(
+                dues.into_iter()
+                    .map(|(index, at)| (appended.base.plus(index), at)),
+            );
+        }
         self.signals
             .flow
             .appended
@@ -398,6 +409,7 @@ impl Partition {
 
     /// The partition's counters, with a preview of what the retention `asked` would delete.
     pub(crate) fn figures(&self, asked: Retention) -> Figures {
+        self.leases.borrow_mut().set_clock(self.ctx.clock.reading());
         let expiring = (asked != Retention::default()).then(|| {
             // Records that the next retention tick would delete count as expiring.
             self.ctx.clock.now().inspect(|now| self.log.stamp(*now));
@@ -410,6 +422,7 @@ impl Partition {
                 .expiring(before, (asked.bytes > 0).then_some(asked.bytes));
             let end = self.log.start().plus(expiring.records);
             expiring.unread = self.leases.borrow().unfinished_below(end);
+            expiring.not_due = self.leases.borrow().not_due_below(end, mono_ms());
             expiring
         });
         let now = mono_ms();
@@ -458,6 +471,11 @@ impl Partition {
     /// Removes deleted records from the lease table, and counts the unacked ones as expired.
     pub(crate) fn apply_log_start(&self) {
         let start = self.log.start();
+        let not_due = self.leases.borrow().not_due_below(start, mono_ms());
+        if not_due > 0 {
+            self.ctx.metrics.expired_delayed_records.inc_by(not_due);
+            tracing::warn!(copy = %self.copy, records = not_due, "the topic's retention_bytes has deleted delayed records before they were due");
+        }
         let unacked = self.leases.borrow_mut().retained_from(start);
         if unacked > 0 {
             self.ctx.metrics.expired_records.inc_by(unacked);

@@ -4,7 +4,7 @@
 //! answer is reported as unknown, never as a refusal.
 
 use crate::messages::{
-    Delivered, Figures, LeaseRef, PartitionStat, ReplayBatch, ReplayRange, Settle,
+    Delivered, Figures, LeaseRef, PartitionStat, ReplayBatch, ReplayRange, Settle, Verdict,
 };
 use crate::shard::produce::Placed;
 use narad_core::ids::{
@@ -18,7 +18,7 @@ use narad_schema::peer_capnp::peer;
 use narad_storage::format::update::decode_update;
 use narad_wire::client::MovesView;
 use narad_wire::convert::{
-    check, list_len, read_backlog, read_expiring, read_fault, read_lag, read_record, text,
+    check, list_len, read_backlog, read_expiring, read_fault, read_full_record, read_lag, text,
     write_partition_key, write_record,
 };
 use narad_wire::error::{WireError, WireFault};
@@ -104,7 +104,8 @@ pub(crate) async fn lease_update(
     evict_if_lost(pool, member, result)
 }
 
-/// Appends dispatched records at their owner. Returns the log's end and the number of duplicates.
+/// Appends dispatched records at their owner. Returns the log's end and the number of duplicates, and whether the
+/// partition is full of delayed records.
 pub(crate) async fn append(
     pool: &PeerPool,
     member: &Member,
@@ -112,7 +113,7 @@ pub(crate) async fn append(
     wal: WalId,
     records: &[(WalSeq, RecordRef<'_>)],
     deadline: Duration,
-) -> Result<(Offset, u32), WireError> {
+) -> Result<((Offset, u32), bool), WireError> {
     let bytes = records.iter().map(|(_, record)| record.bytes());
     // Each record also takes eight bytes for its sequence.
     let room = records_room(records.len(), bytes.sum::<usize>() + 8 * records.len());
@@ -134,7 +135,8 @@ pub(crate) async fn append(
     }
     let result = call(deadline, request.send(), |answer| {
         check(answer.has_error(), answer.get_error())?;
-        Ok((Offset(answer.get_end()), answer.get_duplicates()))
+        let appended = (Offset(answer.get_end()), answer.get_duplicates());
+        Ok((appended, answer.get_full_of_delays()))
     })
     .await;
     evict_if_lost(pool, member, result)
@@ -322,7 +324,7 @@ fn read_delivery(
             offset: Offset(lease.get_offset()),
             nonce: Nonce(lease.get_nonce()),
         },
-        record: read_record(delivery.get_record()?)?.into(),
+        record: read_full_record(delivery.get_record()?)?.into(),
         deliveries: delivery.get_deliveries(),
         alone: delivery.get_alone(),
     })
@@ -358,13 +360,14 @@ pub(crate) async fn settle(
     pool: &PeerPool,
     member: &Member,
     topic: &str,
-    settle: Settle,
+    verdict: &Verdict,
     leases: &[LeaseRef],
     deadline: Duration,
 ) -> Result<Vec<Result<(), WireFault>>, WireError> {
     let node = node_of(pool, member).await?;
     let count = list_len(leases.len());
     let narrow = |ms: u64| u32::try_from(ms).unwrap_or(u32::MAX);
+    let settle = verdict.how;
     let result = match settle {
         Settle::Ack => {
             let mut request = node.ack_request();
@@ -389,6 +392,7 @@ pub(crate) async fn settle(
             params.set_local_only(true);
             params.set_delay_ms(narrow(delay_ms));
             params.set_unread(matches!(settle, Settle::Undeliver | Settle::Abandon));
+            params.set_reason(verdict.reason.as_deref().unwrap_or_default());
             params.set_unconfirmed(settle == Settle::Abandon);
             write_leases(params.init_leases(count), leases);
             call(deadline, request.send(), |answer| {
@@ -441,7 +445,7 @@ pub(crate) async fn replay(
             .get_records()?
             .iter()
             .map(|one| {
-                let record = read_record(one.get_record()?)?;
+                let record = read_full_record(one.get_record()?)?;
                 Ok((Offset(one.get_offset()), record.into()))
             })
             .collect::<Result<_, WireError>>()?;

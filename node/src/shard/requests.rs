@@ -183,7 +183,7 @@ impl Shard {
                 leases,
                 answer,
             } => {
-                let results = self.settle_leases(topic, settle, &leases).await;
+                let results = self.settle_leases(topic, &settle, &leases).await;
                 let _ = answer.send(results);
             }
             ShardRequest::Replay { key, range, answer } => {

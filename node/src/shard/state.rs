@@ -138,6 +138,8 @@ pub(crate) struct Shard {
     pub(crate) memory: Rc<Memory>,
     /// Each produce call holds a clone until it is answered.
     pub(crate) producing: Rc<()>,
+    /// Held to ask Raft for the first use of extras, so that the calls which wait for it make one entry.
+    pub(super) allowing_extras: tokio::sync::Mutex<()>,
     pub(super) feed_permits: FeedPermits,
     slots: RefCell<BTreeMap<PartitionKey, Rc<Slot>>>,
     arrivals: RefCell<HashMap<TopicId, Rc<Notify>>>,
@@ -180,6 +182,7 @@ impl Shard {
             wal_in_flight: Cell::new(0),
             memory: Memory::here(&ctx),
             producing: Rc::default(),
+            allowing_extras: Default::default(),
             feed_permits: FeedPermits::new(),
             slots: RefCell::default(),
             arrivals: RefCell::default(),

@@ -6,7 +6,7 @@ use super::list::MAX_END;
 use super::segment::Owner;
 use super::slots::{OnNewer, SlotFormat};
 use super::{FormatError, put, u64_at};
-use crate::limits::{ACKED_SLOT_BYTES, FORMAT_VERSION};
+use crate::limits::{ACKED_SLOT_BYTES, PLAIN_VERSION};
 use narad_core::defaults::ACKED_AHEAD_MAX;
 use narad_core::ids::{Epoch, Offset};
 use narad_core::leases::{Run, in_order};
@@ -17,7 +17,7 @@ pub(crate) const FORMAT: SlotFormat = SlotFormat {
     body_at: HEADER_BYTES,
     item_bytes: RANGE_BYTES,
     newer: OnNewer::Skip,
-    ..SlotFormat::new(b"NARADACK", FORMAT_VERSION, ACKED_SLOT_BYTES)
+    ..SlotFormat::new(b"NARADACK", PLAIN_VERSION, ACKED_SLOT_BYTES)
 };
 const HEADER_BYTES: usize = 48;
 const RANGE_BYTES: usize = 16;

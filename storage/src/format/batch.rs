@@ -4,7 +4,7 @@
 //! aligned memory with room for the frame header and is written in place. A [`StoredRecord`] keeps its batch alive.
 
 use super::crc;
-use super::record::{Record, RecordRef, Records, head_len, put_head};
+use super::record::{Encoding, Record, RecordRef, Records};
 use crate::aligned::AlignedBuf;
 use crate::limits::{
     COMBINE_MIN_BYTES, CRC_STEP_BYTES, DIRECT_MIN_BYTES, FRAME_HEADER_BYTES, PAGE_BYTES,
@@ -13,8 +13,8 @@ use crate::limits::{
 use narad_core::ids::WallMs;
 use std::sync::Arc;
 
-/// Bytes of the store time that follows the last record.
-const STAMP_BYTES: usize = 8;
+/// Most bytes that follow the last record: the latest due time, if the frame has extras, and the store time.
+pub(crate) const STAMP_BYTES: usize = 16;
 
 /// Records in log order. Built record by record or from a vector.
 #[derive(Debug, Default)]
@@ -25,7 +25,9 @@ pub struct Batch {
     /// Where each record but the first begins in the payload.
     starts: Vec<u32>,
     count: usize,
-    first_time: WallMs,
+    encoding: Encoding,
+    /// The latest due time of any record; 0 if none has one.
+    last_due: WallMs,
     earliest: WallMs,
     stored: Option<WallMs>,
     last_time: WallMs,
@@ -69,24 +71,25 @@ impl Batch {
     }
 
     /// Copies and indexes a frame's payload; stops at a malformed record.
-    pub(crate) fn decode(payload: &[u8], first_time: WallMs, count: u32) -> Self {
+    pub(crate) fn decode(payload: &[u8], encoding: Encoding, count: u32) -> Self {
         // A record has at least three bytes.
         let at_most = (count as usize).min(payload.len() / 3);
         let mut batch = Self {
             bytes: Bytes::Heap(payload.to_vec()),
             payload_len: payload.len(),
             starts: Vec::with_capacity(at_most.saturating_sub(1)),
-            first_time,
-            last_time: first_time,
+            encoding,
+            last_time: encoding.first_time,
             ..Self::default()
         };
-        let mut records = Records::new(payload, first_time, count);
+        let mut records = Records::new(payload, encoding, count);
         loop {
             let start = payload.len() - records.rest_len();
             let Some(record) = records.next() else {
-                let stamp = payload[start..]
-                    .try_into()
-                    .ok()
+                let due_bytes = if encoding.has_extras { 8 } else { 0 };
+                let stamp = payload
+                    .get(start + due_bytes..)
+                    .and_then(|stamp| stamp.try_into().ok())
                     .filter(|_| batch.count == count as usize);
                 batch.stored = stamp.map(u64::from_le_bytes).map(WallMs);
                 return batch;
@@ -101,17 +104,23 @@ impl Batch {
     /// When the batch is stamped already, or grows beyond 4 GiB; callers limit batches far below that.
     pub fn push(&mut self, record: RecordRef<'_>) {
         assert!(self.stored.is_none(), "a stamped batch is complete");
-        if self.count == 0 {
-            self.first_time = record.time;
+        if !record.extras.is_empty() && !self.encoding.has_extras {
+            self.allow_extras();
         }
-        let start = self.payload_len;
-        let head_len = head_len(record, self.first_time);
+        if self.count == 0 {
+            self.encoding.first_time = record.time;
+        }
+        let (start, encoding) = (self.payload_len, self.encoding);
+        let head_len = encoding.head_len(record);
         self.reserve(head_len + record.bytes());
-        put_head(record, self.first_time, self.extend(head_len));
+        encoding.put_head(record, self.extend(head_len));
         if let Some(key) = record.key {
             self.put(key);
         }
         self.put(record.value);
+        if encoding.has_extras {
+            self.put(record.extras.0);
+        }
         self.index_record(start, &record);
         while self.has_running_crc() && self.payload_len - self.crc_at >= CRC_STEP_BYTES {
             // Checksum the bytes while they are still in the CPU cache.
@@ -119,6 +128,26 @@ impl Batch {
             let step = &self.payload()[self.crc_at..next];
             (self.crc, self.crc_at) = (crc32c::crc32c_append(self.crc, step), next);
         }
+    }
+
+    /// Encodes the records so far again, as in a frame with extras.
+    #[cold]
+    fn allow_extras(&mut self) {
+        let plain = self.to_records();
+        let bytes = match std::mem::take(&mut self.bytes) {
+            Bytes::Heap(mut heap) => {
+                heap.clear();
+                Bytes::Heap(heap)
+            }
+            aligned @ Bytes::Aligned(_) => aligned,
+        };
+        *self = Self {
+            bytes,
+            starts: Vec::with_capacity(self.starts.capacity()),
+            ..Self::default()
+        };
+        self.encoding.has_extras = true;
+        plain.iter().for_each(|record| self.push(record.as_ref()));
     }
 
     /// Completes the batch with the time at which it is stored.
@@ -129,6 +158,9 @@ impl Batch {
             "a batch is stamped once"
         );
         self.reserve(STAMP_BYTES);
+        if self.encoding.has_extras {
+            self.put(&self.last_due.0.to_le_bytes());
+        }
         self.put(&now.0.to_le_bytes());
         self
     }
@@ -150,7 +182,8 @@ impl Batch {
         self.count += 1;
         self.last_time = self.last_time.max(record.time);
         self.content += record.bytes();
-        self.largest = self.largest.max(record.bytes());
+        self.largest = self.largest.max(record.content_bytes());
+        self.last_due = self.last_due.max(record.extras.at().unwrap_or_default());
     }
 
     fn reserve(&mut self, more: usize) {
@@ -203,7 +236,7 @@ impl Batch {
         self.count == 0
     }
 
-    /// Bytes of keys and values.
+    /// Bytes of keys, values and extras.
     #[must_use]
     pub const fn bytes(&self) -> usize {
         self.content
@@ -230,8 +263,21 @@ impl Batch {
         self.payload_len
     }
 
-    pub(crate) const fn first_time(&self) -> WallMs {
-        self.first_time
+    /// How the payload is encoded.
+    #[must_use]
+    pub const fn encoding(&self) -> Encoding {
+        self.encoding
+    }
+
+    /// The latest due time of its records; 0 if none has one.
+    #[must_use]
+    pub const fn last_due(&self) -> WallMs {
+        self.last_due
+    }
+
+    /// Whether the payload ends with the latest due time and the store time.
+    pub(crate) const fn has_due_stamp(&self) -> bool {
+        self.encoding.has_extras && self.stored.is_some()
     }
 
     pub(crate) const fn last_time(&self) -> WallMs {
@@ -260,7 +306,7 @@ impl Batch {
             None => 0,
             Some(before) => *self.starts.get(before)? as usize,
         };
-        Records::new(&self.payload()[start..], self.first_time, 1)
+        Records::new(&self.payload()[start..], self.encoding, 1)
             .next()
             .filter(|_| index < self.count)
     }
@@ -268,7 +314,7 @@ impl Batch {
     /// The records, in order.
     pub fn iter(&self) -> impl Iterator<Item = RecordRef<'_>> {
         let count = u32::try_from(self.count).expect("a batch is far below 4 GiB");
-        Records::new(self.payload(), self.first_time, count)
+        Records::new(self.payload(), self.encoding, count)
     }
 
     /// Owned copies of the records.
@@ -365,7 +411,7 @@ impl StoredRecord {
         })
     }
 
-    /// Time, key and value.
+    /// The record.
     ///
     /// # Panics
     /// Never: the record existed at construction, and a shared batch does not change.
@@ -374,6 +420,13 @@ impl StoredRecord {
         self.batch
             .get(self.index as usize)
             .expect("a shared batch does not change")
+    }
+
+    /// The record's own due time. A batch without any is not decoded for that.
+    #[must_use]
+    #[inline]
+    pub fn at(&self) -> Option<WallMs> {
+        (self.batch.last_due.0 > 0).then(|| self.get().extras.at())?
     }
 
     /// When the partition stored the record; `None` in frames of releases before 0.3.0.
@@ -388,7 +441,7 @@ impl StoredRecord {
         self.get().to_record()
     }
 
-    /// Bytes of key and value.
+    /// Bytes of key, value and extras.
     #[must_use]
     pub const fn bytes(&self) -> usize {
         self.content_len as usize

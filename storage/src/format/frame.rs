@@ -3,6 +3,7 @@
 //! Invariants: the header has its own CRC, so its length can be trusted even when the payload is damaged. Both CRCs are
 //! seeded with the segment's identity.
 
+use super::record::Encoding;
 use super::{put, u16_at, u32_at, u64_at};
 use crate::limits::{
     FRAME_ALIGN_BYTES, FRAME_HEADER_BYTES, MAX_FRAME_PAYLOAD_BYTES, MAX_FRAME_RECORDS, MAX_OFFSET,
@@ -13,9 +14,12 @@ use narad_core::ids::{Offset, Origin, WalId, WalSeq, WallMs};
 pub const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"NRF1");
 
 const FLAG_ORIGIN: u16 = 1;
+const FLAG_EXTRAS: u16 = 2;
+const FLAG_DUE_STAMP: u16 = 4;
+const KNOWN_FLAGS: u16 = FLAG_ORIGIN | FLAG_EXTRAS | FLAG_DUE_STAMP;
 
 /// Header of a frame.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FrameHeader {
     /// Length of the payload, in bytes.
     pub payload_len: u32,
@@ -33,9 +37,22 @@ pub struct FrameHeader {
     pub last_time: WallMs,
     /// The WAL and sequence of a dispatched batch.
     pub origin: Option<Origin>,
+    /// The records may have extras.
+    pub has_extras: bool,
+    /// The payload ends with the latest due time of its records, and the store time.
+    pub has_due_stamp: bool,
 }
 
 impl FrameHeader {
+    /// How the payload is encoded.
+    #[must_use]
+    pub const fn encoding(&self) -> Encoding {
+        Encoding {
+            first_time: self.first_time,
+            has_extras: self.has_extras,
+        }
+    }
+
     /// Offset after the last record.
     #[must_use]
     pub const fn end(&self) -> Offset {
@@ -60,8 +77,11 @@ impl FrameHeader {
         put(&mut bytes, 32, &self.durable_end.0.to_le_bytes());
         put(&mut bytes, 40, &self.first_time.0.to_le_bytes());
         put(&mut bytes, 48, &self.last_time.0.to_le_bytes());
+        let flags = u16::from(self.origin.is_some()) * FLAG_ORIGIN
+            + u16::from(self.has_extras) * FLAG_EXTRAS
+            + u16::from(self.has_due_stamp) * FLAG_DUE_STAMP;
+        put(&mut bytes, 20, &flags.to_le_bytes());
         if let Some(origin) = self.origin {
-            put(&mut bytes, 20, &FLAG_ORIGIN.to_le_bytes());
             put(&mut bytes, 56, &origin.wal.0.to_le_bytes());
             put(&mut bytes, 64, &origin.seq.0.to_le_bytes());
         }
@@ -70,16 +90,23 @@ impl FrameHeader {
         bytes
     }
 
-    /// Reads a header; `None` unless it is intact and belongs to the segment with this seed.
+    /// The flags of a header that is intact and belongs to the segment with this seed.
+    fn flags(bytes: &[u8], seed: u32) -> Option<u16> {
+        let bytes = bytes.get(..FRAME_HEADER_BYTES)?;
+        let is_intact = u32_at(bytes, 0) == FRAME_MAGIC
+            && crc32c::crc32c_append(seed, &bytes[8..]) == u32_at(bytes, 4);
+        is_intact.then(|| u16_at(bytes, 20))
+    }
+
+    /// Whether a header is intact, and has a flag of a later release.
+    pub(crate) fn is_newer(bytes: &[u8], seed: u32) -> bool {
+        Self::flags(bytes, seed).is_some_and(|flags| flags & !KNOWN_FLAGS != 0)
+    }
+
+    /// Reads a header; `None` unless it is intact, belongs to the segment with this seed, and has only known flags.
     #[must_use]
     pub fn decode(bytes: &[u8], seed: u32) -> Option<Self> {
-        if bytes.len() < FRAME_HEADER_BYTES || u32_at(bytes, 0) != FRAME_MAGIC {
-            return None;
-        }
-        let bytes = &bytes[..FRAME_HEADER_BYTES];
-        if crc32c::crc32c_append(seed, &bytes[8..]) != u32_at(bytes, 4) {
-            return None;
-        }
+        let flags = Self::flags(bytes, seed).filter(|flags| flags & !KNOWN_FLAGS == 0)?;
         let header = Self {
             payload_len: u32_at(bytes, 8),
             payload_crc: u32_at(bytes, 12),
@@ -88,7 +115,9 @@ impl FrameHeader {
             durable_end: Offset(u64_at(bytes, 32)),
             first_time: WallMs(u64_at(bytes, 40)),
             last_time: WallMs(u64_at(bytes, 48)),
-            origin: (u16_at(bytes, 20) & FLAG_ORIGIN != 0).then(|| Origin {
+            has_extras: flags & FLAG_EXTRAS != 0,
+            has_due_stamp: flags & FLAG_DUE_STAMP != 0,
+            origin: (flags & FLAG_ORIGIN != 0).then(|| Origin {
                 wal: WalId(u64_at(bytes, 56)),
                 seq: WalSeq(u64_at(bytes, 64)),
             }),
@@ -121,6 +150,8 @@ mod tests {
             durable_end: Offset(48),
             first_time: WallMs(1),
             last_time: WallMs(2),
+            has_extras: true,
+            has_due_stamp: false,
             origin: Some(Origin {
                 wal: WalId(3),
                 seq: WalSeq(4),

@@ -10,7 +10,7 @@ use super::segment::Owner;
 use super::{FormatError, put, u32_at, u64_at};
 use crate::limits::{
     FORMAT_VERSION, MAX_FRAME_RECORDS, MAX_LIST_BYTES, MAX_MARKS, MAX_OFFSET, MAX_SEGMENT_SUM,
-    MAX_SEGMENTS,
+    MAX_SEGMENTS, PLAIN_VERSION,
 };
 use narad_core::ids::{Epoch, Offset, WalId, WalSeq, WallMs};
 use narad_core::manifest::SegmentId;
@@ -24,6 +24,7 @@ const MARK: usize = 24;
 const FOOTER_HEAD: usize = 64;
 const POINT: usize = 24;
 const FLAG_ACTIVE: u32 = 1;
+const FLAG_EXTRAS: u32 = 2;
 
 /// The totals of a segment up to some length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +43,10 @@ pub struct Totals {
     pub first_time: WallMs,
     /// Latest time of any record.
     pub last_time: WallMs,
+    /// A frame has extras, so the segment is of version 2.
+    pub has_extras: bool,
+    /// Latest due time of any record; 0 if none has one.
+    pub last_due: WallMs,
 }
 
 impl Totals {
@@ -56,6 +61,8 @@ impl Totals {
             missing: 0,
             first_time: WallMs(u64::MAX),
             last_time: WallMs(0),
+            has_extras: false,
+            last_due: WallMs(0),
         }
     }
 
@@ -119,7 +126,9 @@ impl SegmentList {
         let len = HEAD + self.entries.len() * ENTRY + self.marks.len() * MARK + 4;
         let mut bytes = vec![0; len];
         put(&mut bytes, 0, LIST_MAGIC);
-        put(&mut bytes, 8, &FORMAT_VERSION.to_le_bytes());
+        // Recovery trusts a list without opening its segments, so an older release has to stop here.
+        let has_extras = self.entries.iter().any(|entry| entry.totals.has_extras);
+        put(&mut bytes, 8, &super::version(has_extras).to_le_bytes());
         put(&mut bytes, 12, &(self.entries.len() as u32).to_le_bytes());
         self.owner.encode(&mut bytes, 16);
         put(&mut bytes, 32, &self.epoch.0.to_le_bytes());
@@ -141,9 +150,11 @@ impl SegmentList {
                 put(&mut bytes, at + 8 * i, &word.to_le_bytes());
             }
             put(&mut bytes, at + 64, &t.digest.to_le_bytes());
-            let flags = if entry.active { FLAG_ACTIVE } else { 0 };
+            let flags =
+                u32::from(entry.active) * FLAG_ACTIVE + u32::from(t.has_extras) * FLAG_EXTRAS;
             put(&mut bytes, at + 68, &flags.to_le_bytes());
             put(&mut bytes, at + 72, &entry.stored.0.to_le_bytes());
+            put(&mut bytes, at + 80, &t.last_due.0.to_le_bytes());
             at += ENTRY;
         }
         for (wal, (seq, end)) in &self.marks {
@@ -228,6 +239,8 @@ fn decode_entry(bytes: &[u8]) -> ListEntry {
             missing: word(5),
             first_time: WallMs(word(6)),
             last_time: WallMs(word(7)),
+            has_extras: u32_at(bytes, 68) & FLAG_EXTRAS != 0,
+            last_due: WallMs(word(10)),
         },
         active: u32_at(bytes, 68) & FLAG_ACTIVE != 0,
         stored: WallMs(u64_at(bytes, 72)),
@@ -251,7 +264,7 @@ pub struct IndexPoint {
 pub fn encode_footer(seed: u32, durable_len: u64, points: &[IndexPoint]) -> Vec<u8> {
     let mut bytes = vec![0; FOOTER_HEAD + points.len() * POINT + 4];
     put(&mut bytes, 0, FOOTER_MAGIC);
-    put(&mut bytes, 8, &FORMAT_VERSION.to_le_bytes());
+    put(&mut bytes, 8, &PLAIN_VERSION.to_le_bytes());
     put(&mut bytes, 12, &(points.len() as u32).to_le_bytes());
     put(&mut bytes, 16, &durable_len.to_le_bytes());
     let mut at = FOOTER_HEAD;
@@ -286,7 +299,7 @@ pub fn decode_footer(bytes: &[u8], seed: u32, durable_len: u64) -> Option<Vec<In
     }
     let count = u32_at(bytes, 12) as usize;
     let crc_at = FOOTER_HEAD + count.checked_mul(POINT)?;
-    if u32_at(bytes, 8) > FORMAT_VERSION
+    if u32_at(bytes, 8) > PLAIN_VERSION
         || bytes.len() < crc_at.checked_add(4)?
         || u64_at(bytes, 16) != durable_len
         || crc32c::crc32c_append(seed, &bytes[..crc_at]) != u32_at(bytes, crc_at)
@@ -328,6 +341,8 @@ mod tests {
                 totals: Totals {
                     len: 4096,
                     digest: 5,
+                    has_extras: true,
+                    last_due: WallMs(12),
                     end: Offset(6),
                     ..Totals::empty(Offset(4))
                 },

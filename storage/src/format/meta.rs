@@ -7,7 +7,7 @@ use super::list::MAX_END;
 use super::segment::Owner;
 use super::slots::{Slot, SlotFormat, Slots};
 use super::{FormatError, put, u32_at, u64_at};
-use crate::limits::{FORMAT_VERSION, META_SLOT_BYTES};
+use crate::limits::{META_SLOT_BYTES, PLAIN_VERSION};
 use narad_core::fanout::{CHILDREN_MAX, Cursor};
 use narad_core::ids::{AttachEpoch, Epoch, HandoffId, MoveId, Offset, StreamId, TopicId};
 use narad_core::manifest::InstallMark;
@@ -19,7 +19,7 @@ pub(crate) const FORMAT: SlotFormat = SlotFormat {
     item_bytes: CURSOR_BYTES,
     crc_at: Some(CRC_AT),
     messages: ["no meta slot", "meta slot has a wrong checksum", IMPOSSIBLE],
-    ..SlotFormat::new(b"NARADMET", FORMAT_VERSION, META_SLOT_BYTES)
+    ..SlotFormat::new(b"NARADMET", PLAIN_VERSION, META_SLOT_BYTES)
 };
 const IMPOSSIBLE: &str = "meta slot has impossible numbers";
 const CRC_AT: usize = META_SLOT_BYTES - 4;

@@ -36,6 +36,15 @@ pub(crate) fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
     bytes[at..at + value.len()].copy_from_slice(value);
 }
 
+/// The version of a segment or a list.
+pub(crate) const fn version(has_extras: bool) -> u32 {
+    if has_extras {
+        crate::limits::FORMAT_VERSION
+    } else {
+        crate::limits::PLAIN_VERSION
+    }
+}
+
 /// Why a structure on the disk is not usable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FormatError {

@@ -106,6 +106,8 @@ pub struct SegmentHeader {
     pub block: u32,
     /// Creation time, in milliseconds since the Unix epoch. Informational only.
     pub created_ms: u64,
+    /// Its frames may have extras, which makes it a segment of version 2.
+    pub has_extras: bool,
 }
 
 impl SegmentHeader {
@@ -114,7 +116,11 @@ impl SegmentHeader {
     pub fn encode(&self) -> [u8; SEGMENT_HEADER_BYTES] {
         let mut bytes = [0; SEGMENT_HEADER_BYTES];
         put(&mut bytes, 0, MAGIC);
-        put(&mut bytes, 8, &FORMAT_VERSION.to_le_bytes());
+        put(
+            &mut bytes,
+            8,
+            &super::version(self.has_extras).to_le_bytes(),
+        );
         put(&mut bytes, 12, &self.block.to_le_bytes());
         self.ident.owner.encode(&mut bytes, 16);
         put(&mut bytes, 32, &self.ident.id.epoch.0.to_le_bytes());
@@ -152,6 +158,7 @@ impl SegmentHeader {
             },
             block: u32_at(bytes, 12),
             created_ms: u64_at(bytes, 48),
+            has_extras: version == super::version(true),
         })
     }
 }
@@ -191,6 +198,7 @@ mod tests {
             },
             block: 512,
             created_ms: 5,
+            has_extras: true,
         }
     }
 

@@ -1,9 +1,11 @@
 //! The bytes of an update of a lease table, in a journal and between nodes.
 
-use narad_core::leases::Update;
+use narad_core::leases::{Change, Update};
 
 /// The first byte. A new field needs a new version.
 const VERSION: u8 = 1;
+/// The version of an update that has reasons.
+const WITH_REASONS: u8 = 2;
 
 /// The bytes are damaged, or of a later version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -13,7 +15,10 @@ pub struct BadUpdate;
 /// An update's bytes.
 #[must_use]
 pub fn encode_update(update: &Update) -> Vec<u8> {
-    postcard::to_allocvec(&(VERSION, update)).expect("integers and lists can be encoded")
+    let is_reason = |change: &Change| matches!(change, Change::Reason(..));
+    let has_reasons = update.changes.iter().any(is_reason);
+    let version = if has_reasons { WITH_REASONS } else { VERSION };
+    postcard::to_allocvec(&(version, update)).expect("integers and lists can be encoded")
 }
 
 /// Reads an update.
@@ -22,7 +27,9 @@ pub fn encode_update(update: &Update) -> Vec<u8> {
 /// [`BadUpdate`].
 pub fn decode_update(bytes: &[u8]) -> Result<Update, BadUpdate> {
     match bytes.split_first() {
-        Some((&VERSION, rest)) => postcard::from_bytes(rest).map_err(|_| BadUpdate),
+        Some((&(VERSION | WITH_REASONS), rest)) => {
+            postcard::from_bytes(rest).map_err(|_| BadUpdate)
+        }
         _ => Err(BadUpdate),
     }
 }
@@ -31,7 +38,7 @@ pub fn decode_update(bytes: &[u8]) -> Result<Update, BadUpdate> {
 mod tests {
     use super::*;
     use narad_core::ids::{Nonce, Offset};
-    use narad_core::leases::{Change, Hint, Run};
+    use narad_core::leases::{Hint, Run};
 
     #[test]
     fn an_update_has_the_bytes_of_version_1() {
@@ -70,6 +77,19 @@ mod tests {
         assert_eq!(encode_update(&update), bytes);
         assert_eq!(decode_update(&bytes), Ok(update));
         assert!((0..bytes.len()).all(|len| decode_update(&bytes[..len]).is_err()));
-        assert!(decode_update(&[&[2], &bytes[1..]].concat()).is_err());
+        assert!(decode_update(&[&[3], &bytes[1..]].concat()).is_err());
+    }
+
+    #[test]
+    fn a_reason_makes_it_version_2() {
+        let update = Update {
+            frontier: Offset(0),
+            whole: false,
+            more: false,
+            changes: vec![Change::Reason(Offset(9), "no".into())],
+        };
+        let bytes = [2, 0, 0, 0, 1, 2, 9, 2, b'n', b'o'];
+        assert_eq!(encode_update(&update), bytes);
+        assert_eq!(decode_update(&bytes), Ok(update));
     }
 }

@@ -32,7 +32,7 @@ impl Log {
         self.0.stamp(now);
     }
 
-    /// Deletes whole segments from the front: those stored before `stored_before`, and the oldest sealed ones while the
+    /// Deletes whole segments from the front: those stored and due before `stored_before`, and the oldest sealed ones while the
     /// log exceeds `max_bytes`. Pinned and hidden records stay. Returns the number of offsets deleted.
     ///
     /// # Errors
@@ -55,6 +55,7 @@ impl Log {
         Expiring {
             records: end.0.saturating_sub(state.start.0),
             unread: end.0.saturating_sub(state.frontier.0),
+            not_due: 0,
             bytes: expired.iter().map(|segment| segment.totals.len).sum(),
         }
     }

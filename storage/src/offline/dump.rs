@@ -15,6 +15,7 @@ use crate::limits::{FRAME_HEADER_BYTES, JOURNAL_MAX_BYTES, MAX_LIST_BYTES, META_
 use crate::scan::ScanEvent;
 use crate::store::meta::META_FILE;
 use narad_core::leases::Change;
+use narad_core::record::ExtrasRef;
 use std::fs::File;
 use std::io::{self, Read as _, Write};
 use std::os::unix::fs::FileExt as _;
@@ -89,6 +90,7 @@ fn dump_journal(path: &Path, out: &mut dyn Write) -> io::Result<()> {
                     job.deliveries,
                     job.silences
                 )?,
+                Change::Reason(offset, reason) => writeln!(out, "  {offset}: reason {reason:?}")?,
             }
         }
     }
@@ -137,8 +139,11 @@ fn identity(path: &Path, out: &mut dyn Write) -> Result<SegmentIdent, StorageErr
     {
         writeln!(
             out,
-            "{}, block {}, made at {}",
-            header.ident, header.block, header.created_ms
+            "{}, block {}, made at {}, format {}",
+            header.ident,
+            header.block,
+            header.created_ms,
+            crate::format::version(header.has_extras)
         )
         .map_err(fail)?;
         return Ok(header.ident);
@@ -197,7 +202,7 @@ fn dump_event(file: &File, event: &ScanEvent, out: &mut dyn Write) -> io::Result
             writeln!(out, ")")?;
             let mut payload = vec![0; header.payload_len as usize];
             file.read_exact_at(&mut payload, pos + FRAME_HEADER_BYTES as u64)?;
-            let records = Records::new(&payload, header.first_time, header.record_count);
+            let records = Records::new(&payload, header.encoding(), header.record_count);
             for (i, record) in records.enumerate() {
                 let key = record.key.map_or(String::from("-"), abbreviate);
                 writeln!(
@@ -208,6 +213,7 @@ fn dump_event(file: &File, event: &ScanEvent, out: &mut dyn Write) -> io::Result
                     abbreviate(record.value),
                     record.value.len()
                 )?;
+                dump_extras(record.extras, out)?;
             }
             Ok(())
         }
@@ -223,6 +229,18 @@ fn dump_event(file: &File, event: &ScanEvent, out: &mut dyn Write) -> io::Result
             writeln!(out, "@{pos} frame repeats offset {}", header.base)
         }
     }
+}
+
+fn dump_extras(extras: ExtrasRef<'_>, out: &mut dyn Write) -> io::Result<()> {
+    if let Some(at) = extras.at() {
+        writeln!(out, "    due at {at}")?;
+    }
+    if let Some(id) = extras.fields().dedup_id {
+        writeln!(out, "    dedup id {}", abbreviate(id))?;
+    }
+    extras.raw_headers().try_for_each(|(name, value)| {
+        writeln!(out, "    header {} {}", abbreviate(name), abbreviate(value))
+    })
 }
 
 fn abbreviate(bytes: &[u8]) -> String {

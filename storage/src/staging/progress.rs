@@ -34,6 +34,9 @@ pub(crate) struct SegmentProgress {
     missing: u64,
     first_time_ms: u64,
     last_time_ms: u64,
+    /// `None` if no frame has extras.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    last_due_ms: Option<u64>,
 }
 
 impl SegmentProgress {
@@ -48,6 +51,7 @@ impl SegmentProgress {
             missing: t.missing,
             first_time_ms: t.first_time.0,
             last_time_ms: t.last_time.0,
+            last_due_ms: t.has_extras.then_some(t.last_due.0),
         }
     }
 
@@ -58,7 +62,7 @@ impl SegmentProgress {
         }
     }
 
-    pub(crate) const fn totals(&self) -> Totals {
+    pub(crate) fn totals(&self) -> Totals {
         Totals {
             len: self.len,
             digest: self.digest,
@@ -67,6 +71,8 @@ impl SegmentProgress {
             missing: self.missing,
             first_time: WallMs(self.first_time_ms),
             last_time: WallMs(self.last_time_ms),
+            has_extras: self.last_due_ms.is_some(),
+            last_due: WallMs(self.last_due_ms.unwrap_or(0)),
         }
     }
 }
@@ -85,11 +91,12 @@ impl Progress {
         marks: &Marks,
         source_report: Option<SourceReport>,
     ) -> Self {
+        let segments: Vec<_> = segments
+            .map(|(id, t)| SegmentProgress::of(id, &t))
+            .collect();
         Self {
-            version: FORMAT_VERSION,
-            segments: segments
-                .map(|(id, t)| SegmentProgress::of(id, &t))
-                .collect(),
+            version: crate::format::version(segments.iter().any(|one| one.last_due_ms.is_some())),
+            segments,
             marks: marks.iter().map(|(w, (s, e))| (w.0, s.0, e.0)).collect(),
             source_report,
         }

@@ -43,7 +43,12 @@ impl State {
         }
     }
 
-    /// The leading segments below `floor` that were stored before `min` or make the log exceed `max_bytes`. The active
+    /// The time from which a segment's age counts. Its records get the whole retention after they are due.
+    pub(crate) fn aged_from(&self, segment: &Segment) -> WallMs {
+        self.stored_at(segment).max(segment.totals.last_due)
+    }
+
+    /// The leading segments below `floor` that were stored and due before `min` or make the log exceed `max_bytes`. The active
     /// segment expires only by age.
     pub(crate) fn expiring(
         &self,
@@ -54,7 +59,7 @@ impl State {
         let mut total: u64 = self.segments.iter().map(|s| s.totals.len).sum();
         let sealed = self.segments.len() - usize::from(self.active);
         let expired = self.segments.iter().enumerate().take_while(|(i, segment)| {
-            let old = min.is_some_and(|min| self.stored_at(segment) < min);
+            let old = min.is_some_and(|min| self.aged_from(segment) < min);
             let large = *i < sealed && max_bytes.is_some_and(|max| total > max);
             total -= segment.totals.len;
             segment.totals.end <= floor && (old || large)

@@ -61,6 +61,11 @@ impl QueuedAppend {
     }
 }
 
+/// Whether a group needs a segment of version 2.
+pub(crate) fn has_extras(group: &[QueuedAppend]) -> bool {
+    group.iter().any(|one| one.batch.encoding().has_extras)
+}
+
 /// The reason why a group did not become durable.
 pub(crate) enum GroupError {
     /// Nothing was written: there is no room.
@@ -169,7 +174,9 @@ impl Store {
         group: &mut [QueuedAppend],
     ) -> Result<(GroupPosition, WrittenGroup), GroupError> {
         let room: usize = group.iter().map(QueuedAppend::room).sum();
-        let place = self.place(group[0].base, room as u64).await?;
+        let place = self
+            .place(group[0].base, room as u64, has_extras(group))
+            .await?;
         let filled = self.state.borrow().filled;
         let layout = Layout::of(group, &place, filled, self.options.io_chunk_bytes);
         let end = place.pos + layout.end as u64;
@@ -202,17 +209,19 @@ impl Store {
         crc32c::crc32c_append(totals.digest, &gap)
     }
 
-    /// Finds the segment for a group, sealing the active one when it is full.
+    /// Finds the segment for a group, sealing the active one when it is full, or of version 1 where the group needs 2.
     async fn place(
         self: &Rc<Self>,
         base: Offset,
         frames: u64,
+        has_extras: bool,
     ) -> Result<GroupPosition, GroupError> {
         let full = {
             let state = self.state.borrow();
             state.active
                 && state.segments.last().is_some_and(|s| {
-                    s.totals.len + frames > self.options.segment_bytes && s.totals.end > s.id.base
+                    let is_full = s.totals.len + frames > self.options.segment_bytes;
+                    (is_full || (has_extras && !s.totals.has_extras)) && s.totals.end > s.id.base
                 })
         };
         if full {
@@ -408,7 +417,11 @@ impl Segment {
         let t = &mut self.totals;
         t.end = pending.end();
         t.records += pending.batch.len() as u64;
-        t.first_time = t.first_time.min(pending.batch.first_time());
+        t.first_time = t.first_time.min(pending.batch.encoding().first_time);
+        t.has_extras |= pending.batch.encoding().has_extras;
+        if pending.batch.has_due_stamp() {
+            t.last_due = t.last_due.max(pending.batch.last_due());
+        }
         t.last_time = t.last_time.max(pending.batch.last_time());
     }
 }

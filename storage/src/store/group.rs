@@ -4,7 +4,7 @@
 //! written in place; smaller ones are copied together. A group of one request is durable with that request, and any
 //! other needs a sync. On return, also after a failure, no write of the group is in flight.
 
-use super::append::{GroupPosition, QueuedAppend, now_ms};
+use super::append::{GroupPosition, QueuedAppend, has_extras, now_ms};
 use super::state::Store;
 use crate::aligned::{AlignedBuf, SharedBuf};
 use crate::disk::{self, DiskFile};
@@ -201,6 +201,7 @@ impl Store {
             file: place.file.clone(),
             pos: place.pos,
             ident: self.ident(id),
+            has_extras: has_extras(group),
             durable,
             chunk_bytes: self.options.io_chunk_bytes.min(GROUP_CHUNK_BYTES),
             len: layout.len,
@@ -283,6 +284,7 @@ struct GroupWriter {
     file: Rc<DiskFile>,
     pos: u64,
     ident: SegmentIdent,
+    has_extras: bool,
     durable: Offset,
     chunk_bytes: usize,
     /// The group's length; padding beyond it is not part of the digest.
@@ -308,7 +310,9 @@ impl GroupWriter {
             record_count: batch.len() as u32,
             base: pending.base,
             durable_end: self.durable,
-            first_time: batch.first_time(),
+            first_time: batch.encoding().first_time,
+            has_extras: batch.encoding().has_extras,
+            has_due_stamp: batch.has_due_stamp(),
             last_time: batch.last_time(),
             origin: pending.origin,
         }
@@ -356,6 +360,7 @@ impl GroupWriter {
                 ident: self.ident,
                 block: block as u32,
                 created_ms: now_ms(),
+                has_extras: self.has_extras,
             };
             out.put(&header.encode());
             out.zeros(block as usize - SEGMENT_HEADER_BYTES);

@@ -348,7 +348,7 @@ impl Store {
     /// Seals an expired active segment, so that retention can empty an idle log.
     async fn seal_if_old(self: &Rc<Self>, stored_before: Option<WallMs>) {
         if let Some(min) = stored_before {
-            self.seal_if(|state, active| state.stored_at(active) < min)
+            self.seal_if(|state, active| state.aged_from(active) < min)
                 .await;
         }
     }

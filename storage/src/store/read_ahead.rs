@@ -249,7 +249,7 @@ impl ReadAhead {
         if header.end() <= self.next {
             return;
         }
-        let batch = Batch::decode(payload, header.first_time, header.record_count);
+        let batch = Batch::decode(payload, header.encoding(), header.record_count);
         let batch = Arc::new(batch);
         for i in 0..batch.len() {
             let offset = header.base.plus(i as u64);

@@ -10,7 +10,7 @@ use crate::format::batch::Batch;
 use crate::format::record::{Record, RecordRef};
 use crate::format::segment::{Owner, SegmentHeader, parse_file_name};
 use crate::format::{FormatError, put, u32_at, u64_at};
-use crate::limits::FORMAT_VERSION;
+use crate::limits::PLAIN_VERSION;
 use narad_core::ids::{PartitionIndex, TopicId, WalId};
 use std::io::{Read as _, Write as _};
 use std::path::Path;
@@ -33,6 +33,7 @@ impl WalEntry {
                 time: record.time,
                 key: (route[12] & FLAG_KEY != 0).then(|| key.to_vec()),
                 value: record.value.to_vec(),
+                extras: record.extras.to_extras(),
             },
         })
     }
@@ -65,7 +66,7 @@ pub(crate) fn batch(entries: &[WalEntry], content: usize) -> Batch {
 pub(crate) fn encode_identity(id: WalId) -> Vec<u8> {
     let mut bytes = vec![0; 28];
     put(&mut bytes, 0, IDENTITY_MAGIC);
-    put(&mut bytes, 8, &FORMAT_VERSION.to_le_bytes());
+    put(&mut bytes, 8, &PLAIN_VERSION.to_le_bytes());
     put(&mut bytes, 16, &id.0.to_le_bytes());
     let crc = crc32c::crc32c(&bytes[..24]);
     put(&mut bytes, 24, &crc.to_le_bytes());
@@ -80,7 +81,7 @@ pub(crate) fn decode_identity(bytes: &[u8]) -> Result<WalId, FormatError> {
         return Err(FormatError::Damaged("identity has a wrong checksum"));
     }
     let version = u32_at(bytes, 8);
-    if version > FORMAT_VERSION {
+    if version > PLAIN_VERSION {
         return Err(FormatError::Newer(version));
     }
     Ok(WalId(u64_at(bytes, 16)))
@@ -126,7 +127,7 @@ pub(super) async fn identity(dir: &Path) -> Result<WalId, StorageError> {
         Err(found) => Err(StorageError::NewerVersion {
             path: file,
             found,
-            supported: FORMAT_VERSION,
+            supported: PLAIN_VERSION,
         }),
         Ok(None) => {
             let id = disk::blocking("draw", Path::new("/dev/urandom"), || {
@@ -172,7 +173,7 @@ mod tests {
                     record: Record {
                         time: WallMs(7),
                         key: key.clone(),
-                        value: b"v".to_vec(),
+                        ..Record::new("v").header("h", "1").at(WallMs(8))
                     },
                 };
                 let one = batch(std::slice::from_ref(&entry), 0);

@@ -85,6 +85,7 @@ pub fn record(n: u64, len: usize) -> Record {
         time: WallMs(1_000_000 + n),
         key: n.is_multiple_of(3).then(|| format!("k{n}").into_bytes()),
         value,
+        extras: Default::default(),
     }
 }
 

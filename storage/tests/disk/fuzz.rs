@@ -187,6 +187,7 @@ fn frame_bytes(base: u64, durable: u64, count: u64, len: usize, origin: Option<O
         first_time: batch[0].time,
         last_time: batch[batch.len() - 1].time,
         origin,
+        ..FrameHeader::default()
     };
     let mut out = header.encode(seed).to_vec();
     out.extend_from_slice(&payload);
@@ -199,6 +200,7 @@ fn segment_bytes(block: usize, groups: &[&[(u64, usize)]]) -> Vec<u8> {
         ident: readers::ident(),
         block: block as u32,
         created_ms: 1_700_000_000_000,
+        has_extras: false,
     };
     let mut out = header.encode().to_vec();
     let mut base = 10;
@@ -229,6 +231,8 @@ fn lists_of(segments: u64, marks: u64) -> Vec<u8> {
             missing: 1,
             first_time: WallMs(1_000_000),
             last_time: WallMs(1_000_100),
+            has_extras: false,
+            last_due: WallMs(0),
         },
         active: n + 1 == segments,
     };

@@ -28,6 +28,7 @@ fn segment(frames: &[(u8, u16, bool)]) -> Vec<u8> {
         ident: ident(),
         block: 512,
         created_ms: 1,
+        has_extras: false,
     };
     let mut out = header.encode().to_vec();
     out.resize(512, 0);
@@ -52,6 +53,7 @@ fn segment(frames: &[(u8, u16, bool)]) -> Vec<u8> {
             first_time: batch[0].time,
             last_time: batch[batch.len() - 1].time,
             origin: None,
+            ..FrameHeader::default()
         };
         let end = out.len() + frame_len(payload.len());
         out.extend_from_slice(&header.encode(seed));

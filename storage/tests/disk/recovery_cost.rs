@@ -74,6 +74,7 @@ fn frame(base: u64, durable: u64) -> Vec<u8> {
         first_time: one.time,
         last_time: one.time,
         origin: None,
+        ..FrameHeader::default()
     };
     [&header.encode(ident.seed())[..], &payload].concat()
 }

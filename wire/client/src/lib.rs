@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-pub use narad_wire::client::{Credentials, Lease, Produced, Record};
+pub use narad_wire::client::WallMs;
+pub use narad_wire::client::{Credentials, FullRecord, Lease, Produced, Record};
 pub use narad_wire::error::{ErrorCode, WireError, WireFault};
 pub use narad_wire::{credentials, view};
 
@@ -49,9 +50,9 @@ type Call = Box<dyn FnOnce(Rc<State>) + Send>;
 
 /// A leased record.
 #[derive(Clone, Debug)]
-pub struct Job {
+pub struct Job<T = Record> {
     /// The record.
-    pub record: Record,
+    pub record: T,
     /// For ack, nack and extend.
     pub lease: Lease,
     /// Deliveries of the record, this one included.
@@ -135,9 +136,21 @@ impl Client {
     /// # Errors
     /// [`WireError`]; see [`WireError::outcome_unknown`].
     pub async fn produce(&self, topic: &str, record: Record) -> Result<Produced, WireError> {
+        self.produce_full(topic, record.into()).await
+    }
+
+    /// As [`Self::produce`], for a record with headers or a due time: `Record::new("…").header("trace", "7")`.
+    ///
+    /// # Errors
+    /// As [`Self::produce`].
+    pub async fn produce_full(
+        &self,
+        topic: &str,
+        record: FullRecord,
+    ) -> Result<Produced, WireError> {
         let topic = topic.to_owned();
         self.run(|state, answer| async move {
-            let stored = async { state.producer(topic).send(record, None).await?.await };
+            let stored = async { state.producer(topic).send_full(record, None).await?.await };
             drop(answer.send(stored.await))
         })
         .await
@@ -154,6 +167,28 @@ impl Client {
         max_records: u32,
         wait: Duration,
     ) -> Result<Vec<Job>, WireError> {
+        self.lease(topic, max_records, wait).await
+    }
+
+    /// As [`Self::consume`], with the records' headers and due times.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn consume_full(
+        &self,
+        topic: &str,
+        max_records: u32,
+        wait: Duration,
+    ) -> Result<Vec<Job<FullRecord>>, WireError> {
+        self.lease(topic, max_records, wait).await
+    }
+
+    async fn lease<T: From<FullRecord> + Send + 'static>(
+        &self,
+        topic: &str,
+        max_records: u32,
+        wait: Duration,
+    ) -> Result<Vec<Job<T>>, WireError> {
         let topic = topic.to_owned();
         let ask = ConsumeRequest {
             max_records,
@@ -163,11 +198,11 @@ impl Client {
             local_only: false,
         };
         self.run(move |state, answer| async move {
-            let leased = state.client.consume_once(&topic, ask).await;
+            let leased = state.client.consume_once_full(&topic, ask).await;
             let jobs = leased.map(|all| {
                 all.into_iter()
                     .map(|one| Job {
-                        record: one.record,
+                        record: one.record.into(),
                         lease: one.lease,
                         deliveries: one.deliveries,
                     })
@@ -202,6 +237,23 @@ impl Client {
                 delay_ms: millis(delay),
             },
         )
+        .await
+    }
+
+    /// As [`Self::nack`], and says why. A record's dead letter has the reason of its last delivery.
+    pub async fn nack_with_reason(
+        &self,
+        topic: &str,
+        leases: &[Lease],
+        delay: Duration,
+        reason: &str,
+    ) -> Settled {
+        let (topic, leases, reason) = (topic.to_owned(), leases.to_vec(), reason.to_owned());
+        self.with(async move |client| {
+            client
+                .nack_with_reason(&topic, &leases, millis(delay), &reason)
+                .await
+        })
         .await
     }
 

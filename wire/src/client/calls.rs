@@ -5,13 +5,15 @@
 //! node is [`WireError::Fault`]. Dropping a call's future cancels its handler at the node at an
 //! unknown point.
 
-use super::model::{Delivery, Lease, Produced, ReplayBatch, Replayed};
+use super::model::{self, Delivery, Lease, Produced, ReplayBatch, Replayed};
 use crate::convert::{
-    Record, RecordRef, check, list_len, read_fault, read_record, read_topic, write_records,
+    FullRecord, FullRecordRef, Record, RecordRef, check, list_len, read_fault, read_full_record,
+    read_topic, write_records,
 };
 use crate::error::{WireError, WireFault};
 use crate::rpc::{call_on, records_room, with_room};
 use crate::runtime::Runtime;
+use narad_core::defaults::REASON_MAX_BYTES;
 use narad_core::ids::{Nonce, Offset, PartitionIndex, TopicId, WallMs};
 use narad_schema::client_capnp::{lease_result, node, produce_result};
 use std::rc::Rc;
@@ -73,9 +75,10 @@ pub async fn produce<'a, R: Runtime>(
     node: &node::Client,
     deadline: Duration,
     topic: &str,
-    records: impl ExactSizeIterator<Item = RecordRef<'a>> + Clone,
+    records: impl ExactSizeIterator<Item = impl Into<FullRecordRef<'a>>> + Clone,
     partition: Option<PartitionIndex>,
 ) -> Result<Vec<Result<Produced, WireFault>>, WireError> {
+    let records = records.map(Into::into);
     pass_on(runtime, node, deadline, topic, records, partition, 0).await
 }
 
@@ -85,13 +88,18 @@ pub(super) async fn pass_on<'a, R: Runtime>(
     node: &node::Client,
     deadline: Duration,
     topic: &str,
-    records: impl ExactSizeIterator<Item = RecordRef<'a>> + Clone,
+    records: impl ExactSizeIterator<Item = FullRecordRef<'a>> + Clone,
     partition: Option<PartitionIndex>,
     hops: u8,
 ) -> Result<Vec<Result<Produced, WireFault>>, WireError> {
     let count = records.len();
     let bytes = records.clone().map(|record| record.bytes()).sum();
-    let mut request = with_room(records_room(count, bytes), || node.produce_request());
+    let has_extras = records.clone().any(|record| !record.extras.is_empty());
+    let mut request = with_room(records_room(count, bytes), || match has_extras {
+        // The two methods have the same parameters and results.
+        true => capnp::capability::Request::new(node.produce_full_request().hook),
+        false => node.produce_request(),
+    });
     let mut params = request.get();
     params.set_topic(topic);
     params.set_hops(hops);
@@ -113,6 +121,12 @@ pub(super) async fn pass_on<'a, R: Runtime>(
         Ok(produced)
     })
     .await
+    .map_err(|error| match error {
+        WireError::Fault(fault) if has_extras => {
+            WireError::Fault(crate::error::without_extras(fault))
+        }
+        other => other,
+    })
 }
 
 /// Leases records at one node. `addr` is kept in the deliveries. The deadline runs on top of the
@@ -129,14 +143,13 @@ pub async fn consume<R: Runtime>(
     topic: &str,
     ask: ConsumeRequest,
 ) -> Result<Vec<Delivery>, WireError> {
-    Ok(lease(runtime, node, addr, deadline, topic, ask)
-        .await?
-        .records)
+    let leased = lease(runtime, node, addr, deadline, topic, ask).await?;
+    Ok(model::plain(leased.records))
 }
 
 /// The answer to a consume call.
 pub(super) struct Leased {
-    pub(super) records: Vec<Delivery>,
+    pub(super) records: Vec<Delivery<FullRecord>>,
     /// Its one record is to run while no other lease is held.
     pub(super) alone: bool,
 }
@@ -174,7 +187,7 @@ pub(super) async fn lease<R: Runtime>(
                         offset: Offset(lease.get_offset()),
                         nonce: Nonce(lease.get_nonce()),
                     },
-                    record: read_record(delivery.get_record()?)?,
+                    record: read_full_record(delivery.get_record()?)?,
                     deliveries: delivery.get_deliveries(),
                     topic: TopicId(delivery.get_topic_id()),
                     node: addr.clone(),
@@ -244,7 +257,7 @@ pub async fn settle<R: Runtime>(
             .await
         }
         Settle::Nack { delay_ms } => {
-            nack(runtime, node, deadline, topic, leases, Some(delay_ms)).await
+            nack(runtime, node, deadline, topic, leases, Some((delay_ms, ""))).await
         }
         Settle::Extend { visibility_ms } => {
             let mut request = node.extend_request();
@@ -261,20 +274,23 @@ pub async fn settle<R: Runtime>(
     }
 }
 
-/// Gives records back after a delay; `None`: at once and unread, so that their delivery does not count.
+/// Gives records back after a delay in ms, with a reason; `None`: at once and unread, so that their delivery does not count.
 pub(super) async fn nack<R: Runtime>(
     runtime: &R,
     node: &node::Client,
     deadline: Duration,
     topic: &str,
     leases: &[Lease],
-    delay_ms: Option<u32>,
+    failure: Option<(u32, &str)>,
 ) -> Result<Vec<Result<(), WireFault>>, WireError> {
     let mut request = node.nack_request();
     let mut params = request.get();
     params.set_topic(topic);
-    params.set_delay_ms(delay_ms.unwrap_or(0));
-    params.set_unread(delay_ms.is_none());
+    params.set_unread(failure.is_none());
+    if let Some((delay_ms, reason)) = failure {
+        params.set_delay_ms(delay_ms);
+        params.set_reason(&reason[..reason.floor_char_boundary(REASON_MAX_BYTES)]);
+    }
     write_leases(params.init_leases(list_len(leases.len())), leases);
     call_on(runtime, deadline, request.send(), |r| {
         check(r.has_error(), r.get_error())?;
@@ -312,7 +328,9 @@ pub async fn replay<R: Runtime>(
     topic: &str,
     ask: ReplayRequest,
 ) -> Result<ReplayBatch, WireError> {
-    read(runtime, node, deadline, topic, ask, false).await
+    Ok(read(runtime, node, deadline, topic, ask, false)
+        .await?
+        .plain())
 }
 
 /// As [`replay`], perhaps without what is acked or out with a consumer.
@@ -323,7 +341,7 @@ pub(super) async fn read<R: Runtime>(
     topic: &str,
     ask: ReplayRequest,
     waiting_only: bool,
-) -> Result<ReplayBatch, WireError> {
+) -> Result<ReplayBatch<FullRecord>, WireError> {
     let mut request = node.replay_request();
     let mut params = request.get();
     params.set_waiting_only(waiting_only);
@@ -339,7 +357,7 @@ pub(super) async fn read<R: Runtime>(
         let records = r.get_records()?.iter().map(|replayed| {
             Ok::<_, WireError>(Replayed {
                 offset: Offset(replayed.get_offset()),
-                record: read_record(replayed.get_record()?)?,
+                record: read_full_record(replayed.get_record()?)?,
             })
         });
         Ok(ReplayBatch {

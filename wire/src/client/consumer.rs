@@ -12,8 +12,9 @@ mod poll;
 use super::calls::Settle;
 use super::handle::Client;
 use super::locator::Locator;
-use super::model::{Delivery, Lease};
+use super::model::{self, Delivery, Lease};
 use super::settling::{Verdict, is_open};
+use crate::convert::FullRecord;
 use crate::error::{ErrorCode, WireError};
 use crate::limits;
 use crate::runtime::Runtime;
@@ -64,7 +65,7 @@ pub enum Settled {
 
 /// A batch that was fetched and not handed out.
 struct Waiting {
-    records: Vec<Delivery>,
+    records: Vec<Delivery<FullRecord>>,
     /// Whose poll brought it.
     from: Rc<str>,
     /// When it came. Its leases began a little earlier.
@@ -225,6 +226,14 @@ impl<R: Runtime> Consumer<R> {
     /// # Errors
     /// [`WireError`] that no waiting cures, as an unknown topic. Outages are waited out.
     pub async fn next(&mut self) -> Result<Vec<Delivery>, WireError> {
+        self.next_full().await.map(model::plain)
+    }
+
+    /// As [`Self::next`], with the records' headers and due times.
+    ///
+    /// # Errors
+    /// As [`Self::next`].
+    pub async fn next_full(&mut self) -> Result<Vec<Delivery<FullRecord>>, WireError> {
         self.shared.runs_alone.set(false);
         if let Some((at, records)) = self.handed.take() {
             let mut pace = self.shared.pace.get();
@@ -296,17 +305,28 @@ impl<R: Runtime> Consumer<R> {
     }
 
     /// Done with these records.
-    pub async fn ack(&self, deliveries: &[Delivery]) -> Vec<Settled> {
+    pub async fn ack<T>(&self, deliveries: &[Delivery<T>]) -> Vec<Settled> {
         self.settle(deliveries, Settle::Ack).await
     }
 
     /// Gives records back for delivery after `delay_ms`; 0 leaves that to the topic's retry backoff.
-    pub async fn nack(&self, deliveries: &[Delivery], delay_ms: u32) -> Vec<Settled> {
+    pub async fn nack<T>(&self, deliveries: &[Delivery<T>], delay_ms: u32) -> Vec<Settled> {
         self.settle(deliveries, Settle::Nack { delay_ms }).await
     }
 
+    /// As [`Self::nack`], and says why. A record's dead letter has the reason of its last delivery.
+    pub async fn nack_with_reason<T>(
+        &self,
+        deliveries: &[Delivery<T>],
+        delay_ms: u32,
+        reason: &str,
+    ) -> Vec<Settled> {
+        let verdict = Verdict::Failed(delay_ms, reason.into());
+        settle_all(&self.shared, &held(deliveries), verdict).await
+    }
+
     /// Keeps records invisible to others for `visibility_ms` from now.
-    pub async fn extend(&self, deliveries: &[Delivery], visibility_ms: u32) -> Vec<Settled> {
+    pub async fn extend<T>(&self, deliveries: &[Delivery<T>], visibility_ms: u32) -> Vec<Settled> {
         self.settle(deliveries, Settle::Extend { visibility_ms })
             .await
     }
@@ -314,7 +334,7 @@ impl<R: Runtime> Consumer<R> {
     /// Settles leases at the nodes that gave them, one call a node, at the same time. While an
     /// owner is away, it goes on as [`Client::settle_once`] does. One answer a delivery, in order.
     /// None of them is an error of the consumer.
-    pub async fn settle(&self, deliveries: &[Delivery], how: Settle) -> Vec<Settled> {
+    pub async fn settle<T>(&self, deliveries: &[Delivery<T>], how: Settle) -> Vec<Settled> {
         settle_all(&self.shared, &held(deliveries), Verdict::Settle(how)).await
     }
 
@@ -332,7 +352,7 @@ impl<R: Runtime> Consumer<R> {
 /// A lease and the node that granted it.
 type NodeLease = (Rc<str>, Lease);
 
-fn held(deliveries: &[Delivery]) -> Vec<NodeLease> {
+fn held<T>(deliveries: &[Delivery<T>]) -> Vec<NodeLease> {
     let held = deliveries.iter().map(|one| (one.node.clone(), one.lease));
     held.collect()
 }
@@ -353,6 +373,7 @@ async fn settle_all<R: Runtime>(
             .collect();
         parts.into_iter().map(move |part| (node, part))
     });
+    let how = &how;
     let calls = calls.map(|(node, indexes)| async move {
         let leases: Vec<Lease> = indexes.iter().map(|i| held[*i].1).collect();
         (indexes, settle_at(shared, node, &leases, how).await)
@@ -370,7 +391,7 @@ async fn settle_at<R: Runtime>(
     shared: &Shared<R>,
     addr: &Rc<str>,
     leases: &[Lease],
-    how: Verdict,
+    how: &Verdict,
 ) -> Vec<Settled> {
     let (client, topic) = (shared.locator.client(), shared.locator.topic());
     let direct = async {
@@ -400,7 +421,9 @@ async fn settle_at<R: Runtime>(
         let again: Vec<Lease> = open.iter().map(|at| leases[*at]).collect();
         // The application's other leases run meanwhile.
         let patience = client.options().deadline.min(shared.visibility() / 3);
-        let results = client.settle_patiently(topic, &again, how, patience).await;
+        let results = client
+            .settle_patiently(topic, &again, how.clone(), patience)
+            .await;
         for (at, result) in open.into_iter().zip(results.unwrap_or_default()) {
             out[at] = settled(result);
         }

@@ -9,7 +9,7 @@ use super::handle::Client;
 use super::locator::Locator;
 use super::model::Produced;
 use super::producer::ProducerOptions;
-use crate::convert::Record;
+use crate::convert::FullRecord;
 use crate::error::{ErrorCode, WireError};
 use crate::limits;
 use crate::runtime::Runtime;
@@ -21,7 +21,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 /// A record on its way.
 pub(super) struct Pending {
-    pub(super) record: Record,
+    pub(super) record: FullRecord,
     pub(super) done: oneshot::Sender<Result<Produced, WireError>>,
     /// Room in the producer, given back with the outcome.
     pub(super) _room: OwnedSemaphorePermit,
@@ -69,6 +69,19 @@ pub(super) async fn deliver<R: Runtime>(
             },
             Err(error) => error,
         };
+        // An older node refuses a whole call for the extras of some records. The others go on.
+        if error.code() == Some(ErrorCode::Unsupported) {
+            let full = left.extract_if(.., |pending| !pending.record.extras.as_ref().is_empty());
+            if full
+                .map(|pending| report(pending, Err(error.clone())))
+                .count()
+                > 0
+                && !left.is_empty()
+            {
+                owner = addr;
+                continue;
+            }
+        }
         // Within the call's own failure only: a refusal that lasts is the same at every node.
         let lasting = !error.is_transient() && !matches!(error, WireError::Protocol { .. });
         if lasting || Instant::now() >= until {

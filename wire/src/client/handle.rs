@@ -4,16 +4,12 @@
 //! passes; a change goes on to the next node only when it certainly had no effect. Nodes are
 //! learned from every answer that names members, within a bound.
 
-use super::calls::{self, ConsumeRequest, ReplayRequest};
-use super::model::{Delivery, Produced, ReplayBatch};
-use crate::convert::Record;
 use crate::credentials::Credentials;
 use crate::error::{ErrorCode, WireError};
 use crate::limits;
 use crate::pool::{NodePool, PoolOptions};
 use crate::runtime::{DefaultRuntime, Runtime};
 use crate::view::MemberView;
-use narad_core::ids::PartitionIndex;
 use narad_schema::client_capnp::node;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -276,108 +272,6 @@ impl<R: Runtime> Client<R> {
             self.inner.pool.failed(addr);
         }
         result
-    }
-
-    /// Produces one batch at any one node, once: records of partitions that the node does not own
-    /// go through its ingress WAL. The node is changed only while nothing was sent. For throughput
-    /// use the producer.
-    ///
-    /// # Errors
-    /// [`WireError`]; when its outcome is unknown, some or all records may be stored: sending them
-    /// again may store them twice.
-    pub async fn produce_once(
-        &self,
-        topic: &str,
-        records: &[Record],
-        partition: Option<PartitionIndex>,
-    ) -> Result<Vec<Result<Produced, crate::error::WireFault>>, WireError> {
-        self.change(async |node, _, time| {
-            let records = calls::refs(records);
-            calls::produce(self.runtime(), &node, time, topic, records, partition).await
-        })
-        .await
-    }
-
-    /// As [`Self::produce_once`], for records from the disk of a former member. A delay child takes them too,
-    /// though not from a user who may not alter it.
-    ///
-    /// # Errors
-    /// As [`Self::produce_once`].
-    pub async fn hand_over(
-        &self,
-        topic: &str,
-        records: &[Record],
-        partition: Option<PartitionIndex>,
-    ) -> Result<Vec<Result<Produced, crate::error::WireFault>>, WireError> {
-        self.change(async |node, _, time| {
-            calls::pass_on(
-                self.runtime(),
-                &node,
-                time,
-                topic,
-                calls::refs(records),
-                partition,
-                1,
-            )
-            .await
-        })
-        .await
-    }
-
-    /// Leases records at any one node, which asks the owners. For throughput use
-    /// the consumer.
-    ///
-    /// # Errors
-    /// [`WireError`].
-    pub async fn consume_once(
-        &self,
-        topic: &str,
-        ask: ConsumeRequest,
-    ) -> Result<Vec<Delivery>, WireError> {
-        Ok(self.consume_anywhere(topic, ask).await?.records)
-    }
-
-    pub(super) async fn consume_anywhere(
-        &self,
-        topic: &str,
-        ask: ConsumeRequest,
-    ) -> Result<calls::Leased, WireError> {
-        let wait = Duration::from_millis(ask.wait_ms.into());
-        let deadline = self.inner.options.deadline + wait;
-        self.run(Kind::Question, deadline, async |node, addr, time| {
-            calls::lease(self.runtime(), &node, &addr, time, topic, ask).await
-        })
-        .await
-    }
-
-    /// As [`Self::replay_once`], without the records that are acked or out with a consumer. Nothing is leased.
-    ///
-    /// # Errors
-    /// [`WireError`].
-    pub async fn peek_once(
-        &self,
-        topic: &str,
-        ask: ReplayRequest,
-    ) -> Result<ReplayBatch, WireError> {
-        self.question(async |node, _, time| {
-            calls::read(self.runtime(), &node, time, topic, ask, true).await
-        })
-        .await
-    }
-
-    /// One batch of a replay, from any one node.
-    ///
-    /// # Errors
-    /// [`WireError`].
-    pub async fn replay_once(
-        &self,
-        topic: &str,
-        ask: ReplayRequest,
-    ) -> Result<ReplayBatch, WireError> {
-        self.question(async |node, _, time| {
-            calls::replay(self.runtime(), &node, time, topic, ask).await
-        })
-        .await
     }
 }
 

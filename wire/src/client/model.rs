@@ -1,6 +1,6 @@
 //! Records on their way to and from a client.
 
-use crate::convert::Record;
+use crate::convert::{FullRecord, Record};
 use narad_core::ids::{Nonce, Offset, PartitionIndex, TopicId};
 use std::rc::Rc;
 
@@ -31,11 +31,11 @@ pub struct Lease {
 
 /// One record with its lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Delivery {
+pub struct Delivery<T = Record> {
     /// What to ack.
     pub lease: Lease,
     /// The record.
-    pub record: Record,
+    pub record: T,
     /// How many times it has been delivered, this one included.
     pub deliveries: u32,
     /// The topic's incarnation.
@@ -46,18 +46,18 @@ pub struct Delivery {
 
 /// One record of a replay.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Replayed {
+pub struct Replayed<T = Record> {
     /// Where it is.
     pub offset: Offset,
     /// The record.
-    pub record: Record,
+    pub record: T,
 }
 
 /// A batch of a replay.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ReplayBatch {
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplayBatch<T = Record> {
     /// Records in offset order.
-    pub records: Vec<Replayed>,
+    pub records: Vec<Replayed<T>>,
     /// Where the next call goes on.
     pub next: Offset,
     /// First offset that is kept.
@@ -68,10 +68,52 @@ pub struct ReplayBatch {
     pub skipped: u64,
 }
 
-impl ReplayBatch {
+// Only for the plain form, so that `ReplayBatch::default()` needs no type.
+impl Default for ReplayBatch {
+    fn default() -> Self {
+        Self {
+            records: Vec::new(),
+            next: Offset(0),
+            start: Offset(0),
+            hwm: Offset(0),
+            skipped: 0,
+        }
+    }
+}
+
+impl<T> ReplayBatch<T> {
     /// Whether nothing is left below `to` now.
     #[must_use]
     pub fn is_done(&self, to: Offset) -> bool {
         self.next >= to.min(self.hwm)
     }
+}
+
+impl ReplayBatch<FullRecord> {
+    /// The same without the records' extras.
+    pub(super) fn plain(self) -> ReplayBatch {
+        let plain = |one: Replayed<FullRecord>| Replayed {
+            offset: one.offset,
+            record: one.record.into(),
+        };
+        ReplayBatch {
+            records: self.records.into_iter().map(plain).collect(),
+            next: self.next,
+            start: self.start,
+            hwm: self.hwm,
+            skipped: self.skipped,
+        }
+    }
+}
+
+/// The same deliveries without their records' extras.
+pub(super) fn plain(deliveries: Vec<Delivery<FullRecord>>) -> Vec<Delivery> {
+    let plain = |one: Delivery<FullRecord>| Delivery {
+        lease: one.lease,
+        record: one.record.into(),
+        deliveries: one.deliveries,
+        topic: one.topic,
+        node: one.node,
+    };
+    deliveries.into_iter().map(plain).collect()
 }

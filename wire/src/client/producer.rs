@@ -9,7 +9,7 @@ use super::deliver::{Batch, Pending, deliver};
 use super::handle::Client;
 use super::locator::Locator;
 use super::model::Produced;
-use crate::convert::Record;
+use crate::convert::{FullRecord, Record};
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::limits;
 use crate::runtime::Runtime;
@@ -160,6 +160,18 @@ impl<R: Runtime> Producer<R> {
     pub async fn send(
         &self,
         record: Record,
+        partition: Option<PartitionIndex>,
+    ) -> Result<Receipt, WireError> {
+        self.send_full(record.into(), partition).await
+    }
+
+    /// As [`Self::send`], for a record that may have headers or a due time.
+    ///
+    /// # Errors
+    /// As [`Self::send`].
+    pub async fn send_full(
+        &self,
+        record: FullRecord,
         partition: Option<PartitionIndex>,
     ) -> Result<Receipt, WireError> {
         let shared = &self.shared;

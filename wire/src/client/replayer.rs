@@ -7,6 +7,7 @@ use super::calls::{self, ReplayRequest};
 use super::handle::Client;
 use super::locator::Locator;
 use super::model::ReplayBatch;
+use crate::convert::FullRecord;
 use crate::error::WireError;
 use crate::limits;
 use crate::runtime::Runtime;
@@ -62,6 +63,14 @@ impl<R: Runtime> Replay<R> {
     /// # Errors
     /// [`WireError`] when neither the owner nor any other node could answer.
     pub async fn next(&mut self) -> Result<Option<ReplayBatch>, WireError> {
+        Ok(self.next_full().await?.map(ReplayBatch::plain))
+    }
+
+    /// As [`Self::next`], with the records' headers and due times.
+    ///
+    /// # Errors
+    /// As [`Self::next`].
+    pub async fn next_full(&mut self) -> Result<Option<ReplayBatch<FullRecord>>, WireError> {
         if self.done {
             return Ok(None);
         }
@@ -69,7 +78,9 @@ impl<R: Runtime> Replay<R> {
             Some(batch) => batch,
             None => {
                 let client = self.locator.client();
-                client.replay_once(self.locator.topic(), self.ask).await?
+                client
+                    .replay_once_full(self.locator.topic(), self.ask)
+                    .await?
             }
         };
         if batch.next < self.ask.from {
@@ -102,7 +113,7 @@ impl<R: Runtime> Replay<R> {
     }
 
     /// One attempt at the owner; any failure sends us to any node, which knows better.
-    async fn at_owner(&self) -> Option<ReplayBatch> {
+    async fn at_owner(&self) -> Option<ReplayBatch<FullRecord>> {
         let placement = self.locator.fresh().await.ok()?;
         let addr = placement.owner(self.ask.partition)?;
         let client = self.locator.client();
@@ -110,7 +121,7 @@ impl<R: Runtime> Replay<R> {
             let node = client.pool().node(addr).await?;
             let deadline = client.options().attempt;
             let topic = self.locator.topic();
-            calls::replay(client.runtime(), &node, deadline, topic, self.ask).await
+            calls::read(client.runtime(), &node, deadline, topic, self.ask, false).await
         };
         match asked.await {
             Ok(batch) => Some(batch),

@@ -11,15 +11,18 @@ use crate::limits;
 use crate::runtime::Runtime;
 use futures::FutureExt;
 use narad_schema::client_capnp::node;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 /// One result a lease, in order.
 type Results = Vec<Result<(), WireFault>>;
 
 /// What a consumer says about leases.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(super) enum Verdict {
     Settle(Settle),
+    /// A nack with its delay in ms and its reason.
+    Failed(u32, Rc<str>),
     /// Nobody has looked at the records.
     Unread,
 }
@@ -27,14 +30,25 @@ pub(super) enum Verdict {
 impl Verdict {
     /// Sends it to one node, which forwards it to the owners.
     pub(super) async fn send<R: Runtime>(
-        self,
+        &self,
         runtime: &R,
         (node, time): (&node::Client, Duration),
         topic: &str,
         leases: &[Lease],
     ) -> Result<Results, WireError> {
         match self {
-            Self::Settle(how) => calls::settle(runtime, node, time, topic, leases, how).await,
+            Self::Settle(how) => calls::settle(runtime, node, time, topic, leases, *how).await,
+            Self::Failed(delay_ms, reason) => {
+                calls::nack(
+                    runtime,
+                    node,
+                    time,
+                    topic,
+                    leases,
+                    Some((*delay_ms, reason)),
+                )
+                .await
+            }
             Self::Unread => calls::nack(runtime, node, time, topic, leases, None).await,
         }
     }
@@ -64,6 +78,22 @@ impl<R: Runtime> Client<R> {
             .await
     }
 
+    /// Nacks as [`Self::settle_once`] does, and says why. A record's dead letter has the reason of its last delivery.
+    ///
+    /// # Errors
+    /// As [`Self::settle_once`].
+    pub async fn nack_with_reason(
+        &self,
+        topic: &str,
+        leases: &[Lease],
+        delay_ms: u32,
+        reason: &str,
+    ) -> Result<Results, WireError> {
+        let verdict = Verdict::Failed(delay_ms, reason.into());
+        self.settle_patiently(topic, leases, verdict, self.options().deadline)
+            .await
+    }
+
     /// Gives back records that nobody has looked at: they are due at once, and their delivery does not count.
     ///
     /// # Errors
@@ -86,7 +116,7 @@ impl<R: Runtime> Client<R> {
         } else {
             Duration::ZERO
         };
-        let answer = self.settle_within(topic, leases, verdict, patience).await;
+        let answer = self.settle_within(topic, leases, &verdict, patience).await;
         let open: Vec<Lease> = match &answer {
             Ok(results) => leases
                 .iter()
@@ -105,7 +135,9 @@ impl<R: Runtime> Client<R> {
             let repeat = async move {
                 let patience = Duration::from_millis(limits::SETTLE_REPEAT_MS);
                 // If this fails, the records come again.
-                let _ = client.settle_within(&topic, &open, verdict, patience).await;
+                let _ = client
+                    .settle_within(&topic, &open, &verdict, patience)
+                    .await;
                 client.repeating().update(|count| count - 1);
             };
             self.runtime().spawn(repeat.boxed_local());
@@ -117,7 +149,7 @@ impl<R: Runtime> Client<R> {
         &self,
         topic: &str,
         leases: &[Lease],
-        verdict: Verdict,
+        verdict: &Verdict,
         patience: Duration,
     ) -> Result<Results, WireError> {
         let until = Instant::now() + patience;

@@ -79,6 +79,7 @@ pub fn read_expiring(reader: expiring::Reader<'_>) -> Expiring {
     Expiring {
         records: reader.get_records(),
         unread: reader.get_unread(),
+        not_due: reader.get_not_due(),
         bytes: reader.get_bytes(),
     }
 }
@@ -87,6 +88,7 @@ pub fn read_expiring(reader: expiring::Reader<'_>) -> Expiring {
 pub fn write_expiring(mut builder: expiring::Builder<'_>, expiring: Expiring) {
     builder.set_records(expiring.records);
     builder.set_unread(expiring.unread);
+    builder.set_not_due(expiring.not_due);
     builder.set_bytes(expiring.bytes);
 }
 

@@ -1,8 +1,10 @@
 //! Records on the wire.
 
+use super::list_len;
 use crate::error::WireError;
+pub use crate::record::{FullRecord, FullRecordRef, Record, RecordRef};
 use narad_core::ids::WallMs;
-pub use narad_core::record::{Record, RecordRef};
+use narad_core::record::{Extras, ExtrasRef, Fields};
 use narad_schema::common_capnp::record;
 
 /// Looks at a record without copying it.
@@ -30,13 +32,85 @@ pub fn read_record(reader: record::Reader<'_>) -> Result<Record, WireError> {
     Ok(record_ref(reader)?.to_record())
 }
 
+/// Encodes a record's extras at the end of a buffer.
+fn read_extras(reader: record::Reader<'_>, out: &mut Vec<u8>) -> Result<(), WireError> {
+    let fields = Fields {
+        at: Some(WallMs(reader.get_at_ms())).filter(|at| at.0 > 0),
+        delay_ms: reader.get_delay_ms(),
+        dedup_id: None,
+    };
+    if !reader.has_headers() && fields == Fields::default() {
+        return Ok(());
+    }
+    let mut result = Ok(());
+    let headers = reader.get_headers()?.iter().map_while(|header| {
+        let read = || Ok((header.get_name()?.as_bytes(), header.get_value()?));
+        read()
+            .map_err(|error: capnp::Error| result = Err(error))
+            .ok()
+    });
+    Extras::encode(fields, headers, out);
+    Ok(result?)
+}
+
+/// Copies a record out of a message, with its extras.
+///
+/// # Errors
+/// [`WireError::Protocol`] when the bytes are no valid record.
+pub fn read_full_record(reader: record::Reader<'_>) -> Result<FullRecord, WireError> {
+    let mut extras = Vec::new();
+    read_extras(reader, &mut extras)?;
+    Ok(FullRecord {
+        extras: extras.into(),
+        ..FullRecordRef::from(record_ref(reader)?).to_record()
+    })
+}
+
+/// Looks at records without copying their keys and values. Their extras are encoded in `buffer`.
+///
+/// # Errors
+/// [`WireError::Protocol`] when the bytes are no valid list.
+pub fn full_record_refs<'a>(
+    list: capnp::struct_list::Reader<'a, record::Owned>,
+    buffer: &'a mut Vec<u8>,
+) -> Result<Vec<FullRecordRef<'a>>, WireError> {
+    let (mut records, mut places) = (Vec::with_capacity(list.len() as usize), Vec::new());
+    for reader in list {
+        let start = buffer.len();
+        read_extras(reader, buffer)?;
+        places.extend((start < buffer.len()).then_some((records.len(), start..buffer.len())));
+        records.push(FullRecordRef::from(record_ref(reader)?));
+    }
+    for (index, place) in places {
+        records[index].extras = ExtrasRef(&buffer[place]);
+    }
+    Ok(records)
+}
+
 /// Writes a record.
-pub fn write_record(mut builder: record::Builder<'_>, record: RecordRef<'_>) {
+pub fn write_record<'a>(mut builder: record::Builder<'_>, record: impl Into<FullRecordRef<'a>>) {
+    let record = record.into();
     if let Some(key) = record.key {
         builder.set_key(key);
     }
     builder.set_value(record.value);
     builder.set_time_ms(record.time.0);
+    if !record.extras.is_empty() {
+        write_extras(builder, record.extras);
+    }
+}
+
+fn write_extras(mut builder: record::Builder<'_>, extras: ExtrasRef<'_>) {
+    let (fields, headers) = (extras.fields(), extras.raw_headers());
+    // On the wire 0 is no time, so the start of 1970 would not be refused.
+    builder.set_at_ms(fields.at.map_or(0, |at| at.0.max(1)));
+    builder.set_delay_ms(fields.delay_ms);
+    let mut list = builder.init_headers(list_len(headers.clone().count()));
+    for (index, (name, value)) in (0u32..).zip(headers) {
+        let mut header = list.reborrow().get(index);
+        header.set_name(capnp::text::Reader(name));
+        header.set_value(value);
+    }
 }
 
 /// Copies a list of records out of a message.
@@ -69,7 +143,7 @@ pub fn records_bytes(
 /// When the list has another length.
 pub fn write_records<'a>(
     mut list: capnp::struct_list::Builder<'_, record::Owned>,
-    records: impl ExactSizeIterator<Item = RecordRef<'a>>,
+    records: impl ExactSizeIterator<Item = impl Into<FullRecordRef<'a>>>,
 ) {
     assert_eq!(
         list.len() as usize,

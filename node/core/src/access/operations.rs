@@ -59,7 +59,7 @@ operations! {
     /// Finds out where records go.
     Locate: Need::Login, ["locate", "farewell"];
     /// Stores records.
-    Produce: Need::Grant(Produce), ["produce", "POST /v1/topics/{topic}/produce", "POST /v1/topics/{topic}/records"];
+    Produce: Need::Grant(Produce), ["produce", "produceFull", "POST /v1/topics/{topic}/produce", "POST /v1/topics/{topic}/records"];
     /// Reads records and settles leases.
     Consume: Need::Grant(Consume), [
         "consume", "ack", "nack", "extend", "replay",

@@ -1,7 +1,7 @@
 //! Read-only queries of a lease table.
 
 use super::follow::Entry;
-use super::{END, LeaseTable, Run};
+use super::{END, LeaseTable, Run, Waiting};
 use crate::defaults::ACKED_AHEAD_MAX;
 use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
@@ -17,11 +17,11 @@ pub struct Backlog {
     pub in_flight: u64,
     /// Time until the last of those leases expires.
     pub in_flight_for_ms: u64,
-    /// Waiting for a retry.
+    /// Waiting for a retry, or for their own due time.
     pub delayed: u64,
     /// Time until the last delayed record is due.
     pub delayed_for_ms: u64,
-    /// Not delivered because the partition has reached its bound of leases or of waiting records.
+    /// Not delivered because the partition has reached its bound of leases or of waiting records, or doubts its clock.
     pub blocked: u64,
     /// Delivered as often as the topic allows, and not in its dead-letter topic yet.
     pub spent: u64,
@@ -84,7 +84,11 @@ impl LeaseTable {
     /// [fresh records](Self::first_fresh), whose times are in the log.
     #[must_use]
     pub fn backlog(&self, now: MonoMs, hwm: Offset) -> Backlog {
-        let (delayed, last_due) = self.waiting.not_due(now);
+        let (retries, last_retry) = self.waiting.not_due(now);
+        let (scheduled, last_scheduled) = self.scheduled.not_due(now);
+        let (delayed, last_due) = (retries + scheduled, last_retry.max(last_scheduled));
+        let first_dues = [&self.waiting, &self.scheduled].map(Waiting::first_due);
+        let first_due = first_dues.into_iter().flatten().min();
         let last_expiry = self.expiry.last().map_or(now, |(at, _)| *at);
         let oldest = self.held.values().filter_map(|held| held.since).min();
         let mut backlog = Backlog {
@@ -96,11 +100,11 @@ impl LeaseTable {
             blocked: 0,
             spent: self.spent.len() as u64,
             oldest_lease_ms: oldest.map_or(0, |since| now.since(since)),
-            oldest_ready_ms: self.waiting.first_due().map_or(0, |due| now.since(due)),
+            oldest_ready_ms: first_due.map_or(0, |due| now.since(due)),
         };
         if self.is_in_charge() && !self.has_work(now, hwm) {
             let unseen = self.unseen.offsets().saturating_sub(END.0 - hwm.0);
-            backlog.blocked = unseen + self.waiting.len() as u64 - delayed;
+            backlog.blocked = unseen + (self.waiting.len() + self.scheduled.len()) as u64 - delayed;
         }
         backlog
     }

@@ -8,6 +8,9 @@ use crate::defaults::{LEASE_BOUND_MAX, LEASE_GRACE_MS, UPDATE_CHANGES_MAX, WAITI
 use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
 
+/// A reason counts as one change for each so many bytes, which keeps an update as small as one without.
+const CHANGE_BYTES: usize = 64;
+
 /// A receiver of a table's changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Follower {
@@ -118,13 +121,16 @@ impl LeaseTable {
         let end = end.min(Offset(END.0 - 1));
         self.retained_from(update.frontier.min(end));
         for change in &update.changes {
-            match *change {
-                Change::Done(Run { from, to }) => self.skip(Run {
+            match change {
+                &Change::Done(Run { from, to }) => self.skip(Run {
                     from,
                     to: to.min(end),
                 }),
-                Change::Job(hint) if hint.offset < end => self.apply_hint(hint, now, age_ms),
-                Change::Job(_) => {}
+                Change::Job(hint) if hint.offset < end => self.apply_hint(*hint, now, age_ms),
+                Change::Reason(offset, reason) if *offset < end => {
+                    self.keep_reason(*offset, reason)
+                }
+                Change::Job(_) | Change::Reason(..) => {}
             }
         }
     }
@@ -146,6 +152,7 @@ impl LeaseTable {
         };
         match hint.held_ms.map(|held_ms| held_ms.saturating_add(age_ms)) {
             Some(held_ms) => self.hold(job, MonoMs(now.0.saturating_sub(held_ms))),
+            None if hint.deliveries == 0 && due_in_ms > 0 => self.scheduled.insert(job),
             None => self.wait(job),
         }
         self.changed(run);
@@ -180,7 +187,10 @@ impl LeaseTable {
         let held = held.map(|(_, held)| Entry::Job(&held.job, held.since));
         let waits = |job| Entry::Job(job, None);
         merge(
-            merge(self.unseen.from(at).map(Entry::Unseen), held),
+            merge(
+                merge(self.unseen.from(at).map(Entry::Unseen), held),
+                self.scheduled.from(at).map(waits),
+            ),
             merge(
                 self.waiting.from(at).map(waits),
                 self.spent.from(at).map(waits),
@@ -207,6 +217,10 @@ impl LeaseTable {
                     nonce: job.unsettled.then_some(job.nonce),
                     held_ms: since.map(|since| now.since(since)),
                 }));
+                if let Some(reason) = self.reasons.get(&job.offset) {
+                    *budget = budget.saturating_sub(reason.len().div_ceil(CHANGE_BYTES));
+                    out.push(Change::Reason(job.offset, reason.clone()));
+                }
             }
             at = entry.run().to.min(run.to);
             if at == run.to || *budget == 0 {

@@ -7,6 +7,7 @@
 
 use super::Run;
 use crate::ids::{Nonce, Offset};
+use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +20,7 @@ pub struct Hint {
     pub deliveries: u32,
     /// Consecutive leases that ended without a word from their consumer.
     pub silences: u8,
-    /// Time until its lease expires or its retry is due. Negative if that is over.
+    /// Time until its lease expires or it is due. Negative if that is over.
     pub due_in_ms: i64,
     /// The nonce that may still settle it.
     pub nonce: Option<Nonce>,
@@ -28,12 +29,14 @@ pub struct Hint {
 }
 
 /// The state of some records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Change {
     /// These records are done.
     Done(Run),
     /// This record is leased or waits.
     Job(Hint),
+    /// Why the last delivery of this record failed. It follows the record's [`Change::Job`].
+    Reason(Offset, String),
 }
 
 /// A part of a lease table.

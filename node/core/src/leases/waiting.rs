@@ -149,6 +149,18 @@ impl Waiting {
         found
     }
 
+    /// Makes every job due so much earlier, or later if that is negative.
+    pub(super) fn bring_forward(&mut self, ms: i64) {
+        let shift = |due: &mut MonoMs| due.0 = due.0.saturating_sub_signed(ms);
+        self.by_due.clear();
+        for (key, chunk) in &mut self.chunks {
+            chunk.jobs.iter_mut().for_each(|job| shift(&mut job.due));
+            shift(&mut chunk.first_due);
+            shift(&mut chunk.last_due);
+            self.by_due.insert((chunk.first_due, *key));
+        }
+    }
+
     fn key_of(&self, offset: Offset) -> Offset {
         let below = self.chunks.range(..=offset).next_back();
         below.map_or(Offset(0), |(key, _)| *key)

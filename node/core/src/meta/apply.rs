@@ -4,6 +4,7 @@
 //! state and reply out), a refused command changes nothing but `applied`, and no command may be
 //! applied at an index that is not above the last one, because indexes become identities.
 
+use crate::features::Feature;
 use crate::ids::{NodeId, PartitionKey, RaftIndex};
 use crate::meta::{Assignment, Command, MemberStatus, MetaState, Refusal, Reply};
 use alloc::string::String;
@@ -87,6 +88,11 @@ impl MetaState {
                 } else {
                     self.at_quota.remove(topic);
                 }
+                Ok(index)
+            }
+            Command::AllowExtras if !self.all_know(Feature::Extras) => Err(Refusal::WrongStatus),
+            Command::AllowExtras => {
+                self.allows_extras = true;
                 Ok(index)
             }
             Command::SetRebalancePaused { paused } => {

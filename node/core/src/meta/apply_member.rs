@@ -7,6 +7,7 @@
 
 use super::apply::{Applied, bad_settings};
 use crate::defaults::{MEMBER_TEXT_MAX, MEMBERS_MAX, PAST_INCARNATIONS};
+use crate::features::Feature;
 use crate::ids::{DeathGeneration, NodeId, NodeIncarnation, RaftIndex};
 use crate::meta::{Command, Member, MemberStatus, MetaState, Refusal};
 use alloc::format;
@@ -110,6 +111,12 @@ impl MetaState {
         check_member(&new)?;
         if self.removed.contains_key(&new.id) {
             return Err(Refusal::MemberRemoved);
+        }
+        if self.allows_extras && !Feature::Extras.is_known_to(&new.version) {
+            return Err(bad_settings(format!(
+                "this cluster's records have headers or delays, which release {} would lose; upgrade the node",
+                new.version
+            )));
         }
         let Some(old) = self.members.get(&new.id) else {
             if self.members.len() >= MEMBERS_MAX {

@@ -299,6 +299,8 @@ pub enum Command {
         /// It takes no more records.
         full: bool,
     },
+    /// Allow records with extras, for good. An older release stops at this entry, so it cannot strip them.
+    AllowExtras,
     /// Pause or resume the planner.
     SetRebalancePaused {
         /// New value.

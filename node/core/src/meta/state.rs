@@ -216,6 +216,9 @@ pub struct MetaState {
     /// Topics that hold as many bytes as their quota allows.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub at_quota: BTreeSet<TopicId>,
+    /// Records may have extras, so every member must know them.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub allows_extras: bool,
     /// For placement.
     #[serde(skip)]
     pub loads: super::Loads,

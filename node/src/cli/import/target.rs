@@ -64,7 +64,7 @@ impl Target<'_> {
         while !batch.is_empty() {
             for item in &mut batch {
                 let record = std::mem::replace(&mut item.record, Record::new([]));
-                item.record = within_retention(record, self.topic);
+                item.record = within_retention(record.into(), self.topic).into();
                 self.position.sent.insert(item.offset, digest(&item.record));
                 self.position.missing.remove(&item.offset);
                 if item.lost_key {

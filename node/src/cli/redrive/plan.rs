@@ -4,16 +4,19 @@ use super::{BATCH, RedriveArgs};
 use crate::cli::connect::Session;
 use crate::cli::error::{CliError, CliResult};
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
-use narad_wire::client::Record;
+use narad_core::record::{Record, header};
 use narad_wire::client::calls::ReplayRequest;
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::view::{Count, PartitionView, Relation, TopicView, TouchView};
 
+/// Topics that a message names.
+const NAMED_MAX: usize = 10;
+
 /// What becomes of one leased record of the dead-letter topic.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fate {
-    /// It goes to the destination.
-    Move,
+    /// It goes to the destination with this index.
+    Move(usize),
     /// It goes to the end of the dead-letter topic, which makes room for further leases.
     Requeue,
     /// It stays leased until the redrive ends, and is then given back unread.
@@ -32,11 +35,17 @@ struct Reach {
 #[derive(Default)]
 struct Scan {
     waiting: u64,
-    too_large: u64,
     /// Up to the last record that is to be moved.
     all: Reach,
     /// As far as the topic's bounds let a consumer get while it holds the records that stay.
     held: Reach,
+}
+
+/// The records that pass the filters and belong in one destination.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Share {
+    pub(super) moves: u64,
+    pub(super) too_large: u64,
 }
 
 /// Below which offsets of a partition records are moved, and the others requeued.
@@ -50,7 +59,10 @@ pub(super) struct Plan<'a> {
     args: &'a RedriveArgs,
     /// The dead-letter topic.
     pub(super) from: TopicView,
-    pub(super) to: TopicView,
+    pub(super) to: Vec<TopicView>,
+    shares: Vec<Share>,
+    /// Records that pass the filters, and whose destination is not known.
+    pub(super) homeless: u64,
     bounds: Vec<Bounds>,
     pub(super) waiting: u64,
     /// Records that pass the filters and fit the destination.
@@ -68,7 +80,39 @@ pub(super) struct Plan<'a> {
 }
 
 fn fits(record: &Record, topic: &TopicView) -> bool {
-    record.bytes() <= topic.settings.max_record_bytes as usize
+    record.as_ref().content_bytes() <= topic.settings.max_record_bytes as usize
+}
+
+fn listed(names: &[&str]) -> String {
+    match names.len() {
+        ..=NAMED_MAX => names.join(", "),
+        count => format!("{count} topics"),
+    }
+}
+
+/// The error for `records` whose destination is not known.
+pub(super) fn no_destination(from: &TopicView, records: u64) -> CliError {
+    let all: Vec<&str> = from
+        .dead_letter_sources
+        .iter()
+        .map(String::as_str)
+        .collect();
+    let mut message = format!(
+        "{} topics send their dead letters to {}",
+        all.len(),
+        from.name
+    );
+    if (1..=NAMED_MAX).contains(&all.len()) {
+        message += &format!(": {}", listed(&all));
+    }
+    if records > 0 {
+        let count = Count::Exactly(records).of("record");
+        message +=
+            &format!("; {count} there came from another topic, or from one that is not noted");
+    }
+    let hint =
+        "say where they go with --to TOPIC; --header narad.topic=NAME chooses those of one topic";
+    CliError::usage(message, hint)
 }
 
 /// The refusal of an empty batch, which meets the same checks as any other.
@@ -82,12 +126,14 @@ impl<'a> Plan<'a> {
         session: &Session,
         args: &'a RedriveArgs,
         from: TopicView,
-        to: TopicView,
+        to: Vec<TopicView>,
     ) -> CliResult<Self> {
         let mut plan = Self {
             args,
             from,
+            shares: vec![Share::default(); to.len()],
             to,
+            homeless: 0,
             bounds: Vec::new(),
             waiting: 0,
             wanted: 0,
@@ -98,16 +144,23 @@ impl<'a> Plan<'a> {
             stuck: None,
         };
         let mut scans = Vec::new();
-        for partition in &plan.from.partitions {
-            scans.push(plan.scan(session, partition).await?);
+        for partition in plan.from.partitions.clone() {
+            scans.push(plan.scan(session, &partition).await?);
         }
         let mut no_requeue = None;
         if scans.iter().any(|scan| scan.all.moves > 0) {
-            plan.refused = refusal(if plan.skips_delay() {
-                session.hand_over(&plan.to.name, &[], None).await
-            } else {
-                session.produce_once(&plan.to.name, &[], None).await
-            });
+            let used = plan
+                .to
+                .iter()
+                .zip(&plan.shares)
+                .filter(|(_, share)| share.moves > 0);
+            for (to, _) in used {
+                plan.refused = plan.refused.take().or(refusal(if plan.skips_delay(to) {
+                    session.hand_over(&to.name, &[], None).await
+                } else {
+                    session.produce_once(&to.name, &[], None).await
+                }));
+            }
             if scans.iter().any(|scan| scan.waiting > scan.all.moves) {
                 no_requeue = refusal(session.produce_once(&plan.from.name, &[], None).await);
             }
@@ -117,16 +170,44 @@ impl<'a> Plan<'a> {
     }
 
     /// Whether the records are the dead letters of a delay child. They have had their delay.
-    pub(super) fn skips_delay(&self) -> bool {
-        self.to.delay_ms > 0 && self.to.settings.dead_letter == self.from.name
+    pub(super) fn skips_delay(&self, to: &TopicView) -> bool {
+        to.delay_ms > 0 && to.settings.dead_letter == self.from.name
+    }
+
+    /// The index of a record's destination. Dead letters of earlier releases do not say where they came from.
+    fn destination(&self, record: &Record) -> Option<usize> {
+        match record.origin().filter(|_| self.args.to.is_none()) {
+            Some((name, _)) => self.to.iter().position(|to| to.name == name),
+            None => (self.to.len() == 1).then_some(0),
+        }
+    }
+
+    /// The destinations that have any of these records, or else all of them.
+    pub(super) fn names(&self, records: fn(&Share) -> u64) -> String {
+        let has_none = self.shares.iter().all(|share| records(share) == 0);
+        let all = self.to.iter().zip(&self.shares);
+        let named = all.filter(|(_, share)| has_none || records(share) > 0);
+        listed(&named.map(|(to, _)| to.name.as_str()).collect::<Vec<_>>())
+    }
+
+    /// The part of [`Self::expected`] that goes to one destination.
+    pub(super) fn expected_in(&self, index: usize) -> Count {
+        match self.shares[index].moves {
+            all if all == self.wanted => self.expected,
+            some if self.expected == Count::Exactly(self.wanted) => Count::Exactly(some),
+            some => Count::AtMost(some.min(self.expected.records())),
+        }
     }
 
     pub(super) fn fate(&self, partition: PartitionIndex, offset: Offset, record: &Record) -> Fate {
         // A partition that was added meanwhile has only later records.
         let bounds = self.bounds.get(partition.0 as usize).copied();
         let bounds = bounds.unwrap_or_default();
-        if offset < bounds.move_below && self.args.wants(record) && fits(record, &self.to) {
-            Fate::Move
+        let to = self
+            .destination(record)
+            .filter(|to| fits(record, &self.to[*to]));
+        if let Some(to) = to.filter(|_| offset < bounds.move_below && self.args.wants(record)) {
+            Fate::Move(to)
         } else if offset < bounds.requeue_below && fits(record, &self.from) {
             Fate::Requeue
         } else {
@@ -134,7 +215,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    async fn scan(&self, session: &Session, partition: &PartitionView) -> CliResult<Scan> {
+    async fn scan(&mut self, session: &Session, partition: &PartitionView) -> CliResult<Scan> {
         let (name, settings) = (&self.from.name, &self.from.settings);
         if !partition.known {
             return Err(CliError::new(
@@ -154,17 +235,23 @@ impl<'a> Plan<'a> {
         };
         let mut scan = Scan::default();
         while ask.from < ask.to {
-            let batch = session.peek_once(name, ask).await?;
+            let batch = session.peek_once_full(name, ask).await?;
             for one in &batch.records {
                 let stays = scan.waiting - scan.all.moves;
                 scan.waiting += 1;
                 if !self.args.wants(&one.record) {
                     continue;
                 }
-                if !fits(&one.record, &self.to) {
-                    scan.too_large += 1;
+                let Some(to) = self.destination(&one.record) else {
+                    self.homeless += 1;
+                    continue;
+                };
+                if !fits(&one.record, &self.to[to]) {
+                    self.shares[to].too_large += 1;
+                    self.too_large += 1;
                     continue;
                 }
+                self.shares[to].moves += 1;
                 scan.all = Reach {
                     moves: scan.all.moves + 1,
                     stays,
@@ -210,7 +297,6 @@ impl<'a> Plan<'a> {
             expected += moves.min(scan.waiting.saturating_sub(withheld));
             self.waiting += scan.waiting;
             self.wanted += scan.all.moves;
-            self.too_large += scan.too_large;
         }
         self.expected = match self.refused {
             Some(_) => Count::Exactly(0),
@@ -225,21 +311,10 @@ impl<'a> Plan<'a> {
         if self.expected.records() == 0 {
             return touches;
         }
-        let (from, to) = (&self.from.name, &self.to.name);
-        for child in &self.to.children {
-            let note = format!(
-                "{}, a child of {to}, gets {} too{}, even if it has had them before",
-                child.name,
-                self.expected.of("record"),
-                if child.delay_ms > 0 {
-                    " after its delay"
-                } else {
-                    ""
-                },
-            );
-            let touch = TouchView::new(&child.name, Relation::Child, self.expected, note);
-            touches.push(touch);
+        for index in (0..self.to.len()).filter(|index| self.shares[*index].moves > 0) {
+            touches.extend(self.touches_of(&self.to[index], self.expected_in(index)));
         }
+        let from = &self.from.name;
         let requeued = Count::Exactly(self.requeued);
         for child in self.from.children.iter().filter(|_| self.requeued > 0) {
             let note = format!(
@@ -249,15 +324,47 @@ impl<'a> Plan<'a> {
             );
             touches.push(TouchView::new(&child.name, Relation::Child, requeued, note));
         }
-        // A dead letter does not say which topic it came from.
-        let some = Count::AtMost(self.expected.records());
-        let sources = self.from.dead_letter_sources.iter();
-        touches.extend(sources.filter(|source| *source != to).map(|source| {
-            let note = format!("{source} sends its dead letters to {from}; those go to {to} too");
-            TouchView::new(source, Relation::DeadLetterSource, some, note)
-        }));
-        if self.to.dead_letter_missing {
-            let missing = &self.to.settings.dead_letter;
+        touches
+    }
+
+    /// What is touched through one destination, which gets so many records.
+    fn touches_of(&self, topic: &TopicView, count: Count) -> Vec<TouchView> {
+        let (from, to, mut touches) = (&self.from.name, &topic.name, Vec::new());
+        for child in &topic.children {
+            let when = if child.delay_ms > 0 {
+                " after its delay"
+            } else {
+                ""
+            };
+            let note = format!(
+                "{}, a child of {to}, gets {} too{when}, even if it has had them before",
+                child.name,
+                count.of("record"),
+            );
+            touches.push(TouchView::new(&child.name, Relation::Child, count, note));
+        }
+        let some = Count::AtMost(count.records());
+        let is_one_topics = self
+            .args
+            .header
+            .iter()
+            .any(|(name, _)| name == header::TOPIC);
+        let others = self
+            .from
+            .dead_letter_sources
+            .iter()
+            .filter(|source| *source != to);
+        touches.extend(
+            others
+                .filter(|_| self.args.to.is_some() && !is_one_topics)
+                .map(|source| {
+                    let note =
+                        format!("{source} sends its dead letters to {from}; those go to {to} too");
+                    TouchView::new(source, Relation::DeadLetterSource, some, note)
+                }),
+        );
+        if topic.dead_letter_missing {
+            let missing = &topic.settings.dead_letter;
             let note = format!(
                 "{missing}, the dead-letter topic of {to}, does not exist; records that fail again wait in {to}"
             );
@@ -268,7 +375,7 @@ impl<'a> Plan<'a> {
 
     /// The records that do not go, by reason.
     fn left_out(&self) -> Vec<TouchView> {
-        let (from, to) = (&self.from.name, &self.to.name);
+        let (from, to) = (&self.from.name, self.names(|share| share.too_large));
         let sum = |figure: fn(&PartitionView) -> u64| Count::sum(&self.from, figure).records();
         let unmoved = self.wanted - self.expected.records();
         let mut reasons = vec![
@@ -283,6 +390,10 @@ impl<'a> Plan<'a> {
             (
                 self.too_large,
                 format!("they are larger than the --max-record-bytes of {to}"),
+            ),
+            (
+                self.homeless,
+                "they need --to, since none of its sources is noted as their origin".to_owned(),
             ),
         ];
         let refusal = self.refused.as_ref().or(self.stuck.as_ref());

@@ -5,7 +5,7 @@
 //! the ingress WAL; until then it stays and is not delivered again; a partition has one task for
 //! this, for which no consumer waits.
 
-use crate::clock::mono_ms;
+use crate::clock::{mono_ms, wall_ms};
 use crate::shard::Shard;
 use crate::shard::limits::{DEAD_LETTER_BATCH, RECONCILE_RETRY_MS, SALVAGE_BYTES};
 use crate::shard::partition::Partition;
@@ -14,7 +14,9 @@ use crate::shard::upkeep::pause;
 use crate::task;
 use narad_core::ids::{MonoMs, Offset};
 use narad_core::leases::Run;
+use narad_core::record::Story;
 use narad_storage::Record;
+use narad_wire::error::ErrorCode;
 use std::rc::{Rc, Weak};
 
 /// Why spent records stay where they are.
@@ -25,7 +27,7 @@ enum Obstacle {
     #[error("this node is leaving; the partition's next owner moves them")]
     Leaving,
     #[error("{0}")]
-    Disk(String),
+    Other(String),
 }
 
 impl Shard {
@@ -64,6 +66,12 @@ impl Shard {
         self: &Rc<Self>,
         partition: &Rc<Partition>,
     ) -> Result<bool, Obstacle> {
+        let tells_story = match self.allow_extras().await {
+            Ok(()) => true,
+            // Dead letters do not wait for an upgrade.
+            Err(fault) if fault.code == ErrorCode::Unsupported => false,
+            Err(fault) => return Err(Obstacle::Other(fault.message)),
+        };
         let _moving = partition.dead_lettering.lock().await;
         if !partition.may_consume() || partition.leases.borrow().next_spent().is_none() {
             return Ok(false);
@@ -72,7 +80,7 @@ impl Shard {
         let source = state.topics.get(&partition.key().topic);
         let name = source.and_then(|source| source.settings.dead_letter.as_ref());
         let topic = name.and_then(|name| state.topic_by_name(name));
-        let topic = topic.ok_or(Obstacle::TopicMissing)?;
+        let (source, topic) = source.zip(topic).ok_or(Obstacle::TopicMissing)?;
         if self.is_leaving() {
             return Err(Obstacle::Leaving);
         }
@@ -86,11 +94,32 @@ impl Shard {
             return Ok(false);
         }
         let (letters, mut result) = partition.read_spent(runs).await;
-        let (read, records): (Vec<Offset>, Vec<Record>) = letters.into_iter().unzip();
+        let letters = letters.into_iter().filter_map(|(offset, record)| {
+            // A new limit of deliveries may have revived it during the read.
+            let table = partition.leases.borrow();
+            let (deliveries, reason) = table.last_failure(offset)?;
+            let story = Story {
+                topic: source.name.as_str(),
+                partition: partition.key().partition,
+                offset,
+                deliveries,
+                dead_at: wall_ms(),
+                reason,
+            };
+            Some((
+                offset,
+                if tells_story {
+                    record.with_story(story)
+                } else {
+                    record
+                },
+            ))
+        });
+        let (read, records): (Vec<Offset>, Vec<Record>) = letters.unzip();
         let mut offsets = Vec::with_capacity(read.len());
         for (index, placed) in store(self, topic, records).await {
             match placed {
-                Placed::Refused(fault) => result = Err(Obstacle::Disk(fault.message)),
+                Placed::Refused(fault) => result = Err(Obstacle::Other(fault.message)),
                 Placed::Committed { .. } | Placed::Accepted => offsets.push(read[index]),
             }
         }
@@ -114,10 +143,15 @@ impl Partition {
                 let count = (to.0 - from.0) as usize;
                 let batch = match self.read(from, count, SALVAGE_BYTES - bytes).await {
                     Ok(batch) if batch.next > from => batch,
-                    Ok(_) => return (letters, Err(Obstacle::Disk(format!("no record at {from}")))),
+                    Ok(_) => {
+                        return (
+                            letters,
+                            Err(Obstacle::Other(format!("no record at {from}"))),
+                        );
+                    }
                     Err(error) => {
                         self.record_read_failure(from, &error);
-                        return (letters, Err(Obstacle::Disk(error.to_string())));
+                        return (letters, Err(Obstacle::Other(error.to_string())));
                     }
                 };
                 for (offset, record) in batch.records.iter().filter(|(at, _)| *at < to) {

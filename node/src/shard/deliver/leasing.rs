@@ -1,17 +1,16 @@
 //! Leases records to consumers.
 //!
-//! Invariants: every reserved offset is granted, skipped or given back, even if its consumer goes
+//! Invariants: every reserved offset is granted, deferred, skipped or given back, even if its consumer goes
 //! away during the read; a failed read is retried after a pause and holds no other record back; a
-//! parked consumer wakes for a new record, an expired lease and a newly opened partition.
+//! record's own due time is read from the log before every lease; a parked consumer wakes for a new record, an expired lease and a newly opened partition.
 
 use crate::clock::{mono_ms, wall_ms};
 use crate::faults;
 use crate::messages::{Answer, Delivered, LeaseRef, Settle};
 use crate::shard::Shard;
-use crate::shard::limits::{PARK_MIN_MS, PARK_SLICE_MS, RECONCILE_RETRY_MS};
+use crate::shard::limits::{PARK_MIN_MS, PARK_SLICE_MS, RECONCILE_RETRY_MS, SIFT_MS};
 use crate::shard::partition::Partition;
 use futures::FutureExt;
-use narad_core::budget::Standing;
 use narad_core::ids::{MonoMs, Offset, PartitionIndex, TopicId};
 use narad_core::leases::Run;
 use narad_core::meta::TopicSettings;
@@ -45,8 +44,14 @@ struct Quota {
     max_bytes: usize,
     visibility_ms: u64,
     is_empty: bool,
-    /// The node's share for delivery state.
-    delivery_bytes: u64,
+}
+
+/// What became of the records of one reservation.
+#[derive(Default)]
+struct Taken {
+    delivered: Vec<Delivered>,
+    /// The time of some has not come.
+    has_deferred: bool,
 }
 
 /// Offsets reserved in the lease table. Dropping this gives back those not yet granted or skipped.
@@ -81,29 +86,47 @@ impl Partition {
         self.leases.borrow_mut().skip(Run { from, to });
     }
 
+    /// Leases ready records, and looks past those whose time has not come.
     async fn deliver(self: &Rc<Self>, quota: Quota) -> Result<Vec<Delivered>, WireFault> {
-        if !self.may_consume() {
-            return Ok(Vec::new());
+        let until = mono_ms().plus_ms(SIFT_MS);
+        while self.may_consume() {
+            let taken = self.take(quota).await?;
+            if !taken.has_deferred || !taken.delivered.is_empty() {
+                return Ok(taken.delivered);
+            }
+            self.sift().await;
+            glommio::yield_if_needed().await;
+            if mono_ms() >= until {
+                // Parked consumers go on with the search.
+                self.signals.arrivals.notify_waiters();
+                break;
+            }
         }
-        let now = mono_ms();
+        Ok(Vec::new())
+    }
+
+    async fn take(self: &Rc<Self>, quota: Quota) -> Result<Taken, WireFault> {
+        let clock = self.ctx.clock.reading();
+        let now = clock.mono;
+        self.leases.borrow_mut().set_clock(clock);
         self.apply_log_start();
         self.expire_leases(now);
-        self.check_room(quota);
+        self.check_room();
         let (hwm, max) = (self.log.hwm(), quota.max_records);
         let runs = self.leases.borrow_mut().take(now, hwm, max, quota.is_empty);
         let mut reserved = ReservedRuns {
             partition: self,
             runs,
         };
-        let mut delivered = Vec::new();
+        let mut taken = Taken::default();
         let (mut bytes, mut read_fault) = (0usize, None);
         for run in &mut reserved.runs {
-            while run.from < run.to && (bytes < quota.max_bytes || delivered.is_empty()) {
+            while run.from < run.to && (bytes < quota.max_bytes || taken.delivered.is_empty()) {
                 let count = usize::try_from(run.to.0 - run.from.0).unwrap_or(usize::MAX);
                 let left = quota.max_bytes.saturating_sub(bytes).max(1);
                 match self.read(run.from, count, left).await {
                     Ok(batch) if batch.next <= run.from => break,
-                    Ok(batch) => bytes += self.grant(run, batch, quota, &mut delivered),
+                    Ok(batch) => bytes += self.grant(run, batch, quota, &mut taken),
                     Err(error) => {
                         self.record_read_failure(run.from, &error);
                         read_fault = Some(faults::read_failed(self.key(), &error));
@@ -113,35 +136,39 @@ impl Partition {
             }
         }
         match read_fault {
-            Some(fault) if delivered.is_empty() => Err(fault),
+            Some(fault) if taken.delivered.is_empty() => Err(fault),
             // Records that are leased already must be delivered, even after a failed read.
-            _ => Ok(delivered),
+            _ => Ok(taken),
         }
     }
 
     /// Leases the records read from the front of a reserved run, and returns their bytes.
-    fn grant(
-        &self,
-        run: &mut Run,
-        batch: ReadBatch,
-        quota: Quota,
-        delivered: &mut Vec<Delivered>,
-    ) -> usize {
-        let (now, mut bytes) = (mono_ms(), 0);
-        delivered.reserve(batch.records.len());
+    fn grant(&self, run: &mut Run, batch: ReadBatch, quota: Quota, taken: &mut Taken) -> usize {
+        let (now, mut bytes, mut clock) = (mono_ms(), 0, None);
+        taken.delivered.reserve(batch.records.len());
         for (offset, record) in batch.records {
             if offset >= run.to {
                 break;
             }
             self.skip(run.from, offset);
             run.from = offset.plus(1);
-            bytes += record.bytes();
             let mut leases = self.leases.borrow_mut();
+            if let Some(at) = record.at()
+                && leases.defer(
+                    offset,
+                    at,
+                    *clock.get_or_insert_with(|| self.ctx.clock.reading()),
+                )
+            {
+                taken.has_deferred = true;
+                continue;
+            }
+            bytes += record.bytes();
             let Some(grant) = leases.grant(offset, now, quota.visibility_ms) else {
                 // Retention deleted the record during the read, or the partition was handed over.
                 continue;
             };
-            delivered.push(Delivered {
+            taken.delivered.push(Delivered {
                 lease: LeaseRef {
                     partition: self.key().partition,
                     offset,
@@ -193,31 +220,6 @@ impl Partition {
             .record(mono_ms(), at, &cause)
         {
             tracing::error!(copy = %self.copy, %error, "records cannot be read; the others are delivered, these are tried every second for a minute and then passed over");
-        }
-    }
-
-    /// Stops fresh deliveries while the node has no memory for this table, and reports either limit.
-    fn check_room(&self, quota: Quota) {
-        let metrics = &self.ctx.metrics.memory;
-        let standing = Standing {
-            limit: quota.delivery_bytes,
-            used: metrics.delivery_bytes.get() as u64,
-            held: self.counted_bytes.get(),
-            is_privileged: false,
-        };
-        let mut table = self.leases.borrow_mut();
-        // A partition that holds nothing always gets a batch.
-        let is_crowded = standing.held > 0 && !standing.admits(0);
-        table.set_crowded(is_crowded);
-        if is_crowded {
-            metrics
-                .shortages
-                .get_or_create(&[("share", "delivery")])
-                .inc();
-        }
-        if table.is_full() && !self.was_full.replace(true) {
-            let (records, for_memory) = (table.outstanding(), is_crowded);
-            tracing::warn!(copy = %self.copy, records, for_memory, "too many records wait for a retry or for the dead-letter topic: fresh ones are kept, and delivered as those become fewer");
         }
     }
 }
@@ -297,7 +299,6 @@ impl Shard {
                 max_bytes: request.max_bytes - bytes,
                 visibility_ms: request.visibility_ms.unwrap_or(settings.visibility_ms),
                 is_empty: request.is_empty && delivered.is_empty(),
-                delivery_bytes: self.memory.shares.delivery,
             };
             match partition.deliver(quota).await {
                 Ok(got) => {
@@ -333,7 +334,8 @@ impl Shard {
         }
         if let Err(Ok(untaken)) = answer.send(got) {
             let leases: Vec<LeaseRef> = untaken.iter().map(|one| one.lease).collect();
-            self.settle_leases(topic, Settle::Undeliver, &leases).await;
+            self.settle_leases(topic, &Settle::Undeliver.into(), &leases)
+                .await;
         }
     }
 }

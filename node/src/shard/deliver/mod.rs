@@ -2,6 +2,7 @@
 //!
 //! `leasing` reads records and leases them, and `settling` applies acks. `deadlines` ends leases by
 //! the owner's clock, and passes records that have used up their deliveries to `dead_letter`.
+//! `scheduling` notes records' own due times.
 //! `saving` writes lease tables, and `dirty_frontier` tracks changes that are not on the disk yet.
 //! `read_failures` decides when an unreadable record is given up. `stall` detects a pause of the
 //! shard, after which a consume call may have lost its caller.
@@ -17,5 +18,6 @@ mod feeder;
 pub(super) mod leasing;
 pub(super) mod read_failures;
 pub(super) mod saving;
+mod scheduling;
 mod settling;
 pub(crate) mod stall;

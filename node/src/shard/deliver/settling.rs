@@ -6,11 +6,12 @@
 
 use crate::clock::mono_ms;
 use crate::faults;
-use crate::messages::{LeaseRef, Settle};
+use crate::messages::{LeaseRef, Settle, Verdict};
 use crate::shard::Shard;
 use crate::shard::limits::SETTLE_WAIT_MS;
 use crate::shard::partition::Partition;
 use futures::future::{join_all, select};
+use narad_core::features::Feature;
 use narad_core::ids::{PartitionKey, TopicId};
 use narad_core::meta::MetaState;
 use narad_core::reclaim::has_log;
@@ -25,16 +26,16 @@ impl Shard {
     pub(crate) async fn settle_leases(
         self: &Rc<Self>,
         topic: TopicId,
-        how: Settle,
+        verdict: &Verdict,
         leases: &[LeaseRef],
     ) -> Vec<Result<(), WireFault>> {
         // Leases of one partition are usually adjacent, so one lookup serves them all.
         let groups = leases.chunk_by(|one, next| one.partition == next.partition);
-        let settled = join_all(groups.map(|group| self.settle_group(topic, how, group))).await;
+        let settled = join_all(groups.map(|group| self.settle_group(topic, verdict, group))).await;
         let results = settled.concat();
         let taken = results.iter().filter(|result| result.is_ok()).count() as u64;
         let metrics = &self.ctx.metrics;
-        match how {
+        match verdict.how {
             Settle::Ack => drop(metrics.acked_records.inc_by(taken)),
             Settle::Undeliver | Settle::Abandon => drop(metrics.returned_records.inc_by(taken)),
             Settle::Nack { .. } => {}
@@ -50,7 +51,7 @@ impl Shard {
     async fn settle_group(
         &self,
         topic: TopicId,
-        how: Settle,
+        verdict: &Verdict,
         leases: &[LeaseRef],
     ) -> Vec<Result<(), WireFault>> {
         let key = PartitionKey {
@@ -61,7 +62,7 @@ impl Shard {
         loop {
             let now = mono_ms();
             let fault = match self.judge_of(key, leases) {
-                Ok(partition) => return partition.settle(how, leases),
+                Ok(partition) => return partition.settle(verdict, leases),
                 Err(fault) => fault,
             };
             let is_stopping = self.ctx.closing.load(Ordering::Relaxed);
@@ -114,10 +115,16 @@ impl Shard {
 }
 
 impl Partition {
-    fn settle(&self, how: Settle, leases: &[LeaseRef]) -> Vec<Result<(), WireFault>> {
+    fn settle(&self, verdict: &Verdict, leases: &[LeaseRef]) -> Vec<Result<(), WireFault>> {
+        // An older member could not read the table's updates.
+        let is_known = |_: &&str| self.ctx.state().all_know(Feature::Extras);
+        let (how, reason) = (verdict.how, verdict.reason.as_deref().filter(is_known));
         let (now, mut table) = (mono_ms(), self.leases.borrow_mut());
         let settled = leases.iter().map(|lease| {
             let result = table.settle(lease.offset, lease.nonce, how, now);
+            if let (Ok(()), Some(reason)) = (result, reason) {
+                table.note_reason(lease.offset, reason);
+            }
             let acked = u64::from(how == Settle::Ack && result.is_ok());
             self.signals.flow.acked.update(|sum| sum + acked);
             result.map_err(|_| faults::stale_lease(self.key()))

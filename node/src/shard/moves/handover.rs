@@ -164,6 +164,7 @@ impl Shard {
             ),
         };
         table.cut(log.hwm());
+        table.set_clock(self.ctx.clock.reading());
         let was_whole = log
             .restore_leases(&mut table, self.ctx.clock.believed())
             .await;

@@ -2,13 +2,14 @@
 //!
 //! `fast_path` appends a batch that fits one open partition of this shard. Every other batch goes
 //! through `placement`, which appends to this node's partitions and passes the remaining records to
-//! `ingress`. Both paths check record times with `timestamps`.
+//! `ingress`. Both paths check record times with `timestamps`, and `extras` admits headers and due times.
 //!
 //! `ingress` writes to the shard's ingress WAL, or forwards to another node while this one is
 //! leaving. `wals` opens and recovers the WALs and runs a `dispatcher` for each, which drains its
 //! WAL to the partitions' owners through `send`.
 
 mod dispatcher;
+mod extras;
 pub(crate) mod fast_path;
 mod ingress;
 mod placement;
@@ -17,4 +18,4 @@ mod timestamps;
 pub(super) mod wals;
 
 pub(super) use placement::store;
-pub(crate) use placement::{Placed, produce};
+pub(crate) use placement::{Placed, Terms, produce};

@@ -13,10 +13,12 @@ use crate::messages::{AppendFailure, ShardRequest};
 use crate::metrics::{ProduceLabel, ProduceOutcome};
 use crate::shard::Shard;
 use crate::shard::limits::{PUT_BYTES, REROUTES_MAX};
-use crate::shard::produce::timestamps;
+use crate::shard::produce::{extras, timestamps};
 use futures::future::join_all;
 use narad_core::ids::{Offset, PartitionIndex, PartitionKey, TopicId, WallMs};
+use narad_core::leases::Clock;
 use narad_core::meta::Topic;
+use narad_core::record::Sender;
 use narad_core::routing::{Affinity, Route};
 use narad_storage::{Record, WalEntry};
 use narad_wire::error::WireFault;
@@ -52,22 +54,31 @@ struct RouteOptions {
     hops: u8,
 }
 
+/// What a call says about all its records.
+pub(crate) struct Terms {
+    /// The partition that the client named.
+    pub(crate) named: Option<PartitionIndex>,
+    /// The number of nodes that have forwarded the records.
+    pub(crate) hops: u8,
+    pub(crate) sender: Sender,
+    /// Why records with extras are refused.
+    pub(crate) no_extras: Option<WireFault>,
+}
+
 /// Records of one call that go into one partition of this node.
 struct LocalGroup {
     partition: PartitionIndex,
     items: Vec<Item>,
 }
 
-/// Stores the records of a call, which `hops` other nodes have forwarded, and returns one outcome
-/// for each.
+/// Stores the records of a call, and returns one outcome for each.
 pub(crate) async fn produce(
     shard: &Rc<Shard>,
     name: &str,
     records: Vec<Record>,
-    named: Option<PartitionIndex>,
-    hops: u8,
+    terms: Terms,
 ) -> Result<Vec<Placed>, WireFault> {
-    let began = Instant::now();
+    let (began, named, hops) = (Instant::now(), terms.named, terms.hops);
     let topic = lookup_for(&shard.ctx, name, named).await?;
     if hops == 0 {
         crate::shard::deliver::children::check_produce(&shard.ctx.state(), &topic)?;
@@ -80,7 +91,14 @@ pub(crate) async fn produce(
     }
     let mut placed: Vec<Option<Placed>> = vec![None; records.len()];
     let sizes: Vec<usize> = records.iter().map(Record::bytes).collect();
-    let items = check(&topic, records, &mut placed);
+    let (clock, now) = (shard.clock_for(&records).await, wall_ms());
+    let mut items = Vec::with_capacity(records.len());
+    for (index, record) in records.into_iter().enumerate() {
+        match check(&topic, record, &terms, (clock, now)) {
+            Ok(record) => items.push((index, record)),
+            Err(fault) => placed[index] = Some(Placed::Refused(fault.into())),
+        }
+    }
     record_outcomes(
         &mut placed,
         place(shard, &topic, items, RouteOptions { named, hops }).await,
@@ -119,33 +137,31 @@ pub(in crate::shard) async fn store(
     .await
 }
 
-/// Refuses records that exceed the topic's size limit or have an implausible time, and sets the
-/// time of records without one.
-fn check(topic: &Topic, records: Vec<Record>, placed: &mut [Option<Placed>]) -> Vec<Item> {
-    let limit = topic.settings.max_record_bytes as usize;
-    let now = wall_ms();
-    let mut items = Vec::with_capacity(records.len());
-    for (index, mut record) in records.into_iter().enumerate() {
-        let size = record.bytes();
-        if size > limit {
-            let fault = faults::too_large("bytes of a record", size, limit).hint(
-                "split it, or keep it elsewhere and send its name; narad topic alter \
-                 --max-record-bytes raises a topic's limit, up to 1MiB",
-            );
-            placed[index] = Some(Placed::Refused(fault.into()));
-            continue;
-        }
-        if record.time == WallMs(0) {
-            record.time = now;
-        }
-        if !timestamps::is_valid(record.time, &topic.settings, now) {
-            let fault = timestamps::refusal(record.time, &topic.settings, now);
-            placed[index] = Some(Placed::Refused(fault.into()));
-            continue;
-        }
-        items.push((index, record));
+/// Refuses a record that exceeds the topic's size limit, has an implausible time, or extras that are not allowed.
+fn check(
+    topic: &Topic,
+    record: Record,
+    terms: &Terms,
+    (clock, now): (Clock, WallMs),
+) -> Result<Record, WireFault> {
+    let (size, limit) = (
+        record.as_ref().content_bytes(),
+        topic.settings.max_record_bytes as usize,
+    );
+    if size > limit {
+        return Err(faults::too_large("bytes of a record", size, limit).hint(
+            "split it, or keep it elsewhere and send its name; narad topic alter \
+             --max-record-bytes raises a topic's limit, up to 1MiB",
+        ));
     }
-    items
+    if !timestamps::is_valid(record.time, &topic.settings, now) {
+        return Err(timestamps::refusal(record.time, &topic.settings, now));
+    }
+    match &terms.no_extras {
+        _ if record.extras.as_ref().is_empty() => Ok(record),
+        Some(fault) => Err(fault.clone()),
+        None => extras::admit(record, terms.sender, &topic.settings, clock),
+    }
 }
 
 /// Appends to this node's partitions where possible, and puts the remaining records into the WAL.
@@ -159,7 +175,26 @@ async fn place(
     let mut closed: Vec<PartitionIndex> = Vec::new();
     while !items.is_empty() {
         let may_append = closed.len() < REROUTES_MAX;
-        let (local, for_wal) = shard.route(topic, items, options.named, &closed, may_append);
+        let (mut local, mut for_wal) =
+            shard.route(topic, items, options.named, &closed, may_append);
+        let mut fits = |partition, index, record: &Record| {
+            let is_delayed =
+                options.hops == 0 && record.extras.at().is_some_and(|at| at > wall_ms());
+            let key = PartitionKey {
+                topic: topic.id,
+                partition,
+            };
+            let refusal = is_delayed
+                .then(|| shard.ctx.full_of_delays.refusal(key))
+                .flatten();
+            refusal
+                .map(|fault| outcomes.push((index, Placed::Refused(fault.into()))))
+                .is_none()
+        };
+        for LocalGroup { partition, items } in &mut local {
+            items.retain(|(index, record)| fits(*partition, *index, record));
+        }
+        for_wal.retain(|(index, entry)| fits(entry.partition, *index, &entry.record));
         let local = join_all(
             local
                 .into_iter()

@@ -101,7 +101,7 @@ impl Shard {
             .members
             .get(owner)
             .ok_or_else(|| WireError::Fault(faults::not_owner(&state, key)))?;
-        peers::append(
+        let (appended, is_full) = peers::append(
             &self.pool,
             member,
             copy,
@@ -109,6 +109,8 @@ impl Shard {
             records,
             Duration::from_millis(PEER_APPEND_MS),
         )
-        .await
+        .await?;
+        self.ctx.full_of_delays.note(key, is_full);
+        Ok(appended)
     }
 }

@@ -38,7 +38,8 @@ impl Partition {
             && let Some((_, record)) = batch.records.first()
         {
             let stored = record.stored().unwrap_or(record.get().time);
-            self.first_stored.set(Some((offset, stored)));
+            let ready = stored.max(record.at().unwrap_or_default());
+            self.first_stored.set(Some((offset, ready)));
         }
     }
 }

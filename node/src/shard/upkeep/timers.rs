@@ -30,6 +30,9 @@ pub(crate) async fn retain(shard: Rc<Shard>) {
     loop {
         pause(RETENTION_TICK_MS).await;
         for partition in shard.open_partitions() {
+            if shard.ctx.state().allows_extras {
+                partition.note_room_for_delays();
+            }
             match partition.retain().await {
                 Ok(()) => {}
                 // The log was closed, and perhaps reopened, while earlier partitions were

@@ -28,6 +28,21 @@ pub fn parse_time(text: &str) -> Result<u64, String> {
     })
 }
 
+/// Parses the time at which a record is to run; ms since 1970.
+///
+/// # Errors
+/// A sentence for the user.
+pub fn parse_due(text: &str) -> Result<u64, String> {
+    let text = text.trim();
+    if text.parse::<u64>().is_err() && crate::units::parse_ms::<u64>(text).is_ok() {
+        return Err(format!("'{text}' is a length of time; give it as a delay"));
+    }
+    let shown = crate::faults::shown(text);
+    parse_at(text, 0).ok_or_else(|| {
+        format!("'{shown}' is no time; write 2026-11-29T14:30:00Z, with Z or an offset such as +01:00, or seconds or ms since 1970")
+    })
+}
+
 fn parse_at(text: &str, now: u64) -> Option<u64> {
     if let Ok(number) = text.parse::<u64>() {
         // 20261129 is meant as a day. As ms it is in 1970, and would find everything.

@@ -1,0 +1,95 @@
+//! Records that have a due time of their own.
+//!
+//! That time is in the log, and [`LeaseTable::defer`] compares it with the clock before every lease. What the table
+//! remembers only saves reads, so losing it releases nothing early.
+//!
+//! Invariants: no such record is released by a clock that is doubted; scheduled jobs follow a step of the clock.
+
+use super::{Held, Job, LeaseTable, Run};
+use crate::defaults::WAITING_MAX;
+use crate::ids::{MonoMs, Offset, WallMs};
+use crate::retention::BootTime;
+
+/// The two clocks are not read at the same instant, so a smaller difference is no step.
+const STEP_MIN_MS: u64 = 20;
+
+/// One reading of a node's clocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Clock {
+    /// The monotonic time.
+    pub mono: MonoMs,
+    /// The wall time.
+    pub wall: WallMs,
+    /// The wall clock has not leapt, or has been confirmed since.
+    pub is_trusted: bool,
+}
+
+impl Clock {
+    const fn has_passed(self, at: WallMs) -> bool {
+        self.is_trusted && at.0 <= self.wall.0
+    }
+
+    const fn to_mono(self, at: WallMs) -> MonoMs {
+        self.mono.plus_ms(at.0.saturating_sub(self.wall.0))
+    }
+
+    const fn boot_time(self) -> BootTime {
+        BootTime::of(self.wall, self.mono)
+    }
+}
+
+impl LeaseTable {
+    /// Takes a reading of the clocks. Call it before [`Self::take`].
+    pub fn set_clock(&mut self, clock: Clock) {
+        let known = self.clock.get_or_insert(clock);
+        known.is_trusted = clock.is_trusted;
+        let step_ms = clock.boot_time().0.saturating_sub(known.boot_time().0);
+        if step_ms.unsigned_abs() >= STEP_MIN_MS {
+            *known = clock;
+            self.scheduled.bring_forward(step_ms);
+        }
+    }
+
+    /// Notes the due time of a record that was never taken, so that no consumer has to read past it. Without room
+    /// for it, [`Self::defer`] finds it later.
+    pub fn schedule(&mut self, offset: Offset, at: WallMs, clock: Clock) {
+        let has_room = !self.crowded && self.outstanding() < WAITING_MAX;
+        let waits = has_room
+            && !clock.has_passed(at)
+            && self.may_settle(offset)
+            && self.unseen.remove(Run::of(offset));
+        if waits {
+            self.hold_back(Job::fresh(offset, clock.to_mono(at)), clock);
+        }
+    }
+
+    /// Whether a reserved record must not be [granted](Self::grant), because its time has not come. It waits then.
+    #[must_use]
+    pub fn defer(&mut self, offset: Offset, at: WallMs, clock: Clock) -> bool {
+        if clock.has_passed(at) {
+            return false;
+        }
+        if let Some(Held { job, since: None }) = self.held.get(&offset).copied() {
+            self.held.remove(&offset);
+            let due = clock.to_mono(at);
+            self.hold_back(Job { due, ..job }, clock);
+        }
+        true
+    }
+
+    fn hold_back(&mut self, job: Job, clock: Clock) {
+        self.set_clock(clock);
+        self.scheduled.insert(job);
+        self.changed(Run::of(job.offset));
+    }
+
+    /// The number of records below `end` that are known to wait for their own due time.
+    #[must_use]
+    pub fn not_due_below(&self, end: Offset, now: MonoMs) -> u64 {
+        let below = self
+            .scheduled
+            .from(Offset(0))
+            .take_while(|job| job.offset < end);
+        below.filter(|job| job.due > now).count() as u64
+    }
+}

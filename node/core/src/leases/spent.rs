@@ -1,0 +1,59 @@
+//! Records that have used up their deliveries, on their way to the dead-letter topic.
+//!
+//! Invariants: only a record that has been spent has a reason, so a record that waits for a retry costs no more with one.
+
+use super::{LeaseTable, Run};
+use crate::defaults::{REASON_MAX_BYTES, REASONS_MAX};
+use crate::ids::{MonoMs, Offset};
+use alloc::vec::Vec;
+
+/// The reason of a delivery whose consumer has said nothing.
+const SILENCE: &str = "the lease ended without an ack or a nack";
+
+impl LeaseTable {
+    /// When the owner next has to call [`Self::take_spent`].
+    #[must_use]
+    pub fn next_spent(&self) -> Option<MonoMs> {
+        self.spent.first_due().filter(|_| self.is_in_charge())
+    }
+
+    /// Up to `max` due records that have used up their deliveries, in offset order. They stay in the
+    /// table, but take no late ack any more. The caller makes them durable in the dead-letter topic,
+    /// and then [skips](Self::skip) them.
+    pub fn take_spent(&mut self, now: MonoMs, max: usize) -> Vec<Run> {
+        self.expire(now);
+        if !self.is_in_charge() {
+            return Vec::new();
+        }
+        let mut offsets = self.spent.settle_due(now, max);
+        offsets.sort_unstable();
+        Run::join(offsets)
+    }
+
+    /// Keeps the reason that a nack has just given, if that was the record's last delivery.
+    pub fn note_reason(&mut self, offset: Offset, reason: &str) {
+        if self.spent.get(offset).is_some() {
+            self.keep_reason(offset, reason);
+        }
+    }
+
+    /// A table is restored before it has its policy, so a spent record may still be among the waiting ones.
+    pub(super) fn keep_reason(&mut self, offset: Offset, reason: &str) {
+        let job = self.spent.get(offset).or(self.waiting.get(offset));
+        if job.is_some() && self.reasons.len() < REASONS_MAX {
+            let reason = &reason[..reason.floor_char_boundary(REASON_MAX_BYTES)];
+            self.reasons.insert(offset, reason.into());
+        }
+    }
+
+    /// How often a spent record was delivered, and why that failed the last time.
+    #[must_use]
+    pub fn last_failure(&self, offset: Offset) -> Option<(u32, Option<&str>)> {
+        let job = self.spent.get(offset)?;
+        let given = self.reasons.get(&offset).map(|reason| reason.as_str());
+        Some((
+            job.deliveries,
+            given.or((job.silences > 0).then_some(SILENCE)),
+        ))
+    }
+}

@@ -1,0 +1,203 @@
+//! The bounds of a record's headers and due time, which the accepting node checks.
+
+use super::extras::{ExtrasRef, HEADER_COST_BYTES};
+use crate::fanout::DELAY_MAX_MS;
+use crate::ids::WallMs;
+use crate::retention::LEAP_MS;
+use alloc::string::String;
+use core::fmt;
+
+/// Headers whose names begin with this are written by Narad.
+pub const OWN_PREFIX: &str = "narad.";
+/// A producer's headers, and the bytes of their names and values: what other queues allow, or more.
+const HEADERS_MAX: (usize, usize) = (64, 64 << 10);
+/// Narad's own come on top, so that every record can become a dead letter.
+const OWN_HEADERS_MAX: (usize, usize) = (32, 8 << 10);
+/// The longest name of an attribute in SQS.
+const NAME_MAX_BYTES: usize = 256;
+/// Any earlier time is before 2001, and was meant as seconds or as a delay.
+const AT_MIN: WallMs = WallMs(1_000_000_000_000);
+
+/// The most that extras add to the [size of a record](super::RecordRef::bytes). Lengths and fields take the last KiB.
+pub const EXTRAS_MAX_BYTES: usize = HEADERS_MAX.1
+    + OWN_HEADERS_MAX.1
+    + (HEADERS_MAX.0 + OWN_HEADERS_MAX.0) * HEADER_COST_BYTES
+    + (1 << 10);
+
+/// Who sends a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sender {
+    /// It is new.
+    Producer,
+    /// It was accepted before, and is passed on with all that it carries.
+    Forwarder,
+}
+
+/// Why a record is refused.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Breach {
+    /// It has more headers than the limit.
+    Count {
+        /// The limit.
+        limit: usize,
+    },
+    /// Its headers are too large.
+    Size {
+        /// Their names and values.
+        bytes: usize,
+        /// The limit.
+        limit: usize,
+    },
+    /// A name is empty, too long or not plain text.
+    Name(String),
+    /// A name begins with [`OWN_PREFIX`].
+    Reserved(String),
+    /// Two headers have this name.
+    Twice(String),
+    /// It has a delay and a time.
+    DelayAndTime,
+    /// Its time is too early to be meant.
+    TooEarly(WallMs),
+    /// It is due in so many ms, which is more than a year.
+    TooFar(u64),
+    /// It would wait for as long as its topic keeps records.
+    BeyondRetention {
+        /// Until it is due.
+        wait_ms: u64,
+        /// The topic's retention by age.
+        retention_ms: u64,
+    },
+}
+
+impl ExtrasRef<'_> {
+    /// Checks the headers.
+    ///
+    /// # Errors
+    /// The first [`Breach`].
+    pub fn check_headers(self, sender: Sender) -> Result<(), Breach> {
+        let (mut producers, mut own) = ((0, 0), (0, 0));
+        for (index, (name, value)) in self.raw_headers().enumerate() {
+            let shown = || String::from_utf8_lossy(&name[..name.len().min(NAME_MAX_BYTES)]).into();
+            let is_text = name.iter().all(u8::is_ascii_graphic)
+                || str::from_utf8(name).is_ok_and(|name| !name.contains(char::is_control));
+            if !is_text || !(1..=NAME_MAX_BYTES).contains(&name.len()) {
+                return Err(Breach::Name(shown()));
+            }
+            // Another case would pass for ours with people, and with tools that fold names.
+            let start = name.get(..OWN_PREFIX.len()).unwrap_or_default();
+            let (used, (count_max, bytes_max)) = match sender {
+                _ if !start.eq_ignore_ascii_case(OWN_PREFIX.as_bytes()) => {
+                    (&mut producers, HEADERS_MAX)
+                }
+                Sender::Forwarder if start == OWN_PREFIX.as_bytes() => (&mut own, OWN_HEADERS_MAX),
+                Sender::Forwarder | Sender::Producer => return Err(Breach::Reserved(shown())),
+            };
+            *used = (used.0 + 1, used.1 + name.len() + value.len());
+            if used.0 > count_max {
+                return Err(Breach::Count { limit: count_max });
+            } else if used.1 > bytes_max {
+                return Err(Breach::Size {
+                    bytes: used.1,
+                    limit: bytes_max,
+                });
+            }
+            let mut earlier = self.raw_headers().take(index);
+            if earlier.any(|(other, _)| other == name) {
+                return Err(Breach::Twice(shown()));
+            }
+        }
+        Ok(())
+    }
+
+    /// When a record that is accepted at `now` is due.
+    ///
+    /// # Errors
+    /// [`Breach`].
+    pub fn due(
+        self,
+        sender: Sender,
+        now: WallMs,
+        retention_ms: Option<u64>,
+    ) -> Result<Option<WallMs>, Breach> {
+        let fields = self.fields();
+        let (due, wait_ms) = match (fields.at, fields.delay_ms) {
+            (None, 0) => return Ok(None),
+            // Another clock has accepted it.
+            (Some(at), 0) if sender == Sender::Forwarder => {
+                (at, at.0.saturating_sub(now.0 + LEAP_MS))
+            }
+            (Some(at), 0) if at < AT_MIN => return Err(Breach::TooEarly(at)),
+            (Some(at), 0) => (at, at.0.saturating_sub(now.0)),
+            // A part of the ms that `now` names is over already.
+            (None, delay_ms) => (WallMs((now.0 + 1).saturating_add(delay_ms)), delay_ms),
+            (Some(_), _) => return Err(Breach::DelayAndTime),
+        };
+        // The retention may have been lowered since a record was accepted, and spares it all the same.
+        match retention_ms.filter(|_| sender == Sender::Producer) {
+            _ if wait_ms > DELAY_MAX_MS => Err(Breach::TooFar(wait_ms)),
+            Some(retention_ms) if wait_ms >= retention_ms => Err(Breach::BeyondRetention {
+                wait_ms,
+                retention_ms,
+            }),
+            _ => Ok(Some(due)),
+        }
+    }
+}
+
+impl Breach {
+    /// Whether a size is exceeded.
+    #[must_use]
+    pub const fn is_too_large(&self) -> bool {
+        matches!(self, Self::Count { .. } | Self::Size { .. })
+    }
+
+    /// What to do next.
+    #[must_use]
+    pub const fn hint(&self) -> &'static str {
+        match self {
+            Self::Count { .. } | Self::Size { .. } => "put what is large into the value",
+            Self::Name(_) => "a name is 1 to 256 bytes of UTF-8, without control characters",
+            Self::Reserved(_) => {
+                "choose another name; narad topic redrive sends dead letters back without them"
+            }
+            Self::Twice(_) => "give each name once",
+            Self::DelayAndTime => "give one of them",
+            Self::TooEarly(_) => "count ms since 1970 in UTC, or give a delay",
+            Self::TooFar(_) => "count in ms; a job for a later day is better produced then",
+            Self::BeyondRetention { .. } => {
+                "choose an earlier time, or raise it with narad topic alter --retention-ms"
+            }
+        }
+    }
+}
+
+impl fmt::Display for Breach {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Count { limit } => write!(f, "a record has more than {limit} headers"),
+            Self::Size { bytes, limit } => write!(
+                f,
+                "the names and values of a record's headers have at least {bytes} bytes, the limit is {limit}"
+            ),
+            Self::Name(name) => write!(f, "{name:?} is no name for a header"),
+            Self::Reserved(name) => write!(
+                f,
+                "the header {name:?} begins with {OWN_PREFIX}, as only those that Narad writes do"
+            ),
+            Self::Twice(name) => write!(f, "a record has the header {name:?} twice"),
+            Self::DelayAndTime => write!(f, "a record has both a delay and a time to run at"),
+            Self::TooEarly(at) => write!(f, "a record is to run at {at}, which is before 2001"),
+            Self::TooFar(wait_ms) => write!(
+                f,
+                "a record is due in {wait_ms} ms, the limit is {DELAY_MAX_MS} (365 days)"
+            ),
+            Self::BeyondRetention {
+                wait_ms,
+                retention_ms,
+            } => write!(
+                f,
+                "a record is due in {wait_ms} ms, and the topic keeps records for {retention_ms} ms"
+            ),
+        }
+    }
+}

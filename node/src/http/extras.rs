@@ -1,0 +1,171 @@
+//! Headers and due times in JSON and in queries. The command line reads and prints the same JSON.
+
+use super::line::agreed;
+use super::options::{Misread, quoted};
+use super::payload::{Encoding, decode};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use narad_core::ids::WallMs;
+use narad_core::record::{Extras, ExtrasRef, Fields};
+use schemars::JsonSchema;
+use serde::de::{MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+/// Headers that are read of one line. A record with more is refused all the same.
+const READ_MAX: usize = 256;
+
+/// A header's value: text, or other bytes.
+#[derive(Serialize, JsonSchema)]
+#[serde(untagged)]
+pub(crate) enum HeaderValue {
+    Text(String),
+    Bytes { base64: String },
+}
+
+/// A record's headers as they are printed; `None` if it has none.
+pub(crate) fn print_headers(extras: ExtrasRef<'_>) -> Option<BTreeMap<String, HeaderValue>> {
+    let all = extras.headers().map(|(name, value)| {
+        let value = match str::from_utf8(value) {
+            Ok(text) => HeaderValue::Text(text.into()),
+            Err(_) => HeaderValue::Bytes {
+                base64: BASE64_STANDARD.encode(value),
+            },
+        };
+        (name.to_owned(), value)
+    });
+    Some(all.collect::<BTreeMap<_, _>>()).filter(|all| !all.is_empty())
+}
+
+/// The `headers` of a line. A map would hide a repeated name.
+#[derive(Default, JsonSchema)]
+#[schemars(with = "BTreeMap<String, serde_json::Value>")]
+pub(super) struct GivenHeaders<'a>(Vec<(String, &'a RawValue)>);
+
+impl<'de: 'a, 'a> Deserialize<'de> for GivenHeaders<'a> {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        from.deserialize_any(Self::default())
+    }
+}
+
+impl<'de: 'a, 'a> Visitor<'de> for GivenHeaders<'a> {
+    type Value = Self;
+
+    fn expecting(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        to.write_str("an object of names and values")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some(header) = map.next_entry()? {
+            self.0.extend((self.0.len() < READ_MAX).then_some(header));
+        }
+        Ok(self)
+    }
+
+    // Typed clients send an empty list or text for what is not set.
+    fn visit_seq<A: serde::de::SeqAccess<'de>>(self, mut items: A) -> Result<Self, A::Error> {
+        match items.next_element::<&RawValue>()? {
+            None => Ok(self),
+            Some(_) => Err(serde::de::Error::invalid_type(
+                serde::de::Unexpected::Seq,
+                &self,
+            )),
+        }
+    }
+
+    fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Self, E> {
+        match text {
+            "" => Ok(self),
+            _ => Err(E::invalid_type(
+                serde::de::Unexpected::Other("a string"),
+                &self,
+            )),
+        }
+    }
+}
+
+impl GivenHeaders<'_> {
+    /// Encodes them with the fields, without the names that `is_dropped`.
+    pub(super) fn encode(
+        &self,
+        fields: Fields<'_>,
+        is_dropped: impl Fn(&str) -> bool,
+    ) -> Result<Extras, Misread> {
+        #[derive(Deserialize)]
+        #[serde(deny_unknown_fields)]
+        struct Bytes<'a> {
+            #[serde(borrow)]
+            base64: &'a RawValue,
+        }
+        let kept = self.0.iter().filter(|(name, _)| !is_dropped(name));
+        let decoded = kept.map(|(name, json)| {
+            let value = match serde_json::from_str::<Bytes<'_>>(json.get()) {
+                Ok(bytes) if json.get().starts_with('{') => {
+                    decode(bytes.base64, Some(Encoding::Base64))
+                }
+                _ => decode(json, None),
+            };
+            let hint = r#"write text as a JSON string, and other bytes as {"base64":"…"}"#;
+            let place = || format!("header {}", quoted(name));
+            Ok((
+                name,
+                value.map_err(|why| Misread::new(why, hint).at(place()))?,
+            ))
+        });
+        let decoded: Vec<(_, Cow<'_, [u8]>)> = decoded.collect::<Result<_, Misread>>()?;
+        let headers = decoded
+            .iter()
+            .map(|(name, value)| (name.as_bytes(), &**value));
+        Ok(Extras::new(fields, headers))
+    }
+}
+
+/// A delay and a time as they are written. An empty text, and a 0, is none.
+pub(super) fn timing(
+    (delay, delay_ms): (Option<&str>, Option<u64>),
+    (at, at_ms): (Option<&str>, Option<u64>),
+) -> Result<Fields<'static>, Misread> {
+    let is_given = |text: &&str| !["", "0"].contains(text);
+    let delay = delay.filter(is_given).map(|text| {
+        let hint = "write it with its unit, as in 500ms, 10m or 2h30m";
+        let time = humantime::parse_duration(text)
+            .map_err(|why| Misread::new(why.to_string(), hint).at("delay"))?;
+        Ok(u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX))
+    });
+    let at = at.filter(is_given).map(|text| {
+        // An unescaped + in a query arrives as a space.
+        let with_plus = text
+            .rsplit_once(' ')
+            .map(|(time, offset)| format!("{time}+{offset}"));
+        let parsed = crate::when::parse_due(text);
+        let parsed = parsed.or_else(|why| {
+            with_plus
+                .and_then(|text| crate::when::parse_due(&text).ok())
+                .ok_or(why)
+        });
+        parsed.map_err(|why| Misread::new(why, "correct it, or give a delay").at("at"))
+    });
+    let is_set = |ms: &u64| *ms > 0;
+    let delay_ms = agreed([
+        ("delay", delay.transpose()?),
+        ("delay_ms", delay_ms.filter(is_set)),
+    ])?;
+    let at_ms = agreed([("at", at.transpose()?), ("at_ms", at_ms.filter(is_set))])?;
+    Ok(Fields {
+        at: at_ms.map(WallMs),
+        delay_ms: delay_ms.unwrap_or(0),
+        dedup_id: None,
+    })
+}
+
+/// A record's own extras, with those of the whole call where it says nothing else.
+pub(crate) fn merged(own: ExtrasRef<'_>, all: ExtrasRef<'_>) -> Extras {
+    let fields = Some(own.fields()).filter(|own| *own != Fields::default());
+    let is_open = |name: &[u8]| own.raw_headers().all(|(other, _)| other != name);
+    let shared = all.raw_headers().filter(|(name, _)| is_open(name));
+    Extras::new(
+        fields.unwrap_or(all.fields()),
+        own.raw_headers().chain(shared),
+    )
+}

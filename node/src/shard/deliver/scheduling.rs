@@ -1,0 +1,75 @@
+//! Tells a lease table about the due times in its log.
+//!
+//! Times are noted when their records are appended. After a loss of delivery state they are found again when a consumer
+//! meets the first such record. Either way this only saves reads: `leasing` checks every record before its lease.
+
+use crate::shard::limits::{RETENTION_TICK_MS, SALVAGE_BYTES, SIFT_RECORDS};
+use crate::shard::partition::Partition;
+use narad_core::budget::{Shares, Standing};
+use narad_core::defaults::DELAYED_MAX;
+use narad_core::ids::{Offset, WallMs};
+
+const _: () = assert!(RETENTION_TICK_MS < crate::delays::NOTE_MS);
+
+impl Partition {
+    /// Makes the records wait whose time has not come.
+    pub(crate) fn schedule(&self, dues: impl Iterator<Item = (Offset, WallMs)>) {
+        self.check_room();
+        let (clock, mut table) = (self.ctx.clock.reading(), self.leases.borrow_mut());
+        for (offset, at) in dues {
+            table.schedule(offset, at, clock);
+        }
+        drop(table);
+        self.leases_changed();
+        self.note_room_for_delays();
+    }
+
+    /// Schedules the records that follow, so that the next ready one is found with few reads.
+    pub(super) async fn sift(&self) {
+        let first = self.leases.borrow().first_fresh(self.log.hwm());
+        // A read that fails is reported when a consumer meets it.
+        if let Some(first) = first
+            && let Ok(batch) = self.read(first, SIFT_RECORDS, SALVAGE_BYTES).await
+        {
+            let records = batch.records.iter();
+            self.schedule(records.filter_map(|(offset, record)| Some((*offset, record.at()?))));
+        }
+    }
+
+    /// Whether the node's share for delivery state, cut to so many percent, has room for more of this table.
+    fn has_memory(&self, percent: u64) -> bool {
+        let config = &self.ctx.config;
+        let standing = Standing {
+            limit: Shares::of(config.memory_bytes, config.shards).delivery / 100 * percent,
+            used: self.ctx.metrics.memory.delivery_bytes.get() as u64,
+            held: self.counted_bytes.get(),
+            is_privileged: false,
+        };
+        // A partition that holds nothing always gets a batch.
+        standing.held == 0 || standing.admits(0)
+    }
+
+    /// Has delayed records refused well before those that wait would stop the delivery of ready ones.
+    pub(crate) fn note_room_for_delays(&self) {
+        let records = self.leases.borrow().outstanding();
+        let is_full = records >= DELAYED_MAX || !self.has_memory(75);
+        if self.ctx.full_of_delays.note(self.key(), is_full) {
+            tracing::warn!(copy = %self.copy, records, "so many records wait that new delayed ones are refused");
+        }
+    }
+
+    /// Stops fresh deliveries while the node has no memory for this table, and reports either limit.
+    pub(super) fn check_room(&self) {
+        let is_crowded = !self.has_memory(100);
+        let mut table = self.leases.borrow_mut();
+        table.set_crowded(is_crowded);
+        if is_crowded {
+            let shortages = &self.ctx.metrics.memory.shortages;
+            shortages.get_or_create(&[("share", "delivery")]).inc();
+        }
+        if table.is_full() && !self.was_full.replace(true) {
+            let (records, for_memory) = (table.outstanding(), is_crowded);
+            tracing::warn!(copy = %self.copy, records, for_memory, "too many records wait for a retry, for their time or for the dead-letter topic: fresh ones are kept, and delivered as those become fewer");
+        }
+    }
+}

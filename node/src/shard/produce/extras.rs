@@ -1,0 +1,112 @@
+//! Admits records with headers or a due time.
+//!
+//! Invariants: no such record is stored before the metadata allows it; a delay is turned into a time by a trusted
+//! clock, so none is ever stored; a refusal concerns one record.
+
+use crate::clock::mono_ms;
+use crate::faults::{self, refusal};
+use crate::lookup::lookup;
+use crate::shard::Shard;
+use crate::shard::limits::{CLOCK_WAIT_MS, RECONCILE_RETRY_MS};
+use crate::shard::upkeep::pause;
+use narad_core::features::Feature;
+use narad_core::leases::Clock;
+use narad_core::meta::{Command, TopicSettings};
+use narad_core::record::{Breach, Record, Sender};
+use narad_core::retention::BootTime;
+use narad_wire::error::{ErrorCode, WireFault};
+
+/// Between two looks at a clock that has not been judged yet.
+const CLOCK_POLL_MS: u64 = 20;
+
+impl Shard {
+    /// Makes sure that records may have extras. The first use in a cluster is an entry in Raft.
+    pub(crate) async fn allow_extras(&self) -> Result<(), WireFault> {
+        if self.ctx.state().allows_extras {
+            return Ok(());
+        }
+        let _alone = self.allowing_extras.lock().await;
+        let require = || faults::require(&self.ctx.state(), Feature::Extras, "headers and delays");
+        if self.ctx.state().allows_extras {
+            return Ok(());
+        }
+        require()?;
+        let (_, reply) = self
+            .ctx
+            .propose(Command::AllowExtras)
+            .await
+            .map_err(|error| {
+                let cause = WireFault::from(error).message;
+                let message = format!(
+                    "a cluster's first record with headers or a delay needs a leader: {cause}"
+                );
+                WireFault::new(ErrorCode::Unavailable, message)
+                    .hint("try again; narad cluster members shows who is away")
+            })?;
+        require()?;
+        refusal::done(reply)?;
+        tracing::info!(
+            "records may have headers and delays from now on; releases before 0.6.0 cannot join any more"
+        );
+        Ok(())
+    }
+
+    /// Why a produce to this topic cannot have extras now. A mistyped topic does not use up the way back to an older
+    /// release.
+    pub(crate) async fn allow_extras_in(
+        &self,
+        topic: &str,
+    ) -> Result<Option<WireFault>, WireFault> {
+        if self.ctx.state().allows_extras {
+            return Ok(None);
+        }
+        lookup(&self.ctx, topic).await?;
+        Ok(self.allow_extras().await.err())
+    }
+
+    /// The clock for these records. A node that has just started is about to judge it.
+    pub(super) async fn clock_for(&self, records: &[Record]) -> Clock {
+        let (clock, until) = (&self.ctx.clock, mono_ms().plus_ms(CLOCK_WAIT_MS));
+        let is_delayed = |record: &Record| record.extras.as_ref().fields().delay_ms > 0;
+        while clock.trusted() == BootTime::UNKNOWN
+            && mono_ms() < until
+            && records.iter().any(is_delayed)
+        {
+            pause(CLOCK_POLL_MS).await;
+        }
+        clock.reading()
+    }
+}
+
+/// Checks a record's extras, and turns its delay into a time.
+pub(super) fn admit(
+    record: Record,
+    sender: Sender,
+    settings: &TopicSettings,
+    clock: Clock,
+) -> Result<Record, WireFault> {
+    let extras = record.extras.as_ref();
+    extras.check_headers(sender).map_err(refuse)?;
+    let due = extras
+        .due(sender, clock.wall, settings.retention_ms)
+        .map_err(refuse)?;
+    match due {
+        Some(_) if extras.at().is_some() => Ok(record),
+        Some(due) if clock.is_trusted => Ok(record.at(due)),
+        Some(_) => Err(WireFault::new(
+            ErrorCode::Unavailable,
+            "this node doubts its clock, so it cannot tell when a delay ends",
+        )
+        .hint("use another node, set the clock right, or run narad cluster confirm-clock")
+        .retry_after_ms(RECONCILE_RETRY_MS as u32)),
+        None => Ok(record),
+    }
+}
+
+fn refuse(breach: Breach) -> WireFault {
+    let code = match breach.is_too_large() {
+        true => ErrorCode::TooLarge,
+        false => ErrorCode::Invalid,
+    };
+    WireFault::new(code, breach.to_string()).hint(breach.hint())
+}

@@ -1,0 +1,194 @@
+//! Single calls about records at any one node. Each has a plain form, and one for records with headers and due times.
+
+use super::calls::{self, ConsumeRequest, ReplayRequest};
+use super::handle::{Client, Kind};
+use super::model::{self, Delivery, Produced, ReplayBatch};
+use crate::convert::{FullRecord, FullRecordRef, Record};
+use crate::error::{WireError, WireFault};
+use crate::runtime::Runtime;
+use narad_core::ids::PartitionIndex;
+use std::time::Duration;
+
+/// One result a record, in order.
+type Outcomes = Result<Vec<Result<Produced, WireFault>>, WireError>;
+
+impl<R: Runtime> Client<R> {
+    /// Produces one batch at any one node, once: records of partitions that the node does not own
+    /// go through its ingress WAL. The node is changed only while nothing was sent. For throughput
+    /// use the producer.
+    ///
+    /// # Errors
+    /// [`WireError`]; when its outcome is unknown, some or all records may be stored: sending them
+    /// again may store them twice.
+    pub async fn produce_once(
+        &self,
+        topic: &str,
+        records: &[Record],
+        partition: Option<PartitionIndex>,
+    ) -> Outcomes {
+        self.pass_on(topic, calls::refs(records).map(Into::into), partition, 0)
+            .await
+    }
+
+    /// As [`Self::produce_once`], with headers and due times.
+    ///
+    /// # Errors
+    /// As [`Self::produce_once`].
+    pub async fn produce_once_full(
+        &self,
+        topic: &str,
+        records: &[FullRecord],
+        partition: Option<PartitionIndex>,
+    ) -> Outcomes {
+        self.pass_on(topic, records.iter().map(FullRecord::as_ref), partition, 0)
+            .await
+    }
+
+    /// As [`Self::produce_once`], for records from the disk of a former member. A delay child takes them too,
+    /// though not from a user who may not alter it.
+    ///
+    /// # Errors
+    /// As [`Self::produce_once`].
+    pub async fn hand_over(
+        &self,
+        topic: &str,
+        records: &[Record],
+        partition: Option<PartitionIndex>,
+    ) -> Outcomes {
+        self.pass_on(topic, calls::refs(records).map(Into::into), partition, 1)
+            .await
+    }
+
+    /// As [`Self::hand_over`], with headers and due times. It takes `narad.` headers from a user who may also consume
+    /// the topic.
+    ///
+    /// # Errors
+    /// As [`Self::produce_once`].
+    pub async fn hand_over_full(
+        &self,
+        topic: &str,
+        records: &[FullRecord],
+        partition: Option<PartitionIndex>,
+    ) -> Outcomes {
+        self.pass_on(topic, records.iter().map(FullRecord::as_ref), partition, 1)
+            .await
+    }
+
+    async fn pass_on<'a>(
+        &self,
+        topic: &str,
+        records: impl ExactSizeIterator<Item = FullRecordRef<'a>> + Clone,
+        partition: Option<PartitionIndex>,
+        hops: u8,
+    ) -> Outcomes {
+        self.change(async |node, _, time| {
+            calls::pass_on(
+                self.runtime(),
+                &node,
+                time,
+                topic,
+                records.clone(),
+                partition,
+                hops,
+            )
+            .await
+        })
+        .await
+    }
+
+    /// Leases records at any one node, which asks the owners. For throughput use
+    /// the consumer.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn consume_once(
+        &self,
+        topic: &str,
+        ask: ConsumeRequest,
+    ) -> Result<Vec<Delivery>, WireError> {
+        self.consume_once_full(topic, ask).await.map(model::plain)
+    }
+
+    /// As [`Self::consume_once`], with headers and due times.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn consume_once_full(
+        &self,
+        topic: &str,
+        ask: ConsumeRequest,
+    ) -> Result<Vec<Delivery<FullRecord>>, WireError> {
+        Ok(self.consume_anywhere(topic, ask).await?.records)
+    }
+
+    pub(super) async fn consume_anywhere(
+        &self,
+        topic: &str,
+        ask: ConsumeRequest,
+    ) -> Result<calls::Leased, WireError> {
+        let wait = Duration::from_millis(ask.wait_ms.into());
+        let deadline = self.options().deadline + wait;
+        self.run(Kind::Question, deadline, async |node, addr, time| {
+            calls::lease(self.runtime(), &node, &addr, time, topic, ask).await
+        })
+        .await
+    }
+
+    /// As [`Self::replay_once`], without the records that are acked or out with a consumer. Nothing is leased.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn peek_once(
+        &self,
+        topic: &str,
+        ask: ReplayRequest,
+    ) -> Result<ReplayBatch, WireError> {
+        self.peek_once_full(topic, ask)
+            .await
+            .map(ReplayBatch::plain)
+    }
+
+    /// As [`Self::peek_once`], with headers and due times.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn peek_once_full(
+        &self,
+        topic: &str,
+        ask: ReplayRequest,
+    ) -> Result<ReplayBatch<FullRecord>, WireError> {
+        self.question(async |node, _, time| {
+            calls::read(self.runtime(), &node, time, topic, ask, true).await
+        })
+        .await
+    }
+
+    /// One batch of a replay, from any one node.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn replay_once(
+        &self,
+        topic: &str,
+        ask: ReplayRequest,
+    ) -> Result<ReplayBatch, WireError> {
+        self.replay_once_full(topic, ask)
+            .await
+            .map(ReplayBatch::plain)
+    }
+
+    /// As [`Self::replay_once`], with headers and due times.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn replay_once_full(
+        &self,
+        topic: &str,
+        ask: ReplayRequest,
+    ) -> Result<ReplayBatch<FullRecord>, WireError> {
+        self.question(async |node, _, time| {
+            calls::read(self.runtime(), &node, time, topic, ask, false).await
+        })
+        .await
+    }
+}

@@ -1,0 +1,123 @@
+//! The client's two forms of a record. Programs build the plain one with a literal, so it can never get a field.
+
+use narad_core::ids::WallMs;
+pub use narad_core::record::{Record as FullRecord, RecordRef as FullRecordRef};
+use std::time::Duration;
+
+/// A record without headers or a due time. The calls whose names end in `_full` take and give a [`FullRecord`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Record {
+    /// Record time; 0 lets the accepting node's clock decide.
+    pub time: WallMs,
+    /// The key; `None` is no key, which is not the same as an empty one.
+    pub key: Option<Vec<u8>>,
+    /// The value.
+    pub value: Vec<u8>,
+}
+
+impl Record {
+    /// A record without key and time.
+    #[must_use]
+    pub fn new(value: impl Into<Vec<u8>>) -> Self {
+        FullRecord::new(value).into()
+    }
+
+    /// Gives it a key.
+    #[must_use]
+    pub fn key(mut self, key: impl Into<Vec<u8>>) -> Self {
+        self.key = Some(key.into());
+        self
+    }
+
+    /// See [`FullRecord::header`].
+    #[must_use]
+    pub fn header(self, name: &str, value: impl AsRef<[u8]>) -> FullRecord {
+        FullRecord::from(self).header(name, value)
+    }
+
+    /// See [`FullRecord::delay`].
+    #[must_use]
+    pub fn delay(self, delay: Duration) -> FullRecord {
+        FullRecord::from(self).delay(delay)
+    }
+
+    /// See [`FullRecord::at`].
+    #[must_use]
+    pub fn at(self, time: WallMs) -> FullRecord {
+        FullRecord::from(self).at(time)
+    }
+
+    /// Bytes of key and value.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.as_ref().bytes()
+    }
+
+    /// Borrows it.
+    #[must_use]
+    pub fn as_ref(&self) -> RecordRef<'_> {
+        RecordRef {
+            time: self.time,
+            key: self.key.as_deref(),
+            value: &self.value,
+        }
+    }
+}
+
+/// A borrowed [`Record`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RecordRef<'a> {
+    /// Record time; 0 lets the accepting node's clock decide.
+    pub time: WallMs,
+    /// The key.
+    pub key: Option<&'a [u8]>,
+    /// The value.
+    pub value: &'a [u8],
+}
+
+impl RecordRef<'_> {
+    /// Bytes of key and value.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        FullRecordRef::from(*self).bytes()
+    }
+
+    /// Copies it.
+    #[must_use]
+    pub fn to_record(&self) -> Record {
+        FullRecordRef::from(*self).to_record().into()
+    }
+}
+
+impl From<Record> for FullRecord {
+    fn from(Record { time, key, value }: Record) -> Self {
+        Self {
+            time,
+            key,
+            value,
+            ..Self::default()
+        }
+    }
+}
+
+impl From<FullRecord> for Record {
+    fn from(
+        FullRecord {
+            time, key, value, ..
+        }: FullRecord,
+    ) -> Self {
+        Self { time, key, value }
+    }
+}
+
+impl<'a> From<RecordRef<'a>> for FullRecordRef<'a> {
+    #[inline]
+    fn from(RecordRef { time, key, value }: RecordRef<'a>) -> Self {
+        Self {
+            time,
+            key,
+            value,
+            ..Self::default()
+        }
+    }
+}
