@@ -5,7 +5,7 @@ from ._client import Client
 from ._credentials import Credentials
 from ._errors import TRY_AGAIN, UNKNOWN, NaradError, ProduceError, Retry
 from ._records import Delivery, Lease, Placed, Record, Replayed, schema
-from ._views import Backlog, Child, Member, Move, Moves, NodeInfo, PartitionInfo, Topic, TopicSettings
+from ._views import Backlog, Child, Expiring, Member, Move, Moves, NodeInfo, PartitionInfo, Topic, TopicSettings
 
 __all__ = [
     "TRY_AGAIN",
@@ -16,6 +16,7 @@ __all__ = [
     "Client",
     "Credentials",
     "Delivery",
+    "Expiring",
     "Lease",
     "Member",
     "Move",

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from typing import Any
 
+from ._extras import extras_bytes
 from ._records import Fields
 
 #: Sends items once, and returns a result for each.
@@ -21,7 +22,12 @@ _LARGE_BYTES = 256 << 10
 
 
 def size_bytes(items: list[Fields]) -> int:
-    return sum([len(item["value"]) + len(item.get("key", b"")) for item in items if "value" in item])
+    sizes = [
+        len(item["value"]) + len(item.get("key", b"")) + (extras_bytes(item["headers"]) if "headers" in item else 0)
+        for item in items
+        if "value" in item
+    ]
+    return sum(sizes)
 
 
 def split(items: list[Fields]) -> Iterator[list[Fields]]:

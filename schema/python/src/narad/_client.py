@@ -17,9 +17,9 @@ from typing import Any, TypeVar
 
 from . import _fork
 from ._batching import CALL_MAX_BYTES, Attempt, Joiner, size_bytes, split
-from ._connection import Line, Send
+from ._connection import TOO_OLD, Line, Send
 from ._credentials import Credentials
-from ._errors import ELSEWHERE, TRANSIENT, TRY_AGAIN, UNKNOWN, NaradError, ProduceError
+from ._errors import ELSEWHERE, TRANSIENT, TRY_AGAIN, UNKNOWN, NaradError, ProduceError, cut_reason
 from ._floor import Floor
 from ._records import (
     Delivery,
@@ -111,13 +111,18 @@ class Client:
         if not isinstance(topic, str) or type(partition) is not int:
             raise TypeError("topic must be a str, and partition an int")
         items = [record_fields(record) for record in records]
-        # The frequent calls name their arguments: for positional ones pycapnp reads the schema each time.
-        attempt = partial(
-            self._attempt, lambda node, part: node.produce(topic=topic, records=part, partition=partition), read_placed
-        )
-        results = await self._each(items, partial(self._joiner.send, (topic, partition), attempt), self.repeated)
-        if NaradError in map(type, results):
-            raise ProduceError(results)
+        # An older node's `produce` would drop headers and due times without a word.
+        method = "produceFull" if [item for item in items if "headers" in item] else "produce"
+
+        def send(node: Any, part: list[Fields]) -> Any:
+            # The frequent calls name their arguments: for positional ones pycapnp reads the schema each time.
+            return getattr(node, method)(topic=topic, records=part, partition=partition)
+
+        # Each method is joined apart, so that a node without `produceFull` fails nobody else's plain records.
+        attempt = partial(self._joiner.send, (topic, partition, method), partial(self._attempt, send, read_placed))
+        results = await self._each(items, attempt, self.repeated)
+        if _any_failed(results):
+            raise ProduceError([_explained(one) for one in results] if method == "produceFull" else results)
         return results
 
     async def consume(
@@ -144,16 +149,20 @@ class Client:
         return await self._settle(deliveries, lambda node, leases: node.ack(topic=topic, leases=leases), (topic, "ack"))
 
     async def nack(
-        self, topic: str, deliveries: Iterable[Delivery], delay_ms: int = 0, *, unread: bool = False
+        self, topic: str, deliveries: Iterable[Delivery], delay_ms: int = 0, *, unread: bool = False, reason: str = ""
     ) -> Unsettled:
         """Gives these back, for delivery after `delay_ms`; 0: the topic's retry backoff, if any. Returns as `ack`.
 
         `unread`: nobody has looked at them, so they come again at once, and this delivery does not count.
+        `reason`: why they failed, cut to 512 bytes. After a last delivery, the dead letter has it as `narad.reason`.
         """
+        if not isinstance(reason, str):
+            raise TypeError(f"reason must be a str, not {type(reason).__name__}")
+        reason = cut_reason(reason)
         return await self._settle(
             deliveries,
-            lambda node, leases: node.nack(topic=topic, leases=leases, delayMs=delay_ms, unread=unread),
-            (topic, "nack", delay_ms, unread),
+            lambda node, leases: node.nack(topic=topic, leases=leases, delayMs=delay_ms, unread=unread, reason=reason),
+            (topic, "nack", delay_ms, unread, reason),
         )
 
     async def extend(self, topic: str, deliveries: Iterable[Delivery], visibility_ms: int) -> Unsettled:
@@ -218,9 +227,12 @@ class Client:
         altered = await self._call(lambda node: node.alterTopic(topic, settings, list(settings)), _read_topic)
         return _adopted(altered, settings, "altered")
 
-    async def describe_topic(self, topic: str) -> Topic:
-        """Its settings, and its partitions with owners and offsets."""
-        return await self._call(lambda node: node.describeTopic(topic), _read_topic)
+    async def describe_topic(self, topic: str, *, retention_ms: int = 0, retention_bytes: int = 0) -> Topic:
+        """Its settings, and its partitions with owners and offsets.
+
+        With a retention, each partition's `expiring` says what that would delete. Nothing is changed.
+        """
+        return await self._call(lambda node: node.describeTopic(topic, retention_ms, retention_bytes), _read_topic)
 
     async def delete_topic(self, topic: str) -> None:
         """Deletes it with all its records."""
@@ -311,7 +323,7 @@ class Client:
         )
         if not isinstance(results, NaradError):
             if len(results) == len(items):
-                if any(type(one) is NaradError and one.code in ELSEWHERE for one in results):
+                if _any_failed(results) and any(type(one) is NaradError and one.code in ELSEWHERE for one in results):
                     self._line.drop()
                 return results
             results = NaradError("internal", "the node did not answer every item", "see its log")
@@ -331,6 +343,8 @@ class Client:
         """Sends `items`, and again those whose error allows it, until the time is over."""
         backoff = _Backoff(self._give_up_s)
         results = await attempt(items)
+        if not _any_failed(results):
+            return results
         in_doubt: set[int] = set()
         while left := {at: one for at, one in enumerate(results) if type(one) is NaradError and one.code in TRANSIENT}:
             in_doubt.update(at for at, error in left.items() if error.code in UNKNOWN)
@@ -370,6 +384,19 @@ def _adopted(topic: Topic, settings: dict[str, int | str], done: str) -> Topic:
         message = f"the topic is {done}, but without its retry backoff or quota: the node's release knows neither"
         raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
     return topic
+
+
+def _any_failed(results: list[Any]) -> bool:
+    """Faster than a loop in Python, which would show in the time of every record."""
+    return NaradError in set(map(type, results))
+
+
+def _explained(result: Placed | NaradError) -> Placed | NaradError:
+    """Says what a node without `produceFull` is too old for."""
+    if isinstance(result, NaradError) and result.message == TOO_OLD:
+        result = NaradError("unsupported", "the node's release knows no headers or delays", "upgrade all nodes")
+        result.whole_call = True
+    return result
 
 
 def _read_topic(answer: Any) -> Topic:

@@ -32,6 +32,8 @@ Send = Callable[[Any], Awaitable[Any]]
 
 #: The reason with which a stopping node aborts a connection. No call that is still unanswered was started.
 _GOODBYE = "narad:goodbye"
+#: The message for a method that the node lacks.
+TOO_OLD = "the node is too old for this call"
 _DEFAULT_PORT = 7420
 #: For TCP and TLS together; allows for two lost SYNs.
 _CONNECT_S = 5.0
@@ -170,7 +172,7 @@ class Connection:
 
     def lost(self, cause: BaseException) -> NaradError:
         if getattr(cause, "type", None) == "UNIMPLEMENTED":
-            return NaradError("unsupported", "the node is too old for this call", "upgrade it")
+            return NaradError("unsupported", TOO_OLD, "upgrade it")
         if getattr(cause, "type", None) == "DISCONNECTED" and _words(cause).endswith(_GOODBYE):
             self.retire()
             return NaradError("shuttingDown", "this node is shutting down", "use another node")

@@ -20,6 +20,8 @@ TRANSIENT = TRY_AGAIN | UNKNOWN
 ELSEWHERE = frozenset({"diskFull", "shuttingDown", "internal"})
 #: The longest delay or lease that a node takes: 12 hours.
 LEASE_MAX_MS = 43_200_000
+#: What a node keeps of a nack's reason.
+_REASON_MAX_BYTES = 512
 
 
 class NaradError(Exception):
@@ -63,15 +65,38 @@ class ProduceError(NaradError):
 
 
 class Retry(Exception):
-    """Raised by a worker's handler: deliver the record again after `delay_ms`. None: as a nack without a delay."""
+    """Raised by a worker's handler: deliver the record again after `delay_ms`. None: as a nack without a delay.
+
+    If this was its last delivery, its dead letter has `reason` as the header `narad.reason`.
+    """
 
     #: For subclasses with a constructor of their own.
     delay_ms = 0
+    reason = ""
     _names_delay = False
 
-    def __init__(self, delay_ms: int | None = None) -> None:
+    def __init__(self, delay_ms: int | None = None, reason: str = "") -> None:
         if not 0 <= (delay_ms or 0) <= LEASE_MAX_MS:
             raise ValueError(f"delay_ms must be from 0 to {LEASE_MAX_MS}")
         super().__init__(delay_ms or 0)
         self._names_delay = delay_ms is not None
         self.delay_ms = int(delay_ms or 0)
+        if reason:
+            self.reason = reason
+
+
+def cut_reason(reason: str) -> str:
+    """Whole characters that a node keeps, with surrogates as escapes."""
+    return reason[:_REASON_MAX_BYTES].encode(errors="backslashreplace")[:_REASON_MAX_BYTES].decode(errors="ignore")
+
+
+def reason_of(error: BaseException) -> str:
+    """Why a handler has failed: the reason of a `Retry`, or else one line as in `ValueError: text`."""
+    name = type(error).__name__
+    try:
+        if isinstance(error, Retry):
+            return cut_reason(str(error.reason or ""))
+        lines = cut_reason(str(error).lstrip()).splitlines()
+    except BaseException:  # whatever a broken `__str__` raises, the record must go back
+        lines = []
+    return cut_reason(f"{name}: {lines[0]}" if lines else name)

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import capnp
 
 from ._errors import NaradError
+from ._extras import NO_EXTRAS, Extras, Options
 
 if TYPE_CHECKING:
+    from typing_extensions import Self, Unpack
+
     from ._leases import Hold
 
 # A parser of its own, so that a program can load another copy of the files.
@@ -17,14 +22,59 @@ _parser = capnp.SchemaParser()
 schema: Any = _parser.load(str(Path(__file__).with_name("client.capnp")))
 
 Fields = dict[str, Any]
+_new = tuple.__new__
 
 
-class Record(NamedTuple):
-    """Records of one key go to one partition; None is not the empty key. With `time_ms` 0 the node's clock decides."""
-
+class _Record(NamedTuple):
     value: bytes
     key: bytes | None = None
     time_ms: int = 0
+
+
+class Record(_Record):
+    """Records of one key go to one partition; None is not the empty key. With `time_ms` 0 the node's clock decides.
+
+    `headers` maps names to str or bytes. One of `delay` (a timedelta), `delay_ms`, `at` (an aware datetime) and `at_ms`
+    holds the record back. These are no items of the tuple, so `==` ignores them.
+    A record that was read is produced without its due time and its `narad.` headers.
+    """
+
+    _extras = NO_EXTRAS
+
+    def __new__(cls, value: bytes, key: bytes | None = None, time_ms: int = 0, **options: Unpack[Options]) -> Self:
+        record = _new(cls, (value, key, time_ms))
+        if options:
+            record._extras = NO_EXTRAS.changed(options)
+        return record
+
+    @property
+    def headers(self) -> Mapping[str, bytes]:
+        """Read-only, in the order in which they were given."""
+        return MappingProxyType(self._extras.headers)
+
+    @property
+    def delay_ms(self) -> int:
+        """0 in a record that was read: the node has turned it into `at_ms`."""
+        return self._extras.delay_ms
+
+    @property
+    def at_ms(self) -> int:
+        """When it is due, in ms since 1970; 0: it has no such time."""
+        return self._extras.at_ms
+
+    def _replace(self, /, **changes: Any) -> Self:
+        """Takes the keywords of the constructor, and keeps what is not named."""
+        options: Any = {name: changes.pop(name) for name in Options.__optional_keys__ & changes.keys()}
+        record = super()._replace(**changes)
+        if options or self._extras is not NO_EXTRAS:
+            record._extras = self._extras.changed(options)
+        return record
+
+    __replace__ = _replace
+
+    def __repr__(self) -> str:
+        shown = [f", {name}={value!r}" for name, value in zip(("headers", "delay_ms", "at_ms"), self._extras) if value]
+        return f"{super().__repr__()[:-1]}{''.join(shown)})"
 
 
 class Placed(NamedTuple):
@@ -97,6 +147,8 @@ def record_fields(record: Record) -> Fields:
         if type(time_ms) is not int or not 0 < time_ms < 1 << 64:
             raise TypeError("time_ms must be an int: milliseconds since 1970")
         fields["timeMs"] = time_ms
+    if isinstance(record, Record) and record._extras is not NO_EXTRAS:  # any object with the three fields will do
+        fields.update(record._extras.fields())
     return fields
 
 
@@ -113,15 +165,19 @@ _LEASE, _RECORD, _DELIVERIES = map(schema.Delivery.schema.fields.get, ("lease", 
 _ALONE = schema.Delivery.schema.fields["alone"]
 _PARTITION, _OFFSET, _NONCE = map(_LEASE.schema.fields.get, ("partition", "offset", "nonce"))
 _VALUE, _KEY, _TIME_MS = map(_RECORD.schema.fields.get, ("value", "key", "timeMs"))
+_HEADERS, _AT_MS = map(_RECORD.schema.fields.get, ("headers", "atMs"))
 _COMMITTED = schema.ProduceResult.schema.fields["committed"]
 _IN_PARTITION, _AT_OFFSET = map(_COMMITTED.schema.fields.get, ("partition", "offset"))
 _LEASE_ERROR = schema.LeaseResult.schema.fields["error"]
-_new = tuple.__new__
 
 
 def read_record(record: Any) -> Record:
-    get = record._get_by_field
-    return _new(Record, (get(_VALUE), get(_KEY) if record._has_by_field(_KEY) else None, get(_TIME_MS)))
+    get, has = record._get_by_field, record._has_by_field
+    read = _new(Record, (get(_VALUE), get(_KEY) if has(_KEY) else None, get(_TIME_MS)))
+    if has(_HEADERS):  # a record with only a due time has an empty list
+        headers = {one.name: one.value for one in get(_HEADERS)}
+        read._extras = Extras(headers, 0, get(_AT_MS), headers_were_read=True, time_was_read=True)
+    return read
 
 
 def _read_delivery(one: Any) -> Delivery:

@@ -39,6 +39,13 @@ class Backlog(View):
     oldestReadyMs: int
 
 
+class Expiring(View):
+    records: int
+    unread: int
+    bytes: int
+    notDue: int
+
+
 class Child(View):
     name: str
     lagRecords: int
@@ -54,6 +61,7 @@ class PartitionInfo(View):
     frontier: int
     known: bool
     backlog: Backlog
+    expiring: Expiring
 
 
 class Topic(View):

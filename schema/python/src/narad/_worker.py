@@ -15,7 +15,7 @@ from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any
 
 from ._batching import CALL_MAX_ITEMS
-from ._errors import LEASE_MAX_MS, TRANSIENT, NaradError, Retry
+from ._errors import LEASE_MAX_MS, TRANSIENT, NaradError, Retry, reason_of
 from ._fork import exit_child
 from ._green import log
 from ._leases import Hold, Keeper
@@ -272,7 +272,7 @@ class Worker:
                 hold.report_overdue()
                 delay_ms = delay_ms or 0  # an ack might succeed, for work that the handler has dropped
             if not hold.gone:
-                await self._settle(delivery, hold, delay_ms, isinstance(error, (Unread, NeverRan)))
+                await self._settle(delivery, hold, delay_ms, error)
             if isinstance(error, asyncio.CancelledError):
                 hold.gone = True  # for a thread that the handler has left running
         finally:
@@ -322,14 +322,16 @@ class Worker:
             self._lookup = asyncio.create_task(ask())
         await asyncio.wait([self._lookup], timeout=_LOOKUP_S)
 
-    async def _settle(self, delivery: Delivery, hold: Hold, delay_ms: int | None, unread: bool) -> None:
+    async def _settle(self, delivery: Delivery, hold: Hold, delay_ms: int | None, raised: BaseException | None) -> None:
         """Asks until the owner answers, or `_tick` cancels it."""
         verb = "ack" if delay_ms is None else "nack"
         try:
             if delay_ms is None:
                 unsettled = await self._patient.ack(self.topic, [delivery])
             else:
-                unsettled = await self._patient.nack(self.topic, [delivery], delay_ms, unread=unread)
+                unread = isinstance(raised, (Unread, NeverRan))
+                reason = "" if raised is None or unread else reason_of(raised)
+                unsettled = await self._patient.nack(self.topic, [delivery], delay_ms, unread=unread, reason=reason)
         except asyncio.CancelledError:
             hold.lose(f"its {verb} got no answer in time")
             raise
