@@ -11,6 +11,7 @@ INPUT=""
 RATE="2MiB/s"
 WARM_UP=15
 KEEP=0
+CARRIED=()
 PROFILE=release
 PARTITIONS=12
 JOB_TIME=5s
@@ -19,10 +20,12 @@ MAX_LEASES=65536
 
 usage() {
   cat <<USAGE
-usage: scripts/quickstart.sh [--input FILE] [--rate RATE] [--keep] [--debug]
+usage: scripts/quickstart.sh [--input FILE] [--rate RATE] [--headers] [--delays] [--keep] [--debug]
 
   --input FILE   text whose lines become the records (default: the sources that cargo downloaded)
   --rate RATE    how fast to produce (default: $RATE)
+  --headers      give the records headers, and check them too
+  --delays       delay half of the records by up to 3 s, and check that none comes early
   --keep         leave the logs of the run in place and say where they are
   --debug        use a debug build, which is built faster and runs slower
 
@@ -43,6 +46,7 @@ while (($#)); do
     RATE="$2"
     shift
     ;;
+  --headers | --delays) CARRIED+=("$1") ;;
   --keep) KEEP=1 ;;
   --debug) PROFILE=debug ;;
   -h | --help)
@@ -116,7 +120,8 @@ began "creating a topic of $PARTITIONS partitions"
 "$NARAD" topic create quickstart --partitions "$PARTITIONS" --max-leases "$MAX_LEASES"
 
 began "producing and consuming: lines of $INPUT at $RATE, $JOB_TIME for each job"
-"$BENCH" check --topic quickstart --input "$INPUT" --rate "$RATE" --job-time "$JOB_TIME" </dev/null >"$RUN/report" &
+"$BENCH" check --topic quickstart --input "$INPUT" --rate "$RATE" --job-time "$JOB_TIME" "${CARRIED[@]}" \
+  </dev/null >"$RUN/report" &
 LOAD=$!
 remember_process "$RUN/load.pid" "$LOAD"
 

@@ -1,11 +1,11 @@
 //! `narad-bench check`: load on a running cluster until told to stop, then proof by content.
 //!
 //! What this file keeps true: the last line is `lost: N`, and the exit is a failure when a record is
-//! lost, wrong, or cannot be accounted for; moves that happen meanwhile are reported with their freezes.
+//! lost, wrong, early, or cannot be accounted for; moves that happen meanwhile are reported with their freezes.
 
 use crate::children::{self, Received};
-use crate::ledger::Totals;
-use crate::limits::{LOST_SHOWN, MOVES_EVERY, PROGRESS_EVERY};
+use crate::ledger::{Carried, Totals};
+use crate::limits::{DELAY_MAX, LOST_SHOWN, MOVES_EVERY, PROGRESS_EVERY};
 use crate::lines::{Lines, LinesError};
 use crate::load::{self, Load, LoadError};
 use crate::replay::{self, Replayed};
@@ -50,6 +50,9 @@ pub struct CheckArgs {
     /// Hold each record for so long before its ack, as in 5s or 200ms; many are in progress at once
     #[arg(long, default_value = "0s", value_parser = humantime::parse_duration, value_name = "TIME")]
     pub job_time: Duration,
+    #[command(flatten)]
+    #[allow(missing_docs)]
+    pub carried: Carried,
 }
 
 /// Why a check has no result.
@@ -104,12 +107,13 @@ impl Outcome {
             .fold(self.totals.lost.max(self.totals.lost_in_log), u64::max)
     }
 
-    /// Whether nothing is lost, wrong or unaccounted for.
+    /// Whether nothing is lost, wrong, early or unaccounted for.
     #[must_use]
     pub fn is_good(&self) -> bool {
         let totals = &self.totals;
         self.lost() == 0
             && totals.wrong == 0
+            && totals.early == 0
             && self.replayed.skipped == 0
             && self.drained
             && totals.acked > 0
@@ -134,6 +138,7 @@ pub async fn run(
     let children = children::create(&servers, &topic, args.children).await?;
     let load = Load::new(&args.topic, None, run_name());
     load.job_time.set(args.job_time);
+    load.ledger.borrow_mut().carried = args.carried;
     let seen = Rc::new(RefCell::new(BTreeMap::new()));
     let running_moves = Rc::new(Cell::new(0));
     let consumers: Vec<_> = (0..CONSUMERS)
@@ -156,7 +161,8 @@ pub async fn run(
     };
     load::produce(&load, &servers, &mut lines, args.rate, None).await;
     let produced_for = began.elapsed();
-    let drained = drain(&load, &servers, Duration::from_secs(args.drain_seconds)).await;
+    let within = Duration::from_secs(args.drain_seconds) + DELAY_MAX * args.carried.delays.into();
+    let drained = drain(&load, &servers, within).await;
     load.done.set(true);
     for consumer in consumers {
         consumer.await;
@@ -309,6 +315,8 @@ impl Outcome {
             "unreadable": self.replayed.skipped,
             "drained": self.drained,
             "children": self.children,
+            "wrong": self.totals.wrong,
+            "early": self.totals.early,
             "lost": self.lost(),
         })
     }
@@ -349,6 +357,9 @@ impl Outcome {
             "produce call p50 / p99 / max",
             format!("{} ms", spread_ms(&self.produce_us)),
         );
+        if totals.delayed > 0 {
+            row("with a delay or a time", totals.delayed.to_string());
+        }
         row("delivered", totals.delivered.to_string());
         if self.jobs_max > 0 {
             row("most jobs in progress", self.jobs_max.to_string());
@@ -369,7 +380,7 @@ impl Outcome {
         render(&rows)
     }
 
-    /// For people; the last lines are `duplicates: N` and `lost: N`.
+    /// For people; the last lines are `wrong: N`, `early: N`, `duplicates: N` and `lost: N`.
     #[must_use]
     pub fn text(&self) -> String {
         let mut text = self.table();
@@ -390,8 +401,47 @@ impl Outcome {
                 self.lost_numbers
             ));
         }
+        text.push_str(&format!("\nwrong: {}", self.totals.wrong));
+        text.push_str(&format!("\nearly: {}", self.totals.early));
         text.push_str(&format!("\nduplicates: {}", self.totals.duplicates));
         text.push_str(&format!("\nlost: {}", self.lost()));
         text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_lost_wrong_or_early_record_fails_the_check_and_is_reported() {
+        for [lost, wrong, early] in [[0, 0, 0], [1, 0, 0], [0, 1, 0], [0, 0, 1]] {
+            let outcome = Outcome {
+                totals: Totals {
+                    acked: 1,
+                    lost,
+                    wrong,
+                    early,
+                    ..Totals::default()
+                },
+                moves: MoveFigures::of(&[]),
+                produce_us: Spread::from(&load::Timings::default().produce_us),
+                replayed: Replayed::default(),
+                drained: true,
+                bytes: 1,
+                produced_for: Duration::ZERO,
+                failed_calls: 0,
+                sent_again: 0,
+                jobs_max: 0,
+                failed_acks: 0,
+                lost_numbers: Vec::new(),
+                children: Vec::new(),
+            };
+            assert_eq!(outcome.is_good(), lost + wrong + early == 0);
+            let end = format!("wrong: {wrong}\nearly: {early}\nduplicates: 0\nlost: {lost}");
+            assert!(outcome.text().ends_with(&end));
+            let json = outcome.json();
+            assert!(json["lost"] == lost && json["wrong"] == wrong && json["early"] == early);
+        }
     }
 }

@@ -6,7 +6,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Bytes;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use narad_core::ids::{Nonce, Offset, PartitionIndex, TopicId, WallMs};
-use narad_wire::client::{Client, Credentials, Delivery, Lease, Produced, Record};
+use narad_wire::client::{Client, Credentials, Delivery, FullRecord, Lease, Produced};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::runtime::{Glommio, Runtime};
 use narad_wire::tls::Stream;
@@ -41,11 +41,44 @@ fn refusal(line: &Value) -> Result<(), WireFault> {
     })
 }
 
-fn delivery(line: &Value) -> Option<Delivery> {
+fn line(record: &FullRecord) -> Value {
+    let mut line = json!({
+        "key": record.key.as_ref().map(|key| BASE64_STANDARD.encode(key)),
+        "key_encoding": "base64",
+        "payload": BASE64_STANDARD.encode(&record.value),
+        "payload_encoding": "base64",
+    });
+    for (name, value) in record.extras.headers() {
+        line["headers"][name] = json!({ "base64": BASE64_STANDARD.encode(value) });
+    }
+    let fields = record.extras.as_ref().fields();
+    if let Some(at) = fields.at {
+        line["at_ms"] = at.0.into();
+    } else if fields.delay_ms > 0 {
+        line["delay_ms"] = fields.delay_ms.into();
+    }
+    line
+}
+
+fn delivery(line: &Value) -> Option<Delivery<FullRecord>> {
     let bytes = |name: &str| match (line[name].as_str()?, line.get(format!("{name}_encoding"))) {
         (text, None) => Some(text.into()),
         (text, Some(_)) => BASE64_STANDARD.decode(text).ok(),
     };
+    let mut record = FullRecord {
+        time: WallMs(line["timestamp_ms"].as_u64()?),
+        key: bytes("key"),
+        ..FullRecord::new(bytes("payload")?)
+    };
+    for (name, value) in line["headers"].as_object().into_iter().flatten() {
+        record = match value.as_str() {
+            Some(text) => record.header(name, text),
+            None => record.header(
+                name,
+                BASE64_STANDARD.decode(value["base64"].as_str()?).ok()?,
+            ),
+        };
+    }
     let mut handle = line["receipt_handle"].as_str()?.split(':');
     Some(Delivery {
         lease: Lease {
@@ -53,11 +86,7 @@ fn delivery(line: &Value) -> Option<Delivery> {
             offset: Offset(handle.next()?.parse().ok()?),
             nonce: Nonce(handle.next()?.parse().ok()?),
         },
-        record: Record {
-            time: WallMs(line["timestamp_ms"].as_u64()?),
-            key: bytes("key"),
-            value: bytes("payload")?,
-        },
+        record,
         deliveries: line["deliveries"].as_u64()? as u32,
         topic: TopicId(0),
         node: "".into(),
@@ -177,10 +206,9 @@ impl Http {
     pub(crate) async fn produce(
         &self,
         topic: &str,
-        records: &[Record],
+        records: &[FullRecord],
     ) -> Result<Vec<Result<Produced, WireFault>>, WireError> {
-        let lines = records.iter().map(|record| { let (key, payload) = (record.key.as_ref().map(|key| BASE64_STANDARD.encode(key)), BASE64_STANDARD.encode(&record.value));
-json!({ "key": key, "key_encoding": "base64", "payload": payload, "payload_encoding": "base64" }) });
+        let lines = records.iter().map(line);
         let outcomes = self
             .lines(format!("/v1/topics/{topic}/records"), lines)
             .await?;
@@ -195,7 +223,7 @@ json!({ "key": key, "key_encoding": "base64", "payload": payload, "payload_encod
         topic: &str,
         max: u32,
         wait_ms: u32,
-    ) -> Result<Vec<Delivery>, WireError> {
+    ) -> Result<Vec<Delivery<FullRecord>>, WireError> {
         let lines = self
             .lines(
                 format!("/v1/topics/{topic}/leases?max={max}&wait={wait_ms}ms"),

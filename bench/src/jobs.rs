@@ -22,7 +22,7 @@ const LETTER_BYTES: usize = 1 << 10;
 /// Restarts and moves of each size. They have no bar, so a few are enough.
 const REPEATS: usize = 3;
 /// A node has returned the memory of its buffers by then.
-const FREED_WITHIN: Duration = Duration::from_secs(3);
+pub(crate) const FREED_WITHIN: Duration = Duration::from_secs(3);
 /// Between two attempts to reach a node that starts; it is part of the measured time.
 const CONNECT_EVERY: Duration = Duration::from_millis(2);
 /// Attempts until the client takes over, which says what is wrong.
@@ -165,7 +165,7 @@ impl Waiting {
 }
 
 /// No number if the process cannot be asked, which misses the bar.
-fn resident_bytes(pid: u32) -> f64 {
+pub(crate) fn resident_bytes(pid: u32) -> f64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let kib = status.lines().find_map(|line| {
         line.strip_prefix("VmRSS:")?
@@ -177,7 +177,7 @@ fn resident_bytes(pid: u32) -> f64 {
     kib.unwrap_or(f64::NAN) * 1024.0
 }
 
-fn ms_since(began: Instant) -> f64 {
+pub(crate) fn ms_since(began: Instant) -> f64 {
     began.elapsed().as_secs_f64() * 1e3
 }
 

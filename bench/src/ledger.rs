@@ -4,7 +4,12 @@
 //! value) is what was sent under its number; an acknowledged record that never came back is lost,
 //! whatever the counters of the cluster say.
 
-use narad_wire::client::Lease;
+mod extras;
+
+pub use extras::Carried;
+pub(crate) use extras::wall_ms;
+
+use narad_wire::client::{Lease, WallMs};
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -22,6 +27,8 @@ enum Sent {
 #[derive(Clone, Copy, Debug)]
 struct Entry {
     content: u64,
+    /// It may not be delivered before this time; 0 if it is not delayed.
+    due: WallMs,
     sent: Sent,
     delivered: u16,
     logged: bool,
@@ -59,8 +66,12 @@ pub struct Totals {
     pub redelivered: u64,
     /// Duplicates from another offset: the logs hold the record more than once.
     pub stored_twice: u64,
-    /// Deliveries whose content was not what was sent.
+    /// Deliveries whose content or headers were not what was sent.
     pub wrong: u64,
+    /// Records that were sent with a delay or a time.
+    pub delayed: u64,
+    /// Deliveries before their record's time.
+    pub early: u64,
     /// Deliveries that belong to no record of this run.
     pub foreign: u64,
     /// Acknowledged records that were never delivered.
@@ -72,11 +83,14 @@ pub struct Totals {
 /// The ledger of one run. Records are numbered from 0.
 #[derive(Debug)]
 pub struct Ledger {
+    /// What its records carry. Set it before the first one.
+    pub carried: Carried,
     run: String,
     entries: Vec<Entry>,
     acked: u64,
     acked_delivered: u64,
     wrong: u64,
+    early: u64,
     foreign: u64,
     /// One bit for each offset that was delivered, by partition and offset / 64.
     places: HashMap<(u32, u64), u64>,
@@ -103,11 +117,13 @@ impl Ledger {
             "a run's name has no blanks"
         );
         Self {
+            carried: Carried::default(),
             run,
             entries: Vec::new(),
             acked: 0,
             acked_delivered: 0,
             wrong: 0,
+            early: 0,
             foreign: 0,
             places: HashMap::new(),
             stored_twice: 0,
@@ -121,6 +137,7 @@ impl Ledger {
         value.extend_from_slice(payload);
         self.entries.push(Entry {
             content: content(key, &value),
+            due: WallMs(0),
             sent: Sent::Unknown,
             delivered: 0,
             logged: false,
@@ -236,6 +253,7 @@ impl Ledger {
         let mut totals = Totals {
             sent: self.entries.len() as u64,
             wrong: self.wrong,
+            early: self.early,
             foreign: self.foreign,
             ..Totals::default()
         };
@@ -249,6 +267,7 @@ impl Ledger {
                     totals.lost_in_log += u64::from(replayed && !entry.logged);
                 }
             }
+            totals.delayed += u64::from(entry.due.0 > 0);
             totals.delivered += u64::from(entry.delivered > 0);
             totals.duplicates += u64::from(entry.delivered.saturating_sub(1));
         }

@@ -9,6 +9,7 @@ pub mod children;
 pub mod copy;
 mod cpu;
 pub mod drain;
+pub mod extras;
 pub mod flow;
 pub mod freeze;
 pub mod http;

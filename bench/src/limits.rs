@@ -24,6 +24,8 @@ pub const CONSUME_RECORDS: u32 = 2_000;
 pub const CONSUME_BYTES: u32 = 1 << 20;
 /// How long a consume call parks.
 pub const CONSUME_WAIT: Duration = Duration::from_millis(1_000);
+/// Longest delay of a checked record: some wait while their partition moves, and a run ends soon after its last.
+pub const DELAY_MAX: Duration = Duration::from_secs(3);
 /// Deadline of one call.
 pub const CALL_DEADLINE: Duration = Duration::from_secs(15);
 /// Pause after a failed call, so that a stopped node is not hammered.

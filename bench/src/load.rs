@@ -3,7 +3,7 @@
 //! What this file keeps true: a record is in the ledger before it is sent; an answer that was lost
 //! leaves it unknown and it is sent again; consumers acknowledge only what the ledger has seen.
 
-use crate::ledger::{Delivery, Ledger};
+use crate::ledger::{Delivery, Ledger, wall_ms};
 use crate::limits::{
     BATCH_BYTES, BATCH_EVERY, BATCH_RECORDS, CONSUME_BYTES, CONSUME_RECORDS, CONSUME_WAIT,
     PRODUCE_IN_FLIGHT, RETRIES, RETRY_PAUSE,
@@ -11,7 +11,7 @@ use crate::limits::{
 use crate::lines::Lines;
 use crate::servers::Servers;
 use hdrhistogram::Histogram;
-use narad_wire::client::{Lease, Record};
+use narad_wire::client::{FullRecord, Lease};
 use narad_wire::error::WireError;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -215,10 +215,11 @@ fn payload(lines: &mut Lines, bytes: usize) -> Vec<u8> {
 }
 
 /// Makes the next batch, at most so many bytes of payload.
-fn batch(load: &Load, lines: &mut Lines, max_bytes: usize) -> (Vec<usize>, Vec<Record>, usize) {
+fn batch(load: &Load, lines: &mut Lines, max_bytes: usize) -> (Vec<usize>, Vec<FullRecord>, usize) {
     let mut ledger = load.ledger.borrow_mut();
     let mut sent_us = load.sent_us.borrow_mut();
     let (mut numbers, mut records, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let now = wall_ms();
     while records.len() < BATCH_RECORDS && bytes < max_bytes {
         let payload = payload(lines, load.shape.record_bytes);
         let key = (load.shape.keys && load.partition.get().is_none() && (numbers.len() % 4 == 0))
@@ -227,10 +228,11 @@ fn batch(load: &Load, lines: &mut Lines, max_bytes: usize) -> (Vec<usize>, Vec<R
         sent_us.push(us_since(load.began));
         bytes += value.len();
         numbers.push(number);
-        records.push(Record {
+        let record = FullRecord {
             key,
-            ..Record::new(value)
-        });
+            ..FullRecord::new(value)
+        };
+        records.push(ledger.equip(number, record, now));
     }
     (numbers, records, bytes)
 }
@@ -280,12 +282,17 @@ pub async fn produce(
 }
 
 /// Sends one batch until every record of it is acknowledged.
-async fn send(load: &Load, servers: &Servers, mut numbers: Vec<usize>, mut records: Vec<Record>) {
+async fn send(
+    load: &Load,
+    servers: &Servers,
+    mut numbers: Vec<usize>,
+    mut records: Vec<FullRecord>,
+) {
     let mut failures = 0;
     let began = Instant::now();
     while !records.is_empty() {
         let error = match servers
-            .produce(&load.topic, &records, load.partition.get())
+            .produce_full(&load.topic, &records, load.partition.get())
             .await
         {
             Ok(results) => {
@@ -349,7 +356,7 @@ async fn send(load: &Load, servers: &Servers, mut numbers: Vec<usize>, mut recor
 pub async fn consume(load: &Rc<Load>, servers: &Rc<Servers>) {
     let wait_ms = u32::try_from(CONSUME_WAIT.as_millis()).expect("a short wait");
     while !load.done.get() {
-        let call = servers.consume(&load.topic, CONSUME_RECORDS, CONSUME_BYTES, wait_ms);
+        let call = servers.consume_full(&load.topic, CONSUME_RECORDS, CONSUME_BYTES, wait_ms);
         let deliveries = match call.await {
             Ok(deliveries) => deliveries,
             Err(error) => {
@@ -363,11 +370,13 @@ pub async fn consume(load: &Rc<Load>, servers: &Rc<Servers>) {
         }
         let mut leases = Vec::with_capacity(deliveries.len());
         {
-            let mut ledger = load.ledger.borrow_mut();
+            let (mut ledger, received) = (load.ledger.borrow_mut(), wall_ms());
             for one in &deliveries {
-                let seen = ledger.leased(one.lease, one.record.key.as_deref(), &one.record.value);
-                if seen == Delivery::First
-                    && let Some(number) = ledger.number_of(&one.record.value)
+                let (key, value) = (one.record.key.as_deref(), &one.record.value);
+                ledger.check_time(&one.record, received);
+                if ledger.check_headers(&one.record)
+                    && ledger.leased(one.lease, key, value) == Delivery::First
+                    && let Some(number) = ledger.number_of(value)
                 {
                     load.first_delivery(number);
                 }

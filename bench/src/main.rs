@@ -7,6 +7,7 @@ use clap::{Parser, Subcommand};
 use narad_bench::check::{self, CheckArgs};
 use narad_bench::copy::{self, CopyArgs};
 use narad_bench::drain::{self, DrainArgs};
+use narad_bench::extras::{self, ExtrasArgs};
 use narad_bench::flow::{self, FlowArgs};
 use narad_bench::freeze::{self, FreezeArgs};
 use narad_bench::jobs::{self, JobsArgs};
@@ -75,6 +76,8 @@ enum Command {
     Drain(DrainArgs),
     /// What waiting records and dead letters cost, with bars
     Jobs(JobsArgs),
+    /// What headers and delays cost, and how late a delayed record comes, with bars
+    Extras(ExtrasArgs),
     /// A quiet user's p99 beside a user who sends all it can
     Neighbours(NeighboursArgs),
     /// The same produce work on Narad, Redis and NATS, with bars
@@ -163,6 +166,11 @@ fn main() -> ExitCode {
                 cli.json,
                 args.check,
                 jobs::run(&args, &stop).await.map(|r| (flow::text(&r), r)),
+            ),
+            Command::Extras(args) => judge(
+                cli.json,
+                args.check,
+                extras::run(&args, &stop).await.map(|r| (flow::text(&r), r)),
             ),
             Command::Neighbours(args) => judge(
                 cli.json,

@@ -48,14 +48,16 @@ pub(crate) async fn topic(
                 max_records: RECORDS,
                 max_bytes: u32::try_from(READ_MAX_BYTES).expect("the limit fits"),
             };
-            let batch = servers.next().replay_once(name, ask).await;
+            let batch = servers.next().replay_once_full(name, ask).await;
             let batch = batch.map_err(|error| LoadError::Call {
                 what: "reading a partition back",
                 error,
             })?;
             let mut ledger = load.ledger.borrow_mut();
             for one in &batch.records {
-                ledger.logged(one.record.key.as_deref(), &one.record.value);
+                if ledger.check_headers(&one.record) {
+                    ledger.logged(one.record.key.as_deref(), &one.record.value);
+                }
             }
             sum.records += batch.records.len() as u64;
             sum.skipped += batch.skipped;

@@ -6,7 +6,7 @@
 use crate::limits::CALL_DEADLINE;
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
-use narad_wire::client::{Client, ClientOptions, Delivery, Lease, Produced, Record};
+use narad_wire::client::{Client, ClientOptions, Delivery, FullRecord, Lease, Produced, Record};
 use narad_wire::credentials::Credentials;
 use narad_wire::error::{WireError, WireFault};
 use narad_wire::runtime::Glommio;
@@ -102,11 +102,24 @@ impl Servers {
         records: &[Record],
         partition: Option<u32>,
     ) -> Result<Vec<Result<Produced, WireFault>>, WireError> {
+        let records: Vec<_> = records.iter().cloned().map(Into::into).collect();
+        self.produce_full(topic, &records, partition).await
+    }
+
+    /// As [`Self::produce`], with headers and due times.
+    pub(crate) async fn produce_full(
+        &self,
+        topic: &str,
+        records: &[FullRecord],
+        partition: Option<u32>,
+    ) -> Result<Vec<Result<Produced, WireFault>>, WireError> {
         if let (Some(http), None) = (&self.http, partition) {
             return http.produce(topic, records).await;
         }
         let partition = partition.map(PartitionIndex);
-        self.next().produce_once(topic, records, partition).await
+        self.next()
+            .produce_once_full(topic, records, partition)
+            .await
     }
 
     /// Leases records at the next node, from all owners.
@@ -120,6 +133,25 @@ impl Servers {
         max_bytes: u32,
         wait_ms: u32,
     ) -> Result<Vec<Delivery>, WireError> {
+        let full = self.consume_full(topic, max_records, max_bytes, wait_ms);
+        let plain = full.await?.into_iter().map(|one| Delivery {
+            lease: one.lease,
+            record: one.record.into(),
+            deliveries: one.deliveries,
+            topic: one.topic,
+            node: one.node,
+        });
+        Ok(plain.collect())
+    }
+
+    /// As [`Self::consume`], with headers.
+    pub(crate) async fn consume_full(
+        &self,
+        topic: &str,
+        max_records: u32,
+        max_bytes: u32,
+        wait_ms: u32,
+    ) -> Result<Vec<Delivery<FullRecord>>, WireError> {
         if let Some(http) = &self.http {
             return http.consume(topic, max_records, wait_ms).await;
         }
@@ -130,7 +162,7 @@ impl Servers {
             visibility_ms: 0,
             local_only: false,
         };
-        self.next().consume_once(topic, ask).await
+        self.next().consume_once_full(topic, ask).await
     }
 
     /// Acknowledges through the next node.

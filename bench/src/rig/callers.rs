@@ -5,8 +5,8 @@
 
 use crate::limits::CALL_DEADLINE;
 use narad_schema::peer_capnp::peer;
-use narad_wire::client::Record;
 use narad_wire::client::calls::{self, ConsumeRequest};
+use narad_wire::client::{FullRecord, Record};
 use narad_wire::error::WireError;
 use narad_wire::rpc::{Link, call_on, connect_link};
 use narad_wire::runtime::Glommio;
@@ -97,7 +97,7 @@ impl Caller for EchoCaller {
 pub struct ProduceCaller {
     links: Vec<Link>,
     topic: String,
-    batch: Vec<Record>,
+    batch: Vec<FullRecord>,
 }
 
 impl ProduceCaller {
@@ -114,15 +114,24 @@ impl ProduceCaller {
         Ok(Self {
             links: links(addrs, count).await?,
             topic: topic.to_owned(),
-            batch: vec![Record::new(value(bytes)); records],
+            batch: vec![FullRecord::new(value(bytes)); records],
         })
+    }
+
+    /// Gives each record these headers.
+    pub(crate) fn with_headers(mut self, headers: &[(&str, &str)]) -> Self {
+        for (name, value) in headers {
+            let batch = self.batch.into_iter();
+            self.batch = batch.map(|record| record.header(name, value)).collect();
+        }
+        self
     }
 }
 
 impl Caller for ProduceCaller {
     async fn call(&self, at: usize) -> Result<u64, WireError> {
         let node = self.links[at % self.links.len()].node();
-        let records = calls::refs(&self.batch);
+        let records = self.batch.iter().map(FullRecord::as_ref);
         let results =
             calls::produce(&Glommio, node, CALL_DEADLINE, &self.topic, records, None).await?;
         let count = results.len() as u64;

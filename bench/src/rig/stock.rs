@@ -9,7 +9,10 @@ use crate::stop::Stop;
 use narad_core::defaults::{LEASE_BOUND_MAX, VISIBILITY_MAX_MS, WAITING_MAX};
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
-use narad_wire::client::{Client, Delivery, Lease, PartitionView, Record, TopicSettingsView};
+use narad_wire::client::{
+    Client, Delivery, FullRecord, Lease, PartitionView, Produced, Record, TopicSettingsView,
+};
+use narad_wire::error::{WireError, WireFault};
 use std::time::{Duration, Instant};
 
 /// Records of one call: 2 MiB of the largest that are used.
@@ -48,6 +51,15 @@ pub(crate) fn batches(records: u64) -> impl Iterator<Item = u64> {
     (0..records.div_ceil(BATCH)).map(move |nth| BATCH.min(records - nth * BATCH))
 }
 
+fn all_stored(
+    results: Result<Vec<Result<Produced, WireFault>>, WireError>,
+) -> Result<(), RigError> {
+    for result in call("producing", results)? {
+        call("producing", result.map_err(Into::into))?;
+    }
+    Ok(())
+}
+
 pub(crate) struct Stock {
     pub(crate) client: Client,
     pub(crate) topic: &'static str,
@@ -79,7 +91,8 @@ impl Stock {
         )
     }
 
-    fn go_on(&self, began: Instant, wanted: &str) -> Result<(), RigError> {
+    /// Fails at a signal, or when the wait has been too long.
+    pub(crate) fn go_on(&self, began: Instant, wanted: &str) -> Result<(), RigError> {
         if self.stop.wanted() {
             return Err(RigError::Stopped);
         }
@@ -96,10 +109,15 @@ impl Stock {
         let produced = self
             .client
             .produce_once(self.topic, records, Some(PartitionIndex(0)));
-        for result in call("producing", produced.await)? {
-            call("producing", result.map_err(Into::into))?;
-        }
-        Ok(())
+        all_stored(produced.await)
+    }
+
+    pub(crate) async fn produce_full(&self, records: &[FullRecord]) -> Result<(), RigError> {
+        self.go_on(Instant::now(), "room")?;
+        let produced = self
+            .client
+            .produce_once_full(self.topic, records, Some(PartitionIndex(0)));
+        all_stored(produced.await)
     }
 
     /// Adds ready records.
@@ -128,6 +146,15 @@ impl Stock {
             )?);
         }
         Ok(taken)
+    }
+
+    /// Leases what one call gets that parks for up to `wait`.
+    pub(crate) async fn park(&self, wait: Duration) -> Result<Vec<Delivery>, RigError> {
+        let ask = ConsumeRequest {
+            wait_ms: wait.as_millis() as u32,
+            ..super::callers::CONSUME_ROUND
+        };
+        call("consuming", self.client.consume_once(self.topic, ask).await)
     }
 
     pub(crate) async fn settle(&self, leases: &[Lease], how: Settle) -> Result<(), RigError> {
