@@ -110,7 +110,7 @@ class Client:
         """
         if not isinstance(topic, str) or type(partition) is not int:
             raise TypeError("topic must be a str, and partition an int")
-        items = [record_fields(record) for record in records]
+        items = list(map(record_fields, records))
         # An older node's `produce` would drop headers and due times without a word.
         method = "produceFull" if [item for item in items if "headers" in item] else "produce"
 
@@ -319,7 +319,7 @@ class Client:
         if len(items) == 1 and size_bytes(items) > CALL_MAX_BYTES:  # it might end the connection
             return [NaradError("tooLarge", "the record is larger than a call may be", "split it")]
         results = await self._line.attempt(
-            lambda node: send(node, items), lambda answer: [read(one) for one in answer.results]
+            lambda node: send(node, items), lambda answer: list(map(read, answer.results))
         )
         if not isinstance(results, NaradError):
             if len(results) == len(items):
