@@ -71,6 +71,7 @@ struct Backlog {
   spent @6 :UInt64;          # delivered maxDeliveries times, and not in the dead-letter topic yet
   oldestLeaseMs @7 :UInt64;  # how long the oldest lease has been held
   oldestReadyMs @8 :UInt64;  # how long the oldest record has been due; 0: none is, or its owner has not looked yet
+  scheduled @9 :UInt64;      # of the delayed ones, those that wait for their own due time
 }
 
 struct Expiring {

@@ -298,6 +298,7 @@ fn keys_views_and_settings_survive() {
                 delayed_for_ms: 5,
                 blocked: 6,
                 spent: 7,
+                scheduled: 10,
                 oldest_lease_ms: 8,
                 oldest_ready_ms: 9,
             },

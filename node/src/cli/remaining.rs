@@ -23,6 +23,7 @@ pub(super) struct Remaining {
     oldest_lease_ms: u64,
     delayed: u64,
     delayed_for_ms: u64,
+    scheduled: u64,
     blocked: u64,
     spent: u64,
     failed: Vec<Absent>,
@@ -75,6 +76,7 @@ impl Remaining {
             sum.oldest_lease_ms = sum.oldest_lease_ms.max(backlog.oldest_lease_ms);
             sum.in_flight = sum.in_flight.saturating_add(backlog.in_flight);
             sum.delayed = sum.delayed.saturating_add(backlog.delayed);
+            sum.scheduled = sum.scheduled.saturating_add(backlog.scheduled);
             sum.blocked = sum.blocked.saturating_add(backlog.blocked);
             sum.spent = sum.spent.saturating_add(backlog.spent);
             sum.in_flight_for_ms = sum.in_flight_for_ms.max(backlog.in_flight_for_ms);
@@ -85,6 +87,14 @@ impl Remaining {
 
     /// What owners say that they do not deliver now, a sentence for each reason.
     pub(super) fn held_back(&self) -> Vec<String> {
+        let awaited = match self.scheduled {
+            0 => "a retry".into(),
+            all if all == self.delayed => "the time that the producer gave".into(),
+            some => format!(
+                "a retry or, {} of them, for the time that the producer gave",
+                units::count(some)
+            ),
+        };
         let reasons = [
             (
                 self.in_flight,
@@ -92,11 +102,11 @@ impl Remaining {
             ),
             (
                 self.delayed,
-                format!("waiting for a retry, the last {}", until(self.delayed_for_ms)),
+                format!("waiting for {awaited}, the last {}", until(self.delayed_for_ms)),
             ),
             (
                 self.blocked,
-                format!("waiting behind those: their partition is at --max-leases, or has {} records that wait for a retry or are spent", units::count(narad_core::defaults::WAITING_MAX as u64)),
+                format!("waiting behind those: their partition is at --max-leases, has {} records that wait or are spent, or doubts its clock", units::count(narad_core::defaults::WAITING_MAX as u64)),
             ),
             (
                 self.spent,
@@ -152,7 +162,7 @@ fn named(partitions: &[Absent], what: &str) -> Vec<String> {
 }
 
 fn until(ms: u64) -> String {
-    let ms = ms.min(narad_core::defaults::VISIBILITY_MAX_MS);
+    let ms = ms.min(narad_core::fanout::DELAY_MAX_MS);
     let at = humantime::format_rfc3339_seconds(SystemTime::now() + Duration::from_millis(ms));
     format!("until {at} ({} from now)", units::millis(ms))
 }

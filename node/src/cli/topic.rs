@@ -361,7 +361,7 @@ fn partition_row(partition: &PartitionView) -> Vec<String> {
         bytes,
         figure(partition.backlog.in_flight),
         figure(partition.ready()),
-        figure(partition.backlog.delayed),
+        figure(partition.backlog.retries()),
     ]
 }
 

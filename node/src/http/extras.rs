@@ -86,7 +86,7 @@ impl<'de: 'a, 'a> Visitor<'de> for GivenHeaders<'a> {
 }
 
 impl GivenHeaders<'_> {
-    /// Encodes them with the fields, without the names that `is_dropped`.
+    /// Encodes them with the fields, without those that are `null` or whose name `is_dropped`.
     pub(super) fn encode(
         &self,
         fields: Fields<'_>,
@@ -98,7 +98,10 @@ impl GivenHeaders<'_> {
             #[serde(borrow)]
             base64: &'a RawValue,
         }
-        let kept = self.0.iter().filter(|(name, _)| !is_dropped(name));
+        let kept = self
+            .0
+            .iter()
+            .filter(|(name, json)| json.get() != "null" && !is_dropped(name));
         let decoded = kept.map(|(name, json)| {
             let value = match serde_json::from_str::<Bytes<'_>>(json.get()) {
                 Ok(bytes) if json.get().starts_with('{') => {

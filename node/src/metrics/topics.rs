@@ -37,7 +37,7 @@ pub struct Depth {
 /// A gauge's name, its help, and how it takes in one more partition.
 type DepthGauge = (&'static str, &'static str, fn(u64, &Depth) -> u64);
 
-const GAUGES: [DepthGauge; 10] = [
+const GAUGES: [DepthGauge; 11] = [
     (
         "topic_at_quota",
         "1 while the topic has reached its quota and refuses produce",
@@ -45,7 +45,7 @@ const GAUGES: [DepthGauge; 10] = [
     ),
     (
         "topic_waiting_records",
-        "Records that are neither acked nor in flight: ready, for a retry, blocked or spent",
+        "Records that are neither acked nor in flight: ready, scheduled, for a retry, blocked or spent",
         |sum, one| sum + one.waiting,
     ),
     (
@@ -56,7 +56,12 @@ const GAUGES: [DepthGauge; 10] = [
     (
         "topic_retry_records",
         "Records whose retry is not due yet",
-        |sum, one| sum + one.backlog.delayed,
+        |sum, one| sum + one.backlog.retries(),
+    ),
+    (
+        "topic_scheduled_records",
+        "Records whose own due time has not come",
+        |sum, one| sum + one.backlog.scheduled,
     ),
     (
         "topic_blocked_records",

@@ -99,8 +99,14 @@ fn an_option_in_a_line_is_refused_by_name() {
         )
     };
     for (line, part) in [
-        (r#"{"value":"x","delay":"5s"}"#, r#"line 1: "delay""#),
-        (r#"{"value":"x","headers":{"a":"b"}}"#, r#""headers""#),
+        (
+            r#"{"value":"x","delay":5}"#,
+            "line 1: delay: time unit needed",
+        ),
+        (
+            r#"{"value":"x","header":{"a":"b"}}"#,
+            "did you mean headers?",
+        ),
         (r#"{"value":"x","dedupId":"1"}"#, "dedup_id"),
         (r#"{"value":"x","kye":"k"}"#, "did you mean key?"),
         (r#"{"value":"x","time":5}"#, "did you mean time_ms?"),

@@ -10,7 +10,7 @@ import pytest
 from contract import CONTRACT, lines, refusal
 from nodes import Node, ndjson
 
-PLANNED = ["delay", "at", "header", "headers", "dedup_id", "dedup_window", "ordered", "delete_acked"]
+PLANNED = ["dedup_id", "dedup_window", "ordered", "delete_acked"]
 UNKNOWN = "_ t ts cb v rand nocache trace_id request_id order_id utm_source date site relay leader id note".split()
 
 
@@ -43,7 +43,8 @@ def test_every_route_refuses_the_options_of_the_others(secure: Node) -> None:
         (method, path): {one["name"] for one in CONTRACT.document["paths"][path][method]["parameters"]}
         for method, path in CONTRACT.routes()
     }
-    known = set(PLANNED).union(["dry_run", "cancel"], *taken.values())
+    # Other formats have a reason too, so it counts only where it is taken.
+    known = set(PLANNED).union(["dry_run", "cancel", "headers"], *taken.values()) - {"reason"}
     # A missing login is refused before any option is read.
     with secure.client(event_hooks={}, headers={"Connection": "keep-alive"}, auth=("root", secure.token)) as root:
         for (method, path), own in taken.items():
@@ -80,7 +81,9 @@ def test_a_near_miss_is_told_the_spelling(node: Node, plain: httpx.Client, topic
         (f"POST {topic}/produce?", "partition", "partiton partitions partition_id"),
         (f"POST {topic}/produce?", "timestamp_ms", "timestamp timestampMs"),
         (f"POST {topic}/produce?", "dedup_id", "dedupId dedup-id dedupe_id"),
-        (f"POST {topic}/produce?", "headers", "headers[trace] Headers.trace"),
+        (f"POST {topic}/produce?", "header", "headers headers[trace] Headers.trace"),
+        (f"POST {topic}/produce?", "delay", "delay_ms DelaySeconds countdown"),
+        (f"POST {topic}/produce?", "at", "eta run_at deliverAt"),
         (f"{member}/decommission?", "if_possible", "if-possible ifPossible if_posible"),
         (f"{member}/decommission?", "dry_run", "dryRun dry-run dryrun dry_rnu dry+run"),
         (f"{member}/decommission?", "cancel", "Cancel cancle"),
@@ -101,7 +104,9 @@ def test_fields_of_lines(node: Node, topic: str) -> None:
     message = lease(node, topic)
     for field, value, part in [
         *((name, "5s", name) for name in PLANNED),
-        ("headers", {"trace": "abc"}, "payload"),
+        ("headers", ["trace"], "an object of names and values"),
+        ("delay", 5, "unit"),
+        ("at", "10m", "as a delay"),
         ("Key", "k", "mean key?"),
         ("payloadEncoding", "base64", "mean payload_encoding?"),
         ("encoding", "base64", "mean payload_encoding?"),
@@ -202,7 +207,6 @@ def test_options_of_other_queues(node: Node, plain: httpx.Client, topic: str) ->
         (f"GET {topic}/consume?", "ackmode=ack_requeue_true autoAck=true", "only on request"),
         (f"POST {topic}/produce?", "ttl=5 expiration=5", "retention_ms"),
         (f"POST {topic}/produce?", "priority=1", "no priority"),
-        (f"POST {topic}/produce?", "countdown=5 eta=2030-01-01", "cannot be delayed"),
         (f"POST {topic}/produce?", "routing_key=a MessageGroupId=a", "key chooses"),
         (f"POST {topic}/produce?", "idempotency_key=a", "not deduplicated"),
     ]:

@@ -25,6 +25,7 @@ mod disk_errors;
 mod disks;
 mod drains;
 mod drills;
+mod extras;
 mod forwarding;
 mod founding;
 mod goodbye;

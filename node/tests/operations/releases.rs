@@ -144,3 +144,73 @@ fn a_new_kind_of_entry_waits_for_the_last_old_member_as_root() {
         restart(cluster.node("n3"));
     }
 }
+
+#[test]
+fn headers_wait_for_the_last_old_member_and_keep_old_nodes_out_afterwards() {
+    let old = program(PREVIOUS);
+    let mut cluster = Cluster::founders("extras-held-back", 3, &[]);
+    let new = std::mem::replace(&mut cluster.node("n3").program, old.clone());
+    let server = with_topic(&mut cluster);
+    let run = |line: &str| ok(&server, &line.split(' ').collect::<Vec<_>>());
+    let with_header = ["produce", "t", "--count=1", "--size=1", "--header=a=b"];
+    says(
+        &crate::fails(&server, &with_header),
+        &["held back by n3 (0.3"],
+    );
+    says(
+        &crate::fails(&cluster.node("n3").addr(), &with_header),
+        &["release 0.6.0"],
+    );
+    run("topic create dead --partitions 1");
+    run("topic alter t --max-deliveries 1 --dead-letter dead");
+    produce(&server, "t", &numbered("plain", 1));
+    run("consume t --follow --count 1 --no-ack");
+    assert!(!run("consume dead --follow --count 1 --json").contains("headers"));
+    crate::wait_appended(&server, 1);
+
+    cluster.node("n3").program = new;
+    restart(cluster.node("n3"));
+    wait_for("it is taken", || {
+        crate::narad(&server, &with_header)
+            .output()
+            .unwrap()
+            .status
+            .success()
+            .then_some(())
+    });
+    crate::wait_appended(&server, 2);
+    let late = cluster.add("n4", &["--join", &server]);
+    cluster.nodes[late].program.clone_from(&old);
+    cluster.nodes[late].start();
+    wait_for("it is refused", || {
+        cluster.nodes[late]
+            .log()
+            .contains("upgrade the node")
+            .then_some(())
+    });
+    assert!(cluster.nodes[0].member("n4").is_none());
+
+    assert!(cluster.nodes[0].stop().success());
+    let logs = cluster.nodes[0].dir.join("partitions");
+    let sums = || {
+        Command::new("find")
+            .arg(&logs)
+            .args(["-type", "f", "-exec", "cksum", "{}", "+"])
+            .output()
+            .unwrap()
+            .stdout
+    };
+    let before = sums();
+    let verified = Command::new(&old)
+        .arg("verify")
+        .arg(&cluster.nodes[0].dir)
+        .output()
+        .unwrap();
+    assert!(!verified.status.success());
+    says(&text(&verified), &["version 2"]);
+    cluster.nodes[0].program = old;
+    cluster.nodes[0].start();
+    assert!(!cluster.nodes[0].wait_end().success());
+    says(&cluster.nodes[0].log(), &["newer narad"]);
+    assert_eq!(sums(), before);
+}

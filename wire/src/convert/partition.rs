@@ -53,6 +53,7 @@ pub fn read_backlog(reader: backlog::Reader<'_>) -> Backlog {
         in_flight_for_ms: reader.get_in_flight_for_ms(),
         delayed: reader.get_delayed(),
         delayed_for_ms: reader.get_delayed_for_ms(),
+        scheduled: reader.get_scheduled(),
         blocked: reader.get_blocked(),
         spent: reader.get_spent(),
         oldest_lease_ms: reader.get_oldest_lease_ms(),
@@ -67,6 +68,7 @@ pub fn write_backlog(mut builder: backlog::Builder<'_>, backlog: &Backlog) {
     builder.set_in_flight_for_ms(backlog.in_flight_for_ms);
     builder.set_delayed(backlog.delayed);
     builder.set_delayed_for_ms(backlog.delayed_for_ms);
+    builder.set_scheduled(backlog.scheduled);
     builder.set_blocked(backlog.blocked);
     builder.set_spent(backlog.spent);
     builder.set_oldest_lease_ms(backlog.oldest_lease_ms);

@@ -53,6 +53,7 @@ pub(super) struct Backlog {
     in_flight_for_ms: u64,
     delayed: u64,
     delayed_for_ms: u64,
+    scheduled: u64,
     blocked: u64,
     spent: u64,
     oldest_lease_ms: u64,

@@ -21,6 +21,8 @@ pub struct Backlog {
     pub delayed: u64,
     /// Time until the last delayed record is due.
     pub delayed_for_ms: u64,
+    /// Of the delayed ones, those that wait for their own due time.
+    pub scheduled: u64,
     /// Not delivered because the partition has reached its bound of leases or of waiting records, or doubts its clock.
     pub blocked: u64,
     /// Delivered as often as the topic allows, and not in its dead-letter topic yet.
@@ -29,6 +31,14 @@ pub struct Backlog {
     pub oldest_lease_ms: u64,
     /// How long the oldest record has been due without being delivered.
     pub oldest_ready_ms: u64,
+}
+
+impl Backlog {
+    /// The records that wait for a retry.
+    #[must_use]
+    pub const fn retries(&self) -> u64 {
+        self.delayed.saturating_sub(self.scheduled)
+    }
 }
 
 /// Entries that a query of a part of the table looks at, so that its cost does not grow with the table.
@@ -97,6 +107,7 @@ impl LeaseTable {
             in_flight_for_ms: last_expiry.since(now),
             delayed,
             delayed_for_ms: last_due.since(now),
+            scheduled,
             blocked: 0,
             spent: self.spent.len() as u64,
             oldest_lease_ms: oldest.map_or(0, |since| now.since(since)),

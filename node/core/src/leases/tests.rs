@@ -3,6 +3,7 @@
 use super::*;
 use crate::defaults::{ACKED_AHEAD_MAX, LEASES_MAX};
 
+mod due_times;
 mod following;
 mod model;
 mod retries;

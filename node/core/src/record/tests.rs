@@ -1,3 +1,5 @@
+//! Tests of extras: their bytes, their bounds and the story of a dead letter.
+
 use super::*;
 use crate::fanout::DELAY_MAX_MS;
 use crate::ids::{Offset, PartitionIndex};

@@ -177,6 +177,7 @@ function showMoves() {
 
 const settled = (partition) => partition.frontier + partition.acked_ahead;
 const waiting = (partition) => Math.max(0, partition.hwm - settled(partition) - partition.in_flight);
+const retries = (partition) => partition.delayed - partition.scheduled;
 const ready = (partition) => Math.max(0, waiting(partition) - partition.delayed - partition.blocked - partition.spent);
 
 // Rates compare partitions that answered both times, so an owner's return is no burst.
@@ -196,8 +197,8 @@ function sample(topics) {
       ...topic,
       waiting: total(waiting),
       ready: total(ready),
-      retry: total((one) => one.delayed),
-      notDue: notDue.get(topic.id) ?? 0,
+      retry: total(retries),
+      notDue: (notDue.get(topic.id) ?? 0) + sum(known, (one) => one.scheduled),
       oldestLeaseMs: known.reduce((most, one) => Math.max(most, one.oldest_lease_ms), 0),
       leased: total((one) => one.in_flight),
       spent: total((one) => one.spent),
@@ -313,7 +314,7 @@ function recordCard(record) {
 }
 
 function partitionRow(one) {
-  const figures = [count(waiting(one)), count(ready(one)), count(one.delayed), count(one.in_flight), count(one.hwm), size(one.bytes)];
+  const figures = [count(waiting(one)), count(ready(one)), count(retries(one)), count(one.in_flight), count(one.hwm), size(one.bytes)];
   return [
     [`Partition ${one.index}`, small(one.failure || (!one.known && "its owner does not answer"), "bad")],
     one.target ? `${one.owner} → ${one.target}` : one.owner,

@@ -20,11 +20,13 @@ use narad_wire::error::{ErrorCode, WireFault};
 const CLOCK_POLL_MS: u64 = 20;
 
 impl Shard {
+    /// Whether extras are allowed, and no earlier call still waits for that and could be overtaken.
+    fn allows_extras(&self) -> bool {
+        self.ctx.state().allows_extras && self.allowing_extras.try_lock().is_ok()
+    }
+
     /// Makes sure that records may have extras. The first use in a cluster is an entry in Raft.
     pub(crate) async fn allow_extras(&self) -> Result<(), WireFault> {
-        if self.ctx.state().allows_extras {
-            return Ok(());
-        }
         let _alone = self.allowing_extras.lock().await;
         let require = || faults::require(&self.ctx.state(), Feature::Extras, "headers and delays");
         if self.ctx.state().allows_extras {
@@ -57,7 +59,7 @@ impl Shard {
         &self,
         topic: &str,
     ) -> Result<Option<WireFault>, WireFault> {
-        if self.ctx.state().allows_extras {
+        if self.allows_extras() {
             return Ok(None);
         }
         lookup(&self.ctx, topic).await?;

@@ -27,7 +27,7 @@ async fn rpc(node: &node::Client, method: &str) -> String {
         extend { p.set_topic("x"); p.set_visibility_ms(1) } moveTo { p.set_topic("x"); p.set_to("x") }
         createTopic { p.set_name("x") } describeTopic { p.set_name("x") } deleteTopic { p.set_name("x") }
         backup {} report {} trimTopic { p.set_name("x") } growTopic { p.set_name("x") } detachChild { p.set_name("x") }
-        previewRemoval { p.set_name("x") } setQuota { p.set_name("x") }
+        previewRemoval { p.set_name("x") } produceFull { p.set_topic("x") } setQuota { p.set_name("x") }
         createChild { p.set_name("x"); p.init_attach().set_parent("parent") }
         attachChild { p.set_name("x"); p.init_attach().set_parent("parent") }
         alterTopic { p.set_name("x"); p.init_change(1).set(0, Setting::MaxLeases) }
