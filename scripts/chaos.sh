@@ -11,12 +11,16 @@ Runs rounds of a few minutes, each on a new cluster and with the next seed, then
 A round that fails keeps its logs and disks and prints the command that repeats it; the run goes on, and ends
 with 1. Needs root, FUSE, TUN and loop devices.
 
+The seed also decides whether a round has a child topic, a retention, TLS with users, and a node of an earlier
+release. That release is built from history, unless NARAD_CHAOS_OLD_PROGRAM names its program.
+
   --minutes M   no round begins after this time; 0: one round (default: 10)
   --seed S      seed of the first round (default: drawn at random)
   --nodes N     3 to 15 (default: 5)
 USAGE
 }
 
+PREVIOUS=e1ba752
 minutes=10 seed=$((RANDOM * 32768 + RANDOM)) nodes=5
 while (($#)); do
   case "$1" in
@@ -38,6 +42,15 @@ exec </dev/null
 RUN="$(scratch_dir narad-chaos)"
 trap 'rm -rf -- "$RUN"/{narad,chaos,cases-round}' EXIT
 may_run_chaos || die "this machine does not allow it" "run it as root, outside a container"
+
+if [[ -n "${NARAD_CHAOS_OLD_PROGRAM:-}" ]]; then
+  say "old nodes run $NARAD_CHAOS_OLD_PROGRAM"
+elif has_commit "$PREVIOUS"; then
+  NARAD_CHAOS_OLD_PROGRAM="$(scripts/release.sh "$PREVIOUS")"
+  export NARAD_CHAOS_OLD_PROGRAM
+else
+  say "no round has an old node: this clone has no history; git fetch --unshallow brings it"
+fi
 
 # Copies, so that a build meanwhile changes nothing. Only debug builds have failpoints.
 cargo test --workspace --locked --test chaos --no-run --message-format json-render-diagnostics |

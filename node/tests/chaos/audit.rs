@@ -3,8 +3,8 @@
 use crate::disk::{list, name};
 use crate::load::{Job, note_frontiers};
 use crate::machine::key_of;
-use crate::setup;
 use crate::world::World;
+use crate::{access, setup};
 use narad_core::ids::{Offset, PartitionIndex};
 use narad_wire::client::{PartitionView, TopicView};
 use std::fs::File;
@@ -83,6 +83,14 @@ impl World {
                 client.pause_rebalance(Some(true)).await
             })
         })?;
+        if access::tls().is_some() {
+            let recorder = self.load.recorder.clone();
+            self.until(|world| {
+                world.ask(async |client| access::change_users(client, &recorder).await)
+            })?;
+            let logins = self.until(|world| world.logins());
+            recorder.get().violations.extend(logins.err());
+        }
         // With them, "all consumed" shows that each partition takes records and gives them out.
         for key in self.keys() {
             self.until(|world| world.append(0, key, 0))?;
@@ -147,7 +155,15 @@ impl World {
             .filter(|topic| topic.name != setup::SCRATCH)
             .try_for_each(|topic| {
                 note_frontiers(&self.load.recorder, topic);
-                topic.partitions.iter().try_for_each(at_rest)
+                topic.partitions.iter().try_for_each(at_rest)?;
+                ensure(
+                    topic.children.iter().all(|one| one.lag_records == 0),
+                    || format!("child behind: {:?}", topic.children),
+                )?;
+                let has_expired = topic.partitions.iter().all(|one| one.start > 0);
+                ensure(has_expired || topic.settings.retention_ms == 0, || {
+                    format!("nothing expired: {:?}", topic.partitions)
+                })
             })
     }
 
@@ -192,7 +208,7 @@ impl World {
                         Offset(0),
                         Some(Offset(one.hwm)),
                     );
-                    while let Some(batch) = replay.next().await? {
+                    while let Some(batch) = replay.next_full().await? {
                         let mut history = self.load.recorder.get();
                         for got in batch.records {
                             let place = ((topic.id, one.index), got.offset.0);
@@ -202,6 +218,11 @@ impl World {
                         }
                     }
                 }
+                // Retention goes on meanwhile.
+                note_frontiers(
+                    &self.load.recorder,
+                    &client.describe_topic(&topic.name).await?,
+                );
             }
             Ok(moves)
         })?;

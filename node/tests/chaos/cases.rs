@@ -7,8 +7,10 @@ use crate::load::Job;
 use crate::plan::Fault::{self, *};
 use crate::plan::Role::{self, *};
 use crate::plan::{self, ANY_TIME, Episode};
+use crate::releases::OLD_PROGRAM;
 use crate::report;
 use crate::sandbox::sandboxed;
+use crate::setup::Options;
 use crate::world::World;
 use narad_core::ids::PartitionIndex;
 use nix::sys::signal::Signal;
@@ -20,16 +22,19 @@ fn round() {
     sandboxed(|dir| {
         let number = |name| std::env::var(name).expect(name).parse::<u64>().expect(name);
         let seed = number("NARAD_CHAOS_SEED");
-        let mut world = World::new(dir, number("NARAD_CHAOS_NODES") as usize, seed);
-        world.start(&[Job::Produce, Job::Consume, Job::Hold, Job::Operate]);
-        let played = plan::round(seed).iter().try_for_each(|episode| {
-            // The operator or the planner may take the move away.
-            for _ in 0..3 {
-                if world.play(episode)? {
-                    break;
+        let options = plan::options(seed, std::env::var(OLD_PROGRAM).ok());
+        let mut world = World::with(dir, number("NARAD_CHAOS_NODES") as usize, seed, &options);
+        let played = begin(&mut world, &options).and_then(|()| {
+            world.start(&[Job::Operate]);
+            plan::round(seed).iter().try_for_each(|episode| {
+                // The operator or the planner may take the move away.
+                for _ in 0..3 {
+                    if world.play(episode)? {
+                        break;
+                    }
                 }
-            }
-            Ok(())
+                Ok(())
+            })
         });
         world.load.recorder.get().violations.extend(played.err());
         let mut verdict = world.finish();
@@ -40,6 +45,15 @@ fn round() {
         report::add(dir.parent().unwrap(), &verdict.counts);
         verdict.assert_clean();
     });
+}
+
+/// Starts the producers and consumers, and upgrades the old node if there is one.
+fn begin(world: &mut World, options: &Options) -> Result<(), String> {
+    world.start(&[Job::Produce, Job::Consume, Job::Hold]);
+    match options.old_program {
+        Some(_) => world.upgrade(),
+        None => Ok(()),
+    }
 }
 
 /// The step, how many ms its faults last, and the faults.
@@ -62,74 +76,113 @@ pub(crate) fn play_all(world: &mut World, lines: &[Line]) {
 
 /// Only the moves that the test orders.
 pub(crate) fn without_planner(dir: &std::path::Path, hosts: usize) -> World {
-    let mut world = World::new(dir, hosts, 1);
+    pause_planner(World::new(dir, hosts, 1))
+}
+
+fn pause_planner(mut world: World) -> World {
     world
         .until(|world| world.ask(async |client| client.pause_rebalance(Some(true)).await))
         .unwrap();
     world
 }
 
-fn survives(lines: &[Line]) {
+pub(crate) fn survives(options: &Options, lines: &[Line]) {
     sandboxed(|dir| {
-        let mut world = without_planner(dir, 3);
-        world.start(&[Job::Produce, Job::Consume, Job::Hold]);
+        let mut world = pause_planner(World::with(dir, 3, 1, options));
+        begin(&mut world, options).unwrap();
         play_all(&mut world, lines);
         let verdict = world.finish();
         eprint!("{}", report::figures(&verdict.counts));
         verdict.assert_clean();
-        assert!(verdict.counts["moves: completed"] > 0);
+        for (is_expected, what) in [
+            (true, "moves: completed"),
+            (true, "records: deliveries with headers"),
+            (true, "records: deliveries after a delay"),
+            (options.child, "records: consumed at the child"),
+            (options.retention, "records: expired"),
+            (options.users, "users: deleted"),
+            (options.old_program.is_some(), "records: refused"),
+        ] {
+            let mut counts = verdict.counts.iter();
+            let is_counted = counts.any(|(name, count)| name.starts_with(what) && *count > 0);
+            assert_eq!(is_counted, is_expected, "{what}");
+        }
     });
 }
 
 #[test]
 fn processes_die_stand_still_and_fail() {
-    survives(&[
-        ("source_freeze", 200, &[(Kill, Source)]),
-        ("flip", 2_500, &[(Pause, Target), (Clock, Source)]),
-        ("install", 0, &[(Error, Target)]),
-        ("source_delete", 500, &[(Delay, Source), (Stop, Target)]),
-        ("barrier", 0, &[(Storm, Leader)]),
-    ]);
+    let options = Options {
+        child: true,
+        ..Options::default()
+    };
+    survives(
+        &options,
+        &[
+            ("source_freeze", 200, &[(Kill, Source)]),
+            ("flip", 2_500, &[(Pause, Target), (Clock, Source)]),
+            ("install", 0, &[(Error, Target)]),
+            ("source_delete", 500, &[(Delay, Source), (Stop, Target)]),
+            ("barrier", 0, &[(Storm, Leader)]),
+        ],
+    );
 }
 
 #[test]
 fn links_are_cut_and_slow() {
-    survives(&[
-        ("pass", 1_000, &[(CutPair, Target), (CutClients, Source)]),
-        ("flip", 3_000, &[(CutIn, Target)]),
-        ("drain", 2_000, &[(CutOut, Leader), (SlowLinks, Target)]),
-        ("refresh", 14_000, &[(Cut, Source)]),
-    ]);
+    let options = Options {
+        retention: true,
+        ..Options::default()
+    };
+    survives(
+        &options,
+        &[
+            ("pass", 1_000, &[(CutPair, Target), (CutClients, Source)]),
+            ("flip", 3_000, &[(CutIn, Target)]),
+            ("drain", 2_000, &[(CutOut, Leader), (SlowLinks, Target)]),
+            ("refresh", 14_000, &[(Cut, Source)]),
+        ],
+    );
 }
 
 #[test]
 fn power_is_lost() {
-    survives(&[
-        ("flip", 0, &[(Power, Target)]),
-        ("source_report", 0, &[(Blackout, Source)]),
-        ("serve", 0, &[(Power, Leader)]),
-        (ANY_TIME, 0, &[(Blackout, Source)]),
-    ]);
+    let options = Options {
+        users: true,
+        ..Options::default()
+    };
+    survives(
+        &options,
+        &[
+            ("flip", 0, &[(Power, Target)]),
+            ("source_report", 0, &[(Blackout, Source)]),
+            ("serve", 0, &[(Power, Leader)]),
+            (ANY_TIME, 0, &[(Blackout, Source)]),
+        ],
+    );
 }
 
 #[test]
 fn disks_fill_fail_and_decay() {
-    survives(&[
-        ("pass", 1_500, &[(FullDisk, Target), (SlowDisk, Source)]),
-        (
-            "drain",
-            1_500,
-            &[(WriteErrors, Target), (WriteErrors, Source)],
-        ),
-        ("install", 1_000, &[(DeadDisk, Target)]),
-        ("pass", 0, &[(Flip(Part::Sealed), Source)]),
-        (
-            "prepare",
-            0,
-            &[(Flip(Part::Active), Source), (Flip(Part::Vote), Target)],
-        ),
-        (ANY_TIME, 0, &[(Flip(Part::Wal), Other)]),
-    ]);
+    survives(
+        &Options::default(),
+        &[
+            ("pass", 1_500, &[(FullDisk, Target), (SlowDisk, Source)]),
+            (
+                "drain",
+                1_500,
+                &[(WriteErrors, Target), (WriteErrors, Source)],
+            ),
+            ("install", 1_000, &[(DeadDisk, Target)]),
+            ("pass", 0, &[(Flip(Part::Sealed), Source)]),
+            (
+                "prepare",
+                0,
+                &[(Flip(Part::Active), Source), (Flip(Part::Vote), Target)],
+            ),
+            (ANY_TIME, 0, &[(Flip(Part::Wal), Other)]),
+        ],
+    );
 }
 
 /// Moves every partition to the next host, and waits until the old copies are gone.

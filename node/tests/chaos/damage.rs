@@ -125,7 +125,12 @@ pub(crate) fn flip_at(path: &Path, at: usize, bit: u8, recorder: &Recorder) -> O
                 .filter_map(|at| id_at(&bytes[at..]))
                 .collect();
             let mut history = recorder.get();
-            history.destroyed.extend(ids);
+            match key_of(dir) {
+                Some((topic, _)) if history.is_child(topic) => {
+                    history.destroyed_in_child.extend(ids)
+                }
+                _ => history.destroyed.extend(ids),
+            }
             if let Some(key) = key_of(dir) {
                 history
                     .holes

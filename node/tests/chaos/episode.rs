@@ -2,7 +2,7 @@
 
 use crate::damage::{self, Part};
 use crate::disk::Health;
-use crate::history::{Key, Span, now, say};
+use crate::history::{Key, Span, Time, now, say};
 use crate::network::Link;
 use crate::plan::{ANY_TIME, Episode, Fault, Nudge, ROLES, Role, detour, side};
 use crate::report::cell;
@@ -73,6 +73,9 @@ impl World {
         }
         if faults().any(|fault| fault == Fault::Clock) {
             history.leaps.push(Span(struck, now()));
+            for (span, _) in &mut history.clocks {
+                span.1 = span.1.min(now());
+            }
         }
         healed.map(|()| done)
     }
@@ -111,13 +114,12 @@ impl World {
         let steps = self.steps.watch(cast.key);
         let ids = cast.hosts.map(|host| self.machines[host].id());
         self.ask(async |client| {
-            client
-                .move_to(
-                    &cast.topic,
-                    PartitionIndex(cast.key.1),
-                    &ids[Role::Target as usize],
-                )
-                .await
+            let (index, target) = (PartitionIndex(cast.key.1), &ids[Role::Target as usize]);
+            match client.move_to(&cast.topic, index, target).await {
+                // A busy machine may carry the order out after the client has given up.
+                Err(error) if error.outcome_unknown() && step != ANY_TIME => Ok(()),
+                other => other.map(drop),
+            }
         })
         .ok()?;
         if step == ANY_TIME {
@@ -239,9 +241,13 @@ impl World {
                 .ok()?,
             Fault::WriteErrors => machine.disk.set(Health::RefusesData),
             Fault::DeadDisk => machine.disk.set(Health::Dead),
-            Fault::Clock => machine.set_clock(
-                *[-400 * 86_400, -3_600, -5, 5, 3_600, 400 * 86_400].choose(rng)? * 1_000,
-            ),
+            Fault::Clock => {
+                let leap_ms =
+                    *[-400 * 86_400, -3_600, -5, 5, 3_600, 400 * 86_400].choose(rng)? * 1_000;
+                let clock = (Span(now(), Time::MAX), leap_ms);
+                self.load.recorder.get().clocks.push(clock);
+                machine.set_clock(leap_ms);
+            }
             Fault::Flip(part) => {
                 // The test's write must not race with the node's.
                 if part != Part::Sealed {

@@ -1,6 +1,8 @@
 //! The recorder: what clients sent and were told, and the events after which the contract allows a duplicate or a loss.
 
-use narad_wire::client::Record;
+use crate::extras::Extras;
+use narad_wire::client::FullRecord;
+use narad_wire::credentials::Secret;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
 use std::time::Instant;
@@ -34,10 +36,14 @@ impl Span {
 pub(crate) struct Sent {
     pub(crate) topic: u64,
     pub(crate) bytes: usize,
+    pub(crate) extras: Extras,
+    /// Before its first produce call.
     pub(crate) at: Time,
     pub(crate) attempts: usize,
     pub(crate) acknowledged: Option<Time>,
     pub(crate) committed: Option<Place>,
+    /// When the call began that was refused for its extras. It is not sent again.
+    pub(crate) unsupported: Option<Time>,
 }
 
 #[derive(Debug)]
@@ -80,6 +86,10 @@ pub(crate) struct History {
     pub(crate) deliveries: Vec<Delivered>,
     pub(crate) acks: Vec<Ack>,
     pub(crate) frontiers: Vec<(Time, Place)>,
+    /// Where logs with a retention began, and when that was first seen.
+    pub(crate) starts: BTreeMap<Place, Time>,
+    /// The child of a topic.
+    pub(crate) children: BTreeMap<u64, u64>,
     /// What the logs hold in the end.
     pub(crate) stored: BTreeMap<Place, Id>,
     pub(crate) excuses: Vec<Excuse>,
@@ -89,8 +99,15 @@ pub(crate) struct History {
     pub(crate) breaks: Vec<Span>,
     /// Outages in which a wall clock was wrong.
     pub(crate) leaps: Vec<Span>,
+    /// Each setting of a wall clock: how long it lasted, and by how many ms it was ahead.
+    pub(crate) clocks: Vec<(Span, i64)>,
+    /// From the stop of the node of an earlier release until every node took extras.
+    pub(crate) upgrade: Option<Span>,
+    /// Tokens that were replaced, or whose user was deleted.
+    pub(crate) ended_logins: Vec<Secret>,
     /// Records of the frames in which the test flipped a bit, and their places.
     pub(crate) destroyed: BTreeSet<Id>,
+    pub(crate) destroyed_in_child: BTreeSet<Id>,
     pub(crate) holes: BTreeSet<Place>,
     /// Nodes that were told to leave.
     pub(crate) dismissed: BTreeSet<String>,
@@ -121,30 +138,55 @@ impl History {
     }
 
     /// Every byte follows from the id.
-    pub(crate) fn record(&self, id: Id) -> Record {
+    pub(crate) fn record(&self, id: Id) -> FullRecord {
         let digits = format!("{id:0ID_DIGITS$}").repeat(1 + self.sent[id].bytes / ID_DIGITS);
-        Record {
+        let plain = FullRecord {
             key: id.is_multiple_of(3).then(|| id.to_le_bytes().to_vec()),
-            ..Record::new([TAG, digits.as_bytes()].concat())
-        }
+            ..FullRecord::new([TAG, digits.as_bytes()].concat())
+        };
+        self.sent[id].extras.put_on(plain, id)
+    }
+
+    /// The topics that must get a record: its own, and that one's child.
+    pub(crate) fn topics_of(&self, sent: &Sent) -> impl Iterator<Item = u64> + use<> {
+        let child = self.children.get(&sent.topic).copied();
+        [sent.topic].into_iter().chain(child)
+    }
+
+    pub(crate) fn is_child(&self, topic: u64) -> bool {
+        self.children.values().any(|child| *child == topic)
+    }
+
+    /// A flipped bit in a parent may also cost the child its copy, but not the other way round.
+    pub(crate) fn is_destroyed(&self, topic: u64, id: Id) -> bool {
+        self.destroyed.contains(&id)
+            || self.is_child(topic) && self.destroyed_in_child.contains(&id)
     }
 
     /// Which record a node has shown; a violation if nobody sent it like that.
-    pub(crate) fn identify(&mut self, place: Place, got: &Record) -> Option<Id> {
+    pub(crate) fn identify(&mut self, place: Place, got: &FullRecord) -> Option<Id> {
         let ((topic, _), _) = place;
-        let Some(id) = id_at(&got.value)
-            .filter(|id| self.sent.get(*id).is_some_and(|sent| sent.topic == topic))
+        let belongs = |sent| self.topics_of(sent).any(|one| one == topic);
+        let Some(id) = id_at(&got.value).filter(|id| self.sent.get(*id).is_some_and(belongs))
         else {
             self.violations.push(format!("invented: at {place:?}"));
             return None;
         };
-        if *got
-            != (Record {
-                time: got.time,
-                ..self.record(id)
-            })
-        {
+        let mut wanted = FullRecord {
+            time: got.time,
+            ..self.record(id)
+        };
+        // The node that accepts a delay turns it into a time.
+        if let (1.., Some(at)) = (wanted.extras.as_ref().fields().delay_ms, got.extras.at()) {
+            wanted = wanted.at(at);
+        }
+        if (&got.key, &got.value) != (&wanted.key, &wanted.value) {
             self.violations.push(format!("altered: {id} at {place:?}"));
+        } else if *got != wanted {
+            self.violations.push(format!(
+                "extras not whole: {id} at {place:?} has {:?} for {:?}",
+                got.extras, self.sent[id].extras
+            ));
         }
         Some(id)
     }

@@ -1,13 +1,14 @@
-//! Producers, consumers and an operator, who go on whatever happens and tell the recorder everything.
+//! Producers and consumers, who go on whatever happens and tell the recorder everything.
 
-use crate::history::{Ack, Delivered, Id, Recorder, Span, Time, now, say};
-use crate::setup::{self, Client, SCRATCH};
+use crate::access;
+use crate::extras::Extras;
+use crate::history::{Ack, Delivered, Id, Recorder, Span, Time, now};
+use crate::setup::{self, Client};
 use futures::future::join_all;
 use narad_core::ids::PartitionIndex;
-use narad_core::meta::Setting;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
-use narad_wire::client::{Lease, Produced, Record, TopicSettingsView, TopicView};
-use narad_wire::error::WireError;
+use narad_wire::client::{Lease, Produced, TopicView};
+use narad_wire::error::{ErrorCode, WireError};
 use rand::prelude::*;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -15,7 +16,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// The shortest visibility that a topic ever has.
-const VISIBILITY_MIN_MS: u32 = 1_000;
+pub(crate) const VISIBILITY_MIN_MS: u32 = 1_000;
 /// The lease of a slow job: longer than the job and most episodes together.
 const SLOW_LEASE_MS: u32 = 20_000;
 /// Longer than a restart on a busy machine.
@@ -31,11 +32,21 @@ fn after_ms(at: Time, ms: u32) -> Time {
     at + Time::from(ms) * 1_000
 }
 
-async fn pause(ms: u64) {
+pub(crate) async fn pause(ms: u64) {
     tokio::time::sleep(Duration::from_millis(ms)).await;
 }
 
-/// One attempt; leaves in `ids` what was not acknowledged.
+/// Whatever else fails, no node may turn the load's user away.
+fn noted<T>(recorder: &Recorder, result: Result<T, WireError>) -> Result<T, WireError> {
+    result.inspect_err(|error| {
+        if access::is_turned_away(error) {
+            let violation = format!("turned away: at {}: {error}", now());
+            recorder.get().violations.push(violation);
+        }
+    })
+}
+
+/// One attempt; leaves in `ids` what is to be sent again.
 pub(crate) async fn produce(
     client: &Client,
     recorder: &Recorder,
@@ -46,15 +57,27 @@ pub(crate) async fn produce(
     let records: Vec<_> = ids.iter().map(|id| recorder.get().record(*id)).collect();
     ids.iter()
         .for_each(|id| recorder.get().sent[*id].attempts += 1);
+    let began = now();
     let results = client
-        .produce_once(&topic.name, &records, partition.map(PartitionIndex))
+        .produce_once_full(&topic.name, &records, partition.map(PartitionIndex))
         .await;
-    let mut results = results.into_iter().flatten();
+    let results: Vec<_> = match results {
+        Ok(each) => each.into_iter().map(|one| Ok(one?)).collect(),
+        Err(error) => vec![Err(error); ids.len()],
+    };
+    let mut results = results.into_iter();
     ids.retain(|id| {
-        let Some(Ok(produced)) = results.next() else {
-            return true;
-        };
+        let result = noted(recorder, results.next().unwrap());
         let sent = &mut recorder.get().sent[*id];
+        let produced = match result {
+            Ok(produced) => produced,
+            Err(error) => {
+                if error.code() == Some(ErrorCode::Unsupported) && !sent.extras.is_plain() {
+                    sent.unsupported = Some(began);
+                }
+                return sent.unsupported.is_none();
+            }
+        };
         sent.acknowledged = Some(now());
         if let Produced::Committed { partition, offset } = produced {
             sent.committed = Some(((topic.id, partition.0), offset.0));
@@ -70,6 +93,13 @@ pub(crate) enum Job {
     /// Consumers whose jobs take seconds, so that faults and moves meet leases.
     Hold,
     Operate,
+    ChangeUsers,
+}
+
+impl Job {
+    fn is_admin(self) -> bool {
+        matches!(self, Self::Operate | Self::ChangeUsers)
+    }
 }
 
 #[derive(Clone)]
@@ -97,7 +127,7 @@ impl Load {
         let go_on = Arc::new(AtomicBool::new(true));
         let (load, flag) = (self.clone(), go_on.clone());
         // Two a topic: one goes on while the other waits for a silent node.
-        let clients = if matches!(job, Job::Operate) {
+        let clients = if job.is_admin() {
             1
         } else {
             2 * self.topics.len()
@@ -128,8 +158,12 @@ impl Load {
                 1
             };
             let first = rng.random_range(0..self.hosts);
-            let client =
-                setup::client((first..first + known).map(|host| setup::addr(host % self.hosts)));
+            let addrs = (first..first + known).map(|host| setup::addr(host % self.hosts));
+            let client = if job.is_admin() {
+                setup::client(addrs)
+            } else {
+                setup::worker(addrs)
+            };
             while go_on.load(Relaxed) {
                 let (lives, rest_ms) = match job {
                     Job::Produce => (
@@ -139,6 +173,10 @@ impl Load {
                     Job::Consume => (self.consume(&client, topic, &mut rng).await, 400),
                     Job::Hold => (self.hold(&client, topic, &mut rng).await, 10),
                     Job::Operate => (self.operate(&client, &mut rng).await.is_ok(), 2_500),
+                    Job::ChangeUsers => (
+                        access::change_users(&client, &self.recorder).await.is_ok(),
+                        4_000,
+                    ),
                 };
                 pause(rng.random_range(0..rest_ms)).await;
                 if !lives || rng.random_ratio(1, 20) {
@@ -157,17 +195,21 @@ impl Load {
     ) -> bool {
         if ids.is_empty() {
             for _ in 0..rng.random_range(1..8) {
-                // Batches of 64 KiB take another way to the disk.
-                let most_bytes = if rng.random_ratio(1, 100) {
+                // Batches of 64 KiB take another way to the disk, and retention needs segments to fill.
+                let large_one_in = if topic.settings.retention_ms > 0 {
+                    15
+                } else {
+                    100
+                };
+                let most_bytes = if rng.random_ratio(1, large_one_in) {
                     150_000
                 } else {
                     300
                 };
-                ids.push(
-                    self.recorder
-                        .get()
-                        .new_record(topic.id, rng.random_range(0..most_bytes)),
-                );
+                let mut history = self.recorder.get();
+                let id = history.new_record(topic.id, rng.random_range(0..most_bytes));
+                history.sent[id].extras = Extras::draw(rng);
+                ids.push(id);
             }
         }
         let partition = topic
@@ -195,7 +237,8 @@ impl Load {
             local_only: false,
         };
         let began = now();
-        let got = client.consume_once(&topic.name, ask).await.ok()?;
+        let got = client.consume_once_full(&topic.name, ask).await;
+        let (call, got) = (Span(began, now()), noted(&self.recorder, got).ok()?);
         let (mut held, mut history) = (Vec::new(), self.recorder.get());
         for one in got {
             let place = ((topic.id, one.lease.partition.0), one.lease.offset.0);
@@ -204,7 +247,7 @@ impl Load {
                 history.deliveries.push(Delivered {
                     id,
                     place,
-                    call: Span(began, now()),
+                    call,
                     free: (
                         after_ms(began, visibility_ms.max(VISIBILITY_MIN_MS)),
                         RAN_OUT,
@@ -229,7 +272,7 @@ impl Load {
     /// Leases jobs at every node, and acks them after `event`.
     pub(crate) fn hold_across(&self, event: impl FnOnce()) {
         let topic = &self.topics[0];
-        let client = |host| setup::client([setup::addr(host)]);
+        let client = |host| setup::worker([setup::addr(host)]);
         let mut held = Vec::new();
         for host in 0..self.hosts {
             setup::block_on(async {
@@ -317,7 +360,8 @@ impl Load {
                 _ => self.settle(client, topic, part, Settle::Ack).await,
             }
         }
-        if rng.random_ratio(1, 10)
+        // The sooner a deletion is seen, the better its time is known.
+        if (topic.settings.retention_ms > 0 || rng.random_ratio(1, 10))
             && let Ok(view) = client.describe_topic(&topic.name).await
         {
             note_frontiers(&self.recorder, &view);
@@ -328,10 +372,8 @@ impl Load {
     async fn settle(&self, client: &Client, topic: &TopicView, held: &[Held], how: Settle) {
         let leases: Vec<_> = held.iter().map(|(.., lease)| *lease).collect();
         let began = now();
-        let results = client
-            .settle_once(&topic.name, &leases, how)
-            .await
-            .unwrap_or_default();
+        let results = client.settle_once(&topic.name, &leases, how).await;
+        let results = noted(&self.recorder, results).unwrap_or_default();
         let mut history = self.recorder.get();
         for (nth, &(index, _)) in held.iter().enumerate() {
             let confirmed = matches!(results.get(nth), Some(Ok(())));
@@ -355,92 +397,16 @@ impl Load {
             }
         }
     }
-
-    async fn operate(&self, client: &Client, rng: &mut StdRng) -> Result<(), WireError> {
-        let members = client.members().await?.members;
-        let Some(member) = members.choose(rng).map(|member| &member.id) else {
-            return Ok(());
-        };
-        let topic = self.topics.choose(rng).unwrap();
-        let partition = PartitionIndex(topic.partitions.choose(rng).unwrap().index);
-        let whole = members.len() == self.hosts && members.iter().all(|member| !member.draining);
-        let soon_ms = rng.random_range(0..150);
-        let order = match rng.random_range(0..40) {
-            which @ 0..3 if whole => {
-                self.recorder.get().dismissed.insert(member.clone());
-                client.decommission(member, false, false).await?;
-                if which == 0 {
-                    "drain"
-                } else {
-                    pause(soon_ms).await;
-                    client
-                        .decommission(member, true, false)
-                        .await
-                        .map(|_| "drain, cancelled")?
-                }
-            }
-            0..10 => client
-                .move_to(&topic.name, partition, member)
-                .await
-                .map(|_| "move")?,
-            10..18 => {
-                client.move_to(&topic.name, partition, member).await?;
-                pause(soon_ms).await;
-                client
-                    .cancel_move(&topic.name, partition)
-                    .await
-                    .map(|()| "move, cancelled")?
-            }
-            18..28 => alter(client, topic, rng).await.map(|_| "alter")?,
-            28..34 => {
-                client
-                    .create_topic(SCRATCH, 2, None, &setup::topic_settings())
-                    .await?;
-                client
-                    .produce_once(
-                        SCRATCH,
-                        &[Record::new(vec![7; 200_000])],
-                        Some(PartitionIndex(0)),
-                    )
-                    .await
-                    .map(|_| "create")?
-            }
-            _ => {
-                client.move_to(SCRATCH, PartitionIndex(0), member).await?;
-                pause(soon_ms).await;
-                client.delete_topic(SCRATCH).await.map(|()| "delete")?
-            }
-        };
-        say(format_args!("  order: {order}"));
-        self.recorder.get().count(format!("orders: {order}"), 1);
-        Ok(())
-    }
 }
 
-async fn alter(
-    client: &Client,
-    topic: &TopicView,
-    rng: &mut StdRng,
-) -> Result<TopicView, WireError> {
-    let settings = TopicSettingsView {
-        visibility_ms: rng.random_range(VISIBILITY_MIN_MS.into()..3_000),
-        max_leases: rng.random_range(50..1_000),
-        ..TopicSettingsView::default()
-    };
-    client
-        .alter_topic(
-            &topic.name,
-            &settings,
-            &[Setting::VisibilityMs, Setting::MaxLeases],
-        )
-        .await
-}
-
+/// Also notes where the logs of a topic with a retention begin.
 pub(crate) fn note_frontiers(recorder: &Recorder, topic: &TopicView) {
-    recorder.get().frontiers.extend(
-        topic
-            .partitions
-            .iter()
-            .map(|one| (now(), ((topic.id, one.index), one.frontier))),
-    );
+    let mut history = recorder.get();
+    for one in &topic.partitions {
+        let key = (topic.id, one.index);
+        history.frontiers.push((now(), (key, one.frontier)));
+        if topic.settings.retention_ms > 0 {
+            history.starts.entry((key, one.start)).or_insert_with(now);
+        }
+    }
 }

@@ -5,7 +5,8 @@
 use crate::disk::{Disk, list, name};
 use crate::history::{Excuse, Key, ORDERLY, Recorder, Span, Time, now, say};
 use crate::steps::{self, Steps};
-use crate::{sandbox, setup};
+use crate::{access, sandbox, setup};
+use narad_wire::tls::rustls;
 use nix::sys::signal::{Signal, kill};
 use rand::prelude::*;
 use std::fs::{self, File};
@@ -37,6 +38,8 @@ pub(crate) struct Machine {
     stopping: bool,
     restore: bool,
     crashed: Option<Time>,
+    /// What its next start runs.
+    pub(crate) program: String,
     pub(crate) disk: Disk,
     pub(crate) trouble: Trouble,
 }
@@ -45,6 +48,11 @@ pub(crate) struct Machine {
 pub(crate) fn key_of(path: &Path) -> Option<Key> {
     let (topic, rest) = name(path).strip_prefix('t')?.split_once("-p")?;
     Some((topic.parse().ok()?, rest.split('-').next()?.parse().ok()?))
+}
+
+fn exchange(mut stream: impl Read + Write, request: &str) -> std::io::Result<String> {
+    stream.write_all(request.as_bytes())?;
+    std::io::read_to_string(stream)
 }
 
 impl Machine {
@@ -57,6 +65,7 @@ impl Machine {
         steps: Steps,
     ) -> Self {
         steps.listen(setup::node_id(host, 0), recorder.clone());
+        access::certify(&setup::node_id(host, 0));
         Self {
             host,
             hosts,
@@ -68,6 +77,7 @@ impl Machine {
             stopping: false,
             restore: false,
             crashed: None,
+            program: setup::program(),
             disk,
             trouble: Trouble::default(),
         }
@@ -117,7 +127,7 @@ impl Machine {
             .open(self.disk.dir.with_extension("log"))
             .unwrap();
         let child = sandbox::command(&self.enter)
-            .arg(setup::program())
+            .arg(&self.program)
             .args(setup::node_args(self.host, self.generation, self.hosts))
             .arg("--data-dir")
             .arg(self.data())
@@ -169,6 +179,7 @@ impl Machine {
         fs::remove_dir_all(self.data()).unwrap();
         self.disk.sync();
         self.generation += 1;
+        access::certify(&self.id());
         self.steps.listen(self.id(), self.recorder.clone());
     }
 
@@ -245,12 +256,15 @@ impl Machine {
     }
 
     fn get(&self, path: &str) -> std::io::Result<String> {
-        let mut stream = TcpStream::connect(setup::http_addr(self.host))?;
+        let stream = TcpStream::connect(setup::http_addr(self.host))?;
         stream.set_read_timeout(Some(Duration::from_secs(5)))?;
         let request = format!("GET {path} HTTP/1.1\r\nHost: narad\r\nConnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes())?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).map(|_| answer)
+        let Some(tls) = access::tls() else {
+            return exchange(stream, &request);
+        };
+        let name = "node.narad.internal".try_into().unwrap();
+        let session = rustls::ClientConnection::new(tls.current().client.clone(), name).unwrap();
+        exchange(rustls::StreamOwned::new(session, stream), &request)
     }
 
     pub(crate) fn ready(&self) -> Result<(), String> {

@@ -3,21 +3,26 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod access;
 mod audit;
 mod cases;
 mod check;
 mod damage;
 mod disk;
 mod episode;
+mod extras;
 mod found;
 mod history;
 mod limits;
 mod load;
 mod machine;
 mod network;
+mod operator;
 mod plan;
 mod redeliveries;
+mod releases;
 mod report;
+mod retention;
 mod sandbox;
 mod setup;
 mod steps;

@@ -1,7 +1,7 @@
 //! Which fault meets whom at which step. A seed decides all of it; only the timing is the machine's.
 
 use crate::damage::Part;
-use crate::setup::SCRUB_EVERY_MS;
+use crate::setup::{Options, SCRUB_EVERY_MS};
 use rand::prelude::*;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -192,6 +192,18 @@ pub(crate) struct Episode {
     pub(crate) after_ms: u64,
     pub(crate) faults: Vec<(Fault, Role)>,
     pub(crate) for_ms: u64,
+}
+
+/// Half of the rounds have each option, and a quarter an old node if its program is there.
+pub(crate) fn options(seed: u64, old_program: Option<String>) -> Options {
+    // Not the numbers that the episodes get.
+    let rng = &mut StdRng::seed_from_u64(!seed);
+    Options {
+        child: rng.random(),
+        retention: rng.random(),
+        users: rng.random(),
+        old_program: old_program.filter(|_| rng.random_ratio(1, 4)),
+    }
 }
 
 /// Episodes of a round. Every other one is the next of step x basic fault, so eight seeds in a row have them all.

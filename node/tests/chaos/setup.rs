@@ -1,32 +1,57 @@
 //! The cluster under test: its topics, the arguments of its nodes, and how a client is made.
 
+use crate::access;
+use crate::extras::DELAY_MAX_MS;
 use crate::network::ip;
 use crate::support::QUICK;
-use narad_wire::client::{ClientOptions, TopicSettingsView};
+use narad_wire::client::{ClientOptions, Credentials, TopicSettingsView};
 use narad_wire::runtime::Tokio;
 use std::time::Duration;
 
 pub(crate) type Client = narad_wire::client::Client<Tokio>;
 
+/// What a cluster has beside the usual.
+#[derive(Debug, Default)]
+pub(crate) struct Options {
+    pub(crate) child: bool,
+    /// A topic with a retention by age.
+    pub(crate) retention: bool,
+    /// TLS and logins are required, and users change.
+    pub(crate) users: bool,
+    /// What the first node runs until its upgrade.
+    pub(crate) old_program: Option<String>,
+}
+
+pub(crate) const RETENTION_MS: u64 = 8_000;
+const _: () = assert!(DELAY_MAX_MS < RETENTION_MS);
+
 pub(crate) struct Topic {
     pub(crate) name: &'static str,
     pub(crate) partitions: u32,
     pub(crate) parent: Option<&'static str>,
+    /// 0: it keeps all its records.
+    pub(crate) retention_ms: u64,
 }
 
-/// They live through a round and keep all their records.
-pub(crate) const TOPICS: &[Topic] = &[
-    Topic {
-        name: "orders",
-        partitions: 5,
-        parent: None,
-    },
-    Topic {
-        name: "mail",
-        partitions: 2,
-        parent: None,
-    },
-];
+impl Options {
+    /// They live through a round. A child also gets records of its own.
+    pub(crate) fn topics(&self) -> impl Iterator<Item = Topic> {
+        [
+            (true, "orders", 5, None, 0),
+            (true, "mail", 2, None, 0),
+            (self.child, "mail-copy", 2, Some("mail"), 0),
+            (self.retention, "brief", 2, None, RETENTION_MS),
+        ]
+        .into_iter()
+        .filter(|(is_wanted, ..)| *is_wanted)
+        .map(|(_, name, partitions, parent, retention_ms)| Topic {
+            name,
+            partitions,
+            parent,
+            retention_ms,
+        })
+    }
+}
 
 /// Made, written, moved and deleted all the time; only its files are checked.
 pub(crate) const SCRATCH: &str = "scratch";
@@ -70,8 +95,13 @@ pub(crate) fn node_args(host: usize, generation: u32, hosts: usize) -> Vec<Strin
             .collect();
         format!("--join={}", others.join(","))
     };
+    let security = match access::tls() {
+        Some(_) => format!("--certs-dir={}", access::CERTS_DIR),
+        None => "--insecure".into(),
+    };
     let own = [
         cluster,
+        security,
         format!("--node-id={}", node_id(host, generation)),
         format!("--listen={}", addr(host)),
         format!("--http={}", http_addr(host)),
@@ -82,31 +112,39 @@ pub(crate) fn node_args(host: usize, generation: u32, hosts: usize) -> Vec<Strin
     let timings = QUICK
         .into_iter()
         .filter(|arg| !arg.starts_with("--segment-bytes"));
-    [
-        "serve",
-        "--insecure",
-        "--cpus=none",
-        "--snapshot-entries=32",
-    ]
-    .into_iter()
-    .chain(timings)
-    .map(String::from)
-    .chain(own)
-    .collect()
+    ["serve", "--cpus=none", "--snapshot-entries=32"]
+        .into_iter()
+        .chain(timings)
+        .map(String::from)
+        .chain(own)
+        .collect()
 }
 
 pub(crate) fn program() -> String {
     std::env::var("NARAD_CHAOS_PROGRAM").unwrap_or(env!("CARGO_BIN_EXE_narad").into())
 }
 
-/// It gives up soon, so that a silent node does not stop the load.
+/// An administrator.
 pub(crate) fn client(addrs: impl IntoIterator<Item = String>) -> Client {
+    client_with(addrs, access::credentials(access::ADMIN.get()))
+}
+
+/// The user of producers and consumers.
+pub(crate) fn worker(addrs: impl IntoIterator<Item = String>) -> Client {
+    client_with(addrs, access::credentials(access::WORKER.get()))
+}
+
+/// It gives up soon, so that a silent node does not stop the load.
+pub(crate) fn client_with(
+    addrs: impl IntoIterator<Item = String>,
+    credentials: Credentials,
+) -> Client {
     let options = ClientOptions {
         deadline: Duration::from_secs(3),
         attempt: Duration::from_millis(1_500),
         ..ClientOptions::new(addrs.into_iter().collect())
     };
-    Client::with(Tokio, options)
+    Client::secure(Tokio, options, credentials)
 }
 
 /// Connections of clients last as long as one call of this.

@@ -1,14 +1,16 @@
 //! A cluster of machines with its load, from the founding to the verdict.
 
+use crate::extras::Extras;
 use crate::history::{Counts, Id, Key, Recorder, say};
 use crate::load::{self, Job, Load, Running};
 use crate::machine::{Machine, Trouble};
 use crate::network::Network;
 use crate::sandbox::sleep_ms;
-use crate::setup::{self, Client, SEGMENT_BYTES, TOPICS};
+use crate::setup::{self, Client, Options, SEGMENT_BYTES, Topic};
 use crate::steps::Steps;
 use crate::support::PATIENCE;
-use crate::{check, disk};
+use crate::{access, check, disk};
+use narad_wire::client::{Attach, TopicSettingsView, TopicView};
 use narad_wire::error::WireError;
 use nix::sys::signal::Signal;
 use rand::prelude::*;
@@ -42,8 +44,16 @@ impl Verdict {
 }
 
 impl World {
-    /// Ready, with a sealed segment in each partition. Once in a sandbox.
     pub(crate) fn new(dir: &Path, hosts: usize, seed: u64) -> Self {
+        Self::with(dir, hosts, seed, &Options::default())
+    }
+
+    /// Ready, with a sealed segment in each partition. Once in a sandbox.
+    pub(crate) fn with(dir: &Path, hosts: usize, seed: u64, options: &Options) -> Self {
+        say(format_args!("{options:?}"));
+        if options.users {
+            access::require();
+        }
         let disks = disk::mount_all((1..=hosts).map(|n| dir.join(format!("n{n}"))));
         let (network, steps, recorder) =
             (Network::new(hosts), Steps::default(), Recorder::default());
@@ -73,20 +83,23 @@ impl World {
             rng: StdRng::seed_from_u64(seed),
             jobs: Vec::new(),
         };
+        if let Some(old) = &options.old_program {
+            world.machines[0].program.clone_from(old);
+        }
         world.heal().unwrap();
-        for topic in TOPICS {
-            let create = async |client: &Client| {
-                let _ = client
-                    .create_topic(
-                        topic.name,
-                        topic.partitions,
-                        topic.parent,
-                        &setup::topic_settings(),
-                    )
-                    .await;
-                client.describe_topic(topic.name).await
-            };
-            let view = world.until(|world| world.ask(create)).unwrap();
+        if options.users {
+            world.add_users().unwrap();
+        }
+        for topic in options.topics() {
+            let view = world.until(|world| world.create(&topic)).unwrap();
+            if let Some(parent) = world.load.topics.iter().find(|one| one.name == view.parent) {
+                world
+                    .load
+                    .recorder
+                    .get()
+                    .children
+                    .insert(parent.id, view.id);
+            }
             world.load.topics.push(view);
         }
         for key in world.keys().repeat(5) {
@@ -94,7 +107,33 @@ impl World {
                 .until(|world| world.append(0, key, SEGMENT_BYTES / 4))
                 .unwrap();
         }
+        if options.users {
+            world.start(&[Job::ChangeUsers]);
+        }
         world
+    }
+
+    fn create(&self, topic: &Topic) -> Result<TopicView, String> {
+        let (name, partitions) = (topic.name, topic.partitions);
+        let settings = TopicSettingsView {
+            retention_ms: topic.retention_ms,
+            ..setup::topic_settings()
+        };
+        self.ask(async |client| {
+            // An earlier attempt may have made it.
+            if let Some(parent) = topic.parent {
+                let attach = Attach {
+                    parent: parent.into(),
+                    ..Attach::default()
+                };
+                let _ = client
+                    .create_child(name, partitions, &settings, &attach)
+                    .await;
+            } else {
+                let _ = client.create_topic(name, partitions, None, &settings).await;
+            }
+            client.describe_topic(name).await
+        })
     }
 
     pub(crate) fn keys(&self) -> Vec<Key> {
@@ -120,8 +159,15 @@ impl World {
             .map_err(|error| format!("no answer: {error}"))
     }
 
-    /// Sends one new record through this host.
+    /// Sends one new plain record through this host.
     pub(crate) fn append(&self, host: usize, key: Key, bytes: usize) -> Result<Id, String> {
+        let id = self.offer(host, key, bytes, Extras::default());
+        let taken = self.load.recorder.get().sent[id].acknowledged.map(|_| id);
+        taken.ok_or(format!("not served: {key:?} takes no record"))
+    }
+
+    /// One attempt with a new record; the history has its outcome.
+    pub(crate) fn offer(&self, host: usize, key: Key, bytes: usize, extras: Extras) -> Id {
         let topic = self
             .load
             .topics
@@ -129,22 +175,18 @@ impl World {
             .find(|topic| topic.id == key.0)
             .unwrap();
         let id = self.load.recorder.get().new_record(key.0, bytes);
-        let mut left = vec![id];
+        self.load.recorder.get().sent[id].extras = extras;
         setup::block_on(async {
             load::produce(
-                &setup::client([setup::addr(host)]),
+                &setup::worker([setup::addr(host)]),
                 &self.load.recorder,
                 topic,
                 Some(key.1),
-                &mut left,
+                &mut vec![id],
             )
             .await
         });
-        if left.is_empty() {
-            Ok(id)
-        } else {
-            Err(format!("not served: {key:?} takes no record"))
-        }
+        id
     }
 
     /// Keeps the nodes running until `look` succeeds; else gives its last error.

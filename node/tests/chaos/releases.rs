@@ -1,0 +1,99 @@
+//! A cluster with a node of an earlier release, and that node's upgrade. `scripts/releases.sh` runs the test.
+
+use crate::cases::survives;
+use crate::extras::Extras;
+use crate::history::{Excuse, Span, now, say};
+use crate::plan::{ANY_TIME, Episode, Fault, ROLES, Role};
+use crate::setup::{self, Options};
+use crate::world::World;
+use nix::sys::signal::Signal;
+use rand::prelude::*;
+use std::process::Command;
+
+/// It knows neither extras nor handovers.
+const PREVIOUS: &str = "e1ba752";
+pub(crate) const OLD_PROGRAM: &str = "NARAD_CHAOS_OLD_PROGRAM";
+
+impl World {
+    /// Moves and faults while the first node is old, then its upgrade under load.
+    pub(crate) fn upgrade(&mut self) -> Result<(), String> {
+        self.offer_extras(false)?;
+        // They need no failpoint, which a release build lacks.
+        for fault in [Fault::Kill, Fault::Cut] {
+            let episode = Episode {
+                step: ANY_TIME,
+                after_ms: 0,
+                faults: vec![(fault, *ROLES.choose(&mut self.rng).unwrap())],
+                for_ms: 1_000,
+            };
+            self.play(&episode)?;
+        }
+        self.offer_extras(false)?;
+        say("upgrading");
+        let began = now();
+        self.machines[0].program = setup::program();
+        self.machines[0].signal(Signal::SIGTERM);
+        self.heal()?;
+        self.offer_extras(true)?;
+        let upgrade = Span(began, now());
+        // A move that began before the upgrade may end without a handover.
+        self.until(|world| {
+            let moves = world.ask(async |client| client.moves().await)?.moves;
+            (moves.is_empty().then_some(())).ok_or(format!("stuck: {moves:?}"))
+        })?;
+        let mut history = self.load.recorder.get();
+        history.upgrade = Some(upgrade);
+        history.outages.push(upgrade);
+        history.count("nodes: upgraded", 1);
+        history
+            .excuses
+            .extend(self.keys().into_iter().map(|key| Excuse {
+                reason: "an old member",
+                key,
+                node: String::new(),
+                acks: Span(0, now()),
+                event: 0,
+            }));
+        Ok(())
+    }
+
+    /// Until every node has taken a record with a header and one with a delay, or has called each `unsupported`.
+    fn offer_extras(&mut self, is_taken: bool) -> Result<(), String> {
+        let key = self.keys()[0];
+        for host in 0..self.load.hosts {
+            for (headers, delay_ms) in [(1, 0), (0, 500)] {
+                let extras = Extras {
+                    headers,
+                    delay_ms,
+                    at: None,
+                };
+                self.until(|world| {
+                    let id = world.offer(host, key, 0, extras);
+                    let sent = &world.load.recorder.get().sent[id];
+                    match (is_taken, sent.acknowledged, sent.unsupported) {
+                        (true, Some(_), _) | (false, _, Some(_)) => Ok(()),
+                        (true, ..) => Err(format!("not taken after the upgrade: {sent:?}")),
+                        (false, ..) => Err(format!("not refused as unsupported: {sent:?}")),
+                    }
+                })?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn extras_wait_for_the_upgrade_of_the_last_old_node_as_root() {
+    let old_program = std::env::var(OLD_PROGRAM).unwrap_or_else(|_| {
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/release.sh");
+        let built = Command::new(script).arg(PREVIOUS).output().unwrap();
+        assert!(built.status.success(), "{built:?}");
+        String::from_utf8(built.stdout).unwrap().trim().to_owned()
+    });
+    let options = Options {
+        child: true,
+        old_program: Some(old_program),
+        ..Options::default()
+    };
+    survives(&options, &[("flip", 0, &[(Fault::Kill, Role::Target)])]);
+}
