@@ -136,10 +136,15 @@ def _bytes(name: str, value: object) -> bytes:
 
 def record_fields(record: Record) -> Fields:
     """Checks everything, so that one caller's mistake cannot fail the call that it shares with others."""
-    try:
-        value, key, time_ms = record.value, record.key, record.time_ms
-    except AttributeError:
-        raise TypeError(f"records must be a list of Record, not of {type(record).__name__}") from None
+    if type(record) is Record:
+        value, key, time_ms = record  # faster than three attributes
+        extras = record._extras
+    else:
+        try:
+            value, key, time_ms = record.value, record.key, record.time_ms
+        except AttributeError:
+            raise TypeError(f"records must be a list of Record, not of {type(record).__name__}") from None
+        extras = record._extras if isinstance(record, Record) else NO_EXTRAS
     fields: Fields = {"value": value if type(value) is bytes else _bytes("value", value)}
     if key is not None:
         fields["key"] = _bytes("key", key)
@@ -147,8 +152,8 @@ def record_fields(record: Record) -> Fields:
         if type(time_ms) is not int or not 0 < time_ms < 1 << 64:
             raise TypeError("time_ms must be an int: milliseconds since 1970")
         fields["timeMs"] = time_ms
-    if isinstance(record, Record) and record._extras is not NO_EXTRAS:  # any object with the three fields will do
-        fields.update(record._extras.fields())
+    if extras is not NO_EXTRAS:
+        fields.update(extras.fields())
     return fields
 
 
