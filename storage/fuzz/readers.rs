@@ -9,6 +9,7 @@ use narad_core::ids::{
 };
 use narad_core::leases::{Follower, LeaseTable};
 use narad_core::manifest::SegmentId;
+use narad_core::record::{Extras, ExtrasRef, Sender};
 use narad_storage::format::frame::{FRAME_MAGIC, FrameHeader};
 use narad_storage::format::journal::Content;
 use narad_storage::format::list::{SegmentList, Totals, decode_footer, encode_footer, footer_len};
@@ -20,7 +21,7 @@ use narad_storage::limits::{
     FRAME_ALIGN_BYTES, FRAME_HEADER_BYTES, MAX_MARKS, MAX_SEGMENTS, META_SLOT_BYTES,
     SEGMENT_HEADER_BYTES,
 };
-use narad_storage::{FrameScanner, ScanEvent, readers};
+use narad_storage::{Batch, FrameScanner, ScanEvent, readers};
 
 /// A reader under test.
 pub(crate) type Target = fn(&[u8]);
@@ -88,16 +89,34 @@ fn one_frame(bytes: &[u8], seed: u32) {
     assert!(header.total_len() >= FRAME_HEADER_BYTES as u64);
     let payload = &bytes[FRAME_HEADER_BYTES..];
     let payload = &payload[..payload.len().min(header.payload_len as usize)];
-    let (mut count, mut content) = (0, 0);
-    for record in Records::new(payload, header.encoding(), header.record_count) {
-        count += 1;
-        content += record.bytes();
-        let mut again = Vec::new();
-        narad_storage::format::record::encode(record, header.first_time, &mut again);
-        let mut read = Records::new(&again, header.encoding(), 2);
-        assert_eq!((read.next(), read.next()), (Some(record), None));
+    let records: Vec<_> = Records::new(payload, header.encoding(), header.record_count).collect();
+    let mut content = 0;
+    for record in &records {
+        content += record.content_bytes() + record.extras.0.len();
+        assert!(header.has_extras || record.extras.is_empty());
+        one_extras(record.extras);
     }
-    assert!(count <= header.record_count && content <= payload.len());
+    assert!(records.len() <= header.record_count as usize && content <= payload.len());
+    let again: Batch = records.iter().copied().collect();
+    let read = Records::new(again.payload(), again.encoding(), u32::MAX);
+    assert!(read.eq(records));
+}
+
+/// The extras of one record, and the checks that a node makes when a salvage sends them on.
+fn one_extras(extras: ExtrasRef<'_>) {
+    let fields = extras.fields();
+    assert!(fields.at.is_none() || fields.at == extras.at());
+    let sizes = extras
+        .raw_headers()
+        .map(|(name, value)| name.len() + value.len() + 2);
+    assert!(sizes.sum::<usize>() <= extras.0.len());
+    let again = Extras::new(fields, extras.raw_headers());
+    assert_eq!(again.as_ref().fields(), fields);
+    assert!(again.as_ref().raw_headers().eq(extras.raw_headers()));
+    if extras.check_headers(Sender::Forwarder).is_ok() {
+        assert_eq!(extras.headers().count(), extras.raw_headers().count());
+    }
+    let _ = extras.due(Sender::Forwarder, WallMs(1_800_000_000_000), Some(1));
 }
 
 /// A whole segment: header, frames and padding.
@@ -135,13 +154,13 @@ fn with_frame_checksums(bytes: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Checks that frames are ordered, lie inside the input, and do not depend on the chunk size.
+/// Checks that frames are ordered and lie inside the input, and that neither they nor the totals depend on the chunk size.
 fn check_scan(bytes: &[u8]) {
     let whole = scan(bytes, bytes.len().max(1));
     for piece in [1 + bytes.len() / 7, 512, 97] {
         assert_eq!(scan(bytes, piece), whole, "in pieces of {piece}");
     }
-    let Some((events, scanner_end)) = whole else {
+    let Some((events, totals)) = whole else {
         return;
     };
     let (mut pos, mut next) = (0, Offset(0));
@@ -151,6 +170,7 @@ fn check_scan(bytes: &[u8]) {
         } = event
         {
             assert!(at >= pos && header.base >= next, "frames overlap");
+            assert!(totals.has_extras || !header.has_extras);
             pos = at + header.total_len();
             next = header.end();
             assert!(
@@ -159,10 +179,10 @@ fn check_scan(bytes: &[u8]) {
             );
         }
     }
-    assert!(scanner_end >= next);
+    assert!(totals.end >= next);
 }
 
-fn scan(bytes: &[u8], piece: usize) -> Option<(Vec<ScanEvent>, Offset)> {
+fn scan(bytes: &[u8], piece: usize) -> Option<(Vec<ScanEvent>, Totals)> {
     let mut scanner = FrameScanner::new(ident());
     let mut events = Vec::new();
     for part in bytes.chunks(piece) {
@@ -171,7 +191,7 @@ fn scan(bytes: &[u8], piece: usize) -> Option<(Vec<ScanEvent>, Offset)> {
     scanner.finish(&mut |e| events.push(e));
     assert_eq!(scanner.fed(), bytes.len() as u64);
     assert_eq!(scanner.digest(), crc32c::crc32c(bytes));
-    Some((events, scanner.end()))
+    Some((events, *scanner.edge()))
 }
 
 /// The meta file with its two slots.
@@ -224,7 +244,6 @@ fn check_resume(id: SegmentId, done: Totals) {
         durable_end: Offset(0),
         first_time: WallMs(1),
         last_time: WallMs(1),
-        origin: None,
         ..FrameHeader::default()
     };
     let mut scanner = FrameScanner::resume(ident, done);
@@ -234,6 +253,8 @@ fn check_resume(id: SegmentId, done: Totals) {
         scanner.finish(sink);
         assert_eq!(scanner.fed(), done.len + fed.len() as u64);
         assert!(scanner.end() >= done.end || done.len == 0);
+        let kept = (scanner.edge().has_extras, scanner.edge().last_due);
+        assert!(kept == (done.has_extras, done.last_due) || done.len == 0);
     }
 }
 
@@ -259,7 +280,7 @@ fn one_footer(bytes: &[u8], seed: u32) {
     }
 }
 
-/// The identity file of a WAL, and an entry whose key holds its route.
+/// The identity file of a WAL, and an entry whose key holds its route. Its value also serves as its extras.
 pub(crate) fn wal(bytes: &[u8]) {
     one_identity(bytes);
     if bytes.len() >= 4 {
@@ -270,10 +291,11 @@ pub(crate) fn wal(bytes: &[u8]) {
         time: WallMs(7),
         key: Some(key.to_vec()),
         value: value.to_vec(),
-        extras: Default::default(),
+        extras: value.to_vec().into(),
     };
     if let Some(entry) = readers::wal_entry(&record) {
-        assert!(entry.record.bytes() <= bytes.len());
+        assert!(entry.record.as_ref().content_bytes() <= bytes.len());
+        assert_eq!(entry.record.extras, record.extras);
         let again = readers::wal_record(&entry);
         assert_eq!(readers::wal_entry(&again), Some(entry));
     }

@@ -1,6 +1,7 @@
 //! Test helpers: directories on a real disk, an executor, small records.
 #![allow(dead_code, missing_docs, unreachable_pub)]
 
+pub mod extras;
 pub mod power;
 
 use glommio::{LocalExecutorBuilder, Placement};
@@ -84,8 +85,7 @@ pub fn record(n: u64, len: usize) -> Record {
     Record {
         time: WallMs(1_000_000 + n),
         key: n.is_multiple_of(3).then(|| format!("k{n}").into_bytes()),
-        value,
-        extras: Default::default(),
+        ..Record::new(value)
     }
 }
 

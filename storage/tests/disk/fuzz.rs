@@ -7,6 +7,7 @@
 #[path = "../../fuzz/readers.rs"]
 mod readers;
 
+use crate::common::extras::stamped;
 use crate::common::*;
 use narad_core::ids::{
     Epoch, HandoffId, MoveId, Offset, Origin, PartitionIndex, TopicId, WalId, WalSeq, WallMs,
@@ -16,7 +17,7 @@ use narad_storage::format::frame::{FrameHeader, frame_len};
 use narad_storage::format::list::{IndexPoint, ListEntry, SegmentList, Totals, encode_footer};
 use narad_storage::format::meta::Meta;
 use narad_storage::format::segment::{Owner, SegmentHeader};
-use narad_storage::{Record, WalEntry};
+use narad_storage::{Batch, Record, WalEntry};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use std::fs;
@@ -172,25 +173,27 @@ fn damage_behind_a_checksum_is_reached() {
 }
 
 fn frame_bytes(base: u64, durable: u64, count: u64, len: usize, origin: Option<Origin>) -> Vec<u8> {
+    frame_of(&records(base, count, len).into(), base, durable, origin)
+}
+
+/// The frame of a batch, which is stamped if it has extras.
+fn frame_of(batch: &Batch, base: u64, durable: u64, origin: Option<Origin>) -> Vec<u8> {
     let seed = readers::ident().seed();
-    let batch = records(base, count, len);
-    let mut payload = Vec::new();
-    for record in &batch {
-        narad_storage::format::record::encode(record.as_ref(), batch[0].time, &mut payload);
-    }
+    let (payload, encoding) = (batch.payload(), batch.encoding());
     let header = FrameHeader {
         payload_len: payload.len() as u32,
-        payload_crc: crc32c::crc32c_append(seed, &payload),
-        record_count: count as u32,
+        payload_crc: crc32c::crc32c_append(seed, payload),
+        record_count: batch.len() as u32,
         base: Offset(base),
         durable_end: Offset(durable),
-        first_time: batch[0].time,
-        last_time: batch[batch.len() - 1].time,
+        first_time: encoding.first_time,
+        last_time: batch.iter().last().unwrap().time,
         origin,
-        ..FrameHeader::default()
+        has_extras: encoding.has_extras,
+        has_due_stamp: encoding.has_extras,
     };
     let mut out = header.encode(seed).to_vec();
-    out.extend_from_slice(&payload);
+    out.extend_from_slice(payload);
     out.resize(frame_len(payload.len()), 0);
     out
 }
@@ -348,6 +351,33 @@ fn staged_of(segments: u64) -> Vec<u8> {
         .into_bytes()
 }
 
+/// The seeds of format 2.
+fn seeds_with_extras() -> Vec<(&'static str, &'static str, Vec<u8>)> {
+    let frame = |from, to| frame_of(&stamped(from..to, 0), from, 10, None);
+    let header = SegmentHeader {
+        has_extras: true,
+        ..SegmentHeader::decode(&segment_bytes(512, &[])).unwrap()
+    };
+    let frames = [frame(10, 11), frame(11, 16), frame(16, 18)].concat();
+    let segment = [&header.encode()[..], &frames].concat();
+    let mut list = SegmentList::decode(&lists_of(3, 1)).unwrap();
+    let totals = &mut list.entries[1].totals;
+    (totals.has_extras, totals.last_due) = (true, WallMs(1_800_000_000_000));
+    let staged = String::from_utf8(staged_of(2)).unwrap();
+    let staged = staged.replace("\"version\":1", "\"version\":2");
+    let staged = staged.replacen(":6}", ":6,\"last_due_ms\":9}", 1);
+    let saved = "fixtures/v2-extras/partitions/t7-p3-e1/deliveries.0";
+    let journal = fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join(saved)).unwrap();
+    vec![
+        ("frame", "due", frame(12, 14)),
+        ("frame", "extras", frame(11, 16)),
+        ("segment", "extras", segment),
+        ("list", "extras", list.encode()),
+        ("staged", "extras", staged.into_bytes()),
+        ("journal", "reason", journal[..512].to_vec()),
+    ]
+}
+
 /// Checks or writes the seeds. Files that a fuzzer or a failure added are left alone.
 #[test]
 fn the_corpus_can_be_made_again() {
@@ -406,7 +436,7 @@ fn the_corpus_can_be_made_again() {
         ),
     ];
     let write = std::env::var_os("NARAD_WRITE_CORPUS").is_some();
-    for (target, name, bytes) in seeds {
+    for (target, name, bytes) in seeds.into_iter().chain(seeds_with_extras()) {
         let file = corpus().join(target).join(name);
         if write {
             fs::create_dir_all(file.parent().unwrap()).unwrap();

@@ -3,6 +3,7 @@
 //!
 //! `NARAD_FUZZ_ROUNDS=100000 cargo test -p narad-storage-tests --test disk fuzz_dirs::` runs longer.
 
+use crate::common::extras::mixed;
 use crate::common::*;
 use futures::FutureExt as _;
 use narad_core::ids::{MoveId, Offset, WalSeq};
@@ -30,11 +31,11 @@ fn small() -> Options {
     }
 }
 
-/// Files by their paths below the fixture.
+/// Files by their paths below `fixtures`.
 type Tree = BTreeMap<PathBuf, Vec<u8>>;
 
 fn tree(below: &str) -> Tree {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/v1");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures");
     let mut found = Tree::new();
     for entry in fs::read_dir(root.join(below)).unwrap() {
         let entry = entry.unwrap();
@@ -115,7 +116,7 @@ async fn read_some(log: &Log) -> Vec<(u64, Record)> {
     out
 }
 
-async fn use_log(root: PathBuf, forged: bool) -> bool {
+async fn use_log(root: PathBuf, forged: bool, written: fn(u64, usize) -> Record) -> bool {
     let Ok((log, _)) = Log::open(&root, copy(1), &small()).await else {
         return false;
     };
@@ -123,7 +124,7 @@ async fn use_log(root: PathBuf, forged: bool) -> bool {
     // Data with a valid checksum is trusted: a forged list may hide records, but cannot create any.
     for (offset, found) in &read {
         assert!(*offset < WRITTEN, "offset {offset} was never written");
-        assert_eq!(*found, record(*offset, LEN), "offset {offset}");
+        assert_eq!(*found, written(*offset, LEN), "offset {offset}");
     }
     let _ = log.offset_at(narad_core::ids::WallMs(1_000_030)).await;
     let stats = log.stats();
@@ -232,24 +233,32 @@ fn a_damaged_log_is_opened_or_refused_and_invents_nothing() {
     let at = "partitions/t7-p3-e1";
     fuzz(
         "fuzz-log",
-        at,
+        "v1/partitions/t7-p3-e1",
         rounds(400),
         at,
-        async |root: PathBuf, forged| use_log(root, forged).await,
+        async |root: PathBuf, forged| use_log(root, forged, record).await,
     );
 }
 
 #[test]
+fn a_damaged_log_with_extras_is_opened_or_refused_and_invents_nothing() {
+    let (from, to) = ("v2-extras/partitions/t7-p3-e1", "partitions/t7-p3-e1");
+    let attempt = async |root: PathBuf, forged| use_log(root, forged, mixed).await;
+    fuzz("fuzz-extras", from, rounds(150), to, attempt);
+}
+
+#[test]
 fn a_damaged_wal_is_opened_or_refused() {
-    let at = "shards/0/wal";
-    fuzz("fuzz-wal", at, rounds(400), at, async |root: PathBuf, _| {
-        use_wal(root.join("shards/0/wal")).await
-    });
+    let to = "shards/0/wal";
+    for (from, usual) in [("v1/shards/0/wal", 400), ("v2-extras/shards/0/wal", 100)] {
+        let attempt = async move |root: PathBuf, _| use_wal(root.join(to)).await;
+        fuzz("fuzz-wal", from, rounds(usual), to, attempt);
+    }
 }
 
 #[test]
 fn a_damaged_staging_is_resumed_or_refused() {
-    let (from, to) = ("other/partitions/t7-p3-e2", "staging/t7-p3-m9");
+    let (from, to) = ("v1/other/partitions/t7-p3-e2", "staging/t7-p3-m9");
     fuzz(
         "fuzz-staging",
         from,

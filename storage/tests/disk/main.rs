@@ -7,6 +7,7 @@ mod small_disk;
 
 mod acked;
 mod cursors;
+mod extras;
 mod faults;
 mod fixtures;
 mod freeze_cost;

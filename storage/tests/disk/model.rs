@@ -1,5 +1,6 @@
 //! Random sequences of all operations on a log, compared with a list in memory.
 
+use crate::common::extras::{expect_spared, mixed, stamped};
 use crate::common::*;
 use narad_core::ids::{Offset, WallMs};
 use narad_storage::{Log, Options, Record};
@@ -53,21 +54,19 @@ async fn play(root: std::path::PathBuf, steps: Vec<Step>, cache: usize) {
     for (number, step) in steps.into_iter().enumerate() {
         match step {
             Step::Append(count, len) => {
-                let batch = records(model.len() as u64, u64::from(count), len.into());
-                let at = log.append(batch.clone(), None).await.unwrap();
-                assert_eq!(at.base, Offset(model.len() as u64));
-                model.extend(batch);
+                let numbers = model.len() as u64..model.len() as u64 + u64::from(count);
+                let at = log.append(stamped(numbers.clone(), len.into()), None);
+                assert_eq!(at.await.unwrap().base, Offset(numbers.start));
+                model.extend(numbers.map(|n| mixed(n, len.into())));
             }
             Step::Group(count, len) => {
-                let base = model.len() as u64;
-                let batches: Vec<_> = (0..u64::from(count))
-                    .map(|i| records(base + i, 1, len.into()))
-                    .collect();
-                let appends = batches.iter().map(|b| log.append(b.clone(), None));
+                let numbers = model.len() as u64..model.len() as u64 + u64::from(count);
+                let append = |n| log.append(stamped(n..n + 1, len.into()), None);
+                let appends = numbers.clone().map(append);
                 for done in futures::future::join_all(appends).await {
                     done.unwrap();
                 }
-                model.extend(batches.into_iter().flatten());
+                model.extend(numbers.map(|n| mixed(n, len.into())));
             }
             Step::Frontier(part) => {
                 frontier = frontier.max(model.len() as u64 * u64::from(part) / 255);
@@ -139,6 +138,7 @@ async fn play(root: std::path::PathBuf, steps: Vec<Step>, cache: usize) {
         .zip(model[start as usize..].iter().cloned())
         .collect();
     assert_eq!(got, want);
+    expect_spared(&log, &want, "");
 }
 
 proptest! {

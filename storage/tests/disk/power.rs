@@ -1,6 +1,7 @@
 //! Power cuts: every image that a disk could hold after a cut recovers to a log with every acked record
 //! and none that was not sent.
 
+use crate::common::extras::{expect_spared, mixed, stamped};
 use crate::common::power::{
     Recorder, acked, everything, files_of, image, images, moved, seeded_rng, store,
 };
@@ -21,7 +22,7 @@ fn small() -> Options {
     }
 }
 
-/// Works on a log for a while: groups of different sizes, meta, retention of nothing, sealing.
+/// Works on a log for a while: groups of different sizes, meta, retention of nothing, sealing, extras.
 async fn work(root: &Path, events: &Recorder, from: u64, rounds: u64) -> u64 {
     let mut next = from;
     let (log, _) = Log::open(root, copy(1), &small()).await.unwrap();
@@ -30,7 +31,7 @@ async fn work(root: &Path, events: &Recorder, from: u64, rounds: u64) -> u64 {
         let appends: Vec<_> = (0..group)
             .map(|i| {
                 log.append(
-                    records(next + i, 1, 200 + (round as usize * 137) % 900),
+                    stamped(next + i..next + i + 1, 200 + (round as usize * 137) % 900),
                     None,
                 )
             })
@@ -59,9 +60,10 @@ async fn check(at: &Path, acked: u64, sent: u64, what: &str) -> Log {
     assert_eq!(end, hwm, "{what}");
     let (got, skipped) = read_all(&log).await;
     assert_eq!((got.len() as u64, skipped), (end, 0), "{what}: {report:?}");
-    for (offset, found) in got {
-        assert_eq!(found, record(offset, found.value.len()), "{what}");
+    for (offset, found) in &got {
+        assert_eq!(*found, mixed(*offset, found.value.len()), "{what}");
     }
+    expect_spared(&log, &got, what);
     log
 }
 
@@ -168,7 +170,7 @@ fn entry(n: u64) -> WalEntry {
         topic: TopicId(1),
         partition: PartitionIndex(n as u32),
         pinned: false,
-        record: record(n, 300),
+        record: mixed(n, 300),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Power cuts at the target of a move. After a cut during staging, install, finish or rollback, the disk holds one copy
 //! of the partition in one place, with all data confirmed as durable, and the move can resume.
 
+use crate::common::extras::{expect_mixed, stamped};
 use crate::common::power::{Recorder, acked, image, images, seeded_rng, store};
 use crate::common::*;
 use narad_core::ids::{HandoffId, MoveId, Offset, Origin, WalId, WalSeq};
@@ -65,7 +66,7 @@ async fn source(root: &Path) -> Log {
             wal: WalId(9),
             seq: WalSeq(n + 1),
         });
-        log.append(records(n, 1, LEN), origin).await.unwrap();
+        log.append(stamped(n..n + 1, LEN), origin).await.unwrap();
     }
     log.set_frontier(Offset(33));
     log
@@ -116,9 +117,11 @@ async fn check_copy(at: &Path, capture: &Manifest, what: &str) {
     let (hwm, frontier) = (log.hwm(), log.frontier());
     assert_eq!((hwm, frontier), (capture.hwm, capture.frontier), "{what}");
     assert_eq!(log.mark(WalId(9)), WalSeq(RECORDS - 4), "{what}");
-    expect_numbers(&log, 0..RECORDS, LEN).await;
-    log.append(records(RECORDS, 3, LEN), None).await.unwrap();
-    expect_numbers(&log, 0..RECORDS + 3, LEN).await;
+    expect_mixed(&log, 0..RECORDS, LEN).await;
+    log.append(stamped(RECORDS..RECORDS + 3, LEN), None)
+        .await
+        .unwrap();
+    expect_mixed(&log, 0..RECORDS + 3, LEN).await;
 }
 
 /// Checks that the staged bytes are a prefix of the source, and finishes the move.

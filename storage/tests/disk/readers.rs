@@ -1,6 +1,7 @@
 //! Decoders under random bytes and randomly damaged files: they never panic or invent a record, and a scan does not
 //! depend on the chunk size.
 
+use crate::common::extras::stamped;
 use crate::common::*;
 use narad_core::ids::{Epoch, Offset};
 use narad_core::manifest::SegmentId;
@@ -28,7 +29,7 @@ fn segment(frames: &[(u8, u16, bool)]) -> Vec<u8> {
         ident: ident(),
         block: 512,
         created_ms: 1,
-        has_extras: false,
+        has_extras: true,
     };
     let mut out = header.encode().to_vec();
     out.resize(512, 0);
@@ -39,25 +40,23 @@ fn segment(frames: &[(u8, u16, bool)]) -> Vec<u8> {
             out.resize(out.len().next_multiple_of(512), 0);
             durable = base;
         }
-        let batch = records(base, u64::from(*count), (*len).into());
-        let mut payload = Vec::new();
-        for record in &batch {
-            narad_storage::format::record::encode(record.as_ref(), batch[0].time, &mut payload);
-        }
+        let batch = stamped(base..base + u64::from(*count), (*len).into());
+        let (payload, encoding) = (batch.payload(), batch.encoding());
         let header = FrameHeader {
             payload_len: payload.len() as u32,
-            payload_crc: crc32c::crc32c_append(seed, &payload),
+            payload_crc: crc32c::crc32c_append(seed, payload),
             record_count: u32::from(*count),
             base: Offset(base),
             durable_end: Offset(durable),
-            first_time: batch[0].time,
-            last_time: batch[batch.len() - 1].time,
+            first_time: encoding.first_time,
+            last_time: batch.iter().last().unwrap().time,
             origin: None,
-            ..FrameHeader::default()
+            has_extras: encoding.has_extras,
+            has_due_stamp: encoding.has_extras,
         };
         let end = out.len() + frame_len(payload.len());
         out.extend_from_slice(&header.encode(seed));
-        out.extend_from_slice(&payload);
+        out.extend_from_slice(payload);
         out.resize(end, 0);
         base += u64::from(*count);
     }
@@ -103,6 +102,7 @@ proptest! {
         prop_assert_eq!(whole.0.len(), frames.len());
         let count: u64 = frames.iter().map(|f| u64::from(f.0)).sum();
         prop_assert_eq!((whole.1.records, whole.1.missing), (count, 0));
+        prop_assert_eq!(whole.1.last_due, stamped(10..10 + count, 0).last_due());
         prop_assert_eq!(whole.2, crc32c::crc32c(&bytes));
     }
 
