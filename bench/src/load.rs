@@ -292,7 +292,7 @@ async fn send(
     let began = Instant::now();
     while !records.is_empty() {
         let error = match servers
-            .produce_full(&load.topic, &records, load.partition.get())
+            .produce(&load.topic, &records, load.partition.get())
             .await
         {
             Ok(results) => {
@@ -356,7 +356,7 @@ async fn send(
 pub async fn consume(load: &Rc<Load>, servers: &Rc<Servers>) {
     let wait_ms = u32::try_from(CONSUME_WAIT.as_millis()).expect("a short wait");
     while !load.done.get() {
-        let call = servers.consume_full(&load.topic, CONSUME_RECORDS, CONSUME_BYTES, wait_ms);
+        let call = servers.consume(&load.topic, CONSUME_RECORDS, CONSUME_BYTES, wait_ms);
         let deliveries = match call.await {
             Ok(deliveries) => deliveries,
             Err(error) => {

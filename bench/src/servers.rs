@@ -6,7 +6,7 @@
 use crate::limits::CALL_DEADLINE;
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
-use narad_wire::client::{Client, ClientOptions, Delivery, FullRecord, Lease, Produced, Record};
+use narad_wire::client::{Client, ClientOptions, Delivery, FullRecord, Lease, Produced};
 use narad_wire::credentials::Credentials;
 use narad_wire::error::{WireError, WireFault};
 use narad_wire::runtime::Glommio;
@@ -99,17 +99,6 @@ impl Servers {
     pub async fn produce(
         &self,
         topic: &str,
-        records: &[Record],
-        partition: Option<u32>,
-    ) -> Result<Vec<Result<Produced, WireFault>>, WireError> {
-        let records: Vec<_> = records.iter().cloned().map(Into::into).collect();
-        self.produce_full(topic, &records, partition).await
-    }
-
-    /// As [`Self::produce`], with headers and due times.
-    pub(crate) async fn produce_full(
-        &self,
-        topic: &str,
         records: &[FullRecord],
         partition: Option<u32>,
     ) -> Result<Vec<Result<Produced, WireFault>>, WireError> {
@@ -127,25 +116,6 @@ impl Servers {
     /// # Errors
     /// [`WireError`].
     pub async fn consume(
-        &self,
-        topic: &str,
-        max_records: u32,
-        max_bytes: u32,
-        wait_ms: u32,
-    ) -> Result<Vec<Delivery>, WireError> {
-        let full = self.consume_full(topic, max_records, max_bytes, wait_ms);
-        let plain = full.await?.into_iter().map(|one| Delivery {
-            lease: one.lease,
-            record: one.record.into(),
-            deliveries: one.deliveries,
-            topic: one.topic,
-            node: one.node,
-        });
-        Ok(plain.collect())
-    }
-
-    /// As [`Self::consume`], with headers.
-    pub(crate) async fn consume_full(
         &self,
         topic: &str,
         max_records: u32,

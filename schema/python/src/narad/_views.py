@@ -35,6 +35,7 @@ class TopicSettings(View):
 class Backlog(View):
     inFlight: int
     delayed: int
+    scheduled: int
     oldestLeaseMs: int
     oldestReadyMs: int
 
