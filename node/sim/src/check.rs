@@ -49,6 +49,8 @@ pub enum Check {
     J2,
     /// Records that wait hold no other record back.
     J3,
+    /// No record comes before its own due time, and none by a clock that is doubted.
+    J4,
     /// The metadata's own invariants.
     Metadata,
 }

@@ -1,5 +1,5 @@
 //! What a node does around a lease table: its journal, the target's standby, the opening and the
-//! handover. The main world and the model of [`crate::jobs`] both use it.
+//! handover. The main world and the models of [`crate::jobs`] and [`crate::due`] all use it.
 //!
 //! What this file keeps true: it follows `node/src/shard/moves/handover.rs` and
 //! `storage/src/log/leases.rs`; every rule of delivery state is switched off here and nowhere else.
@@ -7,7 +7,7 @@
 use crate::disk::Copy;
 use crate::limits::UPDATE_ENTRIES_MAX;
 use crate::mutation::Mutation;
-use narad_core::ids::{MonoMs, Nonce, Offset};
+use narad_core::ids::{MonoMs, Nonce, Offset, WallMs};
 use narad_core::leases::{
     Call, Change, Follower, Handover, LeaseTable, Policy, Run, Settle, Stream, Update,
 };
@@ -16,8 +16,14 @@ use narad_core::leases::{
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Frame {
     hwm: u64,
-    time: MonoMs,
+    time: WallMs,
     update: Update,
+}
+
+/// Both clocks of a world in which they never differ.
+#[must_use]
+pub const fn both_clocks(now: MonoMs) -> (MonoMs, WallMs) {
+    (now, WallMs(now.0))
 }
 
 /// A new owner's wait for the handover.
@@ -110,7 +116,7 @@ impl Table {
         copy: &mut Copy,
         (handover, standby): (&Handover, Option<Standby>),
         drawn: u64,
-        now: MonoMs,
+        (now, time): (MonoMs, WallMs),
         off: Option<Mutation>,
     ) -> Self {
         copy.frontier = copy.frontier.min(copy.hwm);
@@ -124,7 +130,7 @@ impl Table {
         if !table.is_off(Mutation::StandbyNotCut) {
             table.leases.cut(Offset(copy.hwm));
         }
-        let was_whole = table.restore(copy, now);
+        let was_whole = table.restore(copy, now, time);
         copy.frontier = table.leases.frontier().0;
         match *handover {
             Handover::Ask { end, .. } if !was_whole => {
@@ -145,7 +151,7 @@ impl Table {
     }
 
     /// Cuts the journal to the log and applies it. Returns whether it has ever described the whole table.
-    fn restore(&mut self, copy: &mut Copy, now: MonoMs) -> bool {
+    fn restore(&mut self, copy: &mut Copy, now: MonoMs, time: WallMs) -> bool {
         let mut frames = copy.journal.clone();
         frames.retain(|frame| frame.hwm <= copy.hwm || self.is_off(Mutation::JournalNotCut));
         if !self.is_off(Mutation::JournalCutInMemory) {
@@ -156,7 +162,8 @@ impl Table {
         leases.retained_from(Offset(copy.frontier));
         copy.acked.iter().for_each(|run| leases.skip(*run));
         for frame in &frames {
-            leases.apply(&frame.update, Offset(frame.hwm), now, now.since(frame.time));
+            let age_ms = time.0.saturating_sub(frame.time.0);
+            leases.apply(&frame.update, Offset(frame.hwm), now, age_ms);
         }
         let was_whole = frames.iter().any(|frame| frame.update.whole);
         leases.follow(Follower::Journal);
@@ -176,13 +183,21 @@ impl Table {
             let (from, to) = (update.frontier, first.offset);
             update.changes.push(Change::Done(Run { from, to }));
         }
+        for change in &mut update.changes {
+            if let Change::Job(hint) = change
+                && self.is_off(Mutation::ScheduledIsDone)
+                && hint.deliveries == 0
+            {
+                *change = Change::Done(Run::of(hint.offset));
+            }
+        }
         update
     }
 
     /// Saves at most so many updates. Returns whether that was all.
-    pub fn save(&mut self, copy: &mut Copy, updates: usize, time: MonoMs) -> bool {
+    pub fn save(&mut self, copy: &mut Copy, updates: usize, (now, time): (MonoMs, WallMs)) -> bool {
         (0..updates).any(|_| {
-            let update = self.next_update(Follower::Journal, time);
+            let update = self.next_update(Follower::Journal, now);
             copy.frontier = copy.frontier.max(update.frontier.0);
             let is_partial = !copy.journal.iter().any(|frame| frame.update.whole);
             let completes = update.whole && is_partial && !copy.journal.is_empty();

@@ -7,7 +7,7 @@
 //! What this file keeps true: every step uses up a bound or brings a handover nearer to its end.
 
 use crate::check::{Lease, Ledger, Violation};
-use crate::delivery::{Standby, Table};
+use crate::delivery::{Standby, Table, both_clocks};
 use crate::disk::{Copy, Record};
 use crate::hash::Hash128;
 use crate::mutation::Mutation;
@@ -154,7 +154,7 @@ impl Model {
             &mut copy,
             (&handover, standby),
             self.draw(),
-            self.now,
+            both_clocks(self.now),
             self.off,
         );
         self.ledger.opened(epoch, &table, self.now);
@@ -301,7 +301,7 @@ impl Model {
 
     fn save(&mut self, updates: usize) {
         let Owner { epoch, copy, table } = &mut self.owners[0];
-        if table.save(copy, updates, self.now) {
+        if table.save(copy, updates, both_clocks(self.now)) {
             self.ledger.saved(*epoch);
         }
     }

@@ -4,6 +4,7 @@
 //! notice it; the same place without the mutation breaks nothing.
 
 use crate::check::Check;
+use crate::due;
 use crate::explore::{Limits, explore};
 use crate::jobs;
 use crate::models;
@@ -18,6 +19,8 @@ pub enum Lab {
     Explore(Box<Setup>, usize),
     /// Explore the model of delivery state that has this name.
     Jobs(&'static str),
+    /// Explore the model of due times that has this name.
+    Due(&'static str),
     /// Play every scenario that is about it.
     Play,
 }
@@ -61,6 +64,11 @@ pub fn lab(mutation: Mutation) -> Lab {
         Mutation::LostAnswerNotRepeated | Mutation::LateAnswerApplied => Lab::Jobs("calls"),
         Mutation::StandbyNotCut => Lab::Jobs("failures"),
         Mutation::StandbyOfOtherSession => Lab::Jobs("sessions"),
+        Mutation::DueOnlyInTable | Mutation::ScheduledIsDone | Mutation::NotDueWaitsAsRetry => {
+            Lab::Due("restarts")
+        }
+        Mutation::DoubtedClockReleases | Mutation::TableIgnoresClock => Lab::Due("doubts"),
+        Mutation::SalvageLosesDueTime | Mutation::ChildLosesDueTime => Lab::Due("copies"),
         Mutation::PromoteWithoutGate
         | Mutation::CursorAheadOfChild
         | Mutation::BeginsWhenApplied
@@ -118,6 +126,16 @@ pub fn catch(mutation: Mutation) -> Option<Caught> {
                 check: violation.check,
                 what: violation.what,
                 place: format!("jobs, {name}"),
+                actions: steps.len(),
+            })
+        }
+        Lab::Due(name) => {
+            let setup = due::MODELS.iter().find(|setup| setup.0 == name)?;
+            let (violation, steps) = due::explore(*setup, Some(mutation)).err()?;
+            Some(Caught {
+                check: violation.check,
+                what: violation.what,
+                place: format!("due times, {name}"),
                 actions: steps.len(),
             })
         }

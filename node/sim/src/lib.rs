@@ -1,5 +1,5 @@
 //! Deterministic simulator and model checks of Narad: the real decision code of `narad-core` in a
-//! world of modelled disks, networks and clocks, with the promises P1 to P10 and J1 to J3 checked.
+//! world of modelled disks, networks and clocks, with the promises P1 to P10 and J1 to J4 checked.
 //!
 //! What this crate keeps true: no randomness, clock or thread decides anything inside the world;
 //! a run is a setup and a list of actions.
@@ -10,6 +10,7 @@ pub mod check;
 pub mod delivery;
 pub mod disk;
 pub mod drill;
+pub mod due;
 pub mod explore;
 pub mod forgetting;
 pub mod hash;

@@ -107,6 +107,20 @@ mutations! {
     StandbyOfOtherSession = "the standby of another session is kept",
     /// Retries use up the bound of leases.
     WaitingCountsAsLease = "a waiting record counts as a lease",
+    /// A record that the table offers is leased without a look at its time in the log.
+    DueOnlyInTable = "the due time is not checked at the lease",
+    /// The table is told that every clock is trusted.
+    DoubtedClockReleases = "a doubted clock releases records",
+    /// An update describes a record that waits for its time as done.
+    ScheduledIsDone = "a scheduled record counts as done",
+    /// A record whose time has not come is given back, and so counts towards a low bound of leases.
+    NotDueWaitsAsRetry = "a record that is not due waits as a retry",
+    /// The table gets no reading of the clock before a delivery.
+    TableIgnoresClock = "the table does not follow the clock",
+    /// A salvage sends key and value only.
+    SalvageLosesDueTime = "a salvaged record loses its due time",
+    /// A cursor sends key and value only.
+    ChildLosesDueTime = "a child's record loses its due time",
     /// R1.
     R1 = "R1: a session and an install beside an old copy",
     /// R2.

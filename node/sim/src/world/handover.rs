@@ -7,7 +7,7 @@
 use super::World;
 use crate::action::How;
 use crate::check::Ledger;
-use crate::delivery::{Standby, Table};
+use crate::delivery::{Standby, Table, both_clocks};
 use narad_core::defaults::HANDOVER_WAIT_MS;
 use narad_core::ids::Epoch;
 use narad_core::leases::Handover;
@@ -62,7 +62,7 @@ impl World {
             .copies
             .get_mut(&view.epoch)
             .expect("it is being opened");
-        let table = Table::open(copy, (&handover, standby), drawn, now, off);
+        let table = Table::open(copy, (&handover, standby), drawn, both_clocks(now), off);
         self.ledger(p).opened(view.epoch, &table, now);
         table
     }
@@ -77,7 +77,7 @@ impl World {
         let source = part.source.as_mut().expect("looked at above");
         let epoch = source.side.copy().epoch;
         if let Some(copy) = part.copies.get_mut(&epoch)
-            && source.table.save(copy, updates, now)
+            && source.table.save(copy, updates, both_clocks(now))
         {
             self.ledger(p).saved(epoch);
         }

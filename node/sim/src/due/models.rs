@@ -1,0 +1,212 @@
+//! The bounds within which records with a due time are explored.
+//!
+//! What this file keeps true: every step uses up a bound, or ends something that a bounded step has begun.
+
+use super::{LEAP_MS, Model, Step, TICK_MS};
+use crate::check::Violation;
+use crate::hash::Hash128;
+use crate::mutation::Mutation;
+use narad_core::defaults::LEASES_MAX;
+use narad_core::leases::Settle;
+use std::collections::{HashSet, VecDeque};
+
+/// Something that a model lets happen a number of times.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bound {
+    /// The third record is appended.
+    Appends,
+    /// A consumer asks for a record.
+    Consumes,
+    /// Time passes.
+    Ticks,
+    /// One update is saved.
+    Saves,
+    /// The owner starts again with a journal that is exact, old or lost.
+    Restarts,
+    /// The other node makes a call of the catch-up.
+    Follows,
+    /// A move is completed. Its handover is answered or given up.
+    Flips,
+    /// The other node is promoted. What it lacks may be salvaged.
+    Promotions,
+    /// The records go to a child.
+    Children,
+    /// The owner's clock is set to the other trusted time.
+    Adjustments,
+    /// The owner doubts its clock, and goes by the setting that it has believed.
+    Doubts,
+    /// It doubts its clock and knows no other setting, as after a reboot, so the time that it goes by is far ahead.
+    Leaps,
+    /// The same with a time that is far behind.
+    Setbacks,
+}
+
+/// A model's name, its bounds, and how many ms after its time a record may come.
+pub type Setup = (&'static str, &'static [(Bound, u8)], u64);
+
+/// The models of the suite.
+pub const MODELS: &[Setup] = {
+    use Bound::*;
+    // Such a record is delivered in the end. A test of its own asks for more.
+    let after_leap_ms = 2 * LEAP_MS.unsigned_abs();
+    &[
+        (
+            "restarts",
+            &[
+                (Appends, 1),
+                (Consumes, 2),
+                (Ticks, 2),
+                (Saves, 1),
+                (Restarts, 1),
+            ],
+            0,
+        ),
+        (
+            "there and back",
+            &[(Consumes, 2), (Ticks, 2), (Follows, 1), (Flips, 2)],
+            0,
+        ),
+        (
+            "saved moves",
+            &[(Consumes, 2), (Ticks, 2), (Restarts, 1), (Flips, 1)],
+            0,
+        ),
+        (
+            "copies",
+            &[
+                (Appends, 1),
+                (Consumes, 2),
+                (Ticks, 2),
+                (Follows, 1),
+                (Promotions, 1),
+                (Children, 1),
+            ],
+            0,
+        ),
+        (
+            "adjustments",
+            &[
+                (Consumes, 1),
+                (Ticks, 2),
+                (Restarts, 1),
+                (Flips, 1),
+                (Adjustments, 1),
+            ],
+            TICK_MS,
+        ),
+        (
+            "doubts",
+            &[
+                (Consumes, 1),
+                (Ticks, 2),
+                (Restarts, 1),
+                (Flips, 1),
+                (Doubts, 1),
+            ],
+            0,
+        ),
+        (
+            "leaps",
+            &[
+                (Appends, 1),
+                (Consumes, 1),
+                (Restarts, 1),
+                (Flips, 1),
+                (Leaps, 1),
+            ],
+            after_leap_ms,
+        ),
+        (
+            "setbacks",
+            &[
+                (Appends, 1),
+                (Consumes, 1),
+                (Restarts, 1),
+                (Flips, 1),
+                (Setbacks, 1),
+            ],
+            after_leap_ms,
+        ),
+    ]
+};
+
+const fn cost(step: Step) -> Option<Bound> {
+    Some(match step {
+        Step::Append => Bound::Appends,
+        Step::Consume(_) => Bound::Consumes,
+        Step::Tick => Bound::Ticks,
+        Step::Save => Bound::Saves,
+        Step::Stop | Step::Crash | Step::LoseJournal => Bound::Restarts,
+        Step::Follow => Bound::Follows,
+        Step::Flip => Bound::Flips,
+        Step::Promote => Bound::Promotions,
+        Step::FeedChild => Bound::Children,
+        Step::Adjust => Bound::Adjustments,
+        Step::Doubt(0) => Bound::Doubts,
+        Step::Doubt(1..) => Bound::Leaps,
+        Step::Doubt(_) => Bound::Setbacks,
+        Step::Ask | Step::GiveUp | Step::Salvage | Step::SetRight => return None,
+    })
+}
+
+fn steps(model: &Model) -> Vec<Step> {
+    use Step::*;
+    let mut steps = vec![
+        Append,
+        Tick,
+        Save,
+        Stop,
+        Crash,
+        LoseJournal,
+        FeedChild,
+        Adjust,
+    ];
+    let nack = Settle::Nack { delay_ms: 0 };
+    steps.extend([Some(Settle::Ack), Some(nack), None].map(Consume));
+    match model.nodes[0].wrong_ms {
+        Some(_) => steps.push(SetRight),
+        None => steps.extend([0, LEAP_MS, -LEAP_MS].map(Doubt)),
+    }
+    if model.table.asking.is_some() {
+        steps.extend([Ask, GiveUp]);
+    } else {
+        steps.extend([Follow, Flip]);
+        steps.extend(model.target.is_some().then_some(Promote));
+    }
+    steps.extend((!model.unsalvaged.is_empty()).then_some(Salvage));
+    steps
+}
+
+/// Explores a model breadth first, with one lease and with the usual bound, and returns the number of its states.
+///
+/// # Errors
+/// A broken promise, and the shortest way to it.
+pub fn explore(
+    (_, bounds, late_max_ms): Setup,
+    off: Option<Mutation>,
+) -> Result<usize, (Violation, Vec<Step>)> {
+    let mut left = [0; Bound::Setbacks as usize + 1];
+    for (bound, times) in bounds {
+        left[*bound as usize] = *times;
+    }
+    let firsts = [1, LEASES_MAX as u32].map(|max| (Model::new(max, off), left, Vec::new()));
+    let (mut known, mut open) = (HashSet::new(), VecDeque::from(firsts));
+    while let Some((model, left, way)) = open.pop_front() {
+        for step in steps(&model) {
+            let mut left = left;
+            match cost(step).map(|bound| &mut left[bound as usize]) {
+                Some(0) => continue,
+                Some(times) => *times -= 1,
+                None => {}
+            }
+            let (mut next, way) = (model.clone(), || [&way[..], &[step]].concat());
+            next.take(step).map_err(|violation| (violation, way()))?;
+            if known.insert(Hash128::of(&(&next, left))) {
+                let audited = next.audit(late_max_ms);
+                audited.map_err(|violation| (violation, way()))?;
+                open.push_back((next, left, way()));
+            }
+        }
+    }
+    Ok(known.len())
+}
