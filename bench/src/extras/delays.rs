@@ -48,7 +48,7 @@ async fn fill(stock: &Stock, records: u64, first: WallMs, spread_ms: u64) -> Res
         let batch = (0..BATCH.min(records - done)).map(|_| {
             FullRecord::new(plain.clone()).at(WallMs(first.0 + random.random_range(0..spread_ms)))
         });
-        stock.produce(&batch.collect::<Vec<_>>()).await?;
+        stock.produce_full(&batch.collect::<Vec<_>>()).await?;
     }
     Ok(())
 }
@@ -70,7 +70,7 @@ pub(super) async fn lateness(
             let delay = Duration::from_millis(random.random_range(100..5_000));
             dues_ms.push(ms_since(began) + delay.as_secs_f64() * 1e3);
             let record = FullRecord::new(value(SMALL_BYTES)).delay(delay);
-            stock.produce(&[record]).await?;
+            stock.produce_full(&[record]).await?;
             sleep(LATE_EVERY).await;
         }
         Ok(dues_ms)
