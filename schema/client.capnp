@@ -164,7 +164,7 @@ interface Node {
 
   produceFull @40 (topic :Text, records :List(Common.Record), partition :Int32 = -1, hops :UInt8 = 0)
       -> (results :List(ProduceResult), error :Common.Error);
-  # The same as produce. Use it for records with headers or a delay: releases before 0.6.0 do not have this method,
+  # The same as produce. Use it for records with headers, a delay or a dedup id: releases before 0.6.0 do not have this method,
   # whereas their produce would drop those fields in silence. Until every member knows them, such records are unsupported.
 }
 
@@ -212,6 +212,7 @@ struct ProduceResult {
     committed :group {
       partition @0 :UInt32;
       offset @1 :UInt64;
+      duplicate @4 :Bool;  # a repeat of the record at that offset; nothing was appended
     }
     accepted @2 :Void;     # durable here; will be delivered to its partition's owner
     error @3 :Common.Error;
@@ -256,6 +257,8 @@ struct TopicSettings {
   maxAckedAhead @7 :UInt32;      # accepted, and without effect from release 0.5.0 on
   retryBackoff @8 :Text;         # as in "1s..10m": the first and the longest wait for a retry; empty: none
   quotaBytes @9 :UInt64;         # produce is refused once the topic holds so much; 0: none. Needs admin on *
+  dedupWindowMs @10 :UInt64;     # how long a dedup id counts: 1 s to 24 h; 0: default (5 min)
+  ordered @11 :Bool;             # each key's records are delivered in order, one at a time. Only at creation
 }
 
 enum Setting {
@@ -270,6 +273,8 @@ enum Setting {
   maxAckedAhead @7;
   retryBackoff @8;
   quotaBytes @9;
+  dedupWindowMs @10;
+  ordered @11;
 }
 
 struct Topic {

@@ -48,6 +48,8 @@ struct Record {
   delayMs @4 :UInt64;     # produce only: not delivered until so long after it was accepted. At most 365 days, and
                           # less than the topic's retention by age
   atMs @5 :UInt64;        # the same as a time, ms since the Unix epoch; 0: none. A delayed record is read with this set
+  dedupId @6 :Data;       # 1 to 128 bytes; absent: none. Within the topic's window, a repeat with this key and id is not stored
+  acceptedMs @7 :UInt64;  # with dedupId: when a node accepted the record. produce sets it, whatever was sent
 }
 
 struct Header {
@@ -72,6 +74,8 @@ struct Backlog {
   oldestLeaseMs @7 :UInt64;  # how long the oldest lease has been held
   oldestReadyMs @8 :UInt64;  # how long the oldest record has been due; 0: none is, or its owner has not looked yet
   scheduled @9 :UInt64;      # of the delayed ones, those that wait for their own due time
+  duplicates @11 :UInt64;    # not records: repeats dropped by their dedup ids since the owner opened the partition
+  behindKey @10 :UInt64;     # of the blocked ones, those known to wait for an earlier record of their key
 }
 
 struct Expiring {

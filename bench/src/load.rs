@@ -374,7 +374,7 @@ pub async fn consume(load: &Rc<Load>, servers: &Rc<Servers>) {
             for one in &deliveries {
                 let (key, value) = (one.record.key.as_deref(), &one.record.value);
                 ledger.check_time(&one.record, received);
-                if ledger.check_headers(&one.record)
+                if ledger.check(&one.record)
                     && ledger.leased(one.lease, key, value) == Delivery::First
                     && let Some(number) = ledger.number_of(value)
                 {

@@ -55,7 +55,7 @@ pub(crate) async fn topic(
             })?;
             let mut ledger = load.ledger.borrow_mut();
             for one in &batch.records {
-                if ledger.check_headers(&one.record) {
+                if ledger.check(&one.record) {
                     ledger.logged(one.record.key.as_deref(), &one.record.value);
                 }
             }

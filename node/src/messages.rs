@@ -14,9 +14,9 @@ use tokio::sync::oneshot;
 mod shard;
 
 pub use shard::{
-    AppendFailure, BackupHold, CaptureView, Delivered, Figures, Files, LeaseRef, LocalCopies,
-    PartitionStat, Rechecked, ReplayBatch, ReplayRange, Sequenced, SessionView, Settle,
-    ShardRequest, ShardSummary, Verdict,
+    AppendFailure, Appended, BackupHold, CaptureView, Delivered, Figures, Files, LeaseRef,
+    LocalCopies, PartitionStat, Rechecked, ReplayBatch, ReplayRange, Sequenced, SessionView,
+    Settle, ShardRequest, ShardSummary, Verdict,
 };
 
 /// Where an answer goes.

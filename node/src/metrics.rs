@@ -75,6 +75,8 @@ pub struct Metrics {
     pub expired_records: Counter,
     /// Those of them whose own due time had not come.
     pub expired_delayed_records: Counter,
+    /// Late records with dedup ids that were compared with only a part of their window.
+    pub unchecked_ids: Counter,
     /// Records dispatched to an owner.
     pub dispatched_records: Counter,
     /// Time from accepting a batch's oldest record until its owner has the batch.
@@ -194,6 +196,7 @@ impl Metrics {
             failed_reads: Counter::default(),
             expired_records: Counter::default(),
             expired_delayed_records: Counter::default(),
+            unchecked_ids: Counter::default(),
             dispatched_records: Counter::default(),
             dispatch_lag_seconds: long_durations(),
             undispatched_records: Gauge::default(),

@@ -299,13 +299,14 @@ impl Salvage {
             ..Handed::default()
         };
         let until = Instant::now() + Duration::from_millis(SALVAGE_GIVE_UP_MS);
-        let Some(name) = self
-            .topic(topic, until)
-            .await?
-            .map(|topic| topic.name.clone())
-        else {
+        let Some(topic) = self.topic(topic, until).await? else {
             return Ok(unwanted);
         };
+        let (name, is_ordered) = (topic.name.clone(), topic.all_settings.ordered);
+        records = records
+            .into_iter()
+            .map(|record| record.salvaged(is_ordered))
+            .collect();
         while !records.is_empty() {
             let produced = self.client.hand_over_full(&name, &records, named).await;
             let error = match produced {

@@ -113,7 +113,7 @@ fn one_extras(extras: ExtrasRef<'_>) {
     let again = Extras::new(fields, extras.raw_headers());
     assert_eq!(again.as_ref().fields(), fields);
     assert!(again.as_ref().raw_headers().eq(extras.raw_headers()));
-    if extras.check_headers(Sender::Forwarder).is_ok() {
+    if extras.check(Sender::Forwarder).is_ok() {
         assert_eq!(extras.headers().count(), extras.raw_headers().count());
     }
     let _ = extras.due(Sender::Forwarder, WallMs(1_800_000_000_000), Some(1));

@@ -49,9 +49,9 @@ pub use crate::view::{
 };
 pub use consumer::{Consumer, ConsumerOptions, Settled};
 pub use handle::{Client, ClientOptions};
-pub use model::{Delivery, Lease, Produced, ReplayBatch, Replayed};
+pub use model::{Delivery, Lease, Produced, ReplayBatch, Replayed, Stored};
 pub use narad_core::ids::WallMs;
-pub use producer::{Producer, ProducerOptions, Receipt};
+pub use producer::{Producer, ProducerOptions, Receipt, random_dedup_id};
 pub use replayer::Replay;
 pub use upkeep::{Backup, BackupView};
 pub use users::NewSecret;

@@ -353,7 +353,7 @@ pub(crate) fn without_extras(fault: WireFault) -> WireFault {
     }
     WireFault::new(
         ErrorCode::Unsupported,
-        "records with headers or a delay need release 0.6.0, and the node that was asked is older",
+        "records with headers, a delay or a dedup id need release 0.6.0, and the node that was asked is older",
     )
     .hint("upgrade every member; narad cluster members shows the versions")
 }

@@ -4,7 +4,7 @@ use narad_core::ids::WallMs;
 pub use narad_core::record::{Record as FullRecord, RecordRef as FullRecordRef};
 use std::time::Duration;
 
-/// A record without headers or a due time. The calls whose names end in `_full` take and give a [`FullRecord`].
+/// A record without headers, a due time or a dedup id. The calls whose names end in `_full` take and give a [`FullRecord`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
     /// Record time; 0 lets the accepting node's clock decide.
@@ -39,6 +39,12 @@ impl Record {
     #[must_use]
     pub fn delay(self, delay: Duration) -> FullRecord {
         FullRecord::from(self).delay(delay)
+    }
+
+    /// See [`FullRecord::dedup_id`].
+    #[must_use]
+    pub fn dedup_id(self, id: impl AsRef<[u8]>) -> FullRecord {
+        FullRecord::from(self).dedup_id(id)
     }
 
     /// See [`FullRecord::at`].

@@ -298,6 +298,8 @@ fn keys_views_and_settings_survive() {
                 delayed_for_ms: 5,
                 blocked: 6,
                 spent: 7,
+                behind_key: 11,
+                duplicates: 12,
                 scheduled: 10,
                 oldest_lease_ms: 8,
                 oldest_ready_ms: 9,

@@ -57,7 +57,7 @@ impl Ledger {
     }
 
     /// Counts a record of this run as wrong if its headers are not those that were sent, and says whether they are.
-    pub fn check_headers(&mut self, record: &FullRecord) -> bool {
+    pub fn check(&mut self, record: &FullRecord) -> bool {
         let Some(number) = self.number_of(&record.value) else {
             return true;
         };
@@ -99,7 +99,7 @@ mod tests {
     fn headers_that_are_stripped_changed_or_of_another_record_are_wrong() {
         let (mut ledger, records) = sent(2);
         let record = &records[0];
-        assert!(ledger.check_headers(record));
+        assert!(ledger.check(record));
         let bytes = record.extras.header("bytes").unwrap();
         let as_text = String::from_utf8_lossy(bytes).into_owned();
         let swapped = FullRecord {
@@ -112,7 +112,7 @@ mod tests {
             record.clone().header("more", ""),
             swapped,
         ] {
-            assert!(!ledger.check_headers(&wrong), "{wrong:?}");
+            assert!(!ledger.check(&wrong), "{wrong:?}");
         }
         assert_eq!(ledger.totals(false).wrong, 4);
     }

@@ -16,6 +16,12 @@ const DIVIDED_MIN_BYTES: u64 = 96 * MIB;
 pub const CONNECTION_BYTES: u64 = 48 * KIB;
 /// A record that waits for a retry.
 pub const WAITING_BYTES: u64 = 48;
+/// A dedup id within its window.
+pub const DEDUP_ID_BYTES: u64 = 96;
+/// A record of an ordered topic that waits behind its key.
+pub const BEHIND_KEY_BYTES: u64 = 64;
+/// A key of an ordered topic that has an unfinished record.
+pub const KEY_BYTES: u64 = 144;
 /// A record that a consumer holds.
 pub const LEASE_BYTES: u64 = 160;
 

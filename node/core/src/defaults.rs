@@ -34,6 +34,10 @@ pub const WAITING_MAX: usize = 2_000_000;
 /// Records that may wait in a partition before it refuses delayed ones. The rest of [`WAITING_MAX`] is for retries,
 /// and for delayed records that other nodes have accepted.
 pub const DELAYED_MAX: usize = 1_500_000;
+/// How long a dedup id counts by default, in ms, as in SQS.
+pub const DEDUP_WINDOW_MS: u64 = 5 * 60 * 1_000;
+/// The longest such window, in ms. A new owner reads so much of the log again.
+pub const DEDUP_WINDOW_MAX_MS: u64 = 24 * 60 * 60 * 1_000;
 /// The reason of a nack is cut to so many bytes: a line of an exception.
 pub const REASON_MAX_BYTES: usize = 512;
 /// Reasons that a partition keeps for records on their way to the dead-letter topic: at most 40 MiB.

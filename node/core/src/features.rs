@@ -27,7 +27,7 @@ pub enum Feature {
     DeliveryState,
     /// Quotas of users and topics, and keeping the names of deleted users.
     Quotas,
-    /// Records with headers or a due time, in segments of format 2, and the reasons of nacks.
+    /// Records with headers, a due time or a dedup id, in segments of format 2; the reasons of nacks; ordered topics.
     Extras,
 }
 

@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 mod backlog;
 mod follow;
 mod handover;
+mod keys;
 mod policy;
 mod ranges;
 mod schedule;
@@ -37,6 +38,7 @@ mod waiting;
 pub use backlog::{Backlog, in_order};
 pub use follow::Follower;
 pub use handover::{Call, Handover, Stream};
+use keys::Keys;
 pub use policy::{Backoff, Policy};
 use ranges::Ranges;
 pub use schedule::Clock;
@@ -151,6 +153,8 @@ pub struct LeaseTable {
     spent: Waiting,
     /// Why their last deliveries failed, where a nack has said so.
     reasons: BTreeMap<Offset, String>,
+    /// Which unseen records may be delivered, in an ordered topic.
+    keys: Keys,
     policy: Policy,
     next_nonce: u64,
     /// What each [`Follower`] has not been told yet.
@@ -176,6 +180,7 @@ impl LeaseTable {
             waiting: Waiting::default(),
             spent: Waiting::default(),
             reasons: BTreeMap::new(),
+            keys: Keys::default(),
             policy: Policy::default(),
             next_nonce: first_nonce.0,
             trackers: [None, None],
@@ -232,6 +237,7 @@ impl LeaseTable {
     pub fn memory_bytes(&self) -> u64 {
         (self.outstanding() - self.held.len()) as u64 * WAITING_BYTES
             + self.held.len() as u64 * LEASE_BYTES
+            + self.keys.memory_bytes()
             + (self.reasons.len() * REASON_MAX_BYTES) as u64
     }
 
@@ -254,7 +260,7 @@ impl LeaseTable {
         expiry.filter(|_| self.is_in_charge())
     }
 
-    /// Whether [`Self::take`] would reserve a record.
+    /// Whether [`Self::take`] would reserve a record, perhaps after more keys are [indexed](Self::index).
     #[must_use]
     pub fn has_work(&self, now: MonoMs, hwm: Offset) -> bool {
         if self.next_expiry().is_some_and(|at| at <= now) {
@@ -262,7 +268,9 @@ impl LeaseTable {
             later.expire(now);
             return later.has_work(now, hwm);
         }
-        self.next_retry(now).is_some() || self.next_fresh(hwm, 1).is_some()
+        self.next_retry(now).is_some()
+            || self.next_fresh(hwm, 1).is_some()
+            || self.next_to_index(hwm, 1).is_some()
     }
 
     /// Reserves up to `max` records for delivery: first those due again, longest overdue first,
@@ -290,6 +298,7 @@ impl LeaseTable {
         let mut runs = Run::join(retries);
         while let Some(run) = self.next_fresh(hwm, left) {
             self.unseen.remove(run);
+            self.keys.take(run);
             for offset in (run.from.0..run.to.0).map(Offset) {
                 let job = Job::fresh(offset, now);
                 self.held.insert(offset, Held { job, since: None });
@@ -346,6 +355,7 @@ impl LeaseTable {
         if run.from < run.to {
             self.unseen.remove(run);
             self.remove_jobs(run);
+            self.free_keys(run);
             self.changed(run);
         }
     }
@@ -404,7 +414,7 @@ impl LeaseTable {
             .into_iter()
             .filter(|(set, is_open)| *is_open && set.len() > 0);
         let first = open.map(|(set, _)| set).min_by_key(|set| set.first_due());
-        first.filter(|_| self.is_in_charge())
+        first.filter(|_| self.is_in_charge() && !self.has_unindexed_job())
     }
 
     fn next_retry(&self, now: MonoMs) -> Option<Job> {
@@ -414,6 +424,11 @@ impl LeaseTable {
 
     /// The next fresh records that the bounds allow, at most `max`.
     fn next_fresh(&self, hwm: Offset, max: u64) -> Option<Run> {
+        if self.policy.ordered {
+            // Such a record makes room, by letting the others of its key go.
+            let max = max.min(self.fresh_room() as u64);
+            return self.keys.next_free(max).filter(|_| self.is_in_charge());
+        }
         if self.closed || self.crowded || (self.policy.keeps_order() && !self.is_in_charge()) {
             return None;
         }

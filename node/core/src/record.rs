@@ -21,7 +21,7 @@ pub struct Record {
     pub key: Option<Vec<u8>>,
     /// The value.
     pub value: Vec<u8>,
-    /// Its headers, and when it is due.
+    /// Its headers, due time and dedup id.
     pub extras: Extras,
 }
 
@@ -64,19 +64,28 @@ impl Record {
         self.timed(Some(time), 0)
     }
 
-    fn timed(mut self, at: Option<WallMs>, delay_ms: u64) -> Self {
+    /// Gives it an id. Within its topic's window, a further record with the same key and id is not stored.
+    #[must_use]
+    pub fn dedup_id(self, id: impl AsRef<[u8]>) -> Self {
         let old = self.extras.as_ref();
         let fields = Fields {
-            at,
-            delay_ms,
+            dedup_id: Some(id.as_ref()),
             ..old.fields()
         };
-        self.extras = Extras::new(fields, old.raw_headers());
+        let extras = Extras::new(fields, old.raw_headers());
+        Self { extras, ..self }
+    }
+
+    fn timed(mut self, at: Option<WallMs>, delay_ms: u64) -> Self {
+        self.extras = self
+            .extras
+            .as_ref()
+            .with(|fields| (fields.at, fields.delay_ms) = (at, delay_ms));
         self
     }
 
-    /// The same record as one to be produced again: it keeps its producer's headers, and loses its due time and
-    /// the `narad.` headers.
+    /// The same record as one to be produced again: it keeps its producer's headers, and loses its due time, its
+    /// dedup id and the `narad.` headers.
     #[must_use]
     pub fn renewed(mut self) -> Self {
         self.extras = Extras::new(Fields::default(), self.extras.as_ref().producers_headers());
@@ -112,11 +121,11 @@ pub struct RecordRef<'a> {
     pub key: Option<&'a [u8]>,
     /// The value.
     pub value: &'a [u8],
-    /// Its headers, and when it is due.
+    /// Its headers, due time and dedup id.
     pub extras: ExtrasRef<'a>,
 }
 
-impl RecordRef<'_> {
+impl<'a> RecordRef<'a> {
     /// The size that a topic's limit for one record counts: key and value.
     #[must_use]
     #[inline]
@@ -129,6 +138,12 @@ impl RecordRef<'_> {
     #[inline]
     pub fn bytes(&self) -> usize {
         self.content_bytes() + self.extras.cost_bytes()
+    }
+
+    /// The bytes that choose its partition: its key, else its dedup id.
+    #[must_use]
+    pub fn routing_key(&self) -> Option<&'a [u8]> {
+        self.key.or_else(|| self.extras.fields().dedup_id)
     }
 
     /// Copies it.

@@ -76,7 +76,7 @@ impl Produce {
             if !record.extras.is_empty() {
                 has_extras = true;
                 is_simple &= record.extras.fields() == Fields::default()
-                    && record.extras.check_headers(Sender::Producer).is_ok();
+                    && record.extras.check(Sender::Producer).is_ok();
             }
         }
         let records = if is_simple && (partition.is_some() || !keyed || count == 1) {

@@ -184,6 +184,10 @@ impl Api {
         if settings.retry_backoff.is_some() {
             self.require(Feature::DeliveryState)?;
         }
+        if settings.ordered || settings.dedup_window_ms != TopicSettings::default().dedup_window_ms
+        {
+            self.require(Feature::Extras)?;
+        }
         if settings.quota_bytes.is_some() {
             self.may_set_quota().await?;
         }
@@ -234,6 +238,9 @@ impl Api {
         self.check_settings(name, &settings).await?;
         if change.contains(&Setting::QuotaBytes) {
             self.may_set_quota().await?;
+        }
+        if change.contains(&Setting::Ordered) || change.contains(&Setting::DedupWindowMs) {
+            self.require(Feature::Extras)?;
         }
         if change.contains(&Setting::RetryBackoff) {
             self.require(Feature::DeliveryState)?;

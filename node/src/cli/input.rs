@@ -4,7 +4,7 @@ use super::args::ProduceArgs;
 use super::error::{CliError, CliResult};
 use super::lines::Batch;
 use crate::clock::wall_ms;
-use crate::http::extras::merged;
+use crate::http::extras::{merged, one_id_for_many};
 use crate::http::fields::{self, Reader};
 use crate::http::line::{self, NewRecord};
 use crate::http::options::Misread;
@@ -53,16 +53,40 @@ impl ProduceArgs {
         let fields = Fields {
             at: self.at.map(WallMs),
             delay_ms: self.delay.unwrap_or(0),
-            ..Fields::default()
+            dedup_id: self.dedup_id.as_deref().map(str::as_bytes),
+            accepted: None,
         };
         let headers = self.header.iter();
         let extras = Extras::new(
             fields,
             headers.map(|(name, value)| (name.as_bytes(), value.as_bytes())),
         );
-        let checked = extras.as_ref().check_headers(Sender::Producer);
+        let checked = extras.as_ref().check(Sender::Producer);
         checked.map_err(|breach| CliError::usage(breach.to_string(), breach.hint()))?;
         Ok(extras)
+    }
+
+    /// Gives the records their random ids, or makes sure that `--dedup-id` goes to one alone. `used` says whether it has.
+    pub(super) fn check_ids(&self, records: &mut Vec<(u64, Record)>, used: &mut bool) -> CliResult {
+        for (at, (number, record)) in records.iter_mut().enumerate() {
+            let id = record.extras.dedup_id();
+            if self.auto_dedup && id.is_none() {
+                *record = std::mem::take(record).dedup_id(narad_wire::client::random_dedup_id());
+            } else if id.is_some()
+                && id == self.dedup_id.as_deref().map(str::as_bytes)
+                && std::mem::replace(used, true)
+            {
+                let Misread { message, hint } = one_id_for_many();
+                let error = CliError::new(
+                    "input",
+                    format!("line {number}: {message}"),
+                    format!("{hint}; the lines before it are stored"),
+                );
+                records.truncate(at);
+                return Err(error);
+            }
+        }
+        Ok(())
     }
 
     /// Whether each line is a value, byte for byte.

@@ -17,7 +17,7 @@ use futures::future::select;
 use futures::stream::{FuturesUnordered, StreamExt};
 use narad_core::ids::PartitionIndex;
 use narad_core::record::Record;
-use narad_wire::client::Produced;
+use narad_wire::client::{Produced, Stored};
 use narad_wire::error::{WireError, WireFault};
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -38,6 +38,7 @@ struct Tally {
     bytes: u64,
     committed: u64,
     accepted: u64,
+    duplicates: u64,
     sent_again: u64,
     in_doubt_from: Option<u64>,
 }
@@ -73,16 +74,30 @@ pub async fn run(session: &Session, args: ProduceArgs, interrupt: &mut Interrupt
         key_bytes,
         extras_bytes,
     };
+    // A call that is sent again must not be overtaken.
+    let in_flight = if topic.all_settings.ordered {
+        1
+    } else {
+        IN_FLIGHT
+    };
     let began = Instant::now();
     let mut tally = Tally::default();
-    let result = pump(session, &args, source, bounds, interrupt, &mut tally).await;
+    let result = pump(
+        session,
+        (&args, in_flight),
+        source,
+        bounds,
+        interrupt,
+        &mut tally,
+    )
+    .await;
     report(session.json, &tally, began.elapsed())?;
     result
 }
 
 async fn pump(
     session: &Session,
-    args: &ProduceArgs,
+    (args, in_flight): (&ProduceArgs, usize),
     source: Source,
     bounds: Bounds,
     interrupt: &mut Interrupt,
@@ -93,9 +108,9 @@ async fn pump(
     let mut batches = source.start(bounds);
     let mut running = FuturesUnordered::new();
     let mut failure: Option<CliError> = None;
-    let (mut reading, mut read_bytes) = (true, 0_u64);
+    let (mut reading, mut read_bytes, mut is_id_used) = (true, 0_u64, false);
     while reading || !running.is_empty() {
-        let room = reading && running.len() < IN_FLIGHT;
+        let room = reading && running.len() < in_flight;
         let early = early(args.rate, read_bytes, began);
         match next_event(room, early, &mut batches, &mut running, interrupt).await {
             Event::Read(Ok(batch)) => {
@@ -105,7 +120,8 @@ async fn pump(
                     progress.note(&warning);
                 }
                 let mut records = Vec::with_capacity(batch.values.len());
-                if let Err(error) = args.records(batch, &mut records) {
+                let read = args.records(batch, &mut records);
+                if let Err(error) = args.check_ids(&mut records, &mut is_id_used).and(read) {
                     failure.get_or_insert(error);
                     reading = false;
                 }
@@ -165,6 +181,7 @@ fn settle(done: Sent, tally: &mut Tally, failure: &mut Option<CliError>) -> bool
     tally.records += done.committed + done.accepted;
     tally.committed += done.committed;
     tally.accepted += done.accepted;
+    tally.duplicates += done.duplicates;
     tally.bytes += done.bytes;
     tally.sent_again += done.sent_again;
     if let Some(error) = done.failure {
@@ -241,6 +258,7 @@ fn early(rate: Option<u64>, bytes: u64, began: Instant) -> Duration {
 struct Sent {
     committed: u64,
     accepted: u64,
+    duplicates: u64,
     bytes: u64,
     sent_again: u64,
     failure: Option<CliError>,
@@ -288,7 +306,10 @@ async fn send(
             break;
         }
         if error.outcome_unknown() {
-            sent.sent_again += records.len() as u64;
+            let without_ids = records
+                .iter()
+                .filter(|(_, record)| record.extras.dedup_id().is_none());
+            sent.sent_again += without_ids.count() as u64;
         }
         pause = (pause * 2).min(PAUSE.1);
     }
@@ -299,14 +320,15 @@ async fn send(
 /// Takes acknowledged records out; what is left was refused, and the first reason is returned.
 fn take_results(
     records: &mut Vec<(u64, Record)>,
-    results: Vec<Result<Produced, WireFault>>,
+    results: Vec<Result<Stored, WireFault>>,
     sent: &mut Sent,
 ) -> Option<WireFault> {
     let mut results = results.into_iter();
     let mut worst: Option<WireFault> = None;
     records.retain(|(_, record)| match results.next() {
         Some(Ok(produced)) => {
-            match produced {
+            sent.duplicates += u64::from(produced.is_duplicate);
+            match produced.place {
                 Produced::Committed { .. } => sent.committed += 1,
                 Produced::Accepted => sent.accepted += 1,
             }
@@ -355,6 +377,7 @@ fn report(as_json: bool, tally: &Tally, took: Duration) -> CliResult {
         out.json(&totals.json(&[
             ("committed", tally.committed),
             ("accepted", tally.accepted),
+            ("duplicates", tally.duplicates),
             ("sent_again", tally.sent_again),
         ]))?;
         return out.flush();
@@ -368,6 +391,12 @@ fn report(as_json: bool, tally: &Tally, took: Duration) -> CliResult {
         text.push_str(&format!(
             "; {} of them are durable here and on their way to their partition",
             units::count(tally.accepted)
+        ));
+    }
+    if tally.duplicates > 0 {
+        text.push_str(&format!(
+            "; {} of them are repeats, and were not stored again",
+            units::count(tally.duplicates)
         ));
     }
     if tally.sent_again > 0 {

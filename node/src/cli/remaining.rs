@@ -25,6 +25,7 @@ pub(super) struct Remaining {
     delayed_for_ms: u64,
     scheduled: u64,
     blocked: u64,
+    behind_key: u64,
     spent: u64,
     failed: Vec<Absent>,
     unreachable: Vec<Absent>,
@@ -78,6 +79,7 @@ impl Remaining {
             sum.delayed = sum.delayed.saturating_add(backlog.delayed);
             sum.scheduled = sum.scheduled.saturating_add(backlog.scheduled);
             sum.blocked = sum.blocked.saturating_add(backlog.blocked);
+            sum.behind_key = sum.behind_key.saturating_add(backlog.behind_key);
             sum.spent = sum.spent.saturating_add(backlog.spent);
             sum.in_flight_for_ms = sum.in_flight_for_ms.max(backlog.in_flight_for_ms);
             sum.delayed_for_ms = sum.delayed_for_ms.max(backlog.delayed_for_ms);
@@ -104,8 +106,9 @@ impl Remaining {
                 self.delayed,
                 format!("waiting for {awaited}, the last {}", until(self.delayed_for_ms)),
             ),
+            (self.behind_key, "waiting for an earlier record of the same key".into()),
             (
-                self.blocked,
+                self.blocked.saturating_sub(self.behind_key),
                 format!("waiting behind those: their partition is at --max-leases, has {} records that wait or are spent, or doubts its clock", units::count(narad_core::defaults::WAITING_MAX as u64)),
             ),
             (

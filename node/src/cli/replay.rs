@@ -200,6 +200,8 @@ pub(super) fn record_json(offset: u64, record: &Record) -> Value {
         line.insert("headers".into(), serde_json::json!(headers));
     }
     line.extend(record.extras.at().map(|at| ("at_ms".into(), at.0.into())));
+    let id = record.extras.dedup_id().map(String::from_utf8_lossy);
+    line.extend(id.map(|id| ("dedup_id".into(), id.into())));
     Value::Object(line)
 }
 

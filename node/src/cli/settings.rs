@@ -29,6 +29,10 @@ macro_rules! flags {
     ($($(#[$doc:meta])* $variant:ident $field:ident: $stored:ty = $default:expr, $sent:ty, $unit:ident;)*) => {
         /// Settings of a topic; 0 or none takes one back to its default.
         #[derive(Debug, clap::Args)]
+        #[command(
+            mut_arg("ordered", |flag| flag.num_args(0..=1).require_equals(true).default_missing_value("true").hide_possible_values(true)),
+            mut_arg("dedup_window_ms", |flag| flag.visible_alias("dedup-window")),
+        )]
         pub struct TopicSettingArgs { $(
             $(#[$doc])*
             #[arg(long, value_name = stringify!($unit), value_parser = parser!($unit, $sent))]

@@ -9,6 +9,7 @@ use super::interrupt::Interrupt;
 use super::output::{Out, Progress, render, table, wrap};
 use super::remaining::Remaining;
 use super::{children, removal, units};
+use narad_core::defaults::DEDUP_WINDOW_MS;
 use narad_wire::client::{PartitionView, TopicView};
 use narad_wire::view::Count;
 use serde_json::json;
@@ -114,7 +115,7 @@ async fn alter(session: &Session, args: TopicAlterArgs, out: &mut Out) -> CliRes
     // Last, because it cannot be undone.
     if let Some(partitions) = args.partitions {
         Progress::new(session.json).note(&format!(
-            "keys will hash over {partitions} partitions; stored records stay where they are"
+            "keys will hash over {partitions} partitions; stored records stay where they are, and a repeat of one with a dedup id may be stored once more"
         ));
         topic = Some(session.grow_topic(&args.name, partitions).await?);
     }
@@ -301,6 +302,17 @@ fn settings(topic: &TopicView, out: &mut Out) -> CliResult {
         "in flight   at most {} a partition",
         units::count(settings.max_leases.into())
     ))?;
+    if settings.ordered {
+        out.line("ordered     by key; produce waits out a move's freeze, and fails while the key's owner is dead")?;
+    }
+    let duplicates = Count::sum(topic, |one| one.backlog.duplicates);
+    if duplicates.records() > 0 || ![0, DEDUP_WINDOW_MS].contains(&settings.dedup_window_ms) {
+        let window = units::millis(settings.dedup_window_ms);
+        out.line(format_args!(
+            "dedup       for {window}; {} dropped since the partitions were opened",
+            duplicates.of("repeat")
+        ))?;
+    }
     if settings.quota_bytes > 0 {
         let now = if topic.at_quota {
             " (reached: produce is refused)"

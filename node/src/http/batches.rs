@@ -17,6 +17,9 @@ pub(super) enum Outcome {
     Stored {
         partition: u32,
         offset: u64,
+        /// True for a repeat of the record there, which was not stored again.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        duplicate: Option<bool>,
     },
     /// A settled lease, or a durable record on its way to the partition's owner.
     Done {
@@ -62,9 +65,14 @@ pub(super) async fn produce(
         call.api().await?.produce(request).await,
     )?;
     let outcomes = placed.into_iter().map(|one| match one {
-        Placed::Committed { partition, offset } => Outcome::Stored {
+        Placed::Committed {
+            partition,
+            offset,
+            is_duplicate,
+        } => Outcome::Stored {
             partition: partition.0,
             offset: offset.0,
+            duplicate: is_duplicate.then_some(true),
         },
         Placed::Accepted => Outcome::Done { ok: true },
         Placed::Refused(fault) => Outcome::Refused {

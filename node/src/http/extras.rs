@@ -164,11 +164,20 @@ pub(super) fn timing(
 
 /// A record's own extras, with those of the whole call where it says nothing else.
 pub(crate) fn merged(own: ExtrasRef<'_>, all: ExtrasRef<'_>) -> Extras {
-    let fields = Some(own.fields()).filter(|own| *own != Fields::default());
+    let mut fields = own.fields();
+    if fields.at.is_none() && fields.delay_ms == 0 {
+        (fields.at, fields.delay_ms) = (all.fields().at, all.fields().delay_ms);
+    }
+    fields.dedup_id = fields.dedup_id.or(all.fields().dedup_id);
     let is_open = |name: &[u8]| own.raw_headers().all(|(other, _)| other != name);
     let shared = all.raw_headers().filter(|(name, _)| is_open(name));
-    Extras::new(
-        fields.unwrap_or(all.fields()),
-        own.raw_headers().chain(shared),
+    Extras::new(fields, own.raw_headers().chain(shared))
+}
+
+/// The error for one dedup id that is given to several records.
+pub(crate) fn one_id_for_many() -> Misread {
+    Misread::new(
+        "one dedup id is given for several records, which would drop all but the first",
+        "give each its own, as dedup_id in lines of JSON",
     )
 }

@@ -29,6 +29,7 @@ pub(super) const PRINTED: &[&str] = &[
     "time_ms",
     "headers",
     "at_ms",
+    "dedup_id",
     "receipt_handle",
     "deliveries",
     "alone",
@@ -77,6 +78,9 @@ pub(crate) struct NewRecord<'a> {
     at: Option<&'a RawValue>,
     /// The same as `at`.
     at_ms: Option<u64>,
+    /// Within the topic's window, a further record with this key and id is not stored. Not taken of a record that was read.
+    #[serde(borrow)]
+    dedup_id: Option<&'a RawValue>,
     /// Marks a record that was read, whose `partition` and `timestamp` describe it and ask for nothing.
     #[serde(borrow)]
     #[schemars(skip)]
@@ -213,10 +217,20 @@ impl<'a> NewRecord<'a> {
 
     fn extras(&self) -> Result<Extras, Misread> {
         let text = |json: Option<&'a RawValue>| json.map(|json| json.get().trim_matches('"'));
-        let fields = timing(
+        let timing = timing(
             (text(self.delay), self.delay_ms),
             (text(self.at), self.at_ms),
         )?;
+        // A record that was read is produced again on purpose, so its id must not drop it.
+        let (_, id) = from_json(
+            "dedup_id",
+            self.dedup_id.filter(|_| self.offset.is_none()),
+            None,
+        )?;
+        let fields = Fields {
+            dedup_id: id.as_deref().filter(|id| !id.is_empty()),
+            ..timing
+        };
         // The story of a dead letter that was read describes it too.
         let is_story = |name: &str| self.offset.is_some() && name.starts_with(OWN_PREFIX);
         match &self.headers {

@@ -7,18 +7,11 @@ use super::routes::ROUTES;
 use crate::typed::spelling::{Difference, Spelling};
 use std::sync::LazyLock;
 
-const NO_DEDUPLICATION: &str =
-    "records are not deduplicated; put an id into the payload and check it in the consumer";
-
 /// Options that no route takes, or that need more advice than the routes which do.
 const ADVICE: &[(&[&str], &str)] = &[
     (&["deliver_at"], "a new record takes at, or a delay"),
     (
-        &["dedup_id", "dedup", "deduplication_id", "dedup_window"],
-        NO_DEDUPLICATION,
-    ),
-    (
-        &["ordered", "delete_acked"],
+        &["delete_acked"],
         "topics have no such setting; see narad topic create --help",
     ),
     (
@@ -43,6 +36,7 @@ const ADVICE: &[(&[&str], &str)] = &[
     ),
     (
         &[
+            "auto_dedup",
             "buffered",
             "contains",
             "count",
@@ -110,6 +104,16 @@ const SYNONYMS: &[(&str, &[&str])] = &[
         ],
     ),
     ("delay", &["countdown"]),
+    (
+        "dedup_id",
+        &[
+            "dedup",
+            "deduplication_id",
+            "idempotency_key",
+            "message_deduplication_id",
+        ],
+    ),
+    ("ordered", &["fifo", "fifo_queue"]),
     ("fanout_delay_ms", &["delay"]),
     ("from_start", &["from"]),
 ];
@@ -164,11 +168,6 @@ const FOREIGN: &[(&[&str], &[&str], &str)] = &[
             "routing_key",
         ],
         "the path names the topic, and key chooses the partition",
-    ),
-    (
-        PRODUCING,
-        &["idempotency_key", "message_deduplication_id"],
-        NO_DEDUPLICATION,
     ),
     (
         PRODUCING,

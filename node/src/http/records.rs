@@ -1,11 +1,11 @@
 //! One record a call, as in the Go Narad, and what the batch routes share with that.
 
-use super::bodies::{Empty, Json};
+use super::bodies::{Empty, Json, Output};
 use super::call::Call;
 use super::extras::{self, HeaderValue};
 use super::options::quoted;
 use super::payload::{Encoding, encode};
-use super::reply::{Answer, Problem};
+use super::reply::{Answer, Problem, Reply};
 use crate::api::records::{Consume, Produce};
 use crate::faults;
 use crate::messages::{Delivered, LeaseRef, ReplayBatch, ReplayRange};
@@ -54,6 +54,9 @@ pub(super) struct Message {
     /// The record is not delivered before this time, in ms since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     at_ms: Option<u64>,
+    /// Bytes that are not UTF-8 are shown as U+FFFD.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dedup_id: Option<String>,
     /// Names the lease; opaque.
     #[serde(skip_serializing_if = "Option::is_none")]
     receipt_handle: Option<String>,
@@ -81,6 +84,8 @@ impl Message {
             timestamp_ms: record.time.0,
             headers: extras::print_headers(record.extras),
             at_ms: record.extras.at().map(|at| at.0),
+            dedup_id: (record.extras.fields().dedup_id)
+                .map(|id| String::from_utf8_lossy(id).into()),
             receipt_handle: None,
             deliveries: None,
             alone: None,
@@ -152,6 +157,8 @@ pub(super) struct Destination {
     delay: Option<String>,
     /// They are not delivered before this time: RFC 3339, or seconds or ms since 1970.
     at: Option<String>,
+    /// Of one record: within the topic's window, a further one with this key and id is not stored.
+    dedup_id: Option<String>,
 }
 
 impl Destination {
@@ -160,6 +167,12 @@ impl Destination {
         let key = self.key.as_ref().filter(|key| !key.is_empty());
         let key = key.and_then(|_| raw_values(call, "key").next());
         let all = self.extras(call)?;
+        let mut without_id = records
+            .iter()
+            .filter(|record| !record.extras.has_dedup_id());
+        if all.as_ref().has_dedup_id() && without_id.nth(1).is_some() {
+            return Err(extras::one_id_for_many().into());
+        }
         let merged: Vec<Extras> = match all.as_ref().is_empty() {
             true => Vec::new(),
             false => {
@@ -192,7 +205,14 @@ impl Destination {
     }
 
     fn extras(&self, call: &Call<'_>) -> Answer<Extras> {
-        let fields = extras::timing((self.delay.as_deref(), None), (self.at.as_deref(), None))?;
+        let id = self
+            .dedup_id
+            .as_ref()
+            .and_then(|_| raw_values(call, "dedup_id").next());
+        let fields = Fields {
+            dedup_id: id.as_deref().filter(|id| !id.is_empty()),
+            ..extras::timing((self.delay.as_deref(), None), (self.at.as_deref(), None))?
+        };
         if self.header.is_empty() && fields == Fields::default() {
             return Ok(Extras::default());
         }
@@ -222,7 +242,29 @@ fn raw_values<'a>(call: &'a Call<'_>, name: &'a str) -> impl Iterator<Item = Vec
     pairs.filter_map(move |(other, value)| value.filter(|_| other == name))
 }
 
-pub(super) async fn produce(call: &Call<'_>, to: Destination, body: Bytes) -> Answer<Empty<202>> {
+/// 202 without a body. A repeat that is dropped has the header `Narad-Duplicate: true`.
+pub(super) struct Taken {
+    is_duplicate: bool,
+}
+
+impl Output for Taken {
+    fn into_reply(self) -> Reply {
+        let mut reply = Empty::<202>.into_reply();
+        if self.is_duplicate {
+            reply.headers_mut().insert(
+                "narad-duplicate",
+                hyper::header::HeaderValue::from_static("true"),
+            );
+        }
+        reply
+    }
+
+    fn responses(schemas: &mut schemars::SchemaGenerator) -> Vec<(u16, serde_json::Value)> {
+        Empty::<202>::responses(schemas)
+    }
+}
+
+pub(super) async fn produce(call: &Call<'_>, to: Destination, body: Bytes) -> Answer<Taken> {
     if body.is_empty() {
         return Err(Problem::invalid(
             "the body is empty",
@@ -240,7 +282,15 @@ pub(super) async fn produce(call: &Call<'_>, to: Destination, body: Bytes) -> An
         .pop()
     {
         Some(Placed::Refused(fault)) => Err((*fault).into()),
-        _ => Ok(Empty),
+        placed => Ok(Taken {
+            is_duplicate: matches!(
+                placed,
+                Some(Placed::Committed {
+                    is_duplicate: true,
+                    ..
+                })
+            ),
+        }),
     }
 }
 

@@ -3,6 +3,7 @@
 //! Invariants: only its own shard touches a partition, so other executors must send these requests.
 
 use super::Answer;
+use narad_core::dedup::Slot;
 use narad_core::defaults::REASON_MAX_BYTES;
 use narad_core::fanout::Lag;
 use narad_core::ids::{
@@ -229,6 +230,29 @@ impl AppendFailure {
     }
 }
 
+/// Where the records of an append are.
+#[derive(Clone, Debug)]
+pub enum Appended {
+    /// One after the other, from this offset on.
+    From(Offset),
+    /// Each on its own, since some may be repeats.
+    Each(Vec<Slot>),
+}
+
+impl Appended {
+    /// The place of the record at this index in the batch.
+    #[must_use]
+    pub fn slot(&self, index: usize) -> Slot {
+        match self {
+            Self::From(base) => Slot {
+                offset: base.plus(index as u64),
+                is_duplicate: false,
+            },
+            Self::Each(slots) => slots[index],
+        }
+    }
+}
+
 /// Dispatched records, ready to be appended.
 pub struct Sequenced {
     /// The sequence of each, ascending.
@@ -310,8 +334,8 @@ pub enum ShardRequest {
         key: PartitionKey,
         /// The records.
         records: Vec<Record>,
-        /// The offset of the first record.
-        answer: Answer<Result<Offset, AppendFailure>>,
+        /// Where they are.
+        answer: Answer<Result<Appended, AppendFailure>>,
     },
     /// Append dispatched records; those at or below the mark of their WAL are duplicates.
     Dispatched {

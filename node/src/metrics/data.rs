@@ -121,6 +121,11 @@ impl Metrics {
             self.expired_delayed_records.clone(),
         );
         r.register(
+            "unchecked_dedup_ids",
+            "Records that came late from an ingress WAL, when memory was too short for the ids of their window",
+            self.unchecked_ids.clone(),
+        );
+        r.register(
             "dispatched_records",
             "Records dispatched from the ingress WALs to their owners",
             self.dispatched_records.clone(),

@@ -22,6 +22,7 @@ pub struct Flow {
     pub(crate) appended: Cell<u64>,
     pub(crate) acked: Cell<u64>,
     pub(crate) dead_letters: Cell<u64>,
+    pub(crate) duplicates: Cell<u64>,
 }
 
 /// What one partition holds.
@@ -37,7 +38,7 @@ pub struct Depth {
 /// A gauge's name, its help, and how it takes in one more partition.
 type DepthGauge = (&'static str, &'static str, fn(u64, &Depth) -> u64);
 
-const GAUGES: [DepthGauge; 11] = [
+const GAUGES: [DepthGauge; 12] = [
     (
         "topic_at_quota",
         "1 while the topic has reached its quota and refuses produce",
@@ -69,6 +70,11 @@ const GAUGES: [DepthGauge; 11] = [
         |sum, one| sum + one.backlog.blocked,
     ),
     (
+        "topic_behind_key_records",
+        "Blocked records that are known to wait for an earlier one of their key",
+        |sum, one| sum + one.backlog.behind_key,
+    ),
+    (
         "topic_spent_records",
         "Records that have used up their deliveries and are not in the dead-letter topic yet",
         |sum, one| sum + one.backlog.spent,
@@ -92,12 +98,16 @@ const GAUGES: [DepthGauge; 11] = [
         |most, one| most.max(one.backlog.oldest_lease_ms / 1_000),
     ),
 ];
-const COUNTERS: [(&str, &str); 3] = [
+const COUNTERS: [(&str, &str); 4] = [
     ("topic_appended_records", "Records appended"),
     ("topic_acked_records", "Records acked"),
     (
         "topic_dead_letters",
         "Records moved to the dead-letter topic",
+    ),
+    (
+        "topic_duplicates",
+        "Repeats that were dropped by their dedup ids",
     ),
 ];
 
@@ -169,11 +179,12 @@ impl TopicMetrics {
     /// Takes over what a shard has counted.
     pub(crate) fn count(&self, topic: TopicId, flow: &Flow) {
         if let Some(label) = self.labels().get(&topic) {
-            for (family, sum) in
-                self.counters
-                    .iter()
-                    .zip([&flow.appended, &flow.acked, &flow.dead_letters])
-            {
+            for (family, sum) in self.counters.iter().zip([
+                &flow.appended,
+                &flow.acked,
+                &flow.dead_letters,
+                &flow.duplicates,
+            ]) {
                 family.get_or_create(label).inc_by(sum.take());
             }
         }

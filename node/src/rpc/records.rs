@@ -183,10 +183,15 @@ fn fill_placed(builder: node::produce_results::Builder<'_>, placed: &[Placed]) {
     for (index, one) in (0u32..).zip(placed) {
         let mut result = results.reborrow().get(index);
         match one {
-            Placed::Committed { partition, offset } => {
+            Placed::Committed {
+                partition,
+                offset,
+                is_duplicate,
+            } => {
                 let mut committed = result.init_committed();
                 committed.set_partition(partition.0);
                 committed.set_offset(offset.0);
+                committed.set_duplicate(*is_duplicate);
             }
             Placed::Accepted => result.set_accepted(()),
             Placed::Refused(fault) => write_fault(result.init_error(), fault),

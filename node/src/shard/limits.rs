@@ -172,6 +172,21 @@ pub(crate) const SIFT_RECORDS: usize = 4_096;
 /// How long one consume call searches in one partition, in ms. The next call goes on from there.
 pub(crate) const SIFT_MS: u64 = 100;
 
+/// Delayed records and dedup ids are refused from so many percent of the share for delivery state on. The rest keeps
+/// deliveries going.
+pub(crate) const PRODUCERS_PERCENT: u64 = 75;
+/// Records that are read at a time to learn their keys, in an ordered topic.
+pub(crate) const INDEX_RECORDS: usize = 1_024;
+/// How long a produce waits for a partition's dedup ids to be read, in ms, before it takes the ingress WAL.
+pub(crate) const IDS_WAIT_MS: u64 = 200;
+/// Ids that expire at a time: about a millisecond of a shard's time.
+pub(crate) const IDS_EXPIRED_MAX: usize = 4_096;
+/// How long a produce to an ordered topic waits for a partition that moves or opens, in ms: far beyond a freeze, and
+/// within the deadline of a node that has forwarded it.
+pub(crate) const ORDERED_WAIT_MS: u64 = PEER_APPEND_MS / 4;
+/// Its pause between two attempts, in ms, unless the metadata changes first.
+pub(crate) const ORDERED_RETRY_MS: u64 = 10;
+
 /// The largest record with all that it carries.
 const FULL_RECORD_BYTES: usize = RECORD_MAX_BYTES as usize + narad_core::record::EXTRAS_MAX_BYTES;
 

@@ -219,6 +219,7 @@ impl Shard {
             has_log(assignment),
         ));
         partition.leases_changed();
+        partition.load_ids_ahead();
         if let Some(asking) = asking {
             let work = self.clone().take_over(partition.clone(), asking);
             task::spawn("a handover", work);

@@ -58,6 +58,7 @@ pub(crate) struct Partition {
     pub(crate) sessions: RefCell<Sessions>,
     pub(crate) writes: Rc<RefCell<RateMeter>>,
     pub(crate) signals: Signals,
+    pub(super) ids: crate::shard::produce::dedup::Ids,
     pub(super) feeders: crate::shard::deliver::children::Feeders,
     pub(crate) dirty_frontier: DirtyFrontier,
     /// The partition's entry in the shard's [`Deadlines`].
@@ -152,6 +153,7 @@ impl Partition {
             dead_lettering: Rc::default(),
             delivery: Mutex::new(()),
             sessions: RefCell::default(),
+            ids: Default::default(),
             feeders: RefCell::default(),
             writes,
             dirty_frontier: DirtyFrontier::new(ctx.clone()),
@@ -230,7 +232,7 @@ impl Partition {
         }
     }
 
-    fn check_ack(self: &Rc<Self>) -> Result<(), WireFault> {
+    pub(super) fn check_ack(self: &Rc<Self>) -> Result<(), WireFault> {
         let lease_until = self.ctx.lease.until();
         self.follow_metadata();
         match self.source.borrow().may_ack(mono_ms(), lease_until) {
@@ -241,12 +243,22 @@ impl Partition {
         }
     }
 
-    /// Appends durably. A batch that is queued in the log is written even if this future is
+    /// Appends durably, without looking at dedup ids. A batch that is queued in the log is written even if this future is
     /// dropped.
     pub(crate) async fn append(
         self: &Rc<Self>,
         batch: Batch,
         origin: Option<Origin>,
+    ) -> Result<AppendedRange, AppendFailure> {
+        self.append_noting(batch, origin, &mut false).await
+    }
+
+    /// As [`Self::append`]. A batch may be durable although its append has failed.
+    pub(super) async fn append_noting(
+        self: &Rc<Self>,
+        batch: Batch,
+        origin: Option<Origin>,
+        is_durable: &mut bool,
     ) -> Result<AppendedRange, AppendFailure> {
         if let Err(fault) = self.check_append() {
             return Err(AppendFailure::reroutable(fault, batch.to_records()));
@@ -279,6 +291,7 @@ impl Partition {
         let ticket = self.log.submit(batch, origin).map_err(failed)?;
         let began = Instant::now();
         let appended = ticket.durable().await.map_err(failed)?;
+        *is_durable = true;
         if !dues.is_empty() {
             self.schedule(
                 dues.into_iter()
@@ -334,11 +347,9 @@ impl Partition {
             return Ok((self.log.end(), duplicates));
         }
         let origin = Origin { wal, seq: last };
-        let appended = self
-            .append(fresh, Some(origin))
-            .await
-            .map_err(|failure| *failure.fault)?;
-        Ok((appended.end, duplicates))
+        let appended = self.append_once(fresh, Some(origin)).await;
+        appended.map_err(|failure| *failure.fault)?;
+        Ok((self.log.end(), duplicates))
     }
 
     /// Waits until no append is in flight. The caller has made sure that new appends are refused.
@@ -428,6 +439,7 @@ impl Partition {
         let now = mono_ms();
         self.expire_leases(now);
         let mut backlog = self.leases.borrow().backlog(now, self.log.hwm());
+        backlog.duplicates = self.ids.dropped.get();
         backlog.oldest_ready_ms = backlog.oldest_ready_ms.max(self.fresh_age_ms());
         Figures {
             expiring,
@@ -449,13 +461,14 @@ impl Partition {
         let settings = &topic.settings;
         // Stamp even without a retention, because one may be set later.
         let now = self.ctx.clock.now().inspect(|now| self.log.stamp(*now));
+        self.expire_ids().await;
         if settings.retention_ms.is_none() && settings.retention_bytes.is_none() {
             return Ok(());
         }
         let stored_before = now
             .zip(settings.retention_ms)
             .map(|(now, ms)| WallMs(now.0.saturating_sub(ms)));
-        let _pin = self.hold_for_children(topic).await?;
+        let _pins = (self.hold_for_children(topic).await?, self.hold_for_ids());
         if self
             .log
             .retain(stored_before, settings.retention_bytes)

@@ -197,6 +197,7 @@ fn read_placed(
         Which::Committed(committed) => Placed::Committed {
             partition: PartitionIndex(committed.get_partition()),
             offset: Offset(committed.get_offset()),
+            is_duplicate: committed.get_duplicate(),
         },
         Which::Accepted(()) => Placed::Accepted,
         Which::Error(fault) => Placed::Refused(read_fault(fault?)?.into()),

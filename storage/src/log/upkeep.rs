@@ -4,6 +4,7 @@ use super::Log;
 use crate::error::StorageError;
 use crate::store::scrub::ScrubReport;
 use narad_core::ids::WallMs;
+use narad_core::leases::Run;
 use narad_core::manifest::SegmentId;
 use narad_core::retention::Expiring;
 
@@ -25,6 +26,22 @@ impl Log {
     #[must_use]
     pub fn durable_files(&self) -> Vec<(std::path::PathBuf, u64)> {
         self.0.durable_files(self.start())
+    }
+
+    /// The offsets of the segments that hold dedup ids and may have been written to at `since` or later.
+    #[must_use]
+    pub fn with_ids(&self, since: WallMs) -> Vec<Run> {
+        let state = self.0.state.borrow();
+        let recent = state
+            .segments
+            .iter()
+            .filter(|segment| segment.totals.has_ids && state.stored_at(segment) >= since);
+        recent
+            .map(|segment| Run {
+                from: segment.id.base,
+                to: segment.totals.end,
+            })
+            .collect()
     }
 
     /// Records that all appends so far were stored by `now`. Records without a stamp never expire by age.

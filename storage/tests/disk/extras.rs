@@ -375,7 +375,7 @@ fn fullest(bytes: usize) -> Record {
         reason: Some(&reason),
     };
     let full = full.with_story(story).at(due(12));
-    let checked = full.extras.as_ref().check_headers(Sender::Forwarder);
+    let checked = full.extras.as_ref().check(Sender::Forwarder);
     assert_eq!(checked, Ok(()));
     full
 }

@@ -13,7 +13,9 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 pub use narad_wire::client::WallMs;
-pub use narad_wire::client::{Credentials, FullRecord, Lease, Produced, Record};
+pub use narad_wire::client::{
+    Credentials, FullRecord, Lease, Produced, Record, Stored, random_dedup_id,
+};
 pub use narad_wire::error::{ErrorCode, WireError, WireFault};
 pub use narad_wire::{credentials, view};
 
@@ -136,18 +138,16 @@ impl Client {
     /// # Errors
     /// [`WireError`]; see [`WireError::outcome_unknown`].
     pub async fn produce(&self, topic: &str, record: Record) -> Result<Produced, WireError> {
-        self.produce_full(topic, record.into()).await
+        self.produce_full(topic, record.into())
+            .await
+            .map(Produced::from)
     }
 
-    /// As [`Self::produce`], for a record with headers or a due time: `Record::new("…").header("trace", "7")`.
+    /// As [`Self::produce`], for a record with headers, a due time or a dedup id: `Record::new("…").header("trace", "7")`.
     ///
     /// # Errors
     /// As [`Self::produce`].
-    pub async fn produce_full(
-        &self,
-        topic: &str,
-        record: FullRecord,
-    ) -> Result<Produced, WireError> {
+    pub async fn produce_full(&self, topic: &str, record: FullRecord) -> Result<Stored, WireError> {
         let topic = topic.to_owned();
         self.run(|state, answer| async move {
             let stored = async { state.producer(topic).send_full(record, None).await?.await };

@@ -25,6 +25,15 @@ pub(super) fn check_adopted(wanted: &Settings, created: &TopicView) -> Result<()
     let has_backoff =
         |settings: &Settings| matches!(parse_backoff(&settings.retry_backoff), Ok(Some(_)));
     let got = &created.all_settings;
+    if (wanted.ordered && !got.ordered)
+        || ![0, got.dedup_window_ms].contains(&wanted.dedup_window_ms)
+    {
+        let message = "the topic is created, but not ordered and without its dedup window: the node's release does not know those";
+        let fault = WireFault::new(ErrorCode::Unsupported, message);
+        return Err(fault
+            .hint("delete the topic, upgrade every member, and create it again")
+            .into());
+    }
     if (has_backoff(wanted) && !has_backoff(got)) || wanted.quota_bytes != got.quota_bytes {
         let message = "the topic is created, but without its retry backoff or quota: the node's release does not know those";
         let fault = WireFault::new(ErrorCode::Unsupported, message);

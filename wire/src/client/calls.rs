@@ -5,7 +5,7 @@
 //! node is [`WireError::Fault`]. Dropping a call's future cancels its handler at the node at an
 //! unknown point.
 
-use super::model::{self, Delivery, Lease, Produced, ReplayBatch, Replayed};
+use super::model::{self, Delivery, Lease, Produced, ReplayBatch, Replayed, Stored};
 use crate::convert::{
     FullRecord, FullRecordRef, Record, RecordRef, check, list_len, read_fault, read_full_record,
     read_topic, write_records,
@@ -54,16 +54,23 @@ pub enum Settle {
 
 fn read_produced(
     reader: produce_result::Reader<'_>,
-) -> Result<Result<Produced, WireFault>, WireError> {
+) -> Result<Result<Stored, WireFault>, WireError> {
     use produce_result::Which as W;
-    Ok(match reader.which()? {
-        W::Committed(at) => Ok(Produced::Committed {
-            partition: PartitionIndex(at.get_partition()),
-            offset: Offset(at.get_offset()),
-        }),
-        W::Accepted(()) => Ok(Produced::Accepted),
-        W::Error(fault) => Err(read_fault(fault?)?),
-    })
+    let (place, is_duplicate) = match reader.which()? {
+        W::Committed(at) => {
+            let (partition, offset) = (PartitionIndex(at.get_partition()), Offset(at.get_offset()));
+            (
+                Produced::Committed { partition, offset },
+                at.get_duplicate(),
+            )
+        }
+        W::Accepted(()) => (Produced::Accepted, false),
+        W::Error(fault) => return Ok(Err(read_fault(fault?)?)),
+    };
+    Ok(Ok(Stored {
+        place,
+        is_duplicate,
+    }))
 }
 
 /// Produces one batch at one node. One result a record, in order.
@@ -79,7 +86,9 @@ pub async fn produce<'a, R: Runtime>(
     partition: Option<PartitionIndex>,
 ) -> Result<Vec<Result<Produced, WireFault>>, WireError> {
     let records = records.map(Into::into);
-    pass_on(runtime, node, deadline, topic, records, partition, 0).await
+    pass_on(runtime, node, deadline, topic, records, partition, 0)
+        .await
+        .map(model::places)
 }
 
 /// As [`produce`], of records that `hops` nodes have passed on.
@@ -91,7 +100,7 @@ pub(super) async fn pass_on<'a, R: Runtime>(
     records: impl ExactSizeIterator<Item = FullRecordRef<'a>> + Clone,
     partition: Option<PartitionIndex>,
     hops: u8,
-) -> Result<Vec<Result<Produced, WireFault>>, WireError> {
+) -> Result<Vec<Result<Stored, WireFault>>, WireError> {
     let count = records.len();
     let bytes = records.clone().map(|record| record.bytes()).sum();
     let has_extras = records.clone().any(|record| !record.extras.is_empty());

@@ -7,7 +7,7 @@
 use super::calls;
 use super::handle::Client;
 use super::locator::Locator;
-use super::model::Produced;
+use super::model::{Produced, Stored};
 use super::producer::ProducerOptions;
 use crate::convert::FullRecord;
 use crate::error::{ErrorCode, WireError};
@@ -22,7 +22,7 @@ use tokio::sync::OwnedSemaphorePermit;
 /// A record on its way.
 pub(super) struct Pending {
     pub(super) record: FullRecord,
-    pub(super) done: oneshot::Sender<Result<Produced, WireError>>,
+    pub(super) done: oneshot::Sender<Result<Stored, WireError>>,
     /// Room in the producer, given back with the outcome.
     pub(super) _room: OwnedSemaphorePermit,
 }
@@ -38,7 +38,7 @@ pub(super) async fn deliver<R: Runtime>(
     locator: &Locator<R>,
     options: &ProducerOptions,
     batch: Batch,
-    report: impl Fn(Pending, Result<Produced, WireError>),
+    report: impl Fn(Pending, Result<Stored, WireError>),
 ) {
     let Batch {
         records: mut left,
@@ -106,13 +106,22 @@ async fn send<R: Runtime>(
     addr: &Rc<str>,
     left: &[Pending],
     partition: Option<PartitionIndex>,
-) -> Result<Vec<Result<Produced, crate::error::WireFault>>, WireError> {
+) -> Result<Vec<Result<Stored, crate::error::WireFault>>, WireError> {
     let client = locator.client();
     let node = client.pool().node(addr).await?;
     let records = left.iter().map(|pending| pending.record.as_ref());
     let runtime = client.runtime();
     let topic = locator.topic();
-    let sent = calls::produce(runtime, &node, options.attempt, topic, records, partition).await;
+    let sent = calls::pass_on(
+        runtime,
+        &node,
+        options.attempt,
+        topic,
+        records,
+        partition,
+        0,
+    )
+    .await;
     if sent.as_ref().is_err_and(WireError::connection_lost) {
         client.pool().failed(addr);
     }
@@ -122,9 +131,9 @@ async fn send<R: Runtime>(
 /// Reports what is decided and keeps what is worth another attempt, with one of its reasons.
 fn sort<R: Runtime>(
     left: &mut Vec<Pending>,
-    outcomes: Vec<Result<Produced, crate::error::WireFault>>,
+    outcomes: Vec<Result<Stored, crate::error::WireFault>>,
     locator: &Locator<R>,
-    report: impl Fn(Pending, Result<Produced, WireError>),
+    report: impl Fn(Pending, Result<Stored, WireError>),
 ) -> Option<WireError> {
     let mut again = Vec::new();
     let mut reason = None;
@@ -132,7 +141,7 @@ fn sort<R: Runtime>(
         match outcome {
             Ok(produced) => {
                 // A detour through a WAL: the picture of the owners is probably old.
-                if produced == Produced::Accepted {
+                if produced.place == Produced::Accepted {
                     locator.suspect();
                 }
                 report(pending, Ok(produced));
@@ -164,7 +173,7 @@ async fn relocate<R: Runtime>(
     }
     let mut owners = left
         .iter()
-        .map(|pending| placement.owner_of_key(pending.record.key.as_deref()?));
+        .map(|pending| placement.owner_of_key(pending.record.as_ref().routing_key()?));
     let first = owners.next()??;
     owners
         .all(|owner| owner == Some(first))

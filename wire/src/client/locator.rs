@@ -23,6 +23,7 @@ pub(super) struct Placement {
     /// Every owner once, in the order of its first partition.
     distinct: Vec<Rc<str>>,
     visibility_ms: u64,
+    pub(super) is_ordered: bool,
 }
 
 impl Placement {
@@ -30,12 +31,14 @@ impl Placement {
         self.owners.get(partition.0 as usize)?.as_ref()
     }
 
-    pub(super) fn owner_of_key(&self, key: &[u8]) -> Option<&Rc<str>> {
+    /// `None` while nothing is known.
+    pub(super) fn partition_of_key(&self, key: &[u8]) -> Option<PartitionIndex> {
         let count = u32::try_from(self.owners.len()).ok()?;
-        if count == 0 {
-            return None;
-        }
-        self.owner(partition_of(key, count))
+        (count > 0).then(|| partition_of(key, count))
+    }
+
+    pub(super) fn owner_of_key(&self, key: &[u8]) -> Option<&Rc<str>> {
+        self.owner(self.partition_of_key(key)?)
     }
 
     /// How long the topic's leases last; 0: not known, or as by default.
@@ -137,6 +140,7 @@ impl<R: Runtime> Locator<R> {
             .collect();
         let mut placement = Placement {
             visibility_ms: view.topic.settings.visibility_ms,
+            is_ordered: view.topic.all_settings.ordered,
             ..Placement::default()
         };
         for partition in &view.topic.partitions {

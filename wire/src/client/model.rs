@@ -1,6 +1,7 @@
 //! Records on their way to and from a client.
 
 use crate::convert::{FullRecord, Record};
+use crate::error::WireFault;
 use narad_core::ids::{Nonce, Offset, PartitionIndex, TopicId};
 use std::rc::Rc;
 
@@ -16,6 +17,30 @@ pub enum Produced {
     },
     /// It is in the answering node's ingress WAL and will be delivered to its partition's owner.
     Accepted,
+}
+
+/// As [`Produced`], for a record that may have a dedup id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Stored {
+    /// Where it is, or its first copy.
+    pub place: Produced,
+    /// It is a repeat, and was not stored again. A record that is only [`Produced::Accepted`] is judged later.
+    pub is_duplicate: bool,
+}
+
+impl From<Stored> for Produced {
+    fn from(stored: Stored) -> Self {
+        stored.place
+    }
+}
+
+/// The results of a produce call without their marks of duplicates.
+pub(super) fn places(results: Vec<Result<Stored, WireFault>>) -> Vec<Result<Produced, WireFault>> {
+    results
+        .into_iter()
+        .map(|one| one.map(Produced::from))
+        .collect()
 }
 
 /// One delivered, unacked record, as its consumer names it.

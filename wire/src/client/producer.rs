@@ -3,12 +3,12 @@
 //! What this file keeps true: every record that was taken is reported exactly once, stored or with
 //! the reason why not; a record whose call has an unknown outcome is sent again (it may be stored
 //! twice, it is not lost); what waits here is bounded in bytes. Batches of one partition may
-//! overtake each other, and records of one key may be stored out of order around a move.
+//! overtake each other, except in an ordered topic, where each has one on its way at a time.
 
 use super::deliver::{Batch, Pending, deliver};
 use super::handle::Client;
 use super::locator::Locator;
-use super::model::Produced;
+use super::model::{Produced, Stored};
 use crate::convert::{FullRecord, Record};
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::limits;
@@ -20,6 +20,7 @@ use narad_core::ids::PartitionIndex;
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
 use std::future::Future;
+use std::marker::PhantomData;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -64,18 +65,23 @@ impl Default for ProducerOptions {
 
 /// What became of one record, as a future. Dropping it does not take the record back.
 #[derive(Debug)]
-pub struct Receipt(oneshot::Receiver<Result<Produced, WireError>>);
+pub struct Receipt<T = Produced>(
+    oneshot::Receiver<Result<Stored, WireError>>,
+    PhantomData<fn() -> T>,
+);
 
-impl Future for Receipt {
-    type Output = Result<Produced, WireError>;
+impl<T: From<Stored>> Future for Receipt<T> {
+    type Output = Result<T, WireError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         self.0.poll_unpin(cx).map(|answer| {
-            answer.unwrap_or_else(|oneshot::Canceled| {
-                Err(WireError::Disconnected {
-                    message: "the producer's executor has stopped".into(),
+            answer
+                .unwrap_or_else(|oneshot::Canceled| {
+                    Err(WireError::Disconnected {
+                        message: "the producer's executor has stopped".into(),
+                    })
                 })
-            })
+                .map(T::from)
         })
     }
 }
@@ -86,7 +92,16 @@ struct Route {
     /// `None`: any node.
     owner: Option<Rc<str>>,
     partition: Option<PartitionIndex>,
+    /// A batch waits until the one before it is stored or given up.
+    is_serial: bool,
 }
+
+/// The route of keyed records while it is not known whether their topic is ordered.
+const BLIND: Route = Route {
+    owner: None,
+    partition: None,
+    is_serial: true,
+};
 
 #[derive(Default)]
 struct Queue {
@@ -113,12 +128,14 @@ struct Shared<R: Runtime> {
 /// Produces records of one topic. Clones share batches. Not `Send`.
 pub struct Producer<R: Runtime> {
     shared: Rc<Shared<R>>,
+    gives_ids: bool,
 }
 
 impl<R: Runtime> Clone for Producer<R> {
     fn clone(&self) -> Self {
         Self {
             shared: self.shared.clone(),
+            gives_ids: self.gives_ids,
         }
     }
 }
@@ -136,6 +153,7 @@ impl<R: Runtime> Client<R> {
             ..options
         };
         Producer {
+            gives_ids: false,
             shared: Rc::new(Shared {
                 locator: Locator::new(self.clone(), topic),
                 options,
@@ -152,6 +170,15 @@ impl<R: Runtime> Client<R> {
 }
 
 impl<R: Runtime> Producer<R> {
+    /// Gives each record that has no dedup id a random one, so that this producer's own retries store nothing twice.
+    #[must_use]
+    pub fn with_dedup_ids(self) -> Self {
+        Self {
+            gives_ids: true,
+            ..self
+        }
+    }
+
     /// Takes a record, after waiting for room, and returns what will become of it. `partition`
     /// names one; otherwise a key decides, and records without a key are spread.
     ///
@@ -162,18 +189,22 @@ impl<R: Runtime> Producer<R> {
         record: Record,
         partition: Option<PartitionIndex>,
     ) -> Result<Receipt, WireError> {
-        self.send_full(record.into(), partition).await
+        let receipt = self.send_full(record.into(), partition).await?;
+        Ok(Receipt(receipt.0, PhantomData))
     }
 
-    /// As [`Self::send`], for a record that may have headers or a due time.
+    /// As [`Self::send`], for a record that may have headers, a due time or a dedup id.
     ///
     /// # Errors
     /// As [`Self::send`].
     pub async fn send_full(
         &self,
-        record: FullRecord,
+        mut record: FullRecord,
         partition: Option<PartitionIndex>,
-    ) -> Result<Receipt, WireError> {
+    ) -> Result<Receipt<Stored>, WireError> {
+        if self.gives_ids && record.extras.dedup_id().is_none() {
+            record = record.dedup_id(random_dedup_id());
+        }
         let shared = &self.shared;
         let bytes = record.bytes();
         if bytes > limits::BATCH_MAX_BYTES {
@@ -194,10 +225,25 @@ impl<R: Runtime> Producer<R> {
         } else {
             shared.locator.known()
         };
-        let owner = match (partition, &record.key) {
-            (Some(partition), _) => placement.owner(partition).cloned(),
-            (None, Some(key)) => placement.owner_of_key(key).cloned(),
-            (None, None) => self.unkeyed(placement.owners()),
+        let key = record.as_ref().routing_key();
+        let home = key.and_then(|key| placement.partition_of_key(key));
+        let route = |owner: Option<Rc<str>>| Route {
+            owner,
+            partition,
+            is_serial: false,
+        };
+        let route = match (partition.or(home), key) {
+            // The owner is looked up for each batch, so that a move does not make a second queue.
+            (Some(index), _) if placement.is_ordered => {
+                self.until_blind_ones_are_sent().await;
+                Route {
+                    partition: Some(index),
+                    ..BLIND
+                }
+            }
+            (Some(index), _) => route(placement.owner(index).cloned()),
+            (None, Some(_)) => BLIND,
+            (None, None) => route(self.unkeyed(placement.owners())),
         };
         let (done, receipt) = oneshot::channel();
         shared.pending.set(shared.pending.get() + 1);
@@ -206,8 +252,18 @@ impl<R: Runtime> Producer<R> {
             done,
             _room: room,
         };
-        self.enqueue(Route { owner, partition }, pending, bytes);
-        Ok(Receipt(receipt))
+        self.enqueue(route, pending, bytes);
+        Ok(Receipt(receipt, PhantomData))
+    }
+
+    async fn until_blind_ones_are_sent(&self) {
+        loop {
+            let settled = self.shared.settled.notified();
+            if !self.shared.queues.borrow().contains_key(&BLIND) {
+                return;
+            }
+            settled.await;
+        }
     }
 
     /// The node of the current turn; it is another's turn after each batch.
@@ -267,6 +323,12 @@ impl<R: Runtime> Producer<R> {
     }
 }
 
+/// A dedup id that no other record has.
+#[must_use]
+pub fn random_dedup_id() -> String {
+    format!("{:032x}", rand::random::<u128>())
+}
+
 /// Counts down also when its holder is dropped in the middle.
 struct Countdown<'a>(&'a Cell<usize>);
 
@@ -300,6 +362,7 @@ async fn pump<R: Runtime>(shared: Rc<Shared<R>>, route: Route) {
             };
             if queue.waiting.is_empty() {
                 queues.remove(&route);
+                shared.settled.notify_waiters();
                 return;
             }
             let is_full = queue.bytes >= shared.options.batch_bytes
@@ -320,9 +383,13 @@ async fn pump<R: Runtime>(shared: Rc<Shared<R>>, route: Route) {
         if records.is_empty() {
             continue;
         }
+        let owner = match route.partition {
+            Some(index) if route.is_serial => shared.locator.known().owner(index).cloned(),
+            _ => route.owner.clone(),
+        };
         let batch = Batch {
             records,
-            owner: route.owner.clone(),
+            owner,
             partition: route.partition,
         };
         let of = shared.clone();
@@ -335,7 +402,11 @@ async fn pump<R: Runtime>(shared: Rc<Shared<R>>, route: Route) {
             drop(flight);
             of.settled.notify_waiters();
         };
-        runtime.spawn(task.boxed_local());
+        if route.is_serial {
+            task.await;
+        } else {
+            runtime.spawn(task.boxed_local());
+        }
     }
 }
 

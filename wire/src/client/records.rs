@@ -2,7 +2,7 @@
 
 use super::calls::{self, ConsumeRequest, ReplayRequest};
 use super::handle::{Client, Kind};
-use super::model::{self, Delivery, Produced, ReplayBatch};
+use super::model::{self, Delivery, Produced, ReplayBatch, Stored};
 use crate::convert::{FullRecord, FullRecordRef, Record};
 use crate::error::{WireError, WireFault};
 use crate::runtime::Runtime;
@@ -10,7 +10,7 @@ use narad_core::ids::PartitionIndex;
 use std::time::Duration;
 
 /// One result a record, in order.
-type Outcomes = Result<Vec<Result<Produced, WireFault>>, WireError>;
+type Outcomes<T = Produced> = Result<Vec<Result<T, WireFault>>, WireError>;
 
 impl<R: Runtime> Client<R> {
     /// Produces one batch at any one node, once: records of partitions that the node does not own
@@ -28,6 +28,7 @@ impl<R: Runtime> Client<R> {
     ) -> Outcomes {
         self.pass_on(topic, calls::refs(records).map(Into::into), partition, 0)
             .await
+            .map(model::places)
     }
 
     /// As [`Self::produce_once`], with headers and due times.
@@ -39,7 +40,7 @@ impl<R: Runtime> Client<R> {
         topic: &str,
         records: &[FullRecord],
         partition: Option<PartitionIndex>,
-    ) -> Outcomes {
+    ) -> Outcomes<Stored> {
         self.pass_on(topic, records.iter().map(FullRecord::as_ref), partition, 0)
             .await
     }
@@ -57,6 +58,7 @@ impl<R: Runtime> Client<R> {
     ) -> Outcomes {
         self.pass_on(topic, calls::refs(records).map(Into::into), partition, 1)
             .await
+            .map(model::places)
     }
 
     /// As [`Self::hand_over`], with headers and due times. It takes `narad.` headers from a user who may also consume
@@ -69,7 +71,7 @@ impl<R: Runtime> Client<R> {
         topic: &str,
         records: &[FullRecord],
         partition: Option<PartitionIndex>,
-    ) -> Outcomes {
+    ) -> Outcomes<Stored> {
         self.pass_on(topic, records.iter().map(FullRecord::as_ref), partition, 1)
             .await
     }
@@ -80,7 +82,7 @@ impl<R: Runtime> Client<R> {
         records: impl ExactSizeIterator<Item = FullRecordRef<'a>> + Clone,
         partition: Option<PartitionIndex>,
         hops: u8,
-    ) -> Outcomes {
+    ) -> Outcomes<Stored> {
         self.change(async |node, _, time| {
             calls::pass_on(
                 self.runtime(),

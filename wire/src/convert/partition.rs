@@ -54,6 +54,8 @@ pub fn read_backlog(reader: backlog::Reader<'_>) -> Backlog {
         delayed: reader.get_delayed(),
         delayed_for_ms: reader.get_delayed_for_ms(),
         scheduled: reader.get_scheduled(),
+        behind_key: reader.get_behind_key(),
+        duplicates: reader.get_duplicates(),
         blocked: reader.get_blocked(),
         spent: reader.get_spent(),
         oldest_lease_ms: reader.get_oldest_lease_ms(),
@@ -69,6 +71,8 @@ pub fn write_backlog(mut builder: backlog::Builder<'_>, backlog: &Backlog) {
     builder.set_delayed(backlog.delayed);
     builder.set_delayed_for_ms(backlog.delayed_for_ms);
     builder.set_scheduled(backlog.scheduled);
+    builder.set_behind_key(backlog.behind_key);
+    builder.set_duplicates(backlog.duplicates);
     builder.set_blocked(backlog.blocked);
     builder.set_spent(backlog.spent);
     builder.set_oldest_lease_ms(backlog.oldest_lease_ms);

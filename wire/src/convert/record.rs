@@ -37,7 +37,12 @@ fn read_extras(reader: record::Reader<'_>, out: &mut Vec<u8>) -> Result<(), Wire
     let fields = Fields {
         at: Some(WallMs(reader.get_at_ms())).filter(|at| at.0 > 0),
         delay_ms: reader.get_delay_ms(),
-        ..Fields::default()
+        dedup_id: reader
+            .has_dedup_id()
+            .then(|| reader.get_dedup_id())
+            .transpose()?,
+        accepted: Some(WallMs(reader.get_accepted_ms()))
+            .filter(|at| at.0 > 0 && reader.has_dedup_id()),
     };
     if !reader.has_headers() && fields == Fields::default() {
         return Ok(());
@@ -105,6 +110,10 @@ fn write_extras(mut builder: record::Builder<'_>, extras: ExtrasRef<'_>) {
     // On the wire 0 is no time, so the start of 1970 would not be refused.
     builder.set_at_ms(fields.at.map_or(0, |at| at.0.max(1)));
     builder.set_delay_ms(fields.delay_ms);
+    if let Some(id) = fields.dedup_id {
+        builder.set_dedup_id(id);
+        builder.set_accepted_ms(fields.accepted.unwrap_or_default().0);
+    }
     let mut list = builder.init_headers(list_len(headers.clone().count()));
     for (index, (name, value)) in (0u32..).zip(headers) {
         let mut header = list.reborrow().get(index);

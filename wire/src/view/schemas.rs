@@ -55,7 +55,9 @@ pub(super) struct Backlog {
     delayed_for_ms: u64,
     scheduled: u64,
     blocked: u64,
+    behind_key: u64,
     spent: u64,
+    duplicates: u64,
     oldest_lease_ms: u64,
     oldest_ready_ms: u64,
 }

@@ -23,10 +23,14 @@ pub struct Backlog {
     pub delayed_for_ms: u64,
     /// Of the delayed ones, those that wait for their own due time.
     pub scheduled: u64,
-    /// Not delivered because the partition has reached its bound of leases or of waiting records, or doubts its clock.
+    /// Not delivered because the partition has reached its bound of leases or of waiting records, doubts its clock, or keeps their key in order.
     pub blocked: u64,
+    /// Of the blocked ones, those known to wait for an earlier record of their key.
+    pub behind_key: u64,
     /// Delivered as often as the topic allows, and not in its dead-letter topic yet.
     pub spent: u64,
+    /// Repeats that were dropped by their dedup ids since the owner opened the partition. They are not in the log.
+    pub duplicates: u64,
     /// How long the oldest lease has been held.
     pub oldest_lease_ms: u64,
     /// How long the oldest record has been due without being delivered.
@@ -108,8 +112,10 @@ impl LeaseTable {
             delayed,
             delayed_for_ms: last_due.since(now),
             scheduled,
-            blocked: 0,
+            blocked: self.keys.behind(),
+            behind_key: self.keys.behind(),
             spent: self.spent.len() as u64,
+            duplicates: 0,
             oldest_lease_ms: oldest.map_or(0, |since| now.since(since)),
             oldest_ready_ms: first_due.map_or(0, |due| now.since(due)),
         };

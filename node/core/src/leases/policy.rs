@@ -39,6 +39,8 @@ pub struct Policy {
     pub max_deliveries: Option<u32>,
     /// `None`: a failed record is due at once.
     pub backoff: Option<Backoff>,
+    /// A record is delivered only when the earlier ones of its key are done.
+    pub ordered: bool,
 }
 
 impl Default for Policy {
@@ -47,6 +49,7 @@ impl Default for Policy {
             max_leases: LEASES_MAX as u32,
             max_deliveries: None,
             backoff: None,
+            ordered: false,
         }
     }
 }

@@ -61,6 +61,24 @@ impl Ranges {
         }
     }
 
+    pub(super) fn contains(&self, offset: Offset) -> bool {
+        self.from(offset)
+            .next()
+            .is_some_and(|run| run.from == offset)
+    }
+
+    /// Adds an offset that is not in the set.
+    pub(super) fn insert(&mut self, offset: Offset) {
+        let start = self.starts.remove(&offset).unwrap_or(offset);
+        let next = self
+            .from(offset)
+            .next()
+            .filter(|run| run.from == offset.plus(1));
+        self.starts
+            .insert(next.map_or(offset.plus(1), |run| run.to), start);
+        self.offsets += 1;
+    }
+
     /// Adds all offsets from `from` on.
     pub(super) fn add_from(&mut self, from: Offset) {
         self.remove(Run { from, to: END });

@@ -84,7 +84,7 @@ impl LeaseTable {
         self.changed(Run::of(offset));
         job.due = now;
         match how {
-            Settle::Ack => {}
+            Settle::Ack => self.free_keys(Run::of(offset)),
             Settle::Extend { visibility_ms } => {
                 job.due = now.plus_ms(visibility_ms.max(1));
                 self.hold(job, since);

@@ -8,8 +8,8 @@ use super::apply::{Applied, bad_settings};
 use super::children::check_retention;
 use super::placement;
 use crate::defaults::{
-    ALL_PARTITIONS_MAX, LEASE_BOUND_MAX, PARTITIONS_MAX, RECORD_MAX_BYTES, TOPICS_MAX,
-    VISIBILITY_MAX_MS,
+    ALL_PARTITIONS_MAX, DEDUP_WINDOW_MAX_MS, LEASE_BOUND_MAX, PARTITIONS_MAX, RECORD_MAX_BYTES,
+    TOPICS_MAX, VISIBILITY_MAX_MS,
 };
 use crate::ids::{Epoch, NodeId, PartitionKey, RaftIndex, TopicId, TopicName};
 use crate::leases::Backoff;
@@ -57,6 +57,11 @@ impl MetaState {
                     new.adopt(*setting, settings);
                 }
                 Self::check_settings(&now.name, &new)?;
+                if new.ordered != now.settings.ordered {
+                    return Err(bad_settings(
+                        "ordered is chosen when a topic is created, and cannot be changed",
+                    ));
+                }
                 if matches!(command, Command::SetTopicSettings { .. })
                     || new.dead_letter != now.settings.dead_letter
                 {
@@ -146,6 +151,11 @@ impl MetaState {
         if topic.partitions.len() == partitions as usize {
             return Ok(index);
         }
+        if topic.settings.ordered {
+            return Err(bad_settings(
+                "an ordered topic cannot grow: its keys would change their partitions",
+            ));
+        }
         self.check_partitions(topic.partitions.len(), partitions)?;
         self.store_grown(index, topic, partitions, full)
     }
@@ -218,7 +228,14 @@ impl MetaState {
             max_acked_ahead,
             retry_backoff,
             quota_bytes: _,
+            dedup_window_ms,
+            ordered: _,
         } = settings;
+        if !(1_000..=DEDUP_WINDOW_MAX_MS).contains(dedup_window_ms) {
+            return Err(bad_settings(format!(
+                "dedup_window_ms must be 1000 to {DEDUP_WINDOW_MAX_MS} (24 h), not {dedup_window_ms}"
+            )));
+        }
         if let Some(Backoff { min_ms, max_ms }) = *retry_backoff
             && (min_ms == 0 || min_ms > max_ms || max_ms > VISIBILITY_MAX_MS)
         {

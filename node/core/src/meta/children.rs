@@ -100,6 +100,7 @@ impl MetaState {
                 attachment,
             } => {
                 let parent = self.guard_parent(attachment)?.name.clone();
+                check_unordered(settings)?;
                 self.create_topic(index, name, *partitions, Some(&parent), settings, full)?;
                 self.attach(index, self.topic_id_at(index), attachment);
             }
@@ -128,6 +129,7 @@ impl MetaState {
         if child == parent {
             return Err(bad_settings("a topic cannot be its own child"));
         }
+        check_unordered(&topic.settings)?;
         if let Some((parent, _)) = self.feeding(topic) {
             return Err(conflict(format!(
                 "{} is attached to {} already; detach it first",
@@ -250,6 +252,15 @@ pub(super) fn check_retention(parent: &TopicSettings, delay_ms: u64) -> Result<(
     }
 }
 
-const fn conflict(detail: String) -> Refusal {
+const fn check_unordered(child: &TopicSettings) -> Result<(), Refusal> {
+    if child.ordered {
+        return Err(bad_settings(
+            "an ordered topic cannot be a child: a parent feeds it in no order of keys",
+        ));
+    }
+    Ok(())
+}
+
+fn conflict(detail: String) -> Refusal {
     Refusal::Conflict { detail }
 }

@@ -1,6 +1,8 @@
 //! The settings of a topic, defined once for metadata, the wire, JSON and the command line.
 
-use crate::defaults::{ACKED_AHEAD_MAX, LEASES_MAX, RECORD_MAX_BYTES, VISIBILITY_MS};
+use crate::defaults::{
+    ACKED_AHEAD_MAX, DEDUP_WINDOW_MS, LEASES_MAX, RECORD_MAX_BYTES, VISIBILITY_MS,
+};
 use crate::ids::TopicName;
 use crate::leases::{Backoff, Policy};
 use serde::{Deserialize, Serialize};
@@ -30,6 +32,10 @@ macro_rules! topic_settings {
             RetryBackoff retry_backoff: Option<Backoff> = None, String, RANGE;
             /// Refuse produce once the topic holds so much, as in 50GiB; only for administrators (default: no quota)
             QuotaBytes quota_bytes: Option<u64> = None, u64, SIZE;
+            /// How long a record's dedup id makes repeats be dropped, as in 10m (default: 5m; at most 24h)
+            DedupWindowMs dedup_window_ms: u64 = DEDUP_WINDOW_MS, u64, MS;
+            /// Deliver each key's records in order, one at a time. Only at creation; produce then waits out a move's freeze, and fails while the owner is dead
+            Ordered ordered: bool = false, bool, BOOL;
         }
     };
 }
@@ -66,7 +72,8 @@ macro_rules! stored {
             fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
                 use serde::ser::SerializeMap;
                 let mut map = to.serialize_map(None)?;
-                $(if (Setting::$variant as usize) < ALWAYS_STORED || self.$field != $default {
+                let default = Self::default();
+                $(if (Setting::$variant as usize) < ALWAYS_STORED || self.$field != default.$field {
                     map.serialize_entry(stringify!($field), &self.$field)?;
                 })*
                 map.end()
@@ -84,6 +91,7 @@ impl TopicSettings {
             max_leases: self.max_leases,
             max_deliveries: self.max_deliveries,
             backoff: self.retry_backoff,
+            ordered: self.ordered,
         }
     }
 }

@@ -26,13 +26,13 @@ pub struct Fields<'a> {
     pub at: Option<WallMs>,
     /// The same, counted from when a node accepts it; 0 is no delay.
     pub delay_ms: u64,
-    /// Identifies repeats of the record. The format has its place, and no interface sets it.
+    /// Identifies repeats of the record.
     pub dedup_id: Option<&'a [u8]>,
     /// When a node accepted a record that has such an id.
     pub accepted: Option<WallMs>,
 }
 
-/// Headers and a due time.
+/// Headers, a due time and a dedup id.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Extras(Vec<u8>);
 
@@ -92,6 +92,12 @@ impl Extras {
         self.as_ref().headers()
     }
 
+    /// The id by which repeats of the record are dropped.
+    #[must_use]
+    pub fn dedup_id(&self) -> Option<&[u8]> {
+        self.as_ref().fields().dedup_id
+    }
+
     /// The value of a header.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&[u8]> {
@@ -136,6 +142,16 @@ impl<'a> ExtrasRef<'a> {
     #[must_use]
     pub fn to_extras(self) -> Extras {
         Extras(self.0.to_vec())
+    }
+
+    /// A copy with other fields.
+    #[must_use]
+    pub fn with(self, change: impl FnOnce(&mut Fields<'a>)) -> Extras {
+        let mut fields = self.fields();
+        change(&mut fields);
+        let mut bytes = Vec::with_capacity(self.0.len() + 2 * size_of::<WallMs>());
+        Extras::encode(fields, self.raw_headers(), &mut bytes);
+        Extras(bytes)
     }
 
     /// The fields, and the bytes of the headers.

@@ -1,4 +1,4 @@
-//! The bounds of a record's headers and due time, which the accepting node checks.
+//! The bounds of a record's extras, which the accepting node checks.
 
 use super::extras::{ExtrasRef, HEADER_COST_BYTES};
 use crate::fanout::DELAY_MAX_MS;
@@ -15,6 +15,8 @@ const HEADERS_MAX: (usize, usize) = (64, 64 << 10);
 const OWN_HEADERS_MAX: (usize, usize) = (32, 8 << 10);
 /// The longest name of an attribute in SQS.
 const NAME_MAX_BYTES: usize = 256;
+/// The longest dedup id, as in SQS.
+const DEDUP_ID_MAX_BYTES: usize = 128;
 /// Any earlier time is before 2001, and was meant as seconds or as a delay.
 const AT_MIN: WallMs = WallMs(1_000_000_000_000);
 
@@ -54,6 +56,8 @@ pub enum Breach {
     Reserved(String),
     /// Two headers have this name.
     Twice(String),
+    /// Its dedup id has so many bytes.
+    DedupId(usize),
     /// It has a delay and a time.
     DelayAndTime,
     /// Its time is too early to be meant.
@@ -70,11 +74,18 @@ pub enum Breach {
 }
 
 impl ExtrasRef<'_> {
-    /// Checks the headers.
+    /// Checks the headers and the dedup id.
     ///
     /// # Errors
     /// The first [`Breach`].
-    pub fn check_headers(self, sender: Sender) -> Result<(), Breach> {
+    pub fn check(self, sender: Sender) -> Result<(), Breach> {
+        if let Some(id) = self
+            .fields()
+            .dedup_id
+            .filter(|id| !(1..=DEDUP_ID_MAX_BYTES).contains(&id.len()))
+        {
+            return Err(Breach::DedupId(id.len()));
+        }
         let (mut producers, mut own) = ((0, 0), (0, 0));
         for (index, (name, value)) in self.raw_headers().enumerate() {
             let shown = || String::from_utf8_lossy(&name[..name.len().min(NAME_MAX_BYTES)]).into();
@@ -161,6 +172,7 @@ impl Breach {
                 "choose another name; narad topic redrive sends dead letters back without them"
             }
             Self::Twice(_) => "give each name once",
+            Self::DedupId(_) => "send a hash of a longer one",
             Self::DelayAndTime => "give one of them",
             Self::TooEarly(_) => "count ms since 1970 in UTC, or give a delay",
             Self::TooFar(_) => "count in ms; a job for a later day is better produced then",
@@ -185,6 +197,10 @@ impl fmt::Display for Breach {
                 "the header {name:?} begins with {OWN_PREFIX}, as only those that Narad writes do"
             ),
             Self::Twice(name) => write!(f, "a record has the header {name:?} twice"),
+            Self::DedupId(bytes) => write!(
+                f,
+                "a dedup id has 1 to {DEDUP_ID_MAX_BYTES} bytes, not {bytes}"
+            ),
             Self::DelayAndTime => write!(f, "a record has both a delay and a time to run at"),
             Self::TooEarly(at) => write!(f, "a record is to run at {at}, which is before 2001"),
             Self::TooFar(wait_ms) => write!(

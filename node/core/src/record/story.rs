@@ -18,6 +18,8 @@ pub mod header {
     pub const DEAD_AT_MS: &str = "narad.dead_at_ms";
     /// Why its last delivery failed. It is absent where that is not known.
     pub const REASON: &str = "narad.reason";
+    /// Not of a dead letter: `true` on a record of an ordered topic that a former owner's disk has handed over late.
+    pub const SALVAGED: &str = "narad.salvaged";
 }
 
 /// How a record became a dead letter; [`header`] explains the fields.
@@ -51,6 +53,15 @@ impl Record {
         let kept = self.extras.as_ref().producers_headers();
         self.extras = Extras::new(Fields::default(), kept.chain(own));
         self
+    }
+
+    /// The record as a former owner's disk hands it over. In an ordered topic it is marked, since it comes late.
+    #[must_use]
+    pub fn salvaged(self, is_ordered: bool) -> Self {
+        match is_ordered {
+            true => self.header(header::SALVAGED, "true"),
+            false => self,
+        }
     }
 
     /// The topic and the partition that a dead letter has left.

@@ -16,7 +16,7 @@ fn with_headers(count: usize, bytes: usize) -> Record {
 }
 
 fn check(record: &Record, sender: Sender) -> Result<(), Breach> {
-    record.extras.as_ref().check_headers(sender)
+    record.extras.as_ref().check(sender)
 }
 
 fn story(reason: Option<&str>) -> Story<'_> {
@@ -72,7 +72,7 @@ fn the_bounds_of_headers_are_exact() {
     let named = Record::new("").header("größe x", "").header("narad", "");
     assert_eq!(check(&named, Sender::Producer), Ok(()));
     let twice = Extras::new(Fields::default(), [(&b"a"[..], &b""[..]); 2].into_iter());
-    let refused = twice.as_ref().check_headers(Sender::Producer);
+    let refused = twice.as_ref().check(Sender::Producer);
     assert_eq!(refused, Err(Breach::Twice("a".into())));
 }
 

@@ -129,6 +129,8 @@ impl Shard {
         for run in Run::join(offsets) {
             partition.leases.borrow_mut().skip(run);
         }
+        // A dead letter frees its key.
+        partition.signals.arrivals.notify_waiters();
         result.map(|()| true)
     }
 }

@@ -18,6 +18,7 @@ use glommio::timer::sleep;
 use narad_core::fanout::{self, Cursor, Schedule, Spread};
 use narad_core::ids::{CopyId, Offset, PartitionKey, StreamId, WallMs};
 use narad_core::meta::Child;
+use narad_core::record::Extras;
 use narad_storage::{StorageError, StoredRecord};
 use narad_wire::error::WireError;
 use std::cell::Cell;
@@ -228,8 +229,22 @@ impl Feeder {
             child_partitions: child.partitions.len() as u32,
         };
         let mut parts: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        // The parent has dropped the repeats. A child with a longer window would drop records that are none.
+        let without_ids: BTreeMap<Offset, Extras> = (records.iter())
+            .map(|(offset, record)| (*offset, record.get().extras))
+            .filter(|(_, extras)| extras.has_dedup_id())
+            .map(|(offset, extras)| {
+                (
+                    offset,
+                    extras.with(|fields| (fields.dedup_id, fields.accepted) = (None, None)),
+                )
+            })
+            .collect();
         for (offset, record) in records {
-            let record = record.get();
+            let mut record = record.get();
+            record.extras = without_ids
+                .get(offset)
+                .map_or(record.extras, Extras::as_ref);
             parts
                 .entry(spread.home(*offset, record.key))
                 .or_default()

@@ -8,12 +8,15 @@ use crate::clock::{mono_ms, wall_ms};
 use crate::faults;
 use crate::messages::{Answer, Delivered, LeaseRef, Settle};
 use crate::shard::Shard;
-use crate::shard::limits::{PARK_MIN_MS, PARK_SLICE_MS, RECONCILE_RETRY_MS, SIFT_MS};
+use crate::shard::limits::{
+    INDEX_RECORDS, PARK_MIN_MS, PARK_SLICE_MS, RECONCILE_RETRY_MS, SALVAGE_BYTES, SIFT_MS,
+};
 use crate::shard::partition::Partition;
 use futures::FutureExt;
 use narad_core::ids::{MonoMs, Offset, PartitionIndex, TopicId};
 use narad_core::leases::Run;
 use narad_core::meta::TopicSettings;
+use narad_core::routing;
 use narad_storage::{ReadBatch, StorageError};
 use narad_wire::error::WireFault;
 use std::rc::Rc;
@@ -86,15 +89,17 @@ impl Partition {
         self.leases.borrow_mut().skip(Run { from, to });
     }
 
-    /// Leases ready records, and looks past those whose time has not come.
+    /// Leases ready records, and looks past those whose time has not come or that wait behind their key.
     async fn deliver(self: &Rc<Self>, quota: Quota) -> Result<Vec<Delivered>, WireFault> {
         let until = mono_ms().plus_ms(SIFT_MS);
         while self.may_consume() {
+            let has_indexed = self.index_keys(quota.max_records).await;
             let taken = self.take(quota).await?;
-            if !taken.has_deferred || !taken.delivered.is_empty() {
+            if !(taken.has_deferred || has_indexed) || !taken.delivered.is_empty() {
                 return Ok(taken.delivered);
+            } else if !has_indexed {
+                self.sift().await;
             }
-            self.sift().await;
             glommio::yield_if_needed().await;
             if mono_ms() >= until {
                 // Parked consumers go on with the search.
@@ -103,6 +108,28 @@ impl Partition {
             }
         }
         Ok(Vec::new())
+    }
+
+    /// In an ordered topic, learns the keys of further records if `wanted` ones are not ready. Returns whether it did.
+    async fn index_keys(&self, wanted: usize) -> bool {
+        let next = self.leases.borrow().next_to_index(self.log.hwm(), wanted);
+        let Some(mut at) = next else {
+            return false;
+        };
+        let read = self.read(at, INDEX_RECORDS, SALVAGE_BYTES).await;
+        let Ok(batch) = read.inspect_err(|error| self.record_read_failure(at, error)) else {
+            return false;
+        };
+        self.apply_log_start();
+        for (offset, record) in &batch.records {
+            self.skip(at, *offset);
+            self.leases
+                .borrow_mut()
+                .index(*offset, record.get().key.map(routing::hash));
+            at = offset.plus(1);
+        }
+        self.skip(at, batch.next);
+        true
     }
 
     async fn take(self: &Rc<Self>, quota: Quota) -> Result<Taken, WireFault> {

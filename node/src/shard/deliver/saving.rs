@@ -22,7 +22,7 @@ impl Partition {
             self.log.set_frontier(table.frontier());
             self.request_save();
         }
-        let bytes = table.memory_bytes();
+        let bytes = table.memory_bytes() + self.ids.memory_bytes();
         let grown = bytes as i64 - self.counted_bytes.replace(bytes) as i64;
         if grown != 0 {
             self.ctx.metrics.memory.delivery_bytes.inc_by(grown);

@@ -3,7 +3,7 @@
 //! Times are noted when their records are appended. After a loss of delivery state they are found again when a consumer
 //! meets the first such record. Either way this only saves reads: `leasing` checks every record before its lease.
 
-use crate::shard::limits::{RETENTION_TICK_MS, SALVAGE_BYTES, SIFT_RECORDS};
+use crate::shard::limits::{PRODUCERS_PERCENT, RETENTION_TICK_MS, SALVAGE_BYTES, SIFT_RECORDS};
 use crate::shard::partition::Partition;
 use narad_core::budget::{Shares, Standing};
 use narad_core::defaults::DELAYED_MAX;
@@ -37,7 +37,7 @@ impl Partition {
     }
 
     /// Whether the node's share for delivery state, cut to so many percent, has room for more of this table.
-    fn has_memory(&self, percent: u64) -> bool {
+    pub(in crate::shard) fn has_memory(&self, percent: u64) -> bool {
         let config = &self.ctx.config;
         let standing = Standing {
             limit: Shares::of(config.memory_bytes, config.shards).delivery / 100 * percent,
@@ -52,7 +52,7 @@ impl Partition {
     /// Has delayed records refused well before those that wait would stop the delivery of ready ones.
     pub(crate) fn note_room_for_delays(&self) {
         let records = self.leases.borrow().outstanding();
-        let is_full = records >= DELAYED_MAX || !self.has_memory(75);
+        let is_full = records >= DELAYED_MAX || !self.has_memory(PRODUCERS_PERCENT);
         if self.ctx.full_of_delays.note(self.key(), is_full) {
             tracing::warn!(copy = %self.copy, records, "so many records wait that new delayed ones are refused");
         }

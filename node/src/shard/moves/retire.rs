@@ -320,6 +320,8 @@ impl Shard {
         let reached = reached.filter(|(under, _)| *under == end).map(|(_, at)| at);
         let mut at = reached.unwrap_or(from).max(from).max(log.start());
         let (mut saved, mut skipped) = (0, 0);
+        let is_ordered = (self.ctx.state().topics.get(&copy.key.topic))
+            .is_some_and(|topic| topic.settings.ordered);
         while at < log.hwm() {
             let batch = log.read(at, SALVAGE_RECORDS, SALVAGE_BYTES).await?;
             skipped += batch.skipped;
@@ -333,8 +335,8 @@ impl Shard {
                 .map(|(_, record)| WalEntry {
                     topic: copy.key.topic,
                     partition: copy.key.partition,
-                    pinned: false,
-                    record: record.to_record(),
+                    pinned: is_ordered || record.get().extras.has_dedup_id(),
+                    record: record.to_record().salvaged(is_ordered),
                 })
                 .collect();
             saved += entries.len() as u64;

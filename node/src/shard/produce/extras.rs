@@ -1,15 +1,16 @@
-//! Admits records with headers or a due time.
+//! Admits records with headers, a due time or a dedup id.
 //!
 //! Invariants: no such record is stored before the metadata allows it; a delay is turned into a time by a trusted
 //! clock, so none is ever stored; a refusal concerns one record.
 
-use crate::clock::mono_ms;
+use crate::clock::{mono_ms, wall_ms};
 use crate::faults::{self, refusal};
 use crate::lookup::lookup;
 use crate::shard::Shard;
 use crate::shard::limits::{CLOCK_WAIT_MS, RECONCILE_RETRY_MS};
 use crate::shard::upkeep::pause;
 use narad_core::features::Feature;
+use narad_core::ids::PartitionKey;
 use narad_core::leases::Clock;
 use narad_core::meta::{Command, TopicSettings};
 use narad_core::record::{Breach, Record, Sender};
@@ -28,7 +29,13 @@ impl Shard {
     /// Makes sure that records may have extras. The first use in a cluster is an entry in Raft.
     pub(crate) async fn allow_extras(&self) -> Result<(), WireFault> {
         let _alone = self.allowing_extras.lock().await;
-        let require = || faults::require(&self.ctx.state(), Feature::Extras, "headers and delays");
+        let require = || {
+            faults::require(
+                &self.ctx.state(),
+                Feature::Extras,
+                "headers, delays and dedup ids",
+            )
+        };
         if self.ctx.state().allows_extras {
             return Ok(());
         }
@@ -40,7 +47,7 @@ impl Shard {
             .map_err(|error| {
                 let cause = WireFault::from(error).message;
                 let message = format!(
-                    "a cluster's first record with headers or a delay needs a leader: {cause}"
+                    "a cluster's first record with headers, a delay or a dedup id needs a leader: {cause}"
                 );
                 WireFault::new(ErrorCode::Unavailable, message)
                     .hint("try again; narad cluster members shows who is away")
@@ -66,6 +73,18 @@ impl Shard {
         Ok(self.allow_extras().await.err())
     }
 
+    /// Refuses a delayed record that is new, while its partition is known to be full of them.
+    pub(super) fn check_room_for_delay(
+        &self,
+        key: PartitionKey,
+        record: &Record,
+        hops: u8,
+    ) -> Result<(), WireFault> {
+        let is_delayed = hops == 0 && record.extras.at().is_some_and(|at| at > wall_ms());
+        let refusal = is_delayed.then(|| self.ctx.full_of_delays.refusal(key));
+        refusal.flatten().map_or(Ok(()), Err)
+    }
+
     /// The clock for these records. A node that has just started is about to judge it.
     pub(super) async fn clock_for(&self, records: &[Record]) -> Clock {
         let (clock, until) = (&self.ctx.clock, mono_ms().plus_ms(CLOCK_WAIT_MS));
@@ -80,29 +99,32 @@ impl Shard {
     }
 }
 
-/// Checks a record's extras, and turns its delay into a time.
+/// Checks a record's extras, turns its delay into a time, and notes when its dedup id was accepted.
 pub(super) fn admit(
-    record: Record,
+    mut record: Record,
     sender: Sender,
     settings: &TopicSettings,
     clock: Clock,
 ) -> Result<Record, WireFault> {
     let extras = record.extras.as_ref();
-    extras.check_headers(sender).map_err(refuse)?;
+    extras.check(sender).map_err(refuse)?;
     let due = extras
         .due(sender, clock.wall, settings.retention_ms)
         .map_err(refuse)?;
-    match due {
-        Some(_) if extras.at().is_some() => Ok(record),
-        Some(due) if clock.is_trusted => Ok(record.at(due)),
-        Some(_) => Err(WireFault::new(
-            ErrorCode::Unavailable,
-            "this node doubts its clock, so it cannot tell when a delay ends",
-        )
-        .hint("use another node, set the clock right, or run narad cluster confirm-clock")
-        .retry_after_ms(RECONCILE_RETRY_MS as u32)),
-        None => Ok(record),
+    let has_delay = due != extras.at();
+    if has_delay && !clock.is_trusted {
+        let message = "this node doubts its clock, so it cannot tell when a delay ends";
+        return Err(WireFault::new(ErrorCode::Unavailable, message)
+            .hint("use another node, set the clock right, or run narad cluster confirm-clock")
+            .retry_after_ms(RECONCILE_RETRY_MS as u32));
     }
+    if has_delay || extras.has_dedup_id() {
+        record.extras = extras.with(|fields| {
+            (fields.at, fields.delay_ms) = (due, 0);
+            fields.accepted = fields.dedup_id.map(|_| clock.wall);
+        });
+    }
+    Ok(record)
 }
 
 fn refuse(breach: Breach) -> WireFault {

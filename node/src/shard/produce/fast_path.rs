@@ -4,6 +4,7 @@
 //! cannot split it and it needs no task of its own; any other batch is returned unchanged.
 
 use crate::clock::wall_ms;
+use crate::messages::Appended;
 use crate::shard::Shard;
 use crate::shard::limits::PUT_BYTES;
 use crate::shard::produce::placement::{Placed, record_metrics};
@@ -33,13 +34,12 @@ pub(crate) async fn try_append(
     let (records, bytes) = (batch.len(), batch.bytes());
     let index = partition.key().partition;
     let placed = match partition.append(batch, None).await {
-        Ok(appended) => (0u64..)
-            .take(records)
-            .map(|n| Placed::Committed {
-                partition: index,
-                offset: appended.base.plus(n),
-            })
-            .collect(),
+        Ok(appended) => {
+            let appended = Appended::From(appended.base);
+            (0..records)
+                .map(|n| Placed::of(index, &appended, n))
+                .collect()
+        }
         Err(failure) => match failure.records {
             Some(to_reroute) => {
                 let rerouted = &shard.ctx.metrics.rerouted_records;
@@ -65,7 +65,10 @@ fn place(
     let topic = state.topics.get(state.names.get(name)?)?;
     crate::shard::deliver::children::check_produce(&state, topic).ok()?;
     let bytes = batch.bytes();
-    if bytes > PUT_BYTES || batch.largest() > topic.settings.max_record_bytes as usize {
+    if topic.settings.ordered
+        || bytes > PUT_BYTES
+        || batch.largest() > topic.settings.max_record_bytes as usize
+    {
         return None;
     }
     let ((earliest, latest), now) = (batch.times(), wall_ms());

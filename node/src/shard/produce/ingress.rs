@@ -172,7 +172,7 @@ fn refused(fault: &WireFault, records: usize) -> Vec<Placed> {
 }
 
 /// Whether the error proves that the other node stored none of the records.
-fn stored_nothing(error: &WireError) -> bool {
+pub(super) fn stored_nothing(error: &WireError) -> bool {
     match error {
         WireError::Connect { .. } => true,
         WireError::Fault(fault) => matches!(

@@ -3,15 +3,18 @@
 //! `fast_path` appends a batch that fits one open partition of this shard. Every other batch goes
 //! through `placement`, which appends to this node's partitions and passes the remaining records to
 //! `ingress`. Both paths check record times with `timestamps`, and `extras` admits headers and due times.
+//! `ordered` takes the records of an ordered topic to their owners instead, and `dedup` drops repeats there.
 //!
 //! `ingress` writes to the shard's ingress WAL, or forwards to another node while this one is
 //! leaving. `wals` opens and recovers the WALs and runs a `dispatcher` for each, which drains its
 //! WAL to the partitions' owners through `send`.
 
+pub(super) mod dedup;
 mod dispatcher;
 mod extras;
 pub(crate) mod fast_path;
 mod ingress;
+mod ordered;
 mod placement;
 mod send;
 mod timestamps;

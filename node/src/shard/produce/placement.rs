@@ -9,17 +9,18 @@
 use crate::clock::wall_ms;
 use crate::faults;
 use crate::lookup::lookup_for;
-use crate::messages::{AppendFailure, ShardRequest};
+use crate::messages::{AppendFailure, Appended, ShardRequest};
 use crate::metrics::{ProduceLabel, ProduceOutcome};
 use crate::shard::Shard;
 use crate::shard::limits::{PUT_BYTES, REROUTES_MAX};
-use crate::shard::produce::{extras, timestamps};
+use crate::shard::produce::{extras, ordered, timestamps};
 use futures::future::join_all;
+use narad_core::dedup::Slot;
 use narad_core::ids::{Offset, PartitionIndex, PartitionKey, TopicId, WallMs};
 use narad_core::leases::Clock;
 use narad_core::meta::Topic;
 use narad_core::record::Sender;
-use narad_core::routing::{Affinity, Route};
+use narad_core::routing::{Affinity, Route, partition_of};
 use narad_storage::{Record, WalEntry};
 use narad_wire::error::WireFault;
 use narad_wire::limits::BATCH_MAX_RECORDS;
@@ -34,6 +35,8 @@ pub(crate) enum Placed {
     Committed {
         partition: PartitionIndex,
         offset: Offset,
+        /// It is a repeat of the record there.
+        is_duplicate: bool,
     },
     /// Durable in the ingress WAL; delivered to its partition's owner later.
     Accepted,
@@ -42,8 +45,23 @@ pub(crate) enum Placed {
     Refused(Box<WireFault>),
 }
 
+impl Placed {
+    /// The outcome of the record at this index in an append.
+    pub(super) fn of(partition: PartitionIndex, appended: &Appended, index: usize) -> Self {
+        let Slot {
+            offset,
+            is_duplicate,
+        } = appended.slot(index);
+        Self::Committed {
+            partition,
+            offset,
+            is_duplicate,
+        }
+    }
+}
+
 /// A record with its index in the call.
-type Item = (usize, Record);
+pub(super) type Item = (usize, Record);
 
 /// The parts of a call that limit where its records may go.
 #[derive(Clone, Copy)]
@@ -99,10 +117,11 @@ pub(crate) async fn produce(
             Err(fault) => placed[index] = Some(Placed::Refused(fault.into())),
         }
     }
-    record_outcomes(
-        &mut placed,
-        place(shard, &topic, items, RouteOptions { named, hops }).await,
-    );
+    let outcomes = match topic.settings.ordered {
+        true => ordered::place(shard, &topic, items, &terms).await,
+        false => place(shard, &topic, items, RouteOptions { named, hops }).await,
+    };
+    record_outcomes(&mut placed, outcomes);
     let placed: Vec<Placed> = placed
         .into_iter()
         .map(|one| {
@@ -178,18 +197,14 @@ async fn place(
         let (mut local, mut for_wal) =
             shard.route(topic, items, options.named, &closed, may_append);
         let mut fits = |partition, index, record: &Record| {
-            let is_delayed =
-                options.hops == 0 && record.extras.at().is_some_and(|at| at > wall_ms());
             let key = PartitionKey {
                 topic: topic.id,
                 partition,
             };
-            let refusal = is_delayed
-                .then(|| shard.ctx.full_of_delays.refusal(key))
-                .flatten();
-            refusal
-                .map(|fault| outcomes.push((index, Placed::Refused(fault.into()))))
-                .is_none()
+            let checked = shard.check_room_for_delay(key, record, options.hops);
+            checked
+                .map_err(|fault| outcomes.push((index, Placed::Refused(fault.into()))))
+                .is_ok()
         };
         for LocalGroup { partition, items } in &mut local {
             items.retain(|(index, record)| fits(*partition, *index, record));
@@ -216,7 +231,7 @@ async fn place(
     outcomes
 }
 
-type Outcomes = Vec<(usize, Placed)>;
+pub(super) type Outcomes = Vec<(usize, Placed)>;
 
 fn record_outcomes(placed: &mut [Option<Placed>], outcomes: Outcomes) {
     for (index, outcome) in outcomes {
@@ -281,10 +296,10 @@ async fn append(
         }
         let (indexes, records): (Vec<usize>, Vec<Record>) = part.into_iter().unzip();
         match append_to(shard, key, records).await {
-            Ok(base) => outcomes.extend((0u64..).zip(indexes).map(|(n, index)| {
-                let offset = base.plus(n);
-                (index, Placed::Committed { partition, offset })
-            })),
+            Ok(appended) => {
+                let placed = (0..).map(|n| Placed::of(partition, &appended, n));
+                outcomes.extend(indexes.into_iter().zip(placed));
+            }
             Err(AppendFailure {
                 fault,
                 records: None,
@@ -304,11 +319,11 @@ async fn append(
     (partition, outcomes, to_reroute)
 }
 
-async fn append_to(
+pub(super) async fn append_to(
     shard: &Rc<Shard>,
     key: PartitionKey,
     records: Vec<Record>,
-) -> Result<Offset, AppendFailure> {
+) -> Result<Appended, AppendFailure> {
     if shard.is_mine(key) {
         return shard.append_here(key, records).await;
     }
@@ -365,7 +380,7 @@ async fn accept_part(
 
 /// Splits the records for one log into ordered parts of at most [`PUT_BYTES`] of content. A larger
 /// record forms a part of its own, which the log refuses.
-fn split<T>(items: Vec<T>, bytes: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
+pub(super) fn split<T>(items: Vec<T>, bytes: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
     let mut parts = Vec::new();
     let mut part = Vec::new();
     let mut filled = 0;
@@ -390,9 +405,9 @@ impl Shard {
         self: &Rc<Self>,
         key: PartitionKey,
         records: Vec<Record>,
-    ) -> Result<Offset, AppendFailure> {
+    ) -> Result<Appended, AppendFailure> {
         match self.open_for_use(key).await {
-            Ok(partition) => partition.append(records.into(), None).await.map(|a| a.base),
+            Ok(partition) => partition.append_once(records.into(), None).await,
             Err(fault) => Err(AppendFailure::reroutable(fault, records)),
         }
     }
@@ -425,7 +440,11 @@ impl Shard {
         let mut local: BTreeMap<PartitionIndex, LocalGroup> = BTreeMap::new();
         let mut for_wal = Vec::new();
         for (index, record) in items {
-            let route = match (named, &record.key) {
+            // A sibling would know neither the id nor the key's earlier records.
+            let is_bound = topic.settings.ordered || record.extras.as_ref().has_dedup_id();
+            let bound = is_bound.then(|| record.as_ref().routing_key()).flatten();
+            let home = bound.map(|key| partition_of(key, topic.partitions.len() as u32));
+            let route = match (named.or(home), &record.key) {
                 (Some(partition), _) => route(Affinity::Pinned(partition), 0),
                 (None, Some(key)) => route(Affinity::Keyed(key), 0),
                 (None, None) => *any.get_or_insert_with(|| route(Affinity::Any, unkeyed as u64)),

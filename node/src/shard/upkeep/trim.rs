@@ -24,6 +24,7 @@ impl Shard {
                 .children;
             let end = fanout::held_from(&log.cursors(), children)
                 .map_or(log.frontier(), |held| held.min(log.frontier()));
+            let _pin = partition.hold_for_ids();
             let before = log.manifest().segments;
             records += log
                 .delete_before(end)

@@ -1,0 +1,298 @@
+//! The dedup ids of one partition's recent records.
+//!
+//! The log is the truth, and this table is rebuilt from its visible records. So nothing of it is saved or moved, and an
+//! id of a hidden or torn record does not count.
+//!
+//! Invariants: a repeat is dropped only for a first copy that is durable, or that is in its own batch; the window counts
+//! between the times at which the two were accepted, however late either arrives.
+
+use crate::budget::DEDUP_ID_BYTES;
+use crate::ids::{Offset, WallMs};
+use crate::leases::Run;
+use alloc::collections::{BTreeMap, VecDeque};
+use alloc::vec::Vec;
+
+/// Ids are kept for so much longer than their window, in ms, so that an ordinary dispatch finds them.
+pub const SLACK_MS: u64 = 10_000;
+/// After a repeat that was later still, no id expires for so long, in ms: more of its WAL will follow.
+const LATE_HOLD_MS: u64 = 30_000;
+
+/// One record's id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Id {
+    /// A keyed hash of the record's key and dedup id. With 128 bits, no two ever collide.
+    pub fingerprint: [u64; 2],
+    /// When a node accepted the record.
+    pub accepted: WallMs,
+}
+
+/// Where one record of a batch is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Slot {
+    /// Its offset, or that of its first copy.
+    pub offset: Offset,
+    /// It is a repeat, and is left out of the append.
+    pub is_duplicate: bool,
+}
+
+/// Why a batch cannot be appended now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    /// The first copy of a repeat is being written, and that may still fail. Ask again after [`IdTable::finish`].
+    Writing,
+    /// It has new ids, and there is no memory for them.
+    NoRoom,
+}
+
+/// A batch whose new ids are noted. Its owner appends it at once, and then calls [`IdTable::finish`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[must_use]
+pub struct Ticket {
+    run: Run,
+    ids: Vec<Id>,
+}
+
+/// The ids that count.
+#[derive(Clone, Debug, Hash)]
+pub struct IdTable {
+    offsets: BTreeMap<Id, Offset>,
+    /// The ids of durable records, about in the order of their times.
+    expiry: VecDeque<Id>,
+    /// The offsets of the appends in flight.
+    writing: Vec<Run>,
+    /// Every visible record that was accepted at this time or later is known.
+    since: WallMs,
+    hold_until: WallMs,
+}
+
+impl IdTable {
+    /// A table that is about to be told of every record accepted at `since` or later.
+    #[must_use]
+    pub const fn new(since: WallMs) -> Self {
+        Self {
+            offsets: BTreeMap::new(),
+            expiry: VecDeque::new(),
+            writing: Vec::new(),
+            since,
+            hold_until: WallMs(0),
+        }
+    }
+
+    /// From when a table has to know the log, to judge a record that was accepted at this time.
+    #[must_use]
+    pub const fn needed_since(accepted: WallMs, window_ms: u64) -> WallMs {
+        WallMs(accepted.0.saturating_sub(window_ms))
+    }
+
+    /// Whether the table knows the log from this time on.
+    #[must_use]
+    pub fn reaches(&self, since: WallMs) -> bool {
+        self.since <= since
+    }
+
+    /// Whether no append is in flight, so that the table may be replaced.
+    #[must_use]
+    pub const fn is_idle(&self) -> bool {
+        self.writing.is_empty()
+    }
+
+    /// About how much memory it takes.
+    #[must_use]
+    pub fn memory_bytes(&self) -> u64 {
+        self.offsets.len() as u64 * DEDUP_ID_BYTES
+    }
+
+    /// Notes a visible record of the log.
+    pub fn recall(&mut self, id: Id, offset: Offset) {
+        if id.accepted >= self.since && !self.offsets.contains_key(&id) {
+            self.offsets.insert(id, offset);
+            self.expiry.push_back(id);
+        }
+    }
+
+    /// Decides which records of a batch are appended, from `base` on. `ids` has `None` for a record without one.
+    ///
+    /// # Errors
+    /// [`Obstacle`]; nothing is changed then.
+    pub fn admit(
+        &mut self,
+        ids: &[Option<Id>],
+        base: Offset,
+        window_ms: u64,
+        has_room: bool,
+    ) -> Result<(Vec<Slot>, Ticket), Obstacle> {
+        let run = Run {
+            from: base,
+            to: base,
+        };
+        let (mut slots, mut ticket) = (
+            Vec::with_capacity(ids.len()),
+            Ticket {
+                run,
+                ids: Vec::new(),
+            },
+        );
+        for id in ids {
+            let first = id.and_then(|id| self.first_copy(id, window_ms));
+            let is_writing = |at| self.writing.iter().any(|run| run.from <= at && at < run.to);
+            let obstacle = match first {
+                Some(at) if is_writing(at) => Some(Obstacle::Writing),
+                None if id.is_some() && !has_room => Some(Obstacle::NoRoom),
+                Some(_) | None => None,
+            };
+            if let Some(obstacle) = obstacle {
+                self.forget(&ticket);
+                return Err(obstacle);
+            }
+            slots.push(Slot {
+                offset: first.unwrap_or(ticket.run.to),
+                is_duplicate: first.is_some(),
+            });
+            if first.is_none() {
+                self.offsets.extend(id.map(|id| (id, ticket.run.to)));
+                ticket.ids.extend(id);
+                ticket.run.to = ticket.run.to.plus(1);
+            }
+        }
+        self.writing.push(ticket.run);
+        Ok((slots, ticket))
+    }
+
+    /// Ends an append. The ids of one that has failed are new again.
+    pub fn finish(&mut self, ticket: Ticket, is_durable: bool) {
+        if let Some(at) = self.writing.iter().position(|run| *run == ticket.run) {
+            self.writing.swap_remove(at);
+        }
+        if is_durable {
+            self.expiry.extend(ticket.ids);
+        } else {
+            self.forget(&ticket);
+        }
+    }
+
+    /// Notes that a record accepted at this time is being judged at `now`.
+    pub fn note_arrival(&mut self, accepted: WallMs, now: WallMs) {
+        if accepted.0.saturating_add(SLACK_MS / 2) < now.0 {
+            self.hold_until = WallMs(now.0.saturating_add(LATE_HOLD_MS));
+        }
+    }
+
+    /// Forgets at most `max` ids whose window is over. While memory `is_short`, none is kept for late repeats.
+    pub fn expire(&mut self, now: WallMs, window_ms: u64, is_short: bool, max: usize) {
+        if now < self.hold_until && !is_short {
+            return;
+        }
+        let before = Self::needed_since(now, window_ms.saturating_add(SLACK_MS));
+        for _ in 0..max {
+            let Some(id) = self.expiry.pop_front_if(|id| id.accepted < before) else {
+                break;
+            };
+            self.offsets.remove(&id);
+            self.since = self.since.max(WallMs(id.accepted.0 + 1));
+        }
+        if self.expiry.capacity() > 4 * self.expiry.len() {
+            self.expiry.shrink_to(2 * self.expiry.len());
+        }
+    }
+
+    fn first_copy(&self, id: Id, window_ms: u64) -> Option<Offset> {
+        let reach_ms = window_ms.saturating_sub(1);
+        let [from, to] = [
+            id.accepted.0.saturating_sub(reach_ms),
+            id.accepted.0.saturating_add(reach_ms),
+        ]
+        .map(|ms| Id {
+            accepted: WallMs(ms),
+            ..id
+        });
+        self.offsets
+            .range(from..=to)
+            .next()
+            .map(|(_, offset)| *offset)
+    }
+
+    fn forget(&mut self, ticket: &Ticket) {
+        for id in &ticket.ids {
+            self.offsets.remove(id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WINDOW: u64 = 100;
+
+    fn id(n: u64, accepted: u64) -> Option<Id> {
+        Some(Id {
+            fingerprint: [n, 0],
+            accepted: WallMs(accepted),
+        })
+    }
+
+    /// Each record's offset, negated for a repeat.
+    fn append(table: &mut IdTable, ids: &[Option<Id>], base: u64) -> Vec<i64> {
+        let (slots, ticket) = table.admit(ids, Offset(base), WINDOW, true).unwrap();
+        table.finish(ticket, true);
+        let signed =
+            |slot: &Slot| slot.offset.0.cast_signed() * if slot.is_duplicate { -1 } else { 1 };
+        slots.iter().map(signed).collect()
+    }
+
+    #[test]
+    fn the_window_counts_between_acceptances_in_either_direction() {
+        let mut table = IdTable::new(WallMs(0));
+        let batch = [id(1, 500), None, id(1, 500), None, id(2, 500)];
+        assert_eq!(append(&mut table, &batch, 1), [1, 2, -1, 3, 4]);
+        let batch = [id(1, 599), id(1, 600), id(1, 401), id(1, 400), id(1, 699)];
+        assert_eq!(append(&mut table, &batch, 5), [-1, 5, -1, 6, -5]);
+    }
+
+    #[test]
+    fn a_repeat_waits_for_its_first_copy_and_is_new_if_that_fails() {
+        let mut table = IdTable::new(WallMs(0));
+        let (_, first) = table.admit(&[id(1, 0)], Offset(1), WINDOW, true).unwrap();
+        let batch = [id(2, 0), id(1, 0)];
+        assert_eq!(
+            table.admit(&batch, Offset(2), WINDOW, true),
+            Err(Obstacle::Writing)
+        );
+        // The log has refused the first, and gives its offset to another record.
+        assert_eq!(append(&mut table, &[id(3, 0)], 1), [1]);
+        assert_eq!(
+            table.admit(&batch, Offset(2), WINDOW, true),
+            Err(Obstacle::Writing)
+        );
+        table.finish(first, false);
+        assert_eq!(append(&mut table, &batch, 2), [2, 3]);
+    }
+
+    #[test]
+    fn without_room_repeats_are_answered_and_no_window_shrinks() {
+        let mut table = IdTable::new(WallMs(0));
+        append(&mut table, &[id(1, 0)], 1);
+        table.expire(WallMs(WINDOW + SLACK_MS), WINDOW, true, 9);
+        assert_eq!(
+            table.admit(&[id(2, 0)], Offset(2), WINDOW, false),
+            Err(Obstacle::NoRoom)
+        );
+        assert!(
+            table
+                .admit(&[id(1, 0), None], Offset(2), WINDOW, false)
+                .is_ok()
+        );
+    }
+
+    #[test]
+    fn a_table_says_what_it_has_forgotten_and_waits_for_a_late_wal() {
+        let (mut table, late) = (IdTable::new(WallMs(0)), WallMs(1_000_000));
+        append(&mut table, &[id(1, 50)], 1);
+        table.note_arrival(WallMs(60), late);
+        table.expire(late, WINDOW, false, 9);
+        assert!(table.reaches(WallMs(0)));
+        table.expire(WallMs(late.0 + LATE_HOLD_MS), WINDOW, false, 9);
+        assert!(!table.reaches(WallMs(50)) && table.reaches(WallMs(51)));
+        assert_eq!(table.memory_bytes(), 0);
+    }
+}

@@ -1,0 +1,136 @@
+//! The order of keys in an ordered topic.
+//!
+//! The owner reads the log ahead of its consumers, and [indexes](LeaseTable::index) each unfinished record. The first of
+//! a key is its *head*, and the others wait behind it. None of this is saved or moved: a new owner reads the log again,
+//! so lost state cannot put a record before an earlier one of its key.
+//!
+//! Invariants: only a head is delivered; a head stays one until it is done; the others of its key are unseen.
+
+use super::{LeaseTable, Run};
+use crate::budget::{BEHIND_KEY_BYTES, KEY_BYTES};
+use crate::defaults::WAITING_MAX;
+use crate::ids::Offset;
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// What is known about the keys of a partition's unfinished records. A key is a hash: two keys that share one only
+/// wait for each other.
+#[derive(Clone, Debug, Default, Hash)]
+pub(super) struct Keys {
+    /// Every unfinished record below this offset is indexed.
+    end: Offset,
+    /// The key of each head.
+    heads: BTreeMap<Offset, u64>,
+    /// The records behind each key's head, in order.
+    queues: BTreeMap<u64, VecDeque<Offset>>,
+    behind: u64,
+    /// The heads, and the records without a key, that were never taken.
+    free: BTreeSet<Offset>,
+}
+
+impl Keys {
+    pub(super) const fn behind(&self) -> u64 {
+        self.behind
+    }
+
+    pub(super) fn is_indexed(&self, offset: Offset) -> bool {
+        offset < self.end
+    }
+
+    pub(super) fn memory_bytes(&self) -> u64 {
+        self.heads.len() as u64 * KEY_BYTES + self.behind * BEHIND_KEY_BYTES
+    }
+
+    /// The first consecutive records that may be delivered, at most `max`.
+    pub(super) fn next_free(&self, max: u64) -> Option<Run> {
+        let from = *self.free.first().filter(|_| max > 0)?;
+        let consecutive = (0..max)
+            .zip(&self.free)
+            .take_while(|(n, offset)| from.plus(*n) == **offset);
+        let to = from.plus(consecutive.count() as u64);
+        Some(Run { from, to })
+    }
+
+    pub(super) fn take(&mut self, run: Run) {
+        while let Some(&offset) = self.free.range(run.from..run.to).next() {
+            self.free.remove(&offset);
+        }
+    }
+}
+
+impl LeaseTable {
+    /// The offset from which the log is to be read and [indexed](Self::index), so that `wanted` records can be taken.
+    #[must_use]
+    pub fn next_to_index(&self, hwm: Offset, wanted: usize) -> Option<Offset> {
+        if !self.policy.ordered || !self.is_in_charge() {
+            return None;
+        }
+        let has_room =
+            !self.crowded && self.keys.behind + (self.outstanding() as u64) < WAITING_MAX as u64;
+        let is_short = self.keys.free.len() < wanted.min(self.fresh_room());
+        let next = self.entries(self.keys.end).next()?.run().from;
+        (next < hwm && (self.has_unindexed_job() || (is_short && has_room))).then_some(next)
+    }
+
+    /// Notes the hash of a record's key. The caller goes on from [`Self::next_to_index`] without a gap, and
+    /// [skips](Self::skip) what cannot be read.
+    pub fn index(&mut self, offset: Offset, key: Option<u64>) {
+        if !self.policy.ordered || !self.is_in_charge() || self.keys.is_indexed(offset) {
+            return;
+        }
+        self.keys.end = offset.plus(1);
+        let is_unseen = self.unseen.contains(offset);
+        if !is_unseen
+            && self
+                .entries(offset)
+                .next()
+                .is_none_or(|next| next.run().from != offset)
+        {
+            return;
+        }
+        if let Some(queue) = key.and_then(|key| self.keys.queues.get_mut(&key)) {
+            queue.push_back(offset);
+            self.keys.behind += 1;
+            // It was scheduled, or the ack of the record before it was lost in a crash. It starts anew.
+            if !is_unseen {
+                self.remove_job(offset);
+                self.unseen.insert(offset);
+            }
+            return;
+        }
+        if let Some(key) = key {
+            self.keys.queues.insert(key, VecDeque::new());
+            self.keys.heads.insert(offset, key);
+        }
+        self.keys.free.extend(is_unseen.then_some(offset));
+    }
+
+    /// Whether a restored or scheduled job may have an earlier record of its key that is not done.
+    pub(super) fn has_unindexed_job(&self) -> bool {
+        let (end, sets) = (self.keys.end, [&self.scheduled, &self.waiting]);
+        self.policy.ordered
+            && (self.held.range(end..).next().is_some()
+                || sets.iter().any(|set| set.from(end).next().is_some()))
+    }
+
+    /// Lets the next record of each key go whose head is in a run that has become done.
+    pub(super) fn free_keys(&mut self, run: Run) {
+        let keys = &mut self.keys;
+        keys.take(run);
+        while let Some((&head, &key)) = keys.heads.range(run.from..run.to).next() {
+            keys.heads.remove(&head);
+            let queue = keys.queues.get_mut(&key).expect("a head has its queue");
+            let mut popped =
+                core::iter::from_fn(|| queue.pop_front()).inspect(|_| keys.behind -= 1);
+            // Retention or damage may have taken some.
+            if let Some(next) = popped.find(|next| self.unseen.contains(*next)) {
+                keys.heads.insert(next, key);
+                keys.free.insert(next);
+                if queue.capacity() > 4 * queue.len() + 4 {
+                    queue.shrink_to(2 * queue.len());
+                }
+            } else {
+                keys.queues.remove(&key);
+            }
+        }
+    }
+}

@@ -1,0 +1,345 @@
+//! Drops repeats at a partition's owner: the shell around [`narad_core::dedup`].
+//!
+//! Invariants: a repeat is answered under the same checks as an append; the table is read from the log in a task of its
+//! own, so no freeze waits for it; a partition without ids reads and keeps nothing.
+
+use crate::faults;
+use crate::messages::{AppendFailure, Appended};
+use crate::shard::limits::{
+    IDS_EXPIRED_MAX, IDS_WAIT_MS, PRODUCERS_PERCENT, RECONCILE_RETRY_MS, SALVAGE_BYTES,
+    SALVAGE_RECORDS,
+};
+use crate::shard::partition::Partition;
+use crate::shard::upkeep::pause;
+use crate::task;
+use futures::future::select;
+use narad_core::dedup::{Id, IdTable, Obstacle, SLACK_MS, Slot, Ticket};
+use narad_core::defaults::DEDUP_WINDOW_MS;
+use narad_core::ids::{Origin, WallMs};
+use narad_core::retention::LEAP_MS;
+use narad_storage::{Batch, Pin, RecordRef, StorageError};
+use narad_wire::error::{ErrorCode, WireFault};
+use siphasher::sip128::{Hasher128, SipHasher13};
+use std::cell::{Cell, RefCell};
+use std::hash::Hasher;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::LazyLock;
+use tokio::sync::Notify;
+
+/// Drawn for each process, so that no producer can make two ids collide.
+static HASH_KEY: LazyLock<[u8; 16]> = LazyLock::new(rand::random);
+
+/// The dedup ids of one open partition.
+#[derive(Default)]
+pub(crate) struct Ids {
+    /// `None` until it has been read from the log.
+    table: RefCell<Option<IdTable>>,
+    /// The memory of the table that is being read, while that goes on.
+    loading: Cell<Option<u64>>,
+    /// The table was read from this time on, and memory was too short to keep all that.
+    gave_up: Cell<Option<WallMs>>,
+    /// Notified when an append or a reading ends.
+    changed: Notify,
+    /// Repeats that were dropped.
+    pub(crate) dropped: Cell<u64>,
+}
+
+impl Ids {
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        let table = self.table.borrow();
+        table.as_ref().map_or(0, IdTable::memory_bytes) + self.loading.get().unwrap_or(0)
+    }
+}
+
+fn id_of(record: RecordRef<'_>) -> Option<Id> {
+    let fields = record.extras.fields();
+    let (id, mut hasher) = (fields.dedup_id?, SipHasher13::new_with_key(&HASH_KEY));
+    hasher.write_usize(record.key.map_or(0, |key| key.len() + 1));
+    hasher.write(record.key.unwrap_or_default());
+    hasher.write(id);
+    let hash = hasher.finish128();
+    Some(Id {
+        fingerprint: [hash.h1, hash.h2],
+        accepted: fields.accepted.unwrap_or(record.time),
+    })
+}
+
+impl Partition {
+    fn window_ms(&self) -> u64 {
+        let state = self.ctx.state();
+        let topic = state.topics.get(&self.key().topic);
+        topic.map_or(DEDUP_WINDOW_MS, |topic| topic.settings.dedup_window_ms)
+    }
+
+    /// From when the log has to be known for records that are accepted now.
+    fn window_start(&self) -> WallMs {
+        IdTable::needed_since(self.ctx.clock.believed().1, self.window_ms() + SLACK_MS)
+    }
+
+    /// Appends the records that are no repeats.
+    pub(crate) async fn append_once(
+        self: &Rc<Self>,
+        batch: Batch,
+        origin: Option<Origin>,
+    ) -> Result<Appended, AppendFailure> {
+        if !batch.has_ids() {
+            return Ok(Appended::From(self.append(batch, origin).await?.base));
+        }
+        // The table has to learn how the append has ended.
+        let work = self.clone().append_new(batch, origin);
+        task::to_the_end("an append with dedup ids", work).await
+    }
+
+    async fn append_new(
+        self: Rc<Self>,
+        batch: Batch,
+        origin: Option<Origin>,
+    ) -> Result<Appended, AppendFailure> {
+        let (slots, ticket) = self.admit(&batch, origin.is_some()).await?;
+        let repeats = slots.iter().filter(|slot| slot.is_duplicate).count();
+        let (new, all) = match repeats {
+            0 => (batch, None),
+            _ => {
+                let new = batch
+                    .iter()
+                    .zip(&slots)
+                    .filter(|(_, slot)| !slot.is_duplicate);
+                (new.map(|(record, _)| record).collect(), Some(batch))
+            }
+        };
+        // Nothing is awaited before the batch is queued, so it gets the offsets of its slots.
+        let mut is_durable = false;
+        let appended = match new.is_empty() {
+            true => self
+                .check_ack()
+                .map_err(|fault| AppendFailure::reroutable(fault, Vec::new())),
+            false => self
+                .append_noting(new, origin, &mut is_durable)
+                .await
+                .map(drop),
+        };
+        if let Some(table) = &mut *self.ids.table.borrow_mut() {
+            table.finish(ticket, is_durable);
+        }
+        self.ids.changed.notify_waiters();
+        self.leases_changed();
+        if let Err(mut failure) = appended {
+            // The next owner judges the repeats again.
+            if let Some(all) = all.filter(|_| failure.records.is_some()) {
+                failure.records = Some(all.to_records());
+            }
+            return Err(failure);
+        }
+        self.ids.dropped.update(|sum| sum + repeats as u64);
+        self.signals
+            .flow
+            .duplicates
+            .update(|sum| sum + repeats as u64);
+        Ok(Appended::Each(slots))
+    }
+
+    /// Waits until the table can judge a batch.
+    async fn admit(
+        self: &Rc<Self>,
+        batch: &Batch,
+        is_dispatched: bool,
+    ) -> Result<(Vec<Slot>, Ticket), AppendFailure> {
+        let ids: Vec<Option<Id>> = batch.iter().map(id_of).collect();
+        let oldest = ids
+            .iter()
+            .flatten()
+            .map(|id| id.accepted)
+            .min()
+            .unwrap_or_default();
+        let elsewhere = |fault| AppendFailure::reroutable(fault, batch.to_records());
+        let until = crate::clock::mono_ms().plus_ms(IDS_WAIT_MS);
+        loop {
+            let changed = self.ids.changed.notified();
+            self.check_append().map_err(elsewhere)?;
+            if let Some(reason) = self.log.failed() {
+                self.signals.reconcile_queue.add(self.key());
+                return Err(elsewhere(faults::open_failed(self.copy, &reason)));
+            }
+            let since = IdTable::needed_since(oldest, self.window_ms());
+            if !self.knows_ids(since) {
+                let left_ms = until.since(crate::clock::mono_ms());
+                if left_ms == 0 {
+                    return Err(elsewhere(faults::opening(self.key())));
+                }
+                self.load_ids(since);
+                select(pin!(changed), pin!(pause(left_ms))).await;
+                continue;
+            }
+            match self.try_admit(&ids, (oldest, since), is_dispatched) {
+                Ok(admitted) => return Ok(admitted),
+                Err(Obstacle::Writing) => changed.await,
+                Err(Obstacle::NoRoom) => {
+                    return Err(AppendFailure::terminal(self.no_room_for_ids()));
+                }
+            }
+        }
+    }
+
+    fn knows_ids(&self, since: WallMs) -> bool {
+        let has_tried = self.ids.gave_up.get().is_some_and(|tried| tried <= since);
+        let table = self.ids.table.borrow();
+        self.ids.loading.get().is_none()
+            && table
+                .as_ref()
+                .is_some_and(|table| has_tried || table.reaches(since))
+    }
+
+    fn try_admit(
+        &self,
+        ids: &[Option<Id>],
+        (oldest, since): (WallMs, WallMs),
+        is_dispatched: bool,
+    ) -> Result<(Vec<Slot>, Ticket), Obstacle> {
+        let (clock, window_ms) = (self.ctx.clock.reading(), self.window_ms());
+        let has_room = self.has_memory(PRODUCERS_PERCENT);
+        let mut table = self.ids.table.borrow_mut();
+        let table = table.as_mut().expect("the ids are known");
+        let is_exact = table.reaches(since);
+        let admitted = table.admit(ids, self.log.next(), window_ms, has_room);
+        if admitted.is_ok() && !is_exact {
+            self.ctx
+                .metrics
+                .unchecked_ids
+                .inc_by(ids.iter().flatten().count() as u64);
+        }
+        if is_dispatched {
+            table.note_arrival(oldest, clock.wall);
+        }
+        if clock.is_trusted {
+            table.expire(clock.wall, window_ms, !has_room, 2 * ids.len());
+        }
+        admitted
+    }
+
+    fn no_room_for_ids(&self) -> WireFault {
+        self.leases_changed();
+        let shortages = &self.ctx.metrics.memory.shortages;
+        shortages.get_or_create(&[("share", "delivery")]).inc();
+        let message = format!(
+            "the owner of partition {} has no memory for more dedup ids",
+            self.key().partition
+        );
+        WireFault::new(ErrorCode::Refused, message)
+            .hint("wait until some leave their window, shorten --dedup-window, or give the node more memory")
+            .detail("dedup_ids")
+    }
+
+    /// Reads the ids of the current window, so that the first produce after a start or a move finds them.
+    pub(crate) fn load_ids_ahead(self: &Rc<Self>) {
+        let since = self.window_start();
+        if !self.log.with_ids(since).is_empty() {
+            self.load_ids(since);
+        }
+    }
+
+    /// Starts to read the table anew, from `since` on at the latest.
+    fn load_ids(self: &Rc<Self>, since: WallMs) {
+        if self.ids.loading.get().is_some() {
+            return;
+        }
+        self.ids.loading.set(Some(0));
+        let since = WallMs(since.0.saturating_sub(SLACK_MS)).min(self.window_start());
+        let this = self.clone();
+        task::spawn("reading dedup ids", async move {
+            // Those in flight become visible first.
+            loop {
+                let changed = this.ids.changed.notified();
+                if this
+                    .ids
+                    .table
+                    .borrow()
+                    .as_ref()
+                    .is_none_or(IdTable::is_idle)
+                {
+                    break;
+                }
+                changed.await;
+            }
+            this.ids.table.take();
+            match this.read_ids(since).await {
+                Ok(table) => drop(this.ids.table.replace(table)),
+                Err(error) => {
+                    tracing::debug!(copy = %this.copy, %error, "dedup ids are read again");
+                    pause(RECONCILE_RETRY_MS).await;
+                }
+            }
+            this.ids.loading.set(None);
+            this.leases_changed();
+            this.ids.changed.notify_waiters();
+        });
+    }
+
+    /// `None`: the partition has left meanwhile.
+    async fn read_ids(self: &Rc<Self>, since: WallMs) -> Result<Option<IdTable>, StorageError> {
+        // The accepting node's clock may be ahead of the one that stamped the log.
+        let stored = WallMs(since.0.saturating_sub(LEAP_MS));
+        let (mut table, runs) = (IdTable::new(since), self.log.with_ids(stored));
+        let mut at = match runs.is_empty() {
+            true => return Ok(Some(table)),
+            false => self.log.stored_since(stored).await.unwrap_or_default(),
+        };
+        for run in runs {
+            at = at.max(run.from);
+            while at < run.to.min(self.log.hwm()) {
+                if !self.may_consume() {
+                    return Ok(None);
+                }
+                let read = self.read(at, SALVAGE_RECORDS, SALVAGE_BYTES).await;
+                let batch = read.inspect_err(|error| self.record_read_failure(at, error))?;
+                for (offset, record) in &batch.records {
+                    id_of(record.get())
+                        .into_iter()
+                        .for_each(|id| table.recall(id, *offset));
+                }
+                at = batch.next.max(at.plus(1));
+                if !self.has_memory(PRODUCERS_PERCENT) {
+                    table.expire(
+                        self.ctx.clock.believed().1,
+                        self.window_ms(),
+                        true,
+                        2 * SALVAGE_RECORDS,
+                    );
+                }
+                self.ids.loading.set(Some(table.memory_bytes()));
+                self.leases_changed();
+                glommio::yield_if_needed().await;
+            }
+        }
+        let is_whole = table.reaches(since);
+        self.ids.gave_up.set((!is_whole).then_some(since));
+        if !is_whole {
+            tracing::warn!(copy = %self.copy, "memory is too short for the dedup ids of records that have waited long in an ingress WAL: those may be stored twice");
+        }
+        Ok(Some(table))
+    }
+
+    /// Frees the memory of ids whose window is over, also while nobody produces.
+    pub(crate) async fn expire_ids(&self) {
+        let Some(now) = self.ctx.clock.now() else {
+            return;
+        };
+        loop {
+            let (before, is_short) = (self.ids.memory_bytes(), !self.has_memory(PRODUCERS_PERCENT));
+            if let Some(table) = &mut *self.ids.table.borrow_mut() {
+                table.expire(now, self.window_ms(), is_short, IDS_EXPIRED_MAX);
+            }
+            if self.ids.memory_bytes() == before {
+                return;
+            }
+            self.leases_changed();
+            glommio::yield_if_needed().await;
+        }
+    }
+
+    /// Keeps the segments whose ids still count, since the next owner reads them.
+    pub(crate) fn hold_for_ids(&self) -> Option<Pin> {
+        let recent = self.log.with_ids(self.window_start());
+        recent.first().map(|first| self.log.pin(first.from))
+    }
+}

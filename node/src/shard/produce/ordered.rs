@@ -1,0 +1,207 @@
+//! Takes the records of an ordered topic to the owners of their keys.
+//!
+//! Invariants: such a record is answered once its partition has it, and never takes the ingress WAL or a sibling; it is
+//! sent again only where it is known not to be stored; after a failure, no later record of the call goes to that partition.
+
+use crate::clock::mono_ms;
+use crate::faults::{self, refusal};
+use crate::messages::AppendFailure;
+use crate::shard::Shard;
+use crate::shard::limits::{ORDERED_RETRY_MS, ORDERED_WAIT_MS, PEER_APPEND_MS};
+use crate::shard::peers;
+use crate::shard::produce::ingress::stored_nothing;
+use crate::shard::produce::placement::{Item, Outcomes, Placed, Terms, append_to, split};
+use crate::shard::upkeep::pause;
+use futures::future::{join_all, select};
+use narad_core::ids::{PartitionIndex, PartitionKey};
+use narad_core::meta::{Member, Refusal, Topic};
+use narad_core::record::{Record, Sender};
+use narad_core::routing::partition_of;
+use narad_wire::error::{ErrorCode, WireError, WireFault};
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// The hops of a call that is on its way to the owner. It is not forwarded again, so views that differ make no loop.
+const FORWARDED_HOPS: u8 = 2;
+
+/// How one attempt has ended.
+enum Attempt {
+    Over(Vec<Placed>),
+    /// Nothing is stored, and that may change at any moment.
+    Again(Vec<Record>, WireFault),
+}
+
+fn refused(fault: WireFault, records: usize) -> Attempt {
+    Attempt::Over(vec![Placed::Refused(fault.into()); records])
+}
+
+/// The partition that a record has to go to.
+fn home(topic: &Topic, record: &Record, terms: &Terms) -> Result<PartitionIndex, WireFault> {
+    let home = record
+        .key
+        .as_ref()
+        .map(|key| partition_of(key, topic.partitions.len() as u32));
+    match (home, terms.named) {
+        (Some(home), Some(named)) if named != home => Err(faults::invalid(
+            format!(
+                "{} is ordered, and this key belongs to partition {home}, not {named}",
+                topic.name
+            ),
+            "name no partition",
+        )),
+        (Some(home), _) => Ok(home),
+        // A dead letter may have no key, and is passed on like any other record.
+        (None, Some(named)) if terms.sender == Sender::Forwarder => Ok(named),
+        (None, _) => Err(faults::invalid(
+            format!(
+                "{} is ordered, so a record needs a key: order holds among the records of one key",
+                topic.name
+            ),
+            "give it one, such as its customer's id",
+        )),
+    }
+}
+
+/// Stores the records of a call, and returns each outcome with its record's index.
+pub(super) async fn place(
+    shard: &Rc<Shard>,
+    topic: &Topic,
+    items: Vec<Item>,
+    terms: &Terms,
+) -> Outcomes {
+    let mut groups: BTreeMap<PartitionKey, Vec<Item>> = BTreeMap::new();
+    let mut outcomes = Vec::with_capacity(items.len());
+    for (index, record) in items {
+        let key = home(topic, &record, terms).map(|partition| PartitionKey {
+            topic: topic.id,
+            partition,
+        });
+        match key.and_then(|key| {
+            shard
+                .check_room_for_delay(key, &record, terms.hops)
+                .map(|()| key)
+        }) {
+            Ok(key) => groups.entry(key).or_default().push((index, record)),
+            Err(fault) => outcomes.push((index, Placed::Refused(fault.into()))),
+        }
+    }
+    let each = groups.into_iter().map(async |(key, items)| {
+        let (mut outcomes, mut failure) = (Outcomes::new(), None);
+        for part in split(items, |(_, record)| record.bytes()) {
+            let (indexes, records): (Vec<usize>, Vec<Record>) = part.into_iter().unzip();
+            let placed = match failure.clone() {
+                Some(failure) => vec![failure; records.len()],
+                None => store(shard, (topic, key), records, terms.hops).await,
+            };
+            failure = placed
+                .iter()
+                .find(|one| matches!(one, Placed::Refused(_)))
+                .cloned();
+            outcomes.extend(indexes.into_iter().zip(placed));
+        }
+        outcomes
+    });
+    outcomes.extend(join_all(each).await.into_iter().flatten());
+    outcomes
+}
+
+/// Tries until the owner has the records, through a freeze and a flip.
+async fn store(
+    shard: &Rc<Shard>,
+    (topic, key): (&Topic, PartitionKey),
+    mut records: Vec<Record>,
+    hops: u8,
+) -> Vec<Placed> {
+    let (until, mut meta) = (mono_ms().plus_ms(ORDERED_WAIT_MS), shard.ctx.meta.clone());
+    loop {
+        let state = meta.borrow_and_update().clone();
+        let owner = state
+            .assignment(key)
+            .and_then(|now| state.members.get(&now.owner));
+        let attempt = match owner {
+            None => refused(faults::topic_gone(key), records.len()),
+            Some(owner) if owner.id == shard.ctx.id => append(shard, key, records).await,
+            Some(owner) if !state.is_alive(&owner.id) => {
+                refused(owner_is_dead(topic, key, owner), records.len())
+            }
+            Some(owner) if hops < FORWARDED_HOPS => {
+                forward(shard, (topic, key), owner, records).await
+            }
+            // Its sender has seen the flip first.
+            Some(_) if shard.is_receiving(&state, key) => {
+                Attempt::Again(records, faults::opening(key))
+            }
+            Some(_) => refused(faults::not_owner(&state, key), records.len()),
+        };
+        match attempt {
+            Attempt::Over(placed) => return placed,
+            Attempt::Again(left, fault)
+                if mono_ms() >= until
+                    || shard.ctx.closing.load(std::sync::atomic::Ordering::Relaxed) =>
+            {
+                return vec![Placed::Refused(fault.into()); left.len()];
+            }
+            Attempt::Again(left, _) => records = left,
+        }
+        select(pin!(meta.changed()), pin!(pause(ORDERED_RETRY_MS))).await;
+    }
+}
+
+async fn append(shard: &Rc<Shard>, key: PartitionKey, records: Vec<Record>) -> Attempt {
+    let count = records.len();
+    match append_to(shard, key, records).await {
+        Ok(appended) => Attempt::Over(
+            (0..count)
+                .map(|n| Placed::of(key.partition, &appended, n))
+                .collect(),
+        ),
+        // Records that were written to a copy which may not count come back too. Their producer decides.
+        Err(AppendFailure {
+            fault,
+            records: Some(records),
+        }) if fault.code != ErrorCode::UnknownOutcome => Attempt::Again(records, *fault),
+        Err(failure) => refused(*failure.fault, count),
+    }
+}
+
+async fn forward(
+    shard: &Shard,
+    (topic, key): (&Topic, PartitionKey),
+    owner: &Member,
+    records: Vec<Record>,
+) -> Attempt {
+    let request = peers::Produce {
+        topic: topic.name.as_str(),
+        named: Some(key.partition),
+        records: &records,
+        hops: FORWARDED_HOPS,
+    };
+    let deadline = Duration::from_millis(PEER_APPEND_MS);
+    let has_moved =
+        |one: &Placed| matches!(one, Placed::Refused(fault) if fault.code == ErrorCode::NotOwner);
+    match peers::produce(&shard.pool, owner, request, deadline).await {
+        Ok(placed) if placed.len() != records.len() => refused(
+            faults::internal("forwarding", "not one outcome a record"),
+            records.len(),
+        ),
+        Ok(placed) if placed.iter().all(has_moved) => Attempt::Again(records, faults::opening(key)),
+        Ok(placed) => Attempt::Over(placed),
+        Err(error) if stored_nothing(&error) => Attempt::Again(records, error.into_fault()),
+        Err(WireError::Fault(fault)) => refused(fault, records.len()),
+        Err(error) => refused(faults::unknown_forward(&owner.addr, &error), records.len()),
+    }
+}
+
+fn owner_is_dead(topic: &Topic, key: PartitionKey, owner: &Member) -> WireFault {
+    let message = format!(
+        "{} is ordered, and {}, the owner of its partition {}, is dead",
+        topic.name, owner.id, key.partition
+    );
+    WireFault {
+        message,
+        ..refusal::fault(&Refusal::OwnerDead)
+    }
+    .hint("produce it again when that node is back; no other may take it")
+}
