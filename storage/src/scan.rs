@@ -421,6 +421,7 @@ impl FrameScanner {
         let count = u64::from(header.record_count);
         self.edge.end = header.end();
         self.edge.has_extras |= header.has_extras;
+        self.edge.has_ids |= header.has_ids;
         if crc != header.payload_crc {
             self.edge.missing += count;
             sink(ScanEvent::Hole(Hole {

@@ -53,7 +53,7 @@ impl ProduceArgs {
         let fields = Fields {
             at: self.at.map(WallMs),
             delay_ms: self.delay.unwrap_or(0),
-            dedup_id: None,
+            ..Fields::default()
         };
         let headers = self.header.iter();
         let extras = Extras::new(

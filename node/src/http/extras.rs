@@ -158,7 +158,7 @@ pub(super) fn timing(
     Ok(Fields {
         at: at_ms.map(WallMs),
         delay_ms: delay_ms.unwrap_or(0),
-        dedup_id: None,
+        ..Fields::default()
     })
 }
 

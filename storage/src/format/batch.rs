@@ -28,6 +28,7 @@ pub struct Batch {
     encoding: Encoding,
     /// The latest due time of any record; 0 if none has one.
     last_due: WallMs,
+    has_ids: bool,
     earliest: WallMs,
     stored: Option<WallMs>,
     last_time: WallMs,
@@ -183,6 +184,7 @@ impl Batch {
         self.last_time = self.last_time.max(record.time);
         self.content += record.bytes();
         self.largest = self.largest.max(record.content_bytes());
+        self.has_ids |= record.extras.has_dedup_id();
         self.last_due = self.last_due.max(record.extras.at().unwrap_or_default());
     }
 
@@ -273,6 +275,12 @@ impl Batch {
     #[must_use]
     pub const fn last_due(&self) -> WallMs {
         self.last_due
+    }
+
+    /// Whether a record has a dedup id.
+    #[must_use]
+    pub const fn has_ids(&self) -> bool {
+        self.has_ids
     }
 
     /// Whether the payload ends with the latest due time and the store time.

@@ -16,7 +16,8 @@ pub const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"NRF1");
 const FLAG_ORIGIN: u16 = 1;
 const FLAG_EXTRAS: u16 = 2;
 const FLAG_DUE_STAMP: u16 = 4;
-const KNOWN_FLAGS: u16 = FLAG_ORIGIN | FLAG_EXTRAS | FLAG_DUE_STAMP;
+const FLAG_IDS: u16 = 8;
+const KNOWN_FLAGS: u16 = FLAG_ORIGIN | FLAG_EXTRAS | FLAG_DUE_STAMP | FLAG_IDS;
 
 /// Header of a frame.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,6 +42,8 @@ pub struct FrameHeader {
     pub has_extras: bool,
     /// The payload ends with the latest due time of its records, and the store time.
     pub has_due_stamp: bool,
+    /// A record has a dedup id.
+    pub has_ids: bool,
 }
 
 impl FrameHeader {
@@ -79,7 +82,8 @@ impl FrameHeader {
         put(&mut bytes, 48, &self.last_time.0.to_le_bytes());
         let flags = u16::from(self.origin.is_some()) * FLAG_ORIGIN
             + u16::from(self.has_extras) * FLAG_EXTRAS
-            + u16::from(self.has_due_stamp) * FLAG_DUE_STAMP;
+            + u16::from(self.has_due_stamp) * FLAG_DUE_STAMP
+            + u16::from(self.has_ids) * FLAG_IDS;
         put(&mut bytes, 20, &flags.to_le_bytes());
         if let Some(origin) = self.origin {
             put(&mut bytes, 56, &origin.wal.0.to_le_bytes());
@@ -116,6 +120,7 @@ impl FrameHeader {
             first_time: WallMs(u64_at(bytes, 40)),
             last_time: WallMs(u64_at(bytes, 48)),
             has_extras: flags & FLAG_EXTRAS != 0,
+            has_ids: flags & FLAG_IDS != 0,
             has_due_stamp: flags & FLAG_DUE_STAMP != 0,
             origin: (flags & FLAG_ORIGIN != 0).then(|| Origin {
                 wal: WalId(u64_at(bytes, 56)),
@@ -152,6 +157,7 @@ mod tests {
             last_time: WallMs(2),
             has_extras: true,
             has_due_stamp: false,
+            has_ids: true,
             origin: Some(Origin {
                 wal: WalId(3),
                 seq: WalSeq(4),

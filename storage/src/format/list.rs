@@ -25,6 +25,7 @@ const FOOTER_HEAD: usize = 64;
 const POINT: usize = 24;
 const FLAG_ACTIVE: u32 = 1;
 const FLAG_EXTRAS: u32 = 2;
+const FLAG_IDS: u32 = 4;
 
 /// The totals of a segment up to some length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,6 +48,8 @@ pub struct Totals {
     pub has_extras: bool,
     /// Latest due time of any record; 0 if none has one.
     pub last_due: WallMs,
+    /// A record has a dedup id.
+    pub has_ids: bool,
 }
 
 impl Totals {
@@ -63,6 +66,7 @@ impl Totals {
             last_time: WallMs(0),
             has_extras: false,
             last_due: WallMs(0),
+            has_ids: false,
         }
     }
 
@@ -150,8 +154,9 @@ impl SegmentList {
                 put(&mut bytes, at + 8 * i, &word.to_le_bytes());
             }
             put(&mut bytes, at + 64, &t.digest.to_le_bytes());
-            let flags =
-                u32::from(entry.active) * FLAG_ACTIVE + u32::from(t.has_extras) * FLAG_EXTRAS;
+            let flags = u32::from(entry.active) * FLAG_ACTIVE
+                + u32::from(t.has_extras) * FLAG_EXTRAS
+                + u32::from(t.has_ids) * FLAG_IDS;
             put(&mut bytes, at + 68, &flags.to_le_bytes());
             put(&mut bytes, at + 72, &entry.stored.0.to_le_bytes());
             put(&mut bytes, at + 80, &t.last_due.0.to_le_bytes());
@@ -241,6 +246,7 @@ fn decode_entry(bytes: &[u8]) -> ListEntry {
             last_time: WallMs(word(7)),
             has_extras: u32_at(bytes, 68) & FLAG_EXTRAS != 0,
             last_due: WallMs(word(10)),
+            has_ids: u32_at(bytes, 68) & FLAG_IDS != 0,
         },
         active: u32_at(bytes, 68) & FLAG_ACTIVE != 0,
         stored: WallMs(u64_at(bytes, 72)),
@@ -342,6 +348,7 @@ mod tests {
                     len: 4096,
                     digest: 5,
                     has_extras: true,
+                    has_ids: true,
                     last_due: WallMs(12),
                     end: Offset(6),
                     ..Totals::empty(Offset(4))

@@ -37,6 +37,8 @@ pub(crate) struct SegmentProgress {
     /// `None` if no frame has extras.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     last_due_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_ids: bool,
 }
 
 impl SegmentProgress {
@@ -51,6 +53,7 @@ impl SegmentProgress {
             missing: t.missing,
             first_time_ms: t.first_time.0,
             last_time_ms: t.last_time.0,
+            has_ids: t.has_ids,
             last_due_ms: t.has_extras.then_some(t.last_due.0),
         }
     }
@@ -71,6 +74,7 @@ impl SegmentProgress {
             missing: self.missing,
             first_time: WallMs(self.first_time_ms),
             last_time: WallMs(self.last_time_ms),
+            has_ids: self.has_ids,
             has_extras: self.last_due_ms.is_some(),
             last_due: WallMs(self.last_due_ms.unwrap_or(0)),
         }

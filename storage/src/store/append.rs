@@ -419,6 +419,7 @@ impl Segment {
         t.records += pending.batch.len() as u64;
         t.first_time = t.first_time.min(pending.batch.encoding().first_time);
         t.has_extras |= pending.batch.encoding().has_extras;
+        t.has_ids |= pending.batch.has_ids();
         if pending.batch.has_due_stamp() {
             t.last_due = t.last_due.max(pending.batch.last_due());
         }

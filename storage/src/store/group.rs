@@ -312,6 +312,7 @@ impl GroupWriter {
             durable_end: self.durable,
             first_time: batch.encoding().first_time,
             has_extras: batch.encoding().has_extras,
+            has_ids: batch.has_ids(),
             has_due_stamp: batch.has_due_stamp(),
             last_time: batch.last_time(),
             origin: pending.origin,

@@ -37,7 +37,7 @@ fn read_extras(reader: record::Reader<'_>, out: &mut Vec<u8>) -> Result<(), Wire
     let fields = Fields {
         at: Some(WallMs(reader.get_at_ms())).filter(|at| at.0 > 0),
         delay_ms: reader.get_delay_ms(),
-        dedup_id: None,
+        ..Fields::default()
     };
     if !reader.has_headers() && fields == Fields::default() {
         return Ok(());

@@ -11,6 +11,7 @@ const HAS_AT: u8 = 1;
 const HAS_DEDUP_ID: u8 = 2;
 /// Never stored: the accepting node turns a delay into a time.
 const HAS_DELAY: u8 = 4;
+const HAS_ACCEPTED: u8 = 8;
 /// What a header takes in a Cap'n Proto message beside its name and value. Counting it keeps a batch of tiny
 /// headers within the size of a message.
 pub(super) const HEADER_COST_BYTES: usize = 32;
@@ -27,6 +28,8 @@ pub struct Fields<'a> {
     pub delay_ms: u64,
     /// Identifies repeats of the record. The format has its place, and no interface sets it.
     pub dedup_id: Option<&'a [u8]>,
+    /// When a node accepted a record that has such an id.
+    pub accepted: Option<WallMs>,
 }
 
 /// Headers and a due time.
@@ -61,6 +64,10 @@ impl Extras {
         if fields.delay_ms > 0 {
             out[start] |= HAS_DELAY;
             out.extend(fields.delay_ms.to_le_bytes());
+        }
+        if let Some(accepted) = fields.accepted {
+            out[start] |= HAS_ACCEPTED;
+            out.extend(accepted.0.to_le_bytes());
         }
         for (name, value) in headers {
             // A record with so many headers is refused.
@@ -144,6 +151,9 @@ impl<'a> ExtrasRef<'a> {
         if flags & HAS_DELAY != 0 {
             fields.delay_ms = take_u64(&mut rest)?;
         }
+        if flags & HAS_ACCEPTED != 0 {
+            fields.accepted = Some(WallMs(take_u64(&mut rest)?));
+        }
         Some((fields, rest))
     }
 
@@ -159,6 +169,15 @@ impl<'a> ExtrasRef<'a> {
     pub fn at(self) -> Option<WallMs> {
         let ([flags, _], mut rest) = self.0.split_first_chunk()?;
         (flags & HAS_AT != 0).then(|| take_u64(&mut rest).map(WallMs))?
+    }
+
+    /// Whether the record has a dedup id.
+    #[must_use]
+    #[inline]
+    pub fn has_dedup_id(self) -> bool {
+        self.0
+            .first()
+            .is_some_and(|flags| flags & HAS_DEDUP_ID != 0)
     }
 
     /// The headers, with their names as bytes.

@@ -36,9 +36,10 @@ fn extras_have_the_bytes_of_format_2() {
         at: Some(WallMs(0x0102)),
         delay_ms: 0,
         dedup_id: Some(b"id"),
+        accepted: Some(WallMs(9)),
     };
     let extras = Extras::new(fields, [(&b"a"[..], &[7; 130][..])].into_iter());
-    let head = [3, 1, 2, 1, 0, 0, 0, 0, 0, 0, 2, b'i', b'd', 1, b'a', 130, 1];
+    let head = b"\x0b\x01\x02\x01\0\0\0\0\0\0\x02id\x09\0\0\0\0\0\0\0\x01a\x82\x01";
     let bytes = extras.as_ref().0;
     assert_eq!(bytes, [&head[..], &[7; 130]].concat());
     assert_eq!(extras.as_ref().fields(), fields);
