@@ -13,7 +13,7 @@ use crate::format::slots::SlotFormat;
 use crate::limits::{IO_CHUNK_BYTES, POOLED_BUFFERS, POOLED_MIN_BYTES};
 use futures::future::join_all;
 use glommio::GlommioError;
-use glommio::io::{DmaBuffer, DmaFile, OpenOptions, ReadResult};
+use glommio::io::{DmaBuffer, DmaFile, ReadResult};
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::fs;
@@ -26,6 +26,7 @@ use std::time::Duration;
 mod dirs;
 mod gather;
 mod low_priority;
+mod open;
 mod priority;
 mod shared;
 
@@ -34,6 +35,7 @@ pub(crate) use dirs::{
     read_small_blocking, remove_file, rename, rename_if, replace_file, sync_dir,
 };
 pub(crate) use low_priority::{LowPriority, flush_file};
+use open::open_direct;
 pub(crate) use priority::PriorityWrite;
 pub use priority::{wait_for_priority_writes, wake_copies, with_low_priority, with_write_priority};
 pub use shared::share_disk;
@@ -134,15 +136,7 @@ impl DiskFile {
     async fn open_with(path: &Path, create: bool, dsync: bool) -> Result<Rc<Self>> {
         let fail = |e| StorageError::io("open", path, e);
         fault::before(&Op::Open { path, create }).map_err(fail)?;
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(create)
-            .mode(0o640)
-            .custom_flags(if dsync { nix::libc::O_DSYNC } else { 0 })
-            .dma_open(path)
-            .await
-            .map_err(|e| fail(system_error(e)))?;
+        let file = open_direct(path, create, dsync).await.map_err(fail)?;
         fault::after(&Op::Open { path, create });
         let block_bytes = crate::block_bytes(&file).map_err(fail)?;
         let path = path.to_path_buf();
@@ -161,12 +155,7 @@ impl DiskFile {
         if let Some((file, _)) = &*self.dsync_file.borrow() {
             return Some(file.clone());
         }
-        let opened = OpenOptions::new()
-            .write(true)
-            .custom_flags(nix::libc::O_DSYNC)
-            .dma_open(&self.path)
-            .await;
-        match opened {
+        match open_direct(&self.path, false, true).await {
             Ok(file) => {
                 let file = Rc::new(file);
                 self.dsync_file
