@@ -176,8 +176,8 @@ impl Api {
     }
 
     /// Refuses a feature that some member's release does not know.
-    fn require(&self, feature: Feature) -> Result<(), WireFault> {
-        faults::require(&self.ctx().state(), feature, "this")
+    async fn require(&self, feature: Feature) -> Result<(), WireFault> {
+        crate::lookup::require(self.ctx(), feature, "this").await
     }
 
     /// Proposes a command in a task of its own, so that it is audited even if the caller hangs up.

@@ -9,9 +9,10 @@ use crate::faults;
 use crate::limits::LOOKUP_WAIT_MS;
 use futures::future::{Either, select};
 use glommio::timer::sleep;
+use narad_core::features::Feature;
 use narad_core::ids::{PartitionIndex, TopicName};
 use narad_core::meta::{MetaState, Topic};
-use narad_wire::error::WireFault;
+use narad_wire::error::{ErrorCode, WireFault};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +60,25 @@ pub(crate) async fn short_barrier(ctx: &NodeContext) -> Result<(), String> {
     }
 }
 
-/// The same for a call that may name a partition: one that is not known here may have been added through another node.
+/// Refuses a feature that some member's release does not know. A node that has just started may not have heard of an
+/// upgrade yet, so only confirmed metadata refuses for good.
+pub(crate) async fn require(
+    ctx: &NodeContext,
+    feature: Feature,
+    what: &str,
+) -> Result<(), WireFault> {
+    let Err(refusal) = faults::require(&ctx.state(), feature, what) else {
+        return Ok(());
+    };
+    short_barrier(ctx).await.map_err(|why| {
+        let message = format!("{}, unless this node is behind: {why}", refusal.message);
+        WireFault::new(ErrorCode::Unavailable, message)
+            .hint("try again; narad cluster members shows who is away")
+    })?;
+    faults::require(&ctx.state(), feature, what)
+}
+
+/// As [`lookup`], for a call that may name a partition: one that is not known here may have been added through another node.
 pub(crate) async fn lookup_for(
     ctx: &NodeContext,
     name: &str,

@@ -272,7 +272,7 @@ impl Api {
         let permit = self.enter(Operation::Consume, &request.topic).await?;
         let topic = lookup(self.ctx(), &request.topic).await?;
         if let Some(partition) = request.partition {
-            self.require(Feature::Access)?;
+            self.require(Feature::Access).await?;
             let assignment = topic.partitions.get(partition.0 as usize).ok_or_else(|| {
                 faults::unknown_partition(&request.topic, partition, topic.partitions.len())
             })?;

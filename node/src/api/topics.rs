@@ -171,7 +171,7 @@ impl Api {
 
     async fn may_set_quota(&self) -> Result<(), WireFault> {
         self.authorize(Operation::Order, "").await?;
-        self.require(Feature::Quotas)
+        self.require(Feature::Quotas).await
     }
 
     /// Every member must know the settings. A dead-letter topic carries records from one topic into another, so it takes
@@ -182,7 +182,7 @@ impl Api {
         settings: &TopicSettings,
     ) -> Result<(), WireFault> {
         if settings.retry_backoff.is_some() {
-            self.require(Feature::DeliveryState)?;
+            self.require(Feature::DeliveryState).await?;
         }
         if settings.quota_bytes.is_some() {
             self.may_set_quota().await?;
@@ -236,7 +236,7 @@ impl Api {
             self.may_set_quota().await?;
         }
         if change.contains(&Setting::RetryBackoff) {
-            self.require(Feature::DeliveryState)?;
+            self.require(Feature::DeliveryState).await?;
         }
         let found = lookup(self.ctx(), name).await?;
         let (topic, state) = (found.id, self.ctx().state());

@@ -104,7 +104,7 @@ impl Api {
         partitions: u32,
     ) -> Result<UserView, WireFault> {
         let _permit = self.enter(Operation::ManageUsers, name).await?;
-        self.require(Feature::Quotas)?;
+        self.require(Feature::Quotas).await?;
         let partitions = (partitions > 0).then_some(partitions);
         self.change_access(name, AccessChange::Quota { partitions })
             .await?;
@@ -157,7 +157,7 @@ impl Api {
 
     pub(crate) async fn delete_user(&self, name: &str) -> Result<(), WireFault> {
         let _permit = self.enter(Operation::ManageUsers, name).await?;
-        let change = match self.require(Feature::Quotas) {
+        let change = match crate::faults::require(&self.ctx().state(), Feature::Quotas, "this") {
             Ok(()) => AccessChange::Retire,
             Err(_) => AccessChange::Delete,
         };
@@ -200,7 +200,7 @@ impl Api {
     ) -> Result<(), WireFault> {
         // A node that has just started may not know every member yet.
         self.ctx().barrier().await?;
-        self.require(Feature::Access)?;
+        self.require(Feature::Access).await?;
         // What is no user's name may be a secret in the wrong place, so it reaches neither Raft nor the audit log.
         match change {
             AccessChange::Created { .. } => {}

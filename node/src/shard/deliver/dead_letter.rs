@@ -12,11 +12,11 @@ use crate::shard::partition::Partition;
 use crate::shard::produce::{Placed, store};
 use crate::shard::upkeep::pause;
 use crate::task;
+use narad_core::features::Feature;
 use narad_core::ids::{MonoMs, Offset};
 use narad_core::leases::Run;
 use narad_core::record::Story;
 use narad_storage::Record;
-use narad_wire::error::ErrorCode;
 use std::rc::{Rc, Weak};
 
 /// Why spent records stay where they are.
@@ -66,12 +66,12 @@ impl Shard {
         self: &Rc<Self>,
         partition: &Rc<Partition>,
     ) -> Result<bool, Obstacle> {
-        let tells_story = match self.allow_extras().await {
-            Ok(()) => true,
-            // Dead letters do not wait for an upgrade.
-            Err(fault) if fault.code == ErrorCode::Unsupported => false,
-            Err(fault) => return Err(Obstacle::Other(fault.message)),
-        };
+        // Dead letters do not wait for an upgrade.
+        let tells_story = crate::faults::require(&self.ctx.state(), Feature::Extras, "").is_ok();
+        if tells_story {
+            let allowed = self.allow_extras().await;
+            allowed.map_err(|fault| Obstacle::Other(fault.message))?;
+        }
         let _moving = partition.dead_lettering.lock().await;
         if !partition.may_consume() || partition.leases.borrow().next_spent().is_none() {
             return Ok(false);

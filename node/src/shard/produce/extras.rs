@@ -4,8 +4,8 @@
 //! clock, so none is ever stored; a refusal concerns one record.
 
 use crate::clock::mono_ms;
-use crate::faults::{self, refusal};
-use crate::lookup::lookup;
+use crate::faults::refusal;
+use crate::lookup::{lookup, require};
 use crate::shard::Shard;
 use crate::shard::limits::{CLOCK_WAIT_MS, RECONCILE_RETRY_MS};
 use crate::shard::upkeep::pause;
@@ -28,11 +28,11 @@ impl Shard {
     /// Makes sure that records may have extras. The first use in a cluster is an entry in Raft.
     pub(crate) async fn allow_extras(&self) -> Result<(), WireFault> {
         let _alone = self.allowing_extras.lock().await;
-        let require = || faults::require(&self.ctx.state(), Feature::Extras, "headers and delays");
+        let require = || require(&self.ctx, Feature::Extras, "headers and delays");
         if self.ctx.state().allows_extras {
             return Ok(());
         }
-        require()?;
+        require().await?;
         let (_, reply) = self
             .ctx
             .propose(Command::AllowExtras)
@@ -45,7 +45,7 @@ impl Shard {
                 WireFault::new(ErrorCode::Unavailable, message)
                     .hint("try again; narad cluster members shows who is away")
             })?;
-        require()?;
+        require().await?;
         refusal::done(reply)?;
         tracing::info!(
             "records may have headers and delays from now on; releases before 0.6.0 cannot join any more"
