@@ -32,6 +32,7 @@ mod pipe;
 mod precheck;
 pub mod produce;
 pub mod redrive;
+mod refused;
 mod remaining;
 pub mod removal;
 pub mod replay;

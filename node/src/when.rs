@@ -37,6 +37,12 @@ pub fn parse_due(text: &str) -> Result<u64, String> {
     if text.parse::<u64>().is_err() && crate::units::parse_ms::<u64>(text).is_ok() {
         return Err(format!("'{text}' is a length of time; give it as a delay"));
     }
+    // Python's `time.time()` has a fraction.
+    if let Ok(seconds) = text.parse::<f64>()
+        && SECONDS.contains(&(seconds as u64))
+    {
+        return Ok((seconds * 1e3).ceil() as u64);
+    }
     let shown = crate::faults::shown(text);
     parse_at(text, 0).ok_or_else(|| {
         format!("'{shown}' is no time; write 2026-11-29T14:30:00Z, with Z or an offset such as +01:00, or seconds or ms since 1970")

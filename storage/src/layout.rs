@@ -10,7 +10,7 @@ use crate::error::StorageError;
 use crate::format::list::SegmentList;
 use crate::format::meta;
 use crate::format::segment::file_name;
-use crate::limits::{FORMAT_VERSION, MAX_LIST_BYTES, META_SLOT_BYTES};
+use crate::limits::{MAX_LIST_BYTES, META_SLOT_BYTES};
 use crate::removal;
 use crate::store::maintenance::LIST_FILE;
 use crate::store::meta::META_FILE;
@@ -179,7 +179,7 @@ fn newer((path, found): (PathBuf, u32)) -> StorageError {
     StorageError::NewerVersion {
         path,
         found,
-        supported: FORMAT_VERSION,
+        supported: crate::format::known_below(found),
     }
 }
 

@@ -240,7 +240,8 @@ impl Model {
     }
 
     fn save(&mut self, updates: usize) {
-        let Clock { mono, wall, .. } = self.clock();
+        let clock @ Clock { mono, wall, .. } = self.clock();
+        self.table.leases.set_clock(clock);
         self.table.save(&mut self.copy, updates, (mono, wall));
     }
 

@@ -1,7 +1,7 @@
 //! `narad produce`: lines or generated records into a topic.
 //!
 //! What this file keeps true: every record that was read is acknowledged, or the command fails and
-//! names the first one that is not. A batch whose answer was lost is sent again (at least once),
+//! names those that are not. A batch whose answer was lost is sent again (at least once),
 //! and that is told.
 
 use super::args::ProduceArgs;
@@ -10,6 +10,7 @@ use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
 use super::lines::{BATCH_BYTES, Batch, Bounds, Source};
 use super::output::{Out, Progress};
+use super::refused::Refused;
 use super::totals::Totals;
 use super::units;
 use futures::FutureExt;
@@ -28,6 +29,8 @@ use tokio::sync::mpsc;
 const IN_FLIGHT: usize = 4;
 /// A batch that is refused for this long with reasons that pass by themselves fails the command.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
+/// After this long, the reason is told while it is still tried.
+const TELL_AFTER: Duration = Duration::from_secs(10);
 /// First and longest pause before a batch is sent again.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
@@ -40,6 +43,9 @@ struct Tally {
     accepted: u64,
     sent_again: u64,
     in_doubt_from: Option<u64>,
+    refused: Refused,
+    /// The number of the last record that was sent.
+    last: u64,
 }
 
 /// Runs the command.
@@ -109,7 +115,8 @@ async fn pump(
                     failure.get_or_insert(error);
                     reading = false;
                 }
-                if !records.is_empty() {
+                if let Some((last, _)) = records.last() {
+                    tally.last = *last;
                     running.push(send(session, args, records, interrupt.clone()).boxed_local());
                 }
             }
@@ -125,7 +132,7 @@ async fn pump(
                 ));
                 reading = false;
             }
-            Event::Sent(sent) => reading &= settle(sent, tally, &mut failure),
+            Event::Sent(sent) => reading &= settle(sent, tally),
         }
         let speed = units::per_second(tally.bytes, began.elapsed());
         progress.say(format!(
@@ -133,6 +140,9 @@ async fn pump(
             units::count(tally.records),
             units::rate(speed)
         ));
+    }
+    if let Some(error) = std::mem::take(&mut tally.refused).into_error(tally.last) {
+        return Err(error);
     }
     if let Some(first) = tally.in_doubt_from
         && failure
@@ -161,14 +171,14 @@ fn batch_bytes(rate: Option<u64>) -> usize {
 }
 
 /// Counts a batch; false when no more should be read.
-fn settle(done: Sent, tally: &mut Tally, failure: &mut Option<CliError>) -> bool {
+fn settle(done: Sent, tally: &mut Tally) -> bool {
     tally.records += done.committed + done.accepted;
     tally.committed += done.committed;
     tally.accepted += done.accepted;
     tally.bytes += done.bytes;
     tally.sent_again += done.sent_again;
-    if let Some(error) = done.failure {
-        failure.get_or_insert(error);
+    if !done.refused.is_empty() {
+        tally.refused.0.extend(done.refused);
         return false;
     }
     tally.in_doubt_from = tally
@@ -243,7 +253,7 @@ struct Sent {
     accepted: u64,
     bytes: u64,
     sent_again: u64,
-    failure: Option<CliError>,
+    refused: Vec<(u64, WireError)>,
     /// A signal ended it, and this is its first record without an acknowledgement.
     in_doubt_from: Option<u64>,
 }
@@ -256,7 +266,7 @@ async fn send(
 ) -> Sent {
     let mut sent = Sent::default();
     let began = Instant::now();
-    let mut pause = PAUSE.0;
+    let (mut pause, mut has_told) = (PAUSE.0, false);
     loop {
         let calls: Vec<Record> = records.iter().map(|(_, record)| record.clone()).collect();
         let call =
@@ -264,25 +274,24 @@ async fn send(
         let Some(answer) = interrupt.with_grace(call).await else {
             break;
         };
-        let error = match answer {
-            Ok(results) => {
-                let refused = take_results(&mut records, results, &mut sent);
-                if records.is_empty() {
-                    return sent;
-                }
-                match refused {
-                    Some(fault) => WireError::Fault(fault),
-                    None => WireError::Protocol {
-                        message: "fewer results than records".into(),
-                    },
-                }
-            }
-            Err(error) => error,
+        let errors = match answer {
+            Ok(results) => take_results(&mut records, results, &mut sent),
+            Err(error) => vec![error; records.len()],
         };
-        if !error.is_transient() || began.elapsed() >= GIVE_UP_AFTER {
-            let lines = (records[0].0, records[records.len() - 1].0);
-            sent.failure = Some(not_acknowledged(lines, error));
+        let Some(error) = errors.first().cloned() else {
             return sent;
+        };
+        if !errors.iter().all(WireError::is_transient) || began.elapsed() >= GIVE_UP_AFTER {
+            sent.refused = records
+                .iter()
+                .map(|(number, _)| *number)
+                .zip(errors)
+                .collect();
+            return sent;
+        }
+        if began.elapsed() >= TELL_AFTER && !session.json && !std::mem::replace(&mut has_told, true)
+        {
+            eprintln!("narad: record {} is sent again: {error}", records[0].0);
         }
         if interrupt.pause(pause).await {
             break;
@@ -296,52 +305,30 @@ async fn send(
     sent
 }
 
-/// Takes acknowledged records out; what is left was refused, and the first reason is returned.
+/// Takes acknowledged records out; what is left was refused, and its reasons are returned.
 fn take_results(
     records: &mut Vec<(u64, Record)>,
     results: Vec<Result<Produced, WireFault>>,
     sent: &mut Sent,
-) -> Option<WireFault> {
-    let mut results = results.into_iter();
-    let mut worst: Option<WireFault> = None;
-    records.retain(|(_, record)| match results.next() {
-        Some(Ok(produced)) => {
-            match produced {
-                Produced::Committed { .. } => sent.committed += 1,
-                Produced::Accepted => sent.accepted += 1,
+) -> Vec<WireError> {
+    let (mut results, mut errors) = (results.into_iter(), Vec::new());
+    records.retain(
+        |(_, record)| match results.next().expect("the client has counted them") {
+            Ok(produced) => {
+                match produced {
+                    Produced::Committed { .. } => sent.committed += 1,
+                    Produced::Accepted => sent.accepted += 1,
+                }
+                sent.bytes += record.bytes() as u64;
+                false
             }
-            sent.bytes += record.bytes() as u64;
-            false
-        }
-        Some(Err(fault)) => {
-            let lasting = !WireError::Fault(fault.clone()).is_transient();
-            if worst.is_none() || lasting {
-                worst = Some(fault);
+            Err(fault) => {
+                errors.push(fault.into());
+                true
             }
-            true
-        }
-        None => true,
-    });
-    worst
-}
-
-fn not_acknowledged((from, to): (u64, u64), error: WireError) -> CliError {
-    let unknown = error.outcome_unknown();
-    let inner = CliError::from(error);
-    let which = if from == to {
-        format!("record {from}")
-    } else {
-        format!("records {from} to {to}")
-    };
-    let verb = if unknown {
-        "may not be stored"
-    } else {
-        "is not stored"
-    };
-    CliError {
-        message: format!("{which}: {verb}: {}", inner.message),
-        ..inner
-    }
+        },
+    );
+    errors
 }
 
 fn report(as_json: bool, tally: &Tally, took: Duration) -> CliResult {

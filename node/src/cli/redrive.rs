@@ -10,10 +10,10 @@ use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::output::answer;
 use narad_core::ids::{PartitionIndex, WallMs};
-use narad_core::record::Record;
+use narad_core::record::{OWN_PREFIX, Record, header};
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{Delivery, Lease, ProducerOptions};
-use narad_wire::view::{Count, TopicView};
+use narad_wire::view::{Count, HIDDEN_TOPIC, TopicView};
 use plan::{Fate, Plan};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -43,11 +43,23 @@ pub struct RedriveArgs {
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
     /// Only records with this header, as in narad.topic=orders; may be repeated, and all must match
-    #[arg(long, value_name = "NAME=VALUE", value_parser = super::input::parse_header)]
+    #[arg(long, value_name = "NAME=VALUE", value_parser = parse_filter)]
     header: Vec<(String, String)>,
     /// Only count them, and say what else would be touched
     #[arg(long)]
     dry_run: bool,
+}
+
+/// A typo in one of our own names would match nothing.
+fn parse_filter(text: &str) -> Result<(String, String), String> {
+    let (name, value) = super::input::parse_header(text)?;
+    if name.starts_with(OWN_PREFIX) && !header::ALL.contains(&name.as_str()) {
+        return Err(format!(
+            "a dead letter has no such header, but {}",
+            header::ALL.join(", ")
+        ));
+    }
+    Ok((name, value))
 }
 
 impl RedriveArgs {
@@ -91,7 +103,7 @@ async fn destinations(
         None => &from.dead_letter_sources,
     };
     let mut topics = Vec::with_capacity(names.len());
-    for name in names {
+    for name in names.iter().filter(|name| *name != HIDDEN_TOPIC) {
         topics.push(session.locate(name).await?.topic);
     }
     Ok(topics)
@@ -115,11 +127,17 @@ async fn store(
             let partition = origin
                 .map(|(_, index)| index)
                 .filter(|index| (index.0 as usize) < to.partitions.len());
+            let keeps_origin = origin.is_some();
             let record = Record {
                 time: WallMs(0),
-                ..record.renewed()
+                ..if keeps_origin {
+                    record.returned()
+                } else {
+                    record.renewed()
+                }
             };
-            (to, partition, record, !plan.skips_delay(to))
+            let is_plain = !plan.skips_delay(to) && record.origin().is_none();
+            (to, partition, record, is_plain)
         } else {
             let is_plain = record.origin().is_none();
             (
@@ -203,7 +221,11 @@ async fn carry_out(session: &Session, plan: &Plan<'_>) -> CliResult<Vec<u64>> {
 
 /// Fails if records that were asked for have stayed.
 fn check_complete(plan: &Plan<'_>, moved: u64) -> CliResult {
-    if let Some(refusal) = &plan.stuck {
+    if let Some(refusal) = plan
+        .stuck
+        .as_ref()
+        .or(plan.closed().map(|(refusal, _)| refusal).next())
+    {
         return Err(refusal.clone());
     }
     if plan.too_large > 0 {
@@ -218,7 +240,8 @@ fn check_complete(plan: &Plan<'_>, moved: u64) -> CliResult {
         ));
     }
     if plan.homeless > 0 {
-        return Err(plan::no_destination(&plan.from, plan.homeless));
+        let error = plan::no_destination(&plan.from, plan.homeless);
+        return Err(CliError::new("incomplete", error.message, error.hint));
     }
     if moved < plan.wanted {
         return Err(CliError::new(

@@ -213,10 +213,14 @@ impl<'a> NewRecord<'a> {
 
     fn extras(&self) -> Result<Extras, Misread> {
         let text = |json: Option<&'a RawValue>| json.map(|json| json.get().trim_matches('"'));
-        let fields = timing(
+        let mut fields = timing(
             (text(self.delay), self.delay_ms),
             (text(self.at), self.at_ms),
         )?;
+        // A record that was read has had its wait, so a delay for the whole call applies to it too.
+        fields
+            .at
+            .take_if(|at| self.offset.is_some() && *at <= crate::clock::wall_ms());
         // The story of a dead letter that was read describes it too.
         let is_story = |name: &str| self.offset.is_some() && name.starts_with(OWN_PREFIX);
         match &self.headers {

@@ -102,6 +102,8 @@ const SYNONYMS: &[(&str, &[&str])] = &[
         "at",
         &[
             "deliver_at",
+            "due",
+            "due_at",
             "eta",
             "not_before",
             "run_at",
@@ -109,7 +111,7 @@ const SYNONYMS: &[(&str, &[&str])] = &[
             "scheduled_at",
         ],
     ),
-    ("delay", &["countdown"]),
+    ("delay", &["countdown", "deliver_after", "run_after"]),
     ("fanout_delay_ms", &["delay"]),
     ("from_start", &["from"]),
 ];

@@ -422,6 +422,8 @@ impl Partition {
                 .expiring(before, (asked.bytes > 0).then_some(asked.bytes));
             let end = self.log.start().plus(expiring.records);
             expiring.unread = self.leases.borrow().unfinished_below(end);
+            // By age, a record is deleted only after it is due.
+            let end = if asked.bytes > 0 { end } else { Offset(0) };
             expiring.not_due = self.leases.borrow().not_due_below(end, mono_ms());
             expiring
         });

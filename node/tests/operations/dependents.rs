@@ -229,7 +229,7 @@ fn delete_and_detach_count_what_each_neighbour_loses() {
             ["last", "dead_letter", 2],
         ])
     );
-    says(&notes, &["without --to sends all of them to mail"]);
+    says(&notes, &["sends any that have no story to mail"]);
     run(server, "topic create t --partitions 1");
     let again = ask(server, "topic describe t");
     assert_eq!(again["children"], json!([]));

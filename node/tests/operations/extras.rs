@@ -339,3 +339,62 @@ fn a_partition_refuses_delayed_records_before_they_stop_the_ready_ones() {
     produce(&other, "produce t --header a=b", &["ready".into()]);
     assert_eq!(run(&other, "consume t --follow --count 1"), "ready\n");
 }
+
+#[test]
+fn a_redrive_passes_a_closed_destination_and_a_second_death_keeps_the_origin() {
+    let mut cluster = Cluster::founders("extras-twice", 1, &[]);
+    let server = with_topic(&mut cluster);
+    run(
+        &server,
+        "topic create dead --partitions 1 --max-deliveries 1 --dead-letter t",
+    );
+    for topic in ["a", "b"] {
+        run(
+            &server,
+            &format!("topic create {topic} --partitions 1 --max-deliveries 1 --dead-letter dead"),
+        );
+        produce(&server, &format!("produce {topic}"), &[topic.into()]);
+        for from in [topic, "dead"] {
+            run(
+                &server,
+                &format!("consume {from} --follow --count 1 --no-ack"),
+            );
+        }
+    }
+    assert_eq!(
+        wait_records(&server, "peek t", 2)[0]["headers"]["narad.first_topic"],
+        "a"
+    );
+    run(&server, "topic redrive t");
+    run(
+        &server,
+        "topic alter dead --max-deliveries 0 --dead-letter=",
+    );
+    run(&server, "topic alter a --quota-bytes 1");
+    wait_for("the quota is reached", || {
+        (json(&server, &words("topic describe a"))["at_quota"] == true).then_some(())
+    });
+    says(
+        &fails(&server, &words("topic redrive dead")),
+        &["1 of 2 waiting records went to b", "quota"],
+    );
+    assert_eq!(wait_records(&server, "peek b", 1)[0].get("headers"), None);
+    assert_eq!(wait_records(&server, "peek dead", 1)[0]["value"], "a");
+
+    let lines = ["1s", "2000d", "1s", "2000d", "2000d", "1s"]
+        .map(|delay| json!({"value": 1, "delay": delay}).to_string());
+    let refused = producing(
+        &server,
+        &words("produce b --from-json"),
+        &[lines.join("\n") + "\n"],
+    )
+    .wait_with_output()
+    .unwrap();
+    says(
+        &text(&refused),
+        &[
+            "records 2, 4 to 5: is not stored",
+            "the others up to record 6 are stored",
+        ],
+    );
+}

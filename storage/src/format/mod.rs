@@ -45,6 +45,11 @@ pub(crate) const fn version(has_extras: bool) -> u32 {
     }
 }
 
+/// The newest known version of a file that was refused as `found`. Only segments and lists have a version 2.
+pub(crate) const fn known_below(found: u32) -> u32 {
+    version(found > crate::limits::FORMAT_VERSION)
+}
+
 /// Why a structure on the disk is not usable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FormatError {

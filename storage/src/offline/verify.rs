@@ -11,7 +11,7 @@ use crate::format::journal::{self, Content};
 use crate::format::list::{ListEntry, SegmentList};
 use crate::format::meta::{self, Meta};
 use crate::format::segment::{Owner, SegmentIdent, file_name, parse_file_name};
-use crate::limits::{FORMAT_VERSION, JOURNAL_MAX_BYTES, MAX_LIST_BYTES, META_SLOT_BYTES};
+use crate::limits::{JOURNAL_MAX_BYTES, MAX_LIST_BYTES, META_SLOT_BYTES};
 use crate::scan::{Hole, ScanEvent};
 use crate::store::maintenance::LIST_FILE;
 use crate::store::meta::META_FILE;
@@ -100,7 +100,7 @@ fn newer(path: &Path, found: u32) -> StorageError {
     StorageError::NewerVersion {
         path: path.to_path_buf(),
         found,
-        supported: FORMAT_VERSION,
+        supported: crate::format::known_below(found),
     }
 }
 

@@ -14,7 +14,7 @@ use crate::format::FormatError;
 use crate::format::list::{IndexPoint, ListEntry, Marks, SegmentList, Totals};
 use crate::format::meta::{self, Meta};
 use crate::format::segment::{Owner, SegmentIdent, file_name};
-use crate::limits::{FORMAT_VERSION, MAX_HOLES};
+use crate::limits::MAX_HOLES;
 use crate::scan::{Hole, ScanEvent, torn_tail};
 use narad_core::ids::{Epoch, Offset, Origin};
 use narad_core::manifest::SegmentId;
@@ -47,7 +47,7 @@ impl Recovery<'_> {
         StorageError::NewerVersion {
             path: self.dir.join(name),
             found,
-            supported: FORMAT_VERSION,
+            supported: crate::format::known_below(found),
         }
     }
 

@@ -25,6 +25,7 @@ pub fn mixed(n: u64, len: usize) -> Record {
         _ => {
             let fields = Fields {
                 dedup_id: Some(b"order-7"),
+                accepted: Some(at),
                 ..Fields::default()
             };
             let extras = Extras::new(fields, [(&b"long"[..], &[b'h'; 130][..])].into_iter());

@@ -337,7 +337,7 @@ fn a_list_of_version_3_is_refused() {
 fn a_last_frame_with_an_unknown_flag_is_refused_and_not_cut() {
     run("extras-flag", |root| async move {
         let log = filled(&root.join("live"), 8).await;
-        for flag in [8_u16, 1 << 15] {
+        for flag in [16_u16, 1 << 15] {
             let root = root.join(flag.to_string());
             copy_tree(log.dir(), &dir(&root));
             let file = &segment_files(&dir(&root))[0];

@@ -191,6 +191,7 @@ fn frame_of(batch: &Batch, base: u64, durable: u64, origin: Option<Origin>) -> V
         origin,
         has_extras: encoding.has_extras,
         has_due_stamp: encoding.has_extras,
+        has_ids: batch.has_ids(),
     };
     let mut out = header.encode(seed).to_vec();
     out.extend_from_slice(payload);
@@ -236,6 +237,7 @@ fn lists_of(segments: u64, marks: u64) -> Vec<u8> {
             last_time: WallMs(1_000_100),
             has_extras: false,
             last_due: WallMs(0),
+            has_ids: false,
         },
         active: n + 1 == segments,
     };

@@ -53,6 +53,7 @@ fn segment(frames: &[(u8, u16, bool)]) -> Vec<u8> {
             origin: None,
             has_extras: encoding.has_extras,
             has_due_stamp: encoding.has_extras,
+            has_ids: batch.has_ids(),
         };
         let end = out.len() + frame_len(payload.len());
         out.extend_from_slice(&header.encode(seed));

@@ -204,7 +204,7 @@ fn deprived(source: &TopicView, dead_letter: &str) -> TouchView {
     TouchView::new(name, Relation::DeadLetterSource, spent, note)
 }
 
-/// The dead-letter topic of a deleted topic, if it holds records: nothing tells there whose they were.
+/// The dead-letter topic of a deleted topic, if it holds records.
 fn left_behind(topic: &TopicView, topics: &[TopicView]) -> Option<TouchView> {
     let name = &topic.settings.dead_letter;
     let count = Count::sum(topics.iter().find(|one| one.name == *name)?, unacked);
@@ -213,8 +213,11 @@ fn left_behind(topic: &TopicView, topics: &[TopicView]) -> Option<TouchView> {
         .filter(|other| other.settings.dead_letter == *name && other.id != topic.id)
         .collect();
     let redrive = match others[..] {
-        [only] => format!("a redrive without --to sends all of them to {}", only.name),
-        _ => "a redrive needs --to".into(),
+        [only] => format!(
+            "a redrive without --to leaves those of {}, and sends any that have no story to {}",
+            topic.name, only.name
+        ),
+        _ => format!("a redrive needs --to for those of {}", topic.name),
     };
     let note = format!(
         "the dead-letter topic {name} keeps {}; {redrive}",

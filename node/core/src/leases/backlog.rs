@@ -1,6 +1,7 @@
 //! Read-only queries of a lease table.
 
 use super::follow::Entry;
+use super::schedule::UNKNOWN_DUE;
 use super::{END, LeaseTable, Run, Waiting};
 use crate::defaults::ACKED_AHEAD_MAX;
 use crate::ids::{MonoMs, Offset};
@@ -98,7 +99,11 @@ impl LeaseTable {
         let (scheduled, last_scheduled) = self.scheduled.not_due(now);
         let (delayed, last_due) = (retries + scheduled, last_retry.max(last_scheduled));
         let first_dues = [&self.waiting, &self.scheduled].map(Waiting::first_due);
-        let first_due = first_dues.into_iter().flatten().min();
+        let first_due = first_dues
+            .into_iter()
+            .flatten()
+            .filter(|due| *due != UNKNOWN_DUE)
+            .min();
         let last_expiry = self.expiry.last().map_or(now, |(at, _)| *at);
         let oldest = self.held.values().filter_map(|held| held.since).min();
         let mut backlog = Backlog {

@@ -3,7 +3,7 @@
 //! That time is in the log, and [`LeaseTable::defer`] compares it with the clock before every lease. What the table
 //! remembers only saves reads, so losing it releases nothing early.
 //!
-//! Invariants: no such record is released by a clock that is doubted; scheduled jobs follow a step of the clock.
+//! Invariants: no such record is released by a clock that is doubted; scheduled jobs follow a step of a trusted clock.
 
 use super::{Held, Job, LeaseTable, Run};
 use crate::defaults::WAITING_MAX;
@@ -12,6 +12,9 @@ use crate::retention::BootTime;
 
 /// The two clocks are not read at the same instant, so a smaller difference is no step.
 const STEP_MIN_MS: u64 = 20;
+
+/// The due time of a job whose record is to be read again as soon as the clock is trusted. No step of the clock moves it.
+pub(super) const UNKNOWN_DUE: MonoMs = MonoMs(0);
 
 /// One reading of a node's clocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -29,8 +32,12 @@ impl Clock {
         self.is_trusted && at.0 <= self.wall.0
     }
 
+    /// A doubted clock cannot tell how long to wait.
     const fn to_mono(self, at: WallMs) -> MonoMs {
-        self.mono.plus_ms(at.0.saturating_sub(self.wall.0))
+        match self.is_trusted {
+            true => self.mono.plus_ms(at.0.saturating_sub(self.wall.0)),
+            false => UNKNOWN_DUE,
+        }
     }
 
     const fn boot_time(self) -> BootTime {
@@ -39,14 +46,16 @@ impl Clock {
 }
 
 impl LeaseTable {
-    /// Takes a reading of the clocks. Call it before [`Self::take`].
+    /// Takes a reading of the clocks. Call it before [`Self::take`], and before the table is saved.
     pub fn set_clock(&mut self, clock: Clock) {
         let known = self.clock.get_or_insert(clock);
         known.is_trusted = clock.is_trusted;
         let step_ms = clock.boot_time().0.saturating_sub(known.boot_time().0);
         if step_ms.unsigned_abs() >= STEP_MIN_MS {
             *known = clock;
-            self.scheduled.bring_forward(step_ms);
+            // A step that may be wrong would be saved and moved with the jobs.
+            self.scheduled
+                .bring_forward(if clock.is_trusted { step_ms } else { i64::MAX });
         }
     }
 

@@ -6,6 +6,7 @@
 //! Invariants: a chunk has at most [`CHUNK_MAX`] jobs, and at least [`CHUNK_MIN`] unless it is the
 //! only one; the first chunk's key is offset 0.
 
+use super::schedule::UNKNOWN_DUE;
 use super::{Job, Run};
 use crate::ids::{MonoMs, Offset};
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -151,7 +152,11 @@ impl Waiting {
 
     /// Makes every job due so much earlier, or later if that is negative.
     pub(super) fn bring_forward(&mut self, ms: i64) {
-        let shift = |due: &mut MonoMs| due.0 = due.0.saturating_sub_signed(ms);
+        let shift = |due: &mut MonoMs| {
+            if *due != UNKNOWN_DUE {
+                due.0 = due.0.saturating_sub_signed(ms);
+            }
+        };
         self.by_due.clear();
         for (key, chunk) in &mut self.chunks {
             chunk.jobs.iter_mut().for_each(|job| shift(&mut job.due));

@@ -57,7 +57,7 @@ pub enum Breach {
     /// It has a delay and a time.
     DelayAndTime,
     /// Its time is too early to be meant.
-    TooEarly(WallMs),
+    TooEarly,
     /// It is due in so many ms, which is more than a year.
     TooFar(u64),
     /// It would wait for as long as its topic keeps records.
@@ -126,7 +126,7 @@ impl ExtrasRef<'_> {
             (Some(at), 0) if sender == Sender::Forwarder => {
                 (at, at.0.saturating_sub(now.0 + LEAP_MS))
             }
-            (Some(at), 0) if at < AT_MIN => return Err(Breach::TooEarly(at)),
+            (Some(at), 0) if at < AT_MIN => return Err(Breach::TooEarly),
             (Some(at), 0) => (at, at.0.saturating_sub(now.0)),
             // A part of the ms that `now` names is over already.
             (None, delay_ms) => (WallMs((now.0 + 1).saturating_add(delay_ms)), delay_ms),
@@ -162,8 +162,10 @@ impl Breach {
             }
             Self::Twice(_) => "give each name once",
             Self::DelayAndTime => "give one of them",
-            Self::TooEarly(_) => "count ms since 1970 in UTC, or give a delay",
-            Self::TooFar(_) => "count in ms; a job for a later day is better produced then",
+            Self::TooEarly => "count ms since 1970 in UTC, or give a delay",
+            Self::TooFar(_) => {
+                "check the unit; a job for a later day has to be produced nearer to it"
+            }
             Self::BeyondRetention { .. } => {
                 "choose an earlier time, or raise it with narad topic alter --retention-ms"
             }
@@ -186,7 +188,7 @@ impl fmt::Display for Breach {
             ),
             Self::Twice(name) => write!(f, "a record has the header {name:?} twice"),
             Self::DelayAndTime => write!(f, "a record has both a delay and a time to run at"),
-            Self::TooEarly(at) => write!(f, "a record is to run at {at}, which is before 2001"),
+            Self::TooEarly => write!(f, "a record is to run at a time before 2001"),
             Self::TooFar(wait_ms) => write!(
                 f,
                 "a record is due in {wait_ms} ms, the limit is {DELAY_MAX_MS} (365 days)"

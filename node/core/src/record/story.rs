@@ -18,7 +18,28 @@ pub mod header {
     pub const DEAD_AT_MS: &str = "narad.dead_at_ms";
     /// Why its last delivery failed. It is absent where that is not known.
     pub const REASON: &str = "narad.reason";
+    /// After a second death: the topic of the first.
+    pub const FIRST_TOPIC: &str = "narad.first_topic";
+    /// Its partition there.
+    pub const FIRST_PARTITION: &str = "narad.first_partition";
+    /// Every one of these.
+    pub const ALL: &[&str] = &[
+        TOPIC,
+        PARTITION,
+        OFFSET,
+        DELIVERIES,
+        DEAD_AT_MS,
+        REASON,
+        FIRST_TOPIC,
+        FIRST_PARTITION,
+    ];
 }
+
+/// The headers of the last origin, each with that of the first.
+const ORIGINS: [(&str, &str); 2] = [
+    (header::TOPIC, header::FIRST_TOPIC),
+    (header::PARTITION, header::FIRST_PARTITION),
+];
 
 /// How a record became a dead letter; [`header`] explains the fields.
 #[derive(Clone, Copy, Debug)]
@@ -33,7 +54,7 @@ pub struct Story<'a> {
 }
 
 impl Record {
-    /// The record as a dead letter. It keeps its producer's headers, and loses its due time and any earlier story.
+    /// The record as a dead letter. It keeps its producer's headers, and loses its due time. Of an earlier story, the origin stays.
     #[must_use]
     pub fn with_story(mut self, story: Story<'_>) -> Self {
         let numbers = [
@@ -48,8 +69,25 @@ impl Record {
             .chain(numbers.iter().map(|(name, text)| (*name, text.as_str())))
             .chain(story.reason.map(|reason| (header::REASON, reason)))
             .map(|(name, text)| (name.as_bytes(), text.as_bytes()));
-        let kept = self.extras.as_ref().producers_headers();
-        self.extras = Extras::new(Fields::default(), kept.chain(own));
+        let old = self.extras.as_ref();
+        let first = ORIGINS.into_iter().filter_map(|(last, first)| {
+            Some((first.as_bytes(), old.header(first).or(old.header(last))?))
+        });
+        self.extras = Extras::new(
+            Fields::default(),
+            old.producers_headers().chain(own).chain(first),
+        );
+        self
+    }
+
+    /// A dead letter as it goes back. One that has died twice goes to a dead-letter topic, where it needs its first origin.
+    #[must_use]
+    pub fn returned(mut self) -> Self {
+        let old = self.extras.as_ref();
+        let origin = ORIGINS
+            .into_iter()
+            .filter_map(|(last, first)| Some((last.as_bytes(), old.header(first)?)));
+        self.extras = Extras::new(Fields::default(), old.producers_headers().chain(origin));
         self
     }
 

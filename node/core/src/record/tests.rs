@@ -88,8 +88,17 @@ fn the_fullest_record_can_become_a_dead_letter_twice() {
         Err(Breach::Reserved(_))
     ));
     assert_eq!(dead.origin(), Some(("orders", PartitionIndex(3))));
-    let again = dead.with_story(story(None));
-    assert_eq!(again, full.clone().with_story(story(None)));
+    assert_eq!(dead.clone().returned().at(NOW), full);
+    let again = dead.with_story(Story {
+        topic: "dead",
+        ..story(None)
+    });
+    assert_eq!(check(&again, Sender::Forwarder), Ok(()));
+    assert_eq!(again.origin(), Some(("dead", PartitionIndex(3))));
+    assert_eq!(
+        again.clone().returned().origin(),
+        Some(("orders", PartitionIndex(3)))
+    );
     assert_eq!(
         (again.extras.at(), again.extras.header(header::REASON)),
         (None, None)

@@ -47,8 +47,6 @@ pub type Setup = (&'static str, &'static [(Bound, u8)], u64);
 /// The models of the suite.
 pub const MODELS: &[Setup] = {
     use Bound::*;
-    // Such a record is delivered in the end. A test of its own asks for more.
-    let after_leap_ms = 2 * LEAP_MS.unsigned_abs();
     &[
         (
             "restarts",
@@ -114,7 +112,7 @@ pub const MODELS: &[Setup] = {
                 (Flips, 1),
                 (Leaps, 1),
             ],
-            after_leap_ms,
+            TICK_MS,
         ),
         (
             "setbacks",
@@ -125,7 +123,7 @@ pub const MODELS: &[Setup] = {
                 (Flips, 1),
                 (Setbacks, 1),
             ],
-            after_leap_ms,
+            TICK_MS,
         ),
     ]
 };

@@ -46,6 +46,8 @@ struct Scan {
 pub(super) struct Share {
     pub(super) moves: u64,
     pub(super) too_large: u64,
+    /// Records that stay, because this destination is closed while others are not.
+    stays: u64,
 }
 
 /// Below which offsets of a partition records are moved, and the others requeued.
@@ -61,6 +63,8 @@ pub(super) struct Plan<'a> {
     pub(super) from: TopicView,
     pub(super) to: Vec<TopicView>,
     shares: Vec<Share>,
+    /// For each destination, why it takes no record, where that leaves others that do.
+    closed: Vec<Option<CliError>>,
     /// Records that pass the filters, and whose destination is not known.
     pub(super) homeless: u64,
     bounds: Vec<Bounds>,
@@ -98,9 +102,9 @@ pub(super) fn no_destination(from: &TopicView, records: u64) -> CliError {
         .map(String::as_str)
         .collect();
     let mut message = format!(
-        "{} topics send their dead letters to {}",
-        all.len(),
-        from.name
+        "{} gets the dead letters of {}",
+        from.name,
+        Count::Exactly(all.len() as u64).of("topic")
     );
     if (1..=NAMED_MAX).contains(&all.len()) {
         message += &format!(": {}", listed(&all));
@@ -110,8 +114,7 @@ pub(super) fn no_destination(from: &TopicView, records: u64) -> CliError {
         message +=
             &format!("; {count} there came from another topic, or from one that is not noted");
     }
-    let hint =
-        "say where they go with --to TOPIC; --header narad.topic=NAME chooses those of one topic";
+    let hint = "say where they go with --to TOPIC; peek --json shows their stories, and --header narad.topic=NAME chooses those of one topic";
     CliError::usage(message, hint)
 }
 
@@ -131,7 +134,8 @@ impl<'a> Plan<'a> {
         let mut plan = Self {
             args,
             from,
-            shares: vec![Share::default(); to.len()],
+            shares: Vec::new(),
+            closed: vec![None; to.len()],
             to,
             homeless: 0,
             bounds: Vec::new(),
@@ -143,30 +147,51 @@ impl<'a> Plan<'a> {
             refused: None,
             stuck: None,
         };
-        let mut scans = Vec::new();
-        for partition in plan.from.partitions.clone() {
-            scans.push(plan.scan(session, &partition).await?);
+        let mut scans = plan.scan_all(session).await?;
+        let (mut closed, mut is_any_open) = (plan.closed.clone(), false);
+        for (index, to) in plan
+            .to
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| plan.shares[*index].moves > 0)
+        {
+            closed[index] = refusal(if plan.skips_delay(to) {
+                session.hand_over(&to.name, &[], None).await
+            } else {
+                session.produce_once(&to.name, &[], None).await
+            });
+            is_any_open |= closed[index].is_none();
+        }
+        if !is_any_open {
+            plan.refused = closed.into_iter().flatten().next();
+        } else if closed.iter().any(Option::is_some) {
+            plan.closed = closed;
+            scans = plan.scan_all(session).await?;
         }
         let mut no_requeue = None;
-        if scans.iter().any(|scan| scan.all.moves > 0) {
-            let used = plan
-                .to
-                .iter()
-                .zip(&plan.shares)
-                .filter(|(_, share)| share.moves > 0);
-            for (to, _) in used {
-                plan.refused = plan.refused.take().or(refusal(if plan.skips_delay(to) {
-                    session.hand_over(&to.name, &[], None).await
-                } else {
-                    session.produce_once(&to.name, &[], None).await
-                }));
-            }
-            if scans.iter().any(|scan| scan.waiting > scan.all.moves) {
-                no_requeue = refusal(session.produce_once(&plan.from.name, &[], None).await);
-            }
+        if scans.iter().any(|scan| scan.all.moves > 0)
+            && scans.iter().any(|scan| scan.waiting > scan.all.moves)
+        {
+            no_requeue = refusal(session.produce_once(&plan.from.name, &[], None).await);
         }
         plan.decide(&scans, no_requeue);
         Ok(plan)
+    }
+
+    async fn scan_all(&mut self, session: &Session) -> CliResult<Vec<Scan>> {
+        (self.shares, self.homeless, self.too_large) =
+            (vec![Share::default(); self.to.len()], 0, 0);
+        let mut scans = Vec::new();
+        for partition in self.from.partitions.clone() {
+            scans.push(self.scan(session, &partition).await?);
+        }
+        Ok(scans)
+    }
+
+    /// The refusals of single destinations, each with the records that stay for it.
+    pub(super) fn closed(&self) -> impl Iterator<Item = (&CliError, u64)> {
+        let all = self.closed.iter().zip(&self.shares);
+        all.filter_map(|(refusal, share)| Some((refusal.as_ref()?, share.stays)))
     }
 
     /// Whether the records are the dead letters of a delay child. They have had their delay.
@@ -178,7 +203,9 @@ impl<'a> Plan<'a> {
     fn destination(&self, record: &Record) -> Option<usize> {
         match record.origin().filter(|_| self.args.to.is_none()) {
             Some((name, _)) => self.to.iter().position(|to| to.name == name),
-            None => (self.to.len() == 1).then_some(0),
+            None => (self.to.len() == 1
+                && (self.args.to.is_some() || self.from.dead_letter_sources.len() == 1))
+                .then_some(0),
         }
     }
 
@@ -205,7 +232,7 @@ impl<'a> Plan<'a> {
         let bounds = bounds.unwrap_or_default();
         let to = self
             .destination(record)
-            .filter(|to| fits(record, &self.to[*to]));
+            .filter(|to| self.closed[*to].is_none() && fits(record, &self.to[*to]));
         if let Some(to) = to.filter(|_| offset < bounds.move_below && self.args.wants(record)) {
             Fate::Move(to)
         } else if offset < bounds.requeue_below && fits(record, &self.from) {
@@ -246,7 +273,10 @@ impl<'a> Plan<'a> {
                     self.homeless += 1;
                     continue;
                 };
-                if !fits(&one.record, &self.to[to]) {
+                if self.closed[to].is_some() {
+                    self.shares[to].stays += 1;
+                    continue;
+                } else if !fits(&one.record, &self.to[to]) {
                     self.shares[to].too_large += 1;
                     self.too_large += 1;
                     continue;
@@ -398,6 +428,10 @@ impl<'a> Plan<'a> {
         ];
         let refusal = self.refused.as_ref().or(self.stuck.as_ref());
         reasons.extend(refusal.map(|error| (unmoved, error.message.clone())));
+        reasons.extend(
+            self.closed()
+                .map(|(error, records)| (records, error.message.clone())),
+        );
         reasons.retain(|(records, _)| *records > 0);
         let stay = |(records, why): (u64, String)| {
             let count = Count::Exactly(records);

@@ -45,6 +45,7 @@ impl Shard {
     ) -> Result<bool, StorageError> {
         let Partition { log, leases, .. } = partition;
         for _ in 0..updates {
+            leases.borrow_mut().set_clock(self.ctx.clock.reading());
             let pinned = self.journal_pins.get() > 0;
             let saved = log.save_leases(leases, pinned, || self.ctx.clock.believed());
             let saved = saved.await;
