@@ -96,6 +96,8 @@ const SYNONYMS: &[(&str, &[&str])] = &[
         "at",
         &[
             "deliver_at",
+            "due",
+            "due_at",
             "eta",
             "not_before",
             "run_at",
@@ -103,7 +105,7 @@ const SYNONYMS: &[(&str, &[&str])] = &[
             "scheduled_at",
         ],
     ),
-    ("delay", &["countdown"]),
+    ("delay", &["countdown", "deliver_after", "run_after"]),
     (
         "dedup_id",
         &[
