@@ -106,9 +106,14 @@ impl Servers {
             return http.produce(topic, records).await;
         }
         let partition = partition.map(PartitionIndex);
-        self.next()
+        let results = self
+            .next()
             .produce_once_full(topic, records, partition)
-            .await
+            .await?;
+        Ok(results
+            .into_iter()
+            .map(|one| one.map(Produced::from))
+            .collect())
     }
 
     /// Leases records at the next node, from all owners.

@@ -299,10 +299,10 @@ impl Salvage {
             ..Handed::default()
         };
         let until = Instant::now() + Duration::from_millis(SALVAGE_GIVE_UP_MS);
-        let Some(topic) = self.topic(topic, until).await? else {
+        let Some(view) = self.topic(topic, until).await? else {
             return Ok(unwanted);
         };
-        let (name, is_ordered) = (topic.name.clone(), topic.all_settings.ordered);
+        let (name, is_ordered) = (view.name.clone(), view.all_settings.ordered);
         records = records
             .into_iter()
             .map(|record| record.salvaged(is_ordered))

@@ -10,7 +10,7 @@ use narad_core::defaults::{LEASE_BOUND_MAX, VISIBILITY_MAX_MS, WAITING_MAX};
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{
-    Client, Delivery, FullRecord, Lease, PartitionView, Produced, Record, TopicSettingsView,
+    Client, Delivery, FullRecord, Lease, PartitionView, Record, TopicSettingsView,
 };
 use narad_wire::error::{WireError, WireFault};
 use std::time::{Duration, Instant};
@@ -51,9 +51,7 @@ pub(crate) fn batches(records: u64) -> impl Iterator<Item = u64> {
     (0..records.div_ceil(BATCH)).map(move |nth| BATCH.min(records - nth * BATCH))
 }
 
-fn all_stored(
-    results: Result<Vec<Result<Produced, WireFault>>, WireError>,
-) -> Result<(), RigError> {
+fn all_stored<T>(results: Result<Vec<Result<T, WireFault>>, WireError>) -> Result<(), RigError> {
     for result in call("producing", results)? {
         call("producing", result.map_err(Into::into))?;
     }

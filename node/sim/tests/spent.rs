@@ -43,7 +43,7 @@ impl World {
             self.table.set_policy(Policy {
                 max_leases: 1,
                 max_deliveries: knows.then_some(self.max_deliveries),
-                backoff: None,
+                ..Policy::default()
             });
         }
     }

@@ -186,7 +186,7 @@ impl Api {
         }
         if settings.ordered || settings.dedup_window_ms != TopicSettings::default().dedup_window_ms
         {
-            self.require(Feature::Extras)?;
+            self.require(Feature::Extras).await?;
         }
         if settings.quota_bytes.is_some() {
             self.may_set_quota().await?;
@@ -240,7 +240,7 @@ impl Api {
             self.may_set_quota().await?;
         }
         if change.contains(&Setting::Ordered) || change.contains(&Setting::DedupWindowMs) {
-            self.require(Feature::Extras)?;
+            self.require(Feature::Extras).await?;
         }
         if change.contains(&Setting::RetryBackoff) {
             self.require(Feature::DeliveryState).await?;

@@ -337,7 +337,7 @@ fn take_results(
         |(_, record)| match results.next().expect("the client has counted them") {
             Ok(produced) => {
                 sent.duplicates += u64::from(produced.is_duplicate);
-match produced.place {
+                match produced.place {
                     Produced::Committed { .. } => sent.committed += 1,
                     Produced::Accepted => sent.accepted += 1,
                 }

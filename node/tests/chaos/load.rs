@@ -79,7 +79,7 @@ pub(crate) async fn produce(
             }
         };
         sent.acknowledged = Some(now());
-        if let Produced::Committed { partition, offset } = produced {
+        if let Produced::Committed { partition, offset } = produced.place {
             sent.committed = Some(((topic.id, partition.0), offset.0));
         }
         false

@@ -40,7 +40,7 @@ fn table_with(max_leases: usize, max_deliveries: Option<u32>) -> LeaseTable {
     t.set_policy(Policy {
         max_leases: max_leases as u32,
         max_deliveries,
-        backoff: None,
+        ..Policy::default()
     });
     t
 }

@@ -252,7 +252,7 @@ pub(super) fn check_retention(parent: &TopicSettings, delay_ms: u64) -> Result<(
     }
 }
 
-const fn check_unordered(child: &TopicSettings) -> Result<(), Refusal> {
+fn check_unordered(child: &TopicSettings) -> Result<(), Refusal> {
     if child.ordered {
         return Err(bad_settings(
             "an ordered topic cannot be a child: a parent feeds it in no order of keys",
@@ -261,6 +261,6 @@ const fn check_unordered(child: &TopicSettings) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn conflict(detail: String) -> Refusal {
+const fn conflict(detail: String) -> Refusal {
     Refusal::Conflict { detail }
 }
