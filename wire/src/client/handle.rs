@@ -115,7 +115,7 @@ impl<R: Runtime> Client<R> {
         &self.inner.options
     }
 
-    /// The connections, for single calls at a chosen node ([`calls`]).
+    /// The connections, for single calls at a chosen node ([`calls`](super::calls)).
     #[must_use]
     pub fn pool(&self) -> &NodePool<R> {
         &self.inner.pool
