@@ -12,6 +12,7 @@ RATE="2MiB/s"
 WARM_UP=15
 KEEP=0
 CARRIED=()
+SETTINGS=()
 PROFILE=release
 PARTITIONS=12
 JOB_TIME=5s
@@ -20,12 +21,14 @@ MAX_LEASES=65536
 
 usage() {
   cat <<USAGE
-usage: scripts/quickstart.sh [--input FILE] [--rate RATE] [--headers] [--delays] [--keep] [--debug]
+usage: scripts/quickstart.sh [--input FILE] [--rate RATE] [--headers] [--delays] [--dedup] [--ordered] [--keep] [--debug]
 
   --input FILE   text whose lines become the records (default: the sources that cargo downloaded)
   --rate RATE    how fast to produce (default: $RATE)
   --headers      give the records headers, and check them too
   --delays       delay half of the records by up to 3 s, and check that none comes early
+  --dedup        give the records dedup ids, repeat some, and check that none is stored twice
+  --ordered      use an ordered topic, and check that each key's records come one after the other
   --keep         leave the logs of the run in place and say where they are
   --debug        use a debug build, which is built faster and runs slower
 
@@ -46,7 +49,8 @@ while (($#)); do
     RATE="$2"
     shift
     ;;
-  --headers | --delays) CARRIED+=("$1") ;;
+  --headers | --delays | --dedup) CARRIED+=("$1") ;;
+  --ordered) CARRIED+=("$1") && SETTINGS+=("$1") ;;
   --keep) KEEP=1 ;;
   --debug) PROFILE=debug ;;
   -h | --help)
@@ -117,7 +121,7 @@ scripts/cluster.sh up 3 --secure
 eval "$(scripts/cluster.sh env)"
 
 began "creating a topic of $PARTITIONS partitions"
-"$NARAD" topic create quickstart --partitions "$PARTITIONS" --max-leases "$MAX_LEASES"
+"$NARAD" topic create quickstart --partitions "$PARTITIONS" --max-leases "$MAX_LEASES" "${SETTINGS[@]}"
 
 began "producing and consuming: lines of $INPUT at $RATE, $JOB_TIME for each job"
 "$BENCH" check --topic quickstart --input "$INPUT" --rate "$RATE" --job-time "$JOB_TIME" "${CARRIED[@]}" \

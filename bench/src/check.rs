@@ -1,7 +1,8 @@
 //! `narad-bench check`: load on a running cluster until told to stop, then proof by content.
 //!
 //! What this file keeps true: the last line is `lost: N`, and the exit is a failure when a record is
-//! lost, wrong, early, or cannot be accounted for; moves that happen meanwhile are reported with their freezes.
+//! lost, wrong, early, out of order, stored twice in spite of its id, or cannot be accounted for; moves that happen
+//! meanwhile are reported with their freezes.
 
 use crate::children::{self, Received};
 use crate::ledger::{Carried, Totals};
@@ -64,6 +65,9 @@ pub enum CheckError {
     /// The load could not go on.
     #[error(transparent)]
     Load(#[from] LoadError),
+    /// The topic promises no order.
+    #[error("{0} is not ordered; create a topic with narad topic create NAME --ordered")]
+    NotOrdered(String),
 }
 
 /// Everything that a check has found.
@@ -107,13 +111,24 @@ impl Outcome {
             .fold(self.totals.lost.max(self.totals.lost_in_log), u64::max)
     }
 
-    /// Whether nothing is lost, wrong, early or unaccounted for.
+    /// The counts that only `--ordered` and `--dedup` report, by name. Each must be 0.
+    fn breaches(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        let totals = &self.totals;
+        let out_of_order = totals.out_of_order.map(|count| ("out of order", count));
+        let stored_twice = totals
+            .repeated
+            .map(|_| ("stored twice", totals.stored_twice));
+        out_of_order.into_iter().chain(stored_twice)
+    }
+
+    /// Whether no promise is broken, and nothing is unaccounted for.
     #[must_use]
     pub fn is_good(&self) -> bool {
         let totals = &self.totals;
         self.lost() == 0
             && totals.wrong == 0
             && totals.early == 0
+            && self.breaches().all(|(_, count)| count == 0)
             && self.replayed.skipped == 0
             && self.drained
             && totals.acked > 0
@@ -135,6 +150,9 @@ pub async fn run(
         what: "looking at the topic",
         error,
     })?;
+    if args.carried.ordered && !topic.all_settings.ordered {
+        return Err(CheckError::NotOrdered(topic.name));
+    }
     let children = children::create(&servers, &topic, args.children).await?;
     let load = Load::new(&args.topic, None, run_name());
     load.job_time.set(args.job_time);
@@ -301,7 +319,7 @@ impl Outcome {
     /// For programs.
     #[must_use]
     pub fn json(&self) -> serde_json::Value {
-        json!({
+        let mut told = json!({
             "records": self.totals,
             "bytes": self.bytes,
             "produced_for_ms": u64::try_from(self.produced_for.as_millis()).unwrap_or(u64::MAX),
@@ -318,7 +336,11 @@ impl Outcome {
             "wrong": self.totals.wrong,
             "early": self.totals.early,
             "lost": self.lost(),
-        })
+        });
+        for (name, count) in self.breaches() {
+            told[name.replace(' ', "_")] = count.into();
+        }
+        told
     }
 
     fn table(&self) -> String {
@@ -359,6 +381,9 @@ impl Outcome {
         );
         if totals.delayed > 0 {
             row("with a delay or a time", totals.delayed.to_string());
+        }
+        if let Some(repeated) = totals.repeated {
+            row("repeated on purpose", repeated.to_string());
         }
         row("delivered", totals.delivered.to_string());
         if self.jobs_max > 0 {
@@ -401,6 +426,9 @@ impl Outcome {
                 self.lost_numbers
             ));
         }
+        for (name, count) in self.breaches() {
+            text.push_str(&format!("\n{name}: {count}"));
+        }
         text.push_str(&format!("\nwrong: {}", self.totals.wrong));
         text.push_str(&format!("\nearly: {}", self.totals.early));
         text.push_str(&format!("\nduplicates: {}", self.totals.duplicates));
@@ -413,35 +441,61 @@ impl Outcome {
 mod tests {
     use super::*;
 
+    fn outcome(totals: Totals) -> Outcome {
+        Outcome {
+            totals: Totals { acked: 1, ..totals },
+            moves: MoveFigures::of(&[]),
+            produce_us: Spread::from(&load::Timings::default().produce_us),
+            replayed: Replayed::default(),
+            drained: true,
+            bytes: 1,
+            produced_for: Duration::ZERO,
+            failed_calls: 0,
+            sent_again: 0,
+            jobs_max: 0,
+            failed_acks: 0,
+            lost_numbers: Vec::new(),
+            children: Vec::new(),
+        }
+    }
+
     #[test]
     fn one_lost_wrong_or_early_record_fails_the_check_and_is_reported() {
         for [lost, wrong, early] in [[0, 0, 0], [1, 0, 0], [0, 1, 0], [0, 0, 1]] {
-            let outcome = Outcome {
-                totals: Totals {
-                    acked: 1,
-                    lost,
-                    wrong,
-                    early,
-                    ..Totals::default()
-                },
-                moves: MoveFigures::of(&[]),
-                produce_us: Spread::from(&load::Timings::default().produce_us),
-                replayed: Replayed::default(),
-                drained: true,
-                bytes: 1,
-                produced_for: Duration::ZERO,
-                failed_calls: 0,
-                sent_again: 0,
-                jobs_max: 0,
-                failed_acks: 0,
-                lost_numbers: Vec::new(),
-                children: Vec::new(),
-            };
+            let outcome = outcome(Totals {
+                lost,
+                wrong,
+                early,
+                ..Totals::default()
+            });
             assert_eq!(outcome.is_good(), lost + wrong + early == 0);
             let end = format!("wrong: {wrong}\nearly: {early}\nduplicates: 0\nlost: {lost}");
             assert!(outcome.text().ends_with(&end));
             let json = outcome.json();
             assert!(json["lost"] == lost && json["wrong"] == wrong && json["early"] == early);
         }
+    }
+
+    #[test]
+    fn one_record_out_of_order_or_stored_twice_fails_the_check_that_asks_for_it() {
+        for [out_of_order, stored_twice] in [[0, 0], [1, 0], [0, 1]] {
+            let asked = outcome(Totals {
+                out_of_order: Some(out_of_order),
+                repeated: Some(1),
+                stored_twice,
+                ..Totals::default()
+            });
+            assert_eq!(asked.is_good(), out_of_order + stored_twice == 0);
+            let lines = format!("\nout of order: {out_of_order}\nstored twice: {stored_twice}\n");
+            assert!(asked.text().contains(&lines));
+            let json = asked.json();
+            assert!(json["out_of_order"] == out_of_order && json["stored_twice"] == stored_twice);
+        }
+        let plain = outcome(Totals {
+            stored_twice: 1,
+            ..Totals::default()
+        });
+        assert!(plain.is_good() && !plain.text().contains("stored twice:"));
+        assert!(!plain.json().to_string().contains("out_of_order"));
     }
 }

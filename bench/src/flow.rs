@@ -12,7 +12,7 @@ use crate::produce::bars::slots;
 use crate::report::bars::{Bar, BarReport, Bound, Pairs};
 use crate::report::machine::Machine;
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
-use crate::rig::callers::{CONSUME_ROUND, ProduceCaller};
+use crate::rig::callers::{CONSUME_ROUND, Marks, ProduceCaller};
 use crate::rig::drive::{self, Slot, Until};
 use crate::rig::{RigError, call};
 use crate::stop::Stop;
@@ -31,11 +31,11 @@ use std::time::{Duration, Instant};
 /// The topic of a run.
 pub const TOPIC: &str = "narad-bench-flow";
 /// Its partitions, for each node.
-const PARTITIONS: u32 = 4;
+pub(crate) const PARTITIONS: u32 = 4;
 /// Bytes of a record.
-const RECORD_BYTES: usize = 1 << 10;
+pub(crate) const RECORD_BYTES: usize = 1 << 10;
 /// Records of a produce call.
-const BATCH: usize = 100;
+pub(crate) const BATCH: usize = 100;
 /// Produce calls at a time.
 const PRODUCERS: usize = 16;
 /// Consumers, each with one call at a time.
@@ -230,12 +230,12 @@ async fn pairs(
         );
         let alone = async || {
             cluster.fresh(TOPIC, partitions).await?;
-            let caller = producer(cluster).await?;
+            let caller = producer(cluster, Marks::None).await?;
             produce(&caller, calls, cluster, stop).await
         };
         let flow = async || {
             cluster.fresh(TOPIC, partitions).await?;
-            flow(cluster, calls, stop).await
+            flow(cluster, Marks::None, calls, stop).await
         };
         let (one, (slot, seconds, told)) = if turn % 2 == 0 {
             let one = alone().await?;
@@ -263,13 +263,16 @@ async fn pairs(
     Ok((ratios, told))
 }
 
-async fn producer(cluster: &Measured) -> Result<Rc<ProduceCaller>, RigError> {
+pub(crate) async fn producer(
+    cluster: &Measured,
+    marks: Marks,
+) -> Result<Rc<ProduceCaller>, RigError> {
     let shape = (BATCH, RECORD_BYTES);
     let caller = ProduceCaller::connect(cluster.servers(), PRODUCERS, TOPIC, shape).await;
-    Ok(Rc::new(call("connecting", caller)?))
+    Ok(Rc::new(call("connecting", caller)?.with_marks(marks)))
 }
 
-async fn produce(
+pub(crate) async fn produce(
     caller: &Rc<ProduceCaller>,
     calls: u64,
     cluster: &Measured,
@@ -279,8 +282,13 @@ async fn produce(
 }
 
 /// Produces while consumers take and ack: what was produced, and the seconds until all of it was acked.
-async fn flow(cluster: &Measured, calls: u64, stop: &Stop) -> Result<(Slot, f64, Value), RigError> {
-    let caller = producer(cluster).await?;
+pub(crate) async fn flow(
+    cluster: &Measured,
+    marks: Marks,
+    calls: u64,
+    stop: &Stop,
+) -> Result<(Slot, f64, Value), RigError> {
+    let caller = producer(cluster, marks).await?;
     let (consumers, tasks) = consume(cluster.servers(), TOPIC).await?;
     let began = Instant::now();
     let slot = produce(&caller, calls, cluster, stop).await?;

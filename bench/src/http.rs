@@ -52,6 +52,9 @@ fn line(record: &FullRecord) -> Value {
         line["headers"][name] = json!({ "base64": BASE64_STANDARD.encode(value) });
     }
     let fields = record.extras.as_ref().fields();
+    if let Some(id) = fields.dedup_id {
+        line["dedup_id"] = String::from_utf8_lossy(id).into();
+    }
     if let Some(at) = fields.at {
         line["at_ms"] = at.0.into();
     } else if fields.delay_ms > 0 {

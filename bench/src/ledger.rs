@@ -5,6 +5,7 @@
 //! whatever the counters of the cluster say.
 
 mod extras;
+mod order;
 
 pub use extras::Carried;
 pub(crate) use extras::wall_ms;
@@ -31,7 +32,8 @@ struct Entry {
     due: WallMs,
     sent: Sent,
     delivered: u16,
-    logged: bool,
+    /// Its copies in the logs.
+    logged: u16,
 }
 
 /// What a delivery turned out to be.
@@ -64,8 +66,15 @@ pub struct Totals {
     pub duplicates: u64,
     /// Duplicates from an offset that had been delivered before.
     pub redelivered: u64,
-    /// Duplicates from another offset: the logs hold the record more than once.
+    /// Duplicates from another offset: the logs hold the record more than once. With dedup ids, copies that only the
+    /// replay has found count too.
     pub stored_twice: u64,
+    /// With dedup ids: repeats that were sent on purpose, and acknowledged.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub repeated: Option<u64>,
+    /// In an ordered topic: records that came before the previous one of their key was done.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub out_of_order: Option<u64>,
     /// Deliveries whose content or headers were not what was sent.
     pub wrong: u64,
     /// Records that were sent with a delay or a time.
@@ -95,6 +104,8 @@ pub struct Ledger {
     /// One bit for each offset that was delivered, by partition and offset / 64.
     places: HashMap<(u32, u64), u64>,
     stored_twice: u64,
+    repeated: u64,
+    order: order::Order,
 }
 
 fn content(key: Option<&[u8]>, value: &[u8]) -> u64 {
@@ -127,6 +138,8 @@ impl Ledger {
             foreign: 0,
             places: HashMap::new(),
             stored_twice: 0,
+            repeated: 0,
+            order: order::Order::default(),
         }
     }
 
@@ -140,19 +153,25 @@ impl Ledger {
             due: WallMs(0),
             sent: Sent::Unknown,
             delivered: 0,
-            logged: false,
+            logged: 0,
         });
+        if self.carried.ordered {
+            self.order.add(key.unwrap_or_default());
+        }
         (number, value)
     }
 
-    /// The cluster acknowledged a record.
-    pub fn acked(&mut self, number: usize) {
+    /// The cluster acknowledged a record; false if that was a repeat.
+    pub fn acked(&mut self, number: usize) -> bool {
         let entry = &mut self.entries[number];
-        if entry.sent != Sent::Acked {
-            entry.sent = Sent::Acked;
-            self.acked += 1;
-            self.acked_delivered += u64::from(entry.delivered > 0);
+        if entry.sent == Sent::Acked {
+            self.repeated += 1;
+            return false;
         }
+        entry.sent = Sent::Acked;
+        self.acked += 1;
+        self.acked_delivered += u64::from(entry.delivered > 0);
+        true
     }
 
     /// The cluster certainly did not take a record.
@@ -211,16 +230,14 @@ impl Ledger {
         };
         let entry = &mut self.entries[number];
         let right = entry.content == content(key, value);
-        entry.logged |= right;
+        entry.logged = entry.logged.saturating_add(right.into());
         self.wrong += u64::from(!right);
         right
     }
 
     /// Before another topic is replayed.
     pub(crate) fn forget_logged(&mut self) {
-        self.entries
-            .iter_mut()
-            .for_each(|entry| entry.logged = false);
+        self.entries.iter_mut().for_each(|entry| entry.logged = 0);
     }
 
     /// Whether every acknowledged record has been delivered.
@@ -255,6 +272,8 @@ impl Ledger {
             wrong: self.wrong,
             early: self.early,
             foreign: self.foreign,
+            repeated: self.carried.dedup.then_some(self.repeated),
+            out_of_order: self.carried.ordered.then_some(self.order.out_of_order),
             ..Totals::default()
         };
         for entry in &self.entries {
@@ -264,7 +283,7 @@ impl Ledger {
                 Sent::Acked => {
                     totals.acked += 1;
                     totals.lost += u64::from(entry.delivered == 0);
-                    totals.lost_in_log += u64::from(replayed && !entry.logged);
+                    totals.lost_in_log += u64::from(replayed && entry.logged == 0);
                 }
             }
             totals.delayed += u64::from(entry.due.0 > 0);
@@ -272,6 +291,13 @@ impl Ledger {
             totals.duplicates += u64::from(entry.delivered.saturating_sub(1));
         }
         totals.stored_twice = self.stored_twice;
+        if self.carried.dedup {
+            let copies = self
+                .entries
+                .iter()
+                .map(|entry| entry.logged.saturating_sub(1));
+            totals.stored_twice = self.stored_twice.max(copies.map(u64::from).sum());
+        }
         totals.redelivered = totals.duplicates.saturating_sub(self.stored_twice);
         totals
     }

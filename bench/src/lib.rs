@@ -20,6 +20,7 @@ pub mod lines;
 pub mod load;
 pub mod neighbours;
 pub mod node;
+pub mod once;
 pub mod peers;
 pub mod plot;
 #[path = "../../scripts/ports.rs"]

@@ -26,6 +26,14 @@ pub const CONSUME_BYTES: u32 = 1 << 20;
 pub const CONSUME_WAIT: Duration = Duration::from_millis(1_000);
 /// Longest delay of a checked record: some wait while their partition moves, and a run ends soon after its last.
 pub const DELAY_MAX: Duration = Duration::from_secs(3);
+/// Keys that one lane of an ordered check uses in rotation: few enough that a key's records meet in a partition.
+pub const KEYS_AT_ONCE: usize = 64;
+/// Records of one such key. They are worked off one after the other, so a run ends so many job times after its last.
+pub const KEY_RECORDS: usize = 8;
+/// One record in so many is repeated within its call, and another one later. It is odd, so that some of them are delayed.
+pub const REPEAT_EVERY: usize = 15;
+/// How much later: long enough for a move or a crash to come between, and short beside a dedup window.
+pub const REPEAT_AFTER: Duration = Duration::from_secs(3);
 /// Deadline of one call.
 pub const CALL_DEADLINE: Duration = Duration::from_secs(15);
 /// Pause after a failed call, so that a stopped node is not hammered.
@@ -43,6 +51,6 @@ pub const PAIRS_MIN: usize = 9;
 pub const LOST_SHOWN: usize = 20;
 
 const _: () = assert!(
-    BATCH_BYTES + LINE_MAX_BYTES + 64 <= 4 << 20,
-    "a batch fits one call"
+    3 * (BATCH_BYTES + LINE_MAX_BYTES + 64) <= 4 << 20,
+    "a batch fits one call, with both kinds of repeats"
 );

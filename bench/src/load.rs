@@ -3,6 +3,8 @@
 //! What this file keeps true: a record is in the ledger before it is sent; an answer that was lost
 //! leaves it unknown and it is sent again; consumers acknowledge only what the ledger has seen.
 
+mod repeats;
+
 use crate::ledger::{Delivery, Ledger, wall_ms};
 use crate::limits::{
     BATCH_BYTES, BATCH_EVERY, BATCH_RECORDS, CONSUME_BYTES, CONSUME_RECORDS, CONSUME_WAIT,
@@ -12,7 +14,7 @@ use crate::lines::Lines;
 use crate::servers::Servers;
 use hdrhistogram::Histogram;
 use narad_wire::client::{FullRecord, Lease};
-use narad_wire::error::WireError;
+use narad_wire::error::{ErrorCode, WireError};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -123,7 +125,9 @@ pub struct Load {
     pub done: Cell<bool>,
     /// Why the run cannot go on, once that is so.
     pub failure: RefCell<Option<LoadError>>,
-    in_flight: Cell<usize>,
+    /// The lanes that have no produce call under way. A lane goes on only when all of its batch is acknowledged.
+    free_lanes: RefCell<Vec<usize>>,
+    repeats: RefCell<repeats::Repeats>,
     shape: Shape,
     began: Instant,
     /// When each record was sent, in µs since the beginning, by number.
@@ -162,7 +166,8 @@ impl Load {
             stop: Cell::new(false),
             done: Cell::new(false),
             failure: RefCell::new(None),
-            in_flight: Cell::new(0),
+            free_lanes: RefCell::new((0..shape.in_flight).collect()),
+            repeats: RefCell::default(),
             shape,
             began: Instant::now(),
             sent_us: RefCell::default(),
@@ -190,6 +195,19 @@ impl Load {
         self.failure.borrow().is_some()
     }
 
+    /// The cluster has acknowledged a record, or its repeat.
+    fn acked(&self, number: usize, record: FullRecord) {
+        let mut ledger = self.ledger.borrow_mut();
+        if ledger.acked(number) {
+            self.acked_bytes.update(|sum| sum + record.bytes() as u64);
+            if ledger.carried.dedup {
+                self.repeats
+                    .borrow_mut()
+                    .acked(number, record, Instant::now());
+            }
+        }
+    }
+
     /// Tells the first, second, fourth failure and so on.
     fn count_failed(&self, call: &str, error: &WireError) {
         self.failed_calls.update(|count| count + 1);
@@ -214,16 +232,25 @@ fn payload(lines: &mut Lines, bytes: usize) -> Vec<u8> {
     payload
 }
 
-/// Makes the next batch, at most so many bytes of payload.
-fn batch(load: &Load, lines: &mut Lines, max_bytes: usize) -> (Vec<usize>, Vec<FullRecord>, usize) {
+/// Makes a lane's next batch, at most so many bytes of payload beside repeats.
+fn batch(
+    load: &Load,
+    lane: usize,
+    lines: &mut Lines,
+    max_bytes: usize,
+) -> (Vec<usize>, Vec<FullRecord>, usize) {
     let mut ledger = load.ledger.borrow_mut();
     let mut sent_us = load.sent_us.borrow_mut();
     let (mut numbers, mut records, mut bytes) = (Vec::new(), Vec::new(), 0);
     let now = wall_ms();
     while records.len() < BATCH_RECORDS && bytes < max_bytes {
         let payload = payload(lines, load.shape.record_bytes);
-        let key = (load.shape.keys && load.partition.get().is_none() && (numbers.len() % 4 == 0))
-            .then(|| payload.iter().take(8).copied().collect::<Vec<u8>>());
+        let key = if ledger.carried.ordered {
+            Some(ledger.next_key(lane))
+        } else {
+            (load.shape.keys && load.partition.get().is_none() && (numbers.len() % 4 == 0))
+                .then(|| payload.iter().take(8).copied().collect::<Vec<u8>>())
+        };
         let (number, value) = ledger.next(key.as_deref(), &payload);
         sent_us.push(us_since(load.began));
         bytes += value.len();
@@ -233,6 +260,11 @@ fn batch(load: &Load, lines: &mut Lines, max_bytes: usize) -> (Vec<usize>, Vec<F
             ..FullRecord::new(value)
         };
         records.push(ledger.equip(number, record, now));
+    }
+    if ledger.carried.dedup {
+        load.repeats
+            .borrow_mut()
+            .add_to(&mut numbers, &mut records, Instant::now());
     }
     (numbers, records, bytes)
 }
@@ -255,7 +287,7 @@ pub async fn produce(
         _ => (worth as usize).clamp(1, BATCH_BYTES),
     };
     while !load.stop.get() && limit.is_none_or(|limit| sent_bytes < limit) {
-        if load.in_flight.get() >= load.shape.in_flight {
+        if load.free_lanes.borrow().is_empty() {
             glommio::timer::sleep(Duration::from_millis(1)).await;
             continue;
         }
@@ -266,17 +298,17 @@ pub async fn produce(
                 continue;
             }
         }
-        let (numbers, records, bytes) = batch(load, lines, max_bytes);
+        let lane = load.free_lanes.borrow_mut().pop().expect("one is free");
+        let (numbers, records, bytes) = batch(load, lane, lines, max_bytes);
         sent_bytes += bytes as u64;
-        load.in_flight.set(load.in_flight.get() + 1);
         let (load, servers) = (load.clone(), servers.clone());
         glommio::spawn_local(async move {
             send(&load, &servers, numbers, records).await;
-            load.in_flight.set(load.in_flight.get() - 1);
+            load.free_lanes.borrow_mut().push(lane);
         })
         .detach();
     }
-    while load.in_flight.get() > 0 {
+    while load.free_lanes.borrow().len() < load.shape.in_flight {
         glommio::timer::sleep(Duration::from_millis(1)).await;
     }
 }
@@ -301,11 +333,7 @@ async fn send(
                 let mut again = Vec::new();
                 for (number, record) in numbers.drain(..).zip(records.drain(..)) {
                     match results.next() {
-                        Some(Ok(_)) => {
-                            load.acked_bytes
-                                .set(load.acked_bytes.get() + record.bytes() as u64);
-                            load.ledger.borrow_mut().acked(number);
-                        }
+                        Some(Ok(_)) => load.acked(number, record),
                         Some(Err(fault)) => {
                             refused = Some(WireError::Fault(fault));
                             again.push((number, record));
@@ -329,7 +357,9 @@ async fn send(
             load.sent_again
                 .set(load.sent_again.get() + records.len() as u64);
         }
-        if failures >= RETRIES || !(error.is_transient() || error.outcome_unknown()) {
+        // An ordered topic refuses a key until its owner is back.
+        let may_pass = error.is_transient() || error.code() == Some(ErrorCode::Dead);
+        if failures >= RETRIES || !(may_pass || error.outcome_unknown()) {
             if !error.outcome_unknown() {
                 let mut ledger = load.ledger.borrow_mut();
                 numbers.iter().for_each(|number| ledger.refused(*number));
@@ -368,7 +398,7 @@ pub async fn consume(load: &Rc<Load>, servers: &Rc<Servers>) {
         if deliveries.is_empty() {
             continue;
         }
-        let mut leases = Vec::with_capacity(deliveries.len());
+        let (mut leases, mut numbers) = (Vec::with_capacity(deliveries.len()), Vec::new());
         {
             let (mut ledger, received) = (load.ledger.borrow_mut(), wall_ms());
             for one in &deliveries {
@@ -380,33 +410,38 @@ pub async fn consume(load: &Rc<Load>, servers: &Rc<Servers>) {
                 {
                     load.first_delivery(number);
                 }
+                if ledger.carried.ordered {
+                    numbers.extend(ledger.number_of(value));
+                }
                 // Whatever it is, it is acknowledged: it would only come again, and the totals
                 // tell of it.
                 leases.push(one.lease);
             }
+            ledger.check_order(&numbers);
         }
         if load.job_time.get().is_zero() {
-            ack(load, servers, &leases).await;
+            ack(load, servers, &leases, &numbers).await;
         } else {
-            start_jobs(load.clone(), servers.clone(), leases);
+            start_jobs(load.clone(), servers.clone(), leases, numbers);
         }
     }
 }
 
 /// Holds records for the job time beside their consumer, which goes on. The topic's `max_leases` bounds their number.
-fn start_jobs(load: Rc<Load>, servers: Rc<Servers>, leases: Vec<Lease>) {
+fn start_jobs(load: Rc<Load>, servers: Rc<Servers>, leases: Vec<Lease>, numbers: Vec<usize>) {
     load.jobs.update(|jobs| jobs + leases.len());
     load.jobs_max.update(|most| most.max(load.jobs.get()));
     glommio::spawn_local(async move {
         glommio::timer::sleep(load.job_time.get()).await;
-        ack(&load, &servers, &leases).await;
+        ack(&load, &servers, &leases, &numbers).await;
         load.jobs.update(|jobs| jobs - leases.len());
     })
     .detach();
 }
 
 /// A lost or refused acknowledgement means a duplicate later, nothing else.
-async fn ack(load: &Load, servers: &Servers, leases: &[Lease]) {
+async fn ack(load: &Load, servers: &Servers, leases: &[Lease], numbers: &[usize]) {
+    load.ledger.borrow_mut().done(numbers);
     let failed = match servers.ack(&load.topic, leases).await {
         Ok(results) => {
             let faults = results.iter().filter_map(|result| result.as_ref().err());

@@ -12,6 +12,7 @@ use narad_bench::flow::{self, FlowArgs};
 use narad_bench::freeze::{self, FreezeArgs};
 use narad_bench::jobs::{self, JobsArgs};
 use narad_bench::neighbours::{self, NeighboursArgs};
+use narad_bench::once::{self, OnceArgs};
 use narad_bench::peers::{self, PeersArgs};
 use narad_bench::produce::{self, ProduceArgs};
 use narad_bench::report::Outcome;
@@ -78,6 +79,8 @@ enum Command {
     Jobs(JobsArgs),
     /// What headers and delays cost, and how late a delayed record comes, with bars
     Extras(ExtrasArgs),
+    /// What dedup ids and ordered keys cost, with bars
+    Once(OnceArgs),
     /// A quiet user's p99 beside a user who sends all it can
     Neighbours(NeighboursArgs),
     /// The same produce work on Narad, Redis and NATS, with bars
@@ -171,6 +174,11 @@ fn main() -> ExitCode {
                 cli.json,
                 args.check,
                 extras::run(&args, &stop).await.map(|r| (flow::text(&r), r)),
+            ),
+            Command::Once(args) => judge(
+                cli.json,
+                args.check,
+                once::run(&args, &stop).await.map(|r| (flow::text(&r), r)),
             ),
             Command::Neighbours(args) => judge(
                 cli.json,

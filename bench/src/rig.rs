@@ -13,6 +13,7 @@ pub mod echo;
 pub mod moves;
 pub mod place;
 pub(crate) mod stock;
+pub(crate) mod turns;
 
 use crate::node::NodeError;
 use narad_wire::error::WireError;

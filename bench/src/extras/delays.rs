@@ -3,7 +3,7 @@
 //! What this file keeps true: a delay counts from before the produce call; a consumer parks for so long that only
 //! the node can wake it in time.
 
-use super::{ExtrasArgs, TOPIC, compare, in_turns};
+use super::{ExtrasArgs, TOPIC};
 use crate::jobs::{FREED_WITHIN, ms_since, resident_bytes};
 use crate::ledger::wall_ms;
 use crate::report::bars::{Bar, Bound, Pairs};
@@ -11,6 +11,7 @@ use crate::rig::RigError;
 use crate::rig::bench_cluster::Measured;
 use crate::rig::callers::value;
 use crate::rig::stock::{self, SMALL_BYTES, Stock};
+use crate::rig::turns::{compare, in_turns};
 use crate::stop::Stop;
 use glommio::timer::sleep;
 use narad_wire::client::calls::Settle;

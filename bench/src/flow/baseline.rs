@@ -7,6 +7,7 @@ use super::{FlowArgs, PARTITIONS, TOPIC, flow};
 use crate::report::bars::{Bar, Bound, Pairs};
 use crate::rig::RigError;
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
+use crate::rig::callers::Marks;
 use crate::rig::place::temp_dir_in;
 use crate::stop::Stop;
 use serde_json::{Value, json};
@@ -38,7 +39,7 @@ pub(super) async fn measure(
             cluster.fresh(TOPIC, PARTITIONS).await?;
             let seconds = || cluster.cpu().seconds().unwrap_or(f64::NAN);
             let before = seconds();
-            let (slot, ..) = flow(cluster, args.calls(), stop).await?;
+            let (slot, ..) = flow(cluster, Marks::None, args.calls(), stop).await?;
             if turn > 0 {
                 used_us[side].push((seconds() - before) * 1e6 / slot.records as f64);
             }

@@ -3,7 +3,8 @@
 //! What this file keeps true: a measurement with a child ends only when the child has every record.
 
 use super::{
-    BATCH, FlowArgs, PARTITIONS, PRODUCERS, RECORD_BYTES, STALLED_AFTER, TOPIC, produce, producer,
+    BATCH, FlowArgs, Marks, PARTITIONS, PRODUCERS, RECORD_BYTES, STALLED_AFTER, TOPIC, produce,
+    producer,
 };
 use crate::children;
 use crate::report::bars::{Bar, Bound, Pairs};
@@ -48,7 +49,7 @@ pub(super) async fn measure(args: &FlowArgs, stop: &Stop) -> Result<([Bar; 2], V
         .map_err(std::io::Error::other)?;
     run.fresh().await?;
     let backlog = produce(
-        &producer(&run.cluster).await?,
+        &producer(&run.cluster, Marks::None).await?,
         calls(args.backlog),
         &run.cluster,
         stop,
@@ -187,7 +188,7 @@ impl Run<'_> {
     async fn with_child(&self) -> Result<f64, RigError> {
         self.fresh().await?;
         self.attach().await?;
-        let (caller, began) = (producer(&self.cluster).await?, Instant::now());
+        let (caller, began) = (producer(&self.cluster, Marks::None).await?, Instant::now());
         let slot = produce(&caller, calls(self.args.bytes), &self.cluster, self.stop).await?;
         self.caught_up(slot.bytes, began).await
     }
@@ -203,7 +204,7 @@ impl Run<'_> {
         )
         .await;
         let (first, second) = (
-            producer(&self.cluster).await?,
+            producer(&self.cluster, Marks::None).await?,
             Rc::new(call("connecting", second)?),
         );
         let fill = |caller| produce(caller, calls(self.args.bytes), &self.cluster, self.stop);

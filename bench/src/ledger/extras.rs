@@ -1,6 +1,6 @@
-//! The headers and due times of a ledger's records.
+//! The headers, due times and dedup ids of a ledger's records.
 //!
-//! What this file keeps true: both follow from a record's identity; a delay counts from a time taken before the
+//! What this file keeps true: all follow from a record's identity; a delay counts from a time taken before the
 //! produce call, so only a record that really came too soon is early.
 
 use super::Ledger;
@@ -17,6 +17,12 @@ pub struct Carried {
     /// Give half of the records a delay or a time of up to 3 s, and prove that none comes early
     #[arg(long)]
     pub delays: bool,
+    /// Give each record a dedup id, send some again, and prove that none is stored twice
+    #[arg(long)]
+    pub dedup: bool,
+    /// Give each record a key, and prove that a key's records come one after the other; the topic must be ordered
+    #[arg(long)]
+    pub ordered: bool,
 }
 
 /// This machine's time, which is compared with the nodes'.
@@ -43,6 +49,9 @@ impl Ledger {
     pub fn equip(&mut self, number: usize, mut record: FullRecord, now: WallMs) -> FullRecord {
         for (name, value) in self.headers_of(number) {
             record = record.header(name, value);
+        }
+        if self.carried.dedup {
+            record = record.dedup_id(format!("{}-{number}", self.run));
         }
         let entry = &mut self.entries[number];
         if !self.carried.delays || number % 4 < 2 {
@@ -86,6 +95,8 @@ mod tests {
         ledger.carried = Carried {
             headers: true,
             delays: true,
+            dedup: true,
+            ordered: false,
         };
         let records = (0..count).map(|_| {
             let (number, value) = ledger.next(None, b"x");
@@ -115,6 +126,21 @@ mod tests {
             assert!(!ledger.check_headers(&wrong), "{wrong:?}");
         }
         assert_eq!(ledger.totals(false).wrong, 4);
+    }
+
+    #[test]
+    fn a_second_copy_in_the_logs_is_stored_twice_though_nobody_has_got_it() {
+        let (mut ledger, records) = sent(2);
+        assert_ne!(records[0].extras.dedup_id(), records[1].extras.dedup_id());
+        assert!(ledger.acked(0) && !ledger.acked(0));
+        for (number, stored_twice) in [(0, 0), (1, 0), (0, 1)] {
+            ledger.logged(None, &records[number].value);
+            let totals = ledger.totals(true);
+            assert_eq!(
+                (totals.stored_twice, totals.repeated),
+                (stored_twice, Some(1))
+            );
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@
 use super::cpu::Cpu;
 use super::{RigError, call};
 use crate::node::Cluster;
-use narad_wire::client::{Client, ClientOptions, TopicSettingsView};
+use narad_wire::client::{Client, ClientOptions, Settings};
 use narad_wire::error::ErrorCode;
 use narad_wire::runtime::Glommio;
 use std::path::{Path, PathBuf};
@@ -58,11 +58,20 @@ impl Measured {
     /// # Errors
     /// [`RigError`].
     pub async fn start(args: &ClusterArgs, count: usize) -> Result<Self, RigError> {
+        Self::start_with(args, count, &[]).await
+    }
+
+    /// As [`Self::start`], with further arguments for every node.
+    pub(crate) async fn start_with(
+        args: &ClusterArgs,
+        count: usize,
+        more: &[&str],
+    ) -> Result<Self, RigError> {
         if !args.server.is_empty() {
             return Ok(Self::over(args.server.clone(), Cpu::default(), None));
         }
         let program = crate::freeze::program(args.narad.as_ref());
-        let mut own = Cluster::start(&program, &args.dir, count)?;
+        let mut own = Cluster::start_with(&program, &args.dir, count, more)?;
         own.keep = args.keep;
         let measured = Self::over(own.servers(), Cpu::of(own.pids()), Some(own));
         let until = Instant::now() + FOUND_WITHIN;
@@ -126,9 +135,21 @@ impl Measured {
     /// # Errors
     /// [`RigError::Call`].
     pub async fn fresh(&self, topic: &str, partitions: u32) -> Result<(), RigError> {
+        self.fresh_with(topic, partitions, &Settings::default())
+            .await
+    }
+
+    /// As [`Self::fresh`], with these settings.
+    pub(crate) async fn fresh_with(
+        &self,
+        topic: &str,
+        partitions: u32,
+        settings: &Settings,
+    ) -> Result<(), RigError> {
         self.delete(topic).await?;
-        let settings = TopicSettingsView::default();
-        let made = self.client.create_topic(topic, partitions, None, &settings);
+        let made = self
+            .client
+            .create_topic_with(topic, partitions, None, settings);
         call("creating a topic", made.await)?;
         Ok(())
     }

@@ -4,12 +4,14 @@
 //! it says that the call did what it was for.
 
 use crate::limits::CALL_DEADLINE;
+use narad_core::record::{Extras, ExtrasRef, Fields};
 use narad_schema::peer_capnp::peer;
 use narad_wire::client::calls::{self, ConsumeRequest};
 use narad_wire::client::{FullRecord, Record};
 use narad_wire::error::WireError;
 use narad_wire::rpc::{Link, call_on, connect_link};
 use narad_wire::runtime::Glommio;
+use std::cell::Cell;
 use std::future::Future;
 use std::time::Duration;
 
@@ -93,11 +95,30 @@ impl Caller for EchoCaller {
     }
 }
 
+/// What tells one produced record from the next.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Marks {
+    None,
+    /// Each has a dedup id of its own.
+    Ids,
+    /// So many keys are used in rotation.
+    Keys(u64),
+}
+
+/// The dedup id of this number, as long as those of our producers.
+pub(crate) fn dedup_id(number: u64) -> [u8; 32] {
+    let number = u128::from(number);
+    std::array::from_fn(|nth| b"0123456789abcdef"[(number >> (4 * nth)) as usize % 16])
+}
+
 /// Produces to a topic.
 pub struct ProduceCaller {
     links: Vec<Link>,
     topic: String,
     batch: Vec<FullRecord>,
+    marks: Marks,
+    /// Records so far.
+    sent: Cell<u64>,
 }
 
 impl ProduceCaller {
@@ -115,6 +136,8 @@ impl ProduceCaller {
             links: links(addrs, count).await?,
             topic: topic.to_owned(),
             batch: vec![FullRecord::new(value(bytes)); records],
+            marks: Marks::None,
+            sent: Cell::new(0),
         })
     }
 
@@ -126,12 +149,49 @@ impl ProduceCaller {
         }
         self
     }
+
+    /// Gives each record an id instead of headers, or a key.
+    pub(crate) fn with_marks(self, marks: Marks) -> Self {
+        Self { marks, ..self }
+    }
+
+    /// The keys or the extras of the next batch, all of one length. They share a buffer, so that the client's work stays small.
+    fn next_marks(&self) -> Vec<u8> {
+        let first = self.sent.replace(self.sent.get() + self.batch.len() as u64);
+        let (numbers, mut bytes) = (first..self.sent.get(), Vec::new());
+        match self.marks {
+            Marks::None => {}
+            Marks::Keys(keys) => {
+                bytes.extend(numbers.flat_map(|number| (number % keys).to_le_bytes()))
+            }
+            Marks::Ids => {
+                for id in numbers.map(dedup_id) {
+                    let fields = Fields {
+                        dedup_id: Some(&id),
+                        ..Fields::default()
+                    };
+                    Extras::encode(fields, std::iter::empty(), &mut bytes);
+                }
+            }
+        }
+        bytes
+    }
 }
 
 impl Caller for ProduceCaller {
     async fn call(&self, at: usize) -> Result<u64, WireError> {
         let node = self.links[at % self.links.len()].node();
-        let records = self.batch.iter().map(FullRecord::as_ref);
+        let marks = self.next_marks();
+        let each_bytes = marks.len() / self.batch.len().max(1);
+        let records = self.batch.iter().enumerate().map(|(nth, record)| {
+            let (mut record, mark) = (record.as_ref(), &marks[nth * each_bytes..][..each_bytes]);
+            match self.marks {
+                Marks::None => {}
+                Marks::Ids => record.extras = ExtrasRef(mark),
+                Marks::Keys(_) => record.key = Some(mark),
+            }
+            record
+        });
         let results =
             calls::produce(&Glommio, node, CALL_DEADLINE, &self.topic, records, None).await?;
         let count = results.len() as u64;

@@ -75,11 +75,16 @@ impl Stock {
             "creating a topic",
             client.create_topic(topic, 1, None, settings).await,
         )?;
-        Ok(Self {
+        Ok(Self::of(client, topic, stop))
+    }
+
+    /// Of a topic that exists.
+    pub(crate) fn of(client: &Client, topic: &'static str, stop: &Stop) -> Self {
+        Self {
             client: client.clone(),
             topic,
             stop: stop.clone(),
-        })
+        }
     }
 
     pub(crate) async fn delete(self) -> Result<(), RigError> {
