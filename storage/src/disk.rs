@@ -18,7 +18,7 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::fs;
 use std::io::{self, Write as _};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
@@ -371,11 +371,13 @@ impl DiskFile {
         Ok(())
     }
 
-    pub(crate) async fn len(&self) -> Result<u64> {
-        self.file
-            .file_size()
-            .await
-            .map_err(|e| StorageError::io("look at", &self.path, system_error(e)))
+    /// Asks the descriptor. glommio would look up the name under which it opened the file, which is gone by now.
+    pub(crate) fn len(&self) -> Result<u64> {
+        // SAFETY: the file is open for as long as `self` is borrowed.
+        let fd = unsafe { BorrowedFd::borrow_raw(self.file.as_raw_fd()) };
+        nix::sys::stat::fstat(fd)
+            .map(|stat| stat.st_size.cast_unsigned())
+            .map_err(|e| StorageError::io("look at", &self.path, e.into()))
     }
 }
 

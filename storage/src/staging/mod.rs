@@ -389,7 +389,7 @@ impl Staging {
                 continue;
             }
             let file = DiskFile::open(&path).await?;
-            if file.len().await? < s.totals().len {
+            if file.len()? < s.totals().len {
                 continue;
             }
             let ident = self.ident(s.id());

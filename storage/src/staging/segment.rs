@@ -76,7 +76,7 @@ impl StagedSegment {
         saved: Totals,
     ) -> Result<Self, StorageError> {
         let mut segment = Self::new(ident, file);
-        let len = segment.file.len().await?;
+        let len = segment.file.len()?;
         segment.allocated = len;
         segment.stale_to = len;
         segment.resume_point = saved;

@@ -18,7 +18,7 @@ pub(crate) async fn open_meta(dir: &Path) -> Result<Rc<DiskFile>, StorageError> 
     let path = dir.join(META_FILE);
     let whole = 2 * META_SLOT_BYTES as u64;
     let file = DiskFile::create_synced(&path).await?;
-    if file.len().await? < whole {
+    if file.len()? < whole {
         file.allocate(whole).await?;
         disk::sync_dir(dir).await?;
     }

@@ -169,7 +169,7 @@ pub(crate) async fn scan_file(
 ) -> Result<(FrameScanner, u64), StorageError> {
     let mut scanner = FrameScanner::resume(ident, from);
     let fail = |e| scan_error(file.path(), ident, &e);
-    let upto = upto.min(file.len().await?);
+    let upto = upto.min(file.len()?);
     let written = extents::written(file.path(), from.len, upto).await?;
     let mut reads = futures::stream::iter(read_requests(&written))
         .map(|(pos, len)| async move { file.read(pos, len).await.map(|bytes| (pos, bytes)) })
