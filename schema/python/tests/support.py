@@ -9,6 +9,8 @@ import unittest
 from collections.abc import Callable
 from pathlib import Path
 
+import capnp
+
 import narad
 
 CLUSTER = str(Path(__file__).resolve().parents[3] / "scripts/cluster.sh")
@@ -64,31 +66,45 @@ class Program:
 
 
 class Relay:
-    """A way to a node, which can begin to refuse connections or to swallow all bytes."""
+    """A way to a node, which can begin to refuse connections or to swallow all bytes, or the answers."""
+
+    #: Reads that were not passed on.
+    swallowed = 0
 
     async def start(self, node):
-        self._node, self._writers, self._silent = node, [], False
+        self._node, self._writers, self._silent = node, [], ()
         port = int(await run(CLUSTER.replace("cluster.sh", "ports.sh"), str(CERTS)))
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", port)
         self.address = f"127.0.0.1:{port}"
 
     def silence(self):
-        self._silent = True
+        self._silent = ("calls", "answers")
+
+    def lose_answers(self):
+        self._silent = ("answers",)
+
+    def cut(self):
+        """Ends the connections. New ones work."""
+        for writer in self._writers:
+            writer.transport.abort()
+        self._silent = ()
 
     def refuse(self):
         self._server.close()
-        for writer in self._writers:
-            writer.transport.abort()
+        self.cut()
 
     async def _serve(self, reader, writer):
         back, forth = await asyncio.open_connection(*self._node.split(":"))
         self._writers += [writer, forth]
         with contextlib.suppress(asyncio.CancelledError):  # the end of the test
-            await asyncio.gather(self._pump(reader, forth), self._pump(back, writer), return_exceptions=True)
+            pumps = self._pump(reader, forth, "calls"), self._pump(back, writer, "answers")
+            await asyncio.gather(*pumps, return_exceptions=True)
 
-    async def _pump(self, source, sink):
+    async def _pump(self, source, sink, what):
         while data := await source.read(1 << 16):
-            if not self._silent:
+            if what in self._silent or sink.is_closing():
+                self.swallowed += 1
+            else:
                 sink.write(data)
 
 
@@ -96,6 +112,7 @@ class Case(unittest.IsolatedAsyncioTestCase):
     """Has a client and a topic of its own. Nothing moves unless the test asks for it."""
 
     partitions = 1
+    settings = {}
 
     async def asyncSetUp(self) -> None:
         loop, unhandled = asyncio.get_running_loop(), []
@@ -105,7 +122,7 @@ class Case(unittest.IsolatedAsyncioTestCase):
         admin = self.connect()
         self.topic = self.id().rpartition(".")[2][-40:].strip("_")
         await (await admin.connected()).pauseRebalance()
-        topic = await admin.create_topic(self.topic, self.partitions)
+        topic = await admin.create_topic(self.topic, self.partitions, **self.settings)
         # The owner first: only it answers with offsets, once its log is open.
         members = sorted(await admin.members(), key=lambda member: member.id != topic.partitions[0].owner)
         self.servers = [member.addr for member in members]
@@ -149,6 +166,16 @@ class Case(unittest.IsolatedAsyncioTestCase):
         await relay.start(self.servers[0])
         self.addCleanup(relay.refuse)
         return relay
+
+    async def connect_to_mock(self, node, **options):
+        async def serve(stream):
+            await capnp.TwoPartyServer(stream, bootstrap=node).on_disconnect()
+
+        port = int(await run(CLUSTER.replace("cluster.sh", "ports.sh"), str(CERTS)))
+        server = await capnp.AsyncIoStream.create_server(serve, "127.0.0.1", port)
+        self.addCleanup(server.close)
+        self.addAsyncCleanup(asyncio.sleep, 0.1)  # the server sees the end of the connection
+        return self.connect([f"127.0.0.1:{port}"], credentials=narad.Credentials(), **options)
 
     async def move(self, partition: int) -> None:
         before = (await self.client.describe_topic(self.topic)).partitions[partition]

@@ -2,8 +2,7 @@
 
 import asyncio
 
-import capnp
-from support import CERTS, CLUSTER, Case, numbered, run, until
+from support import Case, numbered, until
 
 import narad
 
@@ -49,19 +48,12 @@ class Backoff(Case):
         self.assertEqual((type(backlog), type(child)), (narad.Backlog, narad.Child))
 
     async def test_an_old_node_does_not_drop_it_silently(self):
-        async def serve(stream):
-            await capnp.TwoPartyServer(stream, bootstrap=OldNode()).on_disconnect()
-
-        port = int(await run(CLUSTER.replace("cluster.sh", "ports.sh"), str(CERTS)))
-        server = await capnp.AsyncIoStream.create_server(serve, "127.0.0.1", port)
-        self.addCleanup(server.close)
-        async with narad.Client([f"127.0.0.1:{port}"], credentials=narad.Credentials()) as client:
+        async with await self.connect_to_mock(OldNode()) as client:
             with self.assertRaisesRegex(narad.NaradError, "created, but without its retry backoff.*unsupported"):
                 await client.create_topic("old", 1, retry_backoff="1s..10m")
             with self.assertRaisesRegex(narad.NaradError, "altered, but without its retry backoff.*unsupported"):
                 await client.alter_topic("old", retryBackoff="1s..10m")
             await client.create_topic("old", 1, retry_backoff="")
-        await asyncio.sleep(0.1)  # the server sees the end of the connection
 
     async def test_a_worker_follows_the_setting_while_it_runs(self):
         stop, seen = asyncio.Event(), []

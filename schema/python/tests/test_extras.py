@@ -11,7 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import capnp
-from support import CERTS, CLUSTER, Case, numbered, run
+from support import Case, numbered
 
 import narad
 from narad import ProduceError, Record
@@ -179,16 +179,11 @@ class Extras(Case):
                 stored.extend(one.value for one in context.params.records)
                 context.results.results = [{"accepted": None}] * len(context.params.records)
 
-        async def serve(stream):
-            await capnp.TwoPartyServer(stream, bootstrap=OldNode()).on_disconnect()
-
-        port = int(await run(CLUSTER.replace("cluster.sh", "ports.sh"), str(CERTS)))
-        server = await capnp.AsyncIoStream.create_server(serve, "127.0.0.1", port)
-        self.addCleanup(server.close)
         records = [Record(b"h", headers={"a": ""}), Record(b"1"), Record(b"d", delay_ms=1), Record(b"2", headers={})]
-        async with narad.Client([f"127.0.0.1:{port}"], credentials=narad.Credentials()) as client:
+        async with await self.connect_to_mock(OldNode()) as client:
             results = await asyncio.gather(*(client.produce("old", [one]) for one in records), return_exceptions=True)
+            with self.assertRaisesRegex(ProduceError, r"knows no dedup ids \(unsupported\); upgrade"):
+                await client.produce("old", [Record(b"i", dedup_id="a")])
         self.assertEqual((results[1::2], stored), ([[narad.Placed()]] * 2, [b"1", b"2"]))
         for error in results[::2]:
             self.assertRegex(str(error), r"knows no headers or delays \(unsupported\); upgrade")
-        await asyncio.sleep(0.1)  # the server sees the end of the connection

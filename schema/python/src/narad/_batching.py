@@ -25,7 +25,7 @@ def size_bytes(items: list[Fields]) -> int:
     sizes = [
         len(item["value"])
         + (len(item["key"]) if "key" in item else 0)
-        + (extras_bytes(item["headers"]) if "headers" in item else 0)
+        + (extras_bytes(item) if "headers" in item else 0)
         for item in items
         if "value" in item
     ]

@@ -100,8 +100,9 @@ class BlockingClient:
         give_up_s: float = 60.0,
         *,
         credentials: Credentials | None = None,
+        dedup_ids: bool = False,
     ) -> None:
-        self._client = Client(servers, call_s, give_up_s, credentials=credentials)
+        self._client = Client(servers, call_s, give_up_s, credentials=credentials, dedup_ids=dedup_ids)
 
     def __enter__(self) -> BlockingClient:
         return self

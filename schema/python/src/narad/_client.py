@@ -12,15 +12,18 @@ import time
 import weakref
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Sequence
+from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, Union
 
 from . import _fork
 from ._batching import CALL_MAX_BYTES, Attempt, Joiner, size_bytes, split
 from ._connection import TOO_OLD, Line, Send
 from ._credentials import Credentials
 from ._errors import ELSEWHERE, TRANSIENT, TRY_AGAIN, UNKNOWN, NaradError, ProduceError, cut_reason
+from ._extras import give_id, give_random_ids, span_ms
 from ._floor import Floor
+from ._order import Order, split_in_order, unsent
 from ._records import (
     Delivery,
     Fields,
@@ -30,6 +33,7 @@ from ._records import (
     lease_fields,
     read_deliveries,
     read_placed,
+    read_placed_full,
     read_record,
     read_settled,
     record_fields,
@@ -41,6 +45,7 @@ from ._worker import Worker
 T = TypeVar("T")
 SendItems = Callable[[Any, list[Fields]], Awaitable[Any]]
 Unsettled = list[tuple[Delivery, NaradError]]
+Setting = Union[int, str, timedelta]
 
 LAST_OFFSET = (1 << 64) - 1
 #: Between attempts: a freeze is over by the first, and a node that is back is found within the longest.
@@ -70,6 +75,7 @@ class Client:
 
     `servers` and `credentials` default to the NARAD_* variables. An attempt may take `call_s` on top of what a
     long poll waits; none is begun after `give_up_s`. The first call connects.
+    `dedup_ids` gives a random id to each record that has none, so that this client's retries store nothing twice.
     """
 
     def __init__(
@@ -79,10 +85,13 @@ class Client:
         give_up_s: float = 60.0,
         *,
         credentials: Credentials | None = None,
+        dedup_ids: bool = False,
     ) -> None:
         self._line = Line(servers, credentials or Credentials.from_env(), call_s)
         self._give_up_s = give_up_s
+        self._dedup_ids = dedup_ids
         self._joiner = Joiner()
+        self._order = Order()
         self._floor = Floor()
         #: Calls and records that were sent again, by error code.
         self.repeated: Counter[str] = Counter()
@@ -102,27 +111,39 @@ class Client:
         """Ends the connection. Calls that still run fail."""
         self._line.close()
 
-    async def produce(self, topic: str, records: Iterable[Record], partition: int = -1) -> list[Placed]:
+    async def produce(
+        self, topic: str, records: Iterable[Record], partition: int = -1, *, dedup_id: str | bytes | None = None
+    ) -> list[Placed]:
         """Stores any number of records; each is on a disk when this returns. Raises `ProduceError` if any is not.
 
-        Without a partition the key decides, or else the node. What is in doubt is sent again, so a record can be
-        stored twice. Small batches of concurrent callers share a call.
+        Without a partition the key decides, or else the id, or else the node. What is in doubt is sent again, so a
+        record without an id can be stored twice. `dedup_id` is the id of a single record.
+        Small batches of concurrent callers share a call. In an ordered topic, calls with a key in common take turns.
         """
         if not isinstance(topic, str) or type(partition) is not int:
             raise TypeError("topic must be a str, and partition an int")
         items = list(map(record_fields, records))
-        # An older node's `produce` would drop headers and due times without a word.
+        if dedup_id is not None:
+            give_id(items, dedup_id)
+        if self._dedup_ids:
+            give_random_ids(items)
+        # An older node's `produce` would drop headers, due times and ids without a word.
         method = "produceFull" if [item for item in items if "headers" in item] else "produce"
+        read = read_placed if method == "produce" else read_placed_full
 
         def send(node: Any, part: list[Fields]) -> Any:
             # The frequent calls name their arguments: for positional ones pycapnp reads the schema each time.
             return getattr(node, method)(topic=topic, records=part, partition=partition)
 
         # Each method is joined apart, so that a node without `produceFull` fails nobody else's plain records.
-        attempt = partial(self._joiner.send, (topic, partition, method), partial(self._attempt, send, read_placed))
-        results = await self._each(items, attempt, self.repeated)
+        attempt = partial(self._joiner.send, (topic, partition, method), partial(self._attempt, send, read))
+        store = partial(self._repeat, attempt, self.repeated)
+        if self._order.is_ordered(topic) is not False and (keys := {item["key"] for item in items if "key" in item}):
+            results = await self._store_keyed(topic, keys, items, store)
+        else:
+            results = await _each(split(items), store)
         if _any_failed(results):
-            raise ProduceError([_explained(one) for one in results] if method == "produceFull" else results)
+            raise ProduceError(list(map(_explained, results, items)) if method == "produceFull" else results)
         return results
 
     async def consume(
@@ -213,19 +234,23 @@ class Client:
             for one in page:
                 yield one
 
-    async def create_topic(self, /, topic: str, partitions: int, parent: str = "", **settings: int | str) -> Topic:
-        """`settings` are fields of `TopicSettings`, as in `retention_ms=86_400_000` or the schema's `retentionMs`."""
-        settings = _in_camel_case(settings)
-        created = await self._call(
-            lambda node: node.createTopic(topic, partitions, parent, settings), _read_topic, TRY_AGAIN
-        )
-        return _adopted(created, settings, "created")
+    async def create_topic(self, /, topic: str, partitions: int, parent: str = "", **settings: Setting) -> Topic:
+        """`settings` are fields of `TopicSettings`, as in `retention_ms=86_400_000` or the schema's `retentionMs`.
 
-    async def alter_topic(self, /, topic: str, **settings: int | str) -> Topic:
+        `ordered=True` delivers each key's records in order, one at a time. `dedup_window` takes a timedelta.
+        """
+        fields = _setting_fields(settings)
+        created = await self._call(
+            lambda node: node.createTopic(topic, partitions, parent, fields), _read_topic, TRY_AGAIN
+        )
+        self._order.learn(topic, created.settings.ordered)
+        return _adopted(created, fields, "created")
+
+    async def alter_topic(self, /, topic: str, **settings: Setting) -> Topic:
         """Changes these settings and leaves the others."""
-        settings = _in_camel_case(settings)
-        altered = await self._call(lambda node: node.alterTopic(topic, settings, list(settings)), _read_topic)
-        return _adopted(altered, settings, "altered")
+        fields = _setting_fields(settings)
+        altered = await self._call(lambda node: node.alterTopic(topic, fields, list(fields)), _read_topic)
+        return _adopted(altered, fields, "altered")
 
     async def describe_topic(self, topic: str, *, retention_ms: int = 0, retention_bytes: int = 0) -> Topic:
         """Its settings, and its partitions with owners and offsets.
@@ -276,6 +301,32 @@ class Client:
             lambda node: node.locate(topic), lambda answer: answer.topic.settings.retryBackoff != ""
         )
 
+    async def _store_keyed(self, topic: str, keys: set[bytes], items: list[Fields], store: Attempt) -> list[Any]:
+        # The turn is taken before anything is awaited, so it is that of the call of `produce`.
+        with self._order.turn(topic, keys) as turn:
+            answer: bool | NaradError | None = self._order.is_ordered(topic)
+            if answer is None:
+                ask = partial(self._joiner.send, (topic, "locate"), partial(self._ask_if_ordered, topic))
+                (answer,) = await self._repeat(ask, self.repeated, [{}])
+            if isinstance(answer, NaradError):
+                turn.note(items, [answer] * len(items))
+                return [answer] * len(items)
+            if answer:
+                await turn.first.wait()
+                results = await _each(split_in_order(items), partial(turn.send, store))
+                turn.note(items, results)  # also the parts that were left out
+                return results
+        return await _each(split(items), store)
+
+    async def _ask_if_ordered(self, topic: str, callers: list[Fields]) -> list[Any]:
+        answer = await self._line.attempt(lambda node: node.locate(topic), lambda got: got.topic.settings.ordered)
+        if isinstance(answer, NaradError):
+            answer = unsent("its topic could not be looked up", answer) if answer.code in UNKNOWN else answer
+            answer.whole_call = True
+        else:
+            self._order.learn(topic, answer)
+        return [answer] * len(callers)
+
     async def _page(
         self, topic: str, partition: int, start: int, end: int, from_time_ms: int
     ) -> tuple[list[Replayed], int]:
@@ -307,7 +358,7 @@ class Client:
             # Only calls for the same partitions are joined: an owner that is away must not hold up other leases.
             partitions = frozenset([lease["partition"] for lease in leases])
             attempt = partial(self._joiner.send, (join, partitions), attempt)
-        results = await self._each(leases, attempt, self.settled_again)
+        results = await _each(split(leases), partial(self._repeat, attempt, self.settled_again))
         if not any(results):
             return []
         for error in results:
@@ -330,16 +381,7 @@ class Client:
         results.whole_call = True
         return [results] * len(items)
 
-    async def _each(self, items: list[Fields], attempt: Attempt, repeated: Counter[str]) -> list[Any]:
-        results: list[Any] = []
-        for part in split(items):
-            if results and isinstance(results[-1], NaradError) and results[-1].whole_call:
-                results += results[-1:] * len(part)  # the rest would only fail as slowly
-            else:
-                results += await self._repeat(part, attempt, repeated)
-        return results
-
-    async def _repeat(self, items: list[Fields], attempt: Attempt, repeated: Counter[str]) -> list[Any]:
+    async def _repeat(self, attempt: Attempt, repeated: Counter[str], items: list[Fields]) -> list[Any]:
         """Sends `items`, and again those whose error allows it, until the time is over."""
         backoff = _Backoff(self._give_up_s)
         results = await attempt(items)
@@ -367,16 +409,36 @@ _clients: weakref.WeakSet[Client] = weakref.WeakSet()
 def _start_anew() -> None:
     """An inherited client makes a connection of its own, and sends nothing that the parent had queued."""
     for client in _clients:
-        _fork.inherited.append((client._line, client._joiner, client._floor))
+        _fork.inherited.append((client._line, client._joiner, client._floor, client._order))
         client._line, client._joiner, client._floor = client._line.unconnected(), Joiner(), Floor()
+        client._order = Order()
 
 
-def _in_camel_case(settings: dict[str, int | str]) -> dict[str, int | str]:
-    return {re.sub("_(.)", lambda found: found[1].upper(), name): value for name, value in settings.items()}
+async def _each(parts: Iterable[list[Fields]], store: Attempt) -> list[Any]:
+    results: list[Any] = []
+    for part in parts:
+        if results and isinstance(results[-1], NaradError) and results[-1].whole_call:
+            results += results[-1:] * len(part)  # the rest would only fail as slowly
+        else:
+            results += await store(part)
+    return results
 
 
-def _adopted(topic: Topic, settings: dict[str, int | str], done: str) -> Topic:
+def _setting_fields(settings: dict[str, Setting]) -> Fields:
+    fields = {re.sub("_(.)", lambda found: found[1].upper(), name): value for name, value in settings.items()}
+    if "dedupWindow" in fields:
+        fields["dedupWindowMs"] = span_ms("dedup_window", fields.pop("dedupWindow"), fields.get("dedupWindowMs"))
+    return fields
+
+
+def _adopted(topic: Topic, settings: Fields, done: str) -> Topic:
     """A node of an older release drops a field that it does not know without a word."""
+    if settings.get("ordered") and not topic.settings.ordered:
+        message = f"the topic is {done}, but it is not ordered: the node's release does not know that setting"
+        raise NaradError("unsupported", message, "delete the topic, upgrade all nodes, and create it again")
+    if settings.get("dedupWindowMs") and not topic.settings.dedupWindowMs:
+        message = f"the topic is {done}, but without its dedup window: the node's release does not know that setting"
+        raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
     has_backoff = str(settings.get("retryBackoff", "")).strip() not in ("", "0", "none")
     if (has_backoff and not topic.settings.retryBackoff) or (
         settings.get("quotaBytes") and not topic.settings.quotaBytes
@@ -391,10 +453,11 @@ def _any_failed(results: list[Any]) -> bool:
     return NaradError in set(map(type, results))
 
 
-def _explained(result: Placed | NaradError) -> Placed | NaradError:
+def _explained(result: Placed | NaradError, item: Fields) -> Placed | NaradError:
     """Says what a node without `produceFull` is too old for."""
     if isinstance(result, NaradError) and result.message == TOO_OLD:
-        result = NaradError("unsupported", "the node's release knows no headers or delays", "upgrade all nodes")
+        what = "dedup ids" if "dedupId" in item else "headers or delays"
+        result = NaradError("unsupported", f"the node's release knows no {what}", "upgrade all nodes")
         result.whole_call = True
     return result
 

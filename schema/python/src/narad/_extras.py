@@ -1,19 +1,22 @@
-"""What a record carries beside its key and value: headers, and when it is due.
+"""What a record carries beside its key and value: headers, when it is due, and its dedup id.
 
 Types are checked here. Bounds are left to the node, which refuses a record without the others of its batch.
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from datetime import datetime, timedelta, timezone
 from typing import Any, NamedTuple, TypedDict
 
 #: The headers that Narad writes, and refuses from producers.
 _OWN_PREFIX = "narad."
-#: What a node counts beside names and values, at most: 32 bytes and two lengths a header, and a record's two times.
+#: What a node counts beside names and values, at most: 32 bytes and two lengths a header, and a record's three times.
 _HEADER_COST_BYTES = 40
-_RECORD_COST_BYTES = 18
+_RECORD_COST_BYTES = 26
+#: 128 bits in hex, so that no two are alike and every interface can show them.
+_RANDOM_ID_BYTES = 32
 _UINT64_MAX = (1 << 64) - 1
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _MS = timedelta(milliseconds=1)
@@ -27,6 +30,7 @@ class Options(TypedDict, total=False):
     delay_ms: int | None
     at: datetime | None
     at_ms: int | None
+    dedup_id: str | bytes | None
 
 
 class Extras(NamedTuple):
@@ -38,16 +42,21 @@ class Extras(NamedTuple):
     #: These came from a node, and not from the caller.
     headers_were_read: bool = False
     time_was_read: bool = False
+    #: These come last, so that earlier pickles fit.
+    dedup_id: bytes | None = None
+    id_was_read: bool = False
 
     def changed(self, options: Options) -> Extras:
-        """With new headers, or a new due time in place of the old one, or both."""
+        """With the headers, the due time and the id that are named in place of the old ones."""
         if unknown := options.keys() - Options.__optional_keys__:
             raise TypeError(f"Record has no argument {min(unknown)!r}")
         extras = self
         if "headers" in options:
             extras = extras._replace(headers=_headers(options["headers"]), headers_were_read=False)
-        if options.keys() - {"headers"}:
-            delay_ms = _ms("delay", _delay_ms(options.get("delay")), options.get("delay_ms"))
+        if "dedup_id" in options:
+            extras = extras._replace(dedup_id=id_bytes(options["dedup_id"]), id_was_read=False)
+        if options.keys() - {"headers", "dedup_id"}:
+            delay_ms = span_ms("delay", options.get("delay"), options.get("delay_ms"))
             at_ms = _ms("at", _at_ms(options.get("at")), options.get("at_ms"))
             extras = extras._replace(delay_ms=delay_ms, at_ms=at_ms, time_was_read=False)
         return extras
@@ -59,18 +68,45 @@ class Extras(NamedTuple):
             for name, value in self.headers.items()
             if not (self.headers_were_read and name.startswith(_OWN_PREFIX))
         ]
+        fields: dict[str, Any] = {}
         if not self.time_was_read and (self.delay_ms or self.at_ms):
-            return {"headers": headers, "delayMs": self.delay_ms, "atMs": self.at_ms}
-        return {"headers": headers} if headers else {}
+            fields = {"delayMs": self.delay_ms, "atMs": self.at_ms}
+        if not self.id_was_read and self.dedup_id is not None:
+            fields["dedupId"] = self.dedup_id
+        if fields or headers:
+            fields["headers"] = headers
+        return fields
 
 
 NO_EXTRAS = Extras()
 
 
-def extras_bytes(headers: list[dict[str, Any]]) -> int:
+def extras_bytes(item: dict[str, Any]) -> int:
     """Their part in the size of a call; never less than the node counts."""
-    sizes = [len(one["name"].encode()) + len(one["value"]) + _HEADER_COST_BYTES for one in headers]
-    return sum(sizes) + _RECORD_COST_BYTES
+    sizes = [len(one["name"].encode()) + len(one["value"]) + _HEADER_COST_BYTES for one in item["headers"]]
+    return sum(sizes) + len(item.get("dedupId", b"")) + _RECORD_COST_BYTES
+
+
+def id_bytes(given: object) -> bytes | None:
+    if given is None:
+        return None
+    if not isinstance(given, (str, bytes, bytearray, memoryview)):
+        raise TypeError(f"dedup_id must be str or bytes, not {type(given).__name__}")
+    return given.encode() if isinstance(given, str) else bytes(given)
+
+
+def give_id(items: list[dict[str, Any]], dedup_id: object) -> None:
+    if len(items) != 1 or "dedupId" in items[0]:
+        raise ValueError("dedup_id is for one record without an id; in a batch, give each Record its own")
+    items[0] = {"headers": [], **items[0], "dedupId": id_bytes(dedup_id)}
+
+
+def give_random_ids(items: list[dict[str, Any]]) -> None:
+    """From the system, since `random` may be seeded alike in two processes."""
+    digits = os.urandom(len(items) * _RANDOM_ID_BYTES // 2).hex().encode()
+    for at, item in zip(range(0, len(digits), _RANDOM_ID_BYTES), items):
+        item.setdefault("dedupId", digits[at : at + _RANDOM_ID_BYTES])
+        item.setdefault("headers", [])
 
 
 def _headers(given: object) -> dict[str, bytes]:
@@ -89,11 +125,16 @@ def _headers(given: object) -> dict[str, bytes]:
     return headers
 
 
-def _delay_ms(delay: object) -> int | None:
+def span_ms(name: str, span: object, given_ms: object) -> int:
+    """Of a pair of keywords such as `delay` and `delay_ms`; 0 without either."""
+    return _ms(name, _delay_ms(name, span), given_ms)
+
+
+def _delay_ms(name: str, delay: object) -> int | None:
     if delay is None:
         return None
     if not isinstance(delay, timedelta):
-        raise TypeError(f"delay must be a timedelta, not {type(delay).__name__}; delay_ms takes a number")
+        raise TypeError(f"{name} must be a timedelta, not {type(delay).__name__}; {name}_ms takes a number")
     whole_ms, rest = divmod(delay, _MS)
     return whole_ms + bool(rest)  # up, so that no record is early
 

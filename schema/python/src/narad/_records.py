@@ -35,8 +35,9 @@ class Record(_Record):
     """Records of one key go to one partition; None is not the empty key. With `time_ms` 0 the node's clock decides.
 
     `headers` maps names to str or bytes. One of `delay` (a timedelta), `delay_ms`, `at` (an aware datetime) and `at_ms`
-    holds the record back. These are no items of the tuple, so `==` ignores them.
-    A record that was read is produced without its due time and its `narad.` headers.
+    holds the record back. Within its topic's window, a repeat of its key and `dedup_id` (str or bytes) is not stored.
+    These are no items of the tuple, so `==` ignores them.
+    A record that was read is produced without its due time, its id and its `narad.` headers.
     """
 
     _extras = NO_EXTRAS
@@ -62,6 +63,11 @@ class Record(_Record):
         """When it is due, in ms since 1970; 0: it has no such time."""
         return self._extras.at_ms
 
+    @property
+    def dedup_id(self) -> bytes | None:
+        """None: it has no id."""
+        return self._extras.dedup_id
+
     def _replace(self, /, **changes: Any) -> Self:
         """Takes the keywords of the constructor, and keeps what is not named."""
         options: Any = {name: changes.pop(name) for name in Options.__optional_keys__ & changes.keys()}
@@ -74,14 +80,25 @@ class Record(_Record):
 
     def __repr__(self) -> str:
         shown = [f", {name}={value!r}" for name, value in zip(("headers", "delay_ms", "at_ms"), self._extras) if value]
+        if self.dedup_id is not None:
+            shown.append(f", dedup_id={self.dedup_id!r}")
         return f"{super().__repr__()[:-1]}{''.join(shown)})"
 
 
-class Placed(NamedTuple):
-    """Where a record is. Both None: it is stored, and on its way to its partition's owner."""
-
+class _Placed(NamedTuple):
     partition: int | None = None
     offset: int | None = None
+
+
+class Placed(_Placed):
+    """Where a record is. Both None: it is stored, and on its way to its partition's owner."""
+
+    #: It is a repeat of the record at `offset`. False without an offset, since the owner judges it later.
+    #: An attribute and no field, so that the tuple keeps its two items.
+    duplicate: bool = False
+
+    def __repr__(self) -> str:
+        return super().__repr__() + (" (duplicate)" if self.duplicate else "")
 
 
 class Lease(NamedTuple):
@@ -170,18 +187,21 @@ _LEASE, _RECORD, _DELIVERIES = map(schema.Delivery.schema.fields.get, ("lease", 
 _ALONE = schema.Delivery.schema.fields["alone"]
 _PARTITION, _OFFSET, _NONCE = map(_LEASE.schema.fields.get, ("partition", "offset", "nonce"))
 _VALUE, _KEY, _TIME_MS = map(_RECORD.schema.fields.get, ("value", "key", "timeMs"))
-_HEADERS, _AT_MS = map(_RECORD.schema.fields.get, ("headers", "atMs"))
+_HEADERS, _AT_MS, _DEDUP_ID = map(_RECORD.schema.fields.get, ("headers", "atMs", "dedupId"))
 _COMMITTED = schema.ProduceResult.schema.fields["committed"]
-_IN_PARTITION, _AT_OFFSET = map(_COMMITTED.schema.fields.get, ("partition", "offset"))
+_IN_PARTITION, _AT_OFFSET, _DUPLICATE = map(_COMMITTED.schema.fields.get, ("partition", "offset", "duplicate"))
 _LEASE_ERROR = schema.LeaseResult.schema.fields["error"]
 
 
 def read_record(record: Any) -> Record:
     get, has = record._get_by_field, record._has_by_field
     read = _new(Record, (get(_VALUE), get(_KEY) if has(_KEY) else None, get(_TIME_MS)))
-    if has(_HEADERS):  # a record with only a due time has an empty list
+    if has(_HEADERS):  # a record with only a due time or an id has an empty list
         headers = {one.name: one.value for one in get(_HEADERS)}
-        read._extras = Extras(headers, 0, get(_AT_MS), headers_were_read=True, time_was_read=True)
+        dedup_id = get(_DEDUP_ID) if has(_DEDUP_ID) else None
+        read._extras = Extras(
+            headers, 0, get(_AT_MS), headers_were_read=True, time_was_read=True, dedup_id=dedup_id, id_was_read=True
+        )
     return read
 
 
@@ -205,6 +225,15 @@ def read_placed(result: Any) -> Placed | NaradError:
         get = result._get_by_field(_COMMITTED)._get_by_field
         return _new(Placed, (get(_IN_PARTITION), get(_AT_OFFSET)))
     return Placed() if result.which == "accepted" else NaradError.read(result.error)
+
+
+def read_placed_full(result: Any) -> Placed | NaradError:
+    """Apart, so that plain records do not pay for the look at `duplicate`."""
+    placed = read_placed(result)
+    if type(placed) is Placed and placed.offset is not None:
+        if result._get_by_field(_COMMITTED)._get_by_field(_DUPLICATE):
+            placed.duplicate = True
+    return placed
 
 
 def read_settled(result: Any) -> NaradError | None:

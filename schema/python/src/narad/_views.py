@@ -30,6 +30,8 @@ class TopicSettings(View):
     deadLetter: str
     retryBackoff: str
     quotaBytes: int
+    dedupWindowMs: int
+    ordered: bool
 
 
 class Backlog(View):
@@ -38,6 +40,8 @@ class Backlog(View):
     scheduled: int
     oldestLeaseMs: int
     oldestReadyMs: int
+    duplicates: int
+    behindKey: int
 
 
 class Expiring(View):

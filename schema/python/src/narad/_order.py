@@ -1,0 +1,117 @@
+"""Keeps each key's order on the way to an ordered topic.
+
+A key is in one call at a time, until that is answered for good. Within a call the node keeps the order, and after it
+has failed to store a record, it stores no later one of that partition.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import deque
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any
+
+from ._batching import Attempt, split
+from ._errors import UNKNOWN, NaradError
+from ._records import Fields
+
+#: How long it is believed that a topic is ordered, or is not. Only a new topic of the same name can differ.
+_KNOWN_S = 10.0
+#: Such a record can never be stored, so the later ones of its key need not wait for it.
+_HOPELESS = frozenset({"invalid", "tooLarge"})
+
+
+class Turn:
+    """One `produce`, in the queue of each of its keys."""
+
+    def __init__(self) -> None:
+        self.queues: dict[bytes, deque[Turn]] = {}
+        #: Those of its queues in which it is not the first.
+        self.waits_in = 0
+        self.first = asyncio.Event()
+        #: The keys of which an earlier record has failed, with the result for the later ones.
+        self._held: dict[bytes | None, NaradError] = {}
+
+    async def send(self, store: Attempt, items: list[Fields]) -> list[Any]:
+        """Stores those that would not overtake a record which has failed."""
+        held = [self._held.get(item.get("key")) for item in items]
+        free = [item for item, error in zip(items, held) if error is None]
+        stored = iter(await store(free) if free else [])
+        results = [error or next(stored) for error in held]
+        self.note(items, results)
+        return results
+
+    def note(self, items: list[Fields], results: list[Any]) -> None:
+        """Fails what waits behind a failure, so that it can be produced again in order, and waits no longer."""
+        for item, result in zip(items, results):
+            if type(result) is NaradError and result.code not in _HOPELESS:
+                if (key := item.get("key")) in self.queues and key not in self._held:
+                    error = unsent("an earlier record of its key has failed", result)
+                    queue = self.queues[key]
+                    for turn in islice(queue, queue.index(self), None):
+                        turn._held[key] = error
+
+
+class Order:
+    """What a client knows about the order of its topics and keys."""
+
+    def __init__(self) -> None:
+        self._known: dict[str, bool] = {}
+        self._known_until = 0.0
+        #: Callers wait for their results, which bounds these.
+        self._queues: dict[tuple[str, bytes], deque[Turn]] = {}
+
+    def is_ordered(self, topic: str) -> bool | None:
+        """None: a node has to be asked."""
+        return self._known.get(topic) if time.monotonic() < self._known_until else None
+
+    def learn(self, topic: str, is_ordered: bool) -> None:
+        if (now := time.monotonic()) >= self._known_until:
+            self._known, self._known_until = {}, now + _KNOWN_S
+        self._known[topic] = is_ordered
+
+    @contextlib.contextmanager
+    def turn(self, topic: str, keys: set[bytes]) -> Iterator[Turn]:
+        """Joins all queues at once, so that no two turns can wait for each other."""
+        turn = Turn()
+        for key in keys:
+            queue = turn.queues[key] = self._queues.setdefault((topic, key), deque())
+            turn.waits_in += bool(queue)
+            queue.append(turn)
+        if not turn.waits_in:
+            turn.first.set()
+        try:
+            yield turn
+        finally:
+            for key, queue in turn.queues.items():
+                was_first = queue[0] is turn
+                queue.remove(turn)
+                if not queue:
+                    del self._queues[topic, key]
+                elif was_first:
+                    queue[0].waits_in -= 1
+                    if not queue[0].waits_in:
+                        queue[0].first.set()
+
+
+def unsent(why: str, cause: NaradError) -> NaradError:
+    """The result of a record that has not left the client, so that its outcome is known."""
+    code = "unavailable" if cause.code in UNKNOWN else cause.code
+    return NaradError(code, f"not sent, since {why}: {cause.message}", cause.hint, cause.retry_after_ms, cause.detail)
+
+
+def split_in_order(items: list[Fields]) -> Iterator[list[Fields]]:
+    """As `split`, and no record shares a call with an earlier one of its key that may be put off without it."""
+    start = 0
+    needs: dict[bytes | None, int] = {}
+    for at, item in enumerate(items):
+        # A node puts off extras for lack of a leader, due times for lack of room, and delays for lack of a clock.
+        need = 3 if item.get("delayMs") else 2 if "atMs" in item else 1 if "headers" in item else 0
+        if need < needs.get(key := item.get("key"), 0):
+            yield from split(items[start:at])
+            start, needs = at, {}
+        needs[key] = need
+    yield from split(items[start:])
