@@ -1,16 +1,18 @@
 //! A round of `scripts/chaos.sh`, the suite's selection, and the proof that the harness notices what it looks for.
 
 use crate::damage::{self, Part};
+use crate::dedup::DUPLICATE;
 use crate::disk::{Health, list};
 use crate::history::{ANSWERED, ORDERLY, Recorder, Span, now};
 use crate::load::Job;
+use crate::order::{IN_ORDER, IN_TURN};
 use crate::plan::Fault::{self, *};
 use crate::plan::Role::{self, *};
 use crate::plan::{self, ANY_TIME, Episode};
 use crate::releases::OLD_PROGRAM;
 use crate::report;
 use crate::sandbox::sandboxed;
-use crate::setup::Options;
+use crate::setup::{ORDERED, Options};
 use crate::world::World;
 use narad_core::ids::PartitionIndex;
 use nix::sys::signal::Signal;
@@ -98,6 +100,8 @@ pub(crate) fn survives(options: &Options, lines: &[Line]) {
             (true, "moves: completed"),
             (true, "records: deliveries with headers"),
             (true, "records: deliveries after a delay"),
+            (true, "records: deliveries with a dedup id"),
+            (options.old_program.is_none(), IN_ORDER),
             (options.child, "records: consumed at the child"),
             (options.retention, "records: expired"),
             (options.users, "users: deleted"),
@@ -245,6 +249,29 @@ fn moves_and_orderly_restarts_run_no_job_twice() {
                     .contains_key(&format!("held across: {event}")),
                 "{event}"
             );
+        }
+    });
+}
+
+#[test]
+fn ids_and_keys_hold_through_moves_and_a_kill() {
+    sandboxed(|dir| {
+        let mut world = without_planner(dir, 3);
+        world.start(&[Job::Produce, Job::Consume, Job::Hold]);
+        world.aim = Some(ORDERED);
+        play_all(
+            &mut world,
+            &[
+                ("install", 1_000, &[(Delay, Target)]),
+                ("serve", 1_000, &[(Kill, Source)]),
+            ],
+        );
+        move_all(&mut world);
+        let verdict = world.finish();
+        eprint!("{}", report::figures(&verdict.counts));
+        verdict.assert_clean();
+        for what in [DUPLICATE, IN_ORDER, IN_TURN] {
+            assert!(verdict.counts.contains_key(what), "{what}");
         }
     });
 }

@@ -1,7 +1,9 @@
 //! The checker of a finished history. A violation begins with its kind and a colon.
 
+use crate::dedup::{duplicates, stored_again};
 use crate::extras::{due_times, refusals};
 use crate::history::{History, Id, Key, PROMOTION, Place, Span, Time};
+use crate::order::{marks, one_at_a_time, order};
 use crate::redeliveries::{held_across, redeliveries};
 use crate::retention::{ages, deleted_by, expired};
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +22,10 @@ pub(crate) fn check(history: &mut History) {
         due_times,
         refusals,
         ages,
+        duplicates,
+        order,
+        one_at_a_time,
+        marks,
     ]
     .map(|check| check(history))
     .concat()
@@ -140,6 +146,8 @@ pub(crate) fn journeys(history: &History) -> BTreeMap<(Place, Id), Span> {
         .iter()
         .enumerate()
         .filter_map(|(id, sent)| Some((sent.committed?, id, sent.acknowledged?)));
+    let answered = history.answers.iter().filter(|one| !one.is_duplicate);
+    let answered = answered.filter_map(|one| Some((one.place?, one.id, one.at)));
     let delivered = history
         .deliveries
         .iter()
@@ -149,7 +157,7 @@ pub(crate) fn journeys(history: &History) -> BTreeMap<(Place, Id), Span> {
         .iter()
         .map(|(place, id)| (*place, *id, Time::MAX));
     let mut journeys = BTreeMap::new();
-    for (place, id, seen) in committed.chain(delivered).chain(stored) {
+    for (place, id, seen) in committed.chain(answered).chain(delivered).chain(stored) {
         journeys
             .entry((place, id))
             .or_insert(Span(history.sent[id].at, seen));
@@ -167,8 +175,12 @@ fn copies(history: &History) -> Vec<Finding> {
     places
         .iter()
         .filter(|(_, places)| places.len() > 1)
-        .map(|((_, id), places)| {
-            let reason = if places.len() <= history.sent[*id].attempts {
+        .map(|((topic, id), places)| {
+            let sent = &history.sent[*id];
+            if sent.extras.has_id && *topic == sent.topic {
+                return stored_again(history, *id, places);
+            }
+            let reason = if !sent.extras.has_id && places.len() <= sent.attempts {
                 "sent again by its producer"
             } else if places
                 .iter()

@@ -81,7 +81,8 @@ impl World {
     }
 
     fn cast(&mut self) -> Option<Cast> {
-        let name = self.load.topics.choose(&mut self.rng)?.name.clone();
+        let any = &self.load.topics.choose(&mut self.rng)?.name;
+        let name = self.aim.unwrap_or(any).to_owned();
         let (topic, view) = self
             .ask(async |client| Ok((client.describe_topic(&name).await?, client.members().await?)))
             .ok()?;

@@ -1,4 +1,4 @@
-//! Headers and due times: what a record of the load carries, and the checks that it is whole and never early.
+//! Headers, due times and dedup ids: what a record of the load carries, and the checks that it is whole and never early.
 
 use crate::check::{Finding, journeys};
 use crate::history::{History, Id, Sent, Span, Time};
@@ -18,11 +18,12 @@ pub(crate) struct Extras {
     pub(crate) delay_ms: u64,
     /// The end of the delay, if it is sent as a time.
     pub(crate) at: Option<WallMs>,
+    pub(crate) has_id: bool,
 }
 
 impl Extras {
-    /// A quarter have headers and a fifth wait, so three in five are plain. Call it after the record's time is noted.
-    pub(crate) fn draw(rng: &mut StdRng) -> Self {
+    /// A quarter have headers and a fifth wait. Call it after the record's time is noted.
+    pub(crate) fn draw(has_id: bool, rng: &mut StdRng) -> Self {
         let headers = match rng.random_range(0..200) {
             0 => 64,
             1..50 => rng.random_range(1..=4),
@@ -39,6 +40,7 @@ impl Extras {
             headers,
             delay_ms,
             at,
+            has_id,
         }
     }
 
@@ -95,6 +97,9 @@ pub(crate) fn due_times(history: &History) -> Vec<Finding> {
         let sent = &history.sent[one.id];
         if sent.extras.headers > 0 {
             found.push(Ok("records: deliveries with headers".into()));
+        }
+        if sent.extras.has_id {
+            found.push(Ok("records: deliveries with a dedup id".into()));
         }
         if sent.extras.delay_ms > 0 {
             found.push(match sent.due().saturating_sub(one.call.1) {

@@ -1,6 +1,7 @@
 //! The recorder: what clients sent and were told, and the events after which the contract allows a duplicate or a loss.
 
 use crate::extras::Extras;
+use narad_core::record::header::SALVAGED;
 use narad_wire::client::FullRecord;
 use narad_wire::credentials::Secret;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,13 +38,30 @@ pub(crate) struct Sent {
     pub(crate) topic: u64,
     pub(crate) bytes: usize,
     pub(crate) extras: Extras,
+    /// Its key, if the topic is ordered.
+    pub(crate) order_key: Option<u64>,
     /// Before its first produce call.
     pub(crate) at: Time,
     pub(crate) attempts: usize,
+    /// When its latest call ended.
+    pub(crate) last_call: Time,
+    /// For the first time.
     pub(crate) acknowledged: Option<Time>,
+    /// Its first call was acknowledged.
+    pub(crate) is_taken_at_once: bool,
     pub(crate) committed: Option<Place>,
     /// When the call began that was refused for its extras. It is not sent again.
     pub(crate) unsupported: Option<Time>,
+}
+
+/// An acknowledgement of a record, or of a repeat of it.
+#[derive(Debug)]
+pub(crate) struct Answer {
+    pub(crate) id: Id,
+    /// `None`: it is in an ingress WAL.
+    pub(crate) place: Option<Place>,
+    pub(crate) is_duplicate: bool,
+    pub(crate) at: Time,
 }
 
 #[derive(Debug)]
@@ -83,6 +101,7 @@ pub(crate) const NO_EXCUSE: [&str; 2] = [ANSWERED, ORDERLY];
 #[derive(Default)]
 pub(crate) struct History {
     pub(crate) sent: Vec<Sent>,
+    pub(crate) answers: Vec<Answer>,
     pub(crate) deliveries: Vec<Delivered>,
     pub(crate) acks: Vec<Ack>,
     pub(crate) frontiers: Vec<(Time, Place)>,
@@ -92,6 +111,8 @@ pub(crate) struct History {
     pub(crate) children: BTreeMap<u64, u64>,
     /// What the logs hold in the end.
     pub(crate) stored: BTreeMap<Place, Id>,
+    /// Records that were shown with the mark of a salvage, and where.
+    pub(crate) salvaged: BTreeMap<Id, Place>,
     pub(crate) excuses: Vec<Excuse>,
     /// When some node could not be reached, or could not write.
     pub(crate) outages: Vec<Span>,
@@ -139,12 +160,20 @@ impl History {
 
     /// Every byte follows from the id.
     pub(crate) fn record(&self, id: Id) -> FullRecord {
-        let digits = format!("{id:0ID_DIGITS$}").repeat(1 + self.sent[id].bytes / ID_DIGITS);
+        let sent = &self.sent[id];
+        let digits = format!("{id:0ID_DIGITS$}").repeat(1 + sent.bytes / ID_DIGITS);
+        let key = sent.order_key.or(id.is_multiple_of(3).then_some(id as u64));
         let plain = FullRecord {
-            key: id.is_multiple_of(3).then(|| id.to_le_bytes().to_vec()),
+            key: key.map(|key| key.to_le_bytes().to_vec()),
             ..FullRecord::new([TAG, digits.as_bytes()].concat())
         };
-        self.sent[id].extras.put_on(plain, id)
+        let record = sent.extras.put_on(plain, id);
+        match (sent.extras.has_id, key, sent.order_key) {
+            (false, ..) => record,
+            // An id counts only together with its key.
+            (true, Some(_), None) => record.dedup_id("shared"),
+            (true, ..) => record.dedup_id(id.to_string()),
+        }
     }
 
     /// The topics that must get a record: its own, and that one's child.
@@ -179,6 +208,21 @@ impl History {
         // The node that accepts a delay turns it into a time.
         if let (1.., Some(at)) = (wanted.extras.as_ref().fields().delay_ms, got.extras.at()) {
             wanted = wanted.at(at);
+        }
+        let sent = &self.sent[id];
+        if sent.extras.has_id {
+            // That node also notes when it accepted an id. A child gets no ids.
+            wanted.extras = wanted
+                .extras
+                .as_ref()
+                .with(|fields| match topic == sent.topic {
+                    true => fields.accepted = got.extras.as_ref().fields().accepted,
+                    false => fields.dedup_id = None,
+                });
+        }
+        if sent.order_key.is_some() && got.extras.header(SALVAGED).is_some() {
+            wanted = wanted.header(SALVAGED, "true");
+            self.salvaged.insert(id, place);
         }
         if (&got.key, &got.value) != (&wanted.key, &wanted.value) {
             self.violations.push(format!("altered: {id} at {place:?}"));

@@ -1,14 +1,13 @@
 //! Producers and consumers, who go on whatever happens and tell the recorder everything.
 
 use crate::access;
-use crate::extras::Extras;
-use crate::history::{Ack, Delivered, Id, Recorder, Span, Time, now};
+use crate::history::{Ack, Delivered, Recorder, Span, Time, now};
+use crate::producer::Producer;
 use crate::setup::{self, Client};
 use futures::future::join_all;
-use narad_core::ids::PartitionIndex;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
-use narad_wire::client::{Lease, Produced, TopicView};
-use narad_wire::error::{ErrorCode, WireError};
+use narad_wire::client::{Lease, TopicView};
+use narad_wire::error::WireError;
 use rand::prelude::*;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -37,53 +36,13 @@ pub(crate) async fn pause(ms: u64) {
 }
 
 /// Whatever else fails, no node may turn the load's user away.
-fn noted<T>(recorder: &Recorder, result: Result<T, WireError>) -> Result<T, WireError> {
+pub(crate) fn noted<T>(recorder: &Recorder, result: Result<T, WireError>) -> Result<T, WireError> {
     result.inspect_err(|error| {
         if access::is_turned_away(error) {
             let violation = format!("turned away: at {}: {error}", now());
             recorder.get().violations.push(violation);
         }
     })
-}
-
-/// One attempt; leaves in `ids` what is to be sent again.
-pub(crate) async fn produce(
-    client: &Client,
-    recorder: &Recorder,
-    topic: &TopicView,
-    partition: Option<u32>,
-    ids: &mut Vec<Id>,
-) {
-    let records: Vec<_> = ids.iter().map(|id| recorder.get().record(*id)).collect();
-    ids.iter()
-        .for_each(|id| recorder.get().sent[*id].attempts += 1);
-    let began = now();
-    let results = client
-        .produce_once_full(&topic.name, &records, partition.map(PartitionIndex))
-        .await;
-    let results: Vec<_> = match results {
-        Ok(each) => each.into_iter().map(|one| Ok(one?)).collect(),
-        Err(error) => vec![Err(error); ids.len()],
-    };
-    let mut results = results.into_iter();
-    ids.retain(|id| {
-        let result = noted(recorder, results.next().unwrap());
-        let sent = &mut recorder.get().sent[*id];
-        let produced = match result {
-            Ok(produced) => produced,
-            Err(error) => {
-                if error.code() == Some(ErrorCode::Unsupported) && !sent.extras.is_plain() {
-                    sent.unsupported = Some(began);
-                }
-                return sent.unsupported.is_none();
-            }
-        };
-        sent.acknowledged = Some(now());
-        if let Produced::Committed { partition, offset } = produced.place {
-            sent.committed = Some(((topic.id, partition.0), offset.0));
-        }
-        false
-    });
 }
 
 #[derive(Clone, Copy)]
@@ -149,7 +108,7 @@ impl Load {
     }
 
     async fn work(&self, job: Job, topic: &TopicView, mut rng: StdRng, go_on: &AtomicBool) {
-        let mut unanswered = Vec::new();
+        let mut producer = Producer::new(&mut rng);
         while go_on.load(Relaxed) {
             // A slow job's ack goes through whichever node is there by then.
             let known = if matches!(job, Job::Hold) {
@@ -167,7 +126,9 @@ impl Load {
             while go_on.load(Relaxed) {
                 let (lives, rest_ms) = match job {
                     Job::Produce => (
-                        self.send(&client, topic, &mut unanswered, &mut rng).await,
+                        producer
+                            .send(&client, &self.recorder, topic, &mut rng)
+                            .await,
                         400,
                     ),
                     Job::Consume => (self.consume(&client, topic, &mut rng).await, 400),
@@ -184,41 +145,6 @@ impl Load {
                 }
             }
         }
-    }
-
-    async fn send(
-        &self,
-        client: &Client,
-        topic: &TopicView,
-        ids: &mut Vec<Id>,
-        rng: &mut StdRng,
-    ) -> bool {
-        if ids.is_empty() {
-            for _ in 0..rng.random_range(1..8) {
-                // Batches of 64 KiB take another way to the disk, and retention needs segments to fill.
-                let large_one_in = if topic.settings.retention_ms > 0 {
-                    15
-                } else {
-                    100
-                };
-                let most_bytes = if rng.random_ratio(1, large_one_in) {
-                    150_000
-                } else {
-                    300
-                };
-                let mut history = self.recorder.get();
-                let id = history.new_record(topic.id, rng.random_range(0..most_bytes));
-                history.sent[id].extras = Extras::draw(rng);
-                ids.push(id);
-            }
-        }
-        let partition = topic
-            .partitions
-            .choose(rng)
-            .map(|one| one.index)
-            .filter(|_| rng.random_ratio(1, 3));
-        produce(client, &self.recorder, topic, partition, ids).await;
-        ids.is_empty()
     }
 
     /// Leases records; a visibility of 0 is the topic's.

@@ -57,15 +57,16 @@ impl World {
         Ok(())
     }
 
-    /// Until every node has taken a record with a header and one with a delay, or has called each `unsupported`.
+    /// Until every node has taken records with a header, a delay and a dedup id, or has called each `unsupported`.
     fn offer_extras(&mut self, is_taken: bool) -> Result<(), String> {
         let key = self.keys()[0];
         for host in 0..self.load.hosts {
-            for (headers, delay_ms) in [(1, 0), (0, 500)] {
+            for (headers, delay_ms, has_id) in [(1, 0, false), (0, 500, false), (0, 0, true)] {
                 let extras = Extras {
                     headers,
                     delay_ms,
                     at: None,
+                    has_id,
                 };
                 self.until(|world| {
                     let id = world.offer(host, key, 0, extras);

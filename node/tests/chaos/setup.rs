@@ -33,12 +33,16 @@ pub(crate) struct Topic {
     pub(crate) retention_ms: u64,
 }
 
+/// The ordered topic. A cluster with an old member cannot create it.
+pub(crate) const ORDERED: &str = "steps";
+
 impl Options {
     /// They live through a round. A child also gets records of its own.
     pub(crate) fn topics(&self) -> impl Iterator<Item = Topic> {
         [
             (true, "orders", 5, None, 0),
             (true, "mail", 2, None, 0),
+            (self.old_program.is_none(), ORDERED, 2, None, 0),
             (self.child, "mail-copy", 2, Some("mail"), 0),
             (self.retention, "brief", 2, None, RETENTION_MS),
         ]

@@ -2,15 +2,15 @@
 
 use crate::extras::Extras;
 use crate::history::{Counts, Id, Key, Recorder, say};
-use crate::load::{self, Job, Load, Running};
+use crate::load::{Job, Load, Running};
 use crate::machine::{Machine, Trouble};
 use crate::network::Network;
 use crate::sandbox::sleep_ms;
-use crate::setup::{self, Client, Options, SEGMENT_BYTES, Topic};
+use crate::setup::{self, Client, ORDERED, Options, SEGMENT_BYTES, Topic};
 use crate::steps::Steps;
 use crate::support::PATIENCE;
-use crate::{access, check, disk};
-use narad_wire::client::{Attach, TopicSettingsView, TopicView};
+use crate::{access, check, disk, producer};
+use narad_wire::client::{Attach, Settings, TopicSettingsView, TopicView};
 use narad_wire::error::WireError;
 use nix::sys::signal::Signal;
 use rand::prelude::*;
@@ -24,6 +24,8 @@ pub(crate) struct World {
     pub(crate) steps: Steps,
     pub(crate) load: Load,
     pub(crate) rng: StdRng,
+    /// Episodes move a partition of this topic; else of any.
+    pub(crate) aim: Option<&'static str>,
     jobs: Vec<Running>,
 }
 
@@ -81,6 +83,7 @@ impl World {
                 hosts,
             },
             rng: StdRng::seed_from_u64(seed),
+            aim: None,
             jobs: Vec::new(),
         };
         if let Some(old) = &options.old_program {
@@ -130,7 +133,11 @@ impl World {
                     .create_child(name, partitions, &settings, &attach)
                     .await;
             } else {
-                let _ = client.create_topic(name, partitions, None, &settings).await;
+                let mut settings = Settings::from(&settings);
+                settings.ordered = name == ORDERED;
+                let _ = client
+                    .create_topic_with(name, partitions, None, &settings)
+                    .await;
             }
             client.describe_topic(name).await
         })
@@ -176,8 +183,9 @@ impl World {
             .unwrap();
         let id = self.load.recorder.get().new_record(key.0, bytes);
         self.load.recorder.get().sent[id].extras = extras;
+        self.load.recorder.get().sent[id].order_key = producer::order_key_in(topic, key.1);
         setup::block_on(async {
-            load::produce(
+            producer::produce(
                 &setup::worker([setup::addr(host)]),
                 &self.load.recorder,
                 topic,

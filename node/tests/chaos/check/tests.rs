@@ -6,6 +6,8 @@ use crate::history::{ANSWERED, Ack, Delivered, Excuse, ORDERLY, Sent};
 use crate::setup::RETENTION_MS;
 use narad_wire::client::{FullRecord, Record, WallMs};
 
+mod once;
+
 const KEY: Key = (1, 0);
 
 /// The kinds of violations in a changed history of two records that were sent, delivered and acked.
@@ -158,6 +160,7 @@ fn a_record_that_lacks_any_of_its_extras_is_named() {
                 headers: 3,
                 delay_ms: 5,
                 at,
+                has_id: false,
             };
             h.deliveries[0].call.1 = 5_010;
             h.identify((KEY, 0), &change(h.record(0).at(WallMs(7))));

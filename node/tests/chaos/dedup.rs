@@ -1,0 +1,63 @@
+//! The checks of dedup ids: a record with one is stored once, and the answer to a repeat says where.
+//!
+//! That it is stored at all is checked with every other acknowledged record.
+
+use crate::check::{Finding, promoted};
+use crate::extras::skew_us;
+use crate::history::{History, Id, PROMOTION, Place, Span};
+use narad_core::defaults::DEDUP_WINDOW_MS;
+use std::collections::BTreeSet;
+
+pub(crate) const DUPLICATE: &str = "repeats: answered with the first copy's place";
+
+/// Why the owner may no longer have a copy that it had.
+fn forgotten(history: &History, id: Id, place: Place, journey: Span) -> Option<&'static str> {
+    if promoted(history, place.0, journey) {
+        Some(PROMOTION)
+    } else {
+        let is_damaged = history.destroyed.contains(&id) && history.holes.contains(&place);
+        is_damaged.then_some("a flipped bit")
+    }
+}
+
+/// Judges a record with an id that is at several places of its topic. Neither a retry nor an outage is a reason.
+pub(crate) fn stored_again(history: &History, id: Id, places: &[(Place, Span)]) -> Finding {
+    let sent = &history.sent[id];
+    let calls = Span(sent.at, sent.last_call.max(sent.at));
+    let is_late = calls.1 - calls.0 + skew_us(history, calls) >= DEDUP_WINDOW_MS * 1_000;
+    let mut reasons = places.iter();
+    reasons
+        .find_map(|&(place, journey)| forgotten(history, id, place, journey))
+        .or(is_late.then_some("repeated after its window"))
+        .map(|reason| format!("stored twice with an id: {reason}"))
+        .ok_or_else(|| format!("stored twice despite its id: {id} at {places:?} {sent:?}"))
+}
+
+/// A `duplicate` answer names a place that holds the record, and no two answers say that they have stored it there.
+pub(crate) fn duplicates(history: &History) -> Vec<Finding> {
+    let (mut found, mut stored) = (Vec::new(), BTreeSet::new());
+    for one in &history.answers {
+        let (Some(place), sent) = (one.place, &history.sent[one.id]) else {
+            continue;
+        };
+        let kind = match one.is_duplicate {
+            false if stored.insert((one.id, place)) => continue,
+            false => "repeat not marked",
+            true if !sent.extras.has_id => {
+                found.push(Err(format!("duplicate without an id: {one:?}")));
+                continue;
+            }
+            true if history.stored.get(&place) == Some(&one.id) => {
+                found.push(Ok(DUPLICATE.into()));
+                continue;
+            }
+            true => "duplicate of nothing",
+        };
+        found.push(
+            forgotten(history, one.id, place, Span(sent.at, one.at))
+                .map(|reason| format!("repeats: first copy gone, {reason}"))
+                .ok_or_else(|| format!("{kind}: {one:?} {sent:?}")),
+        );
+    }
+    found
+}

@@ -1,0 +1,120 @@
+//! The checks of an ordered topic: a key's records come as they were acknowledged, each when the one before is done.
+//!
+//! A node can know that a record is done only after an ack was sent, so that time is compared with a delivery's end.
+
+use crate::check::{Finding, grouped, promoted};
+use crate::history::{Ack, History, Id, Span, Time};
+
+pub(crate) const IN_ORDER: &str = "order: pairs delivered as acknowledged";
+pub(crate) const IN_TURN: &str = "order: pairs of a log delivered one at a time";
+
+/// Whether `first` was stored before any copy of `next`. A key has one producer, who makes its records in order.
+///
+/// A call with an unknown outcome may have stored any of its records, so those of one batch that was sent again
+/// have no order but the log's.
+fn precedes(history: &History, first: Id, next: Id) -> bool {
+    let (one, other) = (&history.sent[first], &history.sent[next]);
+    first < next
+        && one
+            .acknowledged
+            .is_some_and(|at| one.is_taken_at_once || at <= other.at)
+}
+
+/// Why an acknowledged record may come after later ones of its key.
+fn why_late(history: &History, id: Id, acks: &[&Ack]) -> Option<&'static str> {
+    let sent = &history.sent[id];
+    let (place, taken) = (sent.committed?, Span(sent.at, sent.acknowledged?));
+    let is_replaced = history.stored.get(&place) != Some(&id) && promoted(history, place.0, taken);
+    let is_repeated = sent.extras.has_id && sent.last_call > taken.1;
+    let is_acked_there = acks.iter().any(|ack| ack.place == place);
+    let is_stored = history.stored.values().any(|other| *other == id);
+    [
+        (history.salvaged.contains_key(&id), "salvaged"),
+        (history.destroyed.contains(&id), "a flipped bit"),
+        (is_replaced && is_repeated, "repeated before its salvage"),
+        (
+            is_replaced && is_acked_there && !is_stored,
+            "consumed at a replaced owner",
+        ),
+    ]
+    .into_iter()
+    .find_map(|(holds, reason)| holds.then_some(reason))
+}
+
+/// When a record is first received, an ack was sent for each one of its key that was acknowledged before it.
+pub(crate) fn order(history: &History) -> Vec<Finding> {
+    let received = grouped(history.deliveries.iter().map(|one| (one.id, one.call.1)));
+    let first_received = |id| received.get(&id)?.iter().copied().min();
+    let acks = grouped(history.acks.iter().map(|ack| (ack.id, ack)));
+    let all = history.sent.iter().enumerate();
+    let keys = grouped(all.filter_map(|(id, sent)| Some((sent.order_key?, id))));
+    let pairs = keys
+        .values()
+        .flat_map(|ids| ids.iter().flat_map(|a| ids.iter().map(|b| (*a, *b))));
+    pairs
+        .filter(|&(first, next)| precedes(history, first, next))
+        .filter_map(|(first, next)| {
+            let at = first_received(next)?;
+            let acks = acks.get(&first).map_or(&[][..], Vec::as_slice);
+            if acks.iter().any(|ack| ack.call.0 <= at) {
+                return Some(Ok(IN_ORDER.into()));
+            }
+            if let Some(reason) = why_late(history, first, acks) {
+                return Some(Ok(format!("order: pairs with a late one, {reason}")));
+            }
+            let kind = match first_received(first).is_some_and(|before| before <= at) {
+                true => "key not done",
+                false => "out of order",
+            };
+            let [one, other] = [first, next].map(|id| &history.sent[id]);
+            Some(Err(format!(
+                "{kind}: {next} came at {at}, before an ack of {first}: {other:?} {one:?}"
+            )))
+        })
+        .collect()
+}
+
+/// The same by the log's order, which also holds for salvaged records and for what calls with an unknown outcome stored.
+pub(crate) fn one_at_a_time(history: &History) -> Vec<Finding> {
+    let received = history.deliveries.iter();
+    let received = grouped(received.map(|one| ((one.place, one.id), one.call.1)));
+    let acks = history.acks.iter();
+    let acks = grouped(acks.map(|ack| ((ack.place, ack.id), ack.call.0)));
+    let earliest = |times: Option<&Vec<Time>>| times?.iter().copied().min();
+    let stored = history.stored.iter();
+    let keys = grouped(
+        stored.filter_map(|(&place, &id)| Some((history.sent[id].order_key?, (place, id)))),
+    );
+    keys.values()
+        .flat_map(|copies| copies.windows(2))
+        .filter_map(|pair| {
+            let (first, next) = (pair[0], pair[1]);
+            if first.0.0 != next.0.0 {
+                return Some(Err(format!("key in two partitions: {pair:?}")));
+            }
+            let at = earliest(received.get(&next))?;
+            Some(match earliest(acks.get(&first)) {
+                Some(sent) if sent <= at => Ok(IN_TURN.into()),
+                sent => Err(format!(
+                    "two of a key at once: {next:?} came at {at}, the ack of {first:?} at {sent:?}"
+                )),
+            })
+        })
+        .collect()
+}
+
+/// No record of an ordered topic takes an ingress WAL, and only a forced promotion makes one a salvaged one.
+pub(crate) fn marks(history: &History) -> Vec<Finding> {
+    let answers = history.answers.iter();
+    let in_wal = answers
+        .filter(|one| one.place.is_none() && history.sent[one.id].order_key.is_some())
+        .map(|one| Err(format!("ordered through a WAL: {one:?}")));
+    let salvaged = history.salvaged.iter().map(|(id, place)| {
+        let sent = &history.sent[*id];
+        match promoted(history, place.0, Span(sent.at, Time::MAX)) {
+            true => Ok("order: salvaged and marked".into()),
+            false => Err(format!("marked without a promotion: {id} at {place:?}")),
+        }
+    });
+    in_wal.chain(salvaged).collect()
+}
