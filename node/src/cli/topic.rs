@@ -15,6 +15,9 @@ use narad_wire::view::Count;
 use serde_json::json;
 use std::collections::BTreeMap;
 
+const ORDER_COST: &str =
+    "by key: produce waits out a move's freeze, and fails while the key's owner is dead";
+
 /// Runs one of the topic commands.
 ///
 /// # Errors
@@ -83,6 +86,9 @@ fn created(topic: &TopicView, out: &mut Out) -> CliResult {
         eprintln!(
             "narad: its records are kept for ever, also when acknowledged; see --retention-ms and narad topic trim"
         );
+    }
+    if topic.all_settings.ordered {
+        eprintln!("narad: it is ordered {ORDER_COST}; it cannot grow");
     }
     if let Some(warning) = dead_letter_loop(topic) {
         eprintln!("narad: {warning}");
@@ -303,7 +309,7 @@ fn settings(topic: &TopicView, out: &mut Out) -> CliResult {
         units::count(settings.max_leases.into())
     ))?;
     if settings.ordered {
-        out.line("ordered     by key; produce waits out a move's freeze, and fails while the key's owner is dead")?;
+        out.line(format_args!("ordered     {ORDER_COST}"))?;
     }
     let duplicates = Count::sum(topic, |one| one.backlog.duplicates);
     if duplicates.records() > 0 || ![0, DEDUP_WINDOW_MS].contains(&settings.dedup_window_ms) {

@@ -66,3 +66,30 @@ def test_reasons_of_nacks(node: Node, name: str) -> None:
     until(lambda: node.stored(dead) == 4)
     reasons = {letter["payload"]: letter["headers"]["narad.reason"] for letter in node.read(dead)}
     assert reasons == {"0": "é" * 256, "1": "own", "2": "all", "3": "all"}
+
+
+def test_dedup_ids_in_the_query_and_in_lines(node: Node, topic: str) -> None:
+    node.fill(topic, [{"payload": "first", "dedup_id": "a"}])
+    repeat = node.http.post(f"{topic}/produce?dedup_id=a", content="again")
+    assert (repeat.status_code, repeat.headers.get("Narad-Duplicate")) == (202, "true")
+    body = ndjson({"payload": "x", "dedup_id": name} for name in ["a", 7, "7", "x" * 129])
+    *stored, long = lines(node.http.post(f"{topic}/records", content=body))
+    assert [(one["offset"], "duplicate" in one) for one in stored] == [(0, True), (1, False), (1, True)]
+    assert long["error"]["code"] == "invalid"
+    two = ndjson(2 * [{"payload": "x"}])
+    assert refusal(node.http.post(f"{topic}/records?dedup_id=b", content=two)) == (400, "invalid")
+    node.fill(topic, node.read(topic))
+    assert [one.get("dedup_id") for one in node.read(topic)] == ["a", "7", None, None]
+
+
+def test_an_ordered_topic(node: Node, topic: str) -> None:
+    topic += "-ordered"
+    settings = {"ordered": True, "dedup_window_ms": 60_000}
+    created = node.http.post("/v1/topics", json={"name": topic.split("/")[-1], "partitions": 1, **settings}).json()
+    assert settings.items() <= created["settings"].items()
+    assert refusal(node.http.post(f"{topic}/produce", content="x")) == (400, "invalid")
+    node.fill(topic, [{"key": name[0], "payload": name} for name in ["a1", "a2", "b1"]])
+    for expected in ["a1", "b1"], ["a2"]:
+        leased = lines(node.http.post(f"{topic}/leases?wait=30s"))
+        assert [one["payload"] for one in leased] == expected
+        node.http.post(f"{topic}/acks", content=ndjson(leased)).raise_for_status()

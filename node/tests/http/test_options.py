@@ -10,7 +10,7 @@ import pytest
 from contract import CONTRACT, lines, refusal
 from nodes import Node, ndjson
 
-PLANNED = ["dedup_id", "dedup_window", "ordered", "delete_acked"]
+PLANNED = ["dedup_window", "ordered", "delete_acked"]
 UNKNOWN = "_ t ts cb v rand nocache trace_id request_id order_id utm_source date site relay leader id note".split()
 
 
@@ -208,7 +208,7 @@ def test_options_of_other_queues(node: Node, plain: httpx.Client, topic: str) ->
         (f"POST {topic}/produce?", "ttl=5 expiration=5", "retention_ms"),
         (f"POST {topic}/produce?", "priority=1", "no priority"),
         (f"POST {topic}/produce?", "routing_key=a MessageGroupId=a", "key chooses"),
-        (f"POST {topic}/produce?", "idempotency_key=a", "not deduplicated"),
+        (f"POST {topic}/produce?", "idempotency_key=a", "mean dedup_id?"),
     ]:
         method, url = request.split()
         for option in options.split():

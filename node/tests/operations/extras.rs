@@ -13,11 +13,11 @@ use narad_wire::error::ErrorCode;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-fn words(line: &str) -> Vec<&str> {
+pub(crate) fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
 
-fn run(server: &str, line: &str) -> String {
+pub(crate) fn run(server: &str, line: &str) -> String {
     ok(server, &words(line))
 }
 
@@ -28,7 +28,7 @@ fn produce(server: &str, line: &str, values: &[String]) {
     assert!(output.status.success(), "{}", text(&output));
 }
 
-fn records(server: &str, line: &str) -> Vec<Value> {
+pub(crate) fn records(server: &str, line: &str) -> Vec<Value> {
     let printed = run(server, &format!("{line} --json"));
     printed
         .lines()

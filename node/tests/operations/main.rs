@@ -30,6 +30,7 @@ mod forwarding;
 mod founding;
 mod goodbye;
 mod load;
+mod once;
 mod package;
 mod releases;
 mod removed;

@@ -5,6 +5,7 @@ use crate::defaults::{ACKED_AHEAD_MAX, LEASES_MAX};
 
 mod due_times;
 mod following;
+mod keys;
 mod model;
 mod retries;
 
