@@ -68,7 +68,8 @@ def test_reasons_of_nacks(node: Node, name: str) -> None:
     assert reasons == {"0": "é" * 256, "1": "own", "2": "all", "3": "all"}
 
 
-def test_dedup_ids_in_the_query_and_in_lines(node: Node, topic: str) -> None:
+def test_dedup_ids_in_the_query_and_in_lines(pair: tuple[Node, Node], topic: str) -> None:
+    node = pair[pair[0].get(topic)["partitions"][0]["owner"] == "n2"]
     node.fill(topic, [{"payload": "first", "dedup_id": "a"}])
     repeat = node.http.post(f"{topic}/produce?dedup_id=a", content="again")
     assert (repeat.status_code, repeat.headers.get("Narad-Duplicate")) == (202, "true")

@@ -123,6 +123,7 @@ fn ids_beyond_the_memory_are_refused_and_the_window_holds() {
     let server = with_topic(&mut cluster);
     run(&server, "topic alter t --dedup-window 1h");
     produce(&server, "t --from-json", &with_ids(0..1));
+    wait_appended(&server, 1);
     let refused = fails(
         &server,
         &words("produce t --count 200000 --size 1 --auto-dedup"),
