@@ -6,11 +6,14 @@
 //!
 //! Invariants: only a head is delivered; a head stays one until it is done; the others of its key are unseen.
 
-use super::{LeaseTable, Run};
+use super::{END, LeaseTable, Run};
 use crate::budget::{BEHIND_KEY_BYTES, KEY_BYTES};
 use crate::defaults::WAITING_MAX;
 use crate::ids::Offset;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// Records that a scheduled one may force into the index: a few reads, and less than 1 MiB.
+const UNREAD_MAX: u64 = 4_096;
 
 /// What is known about the keys of a partition's unfinished records. A key is a hash: two keys that share one only
 /// wait for each other.
@@ -102,6 +105,14 @@ impl LeaseTable {
             self.keys.heads.insert(offset, key);
         }
         self.keys.free.extend(is_unseen.then_some(offset));
+    }
+
+    /// Whether a record may be scheduled before its key is known. Every record before it has to be indexed then,
+    /// whatever the memory, and no retry goes out meanwhile. So only a few may be left to read.
+    pub(super) fn may_wait_unindexed(&self, offset: Offset) -> bool {
+        let unseen = self.unseen.offsets().saturating_sub(END.0 - offset.0);
+        let unread = unseen.saturating_sub(self.keys.behind + self.keys.free.len() as u64);
+        !self.policy.ordered || (!self.keys.is_indexed(offset) && unread <= UNREAD_MAX)
     }
 
     /// Whether a restored or scheduled job may have an earlier record of its key that is not done.

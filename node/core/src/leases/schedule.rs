@@ -66,7 +66,7 @@ impl LeaseTable {
         let waits = has_room
             && !clock.has_passed(at)
             && self.may_settle(offset)
-            && !self.keys.is_indexed(offset)
+            && self.may_wait_unindexed(offset)
             && self.unseen.remove(Run::of(offset));
         if waits {
             self.hold_back(Job::fresh(offset, clock.to_mono(at)), clock);
