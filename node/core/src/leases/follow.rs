@@ -95,6 +95,15 @@ impl LeaseTable {
             self.describe(Run { from, to }, now, &mut budget, &mut changes)
         };
         tracker.sort();
+        // A target that is left alone must not know a key's later ack without its earlier one, or the key would end on
+        // an older record. The scan brings these changes, in order.
+        if let (Some(scan), Follower::Target, true) = (tracker.scan, follower, self.policy.ordered)
+        {
+            tracker.dirty.retain_mut(|run| {
+                run.to = run.to.min(scan);
+                run.from < run.to
+            });
+        }
         let mut sent = Vec::new();
         tracker.dirty.retain_mut(|run| {
             let (from, to) = (run.from, describe(run.from, run.to));
