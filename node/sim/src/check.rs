@@ -51,6 +51,10 @@ pub enum Check {
     J3,
     /// No record comes before its own due time, and none by a clock that is doubted.
     J4,
+    /// Within its window, a record with a dedup id is stored once, and never zero times.
+    J5,
+    /// A key's records come in order, each when the one before is done.
+    J6,
     /// The metadata's own invariants.
     Metadata,
 }
@@ -62,6 +66,10 @@ pub struct Violation {
     pub check: Check,
     /// How.
     pub what: String,
+}
+
+pub(crate) fn broken(check: Check, what: String) -> Result<(), Violation> {
+    Err(Violation { check, what })
 }
 
 impl fmt::Display for Violation {

@@ -1,5 +1,5 @@
 //! What a node does around a lease table: its journal, the target's standby, the opening and the
-//! handover. The main world and the models of [`crate::jobs`] and [`crate::due`] all use it.
+//! handover. The main world, [`crate::jobs`], [`crate::due`] and [`crate::ordered`] all use it.
 //!
 //! What this file keeps true: it follows `node/src/shard/moves/handover.rs` and
 //! `storage/src/log/leases.rs`; every rule of delivery state is switched off here and nowhere else.

@@ -4,12 +4,15 @@
 //! notice it; the same place without the mutation breaks nothing.
 
 use crate::check::Check;
+use crate::dedup;
 use crate::due;
 use crate::explore::{Limits, explore};
 use crate::jobs;
 use crate::models;
 use crate::mutation::Mutation;
+use crate::ordered;
 use crate::scenarios;
+use crate::search::Found;
 use crate::setup::Setup;
 
 /// How to look.
@@ -21,6 +24,10 @@ pub enum Lab {
     Jobs(&'static str),
     /// Explore the model of due times that has this name.
     Due(&'static str),
+    /// Explore the model of dedup ids that has this name.
+    Dedup(&'static str),
+    /// Explore the model of an ordered topic that has this name.
+    Ordered(&'static str),
     /// Play every scenario that is about it.
     Play,
 }
@@ -69,6 +76,17 @@ pub fn lab(mutation: Mutation) -> Lab {
         }
         Mutation::DoubtedClockReleases | Mutation::TableIgnoresClock => Lab::Due("doubts"),
         Mutation::SalvageLosesDueTime | Mutation::ChildLosesDueTime => Lab::Due("copies"),
+        Mutation::RepeatAnsweredEarly | Mutation::FailedIdStays => Lab::Dedup("failed writes"),
+        Mutation::WindowEndsAtArrival | Mutation::IdsNotReadAgain => Lab::Dedup("late arrivals"),
+        Mutation::HiddenIdsCount => Lab::Dedup("promotions"),
+        Mutation::IdTakesSibling => Lab::Dedup("moves"),
+        Mutation::IdsNotKept => Lab::Dedup("trims"),
+        Mutation::OrderedTakesWal
+        | Mutation::OrderedTakesSibling
+        | Mutation::FreshBeforeHandover => Lab::Ordered("freezes"),
+        Mutation::RestoredJobGoesFirst => Lab::Ordered("a delay behind its key"),
+        Mutation::DeadLetterKeepsKey => Lab::Ordered("dead letters"),
+        Mutation::IndexStopsAtWaitingKey => Lab::Ordered("restarts"),
         Mutation::PromoteWithoutGate
         | Mutation::CursorAheadOfChild
         | Mutation::BeginsWhenApplied
@@ -104,6 +122,16 @@ pub fn lab(mutation: Mutation) -> Lab {
     }
 }
 
+fn caught<Step>(found: Found<Step>, kind: &str, name: &str) -> Option<Caught> {
+    let (violation, steps) = found.err()?;
+    Some(Caught {
+        check: violation.check,
+        what: violation.what,
+        place: format!("{kind}, {name}"),
+        actions: steps.len(),
+    })
+}
+
 /// Looks for it.
 #[must_use]
 pub fn catch(mutation: Mutation) -> Option<Caught> {
@@ -120,24 +148,24 @@ pub fn catch(mutation: Mutation) -> Option<Caught> {
             })
         }
         Lab::Jobs(name) => {
-            let bounds = jobs::MODELS.iter().find(|bounds| bounds.0 == name)?;
-            let (violation, steps) = jobs::explore(*bounds, Some(mutation)).err()?;
-            Some(Caught {
-                check: violation.check,
-                what: violation.what,
-                place: format!("jobs, {name}"),
-                actions: steps.len(),
-            })
+            let setup = jobs::MODELS.iter().find(|setup| setup.0 == name)?;
+            caught(jobs::explore(*setup, Some(mutation)), "jobs", name)
         }
         Lab::Due(name) => {
             let setup = due::MODELS.iter().find(|setup| setup.0 == name)?;
-            let (violation, steps) = due::explore(*setup, Some(mutation)).err()?;
-            Some(Caught {
-                check: violation.check,
-                what: violation.what,
-                place: format!("due times, {name}"),
-                actions: steps.len(),
-            })
+            caught(due::explore(*setup, Some(mutation)), "due times", name)
+        }
+        Lab::Dedup(name) => {
+            let setup = dedup::MODELS.iter().find(|setup| setup.0 == name)?;
+            caught(dedup::explore(*setup, Some(mutation)), "dedup ids", name)
+        }
+        Lab::Ordered(name) => {
+            let setup = ordered::MODELS.iter().find(|setup| setup.0 == name)?;
+            caught(
+                ordered::explore(*setup, Some(mutation)),
+                "ordered keys",
+                name,
+            )
         }
         Lab::Play => {
             let about = scenarios::ALL

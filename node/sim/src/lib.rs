@@ -1,5 +1,5 @@
 //! Deterministic simulator and model checks of Narad: the real decision code of `narad-core` in a
-//! world of modelled disks, networks and clocks, with the promises P1 to P10 and J1 to J4 checked.
+//! world of modelled disks, networks and clocks, with the promises P1 to P10 and J1 to J6 checked.
 //!
 //! What this crate keeps true: no randomness, clock or thread decides anything inside the world;
 //! a run is a setup and a list of actions.
@@ -7,6 +7,7 @@
 pub mod action;
 pub mod bytes;
 pub mod check;
+pub mod dedup;
 pub mod delivery;
 pub mod disk;
 pub mod drill;
@@ -19,10 +20,12 @@ pub mod labs;
 pub mod limits;
 pub mod models;
 pub mod mutation;
+pub mod ordered;
 pub mod play;
 pub mod report;
 pub mod rng;
 pub mod scenarios;
+pub mod search;
 pub mod setup;
 pub mod walk;
 pub mod world;

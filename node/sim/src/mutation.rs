@@ -121,6 +121,32 @@ mutations! {
     SalvageLosesDueTime = "a salvaged record loses its due time",
     /// A cursor sends key and value only.
     ChildLosesDueTime = "a child's record loses its due time",
+    /// A repeat does not wait for the append of its first copy.
+    RepeatAnsweredEarly = "a repeat is answered while its first copy is being written",
+    /// The table is told that a refused append is durable.
+    FailedIdStays = "the id of a failed write still counts",
+    /// The table is read up to the log's end, past its fence.
+    HiddenIdsCount = "a rebuilt table has the ids of hidden records",
+    /// It is rerouted like any other record while its partition is closed.
+    IdTakesSibling = "a record with a dedup id goes to a sibling",
+    /// The owner goes by its own clock, not by the record's time of acceptance.
+    WindowEndsAtArrival = "the window counts to a repeat's arrival",
+    /// The log is not read for a repeat that is older than the table.
+    IdsNotReadAgain = "a late repeat is judged by a table that has forgotten",
+    /// Ids hold no segment back.
+    IdsNotKept = "segments are deleted within the window",
+    /// It is answered in a freeze, and dispatched later.
+    OrderedTakesWal = "an ordered record takes the ingress WAL",
+    /// It is rerouted in a freeze.
+    OrderedTakesSibling = "an ordered record goes to a sibling",
+    /// Records that were appended since the flip go out, as in any other topic.
+    FreshBeforeHandover = "an ordered topic delivers before the handover",
+    /// Saved jobs are delivered before their keys are known.
+    RestoredJobGoesFirst = "a restored job overtakes an earlier record of its key",
+    /// The table is not told that a spent record has left.
+    DeadLetterKeepsKey = "a dead letter does not free its key",
+    /// The owner does not read past a record that waits behind its key.
+    IndexStopsAtWaitingKey = "a hot key holds the others back",
     /// R1.
     R1 = "R1: a session and an install beside an old copy",
     /// R2.

@@ -3,14 +3,10 @@
 //! What this file keeps true: a check looks ahead only in a copy of the model.
 
 use super::{DUE_TICKS, Model, STRIPPED, due};
-use crate::check::{Check, Violation};
+use crate::check::{Check, Violation, broken};
 use crate::disk::Record;
 use narad_core::defaults::LEASE_GRACE_MS;
 use narad_core::leases::Settle;
-
-fn broken(check: Check, what: String) -> Result<(), Violation> {
-    Err(Violation { check, what })
-}
 
 impl Model {
     /// J4. The owner's clock is ahead of the true time by no more than two clocks differ.

@@ -4,11 +4,10 @@
 
 use super::{LEAP_MS, Model, Step, TICK_MS};
 use crate::check::Violation;
-use crate::hash::Hash128;
 use crate::mutation::Mutation;
+use crate::search::{Bounded, Found, search};
 use narad_core::defaults::LEASES_MAX;
 use narad_core::leases::Settle;
-use std::collections::{HashSet, VecDeque};
 
 /// Something that a model lets happen a number of times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,83 +127,67 @@ pub const MODELS: &[Setup] = {
     ]
 };
 
-const fn cost(step: Step) -> Option<Bound> {
-    Some(match step {
-        Step::Append => Bound::Appends,
-        Step::Consume(_) => Bound::Consumes,
-        Step::Tick => Bound::Ticks,
-        Step::Save => Bound::Saves,
-        Step::Stop | Step::Crash | Step::LoseJournal => Bound::Restarts,
-        Step::Follow => Bound::Follows,
-        Step::Flip => Bound::Flips,
-        Step::Promote => Bound::Promotions,
-        Step::FeedChild => Bound::Children,
-        Step::Adjust => Bound::Adjustments,
-        Step::Doubt(0) => Bound::Doubts,
-        Step::Doubt(1..) => Bound::Leaps,
-        Step::Doubt(_) => Bound::Setbacks,
-        Step::Ask | Step::GiveUp | Step::Salvage | Step::SetRight => return None,
-    })
-}
+impl Bounded for Model {
+    type Step = Step;
+    type Bound = Bound;
 
-fn steps(model: &Model) -> Vec<Step> {
-    use Step::*;
-    let mut steps = vec![
-        Append,
-        Tick,
-        Save,
-        Stop,
-        Crash,
-        LoseJournal,
-        FeedChild,
-        Adjust,
-    ];
-    let nack = Settle::Nack { delay_ms: 0 };
-    steps.extend([Some(Settle::Ack), Some(nack), None].map(Consume));
-    match model.nodes[0].wrong_ms {
-        Some(_) => steps.push(SetRight),
-        None => steps.extend([0, LEAP_MS, -LEAP_MS].map(Doubt)),
+    fn steps(&self) -> Vec<Step> {
+        use Step::*;
+        let mut steps = vec![
+            Append,
+            Tick,
+            Save,
+            Stop,
+            Crash,
+            LoseJournal,
+            FeedChild,
+            Adjust,
+        ];
+        let nack = Settle::Nack { delay_ms: 0 };
+        steps.extend([Some(Settle::Ack), Some(nack), None].map(Consume));
+        match self.nodes[0].wrong_ms {
+            Some(_) => steps.push(SetRight),
+            None => steps.extend([0, LEAP_MS, -LEAP_MS].map(Doubt)),
+        }
+        if self.table.asking.is_some() {
+            steps.extend([Ask, GiveUp]);
+        } else {
+            steps.extend([Follow, Flip]);
+            steps.extend(self.target.is_some().then_some(Promote));
+        }
+        steps.extend((!self.unsalvaged.is_empty()).then_some(Salvage));
+        steps
     }
-    if model.table.asking.is_some() {
-        steps.extend([Ask, GiveUp]);
-    } else {
-        steps.extend([Follow, Flip]);
-        steps.extend(model.target.is_some().then_some(Promote));
+
+    fn cost(step: Step) -> Option<Bound> {
+        Some(match step {
+            Step::Append => Bound::Appends,
+            Step::Consume(_) => Bound::Consumes,
+            Step::Tick => Bound::Ticks,
+            Step::Save => Bound::Saves,
+            Step::Stop | Step::Crash | Step::LoseJournal => Bound::Restarts,
+            Step::Follow => Bound::Follows,
+            Step::Flip => Bound::Flips,
+            Step::Promote => Bound::Promotions,
+            Step::FeedChild => Bound::Children,
+            Step::Adjust => Bound::Adjustments,
+            Step::Doubt(0) => Bound::Doubts,
+            Step::Doubt(1..) => Bound::Leaps,
+            Step::Doubt(_) => Bound::Setbacks,
+            Step::Ask | Step::GiveUp | Step::Salvage | Step::SetRight => return None,
+        })
     }
-    steps.extend((!model.unsalvaged.is_empty()).then_some(Salvage));
-    steps
+
+    fn step(&mut self, step: Step) -> Result<(), Violation> {
+        self.take(step)
+    }
 }
 
 /// Explores a model breadth first, with one lease and with the usual bound, and returns the number of its states.
 ///
 /// # Errors
 /// A broken promise, and the shortest way to it.
-pub fn explore(
-    (_, bounds, late_max_ms): Setup,
-    off: Option<Mutation>,
-) -> Result<usize, (Violation, Vec<Step>)> {
-    let mut left = [0; Bound::Setbacks as usize + 1];
-    for (bound, times) in bounds {
-        left[*bound as usize] = *times;
-    }
-    let firsts = [1, LEASES_MAX as u32].map(|max| (Model::new(max, off), left, Vec::new()));
-    let (mut known, mut open) = (HashSet::new(), VecDeque::from(firsts));
-    while let Some((model, left, way)) = open.pop_front() {
-        for step in steps(&model) {
-            let mut left = left;
-            match cost(step).map(|bound| &mut left[bound as usize]) {
-                Some(0) => continue,
-                Some(times) => *times -= 1,
-                None => {}
-            }
-            let (mut next, way) = (model.clone(), || [&way[..], &[step]].concat());
-            next.take(step).map_err(|violation| (violation, way()))?;
-            if known.insert(Hash128::of(&(&next, left))) {
-                let audited = next.audit(late_max_ms);
-                audited.map_err(|violation| (violation, way()))?;
-                open.push_back((next, left, way()));
-            }
-        }
-    }
-    Ok(known.len())
+pub fn explore((_, bounds, late_max_ms): Setup, off: Option<Mutation>) -> Found<Step> {
+    let firsts = [1, LEASES_MAX as u32].map(|max| Model::new(max, off));
+    search(firsts, bounds, |model| model.audit(late_max_ms))
 }
