@@ -239,3 +239,19 @@ fn what_would_break_the_order_is_refused_with_its_reason() {
         .unwrap();
     assert!(status == 503 && why.contains("is dead"), "{status} {why}");
 }
+
+#[test]
+fn a_record_that_is_put_off_is_not_overtaken_within_its_call() {
+    let (cluster, server) = crate::clocks::with_clocks("once-put-off", 1);
+    run(&server, "topic create keys --partitions 1 --ordered");
+    produce(&server, "keys --key-separator :", &keyed("c1"));
+    crate::clocks::set_clock(&cluster.nodes[0], 1);
+    wait_metric(&cluster.nodes[0], "narad_clock_doubted 1");
+    let body = r#"{"key":"a","payload":"a1","delay":"1s"}
+        {"key":"a","payload":"a2"}
+        {"key":"b","payload":"b1"}"#;
+    let path = "/v1/topics/keys/records";
+    let (_, answer) = cluster.nodes[0].send("POST", path, "", body).unwrap();
+    says(&answer, &["an earlier record of its key"]);
+    assert_eq!(run(&server, "replay keys"), "c1\nb1\n");
+}

@@ -133,7 +133,7 @@ class Ordered(Case):
 
 
 class Fussy(narad.schema.Node.Server):
-    """Puts off the records that `refuses` picks, and stores the others of their call."""
+    """Puts off the records that `refuses` picks, with the later ones of their keys in the call, as a node does."""
 
     def __init__(self, refuses):
         self.refuses, self.ordered, self.lookups, self.calls, self.stored = refuses, True, 0, [], []
@@ -147,7 +147,11 @@ class Fussy(narad.schema.Node.Server):
 
     async def produce_context(self, context):
         self.calls.append([one.value[:2].decode() for one in context.params.records])
-        refused = list(map(self.refuses, context.params.records))
+        held, refused = set(), []
+        for record in context.params.records:
+            if self.refuses(record):
+                held.add(record.key)
+            refused.append(record.key in held)
         self.stored += [name for name, no in zip(self.calls[-1], refused) if not no]
         context.results.results = [{"error": {"code": "unavailable"}} if no else {"accepted": None} for no in refused]
 
@@ -156,10 +160,10 @@ class Fussy(narad.schema.Node.Server):
 
 class PartlyRefused(Case):
     async def test_no_record_overtakes_one_that_is_put_off(self):
-        node = Fussy(lambda record: record.delayMs and len(node.calls) < 3)
+        node = Fussy(lambda record: record.value == b"a0" and len(node.calls) < 3)
         client = await self.connect_to_mock(node)
-        await client.produce("t", [*keyed("a0", delay_ms=1), *keyed("b0", "a1"), *keyed("a2", delay_ms=1)])
-        self.assertEqual(node.calls, [["a0", "b0"], ["a0"], ["a0"], ["a1", "a2"]])
+        await client.produce("t", keyed("a0", "b0", "a1", "a2"))
+        self.assertEqual(node.stored, ["b0", "a0", "a1", "a2"])
 
     async def test_what_waits_behind_a_failure_fails_too(self):
         node = Fussy(lambda record: record.value[:2] == b"a0")

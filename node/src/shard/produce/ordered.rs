@@ -16,7 +16,7 @@ use futures::future::{join_all, select};
 use narad_core::ids::{PartitionIndex, PartitionKey};
 use narad_core::meta::{Member, Refusal, Topic};
 use narad_core::record::{Record, Sender};
-use narad_core::routing::partition_of;
+use narad_core::routing::{self, partition_of};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -64,27 +64,47 @@ fn home(topic: &Topic, record: &Record, terms: &Terms) -> Result<PartitionIndex,
     }
 }
 
-/// Stores the records of a call, and returns each outcome with its record's index.
+/// Stores the records of a call that pass `check`, and returns each outcome with its record's index.
 pub(super) async fn place(
     shard: &Rc<Shard>,
     topic: &Topic,
-    items: Vec<Item>,
+    records: Vec<Record>,
     terms: &Terms,
+    check: impl Fn(Record) -> Result<Record, WireFault>,
 ) -> Outcomes {
-    let mut groups: BTreeMap<PartitionKey, Vec<Item>> = BTreeMap::new();
-    let mut outcomes = Vec::with_capacity(items.len());
-    for (index, record) in items {
-        let key = home(topic, &record, terms).map(|partition| PartitionKey {
+    let admit = |record| {
+        let record = check(record)?;
+        let key = PartitionKey {
             topic: topic.id,
-            partition,
-        });
-        match key.and_then(|key| {
-            shard
-                .check_room_for_delay(key, &record, terms.hops)
-                .map(|()| key)
-        }) {
-            Ok(key) => groups.entry(key).or_default().push((index, record)),
-            Err(fault) => outcomes.push((index, Placed::Refused(fault.into()))),
+            partition: home(topic, &record, terms)?,
+        };
+        shard.check_room_for_delay(key, &record, terms.hops)?;
+        Ok::<_, WireFault>((key, record))
+    };
+    let mut groups: BTreeMap<PartitionKey, Vec<Item>> = BTreeMap::new();
+    let mut outcomes = Vec::with_capacity(records.len());
+    // A record that can be produced later must not be overtaken by the next ones of its key.
+    let mut put_off: BTreeMap<Option<u64>, WireFault> = BTreeMap::new();
+    for (index, record) in records.into_iter().enumerate() {
+        let key_hash = record.key.as_deref().map(routing::hash);
+        match put_off
+            .get(&key_hash)
+            .cloned()
+            .map_or_else(|| admit(record), Err)
+        {
+            Ok((key, record)) => groups.entry(key).or_default().push((index, record)),
+            Err(fault) => {
+                if !matches!(fault.code, ErrorCode::Invalid | ErrorCode::TooLarge) {
+                    put_off.entry(key_hash).or_insert_with(|| WireFault {
+                        message: format!(
+                            "an earlier record of its key is not stored: {}",
+                            fault.message
+                        ),
+                        ..fault.clone()
+                    });
+                }
+                outcomes.push((index, Placed::Refused(fault.into())));
+            }
         }
     }
     let each = groups.into_iter().map(async |(key, items)| {

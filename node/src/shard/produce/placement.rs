@@ -110,16 +110,18 @@ pub(crate) async fn produce(
     let mut placed: Vec<Option<Placed>> = vec![None; records.len()];
     let sizes: Vec<usize> = records.iter().map(Record::bytes).collect();
     let (clock, now) = (shard.clock_for(&records).await, wall_ms());
-    let mut items = Vec::with_capacity(records.len());
-    for (index, record) in records.into_iter().enumerate() {
-        match check(&topic, record, &terms, (clock, now)) {
-            Ok(record) => items.push((index, record)),
-            Err(fault) => placed[index] = Some(Placed::Refused(fault.into())),
+    let check = |record| check(&topic, record, &terms, (clock, now));
+    let outcomes = if topic.settings.ordered {
+        ordered::place(shard, &topic, records, &terms, check).await
+    } else {
+        let mut items = Vec::with_capacity(records.len());
+        for (index, record) in records.into_iter().enumerate() {
+            match check(record) {
+                Ok(record) => items.push((index, record)),
+                Err(fault) => placed[index] = Some(Placed::Refused(fault.into())),
+            }
         }
-    }
-    let outcomes = match topic.settings.ordered {
-        true => ordered::place(shard, &topic, items, &terms).await,
-        false => place(shard, &topic, items, RouteOptions { named, hops }).await,
+        place(shard, &topic, items, RouteOptions { named, hops }).await
     };
     record_outcomes(&mut placed, outcomes);
     let placed: Vec<Placed> = placed

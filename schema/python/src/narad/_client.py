@@ -23,7 +23,7 @@ from ._credentials import Credentials
 from ._errors import ELSEWHERE, TRANSIENT, TRY_AGAIN, UNKNOWN, NaradError, ProduceError, cut_reason
 from ._extras import give_id, give_random_ids, span_ms
 from ._floor import Floor
-from ._order import Order, split_in_order, unsent
+from ._order import Order, unsent
 from ._records import (
     Delivery,
     Fields,
@@ -313,7 +313,7 @@ class Client:
                 return [answer] * len(items)
             if answer:
                 await turn.first.wait()
-                results = await _each(split_in_order(items), partial(turn.send, store))
+                results = await _each(split(items), partial(turn.send, store))
                 turn.note(items, results)  # also the parts that were left out
                 return results
         return await _each(split(items), store)

@@ -1,7 +1,7 @@
 """Keeps each key's order on the way to an ordered topic.
 
 A key is in one call at a time, until that is answered for good. Within a call the node keeps the order, and after it
-has failed to store a record, it stores no later one of that partition.
+has failed to store a record, it stores no later one of its key.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
-from ._batching import Attempt, split
+from ._batching import Attempt
 from ._errors import UNKNOWN, NaradError
 from ._records import Fields
 
@@ -101,17 +101,3 @@ def unsent(why: str, cause: NaradError) -> NaradError:
     """The result of a record that has not left the client, so that its outcome is known."""
     code = "unavailable" if cause.code in UNKNOWN else cause.code
     return NaradError(code, f"not sent, since {why}: {cause.message}", cause.hint, cause.retry_after_ms, cause.detail)
-
-
-def split_in_order(items: list[Fields]) -> Iterator[list[Fields]]:
-    """As `split`, and no record shares a call with an earlier one of its key that may be put off without it."""
-    start = 0
-    needs: dict[bytes | None, int] = {}
-    for at, item in enumerate(items):
-        # A node puts off extras for lack of a leader, due times for lack of room, and delays for lack of a clock.
-        need = 3 if item.get("delayMs") else 2 if "atMs" in item else 1 if "headers" in item else 0
-        if need < needs.get(key := item.get("key"), 0):
-            yield from split(items[start:at])
-            start, needs = at, {}
-        needs[key] = need
-    yield from split(items[start:])
