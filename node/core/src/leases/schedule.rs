@@ -49,13 +49,15 @@ impl LeaseTable {
     /// Takes a reading of the clocks. Call it before [`Self::take`], and before the table is saved.
     pub fn set_clock(&mut self, clock: Clock) {
         let known = self.clock.get_or_insert(clock);
-        known.is_trusted = clock.is_trusted;
+        // A handover may have brought right times since the clock went wrong, so the step back does not count either.
+        let is_sure =
+            core::mem::replace(&mut known.is_trusted, clock.is_trusted) && clock.is_trusted;
         let step_ms = clock.boot_time().0.saturating_sub(known.boot_time().0);
         if step_ms.unsigned_abs() >= STEP_MIN_MS {
             *known = clock;
             // A step that may be wrong would be saved and moved with the jobs.
             self.scheduled
-                .bring_forward(if clock.is_trusted { step_ms } else { i64::MAX });
+                .bring_forward(if is_sure { step_ms } else { i64::MAX });
         }
     }
 
