@@ -170,7 +170,9 @@ async fn pump(
         );
         return Err(CliError::interrupted(
             &so_far,
-            format!("go on with record {first}; some may be stored twice"),
+            format!(
+                "go on with record {first}; some may be stored twice, unless you gave them dedup ids"
+            ),
         ));
     }
     failure.map_or(Ok(()), Err)

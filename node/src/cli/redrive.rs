@@ -2,7 +2,7 @@
 //!
 //! A record is acked only after it is durable in its new place. Records that the filter leaves go to the end of the
 //! dead-letter topic, since holding their leases would stop at the topic's `max_leases`. They are held instead where
-//! that topic's children would get them again, or the caller cannot produce to it.
+//! that topic's children would get them again, it is ordered, or the caller cannot produce to it.
 
 mod plan;
 
@@ -242,6 +242,16 @@ fn check_complete(plan: &Plan<'_>, moved: u64) -> CliResult {
     if plan.homeless > 0 {
         let error = plan::no_destination(&plan.from, plan.homeless);
         return Err(CliError::new("incomplete", error.message, error.hint));
+    }
+    if plan.behind_key > 0 {
+        return Err(CliError::new(
+            "incomplete",
+            format!(
+                "{} more wait behind a record of their key that stays",
+                plan.behind_key
+            ),
+            "--key redrives all records of a key, in order",
+        ));
     }
     if moved < plan.wanted {
         return Err(CliError::new(

@@ -10,6 +10,7 @@ use super::output::{Out, Progress, render, table, wrap};
 use super::remaining::Remaining;
 use super::{children, removal, units};
 use narad_core::defaults::DEDUP_WINDOW_MS;
+use narad_core::meta::Setting;
 use narad_wire::client::{PartitionView, TopicView};
 use narad_wire::view::Count;
 use serde_json::json;
@@ -110,6 +111,11 @@ fn created(topic: &TopicView, out: &mut Out) -> CliResult {
 async fn alter(session: &Session, args: TopicAlterArgs, out: &mut Out) -> CliResult {
     let (wanted, change) = args.settings.named();
     super::retention::check_loss(session, &args.name, &wanted, args.accept_loss).await?;
+    if change.contains(&Setting::DedupWindowMs) && wanted.dedup_window_ms == 0 {
+        Progress::new(session.json).note(
+            "a dedup window of 0 is the default of 5m; only records without ids are never dropped",
+        );
+    }
     let mut topic = None;
     if !change.is_empty() {
         topic = Some(
@@ -120,10 +126,10 @@ async fn alter(session: &Session, args: TopicAlterArgs, out: &mut Out) -> CliRes
     }
     // Last, because it cannot be undone.
     if let Some(partitions) = args.partitions {
+        topic = Some(session.grow_topic(&args.name, partitions).await?);
         Progress::new(session.json).note(&format!(
             "keys will hash over {partitions} partitions; stored records stay where they are, and a repeat of one with a dedup id may be stored once more"
         ));
-        topic = Some(session.grow_topic(&args.name, partitions).await?);
     }
     let topic = topic.ok_or_else(|| {
         CliError::usage(

@@ -169,7 +169,7 @@ const FOREIGN: &[(&[&str], &[&str], &str)] = &[
             "ordering_key",
             "routing_key",
         ],
-        "the path names the topic, and key chooses the partition",
+        "the path names the topic, and key chooses the partition; a topic that is created as ordered keeps each key in order",
     ),
     (
         PRODUCING,

@@ -205,12 +205,12 @@ impl Destination {
     }
 
     fn extras(&self, call: &Call<'_>) -> Answer<Extras> {
-        let id = self
-            .dedup_id
-            .as_ref()
-            .and_then(|_| raw_values(call, "dedup_id").next());
+        // An empty id, as from an unset variable, is refused with the record's other bounds.
+        let id = raw_values(call, "dedup_id").next();
         let fields = Fields {
-            dedup_id: id.as_deref().filter(|id| !id.is_empty()),
+            dedup_id: id
+                .as_deref()
+                .or(self.dedup_id.as_deref().map(str::as_bytes)),
             ..extras::timing((self.delay.as_deref(), None), (self.at.as_deref(), None))?
         };
         if self.header.is_empty() && fields == Fields::default() {

@@ -77,6 +77,7 @@ def test_dedup_ids_in_the_query_and_in_lines(pair: tuple[Node, Node], topic: str
     *stored, long = lines(node.http.post(f"{topic}/records", content=body))
     assert [(one["offset"], "duplicate" in one) for one in stored] == [(0, True), (1, False), (1, True)]
     assert long["error"]["code"] == "invalid"
+    assert refusal(node.http.post(f"{topic}/produce?dedup_id=", content="x")) == (400, "invalid")
     two = ndjson(2 * [{"payload": "x"}])
     assert refusal(node.http.post(f"{topic}/records?dedup_id=b", content=two)) == (400, "invalid")
     node.fill(topic, node.read(topic))

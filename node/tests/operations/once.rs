@@ -255,3 +255,21 @@ fn a_record_that_is_put_off_is_not_overtaken_within_its_call() {
     says(&answer, &["an earlier record of its key"]);
     assert_eq!(run(&server, "replay keys"), "c1\nb1\n");
 }
+
+#[test]
+fn a_filtered_redrive_keeps_the_order_of_what_stays() {
+    let (_cluster, server) = with_ordered("once-redrive", 1);
+    run(&server, "topic create u --partitions 1 --ordered");
+    produce(
+        &server,
+        "t --key-separator :",
+        &keyed("a1 a2x a3 b1x b2x b3"),
+    );
+    let told = fails(&server, &words("topic redrive t --to u --contains x"));
+    says(&told, &["2 of 6", "1 more wait behind"]);
+    assert_eq!(run(&server, "replay u"), "b1x\nb2x\n");
+    assert_eq!(run(&server, "peek t"), "a1\na2x\na3\nb3\n");
+    let (_, notes) = crate::lines_and_notes(&server, &words("topic redrive t --to u"));
+    assert!(!notes.contains("keeps"), "{notes}");
+    assert_eq!(run(&server, "replay u --partition 0 --from 2"), "a1\nb3\na2x\na3\n");
+}

@@ -172,6 +172,7 @@ impl Breach {
                 "choose another name; narad topic redrive sends dead letters back without them"
             }
             Self::Twice(_) => "give each name once",
+            Self::DedupId(0) => "give an id, or leave the option out",
             Self::DedupId(_) => "send a hash of a longer one",
             Self::DelayAndTime => "give one of them",
             Self::TooEarly => "count ms since 1970 in UTC, or give a delay",

@@ -5,9 +5,11 @@ use crate::cli::connect::Session;
 use crate::cli::error::{CliError, CliResult};
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_core::record::{Record, header};
+use narad_core::routing;
 use narad_wire::client::calls::ReplayRequest;
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::view::{Count, PartitionView, Relation, TopicView, TouchView};
+use std::collections::HashSet;
 
 /// Topics that a message names.
 const NAMED_MAX: usize = 10;
@@ -75,6 +77,8 @@ pub(super) struct Plan<'a> {
     pub(super) expected: Count,
     /// Records that pass the filters and do not fit the destination.
     pub(super) too_large: u64,
+    /// Records that pass the filters, and that an ordered topic keeps behind one of their key that stays.
+    pub(super) behind_key: u64,
     /// Records that the children of the dead-letter topic get again.
     requeued: u64,
     /// Why the destination takes no record from this caller.
@@ -143,6 +147,7 @@ impl<'a> Plan<'a> {
             wanted: 0,
             expected: Count::Exactly(0),
             too_large: 0,
+            behind_key: 0,
             requeued: 0,
             refused: None,
             stuck: None,
@@ -169,7 +174,15 @@ impl<'a> Plan<'a> {
             scans = plan.scan_all(session).await?;
         }
         let mut no_requeue = None;
-        if scans.iter().any(|scan| scan.all.moves > 0)
+        if plan.from.all_settings.ordered {
+            let why =
+                "the order of their keys keeps more than --max-leases records in front of them";
+            no_requeue = Some(CliError::new(
+                "incomplete",
+                why,
+                "raise --max-leases, or redrive all",
+            ));
+        } else if scans.iter().any(|scan| scan.all.moves > 0)
             && scans.iter().any(|scan| scan.waiting > scan.all.moves)
         {
             no_requeue = refusal(session.produce_once(&plan.from.name, &[], None).await);
@@ -179,8 +192,8 @@ impl<'a> Plan<'a> {
     }
 
     async fn scan_all(&mut self, session: &Session) -> CliResult<Vec<Scan>> {
-        (self.shares, self.homeless, self.too_large) =
-            (vec![Share::default(); self.to.len()], 0, 0);
+        self.shares = vec![Share::default(); self.to.len()];
+        (self.homeless, self.too_large, self.behind_key) = (0, 0, 0);
         let mut scans = Vec::new();
         for partition in self.from.partitions.clone() {
             scans.push(self.scan(session, &partition).await?);
@@ -261,11 +274,24 @@ impl<'a> Plan<'a> {
             max_bytes: BATCH.max_bytes,
         };
         let mut scan = Scan::default();
+        // In an ordered topic: the keys of the records that stay, and how many wait behind those.
+        let (mut held_keys, mut behind) = (HashSet::new(), 0);
         while ask.from < ask.to {
             let batch = session.peek_once_full(name, ask).await?;
             for one in &batch.records {
-                let stays = scan.waiting - scan.all.moves;
+                let stays = scan.waiting - scan.all.moves - behind;
                 scan.waiting += 1;
+                let key = one
+                    .record
+                    .key
+                    .as_deref()
+                    .filter(|_| self.from.all_settings.ordered);
+                let key = key.map(routing::hash);
+                if key.is_some_and(|key| !held_keys.insert(key)) {
+                    behind += 1;
+                    self.behind_key += u64::from(self.args.wants(&one.record));
+                    continue;
+                }
                 if !self.args.wants(&one.record) {
                     continue;
                 }
@@ -281,6 +307,7 @@ impl<'a> Plan<'a> {
                     self.too_large += 1;
                     continue;
                 }
+                key.inspect(|key| _ = held_keys.remove(key));
                 self.shares[to].moves += 1;
                 scan.all = Reach {
                     moves: scan.all.moves + 1,
@@ -422,6 +449,10 @@ impl<'a> Plan<'a> {
                 format!("they are larger than the --max-record-bytes of {to}"),
             ),
             (
+                self.behind_key,
+                "it is ordered, and an earlier record of their key stays".to_owned(),
+            ),
+            (
                 self.homeless,
                 "they need --to, since none of its sources is noted as their origin".to_owned(),
             ),
@@ -454,5 +485,6 @@ impl<'a> Plan<'a> {
 /// Records that wait and that a consumer gets only later.
 const fn delayed(partition: &PartitionView) -> u64 {
     let backlog = &partition.backlog;
-    backlog.delayed.saturating_add(backlog.blocked)
+    let blocked = backlog.blocked.saturating_sub(backlog.behind_key);
+    backlog.delayed.saturating_add(blocked)
 }
