@@ -189,6 +189,14 @@ fn disks_fill_fail_and_decay() {
     );
 }
 
+/// An order whose answer was lost may be carried out before it is repeated.
+fn unless_done<T>(ordered: Result<T, String>, done: &str) -> Result<(), String> {
+    match ordered {
+        Err(why) if !why.contains(done) => Err(why),
+        _ => Ok(()),
+    }
+}
+
 /// Moves every partition to the next host, and waits until the old copies are gone.
 fn move_all(world: &mut World) {
     let ids: Vec<_> = world.machines.iter().map(|machine| machine.id()).collect();
@@ -201,7 +209,9 @@ fn move_all(world: &mut World) {
             let (index, next) = (PartitionIndex(one.index), &ids[(owner + 1) % ids.len()]);
             world
                 .until(|world| {
-                    world.ask(async |client| client.move_to(&topic.name, index, next).await)
+                    let ordered =
+                        world.ask(async |client| client.move_to(&topic.name, index, next).await);
+                    unless_done(ordered, "owns the partition already")
                 })
                 .unwrap();
         }
@@ -284,7 +294,11 @@ fn a_node_leaves_and_another_joins_among_orders() {
         world.load.recorder.get().dismissed.insert(id.clone());
         world.start(&[Job::Produce, Job::Consume, Job::Hold]);
         world
-            .until(|world| world.ask(async |client| client.decommission(&id, false, false).await))
+            .until(|world| {
+                let ordered =
+                    world.ask(async |client| client.decommission(&id, false, false).await);
+                unless_done(ordered, "has left the cluster already")
+            })
             .unwrap();
         play_all(&mut world, &[(ANY_TIME, 0, &[(Kill, Leader)])]);
         world

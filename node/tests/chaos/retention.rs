@@ -33,8 +33,12 @@ pub(crate) fn expired(history: &History) -> BTreeSet<Id> {
     let deleted: BTreeSet<_> = starts
         .flat_map(|&(key, start)| (0..start).map(move |offset| (key, offset)))
         .collect();
-    for &place in deleted.difference(&places) {
-        let (((topic, _), _), at) = (place, deleted_by(history, place).unwrap());
+    // The earliest deletions come first, since only the oldest records can explain them.
+    let unexplained: BTreeSet<_> = deleted
+        .difference(&places)
+        .map(|&place| (deleted_by(history, place).unwrap(), place))
+        .collect();
+    for (at, ((topic, _), _)) in unexplained {
         let unseen = history.sent.iter().enumerate().find(|&(id, sent)| {
             sent.topic == topic
                 && sent.acknowledged.is_some()

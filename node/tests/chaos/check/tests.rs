@@ -269,6 +269,22 @@ fn retention_excuses_only_what_is_due_and_old_and_below_the_start() {
 }
 
 #[test]
+fn unseen_records_expire_in_whichever_partition_was_cut_first() {
+    const OLD: Time = 10 + RETENTION_MS * 1_000;
+    let deleted = |last| {
+        kinds(|h| {
+            (h.stored, h.acks, h.deliveries, h.frontiers) = Default::default();
+            h.sent.iter_mut().for_each(|sent| sent.committed = None);
+            h.sent[1].at += 9_000;
+            h.starts.insert((KEY, 1), last);
+            h.starts.insert(((KEY.0, 1), 1), OLD);
+        })
+    };
+    assert_eq!(deleted(OLD + 9_000), "");
+    assert_eq!(deleted(OLD), "lost");
+}
+
+#[test]
 fn extras_are_refused_before_an_upgrade_and_taken_after_it() {
     let sent = |upgrade, change: fn(&mut Sent)| {
         kinds(|h| {
