@@ -115,6 +115,8 @@ impl Shard {
             Ok(partition) => {
                 slot.state.replace(SlotState::Open(partition.clone()));
                 self.copies.borrow_mut().insert(copy, None);
+                // The mover's note may have come during the opening, and is outdated from now on.
+                self.installed.borrow_mut().remove(&copy);
                 self.ctx.metrics.open_partitions.inc();
                 partition.signals.arrivals.notify_waiters();
                 self.dispatchers.metadata_changed();

@@ -123,7 +123,10 @@ impl Shard {
             } => drop(answer.send(self.stats(None, retention))),
             ShardRequest::Summary { answer } => drop(answer.send(self.summary())),
             ShardRequest::Installed { copy, installed } => {
-                self.installed.borrow_mut().insert(copy, installed);
+                // A copy that was opened meanwhile has changed, and its next opening would forget how.
+                if !self.copies.borrow().contains_key(&copy) {
+                    self.installed.borrow_mut().insert(copy, installed);
+                }
             }
             slow => return Some(slow),
         }
