@@ -49,7 +49,7 @@ struct Record {
                           # less than the topic's retention by age
   atMs @5 :UInt64;        # the same as a time, ms since the Unix epoch; 0: none. A delayed record is read with this set
   dedupId @6 :Data;       # 1 to 128 bytes; absent: none. Within the topic's window, a repeat with this key and id is not stored
-  acceptedMs @7 :UInt64;  # with dedupId: when a node accepted the record. produce sets it, whatever was sent
+  acceptedMs @7 :UInt64;  # with dedupId: when a node accepted the record. produce sets it; only what nodes pass on keeps it
 }
 
 struct Header {

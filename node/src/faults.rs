@@ -308,7 +308,7 @@ pub(crate) fn stale_lease(key: PartitionKey) -> WireFault {
         ErrorCode::StaleLease,
         format!("this lease of partition {key} has ended"),
     )
-    .hint("the record is delivered again unless it was acked; nothing is lost")
+    .hint("the record is delivered again unless it was acked, or retention has deleted it")
 }
 
 /// The node is stopping.

@@ -140,6 +140,9 @@ async fn store(
             (to, partition, record, is_plain)
         } else {
             let is_plain = record.origin().is_none();
+            // With its id, the copy would be dropped as a repeat of the record that is acked next.
+            let extras = record.extras.as_ref().without_dedup_id();
+            let record = Record { extras, ..record };
             (
                 &plan.from,
                 Some(lease.partition),

@@ -87,7 +87,7 @@ pub(super) async fn trim(session: &Session, name: &str) -> CliResult {
         .flatten()
         .fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
     let text = format!(
-        "{} acknowledged records are deleted ({}); a segment stays while a consumer or child lacks one of its records",
+        "{} acknowledged records are deleted ({}); a segment stays while a consumer or child lacks one of its records, or its dedup ids count",
         units::count(records),
         units::size(bytes)
     );

@@ -271,5 +271,37 @@ fn a_filtered_redrive_keeps_the_order_of_what_stays() {
     assert_eq!(run(&server, "peek t"), "a1\na2x\na3\nb3\n");
     let (_, notes) = crate::lines_and_notes(&server, &words("topic redrive t --to u"));
     assert!(!notes.contains("keeps"), "{notes}");
-    assert_eq!(run(&server, "replay u --partition 0 --from 2"), "a1\nb3\na2x\na3\n");
+    assert_eq!(
+        run(&server, "replay u --partition 0 --from 2"),
+        "a1\nb3\na2x\na3\n"
+    );
+}
+
+#[test]
+fn a_salvage_and_a_redrive_drop_no_record_for_its_own_id() {
+    let mut cluster = Cluster::founders("once-salvage", 3, &[]);
+    let server = with_topic(&mut cluster);
+    run(&server, "topic alter t --dedup-window 1s");
+    move_to(&server, "n3");
+    let owner = cluster.nodes[2].addr();
+    let stored = wait_for("the id is used again", || {
+        produce(&owner, "t --from-json", &with_ids(0..1));
+        partition(&server)["hwm"].as_u64().filter(|hwm| *hwm > 1)
+    });
+    cluster.nodes[2].kill();
+    wait_dead(&mut cluster, 0, "n3");
+    run(&server, "cluster forget n3 --accept-loss");
+    cluster.nodes[2].start();
+    assert!(cluster.nodes[2].wait_end().success());
+    wait_for("all are back", || {
+        (partition(&server)["hwm"].as_u64()? >= stored).then_some(())
+    });
+
+    run(&server, "topic create u --partitions 1");
+    produce(&server, "u --from-json", &with_ids(0..2));
+    wait_for("they are stored", || {
+        (run(&server, "peek u") == "0\n1\n").then_some(())
+    });
+    run(&server, "topic redrive u --to t --contains 1");
+    assert_eq!(run(&server, "consume u --follow --count 1"), "0\n");
 }

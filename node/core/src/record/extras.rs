@@ -154,6 +154,12 @@ impl<'a> ExtrasRef<'a> {
         Extras(bytes)
     }
 
+    /// A copy for a record that is stored again on purpose.
+    #[must_use]
+    pub fn without_dedup_id(self) -> Extras {
+        self.with(|fields| (fields.dedup_id, fields.accepted) = (None, None))
+    }
+
     /// The fields, and the bytes of the headers.
     fn split(self) -> Option<(Fields<'a>, &'a [u8])> {
         let ([flags, _], mut rest) = self.0.split_first_chunk()?;

@@ -233,12 +233,7 @@ impl Feeder {
         let without_ids: BTreeMap<Offset, Extras> = (records.iter())
             .map(|(offset, record)| (*offset, record.get().extras))
             .filter(|(_, extras)| extras.has_dedup_id())
-            .map(|(offset, extras)| {
-                (
-                    offset,
-                    extras.with(|fields| (fields.dedup_id, fields.accepted) = (None, None)),
-                )
-            })
+            .map(|(offset, extras)| (offset, extras.without_dedup_id()))
             .collect();
         for (offset, record) in records {
             let mut record = record.get();

@@ -96,7 +96,7 @@ impl Partition {
         batch: Batch,
         origin: Option<Origin>,
     ) -> Result<Appended, AppendFailure> {
-        let (slots, ticket) = self.admit(&batch, origin.is_some()).await?;
+        let (slots, ticket) = self.admit(&batch).await?;
         let repeats = slots.iter().filter(|slot| slot.is_duplicate).count();
         let (new, all) = match repeats {
             0 => (batch, None),
@@ -140,11 +140,7 @@ impl Partition {
     }
 
     /// Waits until the table can judge a batch.
-    async fn admit(
-        self: &Rc<Self>,
-        batch: &Batch,
-        is_dispatched: bool,
-    ) -> Result<(Vec<Slot>, Ticket), AppendFailure> {
+    async fn admit(self: &Rc<Self>, batch: &Batch) -> Result<(Vec<Slot>, Ticket), AppendFailure> {
         let ids: Vec<Option<Id>> = batch.iter().map(id_of).collect();
         let oldest = ids
             .iter()
@@ -171,7 +167,7 @@ impl Partition {
                 select(pin!(changed), pin!(pause(left_ms))).await;
                 continue;
             }
-            match self.try_admit(&ids, (oldest, since), is_dispatched) {
+            match self.try_admit(&ids, (oldest, since)) {
                 Ok(admitted) => return Ok(admitted),
                 Err(Obstacle::Writing) => changed.await,
                 Err(Obstacle::NoRoom) => {
@@ -194,7 +190,6 @@ impl Partition {
         &self,
         ids: &[Option<Id>],
         (oldest, since): (WallMs, WallMs),
-        is_dispatched: bool,
     ) -> Result<(Vec<Slot>, Ticket), Obstacle> {
         let (clock, window_ms) = (self.ctx.clock.reading(), self.window_ms());
         let has_room = self.has_memory(PRODUCERS_PERCENT);
@@ -208,9 +203,7 @@ impl Partition {
                 .unchecked_ids
                 .inc_by(ids.iter().flatten().count() as u64);
         }
-        if is_dispatched {
-            table.note_arrival(oldest, clock.wall);
-        }
+        table.note_arrival(oldest, clock.wall);
         if clock.is_trusted {
             table.expire(clock.wall, window_ms, !has_room, 2 * ids.len());
         }

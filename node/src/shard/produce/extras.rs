@@ -115,7 +115,11 @@ pub(super) fn admit(
     if has_delay || extras.has_dedup_id() {
         record.extras = extras.with(|fields| {
             (fields.at, fields.delay_ms) = (due, 0);
-            fields.accepted = fields.dedup_id.map(|_| clock.wall);
+            // Salvaged records arrive together. With a new time, those whose ids were used again would be repeats.
+            let earlier = fields
+                .accepted
+                .filter(|at| sender == Sender::Forwarder && *at < clock.wall);
+            fields.accepted = fields.dedup_id.map(|_| earlier.unwrap_or(clock.wall));
         });
     }
     Ok(record)
