@@ -2,11 +2,14 @@
 
 use crate::cases::{play_all, without_planner};
 use crate::damage::{flip_at, segments};
+use crate::disk::Health;
+use crate::history::{Span, now};
 use crate::network::Link;
 use crate::plan::{Fault, Role};
 use crate::sandbox::sandboxed;
 use crate::support::wait_for;
 use crate::world::World;
+use narad_core::ids::PartitionIndex;
 
 #[test]
 fn a_voter_with_damaged_raft_files_comes_back_as_its_error_says() {
@@ -139,5 +142,60 @@ fn a_list_that_cannot_be_replaced_leaves_no_temporary_file() {
                 .then_some(())
         });
         world.until(|world| world.files()).unwrap();
+    });
+}
+
+#[test]
+fn a_log_that_was_opened_before_the_movers_note_came_keeps_its_records() {
+    sandboxed(|dir| {
+        let mut world = without_planner(dir, 2);
+        let ids = [0, 1].map(|host| world.machines[host].id());
+        let name = world.load.topics[0].name.clone();
+        let topic = wait_for("the topic is described", || {
+            world
+                .ask(async |client| client.describe_topic(&name).await)
+                .ok()
+        });
+        let [leaving, coming] = [0, 1].map(|host| {
+            let owned = topic.partitions.iter().find(|one| one.owner == ids[host]);
+            (topic.id, owned.unwrap().index)
+        });
+        let order = |(_, index), host: usize| {
+            let index = PartitionIndex(index);
+            wait_for("the move is ordered", || {
+                world
+                    .ask(async |client| client.move_to(&name, index, &ids[host]).await)
+                    .ok()
+            })
+        };
+        let hold = |key, host, step| {
+            let steps = world.steps.watch(key);
+            order(key, host);
+            wait_for(step, || steps.try_iter().find(|held| held.step == step))
+        };
+        let copying = hold(coming, 0, "prepare");
+        // The first host has one shard, whose queue stands still at this step.
+        let held = hold(leaving, 1, "source_close");
+        drop(copying);
+        let opened = format!("log opened copy=t{}/{}@2", coming.0, coming.1);
+        wait_for("the log is opened", || {
+            world.machines[0].log().contains(&opened).then_some(())
+        });
+        drop(held);
+        wait_for("the log has a record", || {
+            let id = world.append(0, coming, 0).ok()?;
+            world.load.recorder.get().sent[id].committed
+        });
+        let began = now();
+        world.machines[0].trouble_begins();
+        world.machines[0].trouble.disk = true;
+        world.machines[0].disk.set(Health::RefusesData);
+        wait_for("the log is opened again", || {
+            let _ = world.append(0, coming, 0);
+            (world.machines[0].log().matches(&opened).count() > 1).then_some(())
+        });
+        world.heal().unwrap();
+        world.load.recorder.get().outages.push(Span(began, now()));
+        world.finish().assert_clean();
     });
 }
