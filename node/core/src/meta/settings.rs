@@ -18,7 +18,7 @@ macro_rules! topic_settings {
             RetentionMs retention_ms: Option<u64> = None, u64, MS;
             /// Keep at most so much a partition, as in 10GiB (default: keep all)
             RetentionBytes retention_bytes: Option<u64> = None, u64, SIZE;
-            /// Largest record, key and value, as in 64KiB (1MiB is the default and the most)
+            /// Largest key and value, as in 64KiB (default, and at most: 1MiB)
             MaxRecordBytes max_record_bytes: u32 = RECORD_MAX_BYTES, u32, SIZE;
             /// Deliveries after which a record goes to the dead-letter topic (default: no limit)
             MaxDeliveries max_deliveries: Option<u32> = None, u32, N;
@@ -26,7 +26,7 @@ macro_rules! topic_settings {
             DeadLetter dead_letter: Option<TopicName> = None, String, TOPIC;
             /// Records of a partition that consumers hold at a time; below the default of 1024, retries count too
             MaxLeases max_leases: u32 = LEASES_MAX as u32, u32, N;
-            /// Has no effect on nodes from release 0.5.0 on: acks out of order need no limit
+            /// Has no effect on nodes from release 0.5.0 on
             MaxAckedAhead max_acked_ahead: u32 = ACKED_AHEAD_MAX as u32, u32, N;
             /// Wait before a retry, doubling with each delivery, as in 1s..10m; "" for none (the default)
             RetryBackoff retry_backoff: Option<Backoff> = None, String, RANGE;
