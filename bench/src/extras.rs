@@ -9,7 +9,6 @@ use crate::report::machine::Machine;
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::callers::ProduceCaller;
 use crate::rig::drive::{self, Slot, Until};
-use crate::rig::place::temp_dir_in;
 use crate::rig::stock::{self, Stock};
 use crate::rig::turns::{compare, in_turns};
 use crate::rig::{RigError, call};
@@ -135,16 +134,7 @@ async fn baseline(
     bars: &mut Vec<Bar>,
     stop: &Stop,
 ) -> Result<Value, RigError> {
-    let dir = temp_dir_in(&args.cluster.dir)?;
-    let other = ClusterArgs {
-        narad: Some(program.to_owned()),
-        dir: dir.path().to_owned(),
-        ..args.cluster.clone()
-    };
-    let clusters = [
-        Measured::start(&args.cluster, 1).await?,
-        Measured::start(&other, 1).await?,
-    ];
+    let (_dir, clusters) = Measured::start_beside(&args.cluster, program).await?;
     let used_us = in_turns("against the baseline", async |side| {
         let (stock, slot) = produce(args, &clusters[side], &[], stop).await?;
         stock.delete().await?;

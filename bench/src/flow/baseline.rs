@@ -6,9 +6,8 @@
 use super::{FlowArgs, PARTITIONS, TOPIC, flow};
 use crate::report::bars::{Bar, Bound, Pairs};
 use crate::rig::RigError;
-use crate::rig::bench_cluster::{ClusterArgs, Measured};
+use crate::rig::bench_cluster::Measured;
 use crate::rig::callers::Marks;
-use crate::rig::place::temp_dir_in;
 use crate::stop::Stop;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -18,16 +17,7 @@ pub(super) async fn measure(
     program: &Path,
     stop: &Stop,
 ) -> Result<(Bar, Value), RigError> {
-    let dir = temp_dir_in(&args.cluster.dir)?;
-    let other = ClusterArgs {
-        narad: Some(program.to_owned()),
-        dir: dir.path().to_owned(),
-        ..args.cluster.clone()
-    };
-    let clusters = [
-        Measured::start(&args.cluster, 1).await?,
-        Measured::start(&other, 1).await?,
-    ];
+    let (_dir, clusters) = Measured::start_beside(&args.cluster, program).await?;
     let mut used_us = [Vec::new(), Vec::new()];
     for turn in 0..=args.pairs {
         eprintln!(

@@ -4,6 +4,7 @@
 //! ended with the run.
 
 use super::cpu::Cpu;
+use super::place::temp_dir_in;
 use super::{RigError, call};
 use crate::node::Cluster;
 use narad_wire::client::{Client, ClientOptions, Settings};
@@ -11,6 +12,7 @@ use narad_wire::error::ErrorCode;
 use narad_wire::runtime::Glommio;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use tempfile::TempDir;
 
 /// How long founders may take to register, so that a topic is spread over all of them.
 const FOUND_WITHIN: Duration = Duration::from_secs(30);
@@ -59,6 +61,21 @@ impl Measured {
     /// [`RigError`].
     pub async fn start(args: &ClusterArgs, count: usize) -> Result<Self, RigError> {
         Self::start_with(args, count, &[]).await
+    }
+
+    /// One node of our program and one of the `baseline` program, whose directory must outlive it.
+    pub(crate) async fn start_beside(
+        args: &ClusterArgs,
+        baseline: &Path,
+    ) -> Result<(TempDir, [Self; 2]), RigError> {
+        let dir = temp_dir_in(&args.dir)?;
+        let other = ClusterArgs {
+            narad: Some(baseline.to_owned()),
+            dir: dir.path().to_owned(),
+            ..args.clone()
+        };
+        let clusters = [Self::start(args, 1).await?, Self::start(&other, 1).await?];
+        Ok((dir, clusters))
     }
 
     /// As [`Self::start`], with further arguments for every node.

@@ -66,14 +66,10 @@ impl Record {
 
     /// Gives it an id. Within its topic's window, a further record with the same key and id is not stored.
     #[must_use]
-    pub fn dedup_id(self, id: impl AsRef<[u8]>) -> Self {
+    pub fn dedup_id(mut self, id: impl AsRef<[u8]>) -> Self {
         let old = self.extras.as_ref();
-        let fields = Fields {
-            dedup_id: Some(id.as_ref()),
-            ..old.fields()
-        };
-        let extras = Extras::new(fields, old.raw_headers());
-        Self { extras, ..self }
+        self.extras = old.with(|fields| fields.dedup_id = Some(id.as_ref()));
+        self
     }
 
     fn timed(mut self, at: Option<WallMs>, delay_ms: u64) -> Self {

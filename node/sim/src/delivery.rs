@@ -7,7 +7,7 @@
 use crate::disk::Copy;
 use crate::limits::UPDATE_ENTRIES_MAX;
 use crate::mutation::Mutation;
-use narad_core::ids::{MonoMs, Nonce, Offset, WallMs};
+use narad_core::ids::{Epoch, MonoMs, NodeId, Nonce, Offset, WallMs};
 use narad_core::leases::{
     Call, Change, Follower, Handover, LeaseTable, Policy, Run, Settle, Stream, Update,
 };
@@ -87,7 +87,25 @@ impl Standby {
     }
 }
 
+/// How a model of one move opens its table: it asks the source for what lies below `end`, or has none to ask.
+pub(crate) fn handover(end: Option<Offset>) -> Handover {
+    end.map_or(Handover::Promoted, |end| Handover::Ask {
+        from: NodeId(String::new()),
+        epoch: Epoch(1),
+        end,
+    })
+}
+
 impl Table {
+    /// The owner's log, as a manifest describes it.
+    pub(crate) fn capture(&self, copy: &Copy) -> Copy {
+        Copy {
+            frontier: self.leases.frontier().0,
+            journal: Vec::new(),
+            ..copy.clone()
+        }
+    }
+
     fn new(frontier: Offset, drawn: u64, off: Option<Mutation>) -> Self {
         let repeats = off == Some(Mutation::NoncesRepeat);
         let mut leases = LeaseTable::new(frontier, Nonce(if repeats { 0 } else { drawn }));

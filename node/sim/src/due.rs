@@ -10,10 +10,10 @@ mod models;
 pub use models::{Bound, MODELS, Setup, explore};
 
 use crate::check::Violation;
-use crate::delivery::{Standby, Table};
+use crate::delivery::{self, Standby, Table};
 use crate::disk::{Copy, Record};
 use crate::mutation::Mutation;
-use narad_core::ids::{Epoch, MonoMs, NodeId, Offset, WallMs};
+use narad_core::ids::{MonoMs, Offset, WallMs};
 use narad_core::leases::{Clock, Handover, Policy, Settle};
 use std::collections::BTreeSet;
 
@@ -246,14 +246,7 @@ impl Model {
     }
 
     fn handover(&self) -> Handover {
-        match self.source {
-            Some((_, end)) => Handover::Ask {
-                from: NodeId(String::new()),
-                epoch: Epoch(1),
-                end,
-            },
-            None => Handover::Promoted,
-        }
+        delivery::handover(self.source.as_ref().map(|(_, end)| *end))
     }
 
     /// Starts the owner's machine again, so its monotonic clock begins anew.
@@ -267,21 +260,16 @@ impl Model {
         self.open(&self.handover(), None);
     }
 
-    fn capture(&self) -> Copy {
-        Copy {
-            frontier: self.table.leases.frontier().0,
-            journal: Vec::new(),
-            ..self.copy.clone()
-        }
-    }
-
     /// Takes the other node's standby and copy, in a session with the owner as it runs now.
     fn session(&mut self) -> (Standby, Copy) {
         let opening = self.table.opening;
         let running = self.target.take().filter(|(old, _)| old.session == opening);
         running.unwrap_or_else(|| {
             let drawn = self.draw();
-            (Standby::of(&self.table, None, drawn), self.capture())
+            (
+                Standby::of(&self.table, None, drawn),
+                self.table.capture(&self.copy),
+            )
         })
     }
 
@@ -296,7 +284,7 @@ impl Model {
 
     fn flip(&mut self, is_completed: bool) {
         let (standby, copy) = match is_completed {
-            true => (self.session().0, self.capture()),
+            true => (self.session().0, self.table.capture(&self.copy)),
             false => self.target.take().expect("there is a target"),
         };
         self.unsalvaged.extend(self.copy.shown_from(copy.hwm));

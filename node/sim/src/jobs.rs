@@ -324,15 +324,9 @@ impl Model {
         self.open(epoch, copy, None);
     }
 
-    /// The owner's log, as a manifest describes it.
     fn capture(&self) -> Copy {
         let Owner { copy, table, .. } = &self.owners[0];
-        let frontier = table.leases.frontier().0;
-        Copy {
-            frontier,
-            journal: Vec::new(),
-            ..copy.clone()
-        }
+        table.capture(copy)
     }
 
     /// The target's standby, in a session with the owner as it runs now.

@@ -10,10 +10,10 @@ mod models;
 pub use models::{Bound, MODELS, Setup, explore};
 
 use crate::check::{Check, Violation, broken};
-use crate::delivery::{Standby, Table, both_clocks};
+use crate::delivery::{self, Standby, Table, both_clocks};
 use crate::disk::{Copy, Record};
 use crate::mutation::Mutation;
-use narad_core::ids::{Epoch, MonoMs, NodeId, Nonce, Offset, WallMs};
+use narad_core::ids::{MonoMs, Nonce, Offset, WallMs};
 use narad_core::leases::{Clock, Handover, Policy, Settle};
 use std::collections::BTreeSet;
 
@@ -322,14 +322,7 @@ impl Model {
     }
 
     fn open(&mut self, standby: Option<Standby>) {
-        let handover = match self.source {
-            Some((_, end)) => Handover::Ask {
-                from: NodeId(String::new()),
-                epoch: Epoch(1),
-                end,
-            },
-            None => Handover::Promoted,
-        };
+        let handover = delivery::handover(self.source.as_ref().map(|(_, end)| *end));
         let (drawn, now) = (self.draw(), both_clocks(self.now));
         self.table = Table::open(&mut self.copy, (&handover, standby), drawn, now, self.off);
         self.table.leases.set_policy(self.policy);
@@ -345,21 +338,16 @@ impl Model {
         self.open(None);
     }
 
-    fn capture(&self) -> Copy {
-        Copy {
-            frontier: self.table.leases.frontier().0,
-            journal: Vec::new(),
-            ..self.copy.clone()
-        }
-    }
-
     /// Takes the other node's standby and copy, in a session with the owner as it runs now.
     fn session(&mut self) -> (Standby, Copy) {
         let opening = self.table.opening;
         let running = self.target.take().filter(|(old, _)| old.session == opening);
         running.unwrap_or_else(|| {
             let drawn = self.draw();
-            (Standby::of(&self.table, None, drawn), self.capture())
+            (
+                Standby::of(&self.table, None, drawn),
+                self.table.capture(&self.copy),
+            )
         })
     }
 
@@ -374,7 +362,7 @@ impl Model {
 
     fn flip(&mut self, is_completed: bool) {
         let (standby, copy) = match is_completed {
-            true => (self.session().0, self.capture()),
+            true => (self.session().0, self.table.capture(&self.copy)),
             false => self.target.take().expect("there is a target"),
         };
         for record in self.copy.shown_from(copy.hwm) {

@@ -157,9 +157,9 @@ impl Api {
 
     pub(crate) async fn delete_user(&self, name: &str) -> Result<(), WireFault> {
         let _permit = self.enter(Operation::ManageUsers, name).await?;
-        let change = match crate::faults::require(&self.ctx().state(), Feature::Quotas, "this") {
-            Ok(()) => AccessChange::Retire,
-            Err(_) => AccessChange::Delete,
+        let change = match self.ctx().state().all_know(Feature::Quotas) {
+            true => AccessChange::Retire,
+            false => AccessChange::Delete,
         };
         self.change_access(name, change).await
     }

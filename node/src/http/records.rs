@@ -206,11 +206,10 @@ impl Destination {
 
     fn extras(&self, call: &Call<'_>) -> Answer<Extras> {
         // An empty id, as from an unset variable, is refused with the record's other bounds.
-        let id = raw_values(call, "dedup_id").next();
+        let given_id = self.dedup_id.as_deref().map(str::as_bytes);
+        let id = given_id.and_then(|_| raw_values(call, "dedup_id").next());
         let fields = Fields {
-            dedup_id: id
-                .as_deref()
-                .or(self.dedup_id.as_deref().map(str::as_bytes)),
+            dedup_id: id.as_deref().or(given_id),
             ..extras::timing((self.delay.as_deref(), None), (self.at.as_deref(), None))?
         };
         if self.header.is_empty() && fields == Fields::default() {

@@ -1,4 +1,4 @@
-//! A cluster that requires TLS and logins: its certificates, its users, and somebody who keeps changing them.
+//! A cluster that requires TLS and logins: its certificates, its users, and a task that keeps changing those users.
 //!
 //! A sandbox is a process with one cluster, so the logins are global.
 

@@ -67,7 +67,7 @@ impl Shard {
         partition: &Rc<Partition>,
     ) -> Result<bool, Obstacle> {
         // Dead letters do not wait for an upgrade.
-        let tells_story = crate::faults::require(&self.ctx.state(), Feature::Extras, "").is_ok();
+        let tells_story = self.ctx.state().all_know(Feature::Extras);
         if tells_story {
             let allowed = self.allow_extras().await;
             allowed.map_err(|fault| Obstacle::Other(fault.message))?;
