@@ -8,10 +8,11 @@ use crate::context::NodeContext;
 use crate::messages::ShardRequest;
 use crate::shard::Shard;
 use crate::shard::deliver::{deadlines, saving};
-use crate::shard::limits::STOP_GRACE_MS;
+use crate::shard::limits::{FLUSHES_AT_ONCE, STOP_GRACE_MS};
 use crate::shard::produce::wals::Dispatchers;
 use crate::shard::requests;
 use crate::shard::upkeep::{idle_logs, reconcile, scrub, timers};
+use futures::stream::{self, StreamExt};
 use narad_core::ids::ShardIndex;
 use narad_storage::{Options, StorageError};
 use narad_wire::rpc::Endpoint;
@@ -59,9 +60,10 @@ pub(crate) async fn open(
 
 /// Answers requests and runs the background tasks until the node stops.
 pub(crate) async fn run(shard: Rc<Shard>, requests: mpsc::Receiver<ShardRequest>) {
+    // A save that is cancelled loses the changes that it has taken, so this task ends with the executor.
+    glommio::spawn_local(saving::run(shard.clone())).detach();
     let background = [
         glommio::spawn_local(reconcile::run(shard.clone())),
-        glommio::spawn_local(saving::run(shard.clone())),
         glommio::spawn_local(deadlines::run(shard.clone())),
         glommio::spawn_local(timers::tick_sources(shard.clone())),
         glommio::spawn_local(timers::retain(shard.clone())),
@@ -79,10 +81,12 @@ pub(crate) async fn run(shard: Rc<Shard>, requests: mpsc::Receiver<ShardRequest>
 /// Closes the logs and WALs, after running appends have finished.
 pub(crate) async fn close(shard: &Rc<Shard>) {
     let closing = async {
-        for partition in shard.open_partitions() {
-            let slot = shard.slot(partition.key());
-            shard.close_slot(&slot, partition.copy).await;
-        }
+        stream::iter(shard.open_partitions())
+            .for_each_concurrent(FLUSHES_AT_ONCE, async |partition| {
+                let slot = shard.slot(partition.key());
+                shard.close_slot(&slot, partition.copy).await;
+            })
+            .await;
         shard.dispatchers.close().await;
         Ok::<(), glommio::GlommioError<()>>(())
     };

@@ -6,10 +6,16 @@ use crate::disk::Health;
 use crate::history::{Span, now};
 use crate::network::Link;
 use crate::plan::{Fault, Role};
-use crate::sandbox::sandboxed;
+use crate::sandbox::{sandboxed, sleep_ms};
+use crate::setup;
 use crate::support::wait_for;
 use crate::world::World;
 use narad_core::ids::PartitionIndex;
+use narad_wire::client::ClientOptions;
+use narad_wire::client::calls::{ConsumeRequest, Settle};
+use narad_wire::convert::Record;
+use narad_wire::runtime::Tokio;
+use nix::sys::signal::Signal;
 
 #[test]
 fn a_voter_with_damaged_raft_files_comes_back_as_its_error_says() {
@@ -197,5 +203,37 @@ fn a_log_that_was_opened_before_the_movers_note_came_keeps_its_records() {
         world.heal().unwrap();
         world.load.recorder.get().outages.push(Span(began, now()));
         world.finish().assert_clean();
+    });
+}
+
+#[test]
+fn a_stop_in_the_middle_of_a_save_forgets_no_ack() {
+    sandboxed(|dir| {
+        let mut world = World::new(dir, 1, 1);
+        setup::block_on(async {
+            let options = ClientOptions::new(vec![setup::addr(0)]);
+            let client = setup::Client::secure(Tokio, options, Default::default());
+            let (name, settings) = ("saved", Default::default());
+            client.create_topic(name, 1, None, &settings).await?;
+            let records = vec![Record::new(b"job".to_vec()); 2];
+            client.produce_once(name, &records, None).await?;
+            let ask = ConsumeRequest {
+                max_records: 2,
+                max_bytes: 1 << 20,
+                wait_ms: 1_000,
+                visibility_ms: 0,
+                local_only: false,
+            };
+            let got = client.consume_once(name, ask).await?;
+            world.machines[0].disk.set(Health::Slow(1_500));
+            client.settle_once(name, &[got[1].lease], Settle::Ack).await
+        })
+        .unwrap();
+        world.machines[0].signal(Signal::SIGTERM);
+        sleep_ms(1_000);
+        world.heal().unwrap();
+        let topic =
+            world.until(|world| world.ask(async |client| client.describe_topic("saved").await));
+        assert_eq!(topic.unwrap().partitions[0].backlog.acked_ahead, 1);
     });
 }

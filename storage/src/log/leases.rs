@@ -56,7 +56,7 @@ impl Log {
     }
 
     /// Makes the table's next update and the meta file durable. While the journal is `pinned`, its files are only
-    /// appended to, so that they can be copied.
+    /// appended to, so that they can be copied. A save that is cancelled loses its update.
     ///
     /// # Errors
     /// As [`Self::persist_meta`].
