@@ -13,10 +13,11 @@ mod polls;
 use crate::consumers::guard::LeaseGuard;
 use crate::consumers::hedge::first_of;
 use crate::consumers::polls::{Polls, Waiter};
-use crate::messages::{Delivered, ShardRequest};
+use crate::messages::{Delivered, Settle, ShardRequest};
 use crate::shard::Shard;
 use crate::shard::limits::{
-    PEER_CALL_MS, REMOTE_HEDGE_MS, REMOTE_NOW_MS, REMOTE_PARK_MS, REMOTE_POLLS_MAX,
+    PEER_CALL_MS, POLL_HEAD_START_MS, REMOTE_HEDGE_MS, REMOTE_NOW_MS, REMOTE_PARK_MS,
+    REMOTE_POLLS_MAX,
 };
 use crate::shard::peers::{self, RemoteConsume};
 use crate::task;
@@ -53,6 +54,8 @@ pub(crate) struct Leased {
     pub(crate) topic: TopicId,
     pub(crate) records: Vec<Delivered>,
     pub(crate) guard: LeaseGuard,
+    /// When the poll of another node began that has brought the records.
+    polled_at: Option<Instant>,
 }
 
 impl Leased {
@@ -61,6 +64,35 @@ impl Leased {
             topic,
             records: Vec::new(),
             guard: LeaseGuard::new(shard, topic, &[], None),
+            polled_at: None,
+        }
+    }
+
+    /// Makes the leases last `visibility_ms` from the call that `began`. A poll that an earlier call has left
+    /// may bring leases that are nearly over, or have gone to another consumer.
+    pub(crate) async fn renewed(
+        self,
+        shard: &Rc<Shard>,
+        began: Instant,
+        visibility_ms: u32,
+    ) -> Self {
+        let head_start = Duration::from_millis(POLL_HEAD_START_MS);
+        if self.polled_at.is_none_or(|at| at + head_start >= began) {
+            return self;
+        }
+        let Some(topic) = shard.ctx.state().topics.get(&self.topic).cloned() else {
+            return self;
+        };
+        let visibility_ms = match visibility_ms {
+            0 => topic.settings.visibility_ms,
+            named => named.into(),
+        };
+        let leases: Vec<_> = self.records.iter().map(|one| one.lease).collect();
+        let verdict = Settle::Extend { visibility_ms }.into();
+        let results = owners::settle_following(shard, &topic, &verdict, &leases).await;
+        match results.iter().all(Result::is_ok) {
+            true => self,
+            false => Self::nothing(shard, self.topic),
         }
     }
 
@@ -141,6 +173,7 @@ impl ShardConsume {
             topic: self.topic,
             guard: LeaseGuard::new(&self.shard, self.topic, &records, None),
             records,
+            polled_at: None,
         }
     }
 }
@@ -248,7 +281,8 @@ fn poll(
     spec: &ConsumeSpec,
     wait_ms: u32,
 ) -> Waiter<PollKey, Leased> {
-    let deadline = Instant::now() + Duration::from_millis(u64::from(wait_ms));
+    let began = Instant::now();
+    let deadline = began + Duration::from_millis(u64::from(wait_ms));
     let (poll, completer) = router.polls.begin(key(&member, spec), deadline);
     let (shard, spec) = (router.shard.clone(), spec.clone());
     task::spawn("a poll of another node", async move {
@@ -260,6 +294,7 @@ fn poll(
                     topic: spec.topic,
                     guard: LeaseGuard::new(&shard, spec.topic, &records, receipt),
                     records,
+                    polled_at: Some(began),
                 });
             }
             Ok(_) => {}

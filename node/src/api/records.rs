@@ -226,8 +226,13 @@ impl Api {
     /// Leases records. They are given back if the answer is dropped before the caller has it.
     pub(crate) async fn consume(&self, request: Consume) -> Result<Leased, WireFault> {
         let (began, arrived_at) = (Instant::now(), mono_ms());
+        let leasing = async {
+            let visibility_ms = request.visibility_ms;
+            let leased = self.lease(request).await?;
+            Ok(leased.renewed(self.shard(), began, visibility_ms).await)
+        };
         // A parked poll would keep a stopping node from saying goodbye.
-        let leased = match select(pin!(self.lease(request)), pin!(self.line.closing())).await {
+        let leased = match select(pin!(leasing), pin!(self.line.closing())).await {
             Either::Left((leased, _)) => leased,
             Either::Right(_) => Err(faults::shutting_down()),
         };

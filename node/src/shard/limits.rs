@@ -112,9 +112,9 @@ pub(crate) const SCRUB_FIRST_MS: u64 = 60_000;
 pub(crate) const SCRUB_PAUSE_MS: u64 = 20;
 /// Interval at which a scrub checks that its partition is still open.
 pub(crate) const SCRUB_CHECK_MS: u64 = 1_000;
-/// How long closing the logs may take when the node stops. Logs left open are recovered at the next
-/// start.
-pub(crate) const STOP_GRACE_MS: u64 = 10_000;
+/// How long closing the logs may take when the node stops: most of the default `stop_timeout_ms`.
+/// Logs left open are recovered at the next start.
+pub(crate) const STOP_GRACE_MS: u64 = 20_000;
 /// Interval of the ingress WAL's checkpoint. After a crash, records dispatched since the last one
 /// are sent again and recognised as duplicates.
 pub(crate) const WAL_CHECKPOINT_MS: u64 = 500;
@@ -137,6 +137,9 @@ pub(crate) const REMOTE_PARK_MS: u32 = 500;
 /// How long a poll's result without a waiter is cached for the next consumer: a few times the gap
 /// between a consumer's calls.
 pub(crate) const POLL_HOLD_MS: u64 = 10;
+/// How long before a consumer's call a poll may have begun, unless its leases are renewed. A busy
+/// consumer calls sooner, so it pays no further round trip.
+pub(crate) const POLL_HEAD_START_MS: u64 = 25;
 /// Most standby polls of a shard, and most cached results: one for each consumer that calls again
 /// at once.
 pub(crate) const STANDBY_POLLS_MAX: usize = 256;

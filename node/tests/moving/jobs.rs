@@ -3,10 +3,12 @@
 use crate::client::{ask, leases, text, topic, with_client};
 use crate::stage::{TOPIC, order, partitions};
 use crate::support::{Cluster, Node, PATIENCE, wait_for};
-use narad_wire::client::calls::Settle;
+use futures::future::{join, select};
+use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{Client, Lease, TopicSettingsView};
 use narad_wire::error::ErrorCode;
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -298,4 +300,42 @@ fn no_job_runs_twice_while_its_partition_circles() {
     for node in &cluster.nodes {
         assert_eq!(metric(node, "narad_handovers_unanswered_total"), Some(0));
     }
+}
+
+#[test]
+fn a_poll_that_an_earlier_call_has_left_brings_no_lease_that_is_over() {
+    let (mut cluster, addrs) = stage("jobs-standby", 3);
+    let (owner, relay) = source_and_target(&mut cluster, &addrs);
+    let pid = Pid::from_raw(cluster.node(&relay).pid());
+    let [owner, relay] = [owner, relay].map(|id| vec![cluster.node(&id).addr()]);
+    let rival = move || {
+        with_client(owner.clone(), async |client| {
+            fill(&client, 1).await;
+            settle(&client, &take(&client, 1).await.0, Settle::Ack).await;
+        })
+    };
+    with_client(relay, async move |client| {
+        let brief = |wait_ms| ConsumeRequest {
+            visibility_ms: 100,
+            ..ask(1, wait_ms)
+        };
+        let pause = |ms| Box::pin(glommio::timer::sleep(Duration::from_millis(ms)));
+        for _ in 0..5 {
+            // The relay's poll stays at the owner, and leases the next record while the relay stands still.
+            select(
+                Box::pin(client.consume_once(TOPIC, brief(5_000))),
+                pause(100),
+            )
+            .await;
+            pause(50).await;
+            kill(pid, Signal::SIGSTOP).unwrap();
+            rival();
+            let (got, ()) = join(client.consume_once(TOPIC, brief(50)), async {
+                pause(50).await;
+                kill(pid, Signal::SIGCONT).unwrap();
+            })
+            .await;
+            assert_eq!(got.unwrap_or_default(), []);
+        }
+    });
 }
