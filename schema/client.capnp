@@ -20,11 +20,14 @@ interface Node {
   # passes records on, and refuses (unavailable) those that were passed on often enough.
 
   consume @2 (topic :Text, maxRecords :UInt32 = 100, maxBytes :UInt32 = 1048576, waitMs :UInt32 = 0,
-              visibilityMs :UInt32 = 0, localOnly :Bool = false, partition :Int32 = -1)
+              visibilityMs :UInt32 = 0, localOnly :Bool = false, partition :Int32 = -1,
+              consumer :Text, holder :UInt32 = 0)
       -> (records :List(Delivery), error :Common.Error, receipt :Receipt);
   # Leases up to maxRecords. waitMs > 0 parks until something is there (at most 60000). visibilityMs
   # 0: the topic's setting; at most 43200000 (12 h), more is invalid. localOnly: only partitions that
   # this node owns. receipt: see there; null when nothing was leased. partition: only this one; -1: any.
+  # consumer: the caller's name in listConsumers; at most 128 bytes, no control characters. holder: for nodes that relay.
+  # A paused topic answers without records. One that only feeds children is refused.
 
   ack @3 (topic :Text, leases :List(Lease), localOnly :Bool = false)
       -> (results :List(LeaseResult), error :Common.Error);
@@ -39,9 +42,9 @@ interface Node {
   # reason: why they failed, cut to 512 bytes. If this was a record's last delivery, its dead letter has it as narad.reason.
   # unread: nobody has looked at them, so the delivery does not count; it takes no delay.
   # unconfirmed (with unread; for nodes): their consumer's connection ended before it released the Receipt.
-  extend @5 (topic :Text, leases :List(Lease), visibilityMs :UInt32, localOnly :Bool = false)
+  extend @5 (topic :Text, leases :List(Lease), visibilityMs :UInt32, localOnly :Bool = false, consumer :Text)
       -> (results :List(LeaseResult), error :Common.Error);
-  # Keeps leases for visibilityMs from now: 1 to 43200000 (12 h), anything else is invalid.
+  # Keeps leases for visibilityMs from now: 1 to 43200000 (12 h), anything else is invalid. consumer: as in consume.
 
   replay @6 (topic :Text, partition :UInt32, from :UInt64, to :UInt64 = 0xffffffffffffffff,
              maxRecords :UInt32 = 1000, maxBytes :UInt32 = 1048576, localOnly :Bool = false,
@@ -166,6 +169,67 @@ interface Node {
       -> (results :List(ProduceResult), error :Common.Error);
   # The same as produce. Use it for records with headers, a delay or a dedup id: releases before 0.6.0 do not have this method,
   # whereas their produce would drop those fields in silence. Until every member knows them, such records are unsupported.
+
+  purgeTopic @41 (name :Text, dryRun :Bool = false) -> (records :UInt64, unreached :List(Unreached), error :Common.Error);
+  # Acks every record that was acknowledged before the call, also leased ones and those in ingress WALs, and none that is
+  # acknowledged after the answer. It has failed in part unless unreached is empty. Children keep and get what they would have.
+
+  pauseTopic @42 (name :Text, paused :Bool = true) -> (unreached :List(Unreached), error :Common.Error);
+  # Sets the setting `paused`, and waits until the owners follow it. The unreached ones do once they hear of it.
+
+  listConsumers @43 (topic :Text) -> (consumers :List(Consumer), unreached :List(Unreached), error :Common.Error);
+  # Those that hold records or have called within 70 s, the oldest lease first; at most 1000.
+
+  listJobs @44 (topic :Text, state :JobState, partition :UInt32, from :UInt64, onePartition :Bool = false,
+                maxRecords :UInt32 = 100)
+      -> (jobs :List(Job), more :Bool, nextPartition :UInt32, nextOffset :UInt64, unreached :List(Unreached),
+          error :Common.Error);
+  # The unfinished records in that state, by partition and offset, beginning with `from` in `partition`. At most 1000, and
+  # about 4 MiB. With `more`, the next call goes on at nextPartition and nextOffset.
+
+  settleJob @45 (topic :Text, partition :UInt32, offset :UInt64, action :JobAction) -> (error :Common.Error);
+  # An operator's order about one record, whoever holds it.
+}
+
+struct Unreached {
+  node @0 :Text;
+  reason @1 :Text;         # for people
+}
+
+struct Consumer {
+  name @0 :Text;           # empty: it gave none. All three are empty if no node that answers has seen it call
+  user @1 :Text;
+  address @2 :Text;
+  held @3 :UInt64;
+  oldestLeaseMs @4 :UInt64;
+  oldestPartition @5 :UInt32;  # the record of that lease
+  oldestOffset @6 :UInt64;
+  acksPerS @7 :Float64;    # over the last 5 to 10 s
+  idleMs @8 :UInt64;       # since its last call
+}
+
+enum JobState {
+  waiting @0;              # due, or on its way to the dead-letter topic
+  inFlight @1;
+  delayed @2;              # waits for a retry, or for its own due time
+}
+
+enum JobAction {
+  giveBack @0;             # a leased record, or one that waits for a retry, is due now; its lease ends and does not count
+  deadLetter @1;           # it goes to the topic's dead-letter topic
+  discard @2;              # it is acked
+}
+
+struct Job {
+  partition @0 :UInt32;
+  offset @1 :UInt64;
+  record @2 :Common.Record;
+  deliveries @3 :UInt32;
+  heldMs @4 :UInt64;       # in flight: how long it has been held
+  dueInMs @5 :UInt64;      # until its lease ends, or until it is due
+  consumer @6 :Text;       # in flight: its holder, as in Consumer
+  user @7 :Text;
+  address @8 :Text;
 }
 
 struct Touch {
@@ -259,6 +323,9 @@ struct TopicSettings {
   quotaBytes @9 :UInt64;         # produce is refused once the topic holds so much; 0: none. Needs admin on *
   dedupWindowMs @10 :UInt64;     # how long a dedup id counts: 1 s to 24 h; 0: default (5 min)
   ordered @11 :Bool;             # each key's records are delivered in order, one at a time. Only at creation
+  deleteAcked @12 :Bool;         # records are deleted once they are acked and every child has them
+  feedOnly @13 :Bool;            # consume is refused, and a record counts as acked once every child has it
+  paused @14 :Bool;              # nothing is delivered; see pauseTopic
 }
 
 enum Setting {
@@ -275,6 +342,9 @@ enum Setting {
   quotaBytes @9;
   dedupWindowMs @10;
   ordered @11;
+  deleteAcked @12;
+  feedOnly @13;
+  paused @14;
 }
 
 struct Topic {

@@ -69,13 +69,14 @@ struct Backlog {
   inFlightForMs @2 :UInt64;  # until the last of their leases ends
   delayed @3 :UInt64;        # waiting for a retry, or for their own due time
   delayedForMs @4 :UInt64;   # until the last of them is due
-  blocked @5 :UInt64;        # behind those, because the partition is at maxLeases or its limit of waiting records
+  blocked @5 :UInt64;        # behind those, because the partition is paused, at maxLeases or its limit of waiting records
   spent @6 :UInt64;          # delivered maxDeliveries times, and not in the dead-letter topic yet
   oldestLeaseMs @7 :UInt64;  # how long the oldest lease has been held
   oldestReadyMs @8 :UInt64;  # how long the oldest record has been due; 0: none is, or its owner has not looked yet
   scheduled @9 :UInt64;      # of the delayed ones, those that wait for their own due time
   duplicates @11 :UInt64;    # not records: repeats dropped by their dedup ids since the owner opened the partition
   behindKey @10 :UInt64;     # of the blocked ones, those known to wait for an earlier record of their key
+  pinnedBytes @12 :UInt64;   # with deleteAcked: about how many bytes of acked records stay for the unfinished one at the frontier
 }
 
 struct Expiring {

@@ -80,6 +80,9 @@ interface Peer {
   # `stream`, numbers its calls in `seq`, and names in `applied` the call whose answer it has applied last.
   # Before the flip the call needs the session's bulkToken. handover: the caller owns the next epoch, so this node
   # stops serving consumers for good. refused: this node does not have the table, or the call is late.
+
+  queueOrder @19 (order :Data) -> (outcome :Data, error :Common.Error);
+  # JSON: an operator's question or order about one topic, for every shard of this node (node/src/messages/orders.rs).
 }
 
 struct Heartbeat {

@@ -7,11 +7,13 @@
 pub(crate) mod backup;
 mod children;
 pub(crate) mod gate;
+mod holders;
 mod login;
 pub(crate) mod moves;
 mod orders;
 mod previews;
 mod privacy;
+mod queues;
 pub(crate) mod records;
 pub(crate) mod topics;
 mod upkeep;

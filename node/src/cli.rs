@@ -31,6 +31,7 @@ mod peek;
 mod pipe;
 mod precheck;
 pub mod produce;
+pub mod queues;
 pub mod redrive;
 mod refused;
 mod remaining;

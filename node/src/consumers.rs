@@ -23,6 +23,7 @@ use crate::shard::peers::{self, RemoteConsume};
 use crate::task;
 use futures::future::Either;
 use futures::stream::{FuturesUnordered, StreamExt};
+use narad_core::consumers::Holder;
 use narad_core::ids::{NodeId, PartitionIndex, TopicId};
 use narad_core::meta::{Member, MemberStatus};
 use narad_wire::error::WireFault;
@@ -121,6 +122,7 @@ pub(crate) struct ConsumeSpec {
     pub(crate) max_bytes: usize,
     pub(crate) visibility_ms: u32,
     pub(crate) partition: Option<PartitionIndex>,
+    pub(crate) holder: Holder,
 }
 
 /// A pending consume at one shard of this node. Dropping it gives back any records that have
@@ -145,6 +147,7 @@ impl ShardConsume {
                 topic: spec.topic,
                 max_records: spec.max_records,
                 partition: spec.partition,
+                holder: spec.holder,
                 max_bytes: spec.max_bytes,
                 visibility_ms: (spec.visibility_ms != 0).then_some(u64::from(spec.visibility_ms)),
                 wait_ms,
@@ -251,6 +254,7 @@ fn remote(spec: &ConsumeSpec, wait_ms: u32) -> RemoteConsume {
         topic: spec.name.clone(),
         max_records: spec.max_records,
         partition: spec.partition,
+        holder: spec.holder,
         max_bytes: spec.max_bytes,
         wait_ms,
         visibility_ms: spec.visibility_ms,

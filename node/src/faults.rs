@@ -5,6 +5,7 @@
 
 pub(crate) mod refusal;
 
+use crate::names;
 use narad_core::features::Feature;
 use narad_core::ids::{CopyId, NodeId, PartitionIndex, PartitionKey, TopicId};
 use narad_core::meta::{Member, MetaState};
@@ -40,7 +41,7 @@ pub(crate) fn unknown_topic(name: &str) -> WireFault {
         ErrorCode::UnknownTopic,
         format!("there is no topic {:?}", shown(name)),
     )
-    .hint("narad topic list shows the names; or create it first: narad topic create NAME --partitions N")
+    .hint("narad topic list shows the names; or create it first: narad topic create NAME")
 }
 
 /// No topic of this name is known here, and nobody can say whether there is one.
@@ -67,7 +68,10 @@ pub(crate) fn starting(unknown: &str) -> WireFault {
 pub(crate) fn topic_gone(key: PartitionKey) -> WireFault {
     WireFault::new(
         ErrorCode::UnknownTopic,
-        format!("the topic of partition {key} has been deleted"),
+        format!(
+            "the topic has been deleted, with its partition {}",
+            key.partition
+        ),
     )
     .hint("look the topic up again by its name")
 }
@@ -76,7 +80,7 @@ pub(crate) fn topic_gone(key: PartitionKey) -> WireFault {
 pub(crate) fn topic_id_gone(topic: TopicId) -> WireFault {
     WireFault::new(
         ErrorCode::UnknownTopic,
-        format!("topic incarnation {topic} has been deleted"),
+        format!("the topic has been deleted (incarnation {topic})"),
     )
     .hint("look the topic up again by its name")
 }
@@ -136,7 +140,10 @@ pub(crate) fn busy(what: &str) -> WireFault {
 pub(crate) fn not_owner(state: &MetaState, key: PartitionKey) -> WireFault {
     let fault = WireFault::new(
         ErrorCode::NotOwner,
-        format!("partition {key} is not owned by this node now"),
+        format!(
+            "partition {} is not owned by this node now",
+            names::partition(key)
+        ),
     )
     .hint("ask its owner");
     match state
@@ -152,7 +159,10 @@ pub(crate) fn not_owner(state: &MetaState, key: PartitionKey) -> WireFault {
 pub(crate) fn frozen(key: PartitionKey) -> WireFault {
     WireFault::new(
         ErrorCode::Frozen,
-        format!("partition {key} is being handed over and takes no records for a moment"),
+        format!(
+            "partition {} is being handed over and takes no records for a moment",
+            names::partition(key)
+        ),
     )
     .hint("send it again; without a named partition another one takes it")
     .retry_after_ms(20)
@@ -162,7 +172,10 @@ pub(crate) fn frozen(key: PartitionKey) -> WireFault {
 pub(crate) fn lease_lapsed(key: PartitionKey) -> WireFault {
     WireFault::new(
         ErrorCode::Frozen,
-        format!("partition {key} is being moved and this node's lease has run out"),
+        format!(
+            "partition {} is being moved and this node's lease has run out",
+            names::partition(key)
+        ),
     )
     .hint("the node cannot reach the leader; records are kept and delivered when it can again")
     .retry_after_ms(500)
@@ -172,7 +185,10 @@ pub(crate) fn lease_lapsed(key: PartitionKey) -> WireFault {
 pub(crate) fn unknown_append(key: PartitionKey) -> WireFault {
     WireFault::new(
         ErrorCode::UnknownOutcome,
-        format!("partition {key} changed hands while the records were being written"),
+        format!(
+            "partition {} changed hands while the records were being written",
+            names::partition(key)
+        ),
     )
     .hint("send them again; they may then be delivered twice")
 }
@@ -181,7 +197,10 @@ pub(crate) fn unknown_append(key: PartitionKey) -> WireFault {
 pub(crate) fn opening(key: PartitionKey) -> WireFault {
     WireFault::new(
         ErrorCode::Unavailable,
-        format!("partition {key} is being opened on this node"),
+        format!(
+            "partition {} is being opened on this node",
+            names::partition(key)
+        ),
     )
     .hint("try again shortly")
     .retry_after_ms(100)
@@ -191,14 +210,14 @@ pub(crate) fn opening(key: PartitionKey) -> WireFault {
 pub(crate) fn missing(copy: CopyId) -> WireFault {
     WireFault::new(
         ErrorCode::Closed,
-        format!("the log of partition {copy} is missing from this node's data directory"),
+        format!("the log of partition {} is missing from this node's data directory", names::partition(copy.key)),
     )
     .hint("restore the data directory, or delete the topic; an empty log is never put in its place (handbook: Restoring)")
 }
 
 /// The copy is older than the flip that made this node its owner.
 pub(crate) fn without_tail(copy: CopyId) -> WireFault {
-    WireFault::new(ErrorCode::Closed, format!("the log of partition {copy} is from before the end of its move to this node"))
+    WireFault::new(ErrorCode::Closed, format!("the log of partition {} is from before the end of its move to this node", names::partition(copy.key)))
     .hint("the old owner keeps the whole log; restore a later copy of this node (handbook: Restoring)")
 }
 
@@ -206,7 +225,10 @@ pub(crate) fn without_tail(copy: CopyId) -> WireFault {
 pub(crate) fn open_failed(copy: CopyId, reason: &str) -> WireFault {
     WireFault::new(
         ErrorCode::Closed,
-        format!("the log of partition {copy} cannot be opened: {reason}"),
+        format!(
+            "the log of partition {} cannot be opened: {reason}",
+            names::partition(copy.key)
+        ),
     )
     .hint("see the node's log; run narad verify on its data directory")
 }
@@ -216,19 +238,25 @@ pub(crate) fn append_failed(key: PartitionKey, error: &AppendError) -> WireFault
     match error {
         AppendError::Closed { .. } => WireFault::new(
             ErrorCode::Closed,
-            format!("the log of partition {key} is closed: {error}"),
+            format!(
+                "the log of partition {} is closed: {error}",
+                names::partition(key)
+            ),
         )
         .hint("it is recovered and opened again by itself; see the node's log for the cause")
         .retry_after_ms(500),
         AppendError::Full { .. } => WireFault::new(
             ErrorCode::DiskFull,
-            format!("no room for partition {key}: {error}"),
+            format!("no room for partition {}: {error}", names::partition(key)),
         )
         .hint("free disk space, lower the retention, or add a node")
         .retry_after_ms(1_000),
         AppendError::Busy { .. } => WireFault::new(
             ErrorCode::Busy,
-            format!("partition {key} is written faster than the disk takes it: {error}"),
+            format!(
+                "partition {} is written faster than the disk takes it: {error}",
+                names::partition(key)
+            ),
         )
         .hint("try again shortly")
         .retry_after_ms(50),
@@ -298,17 +326,28 @@ pub(crate) fn read_failed(key: PartitionKey, error: &StorageError) -> WireFault 
         StorageError::Damaged { .. } => ErrorCode::Corrupt,
         _ => ErrorCode::Internal,
     };
-    WireFault::new(code, format!("reading partition {key} failed: {error}"))
-        .hint("see the node's log; run narad verify on its data directory")
+    WireFault::new(
+        code,
+        format!(
+            "reading partition {} failed: {error}",
+            names::partition(key)
+        ),
+    )
+    .hint("see the node's log; run narad verify on its data directory")
 }
 
 /// The lease is not one that stands.
 pub(crate) fn stale_lease(key: PartitionKey) -> WireFault {
     WireFault::new(
         ErrorCode::StaleLease,
-        format!("this lease of partition {key} has ended"),
+        format!(
+            "this lease of partition {} has ended",
+            names::partition(key)
+        ),
     )
-    .hint("the record is delivered again unless it was acked, or retention has deleted it")
+    .hint(
+        "the record is delivered again unless it was acked or purged, or retention has deleted it",
+    )
 }
 
 /// The node is stopping.

@@ -18,6 +18,7 @@ pub(crate) mod options;
 mod page;
 pub(crate) mod payload;
 mod query;
+mod queues;
 mod records;
 mod reply;
 mod routes;

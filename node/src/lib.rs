@@ -30,6 +30,7 @@ pub mod messages;
 mod methods;
 pub mod metrics;
 pub mod mover;
+mod names;
 pub mod pace;
 pub mod process;
 mod ready;

@@ -11,6 +11,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
+pub mod orders;
 mod shard;
 
 pub use shard::{

@@ -32,8 +32,10 @@ mod deliver;
 mod handle;
 mod locator;
 mod model;
+mod name;
 mod previews;
 mod producer;
+mod queues;
 mod records;
 mod replayer;
 mod settling;
@@ -43,13 +45,16 @@ mod users;
 pub use crate::convert::{FullRecord, Record};
 pub use crate::credentials::Credentials;
 pub use crate::view::{
-    Attach, AttachedView, ChildView, FreezeSplitView, LocationView, LossView, LostCopyView,
+    Attach, AttachedView, ChildView, ConsumerView, ConsumersView, FreezeSplitView, JobAction,
+    JobState, JobView, JobsQuery, JobsView, LocationView, LossView, LostCopyView,
     LostPartitionView, MemberView, MembersView, MoveView, MovesView, NodeView, PartitionView,
-    PlanStepView, PlanView, Settings, TopicSettingsView, TopicView, TouchView,
+    PauseView, PlanStepView, PlanView, PurgeView, Settings, TopicSettingsView, TopicView,
+    TouchView, Unreached,
 };
 pub use consumer::{Consumer, ConsumerOptions, Settled};
 pub use handle::{Client, ClientOptions};
 pub use model::{Delivery, Lease, Produced, ReplayBatch, Replayed, Stored};
+pub use name::set_consumer_name;
 pub use narad_core::ids::WallMs;
 pub use producer::{Producer, ProducerOptions, Receipt, random_dedup_id};
 pub use replayer::Replay;

@@ -7,15 +7,20 @@ mod children;
 
 pub use children::{Attach, AttachedView, ChildView};
 mod holds;
+mod queues;
 mod schemas;
 mod settings;
 mod touches;
 
 pub use holds::{HoldKind, HoldView};
+pub use queues::{
+    ConsumerView, ConsumersView, JobAction, JobView, JobsQuery, JobsView, PauseView, PurgeView,
+    Unreached,
+};
 pub use settings::{Settings, TopicSettingsView};
 pub use touches::{Count, Relation, TouchView};
 
-pub use narad_core::leases::Backlog;
+pub use narad_core::leases::{Backlog, JobState};
 pub use narad_core::retention::{Expiring, Retention};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -86,6 +86,8 @@ pub const APPEND_RESERVE_BYTES: u64 = 256 << 20;
 pub const STAGING_RESERVE_BYTES: u64 = 1 << 30;
 /// Largest record (key and value) by default, in bytes.
 pub const RECORD_MAX_BYTES: u32 = 1 << 20;
+/// Partitions of a topic whose creator names no number: one for each node of the smallest cluster that survives a loss.
+pub const DEFAULT_PARTITIONS: u32 = 3;
 /// Most partitions of a topic.
 pub const PARTITIONS_MAX: u32 = 10_000;
 /// Share of the disk that a node's ingress WALs may use, in percent.

@@ -29,11 +29,13 @@ pub enum Feature {
     Quotas,
     /// Records with headers, a due time or a dedup id, in segments of format 2; the reasons of nacks; ordered topics.
     Extras,
+    /// Topics that are paused, delete what is acked or only feed children; purge; the holders of leases.
+    QueueOrders,
 }
 
 impl Feature {
     /// Each with the name that operators see and the first version that knows it.
-    const ALL: [(Self, &str, [u32; 3]); 9] = [
+    const ALL: [(Self, &str, [u32; 3]); 10] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
         (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
@@ -47,6 +49,7 @@ impl Feature {
         (Self::DeliveryState, "delivery_state", [0, 5, 0]),
         (Self::Quotas, "quotas", [0, 5, 0]),
         (Self::Extras, "headers_and_delays", [0, 6, 0]),
+        (Self::QueueOrders, "queue_orders", [0, 7, 0]),
     ];
 
     /// Those that a version does not know, with their names.

@@ -15,6 +15,7 @@
 //! away.
 
 use crate::budget::{LEASE_BYTES, WAITING_BYTES};
+use crate::consumers::Holder;
 use crate::defaults::{REASON_MAX_BYTES, WAITING_MAX};
 use crate::ids::{MonoMs, Nonce, Offset};
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -26,6 +27,7 @@ mod backlog;
 mod follow;
 mod handover;
 mod keys;
+mod orders;
 mod policy;
 mod ranges;
 mod schedule;
@@ -39,6 +41,7 @@ pub use backlog::{Backlog, in_order};
 pub use follow::Follower;
 pub use handover::{Call, Handover, Stream};
 use keys::Keys;
+pub use orders::{JobState, Listed, NotGivenBack};
 pub use policy::{Backoff, Policy};
 use ranges::Ranges;
 pub use schedule::Clock;
@@ -207,6 +210,12 @@ impl LeaseTable {
         }
     }
 
+    /// The rules that it follows.
+    #[must_use]
+    pub const fn policy(&self) -> Policy {
+        self.policy
+    }
+
     /// Every record below this offset is done.
     #[must_use]
     pub fn frontier(&self) -> Offset {
@@ -318,10 +327,23 @@ impl LeaseTable {
     /// When `offset` is leased, since it would get two leases.
     #[must_use]
     pub fn grant(&mut self, offset: Offset, now: MonoMs, visibility_ms: u64) -> Option<Grant> {
+        let holder = Holder::of(Nonce(self.next_nonce));
+        self.grant_to(holder, offset, now, visibility_ms)
+    }
+
+    /// As [`Self::grant`], with a nonce that names its holder.
+    #[must_use]
+    pub fn grant_to(
+        &mut self,
+        holder: Holder,
+        offset: Offset,
+        now: MonoMs,
+        visibility_ms: u64,
+    ) -> Option<Grant> {
         let held = self.held.get_mut(&offset).filter(|_| !self.closed)?;
         assert!(held.since.is_none(), "offset {offset} is not reserved");
         let grant = Grant {
-            nonce: Nonce(self.next_nonce),
+            nonce: holder.nonce(self.next_nonce),
             deliveries: held.job.deliveries.saturating_add(1),
             until: now.plus_ms(visibility_ms.max(1)),
             alone: self.policy.runs_alone(&held.job),
@@ -390,7 +412,10 @@ impl LeaseTable {
 
     /// How many more records consumers may hold.
     fn room(&self) -> usize {
-        (self.policy.max_leases as usize).saturating_sub(self.held.len())
+        match self.policy.paused {
+            true => 0,
+            false => (self.policy.max_leases as usize).saturating_sub(self.held.len()),
+        }
     }
 
     /// How many more records may be delivered for the first time.

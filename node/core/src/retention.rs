@@ -1,11 +1,14 @@
-//! When retention may believe the wall clock, and what it would delete.
+//! When retention may believe the wall clock, what it would delete, and which acked records may go.
 //!
 //! The wall clock minus the time since boot is constant until somebody sets the clock. That difference is what is trusted.
 //!
 //! What this file keeps true: a clock that has leapt is believed again only when it leaps back, most members' clocks
 //! agree with it, or the operator says so.
 
-use crate::ids::{MonoMs, WallMs};
+use crate::fanout::{self, Cursor};
+use crate::ids::{MonoMs, Offset, WallMs};
+use crate::meta::Child;
+use alloc::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 /// Clocks that differ by no more agree, and a smaller step is no leap, in ms.
@@ -109,6 +112,33 @@ pub struct Expiring {
     pub not_due: u64,
     /// Bytes on the disk.
     pub bytes: u64,
+}
+
+/// Acked bytes behind an unfinished record from which on that record is named: what a partition should end under.
+pub const PINNED_MUCH_BYTES: u64 = 64 << 20;
+/// A partition that is written to waits for so many deletable bytes, or for [`DELETE_WAIT_MS`]. Deleting costs a new segment.
+const DELETE_BYTES: u64 = 8 << 20;
+const DELETE_WAIT_MS: u64 = 60_000;
+
+/// The end of the records that are acked and that every child has.
+///
+/// An owner that is cut off may not know of a child. So `frontier` covers only records that were stored before a
+/// barrier, and the `children` are read after it.
+#[must_use]
+pub fn deletable_end(frontier: Offset, cursors: &[Cursor], children: &[Arc<Child>]) -> Offset {
+    fanout::held_from(cursors, children).map_or(frontier, |held| held.min(frontier))
+}
+
+/// Whether deletable records are deleted now. A quiet partition has had no append since the last look.
+#[must_use]
+pub const fn is_time_to_delete(bytes: u64, is_quiet: bool, waited_ms: u64) -> bool {
+    is_quiet || bytes >= DELETE_BYTES || waited_ms >= DELETE_WAIT_MS
+}
+
+/// The acked records' share of the `bytes` of so many `records` behind a frontier.
+#[must_use]
+pub fn pinned_bytes(bytes: u64, acked: u64, records: u64) -> u64 {
+    (u128::from(bytes) * u128::from(acked.min(records)) / u128::from(records.max(1))) as u64
 }
 
 #[cfg(test)]

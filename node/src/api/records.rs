@@ -23,6 +23,7 @@ use crate::task;
 use futures::future::{Either, select};
 use narad_core::access::Operation;
 use narad_core::budget::poll_bytes;
+use narad_core::consumers::Holder;
 use narad_core::defaults::VISIBILITY_MAX_MS;
 use narad_core::features::Feature;
 use narad_core::ids::{MonoMs, PartitionIndex, WallMs};
@@ -108,6 +109,10 @@ pub(crate) struct Consume {
     /// Restricts the call to one partition.
     pub(crate) partition: Option<PartitionIndex>,
     pub(crate) local_only: bool,
+    /// What the caller calls itself.
+    pub(crate) consumer: String,
+    /// Whom a node relays for.
+    pub(crate) holder: Option<Holder>,
 }
 
 fn check_lease_time(name: &str, ms: u64, least_ms: u64) -> Result<(), WireFault> {
@@ -273,7 +278,7 @@ impl Api {
         if self.ctx().closing.load(Ordering::Relaxed) {
             return Err(faults::shutting_down());
         }
-        let reservation = self.charge_call(request.topic.len());
+        let reservation = self.charge_call(request.topic.len() + request.consumer.len());
         let permit = self.enter(Operation::Consume, &request.topic).await?;
         let topic = lookup(self.ctx(), &request.topic).await?;
         if let Some(partition) = request.partition {
@@ -285,7 +290,20 @@ impl Api {
                 return Err(faults::refusal::fault(&Refusal::OwnerDead));
             }
         }
+        if topic.settings.feed_only {
+            let message = format!(
+                "{} only feeds its children, and has no consumers",
+                topic.name
+            );
+            return Err(WireFault::new(ErrorCode::Refused, message)
+                .hint("consume a child, or alter the topic with --feed-only=false"));
+        }
+        let relayed = request
+            .holder
+            .filter(|_| !self.caller.is_denied(self.ctx(), Operation::Peer, ""));
         let spec = ConsumeSpec {
+            holder: relayed
+                .map_or_else(|| self.note_consumer(topic.id, &request.consumer, None), Ok)?,
             topic: topic.id,
             partition: request.partition,
             name: request.topic,

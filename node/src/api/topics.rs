@@ -169,9 +169,17 @@ impl Api {
             })
     }
 
-    async fn may_set_quota(&self) -> Result<(), WireFault> {
-        self.authorize(Operation::Order, "").await?;
-        self.require(Feature::Quotas).await
+    /// Every member must know a setting that is named, and only an administrator sets a quota.
+    async fn may_name(&self, settings: impl Iterator<Item = Setting>) -> Result<(), WireFault> {
+        for setting in settings {
+            if setting == Setting::QuotaBytes {
+                self.authorize(Operation::Order, "").await?;
+            }
+            if let Some(feature) = setting.feature() {
+                self.require(feature).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Every member must know the settings. A dead-letter topic carries records from one topic into another, so it takes
@@ -181,16 +189,7 @@ impl Api {
         name: &str,
         settings: &TopicSettings,
     ) -> Result<(), WireFault> {
-        if settings.retry_backoff.is_some() {
-            self.require(Feature::DeliveryState).await?;
-        }
-        if settings.ordered || settings.dedup_window_ms != TopicSettings::default().dedup_window_ms
-        {
-            self.require(Feature::Extras).await?;
-        }
-        if settings.quota_bytes.is_some() {
-            self.may_set_quota().await?;
-        }
+        self.may_name(settings.chosen()).await?;
         let Some(target) = &settings.dead_letter else {
             return Ok(());
         };
@@ -236,15 +235,7 @@ impl Api {
     ) -> Result<TopicView, WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
         self.check_settings(name, &settings).await?;
-        if change.contains(&Setting::QuotaBytes) {
-            self.may_set_quota().await?;
-        }
-        if change.contains(&Setting::Ordered) || change.contains(&Setting::DedupWindowMs) {
-            self.require(Feature::Extras).await?;
-        }
-        if change.contains(&Setting::RetryBackoff) {
-            self.require(Feature::DeliveryState).await?;
-        }
+        self.may_name(change.iter().copied()).await?;
         let found = lookup(self.ctx(), name).await?;
         let (topic, state) = (found.id, self.ctx().state());
         let stays_missing =

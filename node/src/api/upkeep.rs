@@ -6,7 +6,7 @@ use crate::messages::ShardRequest;
 use crate::shard::produce::Placed;
 use crate::shard::upkeep::describe::local_stats;
 use narad_core::access::Operation;
-use narad_core::retention::Retention;
+use narad_core::retention::{PINNED_MUCH_BYTES, Retention};
 use narad_wire::error::{ErrorCode, WireFault};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -46,11 +46,25 @@ impl Api {
             return;
         }
         let (state, mut sizes) = (self.ctx().state(), BTreeMap::<String, u64>::new());
+        let mut worst = (0, String::new(), 0, 0);
         for stat in Box::pin(local_stats(self.ctx(), None, Retention::default())).await {
-            *sizes
-                .entry(crate::control::views::topic_name(&state, stat.copy.key))
-                .or_default() += stat.figures.map_or(0, |figures| figures.bytes);
+            let (key, figures) = (stat.copy.key, stat.figures.unwrap_or_default());
+            let name = crate::control::views::topic_name(&state, key);
+            if figures.backlog.pinned_bytes > worst.0 && self.sees(&name) {
+                worst = (
+                    figures.backlog.pinned_bytes,
+                    name.clone(),
+                    key.partition.0,
+                    figures.frontier.0,
+                );
+            }
+            *sizes.entry(name).or_default() += figures.bytes;
         }
+        // A full disk may be a small one.
+        let is_much = worst.0
+            >= PINNED_MUCH_BYTES
+                .min(sizes.values().sum::<u64>() / 4)
+                .max(1);
         let mut sizes: Vec<_> = sizes
             .into_iter()
             .filter(|(name, _)| self.sees(name))
@@ -61,7 +75,7 @@ impl Api {
             .take(LARGEST_NAMED)
             .map(|(name, bytes)| format!("{name} {}", crate::units::size(*bytes)))
             .collect();
-        let advice = format!(
+        let mut advice = format!(
             "; narad topic trim TOPIC frees acknowledged records (largest on {}: {})",
             self.ctx().id,
             if largest.is_empty() {
@@ -70,6 +84,13 @@ impl Api {
                 largest.join(", ")
             }
         );
+        if is_much {
+            let (bytes, name, partition, offset) = worst;
+            advice += &format!(
+                "; the unfinished record {offset} of {name}/{partition} keeps {} of acked records, see narad topic describe {name}",
+                crate::units::size(bytes)
+            );
+        }
         full.for_each(|fault| fault.hint.push_str(&advice));
     }
 

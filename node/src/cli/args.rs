@@ -4,6 +4,7 @@
 //! are only added to. Nothing here talks to a node.
 
 use super::children::FeedArgs;
+use super::queues::{PurgeArgs, RecordArgs};
 pub use super::settings::TopicSettingArgs;
 use super::units::{parse_ms, parse_rate, parse_seconds, parse_size};
 use crate::config::ServeArgs;
@@ -87,7 +88,7 @@ pub enum Command {
         #[command(flatten)]
         args: Box<ServeArgs>,
     },
-    /// Create, list, describe and delete topics
+    /// Create, describe, pause, purge and delete topics
     #[command(subcommand)]
     Topic(TopicCommand),
     /// Append records: standard input, one a line, unless --file or --count says otherwise
@@ -193,6 +194,32 @@ pub enum TopicCommand {
         /// The topic
         name: String,
     },
+    /// Show who consumes a topic, and what each one holds
+    Consumers {
+        /// The topic
+        name: String,
+        /// Show them anew every second until interrupted
+        #[arg(long)]
+        watch: bool,
+    },
+    /// Stop deliveries; produce and acks go on
+    Pause {
+        /// The topic
+        name: String,
+    },
+    /// Deliver again
+    Resume {
+        /// The topic
+        name: String,
+    },
+    /// End every record that waits, is delayed or is leased; children are left alone
+    Purge(PurgeArgs),
+    /// Make one leased record, or one that waits for a retry, due now
+    GiveBack(RecordArgs),
+    /// Move one record to the dead-letter topic
+    DeadLetter(RecordArgs),
+    /// Ack one record, whoever holds it
+    Discard(RecordArgs),
     /// Move the waiting records of a dead-letter topic back
     Redrive(super::redrive::RedriveArgs),
     /// Delete a topic and all its records; says first which other topics that touches
@@ -204,8 +231,8 @@ pub enum TopicCommand {
 pub struct TopicCreateArgs {
     /// Name of the new topic
     pub name: String,
-    /// Number of partitions (default for a child: as its parent)
-    #[arg(long, value_name = "N", required_unless_present = "parent", value_parser = clap::value_parser!(u32).range(1..))]
+    /// Number of partitions (default: 3, or as its parent)
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub partitions: Option<u32>,
     /// Topic that feeds this one
     #[arg(long, value_name = "TOPIC")]
@@ -226,7 +253,7 @@ pub struct TopicAlterArgs {
     /// Grow to so many partitions; keys then hash over all of them
     #[arg(long, value_name = "N")]
     pub partitions: Option<u32>,
-    /// Set a shorter or smaller retention although it deletes records now
+    /// Set a retention or --feed-only although that ends records now
     #[arg(long)]
     pub accept_loss: bool,
     /// Its settings
@@ -319,6 +346,12 @@ pub struct PeekArgs {
     /// Only this partition
     #[arg(long, value_name = "P")]
     pub partition: Option<u32>,
+    /// Show the records that consumers hold instead, with their counts, holders and times
+    #[arg(long, conflicts_with = "delayed")]
+    pub in_flight: bool,
+    /// Show only the records that wait for a retry or for their time, with their counts and times
+    #[arg(long)]
+    pub delayed: bool,
 }
 
 /// `narad replay`.

@@ -114,7 +114,7 @@ pub async fn run(session: &Session, args: ConsumeArgs, interrupt: &mut Interrupt
                 .await
         }
     };
-    let remaining = remaining.map(|asked| asked.map(|topic| Remaining::of(&topic.partitions)));
+    let remaining = remaining.map(|asked| asked.map(|topic| Remaining::of(&topic)));
     report(session.json, run.args.no_ack, &run.tally, took, remaining);
     result?;
     if run.args.fail_empty && run.tally.printed == 0 {

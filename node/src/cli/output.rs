@@ -95,7 +95,7 @@ impl Out {
 }
 
 /// Bytes with control characters and what is not UTF-8 written as `\x1b`.
-fn as_text(bytes: &[u8]) -> String {
+pub(super) fn as_text(bytes: &[u8]) -> String {
     let escape = |c: char| c.to_string().as_bytes().escape_ascii().to_string();
     let parts = bytes
         .utf8_chunks()

@@ -5,7 +5,8 @@
 use super::args::PeekArgs;
 use super::connect::Session;
 use super::error::CliResult;
-use super::output::Out;
+use super::output::{Out, as_text, render, table};
+use super::queues::{holder_cells, missing};
 use super::remaining::{self, Remaining};
 use super::replay::{all_readable, record_json};
 use super::topic::check_partition;
@@ -13,13 +14,23 @@ use super::totals::Totals;
 use super::units;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_wire::client::calls::ReplayRequest;
+use narad_wire::client::{FullRecord, JobState, JobView, JobsQuery};
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 /// Records and bytes asked for at a time.
 const BATCH: (u64, u32) = (1_000, 1 << 20);
 
+/// Characters of a value that a table shows.
+const SHOWN_CHARS: usize = 30;
+
 /// Runs the command.
 pub(super) async fn run(session: &Session, args: PeekArgs) -> CliResult {
+    match (args.in_flight, args.delayed) {
+        (true, _) => return jobs(session, &args, JobState::InFlight).await,
+        (_, true) => return jobs(session, &args, JobState::Delayed).await,
+        _ => {}
+    }
     let began = Instant::now();
     let mut topic = remaining::describe(session, &args.topic).await?;
     check_partition(&topic, args.partition)?;
@@ -61,7 +72,7 @@ pub(super) async fn run(session: &Session, args: PeekArgs) -> CliResult {
         }
     }
     out.flush()?;
-    let remaining = Remaining::of(&topic.partitions);
+    let remaining = Remaining::of(&topic);
     if session.json {
         let mut totals = Totals {
             records,
@@ -76,4 +87,89 @@ pub(super) async fn run(session: &Session, args: PeekArgs) -> CliResult {
         remaining.tell();
     }
     all_readable(skipped)
+}
+
+/// Shows the records that are in flight or delayed.
+async fn jobs(session: &Session, args: &PeekArgs, state: JobState) -> CliResult {
+    let (mut next, mut records, most) = (
+        Some((args.partition.unwrap_or(0), 0)),
+        0,
+        args.count.unwrap_or(u64::MAX),
+    );
+    let (mut out, mut left_out) = (Out::new(), BTreeSet::new());
+    while let Some((partition, offset)) = next.filter(|_| records < most) {
+        let query = JobsQuery {
+            state,
+            partition,
+            offset,
+            one_partition: args.partition.is_some(),
+            max_records: (most - records).min(BATCH.0) as u32,
+        };
+        let page = session.jobs(&args.topic, query).await?;
+        if session.json {
+            page.jobs
+                .iter()
+                .try_for_each(|job| out.json(&job_json(job)))?;
+        } else if !page.jobs.is_empty() {
+            out.line(jobs_table(&page.jobs, state))?;
+        }
+        left_out.extend(missing(&page.unreached));
+        (next, records) = (page.next, records + page.jobs.len() as u64);
+    }
+    out.flush()?;
+    if session.json {
+        eprintln!(
+            "{}",
+            serde_json::json!({ "records": records, "left_out": left_out })
+        );
+        return Ok(());
+    }
+    eprintln!(
+        "narad: {} records shown, none taken; --json has their keys and headers",
+        units::count(records)
+    );
+    left_out.iter().for_each(|line| eprintln!("narad: {line}"));
+    Ok(())
+}
+
+fn job_json(job: &JobView<FullRecord>) -> serde_json::Value {
+    let mut line = record_json(job.offset, &job.record);
+    line["partition"] = job.partition.into();
+    line["deliveries"] = job.deliveries.into();
+    line["held_ms"] = job.held_ms.into();
+    line["due_in_ms"] = job.due_in_ms.into();
+    line["holder"] =
+        serde_json::json!({ "name": job.consumer, "user": job.user, "address": job.address });
+    line
+}
+
+fn jobs_table(jobs: &[JobView<FullRecord>], state: JobState) -> String {
+    let own: &[_] = match state {
+        JobState::InFlight => &[">held", ">ends in", "consumer", "user", "address"],
+        _ => &[">due in"],
+    };
+    let mut rows = table(&[&[">partition", ">offset", ">deliveries"], own, &["value"]].concat());
+    for job in jobs {
+        let mut row = vec![
+            job.partition.to_string(),
+            job.offset.to_string(),
+            job.deliveries.to_string(),
+        ];
+        if state == JobState::InFlight {
+            row.extend([job.held_ms, job.due_in_ms].map(units::millis));
+            row.extend(holder_cells([&job.consumer, &job.user, &job.address]));
+        } else {
+            row.push(units::millis(job.due_in_ms));
+        }
+        let value = &job.record.value;
+        let text = as_text(&value[..value.len().min(4 * SHOWN_CHARS + 4)]).replace('\t', " ");
+        let more = if text.chars().count() > SHOWN_CHARS {
+            "…"
+        } else {
+            ""
+        };
+        row.push(text.chars().take(SHOWN_CHARS).collect::<String>() + more);
+        rows.add_row(row);
+    }
+    render(&rows)
 }

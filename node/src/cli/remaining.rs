@@ -5,7 +5,7 @@
 use super::connect::Session;
 use super::error::CliResult;
 use super::units;
-use narad_wire::client::PartitionView;
+use narad_wire::client::TopicView;
 use serde::Serialize;
 use std::time::{Duration, SystemTime};
 
@@ -27,6 +27,7 @@ pub(super) struct Remaining {
     blocked: u64,
     behind_key: u64,
     spent: u64,
+    paused: bool,
     failed: Vec<Absent>,
     unreachable: Vec<Absent>,
 }
@@ -41,10 +42,7 @@ struct Absent {
 
 /// A topic's partitions with their figures. That one has no log yet says nothing while its owner is dead: its records
 /// wait on other nodes.
-pub(super) async fn describe(
-    session: &Session,
-    topic: &str,
-) -> CliResult<narad_wire::client::TopicView> {
+pub(super) async fn describe(session: &Session, topic: &str) -> CliResult<TopicView> {
     let (mut topic, located) =
         futures::try_join!(session.describe_topic(topic), session.locate(topic))?;
     for dead in located.nodes.iter().filter(|node| node.status == "dead") {
@@ -58,9 +56,12 @@ pub(super) async fn describe(
 }
 
 impl Remaining {
-    pub(super) fn of(partitions: &[PartitionView]) -> Self {
-        let mut sum = Self::default();
-        for one in partitions {
+    pub(super) fn of(topic: &TopicView) -> Self {
+        let mut sum = Self {
+            paused: topic.all_settings.paused,
+            ..Self::default()
+        };
+        for one in &topic.partitions {
             let absent = || Absent {
                 partition: one.index,
                 owner: one.owner.clone(),
@@ -109,7 +110,7 @@ impl Remaining {
             (self.behind_key, "waiting for an earlier record of the same key".into()),
             (
                 self.blocked.saturating_sub(self.behind_key),
-                format!("waiting behind those: their partition is at --max-leases, has {} records that wait or are spent, or doubts its clock", units::count(narad_core::defaults::WAITING_MAX as u64)),
+                if self.paused { "not delivered while the topic is paused; see narad topic resume".into() } else { format!("waiting behind those: their partition is at --max-leases, has {} records that wait or are spent, or doubts its clock", units::count(narad_core::defaults::WAITING_MAX as u64)) },
             ),
             (
                 self.spent,

@@ -6,9 +6,27 @@ use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::output::{Out, Progress};
 use super::units;
-use narad_wire::view::{Expiring, Retention, Settings};
+use narad_wire::view::{Count, Expiring, Retention, Settings};
 use serde_json::json;
 use std::time::{Duration, UNIX_EPOCH};
+
+async fn refuse_to_end_backlog(session: &Session, name: &str) -> CliResult {
+    let topic = session.describe_topic(name).await?;
+    let unacked = Count::sum(&topic, |one| one.waiting() + one.backlog.in_flight);
+    let is_empty = unacked.records() == 0 && topic.partitions.iter().all(|one| one.known);
+    if is_empty || topic.all_settings.feed_only {
+        return Ok(());
+    }
+    let loss = format!(
+        "with --feed-only, no consumer of {name} gets its {}",
+        unacked.of("unacked record")
+    );
+    Err(CliError::new(
+        "wouldDelete",
+        loss,
+        "nothing was changed; --accept-loss does it",
+    ))
+}
 
 /// Fails if the `wanted` settings would delete records now and that is not accepted.
 pub(super) async fn check_loss(
@@ -17,6 +35,9 @@ pub(super) async fn check_loss(
     wanted: &Settings,
     accepted: bool,
 ) -> CliResult {
+    if wanted.feed_only && !accepted {
+        refuse_to_end_backlog(session, name).await?;
+    }
     let retention = Retention {
         ms: wanted.retention_ms,
         bytes: wanted.retention_bytes,

@@ -10,6 +10,13 @@ fn size<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
         .map_err(|_| "it is too large".into())
 }
 
+/// A flag that is on by itself, and off with `=false`.
+fn switch(flag: clap::Arg) -> clap::Arg {
+    let flag = flag.num_args(0..=1).require_equals(true);
+    flag.default_missing_value("true")
+        .hide_possible_values(true)
+}
+
 macro_rules! parser {
     (MS, $sent:ty) => {
         parse_ms::<$sent>
@@ -30,7 +37,11 @@ macro_rules! flags {
         /// Settings of a topic; 0 or none takes one back to its default.
         #[derive(Debug, clap::Args)]
         #[command(
-            mut_arg("ordered", |flag| flag.num_args(0..=1).require_equals(true).default_missing_value("true").hide_possible_values(true)),
+            mut_arg("ordered", switch),
+            mut_arg("delete_acked", switch),
+            mut_arg("feed_only", switch),
+            // `topic pause` is the way to set it.
+            mut_arg("paused", |flag| switch(flag).hide(true)),
             mut_arg("dedup_window_ms", |flag| flag.visible_alias("dedup-window")),
         )]
         pub struct TopicSettingArgs { $(

@@ -8,10 +8,11 @@ use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
 use super::output::{Out, Progress, render, table, wrap};
 use super::remaining::Remaining;
-use super::{children, removal, units};
-use narad_core::defaults::DEDUP_WINDOW_MS;
+use super::{children, queues, removal, units};
+use narad_core::defaults::{DEDUP_WINDOW_MS, DEFAULT_PARTITIONS};
 use narad_core::meta::Setting;
-use narad_wire::client::{PartitionView, TopicView};
+use narad_core::retention::PINNED_MUCH_BYTES;
+use narad_wire::client::{JobAction, PartitionView, TopicView};
 use narad_wire::view::Count;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -54,6 +55,17 @@ pub async fn run(session: &Session, command: TopicCommand, interrupt: &mut Inter
             children::list(session, &name, watch, interrupt, &mut out).await?
         }
         TopicCommand::Trim { name } => super::upkeep::trim(session, &name).await?,
+        TopicCommand::Consumers { name, watch } => {
+            queues::consumers(session, &name, watch, interrupt, &mut out).await?
+        }
+        TopicCommand::Pause { name } => queues::pause(session, &name, true).await?,
+        TopicCommand::Resume { name } => queues::pause(session, &name, false).await?,
+        TopicCommand::Purge(args) => queues::purge(session, &args, interrupt).await?,
+        TopicCommand::GiveBack(args) => queues::settle(session, &args, JobAction::GiveBack).await?,
+        TopicCommand::DeadLetter(args) => {
+            queues::settle(session, &args, JobAction::DeadLetter).await?
+        }
+        TopicCommand::Discard(args) => queues::settle(session, &args, JobAction::Discard).await?,
         TopicCommand::Redrive(args) => super::redrive::run(session, args).await?,
         TopicCommand::Delete(args) => removal::delete(session, &args).await?,
     }
@@ -62,8 +74,8 @@ pub async fn run(session: &Session, command: TopicCommand, interrupt: &mut Inter
 
 async fn create(session: &Session, args: TopicCreateArgs, out: &mut Out) -> CliResult {
     let (settings, _) = args.settings.named();
-    let partitions = args.partitions.unwrap_or(0);
     if let Some(parent) = args.parent {
+        let partitions = args.partitions.unwrap_or(0);
         let attached = session
             .create_child_with(&args.name, partitions, &settings, &args.feed.by(parent))
             .await?;
@@ -73,7 +85,12 @@ async fn create(session: &Session, args: TopicCreateArgs, out: &mut Out) -> CliR
         return children::attached(session, &attached, out);
     }
     let topic = session
-        .create_topic_with(&args.name, partitions, None, &settings)
+        .create_topic_with(
+            &args.name,
+            args.partitions.unwrap_or(DEFAULT_PARTITIONS),
+            None,
+            &settings,
+        )
         .await?;
     if session.json {
         out.json(&topic)
@@ -83,9 +100,10 @@ async fn create(session: &Session, args: TopicCreateArgs, out: &mut Out) -> CliR
 }
 
 fn created(topic: &TopicView, out: &mut Out) -> CliResult {
-    if topic.settings.retention_ms == 0 && topic.settings.retention_bytes == 0 {
+    let settings = &topic.all_settings;
+    if settings.retention_ms == 0 && settings.retention_bytes == 0 && !settings.delete_acked {
         eprintln!(
-            "narad: its records are kept for ever, also when acknowledged; see --retention-ms and narad topic trim"
+            "narad: its records are kept for ever, also when acknowledged; see --delete-acked and --retention-ms"
         );
     }
     if topic.all_settings.ordered {
@@ -178,7 +196,7 @@ async fn list(session: &Session, out: &mut Out) -> CliResult {
     }
     let topics = session.describe_topics().await?;
     if topics.is_empty() {
-        return out.line("no topics; narad topic create NAME --partitions N makes one");
+        return out.line("no topics; narad topic create NAME makes one");
     }
     let mut rows = table(&[
         "topic",
@@ -191,7 +209,12 @@ async fn list(session: &Session, out: &mut Out) -> CliResult {
     for topic in &topics {
         let moving = topic.partitions.iter().filter(|p| !p.target.is_empty());
         rows.add_row(vec![
-            topic.name.clone(),
+            topic.name.clone()
+                + if topic.all_settings.paused {
+                    " (paused)"
+                } else {
+                    ""
+                },
             topic.partitions.len().to_string(),
             moving.count().to_string(),
             units::count(topic.partitions.iter().map(PartitionView::waiting).sum())
@@ -245,7 +268,11 @@ fn describe(topic: &TopicView, out: &mut Out) -> CliResult {
         rows.add_row(partition_row(partition));
     }
     out.line(render(&rows))?;
-    for reason in Remaining::of(&topic.partitions).held_back() {
+    for reason in Remaining::of(topic)
+        .held_back()
+        .into_iter()
+        .chain(pinned(topic))
+    {
         out.line(wrap(&reason))?;
     }
     if let Some(warning) = dead_letter_loop(topic) {
@@ -270,6 +297,49 @@ fn describe(topic: &TopicView, out: &mut Out) -> CliResult {
         )?;
     }
     Ok(())
+}
+
+/// Names the unfinished records that keep much space from coming back, the worst first.
+fn pinned(topic: &TopicView) -> Vec<String> {
+    /// More of them have a common cause.
+    const NAMED_MAX: usize = 5;
+    let mut partitions: Vec<_> = topic.partitions.iter().collect();
+    partitions.retain(|one| one.backlog.pinned_bytes >= PINNED_MUCH_BYTES);
+    partitions.sort_by_key(|one| std::cmp::Reverse(one.backlog.pinned_bytes));
+    let sentence = |one: &&PartitionView| {
+        let (name, index, offset) = (&topic.name, one.index, one.frontier);
+        format!(
+            "the unfinished record {offset} of {name}/{index} keeps {} of acked records on the disk: see narad peek \
+             --in-flight and --delayed, or end it with narad topic discard {name} --partition {index} --offset {offset}",
+            units::size(one.backlog.pinned_bytes)
+        )
+    };
+    partitions.iter().take(NAMED_MAX).map(sentence).collect()
+}
+
+/// The settings that are on or off.
+fn switches(topic: &TopicView, out: &mut Out) -> CliResult {
+    let settings = &topic.all_settings;
+    let feeds = match topic.children.is_empty() {
+        true => "feed only   it has no consumers; its records wait until it has a child",
+        false => {
+            "feed only   it has no consumers; a record counts as acked once every child has it"
+        }
+    };
+    let lines = [
+        (
+            settings.delete_acked,
+            "deleted     once acked, and once every child has them",
+        ),
+        (settings.feed_only, feeds),
+        (settings.ordered, &format!("ordered     {ORDER_COST}")),
+        (
+            settings.paused,
+            "paused      nothing is delivered; narad topic resume ends that",
+        ),
+    ];
+    let mut on = lines.iter().filter(|(is_on, _)| *is_on);
+    on.try_for_each(|(_, line)| out.line(line))
 }
 
 /// Warns of a child whose dead letters go to its parent, which feeds them to it again.
@@ -314,9 +384,7 @@ fn settings(topic: &TopicView, out: &mut Out) -> CliResult {
         "in flight   at most {} a partition",
         units::count(settings.max_leases.into())
     ))?;
-    if settings.ordered {
-        out.line(format_args!("ordered     {ORDER_COST}"))?;
-    }
+    switches(topic, out)?;
     let duplicates = Count::sum(topic, |one| one.backlog.duplicates);
     if duplicates.records() > 0 || ![0, DEDUP_WINDOW_MS].contains(&settings.dedup_window_ms) {
         let window = units::millis(settings.dedup_window_ms);

@@ -96,7 +96,9 @@ impl Machine for MetaMachine {
 
     fn applied(&mut self, _index: u64) {
         if std::mem::take(&mut self.changed) {
-            self.published.send_replace(Arc::new(self.state.clone()));
+            let state = Arc::new(self.state.clone());
+            crate::names::follow(state.clone());
+            self.published.send_replace(state);
         }
     }
 

@@ -175,6 +175,43 @@ pub(super) async fn pause(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Pa
     Ok(Json(Pause { paused }))
 }
 
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Throttle {
+    /// Of each node; 0: unlimited.
+    bytes_per_s: Option<u64>,
+    /// `true`, in place of a rate: copies yield while produce suffers.
+    #[serde(default)]
+    adaptive: bool,
+}
+
+async fn limit(call: &Call<'_>, set: Option<(u64, bool)>) -> Answer<Json<Throttle>> {
+    let (rate, adaptive) = call.api().await?.throttle(set).await.map_err(not_done)?;
+    Ok(Json(Throttle {
+        bytes_per_s: Some(rate),
+        adaptive,
+    }))
+}
+
+pub(super) async fn throttle(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Throttle>> {
+    limit(call, None).await
+}
+
+pub(super) async fn set_throttle(
+    call: &Call<'_>,
+    _: NoQuery,
+    Json(wanted): Json<Throttle>,
+) -> Answer<Json<Throttle>> {
+    match (wanted.bytes_per_s, wanted.adaptive) {
+        (None | Some(0), true) => limit(call, Some((0, true))).await,
+        (Some(rate), false) => limit(call, Some((rate, false))).await,
+        _ => Err(Problem::invalid(
+            "a throttle is a rate or adaptive",
+            "send either bytes_per_s, 0 for unlimited, or adaptive: true",
+        )),
+    }
+}
+
 fn node(call: &Call<'_>) -> Result<NodeId, Problem> {
     let id = call.args[0];
     NodeId::parse(id).map_err(|error| {

@@ -50,6 +50,9 @@ pub(super) struct Line {
 pub(super) struct Extend {
     /// How long the lease lasts from now on, as in `5m`; default: the topic's.
     visibility: Option<String>,
+    /// The name that the caller has leased under, for nodes that have started since.
+    #[serde(default)]
+    consumer: String,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -71,6 +74,11 @@ pub(super) trait Verdict {
     /// Whether a delay is given, be it 0.
     fn names_delay(&self) -> bool {
         false
+    }
+
+    /// What the caller of an extension calls itself.
+    fn consumer(&self) -> &str {
+        ""
     }
 
     /// Why the jobs have failed; empty if that is not said.
@@ -102,6 +110,10 @@ impl Extend {
 }
 
 impl Verdict for Extend {
+    fn consumer(&self) -> &str {
+        &self.consumer
+    }
+
     /// Other queues give a record back for 0. `ack?extend=true` is promised to take it for the topic's visibility.
     fn how(&self) -> Answer<Settle> {
         let is_given = self
@@ -119,6 +131,10 @@ impl Verdict for Extend {
 }
 
 impl Verdict for Ack {
+    fn consumer(&self) -> &str {
+        &self.longer.consumer
+    }
+
     fn how(&self) -> Answer<Settle> {
         let hint = "extend is false to ack, true or 1 to extend, 0 to give back; visibility goes with extend=true, delay with extend=0";
         let how = match (self.extend.as_str(), crate::typed::boolean(&self.extend)) {
@@ -153,6 +169,7 @@ async fn settle(call: &Call<'_>, verdict: &impl Verdict, lines: &[Line]) -> Answ
     let (api, topic) = (call.api().await?, call.args[0]);
     let leases = lines.iter().map(|line| lease(&line.receipt_handle));
     let mut leases = leases.collect::<Answer<Vec<_>>>()?.into_iter();
+    let first = leases.as_slice().first().copied();
     let counted = match &mut how {
         Settle::Ack => Counted::Ack,
         // To the owner, 0 asks for the topic's backoff.
@@ -185,6 +202,9 @@ async fn settle(call: &Call<'_>, verdict: &impl Verdict, lines: &[Line]) -> Answ
         let said = messages::Verdict::new(how, own.as_deref().unwrap_or(verdict.reason()))?;
         let leases = leases.by_ref().take(run.len()).collect();
         settled.extend(call.counted(counted, api.settle(topic, said, leases, false).await)?);
+    }
+    if matches!(how, Settle::Extend { .. }) {
+        api.note_extension(topic, verdict.consumer(), first);
     }
     let explained = settled
         .into_iter()

@@ -11,12 +11,8 @@ use std::sync::LazyLock;
 const ADVICE: &[(&[&str], &str)] = &[
     (&["deliver_at"], "a new record takes at, or a delay"),
     (
-        &["delete_acked"],
-        "topics have no such setting; see narad topic create --help",
-    ),
-    (
         &["dry_run"],
-        "a request has no dry run; GET of a member's decommission or forget shows what it would do",
+        "only purge has a dry run; GET of a member's decommission or forget shows what it would do",
     ),
     (
         &["cancel"],
@@ -32,7 +28,7 @@ const ADVICE: &[(&[&str], &str)] = &[
     ),
     (
         &["no_ack", "peek", "in_flight", "delayed"],
-        "GET /v1/topics/{topic}/records reads without leases; a leased record is acked only on request",
+        "GET /v1/topics/{topic}/records reads without leases, and jobs?state=in_flight or delayed lists those; a leased record is acked only on request",
     ),
     (
         &[
@@ -185,6 +181,10 @@ const FOREIGN: &[(&[&str], &[&str], &str)] = &[
 
 /// Cache busters, proxies and other formats use these too, so they count only on the routes that take them.
 const COMMON: &[&str] = &[
+    "adaptive",
+    "consumer",
+    "paused",
+    "state",
     "name",
     "owner",
     "password",

@@ -106,6 +106,13 @@ impl Message {
         }
     }
 
+    pub(super) fn counted(self, deliveries: u32) -> Self {
+        Self {
+            deliveries: Some(deliveries),
+            ..self
+        }
+    }
+
     fn with_json_payload(mut self) -> Self {
         if let (Payload::Text(text), None) = (&self.payload, self.payload_encoding)
             && let Ok(json) = serde_json::from_str(text)
@@ -301,6 +308,8 @@ pub(super) struct LeaseParams {
     visibility: Option<String>,
     /// Only this partition.
     partition: Option<u32>,
+    /// The caller's name in the topic's `consumers`.
+    consumer: Option<String>,
 }
 
 impl LeaseParams {
@@ -317,6 +326,8 @@ impl LeaseParams {
             wait_ms: millis("wait", self.wait.as_deref())?,
             partition: self.partition.map(PartitionIndex),
             local_only: false,
+            consumer: self.consumer.clone().unwrap_or_default(),
+            holder: None,
         };
         let api = call.api().await?;
         let left = pin!(call.connection.until_hung_up());

@@ -5,7 +5,9 @@ use super::connection::Connection;
 use super::leases::{self, Ack, Extend, Nack};
 use super::query::Takes;
 use super::reply::{Answer, Problem, Reply};
-use super::{batches, children, cluster, go, limits, openapi, page, records, topics, users};
+use super::{
+    batches, children, cluster, go, limits, openapi, page, queues, records, topics, users,
+};
 use futures::future::LocalBoxFuture;
 use hyper::body::Incoming;
 use hyper::header::{ALLOW, CONNECTION, HeaderValue};
@@ -59,6 +61,14 @@ pub(super) static ROUTES: &[Route] = routes! {
     PATCH "/v1/topics/{topic}" => topics::alter, "Change a topic's settings, or add partitions";
     DELETE "/v1/topics/{topic}" => topics::delete, "Delete a topic with its records";
     GET "/v1/topics/{topic}/age" => topics::age, "The age of the oldest waiting record";
+    POST "/v1/topics/{topic}/purge" => queues::purge, "End every record of a topic";
+    POST "/v1/topics/{topic}/pause" => queues::pause, "Stop a topic's deliveries";
+    DELETE "/v1/topics/{topic}/pause" => queues::pause, "Resume a topic's deliveries";
+    GET "/v1/topics/{topic}/consumers" => queues::consumers, "List a topic's consumers";
+    GET "/v1/topics/{topic}/jobs" => queues::jobs, "List waiting, leased or delayed records";
+    POST "/v1/topics/{topic}/give-back" => queues::give_back, "Make one record due now, whoever holds it";
+    POST "/v1/topics/{topic}/dead-letter" => queues::dead_letter, "Move one record to the dead-letter topic";
+    POST "/v1/topics/{topic}/discard" => queues::discard, "Ack one record, whoever holds it";
     GET "/v1/topics/{topic}/children" => children::list, "List a topic's children";
     POST "/v1/topics/{topic}/children" => children::attach, "Attach a child";
     DELETE "/v1/topics/{topic}/children/{child}" => children::detach, "Detach a child";
@@ -80,6 +90,8 @@ pub(super) static ROUTES: &[Route] = routes! {
     GET "/v1/cluster/pause" => cluster::pause, "Whether rebalancing is paused";
     POST "/v1/cluster/pause" => cluster::pause, "Pause rebalancing";
     DELETE "/v1/cluster/pause" => cluster::pause, "Resume rebalancing";
+    GET "/v1/cluster/throttle" => cluster::throttle, "How fast copies may be";
+    PUT "/v1/cluster/throttle" => cluster::set_throttle, "Set how fast copies may be";
     GET "/healthz" => cluster::health, "Whether the process runs";
     GET "/readyz" => cluster::ready, "Whether the node serves";
     GET "/metrics" => cluster::metrics, "Metrics for Prometheus";

@@ -6,6 +6,7 @@ use super::line::agreed;
 use super::reply::{Answer, Problem};
 use crate::api::topics::Detail;
 use crate::lookup::topic_name;
+use narad_core::defaults::DEFAULT_PARTITIONS;
 use narad_core::ids::{PartitionIndex, TopicId};
 use narad_core::meta::{Setting, TopicSettings};
 use narad_wire::convert::settings_from_view;
@@ -13,8 +14,6 @@ use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::{Attach, Retention, Settings, TopicView, TouchView};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-const DEFAULT_PARTITIONS: u32 = 3;
 
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Topic {

@@ -3,6 +3,8 @@
 //! Invariants: only its own shard touches a partition, so other executors must send these requests.
 
 use super::Answer;
+use super::orders::{Outcome, QueueOrder};
+use narad_core::consumers::Holder;
 use narad_core::dedup::Slot;
 use narad_core::defaults::REASON_MAX_BYTES;
 use narad_core::fanout::Lag;
@@ -318,6 +320,13 @@ pub enum ShardRequest {
         /// The number of records and of bytes deleted.
         answer: Answer<Result<(u64, u64), WireFault>>,
     },
+    /// Carry out an operator's order.
+    Order {
+        /// The order.
+        order: QueueOrder,
+        /// This shard's part of the answer.
+        answer: Answer<Result<Outcome, WireFault>>,
+    },
     /// Pin every log for a backup.
     Hold {
         /// The guard that keeps the logs pinned.
@@ -363,6 +372,8 @@ pub enum ShardRequest {
         visibility_ms: Option<u64>,
         /// Restricts the request to one partition.
         partition: Option<PartitionIndex>,
+        /// Who gets the leases.
+        holder: Holder,
         /// How long to park.
         wait_ms: u64,
         /// The caller polls each owner itself: it is another node, or a client that knows the

@@ -5,6 +5,7 @@
 use narad_core::ids::TopicId;
 use narad_core::leases::Backlog;
 use narad_core::meta::MetaState;
+use narad_core::retention::PINNED_MUCH_BYTES;
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
 use prometheus_client::registry::Registry;
 use std::cell::Cell;
@@ -33,12 +34,20 @@ pub struct Depth {
     pub(crate) backlog: Backlog,
     pub(crate) bytes: u64,
     pub(crate) at_quota: bool,
+    pub(crate) paused: bool,
+    /// The partition's index and frontier.
+    pub(crate) first_unfinished: (u32, u64),
 }
 
 /// A gauge's name, its help, and how it takes in one more partition.
 type DepthGauge = (&'static str, &'static str, fn(u64, &Depth) -> u64);
 
-const GAUGES: [DepthGauge; 12] = [
+const GAUGES: [DepthGauge; 13] = [
+    (
+        "topic_paused",
+        "1 while the topic is paused",
+        |most, one| most.max(one.paused.into()),
+    ),
     (
         "topic_at_quota",
         "1 while the topic has reached its quota and refuses produce",
@@ -66,7 +75,7 @@ const GAUGES: [DepthGauge; 12] = [
     ),
     (
         "topic_blocked_records",
-        "Due records whose partition is at its limit of leases or of waiting records",
+        "Due records whose partition is paused, or at its limit of leases or of waiting records",
         |sum, one| sum + one.backlog.blocked,
     ),
     (
@@ -117,6 +126,7 @@ pub struct TopicMetrics {
     gauges: [Family<Label, Gauge>; GAUGES.len()],
     counters: [Family<Label, Counter>; COUNTERS.len()],
     without_series: Gauge,
+    pinned: Family<[(&'static str, String); 3], Gauge>,
     labels: Mutex<HashMap<TopicId, Label>>,
 }
 
@@ -128,6 +138,11 @@ impl TopicMetrics {
         for ((name, help), family) in COUNTERS.into_iter().zip(&self.counters) {
             r.register(name, help, family.clone());
         }
+        r.register(
+            "topic_pinned_bytes",
+            "Acked records that stay for the unfinished one that the labels name; a topic's worst here, from 64 MiB on",
+            self.pinned.clone(),
+        );
         r.register(
             "topics_without_series",
             "Topics beyond metrics_topics, which are summed as (other)",
@@ -196,11 +211,25 @@ impl TopicMetrics {
             .values()
             .map(|label| (label, Default::default()))
             .collect();
+        let mut worst: HashMap<&Label, (u64, (u32, u64))> = HashMap::new();
         for (label, depth) in depths.filter_map(|(topic, depth)| Some((labels.get(&topic)?, depth)))
         {
+            if depth.backlog.pinned_bytes >= PINNED_MUCH_BYTES {
+                let most = worst.entry(label).or_default();
+                *most = (depth.backlog.pinned_bytes, depth.first_unfinished).max(*most);
+            }
             for (value, (_, _, add)) in sums.entry(label).or_default().iter_mut().zip(GAUGES) {
                 *value = add(*value, &depth);
             }
+        }
+        self.pinned.clear();
+        for ([topic], (bytes, (partition, offset))) in worst {
+            let record = [
+                topic.clone(),
+                ("partition", partition.to_string()),
+                ("offset", offset.to_string()),
+            ];
+            self.pinned.get_or_create(&record).set(bytes as i64);
         }
         for (label, values) in sums {
             for (family, value) in self.gauges.iter().zip(values) {

@@ -10,11 +10,16 @@ const LINE_BYTES: usize = 1 << 10;
 
 static LATEST: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 
-/// Takes one line a write, as tracing gives them.
+/// Takes one line a write, as tracing gives them, and adds the name of a topic that it has by number.
 pub(crate) struct Writer;
 
 impl Write for Writer {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+    fn write(&mut self, given: &[u8]) -> io::Result<usize> {
+        let text = String::from_utf8_lossy(given);
+        // An audit line ends with its JSON.
+        let topic = crate::names::in_log_line(&text).filter(|_| !text.ends_with("}\n"));
+        let named = topic.map(|topic| format!("{} topic={topic}\n", text.trim_end()));
+        let line = named.as_ref().map_or(given, String::as_bytes);
         let kept = String::from_utf8_lossy(&line[..line.len().min(LINE_BYTES)])
             .trim_end()
             .to_owned();
@@ -24,7 +29,7 @@ impl Write for Writer {
         }
         latest.push_back(kept);
         drop(latest);
-        io::stderr().write_all(line).map(|()| line.len())
+        io::stderr().write_all(line).map(|()| given.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

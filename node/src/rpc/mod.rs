@@ -8,6 +8,7 @@ mod connection;
 mod copy_session;
 mod node;
 mod peer;
+mod queues;
 mod records;
 mod topics;
 mod upkeep;

@@ -1,7 +1,7 @@
 //! The client interface: which handler answers which method.
 
 use super::peer::PeerServer;
-use super::{children, cluster, records, topics, upkeep, users};
+use super::{children, cluster, queues, records, topics, upkeep, users};
 use crate::api::Api;
 use crate::control::calls;
 use crate::methods::{Handled, methods};
@@ -57,6 +57,11 @@ impl node::Server for Api {
         set_quota => users::set_quota,
         delete_user => users::delete,
         trim_topic => upkeep::trim,
+        purge_topic => queues::purge,
+        pause_topic => queues::pause,
+        list_consumers => queues::consumers,
+        list_jobs => queues::jobs,
+        settle_job => queues::settle_job,
         report => upkeep::report,
         backup => upkeep::backup,
     }

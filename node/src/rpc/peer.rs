@@ -12,7 +12,7 @@ use crate::methods::{Handled, methods};
 use crate::rpc::copy_session;
 use crate::shard::Shard;
 use crate::shard::limits::RECORD_COST_BYTES;
-use crate::shard::upkeep::describe::local_stats;
+use crate::shard::upkeep::{describe::local_stats, orders};
 use crate::{faults, task};
 use narad_core::ids::{CopyId, Epoch, PartitionKey, TopicId, WalId, WalSeq};
 use narad_core::retention::Retention;
@@ -20,7 +20,7 @@ use narad_schema::peer_capnp::{partition_stat, peer};
 use narad_wire::convert::{
     full_record_refs, list_len, read_partition_key, write_backlog, write_expiring,
 };
-use narad_wire::error::WireFault;
+use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::limits::{BATCH_MAX_BYTES, BATCH_MAX_RECORDS};
 use narad_wire::rpc::{Line, Share};
 use std::rc::Rc;
@@ -152,6 +152,7 @@ impl peer::Server for PeerServer {
         serves => serves,
         local_moves => local_moves,
         local_partitions => local_partitions,
+        queue_order => queue_order,
     }
 }
 
@@ -179,6 +180,25 @@ async fn local_moves(
     let view = moves::local(server.ctx()).await;
     let json = serde_json::to_vec(&view).map_err(|e| faults::internal("moves", e))?;
     results.get().set_moves(&json);
+    Ok(())
+}
+
+async fn queue_order(
+    server: &PeerServer,
+    params: peer::QueueOrderParams,
+    results: &mut peer::QueueOrderResults,
+) -> Handled {
+    let order = serde_json::from_slice(params.get()?.get_order()?).map_err(|error| {
+        WireFault::new(
+            ErrorCode::Unsupported,
+            format!("this order is not known: {error}"),
+        )
+        .hint("upgrade this node")
+    })?;
+    let _permit = server.gate.enter().await?;
+    let outcome = orders::on_all_shards(server.ctx(), &order).await?;
+    let json = serde_json::to_vec(&outcome).map_err(|e| faults::internal("an order", e))?;
+    results.get().set_outcome(&json);
     Ok(())
 }
 

@@ -9,6 +9,7 @@ use crate::faults;
 use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle, Verdict};
 use crate::methods::Handled;
 use crate::shard::produce::Placed;
+use narad_core::consumers::Holder;
 use narad_core::ids::{Nonce, Offset, PartitionIndex, WallMs};
 use narad_schema::client_capnp::{lease, lease_result, node};
 use narad_wire::convert::{full_record_refs, list_len, write_fault, write_record};
@@ -82,6 +83,8 @@ pub(super) async fn consume(
             .ok()
             .map(PartitionIndex),
         local_only: params.get_local_only(),
+        consumer: params.get_consumer()?.to_string()?,
+        holder: Some(Holder(params.get_holder())).filter(|holder| holder.0 != 0),
     };
     drop(message);
     let leased = api.consume(request).await?;
@@ -146,12 +149,19 @@ pub(super) async fn extend(
     results: &mut node::ExtendResults,
 ) -> Handled {
     let visibility_ms = params.get()?.get_visibility_ms().into();
-    settle!(
+    let (topic, first) = (
+        params.get()?.get_topic()?.to_string()?,
+        read_leases(params.get()?.get_leases()?)?.first().copied(),
+    );
+    let consumer = params.get()?.get_consumer()?.to_string()?;
+    let settled: Handled = settle!(
         api,
         params,
         results,
         Settle::Extend { visibility_ms }.into()
-    )
+    );
+    api.note_extension(&topic, &consumer, first);
+    settled
 }
 
 pub(super) async fn replay(

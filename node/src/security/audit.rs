@@ -26,12 +26,25 @@ pub(crate) fn log_bounded(
     outcome: &str,
 ) {
     thread_local! { static LINES: Cell<(u64, u32)> = const { Cell::new((0, 0)) }; }
-    let (second, (last, lines)) = (crate::clock::mono_ms().0 / 1_000, LINES.get());
-    let lines = if second == last { lines } else { 0 };
-    if lines < REFUSALS_PER_S {
-        LINES.set((second, lines + 1));
+    if LINES.with(has_room) {
         log(event, who, from, what, outcome);
     }
+}
+
+/// Logs that a user has looked at who holds what. Pages ask again and again, so such lines have a bound of their own.
+pub(crate) fn log_read(who: &Principal, from: SocketAddr, what: Value) {
+    thread_local! { static LINES: Cell<(u64, u32)> = const { Cell::new((0, 0)) }; }
+    if LINES.with(has_room) {
+        log("read", who, from, what, "allowed");
+    }
+}
+
+/// Counts a line in its second, and returns whether it is within the bound.
+fn has_room(count: &Cell<(u64, u32)>) -> bool {
+    let (second, (last, lines)) = (crate::clock::mono_ms().0 / 1_000, count.get());
+    let lines = if second == last { lines } else { 0 };
+    count.set((second, lines.saturating_add(1)));
+    lines < REFUSALS_PER_S
 }
 
 /// Counts and logs a connection in clear text, or a handshake that failed for a reason.

@@ -101,6 +101,15 @@ pub(crate) const FLUSHES_AT_ONCE: usize = 16;
 pub(crate) const SOURCE_TICK_MS: u64 = 250;
 /// Interval at which retention is applied.
 pub(crate) const RETENTION_TICK_MS: u64 = 10_000;
+/// How often acked records are deleted, where a topic asks for that. Each round that finds some costs a barrier.
+pub(crate) const DELETE_ACKED_TICK_MS: u64 = 5_000;
+/// How long an operator's order waits for its metadata to be applied.
+pub(crate) const ORDER_APPLY_MS: u64 = 2_000;
+/// How long a purge waits for an ingress WAL, and how often it looks: far beyond a freeze.
+pub(crate) const INGRESS_WAIT_MS: u64 = 3_000;
+pub(crate) const INGRESS_POLL_MS: u64 = 10;
+/// Deadline of an order at another node. A purge takes two in turn, within a client's deadline.
+pub(crate) const ORDER_CALL_MS: u64 = INGRESS_WAIT_MS + ORDER_APPLY_MS;
 /// Interval of the search for idle logs. A log without activity for a whole interval is trimmed.
 pub(crate) const IDLE_TICK_MS: u64 = 10_000;
 /// Pause after closing files because too many were open. A file in use closes only when its append

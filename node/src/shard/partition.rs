@@ -17,9 +17,9 @@ use crate::shard::moves::write_rate::RateMeter;
 use crate::shard::upkeep::reconcile::ReconcileQueue;
 use narad_core::dispatch::is_new;
 use narad_core::ids::{CopyId, MonoMs, Offset, Origin, PartitionKey, RaftIndex, WalId, WallMs};
-use narad_core::leases::{Follower, LeaseTable, Run};
+use narad_core::leases::{Backlog, Follower, LeaseTable, Run};
 use narad_core::moves::{AckRefusal, AppendRefusal, SourceInput, SourcePartition, StopReason};
-use narad_core::retention::Retention;
+use narad_core::retention::{Retention, pinned_bytes};
 use narad_storage::{AppendError, AppendedRange, Batch, Log};
 use narad_wire::error::WireFault;
 use std::cell::{Cell, RefCell};
@@ -195,7 +195,11 @@ impl Partition {
             self.marked_opened.set(true);
         }
         if let Some(topic) = state.topics.get(&self.key().topic) {
-            self.leases.borrow_mut().set_policy(topic.settings.policy());
+            let policy = topic.settings.policy();
+            if self.leases.borrow().policy() != policy {
+                self.leases.borrow_mut().set_policy(policy);
+                self.signals.arrivals.notify_waiters();
+            }
             self.leases_changed();
         }
         if assignment
@@ -443,12 +447,31 @@ impl Partition {
         let mut backlog = self.leases.borrow().backlog(now, self.log.hwm());
         backlog.duplicates = self.ids.dropped.get();
         backlog.oldest_ready_ms = backlog.oldest_ready_ms.max(self.fresh_age_ms());
+        let (state, hwm, mut frontier) = (self.ctx.state(), self.log.hwm(), self.log.frontier());
+        match state.topics.get(&self.key().topic) {
+            // What its children lack is their lag.
+            Some(topic) if topic.only_feeds() => {
+                frontier = hwm;
+                backlog = Backlog {
+                    duplicates: backlog.duplicates,
+                    ..Backlog::default()
+                };
+            }
+            Some(topic) if topic.settings.delete_acked => {
+                let (bytes, records) = (
+                    self.log.bytes_from(frontier),
+                    hwm.0.saturating_sub(frontier.0),
+                );
+                backlog.pinned_bytes = pinned_bytes(bytes, backlog.acked_ahead, records);
+            }
+            _ => {}
+        }
         Figures {
             expiring,
             backlog,
             start: self.log.start(),
-            hwm: self.log.hwm(),
-            frontier: self.log.frontier(),
+            hwm,
+            frontier,
             bytes: self.log.stats().bytes,
             segments: self.log.stats().segments as u64,
         }

@@ -3,10 +3,12 @@
 //! Invariants: every call has a deadline; a broken connection is dropped from the pool; a lost
 //! answer is reported as unknown, never as a refusal.
 
+use crate::messages::orders::{Outcome, QueueOrder};
 use crate::messages::{
     Delivered, Figures, LeaseRef, PartitionStat, ReplayBatch, ReplayRange, Settle, Verdict,
 };
 use crate::shard::produce::Placed;
+use narad_core::consumers::Holder;
 use narad_core::ids::{
     CopyId, Epoch, Nonce, Offset, PartitionIndex, PartitionKey, TopicId, WalId, WalSeq,
 };
@@ -34,6 +36,7 @@ pub(crate) struct RemoteConsume {
     pub(crate) max_bytes: usize,
     /// Restricts the request to one partition.
     pub(crate) partition: Option<PartitionIndex>,
+    pub(crate) holder: Holder,
     /// How long to park at the other node.
     pub(crate) wait_ms: u32,
     /// 0 uses the topic's setting.
@@ -284,6 +287,26 @@ pub(crate) async fn local_moves(
     evict_if_lost(pool, member, result)
 }
 
+/// Has every shard of a node carry out an operator's order.
+pub(crate) async fn queue_order(
+    pool: &PeerPool,
+    member: &Member,
+    order: &QueueOrder,
+    deadline: Duration,
+) -> Result<Outcome, WireError> {
+    let mut request = peer_of(pool, member).await?.queue_order_request();
+    let json = serde_json::to_vec(order).expect("an order is JSON");
+    request.get().set_order(&json);
+    let result = call(deadline, request.send(), |answer| {
+        check(answer.has_error(), answer.get_error())?;
+        serde_json::from_slice(answer.get_outcome()?).map_err(|error| WireError::Protocol {
+            message: format!("an outcome that cannot be read: {error}"),
+        })
+    })
+    .await;
+    evict_if_lost(pool, member, result)
+}
+
 /// Leases records of a node's own partitions. If the connection ends while the receipt is still
 /// held, that node takes the leases back.
 pub(crate) async fn consume(
@@ -301,6 +324,7 @@ pub(crate) async fn consume(
         params.set_wait_ms(wanted.wait_ms);
         params.set_partition(wanted.partition.map_or(-1, |only| only.0.cast_signed()));
         params.set_visibility_ms(wanted.visibility_ms);
+        params.set_holder(wanted.holder.0);
         params.set_local_only(true);
     }
     let result = call(deadline, request.send(), |answer| {

@@ -164,6 +164,7 @@ impl Shard {
                 max_bytes,
                 visibility_ms,
                 partition,
+                holder,
                 wait_ms,
                 local_only,
                 is_empty,
@@ -175,6 +176,7 @@ impl Shard {
                     max_bytes,
                     visibility_ms,
                     partition,
+                    holder,
                     local_only,
                     is_empty,
                 };
@@ -202,6 +204,7 @@ impl Shard {
                 let _ = answer.send(self.stats(Some(topic), retention));
             }
             ShardRequest::Trim { topic, answer } => drop(answer.send(self.trim(topic).await)),
+            ShardRequest::Order { order, answer } => drop(answer.send(self.obey(order).await)),
             ShardRequest::Hold { answer } => self.hold(answer).await,
             ShardRequest::Depths { answer } => drop(answer.send(self.depths().await)),
             other => self.answer_move_request(other).await,
@@ -287,6 +290,7 @@ impl Shard {
             | ShardRequest::Stats { .. }
             | ShardRequest::Summary { .. }
             | ShardRequest::Trim { .. }
+            | ShardRequest::Order { .. }
             | ShardRequest::Hold { .. }
             | ShardRequest::Depths { .. }
             | ShardRequest::Installed { .. } => unreachable!("answered at once"),
@@ -345,7 +349,7 @@ impl Shard {
     }
 
     /// Waits up to `ms` for the applied metadata to satisfy `shows`, and returns whether it did.
-    async fn applied_within(&self, ms: u64, shows: impl Fn(&MetaState) -> bool) -> bool {
+    pub(super) async fn applied_within(&self, ms: u64, shows: impl Fn(&MetaState) -> bool) -> bool {
         let mut meta = self.ctx.meta.clone();
         let applied = async {
             Ok::<_, glommio::GlommioError<()>>(meta.wait_for(|state| shows(state)).await.is_ok())
@@ -402,6 +406,7 @@ mod tests {
         let acquire = |wait_ms| {
             let request = ShardRequest::Consume {
                 partition: None,
+                holder: Default::default(),
                 topic: TopicId(1),
                 max_records: 1,
                 max_bytes: 1,

@@ -13,6 +13,7 @@ use crate::shard::moves::handover::Tables;
 use crate::shard::partition::{Partition, Signals};
 use crate::shard::produce::wals::Dispatchers;
 use crate::shard::upkeep::reconcile::ReconcileQueue;
+use narad_core::consumers::Consumers;
 use narad_core::ids::{
     CopyId, MonoMs, Nonce, Offset, PartitionIndex, PartitionKey, ShardIndex, TopicId,
 };
@@ -141,6 +142,7 @@ pub(crate) struct Shard {
     /// Held to ask Raft for the first use of extras, so that the calls which wait for it make one entry.
     pub(super) allowing_extras: tokio::sync::Mutex<()>,
     pub(super) feed_permits: FeedPermits,
+    pub(crate) consumers: RefCell<Consumers>,
     slots: RefCell<BTreeMap<PartitionKey, Rc<Slot>>>,
     arrivals: RefCell<HashMap<TopicId, Rc<Notify>>>,
 }
@@ -184,6 +186,7 @@ impl Shard {
             producing: Rc::default(),
             allowing_extras: Default::default(),
             feed_permits: FeedPermits::new(),
+            consumers: RefCell::default(),
             slots: RefCell::default(),
             arrivals: RefCell::default(),
             ctx,

@@ -22,6 +22,11 @@ impl Log {
         self.0.retain(None, Some(0)).await
     }
 
+    /// Seals the active segment if it has a record below `end`, so that it can go although appends never stop.
+    pub async fn seal_below(&self, end: narad_core::ids::Offset) {
+        self.0.seal_if(|_, active| active.id.base < end).await;
+    }
+
     /// Each segment's file with its durable length. Those bytes never change.
     #[must_use]
     pub fn durable_files(&self) -> Vec<(std::path::PathBuf, u64)> {

@@ -282,6 +282,18 @@ impl Wal {
         Ok(out)
     }
 
+    /// The sequence after the last durable entry.
+    #[must_use]
+    pub fn end(&self) -> WalSeq {
+        seq_of(self.0.store.state.borrow().durable.0)
+    }
+
+    /// Whether an entry is delivered or dropped.
+    #[must_use]
+    pub fn is_done(&self, seq: WalSeq) -> bool {
+        self.0.is_done(seq.0.saturating_sub(1))
+    }
+
     /// Waits until entries at or above `seq` are durable, or the WAL has stopped.
     pub async fn wait_from(&self, seq: WalSeq) {
         self.0.store.past(Offset(seq.0.saturating_sub(1))).await;

@@ -180,6 +180,7 @@ pub(super) async fn lease<R: Runtime>(
     params.set_wait_ms(ask.wait_ms);
     params.set_visibility_ms(ask.visibility_ms);
     params.set_local_only(ask.local_only);
+    params.set_consumer(super::name::consumer_name());
     let deadline = deadline + Duration::from_millis(ask.wait_ms.into());
     call_on(runtime, deadline, request.send(), |r| {
         check(r.has_error(), r.get_error())?;
@@ -273,6 +274,7 @@ pub async fn settle<R: Runtime>(
             let mut params = request.get();
             params.set_topic(topic);
             params.set_visibility_ms(visibility_ms);
+            params.set_consumer(super::name::consumer_name());
             write_leases(params.init_leases(list_len(count)), leases);
             call_on(runtime, deadline, request.send(), |r| {
                 check(r.has_error(), r.get_error())?;

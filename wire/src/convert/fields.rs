@@ -37,7 +37,7 @@ macro_rules! scalars {
         }
     )* };
 }
-scalars!(bool, u32, u64);
+scalars!(bool, u32, u64, f64);
 
 impl ToWire for String {
     type Wire<'a> = &'a str;

@@ -60,6 +60,7 @@ pub fn read_backlog(reader: backlog::Reader<'_>) -> Backlog {
         spent: reader.get_spent(),
         oldest_lease_ms: reader.get_oldest_lease_ms(),
         oldest_ready_ms: reader.get_oldest_ready_ms(),
+        pinned_bytes: reader.get_pinned_bytes(),
     }
 }
 
@@ -77,6 +78,7 @@ pub fn write_backlog(mut builder: backlog::Builder<'_>, backlog: &Backlog) {
     builder.set_spent(backlog.spent);
     builder.set_oldest_lease_ms(backlog.oldest_lease_ms);
     builder.set_oldest_ready_ms(backlog.oldest_ready_ms);
+    builder.set_pinned_bytes(backlog.pinned_bytes);
 }
 
 /// Reads what a retention would delete.

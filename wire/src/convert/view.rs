@@ -4,17 +4,21 @@ use super::fields::mirror;
 use super::text;
 use crate::error::WireError;
 use crate::view::{
-    Backlog, FreezeSplitView, HoldKind, HoldView, LossView, LostCopyView, LostPartitionView,
-    MemberView, MoveView, NodeView, PartitionView, PlanStepView, TopicView, TouchView, UserView,
+    Backlog, ConsumerView, FreezeSplitView, HoldKind, HoldView, JobAction, JobState, LossView,
+    LostCopyView, LostPartitionView, MemberView, MoveView, NodeView, PartitionView, PlanStepView,
+    TopicView, TouchView, Unreached, UserView,
 };
 use crate::{read_fields, write_fields};
 use narad_schema::client_capnp::{
-    freeze_split, loss, lost_copy, lost_partition, member, move_, node_info, partition_info,
-    plan_step, topic, touch, user,
+    self, consumer, freeze_split, loss, lost_copy, lost_partition, member, move_, node_info,
+    partition_info, plan_step, topic, touch, unreached, user,
 };
 
 mirror!(node, node_info, NodeView;
     id, version, shards, max_record_bytes, max_batch_bytes, max_batch_records, incarnation);
+mirror!(unreached, unreached, Unreached; node, reason);
+mirror!(consumer, consumer, ConsumerView;
+    name, user, address, held, oldest_lease_ms, oldest_partition, oldest_offset, acks_per_s, idle_ms);
 mirror!(touch, touch, TouchView; topic, relation, records, exact, note);
 mirror!(split, freeze_split, FreezeSplitView;
     settle_us, drain_us, persist_us, install_us, flip_us, takeover_us);
@@ -27,6 +31,27 @@ mirror!(user, user, UserView; name, login, grants[], created_ms, updated_ms, quo
 mirror!(lost_copy, lost_copy, LostCopyView; topic, partition, epoch, end, from);
 mirror!(loss, loss, LossView;
     partitions[lost_partition], inbound, undispatched, told, copies[lost_copy], deaths, notes[]);
+
+/// `both_ways!(x, Enum; variants)` defines `x_to_wire` and `x_from_wire` for an enum of the same name in the schema.
+macro_rules! both_ways {
+    ($name:ident, $enum:ident; $($variant:ident),*) => {
+        pastey::paste! {
+            #[doc = concat!("A [`", stringify!($enum), "`] on the wire.")]
+            #[must_use]
+            pub const fn [<$name _to_wire>](ours: $enum) -> client_capnp::$enum {
+                match ours { $($enum::$variant => client_capnp::$enum::$variant),* }
+            }
+
+            #[doc = concat!("The [`", stringify!($enum), "`] that the wire names.")]
+            #[must_use]
+            pub const fn [<$name _from_wire>](sent: client_capnp::$enum) -> $enum {
+                match sent { $(client_capnp::$enum::$variant => $enum::$variant),* }
+            }
+        }
+    };
+}
+both_ways!(job_state, JobState; Waiting, InFlight, Delayed);
+both_ways!(job_action, JobAction; GiveBack, DeadLetter, Discard);
 
 /// Reads a topic.
 ///

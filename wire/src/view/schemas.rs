@@ -60,4 +60,5 @@ pub(super) struct Backlog {
     duplicates: u64,
     oldest_lease_ms: u64,
     oldest_ready_ms: u64,
+    pinned_bytes: u64,
 }

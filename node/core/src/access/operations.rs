@@ -53,27 +53,31 @@ operations! {
     Look: Need::Login, [
         "listTopics", "describeTopic", "members", "moves", "plan",
         "GET /v1/topics", "GET /v1/topics/{topic}", "GET /v1/topics/{topic}/age", "GET /v1/topics/{topic}/children",
-        "GET /v1/cluster/members", "GET /v1/cluster/moves", "GET /v1/cluster/plan", "GET /v1/cluster/pause",
+        "GET /v1/cluster/members", "GET /v1/cluster/moves", "GET /v1/cluster/plan", "GET /v1/cluster/pause", "GET /v1/cluster/throttle",
         "GET /v1/cluster/members/{id}/decommission", "GET /v1/cluster/members/{id}/forget",
     ];
     /// Finds out where records go.
     Locate: Need::Login, ["locate", "farewell"];
     /// Stores records.
     Produce: Need::Grant(Produce), ["produce", "produceFull", "POST /v1/topics/{topic}/produce", "POST /v1/topics/{topic}/records"];
-    /// Reads records and settles leases.
+    /// Reads records, settles leases, and sees who holds them.
     Consume: Need::Grant(Consume), [
         "consume", "ack", "nack", "extend", "replay",
         "GET /v1/topics/{topic}/consume", "POST /v1/topics/{topic}/ack", "GET /v1/topics/{topic}/records",
         "POST /v1/topics/{topic}/leases", "POST /v1/topics/{topic}/acks",
         "POST /v1/topics/{topic}/nack", "POST /v1/topics/{topic}/nacks", "POST /v1/topics/{topic}/extend", "POST /v1/topics/{topic}/extends",
+        "listConsumers", "listJobs", "GET /v1/topics/{topic}/consumers", "GET /v1/topics/{topic}/jobs",
     ];
     /// Creates a topic.
     CreateTopic: Need::Grant(Create), ["createTopic", "createChild", "POST /v1/topics"];
-    /// Alters or deletes a topic. Attaching needs this on both topics, and [`Self::Consume`] on the parent.
+    /// Alters, pauses, purges or deletes a topic, or settles others' records. Attaching needs this on both topics, and [`Self::Consume`] on the parent.
     ChangeTopic: Need::Creator, [
         "alterTopic", "deleteTopic", "PATCH /v1/topics/{topic}", "DELETE /v1/topics/{topic}",
         "trimTopic", "growTopic", "attachChild", "detachChild", "previewRemoval",
         "POST /v1/topics/{topic}/children", "DELETE /v1/topics/{topic}/children/{child}",
+        "purgeTopic", "pauseTopic", "settleJob",
+        "POST /v1/topics/{topic}/purge", "POST /v1/topics/{topic}/pause", "DELETE /v1/topics/{topic}/pause",
+        "POST /v1/topics/{topic}/give-back", "POST /v1/topics/{topic}/dead-letter", "POST /v1/topics/{topic}/discard",
     ];
     /// Gives an operator's order. A dry run counts as [`Self::Look`].
     Order: Need::Admin, [
@@ -81,6 +85,7 @@ operations! {
         "backup", "report",
         "POST /v1/cluster/members/{id}/decommission", "DELETE /v1/cluster/members/{id}/decommission",
         "POST /v1/cluster/members/{id}/forget", "POST /v1/cluster/pause", "DELETE /v1/cluster/pause",
+        "PUT /v1/cluster/throttle",
     ];
     /// Lists, adds and deletes users, and changes their grants.
     ManageUsers: Need::Admin, [

@@ -24,7 +24,7 @@ pub struct Backlog {
     pub delayed_for_ms: u64,
     /// Of the delayed ones, those that wait for their own due time.
     pub scheduled: u64,
-    /// Not delivered because the partition has reached its bound of leases or of waiting records, doubts its clock, or keeps their key in order.
+    /// Not delivered because the partition has reached its bound of leases or of waiting records, doubts its clock, is paused, or keeps their key in order.
     pub blocked: u64,
     /// Of the blocked ones, those known to wait for an earlier record of their key.
     pub behind_key: u64,
@@ -36,6 +36,8 @@ pub struct Backlog {
     pub oldest_lease_ms: u64,
     /// How long the oldest record has been due without being delivered.
     pub oldest_ready_ms: u64,
+    /// In a topic that deletes what is acked: about how many bytes of acked records stay for the unfinished one at the frontier.
+    pub pinned_bytes: u64,
 }
 
 impl Backlog {
@@ -121,6 +123,7 @@ impl LeaseTable {
             behind_key: self.keys.behind(),
             spent: self.spent.len() as u64,
             duplicates: 0,
+            pinned_bytes: 0,
             oldest_lease_ms: oldest.map_or(0, |since| now.since(since)),
             oldest_ready_ms: first_due.map_or(0, |due| now.since(due)),
         };

@@ -64,7 +64,7 @@ impl LeaseTable {
     /// The offset from which the log is to be read and [indexed](Self::index), so that `wanted` records can be taken.
     #[must_use]
     pub fn next_to_index(&self, hwm: Offset, wanted: usize) -> Option<Offset> {
-        if !self.policy.ordered || !self.is_in_charge() {
+        if !self.policy.ordered || self.policy.paused || !self.is_in_charge() {
             return None;
         }
         let has_room =

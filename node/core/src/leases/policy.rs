@@ -41,6 +41,8 @@ pub struct Policy {
     pub backoff: Option<Backoff>,
     /// A record is delivered only when the earlier ones of its key are done.
     pub ordered: bool,
+    /// Nothing is delivered.
+    pub paused: bool,
 }
 
 impl Default for Policy {
@@ -50,6 +52,7 @@ impl Default for Policy {
             max_deliveries: None,
             backoff: None,
             ordered: false,
+            paused: false,
         }
     }
 }

@@ -230,6 +230,9 @@ impl MetaState {
             quota_bytes: _,
             dedup_window_ms,
             ordered: _,
+            delete_acked: _,
+            feed_only: _,
+            paused: _,
         } = settings;
         if !(1_000..=DEDUP_WINDOW_MAX_MS).contains(dedup_window_ms) {
             return Err(bad_settings(format!(

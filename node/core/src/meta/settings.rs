@@ -3,6 +3,7 @@
 use crate::defaults::{
     ACKED_AHEAD_MAX, DEDUP_WINDOW_MS, LEASES_MAX, RECORD_MAX_BYTES, VISIBILITY_MS,
 };
+use crate::features::Feature;
 use crate::ids::TopicName;
 use crate::leases::{Backoff, Policy};
 use serde::{Deserialize, Serialize};
@@ -36,6 +37,12 @@ macro_rules! topic_settings {
             DedupWindowMs dedup_window_ms: u64 = DEDUP_WINDOW_MS, u64, MS;
             /// Deliver each key's records in order, one at a time. Only at creation; produce then waits out a move's freeze, and fails while the owner is dead
             Ordered ordered: bool = false, bool, BOOL;
+            /// Delete records once they are acked and every child has them
+            DeleteAcked delete_acked: bool = false, bool, BOOL;
+            /// Only feed children: a record counts as acked once they have it
+            FeedOnly feed_only: bool = false, bool, BOOL;
+            /// Deliver nothing; produce and acks go on
+            Paused paused: bool = false, bool, BOOL;
         }
     };
 }
@@ -56,6 +63,12 @@ macro_rules! stored {
         pub enum Setting { $($(#[$doc])* $variant,)* }
 
         impl TopicSettings {
+            /// The settings that do not have their default.
+            pub fn chosen(&self) -> impl Iterator<Item = Setting> + use<> {
+                let default = Self::default();
+                [$((self.$field != default.$field).then_some(Setting::$variant)),*].into_iter().flatten()
+            }
+
             /// Takes one setting over from `from`.
             pub fn adopt(&mut self, setting: Setting, from: &Self) {
                 match setting { $(Setting::$variant => self.$field.clone_from(&from.$field),)* }
@@ -83,6 +96,35 @@ macro_rules! stored {
 }
 topic_settings!(stored);
 
+impl Setting {
+    /// What every member must know before this setting is named.
+    #[must_use]
+    pub const fn feature(self) -> Option<Feature> {
+        match self {
+            Self::VisibilityMs
+            | Self::RetentionMs
+            | Self::RetentionBytes
+            | Self::MaxRecordBytes
+            | Self::MaxDeliveries
+            | Self::DeadLetter
+            | Self::MaxLeases
+            | Self::MaxAckedAhead => None,
+            Self::RetryBackoff => Some(Feature::DeliveryState),
+            Self::QuotaBytes => Some(Feature::Quotas),
+            Self::DedupWindowMs | Self::Ordered => Some(Feature::Extras),
+            Self::DeleteAcked | Self::FeedOnly | Self::Paused => Some(Feature::QueueOrders),
+        }
+    }
+}
+
+impl super::Topic {
+    /// Whether its records are for its children alone. Without a child they wait, as in any topic.
+    #[must_use]
+    pub fn only_feeds(&self) -> bool {
+        self.settings.feed_only && !self.children.is_empty()
+    }
+}
+
 impl TopicSettings {
     /// The settings that a lease table follows.
     #[must_use]
@@ -92,6 +134,7 @@ impl TopicSettings {
             max_deliveries: self.max_deliveries,
             backoff: self.retry_backoff,
             ordered: self.ordered,
+            paused: self.paused,
         }
     }
 }

@@ -400,7 +400,8 @@ impl TargetMove {
             }
             TargetInput::LocalOccupied { copy } => {
                 let why = format!(
-                    "this node still holds copy {copy}; it is salvaged and reclaimed first"
+                    "this node still holds the copy of epoch {}; it is salvaged and reclaimed first",
+                    copy.epoch
                 );
                 self.retry_local(Step::CheckLocal, why, out);
             }

@@ -123,6 +123,7 @@ pub fn explore((_, bounds, deliveries, delayed): Setup, off: Option<Mutation>) -
     let later = produces.map_or(0, |(_, times)| usize::from(*times));
     let firsts = [(LEASES_MAX, 1), (LEASES_MAX, 3), (1, 1)].map(|(max_leases, batch)| {
         let policy = Policy {
+            paused: false,
             max_leases: max_leases as u32,
             max_deliveries: Some(deliveries),
             backoff: None,

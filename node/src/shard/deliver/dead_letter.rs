@@ -14,10 +14,13 @@ use crate::shard::upkeep::pause;
 use crate::task;
 use narad_core::features::Feature;
 use narad_core::ids::{MonoMs, Offset};
-use narad_core::leases::Run;
+use narad_core::leases::{Listed, Run};
+use narad_core::meta::Topic;
 use narad_core::record::Story;
 use narad_storage::Record;
+use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 
 /// Why spent records stay where they are.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -66,45 +69,100 @@ impl Shard {
         self: &Rc<Self>,
         partition: &Rc<Partition>,
     ) -> Result<bool, Obstacle> {
-        // Dead letters do not wait for an upgrade.
-        let tells_story = self.ctx.state().all_know(Feature::Extras);
-        if tells_story {
-            let allowed = self.allow_extras().await;
-            allowed.map_err(|fault| Obstacle::Other(fault.message))?;
-        }
+        let tells_story = self.may_tell_stories().await?;
         let _moving = partition.dead_lettering.lock().await;
         if !partition.may_consume() || partition.leases.borrow().next_spent().is_none() {
             return Ok(false);
         }
+        let topics = self.dead_letter_route(partition)?;
+        partition.apply_log_start();
+        let runs = partition
+            .leases
+            .borrow_mut()
+            .take_spent(mono_ms(), DEAD_LETTER_BATCH);
+        if runs.is_empty() {
+            return Ok(false);
+        }
+        // A new limit of deliveries may revive a record during the read.
+        let failure = |offset| {
+            let table = partition.leases.borrow();
+            let (deliveries, reason) = table.last_failure(offset)?;
+            Some((deliveries, reason.map(String::from)))
+        };
+        let sent = self.send_dead_letters(partition, &topics, runs, tells_story, failure);
+        sent.await.map(|()| true)
+    }
+
+    /// Makes a dead letter of an unfinished record. The caller holds the partition's lock for dead letters.
+    pub(in crate::shard) async fn dead_letter_by_order(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        job: &Listed,
+        by: &str,
+    ) -> Result<(), WireFault> {
+        let sent = async {
+            let topics = self.dead_letter_route(partition)?;
+            let failure = |_| Some((job.deliveries, Some(format!("ordered by {by}"))));
+            let (runs, tells_story) = (vec![Run::of(job.offset)], self.may_tell_stories().await?);
+            self.send_dead_letters(partition, &topics, runs, tells_story, failure)
+                .await
+        };
+        sent.await.map_err(|obstacle| match obstacle {
+            Obstacle::TopicMissing => WireFault::new(ErrorCode::Refused, "the topic has no dead-letter topic")
+                .hint("name one with narad topic alter --dead-letter and --max-deliveries, or discard the record"),
+            other => WireFault::new(ErrorCode::Unavailable, format!("the record cannot go to the dead-letter topic: {other}"))
+                .hint("try again shortly"),
+        })
+    }
+
+    /// Dead letters do not wait for an upgrade: until then they have no story.
+    async fn may_tell_stories(self: &Rc<Self>) -> Result<bool, Obstacle> {
+        let is_known = self.ctx.state().all_know(Feature::Extras);
+        if is_known {
+            let allowed = self.allow_extras().await;
+            allowed.map_err(|fault| Obstacle::Other(fault.message))?;
+        }
+        Ok(is_known)
+    }
+
+    /// The partition's topic, and that one's dead-letter topic.
+    fn dead_letter_route(
+        &self,
+        partition: &Partition,
+    ) -> Result<(Arc<Topic>, Arc<Topic>), Obstacle> {
         let state = self.ctx.state();
         let source = state.topics.get(&partition.key().topic);
         let name = source.and_then(|source| source.settings.dead_letter.as_ref());
         let topic = name.and_then(|name| state.topic_by_name(name));
-        let (source, topic) = source.zip(topic).ok_or(Obstacle::TopicMissing)?;
+        let topics = source
+            .cloned()
+            .zip(topic.cloned())
+            .ok_or(Obstacle::TopicMissing)?;
         if self.is_leaving() {
             return Err(Obstacle::Leaving);
         }
-        partition.apply_log_start();
-        let now = mono_ms();
-        let runs = partition
-            .leases
-            .borrow_mut()
-            .take_spent(now, DEAD_LETTER_BATCH);
-        if runs.is_empty() {
-            return Ok(false);
-        }
+        Ok(topics)
+    }
+
+    /// Moves those records of `runs` of which `failure` tells the deliveries and the reason.
+    async fn send_dead_letters(
+        self: &Rc<Self>,
+        partition: &Partition,
+        (source, topic): &(Arc<Topic>, Arc<Topic>),
+        runs: Vec<Run>,
+        tells_story: bool,
+        failure: impl Fn(Offset) -> Option<(u32, Option<String>)>,
+    ) -> Result<(), Obstacle> {
         let (letters, mut result) = partition.read_spent(runs).await;
         let letters = letters.into_iter().filter_map(|(offset, record)| {
-            // A new limit of deliveries may have revived it during the read.
-            let table = partition.leases.borrow();
-            let (deliveries, reason) = table.last_failure(offset)?;
+            let (deliveries, reason) = failure(offset)?;
             let story = Story {
                 topic: source.name.as_str(),
                 partition: partition.key().partition,
                 offset,
                 deliveries,
                 dead_at: wall_ms(),
-                reason,
+                reason: reason.as_deref(),
             };
             Some((
                 offset,
@@ -131,7 +189,7 @@ impl Shard {
         }
         // A dead letter frees its key.
         partition.signals.arrivals.notify_waiters();
-        result.map(|()| true)
+        result
     }
 }
 

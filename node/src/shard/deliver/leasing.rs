@@ -13,6 +13,7 @@ use crate::shard::limits::{
 };
 use crate::shard::partition::Partition;
 use futures::FutureExt;
+use narad_core::consumers::Holder;
 use narad_core::ids::{MonoMs, Offset, PartitionIndex, TopicId};
 use narad_core::leases::Run;
 use narad_core::meta::TopicSettings;
@@ -31,6 +32,7 @@ pub(crate) struct LeaseRequest {
     pub(crate) max_bytes: usize,
     /// Restricts the request to one partition.
     pub(crate) partition: Option<PartitionIndex>,
+    pub(crate) holder: Holder,
     /// `None` uses the topic's setting.
     pub(crate) visibility_ms: Option<u64>,
     /// The caller polls each owner itself. When a record arrives, such a request yields to
@@ -46,6 +48,7 @@ struct Quota {
     max_records: usize,
     max_bytes: usize,
     visibility_ms: u64,
+    holder: Holder,
     is_empty: bool,
 }
 
@@ -191,7 +194,8 @@ impl Partition {
                 continue;
             }
             bytes += record.bytes();
-            let Some(grant) = leases.grant(offset, now, quota.visibility_ms) else {
+            let Some(grant) = leases.grant_to(quota.holder, offset, now, quota.visibility_ms)
+            else {
                 // Retention deleted the record during the read, or the partition was handed over.
                 continue;
             };
@@ -308,7 +312,7 @@ impl Shard {
                 .partition
                 .is_none_or(|only| only == open.key().partition)
         });
-        if partitions.is_empty() {
+        if partitions.is_empty() || settings.feed_only {
             return Ok(Vec::new());
         }
         let first = self.next_rotation() % partitions.len();
@@ -325,6 +329,7 @@ impl Shard {
                 max_records: request.max_records - delivered.len(),
                 max_bytes: request.max_bytes - bytes,
                 visibility_ms: request.visibility_ms.unwrap_or(settings.visibility_ms),
+                holder: request.holder,
                 is_empty: request.is_empty && delivered.is_empty(),
             };
             match partition.deliver(quota).await {

@@ -11,6 +11,7 @@ use crate::shard::Shard;
 use crate::shard::limits::SETTLE_WAIT_MS;
 use crate::shard::partition::Partition;
 use futures::future::{join_all, select};
+use narad_core::consumers::Holder;
 use narad_core::features::Feature;
 use narad_core::ids::{PartitionKey, TopicId};
 use narad_core::meta::MetaState;
@@ -36,7 +37,10 @@ impl Shard {
         let taken = results.iter().filter(|result| result.is_ok()).count() as u64;
         let metrics = &self.ctx.metrics;
         match verdict.how {
-            Settle::Ack => drop(metrics.acked_records.inc_by(taken)),
+            Settle::Ack => {
+                metrics.acked_records.inc_by(taken);
+                self.count_acks(topic, leases, &results);
+            }
             Settle::Undeliver | Settle::Abandon => drop(metrics.returned_records.inc_by(taken)),
             Settle::Nack { .. } => {}
             Settle::Extend { .. } => return results,
@@ -46,6 +50,17 @@ impl Shard {
             self.arrivals(topic).notify_waiters();
         }
         results
+    }
+
+    fn count_acks(&self, topic: TopicId, leases: &[LeaseRef], results: &[Result<(), WireFault>]) {
+        let (now, mut results) = (mono_ms(), results.iter());
+        let holder = |lease: &LeaseRef| Holder::of(lease.nonce);
+        for run in leases.chunk_by(|one, next| holder(one) == holder(next)) {
+            if let acks @ 1.. = results.by_ref().take(run.len()).flatten().count() {
+                let mut consumers = self.consumers.borrow_mut();
+                consumers.acked(topic, holder(&run[0]), now, acks as u64);
+            }
+        }
     }
 
     async fn settle_group(

@@ -56,7 +56,10 @@ pub(crate) struct Asking {
 }
 
 fn no_table(copy: CopyId) -> WireFault {
-    let message = format!("this node has no lease table of {copy} for that call");
+    let message = format!(
+        "this node has no lease table of {} for that call",
+        crate::names::partition(copy.key)
+    );
     WireFault::new(ErrorCode::Refused, message).hint("go on without it")
 }
 

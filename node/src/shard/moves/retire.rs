@@ -346,7 +346,7 @@ impl Shard {
             if batch.next <= at {
                 return Err(RetireError::Fault(faults::internal(
                     "salvage makes no progress",
-                    format!("at {at} of {copy}"),
+                    format!("at {at} of {}", crate::names::partition(copy.key)),
                 )));
             }
             at = batch.next;

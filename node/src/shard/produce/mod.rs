@@ -13,6 +13,7 @@ pub(super) mod dedup;
 mod dispatcher;
 mod extras;
 pub(crate) mod fast_path;
+mod flush;
 mod ingress;
 mod ordered;
 mod placement;

@@ -12,7 +12,7 @@ use crate::shard::produce::dispatcher::Dispatcher;
 use narad_core::defaults::WAL_CAP_PERCENT;
 use narad_core::ids::{MonoMs, NodeId, ShardIndex, WalSeq};
 use narad_storage::{StorageError, Wal, WalOptions};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -23,6 +23,7 @@ use std::time::Duration;
 pub(crate) struct Dispatchers {
     all: Vec<RefCell<RunningDispatcher>>,
     options: WalOptions,
+    reroutes: Cell<u64>,
 }
 
 /// The dispatcher of one WAL, and its tasks while they run.
@@ -102,7 +103,11 @@ impl Dispatchers {
             }
             all.push(RefCell::new(RunningDispatcher::new(wal)));
         }
-        Ok(Self { all, options })
+        Ok(Self {
+            all,
+            options,
+            reroutes: Cell::new(0),
+        })
     }
 
     /// Starts each WAL's dispatcher and supervisor.
@@ -216,7 +221,13 @@ impl Dispatchers {
 
     /// Reports that rerouted records were appended to the shard's own WAL.
     pub(crate) fn rerouted(&self) {
+        self.reroutes.update(|count| count + 1);
         self.all[0].borrow().dispatcher.notify_appended();
+    }
+
+    /// How often that has happened.
+    pub(crate) fn reroutes(&self) -> u64 {
+        self.reroutes.get()
     }
 
     /// Wakes the dispatchers, because records may be waiting for a change of owner.

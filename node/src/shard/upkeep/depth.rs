@@ -78,6 +78,8 @@ impl Shard {
                 backlog: figures.backlog,
                 bytes: figures.bytes,
                 at_quota: self.ctx.state().at_quota.contains(&partition.key().topic),
+                paused: partition.leases.borrow().policy().paused,
+                first_unfinished: (partition.key().partition.0, figures.frontier.0),
             };
             depths.push((partition.key().topic, depth));
             glommio::yield_if_needed().await;

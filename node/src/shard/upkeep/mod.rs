@@ -2,7 +2,8 @@
 //!
 //! `lifecycle` starts the loops. `reconcile` opens and retires partitions as the metadata changes,
 //! `timers` flushes frontiers, expires freezes and applies retention, `idle_logs` releases unused
-//! resources, and `scrub` rereads sealed segments. `trim` and `backup` run on an operator's request.
+//! resources, and `scrub` rereads sealed segments. `trim` deletes acked records. `orders` and `backup`
+//! run on an operator's request.
 //!
 //! `health` reports each partition's counters and failure, `describe` merges those reports from all
 //! owners into topic views, and `depth` computes the queue depths for the metrics.
@@ -12,13 +13,14 @@ pub(super) mod depth;
 pub(crate) mod describe;
 mod health;
 pub(super) mod idle_logs;
+pub(crate) mod orders;
 pub(super) mod reconcile;
 pub(super) mod scrub;
 pub(super) mod timers;
-mod trim;
+pub(super) mod trim;
 
 use std::time::Duration;
 
-pub(super) async fn pause(ms: u64) {
+pub(crate) async fn pause(ms: u64) {
     glommio::timer::sleep(Duration::from_millis(ms)).await;
 }

@@ -1,42 +1,134 @@
-//! Frees the disk space of acknowledged records.
+//! Frees the disk space of acked records: on request, and by itself for topics with `delete_acked`.
+//!
+//! Invariants: records that a child lacks stay, however full the disk is; what is deleted by itself was stored before a
+//! barrier, and the children and settings that allow it were read after that barrier.
 
+use crate::clock::mono_ms;
 use crate::faults;
+use crate::lookup::short_barrier;
 use crate::shard::Shard;
-use narad_core::fanout;
-use narad_core::ids::TopicId;
+use crate::shard::limits::DELETE_ACKED_TICK_MS;
+use crate::shard::partition::Partition;
+use crate::shard::upkeep::pause;
+use narad_core::ids::{CopyId, MonoMs, Offset, TopicId};
+use narad_core::meta::Topic;
+use narad_core::retention::{deletable_end, is_time_to_delete};
+use narad_storage::StorageError;
 use narad_wire::error::WireFault;
+use std::collections::HashMap;
+use std::rc::Rc;
+
+impl Partition {
+    fn deletable_end(&self, topic: &Topic, acked_end: Offset) -> Offset {
+        deletable_end(acked_end, &self.log.cursors(), &topic.children)
+    }
+
+    /// Deletes the segments below `end`, and returns their records and bytes.
+    async fn delete_before(&self, end: Offset) -> Result<(u64, u64), StorageError> {
+        let _pin = self.hold_for_ids();
+        let before = self.log.manifest().segments;
+        let records = self.log.delete_before(end).await?;
+        self.apply_log_start();
+        let gone = before.iter().filter(|one| one.end <= self.log.start());
+        Ok((records, gone.map(|one| one.durable_len).sum()))
+    }
+
+    /// The end of the records below `hwm` that count as acked because the topic only feeds its children.
+    fn fed_end(&self, topic: &Topic, hwm: Offset) -> Option<Offset> {
+        topic.only_feeds().then(|| self.deletable_end(topic, hwm))
+    }
+
+    /// Acks and deletes what the topic's settings allow of the records below `hwm`.
+    async fn let_go(self: &Rc<Self>, hwm: Offset, may_delete: bool) -> Result<(), StorageError> {
+        let state = self.ctx.state();
+        let Some(topic) = state
+            .topics
+            .get(&self.key().topic)
+            .filter(|_| self.may_consume())
+        else {
+            return Ok(());
+        };
+        if let Some(end) = self.fed_end(topic, hwm)
+            && self.leases.borrow_mut().purge(end).is_some()
+        {
+            self.leases_changed();
+        }
+        // A move pins the log, and its target deletes what it has copied.
+        if may_delete && topic.settings.delete_acked && self.sessions.borrow().is_empty() {
+            let end = self.deletable_end(topic, self.log.frontier().min(hwm));
+            self.log.seal_below(end).await;
+            self.delete_before(end).await?;
+        }
+        Ok(())
+    }
+}
 
 impl Shard {
-    /// Deletes a topic's acknowledged records, and returns how many records and bytes were deleted.
-    /// Records that a child still lacks stay, however full the disk is.
+    /// Deletes a topic's acked records, and returns how many records and bytes were deleted.
     pub(in crate::shard) async fn trim(&self, topic: TopicId) -> Result<(u64, u64), WireFault> {
-        let (mut records, mut bytes) = (0, 0);
+        let mut sum = (0, 0);
         for partition in self
             .open_of_topic(topic)
             .iter()
             .filter(|open| open.may_consume())
         {
-            let (state, log) = (self.ctx.state(), &partition.log);
-            let children = &state
+            let state = self.ctx.state();
+            let topic = state
                 .topics
                 .get(&topic)
-                .ok_or_else(|| faults::topic_id_gone(topic))?
-                .children;
-            let end = fanout::held_from(&log.cursors(), children)
-                .map_or(log.frontier(), |held| held.min(log.frontier()));
-            let _pin = partition.hold_for_ids();
-            let before = log.manifest().segments;
-            records += log
-                .delete_before(end)
+                .ok_or_else(|| faults::topic_id_gone(topic))?;
+            let deleted =
+                partition.delete_before(partition.deletable_end(topic, partition.log.frontier()));
+            let (records, bytes) = deleted
                 .await
                 .map_err(|error| faults::internal("trim", error))?;
-            partition.apply_log_start();
-            bytes += before
-                .iter()
-                .filter(|segment| segment.end <= log.start())
-                .map(|segment| segment.durable_len)
-                .sum::<u64>();
+            sum = (sum.0 + records, sum.1 + bytes);
         }
-        Ok((records, bytes))
+        Ok(sum)
+    }
+}
+
+/// Follows the settings `delete_acked` and `feed_only`.
+pub(crate) async fn delete_acked(shard: Rc<Shard>) {
+    // Each partition's high-watermark at the last look, and when it was last time to delete.
+    let mut looks: HashMap<CopyId, (Offset, MonoMs)> = HashMap::new();
+    loop {
+        pause(DELETE_ACKED_TICK_MS).await;
+        let (state, now, before) = (shard.ctx.state(), mono_ms(), std::mem::take(&mut looks));
+        let topics = state.topics.values();
+        let mut due = Vec::new();
+        for topic in topics.filter(|topic| topic.settings.delete_acked || topic.only_feeds()) {
+            for partition in shard.open_of_topic(topic.id) {
+                let (log, hwm) = (&partition.log, partition.log.hwm());
+                let (last_hwm, since) = before
+                    .get(&partition.copy)
+                    .copied()
+                    .unwrap_or((Offset(0), now));
+                let fed = partition.fed_end(topic, hwm).unwrap_or_default();
+                let end = partition.deletable_end(topic, log.frontier()).max(fed);
+                let bytes = log
+                    .bytes_from(log.start())
+                    .saturating_sub(log.bytes_from(end));
+                let deletes = topic.settings.delete_acked
+                    && end > log.start()
+                    && is_time_to_delete(bytes, last_hwm == hwm, now.since(since));
+                looks.insert(partition.copy, (hwm, if deletes { now } else { since }));
+                if deletes || fed > log.frontier() {
+                    due.push((partition, hwm, deletes));
+                }
+            }
+            glommio::yield_if_needed().await;
+        }
+        if due.is_empty() || short_barrier(&shard.ctx).await.is_err() {
+            continue;
+        }
+        for (partition, hwm, deletes) in due {
+            match partition.let_go(hwm, deletes).await {
+                Ok(()) | Err(StorageError::Closed { .. }) => {}
+                Err(error) => {
+                    tracing::warn!(copy = %partition.copy, %error, "acked records are not deleted; tried again")
+                }
+            }
+        }
     }
 }

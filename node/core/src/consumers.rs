@@ -1,0 +1,182 @@
+//! Who consumes: the holder of a lease, and what one shard knows of holders.
+//!
+//! A lease's nonce carries a hash of its consumer's identity. So the holder is saved and moved with the lease at no cost,
+//! and only the names behind the hashes are kept here, in memory.
+//!
+//! Invariants: nothing here decides about a record; the oldest entries go when [`CONSUMERS_MAX`] are kept.
+
+use crate::ids::{MonoMs, Nonce, TopicId};
+use crate::routing;
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use alloc::vec::Vec;
+use serde::{Deserialize, Serialize};
+
+/// Consumers that one shard remembers: about 1.5 MiB.
+pub const CONSUMERS_MAX: usize = 4_096;
+/// Longest name of a consumer: a program, a host name and a process id fit.
+pub const NAME_MAX_BYTES: usize = 128;
+/// A consumer without leases is listed for so long after its last call, which may have been a poll of a minute.
+pub const LISTED_MS: u64 = 70_000;
+/// A rate is the mean over one to two such windows.
+const WINDOW_MS: u64 = 5_000;
+
+/// Stands for a consumer in the nonces of its leases.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Holder(pub u32);
+
+impl Holder {
+    /// The holder of these parts of an identity. It is never 0, which stands for none on the wire.
+    #[must_use]
+    pub fn named(parts: [&[u8]; 3]) -> Self {
+        let mixed = parts
+            .iter()
+            .fold(0_u64, |all, part| all.rotate_left(21) ^ routing::hash(part));
+        Self(((mixed ^ (mixed >> 32)) as u32).max(1))
+    }
+
+    /// The holder of a lease.
+    #[must_use]
+    pub const fn of(nonce: Nonce) -> Self {
+        Self((nonce.0 >> 32) as u32)
+    }
+
+    pub(crate) const fn nonce(self, count: u64) -> Nonce {
+        Nonce(((self.0 as u64) << 32) | (count as u32 as u64))
+    }
+}
+
+/// What a consumer's own node knows of it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    /// What it calls itself; may be empty.
+    pub name: String,
+    /// Its user; empty without a login.
+    pub user: String,
+    /// Its IP address.
+    pub address: String,
+}
+
+/// What one shard knows of a consumer.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Sighting {
+    /// Known only where it has called.
+    pub identity: Option<Identity>,
+    /// Time since its last call or ack.
+    pub idle_ms: u64,
+    /// Its acks at this shard's partitions.
+    pub acks_per_s: f64,
+}
+
+#[derive(Default)]
+struct Entry {
+    identity: Option<Identity>,
+    seen: MonoMs,
+    /// The number of the latest window with an ack, and the acks of the window before it and of that one.
+    acks: (u64, [u64; 2]),
+}
+
+impl Entry {
+    fn acks_at(&self, now: MonoMs) -> [u64; 2] {
+        let (window, [before, latest]) = self.acks;
+        match (now.0 / WINDOW_MS).saturating_sub(window) {
+            0 => [before, latest],
+            1 => [latest, 0],
+            _ => [0, 0],
+        }
+    }
+}
+
+/// The consumers that one shard has seen.
+#[derive(Default)]
+pub struct Consumers(BTreeMap<(TopicId, Holder), Entry>);
+
+impl Consumers {
+    fn entry(&mut self, topic: TopicId, holder: Holder, now: MonoMs) -> &mut Entry {
+        if self.0.len() >= CONSUMERS_MAX && !self.0.contains_key(&(topic, holder)) {
+            // A quarter goes at once, so that the sorting is rare.
+            let mut ages: Vec<_> = self.0.iter().map(|(key, one)| (one.seen, *key)).collect();
+            ages.sort_unstable();
+            for (_, key) in &ages[..CONSUMERS_MAX / 4] {
+                self.0.remove(key);
+            }
+        }
+        let entry = self.0.entry((topic, holder)).or_default();
+        entry.seen = now;
+        entry
+    }
+
+    /// Notes a call of a consumer.
+    pub fn called(
+        &mut self,
+        topic: TopicId,
+        holder: Holder,
+        now: MonoMs,
+        identity: impl FnOnce() -> Identity,
+    ) {
+        self.entry(topic, holder, now)
+            .identity
+            .get_or_insert_with(identity);
+    }
+
+    /// Notes acks of a holder's leases.
+    pub fn acked(&mut self, topic: TopicId, holder: Holder, now: MonoMs, records: u64) {
+        let entry = self.entry(topic, holder, now);
+        let [before, latest] = entry.acks_at(now);
+        entry.acks = (now.0 / WINDOW_MS, [before, latest + records]);
+    }
+
+    /// The consumers of a topic.
+    pub fn of(&self, topic: TopicId, now: MonoMs) -> impl Iterator<Item = (Holder, Sighting)> {
+        let entries = self.0.range((topic, Holder(0))..=(topic, Holder(u32::MAX)));
+        entries.map(move |((_, holder), entry)| {
+            let acks: u64 = entry.acks_at(now).iter().sum();
+            let sighting = Sighting {
+                identity: entry.identity.clone(),
+                idle_ms: now.since(entry.seen),
+                acks_per_s: acks as f64 * 1e3 / (WINDOW_MS + now.0 % WINDOW_MS) as f64,
+            };
+            (*holder, sighting)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TOPIC: TopicId = TopicId(1);
+
+    #[test]
+    fn a_steady_rate_is_shown_and_fades() {
+        let mut seen = Consumers::default();
+        for ms in (0..22_000).step_by(100) {
+            seen.acked(TOPIC, Holder(7), MonoMs(ms), 5);
+        }
+        let rate = |ms| seen.of(TOPIC, MonoMs(ms)).next().unwrap().1.acks_per_s;
+        assert_eq!([rate(22_000), rate(30_000)], [50.0, 0.0]);
+    }
+
+    #[test]
+    fn a_flood_of_names_leaves_a_consumer_that_goes_on_calling() {
+        let mut seen = Consumers::default();
+        for count in 0..5 * CONSUMERS_MAX as u32 {
+            let now = MonoMs(count.into());
+            seen.called(TOPIC, Holder(count + 2), now, Identity::default);
+            if count % 1_000 == 0 {
+                seen.called(TOPIC, Holder(1), now, || {
+                    (count == 0).then(Identity::default).unwrap()
+                });
+            }
+            assert!(seen.0.len() <= CONSUMERS_MAX);
+        }
+    }
+
+    #[test]
+    fn each_part_of_an_identity_counts() {
+        let holder = Holder::named([b"a", b"b", b""]);
+        assert_ne!(holder, Holder::named([b"b", b"a", b""]));
+        assert_ne!(holder, Holder::named([b"a", b"b", b"c"]));
+        assert_eq!(Holder::of(holder.nonce(u64::MAX)), holder);
+    }
+}

@@ -1,0 +1,150 @@
+//! What an operator sees of a lease table, and does to it.
+//!
+//! Invariants: an order is taken only by a table that is in charge, so no handover undoes it; a purge ends below an
+//! offset that was read before it was ordered; no order makes a record come before its own due time.
+
+use super::follow::Entry;
+use super::{Held, Job, LeaseTable, Run};
+use crate::consumers::Holder;
+use crate::ids::{MonoMs, Offset};
+use serde::{Deserialize, Serialize};
+
+/// Where an unfinished record stands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum JobState {
+    /// It is due, or on its way to the dead-letter topic.
+    Waiting,
+    /// A consumer holds it.
+    InFlight,
+    /// It waits for a retry, or for its own due time.
+    Delayed,
+}
+
+/// One unfinished record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Listed {
+    /// The record.
+    pub offset: Offset,
+    /// Where it stands.
+    pub state: JobState,
+    /// How often it was delivered.
+    pub deliveries: u32,
+    /// Who holds it.
+    pub holder: Option<Holder>,
+    /// How long it has been held.
+    pub held_ms: u64,
+    /// Time until its lease ends or it is due.
+    pub due_in_ms: u64,
+}
+
+/// Why a record cannot be given back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotGivenBack {
+    /// It is done.
+    Done,
+    /// It waits for a consumer already.
+    Due,
+    /// Its own due time has not come.
+    Scheduled,
+    /// It has used up its deliveries.
+    Spent,
+}
+
+fn listed(job: &Job, since: Option<MonoMs>, now: MonoMs) -> Listed {
+    Listed {
+        offset: job.offset,
+        state: match since {
+            Some(_) => JobState::InFlight,
+            None if job.due > now => JobState::Delayed,
+            None => JobState::Waiting,
+        },
+        deliveries: job.deliveries,
+        holder: since.map(|_| Holder::of(job.nonce)),
+        held_ms: since.map_or(0, |since| now.since(since)),
+        due_in_ms: job.due.since(now),
+    }
+}
+
+impl LeaseTable {
+    /// Whether orders count here. Otherwise the partition is between two owners.
+    #[must_use]
+    pub const fn takes_orders(&self) -> bool {
+        self.is_in_charge()
+    }
+
+    /// The leases, in offset order.
+    pub fn in_flight(&self, from: Offset, now: MonoMs) -> impl Iterator<Item = Listed> {
+        let leases = self.held.range(from..).map(|(_, held)| held);
+        leases.filter_map(move |held| Some(listed(&held.job, Some(held.since?), now)))
+    }
+
+    /// The unfinished records of a run, in offset order. Those that no consumer has had are left out unless `with_fresh`.
+    pub fn unfinished(
+        &self,
+        within: Run,
+        with_fresh: bool,
+        now: MonoMs,
+    ) -> impl Iterator<Item = Listed> {
+        let entries = self.entries(within.from);
+        let entries = entries.take_while(move |entry| entry.run().from < within.to);
+        entries.flat_map(move |entry| {
+            let (job, fresh) = match entry {
+                Entry::Job(job, since) => (Some(listed(job, since, now)), 0..0),
+                Entry::Unseen(_) if !with_fresh => (None, 0..0),
+                Entry::Unseen(run) => (None, run.from.max(within.from).0..run.to.min(within.to).0),
+            };
+            let fresh =
+                fresh.map(move |offset| listed(&Job::fresh(Offset(offset), now), None, now));
+            job.into_iter().chain(fresh)
+        })
+    }
+
+    /// Ends every record below `end`, whatever its state, and returns how many were not done. `None` unless the table
+    /// [takes orders](Self::takes_orders).
+    #[must_use]
+    pub fn purge(&mut self, end: Offset) -> Option<u64> {
+        self.takes_orders().then(|| self.retained_from(end))
+    }
+
+    /// Makes a record due now that is leased or waits for a retry. An ended lease does not count as a delivery, and takes
+    /// no ack any more.
+    ///
+    /// # Errors
+    /// [`NotGivenBack`]; nothing has changed then.
+    ///
+    /// # Panics
+    /// Unless the table [takes orders](Self::takes_orders).
+    pub fn give_back_by_order(&mut self, offset: Offset, now: MonoMs) -> Result<(), NotGivenBack> {
+        assert!(self.takes_orders(), "another table may have the record");
+        let job = match (self.held.get(&offset), self.waiting.get(offset)) {
+            (
+                Some(Held {
+                    job,
+                    since: Some(_),
+                }),
+                _,
+            ) => Job {
+                deliveries: job.deliveries.saturating_sub(1),
+                ..*job
+            },
+            (_, Some(job)) if job.due > now => *job,
+            _ if self.spent.get(offset).is_some() => return Err(NotGivenBack::Spent),
+            _ => {
+                let found = self.unfinished(Run::of(offset), true, now).next();
+                return Err(found.map_or(NotGivenBack::Done, |job| match job.state {
+                    JobState::Delayed => NotGivenBack::Scheduled,
+                    JobState::Waiting | JobState::InFlight => NotGivenBack::Due,
+                }));
+            }
+        };
+        self.remove_job(offset);
+        self.wait(Job {
+            due: now,
+            unsettled: false,
+            ..job
+        });
+        self.changed(Run::of(offset));
+        Ok(())
+    }
+}

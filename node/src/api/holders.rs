@@ -1,0 +1,276 @@
+//! Who holds what: a topic's consumers, and its unfinished records with their counts and times.
+
+use super::queues::{Missing, owners};
+use super::{Api, CallPermits, LargeAnswer};
+use crate::clock::mono_ms;
+use crate::consumers::owners::replay;
+use crate::faults;
+use crate::lookup::{lookup_for, topic_of};
+use crate::messages::orders::{JOBS_MAX, Order, Outcome, Place};
+use crate::messages::{LeaseRef, ReplayRange};
+use crate::security::audit;
+use narad_core::access::Operation;
+use narad_core::consumers::{Holder, Identity, LISTED_MS, NAME_MAX_BYTES};
+use narad_core::features::Feature;
+use narad_core::ids::{Offset, PartitionIndex, TopicId, WallMs};
+use narad_core::leases::{JobState, Listed};
+use narad_core::meta::Topic;
+use narad_storage::StoredRecord;
+use narad_wire::error::WireFault;
+use narad_wire::limits::READ_MAX_BYTES;
+use narad_wire::view::{ConsumerView, ConsumersView, JobView, JobsQuery, JobsView};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Most consumers of one answer.
+const CONSUMERS_LISTED_MAX: usize = 1_000;
+/// A list of jobs ends early after so long, since records far apart cost a read each.
+const READING: Duration = Duration::from_secs(1);
+
+impl Api {
+    /// The holder that this caller is under a name. It is noted, unless `only` is another one.
+    pub(super) fn note_consumer(
+        &self,
+        topic: TopicId,
+        name: &str,
+        only: Option<Holder>,
+    ) -> Result<Holder, WireFault> {
+        if name.len() > NAME_MAX_BYTES || name.contains(char::is_control) {
+            let message = format!(
+                "a consumer's name has at most {NAME_MAX_BYTES} bytes, and no control characters"
+            );
+            return Err(faults::invalid(message, "choose another name, or none"));
+        }
+        let (user, ip) = (
+            self.caller.who.user().unwrap_or_default(),
+            self.caller.from.ip().to_canonical(),
+        );
+        let octets = match ip {
+            IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
+            IpAddr::V6(ip) => ip.octets(),
+        };
+        let holder = Holder::named([name.as_bytes(), user.as_bytes(), &octets]);
+        if only.is_none_or(|only| only == holder) {
+            let identity = || Identity {
+                name: faults::shown(name).into(),
+                user: user.into(),
+                address: ip.to_string(),
+            };
+            self.shard()
+                .consumers
+                .borrow_mut()
+                .called(topic, holder, mono_ms(), identity);
+        }
+        Ok(holder)
+    }
+
+    /// Notes a consumer that has extended its own lease. After a restart that may be its only call for a long time.
+    pub(crate) fn note_extension(&self, topic: &str, name: &str, lease: Option<LeaseRef>) {
+        if let (Ok(topic), Some(lease)) = (topic_of(&self.ctx().state(), topic), lease) {
+            // A name that is refused has no leases.
+            drop(self.note_consumer(topic.id, name, Some(Holder::of(lease.nonce))));
+        }
+    }
+
+    async fn look_at(
+        &self,
+        command: &str,
+        name: &str,
+        partition: Option<PartitionIndex>,
+    ) -> Result<(CallPermits, Arc<Topic>), WireFault> {
+        let permits = self.enter(Operation::Consume, name).await?;
+        let topic = lookup_for(self.ctx(), name, partition).await?;
+        self.require(Feature::QueueOrders).await?;
+        if self.caller.who.user().is_some() {
+            let what = serde_json::json!({ "command": command, "name": name });
+            audit::log_read(&self.caller.who, self.caller.from, what);
+        }
+        Ok((permits, topic))
+    }
+
+    /// Every member is asked, since a consumer may call at any.
+    async fn sightings(&self, topic: &Topic, missing: &mut Missing) -> Outcome {
+        let state = self.ctx().state();
+        let living = state
+            .members
+            .keys()
+            .filter(|id| state.is_alive(id))
+            .cloned();
+        let nodes: BTreeSet<_> = living.chain(owners(topic)).collect();
+        self.order_all(nodes, topic, &Order::Consumers, missing)
+            .await
+    }
+
+    /// The consumers that hold records or have called lately, the oldest lease first.
+    pub(crate) async fn consumers(&self, name: &str) -> Result<ConsumersView, WireFault> {
+        let (_permits, topic) = self.look_at("list_consumers", name, None).await?;
+        let _room = self
+            .gate
+            .reserve_answer(LargeAnswer::List, &self.line)
+            .await?;
+        let mut missing = Missing::default();
+        let mut found = self.sightings(&topic, &mut missing).await;
+        missing.add_silent(&topic, &found, |_| true);
+        let recent = found.seen.iter().filter(|(_, one)| one.idle_ms < LISTED_MS);
+        let holders: BTreeSet<Holder> = recent
+            .map(|(holder, _)| holder)
+            .chain(found.held.keys())
+            .copied()
+            .collect();
+        let views = holders.into_iter().map(|holder| {
+            let seen = found.seen.remove(&holder).unwrap_or_default();
+            let Identity {
+                name,
+                user,
+                address,
+            } = seen.identity.unwrap_or_default();
+            let held = found.held.remove(&holder).unwrap_or_default();
+            let (oldest_lease_ms, (partition, offset)) = held.oldest;
+            ConsumerView {
+                name,
+                user,
+                address,
+                held: held.records,
+                oldest_lease_ms,
+                oldest_partition: partition.0,
+                oldest_offset: offset.0,
+                acks_per_s: (seen.acks_per_s * 10.0).round() / 10.0,
+                idle_ms: seen.idle_ms,
+            }
+        });
+        let mut consumers: Vec<_> = views.collect();
+        consumers.sort_by(|one, other| {
+            (other.oldest_lease_ms, &one.name).cmp(&(one.oldest_lease_ms, &other.name))
+        });
+        consumers.truncate(CONSUMERS_LISTED_MAX);
+        Ok(ConsumersView {
+            consumers,
+            unreached: missing.into_views(),
+        })
+    }
+
+    /// The unfinished records in one state. Nothing is leased.
+    pub(crate) async fn jobs(
+        &self,
+        name: &str,
+        query: JobsQuery,
+    ) -> Result<JobsView<StoredRecord>, WireFault> {
+        let from = (PartitionIndex(query.partition), Offset(query.offset));
+        let (_permits, topic) = self.look_at("list_jobs", name, Some(from.0)).await?;
+        if query.partition as usize >= topic.partitions.len() {
+            return Err(faults::unknown_partition(
+                name,
+                from.0,
+                topic.partitions.len(),
+            ));
+        }
+        let room = LargeAnswer::Replay {
+            max_bytes: READ_MAX_BYTES,
+        };
+        let _room = self.gate.reserve_answer(room, &self.line).await?;
+        let last = if query.one_partition {
+            from.0
+        } else {
+            PartitionIndex(u32::MAX)
+        };
+        let (state, max, mut missing) = (
+            query.state,
+            (query.max_records as usize).clamp(1, JOBS_MAX),
+            Missing::default(),
+        );
+        let wanted = |index| (from.0..=last).contains(&index);
+        let partitions = (0..).map(PartitionIndex).zip(topic.partitions.iter());
+        let nodes: BTreeSet<_> = partitions
+            .filter(|(index, _)| wanted(*index))
+            .map(|(_, one)| one.owner.clone())
+            .collect();
+        // One more than is listed tells whether more follow.
+        let order = Order::Jobs {
+            state,
+            from,
+            last,
+            max: max + 1,
+        };
+        let found = self.order_all(nodes, &topic, &order, &mut missing).await;
+        missing.add_silent(&topic, &found, wanted);
+        let seen = match state {
+            JobState::InFlight if !found.jobs.is_empty() => {
+                self.sightings(&topic, &mut missing).await.seen
+            }
+            _ => Default::default(),
+        };
+        let (read, next) = self.read_jobs(name, &found.jobs, max).await?;
+        let jobs = read.into_iter().map(|(partition, job, record)| {
+            let identity = job
+                .holder
+                .and_then(|holder| seen.get(&holder)?.identity.clone());
+            let Identity {
+                name,
+                user,
+                address,
+            } = identity.unwrap_or_default();
+            JobView {
+                partition: partition.0,
+                offset: job.offset.0,
+                record,
+                deliveries: job.deliveries,
+                held_ms: job.held_ms,
+                due_in_ms: job.due_in_ms,
+                consumer: name,
+                user,
+                address,
+            }
+        });
+        Ok(JobsView {
+            jobs: jobs.collect(),
+            next: next.map(|(partition, offset)| (partition.0, offset.0)),
+            unreached: missing.into_views(),
+        })
+    }
+
+    /// Reads the records of the first jobs, and returns them with the place of the first that was not read.
+    async fn read_jobs(
+        &self,
+        name: &str,
+        jobs: &[(PartitionIndex, Listed)],
+        max: usize,
+    ) -> Result<(Vec<(PartitionIndex, Listed, StoredRecord)>, Option<Place>), WireFault> {
+        let (mut read, mut at, mut bytes, began) = (Vec::new(), 0, 0, Instant::now());
+        let wanted = &jobs[..max.min(jobs.len())];
+        while at < wanted.len() && bytes < READ_MAX_BYTES / 2 && began.elapsed() < READING {
+            let (partition, first) = wanted[at];
+            let mut runs = wanted[at..]
+                .chunk_by(|one, next| one.0 == next.0 && one.1.offset.plus(1) == next.1.offset);
+            let run = runs.next().unwrap_or_default();
+            let range = ReplayRange {
+                partition,
+                from: first.offset,
+                from_time: WallMs(0),
+                to: first.offset.plus(run.len() as u64),
+                max_records: run.len(),
+                max_bytes: READ_MAX_BYTES / 2 - bytes,
+                waiting_only: false,
+            };
+            let batch = replay(self.shard(), name, range, false).await?;
+            // A record that was acked and deleted meanwhile is left out.
+            at += run
+                .iter()
+                .filter(|(_, job)| job.offset < batch.next)
+                .count()
+                .max(1);
+            for (offset, record) in batch.records {
+                bytes += record.bytes();
+                // A copy lets go of the frame that the record was read with.
+                let job = run.get(offset.0.wrapping_sub(first.offset.0) as usize);
+                read.extend(job.map(|(_, job)| (partition, *job, record.to_record().into())));
+            }
+        }
+        Ok((
+            read,
+            jobs.get(at)
+                .map(|(partition, job)| (*partition, job.offset)),
+        ))
+    }
+}

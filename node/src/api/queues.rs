@@ -1,0 +1,284 @@
+//! An operator's orders to a queue: purge, pause, and settling one record.
+//!
+//! Invariants: a purge reads each log's end after the ingress WALs have delivered, and acks only below it; a node that
+//! has not done its part is named.
+
+use super::Api;
+use crate::faults;
+use crate::lookup::{lookup, short_barrier};
+use crate::messages::orders::{Order, Outcome, Place, QueueOrder};
+use crate::shard::limits::{ORDER_CALL_MS, PEER_STATS_MS, RECONCILE_RETRY_MS};
+use crate::shard::peers;
+use crate::shard::upkeep::{orders, pause};
+use futures::future::join_all;
+use narad_core::access::Operation;
+use narad_core::features::Feature;
+use narad_core::ids::{Epoch, NodeId, Offset, PartitionIndex};
+use narad_core::meta::{Setting, Topic, TopicSettings};
+use narad_core::reclaim::has_log;
+use narad_core::retention::Retention;
+use narad_wire::error::{ErrorCode, WireError, WireFault};
+use narad_wire::view::{JobAction, PauseView, PurgeView, Unreached};
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Pause before a partition that is changing its owner is asked again.
+const AGAIN_MS: u64 = RECONCILE_RETRY_MS / 10;
+
+/// The nodes that have not done their part, with the first reason of each.
+#[derive(Default)]
+pub(super) struct Missing(BTreeMap<NodeId, String>);
+
+impl Missing {
+    pub(super) fn add(&mut self, node: &NodeId, reason: impl ToString) {
+        self.0
+            .entry(node.clone())
+            .or_insert_with(|| reason.to_string());
+    }
+
+    /// Names the owners of the partitions that have a log, are `wanted`, and are not in the outcome.
+    pub(super) fn add_silent(
+        &mut self,
+        topic: &Topic,
+        outcome: &Outcome,
+        wanted: impl Fn(PartitionIndex) -> bool,
+    ) {
+        for (index, one) in (0..).map(PartitionIndex).zip(topic.partitions.iter()) {
+            if has_log(one) && wanted(index) && !outcome.partitions.contains(&index) {
+                self.add(
+                    &one.owner,
+                    format!("its partition {index} is moving, being opened or has failed"),
+                );
+            }
+        }
+    }
+
+    pub(super) fn into_views(self) -> Vec<Unreached> {
+        let view = |(node, reason): (NodeId, _)| Unreached {
+            node: node.0,
+            reason,
+        };
+        self.0.into_iter().map(view).collect()
+    }
+}
+
+pub(super) fn owners(topic: &Topic) -> BTreeSet<NodeId> {
+    topic
+        .partitions
+        .iter()
+        .map(|one| one.owner.clone())
+        .collect()
+}
+
+impl Api {
+    /// Gives an order to one node.
+    async fn order_at(
+        &self,
+        node: &NodeId,
+        topic: &Topic,
+        what: Order,
+    ) -> Result<Outcome, WireFault> {
+        let state = self.ctx().state();
+        let order = QueueOrder {
+            topic: topic.id,
+            applied: state.applied,
+            what,
+        };
+        match state.members.get(node) {
+            _ if *node == self.ctx().id => orders::on_all_shards(self.ctx(), &order).await,
+            Some(member) if state.is_alive(node) => {
+                let deadline = Duration::from_millis(match order.what {
+                    Order::Consumers | Order::Jobs { .. } => PEER_STATS_MS,
+                    _ => ORDER_CALL_MS,
+                });
+                let asked = peers::queue_order(&self.shard().pool, member, &order, deadline);
+                asked.await.map_err(WireError::into_fault)
+            }
+            _ => Err(
+                WireFault::new(ErrorCode::Dead, format!("{node} is marked dead"))
+                    .hint("start it again; narad cluster members shows who is alive"),
+            ),
+        }
+    }
+
+    /// Gives an order to some nodes at once, and merges what they answer.
+    pub(super) async fn order_all(
+        &self,
+        nodes: impl IntoIterator<Item = NodeId>,
+        topic: &Topic,
+        what: &Order,
+        missing: &mut Missing,
+    ) -> Outcome {
+        let asked = nodes.into_iter().map(async |node| {
+            let outcome = self.order_at(&node, topic, what.clone()).await;
+            (node, outcome)
+        });
+        let mut all = Outcome::default();
+        for (node, outcome) in join_all(asked).await {
+            match outcome {
+                Ok(Outcome {
+                    records: left @ 1..,
+                    ..
+                }) if matches!(what, Order::Ingress { wait: true }) => {
+                    missing.add(
+                        &node,
+                        format!("its ingress WAL has {left} records that their owners do not take"),
+                    );
+                }
+                Ok(outcome) => all.merge(outcome),
+                Err(fault) => missing.add(&node, fault.message),
+            }
+        }
+        all
+    }
+
+    /// The topic as a leader has just confirmed it, for a caller who may change it.
+    async fn confirmed(&self, name: &str) -> Result<Arc<Topic>, WireFault> {
+        let confirmed = short_barrier(self.ctx()).await;
+        confirmed.map_err(|why| {
+            WireFault::new(
+                ErrorCode::Unavailable,
+                format!("no leader confirms who owns the partitions of {name}: {why}"),
+            )
+            .hint("try again; narad cluster members shows who is away")
+        })?;
+        let topic = lookup(self.ctx(), name).await?;
+        self.may_still_change(name)?;
+        self.require(Feature::QueueOrders).await?;
+        Ok(topic)
+    }
+
+    /// Acks every record that was acknowledged before. A dry run counts them.
+    pub(crate) async fn purge(&self, name: &str, dry_run: bool) -> Result<PurgeView, WireFault> {
+        let _permit = self.enter(Operation::ChangeTopic, name).await?;
+        let (topic, mut missing) = (self.confirmed(name).await?, Missing::default());
+        if !dry_run {
+            self.audit(json!({ "command": "purge_topic", "name": name }));
+        }
+        let members: Vec<_> = self.ctx().state().members.keys().cloned().collect();
+        let ingress = Order::Ingress { wait: !dry_run };
+        let mut outcome = self
+            .order_all(members, &topic, &ingress, &mut missing)
+            .await;
+        outcome.partitions.clear();
+        // The WALs may have delivered to an owner that is not known here yet.
+        self.confirmed(name).await?;
+        let until = Instant::now() + Duration::from_millis(ORDER_CALL_MS / 2);
+        loop {
+            let now = self.ctx().state().topics.get(&topic.id).cloned();
+            let now = now.ok_or_else(|| faults::unknown_topic(name))?;
+            let is_over = self
+                .purge_round(&now, dry_run, &mut outcome, &mut missing)
+                .await;
+            if is_over || Instant::now() >= until {
+                missing.add_silent(&now, &outcome, |_| true);
+                return Ok(PurgeView {
+                    records: outcome.records,
+                    unreached: missing.into_views(),
+                });
+            }
+            pause(AGAIN_MS).await;
+        }
+    }
+
+    /// Purges the partitions that are not in the outcome yet. Returns whether none is left whose owner answers.
+    async fn purge_round(
+        &self,
+        topic: &Topic,
+        dry_run: bool,
+        outcome: &mut Outcome,
+        missing: &mut Missing,
+    ) -> bool {
+        let described = self.described(&[topic.id], Retention::default()).await;
+        let (mut ends, mut nodes) = (BTreeMap::new(), BTreeSet::new());
+        for one in described.iter().flat_map(|view| &view.partitions) {
+            let index = PartitionIndex(one.index);
+            if !one.known || outcome.partitions.contains(&index) {
+                continue;
+            }
+            if dry_run || one.hwm == 0 {
+                outcome.records += one.waiting() + one.backlog.in_flight;
+                outcome.partitions.insert(index);
+            } else {
+                ends.insert(index, (Epoch(one.epoch), Offset(one.hwm)));
+                nodes.insert(NodeId(one.owner.clone()));
+            }
+        }
+        outcome.merge(
+            self.order_all(nodes, topic, &Order::Purge { ends }, missing)
+                .await,
+        );
+        let mut partitions = (0..).map(PartitionIndex).zip(topic.partitions.iter());
+        partitions.all(|(index, one)| {
+            outcome.partitions.contains(&index) || missing.0.contains_key(&one.owner)
+        })
+    }
+
+    /// Stops or resumes deliveries. The answer waits until the owners follow.
+    pub(crate) async fn pause_topic(
+        &self,
+        name: &str,
+        paused: bool,
+    ) -> Result<PauseView, WireFault> {
+        let settings = TopicSettings {
+            paused,
+            ..TopicSettings::default()
+        };
+        self.alter_topic(name, settings, vec![Setting::Paused])
+            .await?;
+        let (topic, mut missing) = (lookup(self.ctx(), name).await?, Missing::default());
+        // The target of a move may own a partition in a moment.
+        let targets = topic
+            .partitions
+            .iter()
+            .filter_map(|one| Some(one.target.as_ref()?.node.clone()));
+        let nodes: BTreeSet<_> = owners(&topic).into_iter().chain(targets).collect();
+        self.order_all(nodes, &topic, &Order::Follow, &mut missing)
+            .await;
+        Ok(PauseView {
+            paused,
+            unreached: missing.into_views(),
+        })
+    }
+
+    /// Gives back, dead-letters or discards one record, whoever holds it.
+    pub(crate) async fn settle_job(
+        &self,
+        name: &str,
+        place: Place,
+        action: JobAction,
+    ) -> Result<(), WireFault> {
+        let _permit = self.enter(Operation::ChangeTopic, name).await?;
+        let (topic, (index, offset)) = (self.confirmed(name).await?, place);
+        let assignment = topic.partitions.get(index.0 as usize);
+        let assignment = assignment
+            .ok_or_else(|| faults::unknown_partition(name, index, topic.partitions.len()))?;
+        if !has_log(assignment) {
+            let message = format!("{name}/{index} has no records");
+            return Err(faults::invalid(
+                message,
+                "narad peek --json shows partitions and offsets",
+            ));
+        }
+        self.audit(json!({ "command": "settle_job", "name": name, "partition": index, "offset": offset, "action": action }));
+        let by = self
+            .caller
+            .who
+            .user()
+            .map_or_else(|| "an operator".into(), |user| format!("user {user}"));
+        let outcome = self.order_at(
+            &assignment.owner,
+            &topic,
+            Order::Settle { place, action, by },
+        );
+        match outcome.await?.partitions.is_empty() {
+            true => Err(faults::opening(narad_core::ids::PartitionKey {
+                topic: topic.id,
+                partition: index,
+            })),
+            false => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! The commands that run a queue: `topic purge`, `pause`, `resume`, `consumers`, and the orders about one record.
+
+use super::connect::Session;
+use super::error::{CliError, CliResult};
+use super::interrupt::Interrupt;
+use super::output::{Out, Progress, answer, as_text, render, table};
+use super::{screen, units};
+use narad_wire::client::{ConsumersView, JobAction, PurgeView, Unreached};
+use serde_json::json;
+use std::io::IsTerminal;
+
+/// `narad topic purge`.
+#[derive(Debug, clap::Args)]
+pub struct PurgeArgs {
+    /// The topic
+    name: String,
+    /// Only count the records
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask on a terminal
+    #[arg(long, short)]
+    yes: bool,
+}
+
+/// One record, as `narad peek --json` and `narad topic consumers` name it.
+#[derive(Debug, clap::Args)]
+pub struct RecordArgs {
+    /// The topic
+    name: String,
+    /// The record's partition
+    #[arg(long, value_name = "P")]
+    partition: u32,
+    /// The record's offset
+    #[arg(long, value_name = "N")]
+    offset: u64,
+}
+
+/// A sentence for each node whose part is missing.
+pub(super) fn missing(unreached: &[Unreached]) -> impl Iterator<Item = String> {
+    let sentence = |one: &Unreached| format!("{} is left out: {}", one.node, one.reason);
+    unreached.iter().map(sentence)
+}
+
+fn counted(view: &PurgeView) -> String {
+    let at_least = if view.unreached.is_empty() {
+        ""
+    } else {
+        "at least "
+    };
+    let records = if view.records == 1 {
+        "record"
+    } else {
+        "records"
+    };
+    format!("{at_least}{} {records}", units::count(view.records))
+}
+
+async fn confirm(session: &Session, name: &str, interrupt: &mut Interrupt) -> CliResult {
+    let view = interrupt.asking(session.purge_topic(name, true)).await?;
+    missing(&view.unreached).for_each(|line| eprintln!("narad: {line}"));
+    eprint!(
+        "narad: end {} of {name}, leased and delayed ones too? [y/N] ",
+        counted(&view)
+    );
+    let read = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()?.ok());
+    let said = interrupt.unless(read).await.and_then(Result::ok).flatten();
+    match said.unwrap_or_default().trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(CliError::new(
+            "declined",
+            "nothing was purged",
+            "answer y, or use --yes",
+        )),
+    }
+}
+
+pub(super) async fn purge(
+    session: &Session,
+    args: &PurgeArgs,
+    interrupt: &mut Interrupt,
+) -> CliResult {
+    let PurgeArgs { name, dry_run, yes } = args;
+    if !dry_run && !yes && std::io::stdin().is_terminal() {
+        confirm(session, name, interrupt).await?;
+    }
+    let view = session.purge_topic(name, *dry_run).await?;
+    let result = json!({ "topic": name, "dry_run": dry_run, "records": view.records, "unreached": view.unreached });
+    if view.unreached.is_empty() || session.json || *dry_run {
+        let ends = if *dry_run { "would end" } else { "has ended" };
+        answer(
+            session.json,
+            &result,
+            format_args!("the purge of {name} {ends} {}", counted(&view)),
+        )?;
+    }
+    if view.unreached.is_empty() {
+        return Ok(());
+    }
+    let message = match dry_run {
+        true => Vec::from_iter(missing(&view.unreached)).join("; "),
+        false => view.failure(),
+    };
+    Err(CliError::new("unavailable", message, PurgeView::HINT))
+}
+
+pub(super) async fn pause(session: &Session, name: &str, paused: bool) -> CliResult {
+    let view = session.pause_topic(name, paused).await?;
+    for Unreached { node, reason } in &view.unreached {
+        Progress::new(session.json).note(&format!(
+            "{node} follows only once it hears of this: {reason}"
+        ));
+    }
+    let text = match paused {
+        true => format!(
+            "topic {name} is paused: nothing is delivered, produce and acks go on; narad topic resume {name} ends that"
+        ),
+        false => format!("topic {name} delivers again"),
+    };
+    answer(session.json, &view, text)
+}
+
+pub(super) async fn settle(session: &Session, args: &RecordArgs, action: JobAction) -> CliResult {
+    let RecordArgs {
+        name,
+        partition,
+        offset,
+    } = args;
+    session
+        .settle_job(name, *partition, *offset, action)
+        .await?;
+    let is = match action {
+        JobAction::GiveBack => "is due again",
+        JobAction::DeadLetter => "is in the dead-letter topic",
+        JobAction::Discard => "is acked",
+    };
+    answer(
+        session.json,
+        &json!({ "topic": name, "partition": partition, "offset": offset, "action": action }),
+        format_args!(
+            "record {offset} of {name}/{partition} {is}; a worker that still runs it is not stopped"
+        ),
+    )
+}
+
+/// A holder's name, user and address as cells.
+pub(super) fn holder_cells([name, user, address]: [&str; 3]) -> [String; 3] {
+    let name = match (name, address) {
+        ("", "") => "(not seen)",
+        ("", _) => "(no name)",
+        _ => name,
+    };
+    [name, user, address].map(|text| as_text(text.as_bytes()))
+}
+
+fn consumers_table(view: &ConsumersView) -> String {
+    let heads = [
+        "consumer",
+        "user",
+        "address",
+        ">holds",
+        ">oldest lease",
+        ">partition",
+        ">offset",
+        ">acks/s",
+    ];
+    let mut rows = table(&heads);
+    for one in &view.consumers {
+        let oldest = [
+            units::millis(one.oldest_lease_ms),
+            one.oldest_partition.to_string(),
+            one.oldest_offset.to_string(),
+        ];
+        let mut row = Vec::from(holder_cells([&one.name, &one.user, &one.address]));
+        row.push(units::count(one.held));
+        row.extend(oldest.map(|cell| if one.held > 0 { cell } else { "-".into() }));
+        row.push(format!("{:.1}", one.acks_per_s));
+        rows.add_row(row);
+    }
+    let listed = match view.consumers.is_empty() {
+        true => "no consumer holds a record, or has called in the last minute".into(),
+        false => render(&rows),
+    };
+    let lines: Vec<_> = [listed]
+        .into_iter()
+        .chain(missing(&view.unreached))
+        .collect();
+    lines.join("\n")
+}
+
+pub(super) async fn consumers(
+    session: &Session,
+    name: &str,
+    watch: bool,
+    interrupt: &mut Interrupt,
+    out: &mut Out,
+) -> CliResult {
+    let look = async || {
+        let view = session.consumers(name).await?;
+        Ok(match session.json {
+            true => json!(view).to_string(),
+            false => consumers_table(&view),
+        })
+    };
+    if watch {
+        screen::watch(session.json, interrupt, out, look).await
+    } else {
+        out.line(look().await?)
+    }
+}

@@ -1,0 +1,163 @@
+//! The routes that run a queue: purge, pause, consumers and single records.
+
+use super::bodies::{Empty, Json, NoQuery};
+use super::call::Call;
+use super::records::Message;
+use super::reply::{Answer, Problem};
+use hyper::Method;
+use narad_core::ids::{Offset, PartitionIndex};
+use narad_wire::view::{
+    ConsumersView, JobAction, JobState, JobsQuery, PauseView, PurgeView, Unreached,
+};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct PurgeQuery {
+    /// `true`: only count the records.
+    #[serde(default)]
+    dry_run: bool,
+}
+
+/// A purge that has missed a node is an error, so that `curl --fail` fails.
+pub(super) async fn purge(call: &Call<'_>, query: PurgeQuery, (): ()) -> Answer<Json<PurgeView>> {
+    let view = call.api().await?.purge(call.args[0], query.dry_run).await?;
+    if view.unreached.is_empty() || query.dry_run {
+        return Ok(Json(view));
+    }
+    Err(Problem::new(
+        503,
+        "unavailable",
+        view.failure(),
+        PurgeView::HINT,
+    ))
+}
+
+pub(super) async fn pause(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<PauseView>> {
+    let paused = call.head.method == Method::POST;
+    Ok(Json(
+        call.api().await?.pause_topic(call.args[0], paused).await?,
+    ))
+}
+
+pub(super) async fn consumers(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<ConsumersView>> {
+    Ok(Json(call.api().await?.consumers(call.args[0]).await?))
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct WhichJobs {
+    /// `waiting` (the default), `in_flight` or `delayed`.
+    state: Option<String>,
+    /// Only this partition.
+    partition: Option<u32>,
+    /// `next_page_token` of the page before.
+    page_token: Option<String>,
+    /// Most records; default 100, cut to 1,000.
+    max: Option<u32>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct Job {
+    #[serde(flatten)]
+    message: Message,
+    /// In flight: how long it has been held.
+    held_ms: u64,
+    /// Time until its lease ends, or until it is due.
+    due_in_ms: u64,
+    /// In flight: its holder's name, user and address.
+    consumer: String,
+    user: String,
+    address: String,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Jobs {
+    jobs: Vec<Job>,
+    /// Empty on the last page.
+    next_page_token: String,
+    unreached: Vec<Unreached>,
+}
+
+pub(super) async fn jobs(call: &Call<'_>, which: WhichJobs, (): ()) -> Answer<Json<Jobs>> {
+    let state = which.state.map_or(Ok(JobState::Waiting), |state| {
+        serde_json::from_value(state.into())
+    });
+    let state = state.map_err(|_| {
+        Problem::invalid(
+            "there is no such state",
+            "state is waiting, in_flight or delayed",
+        )
+    })?;
+    let place = |token: String| {
+        let (partition, offset) = token.split_once(':')?;
+        let place = (partition.parse().ok()?, offset.parse().ok()?);
+        which
+            .partition
+            .is_none_or(|only| only == place.0)
+            .then_some(place)
+    };
+    let token = which.page_token.filter(|token| !token.is_empty());
+    let from = token.map_or(Some((which.partition.unwrap_or(0), 0)), place);
+    let (partition, offset) = from.ok_or_else(|| {
+        Problem::invalid(
+            "a malformed page_token",
+            "send it as it was answered, with the same partition",
+        )
+    })?;
+    let query = JobsQuery {
+        state,
+        partition,
+        offset,
+        one_partition: which.partition.is_some(),
+        max_records: which.max.unwrap_or(100),
+    };
+    let view = call.api().await?.jobs(call.args[0], query).await?;
+    let jobs = view.jobs.into_iter().map(|job| Job {
+        message: Message::read(
+            call.args[0],
+            job.partition,
+            Offset(job.offset),
+            job.record.get(),
+        )
+        .counted(job.deliveries),
+        held_ms: job.held_ms,
+        due_in_ms: job.due_in_ms,
+        consumer: job.consumer,
+        user: job.user,
+        address: job.address,
+    });
+    Ok(Json(Jobs {
+        jobs: jobs.collect(),
+        next_page_token: view.next.map_or_else(String::new, |(partition, offset)| {
+            format!("{partition}:{offset}")
+        }),
+        unreached: view.unreached,
+    }))
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct WhichRecord {
+    partition: u32,
+    offset: u64,
+}
+
+async fn settle(call: &Call<'_>, which: WhichRecord, action: JobAction) -> Answer<Empty> {
+    let place = (PartitionIndex(which.partition), Offset(which.offset));
+    call.api()
+        .await?
+        .settle_job(call.args[0], place, action)
+        .await?;
+    Ok(Empty)
+}
+
+pub(super) async fn give_back(call: &Call<'_>, which: WhichRecord, (): ()) -> Answer<Empty> {
+    settle(call, which, JobAction::GiveBack).await
+}
+
+pub(super) async fn dead_letter(call: &Call<'_>, which: WhichRecord, (): ()) -> Answer<Empty> {
+    settle(call, which, JobAction::DeadLetter).await
+}
+
+pub(super) async fn discard(call: &Call<'_>, which: WhichRecord, (): ()) -> Answer<Empty> {
+    settle(call, which, JobAction::Discard).await
+}

@@ -1,0 +1,35 @@
+//! Topic names for messages and log lines, which mostly have only a topic's number at hand.
+
+use narad_core::ids::{PartitionKey, TopicId, TopicName};
+use narad_core::meta::MetaState;
+use std::sync::{Arc, Mutex, PoisonError};
+
+static APPLIED: Mutex<Option<Arc<MetaState>>> = Mutex::new(None);
+
+/// Takes names from this metadata from now on.
+pub(crate) fn follow(state: Arc<MetaState>) {
+    let mut applied = APPLIED.lock().unwrap_or_else(PoisonError::into_inner);
+    let before = applied.replace(state);
+    drop((applied, before));
+}
+
+fn topic(id: TopicId) -> Option<TopicName> {
+    let applied = APPLIED.lock().unwrap_or_else(PoisonError::into_inner);
+    Some(applied.as_ref()?.topics.get(&id)?.name.clone())
+}
+
+/// A partition as `orders/3`. That of a deleted topic keeps its number.
+pub(crate) fn partition(key: PartitionKey) -> String {
+    topic(key.topic).map_or_else(
+        || key.to_string(),
+        |name| format!("{name}/{}", key.partition),
+    )
+}
+
+/// The topic of the first field of a log line whose value begins as in `t5/0`.
+pub(crate) fn in_log_line(line: &str) -> Option<TopicName> {
+    // On a terminal, a colour code ends before the value.
+    let values = line.split("=t").skip(1).chain(line.split("[0mt").skip(1));
+    let mut ids = values.filter_map(|value| value.split_once('/')?.0.parse().ok());
+    topic(TopicId(ids.next()?))
+}

@@ -1,0 +1,92 @@
+//! Purge, pause, consumers and jobs on the wire.
+
+use crate::api::Api;
+use crate::methods::Handled;
+use narad_core::ids::{Offset, PartitionIndex};
+use narad_schema::client_capnp::node;
+use narad_wire::convert::{list_len, write_record};
+use narad_wire::rpc::{deliveries_room, with_room};
+use narad_wire::view::{JobsQuery, PauseView};
+use narad_wire::{convert, write_fields};
+
+pub(super) async fn purge(
+    api: &Api,
+    params: node::PurgeTopicParams,
+    results: &mut node::PurgeTopicResults,
+) -> Handled {
+    let params = params.get()?;
+    let view = api
+        .purge(params.get_name()?.to_str()?, params.get_dry_run())
+        .await?;
+    write_fields!(results.get(), view; records, unreached[unreached]);
+    Ok(())
+}
+
+pub(super) async fn pause(
+    api: &Api,
+    params: node::PauseTopicParams,
+    results: &mut node::PauseTopicResults,
+) -> Handled {
+    let params = params.get()?;
+    let view: PauseView = api
+        .pause_topic(params.get_name()?.to_str()?, params.get_paused())
+        .await?;
+    write_fields!(results.get(), view; unreached[unreached]);
+    Ok(())
+}
+
+pub(super) async fn consumers(
+    api: &Api,
+    params: node::ListConsumersParams,
+    results: &mut node::ListConsumersResults,
+) -> Handled {
+    let view = api.consumers(params.get()?.get_topic()?.to_str()?).await?;
+    write_fields!(results.get(), view; consumers[consumer], unreached[unreached]);
+    Ok(())
+}
+
+pub(super) async fn jobs(
+    api: &Api,
+    params: node::ListJobsParams,
+    results: &mut node::ListJobsResults,
+) -> Handled {
+    let params = params.get()?;
+    let query = JobsQuery {
+        state: convert::job_state_from_wire(params.get_state().map_err(capnp::Error::from)?),
+        partition: params.get_partition(),
+        offset: params.get_from(),
+        one_partition: params.get_one_partition(),
+        max_records: params.get_max_records(),
+    };
+    let view = api.jobs(params.get_topic()?.to_str()?, query).await?;
+    let bytes = view.jobs.iter().map(|job| job.record.bytes()).sum();
+    let mut answer = with_room(deliveries_room(view.jobs.len(), bytes), || results.get());
+    write_fields!(answer.reborrow(), view; unreached[unreached]);
+    if let Some((partition, offset)) = view.next {
+        answer.set_more(true);
+        answer.set_next_partition(partition);
+        answer.set_next_offset(offset);
+    }
+    let mut list = answer.init_jobs(list_len(view.jobs.len()));
+    for (index, job) in (0..).zip(&view.jobs) {
+        let mut one = list.reborrow().get(index);
+        write_fields!(one.reborrow(), job; partition, offset, deliveries, held_ms, due_in_ms, consumer, user, address);
+        write_record(one.init_record(), job.record.get());
+    }
+    Ok(())
+}
+
+pub(super) async fn settle_job(
+    api: &Api,
+    params: node::SettleJobParams,
+    _: &mut node::SettleJobResults,
+) -> Handled {
+    let params = params.get()?;
+    let place = (
+        PartitionIndex(params.get_partition()),
+        Offset(params.get_offset()),
+    );
+    let action = convert::job_action_from_wire(params.get_action().map_err(capnp::Error::from)?);
+    api.settle_job(params.get_topic()?.to_str()?, place, action)
+        .await
+}

@@ -1,0 +1,64 @@
+//! Waits until the ingress WALs have delivered what they hold for one topic, as a purge needs.
+//!
+//! Invariants: records that are accepted meanwhile are not waited for, but a rerouted one is, under its new sequence.
+
+use crate::clock::mono_ms;
+use crate::faults;
+use crate::shard::Shard;
+use crate::shard::limits::{DISPATCH_READ_BYTES, INGRESS_POLL_MS, INGRESS_WAIT_MS};
+use crate::shard::upkeep::pause;
+use narad_core::dispatch::READ_MAX;
+use narad_core::ids::{MonoMs, TopicId, WalSeq};
+use narad_storage::{StorageError, Wal};
+use narad_wire::error::WireFault;
+
+/// Counts the topic's entries from `from` to the WAL's present end that are not delivered by `until`.
+async fn undelivered(
+    wal: &Wal,
+    topic: TopicId,
+    from: &mut WalSeq,
+    until: MonoMs,
+) -> Result<u64, StorageError> {
+    let (end, mut records) = (wal.end(), 0);
+    while *from < end {
+        let entries = wal.read(*from, READ_MAX, DISPATCH_READ_BYTES).await?;
+        *from = entries
+            .last()
+            .map_or(end, |(seq, _)| WalSeq(seq.0 + 1))
+            .min(end);
+        let ours = entries
+            .into_iter()
+            .filter(|(seq, entry)| entry.topic == topic && *seq < end);
+        for seq in ours.map(|(seq, _)| seq).collect::<Vec<_>>() {
+            while !wal.is_done(seq) && mono_ms() < until {
+                pause(INGRESS_POLL_MS).await;
+            }
+            records += u64::from(!wal.is_done(seq));
+        }
+    }
+    Ok(records)
+}
+
+impl Shard {
+    /// The number of the topic's records in this shard's ingress WALs. With `wait`, they get time to leave first.
+    pub(in crate::shard) async fn ingress_of(
+        &self,
+        topic: TopicId,
+        wait: bool,
+    ) -> Result<u64, WireFault> {
+        let until = mono_ms().plus_ms(if wait { INGRESS_WAIT_MS } else { 0 });
+        let wals = self.dispatchers.current();
+        let mut cursors: Vec<_> = wals.iter().map(|one| (&one.wal, WalSeq(1))).collect();
+        let mut records = 0;
+        loop {
+            let reroutes = self.dispatchers.reroutes();
+            for (wal, from) in &mut cursors {
+                let left = undelivered(wal, topic, from, until).await;
+                records += left.map_err(|error| faults::wal_recovering(&error.to_string()))?;
+            }
+            if records > 0 || reroutes == self.dispatchers.reroutes() {
+                return Ok(records);
+            }
+        }
+    }
+}

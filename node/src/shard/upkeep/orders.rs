@@ -1,0 +1,241 @@
+//! Carries out an operator's orders on this shard's partitions of a topic.
+//!
+//! Invariants: a partition that is between two owners does nothing and is not named in the outcome; a change is saved
+//! before it is reported.
+
+use crate::clock::mono_ms;
+use crate::context::NodeContext;
+use crate::messages::ShardRequest;
+use crate::messages::orders::{Holding, JOBS_MAX, Order, Outcome, Place, QueueOrder};
+use crate::shard::Shard;
+use crate::shard::limits::{FLUSHES_AT_ONCE, ORDER_APPLY_MS};
+use crate::shard::partition::Partition;
+use crate::{faults, names};
+use futures::future::join_all;
+use futures::stream::{self, StreamExt};
+use narad_core::ids::{Epoch, Offset, PartitionIndex, TopicId};
+use narad_core::leases::{JobState, NotGivenBack, Run};
+use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::view::JobAction;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+/// The merged outcome of this node's shards.
+pub(crate) async fn on_all_shards(
+    ctx: &NodeContext,
+    order: &QueueOrder,
+) -> Result<Outcome, WireFault> {
+    let asked = ctx.shards.iter().map(|shard| {
+        let order = order.clone();
+        shard.ask(|answer| ShardRequest::Order { order, answer })
+    });
+    let mut all = Outcome::default();
+    for outcome in join_all(asked).await {
+        all.merge(outcome??);
+    }
+    Ok(all)
+}
+
+fn not_given_back(why: NotGivenBack, partition: &Partition, offset: Offset) -> WireFault {
+    let (what, hint) = match why {
+        NotGivenBack::Done => ("is done already", "narad peek shows the unfinished records"),
+        NotGivenBack::Due => ("waits for a consumer already", "nothing needs to be done"),
+        NotGivenBack::Scheduled => (
+            "waits for the time that its producer gave",
+            "produce it again without a delay, and discard this one",
+        ),
+        NotGivenBack::Spent => (
+            "has used up its deliveries",
+            "it goes to the dead-letter topic; redrive it from there",
+        ),
+    };
+    let place = names::partition(partition.key());
+    WireFault::new(
+        ErrorCode::Refused,
+        format!("record {offset} of {place} {what}"),
+    )
+    .hint(hint)
+}
+
+impl Partition {
+    fn takes_orders(self: &Rc<Self>) -> bool {
+        self.may_consume() && self.leases.borrow().takes_orders()
+    }
+}
+
+impl Shard {
+    pub(in crate::shard) async fn obey(
+        self: &Rc<Self>,
+        order: QueueOrder,
+    ) -> Result<Outcome, WireFault> {
+        let QueueOrder {
+            topic,
+            applied,
+            what,
+        } = order;
+        if !self
+            .applied_within(ORDER_APPLY_MS, |state| state.applied >= applied)
+            .await
+        {
+            return Err(faults::starting("the latest metadata"));
+        }
+        let (mut partitions, mut outcome) = (self.open_of_topic(topic), Outcome::default());
+        partitions.retain(Partition::takes_orders);
+        match what {
+            Order::Follow => {
+                for partition in &partitions {
+                    drop(partition.delivery.lock().await);
+                }
+            }
+            Order::Ingress { wait } => outcome.records = self.ingress_of(topic, wait).await?,
+            Order::Purge { ends } => return self.purge(partitions, &ends).await,
+            Order::Consumers => outcome = self.holdings(topic, &partitions).await,
+            Order::Jobs {
+                state,
+                from,
+                last,
+                max,
+            } => {
+                let wanted = |one: &&Rc<Partition>| (from.0..=last).contains(&one.key().partition);
+                for partition in partitions.iter().filter(wanted) {
+                    let left = max.min(JOBS_MAX + 1) - outcome.jobs.len();
+                    partition.list_jobs(state, from, left, &mut outcome);
+                    glommio::yield_if_needed().await;
+                }
+            }
+            Order::Settle {
+                place: (index, offset),
+                action,
+                by,
+            } => {
+                partitions.retain(|one| one.key().partition == index);
+                if let Some(partition) = partitions.first() {
+                    self.settle_job(partition, offset, action, &by).await?;
+                }
+            }
+        }
+        outcome.partitions = partitions.iter().map(|one| one.key().partition).collect();
+        Ok(outcome)
+    }
+
+    async fn holdings(&self, topic: TopicId, partitions: &[Rc<Partition>]) -> Outcome {
+        let mut outcome = Outcome {
+            seen: self.consumers.borrow().of(topic, mono_ms()).collect(),
+            ..Outcome::default()
+        };
+        for partition in partitions {
+            let now = mono_ms();
+            partition.expire_leases(now);
+            for job in partition.leases.borrow().in_flight(Offset(0), now) {
+                let oldest = (job.held_ms, (partition.key().partition, job.offset));
+                outcome.hold(
+                    job.holder.unwrap_or_default(),
+                    Holding { records: 1, oldest },
+                );
+            }
+            glommio::yield_if_needed().await;
+        }
+        outcome
+    }
+
+    async fn purge(
+        &self,
+        partitions: Vec<Rc<Partition>>,
+        ends: &BTreeMap<PartitionIndex, (Epoch, Offset)>,
+    ) -> Result<Outcome, WireFault> {
+        let purges = stream::iter(partitions).map(async |partition| {
+            let index = partition.key().partition;
+            let (_, end) = ends
+                .get(&index)
+                .filter(|(epoch, _)| *epoch == partition.copy.epoch)?;
+            // A dead letter that is on its way would arrive after the answer.
+            let idle = partition.dead_lettering.lock().await;
+            let records = partition
+                .leases
+                .borrow_mut()
+                .purge(partition.log.hwm().min(*end))?;
+            drop(idle);
+            Some(self.save_order(&partition).await.map(|()| (index, records)))
+        });
+        let purged: Vec<_> = purges.buffer_unordered(FLUSHES_AT_ONCE).collect().await;
+        let mut outcome = Outcome::default();
+        for one in purged.into_iter().flatten() {
+            let (index, records) = one?;
+            outcome.partitions.insert(index);
+            outcome.records += records;
+        }
+        Ok(outcome)
+    }
+
+    async fn settle_job(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        offset: Offset,
+        action: JobAction,
+        by: &str,
+    ) -> Result<(), WireFault> {
+        let (key, hwm) = (partition.key(), partition.log.hwm());
+        if offset >= hwm {
+            let message = format!(
+                "{} has no record {offset}: it ends before {hwm}",
+                names::partition(key)
+            );
+            return Err(faults::invalid(
+                message,
+                "narad peek --json shows partitions and offsets",
+            ));
+        }
+        // The lock also keeps a handover waiting.
+        let idle = partition.dead_lettering.lock().await;
+        if !partition.takes_orders() {
+            return Err(faults::opening(key));
+        }
+        let (now, run) = (mono_ms(), Run::of(offset));
+        partition.expire_leases(now);
+        let job = partition.leases.borrow().unfinished(run, true, now).next();
+        let job = job.ok_or_else(|| not_given_back(NotGivenBack::Done, partition, offset))?;
+        match action {
+            JobAction::GiveBack => {
+                let given = partition
+                    .leases
+                    .borrow_mut()
+                    .give_back_by_order(offset, now);
+                given.map_err(|why| not_given_back(why, partition, offset))?;
+            }
+            JobAction::DeadLetter => self.dead_letter_by_order(partition, &job, by).await?,
+            JobAction::Discard => partition.leases.borrow_mut().skip(run),
+        }
+        drop(idle);
+        self.save_order(partition).await
+    }
+
+    async fn save_order(&self, partition: &Partition) -> Result<(), WireFault> {
+        partition.leases_changed();
+        partition.signals.arrivals.notify_waiters();
+        let saved = self.save_leases(partition, usize::MAX).await;
+        saved.map(drop).map_err(|error| {
+            let place = names::partition(partition.key());
+            let message = format!("the order is carried out in {place}, but is not saved: {error}");
+            WireFault::new(ErrorCode::UnknownOutcome, message)
+                .hint("give it again; see the node's log")
+        })
+    }
+}
+
+impl Partition {
+    fn list_jobs(&self, state: JobState, (first, from): Place, max: usize, into: &mut Outcome) {
+        let (index, now) = (self.key().partition, mono_ms());
+        self.expire_leases(now);
+        let table = self.leases.borrow();
+        let within = Run {
+            from: if index == first { from } else { Offset(0) },
+            to: self.log.hwm(),
+        };
+        let jobs: Box<dyn Iterator<Item = _>> = match state {
+            JobState::InFlight => Box::new(table.in_flight(within.from, now)),
+            _ => Box::new(table.unfinished(within, state == JobState::Waiting, now)),
+        };
+        let wanted = jobs.filter(|job| job.state == state).take(max);
+        into.jobs.extend(wanted.map(|job| (index, job)));
+    }
+}

@@ -1,0 +1,28 @@
+//! The name under which nodes list this process as a consumer.
+
+use narad_core::consumers::NAME_MAX_BYTES;
+use std::sync::OnceLock;
+
+static NAME: OnceLock<String> = OnceLock::new();
+
+/// Names this process in `narad topic consumers`. Returns false if it has consumed or was named before, and keeps its name.
+///
+/// The default is `NARAD_CONSUMER`, or else as in `mailer@host:4711`.
+pub fn set_consumer_name(name: &str) -> bool {
+    NAME.set(name.into()).is_ok()
+}
+
+pub(super) fn consumer_name() -> &'static str {
+    NAME.get_or_init(|| {
+        let given = std::env::var("NARAD_CONSUMER").ok();
+        given.filter(|name| !name.is_empty()).unwrap_or_else(|| {
+            let program = std::env::current_exe().unwrap_or_default();
+            let program = program.file_name().unwrap_or_default().to_string_lossy();
+            let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+            let name =
+                format!("{program}@{host}:{}", std::process::id()).replace(char::is_control, "");
+            // The end tells processes apart.
+            name[name.ceil_char_boundary(name.len().saturating_sub(NAME_MAX_BYTES))..].into()
+        })
+    })
+}

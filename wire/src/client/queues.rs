@@ -1,0 +1,114 @@
+//! An operator's calls about a queue: purge, pause, consumers and single records.
+
+use super::handle::{Client, answer};
+use crate::convert::{FullRecord, job_action_to_wire, job_state_to_wire, read_full_record};
+use crate::error::WireError;
+use crate::read_fields;
+use crate::runtime::Runtime;
+use crate::view::{ConsumersView, JobAction, JobView, JobsQuery, JobsView, PauseView, PurgeView};
+
+impl<R: Runtime> Client<R> {
+    /// Acks every record that was acknowledged before; a dry run counts them. Look at [`PurgeView::unreached`].
+    ///
+    /// # Errors
+    /// [`WireError`]. Doing it again also ends the records that have come since.
+    pub async fn purge_topic(&self, name: &str, dry_run: bool) -> Result<PurgeView, WireError> {
+        self.change(async |node, _, time| {
+            let mut request = node.purge_topic_request();
+            request.get().set_name(name);
+            request.get().set_dry_run(dry_run);
+            answer!(self, time, request, |r| Ok(
+                read_fields!(r, PurgeView; records, unreached[unreached])
+            ))
+        })
+        .await
+    }
+
+    /// Stops or resumes the deliveries of a topic. Produce and acks go on.
+    ///
+    /// # Errors
+    /// [`WireError`]; doing it again is harmless.
+    pub async fn pause_topic(&self, name: &str, paused: bool) -> Result<PauseView, WireError> {
+        self.change(async |node, _, time| {
+            let mut request = node.pause_topic_request();
+            request.get().set_name(name);
+            request.get().set_paused(paused);
+            answer!(self, time, request, |r| Ok(PauseView {
+                paused,
+                ..read_fields!(r, PauseView; unreached[unreached])
+            }))
+        })
+        .await
+    }
+
+    /// The consumers that hold records of a topic or have called lately.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn consumers(&self, topic: &str) -> Result<ConsumersView, WireError> {
+        self.question(async |node, _, time| {
+            let mut request = node.list_consumers_request();
+            request.get().set_topic(topic);
+            answer!(self, time, request, |r| Ok(
+                read_fields!(r, ConsumersView; consumers[consumer], unreached[unreached])
+            ))
+        })
+        .await
+    }
+
+    /// Unfinished records with their counts, holders and times. Nothing is leased.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn jobs(
+        &self,
+        topic: &str,
+        query: JobsQuery,
+    ) -> Result<JobsView<FullRecord>, WireError> {
+        self.question(async |node, _, time| {
+            let mut request = node.list_jobs_request();
+            let mut params = request.get();
+            params.set_topic(topic);
+            params.set_state(job_state_to_wire(query.state));
+            params.set_from(query.offset);
+            crate::write_fields!(params, query; partition, one_partition, max_records);
+            answer!(self, time, request, |r| {
+                let jobs = r.get_jobs()?.iter().map(|job| {
+                    Ok::<_, WireError>(JobView {
+                        record: read_full_record(job.get_record()?)?,
+                        ..read_fields!(job, JobView<FullRecord>; partition, offset, deliveries, held_ms, due_in_ms, consumer, user, address)
+                    })
+                });
+                Ok(JobsView {
+                    jobs: jobs.collect::<Result<_, _>>()?,
+                    next: r.get_more().then(|| (r.get_next_partition(), r.get_next_offset())),
+                    ..read_fields!(r, JobsView<FullRecord>; unreached[unreached])
+                })
+            })
+        })
+        .await
+    }
+
+    /// Gives back, dead-letters or discards one record, whoever holds it.
+    ///
+    /// # Errors
+    /// [`WireError`]; `refused` if the record is done or cannot take that action.
+    pub async fn settle_job(
+        &self,
+        topic: &str,
+        partition: u32,
+        offset: u64,
+        action: JobAction,
+    ) -> Result<(), WireError> {
+        self.change(async |node, _, time| {
+            let mut request = node.settle_job_request();
+            let mut params = request.get();
+            params.set_topic(topic);
+            params.set_partition(partition);
+            params.set_offset(offset);
+            params.set_action(job_action_to_wire(action));
+            answer!(self, time, request, |r| Ok(()))
+        })
+        .await
+    }
+}
