@@ -47,6 +47,7 @@ pub use crate::view::{
     LostPartitionView, MemberView, MembersView, MoveView, MovesView, NodeView, PartitionView,
     PlanStepView, PlanView, Settings, TopicSettingsView, TopicView, TouchView,
 };
+pub use consumer::worker::{Failure, Task, Worked, Worker, WorkerOptions};
 pub use consumer::{Consumer, ConsumerOptions, Settled};
 pub use handle::{Client, ClientOptions};
 pub use model::{Delivery, Lease, Produced, ReplayBatch, Replayed, Stored};

@@ -267,6 +267,27 @@ const _: () = {
     assert!((CONSUMER_WAIT_MS as u64) < narad_core::defaults::VISIBILITY_MS);
 };
 
+/// How long a worker's poll parks, in ms. A worker that stops waits for its last poll, to give back what that brings.
+pub const WORKER_WAIT_MS: u32 = 1_000;
+/// How long handlers may go on after a worker's stop, in ms: within the 30 s after which Kubernetes kills.
+pub const WORKER_GRACE_MS: u64 = 20_000;
+/// How long a worker that stops waits for a node's answer, in ms.
+pub const WORKER_LAST_CALL_MS: u64 = CLIENT_ATTEMPT_MS;
+/// Extensions in a lease's time: one can be lost, and the next is still in time.
+pub const WORKER_EXTENSIONS: u32 = 3;
+/// Longest time between two extensions, in ms: only an extension shows that a lease is lost.
+pub const WORKER_EXTEND_MAX_MS: u64 = 10_000;
+/// After this long an ack or a nack leaves its place to another record, in ms: a dead owner must not stall the others.
+pub const WORKER_SLOW_SETTLE_MS: u64 = 500;
+/// How long a failure waits to hear whether the topic has a backoff, in ms: enough to find another node.
+pub const WORKER_LOOKUP_MS: u64 = 2_000;
+/// The first delay of a failed record in a topic without a backoff, in ms: a job that always fails makes no busy loop.
+pub const WORKER_RETRY_MS: u32 = 1_000;
+/// How often that delay doubles: to about four minutes.
+pub const WORKER_RETRY_DOUBLINGS: u32 = 8;
+
+const _: () = assert!((WORKER_WAIT_MS as u64) < WORKER_LAST_CALL_MS);
+
 /// Records and bytes of one answer of a replay.
 pub const REPLAY_BATCH_RECORDS: u32 = 5_000;
 /// See [`REPLAY_BATCH_RECORDS`].

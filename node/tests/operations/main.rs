@@ -44,6 +44,7 @@ mod snapshots;
 mod strangers;
 mod surface;
 mod tokio_client;
+mod tokio_worker;
 mod watching;
 mod worst_day;
 

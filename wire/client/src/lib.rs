@@ -2,6 +2,8 @@
 //!
 #![doc = include_str!("../README.md")]
 
+mod work;
+
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{ClientOptions, Producer, ProducerOptions};
 use narad_wire::runtime::Tokio;
@@ -16,6 +18,7 @@ pub use narad_wire::client::WallMs;
 pub use narad_wire::client::{
     Credentials, FullRecord, Lease, Produced, Record, Stored, random_dedup_id,
 };
+pub use narad_wire::client::{Failure, Task, Worked, WorkerOptions};
 pub use narad_wire::error::{ErrorCode, WireError, WireFault};
 pub use narad_wire::{credentials, view};
 

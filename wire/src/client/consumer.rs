@@ -8,6 +8,7 @@
 
 mod pace;
 mod poll;
+pub(super) mod worker;
 
 use super::calls::Settle;
 use super::handle::Client;
@@ -180,6 +181,14 @@ impl<R: Runtime> Client<R> {
     /// A consumer of one topic; it starts to fetch at once.
     #[must_use]
     pub fn consumer(&self, topic: &str, options: ConsumerOptions) -> Consumer<R> {
+        let consumer = self.consumer_without_polls(topic, options);
+        let manager = poll::manage(consumer.shared.clone());
+        self.runtime().spawn(manager.boxed_local());
+        consumer
+    }
+
+    /// A consumer that leases nothing ahead.
+    fn consumer_without_polls(&self, topic: &str, options: ConsumerOptions) -> Consumer<R> {
         let options = ConsumerOptions {
             wait_ms: options.wait_ms.min(limits::WAIT_MAX_MS),
             ..options
@@ -202,8 +211,6 @@ impl<R: Runtime> Client<R> {
             closing: Cell::new(false),
             look: Notify::new(),
         });
-        let manager = poll::manage(shared.clone());
-        self.runtime().spawn(manager.boxed_local());
         Consumer {
             shared,
             handed: None,

@@ -5,6 +5,7 @@
 //! detour, never a record.
 
 use super::handle::Client;
+use crate::duration::parse_backoff;
 use crate::error::WireError;
 use crate::limits;
 use crate::runtime::Runtime;
@@ -24,6 +25,7 @@ pub(super) struct Placement {
     distinct: Vec<Rc<str>>,
     visibility_ms: u64,
     pub(super) is_ordered: bool,
+    pub(super) has_backoff: bool,
 }
 
 impl Placement {
@@ -141,6 +143,10 @@ impl<R: Runtime> Locator<R> {
         let mut placement = Placement {
             visibility_ms: view.topic.settings.visibility_ms,
             is_ordered: view.topic.all_settings.ordered,
+            has_backoff: matches!(
+                parse_backoff(&view.topic.all_settings.retry_backoff),
+                Ok(Some(_))
+            ),
             ..Placement::default()
         };
         for partition in &view.topic.partitions {

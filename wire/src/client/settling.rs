@@ -145,7 +145,7 @@ impl<R: Runtime> Client<R> {
         answer
     }
 
-    async fn settle_within(
+    pub(super) async fn settle_within(
         &self,
         topic: &str,
         leases: &[Lease],

@@ -1,0 +1,211 @@
+//! The worker loop of `narad-client`.
+
+use crate::client::one_node;
+use crate::on_tokio;
+use crate::support::{Cluster, PATIENCE, wait_for};
+use futures::future::{join, pending};
+use narad_client::{Client, Credentials, ErrorCode, Failure, Record, Task, WorkerOptions};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::{sleep, timeout};
+
+/// A node with the topics `t` and `dead`.
+fn queue(name: &str, settings: &str) -> (Cluster, Client) {
+    let (cluster, addrs) = one_node(name, &[]);
+    for topic in ["dead", &format!("t {settings}")] {
+        let line = format!("topic create {topic} --partitions 1");
+        let args = Vec::from_iter(line.split_whitespace());
+        wait_for("the topic is created", || {
+            let output = crate::narad(&addrs[0], &args).output().unwrap();
+            output.status.success().then_some(())
+        });
+    }
+    (cluster, Client::new(addrs, Credentials::default()).unwrap())
+}
+
+fn run<T>(test: impl Future<Output = T>) -> T {
+    on_tokio(async { timeout(PATIENCE, test).await.expect("it ends") })
+}
+
+async fn produce(client: &Client, values: &[&str]) {
+    for value in values {
+        let record = Record::new(*value).key(&value[..1]);
+        client.produce("t", record).await.unwrap();
+    }
+}
+
+async fn wait_in_flight(client: &Client, count: u64) {
+    let describe = || client.with(async |c| c.describe_topic("t").await);
+    while describe().await.unwrap().partitions[0].backlog.in_flight != count {
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+fn counted(concurrency: u32, count: u64) -> WorkerOptions {
+    let mut options = WorkerOptions::new(concurrency);
+    options.count = Some(count);
+    options
+}
+
+fn value(task: &Task) -> String {
+    String::from_utf8_lossy(&task.record.value).into()
+}
+
+#[test]
+fn ok_is_acked_and_errors_and_panics_become_reasons() {
+    let settings = "--max-deliveries 2 --dead-letter dead --retry-backoff 10ms";
+    let (_cluster, client) = queue("worker-reasons", settings);
+    run(async {
+        produce(&client, &["1", "error", "panic"]).await;
+        let handler = async |task: Task| {
+            assert!(value(&task) != "panic", "out of cups");
+            value(&task).parse::<u8>()?;
+            Ok(())
+        };
+        let worked = client
+            .work("t", counted(3, 5), pending(), handler)
+            .await
+            .unwrap();
+        assert_eq!((worked.acknowledged, worked.failed), (1, 4));
+        let mut reasons = Vec::new();
+        for _ in 0..2 {
+            let dead = client.consume_full("dead", 1, PATIENCE).await.unwrap();
+            let reason = dead[0].record.extras.header("narad.reason").unwrap();
+            reasons.push(String::from_utf8_lossy(reason).into_owned());
+        }
+        reasons.sort();
+        let error = "x".parse::<u8>().unwrap_err().to_string();
+        assert_eq!(reasons, [&error, "the handler panicked: out of cups"]);
+
+        for (topic, concurrency, code) in [
+            ("typo", 1, ErrorCode::UnknownTopic),
+            ("t", 0, ErrorCode::Invalid),
+        ] {
+            let refused = client
+                .work(topic, counted(concurrency, 1), pending(), handler)
+                .await;
+            assert_eq!(refused.unwrap_err().code(), Some(code));
+        }
+    });
+}
+
+#[test]
+fn a_lease_is_extended_and_the_end_of_the_grace_gives_the_record_back_at_once() {
+    let (_cluster, client) = queue("worker-grace", "--retry-backoff 1h --visibility-ms 300");
+    run(async {
+        produce(&client, &["a"]).await;
+        let (began, mut running) = mpsc::unbounded_channel();
+        let mut options = WorkerOptions::new(1);
+        options.grace = Duration::from_millis(50);
+        // Without extensions the lease would end meanwhile, and the record would wait for its backoff.
+        let stop = async {
+            running.recv().await;
+            sleep(Duration::from_secs(1)).await;
+            wait_in_flight(&client, 1).await;
+        };
+        let handler = move |_| {
+            let began = began.clone();
+            async move {
+                began.send(()).unwrap();
+                pending().await
+            }
+        };
+        let worked = client.work("t", options, stop, handler).await.unwrap();
+        assert_eq!((worked.acknowledged, worked.failed), (0, 1));
+        assert!(running.recv().await.is_none(), "the handler is dropped");
+        let again = client.consume("t", 1, PATIENCE).await.unwrap();
+        assert_eq!(again[0].deliveries, 2);
+    });
+}
+
+#[test]
+fn a_key_keeps_its_order_through_a_retry_while_another_goes_on() {
+    let (_cluster, client) = queue("worker-order", "--ordered");
+    run(async {
+        produce(&client, &["a1", "a2", "a3", "b1", "b2"]).await;
+        let (log, b_done) = (
+            Arc::new(Mutex::new(Vec::new())),
+            Arc::new(Semaphore::new(0)),
+        );
+        let seen = log.clone();
+        let handler = move |task: Task| {
+            let (log, b_done) = (log.clone(), b_done.clone());
+            async move {
+                let is_first = (&*value(&task), task.deliveries) == ("a1", 1);
+                if is_first {
+                    drop(b_done.acquire().await);
+                }
+                log.lock().unwrap().push(value(&task));
+                b_done.add_permits(usize::from(value(&task) == "b2"));
+                match is_first {
+                    true => Err(Failure::from("not yet").retry_in(Duration::ZERO)),
+                    false => Ok(()),
+                }
+            }
+        };
+        client
+            .work("t", counted(8, 6), pending(), handler)
+            .await
+            .unwrap();
+        assert_eq!(*seen.lock().unwrap(), ["b1", "b2", "a1", "a1", "a2", "a3"]);
+    });
+}
+
+#[test]
+fn a_suspect_runs_alone_and_goes_back_uncounted_if_the_stop_comes_first() {
+    let (_cluster, client) = queue(
+        "worker-alone",
+        "--max-deliveries 2 --dead-letter dead --visibility-ms 10m",
+    );
+    run(async {
+        produce(&client, &["suspect", "first"]).await;
+        let suspect = [client.consume("t", 1, PATIENCE).await.unwrap()[0].lease];
+        let (began, mut running) = mpsc::unbounded_channel();
+        let gate = Arc::new(Semaphore::new(0));
+        let passage = gate.clone();
+        let handler = move |task: Task| {
+            began.send((value(&task), task.deliveries)).unwrap();
+            let gate = passage.clone();
+            async move {
+                gate.acquire().await?.forget();
+                Ok(())
+            }
+        };
+        let mut options = counted(4, 3);
+        options.grace = PATIENCE;
+        let (stopped, is_stopped) = tokio::sync::oneshot::channel();
+        let stop = async {
+            assert_eq!(running.recv().await.unwrap(), ("first".into(), 1));
+            // Its consumer falls silent before its last delivery. The lease is stale once the worker has the record.
+            let shorten = || client.extend("t", &suspect, Duration::from_millis(1));
+            while shorten().await.unwrap()[0].is_ok() {
+                sleep(Duration::from_millis(300)).await;
+            }
+            sleep(Duration::from_millis(300)).await;
+            stopped.send(()).unwrap();
+        };
+        let finish_first = async {
+            is_stopped.await.unwrap();
+            wait_in_flight(&client, 1).await;
+            gate.add_permits(1);
+        };
+        let (worked, ()) = join(
+            client.work("t", options, stop, handler.clone()),
+            finish_first,
+        )
+        .await;
+        assert_eq!(worked.unwrap().acknowledged, 1);
+        assert!(running.is_empty(), "the suspect has not run");
+
+        produce(&client, &["last"]).await;
+        let watch = async {
+            assert_eq!(running.recv().await.unwrap(), ("suspect".into(), 2));
+            sleep(Duration::from_millis(300)).await;
+            assert!(running.is_empty(), "nothing runs beside the suspect");
+            gate.add_permits(2);
+        };
+        let (worked, ()) = join(client.work("t", counted(4, 2), pending(), handler), watch).await;
+        assert_eq!(worked.unwrap().acknowledged, 2);
+    });
+}

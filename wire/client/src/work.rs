@@ -1,0 +1,53 @@
+//! The worker loop. It runs on the client's thread and its handlers on the caller's runtime, so a handler that blocks
+//! loses no lease.
+
+use crate::{Client, Failure, Task, WireError, Worked, WorkerOptions};
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+
+impl Client {
+    /// Runs `handler` as a task for each record, until `stop` completes. It extends the lease meanwhile, acks on `Ok`,
+    /// and gives the record back after an error or a panic. Dropping this future is a stop that nobody waits for.
+    ///
+    /// # Errors
+    /// [`WireError`] that no waiting cures, as an unknown topic. Outages are waited out.
+    ///
+    /// # Panics
+    /// Outside a tokio runtime.
+    pub async fn work<F: Future<Output = Result<(), Failure>> + Send + 'static>(
+        &self,
+        topic: &str,
+        options: WorkerOptions,
+        stop: impl Future<Output = ()>,
+        handler: impl Fn(Task) -> F + Send + Sync + 'static,
+    ) -> Result<Worked, WireError> {
+        let (topic, handler) = (topic.to_owned(), Arc::new(handler));
+        let runtime = tokio::runtime::Handle::current();
+        let spawn = async move |task| {
+            let handler = handler.clone();
+            // A set aborts its task when it is dropped, as at the end of the grace.
+            let mut one = JoinSet::new();
+            one.spawn_on(async move { handler(task).await }, &runtime);
+            let ended = one.join_next().await.expect("it has a task");
+            ended.unwrap_or_else(|error| match error.try_into_panic() {
+                Ok(payload) => Err(Failure::of_panic(&*payload)),
+                Err(_) => Err("the worker's runtime has ended".into()),
+            })
+        };
+        let (go_on, stopped) = oneshot::channel::<()>();
+        let mut working = pin!(self.with(move |client| async move {
+            let stopped = async { drop(stopped.await) };
+            let (worked, result) = client.worker(&topic, options).run(spawn, stopped).await;
+            result.map(|()| worked)
+        }));
+        let (mut stop, mut go_on) = (pin!(stop), Some(go_on));
+        poll_fn(|cx| {
+            go_on.take_if(|_| stop.as_mut().poll(cx).is_ready());
+            working.as_mut().poll(cx)
+        })
+        .await
+    }
+}

@@ -1,0 +1,366 @@
+//! The worker loop: leases as many records as there are free handlers, and settles each as its handler ends.
+//!
+//! What this file keeps true: there is one poll at a time, for no more records than can start, and none while a
+//! record that has to run alone is held. A stop ends every wait within a bound.
+
+mod job;
+
+use super::{Consumer, ConsumerOptions};
+use crate::client::calls::{ConsumeRequest, Leased};
+use crate::client::handle::Client;
+use crate::client::model::Lease;
+use crate::convert::FullRecord;
+use crate::error::{ErrorCode, WireError, WireFault};
+use crate::limits;
+use crate::runtime::Runtime;
+use futures::channel::mpsc;
+use futures::future::{Either, join, pending, select};
+use futures::{FutureExt, StreamExt};
+use job::Job;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// How a [`Worker`] works. Begin with [`WorkerOptions::new`].
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct WorkerOptions {
+    /// Handlers that run at a time, 1 to 10,000.
+    pub concurrency: u32,
+    /// How long a lease lasts without an extension, in ms; 0: the topic's setting.
+    pub visibility_ms: u32,
+    /// How long handlers may go on after the stop. Then they are dropped, and their records are due at once.
+    pub grace: Duration,
+    /// Ends after so many deliveries, whether they succeed or fail.
+    pub count: Option<u64>,
+    /// Ends when no handler runs and no record has been due for a second.
+    pub until_empty: bool,
+}
+
+impl WorkerOptions {
+    /// So many handlers at a time until the stop, with a grace of 20 s.
+    #[must_use]
+    pub fn new(concurrency: u32) -> Self {
+        Self {
+            concurrency,
+            visibility_ms: 0,
+            grace: Duration::from_millis(limits::WORKER_GRACE_MS),
+            count: None,
+            until_empty: false,
+        }
+    }
+}
+
+/// What a handler is given.
+#[derive(Clone, Debug)]
+pub struct Task {
+    /// The record.
+    pub record: FullRecord,
+    /// Where the record is. The worker extends and settles it.
+    pub lease: Lease,
+    /// Deliveries of the record, this one included.
+    pub deliveries: u32,
+    lost: Arc<AtomicBool>,
+}
+
+impl Task {
+    /// Whether the record has gone to another consumer, or its topic is deleted. The handler's result is then ignored.
+    #[must_use]
+    pub fn lease_lost(&self) -> bool {
+        self.lost.load(Ordering::Relaxed)
+    }
+}
+
+/// Why a handler has not done its record. Any error or text becomes one, by `?` or `into()`.
+#[derive(Clone, Debug)]
+pub struct Failure {
+    /// `None`: nothing has seen the record.
+    reason: Option<String>,
+    delay: Option<Duration>,
+}
+
+impl<E: Display> From<E> for Failure {
+    fn from(error: E) -> Self {
+        Self {
+            reason: Some(error.to_string()),
+            delay: None,
+        }
+    }
+}
+
+impl Failure {
+    /// The record comes again after this time, at most 12 h, whatever the topic's backoff is.
+    #[must_use]
+    pub fn retry_in(mut self, delay: Duration) -> Self {
+        self.delay = Some(delay);
+        self
+    }
+
+    /// The handler could not begin, and could not with any other record. The delivery does not count, and the worker stops.
+    #[must_use]
+    pub fn cannot_start() -> Self {
+        Self {
+            reason: None,
+            delay: None,
+        }
+    }
+
+    /// The failure of a handler that has panicked with this payload.
+    #[must_use]
+    pub fn of_panic(payload: &(dyn std::any::Any + Send)) -> Self {
+        let text = payload.downcast_ref::<String>().map(String::as_str);
+        match text.or_else(|| payload.downcast_ref::<&str>().copied()) {
+            Some(text) => format!("the handler panicked: {text}").into(),
+            None => "the handler panicked".into(),
+        }
+    }
+}
+
+/// What became of the records that handlers began with. Each is counted once.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Worked {
+    /// Done.
+    pub acknowledged: u64,
+    /// Given back with a reason.
+    pub failed: u64,
+    /// Their lease was lost, or their ack or nack got no answer. They may come again.
+    pub unsettled: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Phase {
+    Working,
+    /// No handler starts any more.
+    Stopping,
+    /// The grace is over.
+    Over,
+}
+
+/// A record that is leased and not settled yet.
+struct Held {
+    /// Only in an ordered topic.
+    key: Option<Vec<u8>>,
+    alone: bool,
+    /// Its ack or nack takes long, and another record may have its place.
+    is_slow: bool,
+}
+
+/// Runs a handler for each record of a topic. Not `Send`.
+pub struct Worker<R: Runtime> {
+    consumer: Consumer<R>,
+    options: WorkerOptions,
+    warn: Box<dyn Fn(&str)>,
+    phase: watch::Sender<Phase>,
+    /// In the order in which they came.
+    held: watch::Sender<BTreeMap<u64, Held>>,
+    worked: RefCell<Worked>,
+    is_cut_off: Cell<bool>,
+}
+
+impl<R: Runtime> Client<R> {
+    /// A worker for one topic. It leases nothing before [`Worker::run`].
+    #[must_use]
+    pub fn worker(&self, topic: &str, options: WorkerOptions) -> Worker<R> {
+        let leasing = ConsumerOptions {
+            visibility_ms: options.visibility_ms,
+            ..ConsumerOptions::default()
+        };
+        Worker {
+            consumer: self.consumer_without_polls(topic, leasing),
+            options,
+            warn: Box::new(|text| tracing::warn!("{text}")),
+            phase: watch::Sender::new(Phase::Working),
+            held: watch::Sender::default(),
+            worked: RefCell::default(),
+            is_cut_off: Cell::new(false),
+        }
+    }
+}
+
+/// The result of `work`, or `None` if `end` comes first. `work` is looked at first.
+async fn until<T>(work: impl Future<Output = T>, end: impl Future) -> Option<T> {
+    match select(pin!(work), pin!(end)).await {
+        Either::Left((result, _)) => Some(result),
+        Either::Right(_) => None,
+    }
+}
+
+impl<R: Runtime> Worker<R> {
+    /// Where failures, lost leases and outages are told, instead of `tracing`.
+    #[must_use]
+    pub fn warnings(mut self, warn: impl Fn(&str) + 'static) -> Self {
+        self.warn = Box::new(warn);
+        self
+    }
+
+    /// Works until `stop` completes, the options say so, or an error comes that no waiting cures, as an unknown
+    /// topic. Outages are waited out. Handlers run on this thread, so one that blocks it loses the leases.
+    pub async fn run(
+        self,
+        handler: impl AsyncFn(Task) -> Result<(), Failure>,
+        stop: impl Future<Output = ()>,
+    ) -> (Worked, Result<(), WireError>) {
+        let (arrivals, jobs) = mpsc::unbounded();
+        let fetching = self.fetch(arrivals).inspect(|result| {
+            if let Err(error) = result {
+                self.enter(Phase::Stopping);
+                if !self.held.borrow().is_empty() {
+                    (self.warn)(&format!(
+                        "stopping when the running jobs have ended: {error}"
+                    ));
+                }
+            }
+        });
+        let working = jobs.for_each_concurrent(None, |job| self.carry(job, &handler));
+        let stopping = async {
+            until(stop, self.reached(Phase::Stopping)).await;
+            self.enter(Phase::Stopping);
+            self.client().runtime().sleep(self.options.grace).await;
+            self.enter(Phase::Over);
+            pending::<std::convert::Infallible>().await
+        };
+        // The stop is looked at first, so that no handler starts after it.
+        let result = match select(pin!(stopping), pin!(join(fetching, working))).await {
+            Either::Left((never, _)) => match never {},
+            Either::Right(((result, ()), _)) => result,
+        };
+        (self.worked.take(), result)
+    }
+
+    async fn fetch(&self, arrivals: mpsc::UnboundedSender<Job>) -> Result<(), WireError> {
+        let most = limits::BATCH_MAX_RECORDS;
+        if !(1..=most).contains(&(self.options.concurrency as usize)) {
+            let message = format!("a worker's concurrency can be 1 to {most}");
+            return Err(WireFault::new(ErrorCode::Invalid, message).into());
+        }
+        let (count, mut number) = (self.options.count.unwrap_or(u64::MAX), 0);
+        while number < count {
+            let free = self.when_held(|held| self.room(held) > 0);
+            until(free, self.reached(Phase::Stopping)).await;
+            if self.is_stopping() {
+                break;
+            }
+            let was_idle = self.held.borrow().is_empty();
+            let room = self.room(&self.held.borrow()).min(count - number);
+            let Some(polled) = until(self.poll(room), self.last_call()).await else {
+                break;
+            };
+            let Some((Leased { records, alone }, visibility_ms)) = polled? else {
+                let pause = self.sleep(limits::CLIENT_PAUSE_MAX_MS);
+                until(pause, self.reached(Phase::Stopping)).await;
+                continue;
+            };
+            if records.is_empty() {
+                if was_idle && self.options.until_empty {
+                    break;
+                }
+                // A node that answers an empty poll at once must not be asked in a tight loop.
+                self.sleep(limits::CLIENT_PAUSE_MS).await;
+            }
+            let is_ordered = self.consumer.shared.locator.known().is_ordered;
+            for delivery in records {
+                let key = delivery.record.key.as_ref().filter(|_| is_ordered).cloned();
+                let one = Held {
+                    key,
+                    alone,
+                    is_slow: false,
+                };
+                self.held.send_modify(|held| drop(held.insert(number, one)));
+                // The receiver lives as long as this loop.
+                let _ = arrivals.unbounded_send(Job {
+                    number,
+                    delivery,
+                    visibility_ms,
+                });
+                number += 1;
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that could start now.
+    fn room(&self, held: &BTreeMap<u64, Held>) -> u64 {
+        if held.values().any(|one| one.alone && !one.is_slow) {
+            return 0;
+        }
+        let slow = held.values().filter(|one| one.is_slow).count();
+        let busy = held.len() - slow.min(limits::SETTLES_REPEATED_MAX);
+        u64::from(self.options.concurrency).saturating_sub(busy as u64)
+    }
+
+    /// Records and how long their leases last, or `None` in an outage. It goes through one node, since polls at
+    /// every owner would bring more than there is room for.
+    async fn poll(&self, room: u64) -> Result<Option<(Leased, u32)>, WireError> {
+        let shared = &self.consumer.shared;
+        let polled = async {
+            shared.locator.fresh().await?;
+            let ask = ConsumeRequest {
+                max_records: u32::try_from(room).unwrap_or(u32::MAX),
+                max_bytes: shared.options.max_bytes,
+                wait_ms: limits::WORKER_WAIT_MS,
+                // Named, so that a change of the topic's setting cannot outrun the extensions.
+                visibility_ms: shared.visibility_ms(),
+                local_only: false,
+            };
+            let leased = self.client().consume_anywhere(self.topic(), ask).await?;
+            Ok::<_, WireError>((leased, ask.visibility_ms))
+        };
+        let topic = self.topic();
+        match polled.await {
+            Ok(leased) => {
+                if self.is_cut_off.replace(false) {
+                    (self.warn)(&format!("{topic} can be consumed again"));
+                }
+                Ok(Some(leased))
+            }
+            Err(error) if error.is_transient() || error.code() == Some(ErrorCode::Dead) => {
+                if !self.is_cut_off.replace(true) {
+                    (self.warn)(&format!("cannot consume {topic}, still trying: {error}"));
+                }
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn client(&self) -> &Client<R> {
+        self.consumer.shared.locator.client()
+    }
+
+    fn topic(&self) -> &str {
+        self.consumer.shared.locator.topic()
+    }
+
+    async fn sleep(&self, ms: u64) {
+        let time = Duration::from_millis(ms);
+        self.client().runtime().sleep(time).await;
+    }
+
+    fn enter(&self, next: Phase) {
+        self.phase.send_modify(|phase| *phase = next.max(*phase));
+    }
+
+    fn is_stopping(&self) -> bool {
+        *self.phase.borrow() >= Phase::Stopping
+    }
+
+    async fn reached(&self, phase: Phase) {
+        let _ = self.phase.subscribe().wait_for(|now| *now >= phase).await;
+    }
+
+    async fn when_held(&self, is_so: impl FnMut(&BTreeMap<u64, Held>) -> bool) {
+        let _ = self.held.subscribe().wait_for(is_so).await;
+    }
+
+    /// Completes when a worker that stops has waited long enough for a node.
+    async fn last_call(&self) {
+        self.reached(Phase::Stopping).await;
+        self.sleep(limits::WORKER_LAST_CALL_MS).await;
+    }
+}

@@ -1,0 +1,174 @@
+//! One record of a worker, from its lease to its ack or nack.
+//!
+//! What this file keeps true: the lease is extended for as long as the record waits or runs; only a handler's `Ok` is
+//! acked; a record that no handler has seen goes back uncounted.
+
+use super::{Failure, Phase, Task, Worker, until};
+use crate::client::calls::Settle;
+use crate::client::consumer::{Settled, settled};
+use crate::client::model::{Delivery, Lease};
+use crate::client::settling::Verdict;
+use crate::convert::FullRecord;
+use crate::limits;
+use crate::runtime::Runtime;
+use futures::FutureExt;
+use futures::future::pending;
+use narad_core::defaults::VISIBILITY_MAX_MS;
+use std::panic::AssertUnwindSafe;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+pub(super) struct Job {
+    /// Its place among the worker's held records.
+    pub(super) number: u64,
+    pub(super) delivery: Delivery<FullRecord>,
+    pub(super) visibility_ms: u32,
+}
+
+impl<R: Runtime> Worker<R> {
+    pub(super) async fn carry(
+        &self,
+        mut job: Job,
+        handler: &impl AsyncFn(Task) -> Result<(), Failure>,
+    ) {
+        let (lease, lost) = (job.delivery.lease, Arc::new(AtomicBool::new(false)));
+        let task = Task {
+            record: std::mem::take(&mut job.delivery.record),
+            lease,
+            deliveries: job.delivery.deliveries,
+            lost: lost.clone(),
+        };
+        let handling = self.handle(job.number, task, handler);
+        let verdict = until(handling, self.keep(&job, &lost)).await;
+        let verdict = verdict.expect("a lease is kept for ever");
+        let is_settled =
+            !lost.load(Ordering::Relaxed) && self.settle(job.number, lease, &verdict).await;
+        let mut worked = self.worked.borrow_mut();
+        match verdict {
+            Verdict::Unread => {}
+            _ if !is_settled => worked.unsettled += 1,
+            Verdict::Failed(..) => worked.failed += 1,
+            Verdict::Settle(_) => worked.acknowledged += 1,
+        }
+        self.held.send_modify(|held| drop(held.remove(&job.number)));
+    }
+
+    async fn handle(
+        &self,
+        number: u64,
+        task: Task,
+        handler: &impl AsyncFn(Task) -> Result<(), Failure>,
+    ) -> Verdict {
+        until(self.turn(number), self.reached(Phase::Stopping)).await;
+        if self.is_stopping() || task.lease_lost() {
+            return Verdict::Unread;
+        }
+        let (lease, deliveries) = (task.lease, task.deliveries);
+        let running = AssertUnwindSafe(async { handler(task).await }).catch_unwind();
+        let failure = match until(running, self.reached(Phase::Over)).await {
+            Some(Ok(Ok(()))) => return Verdict::Settle(Settle::Ack),
+            Some(Ok(Err(failure))) => failure,
+            Some(Err(panic)) => Failure::of_panic(&*panic),
+            None => Failure::from("the worker was stopped").retry_in(Duration::ZERO),
+        };
+        let Some(reason) = failure.reason else {
+            self.enter(Phase::Stopping);
+            return Verdict::Unread;
+        };
+        self.tell(lease, &format!("failed in delivery {deliveries}: {reason}"));
+        let delay_ms = match failure.delay {
+            // A delay of 0 would ask for the topic's backoff.
+            Some(delay) => delay.as_millis().clamp(1, VISIBILITY_MAX_MS.into()) as u32,
+            None => self.retry_delay_ms(deliveries).await,
+        };
+        Verdict::Failed(delay_ms, reason.into())
+    }
+
+    /// Waits for the records that must end first. The owner delivers one record of a key at a time, but a handler
+    /// whose lease was lost or forgotten may still run.
+    async fn turn(&self, number: u64) {
+        self.when_held(|held| {
+            let own = &held[&number];
+            let mut earlier = held.range(..number);
+            !earlier.any(|(_, one)| own.alone || (own.key.is_some() && own.key == one.key))
+        })
+        .await;
+    }
+
+    /// 0 where the topic has a backoff. That is asked at each failure, since the setting can change.
+    async fn retry_delay_ms(&self, deliveries: u32) -> u32 {
+        let locator = &self.consumer.shared.locator;
+        locator.suspect();
+        until(locator.fresh(), self.sleep(limits::WORKER_LOOKUP_MS)).await;
+        if locator.known().has_backoff {
+            return 0;
+        }
+        let doublings = deliveries.saturating_sub(1);
+        limits::WORKER_RETRY_MS << doublings.min(limits::WORKER_RETRY_DOUBLINGS)
+    }
+
+    /// Extends the lease, and never completes. A lease whose owner is away is not lost: nobody else can get the record.
+    async fn keep(&self, job: &Job, lost: &AtomicBool) {
+        let every_ms = u64::from(job.visibility_ms / limits::WORKER_EXTENSIONS)
+            .clamp(1, limits::WORKER_EXTEND_MAX_MS);
+        let (lease, one) = (job.delivery.lease, std::slice::from_ref(&job.delivery));
+        let mut is_away = false;
+        loop {
+            // An owner that comes back keeps its leases for a few seconds only.
+            let soon_ms = every_ms.min(limits::CLIENT_PAUSE_MAX_MS);
+            self.sleep(if is_away { soon_ms } else { every_ms }).await;
+            match self.consumer.extend(one, job.visibility_ms).await[0] {
+                Settled::Done => is_away = false,
+                Settled::Unknown if is_away => {}
+                Settled::Unknown => {
+                    is_away = true;
+                    self.tell(lease, "cannot have its lease extended, still trying");
+                }
+                Settled::Stale => break,
+            }
+        }
+        lost.store(true, Ordering::Relaxed);
+        self.tell(lease, "has lost its lease, and may be delivered again");
+        pending().await
+    }
+
+    /// Whether the owner has taken the verdict.
+    async fn settle(&self, number: u64, lease: Lease, verdict: &Verdict) -> bool {
+        let patience = Duration::from_millis(limits::SETTLE_REPEAT_MS);
+        let leases = [lease];
+        let asking = self
+            .client()
+            .settle_within(self.topic(), &leases, verdict, patience);
+        let mut asking = pin!(until(asking, self.last_call()));
+        let answer = match until(&mut asking, self.sleep(limits::WORKER_SLOW_SETTLE_MS)).await {
+            Some(answer) => answer,
+            None => {
+                self.held.send_modify(|held| {
+                    held.entry(number).and_modify(|one| one.is_slow = true);
+                });
+                asking.await
+            }
+        };
+        let why = match answer.map(|results| results.map(|mut all| all.remove(0))) {
+            Some(Ok(Ok(()))) => return true,
+            Some(Ok(stale)) if settled(stale.clone()) == Settled::Stale => {
+                "its lease was lost".into()
+            }
+            Some(Ok(Err(fault))) => fault.message,
+            Some(Err(error)) => error.to_string(),
+            None => "its owner did not answer in time".into(),
+        };
+        self.tell(
+            lease,
+            &format!("is not settled, and may be delivered again: {why}"),
+        );
+        false
+    }
+
+    fn tell(&self, lease: Lease, what: &str) {
+        let (topic, partition, offset) = (self.topic(), lease.partition.0, lease.offset.0);
+        (self.warn)(&format!("{topic}/{partition}@{offset} {what}"));
+    }
+}
