@@ -45,6 +45,7 @@ pub mod topic;
 pub mod totals;
 mod upkeep;
 pub mod user;
+pub mod work;
 
 use crate::process::memlock::Budget;
 use crate::units;
@@ -81,6 +82,7 @@ pub fn run() -> ExitCode {
         Command::Salvage(args) => finish(rescue::salvage(&args, &cli.global), cli.global.json),
         Command::Cert(command) => finish(cert::run(command, &cli.global), cli.global.json),
         Command::Context(command) => finish(contexts::run(command, &cli.global), cli.global.json),
+        Command::Work(args) => finish(work::run(&args, &cli.global), cli.global.json),
         command => {
             let json = cli.global.json;
             finish(client(cli.global, command), json)
@@ -234,6 +236,7 @@ async fn dispatch(global: GlobalArgs, command: Command, mut interrupt: Interrupt
         | Command::Cert(_)
         | Command::Context(_)
         | Command::Dump(_)
+        | Command::Work(_)
         | Command::RecoverQuorum(_)
         | Command::Salvage(_) => unreachable!("handled before an executor is made"),
     }

@@ -98,6 +98,8 @@ pub enum Command {
     /// `| head -n 1` takes one. A program in between, such as grep or jq, reads ahead and takes more. To
     /// look without taking, use peek.
     Consume(ConsumeArgs),
+    /// Run a command for each record; acknowledge on exit code 0, else retry
+    Work(super::work::WorkArgs),
     /// Print the records that wait, without leasing them or counting a delivery
     Peek(PeekArgs),
     /// Print a topic's or a partition's records, without leases

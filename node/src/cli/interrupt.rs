@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// Signals within this time of the first are the same wish: `timeout` signals a process and its group.
-const ONE_WISH: Duration = Duration::from_secs(1);
+pub(super) const ONE_WISH: Duration = Duration::from_secs(1);
 /// How long after the signal calls under way are waited for: a poll of `consume` and the ack behind it fit.
 pub(super) const GRACE: Duration = Duration::from_secs(2);
 /// How long after the signal the process ends, even if it hangs in a write to a reader that does not read.

@@ -7,6 +7,7 @@ mod help;
 mod input;
 mod manual;
 mod support;
+mod work;
 
 use serde_json::Value;
 use std::collections::BTreeSet;

@@ -1,0 +1,288 @@
+//! `narad work`: runs a command for each record.
+//!
+//! What this file keeps true: only exit code 0 acknowledges; a command that cannot be started costs no delivery; the
+//! first signal lets running commands finish, and the second or the end of the grace ends them.
+
+mod command;
+mod environment;
+
+use super::args::GlobalArgs;
+use super::connect::Session;
+use super::error::{CliError, CliResult};
+use super::interrupt::ONE_WISH;
+use super::pipe::reader_is_gone;
+use super::remaining::{self, Remaining};
+use super::totals::Totals;
+use super::units::{self, parse_ms, parse_seconds};
+use command::{Program, TERM_GRACE};
+use futures::future::{Either, pending, select};
+use narad_wire::client::{Failure, Task, Worked, WorkerOptions};
+use narad_wire::limits::{WORKER_GRACE_MS, WORKER_LAST_CALL_MS};
+use nix::sys::signal::{SigSet, Signal};
+use std::cell::{Cell, RefCell};
+use std::ffi::OsString;
+use std::io::Write;
+use std::pin::pin;
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+
+/// A running command takes three descriptors, and the usual limit is 1,024.
+const CONCURRENCY_MAX: i64 = 256;
+/// How long the end of a command may take: SIGTERM, SIGKILL, and the rest of its standard error.
+const ENDING: Duration = TERM_GRACE.saturating_mul(3);
+
+/// `narad work`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "The command gets the record's value on standard input, and NARAD_TOPIC, NARAD_PARTITION, NARAD_OFFSET, \
+                  NARAD_DELIVERIES, NARAD_KEY and NARAD_HEADER_<NAME> in its environment. No shell is involved. If it \
+                  fails, its last line of standard error is the reason of the retry.\n\n\
+                  Example: narad work mails --concurrency 8 -- ./send-mail --from shop"
+)]
+pub struct WorkArgs {
+    /// The topic
+    pub topic: String,
+    /// Commands that run at a time, 256 at most
+    #[arg(long, value_name = "N", default_value = "1", value_parser = clap::value_parser!(u32).range(1..=CONCURRENCY_MAX))]
+    pub concurrency: u32,
+    /// End a command that runs longer, as in 5m, and retry its record
+    #[arg(long, value_name = "SECONDS", value_parser = parse_limit)]
+    pub time_limit: Option<Duration>,
+    /// How long commands may go on after SIGINT or SIGTERM (default: 20s)
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
+    pub grace: Option<Duration>,
+    /// Stop after so many records, failed ones included
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub count: Option<u64>,
+    /// Stop when no command runs and no record is due
+    #[arg(long)]
+    pub until_empty: bool,
+    /// With --until-empty: end with 1 if there was no record
+    #[arg(long, requires = "until_empty")]
+    pub fail_empty: bool,
+    /// How long a lease lasts if the worker dies: ms, or as in 5m (default: the topic's)
+    #[arg(long, value_name = "MS", value_parser = parse_ms::<u32>)]
+    pub visibility_ms: Option<u32>,
+    /// The program and its arguments
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    pub command: Vec<OsString>,
+}
+
+fn parse_limit(text: &str) -> Result<Duration, String> {
+    let limit = Some(parse_seconds(text)?).filter(|limit| !limit.is_zero());
+    limit.ok_or_else(|| "leave --time-limit out for no limit".into())
+}
+
+/// What signals have asked for.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Wish {
+    Work,
+    Finish,
+    EndCommands,
+}
+
+/// One run of the command.
+struct Run<'a> {
+    args: &'a WorkArgs,
+    program: Program,
+    wish: watch::Receiver<Wish>,
+    bytes: Cell<u64>,
+    /// Commands that a stop has ended.
+    ended: Cell<u64>,
+    /// Why no more commands can be started.
+    obstacle: RefCell<Option<CliError>>,
+}
+
+/// Runs the command. Call it before any other thread exists.
+///
+/// # Errors
+/// [`CliError`] when the command cannot be started, the topic cannot be consumed, or a stop has cut work short.
+pub fn run(args: &WorkArgs, global: &GlobalArgs) -> CliResult {
+    let grace = args.grace.unwrap_or(Duration::from_millis(WORKER_GRACE_MS));
+    let run = Run {
+        args,
+        program: Program::find(&args.command)?,
+        wish: take_signals(grace),
+        bytes: Cell::new(0),
+        ended: Cell::new(0),
+        obstacle: RefCell::new(None),
+    };
+    super::on_tokio(async {
+        match until(Session::open(global), run.wished(Wish::Finish)).await {
+            Some(session) => run.work(&session?, grace).await,
+            None => Err(CliError::interrupted("nothing was changed", "run it again")),
+        }
+    })
+}
+
+impl Run<'_> {
+    async fn work(&self, session: &Session, grace: Duration) -> CliResult {
+        let (args, as_json, began) = (self.args, session.json, Instant::now());
+        let mut options = WorkerOptions::new(args.concurrency);
+        options.visibility_ms = args.visibility_ms.unwrap_or(0);
+        options.grace = grace.saturating_add(ENDING);
+        options.count = args.count;
+        options.until_empty = args.until_empty;
+        let stop = async {
+            self.wished(Wish::Finish).await;
+            let grace = humantime::format_duration(grace);
+            let text = format!("stopping; running commands have {grace}, or until another signal");
+            note(as_json, &text);
+        };
+        let (worked, result) = session
+            .worker(&args.topic, options)
+            .warnings(move |text| note(as_json, text))
+            .run(async |task| self.job(task).await, stop)
+            .await;
+        let totals = Totals {
+            records: worked.acknowledged + worked.failed + worked.unsettled,
+            bytes: self.bytes.get(),
+            took: began.elapsed(),
+        };
+        let result = result
+            .map_err(CliError::from)
+            .and_then(|()| self.outcome(totals.records));
+        let mut remaining = None;
+        if result.is_ok() && *self.wish.borrow() == Wish::Work {
+            let asking = remaining::describe(session, &args.topic);
+            let topic = until(asking, self.wished(Wish::Finish)).await;
+            remaining = topic.and_then(|topic| Some(Remaining::of(&topic.ok()?.partitions)));
+        }
+        if result.is_ok() || totals.records > 0 {
+            report(as_json, &totals, worked, remaining);
+        }
+        result
+    }
+
+    async fn job(&self, task: Task) -> Result<(), Failure> {
+        let started = match reader_is_gone() {
+            true => Err(CliError::reader_gone()),
+            false => self.program.start(&self.args.topic, &task),
+        };
+        let running = started.map_err(|error| {
+            self.obstacle.replace(Some(error));
+            Failure::cannot_start()
+        })?;
+        self.bytes.update(|sum| sum + task.record.bytes() as u64);
+        drop(task);
+        let overdue = async {
+            let Some(limit) = self.args.time_limit else {
+                return pending().await;
+            };
+            tokio::time::sleep(limit).await;
+            format!("ran longer than {}", humantime::format_duration(limit)).into()
+        };
+        let end = async {
+            let overdue = until(overdue, self.wished(Wish::EndCommands)).await;
+            overdue.unwrap_or_else(|| {
+                self.ended.update(|count| count + 1);
+                Failure::from("the worker was stopped").retry_in(Duration::ZERO)
+            })
+        };
+        running.finish(end).await
+    }
+
+    /// How a run ends that no call has failed.
+    fn outcome(&self, records: u64) -> CliResult {
+        if let Some(error) = self.obstacle.take() {
+            return Err(error);
+        }
+        let (args, is_signalled) = (self.args, *self.wish.borrow() > Wish::Work);
+        if self.ended.get() > 0 {
+            Err(CliError::interrupted(
+                &format!("commands that had not finished: {}", self.ended.get()),
+                "their records are retried; --grace gives commands longer",
+            ))
+        } else if is_signalled && args.count.map_or(args.until_empty, |count| records < count) {
+            Err(CliError::interrupted(
+                "there may be more records",
+                "run it again for the rest",
+            ))
+        } else if args.fail_empty && records == 0 {
+            Err(CliError::new(
+                "empty",
+                format!("{} has no record to deliver", args.topic),
+                "without --until-empty it waits for one",
+            ))
+        } else {
+            Ok(())
+        }
+    }
+
+    async fn wished(&self, wish: Wish) {
+        let _ = self.wish.clone().wait_for(|now| *now >= wish).await;
+    }
+}
+
+async fn until<T>(work: impl Future<Output = T>, end: impl Future) -> Option<T> {
+    match select(pin!(work), pin!(end)).await {
+        Either::Left((result, _)) => Some(result),
+        Either::Right(_) => None,
+    }
+}
+
+/// Takes SIGINT and SIGTERM over. Threads keep the times, since the main one can hang in a write to standard error.
+fn take_signals(grace: Duration) -> watch::Receiver<Wish> {
+    let signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM]);
+    signals.thread_block().expect("signals can be blocked");
+    let (sender, wish) = watch::channel(Wish::Work);
+    let end_commands = |sender: watch::Sender<Wish>| {
+        sender.send_replace(Wish::EndCommands);
+        std::thread::sleep(ENDING + 2 * Duration::from_millis(WORKER_LAST_CALL_MS));
+        std::process::exit(1)
+    };
+    std::thread::spawn(move || {
+        let _ = signals.wait();
+        let (first, timed) = (Instant::now(), sender.clone());
+        sender.send_replace(Wish::Finish);
+        std::thread::spawn(move || {
+            std::thread::sleep(grace);
+            end_commands(timed)
+        });
+        while signals.wait().is_ok() && first.elapsed() < ONE_WISH {}
+        end_commands(sender)
+    });
+    wish
+}
+
+/// A line on standard error. A worker goes on when nobody reads that.
+fn note(as_json: bool, text: &str) {
+    let line = match as_json {
+        true => format!("{}\n", serde_json::json!({ "progress": text })),
+        false => format!("narad: {text}\n"),
+    };
+    let _ = std::io::stderr().write_all(line.as_bytes());
+}
+
+/// The totals. Standard output belongs to the commands.
+fn report(as_json: bool, totals: &Totals, worked: Worked, remaining: Option<Remaining>) {
+    if as_json {
+        let mut totals = totals.json(&[
+            ("acknowledged", worked.acknowledged),
+            ("failed", worked.failed),
+            ("delivered_again", worked.unsettled),
+        ]);
+        totals["remaining"] = serde_json::json!(remaining);
+        let _ = writeln!(std::io::stderr(), "{totals}");
+        return;
+    }
+    let [records, acknowledged, failed, unsettled] = [
+        totals.records,
+        worked.acknowledged,
+        worked.failed,
+        worked.unsettled,
+    ]
+    .map(units::count);
+    let volume = totals.volume();
+    let mut text =
+        format!("{records} records run, {acknowledged} acknowledged, {failed} failed ({volume})");
+    if worked.unsettled > 0 {
+        text.push_str(&format!(
+            "; {unsettled} were not settled, and may be delivered again"
+        ));
+    }
+    note(false, &text);
+    if let Some(remaining) = remaining {
+        remaining.tell();
+    }
+}

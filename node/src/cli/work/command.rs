@@ -1,0 +1,265 @@
+//! The process that works on one record.
+//!
+//! What this file keeps true: a command has a session of its own, so the terminal's signals do not reach it; no
+//! process of its group outlives its job or this program; whatever it reads or writes, memory stays bounded.
+
+use super::{environment, until};
+use crate::cli::error::{CliError, CliResult};
+use narad_core::defaults::REASON_MAX_BYTES;
+use narad_wire::client::{Failure, Task};
+use nix::errno::Errno;
+use nix::libc;
+use nix::poll::{PollFd, PollFlags, poll};
+use nix::sys::memfd::{MFdFlags, memfd_create};
+use nix::sys::signal::{SigHandler, SigSet, Signal, killpg, signal};
+use nix::unistd::{AccessFlags, Pid, access, setsid};
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, PipeReader, PipeWriter, Read, Write};
+use std::os::fd::{AsFd, AsRawFd, RawFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
+
+/// From SIGTERM to SIGKILL: enough to remove a temporary file.
+pub(super) const TERM_GRACE: Duration = Duration::from_secs(2);
+/// How long standard error is read after the exit, if another process keeps it open: enough for a `tee` to finish.
+const LINGER: Duration = Duration::from_secs(1);
+/// How often the exit is looked for while standard error is open, in ms.
+const LOOK_MS: u8 = 100;
+/// What a pipe holds, so that one read empties it.
+const READ_BYTES: usize = 64 << 10;
+/// Linux's `fcntl` command that chooses the signal of `O_ASYNC`. The crate `libc` does not name it.
+const F_SETSIG: libc::c_int = 10;
+
+/// A program and its arguments.
+pub(super) struct Program {
+    name: PathBuf,
+    args: Vec<OsString>,
+}
+
+impl Program {
+    /// Refuses what can be seen not to run, before a record is leased for it.
+    pub(super) fn find(words: &[OsString]) -> CliResult<Self> {
+        let (name, args) = words.split_first().expect("the command is required");
+        let program = Self {
+            name: name.into(),
+            args: args.to_vec(),
+        };
+        let places: Vec<PathBuf> = match std::env::var_os("PATH") {
+            _ if name.as_bytes().contains(&b'/') => vec![name.into()],
+            Some(path) => std::env::split_paths(&path)
+                .map(|dir| dir.join(name))
+                .collect(),
+            // The system has a path of its own, and the first start tells.
+            None => return Ok(program),
+        };
+        let runs = |path: &PathBuf| path.is_file() && access(path, AccessFlags::X_OK).is_ok();
+        if places.iter().any(runs) {
+            Ok(program)
+        } else if places.iter().any(|path| path.is_file()) {
+            Err(program.refused(
+                "it is not executable",
+                "chmod +x it, or name its interpreter first",
+            ))
+        } else if Path::new(name).is_file() {
+            Err(program.refused(
+                "it is not in PATH",
+                "write ./ before a program of this directory",
+            ))
+        } else {
+            let hint = "check its name; for pipes or variables, use -- sh -c 'COMMAND'";
+            Err(program.refused("there is no such program", hint))
+        }
+    }
+
+    fn refused(&self, why: impl std::fmt::Display, hint: &str) -> CliError {
+        CliError::new(
+            "command",
+            format!("cannot run {:?}: {why}", self.name),
+            hint,
+        )
+    }
+
+    pub(super) fn start(&self, topic: &str, task: &Task) -> CliResult<Running> {
+        self.spawn(topic, task).map_err(|error| {
+            let hint = match error.kind() {
+                io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied => {
+                    "check that it is still there, and the interpreter in its #! line"
+                }
+                _ => "check the program, and the limits on processes and open files for this --concurrency",
+            };
+            self.refused(error, hint)
+        })
+    }
+
+    fn spawn(&self, topic: &str, task: &Task) -> io::Result<Running> {
+        // A file in memory needs no writer, so a command may read it late, in part or never.
+        let input = File::from(memfd_create(c"narad-record", MFdFlags::MFD_CLOEXEC)?);
+        input.write_all_at(&task.record.value, 0)?;
+        let mut command = Command::new(&self.name);
+        command.args(&self.args).stdin(input).stderr(Stdio::piped());
+        environment::set(&mut command, topic, task);
+        let leash = io::pipe()?;
+        let ends = [leash.0.as_raw_fd(), leash.1.as_raw_fd()];
+        // SAFETY: between fork and exec it makes only system calls, and allocates nothing.
+        unsafe { command.pre_exec(move || detach(ends)) };
+        // The thread comes first, so that no command begins which then cannot be watched.
+        let (hand_over, handed) = std::sync::mpsc::channel();
+        let ((exited, status), (said, last_line)) = (oneshot::channel(), oneshot::channel());
+        std::thread::Builder::new().spawn(move || {
+            if let Ok(child) = handed.recv() {
+                let _ = said.send(watch(child, exited));
+            }
+        })?;
+        let child = command.spawn()?;
+        let group = Pid::from_raw(child.id().cast_signed());
+        let _ = hand_over.send(child);
+        Ok(Running {
+            group,
+            _leash: leash,
+            status,
+            last_line,
+        })
+    }
+}
+
+/// Gives the new process a session, and has the kernel kill its group when one of the pipe's `ends` is closed. Only
+/// this program keeps them, so that also happens when it is killed. `PR_SET_PDEATHSIG` would leave grandchildren.
+fn detach(ends: [RawFd; 2]) -> io::Result<()> {
+    let group = setsid()?;
+    for end in ends {
+        for (setting, value) in [
+            (libc::F_SETOWN, -group.as_raw()),
+            (F_SETSIG, libc::SIGKILL),
+            (libc::F_SETFL, libc::O_ASYNC),
+        ] {
+            // SAFETY: the descriptor is open, and these commands take a number.
+            Errno::result(unsafe { libc::fcntl(end, setting, value) })?;
+        }
+    }
+    // Ignoring a signal discards one that came for this program's group before `setsid`.
+    for stop in [Signal::SIGINT, Signal::SIGTERM] {
+        for action in [SigHandler::SigIgn, SigHandler::SigDfl] {
+            // SAFETY: neither action runs code of ours.
+            unsafe { signal(stop, action) }?;
+        }
+    }
+    // The signals that this program blocks would stay blocked in the command.
+    Ok(SigSet::empty().thread_set_mask()?)
+}
+
+/// A command that has started. Dropping it kills its process group.
+pub(super) struct Running {
+    group: Pid,
+    /// See [`detach`].
+    _leash: (PipeReader, PipeWriter),
+    status: oneshot::Receiver<io::Result<ExitStatus>>,
+    last_line: oneshot::Receiver<String>,
+}
+
+impl Running {
+    /// Waits for the command. If `end` comes first, the command is ended and fails in that way, whatever its exit code.
+    pub(super) async fn finish(
+        mut self,
+        end: impl Future<Output = Failure>,
+    ) -> Result<(), Failure> {
+        let mut cut = None;
+        let status = until(&mut self.status, async { cut = Some(end.await) }).await;
+        let Some(status) = status else {
+            // The group may have ended by itself just now.
+            let _ = killpg(self.group, Signal::SIGTERM);
+            if until(&mut self.last_line, tokio::time::sleep(TERM_GRACE))
+                .await
+                .is_none()
+            {
+                let _ = killpg(self.group, Signal::SIGKILL);
+                let _ = (&mut self.last_line).await;
+            }
+            return Err(cut.expect("the end has come"));
+        };
+        let (status, line) = (status??, (&mut self.last_line).await?);
+        Err(match (status.code(), status.signal()) {
+            (Some(0), _) => return Ok(()),
+            _ if !line.is_empty() => line,
+            (Some(code), _) => format!("exit code {code}"),
+            (None, number) => {
+                let number = number.unwrap_or_default();
+                let name = Signal::try_from(number).map(|name| format!(" ({name})"));
+                format!("killed by signal {number}{}", name.unwrap_or_default())
+            }
+        }
+        .into())
+    }
+}
+
+/// Passes standard error on, tells the exit as soon as it is seen, and returns the last line.
+fn watch(mut child: Child, exited: oneshot::Sender<io::Result<ExitStatus>>) -> String {
+    let mut errors = child.stderr.take().expect("it is a pipe");
+    let (mut buffer, mut line) = (vec![0; READ_BYTES], LastLine::default());
+    let (mut exited, mut since, mut is_mid_line) = (Some(exited), Instant::now(), false);
+    loop {
+        if let Some(status) = child.try_wait().transpose()
+            && let Some(exited) = exited.take()
+        {
+            let _ = exited.send(status);
+            since = Instant::now();
+        }
+        let is_last_read = exited.is_none() && since.elapsed() >= LINGER;
+        if poll(
+            &mut [PollFd::new(errors.as_fd(), PollFlags::POLLIN)],
+            LOOK_MS,
+        ) == Ok(1)
+        {
+            let Ok(count @ 1..) = errors.read(&mut buffer) else {
+                break;
+            };
+            line.push(&buffer[..count]);
+            is_mid_line = buffer[count - 1] != b'\n';
+            // A job does not fail because nobody reads the worker's log.
+            let _ = io::stderr().write_all(&buffer[..count]);
+        }
+        if is_last_read {
+            break;
+        }
+    }
+    if is_mid_line {
+        let _ = io::stderr().write_all(b"\n");
+    }
+    if let Some(exited) = exited {
+        let _ = exited.send(child.wait());
+    }
+    line.text()
+}
+
+/// The beginning of the last line that is not blank.
+#[derive(Default)]
+struct LastLine {
+    bytes: Vec<u8>,
+    is_ended: bool,
+}
+
+impl LastLine {
+    fn push(&mut self, bytes: &[u8]) {
+        for &byte in bytes {
+            if matches!(byte, b'\n' | b'\r') {
+                self.is_ended = true;
+            } else if self.is_ended && !byte.is_ascii_whitespace() {
+                self.is_ended = false;
+                self.bytes.clear();
+            }
+            if !self.is_ended && self.bytes.len() < REASON_MAX_BYTES {
+                self.bytes.push(byte);
+            }
+        }
+    }
+
+    fn text(&self) -> String {
+        let text = String::from_utf8_lossy(&self.bytes).replace(char::is_control, " ");
+        text.trim().to_owned()
+    }
+}

@@ -1,0 +1,60 @@
+//! The variables in which a command learns about its record.
+//!
+//! What this file keeps true: every record can be started, whatever its key and headers are; what does not fit is
+//! named; no variable of another record is inherited.
+
+use narad_core::record::{OWN_PREFIX, Record};
+use narad_wire::client::Task;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::process::Command;
+
+/// Linux refuses a variable of 128 KiB, with its name.
+const VALUE_MAX_BYTES: usize = 127 << 10;
+const OMITTED: &str = "NARAD_OMITTED";
+
+pub(super) fn set(command: &mut Command, topic: &str, task: &Task) {
+    for (name, _) in std::env::vars_os() {
+        let begins = |start: &str| name.as_bytes().starts_with(start.as_bytes());
+        if name == "NARAD_KEY" || name == OMITTED || begins("NARAD_HEADER_") || begins("NARAD_HEX_")
+        {
+            command.env_remove(name);
+        }
+    }
+    command
+        .env("NARAD_TOPIC", topic)
+        .env("NARAD_PARTITION", task.lease.partition.0.to_string())
+        .env("NARAD_OFFSET", task.lease.offset.0.to_string())
+        .env("NARAD_DELIVERIES", task.deliveries.to_string())
+        .envs(of_record(&task.record));
+}
+
+fn of_record(record: &Record) -> BTreeMap<String, OsString> {
+    let mut headers: Vec<_> = record.extras.headers().collect();
+    // A producer's `narad_reason` must not pass for `narad.reason`.
+    headers.sort_by_key(|(name, _)| !name.starts_with(OWN_PREFIX));
+    let headers = headers.into_iter().map(|(name, value)| {
+        let name = name.replace(|one: char| !one.is_ascii_alphanumeric(), "_");
+        (format!("HEADER_{}", name.to_ascii_uppercase()), value)
+    });
+    let key = record.key.as_deref().map(|key| ("KEY".to_owned(), key));
+    let (mut variables, mut taken, mut omitted) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
+    for (name, value) in key.into_iter().chain(headers) {
+        let (prefix, value) = if value.contains(&0) {
+            let digits = value.iter().map(|byte| format!("{byte:02x}"));
+            ("NARAD_HEX", digits.collect::<String>().into_bytes())
+        } else {
+            ("NARAD", value.to_vec())
+        };
+        if taken.insert(name.clone()) && value.len() <= VALUE_MAX_BYTES {
+            variables.insert(format!("{prefix}_{name}"), OsString::from_vec(value));
+        } else {
+            omitted.push(format!("NARAD_{name}"));
+        }
+    }
+    if !omitted.is_empty() {
+        variables.insert(OMITTED.into(), omitted.join(" ").into());
+    }
+    variables
+}
