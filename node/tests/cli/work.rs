@@ -165,6 +165,9 @@ fn a_command_gets_the_value_as_input_and_the_rest_as_variables() {
         json!({"value": "", "key_hex": "0001"}),
         json!({"value": "", "key": "k".repeat(200_000)}),
     ]);
+    wait_for("all are due", || {
+        json_lines(&queue.ok("peek t --json")).len() == 4
+    });
     let script = "cat > in$NARAD_OFFSET; cat /proc/$$/environ > env$NARAD_OFFSET; echo done";
     let mut command = queue.command("--until-empty --fail-empty", script);
     for stale in ["KEY", "HEX_KEY", "HEADER_OLD", "OMITTED", "OFFSET"] {

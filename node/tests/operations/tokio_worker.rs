@@ -159,8 +159,9 @@ fn a_suspect_runs_alone_and_goes_back_uncounted_if_the_stop_comes_first() {
         "--max-deliveries 2 --dead-letter dead --visibility-ms 10m",
     );
     run(async {
-        produce(&client, &["suspect", "first"]).await;
+        produce(&client, &["suspect"]).await;
         let suspect = [client.consume("t", 1, PATIENCE).await.unwrap()[0].lease];
+        produce(&client, &["first"]).await;
         let (began, mut running) = mpsc::unbounded_channel();
         let gate = Arc::new(Semaphore::new(0));
         let passage = gate.clone();
