@@ -51,10 +51,11 @@ pub use crate::view::{
     PauseView, PlanStepView, PlanView, PurgeView, Settings, TopicSettingsView, TopicView,
     TouchView, Unreached,
 };
+pub use consumer::worker::{Failure, Task, Worked, Worker, WorkerOptions};
 pub use consumer::{Consumer, ConsumerOptions, Settled};
 pub use handle::{Client, ClientOptions};
 pub use model::{Delivery, Lease, Produced, ReplayBatch, Replayed, Stored};
-pub use name::set_consumer_name;
+pub use name::{default_consumer_name, set_consumer_name};
 pub use narad_core::ids::WallMs;
 pub use producer::{Producer, ProducerOptions, Receipt, random_dedup_id};
 pub use replayer::Replay;

@@ -13,15 +13,15 @@ use serde::{Deserialize, Serialize};
 macro_rules! topic_settings {
     ($then:ident) => {
         $then! {
-            /// How long a delivered record stays invisible: ms, or as in 5m (default: 30000)
+            /// How long a lease lasts: ms, or as in 5m (default: 30000)
             VisibilityMs visibility_ms: u64 = VISIBILITY_MS, u64, MS;
-            /// Delete records stored longer ago than this: ms, or as in 7d (default: keep all)
+            /// Delete records older than this: ms, or as in 7d (default: keep all)
             RetentionMs retention_ms: Option<u64> = None, u64, MS;
             /// Keep at most so much a partition, as in 10GiB (default: keep all)
             RetentionBytes retention_bytes: Option<u64> = None, u64, SIZE;
             /// Largest key and value, as in 64KiB (default, and at most: 1MiB)
             MaxRecordBytes max_record_bytes: u32 = RECORD_MAX_BYTES, u32, SIZE;
-            /// Deliveries after which a record goes to the dead-letter topic (default: no limit)
+            /// Deliveries before a record is a dead letter (default: no limit)
             MaxDeliveries max_deliveries: Option<u32> = None, u32, N;
             /// The dead-letter topic; "" for none
             DeadLetter dead_letter: Option<TopicName> = None, String, TOPIC;
