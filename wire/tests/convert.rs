@@ -291,6 +291,7 @@ fn keys_views_and_settings_survive() {
         partitions: vec![PartitionView {
             segments: 3,
             backlog: narad_wire::view::Backlog {
+                pinned_bytes: 13,
                 acked_ahead: 1,
                 in_flight: 2,
                 in_flight_for_ms: 3,

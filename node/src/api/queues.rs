@@ -228,6 +228,12 @@ impl Api {
         };
         self.alter_topic(name, settings, vec![Setting::Paused])
             .await?;
+        let command = if paused {
+            "pause_topic"
+        } else {
+            "resume_topic"
+        };
+        self.audit(json!({ "command": command, "name": name }));
         let (topic, mut missing) = (lookup(self.ctx(), name).await?, Missing::default());
         // The target of a move may own a partition in a moment.
         let targets = topic

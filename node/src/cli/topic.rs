@@ -209,12 +209,7 @@ async fn list(session: &Session, out: &mut Out) -> CliResult {
     for topic in &topics {
         let moving = topic.partitions.iter().filter(|p| !p.target.is_empty());
         rows.add_row(vec![
-            topic.name.clone()
-                + if topic.all_settings.paused {
-                    " (paused)"
-                } else {
-                    ""
-                },
+            topic.name.clone(),
             topic.partitions.len().to_string(),
             moving.count().to_string(),
             units::count(topic.partitions.iter().map(PartitionView::waiting).sum())
@@ -226,6 +221,9 @@ async fn list(session: &Session, out: &mut Out) -> CliResult {
             spread(topic),
             topic.parent.clone(),
         ]);
+        if topic.all_settings.paused {
+            eprintln!("narad: {} is paused", topic.name);
+        }
     }
     out.line(render(&rows))
 }
