@@ -5,7 +5,23 @@ from ._client import Client
 from ._credentials import Credentials
 from ._errors import TRY_AGAIN, UNKNOWN, NaradError, ProduceError, Retry
 from ._records import Delivery, Lease, Placed, Record, Replayed, schema
-from ._views import Backlog, Child, Expiring, Member, Move, Moves, NodeInfo, PartitionInfo, Topic, TopicSettings
+from ._views import (
+    Backlog,
+    Child,
+    Consumer,
+    Consumers,
+    Expiring,
+    Job,
+    Jobs,
+    Member,
+    Move,
+    Moves,
+    NodeInfo,
+    PartitionInfo,
+    Topic,
+    TopicSettings,
+    Unreached,
+)
 
 __all__ = [
     "TRY_AGAIN",
@@ -14,9 +30,13 @@ __all__ = [
     "BlockingClient",
     "Child",
     "Client",
+    "Consumer",
+    "Consumers",
     "Credentials",
     "Delivery",
     "Expiring",
+    "Job",
+    "Jobs",
     "Lease",
     "Member",
     "Move",
@@ -31,5 +51,6 @@ __all__ = [
     "Retry",
     "Topic",
     "TopicSettings",
+    "Unreached",
     "schema",
 ]

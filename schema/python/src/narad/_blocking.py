@@ -101,14 +101,20 @@ class BlockingClient:
         *,
         credentials: Credentials | None = None,
         dedup_ids: bool = False,
+        name: str | None = None,
     ) -> None:
-        self._client = Client(servers, call_s, give_up_s, credentials=credentials, dedup_ids=dedup_ids)
+        self._client = Client(servers, call_s, give_up_s, credentials=credentials, dedup_ids=dedup_ids, name=name)
 
     def __enter__(self) -> BlockingClient:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    @property
+    def name(self) -> str:
+        """Its name among a topic's consumers."""
+        return self._client.name
 
     def close(self) -> None:
         """Ends the connection. Calls that still run fail."""
@@ -125,6 +131,12 @@ class BlockingClient:
     alter_topic = _blocking(Client.alter_topic)
     describe_topic = _blocking(Client.describe_topic)
     delete_topic = _blocking(Client.delete_topic)
+    purge_topic = _blocking(Client.purge_topic)
+    pause_topic = _blocking(Client.pause_topic)
+    resume_topic = _blocking(Client.resume_topic)
+    consumers = _blocking(Client.consumers)
+    jobs = _blocking(Client.jobs)
+    settle_job = _blocking(Client.settle_job)
     members = _blocking(Client.members)
     move_to = _blocking(Client.move_to)
     moves = _blocking(Client.moves)

@@ -6,23 +6,23 @@ import asyncio
 import copy
 import inspect
 import math
+import os
 import random
-import re
 import time
 import weakref
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Sequence
-from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar, Union
+from typing import Any, Literal, TypeVar, get_args
 
 from . import _fork
 from ._batching import CALL_MAX_BYTES, Attempt, Joiner, size_bytes, split
 from ._connection import TOO_OLD, Line, Send
 from ._credentials import Credentials
 from ._errors import ELSEWHERE, TRANSIENT, TRY_AGAIN, UNKNOWN, NaradError, ProduceError, cut_reason
-from ._extras import give_id, give_random_ids, span_ms
+from ._extras import give_id, give_random_ids
 from ._floor import Floor
+from ._name import chosen_name, process_name
 from ._order import Order, unsent
 from ._records import (
     Delivery,
@@ -38,14 +38,16 @@ from ._records import (
     read_settled,
     record_fields,
 )
+from ._settings import Setting, adopted, setting_fields
 from ._signals import working
-from ._views import Member, Moves, NodeInfo, Topic, view
+from ._views import Consumers, Jobs, Member, Moves, NodeInfo, Topic, Unreached, view
 from ._worker import Worker
 
 T = TypeVar("T")
 SendItems = Callable[[Any, list[Fields]], Awaitable[Any]]
 Unsettled = list[tuple[Delivery, NaradError]]
-Setting = Union[int, str, timedelta]
+JobState = Literal["waiting", "inFlight", "delayed"]
+JobAction = Literal["giveBack", "deadLetter", "discard"]
 
 LAST_OFFSET = (1 << 64) - 1
 #: Between attempts: a freeze is over by the first, and a node that is back is found within the longest.
@@ -53,6 +55,8 @@ _PAUSE_S = 0.05
 _PAUSE_MAX_S = 1.0
 #: Turns of the event loop until a dropped answer's receipt is released on the wire: one frees it, and one writes.
 _RELEASE_TURNS = 2
+#: How long a node may wait for the others during a purge.
+_PURGE_S = 15.0
 
 
 class _Backoff:
@@ -76,6 +80,7 @@ class Client:
     `servers` and `credentials` default to the NARAD_* variables. An attempt may take `call_s` on top of what a
     long poll waits; none is begun after `give_up_s`. The first call connects.
     `dedup_ids` gives a random id to each record that has none, so that this client's retries store nothing twice.
+    `name` is its name among a topic's consumers; by default NARAD_CONSUMER, or else as in `mailer.py@host:4711`.
     """
 
     def __init__(
@@ -86,7 +91,9 @@ class Client:
         *,
         credentials: Credentials | None = None,
         dedup_ids: bool = False,
+        name: str | None = None,
     ) -> None:
+        self._chosen_name = chosen_name(name)
         self._line = Line(servers, credentials or Credentials.from_env(), call_s)
         self._give_up_s = give_up_s
         self._dedup_ids = dedup_ids
@@ -106,6 +113,11 @@ class Client:
     async def __aexit__(self, *_: object) -> None:
         self.close()
         await asyncio.sleep(0)  # pycapnp lets go of the connection, in case this is the event loop's last turn
+
+    @property
+    def name(self) -> str:
+        """Its name among a topic's consumers."""
+        return self._chosen_name or process_name(os.getpid())
 
     def close(self) -> None:
         """Ends the connection. Calls that still run fail."""
@@ -152,7 +164,12 @@ class Client:
         """Leases records for `visibility_ms` (0: the topic's setting). Waits up to `wait_ms` for the first."""
         deliveries = await self._call(
             lambda node: node.consume(
-                topic=topic, maxRecords=max_records, maxBytes=max_bytes, waitMs=wait_ms, visibilityMs=visibility_ms
+                topic=topic,
+                maxRecords=max_records,
+                maxBytes=max_bytes,
+                waitMs=wait_ms,
+                visibilityMs=visibility_ms,
+                consumer=self.name,
             ),
             read_deliveries,
             wait_s=max(wait_ms, 0) / 1000,
@@ -188,7 +205,9 @@ class Client:
 
     async def extend(self, topic: str, deliveries: Iterable[Delivery], visibility_ms: int) -> Unsettled:
         """Keeps these for `visibility_ms` from now. Returns as `ack`."""
-        return await self._settle(deliveries, lambda node, leases: node.extend(topic, leases, visibility_ms))
+        return await self._settle(
+            deliveries, lambda node, leases: node.extend(topic, leases, visibility_ms, consumer=self.name)
+        )
 
     async def work(
         self,
@@ -234,23 +253,23 @@ class Client:
             for one in page:
                 yield one
 
-    async def create_topic(self, /, topic: str, partitions: int, parent: str = "", **settings: Setting) -> Topic:
+    async def create_topic(self, /, topic: str, partitions: int = 3, parent: str = "", **settings: Setting) -> Topic:
         """`settings` are fields of `TopicSettings`, as in `retention_ms=86_400_000` or the schema's `retentionMs`.
 
         `ordered=True` delivers each key's records in order, one at a time. `dedup_window` takes a timedelta.
         """
-        fields = _setting_fields(settings)
+        fields = setting_fields(settings)
         created = await self._call(
             lambda node: node.createTopic(topic, partitions, parent, fields), _read_topic, TRY_AGAIN
         )
         self._order.learn(topic, created.settings.ordered)
-        return _adopted(created, fields, "created")
+        return adopted(created, fields, "created")
 
     async def alter_topic(self, /, topic: str, **settings: Setting) -> Topic:
         """Changes these settings and leaves the others."""
-        fields = _setting_fields(settings)
+        fields = setting_fields(settings)
         altered = await self._call(lambda node: node.alterTopic(topic, fields, list(fields)), _read_topic)
-        return _adopted(altered, fields, "altered")
+        return adopted(altered, fields, "altered")
 
     async def describe_topic(self, topic: str, *, retention_ms: int = 0, retention_bytes: int = 0) -> Topic:
         """Its settings, and its partitions with owners and offsets.
@@ -262,6 +281,52 @@ class Client:
     async def delete_topic(self, topic: str) -> None:
         """Deletes it with all its records."""
         await self._call(lambda node: node.deleteTopic(topic), lambda _: None, TRY_AGAIN)
+
+    async def purge_topic(self, topic: str, *, dry_run: bool = False) -> int:
+        """Acks every record that waits, is delayed or is leased, and returns how many. `dry_run` only counts them.
+
+        Raises `unavailable` if a node has not done its part; the others have done theirs.
+        """
+        records, unreached = await self._call(
+            lambda node: node.purgeTopic(topic, dry_run),
+            lambda answer: (int(answer.records), _read_unreached(answer)),
+            TRANSIENT if dry_run else TRY_AGAIN,
+            _PURGE_S,
+        )
+        if unreached:
+            done = "counted" if dry_run else "purged"
+            missing = "; ".join(f"{one.node} is left out: {one.reason}" for one in unreached)
+            raise NaradError("unavailable", f"{records} records are {done}, but {missing}", "repeat it later")
+        return records
+
+    async def pause_topic(self, topic: str) -> list[Unreached]:
+        """Stops deliveries; produce and acks go on. Returns the nodes that follow only once they hear of it."""
+        return await self._call(lambda node: node.pauseTopic(topic, True), _read_unreached)
+
+    async def resume_topic(self, topic: str) -> list[Unreached]:
+        """Ends a pause. Returns as `pause_topic`."""
+        return await self._call(lambda node: node.pauseTopic(topic, False), _read_unreached)
+
+    async def consumers(self, topic: str) -> Consumers:
+        """Those that hold records or have called lately, the oldest lease first."""
+        return await self._call(lambda node: node.listConsumers(topic), partial(view, Consumers))
+
+    async def jobs(
+        self, topic: str, state: JobState = "waiting", partition: int = 0, offset: int = 0, max_records: int = 100
+    ) -> Jobs:
+        """A page of the unfinished records in a state, from this partition and offset on. Nothing is leased.
+
+        With `more`, the next page begins at `nextPartition` and `nextOffset`.
+        """
+        _check_choice("state", state, JobState)
+        return await self._call(
+            lambda node: node.listJobs(topic, state, partition, offset, maxRecords=max_records), partial(view, Jobs)
+        )
+
+    async def settle_job(self, topic: str, partition: int, offset: int, action: JobAction) -> None:
+        """Gives back, dead-letters or discards one record, whoever holds it."""
+        _check_choice("action", action, JobAction)
+        await self._call(lambda node: node.settleJob(topic, partition, offset, action), lambda _: None, TRY_AGAIN)
 
     async def members(self) -> list[Member]:
         """The nodes of the cluster."""
@@ -424,28 +489,9 @@ async def _each(parts: Iterable[list[Fields]], store: Attempt) -> list[Any]:
     return results
 
 
-def _setting_fields(settings: dict[str, Setting]) -> Fields:
-    fields = {re.sub("_(.)", lambda found: found[1].upper(), name): value for name, value in settings.items()}
-    if "dedupWindow" in fields:
-        fields["dedupWindowMs"] = span_ms("dedup_window", fields.pop("dedupWindow"), fields.get("dedupWindowMs"))
-    return fields
-
-
-def _adopted(topic: Topic, settings: Fields, done: str) -> Topic:
-    """A node of an older release drops a field that it does not know without a word."""
-    if settings.get("ordered") and not topic.settings.ordered:
-        message = f"the topic is {done}, but it is not ordered: the node's release does not know that setting"
-        raise NaradError("unsupported", message, "delete the topic, upgrade all nodes, and create it again")
-    if settings.get("dedupWindowMs") and not topic.settings.dedupWindowMs:
-        message = f"the topic is {done}, but without its dedup window: the node's release does not know that setting"
-        raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
-    has_backoff = str(settings.get("retryBackoff", "")).strip() not in ("", "0", "none")
-    if (has_backoff and not topic.settings.retryBackoff) or (
-        settings.get("quotaBytes") and not topic.settings.quotaBytes
-    ):
-        message = f"the topic is {done}, but without its retry backoff or quota: the node's release knows neither"
-        raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
-    return topic
+def _check_choice(name: str, value: str, choices: object) -> None:
+    if value not in get_args(choices):
+        raise ValueError(f"{name} must be one of {get_args(choices)}, not {value!r}")
 
 
 def _any_failed(results: list[Any]) -> bool:
@@ -460,6 +506,10 @@ def _explained(result: Placed | NaradError, item: Fields) -> Placed | NaradError
         result = NaradError("unsupported", f"the node's release knows no {what}", "upgrade all nodes")
         result.whole_call = True
     return result
+
+
+def _read_unreached(answer: Any) -> list[Unreached]:
+    return [view(Unreached, one) for one in answer.unreached]
 
 
 def _read_topic(answer: Any) -> Topic:

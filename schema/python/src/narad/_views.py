@@ -5,6 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any, TypeVar
 
+from ._records import Record, read_record
+
 
 class View(SimpleNamespace):
     """Has every field of its struct under the schema's name. The usual ones are annotated."""
@@ -32,6 +34,9 @@ class TopicSettings(View):
     quotaBytes: int
     dedupWindowMs: int
     ordered: bool
+    deleteAcked: bool
+    feedOnly: bool
+    paused: bool
 
 
 class Backlog(View):
@@ -42,6 +47,7 @@ class Backlog(View):
     oldestReadyMs: int
     duplicates: int
     behindKey: int
+    pinnedBytes: int
 
 
 class Expiring(View):
@@ -76,6 +82,45 @@ class Topic(View):
     children: list[Child]
 
 
+class Unreached(View):
+    node: str
+    reason: str
+
+
+class Consumer(View):
+    name: str
+    user: str
+    address: str
+    held: int
+    oldestLeaseMs: int
+    oldestPartition: int
+    oldestOffset: int
+    acksPerS: float
+
+
+class Consumers(View):
+    consumers: list[Consumer]
+    unreached: list[Unreached]
+
+
+class Job(View):
+    partition: int
+    offset: int
+    record: Record
+    deliveries: int
+    heldMs: int
+    dueInMs: int
+    consumer: str
+
+
+class Jobs(View):
+    jobs: list[Job]
+    more: bool
+    nextPartition: int
+    nextOffset: int
+    unreached: list[Unreached]
+
+
 class Member(View):
     id: str
     addr: str
@@ -108,4 +153,5 @@ def _copy(value: Any) -> Any:
         return value
     if hasattr(value, "__len__"):
         return [_copy(one) for one in value]
-    return view(_KINDS.get(value.schema.node.displayName.rpartition(":")[2], View), value)
+    name = value.schema.node.displayName.rpartition(":")[2]
+    return read_record(value) if name == "Record" else view(_KINDS.get(name, View), value)

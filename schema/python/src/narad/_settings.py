@@ -1,0 +1,42 @@
+"""A topic's settings on their way to a node, and the check that it has taken them."""
+
+from __future__ import annotations
+
+import re
+from datetime import timedelta
+from typing import Union
+
+from ._errors import NaradError
+from ._extras import span_ms
+from ._records import Fields
+from ._views import Topic
+
+Setting = Union[int, str, timedelta]
+
+
+def setting_fields(settings: dict[str, Setting]) -> Fields:
+    fields = {re.sub("_(.)", lambda found: found[1].upper(), name): value for name, value in settings.items()}
+    if "dedupWindow" in fields:
+        fields["dedupWindowMs"] = span_ms("dedup_window", fields.pop("dedupWindow"), fields.get("dedupWindowMs"))
+    return fields
+
+
+def adopted(topic: Topic, settings: Fields, done: str) -> Topic:
+    """A node of an older release drops a field that it does not know without a word."""
+    if settings.get("ordered") and not topic.settings.ordered:
+        message = f"the topic is {done}, but it is not ordered: the node's release does not know that setting"
+        raise NaradError("unsupported", message, "delete the topic, upgrade all nodes, and create it again")
+    if settings.get("dedupWindowMs") and not topic.settings.dedupWindowMs:
+        message = f"the topic is {done}, but without its dedup window: the node's release does not know that setting"
+        raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
+    has_backoff = str(settings.get("retryBackoff", "")).strip() not in ("", "0", "none")
+    if (has_backoff and not topic.settings.retryBackoff) or (
+        settings.get("quotaBytes") and not topic.settings.quotaBytes
+    ):
+        message = f"the topic is {done}, but without its retry backoff or quota: the node's release knows neither"
+        raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
+    switches = {"deleteAcked": "delete_acked", "feedOnly": "feed_only", "paused": "paused"}
+    if lost := [name for field, name in switches.items() if settings.get(field) and not getattr(topic.settings, field)]:
+        message = f"the topic is {done}, but without {' and '.join(lost)}: the node's release is older than 0.7.0"
+        raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
+    return topic
