@@ -1,0 +1,114 @@
+"""Runs the blocks of the README and of the guide as they stand there, each page in one shell with a node of its own.
+
+A `<!-- test: … -->` line is a condition that must come true before the next block begins.
+"""
+
+import asyncio
+import contextlib
+import json
+import os
+import re
+import shlex
+import signal
+import sys
+import tempfile
+from pathlib import Path
+
+from support import NARAD, Case, run
+
+import narad
+
+ROOT = Path(__file__).resolve().parents[3]
+GUIDE = (ROOT / "node/docs/work-queues.md").read_text()
+PARTS = re.compile(r"^```(sh|python)\n(.*?)^```\n|^<!-- test: ([^\n]*) -->$", re.DOTALL | re.MULTILINE)
+PRELUDE = r"""
+set -euo pipefail
+cargo() { :; }
+# The conditions wait instead, since no time is long enough on a busy machine.
+sleep() { command sleep 0.1; }
+# A file may go while it counts.
+du() { command du "$@" || true; }
+said() { grep -qPz -- "$1" "$output"; }
+# has TOPIC FIGURE SUM
+has() {
+  local figures
+  figures="$(narad peek "$1" --json 2>&1 >/dev/null)"
+  [[ "$2" =~ ^(bytes|duplicates)$ ]] && figures="$(narad topic describe "$1" --json)"
+  (($(grep -oP "\"$2\":\K\d+" <<<"$figures" | paste -sd+) == $3))
+}
+comes_true() {
+  local end=$((SECONDS + 90))
+  until eval "$1" >/dev/null; do
+    ((SECONDS < end)) || { echo "never true: $1" && exit 1; }
+    sleep
+  done
+}
+"""
+
+
+def script_of(page: str, python: str = "") -> str:
+    """With `python`, the lines that all Python blocks begin with, such a block runs in place of the one before it."""
+    steps, stop = [], ""
+    for number, (language, block, condition) in enumerate(PARTS.findall(page)):
+        output = f"output=block{number:02}"
+        if condition:
+            steps.append(f"comes_true {shlex.quote(condition)}\n{stop}")
+            stop = ""
+        elif language == "sh":
+            steps.append(f"{output}; {{\n{block}}} &>$output")
+        elif python:
+            steps[-1] = f"{output}; {shlex.join([sys.executable, '-Buc', python + block])} &>$output"
+            if "# until Ctrl-C" in block:
+                steps[-1] += " &"
+                stop = "kill $!; wait $!"
+    return "\n".join(steps)
+
+
+class Guide(Case):
+    async def follow(self, script: str) -> None:
+        home = Path(tempfile.mkdtemp(dir=Path(os.environ["NARAD_CLUSTER"]).parent))
+        (home / "narad").symlink_to(NARAD)
+        address = f"127.0.0.1:{int(await run(str(ROOT / 'scripts/ports.sh'), str(home)))}"
+        environment = {"HOME": str(home), "PATH": f"{home}:{os.defpath}"}
+        environment |= {"NARAD_LISTEN": address, "NARAD_SERVER": address}
+        with (home / "shell").open("w") as output:
+            shell = await asyncio.create_subprocess_exec(
+                *("bash", "-c", PRELUDE + script),
+                cwd=home,
+                env=environment,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
+        try:
+            await asyncio.wait([asyncio.ensure_future(shell.wait())], timeout=200)
+            told = "".join(path.read_text() for path in [*sorted(home.glob("block*")), home / "shell"])
+            self.assertEqual(shell.returncode, 0, told)
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(shell.pid, signal.SIGKILL)
+            await shell.wait()
+
+    async def test_the_readme_and_the_guide_in_both_languages(self):
+        readme = (ROOT / "README.md").read_text().partition("\n## A cluster")[0]
+        self.assertIn("narad work", readme)
+        imports = PARTS.search(GUIDE)
+        steps, node = GUIDE[imports.end() :], "narad dev &>block &\ncomes_true 'narad ping'\n"
+        scripts = script_of(readme), node + script_of(steps), node + script_of(steps, imports[2])
+        # Side by side, since they mostly wait for retries.
+        for error in await asyncio.gather(*map(self.follow, scripts), return_exceptions=True):
+            if error:
+                raise error
+
+    async def test_the_table_has_every_setting_with_its_flag_and_default(self):
+        rows = re.findall(
+            r"^\| `(.*?)`.*? \| `(\w+)` \| `(.*?)`", GUIDE.partition("## Topic settings")[2], re.MULTILINE
+        )
+        described = json.loads(await run(NARAD, "topic", "describe", self.topic, "--json"))
+        self.assertEqual({name: json.loads(default) for _, name, default in rows}, described["settings"])
+        self.assertEqual(len(rows), len(narad.schema.TopicSettings.schema.fieldnames))
+        usage = await run(NARAD, "topic", "create", "--help")
+        for flag, name, _ in rows:
+            if name != "paused":
+                self.assertEqual(flag, "--" + name.replace("_", "-"))
+                self.assertRegex(usage, rf"{flag}[ \[]")
