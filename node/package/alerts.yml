@@ -88,12 +88,35 @@ groups:
           description: Look for a dead member, a failed partition or a full disk.
 
       - alert: NaradBacklogOld
-        expr: max by (job, topic) (narad_topic_oldest_waiting_seconds) > 15 * 60
+        # One paused topic must not hide the rest of "(other)".
+        expr: |
+          max by (job, topic) (narad_topic_oldest_waiting_seconds) > 15 * 60
+          unless on (job, topic) narad_topic_paused{topic!="(other)"} == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: A record of {{ $labels.topic }} has been due for {{ $value | humanizeDuration }}
           description: Its consumers are away or too slow.
+
+      - alert: NaradTopicPaused
+        expr: max by (job, topic) (narad_topic_paused) == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: Topic {{ $labels.topic }} is still paused, and delivers nothing
+          description: narad topic resume ends the pause.
+
+      - alert: NaradSpacePinned
+        expr: max by (job, topic, partition, offset) (narad_topic_pinned_bytes) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The unfinished record {{ $labels.offset }} of {{ $labels.topic }}/{{ $labels.partition }}
+            keeps {{ $value | humanize1024 }}B of acked records on the disk
+          description: >-
+            See narad peek --in-flight and --delayed, or end it with
+            narad topic discard {{ $labels.topic }} --partition {{ $labels.partition }} --offset {{ $labels.offset }}
 
       - alert: NaradJobStuck
         expr: max by (job, topic) (narad_topic_oldest_lease_seconds) > 60 * 60
@@ -101,7 +124,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A record of {{ $labels.topic }} has been leased for {{ $value | humanizeDuration }}
-          description: Its worker keeps the lease and does not finish.
+          description: Its worker keeps the lease and does not finish. narad topic consumers names both.
 
       - alert: NaradRetriesPileUp
         expr: |

@@ -77,6 +77,7 @@ def start() -> None:
     create("dead", n1)
     create("poison", n1, "--max-deliveries 1 --dead-letter dead")
     create("brief", n1, "--retention-bytes 1MiB")
+    create("pinned", n1, "--delete-acked")
     create("decaying", n3)
     create("broken", n3)
     for move in moves:
@@ -93,6 +94,17 @@ def healthy_cluster_is_quiet() -> None:
     # This machine's disk may really be low.
     prometheus.sees('absent(ALERTS{job="narad",alertname!="NaradDiskLow"})')
     quiet_at = time.monotonic()
+
+
+def queue_is_held_up() -> None:
+    n1.ask("produce pinned --count 1 --size 10 --delay 1h")
+    prometheus.sees('sum(narad_topic_scheduled_records{topic="pinned"}) == 1')
+    n1.ask("produce pinned --count 132 --size 512KiB")
+    narad(f"work pinned --count 132 --concurrency 4 --server {n1.listen} -- true")
+    n1.ask("topic pause pinned")
+    fires("SpacePinned", topic="pinned", partition="0", offset="0")
+    fires("TopicPaused", topic="pinned")
+    n1.ask("topic delete pinned")
 
 
 def node_dies() -> None:
@@ -208,6 +220,7 @@ def main() -> None:
     try:
         start()
         healthy_cluster_is_quiet()
+        queue_is_held_up()
         node_dies()
         disks_and_clocks_fail()
         quorum_is_lost()

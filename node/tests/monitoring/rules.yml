@@ -32,3 +32,29 @@ tests:
       - {expr: count(ALERTS), eval_time: 15m, exp_samples: []}
       - {expr: count(ALERTS), eval_time: 35m, exp_samples: [{value: 1}]}
       - {expr: count(ALERTS), eval_time: 55m, exp_samples: [{value: 2}]}
+  - name: a record that keeps space is named, unless it is done in time
+    interval: 1m
+    input_series:
+      - {series: 'narad_topic_pinned_bytes{job="narad",topic="t",partition="2",offset="5"}', values: 1073741824x9 stale}
+      - {series: 'narad_topic_pinned_bytes{job="narad",topic="t",partition="2",offset="77"}', values: _x10 1073741824x30}
+    alert_rule_test:
+      - {alertname: NaradSpacePinned, eval_time: 20m, exp_alerts: []}
+      - alertname: NaradSpacePinned
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: narad, topic: t, partition: "2", offset: "77", severity: warning}
+            exp_annotations:
+              summary: The unfinished record 77 of t/2 keeps 1GiB of acked records on the disk
+              description: See narad peek --in-flight and --delayed, or end it with narad topic discard t --partition 2 --offset 77
+  - name: a pause is not blamed on consumers, hides no other topic, and is told when it lasts
+    interval: 1m
+    input_series:
+      - {series: 'narad_topic_oldest_waiting_seconds{job="narad",topic="t"}', values: 1000x90}
+      - {series: 'narad_topic_paused{job="narad",topic="t"}', values: 1x70 0x19}
+      - {series: 'narad_topic_oldest_waiting_seconds{job="narad",topic="(other)"}', values: 1000x90}
+      - {series: 'narad_topic_paused{job="narad",topic="(other)"}', values: 1x90}
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertstate="firing",topic="t"})', eval_time: 30m, exp_samples: []}
+      - {expr: 'count(ALERTS{alertstate="firing",topic="(other)",alertname="NaradBacklogOld"})', eval_time: 30m, exp_samples: [{value: 1}]}
+      - {expr: 'count(ALERTS{alertstate="firing",topic="t",alertname="NaradTopicPaused"})', eval_time: 65m, exp_samples: [{value: 1}]}
+      - {expr: 'count(ALERTS{alertstate="firing",topic="t",alertname="NaradBacklogOld"})', eval_time: 85m, exp_samples: [{value: 1}]}
