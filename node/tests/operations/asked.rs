@@ -10,7 +10,7 @@ use std::io::Write as _;
 use std::process::{Command, Output, Stdio};
 
 /// The command at a terminal of its own, at which somebody types this.
-fn at_a_terminal(server: &str, args: &str, typed: &str) -> Output {
+pub(crate) fn at_a_terminal(server: &str, args: &str, typed: &str) -> Output {
     let program = env!("CARGO_BIN_EXE_narad");
     let mut child = Command::new("script")
         .args(["--quiet", "--return", "--command"])

@@ -161,6 +161,18 @@ fn headers_wait_for_the_last_old_member_and_keep_old_nodes_out_afterwards() {
         &crate::fails(&cluster.node("n3").addr(), &with_header),
         &["release 0.6.0"],
     );
+    for line in [
+        "topic purge t",
+        "topic pause t",
+        "topic consumers t",
+        "topic alter t --delete-acked",
+        "topic create u --feed-only",
+    ] {
+        says(
+            &crate::fails(&server, &crate::extras::words(line)),
+            &["held back by n3"],
+        );
+    }
     run("topic create dead --partitions 1");
     run("topic alter t --max-deliveries 1 --dead-letter dead");
     produce(&server, "t", &numbered("plain", 1));

@@ -7,6 +7,7 @@ mod due_times;
 mod following;
 mod keys;
 mod model;
+mod orders;
 mod retries;
 
 const VISIBLE: u64 = 100;

@@ -28,6 +28,8 @@ async fn rpc(node: &node::Client, method: &str) -> String {
         createTopic { p.set_name("x") } describeTopic { p.set_name("x") } deleteTopic { p.set_name("x") }
         backup {} report {} trimTopic { p.set_name("x") } growTopic { p.set_name("x") } detachChild { p.set_name("x") }
         previewRemoval { p.set_name("x") } produceFull { p.set_topic("x") } setQuota { p.set_name("x") }
+        purgeTopic { p.set_name("x") } pauseTopic { p.set_name("x") } settleJob { p.set_topic("x") }
+        listConsumers { p.set_topic("x") } listJobs { p.set_topic("x") }
         createChild { p.set_name("x"); p.init_attach().set_parent("parent") }
         attachChild { p.set_name("x"); p.init_attach().set_parent("parent") }
         alterTopic { p.set_name("x"); p.init_change(1).set(0, Setting::MaxLeases) }
@@ -52,7 +54,9 @@ fn http(node: &crate::support::Node, way: &str, token: &str) -> &'static str {
         (_, "quota") => ("", r#"{"partitions":1}"#),
         (_, "password") => ("", r#"{"new_password":"long enough"}"#),
         (_, "forget") => ("?accept_loss=true", ""),
-        (_, "leases" | "decommission" | "pause") => ("", ""),
+        (_, "leases" | "decommission" | "pause" | "purge") => ("", ""),
+        (_, "give-back" | "dead-letter" | "discard") => ("?partition=0&offset=0", ""),
+        (_, "throttle") => ("", r#"{"adaptive":true}"#),
         _ => ("", r#"{"payload":1,"receipt_handle":"0:0:0"}"#),
     };
     let path: Vec<_> = path

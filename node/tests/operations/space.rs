@@ -1,0 +1,152 @@
+//! Space that comes back by itself: `--delete-acked` and `--feed-only`.
+
+use crate::disks::{on_small_disk, segments};
+use crate::extras::{run, words};
+use crate::support::{Cluster, wait_for};
+use crate::{
+    fails, json, move_to, numbered, ok, partition, produce, restart, says, wait_appended,
+    wait_consumed, wait_dead, with_topic,
+};
+
+fn wait_start(server: &str, start: u64) {
+    wait_for("acked records are deleted", || {
+        (partition(server)["start"] == start).then_some(())
+    });
+}
+
+/// Waits until the owner has looked for acked records since this call began.
+fn wait_round(server: &str) {
+    let lines = numbered("witness", 1);
+    produce(server, "witness", &lines);
+    wait_consumed(server, "witness", &lines);
+    wait_for("a round", || {
+        let witness = json(server, &words("topic describe witness"));
+        let is_empty = |one: &serde_json::Value| one["known"] == true && one["start"] == one["hwm"];
+        witness["partitions"]
+            .as_array()?
+            .iter()
+            .all(is_empty)
+            .then_some(())
+    });
+}
+
+#[test]
+fn a_quiet_topic_is_emptied_and_moves_restarts_and_is_restored_at_its_offset() {
+    let mut cluster = Cluster::founders("space-quiet", 2, &[]);
+    let server = with_topic(&mut cluster);
+    run(&server, "topic alter t --delete-acked");
+    produce(&server, "t", &numbered("first", 10));
+    wait_appended(&server, 10);
+    run(&server, "consume t");
+    wait_start(&server, 10);
+    wait_for("the file is gone", || {
+        segments(&cluster.nodes[0]).1.is_empty().then_some(())
+    });
+    move_to(&server, "n2");
+    restart(&mut cluster.nodes[1]);
+    let lines = numbered("second", 3);
+    produce(&server, "t", &lines);
+    wait_appended(&server, 13);
+    let dir = cluster.dir.join("backup").display().to_string();
+    wait_for("a backup", || {
+        crate::narad(&server, &["backup", &dir])
+            .status()
+            .ok()?
+            .success()
+            .then_some(())
+    });
+    ok("", &["verify", &format!("{dir}/n2")]);
+    wait_consumed(&server, "t", &lines);
+    wait_start(&server, 13);
+}
+
+#[test]
+fn records_stay_for_a_consumer_and_for_a_child_and_a_feeding_topic_has_no_backlog() {
+    let mut cluster = Cluster::founders("space-child", 1, &[]);
+    let server = with_topic(&mut cluster);
+    run(
+        &server,
+        "topic create witness --partitions 1 --delete-acked",
+    );
+    run(&server, "topic create lonely --delete-acked --feed-only");
+    run(&server, "topic create kept --partitions 1");
+    run(&server, "topic create soon --parent t");
+    run(&server, "topic create late --parent t --delay 1d");
+    let lines = numbered("job", 5);
+    for topic in ["t", "lonely", "kept"] {
+        produce(&server, topic, &lines);
+    }
+    wait_appended(&server, 5);
+    wait_consumed(&server, "kept", &lines);
+    let feed_only = "topic alter t --delete-acked --feed-only";
+    says(
+        &fails(&server, &words(feed_only)),
+        &["5 unacked records", "--accept-loss"],
+    );
+    run(&server, &format!("{feed_only} --accept-loss"));
+    says(
+        &fails(&server, &words("consume t")),
+        &["only feeds its children"],
+    );
+    wait_round(&server);
+    let now = partition(&server);
+    assert_eq!([&now["start"], &now["frontier"]], [0, 5]);
+    assert_eq!(run(&server, "peek lonely").lines().count(), 5);
+    assert_eq!(run(&server, "replay kept").lines().count(), 5);
+    run(&server, "topic detach late");
+    wait_start(&server, 5);
+    wait_consumed(&server, "soon", &lines);
+}
+
+#[test]
+fn an_owner_without_a_leader_deletes_nothing() {
+    let mut cluster = Cluster::founders("space-cut-off", 3, &[]);
+    let server = with_topic(&mut cluster);
+    run(&server, "topic alter t --delete-acked");
+    let lines = numbered("job", 5);
+    produce(&server, "t", &lines);
+    wait_appended(&server, 5);
+    cluster.nodes[1].kill();
+    wait_dead(&mut cluster, 0, "n2");
+    cluster.nodes[2].kill();
+    wait_consumed(&server, "t", &lines);
+    // Three rounds: the second finds the partition quiet.
+    std::thread::sleep(std::time::Duration::from_secs(15));
+    assert_eq!(partition(&server)["start"], 0);
+    cluster.nodes[2].start();
+    wait_start(&server, 5);
+}
+
+#[test]
+fn the_record_that_keeps_a_disk_full_is_named_and_ending_it_frees_the_disk_as_root() {
+    let mut cluster = Cluster::founders("space-pinned", 1, &[]);
+    let _disk = on_small_disk(cluster.node("n1"), 512 << 20);
+    let server = with_topic(&mut cluster);
+    run(&server, "topic alter t --delete-acked");
+    run(&server, "produce t --count 1 --size 1 --delay 1d");
+    let fill = "produce t --count 20 --size 1000KiB --timeout 5";
+    let told = wait_for("the disk is full", || {
+        let output = crate::narad(&server, &words(fill)).output().unwrap();
+        let drained = crate::narad(&server, &words("consume t --buffered"))
+            .stdout(std::process::Stdio::null())
+            .status();
+        assert!(drained.unwrap().success());
+        Some(crate::text(&output)).filter(|told| told.contains("narad topic trim"))
+    });
+    says(&told, &["the unfinished record 0 of t/0 keeps"]);
+    says(
+        &run(&server, "topic describe t"),
+        &["unfinished record 0 of t/0 keeps"],
+    );
+    let metrics = cluster.nodes[0].http("GET", "/metrics").unwrap().1;
+    says(
+        &metrics,
+        &[r#"narad_topic_pinned_bytes{topic="t",partition="0",offset="0"}"#],
+    );
+    run(&server, "topic discard t --partition 0 --offset 0");
+    wait_for("the space is back", || {
+        run(&server, "consume t --count 1");
+        (partition(&server)["bytes"].as_u64()? < 64 << 20).then_some(())
+    });
+    run(&server, "produce t --count 1 --size 1000KiB");
+}
