@@ -55,6 +55,12 @@ pub enum Check {
     J5,
     /// A key's records come in order, each when the one before is done.
     J6,
+    /// A purge that succeeds ends what was acknowledged before it, and none ends what is produced after its answer.
+    Purge,
+    /// Nothing is delivered once a pause is answered.
+    Pause,
+    /// Only records that are acked, and that every child has, are deleted, and only where the topic asks for it.
+    Deletion,
     /// The metadata's own invariants.
     Metadata,
 }

@@ -5,12 +5,14 @@
 
 use crate::check::Check;
 use crate::dedup;
+use crate::deleting;
 use crate::due;
 use crate::explore::{Limits, explore};
 use crate::jobs;
 use crate::models;
 use crate::mutation::Mutation;
 use crate::ordered;
+use crate::orders;
 use crate::scenarios;
 use crate::search::Found;
 use crate::setup::Setup;
@@ -28,6 +30,10 @@ pub enum Lab {
     Dedup(&'static str),
     /// Explore the model of an ordered topic that has this name.
     Ordered(&'static str),
+    /// Explore the model of purge and pause that has this name.
+    Orders(&'static str),
+    /// Explore the model of deletions that has this name.
+    Deleting(&'static str),
     /// Play every scenario that is about it.
     Play,
 }
@@ -87,6 +93,19 @@ pub fn lab(mutation: Mutation) -> Lab {
         Mutation::RestoredJobGoesFirst => Lab::Ordered("a delay behind its key"),
         Mutation::DeadLetterKeepsKey => Lab::Ordered("dead letters"),
         Mutation::IndexStopsAtWaitingKey => Lab::Ordered("restarts"),
+        Mutation::PurgeSkipsWals
+        | Mutation::PurgeMissesReroute
+        | Mutation::PurgeToPresentEnd
+        | Mutation::PurgeNotSaved => Lab::Orders("reroutes"),
+        Mutation::PurgeKeepsOwners
+        | Mutation::PurgeBeforeHandover
+        | Mutation::PurgeAfterHandover => Lab::Orders("moves"),
+        Mutation::PurgeInAnyEpoch => Lab::Orders("promotions"),
+        Mutation::PauseSkipsReads => Lab::Orders("pauses"),
+        Mutation::DeletionWithoutBarrier => Lab::Deleting("delete_acked"),
+        Mutation::EndReadAfterBarrier
+        | Mutation::DeletionIgnoresChildren
+        | Mutation::DeletionIgnoresAcks => Lab::Deleting("children"),
         Mutation::PromoteWithoutGate
         | Mutation::CursorAheadOfChild
         | Mutation::BeginsWhenApplied
@@ -166,6 +185,14 @@ pub fn catch(mutation: Mutation) -> Option<Caught> {
                 "ordered keys",
                 name,
             )
+        }
+        Lab::Orders(name) => {
+            let setup = orders::MODELS.iter().find(|setup| setup.0 == name)?;
+            caught(orders::explore(*setup, Some(mutation)), "orders", name)
+        }
+        Lab::Deleting(name) => {
+            let setup = deleting::MODELS.iter().find(|setup| setup.0 == name)?;
+            caught(deleting::explore(*setup, Some(mutation)), "deleting", name)
         }
         Lab::Play => {
             let about = scenarios::ALL

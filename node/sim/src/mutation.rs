@@ -147,6 +147,32 @@ mutations! {
     DeadLetterKeepsKey = "a dead letter does not free its key",
     /// The owner does not read past a record that waits behind its key.
     IndexStopsAtWaitingKey = "a hot key holds the others back",
+    /// The purge reads the logs' ends at once.
+    PurgeSkipsWals = "a purge does not wait for the ingress WALs",
+    /// The WAL is looked at once.
+    PurgeMissesReroute = "a purge does not wait for a rerouted record",
+    /// No barrier follows the wait for the WALs.
+    PurgeKeepsOwners = "a purge goes by the owners that it began with",
+    /// The owner ignores the end that the order names.
+    PurgeToPresentEnd = "a purge ends at the owner's present end",
+    /// The owner ignores the epoch that the order names.
+    PurgeInAnyEpoch = "a purge takes the end of another epoch",
+    /// The heir obeys while the source still serves.
+    PurgeBeforeHandover = "a table that awaits its handover takes a purge",
+    /// The source obeys although its table is closed.
+    PurgeAfterHandover = "a table that is handed over takes a purge",
+    /// The owner leaves the save for later.
+    PurgeNotSaved = "a purge is answered before it is saved",
+    /// Records that are reserved already are not waited for.
+    PauseSkipsReads = "a pause is answered while records are being read",
+    /// The owner goes by the metadata that it happens to have.
+    DeletionWithoutBarrier = "acked records are deleted without a barrier",
+    /// Records that were stored since the barrier count too.
+    EndReadAfterBarrier = "a deletion reads the log's end after its barrier",
+    /// Cursors do not bound a deletion.
+    DeletionIgnoresChildren = "acked records are deleted that a child lacks",
+    /// The frontier does not bound a deletion.
+    DeletionIgnoresAcks = "records are deleted that nobody has acked",
     /// R1.
     R1 = "R1: a session and an install beside an old copy",
     /// R2.
