@@ -101,7 +101,9 @@ pub fn lab(mutation: Mutation) -> Lab {
         | Mutation::PurgeBeforeHandover
         | Mutation::PurgeAfterHandover => Lab::Orders("moves"),
         Mutation::PurgeInAnyEpoch => Lab::Orders("promotions"),
-        Mutation::PauseSkipsReads => Lab::Orders("pauses"),
+        Mutation::PurgeBeforeSalvage => Lab::Orders("salvages"),
+        Mutation::PurgeWithoutCheckpoint => Lab::Orders("crashes of the WAL"),
+        Mutation::PauseSkipsReads | Mutation::PauseBeforeHandover => Lab::Orders("pauses"),
         Mutation::DeletionWithoutBarrier => Lab::Deleting("delete_acked"),
         Mutation::EndReadAfterBarrier
         | Mutation::DeletionIgnoresChildren

@@ -163,6 +163,12 @@ mutations! {
     PurgeAfterHandover = "a table that is handed over takes a purge",
     /// The owner leaves the save for later.
     PurgeNotSaved = "a purge is answered before it is saved",
+    /// An old owner's disk may still hand records over.
+    PurgeBeforeSalvage = "a purge succeeds while a promotion's old copy is not salvaged",
+    /// A crash makes the WAL send purged records again.
+    PurgeWithoutCheckpoint = "a purge does not save what the WAL has delivered",
+    /// The source may not have heard of the pause.
+    PauseBeforeHandover = "a pause is answered during a handover",
     /// Records that are reserved already are not waited for.
     PauseSkipsReads = "a pause is answered while records are being read",
     /// The owner goes by the metadata that it happens to have.

@@ -6,7 +6,7 @@
 
 mod models;
 
-pub use models::{Bound, GAPS, MODELS, Setup, explore};
+pub use models::{Bound, MODELS, Setup, explore};
 
 use crate::check::{Check, Violation, broken};
 use crate::delivery::{self, Standby, Table, both_clocks};
@@ -58,8 +58,6 @@ pub enum Step {
     Pause,
     /// The pause is answered.
     Paused,
-    /// The same, while the heir awaits its handover.
-    PausedInHandover,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -111,6 +109,8 @@ struct Model {
     /// Records with their partitions. The first `dispatched` are done.
     wal: Vec<(Record, usize)>,
     dispatched: usize,
+    /// So many are done on the disk too.
+    checkpoint: usize,
     reroutes: u8,
     unsalvaged: Vec<Record>,
     purge: Phase,
@@ -140,6 +140,7 @@ impl Model {
             is_source_gone: false,
             wal: Vec::new(),
             dispatched: 0,
+            checkpoint: 0,
             reroutes: 0,
             unsalvaged: Vec::new(),
             purge: Phase::NotBegun,
@@ -288,6 +289,9 @@ impl Model {
         let has_rerouted = matches!(self.purge, Phase::Flushing(_, seen) if seen != self.reroutes);
         if has_rerouted && !self.is_off(Mutation::PurgeMissesReroute) {
             return self.look_at_wal();
+        }
+        if !self.is_off(Mutation::PurgeWithoutCheckpoint) {
+            self.checkpoint = self.dispatched;
         }
         if !self.is_off(Mutation::PurgeKeepsOwners) {
             self.known_owner = self.owner_of(SOURCE);

@@ -45,15 +45,6 @@ fn an_attach_and_each_setting_need_the_barrier_and_the_end_before_it() {
     }
 }
 
-/// A gap that the node closes goes from this list to the models, and out of `node/docs/testing.md`.
-#[test]
-fn the_known_gaps_of_purge_and_pause_show() {
-    for setup in orders::GAPS {
-        let (violation, steps) = orders::explore(*setup, None).expect_err(setup.0);
-        report::say(&format!("{}: {violation} after {steps:?}", setup.0));
-    }
-}
-
 #[test]
 fn each_rule_of_orders_and_deletion_that_is_switched_off_breaks_its_promise() {
     use Mutation::*;
@@ -66,6 +57,9 @@ fn each_rule_of_orders_and_deletion_that_is_switched_off_breaks_its_promise() {
         (PurgeBeforeHandover, Check::Purge, "outlives"),
         (PurgeAfterHandover, Check::Purge, "outlives"),
         (PurgeNotSaved, Check::Purge, "outlives"),
+        (PurgeBeforeSalvage, Check::Purge, "outlives"),
+        (PurgeWithoutCheckpoint, Check::Purge, "outlives"),
+        (PauseBeforeHandover, Check::Pause, "is delivered"),
         (PauseSkipsReads, Check::Pause, "is delivered"),
         (DeletionWithoutBarrier, Check::Deletion, "keeps its records"),
         (EndReadAfterBarrier, Check::Deletion, "a child lacks"),

@@ -14,7 +14,7 @@ use futures::future::join_all;
 use narad_core::access::Operation;
 use narad_core::features::Feature;
 use narad_core::ids::{Epoch, NodeId, Offset, PartitionIndex};
-use narad_core::meta::{Setting, Topic, TopicSettings};
+use narad_core::meta::{EpochEnd, Setting, Topic, TopicSettings};
 use narad_core::reclaim::has_log;
 use narad_core::retention::Retention;
 use narad_wire::error::{ErrorCode, WireError, WireFault};
@@ -53,6 +53,30 @@ impl Missing {
                 );
             }
         }
+    }
+
+    /// Names the nodes whose disks may still hand over records, after a forced promotion.
+    fn add_unsalvaged(&mut self, topic: &Topic) {
+        for (index, one) in topic.partitions.iter().enumerate() {
+            for ended in one
+                .ended
+                .iter()
+                .filter(|ended| matches!(ended.end, EpochEnd::Promoted { .. }))
+            {
+                self.add(
+                    &ended.owner,
+                    format!("its old copy of partition {index} is not salvaged yet"),
+                );
+            }
+        }
+    }
+
+    /// Whether each partition with a log is in the outcome, or has an owner that is named here.
+    fn explains(&self, topic: &Topic, outcome: &Outcome) -> bool {
+        let mut partitions = (0..).map(PartitionIndex).zip(topic.partitions.iter());
+        partitions.all(|(index, one)| {
+            !has_log(one) || outcome.partitions.contains(&index) || self.0.contains_key(&one.owner)
+        })
     }
 
     pub(super) fn into_views(self) -> Vec<Unreached> {
@@ -163,34 +187,52 @@ impl Api {
             .order_all(members, &topic, &ingress, &mut missing)
             .await;
         outcome.partitions.clear();
+        missing.add_unsalvaged(&topic);
         // The WALs may have delivered to an owner that is not known here yet.
         self.confirmed(name).await?;
-        let until = Instant::now() + Duration::from_millis(ORDER_CALL_MS / 2);
+        let round = async |now: &Topic, outcome: &mut Outcome, missing: &mut Missing| {
+            self.purge_round(now, dry_run, outcome, missing).await
+        };
+        let now = self
+            .at_every_partition(&topic, &mut outcome, &mut missing, round)
+            .await?;
+        missing.add_unsalvaged(&now);
+        Ok(PurgeView {
+            records: outcome.records,
+            unreached: missing.into_views(),
+        })
+    }
+
+    /// Repeats a round until every partition has taken part, for a bounded time: one may be between two owners. Returns
+    /// the topic as it is then.
+    async fn at_every_partition(
+        &self,
+        topic: &Topic,
+        outcome: &mut Outcome,
+        missing: &mut Missing,
+        round: impl AsyncFn(&Topic, &mut Outcome, &mut Missing),
+    ) -> Result<Arc<Topic>, WireFault> {
+        let until = Instant::now() + Duration::from_millis(ORDER_CALL_MS);
         loop {
             let now = self.ctx().state().topics.get(&topic.id).cloned();
-            let now = now.ok_or_else(|| faults::unknown_topic(name))?;
-            let is_over = self
-                .purge_round(&now, dry_run, &mut outcome, &mut missing)
-                .await;
-            if is_over || Instant::now() >= until {
-                missing.add_silent(&now, &outcome, |_| true);
-                return Ok(PurgeView {
-                    records: outcome.records,
-                    unreached: missing.into_views(),
-                });
+            let now = now.ok_or_else(|| faults::unknown_topic(topic.name.as_str()))?;
+            round(&now, outcome, missing).await;
+            if missing.explains(&now, outcome) || Instant::now() >= until {
+                missing.add_silent(&now, outcome, |_| true);
+                return Ok(now);
             }
             pause(AGAIN_MS).await;
         }
     }
 
-    /// Purges the partitions that are not in the outcome yet. Returns whether none is left whose owner answers.
+    /// Purges the partitions that are not in the outcome yet.
     async fn purge_round(
         &self,
         topic: &Topic,
         dry_run: bool,
         outcome: &mut Outcome,
         missing: &mut Missing,
-    ) -> bool {
+    ) {
         let described = self.described(&[topic.id], Retention::default()).await;
         let (mut ends, mut nodes) = (BTreeMap::new(), BTreeSet::new());
         for one in described.iter().flat_map(|view| &view.partitions) {
@@ -210,10 +252,6 @@ impl Api {
             self.order_all(nodes, topic, &Order::Purge { ends }, missing)
                 .await,
         );
-        let mut partitions = (0..).map(PartitionIndex).zip(topic.partitions.iter());
-        partitions.all(|(index, one)| {
-            outcome.partitions.contains(&index) || missing.0.contains_key(&one.owner)
-        })
     }
 
     /// Stops or resumes deliveries. The answer waits until the owners follow.
@@ -235,14 +273,15 @@ impl Api {
         };
         self.audit(json!({ "command": command, "name": name }));
         let (topic, mut missing) = (lookup(self.ctx(), name).await?, Missing::default());
-        // The target of a move may own a partition in a moment.
-        let targets = topic
-            .partitions
-            .iter()
-            .filter_map(|one| Some(one.target.as_ref()?.node.clone()));
-        let nodes: BTreeSet<_> = owners(&topic).into_iter().chain(targets).collect();
-        self.order_all(nodes, &topic, &Order::Follow, &mut missing)
-            .await;
+        // A move that flips later has its flip behind the pause in the metadata.
+        let round = async |now: &Topic, outcome: &mut Outcome, missing: &mut Missing| {
+            outcome.merge(
+                self.order_all(owners(now), now, &Order::Follow, missing)
+                    .await,
+            );
+        };
+        self.at_every_partition(&topic, &mut Outcome::default(), &mut missing, round)
+            .await?;
         Ok(PauseView {
             paused,
             unreached: missing.into_views(),

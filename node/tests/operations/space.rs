@@ -7,6 +7,7 @@ use crate::{
     fails, json, move_to, numbered, ok, partition, produce, restart, says, wait_appended,
     wait_consumed, wait_dead, with_topic,
 };
+use std::process::Command;
 
 fn wait_start(server: &str, start: u64) {
     wait_for("acked records are deleted", || {
@@ -120,18 +121,21 @@ fn an_owner_without_a_leader_deletes_nothing() {
 #[test]
 fn the_record_that_keeps_a_disk_full_is_named_and_ending_it_frees_the_disk_as_root() {
     let mut cluster = Cluster::founders("space-pinned", 1, &[]);
-    let _disk = on_small_disk(cluster.node("n1"), 512 << 20);
+    let disk = on_small_disk(cluster.node("n1"), 512 << 20);
     let server = with_topic(&mut cluster);
     run(&server, "topic alter t --delete-acked");
     run(&server, "produce t --count 1 --size 1 --delay 1d");
-    let fill = "produce t --count 20 --size 1000KiB --timeout 5";
+    run(&server, "produce t --count 70 --size 1000KiB");
+    run(&server, "consume t --follow --count 70 --buffered");
+    let filler = Command::new("fallocate")
+        .arg("-l300M")
+        .arg(disk.0.join("filler"))
+        .status();
+    assert!(filler.unwrap().success());
+    let (node, value) = (&cluster.nodes[0], "x".repeat(1 << 19));
     let told = wait_for("the disk is full", || {
-        let output = crate::narad(&server, &words(fill)).output().unwrap();
-        let drained = crate::narad(&server, &words("consume t --buffered"))
-            .stdout(std::process::Stdio::null())
-            .status();
-        assert!(drained.unwrap().success());
-        Some(crate::text(&output)).filter(|told| told.contains("narad topic trim"))
+        let (_, told) = node.send("POST", "/v1/topics/t/produce", "", &value)?;
+        told.contains("diskFull").then_some(told)
     });
     says(&told, &["the unfinished record 0 of t/0 keeps"]);
     says(
@@ -145,8 +149,7 @@ fn the_record_that_keeps_a_disk_full_is_named_and_ending_it_frees_the_disk_as_ro
     );
     run(&server, "topic discard t --partition 0 --offset 0");
     wait_for("the space is back", || {
-        run(&server, "consume t --count 1");
-        (partition(&server)["bytes"].as_u64()? < 64 << 20).then_some(())
+        run(&server, "consume t --buffered");
+        (partition(&server)["bytes"] == 0).then_some(())
     });
-    run(&server, "produce t --count 1 --size 1000KiB");
 }

@@ -15,7 +15,7 @@ pub enum Bound {
     Produces,
     /// A record is appended to the WAL again, for the sibling.
     Reroutes,
-    /// The WAL starts again from a checkpoint at which nothing was done.
+    /// The WAL starts again from its last checkpoint.
     WalCrashes,
     /// A record is reserved, and granted when it has been read.
     Deliveries,
@@ -35,8 +35,6 @@ pub enum Bound {
     Purges,
     /// A pause is committed.
     Pauses,
-    /// It is answered while the heir awaits its handover.
-    PausesInHandover,
 }
 
 /// A model's name and bounds.
@@ -54,17 +52,8 @@ pub const MODELS: &[Setup] = {
         ("restarts in moves", &[(Purges, 1), (Produces, 1), (Restarts, 2), (Moves, 1), (Failures, 1)]),
         ("promotions", &[(Purges, 1), (Produces, 3), (Reroutes, 1), (CatchUps, 1), (Failures, 1)]),
         ("pauses", &[(Pauses, 1), (Produces, 1), (Deliveries, 2), (Restarts, 1), (Moves, 1)]),
-    ]
-};
-
-/// The smallest models in which the node, as it is, breaks a promise.
-#[rustfmt::skip]
-pub const GAPS: &[Setup] = {
-    use Bound::*;
-    &[
-        ("a late salvage", &[(Purges, 1), (Produces, 1), (CatchUps, 1), (Failures, 1), (Salvages, 1)]),
-        ("a forgotten dispatch", &[(Purges, 1), (Produces, 1), (Reroutes, 1), (WalCrashes, 1)]),
-        ("a pause in a handover", &[(Pauses, 1), (Deliveries, 1), (Moves, 1), (PausesInHandover, 1)]),
+        ("salvages", &[(Purges, 1), (Produces, 2), (CatchUps, 1), (Failures, 1), (Salvages, 1)]),
+        ("crashes of the WAL", &[(Purges, 1), (Produces, 2), (Reroutes, 1), (WalCrashes, 1)]),
     ]
 };
 
@@ -80,7 +69,7 @@ impl Model {
                 .map(|_| Dispatch),
         );
         steps.extend((next == Some(SOURCE)).then_some(Reroute));
-        steps.extend((self.dispatched > 0 && !is_asked).then_some(CrashWal));
+        steps.extend((self.dispatched > self.checkpoint && !is_asked).then_some(CrashWal));
         for (at, owner) in self.owners.iter().enumerate() {
             let has_work = owner.table.leases.has_work(NOW, Offset(owner.copy.hwm));
             match owner.reserved {
@@ -114,7 +103,7 @@ impl Model {
     }
 
     fn steps_of_orders(&self, steps: &mut Vec<Step>) {
-        use Step::{Flushed, Learn, Obey, Pause, Paused, PausedInHandover, ReadEnds, TimeOut};
+        use Step::{Flushed, Learn, Obey, Pause, Paused, ReadEnds, TimeOut};
         steps.extend([Learn(SOURCE), Learn(SIBLING), Pause]);
         steps.extend((0..2).filter(|node| self.orders[*node].is_some()).map(Obey));
         match self.purge {
@@ -132,11 +121,9 @@ impl Model {
         let owners = [self.owner_of(SOURCE), SIBLING].map(|at| &self.owners[at]);
         if self.pause == Some(false) && owners.into_iter().all(follows) {
             let is_handed_over = owners[0].table.asking.is_none();
-            steps.push(if is_handed_over {
-                Paused
-            } else {
-                PausedInHandover
-            });
+            steps.extend(
+                (is_handed_over || self.is_off(Mutation::PauseBeforeHandover)).then_some(Paused),
+            );
         }
     }
 }
@@ -168,7 +155,6 @@ impl Bounded for Model {
             Salvage => Bound::Salvages,
             Purge => Bound::Purges,
             Pause => Bound::Pauses,
-            PausedInHandover => Bound::PausesInHandover,
             Dispatch | Grant(_) | Flip | Ask | Learn(_) => return None,
             Flushed | ReadEnds | Obey(_) | TimeOut | Paused => return None,
         })
@@ -194,7 +180,7 @@ impl Bounded for Model {
                 self.reroutes += 1;
                 self.dispatched += 1;
             }
-            Step::CrashWal => self.dispatched = 0,
+            Step::CrashWal => self.dispatched = self.checkpoint,
             Step::Reserve(at) => self.reserve(at),
             Step::Grant(at) => return self.grant(at),
             Step::GiveBack(at) => {
@@ -222,6 +208,11 @@ impl Bounded for Model {
                 self.wal.extend(salvaged.map(|record| (record, SOURCE)));
             }
             Step::Learn(node) => self.learn(node),
+            Step::Purge
+                if !self.unsalvaged.is_empty() && !self.is_off(Mutation::PurgeBeforeSalvage) =>
+            {
+                self.purge = Phase::Failed
+            }
             Step::Purge => {
                 self.known_owner = self.owner_of(SOURCE);
                 self.look_at_wal();
@@ -231,7 +222,7 @@ impl Bounded for Model {
             Step::Obey(node) => self.obey(node),
             Step::TimeOut => self.purge = Phase::Failed,
             Step::Pause => self.pause = Some(false),
-            Step::Paused | Step::PausedInHandover => self.pause = Some(true),
+            Step::Paused => self.pause = Some(true),
         }
         Ok(())
     }

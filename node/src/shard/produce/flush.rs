@@ -57,8 +57,15 @@ impl Shard {
                 records += left.map_err(|error| faults::wal_recovering(&error.to_string()))?;
             }
             if records > 0 || reroutes == self.dispatchers.reroutes() {
-                return Ok(records);
+                break;
             }
         }
+        // After a crash the WAL would send them again, perhaps to another partition.
+        for dispatcher in wals.iter().filter(|_| wait) {
+            let _guard = dispatcher.delete_lock.lock().await;
+            let saved = dispatcher.wal.checkpoint().await;
+            saved.map_err(|error| faults::wal_recovering(&error.to_string()))?;
+        }
+        Ok(records)
     }
 }

@@ -212,8 +212,12 @@ impl Shard {
     async fn save_order(&self, partition: &Partition) -> Result<(), WireFault> {
         partition.leases_changed();
         partition.signals.arrivals.notify_waiters();
-        let saved = self.save_leases(partition, usize::MAX).await;
-        saved.map(drop).map_err(|error| {
+        let saved = async {
+            self.save_leases(partition, usize::MAX).await?;
+            // Another task may still be writing the frontier.
+            partition.log.persist_meta().await
+        };
+        saved.await.map_err(|error| {
             let place = names::partition(partition.key());
             let message = format!("the order is carried out in {place}, but is not saved: {error}");
             WireFault::new(ErrorCode::UnknownOutcome, message)
