@@ -43,8 +43,9 @@ def test_every_route_refuses_the_options_of_the_others(secure: Node) -> None:
         (method, path): {one["name"] for one in CONTRACT.document["paths"][path][method]["parameters"]}
         for method, path in CONTRACT.routes()
     }
-    # Other formats have a reason too, so it counts only where it is taken.
-    known = set(PLANNED).union(["dry_run", "cancel", "headers"], *taken.values()) - {"reason"}
+    # Other formats have these too, so they count only where they are taken.
+    common = {"reason", "state", "consumer"}
+    known = set(PLANNED).union(["dry_run", "cancel", "headers"], *taken.values()) - common
     # A missing login is refused before any option is read.
     with secure.client(event_hooks={}, headers={"Connection": "keep-alive"}, auth=("root", secure.token)) as root:
         for (method, path), own in taken.items():

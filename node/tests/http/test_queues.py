@@ -1,0 +1,212 @@
+"""The routes that run a queue: purge, pause, consumers, single records, and the throttle."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from contract import lines, refusal
+from nodes import PASSWORD, Node, ndjson, until
+
+
+def numbered(count: int) -> list[Any]:
+    return [{"payload": str(number)} for number in range(count)]
+
+
+def lease(node: Node, topic: str, count: int = 1, **query: Any) -> list[Any]:
+    leased = lines(node.http.post(f"{topic}/leases", params={"max": count, "wait": "30s", **query}))
+    assert len(leased) == count
+    return leased
+
+
+def whole(node: Node, path: str, method: str = "GET", **query: Any) -> Any:
+    """Asks again while a node is too slow to be part of the answer."""
+
+    def ask() -> Any:
+        answer = node.http.request(method, path, params=query).raise_for_status().json()
+        return None if answer["unreached"] else answer
+
+    return until(ask)
+
+
+def offsets(node: Node, topic: str, state: str) -> list[int]:
+    return [job["offset"] for job in whole(node, f"{topic}/jobs", state=state)["jobs"]]
+
+
+def test_purge_ends_what_its_dry_run_counts_and_spares_children(pair: tuple[Node, Node], name: str) -> None:
+    node, other = pair
+    topic = node.create(name, 2, visibility_ms=3_600_000)
+    child = node.create(f"{name}-child", 2, parent=name)
+    node.fill(topic, numbered(3), partition=0)
+    node.fill(topic, [{"payload": "later", "delay": "1h"}, {"payload": "now"}], partition=1)
+    done, held = lease(node, topic, 2, partition=0)
+    node.http.post(f"{topic}/acks", json=done).raise_for_status()
+    # An ingress WAL counts a record for a moment after its owner has it.
+    until(lambda: whole(other, f"{topic}/purge", "POST", dry_run=True)["records"] == 4)
+    assert refusal(other.http.post(f"{topic}/purge?dry_run=perhaps")) == (400, "invalid")
+    assert other.http.post(f"{topic}/purge").json() == {"records": 4, "unreached": []}
+    assert [offsets(node, topic, state) for state in ("waiting", "in_flight", "delayed")] == [[], [], []]
+    assert refusal(node.http.post(f"{topic}/extends", json=held)) == (410, "staleLease")
+    node.fill(topic, [{"payload": "after"}])
+    assert lease(node, topic)[0]["payload"] == "after"
+    until(lambda: node.stored(child) == 6)
+    assert len(offsets(node, child, "waiting") + offsets(node, child, "delayed")) == 6
+    assert refusal(node.http.post("/v1/topics/missing/purge")) == (404, "unknownTopic")
+
+
+def test_a_node_that_is_away_is_named(tmp_path: Path) -> None:
+    args = "--min-voters 1 --max-voters 1".split()
+    with Node(tmp_path).running(*args) as node:
+        with Node(tmp_path, "n2").running("--join", node.address, *args):
+            topic = node.create("orders", 2)
+            [own] = [one["index"] for one in node.get(topic)["partitions"] if one["owner"] == "n1"]
+            node.fill(topic, numbered(2), partition=own)
+        dry = node.http.post(f"{topic}/purge?dry_run=true").json()
+        paused = node.http.post(f"{topic}/pause").json()
+        for answer in dry, paused, node.get(f"{topic}/consumers"), node.get(f"{topic}/jobs"):
+            assert [one["node"] for one in answer["unreached"]] == ["n2"]
+        assert dry["records"] == 2
+        failed = node.http.post(f"{topic}/purge")
+        assert refusal(failed) == (503, "unavailable")
+        assert "n2" in failed.json()["error"]["message"]
+
+
+def test_pause_stops_only_deliveries(pair: tuple[Node, Node], topic: str) -> None:
+    node, other = pair
+    node.fill(topic, numbered(2))
+    [held] = lease(node, topic)
+    assert other.http.post(f"{topic}/pause").json() == {"paused": True, "unreached": []}
+    assert other.get(topic)["settings"]["paused"]
+    node.fill(topic, numbered(1))
+    assert [lines(one.http.post(f"{topic}/leases?wait=100ms")) for one in pair] == [[], []]
+    assert lines(node.http.post(f"{topic}/acks", json=held)) == [{"ok": True}]
+    assert node.http.delete(f"{topic}/pause").json() == {"paused": False, "unreached": []}
+    assert [one["offset"] for one in lease(other, topic, 2)] == [1, 2]
+
+
+def test_consumers_are_listed_by_name_at_any_node(pair: tuple[Node, Node], topic: str) -> None:
+    node, other = pair
+    assert whole(node, f"{topic}/consumers") == {"consumers": [], "unreached": []}
+    node.fill(topic, numbered(4))
+    lease(node, topic, 2, consumer="änn 1")
+    other.get(f"{topic}/consume", consumer="bob", wait="30s")
+    node.http.post(f"{topic}/acks", content=ndjson(lease(node, topic))).raise_for_status()
+    for one in pair:
+        listed = whole(one, f"{topic}/consumers")["consumers"]
+        assert {each["name"]: each["held"] for each in listed} == {"änn 1": 2, "bob": 1, "": 0}
+        assert [each["oldest_offset"] for each in listed if each["name"] == "bob"] == [2]
+        assert {each["address"] for each in listed} == {"127.0.0.1"}
+        holders = [job["consumer"] for job in whole(one, f"{topic}/jobs", state="in_flight")["jobs"]]
+        assert holders == ["änn 1", "änn 1", "bob"]
+    for bad in "a\nb", "x" * 2_000:
+        assert refusal(node.http.post(f"{topic}/leases", params={"consumer": bad})) == (400, "invalid")
+
+
+def test_jobs_by_state_take_no_lease(node: Node, topic: str) -> None:
+    binary = {"payload": "/wA=", "payload_encoding": "base64", "key": "k", "headers": {"a": {"base64": "/w=="}}}
+    node.fill(topic, [*numbered(2), {"payload": "later", "delay": "2h"}, binary])
+    _, failed = lease(node, topic, 2, consumer="ann")
+    node.http.post(f"{topic}/nacks?delay=1h", json=failed).raise_for_status()
+    [waiting] = whole(node, f"{topic}/jobs")["jobs"]
+    assert waiting.items() >= {**binary, "offset": 3, "deliveries": 0, "consumer": ""}.items()
+    [held] = whole(node, f"{topic}/jobs", state="in_flight")["jobs"]
+    assert held.items() >= {"offset": 0, "deliveries": 1, "consumer": "ann", "address": "127.0.0.1"}.items()
+    assert "receipt_handle" not in held
+    retry, scheduled = whole(node, f"{topic}/jobs", state="delayed")["jobs"]
+    assert [(one["offset"], one["deliveries"]) for one in (retry, scheduled)] == [(1, 1), (2, 0)]
+    assert 0 < retry["due_in_ms"] < scheduled["due_in_ms"]
+    assert lease(node, topic)[0].items() >= {"offset": 3, "deliveries": 1}.items()
+
+
+def test_jobs_come_in_pages(node: Node, name: str) -> None:
+    def walk(**query: int) -> list[tuple[int, int]]:
+        found, token = [], ""
+        while True:
+            page = whole(node, f"{topic}/jobs", max=2, page_token=token, **query)
+            assert len(page["jobs"]) <= 2
+            found += [(job["partition"], job["offset"]) for job in page["jobs"]]
+            if not (token := page["next_page_token"]):
+                return found
+
+    topic = node.create(name, 4)
+    for partition in 0, 1, 3:
+        node.fill(topic, numbered(3), partition=partition)
+    assert walk() == [(partition, offset) for partition in (0, 1, 3) for offset in range(3)]
+    assert walk(partition=1) == [(1, 0), (1, 1), (1, 2)]
+    assert walk(partition=2) == []
+
+
+@pytest.mark.parametrize(
+    "query", ["state=done", "page_token=7", "page_token=a:b", "partition=0&page_token=1:0", "max=-1", "offset=1"]
+)
+def test_jobs_refuse_bad_parameters(node: Node, topic: str, query: str) -> None:
+    assert node.http.get(f"{topic}/jobs?{query}").status_code == 400
+
+
+def test_orders_about_one_record(pair: tuple[Node, Node], name: str) -> None:
+    node, other = pair
+    dead = node.create(f"{name}-dead")
+    topic = node.create(name, visibility_ms=3_600_000, max_deliveries=5, dead_letter=f"{name}-dead")
+    node.fill(topic, [{"payload": str(number), "headers": {"a": "b"}} for number in range(3)])
+    leased = lease(node, topic, 3)
+    for offset, order in enumerate(("give-back", "dead-letter", "discard")):
+        assert other.http.post(f"{topic}/{order}?partition=0&offset={offset}").status_code == 204
+        assert refusal(node.http.post(f"{topic}/extends", json=leased[offset])) == (410, "staleLease")
+        assert refusal(node.http.post(f"{topic}/{order}?partition=0&offset={offset}")) == (409, "refused")
+        assert refusal(node.http.post(f"{topic}/{order}?partition=0&offset=3")) == (400, "invalid")
+        assert refusal(node.http.post(f"{topic}/{order}?partition=0")) == (400, "invalid")
+        assert refusal(node.http.post(f"{topic}/{order}?partition=1&offset=0")) == (404, "unknownPartition")
+    assert (offsets(node, topic, "waiting"), offsets(node, topic, "in_flight")) == ([0], [])
+    assert lease(node, topic)[0]["deliveries"] == 1
+    [letter] = until(lambda: node.read(dead))
+    assert letter["headers"].items() >= {"a": "b", "narad.topic": name, "narad.offset": "1"}.items()
+    assert "an operator" in letter["headers"]["narad.reason"]
+    # It has no dead-letter topic of its own.
+    assert refusal(node.http.post(f"{dead}/dead-letter?partition=0&offset=0")) == (409, "refused")
+    assert offsets(node, dead, "waiting") == [0]
+    assert refusal(node.http.get(f"{topic}/jobs?partition=1")) == (404, "unknownPartition")
+
+
+def test_a_consumer_may_look_but_not_order(secure: Node, name: str) -> None:
+    topic = secure.create(name)
+    secure.fill(topic, numbered(1))
+    secure.add_user(name, "consume", name)
+    with secure.client(auth=(name, PASSWORD)) as http:
+        http.get(f"{topic}/consume?wait=30s").raise_for_status()
+        assert [one["user"] for one in http.get(f"{topic}/consumers").json()["consumers"]] == [name]
+        assert [one["user"] for one in http.get(f"{topic}/jobs?state=in_flight").json()["jobs"]] == [name]
+        for order in "purge", "pause", "discard?partition=0&offset=0":
+            assert refusal(http.post(f"{topic}/{order}")) == (403, "missingGrant")
+        assert refusal(http.put("/v1/cluster/throttle", json={"bytes_per_s": 0})) == (403, "missingGrant")
+
+
+def test_throttle(pair: tuple[Node, Node]) -> None:
+    path = "/v1/cluster/throttle"
+    for wanted in {"bytes_per_s": 1 << 20}, {"bytes_per_s": 0}, {"adaptive": True}:
+        expected = {"bytes_per_s": 0, "adaptive": False, **wanted}
+        assert pair[1].http.put(path, json=wanted).json() == expected
+        assert pair[0].get(path) == expected
+    for bad in {}, {"adaptive": False}, {"bytes_per_s": 1, "adaptive": True}, {"bytes_per_s": -1}, {"rate": 1}:
+        assert pair[0].http.put(path, json=bad).status_code == 400
+    assert pair[0].get(path)["adaptive"]
+
+
+def test_the_settings_of_a_queue(node: Node, topic: str) -> None:
+    def switches() -> list[bool]:
+        settings = node.get(topic)["settings"]
+        return [settings[one] for one in ("delete_acked", "feed_only", "paused")]
+
+    assert switches() == [False, False, False]
+    node.http.patch(topic, json={"delete_acked": True, "paused": True}).raise_for_status()
+    node.http.patch(topic, json={"paused": False}).raise_for_status()
+    assert switches() == [True, False, False]
+    assert refusal(node.http.patch(topic, json={"delete_acked": "often"})) == (400, "invalid")
+
+
+def test_a_topic_that_only_feeds_has_no_backlog(node: Node, name: str) -> None:
+    topic = node.create(name, feed_only=True)
+    child = node.create(f"{name}-child", parent=name)
+    node.fill(topic, numbered(3))
+    assert refusal(node.http.post(f"{topic}/leases")) == (409, "refused")
+    until(lambda: node.get(topic)["partitions"][0]["frontier"] == 3)
+    until(lambda: offsets(node, child, "waiting") == [0, 1, 2])
