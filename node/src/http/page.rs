@@ -1,4 +1,4 @@
-//! The web page: three static files, which read the same routes as any client.
+//! The web page: static files, which use the same routes as any client.
 
 use super::bodies::NoQuery;
 use super::call::Call;
@@ -7,14 +7,17 @@ use hyper::header::{CONTENT_SECURITY_POLICY, HeaderValue};
 
 /// Nothing from elsewhere and nothing inline, so a record's content can never run.
 const POLICY: &str = "default-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 pub(super) async fn file(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Reply> {
-    let (content_type, text) = match call.head.uri.path().rsplit('.').next() {
-        Some("js") => (
-            "text/javascript; charset=utf-8",
-            include_str!("page/page.js"),
-        ),
-        Some("css") => ("text/css; charset=utf-8", include_str!("page/page.css")),
+    let (content_type, text) = match call.head.uri.path().rsplit('/').next() {
+        Some("page.js") => (SCRIPT, include_str!("page/page.js")),
+        Some("figures.js") => (SCRIPT, include_str!("page/figures.js")),
+        Some("orders.js") => (SCRIPT, include_str!("page/orders.js")),
+        Some("parts.js") => (SCRIPT, include_str!("page/parts.js")),
+        Some("redrive.js") => (SCRIPT, include_str!("page/redrive.js")),
+        Some("topic.js") => (SCRIPT, include_str!("page/topic.js")),
+        Some("page.css") => ("text/css; charset=utf-8", include_str!("page/page.css")),
         _ => ("text/html; charset=utf-8", include_str!("page/index.html")),
     };
     let mut reply = reply(200, content_type, text);

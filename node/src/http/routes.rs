@@ -98,6 +98,11 @@ pub(super) static ROUTES: &[Route] = routes! {
     GET "/v1/openapi.json" => openapi::document, "This description";
     GET "/" => page::file, "The web page";
     GET "/page.js" => page::file, "Its script";
+    GET "/figures.js" => page::file, "A part of its script";
+    GET "/orders.js" => page::file, "A part of its script";
+    GET "/parts.js" => page::file, "A part of its script";
+    GET "/redrive.js" => page::file, "A part of its script";
+    GET "/topic.js" => page::file, "A part of its script";
     GET "/page.css" => page::file, "Its style";
 };
 

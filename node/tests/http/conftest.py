@@ -1,14 +1,16 @@
-"""The nodes that tests share: an open cluster of two, and one node with TLS and logins."""
+"""The nodes that tests share: an open cluster of two, one node alone, and one with TLS and logins."""
 
 import json
+import shutil
 import uuid
 from collections.abc import Iterator
 
 import pytest
+from playwright.sync_api import Browser, expect, sync_playwright
 
-pytest.register_assert_rewrite("contract", "nodes")
+pytest.register_assert_rewrite("contract", "nodes", "pages")
 
-from nodes import Node  # noqa: E402
+from nodes import PATIENCE_S, Node  # noqa: E402
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -32,12 +34,27 @@ def node(pair: tuple[Node, Node]) -> Node:
 
 
 @pytest.fixture(scope="session")
+def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    """For the page, which reads records once: no owner can be too slow for the list."""
+    with Node(tmp_path_factory.mktemp("alone")).running() as node:
+        yield node
+
+
+@pytest.fixture(scope="session")
 def secure(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     with Node(tmp_path_factory.mktemp("secure"), tls=True).running() as node:
         added = node.narad(*"--json --certs-dir certs --as-node n1 user add root admin --token".split())
         node.token = json.loads(added)["token"]
         node.http.headers["Authorization"] = f"Bearer {node.token}"
         yield node
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    expect.set_options(timeout=PATIENCE_S * 1_000)
+    args = ["--disable-gpu", "--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
+    with sync_playwright() as playwright:
+        yield playwright.chromium.launch(executable_path=shutil.which("chromium"), args=args)
 
 
 @pytest.fixture

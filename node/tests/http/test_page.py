@@ -1,75 +1,30 @@
-"""The web page in headless Chromium."""
+"""The web page in headless Chromium: what it shows."""
 
-import os
 import re
-import shutil
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
-from playwright.sync_api import Browser, Locator, Page, Route, expect, sync_playwright
+from playwright.sync_api import Browser, Route, expect
 
-from nodes import PASSWORD, PATIENCE_S, ROOT, Node
-
-FILES = {"/": "index.html", "/page.js": "page.js", "/page.css": "page.css"}
-MARKUP = '<img src="data:," onerror="document.title=1"><b>bold</b>'
+from nodes import PASSWORD, Node
+from pages import FILES, FROM_SOURCE, MARKUP, SOURCE, answer, cell, look, serve_file, tab
 
 
-@pytest.fixture(scope="module")
-def browser() -> Iterator[Browser]:
-    expect.set_options(timeout=PATIENCE_S * 1_000)
-    args = ["--disable-gpu", "--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
-    with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=shutil.which("chromium"), args=args)
+@pytest.fixture
+def node(alone: Node) -> Node:
+    return alone
 
 
-def serve_file(page: Page, node: Node, path: str, prefix: str = "") -> None:
-    served = node.http.get(path)
-    source = ROOT / "node/src/http/page" / FILES[path]
-    body = source.read_bytes() if os.environ.get("NARAD_PAGE_SOURCE") else served.content
-    headers = {name: served.headers[name] for name in ("content-type", "content-security-policy")}
-    page.route(node.url + prefix + path, lambda route: route.fulfill(body=body, headers=headers))
-
-
-@contextmanager
-def tab(browser: Browser, node: Node, **options: Any) -> Iterator[Page]:
-    """Fails on a script error or a breach of the content policy."""
-    errors: list[str] = []
-    with browser.new_context(base_url=node.url, ignore_https_errors=node.tls, **options) as context:
-        page = context.new_page()
-        page.set_default_timeout(PATIENCE_S * 1_000)
-        page.on("pageerror", lambda error: errors.append(str(error)))
-        page.on("console", lambda said: errors.append(said.text) if "Security Policy" in said.text else None)
-        if os.environ.get("NARAD_PAGE_SOURCE"):
-            for path in FILES:
-                serve_file(page, node, path)
-        yield page
-    assert not errors
-
-
-def look(page: Page, name: str) -> None:
-    """Checks that nothing scrolls sideways, and saves pictures if asked to."""
-    directory = os.environ.get("NARAD_SCREENSHOTS")
-    for form, width in ("phone", 360), ("dark", 900), ("light", 1280):
-        page.set_viewport_size({"width": width, "height": 800})
-        page.emulate_media(color_scheme="dark" if form == "dark" else "light")
-        if directory:
-            page.screenshot(path=Path(directory) / f"{name}-{form}.png", full_page=True)
-        assert page.locator("html, dialog").evaluate_all("all => all.every(one => one.scrollWidth <= one.clientWidth)")
-
-
-def cell(page: Page, table: str, row: str, column: str) -> Locator:
-    return page.locator(f"#{table} tr", has_text=row).locator(f'td[data-label="{column}"]')
-
-
+@pytest.mark.skipif(FROM_SOURCE, reason="the program's own files are not under test")
 def test_files_are_served_under_a_policy(node: Node) -> None:
-    for path, media in zip(FILES, ("text/html", "text/javascript", "text/css"), strict=True):
-        headers = node.http.get(path).headers
-        assert headers["content-type"].startswith(media)
-        assert "default-src 'self'" in headers["content-security-policy"]
+    media = {".html": "text/html", ".js": "text/javascript", ".css": "text/css"}
+    for path, file in FILES.items():
+        served = node.http.get(path)
+        assert served.content == (SOURCE / file).read_bytes()
+        assert served.headers["content-type"].startswith(media[Path(file).suffix])
+        assert "default-src 'self'" in served.headers["content-security-policy"]
 
 
 def test_from_an_empty_node_through_a_move_to_an_outage(browser: Browser, tmp_path: Path) -> None:
@@ -77,14 +32,22 @@ def test_from_an_empty_node_through_a_move_to_an_outage(browser: Browser, tmp_pa
         page.goto("/")
         expect(page.locator("#topics")).to_contain_text("No topics yet")
         look(page, "empty")
-        node.http.post("/v1/cluster/pause")
+        page.get_by_role("button", name="Pause rebalancing").click()
+        answer(page, "Pause")
+        expect(page.locator("#planner")).to_contain_text("Rebalancing is paused. Copies are adaptive.")
+        assert node.get("/v1/cluster/pause")["paused"]
         orders = node.create("orders")
         node.create("reminders", parent="orders", fanout_delay_ms=1_800_000)
         node.fill(orders, [{"payload": "x" * 2_500, "timestamp_ms": int(time.time() - 3 * 86_400) * 1_000}] * 1_200)
         node.http.post(f"{orders}/leases?max=7&visibility=1h&wait=30s")
         node.http.post(f"{orders}/acks?extend=0&delay=1h", content=node.http.post(f"{orders}/leases?max=3").content)
         with Node(tmp_path, "n2").running("--join", node.address):
-            node.narad("cluster", "throttle", "16KiB/s")
+            page.get_by_role("button", name="Throttle").click()
+            page.get_by_label("Limit").select_option("rate")
+            page.get_by_label("MiB/s").fill("0.015625")
+            look(page, "throttle")
+            answer(page, "Set")
+            expect(page.locator("#planner")).to_contain_text("limited to 16 KiB/s")
             node.narad("cluster", "move", "orders/0", "--to", "n2")
             expect(cell(page, "moves", "orders/0", "Phase")).to_have_text("catch up")
             expect(cell(page, "moves", "orders/0", "Copied")).to_contain_text(re.compile(r"of [\d.]+ MiB"))
@@ -96,9 +59,12 @@ def test_from_an_empty_node_through_a_move_to_an_outage(browser: Browser, tmp_pa
                 expect(cell(page, "topics", "orders", column).first).to_have_text(re.compile(r"^[\d.]+ (ms|s|min)"))
             expect(cell(page, "topics", "reminders", "Not due")).to_have_text("1,200")
             look(page, "moving")
-            node.narad("cluster", "throttle", "unlimited")
+            page.get_by_role("button", name="Throttle").click()
+            page.get_by_label("Limit").select_option("unlimited")
+            answer(page, "Set")
             expect(cell(page, "moves", "orders/0", "Phase")).to_contain_text("done")
             expect(cell(page, "moves", "orders/0", "Freeze")).to_have_text(re.compile(r"\d m?s"))
+            expect(cell(page, "moves", "orders/0", "Passes")).to_have_text(re.compile(r"^[1-9]"))
         expect(page.locator("#topics")).to_contain_text("1 of 1 partitions unavailable")
         expect(page.locator("#summary")).to_contain_text("≥ 0")
         node.process.kill()
@@ -120,6 +86,7 @@ def test_newest_records_stay_text_and_are_not_taken(browser: Browser, node: Node
         expect(link).to_be_visible()
         for key in "Tab", "Tab", "Enter":
             page.keyboard.press(key)
+        page.get_by_role("button", name="Newest").press("Enter")
         expect(page.locator("#records pre")).to_have_text([MARKUP, "/wA=", "x" * 2_000 + "…"])
         expect(page.locator("#records code")).to_have_text(MARKUP)
         expect(page.locator("img, b")).to_have_count(0)
@@ -183,3 +150,101 @@ def test_login_and_a_missing_grant(browser: Browser, secure: Node, name: str) ->
         page.get_by_role("button", name="Log in").click()
         page.get_by_role("link", name=name).click()
         expect(page.locator("#records")).to_contain_text("Not allowed")
+        for part in "records", "consumers":
+            expect(page.locator(f"#{part}")).to_contain_text("Not allowed")
+        expect(page.locator("#settings")).to_contain_text("visibility")
+        page.get_by_role("button", name="Purge").click()
+        expect(page.locator("#ask")).to_contain_text("Not allowed")
+        expect(page.locator("#confirm")).to_be_hidden()
+        expect(page.locator("#trouble")).to_be_hidden()
+
+
+def test_an_older_node_lacks_only_its_sections(browser: Browser, node: Node, topic: str, name: str) -> None:
+    """The test answers as a node does that lacks a route, and as one whose cluster has an older member."""
+
+    def refuse(pattern: str, status: int, code: str) -> None:
+        error = {"code": code, "message": "n2 is older", "hint": "upgrade it"}
+        page.route(pattern, lambda route: route.fulfill(status=status, json={"error": error}))
+
+    node.fill(topic, [{"payload": "still readable"}])
+    with tab(browser, node) as page:
+        refuse("**/throttle", 404, "unknownPath")
+        refuse("**/consumers", 404, "unknownPath")
+        refuse("**/jobs?*", 409, "unsupported")
+        page.goto(f"/#/{name}")
+        expect(page.locator("#consumers")).to_have_text("This node's release cannot do this yet. Upgrade it.")
+        expect(page.locator("#records")).to_contain_text("The cluster cannot do this yet: n2 is older")
+        expect(page.locator("#planner")).to_contain_text("Rebalancing is on. The throttle is not known.")
+        page.get_by_role("button", name="Newest").click()
+        expect(page.locator("#records pre")).to_have_text("still readable")
+        expect(page.locator("#trouble")).to_be_hidden()
+
+
+def test_charts_have_gaps_and_no_spikes(browser: Browser, node: Node, topic: str) -> None:
+    """The test lists a real topic with figures of its own, and holds the page's clock."""
+    listed = node.get(topic)
+    [partition] = listed["partitions"]
+
+    def refresh(after_ms: int = 2_000, **figures: Any) -> None:
+        partition.update(figures)
+        before = page.locator("#updated").inner_text()
+        page.clock.fast_forward(after_ms)
+        expect(page.locator("#updated")).not_to_have_text(before)
+
+    def strokes(series: str) -> str:
+        return re.sub("[^ML]", "", page.locator(f'#charts [data-series="{series}"]').get_attribute("d") or "")
+
+    with tab(browser, node) as page:
+        page.route("/v1/topics", lambda route: route.fulfill(json={"topics": [listed]}))
+        page.clock.install(time=0)
+        page.clock.pause_at(3_600)
+        page.goto("/")
+        expect(page.locator("#charts")).to_contain_text("The history is short")
+        refresh(hwm=1_000, frontier=900, known=False)
+        for step in range(3):
+            refresh(hwm=1_000 + 20 * step, known=True)
+        # The new owner of a move learns of some acks a moment later.
+        refresh(epoch=2)
+        for step in range(3):
+            refresh(frontier=1_000 + 2 * step)
+        # Counters go back after a restore.
+        refresh(hwm=0, frontier=0)
+        for step in range(3):
+            refresh(hwm=500 + 10 * step)
+        assert (strokes("waiting"), strokes("producedPerS")) == ("M" + "MLL" * 3, "ML" * 3)
+        rates = page.locator("#charts").get_by_role("img", name="Records a second")
+        expect(rates).to_have_accessible_name("Records a second in the last 1 min, at most 10")
+        expect(page.locator("#charts")).to_contain_text("In a gap")
+        look(page, "gaps")
+        refresh(60_000)
+        assert strokes("waiting").endswith("LM")
+        refresh(290_000)
+        assert strokes("waiting") == "MM"
+
+
+def test_the_record_that_keeps_space_is_named(browser: Browser, node: Node, topic: str, name: str) -> None:
+    """Only the number of bytes is the test's."""
+    node.fill(topic, [{"payload": "done"}, {"payload": "stuck"}, {"payload": "next"}])
+    node.http.post(f"{topic}/acks", json=node.get(f"{topic}/consume", wait="30s")).raise_for_status()
+    node.get(f"{topic}/consume", wait="30s", consumer="slow")
+    listed = node.get(topic)
+    listed["partitions"][0]["pinned_bytes"] = (64 << 20) - 1
+    with tab(browser, node) as page:
+        page.route("/v1/topics", lambda route: route.fulfill(json={"topics": [listed]}))
+        page.goto("/")
+        expect(cell(page, "topics", name, "Leased")).to_have_text("1")
+        expect(page.locator("#topics")).not_to_contain_text("keeps")
+        listed["partitions"][0]["pinned_bytes"] += 1
+        expect(page.locator("#topics")).to_contain_text("unfinished record 1 of partition 0 keeps 64 MiB")
+        page.get_by_role("link", name=name).click()
+        page.get_by_role("button", name="Show it").click()
+        expect(page.locator("#records pre")).to_have_text(["stuck"])
+        expect(page.locator("#records")).to_contain_text("Held by slow")
+        look(page, "pinned")
+        # The focus stays with a consumer whose oldest record changes.
+        page.locator("#consumers").get_by_role("button", name="record 1 of").focus()
+        node.get(f"{topic}/consume", wait="30s", consumer="slow")
+        node.http.post(f"{topic}/discard?partition=0&offset=1").raise_for_status()
+        expect(page.locator("#consumers").get_by_role("button", name="record 2 of")).to_be_focused()
+        page.keyboard.press("Enter")
+        expect(page.locator("#records pre")).to_have_text(["next"])

@@ -48,6 +48,7 @@ operations! {
     Greet: Need::Nothing, [
         "info", "login", "GET /healthz", "GET /readyz", "GET /metrics", "GET /v1/openapi.json",
         "GET /", "GET /page.js", "GET /page.css",
+        "GET /figures.js", "GET /orders.js", "GET /parts.js", "GET /redrive.js", "GET /topic.js",
     ];
     /// Reads topics, members, moves and plans; never records.
     Look: Need::Login, [

@@ -1,0 +1,238 @@
+"""The web page in headless Chromium: the orders that it gives."""
+
+import json
+import re
+from typing import Any
+
+import pytest
+from playwright.sync_api import Browser, Page, Route, expect
+
+from contract import lines
+from nodes import Node, ndjson, until
+from pages import MARKUP, answer, cell, look, tab
+
+
+def jobs(node: Node, topic: str, state: str = "waiting") -> list[Any]:
+    found: list[Any] = node.get(f"{topic}/jobs", state=state, max=1_000)["jobs"]
+    return found
+
+
+def press(page: Page, name: str) -> None:
+    page.locator("#topic").get_by_role("button", name=name).press("Enter")
+
+
+def kill(node: Node, topic: str, dead: str, count: int, reason: str = "no luck") -> None:
+    """Fails so many records of a topic that allows one delivery, and waits for their dead letters."""
+    before, left = node.stored(dead), count
+    while left:
+        leased = lines(node.http.post(f"{topic}/leases", params={"max": left, "wait": "30s"}))
+        node.http.post(f"{topic}/nacks", params={"reason": reason}, content=ndjson(leased)).raise_for_status()
+        left -= len(leased)
+    until(lambda: node.stored(dead) == before + count)
+
+
+@pytest.fixture
+def node(alone: Node) -> Node:
+    return alone
+
+
+@pytest.fixture
+def dead(node: Node, name: str) -> str:
+    return node.create(f"{name}-dead")
+
+
+def source(node: Node, name: str, dead: str, partitions: int = 1, **settings: Any) -> str:
+    return node.create(name, partitions, max_deliveries=1, dead_letter=dead.rsplit("/")[-1], **settings)
+
+
+def open_redrive(page: Page, name: str) -> None:
+    page.goto(f"/#/{name}-dead")
+    press(page, "Redrive")
+
+
+def test_who_holds_what_and_orders_about_a_record(browser: Browser, node: Node, name: str, dead: str) -> None:
+    topic = node.create(name, visibility_ms=3_600_000, max_deliveries=5, dead_letter=f"{name}-dead")
+    node.fill(
+        topic, [{"payload": f"job {n}", "headers": {"note": MARKUP, "raw": {"base64": "/w=="}}} for n in range(26)]
+    )
+    leased = lines(node.http.post(f"{topic}/leases", params={"max": 4, "wait": "30s", "consumer": MARKUP}))
+    node.http.post(f"{topic}/nacks?delay=2h", json=leased[3]).raise_for_status()
+    with tab(browser, node) as page:
+        page.goto(f"/#/{name}")
+        expect(cell(page, "consumers", MARKUP, "Holds")).to_have_text("3")
+        expect(page.locator("#lists button")).to_have_text(["Waiting 22", "In flight 3", "Delayed 1", "Newest"])
+        page.get_by_text("Settings", exact=True).press("Enter")
+        expect(page.locator("#settings dl div", has_text="max-deliveries").locator("dd")).to_have_text("5")
+        press(page, "Later records")
+        expect(page.locator("#records pre")).to_have_text(["job 24", "job 25"])
+        press(page, "Earlier records")
+        expect(page.locator("#records pre")).to_have_count(20)
+        press(page, "Delayed")
+        expect(page.locator("#records")).to_contain_text(re.compile(r"Due in [\d.]+ h. 1 delivery so far"))
+        press(page, "In flight")
+        expect(page.locator("#records bdi")).to_have_text([MARKUP] * 3)
+        expect(page.locator("article").first.locator("dd")).to_have_text([MARKUP, "/w== (binary, in base64)"])
+        expect(page.locator("img, b")).to_have_count(0)
+        look(page, "held")
+        # Enter twice does not discard, and Escape leaves the topic open.
+        for key in "Enter", "Escape":
+            press(page, "Discard record 0 ")
+            expect(page.locator("#ask-title")).to_have_text(f"Discard record 0 of {name}/0?")
+            page.keyboard.press(key)
+            expect(page.get_by_role("button", name="Discard record 0 ")).to_be_focused()
+        assert len(jobs(node, topic, "in_flight")) == 3
+        for offset, verb in enumerate(("Give back", "Dead-letter", "Discard")):
+            press(page, f"{verb} record {offset} ")
+            page.keyboard.press("Tab")
+            page.keyboard.press("Enter")
+            expect(page.locator("#records pre")).to_have_count(2 - offset)
+            expect(page.locator("#reread")).to_be_focused()
+    assert [job["offset"] for job in jobs(node, topic)] == [0, *range(4, 26)]
+    assert [one["payload"] for one in until(lambda: node.read(dead))] == ["job 1"]
+
+
+def test_publish_pause_and_purge(browser: Browser, node: Node, topic: str, name: str) -> None:
+    with tab(browser, node) as page:
+        page.goto(f"/#/{name}")
+        press(page, "Publish")
+        for label, text in ("Value", MARKUP), ("Key", "k&=ä"), ("Headers", "a=b=c\nbare"), ("Delay", "soon"):
+            page.locator("#ask").get_by_label(label).fill(text)
+        node.fill(topic, [{"payload": "a"}, {"payload": "b"}])
+        expect(page.locator("#list-waiting")).to_have_text("Waiting 2")
+        expect(page.get_by_label("Delay")).to_be_focused()
+        for complaint, label, text in ("as NAME=VALUE", "Headers", "a=b=c\n"), ("with its unit", "Delay", "1h"):
+            answer(page, "Publish")
+            expect(page.get_by_role("status")).to_contain_text(complaint)
+            page.get_by_label(label).fill(text)
+        look(page, "publish")
+        answer(page, "Publish")
+        expect(page.get_by_role("status")).to_contain_text(re.compile("It is (record 2|stored)"))
+        answer(page, "Close")
+        [job] = until(lambda: jobs(node, topic, "delayed"))
+        assert job.items() >= {"payload": MARKUP, "key": "k&=ä", "headers": {"a": "b=c"}}.items()
+        for verb, is_paused in ("Pause", True), ("Resume", False):
+            press(page, verb)
+            answer(page, verb)
+            expect(page.locator("#topic-title .badge")).to_have_text(["paused"] if is_paused else [])
+            expect(page.locator("#ask")).to_be_hidden()
+            assert node.get(topic)["settings"]["paused"] == is_paused
+        for verb, left in ("Cancel", 2), ("Purge", 0):
+            press(page, "Purge")
+            expect(page.locator("#ask")).to_contain_text("This ends 3 records")
+            answer(page, verb)
+            expect(page.locator("#list-waiting")).to_have_text(f"Waiting {left}")
+            assert len(jobs(node, topic)) == left
+        expect(page.get_by_role("status")).to_have_text("Purged 3 records.")
+
+
+def test_a_purge_that_misses_a_node_says_so(browser: Browser, node: Node, topic: str, name: str) -> None:
+    """The answers are those that test_queues.py gets from a cluster with a node away."""
+    error = {"code": "unavailable", "message": "n3 keeps its records", "hint": "start it"}
+    dry = {"records": 7, "unreached": [{"node": "n3", "reason": "it is away"}]}
+    with tab(browser, node) as page:
+        page.route("**/purge?*", lambda route: route.fulfill(json=dry))
+        page.route("**/purge", lambda route: route.fulfill(status=503, json={"error": error}))
+        page.goto(f"/#/{name}")
+        press(page, "Purge")
+        expect(page.locator("#ask")).to_contain_text("Node n3 was not reached")
+        answer(page, "Purge")
+        expect(page.get_by_role("status")).to_contain_text("n3 keeps its records")
+        look(page, "purge")
+
+
+def test_redrive_returns_what_it_may_and_says_what_stayed(browser: Browser, node: Node, name: str, dead: str) -> None:
+    topic = source(node, name, dead, 2)
+    small, former = source(node, f"{name}-small", dead), source(node, f"{name}-former", dead)
+    binary = {"key": "/g==", "key_encoding": "base64", "payload": "/wA=", "payload_encoding": "base64"}
+    binary |= {"headers": json.loads('{"raw": {"base64": "/w=="}, "__proto__": "x"}')}
+    node.fill(topic, [{**binary, "dedup_id": "once", "timestamp_ms": 1_000}], partition=1)
+    kill(node, topic, dead, 1, MARKUP)
+    for path, payloads in (small, ["too large", "ok"]), (former, ["astray"]), (topic, ["", *["plain"] * 250]):
+        node.fill(path, [{"payload": payload} for payload in payloads], partition=0)
+        kill(node, path, dead, len(payloads))
+    node.fill(dead, [{"payload": "no story"}, {"payload": "not due", "delay": "1h"}])
+    node.http.patch(small, json={"max_record_bytes": 4, "paused": True}).raise_for_status()
+    node.http.patch(former, json={"dead_letter": "", "max_deliveries": 0}).raise_for_status()
+    node.create(f"{name}-copy", 2, parent=name)
+    with tab(browser, node) as page:
+        page.goto(f"/#/{name}-dead")
+        expect(page.locator("#topic-title .badge")).to_have_text("dead letters")
+        expect(page.locator("#records .reason").first).to_have_text(MARKUP)
+        expect(page.locator("img, b")).to_have_count(0)
+        look(page, "dead")
+        press(page, "Redrive")
+        for text in "257 waiting records", f"if they had them: {name}-copy", f"{name}-small is paused":
+            expect(page.locator("#ask")).to_contain_text(text)
+        look(page, "redrive")
+        answer(page, "Redrive")
+        report = page.get_by_role("status")
+        for text in f"252 records went back to {name}.", f"1 record went back to {name}-small.", "2 stayed. No story":
+            expect(report).to_contain_text(text)
+        expect(report).to_contain_text(f"1 stayed. Not confirmed by {name}-small")
+        expect(report).to_contain_text("1 stayed. Others hold them, or they are delayed")
+        look(page, "redriven")
+    until(lambda: len(jobs(node, topic)) == 252)
+    [back] = [job for job in jobs(node, topic) if job["partition"] == 1]
+    assert back.items() >= binary.items() and back["timestamp_ms"] > 1_000 and "dedup_id" not in back
+    assert sorted(job["payload"] for job in jobs(node, dead)) == ["astray", "no story", "too large"]
+    assert node.stored(former) == 1
+
+
+def test_redrive_acks_nothing_that_is_not_stored_and_does_not_loop(
+    browser: Browser, node: Node, name: str, dead: str
+) -> None:
+    def die_again(route: Route) -> None:
+        stored = route.fetch()
+        kill(node, topic, dead, len(stored.text().splitlines()))
+        route.fulfill(response=stored)
+
+    topic = source(node, name, dead)
+    node.fill(topic, [{"payload": "a"}] * 3)
+    kill(node, topic, dead, 3)
+    with tab(browser, node) as page:
+        node.http.post(f"{dead}/pause").raise_for_status()
+        open_redrive(page, name)
+        expect(page.locator("#ask")).to_contain_text("Resume it first")
+        answer(page, "Close")
+        node.http.delete(f"{dead}/pause").raise_for_status()
+        for meddle, said, offsets in (
+            (lambda route: route.abort(), "No record went back.3 stayed. Not confirmed", [0, 1, 2]),
+            (die_again, f"3 records went back to {name}.", [3, 4, 5]),
+        ):
+            page.route(f"{topic}/records?*", meddle)
+            press(page, "Redrive")
+            answer(page, "Redrive")
+            expect(page.get_by_role("status")).to_contain_text(said)
+            answer(page, "Close")
+            assert [job["offset"] for job in jobs(node, dead)] == offsets
+
+
+def test_redrive_leaves_what_only_the_command_can_move(browser: Browser, node: Node, name: str, dead: str) -> None:
+    middle = source(node, f"{name}-middle", dead)
+    first = source(node, name, middle)
+    late = source(node, f"{name}-late", dead, parent=name, fanout_delay_ms=1_000)
+    node.fill(first, [{"payload": "a"}])
+    for origin, letters in (first, middle), (middle, dead), (late, dead):
+        kill(node, origin, letters, 1)
+    with tab(browser, node) as page:
+        open_redrive(page, name)
+        answer(page, "Redrive")
+        for text in "No record went back", "1 stayed. After a second death", f"1 stayed. {name}-late is a delay child":
+            expect(page.get_by_role("status")).to_contain_text(text)
+    assert len(jobs(node, dead)) == 2
+
+
+def test_redrive_can_be_stopped(browser: Browser, node: Node, name: str, dead: str) -> None:
+    topic = source(node, name, dead)
+    node.fill(topic, [{"payload": "a"}] * 210)
+    kill(node, topic, dead, 210)
+    with tab(browser, node) as page:
+        held: list[Route] = []
+        page.route(f"{dead}/acks", lambda route: held.append(route))
+        open_redrive(page, name)
+        answer(page, "Redrive")
+        until(lambda: page.get_by_role("status").is_visible() and held)
+        answer(page, "Stop")
+        held[0].continue_()
+        expect(page.get_by_role("status")).to_contain_text("10 stayed. The redrive stopped early.")
+    assert (len(jobs(node, dead)), jobs(node, dead, "in_flight")) == (10, [])
