@@ -48,7 +48,7 @@ pub(super) fn greet(config: &Config) {
 Narad runs at {addr}, with its data in {dir}; ctrl-c stops it.
 Open http://{http}/, or type in another terminal:
 
-{server}  narad topic create jobs --partitions 3
+{server}  narad topic create jobs
   echo hello | narad produce jobs
   narad consume jobs
 "

@@ -136,7 +136,7 @@ async fn pump(
         if tally.at < batch.start.0 {
             let (from, before) = (tally.at, batch.start.0.min(to));
             progress.note(&format!(
-                "offsets {from} to {} are no longer kept (retention or trim)",
+                "offsets {from} to {} are no longer kept (retention, trim or --delete-acked)",
                 before - 1
             ));
         }

@@ -7,6 +7,7 @@ use narad_core::ids::{Epoch, Offset, PartitionIndex, RaftIndex, TopicId};
 use narad_core::leases::{JobState, Listed};
 use narad_wire::view::JobAction;
 use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most jobs of one answer: a page or a screen shows fewer.
@@ -93,8 +94,15 @@ pub struct Outcome {
 
 impl Outcome {
     pub(crate) fn hold(&mut self, holder: Holder, more: Holding) {
-        let all = self.held.entry(holder).or_default();
-        (all.records, all.oldest) = (all.records + more.records, all.oldest.max(more.oldest));
+        let all = self
+            .held
+            .entry(holder)
+            .or_insert(Holding { records: 0, ..more });
+        all.records = all.records.saturating_add(more.records);
+        // Of leases that were granted together, the first record is the one that keeps the frontier back.
+        all.oldest = std::cmp::max_by_key(all.oldest, more.oldest, |(age_ms, place)| {
+            (*age_ms, Reverse(*place))
+        });
     }
 
     /// Takes in another answer. Beyond their bounds, the longest idle and the latest holders are left out.

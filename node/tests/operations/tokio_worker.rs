@@ -91,6 +91,21 @@ fn ok_is_acked_and_errors_and_panics_become_reasons() {
 }
 
 #[test]
+fn a_last_failure_waits_for_no_retry() {
+    let (cluster, client) = queue("worker-last", "--max-deliveries 1 --dead-letter dead");
+    run(async {
+        produce(&client, &["job"]).await;
+        let handler = async |_| Err(Failure::from("no"));
+        let worked = client.work("t", counted(1, 1), pending(), handler).await;
+        assert_eq!(worked.unwrap().failed, 1);
+    });
+    assert_eq!(
+        crate::ok(&cluster.nodes[0].addr(), &["peek", "t", "--delayed"]),
+        ""
+    );
+}
+
+#[test]
 fn a_lease_is_extended_and_the_end_of_the_grace_gives_the_record_back_at_once() {
     let (_cluster, client) = queue("worker-grace", "--retry-backoff 1h --visibility-ms 300");
     run(async {

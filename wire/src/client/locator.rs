@@ -26,6 +26,8 @@ pub(super) struct Placement {
     visibility_ms: u64,
     pub(super) is_ordered: bool,
     pub(super) has_backoff: bool,
+    /// 0: no limit.
+    pub(super) max_deliveries: u32,
 }
 
 impl Placement {
@@ -143,6 +145,7 @@ impl<R: Runtime> Locator<R> {
         let mut placement = Placement {
             visibility_ms: view.topic.settings.visibility_ms,
             is_ordered: view.topic.all_settings.ordered,
+            max_deliveries: view.topic.settings.max_deliveries,
             has_backoff: matches!(
                 parse_backoff(&view.topic.all_settings.retry_backoff),
                 Ok(Some(_))

@@ -361,9 +361,11 @@ class Client:
         patient._give_up_s = math.inf
         return patient
 
-    async def _has_backoff(self, topic: str) -> bool:
+    async def _retry_rules(self, topic: str) -> tuple[bool, int]:
+        """Whether the topic has a backoff, and its limit of deliveries."""
         return await self._call(
-            lambda node: node.locate(topic), lambda answer: answer.topic.settings.retryBackoff != ""
+            lambda node: node.locate(topic),
+            lambda answer: (answer.topic.settings.retryBackoff != "", answer.topic.settings.maxDeliveries),
         )
 
     async def _store_keyed(self, topic: str, keys: set[bytes], items: list[Fields], store: Attempt) -> list[Any]:

@@ -130,6 +130,7 @@ class Worker:
         self._ending: BaseException | None = None
         self._lookup: asyncio.Task[None] | None = None
         self._has_backoff = False
+        self._max_deliveries = 0
 
     async def run(self, stop: asyncio.Event) -> BaseException | None:
         """Returns what a handler has ended the worker with. Raising a SystemExit would end the event loop too."""
@@ -306,9 +307,10 @@ class Worker:
             if first_ms is None:
                 await self._look_up_backoff()
         finally:
-            by_topic = first_ms is None and self._has_backoff
-            when = "after the topic's backoff" if by_topic else f"in {delay_ms} ms"
-            log(logging.ERROR, "%s/%d@%d failed; again %s", *where, when, error=error)
+            is_last = first_ms is None and 0 < self._max_deliveries <= delivery.deliveries
+            by_topic = is_last or (first_ms is None and self._has_backoff)
+            when = "again after the topic's backoff" if by_topic else f"again in {delay_ms} ms"
+            log(logging.ERROR, "%s/%d@%d failed; %s", *where, "a dead letter now" if is_last else when, error=error)
         return 0 if by_topic or isinstance(error, NeverRan) else max(delay_ms, _AT_ONCE_MS)
 
     async def _look_up_backoff(self) -> None:
@@ -316,7 +318,7 @@ class Worker:
 
         async def ask() -> None:
             with contextlib.suppress(NaradError, RuntimeError):  # the last answer stays, and the nack reports the error
-                self._has_backoff = await self.client._has_backoff(self.topic)
+                self._has_backoff, self._max_deliveries = await self.client._retry_rules(self.topic)
 
         if self._lookup is None or self._lookup.done():
             self._lookup = asyncio.create_task(ask())

@@ -97,12 +97,14 @@ impl<R: Runtime> Worker<R> {
         .await;
     }
 
-    /// 0 where the topic has a backoff. That is asked at each failure, since the setting can change.
+    /// 0 where the topic has a backoff, or the record becomes a dead letter. That is asked at each failure, since the
+    /// settings can change.
     async fn retry_delay_ms(&self, deliveries: u32) -> u32 {
         let locator = &self.consumer.shared.locator;
         locator.suspect();
         until(locator.fresh(), self.sleep(limits::WORKER_LOOKUP_MS)).await;
-        if locator.known().has_backoff {
+        let topic = locator.known();
+        if topic.has_backoff || (1..=deliveries).contains(&topic.max_deliveries) {
             return 0;
         }
         let doublings = deliveries.saturating_sub(1);
