@@ -18,7 +18,7 @@ pub struct PurgeArgs {
     #[arg(long)]
     dry_run: bool,
     /// Do not ask on a terminal
-    #[arg(long, short)]
+    #[arg(long)]
     yes: bool,
 }
 

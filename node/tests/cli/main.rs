@@ -42,7 +42,7 @@ fn wrong_usage_exits_with_2() {
         &["frobnicate"][..],
         &["produce"],
         &["produce", "t", "--key", "k", "--partition", "1"],
-        &["topic", "create", "t"],
+        &["topic", "create"],
         &["topic", "create", "t", "--partitions", "0"],
         &["cluster", "move", "orders", "--to", "n2"],
         &["cluster", "throttle", "fast"],
