@@ -12,8 +12,22 @@ use narad_core::ids::{Epoch, Offset, TopicId, TopicName};
 use narad_core::meta::{Attachment, Child, Command, Refusal, Reply, Topic, TopicSettings};
 use narad_core::retention::Retention;
 use narad_wire::error::{ErrorCode, WireFault};
-use narad_wire::view::{Attach, AttachedView, TopicView};
+use narad_wire::view::{Attach, AttachedView, PartitionView, TopicView};
 use std::time::Duration;
+
+/// The first child of a topic that only feeds would make the records before its beginning count as acked.
+fn refuse_to_skip_waiting(parent: &TopicView) -> Result<(), WireFault> {
+    let is_empty = |one: &PartitionView| one.known && one.waiting() + one.backlog.in_flight == 0;
+    if parent.partitions.iter().all(is_empty) {
+        return Ok(());
+    }
+    let name = &parent.name;
+    let message =
+        format!("{name} only feeds children, so nobody would get the records that may wait in it");
+    Err(WireFault::new(ErrorCode::Refused, message).hint(format!(
+        "attach with --from start (from_start), or end them first: narad topic purge {name}"
+    )))
+}
 
 impl Api {
     /// Creates a topic and attaches it, or does neither. With 0 `partitions` it gets as many as its parent has.
@@ -168,6 +182,12 @@ impl Api {
             if !all_answered && tries_left > 0 {
                 glommio::timer::sleep(Duration::from_millis(ATTACH_PAUSE_MS)).await;
                 continue;
+            }
+            if let Some(described) = &described
+                && parent.settings.feed_only
+                && parent.children.is_empty()
+            {
+                refuse_to_skip_waiting(described)?;
             }
             // Owners that did not answer go by this time, and would skip records if it were ahead.
             let Some(at) = ctx.clock.now().or_else(|| all_answered.then(wall_ms)) else {

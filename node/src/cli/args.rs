@@ -210,6 +210,7 @@ pub enum TopicCommand {
         name: String,
     },
     /// Deliver again
+    #[command(alias = "unpause")]
     Resume {
         /// The topic
         name: String,

@@ -55,6 +55,24 @@ fn counted(view: &PurgeView) -> String {
     format!("{at_least}{} {records}", units::count(view.records))
 }
 
+/// Says which related records a purge leaves alone.
+async fn note_relatives(session: &Session, name: &str) -> CliResult {
+    let (topic, progress) = (
+        session.locate(name).await?.topic,
+        Progress::new(session.json),
+    );
+    if topic.attached {
+        let parent = &topic.parent;
+        progress.note(&format!("what {parent} has not fed to {name} yet, delayed records too, still comes; narad topic children {parent} counts it"));
+    }
+    if !topic.children.is_empty() {
+        progress.note(&format!(
+            "the children of {name} keep their records, and still get the purged ones"
+        ));
+    }
+    Ok(())
+}
+
 async fn confirm(session: &Session, name: &str, interrupt: &mut Interrupt) -> CliResult {
     let view = interrupt.asking(session.purge_topic(name, true)).await?;
     missing(&view.unreached).for_each(|line| eprintln!("narad: {line}"));
@@ -80,6 +98,7 @@ pub(super) async fn purge(
     interrupt: &mut Interrupt,
 ) -> CliResult {
     let PurgeArgs { name, dry_run, yes } = args;
+    interrupt.asking(note_relatives(session, name)).await?;
     if !dry_run && !yes && std::io::stdin().is_terminal() {
         confirm(session, name, interrupt).await?;
     }
@@ -162,6 +181,7 @@ fn consumers_table(view: &ConsumersView) -> String {
         ">partition",
         ">offset",
         ">acks/s",
+        ">last call",
     ];
     let mut rows = table(&heads);
     for one in &view.consumers {
@@ -174,6 +194,7 @@ fn consumers_table(view: &ConsumersView) -> String {
         row.push(units::count(one.held));
         row.extend(oldest.map(|cell| if one.held > 0 { cell } else { "-".into() }));
         row.push(format!("{:.1}", one.acks_per_s));
+        row.push(units::millis(one.idle_ms));
         rows.add_row(row);
     }
     let listed = match view.consumers.is_empty() {

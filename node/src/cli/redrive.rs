@@ -91,6 +91,14 @@ async fn destinations(
     args: &RedriveArgs,
     from: &TopicView,
 ) -> CliResult<Vec<TopicView>> {
+    if from.all_settings.paused && !args.dry_run {
+        let hint = format!("resume it first: narad topic resume {}", from.name);
+        return Err(CliError::new(
+            "refused",
+            format!("{} is paused", from.name),
+            hint,
+        ));
+    }
     let names = match &args.to {
         Some(to) if *to == args.name => {
             return Err(CliError::usage(

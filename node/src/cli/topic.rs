@@ -302,7 +302,8 @@ fn pinned(topic: &TopicView) -> Vec<String> {
     /// More of them have a common cause.
     const NAMED_MAX: usize = 5;
     let mut partitions: Vec<_> = topic.partitions.iter().collect();
-    partitions.retain(|one| one.backlog.pinned_bytes >= PINNED_MUCH_BYTES);
+    let much_bytes = if topic.at_quota { 1 } else { PINNED_MUCH_BYTES };
+    partitions.retain(|one| one.backlog.pinned_bytes >= much_bytes);
     partitions.sort_by_key(|one| std::cmp::Reverse(one.backlog.pinned_bytes));
     let sentence = |one: &&PartitionView| {
         let (name, index, offset) = (&topic.name, one.index, one.frontier);
@@ -327,7 +328,7 @@ fn switches(topic: &TopicView, out: &mut Out) -> CliResult {
     let lines = [
         (
             settings.delete_acked,
-            "deleted     once acked, and once every child has them",
+            "deleted     once acked, every child has them, and their dedup ids count no more",
         ),
         (settings.feed_only, feeds),
         (settings.ordered, &format!("ordered     {ORDER_COST}")),

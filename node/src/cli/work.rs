@@ -136,6 +136,18 @@ impl Run<'_> {
             let text = format!("stopping; running commands have {grace}, or until another signal");
             note(as_json, &text);
         };
+        let located = until(session.locate(&args.topic), self.wished(Wish::Finish)).await;
+        if let Some(Ok(located)) = located
+            && located.topic.all_settings.paused
+        {
+            note(
+                as_json,
+                &format!(
+                    "{} is paused; nothing comes until narad topic resume",
+                    args.topic
+                ),
+            );
+        }
         let (worked, result) = session
             .worker(&args.topic, options)
             .warnings(move |text| note(as_json, text))
@@ -183,7 +195,7 @@ impl Run<'_> {
             let overdue = until(overdue, self.wished(Wish::EndCommands)).await;
             overdue.unwrap_or_else(|| {
                 self.ended.update(|count| count + 1);
-                Failure::from("the worker was stopped").retry_in(Duration::ZERO)
+                Failure::stopped()
             })
         };
         running.finish(end).await

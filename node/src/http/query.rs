@@ -17,6 +17,8 @@ pub(super) struct Takes {
     pub(super) query: Names,
     pub(super) body: Names,
     parameters: Vec<Parameter>,
+    /// Its query denies unknown fields, because an ignored one could have narrowed what the route does.
+    is_strict: bool,
 }
 
 struct Parameter {
@@ -121,6 +123,7 @@ impl Takes {
             query,
             body,
             parameters: properties.map(Parameter::new).collect(),
+            is_strict: schema["additionalProperties"] == false,
         }
     }
 
@@ -206,6 +209,15 @@ impl Takes {
                 && let Some(refusal) = self.query.refusal(&name)
             {
                 return Err(refusal);
+            } else if self.is_strict {
+                let hint = match self.parameters.is_empty() {
+                    true => "this route takes no parameters".into(),
+                    false => format!("this route takes only {}", self.query.list()),
+                };
+                return Err(Misread::new(
+                    format!("{} is not taken", quoted(&name)),
+                    hint,
+                ));
             }
         }
         Ok(all)

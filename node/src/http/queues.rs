@@ -13,6 +13,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub(super) struct PurgeQuery {
     /// `true`: only count the records.
     #[serde(default)]
@@ -33,7 +34,12 @@ pub(super) async fn purge(call: &Call<'_>, query: PurgeQuery, (): ()) -> Answer<
     ))
 }
 
-pub(super) async fn pause(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<PauseView>> {
+/// The method alone decides, so `paused=false` must not pass.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct PauseQuery {}
+
+pub(super) async fn pause(call: &Call<'_>, _: PauseQuery, (): ()) -> Answer<Json<PauseView>> {
     let paused = call.head.method == Method::POST;
     Ok(Json(
         call.api().await?.pause_topic(call.args[0], paused).await?,
@@ -45,6 +51,7 @@ pub(super) async fn consumers(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Jso
 }
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub(super) struct WhichJobs {
     /// `waiting` (the default), `in_flight` or `delayed`.
     state: Option<String>,
@@ -136,6 +143,7 @@ pub(super) async fn jobs(call: &Call<'_>, which: WhichJobs, (): ()) -> Answer<Js
 }
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub(super) struct WhichRecord {
     partition: u32,
     offset: u64,

@@ -322,6 +322,28 @@ fn a_time_limit_the_grace_a_second_signal_and_sigkill_leave_no_process() {
 }
 
 #[test]
+fn a_stop_makes_no_dead_letter() {
+    let queue = Queue::new("");
+    ok(&queue.server, &["topic", "create", "failed"]);
+    ok(
+        &queue.server,
+        &[
+            "topic",
+            "alter",
+            "t",
+            "--max-deliveries=1",
+            "--dead-letter=failed",
+        ],
+    );
+    produce(&queue.server, "t", "a\n");
+    let worker = queue.work("--grace 100ms", STUCK);
+    queue.wait_lines("pids", 1);
+    signal(&worker.0, Signal::SIGTERM);
+    assert_eq!(worker.code(), Some(1));
+    assert_eq!(ok(&queue.server, &["consume", "t"]), "a\n");
+}
+
+#[test]
 fn a_lost_lease_is_told_and_a_deleted_topic_ends_the_worker() {
     let queue = Queue::new("--visibility-ms 500");
     produce(&queue.server, "t", "a\n");

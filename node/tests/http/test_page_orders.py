@@ -50,6 +50,19 @@ def open_redrive(page: Page, name: str) -> None:
     press(page, "Redrive")
 
 
+def test_an_order_spares_a_topic_that_was_made_anew(browser: Browser, node: Node, name: str) -> None:
+    topic = node.create(name)
+    node.fill(topic, [{"payload": "old"}])
+    with tab(browser, node) as page:
+        page.goto(f"/#/{name}")
+        press(page, "Discard record 0 ")
+        node.http.delete(topic).raise_for_status()
+        node.fill(node.create(name), [{"payload": "new"}])
+        page.locator("#confirm").click()
+        expect(page.locator("#ask-outcome")).to_contain_text("created again")
+    assert node.http.get(f"{topic}/consume?wait=30s").json()["payload"] == "new"
+
+
 def test_who_holds_what_and_orders_about_a_record(browser: Browser, node: Node, name: str, dead: str) -> None:
     topic = node.create(name, visibility_ms=3_600_000, max_deliveries=5, dead_letter=f"{name}-dead")
     node.fill(

@@ -54,6 +54,16 @@ def test_purge_ends_what_its_dry_run_counts_and_spares_children(pair: tuple[Node
     assert refusal(node.http.post("/v1/topics/missing/purge")) == (404, "unknownTopic")
 
 
+def test_an_order_ignores_nothing_that_could_narrow_it(node: Node, topic: str) -> None:
+    node.fill(topic, numbered(1), partition=0)
+    until(lambda: offsets(node, topic, "waiting"))
+    for order in "purge?state=delayed", "purge?dry=true", "pause?paused=false", "discard?partition=0&offset=0&if=x":
+        assert refusal(node.http.post(f"{topic}/{order}")) == (400, "invalid")
+    assert refusal(node.http.post(f"{topic}/purge", json={"keep": 2})) == (400, "invalid")
+    assert refusal(node.http.get(f"{topic}/jobs?status=in_flight")) == (400, "invalid")
+    lease(node, topic)
+
+
 def test_a_node_that_is_away_is_named(tmp_path: Path) -> None:
     args = "--min-voters 1 --max-voters 1".split()
     with Node(tmp_path).running(*args) as node:

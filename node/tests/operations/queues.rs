@@ -53,7 +53,10 @@ fn a_purge_ends_waiting_leased_and_delayed_records_for_good_and_leaves_the_child
     let handle = hold(&cluster.nodes[2], "worker");
     assert_eq!(order(&other, "topic purge t --dry-run")["records"], 101);
     let declined = at_a_terminal(&other, "topic purge t", "n\n");
-    says(&text(&declined), &["101 records", "nothing was purged"]);
+    says(
+        &text(&declined),
+        &["101 records", "still get the purged", "nothing was purged"],
+    );
     assert_eq!(
         (declined.status.code(), unfinished(&server)),
         (Some(1), 101)
@@ -163,6 +166,10 @@ fn a_pause_stops_deliveries_alone_and_holds_through_a_move_and_a_restart() {
             .contains("5 records are not delivered while the topic is paused")
             .then_some(())
     });
+    says(
+        &fails(&server, &words("topic redrive t --to child")),
+        &["t is paused"],
+    );
     order(&server, "topic resume t");
     wait_consumed(&other, "t", &lines);
 }

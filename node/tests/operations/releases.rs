@@ -226,3 +226,20 @@ fn headers_wait_for_the_last_old_member_and_keep_old_nodes_out_afterwards() {
     says(&cluster.nodes[0].log(), &["newer narad"]);
     assert_eq!(sums(), before);
 }
+
+#[test]
+fn an_old_node_cannot_join_while_a_topic_is_paused() {
+    let mut cluster = Cluster::founders("paused-keeps-out", 1, &[]);
+    let server = with_topic(&mut cluster);
+    ok(&server, &["topic", "pause", "t"]);
+    let late = cluster.add("n2", &["--join", &server]);
+    cluster.nodes[late].program = program(PREVIOUS);
+    cluster.nodes[late].start();
+    wait_for("it is refused", || {
+        cluster.nodes[late]
+            .log()
+            .contains("upgrade the node")
+            .then_some(())
+    });
+    assert!(cluster.nodes[0].member("n2").is_none());
+}

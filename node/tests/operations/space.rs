@@ -94,6 +94,10 @@ fn records_stay_for_a_consumer_and_for_a_child_and_a_feeding_topic_has_no_backlo
     assert_eq!([&now["start"], &now["frontier"]], [0, 5]);
     assert_eq!(run(&server, "peek lonely").lines().count(), 5);
     assert_eq!(run(&server, "replay kept").lines().count(), 5);
+    let first_child = "topic create first --parent lonely";
+    says(&fails(&server, &words(first_child)), &["--from start"]);
+    run(&server, &format!("{first_child} --from start"));
+    wait_consumed(&server, "first", &lines);
     run(&server, "topic detach late");
     wait_start(&server, 5);
     wait_consumed(&server, "soon", &lines);

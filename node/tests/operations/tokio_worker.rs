@@ -106,6 +106,28 @@ fn a_last_failure_waits_for_no_retry() {
 }
 
 #[test]
+fn a_key_goes_on_when_its_hanging_record_is_discarded() {
+    let (cluster, client) = queue("worker-discard", "--ordered --visibility-ms 3s");
+    let server = cluster.nodes[0].addr();
+    run(async {
+        produce(&client, &["k hangs", "k next"]).await;
+        let (started, mut starts) = mpsc::unbounded_channel();
+        let handler = move |task: Task| {
+            started.send(value(&task)).unwrap();
+            pending()
+        };
+        let mut options = WorkerOptions::new(2);
+        options.grace = Duration::ZERO;
+        let watching = async {
+            assert_eq!(starts.recv().await.unwrap(), "k hangs");
+            crate::extras::run(&server, "topic discard t --partition 0 --offset 0");
+            while starts.recv().await.unwrap() != "k next" {}
+        };
+        client.work("t", options, watching, handler).await.unwrap();
+    });
+}
+
+#[test]
 fn a_lease_is_extended_and_the_end_of_the_grace_gives_the_record_back_at_once() {
     let (_cluster, client) = queue("worker-grace", "--retry-backoff 1h --visibility-ms 300");
     run(async {

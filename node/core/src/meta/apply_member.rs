@@ -9,7 +9,7 @@ use super::apply::{Applied, bad_settings};
 use crate::defaults::{MEMBER_TEXT_MAX, MEMBERS_MAX, PAST_INCARNATIONS};
 use crate::features::Feature;
 use crate::ids::{DeathGeneration, NodeId, NodeIncarnation, RaftIndex};
-use crate::meta::{Command, Member, MemberStatus, MetaState, Refusal};
+use crate::meta::{Command, Member, MemberStatus, MetaState, Refusal, TopicSettings};
 use alloc::format;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -115,6 +115,19 @@ impl MetaState {
         if self.allows_extras && !Feature::Extras.is_known_to(&new.version) {
             return Err(bad_settings(format!(
                 "this cluster's records have headers or delays, which release {} would lose; upgrade the node",
+                new.version
+            )));
+        }
+        let uses = |settings: &TopicSettings| {
+            settings
+                .chosen()
+                .any(|one| one.feature() == Some(Feature::QueueOrders))
+        };
+        if !Feature::QueueOrders.is_known_to(&new.version)
+            && self.topics.values().any(|topic| uses(&topic.settings))
+        {
+            return Err(bad_settings(format!(
+                "a topic is paused, deletes what is acked or only feeds, which release {} does not know; upgrade the node",
                 new.version
             )));
         }

@@ -17,6 +17,11 @@ function parseHeaders(text) {
   return Object.fromEntries(headers);
 }
 
+// A dialog may stay open while its topic is deleted and made anew.
+async function checkSameTopic(name, id) {
+  if ((await json("GET", topicPath(name))).id !== id) throw new Error(`${name} was deleted and created again since you asked. Nothing was changed.`);
+}
+
 export function askPublish({ name, children, settings }) {
   const [value, key] = [input("textarea", { rows: 4, required: "" }), input("input", {})];
   const headers = input("textarea", { rows: 2, placeholder: "NAME=VALUE, one a line" });
@@ -48,6 +53,7 @@ export const askPurge = ({ id, name, children }) => askAfter(`Purge ${name}?`, a
       unreachedNotes(unreached, "so its records are not counted and would stay"),
     ],
     act: async () => {
+      await checkSameTopic(name, id);
       const purged = await json("POST", `${topicPath(name)}/purge`).finally(() => skipRates(id));
       return note(`Purged ${counted(purged.records, "record")}.`, "good");
     },
@@ -74,14 +80,17 @@ export const RECORD_ORDERS = {
   discard: ["Discard", "It counts as acked, whoever holds it, and is not delivered again. This cannot be undone."],
 };
 
-export function askAboutRecord(name, { order, partition, offset }) {
+export function askAboutRecord({ id, name }, { order, partition, offset }) {
   const [verb, effect] = RECORD_ORDERS[order];
   ask({
     title: `${verb} record ${offset} of ${name}/${partition}?`,
     verb,
     isGrave: order === "discard",
     body: note(effect, ""),
-    act: async () => void await request("POST", `${topicPath(name)}/${order}?partition=${partition}&offset=${offset}`),
+    act: async () => {
+      await checkSameTopic(name, id);
+      await request("POST", `${topicPath(name)}/${order}?partition=${partition}&offset=${offset}`);
+    },
   });
 }
 

@@ -287,7 +287,7 @@ $("close").onclick = $("topic").oncancel = () => {
   followAddress();
 };
 $("topic").onclick = ({ target: { dataset } }) => {
-  if (dataset.order in RECORD_ORDERS) askAboutRecord(view.name, dataset);
+  if (dataset.order in RECORD_ORDERS) askAboutRecord(opened(), dataset);
   if (dataset.order !== "find") return;
   $("partition").value = "";
   choose("one", { ...dataset });

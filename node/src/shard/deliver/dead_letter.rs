@@ -108,7 +108,7 @@ impl Shard {
                 .await
         };
         sent.await.map_err(|obstacle| match obstacle {
-            Obstacle::TopicMissing => WireFault::new(ErrorCode::Refused, "the topic has no dead-letter topic")
+            Obstacle::TopicMissing => WireFault::new(ErrorCode::Refused, "the topic has no dead-letter topic, or that was deleted")
                 .hint("name one with narad topic alter --dead-letter and --max-deliveries, or discard the record"),
             other => WireFault::new(ErrorCode::Unavailable, format!("the record cannot go to the dead-letter topic: {other}"))
                 .hint("try again shortly"),

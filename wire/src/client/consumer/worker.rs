@@ -82,6 +82,7 @@ pub struct Failure {
     /// `None`: nothing has seen the record.
     reason: Option<String>,
     delay: Option<Duration>,
+    is_stop: bool,
 }
 
 impl<E: Display> From<E> for Failure {
@@ -89,6 +90,7 @@ impl<E: Display> From<E> for Failure {
         Self {
             reason: Some(error.to_string()),
             delay: None,
+            is_stop: false,
         }
     }
 }
@@ -101,12 +103,22 @@ impl Failure {
         self
     }
 
+    /// A stop has cut the handler short. The record is due at once, and does not become a dead letter for this.
+    #[must_use]
+    pub fn stopped() -> Self {
+        Self {
+            is_stop: true,
+            ..Self::from("the worker was stopped").retry_in(Duration::ZERO)
+        }
+    }
+
     /// The handler could not begin, and could not with any other record. The delivery does not count, and the worker stops.
     #[must_use]
     pub fn cannot_start() -> Self {
         Self {
             reason: None,
             delay: None,
+            is_stop: false,
         }
     }
 

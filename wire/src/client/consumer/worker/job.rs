@@ -71,12 +71,19 @@ impl<R: Runtime> Worker<R> {
             Some(Ok(Ok(()))) => return Verdict::Settle(Settle::Ack),
             Some(Ok(Err(failure))) => failure,
             Some(Err(panic)) => Failure::of_panic(&*panic),
-            None => Failure::from("the worker was stopped").retry_in(Duration::ZERO),
+            None => Failure::stopped(),
         };
         let Some(reason) = failure.reason else {
             self.enter(Phase::Stopping);
             return Verdict::Unread;
         };
+        if failure.is_stop && self.is_last(deliveries) {
+            self.tell(
+                lease,
+                "was stopped in its last delivery, which does not count",
+            );
+            return Verdict::Unread;
+        }
         self.tell(lease, &format!("failed in delivery {deliveries}: {reason}"));
         let delay_ms = match failure.delay {
             // A delay of 0 would ask for the topic's backoff.
@@ -87,7 +94,7 @@ impl<R: Runtime> Worker<R> {
     }
 
     /// Waits for the records that must end first. The owner delivers one record of a key at a time, but a handler
-    /// whose lease was lost or forgotten may still run.
+    /// whose lease was forgotten may still run.
     async fn turn(&self, number: u64) {
         self.when_held(|held| {
             let own = &held[&number];
@@ -97,14 +104,17 @@ impl<R: Runtime> Worker<R> {
         .await;
     }
 
+    fn is_last(&self, deliveries: u32) -> bool {
+        (1..=deliveries).contains(&self.consumer.shared.locator.known().max_deliveries)
+    }
+
     /// 0 where the topic has a backoff, or the record becomes a dead letter. That is asked at each failure, since the
     /// settings can change.
     async fn retry_delay_ms(&self, deliveries: u32) -> u32 {
         let locator = &self.consumer.shared.locator;
         locator.suspect();
         until(locator.fresh(), self.sleep(limits::WORKER_LOOKUP_MS)).await;
-        let topic = locator.known();
-        if topic.has_backoff || (1..=deliveries).contains(&topic.max_deliveries) {
+        if locator.known().has_backoff || self.is_last(deliveries) {
             return 0;
         }
         let doublings = deliveries.saturating_sub(1);
@@ -132,7 +142,14 @@ impl<R: Runtime> Worker<R> {
             }
         }
         lost.store(true, Ordering::Relaxed);
-        self.tell(lease, "has lost its lease, and may be delivered again");
+        // An operator may have ended a handler's lease because it hangs. Its key then goes on, as at any other worker.
+        self.held.send_modify(|held| {
+            held.entry(job.number).and_modify(|one| one.key = None);
+        });
+        self.tell(
+            lease,
+            "has lost its lease: it ran out, or an operator has ended it",
+        );
         pending().await
     }
 
