@@ -103,6 +103,9 @@ pub(crate) const SOURCE_TICK_MS: u64 = 250;
 pub(crate) const RETENTION_TICK_MS: u64 = 10_000;
 /// How often acked records are deleted, where a topic asks for that. Each round that finds some costs a barrier.
 pub(crate) const DELETE_ACKED_TICK_MS: u64 = 5_000;
+/// Deletions of acked records that a shard runs at once. Each takes a fifth of the disk's time, and together they must
+/// keep up with any producer.
+pub(crate) const DELETIONS_AT_ONCE: usize = 5;
 /// How long an operator's order waits for its metadata to be applied.
 pub(crate) const ORDER_APPLY_MS: u64 = 2_000;
 /// How long a purge waits for an ingress WAL, and how often it looks: far beyond a freeze.

@@ -7,9 +7,10 @@ use crate::clock::mono_ms;
 use crate::faults;
 use crate::lookup::short_barrier;
 use crate::shard::Shard;
-use crate::shard::limits::DELETE_ACKED_TICK_MS;
+use crate::shard::limits::{DELETE_ACKED_TICK_MS, DELETIONS_AT_ONCE};
 use crate::shard::partition::Partition;
 use crate::shard::upkeep::pause;
+use crate::task;
 use narad_core::ids::{CopyId, MonoMs, Offset, TopicId};
 use narad_core::meta::Topic;
 use narad_core::retention::{deletable_end, is_time_to_delete};
@@ -17,6 +18,8 @@ use narad_storage::StorageError;
 use narad_wire::error::WireFault;
 use std::collections::HashMap;
 use std::rc::Rc;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
 
 impl Partition {
     fn deletable_end(&self, topic: &Topic, acked_end: Offset) -> Offset {
@@ -92,6 +95,7 @@ impl Shard {
 pub(crate) async fn delete_acked(shard: Rc<Shard>) {
     // Each partition's high-watermark at the last look, and when it was last time to delete.
     let mut looks: HashMap<CopyId, (Offset, MonoMs)> = HashMap::new();
+    let permits = Arc::new(Semaphore::new(DELETIONS_AT_ONCE));
     loop {
         pause(DELETE_ACKED_TICK_MS).await;
         let (state, now, before) = (shard.ctx.state(), mono_ms(), std::mem::take(&mut looks));
@@ -123,12 +127,17 @@ pub(crate) async fn delete_acked(shard: Rc<Shard>) {
             continue;
         }
         for (partition, hwm, deletes) in due {
-            match partition.let_go(hwm, deletes).await {
-                Ok(()) | Err(StorageError::Closed { .. }) => {}
-                Err(error) => {
-                    tracing::warn!(copy = %partition.copy, %error, "acked records are not deleted; tried again")
+            // Space is freed with pauses. A deletion that is still running must not keep the next from beginning.
+            let permit = permits.clone().acquire_owned().await;
+            task::spawn("deleting acked records", async move {
+                let _permit = permit;
+                match partition.let_go(hwm, deletes).await {
+                    Ok(()) | Err(StorageError::Closed { .. }) => {}
+                    Err(error) => {
+                        tracing::warn!(copy = %partition.copy, %error, "acked records are not deleted; tried again")
+                    }
                 }
-            }
+            });
         }
     }
 }
