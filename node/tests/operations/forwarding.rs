@@ -140,6 +140,8 @@ fn what_two_leaving_nodes_pass_on_to_each_other_ends() {
         // The mirror sends no heartbeats, and must not be found dead meanwhile.
         node.set("--dead-after-ms", "600000");
         node.set("--force-promote-after-ms", "1200000");
+        // It may get a vote, which must not let the drained node go.
+        node.set("--min-voters", "4");
     }
     cluster.start_all();
     cluster.wait_ready();
