@@ -67,8 +67,8 @@ impl Api {
     }
 
     /// Notes a consumer that has extended its own lease. After a restart that may be its only call for a long time.
-    pub(crate) fn note_extension(&self, topic: &str, name: &str, lease: Option<LeaseRef>) {
-        if let (Ok(topic), Some(lease)) = (topic_of(&self.ctx().state(), topic), lease) {
+    pub(super) fn note_extension(&self, topic: &str, name: &str, lease: &LeaseRef) {
+        if let Ok(topic) = topic_of(&self.ctx().state(), topic) {
             // A name that is refused has no leases.
             drop(self.note_consumer(topic.id, name, Some(Holder::of(lease.nonce))));
         }

@@ -45,13 +45,11 @@ impl Missing {
         outcome: &Outcome,
         wanted: impl Fn(PartitionIndex) -> bool,
     ) {
-        for (index, one) in (0..).map(PartitionIndex).zip(topic.partitions.iter()) {
-            if has_log(one) && wanted(index) && !outcome.partitions.contains(&index) {
-                self.add(
-                    &one.owner,
-                    format!("its partition {index} is moving, being opened or has failed"),
-                );
-            }
+        for (index, owner) in silent(topic, outcome).filter(|(index, _)| wanted(*index)) {
+            self.add(
+                owner,
+                format!("its partition {index} is moving, being opened or has failed"),
+            );
         }
     }
 
@@ -73,10 +71,7 @@ impl Missing {
 
     /// Whether each partition with a log is in the outcome, or has an owner that is named here.
     fn explains(&self, topic: &Topic, outcome: &Outcome) -> bool {
-        let mut partitions = (0..).map(PartitionIndex).zip(topic.partitions.iter());
-        partitions.all(|(index, one)| {
-            !has_log(one) || outcome.partitions.contains(&index) || self.0.contains_key(&one.owner)
-        })
+        silent(topic, outcome).all(|(_, owner)| self.0.contains_key(owner))
     }
 
     pub(super) fn into_views(self) -> Vec<Unreached> {
@@ -86,6 +81,17 @@ impl Missing {
         };
         self.0.into_iter().map(view).collect()
     }
+}
+
+/// The partitions that have a log and are not in the outcome, with their owners.
+fn silent<'a>(
+    topic: &'a Topic,
+    outcome: &Outcome,
+) -> impl Iterator<Item = (PartitionIndex, &'a NodeId)> {
+    let partitions = (0..).map(PartitionIndex).zip(topic.partitions.iter());
+    partitions
+        .filter(|(index, one)| has_log(one) && !outcome.partitions.contains(index))
+        .map(|(index, one)| (index, &one.owner))
 }
 
 pub(super) fn owners(topic: &Topic) -> BTreeSet<NodeId> {
@@ -288,7 +294,7 @@ impl Api {
         })
     }
 
-    /// Gives back, dead-letters or discards one record, whoever holds it.
+    /// Gives back, dead-letters or discards one record, even if a consumer holds it.
     pub(crate) async fn settle_job(
         &self,
         name: &str,

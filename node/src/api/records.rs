@@ -111,7 +111,7 @@ pub(crate) struct Consume {
     pub(crate) local_only: bool,
     /// What the caller calls itself.
     pub(crate) consumer: String,
-    /// Whom a node relays for.
+    /// The consumer for which a node relays this call.
     pub(crate) holder: Option<Holder>,
 }
 
@@ -350,13 +350,14 @@ impl Api {
         Ok(lookup(self.ctx(), topic).await?.settings.clone())
     }
 
-    /// Acks, nacks or extends leases.
+    /// Acks, nacks or extends leases. `consumer` is the name that the caller of an extension has given.
     pub(crate) async fn settle(
         &self,
         topic: &str,
         verdict: Verdict,
         leases: Vec<LeaseRef>,
         local_only: bool,
+        consumer: &str,
     ) -> Result<Settled, WireFault> {
         match verdict.how {
             Settle::Nack { delay_ms } => check_lease_time("delayMs", delay_ms, 0)?,
@@ -369,7 +370,11 @@ impl Api {
             .line
             .take(Share::Answers, leases.len() as u64 * SETTLED_COST_BYTES)
             .await;
-        owners::settle(self.shard(), topic, &verdict, &leases, local_only).await
+        let settled = owners::settle(self.shard(), topic, &verdict, &leases, local_only).await?;
+        if let (Settle::Extend { .. }, Some(lease)) = (verdict.how, leases.first()) {
+            self.note_extension(topic, consumer, lease);
+        }
+        Ok(settled)
     }
 
     /// Reads without leases.

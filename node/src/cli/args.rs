@@ -221,7 +221,7 @@ pub enum TopicCommand {
     GiveBack(RecordArgs),
     /// Move one record to the dead-letter topic
     DeadLetter(RecordArgs),
-    /// Ack one record, whoever holds it
+    /// Ack one record, even if a consumer holds it
     Discard(RecordArgs),
     /// Move the waiting records of a dead-letter topic back
     Redrive(super::redrive::RedriveArgs),

@@ -129,7 +129,10 @@ impl Interrupt {
     }
 }
 
-async fn until<T>(work: impl Future<Output = T>, end: impl Future<Output = ()>) -> Option<T> {
+pub(super) async fn until<T>(
+    work: impl Future<Output = T>,
+    end: impl Future<Output = ()>,
+) -> Option<T> {
     match select(pin!(work), pin!(end)).await {
         Either::Left((result, _)) => Some(result),
         Either::Right(((), _)) => None,

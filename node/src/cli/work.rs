@@ -9,13 +9,13 @@ mod environment;
 use super::args::GlobalArgs;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
-use super::interrupt::ONE_WISH;
+use super::interrupt::{ONE_WISH, until};
 use super::pipe::reader_is_gone;
 use super::remaining::{self, Remaining};
 use super::totals::Totals;
 use super::units::{self, parse_ms, parse_seconds};
 use command::{Program, TERM_GRACE};
-use futures::future::{Either, pending, select};
+use futures::future::pending;
 use narad_wire::client::{
     Failure, Task, Worked, WorkerOptions, default_consumer_name, set_consumer_name,
 };
@@ -24,7 +24,6 @@ use nix::sys::signal::{SigSet, Signal};
 use std::cell::{Cell, RefCell};
 use std::ffi::OsString;
 use std::io::Write;
-use std::pin::pin;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
@@ -230,13 +229,6 @@ impl Run<'_> {
 
     async fn wished(&self, wish: Wish) {
         let _ = self.wish.clone().wait_for(|now| *now >= wish).await;
-    }
-}
-
-async fn until<T>(work: impl Future<Output = T>, end: impl Future) -> Option<T> {
-    match select(pin!(work), pin!(end)).await {
-        Either::Left((result, _)) => Some(result),
-        Either::Right(_) => None,
     }
 }
 

@@ -169,7 +169,6 @@ async fn settle(call: &Call<'_>, verdict: &impl Verdict, lines: &[Line]) -> Answ
     let (api, topic) = (call.api().await?, call.args[0]);
     let leases = lines.iter().map(|line| lease(&line.receipt_handle));
     let mut leases = leases.collect::<Answer<Vec<_>>>()?.into_iter();
-    let first = leases.as_slice().first().copied();
     let counted = match &mut how {
         Settle::Ack => Counted::Ack,
         // To the owner, 0 asks for the topic's backoff.
@@ -201,10 +200,8 @@ async fn settle(call: &Call<'_>, verdict: &impl Verdict, lines: &[Line]) -> Answ
         });
         let said = messages::Verdict::new(how, own.as_deref().unwrap_or(verdict.reason()))?;
         let leases = leases.by_ref().take(run.len()).collect();
-        settled.extend(call.counted(counted, api.settle(topic, said, leases, false).await)?);
-    }
-    if matches!(how, Settle::Extend { .. }) {
-        api.note_extension(topic, verdict.consumer(), first);
+        let results = api.settle(topic, said, leases, false, verdict.consumer());
+        settled.extend(call.counted(counted, results.await)?);
     }
     let explained = settled
         .into_iter()

@@ -98,13 +98,15 @@ pub(super) async fn consume(
 
 /// The three calls that settle leases have the same fields in different types.
 macro_rules! settle {
-    ($api:ident, $message:ident, $results:ident, $verdict:expr) => {{
+    ($api:ident, $message:ident, $results:ident, $verdict:expr, $consumer:expr) => {{
         let params = $message.get()?;
         let topic = params.get_topic()?.to_string()?;
         let leases = read_leases(params.get_leases()?)?;
         let local_only = params.get_local_only();
         drop($message);
-        let settled = $api.settle(&topic, $verdict, leases, local_only).await?;
+        let settled = $api
+            .settle(&topic, $verdict, leases, local_only, $consumer)
+            .await?;
         let list = $results.get().init_results(list_len(settled.len()));
         fill_settled(list, &settled);
         Ok(())
@@ -116,7 +118,7 @@ pub(super) async fn ack(
     params: node::AckParams,
     results: &mut node::AckResults,
 ) -> Handled {
-    settle!(api, params, results, Settle::Ack.into())
+    settle!(api, params, results, Settle::Ack.into(), "")
 }
 
 pub(super) async fn nack(
@@ -140,7 +142,7 @@ pub(super) async fn nack(
     };
     let reason = String::from_utf8_lossy(params.get()?.get_reason()?.as_bytes());
     let verdict = Verdict::new(how, &reason)?;
-    settle!(api, params, results, verdict)
+    settle!(api, params, results, verdict, "")
 }
 
 pub(super) async fn extend(
@@ -149,19 +151,9 @@ pub(super) async fn extend(
     results: &mut node::ExtendResults,
 ) -> Handled {
     let visibility_ms = params.get()?.get_visibility_ms().into();
-    let (topic, first) = (
-        params.get()?.get_topic()?.to_string()?,
-        read_leases(params.get()?.get_leases()?)?.first().copied(),
-    );
     let consumer = params.get()?.get_consumer()?.to_string()?;
-    let settled: Handled = settle!(
-        api,
-        params,
-        results,
-        Settle::Extend { visibility_ms }.into()
-    );
-    api.note_extension(&topic, &consumer, first);
-    settled
+    let verdict = Settle::Extend { visibility_ms }.into();
+    settle!(api, params, results, verdict, &consumer)
 }
 
 pub(super) async fn replay(

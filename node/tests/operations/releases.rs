@@ -145,6 +145,18 @@ fn a_new_kind_of_entry_waits_for_the_last_old_member_as_root() {
     }
 }
 
+/// Starts a node of the previous release, and checks that it cannot join.
+fn assert_kept_out(cluster: &mut Cluster, id: &str, server: &str) {
+    let late = cluster.add(id, &["--join", server]);
+    let node = &mut cluster.nodes[late];
+    node.program = program(PREVIOUS);
+    node.start();
+    wait_for("it is refused", || {
+        node.log().contains("upgrade the node").then_some(())
+    });
+    assert!(cluster.nodes[0].member(id).is_none());
+}
+
 #[test]
 fn headers_wait_for_the_last_old_member_and_keep_old_nodes_out_afterwards() {
     let old = program(PREVIOUS);
@@ -191,16 +203,7 @@ fn headers_wait_for_the_last_old_member_and_keep_old_nodes_out_afterwards() {
             .then_some(())
     });
     crate::wait_appended(&server, 2);
-    let late = cluster.add("n4", &["--join", &server]);
-    cluster.nodes[late].program.clone_from(&old);
-    cluster.nodes[late].start();
-    wait_for("it is refused", || {
-        cluster.nodes[late]
-            .log()
-            .contains("upgrade the node")
-            .then_some(())
-    });
-    assert!(cluster.nodes[0].member("n4").is_none());
+    assert_kept_out(&mut cluster, "n4", &server);
 
     assert!(cluster.nodes[0].stop().success());
     let logs = cluster.nodes[0].dir.join("partitions");
@@ -232,14 +235,5 @@ fn an_old_node_cannot_join_while_a_topic_is_paused() {
     let mut cluster = Cluster::founders("paused-keeps-out", 1, &[]);
     let server = with_topic(&mut cluster);
     ok(&server, &["topic", "pause", "t"]);
-    let late = cluster.add("n2", &["--join", &server]);
-    cluster.nodes[late].program = program(PREVIOUS);
-    cluster.nodes[late].start();
-    wait_for("it is refused", || {
-        cluster.nodes[late]
-            .log()
-            .contains("upgrade the node")
-            .then_some(())
-    });
-    assert!(cluster.nodes[0].member("n2").is_none());
+    assert_kept_out(&mut cluster, "n2", &server);
 }

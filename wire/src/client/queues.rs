@@ -89,7 +89,7 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Gives back, dead-letters or discards one record, whoever holds it.
+    /// Gives back, dead-letters or discards one record, even if a consumer holds it.
     ///
     /// # Errors
     /// [`WireError`]; `refused` if the record is done or cannot take that action.

@@ -225,7 +225,7 @@ impl Dispatchers {
         self.all[0].borrow().dispatcher.notify_appended();
     }
 
-    /// How often that has happened.
+    /// The number of reroutes into the shard's own WAL so far.
     pub(crate) fn reroutes(&self) -> u64 {
         self.reroutes.get()
     }

@@ -26,14 +26,12 @@ impl Partition {
         deletable_end(acked_end, &self.log.cursors(), &topic.children)
     }
 
-    /// Deletes the segments below `end`, and returns their records and bytes.
-    async fn delete_before(&self, end: Offset) -> Result<(u64, u64), StorageError> {
+    /// Deletes the segments below `end`, and returns the number of their records.
+    async fn delete_before(&self, end: Offset) -> Result<u64, StorageError> {
         let _pin = self.hold_for_ids();
-        let before = self.log.manifest().segments;
         let records = self.log.delete_before(end).await?;
         self.apply_log_start();
-        let gone = before.iter().filter(|one| one.end <= self.log.start());
-        Ok((records, gone.map(|one| one.durable_len).sum()))
+        Ok(records)
     }
 
     /// The end of the records below `hwm` that count as acked because the topic only feeds its children.
@@ -80,11 +78,14 @@ impl Shard {
                 .topics
                 .get(&topic)
                 .ok_or_else(|| faults::topic_id_gone(topic))?;
+            let before = partition.log.manifest().segments;
             let deleted =
                 partition.delete_before(partition.deletable_end(topic, partition.log.frontier()));
-            let (records, bytes) = deleted
+            let records = deleted
                 .await
                 .map_err(|error| faults::internal("trim", error))?;
+            let gone = before.iter().filter(|one| one.end <= partition.log.start());
+            let bytes: u64 = gone.map(|one| one.durable_len).sum();
             sum = (sum.0 + records, sum.1 + bytes);
         }
         Ok(sum)

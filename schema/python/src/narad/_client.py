@@ -324,7 +324,7 @@ class Client:
         )
 
     async def settle_job(self, topic: str, partition: int, offset: int, action: JobAction) -> None:
-        """Gives back, dead-letters or discards one record, whoever holds it."""
+        """Gives back, dead-letters or discards one record, even if a consumer holds it."""
         _check_choice("action", action, JobAction)
         await self._call(lambda node: node.settleJob(topic, partition, offset, action), lambda _: None, TRY_AGAIN)
 
