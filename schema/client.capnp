@@ -21,19 +21,21 @@ interface Node {
 
   consume @2 (topic :Text, maxRecords :UInt32 = 100, maxBytes :UInt32 = 1048576, waitMs :UInt32 = 0,
               visibilityMs :UInt32 = 0, localOnly :Bool = false, partition :Int32 = -1,
-              consumer :Text, holder :UInt32 = 0)
+              consumer :Text, holder :UInt32 = 0, runs :Bool = false)
       -> (records :List(Delivery), error :Common.Error, receipt :Receipt);
   # Leases up to maxRecords. waitMs > 0 parks until something is there (at most 60000). visibilityMs
   # 0: the topic's setting; at most 43200000 (12 h), more is invalid. localOnly: only partitions that
   # this node owns. receipt: see there; null when nothing was leased. partition: only this one; -1: any.
   # consumer: the caller's name in listConsumers; at most 128 bytes, no control characters. holder: for nodes that relay.
+  # runs: in a FIFO queue of SQS, the answer may have several records of one key, which are to run in order.
   # A paused topic answers without records. One that only feeds children is refused.
 
-  ack @3 (topic :Text, leases :List(Lease), localOnly :Bool = false)
+  ack @3 (topic :Text, leases :List(Lease), localOnly :Bool = false, inTime :Bool = false)
       -> (results :List(LeaseResult), error :Common.Error);
   # One result a lease, in order. Each lease goes to its partition's owner; localOnly: a lease of
   # another node's partition is answered notOwner instead. A lease outlives restarts and moves: after any error
-  # but staleLease, ask again. After its end it is still accepted until another consumer is given the record.
+  # but staleLease, ask again. After its end it is still accepted until another consumer is given the record;
+  # with inTime, nodes from 0.8.0 on call it stale then.
   nack @4 (topic :Text, leases :List(Lease), delayMs :UInt32 = 0, localOnly :Bool = false,
            unread :Bool = false, unconfirmed :Bool = false, reason :Text)
       -> (results :List(LeaseResult), error :Common.Error);
@@ -189,6 +191,10 @@ interface Node {
 
   settleJob @45 (topic :Text, partition :UInt32, offset :UInt64, action :JobAction) -> (error :Common.Error);
   # An operator's order about one record, whoever holds it.
+
+  setAccessKey @46 (name :Text, add :Bool, grants :List(Text)) -> (user :User, id :Text, secret :Text, error :Common.Error);
+  # Makes a key for signed calls to SQS, and answers it this once. It replaces the user's password, token or key.
+  # add: the user is new, and has these grants.
 }
 
 struct Unreached {
@@ -296,6 +302,7 @@ struct Delivery {
   topicId @3 :UInt64;
   alone @4 :Bool;          # its consumers fell silent, so it may be what kills them. It is the only record of its
                            # answer: run it while holding no other lease, and only it becomes a dead letter
+  firstMs @5 :UInt64;      # in a queue of SQS: when it was first delivered; 0 if its owner does not know
 }
 
 struct LeaseResult {

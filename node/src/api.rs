@@ -4,10 +4,12 @@
 //! and waits for room in the memory budget.
 //! A change goes through Raft, is audited, and is answered once it is applied on this node.
 
+mod attributes;
 pub(crate) mod backup;
 mod children;
 pub(crate) mod gate;
 mod holders;
+pub(crate) mod keys;
 mod login;
 pub(crate) mod moves;
 mod orders;
@@ -15,6 +17,7 @@ mod previews;
 mod privacy;
 mod queues;
 pub(crate) mod records;
+pub(crate) mod redrive;
 pub(crate) mod topics;
 mod upkeep;
 pub(crate) mod users;

@@ -123,6 +123,7 @@ pub(crate) struct ConsumeSpec {
     pub(crate) visibility_ms: u32,
     pub(crate) partition: Option<PartitionIndex>,
     pub(crate) holder: Holder,
+    pub(crate) runs: bool,
 }
 
 /// A pending consume at one shard of this node. Dropping it gives back any records that have
@@ -148,6 +149,7 @@ impl ShardConsume {
                 max_records: spec.max_records,
                 partition: spec.partition,
                 holder: spec.holder,
+                runs: spec.runs,
                 max_bytes: spec.max_bytes,
                 visibility_ms: (spec.visibility_ms != 0).then_some(u64::from(spec.visibility_ms)),
                 wait_ms,
@@ -255,6 +257,7 @@ fn remote(spec: &ConsumeSpec, wait_ms: u32) -> RemoteConsume {
         max_records: spec.max_records,
         partition: spec.partition,
         holder: spec.holder,
+        runs: spec.runs,
         max_bytes: spec.max_bytes,
         wait_ms,
         visibility_ms: spec.visibility_ms,
@@ -311,7 +314,7 @@ fn poll(
 }
 
 /// Polls the other owners without parking there. A caller that parks next (`waits`) waits only
-/// briefly, and skips owners that have a standby poll.
+/// briefly, and skips owners that have a standby poll. Any other hears from every owner before it is told that nothing waits.
 pub(crate) async fn remote_now(router: &Router, spec: &ConsumeSpec, waits: bool) -> Option<Leased> {
     let owners = remote_owners(&router.shard, spec);
     let mut cached = owners
@@ -323,7 +326,7 @@ pub(crate) async fn remote_now(router: &Router, spec: &ConsumeSpec, waits: bool)
     let polls = owners
         .into_iter()
         .filter(|member| !(waits && router.polls.has_standby(&key(member, spec))))
-        .take(REMOTE_POLLS_MAX)
+        .take(if waits { REMOTE_POLLS_MAX } else { usize::MAX })
         .map(|member| async move { poll(router, member, spec, 0).await });
     let hedge_delay = Duration::from_millis(REMOTE_HEDGE_MS);
     let timeout = match waits {

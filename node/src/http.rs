@@ -22,6 +22,7 @@ mod queues;
 mod records;
 mod reply;
 mod routes;
+mod sqs;
 mod topics;
 mod users;
 

@@ -39,6 +39,7 @@ pub mod salvage;
 pub mod security;
 pub mod serve;
 pub mod shard;
+mod sqs;
 mod task;
 pub mod typed;
 pub mod units;

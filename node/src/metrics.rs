@@ -31,6 +31,8 @@ pub struct Metrics {
     registry: Registry,
     /// Answered calls of the data plane.
     pub calls: Family<CallLabel, Counter>,
+    /// Answered calls to SQS, by action and outcome.
+    pub sqs_calls: Family<[(&'static str, &'static str); 2], Counter>,
     /// Records produced through this node.
     pub produced_records: Family<ProduceLabel, Counter>,
     /// Bytes of keys and values produced through this node, without what was refused.
@@ -175,6 +177,7 @@ impl Metrics {
         let mut made = Self {
             registry: Registry::with_prefix("narad"),
             calls: Family::default(),
+            sqs_calls: Family::default(),
             produced_records: Family::default(),
             produced_bytes: Counter::default(),
             produce_seconds: durations(),

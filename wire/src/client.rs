@@ -60,4 +60,4 @@ pub use narad_core::ids::WallMs;
 pub use producer::{Producer, ProducerOptions, Receipt, random_dedup_id};
 pub use replayer::Replay;
 pub use upkeep::{Backup, BackupView};
-pub use users::NewSecret;
+pub use users::{AccessKey, NewSecret};

@@ -31,11 +31,13 @@ pub enum Feature {
     Extras,
     /// Topics that are paused, delete what is acked or only feed children; purge; the holders of leases.
     QueueOrders,
+    /// [`crate::meta::Queue`], and access keys.
+    Sqs,
 }
 
 impl Feature {
     /// Each with the name that operators see and the first version that knows it.
-    const ALL: [(Self, &str, [u32; 3]); 10] = [
+    const ALL: [(Self, &str, [u32; 3]); 11] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
         (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
@@ -50,6 +52,7 @@ impl Feature {
         (Self::Quotas, "quotas", [0, 5, 0]),
         (Self::Extras, "headers_and_delays", [0, 6, 0]),
         (Self::QueueOrders, "queue_orders", [0, 7, 0]),
+        (Self::Sqs, "sqs", [0, 8, 0]),
     ];
 
     /// Those that a version does not know, with their names.

@@ -1,7 +1,7 @@
 //! The delivery state of one partition: which records are leased, wait, or are done.
 //!
-//! A record is in exactly one place: `unseen`, `scheduled`, `held`, `waiting` or `spent`. It is done once it has
-//! left all five, which only an ack, a dead letter or a skip brings about. Acks therefore cost no
+//! A record is in exactly one place: `unseen`, `scheduled`, `held`, `waiting`, `behind` or `spent`. It is done once it has
+//! left all six, which only an ack, a dead letter or a skip brings about. Acks therefore cost no
 //! memory. An [`Update`], which may be lost on its way, names done records explicitly.
 //!
 //! Invariants:
@@ -17,19 +17,21 @@
 use crate::budget::{LEASE_BYTES, WAITING_BYTES};
 use crate::consumers::Holder;
 use crate::defaults::{REASON_MAX_BYTES, WAITING_MAX};
-use crate::ids::{MonoMs, Nonce, Offset};
+use crate::ids::{MonoMs, Nonce, Offset, WallMs};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 mod backlog;
+mod first;
 mod follow;
 mod handover;
 mod keys;
 mod orders;
 mod policy;
 mod ranges;
+mod runs;
 mod schedule;
 mod settle;
 mod spent;
@@ -152,10 +154,14 @@ pub struct LeaseTable {
     expiry: BTreeSet<(MonoMs, Offset)>,
     /// Records that wait for their next delivery.
     waiting: Waiting,
+    /// Records of a key's run that have come back, and wait for an earlier one of their key.
+    behind: Waiting,
     /// Records that have used up their deliveries, and wait for the dead-letter topic.
     spent: Waiting,
     /// Why their last deliveries failed, where a nack has said so.
     reasons: BTreeMap<Offset, String>,
+    /// When records were first leased, where the owner notes that.
+    first_leases: BTreeMap<Offset, WallMs>,
     /// Which unseen records may be delivered, in an ordered topic.
     keys: Keys,
     policy: Policy,
@@ -181,7 +187,9 @@ impl LeaseTable {
             held: BTreeMap::new(),
             expiry: BTreeSet::new(),
             waiting: Waiting::default(),
+            behind: Waiting::default(),
             spent: Waiting::default(),
+            first_leases: BTreeMap::new(),
             reasons: BTreeMap::new(),
             keys: Keys::default(),
             policy: Policy::default(),
@@ -224,6 +232,7 @@ impl LeaseTable {
             self.held.keys().next().copied(),
             self.scheduled.first_offset(),
             self.waiting.first_offset(),
+            self.behind.first_offset(),
             self.spent.first_offset(),
         ];
         firsts.into_iter().flatten().min().unwrap_or(END)
@@ -232,7 +241,8 @@ impl LeaseTable {
     /// Records that are scheduled, reserved, leased, waiting or spent.
     #[must_use]
     pub fn outstanding(&self) -> usize {
-        self.scheduled.len() + self.held.len() + self.waiting.len() + self.spent.len()
+        let sets = [&self.scheduled, &self.waiting, &self.behind, &self.spent];
+        self.held.len() + sets.into_iter().map(Waiting::len).sum::<usize>()
     }
 
     /// Whether so many records wait that no fresh one is delivered.
@@ -247,6 +257,7 @@ impl LeaseTable {
         (self.outstanding() - self.held.len()) as u64 * WAITING_BYTES
             + self.held.len() as u64 * LEASE_BYTES
             + self.keys.memory_bytes()
+            + self.first_leases.len() as u64 * WAITING_BYTES
             + (self.reasons.len() * REASON_MAX_BYTES) as u64
     }
 
@@ -321,7 +332,7 @@ impl LeaseTable {
     }
 
     /// Leases a reserved record for `visibility_ms` from `now`. Returns `None` if the record was
-    /// skipped or the table closed during its read; it must not be delivered then.
+    /// skipped or the table closed during its read, or if its key's run has ended before it; it must not be delivered then.
     ///
     /// # Panics
     /// When `offset` is leased, since it would get two leases.
@@ -340,6 +351,10 @@ impl LeaseTable {
         now: MonoMs,
         visibility_ms: u64,
     ) -> Option<Grant> {
+        if self.is_cut_off(offset) {
+            self.give_back(offset, now);
+            return None;
+        }
         let held = self.held.get_mut(&offset).filter(|_| !self.closed)?;
         assert!(held.since.is_none(), "offset {offset} is not reserved");
         let grant = Grant {
@@ -377,9 +392,15 @@ impl LeaseTable {
         if run.from < run.to {
             self.unseen.remove(run);
             self.remove_jobs(run);
-            self.free_keys(run);
+            self.finish(run);
             self.changed(run);
         }
+    }
+
+    /// Forgets what is kept beside the jobs of records that have become done.
+    fn finish(&mut self, run: Run) {
+        self.free_keys(run);
+        self.forget_first_leases(run);
     }
 
     /// Skips everything below `start`, which retention has deleted. Returns how many of those
@@ -467,7 +488,9 @@ impl LeaseTable {
     }
 
     fn wait(&mut self, job: Job) {
-        if self.policy.is_spent(&job) {
+        if self.keys.is_follower(job.offset) {
+            self.behind.insert(job);
+        } else if self.policy.is_spent(&job) {
             self.spent.insert(job);
         } else {
             self.waiting.insert(job);
@@ -484,7 +507,12 @@ impl LeaseTable {
     fn remove_job(&mut self, offset: Offset) -> Option<Job> {
         let Some(held) = self.held.remove(&offset) else {
             self.reasons.remove(&offset);
-            let sets = [&mut self.waiting, &mut self.scheduled, &mut self.spent];
+            let sets = [
+                &mut self.waiting,
+                &mut self.scheduled,
+                &mut self.behind,
+                &mut self.spent,
+            ];
             return sets.into_iter().find_map(|set| set.remove(offset));
         };
         self.expiry.remove(&(held.job.due, offset));
@@ -500,6 +528,7 @@ impl LeaseTable {
         }
         self.scheduled.remove_run(run);
         self.waiting.remove_run(run);
+        self.behind.remove_run(run);
         self.spent.remove_run(run);
     }
 }

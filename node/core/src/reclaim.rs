@@ -232,6 +232,7 @@ mod tests {
             parent: None,
             children: vec![],
             settings: TopicSettings::default(),
+            queue: None,
             partitions: [Assignment {
                 owner: node(owner),
                 epoch: Epoch(epoch),

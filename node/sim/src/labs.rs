@@ -92,7 +92,9 @@ pub fn lab(mutation: Mutation) -> Lab {
         | Mutation::FreshBeforeHandover => Lab::Ordered("freezes"),
         Mutation::RestoredJobGoesFirst => Lab::Ordered("a delay behind its key"),
         Mutation::DeadLetterKeepsKey => Lab::Ordered("dead letters"),
-        Mutation::IndexStopsAtWaitingKey => Lab::Ordered("restarts"),
+        Mutation::IndexStopsAtWaitingKey | Mutation::RunIsSplit | Mutation::FollowersStartAnew => {
+            Lab::Ordered("restarts")
+        }
         Mutation::PurgeSkipsWals
         | Mutation::PurgeMissesReroute
         | Mutation::PurgeToPresentEnd

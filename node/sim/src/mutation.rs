@@ -147,6 +147,10 @@ mutations! {
     DeadLetterKeepsKey = "a dead letter does not free its key",
     /// The owner does not read past a record that waits behind its key.
     IndexStopsAtWaitingKey = "a hot key holds the others back",
+    /// The records of a key's run go to different consumers.
+    RunIsSplit = "a key's run is divided among consumers",
+    /// A restored job behind its key loses its lease, also where runs are delivered.
+    FollowersStartAnew = "a new owner forgets the leases of a run",
     /// The purge reads the logs' ends at once.
     PurgeSkipsWals = "a purge does not wait for the ingress WALs",
     /// The WAL is looked at once.

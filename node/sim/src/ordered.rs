@@ -93,6 +93,8 @@ struct Model {
     delivered: BTreeSet<Record>,
     /// Acked, or in the dead-letter topic.
     finished: BTreeSet<Record>,
+    /// Followers that have ended before an earlier record of their run.
+    acked_ahead: BTreeSet<Record>,
     /// No delivery state has been lost.
     is_exact: bool,
 }
@@ -122,6 +124,7 @@ impl Model {
             leases: Vec::new(),
             delivered: BTreeSet::new(),
             finished: BTreeSet::new(),
+            acked_ahead: BTreeSet::new(),
             is_exact: true,
         }
     }
@@ -194,7 +197,7 @@ impl Model {
             self.wal.push(record);
         } else if self.is_off(Mutation::OrderedTakesSibling) {
             // The sibling has no earlier record of the key, and delivers this one at once.
-            self.check_order(record)?;
+            self.check_order(record, &[])?;
             self.finished.insert(record);
         } else {
             return Ok(());
@@ -228,7 +231,7 @@ impl Model {
                 let due = self.due(self.record(offset));
                 match due.is_some_and(|at| self.table.leases.defer(offset, at, clock)) {
                     true => has_deferred = true,
-                    false => self.grant(offset)?,
+                    false => self.grant(offset, held)?,
                 }
             }
             let has_delivered = self.leases.len() > held;
@@ -256,10 +259,16 @@ impl Model {
         if self.is_off(Mutation::IndexStopsAtWaitingKey) && self.ahead_of(first).is_some() {
             return false;
         }
+        let runs = self.policy.runs && !self.is_off(Mutation::FollowersStartAnew);
+        self.table.leases.set_policy(Policy {
+            runs,
+            ..self.policy
+        });
         for offset in (first.0..hwm.0).take(self.batch).map(Offset) {
             let key = key(self.record(offset));
             self.table.leases.index(offset, Some(key));
         }
+        self.table.leases.set_policy(self.policy);
         true
     }
 
@@ -276,18 +285,25 @@ impl Model {
         leases.set_clock(clock);
         leases.set_policy(Policy {
             ordered: unordered.is_none(),
+            runs: self.policy.runs && unordered.is_none(),
             ..self.policy
         });
-        let runs = leases.take(self.now, unordered.unwrap_or(hwm), self.batch, true);
+        let runs = leases.take_runs(self.now, unordered.unwrap_or(hwm), self.batch, true);
         leases.set_policy(self.policy);
         let offsets = runs.iter().flat_map(|run| run.from.0..run.to.0);
         offsets.map(Offset).collect()
     }
 
-    fn grant(&mut self, offset: Offset) -> Result<(), Violation> {
-        let grant = self.table.leases.grant(offset, self.now, VISIBILITY_MS);
-        let (grant, record) = (grant.expect("the record is reserved"), self.record(offset));
-        self.check_delivery(offset)?;
+    /// The leases from `answer` on are those of this answer.
+    fn grant(&mut self, offset: Offset, answer: usize) -> Result<(), Violation> {
+        let Some(grant) = self.table.leases.grant(offset, self.now, VISIBILITY_MS) else {
+            assert!(self.policy.runs, "the record is reserved");
+            return Ok(());
+        };
+        let record = self.record(offset);
+        let is_split = self.is_off(Mutation::RunIsSplit) || !self.policy.runs;
+        let answer = if is_split { self.leases.len() } else { answer };
+        self.check_delivery(offset, answer)?;
         self.delivered.insert(record);
         self.leases.push(Lease {
             record,
@@ -301,6 +317,8 @@ impl Model {
     fn settle(&mut self, lease: Lease, how: Settle) {
         let is_valid = self.table.settle(lease.offset, lease.nonce, how, self.now);
         if is_valid == Some(true) && how == Settle::Ack {
+            let is_ahead = self.policy.runs && self.ahead_of(lease.offset).is_some();
+            self.acked_ahead.extend(is_ahead.then_some(lease.record));
             self.finished.insert(lease.record);
         }
     }

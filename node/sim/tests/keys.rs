@@ -48,6 +48,8 @@ fn each_rule_of_ids_and_keys_that_is_switched_off_breaks_its_promise() {
         (Mutation::RestoredJobGoesFirst, Check::J6, "comes before"),
         (Mutation::DeadLetterKeepsKey, Check::J6, "never comes"),
         (Mutation::IndexStopsAtWaitingKey, Check::J3, "held back"),
+        (Mutation::RunIsSplit, Check::J6, "is done"),
+        (Mutation::FollowersStartAnew, Check::J2, "in flight"),
     ] {
         let caught = labs::catch(off);
         report::say(&labs::line(off, caught.as_ref()));

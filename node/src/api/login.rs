@@ -19,8 +19,13 @@ impl Api {
     /// A session of this user on the same connection. A token names its user by itself.
     pub(crate) async fn login(&self, name: &str, secret: &str) -> Result<Self, WireFault> {
         let name = secrets::token_user(secret).unwrap_or(name);
+        self.session(self.prove(name, secret).await?)
+    }
+
+    /// A session on the same connection, which is charged to its user from now on.
+    pub(super) fn session(&self, who: Principal) -> Result<Self, WireFault> {
         let mut session = self.clone();
-        session.caller.who = self.prove(name, secret).await?;
+        session.caller.who = who;
         self.shard()
             .memory
             .admit(self.ctx(), &self.seat, &session.caller)?;
@@ -44,14 +49,19 @@ impl Api {
         if let Some(reason) =
             refusal.and_then(|fault| reasons.into_iter().find(|one| fault.detail == *one))
         {
-            // An unknown name may be a password in the wrong field.
-            let known = self.ctx().state().access.users.contains_key(name);
-            let what = serde_json::json!({ "user": known.then_some(name) });
-            audit::log_bounded("login", &self.caller.who, self.caller.from, what, reason);
-            let denied = &self.ctx().metrics.access.denied;
-            denied.get_or_create(&[("reason", reason)]).inc();
+            self.report_login(name, reason);
         }
         proved
+    }
+
+    /// Audits and counts a login that has failed.
+    pub(crate) fn report_login(&self, name: &str, reason: &'static str) {
+        // An unknown name may be a password in the wrong field.
+        let known = self.ctx().state().access.users.contains_key(name);
+        let what = serde_json::json!({ "user": known.then_some(name) });
+        audit::log_bounded("login", &self.caller.who, self.caller.from, what, reason);
+        let denied = &self.ctx().metrics.access.denied;
+        denied.get_or_create(&[("reason", reason)]).inc();
     }
 
     async fn try_secret(&self, name: &str, secret: &str) -> Result<Principal, WireFault> {

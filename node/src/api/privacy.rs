@@ -10,7 +10,7 @@ use narad_wire::view::{
 
 impl Api {
     /// Whether the caller may know of a topic of this name. Only administrators see `*`.
-    pub(super) fn sees(&self, topic: &str) -> bool {
+    pub(crate) fn sees(&self, topic: &str) -> bool {
         let ctx = self.ctx();
         !ctx.config.security.private_topics || ctx.state().has_grant_on(&self.caller.who, topic)
     }
@@ -23,20 +23,25 @@ impl Api {
         names.all(|name| state.names.get(name).is_none() || self.sees(name))
     }
 
+    /// A sentence without the names of hidden topics.
+    pub(crate) fn screen_text(&self, text: &str) -> String {
+        let shown = |word| {
+            if self.may_read(word) {
+                word
+            } else {
+                HIDDEN_TOPIC
+            }
+        };
+        text.split(' ').map(shown).collect::<Vec<_>>().join(" ")
+    }
+
     /// A refusal without the names of hidden topics, such as that of a parent.
     pub(super) fn screen_refusal(&self, mut fault: WireFault) -> WireFault {
         if fault.code != ErrorCode::Refused || self.sees("*") {
             return fault;
         }
         for text in [&mut fault.message, &mut fault.hint] {
-            let shown = |word| {
-                if self.may_read(word) {
-                    word
-                } else {
-                    HIDDEN_TOPIC
-                }
-            };
-            *text = text.split(' ').map(shown).collect::<Vec<_>>().join(" ");
+            *text = self.screen_text(text);
         }
         if !self.may_read(&fault.detail) {
             fault.detail.clear();

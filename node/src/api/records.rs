@@ -99,6 +99,7 @@ impl Produce {
 }
 
 /// A consume call. Its sizes and its wait are clamped to their limits.
+#[derive(Default)]
 pub(crate) struct Consume {
     pub(crate) topic: String,
     pub(crate) max_records: usize,
@@ -113,6 +114,8 @@ pub(crate) struct Consume {
     pub(crate) consumer: String,
     /// The consumer for which a node relays this call.
     pub(crate) holder: Option<Holder>,
+    /// A key of a FIFO queue may give several records, which the caller runs in order.
+    pub(crate) runs: bool,
 }
 
 fn check_lease_time(name: &str, ms: u64, least_ms: u64) -> Result<(), WireFault> {
@@ -306,6 +309,7 @@ impl Api {
                 .map_or_else(|| self.note_consumer(topic.id, &request.consumer, None), Ok)?,
             topic: topic.id,
             partition: request.partition,
+            runs: request.runs,
             name: request.topic,
             max_records: request.max_records.clamp(1, BATCH_MAX_RECORDS),
             max_bytes: request.max_bytes.clamp(1, READ_MAX_BYTES),
@@ -362,7 +366,7 @@ impl Api {
         match verdict.how {
             Settle::Nack { delay_ms } => check_lease_time("delayMs", delay_ms, 0)?,
             Settle::Extend { visibility_ms } => check_lease_time("visibilityMs", visibility_ms, 1)?,
-            Settle::Ack | Settle::Undeliver | Settle::Abandon => {}
+            Settle::Ack | Settle::AckInTime | Settle::Undeliver | Settle::Abandon => {}
         }
         let _reservation = self.charge_call(topic.len() + size_of_val(leases.as_slice()));
         let _permit = self.enter(Operation::Consume, topic).await?;

@@ -130,14 +130,19 @@ impl Api {
     ) -> Result<TopicView, WireFault> {
         let _permit = self.enter(Operation::CreateTopic, name.as_str()).await?;
         self.check_settings(name.as_str(), &settings).await?;
-        let ctx = self.ctx();
-        let starting = !*ctx.confirmed.borrow();
         let command = Command::CreateTopic {
             name,
             partitions,
             parent,
             settings,
         };
+        self.create(command).await
+    }
+
+    /// Proposes a creation that has been authorised.
+    pub(super) async fn create(&self, command: Command) -> Result<TopicView, WireFault> {
+        let ctx = self.ctx();
+        let starting = !*ctx.confirmed.borrow();
         let index = match self.propose(command).await? {
             // A cluster has a leader a moment before its members have registered.
             Reply::Refused {

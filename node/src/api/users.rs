@@ -114,6 +114,10 @@ impl Api {
     /// Has a command that makes partitions count against the caller's quota. Without one, the quota of a
     /// grown topic's creator counts, unless an administrator asks.
     pub(super) fn within_quota(&self, command: Command) -> Command {
+        if let Command::WithQueue { queue, change } = command {
+            let change = Box::new(self.within_quota(*change));
+            return Command::WithQueue { queue, change };
+        }
         let state = self.ctx().state();
         let has_quota = |name: &&str| {
             state
@@ -164,7 +168,7 @@ impl Api {
         self.change_access(name, change).await
     }
 
-    fn user_now(&self, name: &str) -> Result<UserView, WireFault> {
+    pub(super) fn user_now(&self, name: &str) -> Result<UserView, WireFault> {
         self.ctx()
             .state()
             .access

@@ -4,9 +4,9 @@ use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::output::{render, table};
 use narad_core::access::{Grant, Secret};
-use narad_wire::client::NewSecret;
+use narad_wire::client::{AccessKey, NewSecret};
 use narad_wire::view::UserView;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::io::IsTerminal;
 
 /// `narad user`.
@@ -27,7 +27,7 @@ pub enum UserCommand {
     Grant(GrantArgs),
     /// Take grants away; running polls end within seconds
     Revoke(GrantArgs),
-    /// Replace a user's password or token, and end the logins made with it
+    /// Replace a user's password, token or access key, and end the logins made with it
     Passwd(SecretArgs),
     /// Limit the partitions that a user may create
     Quota {
@@ -55,6 +55,9 @@ pub struct SecretArgs {
     /// Only a certificate logs in (narad cert user)
     #[arg(long, conflicts_with = "token")]
     no_password: bool,
+    /// Print a new id and secret with which SQS clients sign, instead of asking for a password
+    #[arg(long, conflicts_with_all = ["token", "no_password"])]
+    access_key: bool,
 }
 
 /// A user and grants.
@@ -123,6 +126,21 @@ fn listed(users: &[UserView]) -> String {
     render(&rows)
 }
 
+/// The text is a file of environment variables. It is never shown again.
+async fn new_key(
+    session: &Session,
+    name: &str,
+    grants: Option<&[String]>,
+) -> CliResult<(Value, String)> {
+    let (user, AccessKey { id, secret }) = session.set_access_key(name, grants).await?;
+    let mut value = json!(user);
+    (value["access_key_id"], value["secret_access_key"]) = (json!(id), json!(secret.0));
+    Ok((
+        value,
+        format!("AWS_ACCESS_KEY_ID={id}\nAWS_SECRET_ACCESS_KEY={}", secret.0),
+    ))
+}
+
 pub(super) async fn run(session: &Session, command: UserCommand) -> CliResult {
     let one = |user: UserView| (json!(user), listed(&[user]));
     let mut token = Secret::default();
@@ -131,6 +149,10 @@ pub(super) async fn run(session: &Session, command: UserCommand) -> CliResult {
             let users = session.users().await?;
             (json!({ "users": users }), listed(&users))
         }
+        UserCommand::Add { who, grants } if who.access_key => {
+            new_key(session, &who.name, Some(&grants)).await?
+        }
+        UserCommand::Passwd(who) if who.access_key => new_key(session, &who.name, None).await?,
         UserCommand::Add { who, grants } => {
             let added = session.add_user(&who.name, &grants, &who.secret()?).await?;
             token = added.1;

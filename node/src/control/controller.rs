@@ -302,6 +302,10 @@ impl Core {
                     change: command,
                 });
             }
+            Command::WithQueue { queue, change } => {
+                let change = Box::new(self.off_full_disks(&change)?);
+                return Some(Command::WithQueue { queue, change });
+            }
             Command::CreateTopic {
                 name,
                 partitions,

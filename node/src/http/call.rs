@@ -58,7 +58,7 @@ impl Call<'_> {
     }
 
     /// Reads a body, once its caller may use the route and there is room for it.
-    async fn read(&self, mut body: Incoming, max_bytes: usize) -> Answer<(Bytes, Charge)> {
+    async fn read(&self, body: Incoming, max_bytes: usize) -> Answer<(Bytes, Charge)> {
         self.connection.allow(Some(limits::BODY));
         let api = self.api().await?;
         match (self.operation, self.args.first()) {
@@ -68,32 +68,7 @@ impl Call<'_> {
             }
             (operation, name) => api.precheck(operation, name.unwrap_or(&"")).await?,
         }
-        let bounded = |bytes| crate::faults::bounded("the length of the body", bytes, max_bytes);
-        bounded(body.size_hint().lower() as usize)?;
-        // All of it is taken at once. Uploads that each had a part could keep one another from their rest.
-        let most_bytes = body.size_hint().upper().unwrap_or(max_bytes as u64);
-        let mut charge = api.line.take(Share::Requests, most_bytes).await;
-        api.line.set_arriving(most_bytes);
-        let read = async {
-            let mut whole = Vec::new();
-            while let Some(frame) = body.frame().await {
-                let frame = frame.map_err(|why| Problem::unreadable("the body", why))?;
-                let data = frame.into_data().unwrap_or_default();
-                bounded(whole.len() + data.len())?;
-                if whole.is_empty() && body.is_end_stream() {
-                    return Ok(data);
-                }
-                // Pages that are never written cost nothing, and growing would copy them.
-                whole.reserve_exact(most_bytes as usize - whole.len());
-                whole.extend_from_slice(&data);
-            }
-            Answer::Ok(whole.into())
-        };
-        let read = read.await;
-        api.line.set_arriving(0);
-        let whole = read?;
-        charge.resize(whole.len() as u64);
-        Ok((whole, charge))
+        read_body(&api, body, max_bytes).await
     }
 
     /// Counts a call of the data plane.
@@ -105,6 +80,40 @@ impl Call<'_> {
         self.connection.ctx.metrics.called(call, &outcome);
         Ok(outcome?)
     }
+}
+
+/// Reads a body, once there is room for it.
+pub(super) async fn read_body(
+    api: &Api,
+    mut body: Incoming,
+    max_bytes: usize,
+) -> Answer<(Bytes, Charge)> {
+    let bounded = |bytes| crate::faults::bounded("the length of the body", bytes, max_bytes);
+    bounded(body.size_hint().lower() as usize)?;
+    // All of it is taken at once. Uploads that each had a part could keep one another from their rest.
+    let most_bytes = body.size_hint().upper().unwrap_or(max_bytes as u64);
+    let mut charge = api.line.take(Share::Requests, most_bytes).await;
+    api.line.set_arriving(most_bytes);
+    let read = async {
+        let mut whole = Vec::new();
+        while let Some(frame) = body.frame().await {
+            let frame = frame.map_err(|why| Problem::unreadable("the body", why))?;
+            let data = frame.into_data().unwrap_or_default();
+            bounded(whole.len() + data.len())?;
+            if whole.is_empty() && body.is_end_stream() {
+                return Ok(data);
+            }
+            // Pages that are never written cost nothing, and growing would copy them.
+            whole.reserve_exact(most_bytes as usize - whole.len());
+            whole.extend_from_slice(&data);
+        }
+        Answer::Ok(whole.into())
+    };
+    let read = read.await;
+    api.line.set_arriving(0);
+    let whole = read?;
+    charge.resize(whole.len() as u64);
+    Ok((whole, charge))
 }
 
 /// The body of a route that takes only parameters.
@@ -127,7 +136,7 @@ async fn read_parameters(body: Incoming) -> Answer<Vec<u8>> {
 }
 
 /// A compressed record would be stored without the header that says so. Other values pass: some clients name a charset there.
-fn refuse_compression(headers: &HeaderMap) -> Answer<()> {
+pub(super) fn refuse_compression(headers: &HeaderMap) -> Answer<()> {
     const CODINGS: [&str; 10] = [
         "gzip",
         "deflate",

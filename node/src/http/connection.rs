@@ -3,21 +3,25 @@
 use super::{limits, routes};
 use crate::accept;
 use crate::api::Api;
+use crate::api::records::Consume;
 use crate::caller::Caller;
 use crate::config::AccessMode;
 use crate::consumers::Router;
 use crate::context::NodeContext;
 use crate::faults;
 use crate::memory::{Memory, Seat};
+use crate::messages::Delivered;
+use crate::metrics::Call;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures::channel::oneshot;
-use futures::future::{Shared, select};
+use futures::future::{Either, Shared, select};
 use glommio::net::{TcpListener, TcpStream};
 use glommio::timer::sleep;
 use hyper::body::{Body, Bytes, Frame, SizeHint};
 use hyper::header::HeaderValue;
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
+use narad_core::ids::TopicId;
 use narad_wire::error::WireFault;
 use narad_wire::rpc::{Line, Watched};
 use narad_wire::runtime::Socket;
@@ -47,6 +51,8 @@ pub(super) struct Connection {
     anonymous: OnceCell<Rc<Api>>,
     /// The latest login, so that a password is hashed once a connection.
     session: RefCell<Option<(HeaderValue, Rc<Api>)>>,
+    /// The access key of the latest call to SQS.
+    pub(super) signer: Cell<Option<super::sqs::Signer>>,
     /// When the client has taken too long. `None` while it waits for us.
     deadline: Cell<Option<Instant>>,
 }
@@ -110,6 +116,7 @@ async fn serve(ctx: Arc<NodeContext>, opening: Opening, stream: TcpStream, seat:
         opening,
         anonymous: OnceCell::new(),
         session: RefCell::default(),
+        signer: Cell::default(),
         deadline: Cell::new(Some(Instant::now() + limits::FIRST_REQUEST)),
     };
     select(pin!(connection.serve(stream)), pin!(connection.overdue())).await;
@@ -180,8 +187,29 @@ impl Connection {
         poll(&mut [PollFd::new(socket, closed)], PollTimeout::ZERO) == Ok(1)
     }
 
-    /// Waits for that. The HTTP library reads nothing while a request is being answered.
-    pub(super) async fn until_hung_up(&self) {
+    /// Leases records for a client that is still there. Returns them with their topic's incarnation.
+    pub(super) async fn lease(
+        &self,
+        api: &Api,
+        request: Consume,
+    ) -> Result<(TopicId, Vec<Delivered>), WireFault> {
+        let Either::Left((leased, _)) =
+            select(pin!(api.consume(request)), pin!(self.until_hung_up())).await
+        else {
+            return Ok(Default::default());
+        };
+        self.ctx.metrics.called(Call::Consume, &leased);
+        let leased = leased?;
+        // Dropping them gives them back.
+        if leased.records.is_empty() || self.has_hung_up() {
+            return Ok(Default::default());
+        }
+        leased.guard.disarm();
+        Ok((leased.topic, leased.records))
+    }
+
+    /// The HTTP library reads nothing while a request is being answered.
+    async fn until_hung_up(&self) {
         loop {
             sleep(limits::HANG_UP_CHECK).await;
             if self.has_hung_up() {

@@ -170,7 +170,7 @@ async fn settle(call: &Call<'_>, verdict: &impl Verdict, lines: &[Line]) -> Answ
     let leases = lines.iter().map(|line| lease(&line.receipt_handle));
     let mut leases = leases.collect::<Answer<Vec<_>>>()?.into_iter();
     let counted = match &mut how {
-        Settle::Ack => Counted::Ack,
+        Settle::Ack | Settle::AckInTime => Counted::Ack,
         // To the owner, 0 asks for the topic's backoff.
         Settle::Nack { delay_ms } if *delay_ms == 0 && verdict.names_delay() => {
             let backoff = api.lease_settings(topic).await?.retry_backoff;

@@ -12,7 +12,6 @@ use crate::messages::{Delivered, LeaseRef, ReplayBatch, ReplayRange};
 use crate::metrics::Call as Counted;
 use crate::shard::produce::Placed;
 use futures::future::Either;
-use futures::future::{self, select};
 use hyper::body::Bytes;
 use narad_core::defaults::VISIBILITY_MAX_MS;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
@@ -23,7 +22,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
-use std::pin::pin;
 use std::time::{Duration, Instant};
 
 #[derive(Serialize, JsonSchema)]
@@ -325,22 +323,10 @@ impl LeaseParams {
             visibility_ms: lease_millis("visibility", self.visibility.as_deref())?,
             wait_ms: millis("wait", self.wait.as_deref())?,
             partition: self.partition.map(PartitionIndex),
-            local_only: false,
             consumer: self.consumer.clone().unwrap_or_default(),
-            holder: None,
+            ..Consume::default()
         };
-        let api = call.api().await?;
-        let left = pin!(call.connection.until_hung_up());
-        let leased = match select(pin!(api.consume(request)), left).await {
-            future::Either::Left((leased, _)) => call.counted(Counted::Consume, leased)?,
-            future::Either::Right(_) => return Ok(Vec::new()),
-        };
-        // Dropping them gives them back.
-        if leased.records.is_empty() || call.connection.has_hung_up() {
-            return Ok(Vec::new());
-        }
-        leased.guard.disarm();
-        Ok(leased.records)
+        Ok(call.connection.lease(&*call.api().await?, request).await?.1)
     }
 
     /// Reads the record at an offset. Owners park only calls that lease, so waiting means asking again.

@@ -94,6 +94,17 @@ impl Problem {
         )
     }
 
+    /// The same as an error of SQS.
+    pub(super) fn into_sqs(self) -> narad_sqs::error::Error {
+        use narad_sqs::error::Kind;
+        let kind = match self.status {
+            401 | 403 => Kind::AccessDenied,
+            429 | 500.. => Kind::ServiceUnavailable,
+            _ => Kind::InvalidParameterValue,
+        };
+        kind.says(format!("{}; {}", self.message, self.hint))
+    }
+
     pub(super) fn into_reply(self) -> Reply {
         let (status, seconds) = (self.status, self.retry_after_ms.div_ceil(1_000).max(1));
         let mut reply = json(status, &Failure { error: self });

@@ -6,7 +6,7 @@ use super::leases::{self, Ack, Extend, Nack};
 use super::query::Takes;
 use super::reply::{Answer, Problem, Reply};
 use super::{
-    batches, children, cluster, go, limits, openapi, page, queues, records, topics, users,
+    batches, children, cluster, go, limits, openapi, page, queues, records, sqs, topics, users,
 };
 use futures::future::LocalBoxFuture;
 use hyper::body::Incoming;
@@ -133,6 +133,10 @@ impl Route {
 
 pub(super) async fn answer(connection: &Connection, request: hyper::Request<Incoming>) -> Reply {
     let (head, body) = request.into_parts();
+    if sqs::is_call(&head) {
+        // A GET can change something there.
+        return sqs::answer(connection, &head, body, check(connection, &head, false)).await;
+    }
     let below = head
         .uri
         .path()
@@ -153,7 +157,11 @@ pub(super) async fn answer(connection: &Connection, request: hyper::Request<Inco
         body_unread: (!hyper::body::Body::is_end_stream(&body)).into(),
     };
     let answered = async {
-        check(&call, route)?;
+        check(
+            connection,
+            &head,
+            route.map_or(head.method.is_safe(), Route::is_safe),
+        )?;
         match route {
             Some(route) => (route.run)(&call, body, (route.takes)()).await,
             None => Ok(no_route(path)),
@@ -180,8 +188,7 @@ pub(super) async fn answer(connection: &Connection, request: hyper::Request<Inco
     reply
 }
 
-fn check(call: &Call<'_>, route: Option<&Route>) -> Answer<()> {
-    let head: &Parts = call.head;
+fn check(connection: &Connection, head: &Parts, is_safe: bool) -> Answer<()> {
     let too_large = |message| {
         Err(Problem::new(
             431,
@@ -205,7 +212,7 @@ fn check(call: &Call<'_>, route: Option<&Route>) -> Answer<()> {
     if url_bytes + header_bytes > limits::HEAD_MAX_BYTES {
         return too_large("the head of the request is too large");
     }
-    if !route.map_or(head.method.is_safe(), Route::is_safe) && is_cross_origin(&head.headers) {
+    if !is_safe && is_cross_origin(&head.headers) {
         return Err(Problem::new(
             403,
             "crossOrigin",
@@ -222,10 +229,9 @@ fn check(call: &Call<'_>, route: Option<&Route>) -> Answer<()> {
             "send the request with that method",
         ));
     }
-    Ok(call
-        .connection
+    Ok(connection
         .caller
-        .check(&call.connection.ctx, Operation::Greet, "")?)
+        .check(&connection.ctx, Operation::Greet, "")?)
 }
 
 fn no_route(path: &str) -> Reply {

@@ -42,13 +42,19 @@ pub(super) struct User {
     root: bool,
     created_at_ms: u64,
     updated_at_ms: u64,
-    /// `password`, `token` or `certificate`.
+    /// `password`, `token`, `access key` or `certificate`.
     login: String,
     /// How many partitions the topics that the user creates may have together; 0: no quota.
     quota_partitions: u32,
     /// Only in the answer that made it.
     #[serde(skip_serializing_if = "Option::is_none")]
     token: Option<String>,
+    /// Only in the answer that made it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    access_key_id: Option<String>,
+    /// Only in the answer that made it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    secret_access_key: Option<String>,
 }
 
 impl From<UserView> for User {
@@ -76,6 +82,8 @@ impl From<UserView> for User {
             login: view.login,
             quota_partitions: view.quota_partitions,
             token: None,
+            access_key_id: None,
+            secret_access_key: None,
         }
     }
 }
@@ -104,6 +112,9 @@ pub(super) struct NewUser {
     /// Make a token in place of a password.
     #[serde(default)]
     token: bool,
+    /// Make a key for SQS in place of a password.
+    #[serde(default)]
+    access_key: bool,
     grants: Option<Vec<Allowed>>,
 }
 
@@ -112,13 +123,22 @@ pub(super) async fn add(
     _: NoQuery,
     Json(new): Json<NewUser>,
 ) -> Answer<Json<User, 201>> {
-    let secret = match (new.password, new.token) {
-        (Some(password), false) => NewSecret::Password(Secret(password)),
-        (None, true) => NewSecret::Token,
+    let secret = match (new.password, new.token, new.access_key) {
+        (Some(password), false, false) => NewSecret::Password(Secret(password)),
+        (None, true, false) => NewSecret::Token,
+        (None, false, true) => {
+            let (api, grants) = (call.api().await?, Some(grants(new.grants)?));
+            let (user, key) = api.set_access_key(&new.username, grants).await?;
+            return Ok(Json(User {
+                access_key_id: Some(key.id),
+                secret_access_key: Some(key.secret.0),
+                ..user.into()
+            }));
+        }
         _ => {
             return Err(Problem::unreadable(
                 "the body",
-                "it needs either a password or \"token\": true",
+                "it needs either a password, \"token\": true or \"access_key\": true",
             ));
         }
     };

@@ -87,6 +87,22 @@ pub struct ReplayRange {
     pub waiting_only: bool,
 }
 
+impl ReplayRange {
+    /// The range of one record.
+    #[must_use]
+    pub const fn of((partition, offset): (PartitionIndex, Offset)) -> Self {
+        Self {
+            partition,
+            from: offset,
+            from_time: WallMs(0),
+            to: offset.plus(1),
+            max_records: 1,
+            max_bytes: 1,
+            waiting_only: false,
+        }
+    }
+}
+
 /// One record on its way to a consumer.
 #[derive(Clone, Debug)]
 pub struct Delivered {
@@ -98,6 +114,8 @@ pub struct Delivered {
     pub deliveries: u32,
     /// The record may be what kills its consumers, and is the only one of its answer.
     pub alone: bool,
+    /// When a queue's record was first delivered, if its owner knows that.
+    pub first: Option<WallMs>,
 }
 
 /// A batch of a replay.
@@ -374,6 +392,8 @@ pub enum ShardRequest {
         partition: Option<PartitionIndex>,
         /// Who gets the leases.
         holder: Holder,
+        /// A key of a FIFO queue may give several records.
+        runs: bool,
         /// How long to park.
         wait_ms: u64,
         /// The caller polls each owner itself: it is another node, or a client that knows the

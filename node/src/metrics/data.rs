@@ -14,6 +14,11 @@ impl Metrics {
             self.calls.clone(),
         );
         r.register(
+            "sqs_calls",
+            "Answered calls to SQS, by action and by outcome: ok or an error's code",
+            self.sqs_calls.clone(),
+        );
+        r.register(
             "produced_records",
             "Records produced through this node",
             self.produced_records.clone(),

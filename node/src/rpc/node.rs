@@ -54,6 +54,7 @@ impl node::Server for Api {
         add_user => users::add,
         change_grants => users::change_grants,
         set_secret => users::set_secret,
+        set_access_key => users::set_access_key,
         set_quota => users::set_quota,
         delete_user => users::delete,
         trim_topic => upkeep::trim,

@@ -85,6 +85,7 @@ pub(super) async fn consume(
         local_only: params.get_local_only(),
         consumer: params.get_consumer()?.to_string()?,
         holder: Some(Holder(params.get_holder())).filter(|holder| holder.0 != 0),
+        runs: params.get_runs(),
     };
     drop(message);
     let leased = api.consume(request).await?;
@@ -118,7 +119,11 @@ pub(super) async fn ack(
     params: node::AckParams,
     results: &mut node::AckResults,
 ) -> Handled {
-    settle!(api, params, results, Settle::Ack.into(), "")
+    let how = match params.get()?.get_in_time() {
+        true => Settle::AckInTime,
+        false => Settle::Ack,
+    };
+    settle!(api, params, results, how.into(), "")
 }
 
 pub(super) async fn nack(
@@ -213,6 +218,7 @@ fn fill_leased(mut builder: node::consume_results::Builder<'_>, got: Leased, lin
         let mut delivery = list.reborrow().get(index);
         delivery.set_deliveries(one.deliveries);
         delivery.set_alone(one.alone);
+        delivery.set_first_ms(one.first.unwrap_or_default().0);
         delivery.set_topic_id(got.topic.0);
         let mut lease = delivery.reborrow().init_lease();
         lease.set_partition(one.lease.partition.0);

@@ -101,6 +101,29 @@ pub(super) async fn set_secret(
     Ok(())
 }
 
+pub(super) async fn set_access_key(
+    api: &Api,
+    params: node::SetAccessKeyParams,
+    results: &mut node::SetAccessKeyResults,
+) -> Handled {
+    let params = params.get()?;
+    let grants = read_grants(params.get_grants()?)?;
+    if !params.get_add() && !grants.is_empty() {
+        return Err(crate::faults::invalid(
+            "grants go only with add",
+            "use changeGrants",
+        ));
+    }
+    let grants = params.get_add().then_some(grants);
+    let (user, key) = api
+        .set_access_key(params.get_name()?.to_str()?, grants)
+        .await?;
+    results.get().set_id(&key.id);
+    results.get().set_secret(&key.secret.0);
+    write_user(results.get().init_user(), &user);
+    Ok(())
+}
+
 pub(super) async fn delete(
     api: &Api,
     params: node::DeleteUserParams,

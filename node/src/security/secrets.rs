@@ -1,14 +1,16 @@
-//! Tokens and passwords.
+//! Tokens, passwords and access keys.
 //!
 //! A token is 256 random bits, so SHA-256 protects it. A password is hashed with Argon2id, one at a time on a thread of
-//! its own: on a shard it would stall produce.
+//! its own: on a shard it would stall produce. An access key is stored as it is, since checking a signature takes the secret.
 
 use crate::faults;
 use argon2::Argon2;
 use argon2::password_hash::{PasswordHash, PasswordHasher, PasswordVerifier, SaltString};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use narad_core::access::Secret;
+use narad_wire::client::AccessKey;
 use narad_wire::error::{ErrorCode, WireFault, denied};
+use rand::distr::{Alphanumeric, SampleString};
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Mutex, OnceLock, mpsc};
@@ -17,6 +19,7 @@ use tokio::sync::oneshot;
 
 const TOKEN_PREFIX: &str = "narad~";
 const TOKEN_HASH_PREFIX: &str = "sha256:";
+const KEY_PREFIX: &str = "access-key:";
 /// Lengths of a password in bytes.
 pub(crate) const PASSWORD_BYTES: std::ops::RangeInclusive<usize> = 8..=1_024;
 /// Passwords that may wait for the thread: some seconds of work.
@@ -56,11 +59,35 @@ pub(crate) fn token_matches(token: &str, hash: &Secret) -> bool {
     token_hash(token).as_bytes().ct_eq(hash.0.as_bytes()).into()
 }
 
+/// A new access key, and what is stored of it. It has the lengths of one of AWS, and needs no escape in a URL.
+pub(crate) fn new_access_key() -> (AccessKey, Secret) {
+    let random = |len| Alphanumeric.sample_string(&mut rand::rng(), len);
+    let (id, secret) = (
+        format!("NRD{}", random(17).to_ascii_uppercase()),
+        random(40),
+    );
+    let stored = Secret(format!("{KEY_PREFIX}{id}:{secret}"));
+    (
+        AccessKey {
+            id,
+            secret: Secret(secret),
+        },
+        stored,
+    )
+}
+
+/// The secret, if this is the access key with that id.
+pub(crate) fn key_secret<'a>(stored: &'a Secret, id: &str) -> Option<&'a str> {
+    let (own, secret) = stored.0.strip_prefix(KEY_PREFIX)?.split_once(':')?;
+    bool::from(own.as_bytes().ct_eq(id.as_bytes())).then_some(secret)
+}
+
 /// How a user with this hash logs in.
 pub(crate) fn kind(hash: Option<&Secret>) -> &'static str {
     match hash {
         None => "certificate",
         Some(hash) if hash.0.starts_with(TOKEN_HASH_PREFIX) => "token",
+        Some(hash) if hash.0.starts_with(KEY_PREFIX) => "access key",
         Some(_) => "password",
     }
 }

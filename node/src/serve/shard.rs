@@ -1,5 +1,6 @@
 //! One shard executor: its data plane and the two servers in front of it.
 
+use crate::api::redrive;
 use crate::consumers::Router;
 use crate::context::NodeContext;
 use crate::messages::ShardRequest;
@@ -36,8 +37,10 @@ pub(super) async fn run(
     tracing::info!(shard = %index, %listen, "shard started");
     let router = Router::new(shard.clone());
     let _ = opened.send(router.clone());
+    let redrives = (index.0 == 0).then(|| glommio::spawn_local(redrive::run_all(router.clone())));
     let rpc = glommio::spawn_local(rpc::listen(router, listener));
     lifecycle::run(shard.clone(), requests).await;
+    drop(redrives);
     rpc.cancel().await;
     lifecycle::close(&shard).await;
     Ok(())

@@ -134,7 +134,7 @@ impl Partition {
         )
         .with_freeze_ttl_ms(ctx.config.moves.freeze_ttl_ms);
         if let Some(topic) = state.topics.get(&copy.key.topic) {
-            leases.set_policy(topic.settings.policy());
+            leases.set_policy(topic.policy());
         }
         let writes = Rc::<RefCell<RateMeter>>::default();
         // The log reports durability itself, because the appending call may be dropped before then.
@@ -195,7 +195,7 @@ impl Partition {
             self.marked_opened.set(true);
         }
         if let Some(topic) = state.topics.get(&self.key().topic) {
-            let policy = topic.settings.policy();
+            let policy = topic.policy();
             if self.leases.borrow().policy() != policy {
                 self.leases.borrow_mut().set_policy(policy);
                 self.signals.arrivals.notify_waiters();

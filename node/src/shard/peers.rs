@@ -10,7 +10,7 @@ use crate::messages::{
 use crate::shard::produce::Placed;
 use narad_core::consumers::Holder;
 use narad_core::ids::{
-    CopyId, Epoch, Nonce, Offset, PartitionIndex, PartitionKey, TopicId, WalId, WalSeq,
+    CopyId, Epoch, Nonce, Offset, PartitionIndex, PartitionKey, TopicId, WalId, WalSeq, WallMs,
 };
 use narad_core::leases::{Call, Update};
 use narad_core::meta::Member;
@@ -37,6 +37,7 @@ pub(crate) struct RemoteConsume {
     /// Restricts the request to one partition.
     pub(crate) partition: Option<PartitionIndex>,
     pub(crate) holder: Holder,
+    pub(crate) runs: bool,
     /// How long to park at the other node.
     pub(crate) wait_ms: u32,
     /// 0 uses the topic's setting.
@@ -325,6 +326,7 @@ pub(crate) async fn consume(
         params.set_partition(wanted.partition.map_or(-1, |only| only.0.cast_signed()));
         params.set_visibility_ms(wanted.visibility_ms);
         params.set_holder(wanted.holder.0);
+        params.set_runs(wanted.runs);
         params.set_local_only(true);
     }
     let result = call(deadline, request.send(), |answer| {
@@ -352,6 +354,7 @@ fn read_delivery(
         record: read_full_record(delivery.get_record()?)?.into(),
         deliveries: delivery.get_deliveries(),
         alone: delivery.get_alone(),
+        first: Some(WallMs(delivery.get_first_ms())).filter(|at| at.0 > 0),
     })
 }
 
@@ -394,9 +397,10 @@ pub(crate) async fn settle(
     let narrow = |ms: u64| u32::try_from(ms).unwrap_or(u32::MAX);
     let settle = verdict.how;
     let result = match settle {
-        Settle::Ack => {
+        Settle::Ack | Settle::AckInTime => {
             let mut request = node.ack_request();
             let mut params = request.get();
+            params.set_in_time(settle == Settle::AckInTime);
             params.set_topic(topic);
             params.set_local_only(true);
             write_leases(params.init_leases(count), leases);
@@ -409,7 +413,7 @@ pub(crate) async fn settle(
         Settle::Nack { .. } | Settle::Undeliver | Settle::Abandon => {
             let delay_ms = match settle {
                 Settle::Nack { delay_ms } => delay_ms,
-                Settle::Ack | Settle::Undeliver | Settle::Abandon | Settle::Extend { .. } => 0,
+                _ => 0,
             };
             let mut request = node.nack_request();
             let mut params = request.get();

@@ -165,6 +165,7 @@ impl Shard {
                 visibility_ms,
                 partition,
                 holder,
+                runs,
                 wait_ms,
                 local_only,
                 is_empty,
@@ -177,6 +178,7 @@ impl Shard {
                     visibility_ms,
                     partition,
                     holder,
+                    runs,
                     local_only,
                     is_empty,
                 };
@@ -407,6 +409,7 @@ mod tests {
             let request = ShardRequest::Consume {
                 partition: None,
                 holder: Default::default(),
+                runs: false,
                 topic: TopicId(1),
                 max_records: 1,
                 max_bytes: 1,

@@ -18,6 +18,15 @@ pub enum NewSecret {
     None,
 }
 
+/// What signs calls to SQS.
+#[derive(Clone, Debug)]
+pub struct AccessKey {
+    /// `AWS_ACCESS_KEY_ID`.
+    pub id: String,
+    /// `AWS_SECRET_ACCESS_KEY`.
+    pub secret: Secret,
+}
+
 impl NewSecret {
     fn password(&self) -> &str {
         match self {
@@ -116,6 +125,29 @@ impl<R: Runtime> Client<R> {
             params.set_password(secret.password());
             params.set_token(matches!(secret, NewSecret::Token));
             answer!(self, time, request, |r| text(r.get_token()?).map(Secret))
+        })
+        .await
+    }
+
+    /// Makes an access key, which replaces the user's password, token or key. With `grants`, the user is added.
+    ///
+    /// # Errors
+    /// [`WireError`]; when its outcome is unknown, make another key.
+    pub async fn set_access_key(
+        &self,
+        name: &str,
+        grants: Option<&[String]>,
+    ) -> Result<(UserView, AccessKey), WireError> {
+        self.change(async |node, _, time| {
+            let mut request = node.set_access_key_request();
+            let mut params = request.get();
+            params.set_name(name);
+            params.set_add(grants.is_some());
+            params.set_grants(grants.unwrap_or_default())?;
+            answer!(self, time, request, |r| {
+                let (id, secret) = (text(r.get_id()?)?, Secret(text(r.get_secret()?)?));
+                Ok((read_user(r.get_user()?)?, AccessKey { id, secret }))
+            })
         })
         .await
     }

@@ -94,7 +94,7 @@ operations! {
         "GET /v1/users", "POST /v1/users", "PUT /v1/users/{username}/grants", "DELETE /v1/users/{username}",
     ];
     /// Reads a user, or replaces a user's password or token.
-    Account: Need::SameUser, ["setSecret", "GET /v1/users/{username}", "PUT /v1/users/{username}/password"];
+    Account: Need::SameUser, ["setSecret", "setAccessKey", "GET /v1/users/{username}", "PUT /v1/users/{username}/password"];
     /// Gets the interface between nodes.
     Peer: Need::Node, ["peer"];
 }

@@ -112,6 +112,7 @@ impl LeaseTable {
             .min();
         let last_expiry = self.expiry.last().map_or(now, |(at, _)| *at);
         let oldest = self.held.values().filter_map(|held| held.since).min();
+        let behind_key = self.keys.behind() + self.behind.len() as u64;
         let mut backlog = Backlog {
             acked_ahead: self.acked_ahead(),
             in_flight: self.expiry.len() as u64,
@@ -119,8 +120,8 @@ impl LeaseTable {
             delayed,
             delayed_for_ms: last_due.since(now),
             scheduled,
-            blocked: self.keys.behind(),
-            behind_key: self.keys.behind(),
+            blocked: behind_key,
+            behind_key,
             spent: self.spent.len() as u64,
             duplicates: 0,
             pinned_bytes: 0,
@@ -129,7 +130,9 @@ impl LeaseTable {
         };
         if self.is_in_charge() && !self.has_work(now, hwm) {
             let unseen = self.unseen.offsets().saturating_sub(END.0 - hwm.0);
-            backlog.blocked = unseen + (self.waiting.len() + self.scheduled.len()) as u64 - delayed;
+            backlog.blocked = unseen
+                + (self.waiting.len() + self.scheduled.len() + self.behind.len()) as u64
+                - delayed;
         }
         backlog
     }

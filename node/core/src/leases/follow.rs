@@ -201,7 +201,10 @@ impl LeaseTable {
                 self.scheduled.from(at).map(waits),
             ),
             merge(
-                self.waiting.from(at).map(waits),
+                merge(
+                    self.waiting.from(at).map(waits),
+                    self.behind.from(at).map(waits),
+                ),
                 self.spent.from(at).map(waits),
             ),
         )

@@ -4,7 +4,8 @@
 //! a key is its *head*, and the others wait behind it. None of this is saved or moved: a new owner reads the log again,
 //! so lost state cannot put a record before an earlier one of its key.
 //!
-//! Invariants: only a head is delivered; a head stays one until it is done; the others of its key are unseen.
+//! Invariants: only a head is delivered, or a [run](super::runs) that begins with it; a head stays one until it is done; the
+//! others of its key are unseen, or followers.
 
 use super::{END, LeaseTable, Run};
 use crate::budget::{BEHIND_KEY_BYTES, KEY_BYTES};
@@ -28,11 +29,45 @@ pub(super) struct Keys {
     behind: u64,
     /// The heads, and the records without a key, that were never taken.
     free: BTreeSet<Offset>,
+    /// The records behind a head that have a job: the key of each, and the record after which it was last reserved.
+    followers: BTreeMap<Offset, (u64, Option<Offset>)>,
 }
 
 impl Keys {
-    pub(super) const fn behind(&self) -> u64 {
-        self.behind
+    /// The number of unseen records behind the heads.
+    pub(super) fn behind(&self) -> u64 {
+        self.behind - self.followers.len() as u64
+    }
+
+    pub(super) fn is_follower(&self, offset: Offset) -> bool {
+        self.followers.contains_key(&offset)
+    }
+
+    pub(super) fn follow(&mut self, offset: Offset, key: u64, after: Option<Offset>) {
+        self.followers.insert(offset, (key, after));
+    }
+
+    pub(super) fn reserved_after(&self, offset: Offset) -> Option<Offset> {
+        self.followers.get(&offset)?.1
+    }
+
+    /// A head's key, and the records behind it.
+    pub(super) fn queue_of(&self, head: Offset) -> Option<(u64, impl Iterator<Item = Offset>)> {
+        let key = *self.heads.get(&head)?;
+        Some((key, self.queues[&key].iter().copied()))
+    }
+
+    /// Forgets the followers in a run that has become done.
+    fn drop_followers(&mut self, run: Run) {
+        while let Some((&offset, &(key, _))) = self.followers.range(run.from..run.to).next() {
+            self.followers.remove(&offset);
+            let queue = self.queues.get_mut(&key).expect("a follower has its queue");
+            let at = queue
+                .binary_search(&offset)
+                .expect("a follower is in its queue");
+            queue.remove(at);
+            self.behind -= 1;
+        }
     }
 
     pub(super) fn is_indexed(&self, offset: Offset) -> bool {
@@ -40,7 +75,8 @@ impl Keys {
     }
 
     pub(super) fn memory_bytes(&self) -> u64 {
-        self.heads.len() as u64 * KEY_BYTES + self.behind * BEHIND_KEY_BYTES
+        (self.heads.len() + self.followers.len()) as u64 * KEY_BYTES
+            + self.behind * BEHIND_KEY_BYTES
     }
 
     /// The first consecutive records that may be delivered, at most `max`.
@@ -90,11 +126,13 @@ impl LeaseTable {
         {
             return;
         }
-        if let Some(queue) = key.and_then(|key| self.keys.queues.get_mut(&key)) {
+        if let Some(key) = key
+            && let Some(queue) = self.keys.queues.get_mut(&key)
+        {
             queue.push_back(offset);
             self.keys.behind += 1;
             // It was scheduled, or the ack of the record before it was lost in a crash. It starts anew.
-            if !is_unseen {
+            if !is_unseen && !self.restore_follower(offset, key) {
                 self.remove_job(offset);
                 self.unseen.insert(offset);
             }
@@ -111,7 +149,7 @@ impl LeaseTable {
     /// whatever the memory, and no retry goes out meanwhile. So only a few may be left to read.
     pub(super) fn may_wait_unindexed(&self, offset: Offset) -> bool {
         let unseen = self.unseen.offsets().saturating_sub(END.0 - offset.0);
-        let unread = unseen.saturating_sub(self.keys.behind + self.keys.free.len() as u64);
+        let unread = unseen.saturating_sub(self.keys.behind() + self.keys.free.len() as u64);
         !self.policy.ordered || (!self.keys.is_indexed(offset) && unread <= UNREAD_MAX)
     }
 
@@ -125,22 +163,29 @@ impl LeaseTable {
 
     /// Lets the next record of each key go whose head is in a run that has become done.
     pub(super) fn free_keys(&mut self, run: Run) {
-        let keys = &mut self.keys;
-        keys.take(run);
-        while let Some((&head, &key)) = keys.heads.range(run.from..run.to).next() {
+        self.keys.take(run);
+        self.keys.drop_followers(run);
+        while let Some((&head, &key)) = self.keys.heads.range(run.from..run.to).next() {
+            let keys = &mut self.keys;
             keys.heads.remove(&head);
             let queue = keys.queues.get_mut(&key).expect("a head has its queue");
             let mut popped =
                 core::iter::from_fn(|| queue.pop_front()).inspect(|_| keys.behind -= 1);
             // Retention or damage may have taken some.
-            if let Some(next) = popped.find(|next| self.unseen.contains(*next)) {
-                keys.heads.insert(next, key);
-                keys.free.insert(next);
-                if queue.capacity() > 4 * queue.len() + 4 {
-                    queue.shrink_to(2 * queue.len());
-                }
-            } else {
+            let is_open =
+                |next: &_| self.unseen.contains(*next) || keys.followers.contains_key(next);
+            let Some(next) = popped.find(is_open) else {
                 keys.queues.remove(&key);
+                continue;
+            };
+            keys.heads.insert(next, key);
+            if queue.capacity() > 4 * queue.len() + 4 {
+                queue.shrink_to(2 * queue.len());
+            }
+            if keys.followers.remove(&next).is_none() {
+                keys.free.insert(next);
+            } else if let Some(job) = self.behind.remove(next) {
+                self.wait(job);
             }
         }
     }

@@ -41,6 +41,8 @@ pub struct Policy {
     pub backoff: Option<Backoff>,
     /// A record is delivered only when the earlier ones of its key are done.
     pub ordered: bool,
+    /// In an ordered topic, a consumer may [take](super::LeaseTable::take_runs) several records of one key.
+    pub runs: bool,
     /// Nothing is delivered.
     pub paused: bool,
 }
@@ -52,6 +54,7 @@ impl Default for Policy {
             max_deliveries: None,
             backoff: None,
             ordered: false,
+            runs: false,
             paused: false,
         }
     }

@@ -81,7 +81,9 @@ impl LeaseTable {
         if clock.has_passed(at) {
             return false;
         }
-        if let Some(Held { job, since: None }) = self.held.get(&offset).copied() {
+        if self.keys.is_follower(offset) {
+            self.give_back(offset, clock.mono);
+        } else if let Some(Held { job, since: None }) = self.held.get(&offset).copied() {
             self.held.remove(&offset);
             let due = clock.to_mono(at);
             self.hold_back(Job { due, ..job }, clock);

@@ -12,6 +12,8 @@ use core::fmt;
 pub enum Settle {
     /// The consumer has finished with the record.
     Ack,
+    /// As [`Self::Ack`], but stale once the lease has expired.
+    AckInTime,
     /// Deliver again after a delay.
     Nack {
         /// The delay in ms. 0 leaves it to the topic's backoff.
@@ -76,15 +78,19 @@ impl LeaseTable {
             Some(Held { job, since }) => since.map(|since| (*job, since)),
             // An expiry has counted this delivery's silence already.
             None if how == Settle::Abandon => None,
-            None => (self.waiting.get(offset).or(self.spent.get(offset))).map(|job| (*job, now)),
+            None if how == Settle::AckInTime => None,
+            None => [&self.waiting, &self.behind, &self.spent]
+                .into_iter()
+                .find_map(|set| Some((*set.get(offset)?, now))),
         };
-        let valid = found.filter(|(job, _)| job.unsettled && job.nonce == nonce);
+        let is_late = |job: &Job| how == Settle::AckInTime && job.due <= now;
+        let valid = found.filter(|(job, _)| job.unsettled && job.nonce == nonce && !is_late(job));
         let (mut job, since) = valid.ok_or(StaleLease { offset })?;
         self.remove_job(offset);
         self.changed(Run::of(offset));
         job.due = now;
         match how {
-            Settle::Ack => self.free_keys(Run::of(offset)),
+            Settle::Ack | Settle::AckInTime => self.finish(Run::of(offset)),
             Settle::Extend { visibility_ms } => {
                 job.due = now.plus_ms(visibility_ms.max(1));
                 self.hold(job, since);

@@ -32,7 +32,7 @@ impl MetaState {
         }
     }
 
-    fn dispatch(&mut self, index: RaftIndex, command: &Command) -> Applied {
+    pub(super) fn dispatch(&mut self, index: RaftIndex, command: &Command) -> Applied {
         match command {
             Command::Register { .. }
             | Command::MarkDead { .. }
@@ -76,6 +76,7 @@ impl MetaState {
                 self.note_creator(index, user, *at_ms);
                 Ok(done)
             }
+            Command::WithQueue { queue, change } => self.with_queue(index, queue, change),
             Command::SetAtQuota {
                 topic,
                 quota_bytes,

@@ -118,6 +118,14 @@ impl MetaState {
                 new.version
             )));
         }
+        if !Feature::Sqs.is_known_to(&new.version)
+            && self.topics.values().any(|topic| topic.queue.is_some())
+        {
+            return Err(bad_settings(format!(
+                "a topic has attributes of SQS, which release {} does not know; upgrade the node",
+                new.version
+            )));
+        }
         let uses = |settings: &TopicSettings| {
             settings
                 .chosen()

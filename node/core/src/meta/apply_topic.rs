@@ -67,6 +67,9 @@ impl MetaState {
                 {
                     self.check_dead_letter_exists(&new)?;
                 }
+                if new.dead_letter != now.settings.dead_letter {
+                    self.check_source_allowed(&now.name, &new)?;
+                }
                 now.children
                     .iter()
                     .try_for_each(|child| check_retention(&new, child.delay_ms))?;
@@ -126,6 +129,7 @@ impl MetaState {
         }
         Self::check_settings(name, settings)?;
         self.check_dead_letter_exists(settings)?;
+        self.check_source_allowed(name, settings)?;
         let id = self.topic_id_at(index);
         let topic = Topic {
             id,
@@ -133,6 +137,7 @@ impl MetaState {
             parent: parent.cloned(),
             children: Vec::new(),
             settings: settings.clone(),
+            queue: None,
             partitions: Default::default(),
         };
         self.store_grown(index, topic, partitions, full)?;

@@ -290,6 +290,13 @@ pub enum Command {
         /// What makes the partitions.
         change: alloc::boxed::Box<Command>,
     },
+    /// Create or alter a topic, and give it these attributes of a queue; or do neither.
+    WithQueue {
+        /// Refused unless its `changed` is that of the topic's present queue, or 0 if there is none.
+        queue: alloc::boxed::Box<crate::meta::Queue>,
+        /// A creation, also within a quota, or [`Self::AlterWithoutDeadLetter`].
+        change: alloc::boxed::Box<Command>,
+    },
     /// The leader has found that a topic has reached its quota of bytes, or is below it again.
     SetAtQuota {
         /// The topic.

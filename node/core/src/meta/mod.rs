@@ -18,6 +18,7 @@ mod heritage;
 mod invariants;
 mod loads;
 mod placement;
+mod queue;
 mod settings;
 mod state;
 
@@ -30,6 +31,7 @@ pub use chunks::{ChunkedList, ChunkedMap};
 pub use command::{Command, Refusal, Reply};
 pub use heritage::{Heritage, LogPoint, Recovery, Stranger};
 pub use loads::Loads;
+pub use queue::{Queue, REDRIVES_MAX, Redrive, RedriveStatus};
 pub use settings::{Setting, TopicSettings};
 pub use state::{
     Assignment, EndedEpoch, EpochEnd, Holdings, Member, MemberStatus, MetaState, MoveTarget, Topic,

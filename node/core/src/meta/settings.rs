@@ -65,8 +65,12 @@ macro_rules! stored {
         impl TopicSettings {
             /// The settings that do not have their default.
             pub fn chosen(&self) -> impl Iterator<Item = Setting> + use<> {
-                let default = Self::default();
-                [$((self.$field != default.$field).then_some(Setting::$variant)),*].into_iter().flatten()
+                self.differences(&Self::default())
+            }
+
+            /// The settings that `other` has otherwise.
+            pub fn differences(&self, other: &Self) -> impl Iterator<Item = Setting> + use<> {
+                [$((self.$field != other.$field).then_some(Setting::$variant)),*].into_iter().flatten()
             }
 
             /// Takes one setting over from `from`.
@@ -123,18 +127,18 @@ impl super::Topic {
     pub fn only_feeds(&self) -> bool {
         self.settings.feed_only && !self.children.is_empty()
     }
-}
 
-impl TopicSettings {
     /// The settings that a lease table follows.
     #[must_use]
     pub const fn policy(&self) -> Policy {
+        let settings = &self.settings;
         Policy {
-            max_leases: self.max_leases,
-            max_deliveries: self.max_deliveries,
-            backoff: self.retry_backoff,
-            ordered: self.ordered,
-            paused: self.paused,
+            max_leases: settings.max_leases,
+            max_deliveries: settings.max_deliveries,
+            backoff: settings.retry_backoff,
+            ordered: settings.ordered,
+            runs: settings.ordered && self.queue.is_some(),
+            paused: settings.paused,
         }
     }
 }

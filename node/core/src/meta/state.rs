@@ -155,6 +155,9 @@ pub struct Topic {
     pub children: Vec<Arc<Child>>,
     /// Its settings.
     pub settings: TopicSettings,
+    /// What SQS has set beside them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queue: Option<Arc<super::Queue>>,
     /// Assignments by partition index.
     pub partitions: ChunkedList<Assignment>,
 }

@@ -187,7 +187,9 @@ impl Ledger {
             Settle::Ack => (now, None),
             Settle::Nack { delay_ms } => (now.plus_ms(delay_ms), None),
             Settle::Extend { visibility_ms } => (now.plus_ms(visibility_ms), Some(lease)),
-            Settle::Undeliver | Settle::Abandon => unreachable!("no simulated consumer does that"),
+            Settle::AckInTime | Settle::Undeliver | Settle::Abandon => {
+                unreachable!("no simulated consumer does that")
+            }
         };
         history.was_acked |= how == Settle::Ack;
         history.latest = history.latest.max(due);

@@ -2,7 +2,7 @@
 //!
 //! What this file keeps true: a check looks ahead only in a copy of the model.
 
-use super::{KEYS, Model, SALVAGED, TICK_MS, key};
+use super::{KEYS, Lease, Model, SALVAGED, TICK_MS, key};
 use crate::check::{Check, Violation, broken};
 use crate::disk::Record;
 use narad_core::defaults::LEASES_MAX;
@@ -22,9 +22,13 @@ impl Model {
 
     /// An earlier record of the same key that is still to come.
     pub(super) fn ahead_of(&self, offset: Offset) -> Option<Record> {
+        self.all_ahead_of(offset).next()
+    }
+
+    fn all_ahead_of(&self, offset: Offset) -> impl Iterator<Item = Record> {
         let own = key(self.record(offset));
-        let mut earlier = self.open_records().take_while(|(at, _)| *at < offset);
-        earlier.find_map(|(_, record)| (key(record) == own).then_some(record))
+        let earlier = self.open_records().take_while(move |(at, _)| *at < offset);
+        earlier.filter_map(move |(_, record)| (key(record) == own).then_some(record))
     }
 
     fn is_due(&self, record: Record) -> bool {
@@ -32,8 +36,9 @@ impl Model {
     }
 
     /// J6 by what the producer and the consumers were told.
-    pub(super) fn check_order(&self, record: Record) -> Result<(), Violation> {
-        let mut earlier = self.answered.range(..record);
+    pub(super) fn check_order(&self, record: Record, run: &[Lease]) -> Result<(), Violation> {
+        let earlier = self.answered.range(..record);
+        let mut earlier = earlier.filter(|one| run.iter().all(|lease| lease.record != **one));
         match earlier.find(|one| key(**one) == key(record) && !self.finished.contains(one)) {
             Some(first) if record < SALVAGED => {
                 let what = format!("record {record} comes before {first} is done");
@@ -43,14 +48,21 @@ impl Model {
         }
     }
 
-    pub(super) fn check_delivery(&self, offset: Offset) -> Result<(), Violation> {
-        let record = self.record(offset);
-        self.check_order(record)?;
-        if let Some(first) = self.ahead_of(offset) {
+    /// The leases from `run` on have just gone to the same consumer, in order.
+    pub(super) fn check_delivery(&self, offset: Offset, run: usize) -> Result<(), Violation> {
+        let (record, (others, run)) = (self.record(offset), self.leases.split_at(run));
+        self.check_order(record, run)?;
+        let is_in_run = |first: &Record| run.iter().any(|lease| lease.record == *first);
+        if let Some(first) = self.all_ahead_of(offset).find(|first| !is_in_run(first)) {
             let what = format!("record {record} comes before {first} has come again");
             return broken(Check::J6, what);
         }
-        let mut running = self.leases.iter().filter(|lease| lease.until > self.now);
+        // A head comes again while the rest of its run is held, as in SQS.
+        let counts = |lease: &&Lease| !self.policy.runs || lease.offset <= offset;
+        let mut running = others
+            .iter()
+            .filter(|lease| lease.until > self.now)
+            .filter(counts);
         let is_held = running.any(|lease| key(lease.record) == key(record));
         if self.is_exact && (is_held || self.finished.contains(&record)) {
             let what = format!("record {record} is done, or its key is in flight");
@@ -74,7 +86,7 @@ impl Model {
             // Its consumers would be left with the older record's state.
             if let Some(first) = self
                 .ahead_of(Offset(at))
-                .filter(|_| self.table.asking.is_none())
+                .filter(|_| self.table.asking.is_none() && !self.acked_ahead.contains(&record))
             {
                 let what = format!("record {first} comes again, and {record} behind it does not");
                 return broken(Check::J6, what);

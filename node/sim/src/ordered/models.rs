@@ -114,20 +114,27 @@ impl Bounded for Model {
     }
 }
 
-/// Explores a model with single records, with batches and with one lease, and returns the number of its states.
+/// Explores a model with single records, with batches, with runs of a key and with one lease, and returns the number of its states.
 ///
 /// # Errors
 /// A broken promise, and the shortest way to it.
 pub fn explore((_, bounds, deliveries, delayed): Setup, off: Option<Mutation>) -> Found<Step> {
     let produces = bounds.iter().find(|(bound, _)| *bound == Bound::Produces);
     let later = produces.map_or(0, |(_, times)| usize::from(*times));
-    let firsts = [(LEASES_MAX, 1), (LEASES_MAX, 3), (1, 1)].map(|(max_leases, batch)| {
+    let firsts = [
+        (LEASES_MAX, 1, false),
+        (LEASES_MAX, 3, false),
+        (LEASES_MAX, 2, true),
+        (1, 1, false),
+    ]
+    .map(|(max_leases, batch, runs)| {
         let policy = Policy {
             paused: false,
             max_leases: max_leases as u32,
             max_deliveries: Some(deliveries),
             backoff: None,
             ordered: true,
+            runs,
         };
         let mut model = Model::new(policy, batch, delayed, off);
         (later..KEYS.len()).for_each(|_| model.produce().expect("nothing is frozen"));

@@ -14,8 +14,8 @@ use crate::shard::limits::{
 use crate::shard::partition::Partition;
 use futures::FutureExt;
 use narad_core::consumers::Holder;
-use narad_core::ids::{MonoMs, Offset, PartitionIndex, TopicId};
-use narad_core::leases::Run;
+use narad_core::ids::{MonoMs, Offset, PartitionIndex, TopicId, WallMs};
+use narad_core::leases::{LeaseTable, Run};
 use narad_core::meta::TopicSettings;
 use narad_core::routing;
 use narad_storage::{ReadBatch, StorageError};
@@ -33,6 +33,8 @@ pub(crate) struct LeaseRequest {
     /// Restricts the request to one partition.
     pub(crate) partition: Option<PartitionIndex>,
     pub(crate) holder: Holder,
+    /// A key of a FIFO queue may give several records.
+    pub(crate) runs: bool,
     /// `None` uses the topic's setting.
     pub(crate) visibility_ms: Option<u64>,
     /// The caller polls each owner itself. When a record arrives, such a request yields to
@@ -49,6 +51,9 @@ struct Quota {
     max_bytes: usize,
     visibility_ms: u64,
     holder: Holder,
+    runs: bool,
+    /// The time at which to note first deliveries, in a queue of SQS.
+    noted_at: Option<WallMs>,
     is_empty: bool,
 }
 
@@ -143,7 +148,12 @@ impl Partition {
         self.expire_leases(now);
         self.check_room();
         let (hwm, max) = (self.log.hwm(), quota.max_records);
-        let runs = self.leases.borrow_mut().take(now, hwm, max, quota.is_empty);
+        let take = if quota.runs {
+            LeaseTable::take_runs
+        } else {
+            LeaseTable::take
+        };
+        let runs = take(&mut self.leases.borrow_mut(), now, hwm, max, quota.is_empty);
         let mut reserved = ReservedRuns {
             partition: self,
             runs,
@@ -196,7 +206,7 @@ impl Partition {
             bytes += record.bytes();
             let Some(grant) = leases.grant_to(quota.holder, offset, now, quota.visibility_ms)
             else {
-                // Retention deleted the record during the read, or the partition was handed over.
+                // Retention deleted the record during the read, the partition was handed over, or a key's run has ended.
                 continue;
             };
             taken.delivered.push(Delivered {
@@ -208,6 +218,9 @@ impl Partition {
                 record,
                 deliveries: grant.deliveries,
                 alone: grant.alone,
+                first: quota
+                    .noted_at
+                    .and_then(|now| leases.note_lease(offset, grant.deliveries, now)),
             });
         }
         let next = batch.next.min(run.to);
@@ -330,6 +343,8 @@ impl Shard {
                 max_bytes: request.max_bytes - bytes,
                 visibility_ms: request.visibility_ms.unwrap_or(settings.visibility_ms),
                 holder: request.holder,
+                runs: request.runs,
+                noted_at: topic.queue.is_some().then(wall_ms),
                 is_empty: request.is_empty && delivered.is_empty(),
             };
             match partition.deliver(quota).await {

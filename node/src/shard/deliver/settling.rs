@@ -8,7 +8,7 @@ use crate::clock::mono_ms;
 use crate::faults;
 use crate::messages::{LeaseRef, Settle, Verdict};
 use crate::shard::Shard;
-use crate::shard::limits::SETTLE_WAIT_MS;
+use crate::shard::limits::{PARK_SLICE_MS, SETTLE_WAIT_MS};
 use crate::shard::partition::Partition;
 use futures::future::{join_all, select};
 use narad_core::consumers::Holder;
@@ -37,12 +37,14 @@ impl Shard {
         let taken = results.iter().filter(|result| result.is_ok()).count() as u64;
         let metrics = &self.ctx.metrics;
         match verdict.how {
-            Settle::Ack => {
+            Settle::Ack | Settle::AckInTime => {
                 metrics.acked_records.inc_by(taken);
                 self.count_acks(topic, leases, &results);
             }
             Settle::Undeliver | Settle::Abandon => drop(metrics.returned_records.inc_by(taken)),
             Settle::Nack { .. } => {}
+            // A parked consumer looks again within this time, so only a lease that now ends sooner has to wake it.
+            Settle::Extend { visibility_ms } if visibility_ms < PARK_SLICE_MS => {}
             Settle::Extend { .. } => return results,
         }
         // A parked consumer may be waiting for these records, or for the room of their leases.
@@ -140,7 +142,7 @@ impl Partition {
             if let (Ok(()), Some(reason)) = (result, reason) {
                 table.note_reason(lease.offset, reason);
             }
-            let acked = u64::from(how == Settle::Ack && result.is_ok());
+            let acked = u64::from(matches!(how, Settle::Ack | Settle::AckInTime) && result.is_ok());
             self.signals.flow.acked.update(|sum| sum + acked);
             result.map_err(|_| faults::stale_lease(self.key()))
         });

@@ -143,7 +143,7 @@ impl Shard {
     fn new_table(&self, key: PartitionKey, frontier: Offset) -> LeaseTable {
         let mut table = LeaseTable::new(frontier, Self::first_nonce());
         if let Some(topic) = self.ctx.state().topics.get(&key.topic) {
-            table.set_policy(topic.settings.policy());
+            table.set_policy(topic.policy());
         }
         table
     }

@@ -13,7 +13,7 @@ use crate::shard::partition::Partition;
 use crate::shard::upkeep::pause;
 use crate::task;
 use futures::future::select;
-use narad_core::dedup::{Id, IdTable, Obstacle, SLACK_MS, Slot, Ticket};
+use narad_core::dedup::{Id, IdTable, Obstacle, SLACK_MS, Scope, Slot, Ticket};
 use narad_core::defaults::DEDUP_WINDOW_MS;
 use narad_core::ids::{Origin, WallMs};
 use narad_core::retention::LEAP_MS;
@@ -21,7 +21,6 @@ use narad_storage::{Batch, Pin, RecordRef, StorageError};
 use narad_wire::error::{ErrorCode, WireFault};
 use siphasher::sip128::{Hasher128, SipHasher13};
 use std::cell::{Cell, RefCell};
-use std::hash::Hasher;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::LazyLock;
@@ -35,6 +34,8 @@ static HASH_KEY: LazyLock<[u8; 16]> = LazyLock::new(rand::random);
 pub(crate) struct Ids {
     /// `None` until it has been read from the log.
     table: RefCell<Option<IdTable>>,
+    /// What its fingerprints were made for.
+    scope: Cell<Scope>,
     /// The memory of the table that is being read, while that goes on.
     loading: Cell<Option<u64>>,
     /// The table was read from this time on, and memory was too short to keep all that.
@@ -52,16 +53,15 @@ impl Ids {
     }
 }
 
-fn id_of(record: RecordRef<'_>) -> Option<Id> {
+fn id_of(record: RecordRef<'_>, scope: Scope) -> Option<Id> {
     let fields = record.extras.fields();
     let (id, mut hasher) = (fields.dedup_id?, SipHasher13::new_with_key(&HASH_KEY));
-    hasher.write_usize(record.key.map_or(0, |key| key.len() + 1));
-    hasher.write(record.key.unwrap_or_default());
-    hasher.write(id);
+    let accepted = fields.accepted.unwrap_or(record.time);
+    scope.hash_id(record.key, id, accepted, &mut hasher);
     let hash = hasher.finish128();
     Some(Id {
         fingerprint: [hash.h1, hash.h2],
-        accepted: fields.accepted.unwrap_or(record.time),
+        accepted,
     })
 }
 
@@ -70,6 +70,12 @@ impl Partition {
         let state = self.ctx.state();
         let topic = state.topics.get(&self.key().topic);
         topic.map_or(DEDUP_WINDOW_MS, |topic| topic.settings.dedup_window_ms)
+    }
+
+    fn dedup_scope(&self) -> Scope {
+        let state = self.ctx.state();
+        let topic = state.topics.get(&self.key().topic);
+        topic.map(|topic| topic.dedup_scope()).unwrap_or_default()
     }
 
     /// From when the log has to be known for records that are accepted now.
@@ -141,13 +147,6 @@ impl Partition {
 
     /// Waits until the table can judge a batch.
     async fn admit(self: &Rc<Self>, batch: &Batch) -> Result<(Vec<Slot>, Ticket), AppendFailure> {
-        let ids: Vec<Option<Id>> = batch.iter().map(id_of).collect();
-        let oldest = ids
-            .iter()
-            .flatten()
-            .map(|id| id.accepted)
-            .min()
-            .unwrap_or_default();
         let elsewhere = |fault| AppendFailure::reroutable(fault, batch.to_records());
         let until = crate::clock::mono_ms().plus_ms(IDS_WAIT_MS);
         loop {
@@ -157,8 +156,16 @@ impl Partition {
                 self.signals.reconcile_queue.add(self.key());
                 return Err(elsewhere(faults::open_failed(self.copy, &reason)));
             }
+            let scope = self.dedup_scope();
+            let ids: Vec<Option<Id>> = batch.iter().map(|record| id_of(record, scope)).collect();
+            let oldest = ids
+                .iter()
+                .flatten()
+                .map(|id| id.accepted)
+                .min()
+                .unwrap_or_default();
             let since = IdTable::needed_since(oldest, self.window_ms());
-            if !self.knows_ids(since) {
+            if !self.knows_ids(since) || scope != self.ids.scope.get() {
                 let left_ms = until.since(crate::clock::mono_ms());
                 if left_ms == 0 {
                     return Err(elsewhere(faults::opening(self.key())));
@@ -255,6 +262,7 @@ impl Partition {
                 changed.await;
             }
             this.ids.table.take();
+            this.ids.scope.set(this.dedup_scope());
             match this.read_ids(since).await {
                 Ok(table) => drop(this.ids.table.replace(table)),
                 Err(error) => {
@@ -286,7 +294,7 @@ impl Partition {
                 let read = self.read(at, SALVAGE_RECORDS, SALVAGE_BYTES).await;
                 let batch = read.inspect_err(|error| self.record_read_failure(at, error))?;
                 for (offset, record) in &batch.records {
-                    id_of(record.get())
+                    id_of(record.get(), self.ids.scope.get())
                         .into_iter()
                         .for_each(|id| table.recall(id, *offset));
                 }

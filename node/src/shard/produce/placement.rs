@@ -166,7 +166,7 @@ fn check(
     (clock, now): (Clock, WallMs),
 ) -> Result<Record, WireFault> {
     let (size, limit) = (
-        record.as_ref().content_bytes(),
+        topic.limited_bytes(record.key.as_ref().map_or(0, Vec::len), record.value.len()),
         topic.settings.max_record_bytes as usize,
     );
     if size > limit {

@@ -35,7 +35,7 @@ async fn rpc(node: &node::Client, method: &str) -> String {
         alterTopic { p.set_name("x"); p.init_change(1).set(0, Setting::MaxLeases) }
         decommission { p.set_node("x") } farewell { p.set_node("x") } peer { p.set_node("n1") }
         forget { p.set_node("x"); p.set_accept_loss(true) }
-        addUser { p.set_name("x") } changeGrants { p.set_name("x") } setSecret { p.set_name("x") } deleteUser { p.set_name("x") }
+        addUser { p.set_name("x") } changeGrants { p.set_name("x") } setSecret { p.set_name("x") } setAccessKey { p.set_name("x") } deleteUser { p.set_name("x") }
     }
     panic!("{method} has no call in this test");
 }

@@ -1,0 +1,22 @@
+//! When each unfinished record was first leased, which SQS tells its consumers.
+//!
+//! Invariants: nothing is decided by these times, so they are neither saved nor moved.
+
+use super::{LeaseTable, Run};
+use crate::ids::{Offset, WallMs};
+
+impl LeaseTable {
+    /// Notes a lease that was granted at `now`. Returns the time of the record's first, if this table has granted it.
+    pub fn note_lease(&mut self, offset: Offset, deliveries: u32, now: WallMs) -> Option<WallMs> {
+        if deliveries == 1 {
+            self.first_leases.insert(offset, now);
+        }
+        self.first_leases.get(&offset).copied()
+    }
+
+    pub(super) fn forget_first_leases(&mut self, run: Run) {
+        while let Some((&offset, _)) = self.first_leases.range(run.from..run.to).next() {
+            self.first_leases.remove(&offset);
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Several records of one key in one answer, as a FIFO queue of SQS delivers them.
+//!
+//! The records behind the key's head are its *followers*. Each has a lease and a count of its own.
+//!
+//! Invariants: a follower is leased only in an answer that has every earlier unfinished record of its key; a follower
+//! that comes back waits until it is the head, or joins the head's next run.
+
+use super::{Held, Job, LeaseTable, Run};
+use crate::ids::{MonoMs, Offset};
+use alloc::vec::Vec;
+
+impl LeaseTable {
+    /// As [`Self::take`]. Where the policy allows runs, each key gives as many records as it can before the next key does.
+    pub fn take_runs(&mut self, now: MonoMs, hwm: Offset, max: usize, is_empty: bool) -> Vec<Run> {
+        if !self.policy.runs {
+            return self.take(now, hwm, max, is_empty);
+        }
+        let mut offsets = Vec::new();
+        while offsets.len() < max
+            && let Some(head) = self.take(now, hwm, 1, is_empty && offsets.is_empty()).pop()
+        {
+            offsets.push(head.from);
+            if self.policy.runs_alone(&self.held[&head.from].job) {
+                break;
+            }
+            let room = self.fresh_room().min(max - offsets.len());
+            offsets.extend(self.reserve_followers(head.from, room, now));
+        }
+        offsets.sort_unstable();
+        Run::join(offsets)
+    }
+
+    /// Reserves the records behind a head, up to the first that is not ready.
+    fn reserve_followers(&mut self, head: Offset, max: usize, now: MonoMs) -> Vec<Offset> {
+        let Some((key, queue)) = self.keys.queue_of(head) else {
+            return Vec::new();
+        };
+        let is_ready = |job: &Job| {
+            job.due <= now && !self.policy.is_spent(job) && !self.policy.runs_alone(job)
+        };
+        let unfinished = queue.filter(|at| self.keys.is_follower(*at) || self.unseen.contains(*at));
+        let ready = unfinished.map_while(|offset| match self.keys.is_follower(offset) {
+            true => self.behind.get(offset).copied().filter(is_ready),
+            false => Some(Job::fresh(offset, now)),
+        });
+        let (jobs, mut before): (Vec<Job>, _) = (ready.take(max).collect(), head);
+        for &job in &jobs {
+            self.unseen.remove(Run::of(job.offset));
+            self.behind.remove(job.offset);
+            self.held.insert(job.offset, Held { job, since: None });
+            self.keys.follow(job.offset, key, Some(before));
+            before = job.offset;
+        }
+        jobs.iter().map(|job| job.offset).collect()
+    }
+
+    /// Whether a reserved follower has to stay, because the record before it was deferred, unreadable or too much.
+    pub(super) fn is_cut_off(&self, offset: Offset) -> bool {
+        let is_leased = |at| self.held.get(&at).is_some_and(|held| held.since.is_some());
+        self.keys.is_follower(offset) && !self.keys.reserved_after(offset).is_some_and(is_leased)
+    }
+
+    /// Keeps the lease and the count of a restored job that has turned out to be behind its key. Returns whether it has any.
+    pub(super) fn restore_follower(&mut self, offset: Offset, key: u64) -> bool {
+        let waiting = self.waiting.get(offset).filter(|job| job.deliveries > 0);
+        let is_kept = self.policy.runs
+            && (waiting.is_some()
+                || self.held.contains_key(&offset)
+                || self.spent.get(offset).is_some());
+        if is_kept {
+            self.keys.follow(offset, key, None);
+            if let Some(job) = self.waiting.remove(offset) {
+                self.behind.insert(job);
+            }
+        }
+        is_kept
+    }
+}

@@ -1,0 +1,211 @@
+//! What a topic has beside its settings once SQS has made or changed it.
+//!
+//! Invariants: a queue changes in one entry with its topic's creation or settings, and only from the state that its
+//! proposer has seen; no member is of a release that does not know queues.
+
+use super::apply::{Applied, bad_settings};
+use super::{Command, MetaState, Refusal, Topic, TopicSettings};
+use crate::dedup::Scope;
+use crate::features::Feature;
+use crate::ids::{RaftIndex, TopicName, WallMs};
+use alloc::collections::BTreeMap;
+use alloc::{format, string::String, sync::Arc, vec::Vec};
+use serde::{Deserialize, Serialize};
+
+/// Bytes of tags and policies in a cluster, which every snapshot holds: 800 for each of the most topics.
+const TEXTS_MAX_BYTES: usize = 8 << 20;
+/// Redrives that a queue remembers, as many as SQS lists.
+pub const REDRIVES_MAX: usize = 10;
+/// A key of up to so many bytes does not count to a queue's largest record, since a group id does not in SQS.
+const FREE_KEY_BYTES: usize = 128;
+
+/// The attributes, tags and redrives of a queue.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Queue {
+    /// The entry that has changed it last.
+    pub changed: RaftIndex,
+    /// When its topic was made; 0 if that is not known.
+    pub created: WallMs,
+    /// When an attribute was last set.
+    pub modified: WallMs,
+    /// The delay of a message that names none.
+    pub delay_s: u32,
+    /// How long a receive waits that names no time.
+    pub wait_s: u32,
+    /// A message without a dedup id gets the hash of its body.
+    pub dedup_by_content: bool,
+    /// Which records are repeats of each other.
+    pub dedup: Scope,
+    /// The topics that may name it as their dead-letter topic; `None` allows all.
+    pub allowed_sources: Option<Vec<String>>,
+    /// Attributes that read back as they were written, by name.
+    pub texts: BTreeMap<String, String>,
+    /// Its tags.
+    pub tags: BTreeMap<String, String>,
+    /// Redrives out of it, the latest first. Only that one may be active.
+    pub redrives: Vec<Redrive>,
+}
+
+/// A task of the cluster that moves the records of a dead-letter topic back, or elsewhere.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Redrive {
+    /// Drawn at random.
+    pub id: [u64; 2],
+    /// Whose grants it works with; `None` if no user has started it.
+    pub user: Option<String>,
+    /// `None`: each record goes where it came from.
+    pub to: Option<TopicName>,
+    /// Most records a second.
+    pub records_per_s: Option<u32>,
+    /// When it was started.
+    pub started: WallMs,
+    /// The records that waited then. It moves no more, so records that fail again do not circle.
+    pub wanted: u64,
+    /// Records that it is known to have moved.
+    pub moved: u64,
+    /// Where it stands.
+    pub status: RedriveStatus,
+}
+
+/// Where a [`Redrive`] stands.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RedriveStatus {
+    /// It moves records.
+    Running,
+    /// It is to stop after its batch.
+    Cancelling,
+    /// It has stopped for that.
+    Cancelled,
+    /// Nothing is left to move.
+    Completed,
+    /// It has stopped for this reason.
+    Failed(String),
+}
+
+impl Queue {
+    /// The redrive that has not ended.
+    #[must_use]
+    pub fn active_redrive(&self) -> Option<&Redrive> {
+        let latest = self.redrives.first()?;
+        matches!(
+            latest.status,
+            RedriveStatus::Running | RedriveStatus::Cancelling
+        )
+        .then_some(latest)
+    }
+
+    fn text_bytes(&self) -> usize {
+        let all = self.texts.iter().chain(&self.tags);
+        all.map(|(name, text)| name.len() + text.len()).sum()
+    }
+}
+
+impl Topic {
+    /// Which of its records are repeats of each other.
+    #[must_use]
+    pub fn dedup_scope(&self) -> Scope {
+        self.queue
+            .as_ref()
+            .map(|queue| queue.dedup)
+            .unwrap_or_default()
+    }
+
+    /// The bytes of a record that [`TopicSettings::max_record_bytes`] limits.
+    #[must_use]
+    pub const fn limited_bytes(&self, key_bytes: usize, value_bytes: usize) -> usize {
+        match self.queue.is_some() && key_bytes <= FREE_KEY_BYTES {
+            true => value_bytes,
+            false => key_bytes + value_bytes,
+        }
+    }
+}
+
+impl MetaState {
+    pub(super) fn with_queue(
+        &mut self,
+        index: RaftIndex,
+        queue: &Queue,
+        change: &Command,
+    ) -> Applied {
+        if !self.all_know(Feature::Sqs) {
+            return Err(Refusal::WrongStatus);
+        }
+        let (id, old, partitions) = match change.without_quota() {
+            Command::CreateTopic { partitions, .. }
+            | Command::CreateTopicAvoiding { partitions, .. } => {
+                (self.topic_id_at(index), None, *partitions as usize)
+            }
+            Command::AlterWithoutDeadLetter { topic, .. } => {
+                let now = self.topics.get(topic).ok_or(Refusal::UnknownTopic)?;
+                (*topic, now.queue.as_deref(), now.partitions.len())
+            }
+            _ => {
+                return Err(bad_settings(
+                    "this command neither makes nor alters a topic",
+                ));
+            }
+        };
+        let changed = old.map_or(RaftIndex(0), |old| old.changed);
+        if changed != queue.changed {
+            return Err(Refusal::ChangedSince { changed });
+        }
+        if queue.dedup.across_keys && partitions > 1 {
+            return Err(bad_settings(
+                "dedup ids count across keys only in a topic with one partition",
+            ));
+        }
+        if let Some(more @ 1..) = queue
+            .text_bytes()
+            .checked_sub(old.map_or(0, Queue::text_bytes))
+        {
+            let queues = self
+                .topics
+                .values()
+                .filter_map(|topic| topic.queue.as_deref());
+            if queues.map(Queue::text_bytes).sum::<usize>() + more > TEXTS_MAX_BYTES {
+                return Err(bad_settings(format!(
+                    "a cluster's tags and policies have at most {TEXTS_MAX_BYTES} bytes; remove some first"
+                )));
+            }
+        }
+        self.dispatch(index, change)?;
+        let queue = Arc::new(Queue {
+            changed: index,
+            ..queue.clone()
+        });
+        self.change_topic(id, |topic| topic.queue = Some(queue));
+        Ok(index)
+    }
+
+    /// Refuses a dead-letter topic that does not take the letters of this topic.
+    pub(super) fn check_source_allowed(
+        &self,
+        source: &TopicName,
+        settings: &TopicSettings,
+    ) -> Result<(), Refusal> {
+        let target = settings
+            .dead_letter
+            .as_ref()
+            .and_then(|name| self.topic_by_name(name));
+        let allowed = target.and_then(|target| target.queue.as_ref()?.allowed_sources.as_ref());
+        match allowed.is_none_or(|allowed| allowed.contains(&source.0)) {
+            true => Ok(()),
+            false => Err(bad_settings(format!(
+                "the RedriveAllowPolicy of the dead_letter topic does not allow {source}"
+            ))),
+        }
+    }
+}
+
+impl Command {
+    /// The change inside a [`Self::WithinQuota`], or this one.
+    fn without_quota(&self) -> &Self {
+        match self {
+            Self::WithinQuota { change, .. } => change,
+            other => other,
+        }
+    }
+}

@@ -1,0 +1,390 @@
+//! A message that is sent, and the record that it becomes.
+//!
+//! The body is the value, the group id is the key, and each attribute is a header. What else SQS keeps of a message goes
+//! into the headers of [`header`], whose prefix no attribute may have.
+
+use crate::answer::Answer;
+use crate::error::{Error, Kind, Result};
+use crate::limits::{ATTRIBUTES_MAX, DELAY_S};
+use crate::params::{Names, Params};
+use crate::text::{hex, is_message_text, shown};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use md5::{Digest, Md5};
+use narad_core::ids::{Offset, PartitionIndex, WallMs};
+use narad_core::meta::Topic;
+use narad_core::record::{Extras, Fields, Record, RecordRef};
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+/// The headers that hold what is no attribute.
+pub mod header {
+    /// What their names begin with.
+    pub const PREFIX: &str = "AWS.";
+    /// The message's id.
+    pub const ID: &str = "AWS.MessageId";
+    /// The user who has sent it.
+    pub const SENDER: &str = "AWS.SenderId";
+    /// Its X-Ray header.
+    pub const TRACE: &str = "AWS.TraceHeader";
+    /// A JSON object with the type of each attribute that is no plain `String`.
+    pub const TYPES: &str = "AWS.DataTypes";
+}
+
+pub(crate) const ATTRIBUTES: Names = ["MessageAttributes", "MessageAttribute"];
+pub(crate) const TRACE: &str = "AWSTraceHeader";
+/// Longest name or type of an attribute.
+const NAME_MAX_BYTES: usize = 256;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Attribute<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) data_type: Cow<'a, str>,
+    pub(crate) value: Cow<'a, [u8]>,
+}
+
+/// `String`, `Number` or `Binary`, without a custom suffix.
+pub(crate) fn base_type(data_type: &str) -> Option<&str> {
+    let base = data_type.split('.').next()?;
+    let is_text = data_type.len() <= NAME_MAX_BYTES && is_message_text(data_type);
+    (is_text && ["String", "Number", "Binary"].contains(&base)).then_some(base)
+}
+
+fn is_attribute_name(name: &str) -> bool {
+    let is_reserved = |prefix: &str| {
+        name.get(..prefix.len())
+            .is_some_and(|start| start.eq_ignore_ascii_case(prefix))
+    };
+    let is_word = |word: &str| {
+        !word.is_empty()
+            && word
+                .chars()
+                .all(|c| c.is_alphanumeric() || matches!(c, '-' | '_'))
+    };
+    name.len() <= NAME_MAX_BYTES
+        && name.split('.').all(is_word)
+        && !is_reserved("aws.")
+        && !is_reserved("amazon.")
+}
+
+impl<'a> Attribute<'a> {
+    fn read((name, params): (&'a str, Params<'a>)) -> Result<Self> {
+        let invalid = |why: &str| {
+            Kind::InvalidParameterValue
+                .says(format!("The message attribute {:?} {why}.", shown(name)))
+        };
+        if !is_attribute_name(name) {
+            return Err(invalid(
+                "needs a name of up to 256 letters, digits, hyphens, underscores and inner dots, which begins with neither AWS. nor Amazon.",
+            ));
+        }
+        let data_type = params.text("DataType")?.unwrap_or_default();
+        let base = base_type(data_type).ok_or_else(|| {
+            invalid("needs the DataType String, Number or Binary; a dot and a suffix may follow")
+        })?;
+        let field = if base == "Binary" {
+            "BinaryValue"
+        } else {
+            "StringValue"
+        };
+        let given = params.text(field)?.filter(|text| !text.is_empty());
+        let text = given.ok_or_else(|| invalid(&format!("needs a {field} that is not empty")))?;
+        let value = match base {
+            "Binary" => BASE64_STANDARD
+                .decode(text)
+                .map_err(|_| invalid("has a BinaryValue that is not base64"))?
+                .into(),
+            "Number" if !text.trim().parse().is_ok_and(f64::is_finite) => {
+                return Err(invalid("is no number"));
+            }
+            _ if !is_message_text(text) => {
+                return Err(invalid(
+                    "has a character that no message may have; send it as Binary",
+                ));
+            }
+            _ => text.as_bytes().into(),
+        };
+        Ok(Self {
+            name,
+            data_type: data_type.into(),
+            value,
+        })
+    }
+
+    pub(crate) fn is_binary(&self) -> bool {
+        self.data_type.starts_with("Binary")
+    }
+}
+
+/// The digest of attributes that are in the order of their names.
+pub(crate) fn digest(attributes: &[Attribute<'_>]) -> Option<String> {
+    let mut md5 = Md5::new();
+    for one in attributes {
+        let length = |bytes: &[u8]| (bytes.len() as u32).to_be_bytes();
+        for part in [one.name.as_bytes(), one.data_type.as_bytes()] {
+            md5.update(length(part));
+            md5.update(part);
+        }
+        md5.update([1 + u8::from(one.is_binary())]);
+        md5.update(length(&one.value));
+        md5.update(&one.value);
+    }
+    (!attributes.is_empty()).then(|| hex(&md5.finalize()))
+}
+
+pub(crate) fn body_digest(body: &str) -> String {
+    hex(&Md5::digest(body))
+}
+
+/// It grows within a group, and differs between partitions.
+pub(crate) fn sequence_number((partition, offset): (PartitionIndex, Offset)) -> String {
+    format!("1{:015}{:04}", offset.0, partition.0)
+}
+
+/// A group's, a dedup or an attempt's id.
+///
+/// # Errors
+/// When it is not made of the characters that such an id may have.
+pub fn read_id<'a>(params: Params<'a>, name: &str) -> Result<Option<&'a str>> {
+    let is_id =
+        |id: &str| (1..=128).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_graphic());
+    match params.text(name)? {
+        Some(id) if !is_id(id) => Err(Error::invalid(
+            name,
+            id,
+            "it needs 1 to 128 ASCII letters, digits or punctuation marks",
+        )),
+        id => Ok(id),
+    }
+}
+
+/// Refuses a message to a FIFO queue that lacks an id. In a batch, that fails the whole call.
+///
+/// # Errors
+/// What is lacking.
+pub fn check_fifo(params: Params<'_>, topic: &Topic) -> Result<()> {
+    let by_content = topic
+        .queue
+        .as_ref()
+        .is_some_and(|queue| queue.dedup_by_content);
+    if !topic.settings.ordered {
+        Ok(())
+    } else if params.text("MessageGroupId")?.is_none() {
+        Err(Error::missing("MessageGroupId"))
+    } else if params.text("MessageDeduplicationId")?.is_none() && !by_content {
+        Err(Kind::InvalidParameterValue.says("A message needs a MessageDeduplicationId, unless its queue has ContentBasedDeduplication."))
+    } else {
+        Ok(())
+    }
+}
+
+/// A message that has been checked, but for its size.
+#[derive(Debug)]
+pub struct Message<'a> {
+    body: &'a str,
+    group: Option<&'a str>,
+    dedup_id: Option<Cow<'a, str>>,
+    delay_s: u32,
+    /// In the order of their names.
+    attributes: Vec<Attribute<'a>>,
+    trace: Option<Attribute<'a>>,
+}
+
+impl<'a> Message<'a> {
+    /// Reads a message, and fills in what its queue decides.
+    ///
+    /// # Errors
+    /// What SQS would refuse it for.
+    pub fn read(params: Params<'a>, topic: &Topic) -> Result<Self> {
+        let body = params.required("MessageBody")?;
+        if !is_message_text(body) {
+            return Err(Kind::InvalidMessageContents.says(
+                "A body may have tab, line feed, carriage return and the characters from U+0020 on, but for U+FFFE and U+FFFF; send other bytes as base64.",
+            ));
+        }
+        let (is_fifo, queue) = (topic.settings.ordered, topic.queue.as_deref());
+        let delay_s = match params.number("DelaySeconds", DELAY_S)? {
+            Some(given @ 1..) if is_fifo => {
+                return Err(Error::invalid(
+                    "DelaySeconds",
+                    &given.to_string(),
+                    "a FIFO queue has one delay for all its messages",
+                ));
+            }
+            Some(given) if !is_fifo => given,
+            _ => queue.map_or(0, |queue| queue.delay_s),
+        };
+        let dedup_id = match read_id(params, "MessageDeduplicationId")? {
+            Some(id) if !is_fifo => {
+                return Err(Error::invalid(
+                    "MessageDeduplicationId",
+                    id,
+                    "only a FIFO queue takes it",
+                ));
+            }
+            None if is_fifo => Some(
+                hex(ring::digest::digest(&ring::digest::SHA256, body.as_bytes()).as_ref()).into(),
+            ),
+            id => id.map(Cow::from),
+        };
+        Ok(Self {
+            body,
+            group: read_id(params, "MessageGroupId")?,
+            dedup_id,
+            delay_s,
+            attributes: read_attributes(params)?,
+            trace: read_trace(params)?,
+        })
+    }
+
+    /// The size that SQS limits.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let sizes = self
+            .attributes
+            .iter()
+            .map(|one| one.name.len() + one.data_type.len() + one.value.len());
+        self.body.len() + sizes.sum::<usize>()
+    }
+
+    /// Refuses a message that is too large for its queue.
+    ///
+    /// # Errors
+    /// Its size, and the limit.
+    pub fn check_size(self, topic: &Topic) -> Result<Self> {
+        match (self.bytes(), topic.settings.max_record_bytes as usize) {
+            (bytes, limit) if bytes > limit => Err(Kind::InvalidParameterValue.says(format!(
+                "The message has {bytes} bytes with its attributes, and the queue's MaximumMessageSize is {limit}."
+            ))),
+            _ => Ok(self),
+        }
+    }
+
+    /// The extras of its record. `trace` is the request's, which counts where the message has none.
+    #[must_use]
+    pub fn extras(&self, id: &str, sender: Option<&str>, trace: Option<&str>) -> Extras {
+        let typed = self
+            .attributes
+            .iter()
+            .filter(|one| one.data_type != "String");
+        let types: BTreeMap<_, _> = typed.map(|one| (one.name, &*one.data_type)).collect();
+        let types =
+            (!types.is_empty()).then(|| serde_json::to_vec(&types).expect("texts are JSON"));
+        let own = [
+            (header::ID, Some(id.as_bytes())),
+            (header::SENDER, sender.map(str::as_bytes)),
+            (
+                header::TRACE,
+                self.trace
+                    .as_ref()
+                    .map(|own| &*own.value)
+                    .or(trace.map(str::as_bytes)),
+            ),
+            (header::TYPES, types.as_deref()),
+        ];
+        let own = own
+            .into_iter()
+            .filter_map(|(name, value)| Some((name.as_bytes(), value?)));
+        let fields = Fields {
+            delay_ms: u64::from(self.delay_s) * 1_000,
+            dedup_id: self.dedup_id.as_deref().map(str::as_bytes),
+            ..Fields::default()
+        };
+        Extras::new(
+            fields,
+            self.attributes
+                .iter()
+                .map(|one| (one.name.as_bytes(), &*one.value))
+                .chain(own),
+        )
+    }
+
+    /// Its record, with its [`Self::extras`].
+    #[must_use]
+    pub fn record<'b>(&'b self, extras: &'b Extras) -> RecordRef<'b> {
+        RecordRef {
+            time: WallMs(0),
+            key: self.group.map(str::as_bytes),
+            value: self.body.as_bytes(),
+            extras: extras.as_ref(),
+        }
+    }
+
+    /// Writes what its sender is told. A message of a FIFO queue has a `place`.
+    pub fn write_sent(
+        &self,
+        answer: &mut Answer,
+        id: &str,
+        place: Option<(PartitionIndex, Offset)>,
+    ) {
+        answer.text("MessageId", id);
+        answer.text("MD5OfMessageBody", &body_digest(self.body));
+        answer.optional("MD5OfMessageAttributes", digest(&self.attributes));
+        answer.optional(
+            "MD5OfMessageSystemAttributes",
+            digest(self.trace.as_slice()),
+        );
+        answer.optional("SequenceNumber", place.map(sequence_number));
+    }
+}
+
+fn read_attributes(params: Params<'_>) -> Result<Vec<Attribute<'_>>> {
+    let given = params.struct_map(ATTRIBUTES)?;
+    if given.len() > ATTRIBUTES_MAX {
+        let message = format!(
+            "A message has at most {ATTRIBUTES_MAX} attributes, not {}.",
+            given.len()
+        );
+        return Err(Kind::InvalidParameterValue.says(message));
+    }
+    let mut attributes = given
+        .into_iter()
+        .map(Attribute::read)
+        .collect::<Result<Vec<_>>>()?;
+    attributes.sort_unstable_by_key(|one| one.name);
+    match attributes
+        .windows(2)
+        .find(|pair| pair[0].name == pair[1].name)
+    {
+        Some(pair) => Err(Error::invalid(
+            "MessageAttributes",
+            pair[0].name,
+            "two attributes have this name",
+        )),
+        None => Ok(attributes),
+    }
+}
+
+fn read_trace(params: Params<'_>) -> Result<Option<Attribute<'_>>> {
+    let given = params.struct_map(["MessageSystemAttributes", "MessageSystemAttribute"])?;
+    let read = |(name, params)| match Attribute::read((name, params))? {
+        trace if name == TRACE && trace.data_type == "String" => Ok(trace),
+        _ => Err(Error::invalid(
+            "MessageSystemAttributes",
+            name,
+            "only AWSTraceHeader can be sent, as a String",
+        )),
+    };
+    Ok(given
+        .into_iter()
+        .map(read)
+        .collect::<Result<Vec<_>>>()?
+        .pop())
+}
+
+/// A dead letter as a move task sends it on: a new message, with a new id and age.
+#[must_use]
+pub fn moved(record: Record) -> Record {
+    let Record {
+        key, value, extras, ..
+    } = record.renewed();
+    let kept = extras
+        .as_ref()
+        .raw_headers()
+        .filter(|(name, _)| *name != header::ID.as_bytes());
+    Record {
+        time: WallMs(0),
+        key,
+        value,
+        extras: Extras::new(Fields::default(), kept),
+    }
+}

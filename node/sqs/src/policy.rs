@@ -1,0 +1,226 @@
+//! The attributes that are JSON: the two redrive policies, and the IAM policy.
+//!
+//! Invariants: an IAM policy decides nothing, so one that would forbid something is refused.
+
+use crate::attributes::{Draft, POLICY, bad_value};
+use crate::error::{Error, Kind, Result};
+use crate::limits::POLICY_MAX_BYTES;
+use crate::names::{self, FIFO_SUFFIX, Site};
+use crate::text::{is_message_text, is_name};
+use narad_core::ids::TopicName;
+use serde_json::{Value, json};
+
+/// Queues that a `RedriveAllowPolicy` may name.
+const SOURCES_MAX: usize = 10;
+
+/// `None` for the empty text, which removes a policy.
+fn object(text: &str) -> std::result::Result<Option<Value>, String> {
+    if text.len() > POLICY_MAX_BYTES || !is_message_text(text) {
+        return Err(format!(
+            "a policy is text of at most {POLICY_MAX_BYTES} bytes"
+        ));
+    }
+    match serde_json::from_str(text) {
+        _ if text.is_empty() => Ok(None),
+        Ok(object @ Value::Object(_)) => Ok(Some(object)),
+        _ => Err("it must be a JSON object".into()),
+    }
+}
+
+fn has_only(policy: &Value, names: [&str; 2]) -> bool {
+    policy
+        .as_object()
+        .into_iter()
+        .flatten()
+        .all(|(name, _)| names.contains(&name.as_str()))
+}
+
+/// The dead-letter topic and the deliveries of a `RedrivePolicy`. A queue that names itself keeps its messages.
+pub(crate) fn redrive(source: &TopicName, text: &str) -> Result<Option<(TopicName, u32)>> {
+    let invalid = |why: &str| Error::invalid("RedrivePolicy", text, why);
+    let Some(policy) = object(text).map_err(|why| invalid(&why))? else {
+        return Ok(None);
+    };
+    let count = &policy["maxReceiveCount"];
+    let count = count
+        .as_str()
+        .map_or_else(|| count.to_string(), Into::into)
+        .parse()
+        .ok();
+    let (Some(count @ 1..=1_000), Some(arn), true) = (
+        count,
+        policy["deadLetterTargetArn"].as_str(),
+        has_only(&policy, ["deadLetterTargetArn", "maxReceiveCount"]),
+    ) else {
+        return Err(invalid(
+            "it needs a deadLetterTargetArn and a maxReceiveCount from 1 to 1000, and nothing else",
+        ));
+    };
+    let target = names::in_arn("RedrivePolicy", arn)?;
+    if target.ends_with(FIFO_SUFFIX) != source.as_str().ends_with(FIFO_SUFFIX) {
+        return Err(invalid(
+            "a FIFO queue needs a FIFO queue for its dead letters, and a standard queue a standard one",
+        ));
+    }
+    Ok((target != source.as_str()).then(|| (TopicName(target.into()), count)))
+}
+
+/// The queues that a `RedriveAllowPolicy` allows; `None` for all.
+pub(crate) fn allowed_sources(text: &str) -> Result<Option<Vec<String>>> {
+    let invalid = |why: &str| Error::invalid("RedriveAllowPolicy", text, why);
+    let Some(policy) = object(text).map_err(|why| invalid(&why))? else {
+        return Ok(None);
+    };
+    let arns = policy["sourceQueueArns"]
+        .as_array()
+        .map_or(&[][..], Vec::as_slice);
+    let name = |arn: &Value| {
+        Ok(names::in_arn("RedriveAllowPolicy", arn.as_str().unwrap_or_default())?.into())
+    };
+    let permission = policy["redrivePermission"].as_str();
+    match (
+        permission.filter(|_| has_only(&policy, ["redrivePermission", "sourceQueueArns"])),
+        arns.len(),
+    ) {
+        (Some("allowAll"), 0) => Ok(None),
+        (Some("denyAll"), 0) | (Some("byQueue"), 1..=SOURCES_MAX) => {
+            arns.iter().map(name).collect::<Result<_>>().map(Some)
+        }
+        _ => Err(invalid(
+            "redrivePermission is allowAll, denyAll, or byQueue with 1 to 10 sourceQueueArns",
+        )),
+    }
+}
+
+fn statements(policy: &Value) -> Vec<Value> {
+    match &policy["Statement"] {
+        Value::Array(all) => all.clone(),
+        Value::Null => Vec::new(),
+        one => vec![one.clone()],
+    }
+}
+
+/// Refuses an IAM policy that does more than allow.
+pub(crate) fn check(text: &str) -> Result<()> {
+    let policy = object(text)
+        .map_err(|why| bad_value(POLICY, why))?
+        .unwrap_or_default();
+    match statements(&policy)
+        .iter()
+        .all(|statement| statement["Effect"] == "Allow")
+    {
+        true => Ok(()),
+        false => Err(bad_value(
+            POLICY,
+            "Narad would not enforce a statement whose Effect is not Allow; restrict users with narad user revoke",
+        )),
+    }
+}
+
+/// A list of one is written as that one.
+fn one_or_all(mut all: Vec<String>) -> Value {
+    if all.len() == 1 {
+        all.remove(0).into()
+    } else {
+        all.into()
+    }
+}
+
+impl Draft {
+    fn policy(&self) -> Option<Value> {
+        object(self.queue.texts.get(POLICY)?).ok()?
+    }
+
+    fn set_statements(&mut self, mut policy: Value, statements: Vec<Value>) -> Result<()> {
+        let is_empty = statements.is_empty();
+        policy["Statement"] = statements.into();
+        let text = if is_empty {
+            String::new()
+        } else {
+            policy.to_string()
+        };
+        if text.len() > POLICY_MAX_BYTES {
+            return Err(Kind::OverLimit.says(format!(
+                "A policy has at most {POLICY_MAX_BYTES} bytes; remove a permission first."
+            )));
+        }
+        self.keep(POLICY, &text);
+        Ok(())
+    }
+
+    /// Adds a statement to the policy.
+    ///
+    /// # Errors
+    /// When a parameter is malformed, or the label is taken.
+    pub fn add_permission(
+        &mut self,
+        label: &str,
+        accounts: &[&str],
+        actions: &[&str],
+        site: &Site<'_>,
+    ) -> Result<()> {
+        let arn = site.arn(self.name.as_str());
+        let policy = self.policy();
+        let policy = policy.unwrap_or_else(
+            || json!({ "Version": "2008-10-17", "Id": format!("{arn}/SQSDefaultPolicy") }),
+        );
+        let mut all = statements(&policy);
+        let is_action = |name: &str| {
+            name == "*"
+                || crate::request::Action::ALL
+                    .iter()
+                    .any(|known| known.name() == name)
+        };
+        if accounts.is_empty() || actions.is_empty() {
+            return Err(Error::missing(if accounts.is_empty() {
+                "AWSAccountIds"
+            } else {
+                "Actions"
+            }));
+        } else if !is_name(label) || all.iter().any(|statement| statement["Sid"] == label) {
+            return Err(Error::invalid(
+                "Label",
+                label,
+                "it must be new, and have 1 to 80 letters, digits, hyphens and underscores",
+            ));
+        } else if let Some(account) = accounts.iter().find(|account| !names::is_account(account)) {
+            return Err(Error::invalid(
+                "AWSAccountIds",
+                account,
+                "an account has 12 digits",
+            ));
+        } else if let Some(action) = actions.iter().find(|action| !is_action(action)) {
+            return Err(Error::invalid("Actions", action, "SQS has no such action"));
+        }
+        let principals = accounts
+            .iter()
+            .map(|account| format!("arn:aws:iam::{account}:root"));
+        all.push(json!({
+            "Sid": label,
+            "Effect": "Allow",
+            "Principal": { "AWS": one_or_all(principals.collect()) },
+            "Action": one_or_all(actions.iter().map(|action| format!("SQS:{action}")).collect()),
+            "Resource": arn,
+        }));
+        self.set_statements(policy, all)
+    }
+
+    /// Removes a statement from the policy.
+    ///
+    /// # Errors
+    /// When none has this label.
+    pub fn remove_permission(&mut self, label: &str) -> Result<()> {
+        let policy = self.policy().unwrap_or_default();
+        let (gone, kept): (Vec<_>, _) = statements(&policy)
+            .into_iter()
+            .partition(|statement| statement["Sid"] == label);
+        if gone.is_empty() {
+            return Err(Error::invalid(
+                "Label",
+                label,
+                "the queue's policy has no such statement",
+            ));
+        }
+        self.set_statements(policy, kept)
+    }
+}

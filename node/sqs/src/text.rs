@@ -1,0 +1,51 @@
+//! The characters that SQS takes.
+
+/// Longest piece of a request that an error repeats.
+const SHOWN_MAX_BYTES: usize = 300;
+
+/// Whether XML can carry it.
+pub(crate) const fn is_xml(c: char) -> bool {
+    !matches!(c, '\0'..='\x08' | '\x0b' | '\x0c' | '\x0e'..='\x1f' | '\u{fffe}' | '\u{ffff}')
+}
+
+/// Whether it may be in a message.
+pub(crate) fn is_message_text(text: &str) -> bool {
+    // Without an early exit, the common case is vectorised.
+    let is_plain = |all, byte: u8| all & (byte >= b' ') & (byte != 0xef);
+    text.bytes().fold(true, is_plain) || text.chars().all(is_xml)
+}
+
+/// The text of these bytes, if it may be in a message.
+pub(crate) fn message_text(bytes: &[u8]) -> Option<&str> {
+    str::from_utf8(bytes)
+        .ok()
+        .filter(|text| is_message_text(text))
+}
+
+/// Whether it may name a queue, a batch's entry or a permission.
+pub(crate) fn is_name(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    (1..=80).contains(&text.len()) && text.bytes().all(is_allowed)
+}
+
+pub(crate) fn shown(text: &str) -> &str {
+    &text[..text.floor_char_boundary(SHOWN_MAX_BYTES)]
+}
+
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);
+    let mut text = String::with_capacity(2 * bytes.len());
+    for byte in bytes {
+        text.extend([digit(byte >> 4), digit(byte & 15)]);
+    }
+    text
+}
+
+pub(crate) fn unhex<const N: usize>(text: &str) -> Option<[u8; N]> {
+    let mut digits = text.chars().map(|c| c.to_digit(16));
+    let mut bytes = [0; N];
+    for byte in &mut bytes {
+        *byte = (digits.next()?? << 4 | digits.next()??) as u8;
+    }
+    digits.next().is_none().then_some(bytes)
+}

@@ -1,0 +1,253 @@
+//! Topics as the queues of SQS: making them, reading and changing their attributes, and counting their records.
+//!
+//! Invariants: a change is computed from confirmed metadata, and again if another has come between.
+
+use super::Api;
+use crate::clock::{mono_ms, wall_ms};
+use crate::consumers::owners;
+use crate::faults;
+use crate::lookup::lookup;
+use crate::messages::ReplayRange;
+use crate::messages::orders::Place;
+use crate::shard::limits::{LISTED_BYTES, PEER_STATS_MS, RECONCILE_RETRY_MS};
+use crate::shard::upkeep::pause;
+use narad_core::access::Operation;
+use narad_core::features::Feature;
+use narad_core::ids::{NodeId, TopicId};
+use narad_core::meta::{Command, Queue, Refusal, Reply, Topic, TopicSettings};
+use narad_core::retention::Retention;
+use narad_sqs::attributes::Draft;
+use narad_sqs::received::message_id;
+use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::rpc::Share;
+use narad_wire::view::PurgeView;
+use std::sync::Arc;
+
+/// Attempts of one change. Each that fails has lost to another change of the same queue.
+pub(super) const ATTEMPTS_MAX: usize = 64;
+
+/// A queue's unfinished records, as far as their owners have answered.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Counts {
+    /// They are due.
+    pub(crate) visible: u64,
+    /// They are leased, or wait for a retry.
+    pub(crate) hidden: u64,
+    /// They wait for their own due time.
+    pub(crate) delayed: u64,
+    /// Every owner has answered.
+    pub(super) is_whole: bool,
+}
+
+/// The command that gives a topic this queue and these settings.
+pub(super) fn edit_command(topic: &Topic, queue: Queue, wanted: &TopicSettings) -> Command {
+    let change = Command::AlterWithoutDeadLetter {
+        topic: topic.id,
+        settings: wanted.clone(),
+        change: wanted.differences(&topic.settings).collect(),
+    };
+    Command::WithQueue {
+        queue: queue.into(),
+        change: change.into(),
+    }
+}
+
+pub(super) const fn has_lost(reply: &Reply) -> bool {
+    matches!(
+        reply,
+        Reply::Refused {
+            refusal: Refusal::ChangedSince { .. }
+        }
+    )
+}
+
+impl Api {
+    /// A topic, for a caller who may do this with it.
+    pub(crate) async fn queue(
+        &self,
+        operation: Operation,
+        name: &str,
+    ) -> Result<Arc<Topic>, WireFault> {
+        let _permit = self.enter(operation, name).await?;
+        lookup(self.ctx(), name).await
+    }
+
+    /// A topic with the changes that were made through other nodes, if a leader answers.
+    pub(crate) async fn current_queue(&self, name: &str) -> Result<Arc<Topic>, WireFault> {
+        let _permit = self.enter(Operation::Locate, name).await?;
+        self.catch_up().await?;
+        lookup(self.ctx(), name).await
+    }
+
+    /// The first names after `after`, of the topics that the caller sees and wants.
+    pub(crate) async fn queue_names(
+        &self,
+        after: &str,
+        max: usize,
+        is_wanted: impl Fn(&Topic) -> bool,
+    ) -> Result<Vec<String>, WireFault> {
+        let _permit = self.enter(Operation::Look, "").await?;
+        self.catch_up().await?;
+        let _room = self
+            .line
+            .take(Share::Answers, max as u64 * LISTED_BYTES)
+            .await;
+        let state = self.ctx().state();
+        let all = crate::shard::upkeep::describe::by_name(&state);
+        let shown = all.filter(|topic| {
+            topic.name.as_str() > after && is_wanted(topic) && self.sees(topic.name.as_str())
+        });
+        Ok(shown.take(max).map(|topic| topic.name.0.clone()).collect())
+    }
+
+    /// Makes a topic with a queue's attributes. If the name is taken, returns the topic that has it.
+    pub(crate) async fn create_queue(&self, draft: Draft) -> Result<Option<Arc<Topic>>, WireFault> {
+        let (
+            partitions,
+            Draft {
+                name,
+                settings,
+                queue,
+            },
+        ) = (draft.partitions(), draft);
+        let _permit = self.enter(Operation::CreateTopic, name.as_str()).await?;
+        // Workers make their queues at every start, which needs no entry in the log.
+        self.catch_up().await?;
+        if let Some(topic) = self.ctx().state().topic_by_name(&name) {
+            return Ok(Some(topic.clone()));
+        }
+        self.require(Feature::Sqs).await?;
+        self.check_settings(name.as_str(), &settings).await?;
+        let create = Command::CreateTopic {
+            name: name.clone(),
+            partitions,
+            parent: None,
+            settings,
+        };
+        let command = Command::WithQueue {
+            queue: queue.into(),
+            change: create.into(),
+        };
+        match self.create(command).await {
+            Err(fault) if fault.code == ErrorCode::TopicExists => {
+                lookup(self.ctx(), name.as_str()).await.map(Some)
+            }
+            created => created.map(|_| None),
+        }
+    }
+
+    /// Changes a queue's attributes or tags.
+    pub(crate) async fn alter_queue<E: From<WireFault>>(
+        &self,
+        name: &str,
+        edit: impl Fn(&mut Draft) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.edit_queue(Operation::ChangeTopic, name, edit).await
+    }
+
+    pub(super) async fn edit_queue<E: From<WireFault>>(
+        &self,
+        operation: Operation,
+        name: &str,
+        edit: impl Fn(&mut Draft) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let _permit = self.enter(operation, name).await?;
+        self.catch_up().await?;
+        self.require(Feature::Sqs).await?;
+        for _ in 0..ATTEMPTS_MAX {
+            let topic = lookup(self.ctx(), name).await?;
+            // The name may belong to another creator's topic by now.
+            self.caller.check(self.ctx(), operation, name)?;
+            let mut draft = Draft::of(&topic);
+            edit(&mut draft)?;
+            let mut changed = TopicSettings::default();
+            draft
+                .settings
+                .differences(&topic.settings)
+                .for_each(|setting| changed.adopt(setting, &draft.settings));
+            self.check_settings(name, &changed).await?;
+            let reply = self
+                .propose(edit_command(&topic, draft.queue, &draft.settings))
+                .await?;
+            if !has_lost(&reply) {
+                return Ok(self.done(reply).map(drop)?);
+            }
+        }
+        Err(faults::busy("the number of changes to this queue").into())
+    }
+
+    /// Purges a topic, and has it forget its dedup ids.
+    pub(crate) async fn purge_queue(&self, name: &str) -> Result<PurgeView, WireFault> {
+        if self
+            .queue(Operation::ChangeTopic, name)
+            .await?
+            .settings
+            .ordered
+        {
+            let clear = |draft: &mut Draft| {
+                draft.queue.dedup.cleared = wall_ms();
+                Ok::<(), WireFault>(())
+            };
+            self.alter_queue(name, clear).await?;
+            // What is sent after the answer must have a later time.
+            pause(1).await;
+        }
+        self.purge(name, false).await
+    }
+
+    /// Counts a queue's records. An owner that is away counts as empty, unless that would hide the whole queue.
+    pub(crate) async fn count(&self, topic: &Topic) -> Result<Counts, WireFault> {
+        let _permit = self.enter(Operation::Look, topic.name.as_str()).await?;
+        let until = mono_ms().plus_ms(PEER_STATS_MS);
+        loop {
+            let (counts, answered, awaited) = self.count_once(topic.id).await?;
+            if awaited > 0 && mono_ms() < until {
+                pause(RECONCILE_RETRY_MS / 10).await;
+            } else if answered > 0 {
+                return Ok(counts);
+            } else {
+                let message = format!("no owner of a partition of {} answers", topic.name);
+                return Err(WireFault::new(ErrorCode::Unavailable, message)
+                    .hint("narad cluster members shows who is away"));
+            }
+        }
+    }
+
+    /// Also returns how many partitions are counted, and how many others have a living owner.
+    async fn count_once(&self, topic: TopicId) -> Result<(Counts, usize, usize), WireFault> {
+        let view = self.described(&[topic], Retention::default()).await.pop();
+        let all = view.ok_or_else(|| faults::topic_id_gone(topic))?.partitions;
+        let (known, unknown): (Vec<_>, Vec<_>) = all.into_iter().partition(|one| one.known);
+        let mut counts = Counts {
+            is_whole: unknown.is_empty(),
+            ..Counts::default()
+        };
+        for one in &known {
+            let backlog = &one.backlog;
+            counts.visible += one
+                .waiting()
+                .saturating_sub(backlog.delayed + backlog.spent);
+            counts.hidden += backlog.in_flight + backlog.retries() + backlog.spent;
+            counts.delayed += backlog.scheduled;
+        }
+        let state = self.ctx().state();
+        let awaited = unknown
+            .into_iter()
+            .filter(|one| state.is_alive(&NodeId(one.owner.clone())));
+        Ok((counts, known.len(), awaited.count()))
+    }
+
+    /// The message id of the record that a repeat was dropped for. `None` if that has been deleted since.
+    pub(crate) async fn first_copys_id(
+        &self,
+        name: &str,
+        place: Place,
+    ) -> Result<Option<String>, WireFault> {
+        let _permit = self.enter(Operation::Produce, name).await?;
+        let batch = owners::replay(self.shard(), name, ReplayRange::of(place), false).await?;
+        Ok(batch
+            .records
+            .first()
+            .map(|(_, record)| message_id(name, place, record.get()).into_owned()))
+    }
+}

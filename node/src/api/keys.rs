@@ -1,0 +1,70 @@
+//! Access keys, with which calls to SQS are signed.
+
+use super::Api;
+use crate::security::secrets;
+use narad_core::access::{AccessChange, Grant, Operation, Principal, Secret};
+use narad_core::features::Feature;
+use narad_wire::client::AccessKey;
+use narad_wire::error::WireFault;
+use narad_wire::view::UserView;
+use std::collections::BTreeSet;
+
+/// The user of an access key.
+pub(crate) struct KeyHolder {
+    /// It may make only calls whose signatures have been checked with `secret`.
+    pub(crate) session: Api,
+    pub(crate) secret: Secret,
+}
+
+impl Api {
+    /// Gives a user a new key in place of any other secret. With `grants`, the user is added.
+    pub(crate) async fn set_access_key(
+        &self,
+        name: &str,
+        grants: Option<BTreeSet<Grant>>,
+    ) -> Result<(UserView, AccessKey), WireFault> {
+        let (key, stored) = secrets::new_access_key();
+        let (operation, change) = match (grants, Some(stored)) {
+            (Some(grants), hash) => (Operation::ManageUsers, AccessChange::Add { hash, grants }),
+            (None, hash) => (Operation::Account, AccessChange::Secret { hash }),
+        };
+        let _permit = self.enter(operation, name).await?;
+        self.require(Feature::Sqs).await?;
+        self.change_access(name, change).await?;
+        Ok((self.user_now(name)?, key))
+    }
+
+    /// Finds the user of a key, and charges the connection to that user. A signature covers the body, so the
+    /// key's id, which has 85 random bits, is all that can earn the memory for reading it. With `ask_leader`, a key
+    /// that was just made through another node is found too.
+    pub(crate) async fn key_holder(
+        &self,
+        id: &str,
+        ask_leader: bool,
+    ) -> Result<Option<KeyHolder>, WireFault> {
+        let _permit = self.enter(Operation::Greet, "").await?;
+        let find = || {
+            self.ctx()
+                .state()
+                .access
+                .users
+                .iter()
+                .find_map(|(name, user)| {
+                    let secret = Secret(secrets::key_secret(user.hash.as_ref()?, id)?.into());
+                    let who = Principal::User {
+                        name: name.clone(),
+                        secret: Some(user.secret_changed),
+                    };
+                    Some((who, secret))
+                })
+        };
+        if ask_leader && find().is_none() {
+            self.catch_up().await?;
+        }
+        let holder = find().map(|(who, secret)| {
+            self.session(who)
+                .map(|session| KeyHolder { session, secret })
+        });
+        holder.transpose()
+    }
+}

@@ -1,0 +1,307 @@
+//! Takes calls to SQS off the HTTP port: tells them from other requests, checks their signatures, and wraps the answers.
+//!
+//! Invariants: where logins are required, no body is read for an unknown key, and no action runs before its signature is
+//! proved; a connection ends with a signature that fails.
+
+use super::call::{read_body, refuse_compression};
+use super::connection::Connection;
+use super::limits;
+use super::reply::{Answer, Problem, Reply, reply};
+use crate::api::Api;
+use crate::api::keys::KeyHolder;
+use crate::clock::wall_ms;
+use crate::config::AccessMode;
+use crate::sqs::{Call, Failure};
+use hyper::Method;
+use hyper::body::{Body, Incoming};
+use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderValue};
+use hyper::http::request::Parts;
+use narad_core::access::{Access, Operation};
+use narad_sqs::error::{Error, Kind};
+use narad_sqs::handles::uuid;
+use narad_sqs::limits::REQUEST_MAX_BYTES;
+use narad_sqs::names::{self, Site};
+use narad_sqs::request::{Action, Protocol, Request};
+use narad_sqs::signature::{DayKey, Head, Signature};
+use narad_wire::error::denied;
+use std::cell::Cell;
+use std::sync::Arc;
+
+const TARGET: &str = "x-amz-target";
+/// The region of a call without a signature.
+const DEFAULT_REGION: &str = "us-east-1";
+/// Parameters that are not read are logged so often on one thread, since a client sends them with every call.
+const UNREAD_LOG_MS: u64 = 60_000;
+
+/// What a connection knows of the key that it was last called with.
+pub(super) struct Signer {
+    key_id: String,
+    /// The users among whom it was looked up.
+    access: Arc<Access>,
+    /// `None` if no user has it.
+    holder: Option<(KeyHolder, DayKey)>,
+}
+
+/// Whether a request is for SQS. Our own paths are never those of a queue.
+pub(super) fn is_call(head: &Parts) -> bool {
+    let (path, query) = (head.uri.path(), head.uri.query().unwrap_or_default());
+    if path.starts_with("/v1/") || !matches!(head.method, Method::GET | Method::POST) {
+        return false;
+    }
+    let starts = |name, with: &str| {
+        head.headers
+            .get(name)
+            .is_some_and(|value| value.as_bytes().starts_with(with.as_bytes()))
+    };
+    let has_form = starts(CONTENT_TYPE, "application/x-www-form-urlencoded")
+        || query.split('&').any(|pair| pair.starts_with("Action="));
+    head.headers.contains_key(TARGET)
+        || names::in_path(path).is_some()
+        || (has_form && (path == "/" || starts(AUTHORIZATION, narad_sqs::signature::ALGORITHM)))
+}
+
+/// One request on its way to its answer.
+struct Exchange<'a> {
+    connection: &'a Connection,
+    head: Head<'a>,
+    protocol: Protocol,
+    request_id: String,
+    action: Option<Action>,
+    /// The connection can take another request.
+    may_stay: bool,
+    unread: Option<HeaderValue>,
+}
+
+/// `checked` is the outcome of the checks that every request goes through.
+pub(super) async fn answer(
+    connection: &Connection,
+    parts: &Parts,
+    body: Incoming,
+    checked: Answer<()>,
+) -> Reply {
+    let headers: Vec<_> = parts
+        .headers
+        .iter()
+        .map(|(name, value)| (name.as_str(), value.as_bytes()))
+        .collect();
+    let mut exchange = Exchange {
+        connection,
+        head: Head {
+            method: parts.method.as_str(),
+            path: parts.uri.path(),
+            query: parts.uri.query().unwrap_or_default(),
+            headers: &headers,
+        },
+        protocol: if parts.headers.contains_key(TARGET) {
+            Protocol::Json
+        } else {
+            Protocol::Query
+        },
+        request_id: uuid(rand::random()),
+        action: None,
+        may_stay: false,
+        unread: None,
+    };
+    let outcome = match checked.and_then(|()| refuse_compression(&parts.headers)) {
+        Ok(())
+            if parts.method == Method::GET
+                && parts.uri.query().is_none()
+                && body.is_end_stream() =>
+        {
+            return reply(
+                404,
+                Protocol::Query.content_type(),
+                "<UnknownOperationException/>",
+            );
+        }
+        Ok(()) => exchange
+            .run(parts, body)
+            .await
+            .map_err(|Failure(error)| error),
+        Err(problem) => Err(problem.into_sqs()),
+    };
+    exchange.into_reply(outcome)
+}
+
+impl Exchange<'_> {
+    fn needs_login(&self) -> bool {
+        self.connection.ctx.config.security.access == AccessMode::Required
+    }
+
+    async fn run(&mut self, parts: &Parts, body: Incoming) -> Result<Vec<u8>, Failure> {
+        let (connection, head) = (self.connection, self.head);
+        connection.allow(Some(limits::BODY));
+        let signature = Signature::read(&head);
+        let plain = connection
+            .api(
+                parts
+                    .headers
+                    .get(AUTHORIZATION)
+                    .filter(|_| signature.is_none()),
+            )
+            .await?;
+        let signer = match &signature {
+            Some(signature) => self.signer(&plain, signature).await?,
+            None => None,
+        };
+        let holder = signer.as_ref().and_then(|signer| signer.holder.as_ref());
+        let mut api = holder.map_or(&*plain, |(holder, _)| &holder.session);
+        api.precheck(Operation::Locate, "").await?;
+        let (body, _charge) = read_body(api, body, REQUEST_MAX_BYTES)
+            .await
+            .map_err(Problem::into_sqs)?;
+        connection.allow(None);
+        if let (Some(signature), Some((_, key))) = (&signature, holder)
+            && let Err(error) = signature
+                .check(&head, wall_ms())
+                .and_then(|()| signature.verify(key, &head, &body))
+        {
+            plain.report_login(
+                api.caller.who.user().unwrap_or_default(),
+                denied::WRONG_SECRET,
+            );
+            if self.needs_login() {
+                return Err(error.into());
+            }
+            api = &plain;
+        }
+        self.may_stay = true;
+        let region = signature.as_ref().and_then(Signature::region);
+        let answered = self.act(api, &body, region.unwrap_or(DEFAULT_REGION)).await;
+        connection.signer.set(signer);
+        answered
+    }
+
+    /// Looks up a signature's key, unless the connection has done so. `None` in a cluster without users.
+    async fn signer(
+        &self,
+        plain: &Api,
+        signature: &Signature<'_>,
+    ) -> Result<Option<Signer>, Failure> {
+        let (access, key_id) = (
+            self.connection.ctx.state().access.clone(),
+            signature.key_id(),
+        );
+        if !self.needs_login() && access.users.is_empty() {
+            return Ok(None);
+        }
+        let is_current = |known: &Signer| {
+            let has_scope = known
+                .holder
+                .as_ref()
+                .is_none_or(|(_, key)| key.scope() == signature.scope());
+            known.key_id == key_id && has_scope && Arc::ptr_eq(&known.access, &access)
+        };
+        if let Some(known) = self.connection.signer.take().filter(is_current) {
+            return Ok(Some(known));
+        }
+        let holder = Box::pin(plain.key_holder(key_id, self.needs_login())).await?;
+        if holder.is_none() && self.needs_login() {
+            plain.report_login("", denied::WRONG_SECRET);
+            let message = "No user has this access key. An administrator can make one: narad user add NAME GRANT --access-key";
+            return Err(Kind::InvalidClientTokenId.says(message).into());
+        }
+        let holder = holder.map(|holder| {
+            let key = DayKey::new(&holder.secret.0, signature.scope());
+            (holder, key)
+        });
+        Ok(Some(Signer {
+            key_id: key_id.into(),
+            access,
+            holder,
+        }))
+    }
+
+    async fn act(&mut self, api: &Api, body: &[u8], region: &str) -> Result<Vec<u8>, Failure> {
+        let (connection, head) = (self.connection, self.head);
+        let target =
+            (self.protocol == Protocol::Json).then(|| head.header(TARGET).unwrap_or_default());
+        let request = Request::read(target, head.path, head.query, body)?;
+        self.action = Some(request.action);
+        let is_host = |host: &&str| {
+            !host.is_empty()
+                && host
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || b".-_:[]".contains(&byte))
+        };
+        let is_forwarded = head
+            .header("x-forwarded-proto")
+            .is_some_and(|scheme| scheme.starts_with("https"));
+        let call = Call {
+            api,
+            request: &request,
+            site: Site {
+                is_secure: connection.caller.encrypted || is_forwarded,
+                host: head
+                    .header("host")
+                    .filter(is_host)
+                    .unwrap_or(&connection.ctx.config.http_addr),
+                region,
+            },
+            trace: head.header("x-amzn-trace-id"),
+        };
+        let mut answer = narad_sqs::answer::Answer::begin(self.protocol, request.action);
+        call.run(&mut answer, async |request| {
+            connection.lease(api, request).await
+        })
+        .await?;
+        if let Some(name) = request.unread() {
+            self.note_unread(request.action, name);
+        }
+        Ok(answer.end(request.action, &self.request_id))
+    }
+
+    /// AWS passes over parameters that it does not know, and clients rely on that. So they are named, and not refused.
+    fn note_unread(&mut self, action: Action, name: &str) {
+        thread_local! { static LOGGED: Cell<Option<u64>> = const { Cell::new(None) }; }
+        let (name, period) = (
+            name.escape_default().to_string(),
+            crate::clock::mono_ms().0 / UNREAD_LOG_MS,
+        );
+        if LOGGED.replace(Some(period)) != Some(period) {
+            tracing::warn!(action = action.name(), parameter = name, from = %self.connection.caller.from, "a call to SQS has a parameter that has no effect");
+        }
+        self.unread = HeaderValue::try_from(name).ok();
+    }
+
+    fn into_reply(self, outcome: Result<Vec<u8>, Error>) -> Reply {
+        let failed = outcome.as_ref().err().map(|error| error.kind);
+        let labels = [
+            ("action", self.action.map_or("none", Action::name)),
+            ("outcome", failed.map_or("ok", Kind::code)),
+        ];
+        self.connection
+            .ctx
+            .metrics
+            .sqs_calls
+            .get_or_create(&labels)
+            .inc();
+        let body = outcome.unwrap_or_else(|error| {
+            narad_sqs::answer::Answer::error(self.protocol, &error, &self.request_id)
+        });
+        let mut reply = reply(
+            failed.map_or(200, Kind::status),
+            self.protocol.content_type(),
+            body,
+        );
+        let ours = |text: String| HeaderValue::try_from(text).expect("it is ASCII");
+        let code = failed.filter(|_| self.protocol == Protocol::Json);
+        let closes = !self.may_stay || self.connection.line.allowance().is_some();
+        for (name, value) in [
+            ("x-amzn-requestid", Some(ours(self.request_id))),
+            (
+                "x-amzn-query-error",
+                code.map(|kind| ours(format!("{};{}", kind.code(), kind.party()))),
+            ),
+            ("narad-ignored-parameter", self.unread),
+        ] {
+            value.map(|value| reply.headers_mut().insert(name, value));
+        }
+        if closes {
+            reply
+                .headers_mut()
+                .insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        reply
+    }
+}

@@ -1,0 +1,163 @@
+//! The actions of Amazon SQS. They only translate between [`narad_sqs`] and [`crate::api`].
+
+mod attempts;
+mod queues;
+mod receive;
+mod send;
+mod settle;
+mod tasks;
+
+use crate::api::Api;
+use crate::api::records::Consume;
+use crate::messages::Delivered;
+use narad_core::access::Operation;
+use narad_core::ids::TopicId;
+use narad_core::meta::{Refusal, Topic};
+use narad_sqs::answer::Answer;
+use narad_sqs::error::{Error, Kind};
+use narad_sqs::names::Site;
+use narad_sqs::params::Params;
+use narad_sqs::request::{Action, Request};
+use narad_wire::error::{ErrorCode, WireFault, denied};
+use std::sync::Arc;
+
+/// Why a call was not carried out.
+pub(crate) struct Failure(pub(crate) Error);
+
+type Done<T = ()> = Result<T, Failure>;
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self(error)
+    }
+}
+
+impl From<WireFault> for Failure {
+    fn from(fault: WireFault) -> Self {
+        Self(error(&fault))
+    }
+}
+
+/// A fault in the terms of SQS. What may pass has a status above 500, which every SDK repeats.
+fn error(fault: &WireFault) -> Error {
+    use ErrorCode as C;
+    let is_quota = |detail| {
+        ["quota_bytes", "dedup_ids"].contains(&detail)
+            || matches!(serde_json::from_str(detail), Ok(Refusal::OverQuota { .. }))
+    };
+    let kind = match (fault.detail.as_str(), fault.code) {
+        (denied::NO_LOGIN, _) => {
+            let message = "This cluster needs signed calls. An administrator can make a key: narad user add NAME GRANT --access-key";
+            return Kind::MissingAuthenticationToken.says(message);
+        }
+        (denied::WRONG_SECRET | denied::LOGIN_ENDED, _) => Kind::InvalidClientTokenId,
+        (denied::MISSING_GRANT, _) => Kind::AccessDenied,
+        (denied::TLS_REQUIRED, _) => Kind::InvalidSecurity,
+        // Some clients look for these words.
+        (_, C::UnknownTopic) => {
+            return Kind::QueueDoesNotExist.says("The specified queue does not exist.");
+        }
+        (_, C::TopicExists) => Kind::QueueNameExists,
+        (_, C::Invalid | C::TooLarge | C::UnknownPartition | C::StaleLease) => {
+            Kind::InvalidParameterValue
+        }
+        (detail, C::Refused) if is_quota(detail) => Kind::OverLimit,
+        (_, C::Refused | C::Unsupported) => Kind::UnsupportedOperation,
+        (_, C::Ok | C::Internal | C::Corrupt | C::UnknownOutcome | C::Timeout) => {
+            Kind::InternalError
+        }
+        (
+            _,
+            C::Busy
+            | C::Unavailable
+            | C::NotLeader
+            | C::NotMember
+            | C::ShuttingDown
+            | C::DiskFull
+            | C::NotOwner
+            | C::Frozen
+            | C::Closed
+            | C::Dead,
+        ) => Kind::ServiceUnavailable,
+    };
+    match fault.hint.as_str() {
+        "" => kind.says(&fault.message),
+        hint => kind.says(format!("{}; {hint}", fault.message)),
+    }
+}
+
+/// Leases records for a caller that is still there, and returns them with their topic's incarnation.
+pub(crate) trait Lease:
+    AsyncFnOnce(Consume) -> Result<(TopicId, Vec<Delivered>), WireFault>
+{
+}
+
+impl<F: AsyncFnOnce(Consume) -> Result<(TopicId, Vec<Delivered>), WireFault>> Lease for F {}
+
+/// One call.
+pub(crate) struct Call<'a> {
+    pub(crate) api: &'a Api,
+    pub(crate) request: &'a Request<'a>,
+    pub(crate) site: Site<'a>,
+    /// The request's X-Ray header.
+    pub(crate) trace: Option<&'a str>,
+}
+
+impl Call<'_> {
+    /// Carries the call out, and writes its result.
+    pub(crate) async fn run(&self, answer: &mut Answer, lease: impl Lease) -> Done {
+        use Action as A;
+        match self.request.action {
+            A::SendMessage => self.send(answer).await,
+            A::SendMessageBatch => self.send_batch(answer).await,
+            A::ReceiveMessage => self.receive(answer, lease).await,
+            A::DeleteMessage | A::ChangeMessageVisibility => self.settle().await,
+            A::DeleteMessageBatch => {
+                self.settle_batch(
+                    answer,
+                    [
+                        "DeleteMessageBatchRequestEntry",
+                        "DeleteMessageBatchResultEntry",
+                    ],
+                )
+                .await
+            }
+            A::ChangeMessageVisibilityBatch => {
+                self.settle_batch(
+                    answer,
+                    [
+                        "ChangeMessageVisibilityBatchRequestEntry",
+                        "ChangeMessageVisibilityBatchResultEntry",
+                    ],
+                )
+                .await
+            }
+            // These are boxed, so that the future of every message stays small.
+            A::CreateQueue => Box::pin(self.create(answer)).await,
+            A::GetQueueUrl => Box::pin(self.url(answer)).await,
+            A::ListQueues => Box::pin(self.list(answer)).await,
+            A::ListDeadLetterSourceQueues => Box::pin(self.list_sources(answer)).await,
+            A::DeleteQueue => Box::pin(self.delete()).await,
+            A::PurgeQueue => Box::pin(self.purge()).await,
+            A::GetQueueAttributes => Box::pin(self.attributes(answer)).await,
+            A::ListQueueTags => Box::pin(self.tags(answer)).await,
+            A::SetQueueAttributes => Box::pin(self.set_attributes()).await,
+            A::TagQueue => Box::pin(self.tag()).await,
+            A::UntagQueue => Box::pin(self.untag()).await,
+            A::AddPermission => Box::pin(self.add_permission()).await,
+            A::RemovePermission => Box::pin(self.remove_permission()).await,
+            A::StartMessageMoveTask => Box::pin(self.start_task(answer)).await,
+            A::ListMessageMoveTasks => Box::pin(self.list_tasks(answer)).await,
+            A::CancelMessageMoveTask => Box::pin(self.cancel_task(answer)).await,
+        }
+    }
+
+    fn params(&self) -> Params<'_> {
+        self.request.params()
+    }
+
+    /// The call's queue, if its caller may do this there.
+    async fn topic(&self, operation: Operation) -> Done<Arc<Topic>> {
+        Ok(self.api.queue(operation, self.request.queue()?).await?)
+    }
+}

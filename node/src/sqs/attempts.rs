@@ -1,0 +1,72 @@
+//! The answers that this node has given to receives with a `ReceiveRequestAttemptId`.
+//!
+//! Invariants: forgetting one only makes its messages wait for their timeout; the oldest go first.
+
+use crate::clock::mono_ms;
+use crate::messages::{Delivered, LeaseRef};
+use narad_core::ids::{MonoMs, TopicId, WallMs};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// As in SQS.
+const KEPT_MS: u64 = 5 * 60_000;
+/// At most 4 MiB.
+const KEPT_MAX: usize = 4_096;
+
+/// A repeat may come by a connection to another shard.
+static KEPT: Mutex<Kept> = Mutex::new(Kept {
+    by_key: BTreeMap::new(),
+    by_age: VecDeque::new(),
+});
+
+struct Kept {
+    by_key: BTreeMap<Key, (MonoMs, Attempt)>,
+    by_age: VecDeque<(MonoMs, Key)>,
+}
+
+/// An attempt's id counts for one user at one queue.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Key(TopicId, Option<String>, String);
+
+impl Key {
+    pub(super) fn new(topic: TopicId, user: Option<&str>, id: &str) -> Self {
+        Self(topic, user.map(Into::into), id.into())
+    }
+}
+
+/// What the receipts of one answer share: the topic, the time of the receive, and the visibility timeout in seconds.
+pub(super) type Terms = (TopicId, WallMs, u32);
+
+#[derive(Clone)]
+pub(super) struct Attempt {
+    /// Each with its record's deliveries, and the time of the first.
+    pub(super) leases: Vec<(LeaseRef, u32, Option<WallMs>)>,
+    pub(super) terms: Terms,
+}
+
+fn kept() -> MutexGuard<'static, Kept> {
+    KEPT.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(super) fn find(key: &Key) -> Option<Attempt> {
+    let kept = kept();
+    let (at, attempt) = kept.by_key.get(key)?;
+    (mono_ms().since(*at) < KEPT_MS).then(|| attempt.clone())
+}
+
+pub(super) fn note(key: Key, leased: &[Delivered], terms: Terms) {
+    let leases = leased
+        .iter()
+        .map(|one| (one.lease, one.deliveries, one.first))
+        .collect();
+    let (now, mut kept) = (mono_ms(), kept());
+    if kept.by_age.len() >= KEPT_MAX
+        && let Some((at, oldest)) = kept.by_age.pop_front()
+        // The key may have been used again since.
+        && kept.by_key.get(&oldest).is_some_and(|(noted, _)| *noted == at)
+    {
+        kept.by_key.remove(&oldest);
+    }
+    kept.by_age.push_back((now, key.clone()));
+    kept.by_key.insert(key, (now, Attempt { leases, terms }));
+}

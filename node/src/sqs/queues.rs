@@ -1,0 +1,223 @@
+//! The actions about queues, their attributes and their tags.
+
+use super::{Call, Done};
+use crate::clock::wall_ms;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use narad_core::access::Operation;
+use narad_core::ids::TopicName;
+use narad_core::meta::Topic;
+use narad_sqs::answer::Answer;
+use narad_sqs::attributes::{COUNTS, Draft, unknown};
+use narad_sqs::error::{Error, Kind};
+use narad_sqs::limits::LISTED_MAX;
+use narad_sqs::names;
+use narad_sqs::params::Names;
+use narad_wire::view::HIDDEN_TOPIC;
+
+const ATTRIBUTES: Names = ["Attributes", "Attribute"];
+const TAGS: Names = ["Tags", "Tag"];
+
+fn not_empty<T>(list: Vec<T>, name: &str) -> Result<Vec<T>, Error> {
+    if list.is_empty() {
+        Err(Error::missing(name))
+    } else {
+        Ok(list)
+    }
+}
+
+impl Call<'_> {
+    pub(super) async fn create(&self, answer: &mut Answer) -> Done {
+        let (name, attributes) = (
+            self.params().required("QueueName")?,
+            self.params().text_map(ATTRIBUTES, "Name")?,
+        );
+        let mut draft = Draft::new(name, &attributes, wall_ms())?;
+        // JSON has this name in lower case here alone, and not every client knows.
+        for names in [["tags", "Tag"], ["Tags"; 2]] {
+            draft.tag(&self.params().text_map(names, "Key")?)?;
+        }
+        if let Some(existing) = self.api.create_queue(draft).await? {
+            Draft::of(&existing).check_same(&attributes, &self.site)?;
+        }
+        answer.text("QueueUrl", &self.site.url(name));
+        Ok(())
+    }
+
+    pub(super) async fn url(&self, answer: &mut Answer) -> Done {
+        // A cluster stands for every account.
+        self.params().text("QueueOwnerAWSAccountId")?;
+        let name = names::in_url(self.params().required("QueueName")?)?;
+        self.api.current_queue(name).await?;
+        answer.text("QueueUrl", &self.site.url(name));
+        Ok(())
+    }
+
+    pub(super) async fn list(&self, answer: &mut Answer) -> Done {
+        let prefix = self.params().text("QueueNamePrefix")?.unwrap_or_default();
+        self.page(answer, "QueueUrls", |topic| {
+            topic.name.as_str().starts_with(prefix)
+        })
+        .await
+        .map(drop)
+    }
+
+    pub(super) async fn list_sources(&self, answer: &mut Answer) -> Done {
+        let target = self.topic(Operation::Locate).await?;
+        let is_source = |topic: &Topic| topic.settings.dead_letter.as_ref() == Some(&target.name);
+        if self.page(answer, "queueUrls", is_source).await? == 0 {
+            answer.empty_list("queueUrls");
+        }
+        Ok(())
+    }
+
+    /// Writes a page of URLs, and returns their number. Its token is the last of them.
+    async fn page(
+        &self,
+        answer: &mut Answer,
+        field: &'static str,
+        is_wanted: impl Fn(&Topic) -> bool,
+    ) -> Done<usize> {
+        let asked = self.params().number("MaxResults", 1..=LISTED_MAX)?;
+        let read = |token: &str| {
+            let url = BASE64_STANDARD
+                .decode(token)
+                .ok()
+                .and_then(|url| String::from_utf8(url).ok());
+            let name = url.and_then(|url| names::in_url(&url).ok().map(String::from));
+            name.ok_or_else(|| {
+                Error::invalid(
+                    "NextToken",
+                    token,
+                    "send it as the page before has given it",
+                )
+            })
+        };
+        let token = self
+            .params()
+            .text("NextToken")?
+            .filter(|token| !token.is_empty());
+        let (after, max) = (
+            token.map(read).transpose()?.unwrap_or_default(),
+            asked.unwrap_or(LISTED_MAX) as usize,
+        );
+        let is_listed = |topic: &Topic| names::is_queue(topic.name.as_str()) && is_wanted(topic);
+        let found = self.api.queue_names(&after, max + 1, is_listed).await?;
+        answer.texts(
+            [field, "QueueUrl"],
+            found.iter().take(max).map(|name| self.site.url(name)),
+        );
+        if asked.is_some() && found.len() > max {
+            answer.text(
+                "NextToken",
+                &BASE64_STANDARD.encode(self.site.url(&found[max - 1])),
+            );
+        }
+        Ok(found.len())
+    }
+
+    pub(super) async fn delete(&self) -> Done {
+        Ok(self.api.delete_topic(self.request.queue()?).await?)
+    }
+
+    pub(super) async fn purge(&self) -> Done {
+        let purged = self.api.purge_queue(self.request.queue()?).await?;
+        let Some(missing) = purged.unreached.first() else {
+            return Ok(());
+        };
+        let message = format!(
+            "The queue is purged only in part, because of node {}: {}.",
+            missing.node, missing.reason
+        );
+        Err(Kind::ServiceUnavailable.says(message).into())
+    }
+
+    pub(super) async fn attributes(&self, answer: &mut Answer) -> Done {
+        let asked = self.params().texts(["AttributeNames", "AttributeName"])?;
+        let is_asked = |name: &str| asked.iter().any(|one| *one == name || *one == "All");
+        // Workers and autoscalers ask for the counts again and again, and those need no leader.
+        let topic = match asked.iter().all(|name| COUNTS.contains(name)) {
+            true => self.topic(Operation::Locate).await?,
+            false => self.api.current_queue(self.request.queue()?).await?,
+        };
+        let mut draft = Draft::of(&topic);
+        if let Some(name) = draft
+            .settings
+            .dead_letter
+            .as_mut()
+            .filter(|name| !self.api.sees(name.as_str()))
+        {
+            *name = TopicName(HIDDEN_TOPIC.into());
+        }
+        let mut all = draft.attributes(&self.site);
+        let is_known = |name: &str| {
+            name == "All" || COUNTS.contains(&name) || all.iter().any(|one| one.0 == name)
+        };
+        if let Some(name) = asked.iter().find(|name| !is_known(name)) {
+            return Err(unknown(name).into());
+        }
+        if COUNTS.into_iter().any(is_asked) {
+            let counts = self.api.count(&topic).await?;
+            all.extend(
+                COUNTS.into_iter().zip(
+                    [counts.visible, counts.hidden, counts.delayed]
+                        .map(|count| Some(count.to_string())),
+                ),
+            );
+        }
+        let given = all
+            .into_iter()
+            .filter_map(|(name, text)| Some((name, text.filter(|_| is_asked(name))?)));
+        answer.text_map(ATTRIBUTES, "Name", given);
+        Ok(())
+    }
+
+    pub(super) async fn tags(&self, answer: &mut Answer) -> Done {
+        let topic = self.api.current_queue(self.request.queue()?).await?;
+        let tags = topic.queue.iter().flat_map(|queue| &queue.tags);
+        answer.text_map(TAGS, "Key", tags.map(|(key, value)| (key.as_str(), value)));
+        Ok(())
+    }
+
+    async fn alter(&self, edit: impl Fn(&mut Draft) -> Result<(), Error>) -> Done {
+        self.api
+            .alter_queue(self.request.queue()?, |draft| Ok(edit(draft)?))
+            .await
+    }
+
+    pub(super) async fn set_attributes(&self) -> Done {
+        let attributes = not_empty(self.params().text_map(ATTRIBUTES, "Name")?, "Attributes")?;
+        self.alter(|draft| draft.set(&attributes, wall_ms())).await
+    }
+
+    pub(super) async fn tag(&self) -> Done {
+        let tags = not_empty(self.params().text_map(TAGS, "Key")?, "Tags")?;
+        self.alter(|draft| draft.tag(&tags)).await
+    }
+
+    pub(super) async fn untag(&self) -> Done {
+        let keys = not_empty(self.params().texts(["TagKeys", "TagKey"])?, "TagKeys")?;
+        self.alter(|draft| {
+            draft
+                .queue
+                .tags
+                .retain(|key, _| !keys.contains(&key.as_str()));
+            Ok(())
+        })
+        .await
+    }
+
+    pub(super) async fn add_permission(&self) -> Done {
+        let (label, accounts) = (
+            self.params().required("Label")?,
+            self.params().texts(["AWSAccountIds", "AWSAccountId"])?,
+        );
+        let actions = self.params().texts(["Actions", "ActionName"])?;
+        self.alter(|draft| draft.add_permission(label, &accounts, &actions, &self.site))
+            .await
+    }
+
+    pub(super) async fn remove_permission(&self) -> Done {
+        let label = self.params().required("Label")?;
+        self.alter(|draft| draft.remove_permission(label)).await
+    }
+}

@@ -1,0 +1,154 @@
+//! `ReceiveMessage`.
+
+use super::{Call, Done, Lease, attempts};
+use crate::api::records::Consume;
+use crate::clock::wall_ms;
+use crate::messages::{Delivered, ReplayRange, Settle};
+use crate::shard::upkeep::pause;
+use narad_core::access::Operation;
+use narad_core::meta::Topic;
+use narad_sqs::answer::Answer;
+use narad_sqs::handles::Receipt;
+use narad_sqs::limits::{BATCH_MAX, VISIBILITY_S, WAIT_S};
+use narad_sqs::message::read_id;
+use narad_sqs::received::{Received, Wanted, sort_groups};
+use narad_wire::limits::READ_MAX_BYTES;
+
+/// The name of every SQS client among a topic's consumers.
+pub(super) const CONSUMER: &str = "SQS";
+/// What a message takes in an answer beside its record.
+const MESSAGE_COST_BYTES: usize = 256;
+
+/// A lease lasts at least 1 ms. So a timeout of 0 takes that one, and the answer [waits](outlast) for its end.
+pub(super) fn lease_ms(visibility_s: u32) -> u32 {
+    (visibility_s * 1_000).max(1)
+}
+
+pub(super) async fn outlast(lease_ms: u64) {
+    if lease_ms == 1 {
+        pause(2).await;
+    }
+}
+
+impl Call<'_> {
+    pub(super) async fn receive(&self, answer: &mut Answer, lease: impl Lease) -> Done {
+        let (topic, params) = (self.topic(Operation::Consume).await?, self.params());
+        let (wanted, visibility_s) = (
+            Wanted::read(params)?,
+            params.number("VisibilityTimeout", VISIBILITY_S)?,
+        );
+        let wait_s = params.number("WaitTimeSeconds", WAIT_S)?;
+        let request = Consume {
+            topic: topic.name.0.clone(),
+            max_records: params
+                .number("MaxNumberOfMessages", 1..=BATCH_MAX as u32)?
+                .unwrap_or(1) as usize,
+            max_bytes: READ_MAX_BYTES,
+            visibility_ms: visibility_s.map_or(topic.settings.visibility_ms as u32, lease_ms),
+            wait_ms: wait_s
+                .or(topic.queue.as_ref().map(|queue| queue.wait_s))
+                .unwrap_or(0)
+                * 1_000,
+            consumer: CONSUMER.into(),
+            runs: true,
+            ..Consume::default()
+        };
+        let attempt =
+            read_id(params, "ReceiveRequestAttemptId")?.filter(|_| topic.settings.ordered);
+        let attempt =
+            attempt.map(|id| attempts::Key::new(topic.id, self.api.caller.who.user(), id));
+        let visibility_ms = request.visibility_ms;
+        let repeated = match attempt.as_ref().and_then(attempts::find) {
+            Some(earlier) => Box::pin(self.repeat(&topic, earlier, visibility_ms)).await?,
+            None => None,
+        };
+        let (leased, receipt) = match repeated {
+            Some(repeated) => repeated,
+            None => {
+                let (id, leased) = lease(request).await?;
+                (leased, (id, wall_ms(), visibility_ms / 1_000))
+            }
+        };
+        let mut messages: Vec<_> = leased.iter().map(|one| received(one, receipt)).collect();
+        if topic.settings.ordered {
+            sort_groups(&mut messages);
+        }
+        answer.reserve(
+            leased
+                .iter()
+                .map(|one| one.record.bytes() + MESSAGE_COST_BYTES)
+                .sum(),
+        );
+        answer.list(["Messages", "Message"], &messages, |fields, one| {
+            one.write(fields, &topic, &wanted, &self.site)
+        });
+        if !leased.is_empty() {
+            attempt
+                .into_iter()
+                .for_each(|key| attempts::note(key, &leased, receipt));
+            outlast(visibility_ms.into()).await;
+        }
+        Ok(())
+    }
+
+    /// The messages of an earlier attempt with their time begun anew, unless one of them has been deleted or received again.
+    async fn repeat(
+        &self,
+        topic: &Topic,
+        earlier: attempts::Attempt,
+        visibility_ms: u32,
+    ) -> Done<Option<(Vec<Delivered>, attempts::Terms)>> {
+        let (name, how) = (
+            topic.name.as_str(),
+            Settle::Extend {
+                visibility_ms: visibility_ms.into(),
+            },
+        );
+        let leases = earlier.leases.iter().map(|one| one.0).collect();
+        let mut leased = Vec::new();
+        let extended = self
+            .api
+            .settle(name, how.into(), leases, false, CONSUMER)
+            .await?;
+        for ((lease, deliveries, first), extended) in earlier.leases.into_iter().zip(extended) {
+            match extended {
+                Err(fault) if fault.code == narad_wire::error::ErrorCode::StaleLease => {
+                    return Ok(None);
+                }
+                other => other?,
+            }
+            let read = self
+                .api
+                .replay(
+                    name,
+                    ReplayRange::of((lease.partition, lease.offset)),
+                    false,
+                )
+                .await?;
+            leased.extend(read.records.into_iter().map(|(_, record)| Delivered {
+                lease,
+                record,
+                deliveries,
+                alone: false,
+                first,
+            }));
+        }
+        Ok(Some((leased, earlier.terms)))
+    }
+}
+
+fn received(one: &Delivered, (topic, received, visibility_s): attempts::Terms) -> Received<'_> {
+    Received {
+        record: one.record.get(),
+        receipt: Receipt {
+            topic,
+            partition: one.lease.partition,
+            offset: one.lease.offset,
+            nonce: one.lease.nonce,
+            received,
+            visibility_s,
+        },
+        deliveries: one.deliveries,
+        first_delivered: one.first,
+    }
+}

@@ -1,0 +1,129 @@
+//! `SendMessage` and `SendMessageBatch`.
+
+use super::{Call, Done, error};
+use crate::api::records::Produce;
+use crate::messages::orders::Place;
+use crate::metrics::Call as Counted;
+use crate::shard::produce::Placed;
+use narad_core::access::Operation;
+use narad_core::meta::Topic;
+use narad_sqs::answer::Answer;
+use narad_sqs::error::{Error, Kind};
+use narad_sqs::handles::uuid;
+use narad_sqs::limits::MESSAGE_MAX_BYTES;
+use narad_sqs::message::{Message, check_fifo};
+
+/// A message that is stored.
+struct Sent<'a> {
+    message: Message<'a>,
+    id: String,
+    /// Only in a FIFO queue.
+    place: Option<Place>,
+}
+
+impl Sent<'_> {
+    fn write(answer: &mut Answer, sent: &Self) {
+        sent.message.write_sent(answer, &sent.id, sent.place);
+    }
+}
+
+impl Call<'_> {
+    pub(super) async fn send(&self, answer: &mut Answer) -> Done {
+        let topic = self.topic(Operation::Produce).await?;
+        check_fifo(self.params(), &topic)?;
+        let message = Message::read(self.params(), &topic)?.check_size(&topic)?;
+        for sent in self.store(&topic, vec![Ok(message)]).await? {
+            Sent::write(answer, &sent?);
+        }
+        Ok(())
+    }
+
+    pub(super) async fn send_batch(&self, answer: &mut Answer) -> Done {
+        let topic = self.topic(Operation::Produce).await?;
+        let (ids, entries): (Vec<_>, Vec<_>) = self
+            .params()
+            .entries("SendMessageBatchRequestEntry")?
+            .into_iter()
+            .unzip();
+        for entry in &entries {
+            check_fifo(*entry, &topic)
+                .map_err(|lacking| Kind::InvalidParameterValue.says(lacking.message))?;
+        }
+        let messages: Vec<_> = entries
+            .into_iter()
+            .map(|entry| Message::read(entry, &topic))
+            .collect();
+        let bytes: usize = messages.iter().flatten().map(Message::bytes).sum();
+        if bytes > MESSAGE_MAX_BYTES {
+            let message = format!("A batch has at most {MESSAGE_MAX_BYTES} bytes, not {bytes}.");
+            return Err(Kind::BatchRequestTooLong.says(message).into());
+        }
+        let messages = messages
+            .into_iter()
+            .map(|message| message?.check_size(&topic));
+        let outcomes: Vec<_> = ids
+            .into_iter()
+            .zip(self.store(&topic, messages.collect()).await?)
+            .collect();
+        Ok(answer.batch("SendMessageBatchResultEntry", &outcomes, Sent::write)?)
+    }
+
+    /// Stores the good messages in one batch, and returns an outcome for each of all.
+    async fn store<'a>(
+        &self,
+        topic: &Topic,
+        messages: Vec<Result<Message<'a>, Error>>,
+    ) -> Done<Vec<Result<Sent<'a>, Error>>> {
+        let named = |message| Sent {
+            message,
+            id: uuid(rand::random()),
+            place: None,
+        };
+        let mut all: Vec<_> = messages
+            .into_iter()
+            .map(|message| message.map(named))
+            .collect();
+        let (name, sender) = (topic.name.as_str(), self.api.caller.who.user());
+        let extras: Vec<_> = all
+            .iter()
+            .flatten()
+            .map(|one| one.message.extras(&one.id, sender, self.trace))
+            .collect();
+        if extras.is_empty() {
+            return Ok(all);
+        }
+        let records = all
+            .iter()
+            .flatten()
+            .zip(&extras)
+            .map(|(one, extras)| one.message.record(extras));
+        let placed = self
+            .api
+            .produce(Produce::new(name.into(), records.collect(), None, 0)?)
+            .await;
+        self.api.ctx().metrics.called(Counted::Produce, &placed);
+        for (outcome, placed) in all.iter_mut().filter(|one| one.is_ok()).zip(placed?) {
+            match (placed, outcome.as_mut()) {
+                (Placed::Refused(fault), _) => *outcome = Err(error(&fault)),
+                (
+                    Placed::Committed {
+                        partition,
+                        offset,
+                        is_duplicate,
+                    },
+                    Ok(sent),
+                ) if topic.settings.ordered => {
+                    sent.place = Some((partition, offset));
+                    if is_duplicate
+                        && let Some(id) =
+                            Box::pin(self.api.first_copys_id(name, (partition, offset))).await?
+                    {
+                        sent.id = id;
+                    }
+                }
+                (Placed::Committed { .. } | Placed::Accepted, _) => {}
+            }
+        }
+        Ok(all)
+    }
+}

@@ -1,0 +1,147 @@
+//! `DeleteMessage` and `ChangeMessageVisibility`, of one message or of a batch.
+
+use super::receive::{CONSUMER, lease_ms, outlast};
+use super::{Call, Done, error};
+use crate::clock::wall_ms;
+use crate::messages::{LeaseRef, Settle};
+use crate::metrics::Call as Counted;
+use narad_core::access::Operation;
+use narad_core::meta::Topic;
+use narad_sqs::answer::Answer;
+use narad_sqs::error::{Error, Kind};
+use narad_sqs::handles::Receipt;
+use narad_sqs::limits::VISIBILITY_S;
+use narad_sqs::params::Params;
+use narad_sqs::request::Action;
+use narad_wire::error::{ErrorCode, WireFault};
+
+const HANDLE: &str = "ReceiptHandle";
+const TIMEOUT: &str = "VisibilityTimeout";
+
+/// What is to become of one message.
+struct Wish<'a> {
+    handle: &'a str,
+    lease: LeaseRef,
+    how: Settle,
+}
+
+impl<'a> Wish<'a> {
+    fn read(params: Params<'a>, topic: &Topic, action: Action) -> Result<Self, Error> {
+        let handle = params.required(HANDLE)?;
+        let receipt = Receipt::read(handle, topic.id)?;
+        let age_s = receipt.age_ms(wall_ms()) / 1_000;
+        let how = if matches!(action, Action::DeleteMessage | Action::DeleteMessageBatch) {
+            // Within its first timeout, a lease is stale only if this very delete has been done before.
+            let may_have_expired = age_s >= receipt.visibility_s.into();
+            if topic.settings.ordered && may_have_expired {
+                Settle::AckInTime
+            } else {
+                Settle::Ack
+            }
+        } else {
+            let seconds = params
+                .number(TIMEOUT, VISIBILITY_S)?
+                .ok_or_else(|| Error::missing(TIMEOUT))?;
+            if seconds > 0 && age_s + u64::from(seconds) > u64::from(*VISIBILITY_S.end()) {
+                return Err(Error::invalid(
+                    TIMEOUT,
+                    &seconds.to_string(),
+                    "a message is hidden for at most 12 hours from its receive",
+                ));
+            }
+            // Unlike a nack, an extension leaves the handle good for a delete.
+            Settle::Extend {
+                visibility_ms: lease_ms(seconds).into(),
+            }
+        };
+        let Receipt {
+            partition,
+            offset,
+            nonce,
+            ..
+        } = receipt;
+        let lease = LeaseRef {
+            partition,
+            offset,
+            nonce,
+        };
+        Ok(Self { handle, lease, how })
+    }
+
+    fn outcome(&self, settled: Result<(), WireFault>) -> Result<(), Error> {
+        let Err(fault) = settled else {
+            return Ok(());
+        };
+        // Frameworks look for these two reasons.
+        let reason = match (fault.code, self.how) {
+            (ErrorCode::StaleLease, Settle::Ack) => return Ok(()),
+            (ErrorCode::StaleLease, Settle::AckInTime) => "The receipt handle has expired",
+            (ErrorCode::StaleLease, _) => {
+                "Message does not exist or is not available for visibility timeout change"
+            }
+            (ErrorCode::UnknownPartition, _) => {
+                return Err(
+                    Kind::ReceiptHandleIsInvalid.says("It is no receipt handle of this queue.")
+                );
+            }
+            _ => return Err(error(&fault)),
+        };
+        Err(Error::invalid(HANDLE, self.handle, reason))
+    }
+}
+
+impl Call<'_> {
+    pub(super) async fn settle(&self) -> Done {
+        let topic = self.topic(Operation::Consume).await?;
+        Ok(self
+            .settle_each(&topic, &[self.params()])
+            .await?
+            .into_iter()
+            .collect::<Result<(), _>>()?)
+    }
+
+    /// `items` is what a form calls the entries, and what XML calls the good outcomes.
+    pub(super) async fn settle_batch(&self, answer: &mut Answer, items: [&'static str; 2]) -> Done {
+        let topic = self.topic(Operation::Consume).await?;
+        let (ids, entries): (Vec<_>, Vec<_>) = self.params().entries(items[0])?.into_iter().unzip();
+        let outcomes: Vec<_> = ids
+            .into_iter()
+            .zip(self.settle_each(&topic, &entries).await?)
+            .collect();
+        Ok(answer.batch(items[1], &outcomes, |_, ()| ())?)
+    }
+
+    async fn settle_each(
+        &self,
+        topic: &Topic,
+        entries: &[Params<'_>],
+    ) -> Done<Vec<Result<(), Error>>> {
+        let (mut outcomes, mut wishes) = (Vec::with_capacity(entries.len()), Vec::new());
+        for (at, entry) in entries.iter().enumerate() {
+            outcomes.push(
+                Wish::read(*entry, topic, self.request.action).map(|wish| wishes.push((at, wish))),
+            );
+        }
+        for same in wishes.chunk_by(|one, next| one.1.how == next.1.how) {
+            let (how, leases) = (
+                same[0].1.how,
+                same.iter().map(|(_, wish)| wish.lease).collect(),
+            );
+            let settled = self
+                .api
+                .settle(topic.name.as_str(), how.into(), leases, false, CONSUMER)
+                .await;
+            let counted = if let Settle::Extend { visibility_ms } = how {
+                outlast(visibility_ms).await;
+                Counted::Extend
+            } else {
+                Counted::Ack
+            };
+            self.api.ctx().metrics.called(counted, &settled);
+            for ((at, wish), settled) in same.iter().zip(settled?) {
+                outcomes[*at] = wish.outcome(settled);
+            }
+        }
+        Ok(outcomes)
+    }
+}
