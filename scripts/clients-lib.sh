@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# What examples.sh and python.sh share: the program, Python environments, and a cluster in $RUN that ends
-# with the script. Sourced after lib.sh.
+# What examples.sh and python.sh share: the program, and a cluster in $RUN that ends with the script.
+# Sourced after lib.sh.
 
 unset NARAD_CERTS_DIR NARAD_TLS NARAD_USER NARAD_AS_NODE NARAD_PASSWORD{,_FILE} NARAD_TOKEN{,_FILE}
 RUN=""
@@ -43,27 +43,4 @@ program() {
   ensure_build_tools
   cargo build "${build[@]}" >&2
   readlink -f "$TARGET_DIR/$profile/narad"
-}
-
-# new_enough PYTHON: whether it is one that pycapnp runs on and can make environments.
-new_enough() { flock "$APT_LOCK" "$1" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 9))' 2>/dev/null; }
-
-# python_environment DIR REQUIREMENTS: made again only when Python or the file has changed.
-python_environment() {
-  local python venv="$1" wanted
-  python="$(command -v python3 || true)"
-  if [[ -z "$python" ]] || ! new_enough "$python"; then
-    install_packages python3 python3-venv
-    python=/usr/bin/python3
-    new_enough "$python" || die "no Python 3.9 or newer with venv was found" "install python3 and python3-venv"
-  fi
-  wanted="$("$python" --version) $(cksum <"$2")"
-  [[ "$(cat "$venv/complete" 2>/dev/null || true)" == "$wanted" ]] && return 0
-  say "installing $(grep -c == "$2") Python packages into $venv"
-  rm -rf -- "$venv"
-  "$python" -m venv "$venv" >&2
-  "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --no-input \
-    --requirement "$2" >&2 ||
-    die "the Python packages could not be installed" "can pip reach its package index?"
-  printf '%s\n' "$wanted" >"$venv/complete"
 }

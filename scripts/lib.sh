@@ -128,6 +128,49 @@ scratch_dir() {
   die "no writable directory on a real disk was found" "name one: NARAD_SCRATCH=/path $SCRIPT_NAME"
 }
 
+# new_enough PYTHON: whether it is one that pycapnp runs on and can make environments.
+new_enough() { flock "$APT_LOCK" "$1" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 9))' 2>/dev/null; }
+
+# python_environment DIR REQUIREMENTS: made again only when Python or the file has changed.
+python_environment() {
+  local python venv="$1" wanted
+  python="$(command -v python3 || true)"
+  if [[ -z "$python" ]] || ! new_enough "$python"; then
+    install_packages python3 python3-venv
+    python=/usr/bin/python3
+    new_enough "$python" || die "no Python 3.9 or newer with venv was found" "install python3 and python3-venv"
+  fi
+  wanted="$("$python" --version) $(cksum <"$2")"
+  [[ "$(cat "$venv/complete" 2>/dev/null || true)" == "$wanted" ]] && return 0
+  say "installing $(grep -c == "$2") Python packages into $venv"
+  rm -rf -- "$venv"
+  "$python" -m venv "$venv" >&2
+  "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --no-input \
+    --requirement "$2" >&2 ||
+    die "the Python packages could not be installed" "can pip reach its package index?"
+  printf '%s\n' "$wanted" >"$venv/complete"
+}
+
+# prepare_pytest NAME: enters node/tests/NAME and lints it. Sets NARAD (built if none was named), VENV with the
+# directory's requirements, and RUN, a scratch directory that goes when the script ends.
+prepare_pytest() {
+  if [[ -z "${NARAD:-}" ]]; then
+    ensure_build_tools
+    cargo build --manifest-path "$ROOT/Cargo.toml" --locked --workspace --bin narad
+    NARAD="$TARGET_DIR/debug/narad"
+  fi
+  [[ -x "$NARAD" ]] || die "NARAD=$NARAD cannot be run"
+  NARAD="$(readlink -f "$NARAD")"
+  VENV="$(realpath -m "$TARGET_DIR/$1-tests")"
+  python_environment "$VENV" "$ROOT/node/tests/$1/requirements.txt"
+  RUN="$(realpath "$(scratch_dir "narad-$1")")"
+  trap 'rm -rf -- "$RUN"' EXIT
+  export NARAD PYTHONDONTWRITEBYTECODE=1
+  cd "$ROOT/node/tests/$1"
+  "$VENV/bin/ruff" check --quiet --no-cache
+  "$VENV/bin/ruff" format --quiet --no-cache --diff
+}
+
 # start_time PID: when the kernel started it, in clock ticks; empty when there is no such process.
 start_time() {
   local stat

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # usage: scripts/outside.sh
-# The slow checks against other software: earlier releases, HTTP clients and a browser, Prometheus, and the handbook's
-# commands under systemd.
+# The slow checks against other software: earlier releases, HTTP and SQS clients, a browser, Prometheus, and the
+# handbook's commands under systemd.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 no_arguments "$@"
@@ -10,4 +10,4 @@ exec </dev/null
 
 ensure_build_tools
 step "program" cargo test --workspace --locked --no-run --quiet
-step "earlier releases, HTTP, monitoring and handbook" side_by_side releases http handbook monitoring
+step "earlier releases, HTTP, SQS, monitoring and handbook" side_by_side releases http handbook sqs monitoring
