@@ -29,10 +29,26 @@ old_boto3() {
   fi
 }
 
+other_clients() {
+  # The tests run Debian's command line, whatever other one is on the path.
+  flock "$APT_LOCK" test -x /usr/bin/aws || install_packages awscli
+  ensure_packages node=nodejs npm=npm
+  export NARAD_NODE_MODULES="$VENV/javascript/node_modules"
+  cmp -s javascript/package-lock.json "$VENV/javascript/installed" && return 0
+  install -D -t "$VENV/javascript" javascript/package{,-lock}.json
+  npm ci --prefix "$VENV/javascript" --ignore-scripts --no-audit --no-fund --no-update-notifier --loglevel error ||
+    die "the JavaScript packages could not be installed" "can npm reach its registry?"
+  cp javascript/package-lock.json "$VENV/javascript/installed"
+}
+
 ensure_packages nginx=nginx
 prepare_pytest sqs
 for protocol in ${NARAD_SQS_PROTOCOL:-json query}; do
-  [[ "$protocol" == json ]] || old_boto3 "$RUN/$protocol-packages"
+  case "$protocol" in
+  json) other_clients ;;
+  query) old_boto3 "$RUN/query-packages" ;;
+  *) wrong_usage "NARAD_SQS_PROTOCOL is json or query" ;;
+  esac
   step "$protocol protocol" env NARAD_SQS_PROTOCOL="$protocol" PYTHONPATH="$RUN/$protocol-packages" \
-    "$VENV/bin/pytest" --basetemp "$RUN/$protocol" "$@"
+    "$VENV/bin/pytest" --numprocesses 2 --basetemp "$RUN/$protocol" "$@"
 done

@@ -15,7 +15,7 @@ for variable in list(os.environ):
 os.environ.update(dict.fromkeys(["AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE", "BOTO_CONFIG"], os.devnull))
 os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
 
-pytest.register_assert_rewrite("nodes", "queues")
+pytest.register_assert_rewrite("nodes", "queues", "raw")
 
 from nodes import Node  # noqa: E402
 from queues import PROTOCOL, connect  # noqa: E402

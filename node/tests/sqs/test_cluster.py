@@ -1,0 +1,146 @@
+"""Queues as topics of a cluster: other clients, other nodes, moves and restarts."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+from contract import lines
+from nodes import Node, until
+from queues import HOUR_S, Queue, bodies, connect, receive_counts, text
+from raw import Tasks
+
+
+def test_a_topic_is_a_queue(node: Node, sqs: Any, name: str) -> None:
+    topic, queue = node.create(name), Queue(sqs, name)
+    node.create(f"{name}.no-queue")
+    assert sqs.list_queues(QueueNamePrefix=name)["QueueUrls"] == [queue.url]
+    headers = {"word": "é", "bytes": {"base64": "AP8="}, "empty": ""}
+    node.fill(topic, [{"payload": "text", "key": "k", "headers": headers}])
+    node.http.post(f"{topic}/produce", content=b"\0\xff").raise_for_status()
+    plain, binary = queue.take(2)
+    assert (plain["Body"], plain["Attributes"]["MessageGroupId"]) == ("text", "k")
+    assert plain["MessageAttributes"] == {"word": text("é"), "bytes": {"DataType": "Binary", "BinaryValue": b"\0\xff"}}
+    assert (binary["Body"], binary["MessageAttributes"]) == ("AP8=", {"narad.encoding": text("base64")})
+    queue.release(plain, binary)
+    again = queue.take(2)
+    assert {one["MessageId"]: one["Body"] for one in again} == {plain["MessageId"]: "text", binary["MessageId"]: "AP8="}
+    queue.delete(*again)
+    assert node.http.get(f"{topic}/consume").status_code == 204
+    queue.settles_at(0)
+
+
+def test_a_queue_is_a_topic(node: Node, sqs: Any, name: str) -> None:
+    queue = Queue.create(sqs, name)
+    attributes = {"word": text("é"), "bytes": {"DataType": "Binary", "BinaryValue": b"\0\xff"}}
+    sent = queue.send("text", "tenant", MessageAttributes=attributes)
+    [record] = until(lambda: lines(node.http.post(f"{queue.topic}/leases?wait=1s&visibility=1h")))
+    assert (record["payload"], record["key"]) == ("text", "tenant")
+    assert json.loads(record["headers"].pop("AWS.DataTypes")) == {"bytes": "Binary"}
+    assert record["headers"] == {"word": "é", "bytes": {"base64": "AP8="}, "AWS.MessageId": sent["MessageId"]}
+    queue.settles_at(0, hidden=1)
+    node.http.post(f"{queue.topic}/acks", content=json.dumps(record)).raise_for_status()
+    queue.settles_at(0)
+
+
+def test_an_ordered_topic_is_a_fifo_queue(node: Node, sqs: Any, name: str) -> None:
+    queue = Queue(sqs, f"{name}.fifo")
+    node.narad("topic", "create", queue.name, "--ordered", "--partitions", "2")
+    assert queue.attributes().items() >= {"FifoQueue": "true", "DeduplicationScope": "messageGroup"}.items()
+    queue.fill("a1", "a2", "a1", "b1")
+    heads = queue.take(2)
+    assert sorted(bodies(heads)) == ["a1", "b1"] and queue.poll() == []
+    queue.delete(*heads)
+    queue.delete(*queue.take())
+    queue.settles_at(0)
+
+
+def test_a_short_poll_finds_a_message_on_any_node(pair: tuple[Node, Node], name: str) -> None:
+    queues = [Queue.create(connect(node.url), name) for node in pair]
+    owners = [one["owner"] for one in pair[0].get(queues[0].topic)["partitions"]]
+
+    def is_found_at_once(partition: int) -> bool:
+        there, elsewhere = queues if owners[partition] == "n1" else queues[::-1]
+        pair[0].fill(there.topic, [{"payload": "x"}], partition=partition)
+        found = elsewhere.poll(WaitTimeSeconds=0)
+        there.delete(*found or there.take())
+        return bodies(found) == ["x"]
+
+    # A slow owner may be left out, but chance does not give six in a row.
+    until(lambda: all(map(is_found_at_once, 2 * [0, 1, 2])))
+    queues[0].settles_at(0)
+
+
+class InFlight:
+    """Messages of both kinds of queue that are being worked on when their partitions close."""
+
+    def __init__(self, sqs: Any, name: str) -> None:
+        self.queues = standard, fifo = Queue.create(sqs, name), Queue.create(sqs, f"{name}.fifo")
+        standard.fill("x", "y")
+        standard.release(*standard.take(2))
+        self.held = standard.take(2)
+        standard.send("later", DelaySeconds=900)
+        standard.settles_at(0, hidden=2, delayed=1)
+        fifo.fill("a1", "a2", "a3", "a4")
+        self.run = fifo.answer(3)
+        fifo.delete(self.run[0])
+
+    def go_on(self) -> None:
+        standard, fifo = self.queues
+        standard.settles_at(0, hidden=2, delayed=1)
+        assert standard.poll() == []
+        standard.delete(self.held[0])
+        standard.release(self.held[1])
+        again = standard.take()
+        assert (again[0]["MessageId"], receive_counts(again)) == (self.held[1]["MessageId"], [3])
+        standard.settles_at(0, hidden=1, delayed=1)
+
+        fifo.fill("a1", "b1")
+        assert bodies(fifo.answer()) == ["b1"]
+        fifo.hide(self.run[2], HOUR_S)
+        fifo.delete(self.run[1])
+        assert fifo.poll() == []
+        fifo.release(self.run[2])
+        rest = fifo.answer()
+        assert (bodies(rest), receive_counts(rest)) == (["a3", "a4"], [2, 1])
+
+
+def test_messages_in_flight_move_with_their_partitions(node: Node, sqs: Any, name: str) -> None:
+    work = InFlight(sqs, name)
+
+    def move(queue: Queue, partition: int) -> None:
+        def owner() -> str:
+            return node.get(queue.topic)["partitions"][partition]["owner"]
+
+        target = "n2" if owner() == "n1" else "n1"
+        node.narad("cluster", "move", f"{queue.name}/{partition}", "--to", target)
+        until(lambda: owner() == target)
+
+    for partition in range(3):
+        move(work.queues[0], partition)
+    move(work.queues[1], 0)
+    work.go_on()
+
+
+def test_a_restart_keeps_attributes_messages_in_flight_and_tasks(tmp_path: Path) -> None:
+    with Node(tmp_path).running() as node:
+        sqs = connect(node.url)
+        work, dead = InFlight(sqs, "work"), Queue.create(sqs, "dead")
+        target = Queue.create(sqs, "target", RedrivePolicy=dead.as_target(5), ReceiveMessageWaitTimeSeconds=3)
+        target.tag_queue(Tags={"team": "a"})
+        target.add_permission(Label="all", AWSAccountIds=["111122223333"], Actions=["*"])
+        dead.fill("a", "b")
+        dead.settles_at(2)
+        tasks, held = Tasks(dead), dead.take()
+        tasks.start(DestinationArn=target.arn)
+        task = tasks.reaches("RUNNING", 1)
+        target.settles_at(1)
+        before = target.attributes()
+        node.process.terminate()
+        assert node.process.wait() == 0
+    with node.running():
+        target.settles_at(1)
+        assert (target.attributes(), target.tags(), tasks.listed()) == (before, {"team": "a"}, [task])
+        work.go_on()
+        dead.release(*held)
+        tasks.reaches("COMPLETED", 2)
+        assert sorted(bodies(target.take(2))) == ["a", "b"]

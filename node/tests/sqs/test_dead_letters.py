@@ -1,0 +1,119 @@
+"""Redrive policies and move tasks. A task cannot end while a test holds one of its messages."""
+
+import json
+import subprocess
+from typing import Any
+
+import pytest
+
+from nodes import Node
+from queues import INVALID, NO_QUEUE, Queue, bodies, connect, receive_counts, refused, text
+from raw import Tasks
+
+NOT_FOUND = "ResourceNotFoundException"
+
+
+@pytest.mark.parametrize(("suffix", "ids"), [("", ()), (".fifo", ("group", "id"))])
+def test_a_message_goes_to_its_dead_letter_queue_and_back(
+    sqs: Any, name: str, suffix: str, ids: tuple[str, ...]
+) -> None:
+    dead = Queue.create(sqs, f"{name}-dead{suffix}")
+    queue = Queue.create(sqs, name + suffix, RedrivePolicy=dead.as_target(2))
+    assert queue.attributes()["RedrivePolicy"] == json.dumps(dead.as_target(2))
+    assert dead.list_dead_letter_source_queues()["queueUrls"] == [queue.url]
+    attributes = {"tries": text("2", "Number")}
+    sent = queue.send("poison", *ids, MessageAttributes=attributes)
+    queue.take(VisibilityTimeout=0)
+    [last] = queue.take()
+    queue.release(last)
+    [letter] = dead.take(VisibilityTimeout=0)
+    assert (letter["MessageId"], letter["MessageAttributes"]) == (sent["MessageId"], attributes)
+    assert receive_counts([last, letter]) == [2, 3] and letter["Attributes"]["DeadLetterQueueSourceArn"] == queue.arn
+    assert letter["Attributes"]["SentTimestamp"] == last["Attributes"]["SentTimestamp"]
+    [letter] = dead.take(VisibilityTimeout=0, MessageAttributeNames=["narad.*"])
+    assert letter["MessageAttributes"]["narad.topic"] == text(queue.name)
+    queue.settles_at(0)
+
+    tasks = Tasks(dead)
+    tasks.start()
+    [back] = queue.take()
+    assert (back["Body"], back["MessageAttributes"], receive_counts([back])) == ("poison", attributes, [1])
+    assert back["MessageId"] != sent["MessageId"] and "DeadLetterQueueSourceArn" not in back["Attributes"]
+    assert "TaskHandle" not in tasks.reaches("COMPLETED", 1)
+    dead.settles_at(0)
+    queue.set(RedrivePolicy="")
+    assert "RedrivePolicy" not in queue.attributes() and not dead.list_dead_letter_source_queues().get("queueUrls")
+
+
+def test_who_may_name_a_dead_letter_queue(node: Node, sqs: Any, name: str, capfd: pytest.CaptureFixture[str]) -> None:
+    allowed, other, fifo = (Queue.create(sqs, name + suffix) for suffix in ("-allowed", "-other", ".fifo"))
+    only = {"redrivePermission": "byQueue", "sourceQueueArns": [allowed.arn]}
+    dead = Queue.create(sqs, name, RedriveAllowPolicy=only)
+    assert json.loads(dead.attributes()["RedriveAllowPolicy"]) == only
+    for bad in dead.as_target(0), dead.as_target(1_001), fifo.as_target(), Queue(sqs, f"{name}-none").as_target(), "{":
+        with refused(INVALID):
+            allowed.set(RedrivePolicy=bad)
+    allowed.set(RedrivePolicy=dead.as_target(1_000))
+    with refused(INVALID, name):
+        other.set(RedrivePolicy=dead.as_target())
+    with refused(INVALID, name):
+        Queue.create(sqs, f"{name}-new", RedrivePolicy=dead.as_target())
+    alter = ["topic", "alter", other.name, "--dead-letter", name, "--max-deliveries", "4"]
+    for policy in only, {"redrivePermission": "denyAll"}:
+        dead.set(RedriveAllowPolicy=policy)
+        with pytest.raises(subprocess.CalledProcessError):
+            node.narad(*alter)
+        assert "RedriveAllowPolicy" in capfd.readouterr().err
+    dead.set(RedriveAllowPolicy={"redrivePermission": "allowAll"})
+    node.narad(*alter)
+    assert json.loads(other.attributes()["RedrivePolicy"]) == dead.as_target(4)
+
+
+@pytest.fixture
+def dead(sqs: Any, name: str) -> Queue:
+    """A dead-letter queue with three messages."""
+    dead = Queue.create(sqs, f"{name}-dead")
+    Queue.create(sqs, f"{name}-source", RedrivePolicy=dead.as_target())
+    dead.fill("a", "b", "c")
+    dead.settles_at(3)
+    return dead
+
+
+def test_a_task_keeps_to_its_rate(sqs: Any, dead: Queue, name: str) -> None:
+    target, tasks = Queue.create(sqs, name), Tasks(dead)
+    with refused(INVALID, "dead-letter queue of no other"):
+        Tasks(target).start()
+    with refused(NOT_FOUND, "DestinationArn", 404):
+        tasks.start(DestinationArn=f"{target.arn}-none")
+    with refused(INVALID, "MaxNumberOfMessagesPerSecond"):
+        tasks.start(MaxNumberOfMessagesPerSecond=501)
+    assert tasks.listed() == []
+    terms = {"DestinationArn": target.arn, "MaxNumberOfMessagesPerSecond": 1}
+    tasks.start(**terms)
+    task, moved = tasks.reaches("COMPLETED", 3), target.take(3)
+    assert task.items() >= (terms | {"SourceArn": dead.arn, "ApproximateNumberOfMessagesToMove": 3}).items()
+    assert sorted(bodies(moved)) == ["a", "b", "c"]
+    assert max(int(one["Attributes"]["SentTimestamp"]) for one in moved) - task["StartedTimestamp"] > 1_900
+
+
+def test_a_task_is_cancelled_and_another_loses_its_destination(pair: tuple[Node, Node], dead: Queue, name: str) -> None:
+    target, tasks, held = Queue.create(dead.sqs, name), Tasks(dead), dead.take()
+    handle = tasks.start(DestinationArn=target.arn)
+    assert tasks.reaches("RUNNING", 2)["TaskHandle"] == handle
+    with refused(INVALID, "already"):
+        tasks.start(DestinationArn=target.arn)
+    assert tasks.cancel(handle) == 2
+    tasks.reaches("CANCELLED", 2)
+    with refused(NOT_FOUND, status=404):
+        tasks.cancel(handle)
+    target.settles_at(2)
+
+    tasks.start(DestinationArn=target.arn)
+    target.delete_queue()
+    # Either node may run the task, and this makes the second one catch up.
+    with refused(NO_QUEUE):
+        connect(pair[1].url).get_queue_url(QueueName=name)
+    dead.release(*held)
+    assert name in tasks.reaches("FAILED", 0)["FailureReason"]
+    assert [task["Status"] for task in tasks.listed(MaxResults=10)] == ["FAILED", "CANCELLED"]
+    assert len(tasks.listed()) == 1 and bodies(dead.take()) == bodies(held)
