@@ -10,13 +10,14 @@ use std::path::{Path, PathBuf};
 narad_wire::runtime_hooks!();
 
 /// Crate directory, its package name, and what of this workspace it may depend on.
-const ARROWS: [(&str, &str, &[&str]); 11] = [
+const ARROWS: [(&str, &str, &[&str]); 12] = [
     ("storage/tests", "narad-storage-tests", &[]),
     ("wire/client", "narad-client", &["narad-wire"]),
     ("node/hooks", "narad-hooks", &[]),
     ("node/core", "narad-core", &[]),
     ("storage", "narad-storage", &["narad-core"]),
     ("node/raft", "narad-raft", &["narad-storage"]),
+    ("node/sqs", "narad-sqs", &["narad-core"]),
     ("schema", "narad-schema", &[]),
     (
         "wire",
@@ -30,6 +31,7 @@ const ARROWS: [(&str, &str, &[&str]); 11] = [
             "narad-core",
             "narad-raft",
             "narad-schema",
+            "narad-sqs",
             "narad-storage",
             "narad-wire",
         ],
@@ -38,7 +40,13 @@ const ARROWS: [(&str, &str, &[&str]); 11] = [
     (
         "bench",
         "narad-bench",
-        &["narad-core", "narad-schema", "narad-storage", "narad-wire"],
+        &[
+            "narad-core",
+            "narad-schema",
+            "narad-sqs",
+            "narad-storage",
+            "narad-wire",
+        ],
     ),
 ];
 

@@ -271,6 +271,33 @@ mod tests {
     }
 
     #[test]
+    fn a_scope_decides_whether_keys_and_a_purge_tell_ids_apart() {
+        #[derive(Default)]
+        struct Fed(Vec<u8>);
+        impl Hasher for Fed {
+            fn write(&mut self, bytes: &[u8]) {
+                self.0.extend(bytes);
+            }
+            fn finish(&self) -> u64 {
+                unreachable!("the bytes are compared")
+            }
+        }
+        let fed = |across_keys, key: &[u8], id: &[u8], accepted| {
+            let (mut fed, cleared) = (Fed::default(), WallMs(10));
+            Scope {
+                across_keys,
+                cleared,
+            }
+            .hash_id(Some(key), id, WallMs(accepted), &mut fed);
+            fed.0
+        };
+        assert_ne!(fed(false, b"a", b"x", 11), fed(false, b"b", b"x", 11));
+        assert_ne!(fed(false, b"a", b"bx", 11), fed(false, b"ab", b"x", 11));
+        assert_eq!(fed(true, b"a", b"x", 11), fed(true, b"b", b"x", 12));
+        assert_ne!(fed(true, b"a", b"x", 10), fed(true, b"a", b"x", 11));
+    }
+
+    #[test]
     fn the_window_counts_between_acceptances_in_either_direction() {
         let mut table = IdTable::new(WallMs(0));
         let batch = [id(1, 500), None, id(1, 500), None, id(2, 500)];

@@ -86,6 +86,10 @@ pub const APPEND_RESERVE_BYTES: u64 = 256 << 20;
 pub const STAGING_RESERVE_BYTES: u64 = 1 << 30;
 /// Largest record (key and value) by default, in bytes.
 pub const RECORD_MAX_BYTES: u32 = 1 << 20;
+/// A key of up to so many bytes does not count to that in a queue of SQS, where it is a group id.
+pub const FREE_KEY_BYTES: usize = 128;
+/// The largest key and value that a log has to take, in bytes.
+pub const STORED_MAX_BYTES: usize = RECORD_MAX_BYTES as usize + FREE_KEY_BYTES;
 /// Partitions of a topic whose creator names no number: one for each node of the smallest cluster that survives a loss.
 pub const DEFAULT_PARTITIONS: u32 = 3;
 /// Most partitions of a topic.

@@ -135,9 +135,9 @@ pub(crate) fn body_digest(body: &str) -> String {
     hex(&Md5::digest(body))
 }
 
-/// It grows within a group, and differs between partitions.
+/// It grows within a group and differs between partitions. With 20 digits, as at AWS, it also sorts as text.
 pub(crate) fn sequence_number((partition, offset): (PartitionIndex, Offset)) -> String {
-    format!("1{:015}{:04}", offset.0, partition.0)
+    format!("{}{:04}", offset.0.saturating_add(1 << 50), partition.0)
 }
 
 /// A group's, a dedup or an attempt's id.

@@ -6,7 +6,7 @@ use crate::handles::{Receipt, read_uuid, uuid};
 use crate::message::{
     ATTRIBUTES, Attribute, TRACE, base_type, body_digest, digest, header, sequence_number,
 };
-use crate::names::{ACCOUNT, Site};
+use crate::names::Site;
 use crate::params::Params;
 use crate::text::{is_message_text, message_text};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -204,7 +204,7 @@ impl Received<'_> {
         [
             (
                 "SenderId",
-                Some(text(record, header::SENDER).unwrap_or(ACCOUNT).into()),
+                Some(text(record, header::SENDER).unwrap_or("anonymous").into()),
             ),
             ("SentTimestamp", Some(record.time.to_string())),
             ("ApproximateReceiveCount", Some(count.to_string())),

@@ -9,7 +9,7 @@ use crate::tree::{self, Field, Value};
 /// What `X-Amz-Target` begins with.
 pub const TARGET_PREFIX: &str = "AmazonSQS.";
 /// Parameters of every call, and those of signatures in a query.
-const COMMON: [&str; 3] = ["Action", "Version", "X-Amz-"];
+const COMMON: [&str; 5] = ["Action", "Version", "Timestamp", "Expires", "X-Amz-"];
 
 macro_rules! actions {
     ($($name:ident),* $(,)?) => {

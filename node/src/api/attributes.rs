@@ -160,6 +160,9 @@ impl Api {
             self.caller.check(self.ctx(), operation, name)?;
             let mut draft = Draft::of(&topic);
             edit(&mut draft)?;
+            if draft == Draft::of(&topic) {
+                return Ok(());
+            }
             let mut changed = TopicSettings::default();
             draft
                 .settings
@@ -174,6 +177,11 @@ impl Api {
             }
         }
         Err(faults::busy("the number of changes to this queue").into())
+    }
+
+    /// Lets a record arrive that was just produced through this shard, so that a poll which does not wait finds it.
+    pub(crate) async fn await_own_records(&self, topic: &Topic) {
+        self.shard().await_accepted(topic.id).await;
     }
 
     /// Purges a topic, and has it forget its dedup ids.

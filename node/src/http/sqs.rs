@@ -13,7 +13,7 @@ use crate::clock::wall_ms;
 use crate::config::AccessMode;
 use crate::sqs::{Call, Failure};
 use hyper::Method;
-use hyper::body::{Body, Incoming};
+use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
 use narad_core::access::{Access, Operation};
@@ -103,24 +103,21 @@ pub(super) async fn answer(
         unread: None,
     };
     let outcome = match checked.and_then(|()| refuse_compression(&parts.headers)) {
-        Ok(())
-            if parts.method == Method::GET
-                && parts.uri.query().is_none()
-                && body.is_end_stream() =>
-        {
-            return reply(
-                404,
-                Protocol::Query.content_type(),
-                "<UnknownOperationException/>",
-            );
-        }
         Ok(()) => exchange
             .run(parts, body)
             .await
             .map_err(|Failure(error)| error),
         Err(problem) => Err(problem.into_sqs()),
     };
-    exchange.into_reply(outcome)
+    match outcome {
+        // As at AWS, for a queue's URL in a browser.
+        Err(error) if error.kind == Kind::MissingAction && parts.method == Method::GET => reply(
+            404,
+            Protocol::Query.content_type(),
+            "<UnknownOperationException/>",
+        ),
+        outcome => exchange.into_reply(outcome),
+    }
 }
 
 impl Exchange<'_> {

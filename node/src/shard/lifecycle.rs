@@ -38,6 +38,7 @@ fn options(ctx: &NodeContext) -> Options {
     let settings = &ctx.config.storage;
     let mut options = Options {
         segment_bytes: settings.segment_bytes,
+        max_record_bytes: narad_core::defaults::STORED_MAX_BYTES,
         ..Options::default()
     };
     if let Some(bytes) = settings.cache_bytes {

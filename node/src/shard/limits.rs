@@ -3,7 +3,7 @@
 //! Invariants: every queue, task set, retry and wait of a shard has its bound here; assertions tie
 //! together the bounds that depend on each other.
 
-use narad_core::defaults::{FREEZE_TTL_MS, HEARTBEAT_MS, RECORD_MAX_BYTES};
+use narad_core::defaults::{FREEZE_TTL_MS, HEARTBEAT_MS, STORED_MAX_BYTES};
 use narad_core::dispatch;
 use narad_storage::limits::{GROUP_BYTES, MAX_FRAME_PAYLOAD_BYTES, MAX_FRAME_RECORDS};
 use narad_wire::limits::{BATCH_MAX_BYTES, BATCH_MAX_RECORDS, READ_MAX_BYTES};
@@ -99,6 +99,8 @@ pub(crate) const FLUSHES_AT_ONCE: usize = 16;
 /// Interval at which freezes are checked for expiry and proposals are repeated. Far below the
 /// freeze's time-to-live.
 pub(crate) const SOURCE_TICK_MS: u64 = 250;
+/// How long an empty answer from a queue waits for its dead letters: the first of them opens a log.
+pub(crate) const DEAD_LETTER_WAIT_MS: u64 = 100;
 /// Interval at which retention is applied.
 pub(crate) const RETENTION_TICK_MS: u64 = 10_000;
 /// How often acked records are deleted, where a topic asks for that. Each round that finds some costs a barrier.
@@ -108,6 +110,8 @@ pub(crate) const DELETE_ACKED_TICK_MS: u64 = 5_000;
 pub(crate) const DELETIONS_AT_ONCE: usize = 5;
 /// How long an operator's order waits for its metadata to be applied.
 pub(crate) const ORDER_APPLY_MS: u64 = 2_000;
+/// How long after its produce a short poll of SQS waits for a record in the ingress WAL: enough to open a log at its owner.
+pub(crate) const ACCEPTED_WAIT_MS: u64 = 500;
 /// How long a purge waits for an ingress WAL, and how often it looks: far beyond a freeze.
 pub(crate) const INGRESS_WAIT_MS: u64 = 3_000;
 pub(crate) const INGRESS_POLL_MS: u64 = 10;
@@ -203,7 +207,7 @@ pub(crate) const ORDERED_WAIT_MS: u64 = PEER_APPEND_MS / 4;
 pub(crate) const ORDERED_RETRY_MS: u64 = 10;
 
 /// The largest record with all that it carries.
-const FULL_RECORD_BYTES: usize = RECORD_MAX_BYTES as usize + narad_core::record::EXTRAS_MAX_BYTES;
+const FULL_RECORD_BYTES: usize = STORED_MAX_BYTES + narad_core::record::EXTRAS_MAX_BYTES;
 
 /// Most dead letters that share one write. Their bytes are bounded as a salvage's are.
 pub(crate) const DEAD_LETTER_BATCH: usize = SALVAGE_RECORDS;

@@ -15,7 +15,7 @@ use crate::shard::produce::wals::Dispatchers;
 use crate::shard::upkeep::reconcile::ReconcileQueue;
 use narad_core::consumers::Consumers;
 use narad_core::ids::{
-    CopyId, MonoMs, Nonce, Offset, PartitionIndex, PartitionKey, ShardIndex, TopicId,
+    CopyId, MonoMs, Nonce, Offset, PartitionIndex, PartitionKey, ShardIndex, TopicId, WalSeq,
 };
 use narad_core::manifest::InstallMark;
 use narad_core::meta::{Assignment, EpochEnd};
@@ -125,6 +125,8 @@ pub(crate) struct Shard {
     pub(crate) stall_detector: crate::shard::deliver::stall::StallDetector,
     /// Each topic's current partition for records without a key.
     pub(super) sticky: RefCell<HashMap<TopicId, Sticky>>,
+    /// Each topic's latest record in this shard's WAL, and when it was accepted.
+    pub(super) accepted: RefCell<HashMap<TopicId, (WalSeq, MonoMs)>>,
     /// Copies whose background task is running or waiting to retry.
     pub(super) busy: RefCell<HashSet<CopyId>>,
     /// Bounds the logs that are opened at once.
@@ -176,6 +178,7 @@ impl Shard {
             flows: RefCell::default(),
             stall_detector: Default::default(),
             sticky: RefCell::default(),
+            accepted: RefCell::default(),
             busy: RefCell::default(),
             opens: Semaphore::new(OPENS_AT_ONCE),
             reconcile_queue: Rc::default(),
@@ -294,6 +297,7 @@ impl Shard {
             .retain(|topic, notify| keep(*topic) || Rc::strong_count(notify) > 1);
         self.flows.borrow_mut().retain(|topic, _| keep(*topic));
         self.sticky.borrow_mut().retain(|topic, _| keep(*topic));
+        self.accepted.borrow_mut().retain(|topic, _| keep(*topic));
         self.slots.borrow_mut().retain(|key, slot| {
             keep(key.topic) || slot.open().is_some() || Rc::strong_count(slot) > 1
         });

@@ -156,6 +156,7 @@ impl Call<'_> {
             return Err(unknown(name).into());
         }
         if COUNTS.into_iter().any(is_asked) {
+            self.api.await_own_records(&topic).await;
             let counts = self.api.count(&topic).await?;
             all.extend(
                 COUNTS.into_iter().zip(

@@ -65,6 +65,9 @@ impl Call<'_> {
         let (leased, receipt) = match repeated {
             Some(repeated) => repeated,
             None => {
+                if request.wait_ms == 0 {
+                    self.api.await_own_records(&topic).await;
+                }
                 let (id, leased) = lease(request).await?;
                 (leased, (id, wall_ms(), visibility_ms / 1_000))
             }

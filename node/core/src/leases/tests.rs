@@ -9,6 +9,7 @@ mod keys;
 mod model;
 mod orders;
 mod retries;
+mod runs;
 
 const VISIBLE: u64 = 100;
 

@@ -6,6 +6,7 @@
 use super::apply::{Applied, bad_settings};
 use super::{Command, MetaState, Refusal, Topic, TopicSettings};
 use crate::dedup::Scope;
+use crate::defaults::FREE_KEY_BYTES;
 use crate::features::Feature;
 use crate::ids::{RaftIndex, TopicName, WallMs};
 use alloc::collections::BTreeMap;
@@ -16,8 +17,6 @@ use serde::{Deserialize, Serialize};
 const TEXTS_MAX_BYTES: usize = 8 << 20;
 /// Redrives that a queue remembers, as many as SQS lists.
 pub const REDRIVES_MAX: usize = 10;
-/// A key of up to so many bytes does not count to a queue's largest record, since a group id does not in SQS.
-const FREE_KEY_BYTES: usize = 128;
 
 /// The attributes, tags and redrives of a queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -20,7 +20,7 @@ const DEDUP_ID_MAX_BYTES: usize = 128;
 /// Any earlier time is before 2001, and was meant as seconds or as a delay.
 const AT_MIN: WallMs = WallMs(1_000_000_000_000);
 
-/// The most that extras add to the [size of a record](super::RecordRef::bytes). Lengths, fields and a queue's group id take the last KiB.
+/// The most that extras add to the [size of a record](super::RecordRef::bytes). Lengths and fields take the last KiB.
 pub const EXTRAS_MAX_BYTES: usize = HEADERS_MAX.1
     + OWN_HEADERS_MAX.1
     + (HEADERS_MAX.0 + OWN_HEADERS_MAX.0) * HEADER_COST_BYTES

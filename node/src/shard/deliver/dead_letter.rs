@@ -3,15 +3,18 @@
 //!
 //! Invariants: a record leaves its partition only after it is durable in the dead-letter topic or in
 //! the ingress WAL; until then it stays and is not delivered again; a partition has one task for
-//! this, for which no consumer waits.
+//! this, for which no delivery waits.
 
 use crate::clock::{mono_ms, wall_ms};
 use crate::shard::Shard;
-use crate::shard::limits::{DEAD_LETTER_BATCH, RECONCILE_RETRY_MS, SALVAGE_BYTES};
+use crate::shard::limits::{
+    DEAD_LETTER_BATCH, DEAD_LETTER_WAIT_MS, RECONCILE_RETRY_MS, SALVAGE_BYTES,
+};
 use crate::shard::partition::Partition;
 use crate::shard::produce::{Placed, store};
 use crate::shard::upkeep::pause;
 use crate::task;
+use futures::future::select;
 use narad_core::features::Feature;
 use narad_core::ids::{MonoMs, Offset};
 use narad_core::leases::{Listed, Run};
@@ -19,6 +22,7 @@ use narad_core::meta::Topic;
 use narad_core::record::Story;
 use narad_storage::Record;
 use narad_wire::error::{ErrorCode, WireFault};
+use std::pin::pin;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
@@ -31,6 +35,17 @@ enum Obstacle {
     Leaving,
     #[error("{0}")]
     Other(String),
+}
+
+/// Gives the dead letters that are on their way a moment to arrive. In SQS, a receive that finds nothing has moved them.
+pub(super) async fn await_dead_letters(partitions: &[Rc<Partition>]) {
+    if let Some(partition) = partitions.iter().find(|one| one.moves_spent.get()) {
+        select(
+            pin!(partition.dead_lettering.lock()),
+            pin!(pause(DEAD_LETTER_WAIT_MS)),
+        )
+        .await;
+    }
 }
 
 impl Shard {

@@ -8,6 +8,7 @@ use crate::clock::{mono_ms, wall_ms};
 use crate::faults;
 use crate::messages::{Answer, Delivered, LeaseRef, Settle};
 use crate::shard::Shard;
+use crate::shard::deliver::dead_letter::await_dead_letters;
 use crate::shard::limits::{
     INDEX_RECORDS, PARK_MIN_MS, PARK_SLICE_MS, RECONCILE_RETRY_MS, SALVAGE_BYTES, SIFT_MS,
 };
@@ -332,7 +333,7 @@ impl Shard {
         partitions.rotate_left(first);
         let mut delivered: Vec<Delivered> = Vec::new();
         let mut bytes = 0usize;
-        for partition in partitions {
+        for partition in &partitions {
             let is_alone = delivered.first().is_some_and(|one| one.alone);
             if is_alone || delivered.len() >= request.max_records || bytes >= request.max_bytes {
                 break;
@@ -357,6 +358,9 @@ impl Shard {
                     tracing::debug!(copy = %partition.copy, %fault, "a partition cannot be read");
                 }
             }
+        }
+        if delivered.is_empty() && topic.queue.is_some() {
+            await_dead_letters(&partitions).await;
         }
         Ok(delivered)
     }

@@ -1,11 +1,13 @@
-//! Waits until the ingress WALs have delivered what they hold for one topic, as a purge needs.
+//! Waits until the ingress WALs have delivered what they hold for one topic, as a purge and a short poll need.
 //!
 //! Invariants: records that are accepted meanwhile are not waited for, but a rerouted one is, under its new sequence.
 
 use crate::clock::mono_ms;
 use crate::faults;
 use crate::shard::Shard;
-use crate::shard::limits::{DISPATCH_READ_BYTES, INGRESS_POLL_MS, INGRESS_WAIT_MS};
+use crate::shard::limits::{
+    ACCEPTED_WAIT_MS, DISPATCH_READ_BYTES, INGRESS_POLL_MS, INGRESS_WAIT_MS,
+};
 use crate::shard::upkeep::pause;
 use narad_core::dispatch::READ_MAX;
 use narad_core::ids::{MonoMs, TopicId, WalSeq};
@@ -40,6 +42,16 @@ async fn undelivered(
 }
 
 impl Shard {
+    /// Waits for the topic's record that this shard has just accepted. It may have to go to another node.
+    pub(crate) async fn await_accepted(&self, topic: TopicId) {
+        let latest = self.accepted.borrow().get(&topic).copied();
+        while latest.is_some_and(|(seq, at)| {
+            mono_ms().since(at) < ACCEPTED_WAIT_MS && !self.wal().is_done(seq)
+        }) {
+            pause(1).await;
+        }
+    }
+
     /// The number of the topic's records in this shard's ingress WALs. With `wait`, they get time to leave first.
     pub(in crate::shard) async fn ingress_of(
         &self,

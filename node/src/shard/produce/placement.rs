@@ -6,7 +6,7 @@
 //! changed owner before the ack; a write with an unknown outcome is reported as unknown. The caller
 //! runs [`produce`] in a task of its own.
 
-use crate::clock::wall_ms;
+use crate::clock::{mono_ms, wall_ms};
 use crate::faults;
 use crate::lookup::lookup_for;
 use crate::messages::{AppendFailure, Appended, ShardRequest};
@@ -16,7 +16,7 @@ use crate::shard::limits::{PUT_BYTES, REROUTES_MAX};
 use crate::shard::produce::{extras, ordered, timestamps};
 use futures::future::join_all;
 use narad_core::dedup::Slot;
-use narad_core::ids::{Offset, PartitionIndex, PartitionKey, TopicId, WallMs};
+use narad_core::ids::{Offset, PartitionIndex, PartitionKey, TopicId, WalSeq, WallMs};
 use narad_core::leases::Clock;
 use narad_core::meta::Topic;
 use narad_core::record::Sender;
@@ -374,7 +374,14 @@ async fn accept_part(
         return vec![Placed::Refused(faults::wal_recovering(&reason).into()); count];
     }
     let outcome = match shard.put_into_wal(entries).await {
-        Ok(_) => Placed::Accepted,
+        Ok(first) => {
+            let last = WalSeq(first.0 + count as u64 - 1);
+            shard
+                .accepted
+                .borrow_mut()
+                .insert(topic.id, (last, mono_ms()));
+            Placed::Accepted
+        }
         Err(error) => Placed::Refused(faults::wal_failed(&error).into()),
     };
     vec![outcome; count]

@@ -85,10 +85,11 @@ impl Dispatchers {
         index: ShardIndex,
     ) -> Result<Self, ShardError> {
         let root = &ctx.config.data_dir;
-        let options = WalOptions {
+        let mut options = WalOptions {
             cap_bytes: cap_bytes(ctx),
             ..WalOptions::default()
         };
+        options.log.max_record_bytes = narad_core::defaults::STORED_MAX_BYTES;
         let mut indexes = vec![index.0];
         indexes.extend(orphans(root, ctx.config.shards.max(1), index)?);
         let mut all = Vec::new();

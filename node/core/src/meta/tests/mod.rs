@@ -5,6 +5,7 @@ mod forget;
 mod heritage;
 mod members;
 mod moves;
+mod queues;
 mod random;
 mod topics;
 

@@ -1,0 +1,129 @@
+//! The attributes of queues.
+
+use super::*;
+use alloc::{string::String, vec, vec::Vec};
+
+fn member(number: u64, release: &str) -> Command {
+    let mut command = register(number, number * 100, number);
+    if let Command::Register { version, .. } = &mut command {
+        *version = release.into();
+    }
+    command
+}
+
+fn world() -> World {
+    let mut world = World::new(0);
+    world.done(member(1, "0.8.0"));
+    world
+}
+
+fn create(name: &str, partitions: u32, dead_letter: Option<&str>, queue: Queue) -> Command {
+    let change = Command::CreateTopic {
+        name: TopicName(name.into()),
+        partitions,
+        parent: None,
+        settings: TopicSettings {
+            dead_letter: dead_letter.map(|name| TopicName(name.into())),
+            max_deliveries: dead_letter.map(|_| 1),
+            ..TopicSettings::default()
+        },
+    };
+    with(queue, change)
+}
+
+fn with(queue: Queue, change: Command) -> Command {
+    Command::WithQueue {
+        queue: queue.into(),
+        change: change.into(),
+    }
+}
+
+fn alter(topic: u64, seen: u64, visibility_ms: u64) -> Command {
+    let change = Command::AlterWithoutDeadLetter {
+        topic: TopicId(topic),
+        settings: TopicSettings {
+            visibility_ms,
+            ..TopicSettings::default()
+        },
+        change: vec![Setting::VisibilityMs],
+    };
+    let queue = Queue {
+        changed: RaftIndex(seen),
+        delay_s: 7,
+        ..Queue::default()
+    };
+    with(queue, change)
+}
+
+fn is_bad(refusal: Refusal, words: &str) -> bool {
+    matches!(refusal, Refusal::BadSettings { detail } if detail.contains(words))
+}
+
+#[test]
+fn a_queue_changes_with_its_settings_and_only_from_the_state_that_was_seen() {
+    let mut world = world();
+    let id = world.done(create("q", 1, None, Queue::default()));
+    assert!(is_bad(world.refused(&alter(id, id, 0)), "visibility_ms"));
+    let changed = RaftIndex(world.done(alter(id, id, 5)));
+    assert_eq!(
+        world.refused(&alter(id, id, 6)),
+        Refusal::ChangedSince { changed }
+    );
+    let topic = world.state.topics.get(&TopicId(id)).unwrap();
+    assert_eq!(
+        (
+            topic.settings.visibility_ms,
+            topic.queue.as_ref().unwrap().delay_s
+        ),
+        (5, 7)
+    );
+    let delete = Command::DeleteTopic { topic: TopicId(id) };
+    assert!(is_bad(
+        world.refused(&with(Queue::default(), delete)),
+        "neither"
+    ));
+}
+
+#[test]
+fn queues_and_older_releases_exclude_each_other() {
+    let mut world = world();
+    world.done(member(2, "0.7.0"));
+    assert_eq!(
+        world.refused(&create("q", 1, None, Queue::default())),
+        Refusal::WrongStatus
+    );
+    let mut world = self::world();
+    world.done(create("q", 1, None, Queue::default()));
+    assert!(is_bad(world.refused(&member(2, "0.7.0")), "SQS"));
+}
+
+#[test]
+fn what_a_queue_could_not_keep_is_refused() {
+    let (mut world, mut across) = (world(), Queue::default());
+    across.dedup.across_keys = true;
+    assert!(is_bad(
+        world.refused(&create("q", 2, None, across)),
+        "one partition"
+    ));
+    let picky = Queue {
+        allowed_sources: Some(vec!["a".into()]),
+        ..Queue::default()
+    };
+    world.done(create("dead", 1, None, picky));
+    world.done(create("a", 1, Some("dead"), Queue::default()));
+    assert!(is_bad(
+        world.refused(&create("b", 1, Some("dead"), Queue::default())),
+        "RedriveAllowPolicy"
+    ));
+    let large = || Queue {
+        tags: [(String::new(), "x".repeat(5 << 20))].into(),
+        ..Queue::default()
+    };
+    let replies: Vec<_> = ["c", "d"]
+        .map(|name| world.apply(&create(name, 1, None, large())))
+        .into();
+    assert!(matches!(
+        replies[..],
+        [Reply::Done { .. }, Reply::Refused { .. }]
+    ));
+}
