@@ -43,7 +43,7 @@ def test_deleted_messages_leave_the_disk(node: Node, sqs: Any, name: str) -> Non
     for _ in range(9):
         queue.send("x" * 1_000_000, "group")
     queue.delete(*queue.take(9))
-    until(lambda: sum(one["log_start"] for one in node.get(queue.topic)["partitions"]) == 9)
+    until(lambda: sum(one["start"] for one in node.get(queue.topic)["partitions"]) == 9)
 
 
 def test_attributes_and_tags_are_read_back_through_another_node(pair: tuple[Node, Node], sqs: Any, name: str) -> None:
