@@ -52,7 +52,7 @@ def test_a_message_comes_as_it_was_sent(queue: Queue) -> None:
     sent_ms, first_ms = int(system.pop("SentTimestamp")), int(system.pop("ApproximateFirstReceiveTimestamp"))
     assert before_ms <= sent_ms <= first_ms <= time.time() * 1_000
     assert system == {
-        "SenderId": "000000000000",
+        "SenderId": "anonymous",
         "ApproximateReceiveCount": "1",
         "AWSTraceHeader": trace["AWSTraceHeader"]["StringValue"],
     }
