@@ -15,6 +15,7 @@ use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::callers::{CONSUME_ROUND, Marks, ProduceCaller};
 use crate::rig::drive::{self, Slot, Until};
 use crate::rig::{RigError, call};
+use crate::sqs;
 use crate::stop::Stop;
 use crate::units::parse_bytes;
 use hdrhistogram::Histogram;
@@ -42,6 +43,8 @@ const PRODUCERS: usize = 16;
 const CONSUMERS: usize = 8;
 /// Least share of produce alone.
 const SHARE: f64 = 0.65;
+/// Length of one measurement of the SQS rows.
+const SQS_SLOT: Duration = Duration::from_secs(1);
 /// Without a record for this long, a flow has lost one.
 const STALLED_AFTER: Duration = Duration::from_secs(60);
 
@@ -69,6 +72,9 @@ pub struct FlowArgs {
     /// Another narad program: compare the server's processor time a record with it, in turns
     #[arg(long, value_name = "PATH", conflicts_with = "server")]
     pub baseline: Option<std::path::PathBuf>,
+    /// Only the bars of SQS
+    #[arg(long, value_parser = ["SQS"], conflicts_with_all = ["server", "nodes", "bytes", "moving", "backlog", "baseline"])]
+    pub only: Option<String>,
     /// Exit with 1 when a bar falls short
     #[arg(long)]
     pub check: bool,
@@ -168,12 +174,32 @@ pub async fn run(args: &FlowArgs, stop: &Stop) -> Result<BarReport, RigError> {
         )));
     }
     let machine = Machine::of(&args.cluster.dir);
+    let (mut bars, mut figures) = (Vec::new(), Map::new());
+    if args.only.is_none() {
+        bars = over_rpc(args, &mut figures, stop).await?;
+    }
+    let turns = (args.pairs, SQS_SLOT);
+    bars.extend(sqs::bars(&args.cluster, &sqs::FLOW, turns, &mut figures, stop).await?);
+    Ok(BarReport {
+        command: "flow",
+        machine,
+        bars,
+        figures: Value::Object(figures),
+    })
+}
+
+/// The parts that use Cap'n Proto.
+async fn over_rpc(
+    args: &FlowArgs,
+    figures: &mut Map<String, Value>,
+    stop: &Stop,
+) -> Result<Vec<Bar>, RigError> {
     let sizes = if args.cluster.server.is_empty() {
         args.nodes.clone()
     } else {
         vec![args.cluster.server.len()]
     };
-    let (mut bars, mut figures) = (Vec::new(), Map::new());
+    let mut bars = Vec::new();
     for (turn, nodes) in sizes.into_iter().enumerate() {
         let cluster = Measured::start(&args.cluster, nodes).await?;
         let (ratios, told) = pairs(args, &cluster, nodes, stop).await?;
@@ -198,12 +224,7 @@ pub async fn run(args: &FlowArgs, stop: &Stop) -> Result<BarReport, RigError> {
         let told = moving::measure(args, stop).await?;
         figures.insert("while_8_partitions_move".into(), told);
     }
-    Ok(BarReport {
-        command: "flow",
-        machine,
-        bars,
-        figures: Value::Object(figures),
-    })
+    Ok(bars)
 }
 
 /// For people: the bar, and everything else as it is told to programs.

@@ -154,6 +154,15 @@ impl Http {
                 ),
             );
         }
+        self.send(request, body).await
+    }
+
+    /// As [`Self::post`], with the caller's method and headers.
+    pub(crate) async fn send(
+        &self,
+        request: hyper::http::request::Builder,
+        body: Bytes,
+    ) -> Result<(u16, Bytes), WireError> {
         let request = request.body(Full::new(body)).map_err(unreadable)?;
         narad_wire::rpc::with_deadline(CALL_DEADLINE, async {
             let kept = std::iter::from_fn(|| self.idle.borrow_mut().pop_front())

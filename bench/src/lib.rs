@@ -31,6 +31,7 @@ pub mod replay;
 pub mod report;
 pub mod rig;
 pub mod servers;
+mod sqs;
 pub mod stop;
 pub mod storage;
 pub mod throttle;

@@ -15,6 +15,7 @@ use crate::rig::RigError;
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::echo::{EchoKind, EchoProcess};
 use crate::rig::place::temp_dir_in;
+use crate::sqs;
 use crate::stop::Stop;
 use crate::units::parse_bytes;
 use matrix::Row;
@@ -147,6 +148,12 @@ pub async fn run(args: &ProduceArgs, stop: &Stop) -> Result<Outcome, RigError> {
         }
         cluster.delete(TOPIC).await?;
     }
+    let wanted: Vec<_> = sqs::PRODUCE
+        .into_iter()
+        .filter(|row| args.wants(row.name))
+        .collect();
+    let turns = (args.pairs, args.slot());
+    bars.extend(sqs::bars(&args.cluster, &wanted, turns, &mut figures, stop).await?);
     figures.insert("matrix".into(), json!(rows));
     Ok(Outcome {
         report: BarReport {

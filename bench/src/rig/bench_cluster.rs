@@ -6,10 +6,13 @@
 use super::cpu::Cpu;
 use super::place::temp_dir_in;
 use super::{RigError, call};
-use crate::node::Cluster;
-use narad_wire::client::{Client, ClientOptions, Settings};
+use crate::node::{Cluster, certificates};
+use narad_core::access::Principal;
+use narad_core::ids::NodeId;
+use narad_wire::client::{Client, ClientOptions, Credentials, Settings};
 use narad_wire::error::ErrorCode;
 use narad_wire::runtime::Glommio;
+use narad_wire::tls::{Tls, TlsMode};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
@@ -76,6 +79,38 @@ impl Measured {
         };
         let clusters = [Self::start(args, 1).await?, Self::start(&other, 1).await?];
         Ok((dir, clusters))
+    }
+
+    /// One node that requires logins and also takes clear text. The client has its key, from a directory that must outlive it.
+    pub(crate) fn start_with_logins(args: &ClusterArgs) -> Result<(TempDir, Self), RigError> {
+        let mut dir = temp_dir_in(&args.dir)?;
+        dir.disable_cleanup(args.keep);
+        let (program, certs) = (
+            crate::freeze::program(args.narad.as_ref()),
+            dir.path().join("certs"),
+        );
+        certificates(&program, &certs, &[&["node", "b1"]])?;
+        let flags = [
+            "--certs-dir",
+            &certs.to_string_lossy(),
+            "--tls=optional",
+            "--access=required",
+        ];
+        let mut own = Cluster::start_with(&program, dir.path(), 1, &flags)?;
+        own.keep = args.keep;
+        let holder = Principal::Node(NodeId("b1".into()));
+        let tls = Tls::load(&certs, holder, TlsMode::Required).map_err(std::io::Error::other)?;
+        let credentials = Credentials {
+            tls: Some(tls),
+            login: None,
+        };
+        let node = Self {
+            client: Client::secure(Glommio, ClientOptions::new(own.servers()), credentials),
+            servers: own.servers(),
+            cpu: Cpu::of(own.pids()),
+            own: Some(own),
+        };
+        Ok((dir, node))
     }
 
     /// As [`Self::start`], with further arguments for every node.

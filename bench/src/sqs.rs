@@ -1,0 +1,230 @@
+//! The SQS rows of `produce` and `flow`: signed calls against our own HTTP routes.
+//!
+//! Invariants: both sides use one node that requires logins, equal queues and as many connections; the node refuses a
+//! wrong signature; after every measurement, the queue holds exactly what the answers have said.
+
+mod ours;
+mod signed;
+
+use crate::http::Http;
+use crate::produce::bars::slots;
+use crate::report::bars::{Bar, Bound};
+use crate::rig::bench_cluster::{ClusterArgs, Measured};
+use crate::rig::callers::Caller;
+use crate::rig::drive::{self, Slot, Until};
+use crate::rig::turns::compare;
+use crate::rig::{RigError, call};
+use crate::stop::Stop;
+use narad_wire::client::NewSecret;
+use narad_wire::error::WireError;
+use ours::Ours;
+use serde_json::{Map, Value, json};
+use signed::Signed;
+use std::rc::Rc;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+const QUEUE: &str = "narad-bench-sqs";
+const RECORD_BYTES: usize = crate::produce::RECORD_BYTES;
+/// Connections of each side, with one call at a time.
+const CONNECTIONS: usize = 64;
+/// Least share of our own routes.
+const SHARE: f64 = 0.7;
+/// How long a receive waits. Its caller has sent as many messages as it asks for, so an empty answer fails the run.
+const WAIT_S: u32 = 10;
+
+/// What one bar measures.
+#[derive(Clone, Copy)]
+pub(crate) struct Row {
+    pub(crate) name: &'static str,
+    /// Messages a call.
+    batch: usize,
+    /// Whether they are received and deleted as well.
+    is_flow: bool,
+}
+
+impl Row {
+    const fn new(name: &'static str, batch: usize, is_flow: bool) -> Self {
+        Self {
+            name,
+            batch,
+            is_flow,
+        }
+    }
+}
+
+pub(crate) const PRODUCE: [Row; 2] = [
+    Row::new("SQS, one message a call: share of our own routes", 1, false),
+    Row::new("SQS, batches of 10: share of our own routes", 10, false),
+];
+pub(crate) const FLOW: [Row; 2] = [
+    Row::new(
+        "SQS flow, one message a call: share of our own routes",
+        1,
+        true,
+    ),
+    Row::new("SQS flow, batches of 10: share of our own routes", 10, true),
+];
+
+/// One side's calls, for its size of batch. They fail unless every entry has succeeded.
+trait Side {
+    async fn send(&self) -> Result<(), WireError>;
+    /// Takes up to `max` messages, compares their bodies, and returns their receipt handles.
+    async fn receive(&self, max: usize) -> Result<Vec<String>, WireError>;
+    async fn delete(&self, handles: &[String]) -> Result<(), WireError>;
+}
+
+/// The body of every message.
+static BODY: LazyLock<String> = LazyLock::new(|| ('a'..='z').cycle().take(RECORD_BYTES).collect());
+
+fn wrong(message: impl ToString) -> WireError {
+    WireError::Protocol {
+        message: message.to_string(),
+    }
+}
+
+fn expect_count(what: &str, count: usize, wanted: usize) -> Result<(), WireError> {
+    if count == wanted {
+        return Ok(());
+    }
+    Err(wrong(format!("{count} of {wanted} messages were {what}")))
+}
+
+/// The handle of a message that has come back as it was sent.
+fn handle_of(body: &str, handle: String) -> Result<String, WireError> {
+    (body == *BODY)
+        .then_some(handle)
+        .ok_or_else(|| wrong("a message has come back with another body"))
+}
+
+/// Sends a batch and, in a flow, receives and deletes as many messages.
+struct Worker<S>(S, Row);
+
+impl<S: Side> Caller for Worker<S> {
+    async fn call(&self, _: usize) -> Result<u64, WireError> {
+        let Self(side, row) = self;
+        side.send().await?;
+        let mut left = if row.is_flow { row.batch } else { 0 };
+        while left > 0 {
+            let handles = side.receive(left).await?;
+            if !(1..=left).contains(&handles.len()) {
+                expect_count("received", handles.len(), left)?;
+            }
+            side.delete(&handles).await?;
+            left -= handles.len();
+        }
+        Ok(row.batch as u64)
+    }
+
+    fn record_bytes(&self) -> u64 {
+        RECORD_BYTES as u64
+    }
+}
+
+/// What all measurements share.
+struct Run<'a> {
+    node: &'a Measured,
+    creator: Signed,
+    time: Duration,
+    stop: &'a Stop,
+}
+
+impl Run<'_> {
+    /// One measurement, on a new queue.
+    async fn slot<S: Side + 'static>(&self, worker: &Rc<Worker<S>>) -> Result<Slot, RigError> {
+        self.node.delete(QUEUE).await?;
+        call("creating a queue", self.creator.create().await)?;
+        let drive = async |until| {
+            drive::closed(worker, CONNECTIONS, until, self.node.cpu(), self.stop).await
+        };
+        // These make the connections and the logs.
+        let first = drive(Until::Calls(CONNECTIONS as u64)).await?;
+        let slot = drive(Until::Time(self.time)).await?;
+        let queue = call(
+            "looking at the queue",
+            self.node.client().describe_topic(QUEUE).await,
+        )?;
+        let sent = (first.records + slot.records) as usize;
+        let stored = queue.partitions.iter().map(|one| one.hwm as usize).sum();
+        let acked = queue
+            .partitions
+            .iter()
+            .map(|one| one.frontier as usize)
+            .sum();
+        let counted = expect_count("stored", stored, sent)
+            .and_then(|()| expect_count("deleted", acked, if worker.1.is_flow { sent } else { 0 }));
+        call("counting the queue's messages", counted)?;
+        Ok(slot)
+    }
+}
+
+/// Measures these rows on a node of their own, in so many pairs of so long a time.
+pub(crate) async fn bars(
+    args: &ClusterArgs,
+    rows: &[Row],
+    (pairs, time): (usize, Duration),
+    figures: &mut Map<String, Value>,
+    stop: &Stop,
+) -> Result<Vec<Bar>, RigError> {
+    let mut bars = Vec::new();
+    if rows.is_empty() || !args.server.is_empty() {
+        for row in rows {
+            eprintln!(
+                "not measured: {}: it needs a node of its own; leave out --server",
+                row.name
+            );
+        }
+        return Ok(bars);
+    }
+    let (_dir, node) = Measured::start_with_logins(args)?;
+    let client = node.client();
+    let grants = ["create", "produce", "consume"].map(|action| format!("{action}:{QUEUE}"));
+    let (_, key) = call(
+        "adding a user",
+        client.set_access_key("sqs", Some(&grants)).await,
+    )?;
+    let (_, token) = call(
+        "adding a user",
+        client.add_user("http", &grants, &NewSecret::Token).await,
+    )?;
+    let http = async || {
+        call(
+            "looking for the HTTP port",
+            Http::of(client, Default::default()).await,
+        )
+    };
+    call(
+        "sending a wrong signature",
+        Signed::expect_refusal(http().await?, &key).await,
+    )?;
+    let creator = Signed::new(http().await?, &key, 1);
+    let run = Run {
+        node: &node,
+        creator,
+        time,
+        stop,
+    };
+    for row in rows {
+        eprintln!("measuring: {}", row.name);
+        let signed = Rc::new(Worker(Signed::new(http().await?, &key, row.batch), *row));
+        let ours = Rc::new(Worker(Ours::new(http().await?, &token, row.batch), *row));
+        let mut sides = [Vec::new(), Vec::new()];
+        for turn in 0..=pairs {
+            for side in [turn % 2, 1 - turn % 2] {
+                let slot = match side {
+                    0 => run.slot(&signed).await?,
+                    _ => run.slot(&ours).await?,
+                };
+                // The first pair warms up.
+                sides[side].extend((turn > 0).then_some(slot));
+            }
+        }
+        let rates = sides
+            .each_ref()
+            .map(|side| side.iter().map(Slot::records_per_s).collect());
+        compare(&mut bars, row.name, rates, Bound::AtLeast(SHARE));
+        let told = json!({ "sqs": slots(&sides[0]), "http": slots(&sides[1]) });
+        figures.insert(format!("sqs_{}", row.batch), told);
+    }
+    Ok(bars)
+}
