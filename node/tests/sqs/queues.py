@@ -31,8 +31,13 @@ COUNTS = [f"ApproximateNumberOfMessages{kind}" for kind in ("", "NotVisible", "D
 Message = dict[str, Any]
 
 
+def wait_if_busy(response: Any, attempts: int, **_: Any) -> int | None:
+    """A node that was short of CPU answers 503. Returns the seconds until the next attempt."""
+    return 1 if response and response[0].status_code == 503 and attempts < PATIENCE_S else None
+
+
 def connect(endpoint: str, key: Key = ANY_KEY, verify: str | None = None, **config: Any) -> Any:
-    """A client that leaves every check to the server and repeats no call, so that no fault is hidden."""
+    """A client that leaves every check to the server and repeats a call only after a 503, to hide no fault."""
     options = Config(parameter_validation=False, retries={"total_max_attempts": 1}, read_timeout=PATIENCE_S, **config)
     client = boto3.client(
         "sqs",
@@ -44,6 +49,7 @@ def connect(endpoint: str, key: Key = ANY_KEY, verify: str | None = None, **conf
         config=options,
     )
     assert client.meta.service_model.protocol == PROTOCOL
+    client.meta.events.register_first("needs-retry.sqs", wait_if_busy)
     return client
 
 

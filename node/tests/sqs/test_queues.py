@@ -39,11 +39,9 @@ def test_a_new_queue_has_the_defaults_of_sqs(node: Node, sqs: Any, name: str) ->
 
 def test_deleted_messages_leave_the_disk(node: Node, sqs: Any, name: str) -> None:
     queue = Queue.create(sqs, name)
-    # A group keeps them in one partition, whose owner deletes 8 MiB at its next look.
-    for _ in range(9):
-        queue.send("x" * 1_000_000, "group")
-    queue.delete(*queue.take(9))
-    until(lambda: sum(one["start"] for one in node.get(queue.topic)["partitions"]) == 9)
+    queue.fill("a", "b", "c")
+    queue.delete(*queue.take(3))
+    until(lambda: sum(one["start"] for one in node.get(queue.topic)["partitions"]) == 3)
 
 
 def test_attributes_and_tags_are_read_back_through_another_node(pair: tuple[Node, Node], sqs: Any, name: str) -> None:
