@@ -112,7 +112,13 @@ impl Answer {
     }
 
     fn escaped(&mut self, text: &str) {
-        if self.protocol == Protocol::Json {
+        // Ids, digests and base64 need no escape, and without an early exit the search for one is vectorised.
+        let is_plain = |all, byte: u8| all & (byte >= b' ') & (byte != b'"') & (byte != b'\\');
+        if self.protocol == Protocol::Json && text.bytes().fold(true, is_plain) {
+            return ["\"", text, "\""]
+                .into_iter()
+                .for_each(|part| self.raw(part));
+        } else if self.protocol == Protocol::Json {
             return serde_json::to_writer(&mut self.bytes, text).expect("memory takes every write");
         }
         let mut from = 0;

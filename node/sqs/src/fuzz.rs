@@ -101,8 +101,11 @@ fn message(params: Params<'_>) {
         write(&mut answer);
         serde_json::from_slice::<Value>(&answer.end(action, "")).expect("an answer is JSON")
     };
-    let sent = json(&|answer| message.write_sent(answer, &id, None));
-    let got = json(&|answer| received.write(answer, &topic, &wanted, &SITE));
+    let digests = crate::digests::of_bodies(&[message.body(); 5]);
+    let sent = json(&|answer| message.write_sent(answer, &id, &digests[4], None));
+    let received = [received];
+    let got = json(&|answer| crate::received::write(answer, &received, &topic, &wanted, &SITE));
+    let got = &got["Messages"][0];
     assert_eq!(got["Body"].as_str(), params.required("MessageBody").ok());
     assert_eq!(
         (&got["MessageId"], &got["MD5OfBody"]),

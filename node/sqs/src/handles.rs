@@ -75,16 +75,24 @@ pub fn uuid(bits: u128) -> String {
 }
 
 fn dashed(bits: u128) -> String {
-    let mut text = hex(&bits.to_be_bytes());
-    for at in [20, 16, 12, 8] {
-        text.insert(at, '-');
-    }
-    text
+    let digits = hex(&bits.to_be_bytes());
+    [0..8, 8..12, 12..16, 16..20, 20..32]
+        .map(|part| &digits[part])
+        .join("-")
 }
 
-pub(crate) fn read_uuid(text: &str) -> Option<u128> {
-    let bits = u128::from_be_bytes(unhex(&text.replace('-', ""))?);
-    (dashed(bits) == text).then_some(bits)
+pub(crate) fn is_uuid(text: &str) -> bool {
+    let fits = |(at, byte)| match at {
+        8 | 13 | 18 | 23 => byte == b'-',
+        _ => matches!(byte, b'0'..=b'9' | b'a'..=b'f'),
+    };
+    text.len() == 36 && text.bytes().enumerate().all(fits)
+}
+
+fn read_uuid(text: &str) -> Option<u128> {
+    unhex(&text.replace('-', ""))
+        .filter(|_| is_uuid(text))
+        .map(u128::from_be_bytes)
 }
 
 /// The handle of a move task, in the form that AWS gives it.

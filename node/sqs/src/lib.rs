@@ -5,6 +5,7 @@
 
 pub mod answer;
 pub mod attributes;
+pub mod digests;
 pub mod error;
 pub mod fuzz;
 pub mod handles;

@@ -131,10 +131,6 @@ pub(crate) fn digest(attributes: &[Attribute<'_>]) -> Option<String> {
     (!attributes.is_empty()).then(|| hex(&md5.finalize()))
 }
 
-pub(crate) fn body_digest(body: &str) -> String {
-    hex(&Md5::digest(body))
-}
-
 /// It grows within a group and differs between partitions. With 20 digits, as at AWS, it also sorts as text.
 pub(crate) fn sequence_number((partition, offset): (PartitionIndex, Offset)) -> String {
     format!("{}{:04}", offset.0.saturating_add(1 << 50), partition.0)
@@ -236,6 +232,12 @@ impl<'a> Message<'a> {
         })
     }
 
+    /// Its body.
+    #[must_use]
+    pub const fn body(&self) -> &'a str {
+        self.body
+    }
+
     /// The size that SQS limits.
     #[must_use]
     pub fn bytes(&self) -> usize {
@@ -314,10 +316,11 @@ impl<'a> Message<'a> {
         &self,
         answer: &mut Answer,
         id: &str,
+        body_digest: &str,
         place: Option<(PartitionIndex, Offset)>,
     ) {
         answer.text("MessageId", id);
-        answer.text("MD5OfMessageBody", &body_digest(self.body));
+        answer.text("MD5OfMessageBody", body_digest);
         answer.optional("MD5OfMessageAttributes", digest(&self.attributes));
         answer.optional(
             "MD5OfMessageSystemAttributes",

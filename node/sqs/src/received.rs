@@ -2,10 +2,8 @@
 
 use crate::answer::Answer;
 use crate::error::Result;
-use crate::handles::{Receipt, read_uuid, uuid};
-use crate::message::{
-    ATTRIBUTES, Attribute, TRACE, base_type, body_digest, digest, header, sequence_number,
-};
+use crate::handles::{Receipt, is_uuid, uuid};
+use crate::message::{ATTRIBUTES, Attribute, TRACE, base_type, digest, header, sequence_number};
 use crate::names::Site;
 use crate::params::Params;
 use crate::text::{is_message_text, message_text};
@@ -72,7 +70,7 @@ pub fn message_id<'a>(
     place: (PartitionIndex, Offset),
     record: RecordRef<'a>,
 ) -> Cow<'a, str> {
-    if let Some(id) = text(record, header::ID).filter(|id| read_uuid(id).is_some()) {
+    if let Some(id) = text(record, header::ID).filter(|id| is_uuid(id)) {
         return id.into();
     }
     let origin = || {
@@ -101,27 +99,59 @@ pub struct Received<'a> {
     pub first_delivered: Option<WallMs>,
 }
 
-impl Received<'_> {
-    /// Writes it as a message.
-    pub fn write(&self, answer: &mut Answer, topic: &Topic, wanted: &Wanted<'_>, site: &Site<'_>) {
+/// Writes the messages of a receive.
+pub fn write(
+    answer: &mut Answer,
+    messages: &[Received<'_>],
+    topic: &Topic,
+    wanted: &Wanted<'_>,
+    site: &Site<'_>,
+) {
+    let bodies: Vec<_> = messages.iter().map(Received::body).collect();
+    let all = messages
+        .iter()
+        .zip(&bodies)
+        .zip(crate::digests::of_bodies(&bodies));
+    answer.list(
+        ["Messages", "Message"],
+        all,
+        |fields, ((one, body), digest)| {
+            one.write(fields, (body, &digest), topic, wanted, site);
+        },
+    );
+}
+
+impl<'a> Received<'a> {
+    /// The value itself, or else its base64.
+    fn body(&self) -> Cow<'a, str> {
+        let value = self.record.value;
+        message_text(value).map_or_else(|| BASE64_STANDARD.encode(value).into(), Cow::from)
+    }
+
+    fn write(
+        &self,
+        answer: &mut Answer,
+        (body, body_digest): (&str, &str),
+        topic: &Topic,
+        wanted: &Wanted<'_>,
+        site: &Site<'_>,
+    ) {
         let place = (self.receipt.partition, self.receipt.offset);
         let id = message_id(topic.name.as_str(), place, self.record);
         let mut attributes = self.attributes(wanted);
-        let body = message_text(self.record.value)
-            .map(Cow::from)
-            .unwrap_or_else(|| {
-                attributes.push(Attribute {
-                    name: ENCODING,
-                    data_type: "String".into(),
-                    value: b"base64".into(),
-                });
-                BASE64_STANDARD.encode(self.record.value).into()
+        // Base64 is longer than what it stands for.
+        if body.len() != self.record.value.len() {
+            attributes.push(Attribute {
+                name: ENCODING,
+                data_type: "String".into(),
+                value: b"base64".into(),
             });
+        }
         attributes.sort_unstable_by_key(|one| one.name);
         answer.text("MessageId", &id);
         answer.text("ReceiptHandle", &self.receipt.handle());
-        answer.text("MD5OfBody", &body_digest(&body));
-        answer.text("Body", &body);
+        answer.text("MD5OfBody", body_digest);
+        answer.text("Body", body);
         if !wanted.system.is_empty() {
             let all = self.system_attributes(&id, topic, site).into_iter();
             let given = all.filter_map(|(name, value)| {

@@ -197,12 +197,10 @@ impl<'a> Signature<'a> {
             .header("authorization")
             .and_then(|header| header.strip_prefix(ALGORITHM))
         {
+            let parts: Vec<_> = parts.split(',').flat_map(|part| part.split(' ')).collect();
             let part = |name| {
-                parts
-                    .split([',', ' '])
-                    .find_map(|part| part.strip_prefix(name))
-                    .unwrap_or_default()
-                    .into()
+                let value = parts.iter().find_map(|part| part.strip_prefix(name));
+                value.unwrap_or_default().into()
             };
             return Some(Self {
                 credential: part("Credential="),

@@ -33,12 +33,12 @@ pub(crate) fn shown(text: &str) -> &str {
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {
-    let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);
-    let mut text = String::with_capacity(2 * bytes.len());
-    for byte in bytes {
-        text.extend([digit(byte >> 4), digit(byte & 15)]);
-    }
-    text
+    let digit = |half: u8| b"0123456789abcdef"[usize::from(half)];
+    let pairs: Vec<_> = bytes
+        .iter()
+        .map(|byte| [digit(byte >> 4), digit(byte & 15)])
+        .collect();
+    String::from_utf8(pairs.into_flattened()).expect("digits are ASCII")
 }
 
 pub(crate) fn unhex<const N: usize>(text: &str) -> Option<[u8; N]> {

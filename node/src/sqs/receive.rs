@@ -82,9 +82,7 @@ impl Call<'_> {
                 .map(|one| one.record.bytes() + MESSAGE_COST_BYTES)
                 .sum(),
         );
-        answer.list(["Messages", "Message"], &messages, |fields, one| {
-            one.write(fields, &topic, &wanted, &self.site)
-        });
+        narad_sqs::received::write(answer, &messages, &topic, &wanted, &self.site);
         if !leased.is_empty() {
             attempt
                 .into_iter()

@@ -13,17 +13,22 @@ use narad_sqs::handles::uuid;
 use narad_sqs::limits::MESSAGE_MAX_BYTES;
 use narad_sqs::message::{Message, check_fifo};
 
+/// What a plain message takes in the answer to a batch.
+const ENTRY_BYTES: usize = 128;
+
 /// A message that is stored.
 struct Sent<'a> {
     message: Message<'a>,
     id: String,
+    body_digest: String,
     /// Only in a FIFO queue.
     place: Option<Place>,
 }
 
 impl Sent<'_> {
     fn write(answer: &mut Answer, sent: &Self) {
-        sent.message.write_sent(answer, &sent.id, sent.place);
+        sent.message
+            .write_sent(answer, &sent.id, &sent.body_digest, sent.place);
     }
 }
 
@@ -65,6 +70,7 @@ impl Call<'_> {
             .into_iter()
             .zip(self.store(&topic, messages.collect()).await?)
             .collect();
+        answer.reserve(outcomes.len() * ENTRY_BYTES);
         Ok(answer.batch("SendMessageBatchResultEntry", &outcomes, Sent::write)?)
     }
 
@@ -74,14 +80,17 @@ impl Call<'_> {
         topic: &Topic,
         messages: Vec<Result<Message<'a>, Error>>,
     ) -> Done<Vec<Result<Sent<'a>, Error>>> {
-        let named = |message| Sent {
+        let bodies: Vec<_> = messages.iter().flatten().map(Message::body).collect();
+        let mut digests = narad_sqs::digests::of_bodies(&bodies).into_iter();
+        let mut named = |message| Sent {
             message,
             id: uuid(rand::random()),
+            body_digest: digests.next().expect("each body has a digest"),
             place: None,
         };
         let mut all: Vec<_> = messages
             .into_iter()
-            .map(|message| message.map(named))
+            .map(|message| message.map(&mut named))
             .collect();
         let (name, sender) = (topic.name.as_str(), self.api.caller.who.user());
         let extras: Vec<_> = all
