@@ -16,6 +16,7 @@ const NAMESPACE: &str = r#"xmlns="http://queue.amazonaws.com/doc/2012-11-05/""#;
 pub struct Answer {
     protocol: Protocol,
     bytes: Vec<u8>,
+    has_failed_entry: bool,
 }
 
 impl Protocol {
@@ -95,7 +96,14 @@ impl Answer {
         Self {
             protocol,
             bytes: Vec::with_capacity(256),
+            has_failed_entry: false,
         }
+    }
+
+    /// Whether an entry of a batch has failed, and so may have parameters that nobody has read.
+    #[must_use]
+    pub const fn has_failed_entry(&self) -> bool {
+        self.has_failed_entry
     }
 
     /// Makes room for so many more bytes.
@@ -300,6 +308,7 @@ impl Answer {
         if let Some((_, first)) = ours.first().filter(|_| ours.len() == outcomes.len()) {
             return Err((*first).clone());
         }
+        self.has_failed_entry = failed.clone().next().is_some();
         let done = outcomes
             .iter()
             .filter_map(|(id, outcome)| Some((id, outcome.as_ref().ok()?)));

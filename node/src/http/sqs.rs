@@ -242,7 +242,7 @@ impl Exchange<'_> {
             connection.lease(api, request).await
         })
         .await?;
-        if let Some(name) = request.unread() {
+        if let Some(name) = request.unread().filter(|_| !answer.has_failed_entry()) {
             self.note_unread(request.action, name);
         }
         Ok(answer.end(request.action, &self.request_id))

@@ -117,3 +117,15 @@ def test_a_task_is_cancelled_and_another_loses_its_destination(pair: tuple[Node,
     assert name in tasks.reaches("FAILED", 0)["FailureReason"]
     assert [task["Status"] for task in tasks.listed(MaxResults=10)] == ["FAILED", "CANCELLED"]
     assert len(tasks.listed()) == 1 and bodies(dead.take()) == bodies(held)
+
+
+def test_a_refused_message_holds_back_the_rest_of_its_group(sqs: Any, name: str) -> None:
+    dead, large = Queue.create(sqs, f"{name}-dead.fifo"), "a" * 2_000
+    queue = Queue.create(sqs, f"{name}.fifo", RedrivePolicy=dead.as_target(), MaximumMessageSize=1_024)
+    for at, body in enumerate(["first", large, "last"]):
+        dead.send(body, "group", str(at))
+    dead.settles_at(3)
+    tasks = Tasks(dead)
+    tasks.start(DestinationArn=queue.arn)
+    assert "1024" in tasks.reaches("FAILED", 1)["FailureReason"]
+    assert (bodies(queue.take()), bodies(dead.take(2))) == (["first"], [large, "last"])

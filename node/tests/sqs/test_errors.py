@@ -82,6 +82,8 @@ def test_malformed_calls_and_unknown_parameters(node: Node, sqs: Any, name: str)
     answer = raw.send(raw.request(node.url, "SendMessage", QueueUrl=name, MessageBody="x", Priority="high"))
     assert (answer.status_code, answer.headers["narad-ignored-parameter"]) == (200, "Priority")
     assert "narad-ignored-parameter" not in queue.send("x")["ResponseMetadata"]["HTTPHeaders"]
+    failed = queue.change_message_visibility_batch(Entries=entries({"ReceiptHandle": "x", "VisibilityTimeout": 1}))
+    assert failed["Failed"] and "narad-ignored-parameter" not in failed["ResponseMetadata"]["HTTPHeaders"]
     queue.settles_at(2)
 
 

@@ -210,7 +210,8 @@ impl Runner {
             visibility_ms: LEASE_MS,
             wait_ms: WAIT_MS,
             consumer: "SQS move task".into(),
-            runs: true,
+            // With several records of a group in a batch, those after a refused one would overtake it.
+            runs: false,
             ..Consume::default()
         };
         // Dropping them gives back those that are not acked.
