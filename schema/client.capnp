@@ -21,13 +21,14 @@ interface Node {
 
   consume @2 (topic :Text, maxRecords :UInt32 = 100, maxBytes :UInt32 = 1048576, waitMs :UInt32 = 0,
               visibilityMs :UInt32 = 0, localOnly :Bool = false, partition :Int32 = -1,
-              consumer :Text, holder :UInt32 = 0, runs :Bool = false)
+              consumer :Text, holder :UInt32 = 0, runs :Bool = false, below :UInt64 = 0)
       -> (records :List(Delivery), error :Common.Error, receipt :Receipt);
   # Leases up to maxRecords. waitMs > 0 parks until something is there (at most 60000). visibilityMs
   # 0: the topic's setting; at most 43200000 (12 h), more is invalid. localOnly: only partitions that
   # this node owns. receipt: see there; null when nothing was leased. partition: only this one; -1: any.
   # consumer: the caller's name in listConsumers; at most 128 bytes, no control characters. holder: for nodes that relay.
   # runs: in a FIFO queue of SQS, the answer may have several records of one key, which are to run in order.
+  # below: records from this offset on get no first delivery; 0: no bound. Needs waitMs 0. Nodes before 0.8.0 pass over it.
   # A paused topic answers without records. One that only feeds children is refused.
 
   ack @3 (topic :Text, leases :List(Lease), localOnly :Bool = false, inTime :Bool = false)

@@ -1,5 +1,5 @@
 //! Routes consumers to records: first this node's shards, then other owners, then a long poll of
-//! all of them.
+//! all of them. While this node has a backlog, the other owners get turns to go first.
 //!
 //! Invariants: a [`LeaseGuard`] holds every lease until its consumer has the answer, and gives it
 //! back on drop; a poll of another node is never cancelled while it may have leased records; a node
@@ -9,10 +9,13 @@ pub(crate) mod guard;
 mod hedge;
 pub(crate) mod owners;
 mod polls;
+mod turns;
 
+use crate::clock::mono_ms;
 use crate::consumers::guard::LeaseGuard;
 use crate::consumers::hedge::first_of;
 use crate::consumers::polls::{Polls, Waiter};
+use crate::consumers::turns::Turns;
 use crate::messages::{Delivered, Settle, ShardRequest};
 use crate::shard::Shard;
 use crate::shard::limits::{
@@ -24,10 +27,11 @@ use crate::task;
 use futures::future::Either;
 use futures::stream::{FuturesUnordered, StreamExt};
 use narad_core::consumers::Holder;
-use narad_core::ids::{NodeId, PartitionIndex, TopicId};
+use narad_core::ids::{NodeId, Offset, PartitionIndex, TopicId};
 use narad_core::meta::{Member, MemberStatus};
 use narad_wire::error::WireFault;
 use narad_wire::rpc::deliveries_room;
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -39,6 +43,7 @@ use tokio::sync::oneshot;
 pub(crate) struct Router {
     pub(crate) shard: Rc<Shard>,
     polls: Rc<RemotePolls>,
+    turns: Rc<RefCell<Turns>>,
 }
 
 impl Router {
@@ -46,6 +51,7 @@ impl Router {
         Self {
             shard,
             polls: Rc::default(),
+            turns: Rc::default(),
         }
     }
 }
@@ -124,6 +130,7 @@ pub(crate) struct ConsumeSpec {
     pub(crate) partition: Option<PartitionIndex>,
     pub(crate) holder: Holder,
     pub(crate) runs: bool,
+    pub(crate) below: Option<Offset>,
 }
 
 /// A pending consume at one shard of this node. Dropping it gives back any records that have
@@ -150,6 +157,7 @@ impl ShardConsume {
                 partition: spec.partition,
                 holder: spec.holder,
                 runs: spec.runs,
+                below: spec.below,
                 max_bytes: spec.max_bytes,
                 visibility_ms: (spec.visibility_ms != 0).then_some(u64::from(spec.visibility_ms)),
                 wait_ms,
@@ -196,7 +204,7 @@ impl Drop for ShardConsume {
 /// Asks this node's shards in rotating order.
 pub(crate) async fn local_now(shard: &Rc<Shard>, spec: &ConsumeSpec) -> Result<Leased, WireFault> {
     let count = shard.ctx.shards.len();
-    let first = shard.next_rotation();
+    let first = shard.next_rotation(count);
     let mut all = Leased::nothing(shard, spec.topic);
     let (mut bytes, mut fault) = (0usize, None);
     for step in 0..count {
@@ -207,7 +215,7 @@ pub(crate) async fn local_now(shard: &Rc<Shard>, spec: &ConsumeSpec) -> Result<L
         if is_alone || part.max_records == 0 || part.max_bytes == 0 {
             break;
         }
-        let at = first.wrapping_add(step) % count;
+        let at = (first + step) % count;
         match ShardConsume::ask(shard, &part, at, (0, true), all.records.is_empty())
             .await?
             .wait()
@@ -244,10 +252,8 @@ fn remote_owners(shard: &Rc<Shard>, spec: &ConsumeSpec) -> Vec<Arc<Member>> {
         .filter(|member| member.status == MemberStatus::Alive)
         .cloned()
         .collect();
-    if !members.is_empty() {
-        let first = shard.next_rotation() % members.len();
-        members.rotate_left(first);
-    }
+    let first = shard.next_rotation(members.len());
+    members.rotate_left(first);
     members
 }
 
@@ -258,6 +264,7 @@ fn remote(spec: &ConsumeSpec, wait_ms: u32) -> RemoteConsume {
         partition: spec.partition,
         holder: spec.holder,
         runs: spec.runs,
+        below: spec.below,
         max_bytes: spec.max_bytes,
         wait_ms,
         visibility_ms: spec.visibility_ms,
@@ -313,9 +320,22 @@ fn poll(
     poll
 }
 
+/// Asks the other owners first, if it is their turn.
+pub(crate) async fn remote_turn(router: &Router, spec: &ConsumeSpec) -> Option<Leased> {
+    if spec.partition.is_some() || !router.turns.borrow_mut().is_due(spec.topic, mono_ms) {
+        return None;
+    }
+    let got = Box::pin(remote_now(router, spec, true)).await;
+    if got.is_none() {
+        router.turns.borrow_mut().rest(spec.topic, mono_ms());
+    }
+    got
+}
+
 /// Polls the other owners without parking there. A caller that parks next (`waits`) waits only
 /// briefly, and skips owners that have a standby poll. Any other hears from every owner before it is told that nothing waits.
 pub(crate) async fn remote_now(router: &Router, spec: &ConsumeSpec, waits: bool) -> Option<Leased> {
+    router.turns.borrow_mut().forget(spec.topic);
     let owners = remote_owners(&router.shard, spec);
     let mut cached = owners
         .iter()

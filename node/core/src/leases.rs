@@ -473,7 +473,10 @@ impl LeaseTable {
         if self.policy.ordered {
             // Such a record makes room, by letting the others of its key go.
             let max = max.min(self.fresh_room() as u64);
-            return self.keys.next_free(max).filter(|_| self.is_in_charge());
+            return self
+                .keys
+                .next_free(hwm, max)
+                .filter(|_| self.is_in_charge());
         }
         if self.closed || self.crowded || (self.policy.keeps_order() && !self.is_in_charge()) {
             return None;

@@ -20,14 +20,14 @@ use narad_sqs::attributes::Draft;
 use narad_sqs::received::message_id;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::rpc::Share;
-use narad_wire::view::PurgeView;
+use narad_wire::view::{PartitionView, PurgeView};
 use std::sync::Arc;
 
 /// Attempts of one change. Each that fails has lost to another change of the same queue.
 pub(super) const ATTEMPTS_MAX: usize = 64;
 
 /// A queue's unfinished records, as far as their owners have answered.
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 pub(crate) struct Counts {
     /// They are due.
     pub(crate) visible: u64,
@@ -37,6 +37,8 @@ pub(crate) struct Counts {
     pub(crate) delayed: u64,
     /// Every owner has answered.
     pub(super) is_whole: bool,
+    /// The partitions whose owners have answered.
+    pub(super) partitions: Vec<PartitionView>,
 }
 
 /// The command that gives a topic this queue and these settings.
@@ -208,10 +210,10 @@ impl Api {
         let _permit = self.enter(Operation::Look, topic.name.as_str()).await?;
         let until = mono_ms().plus_ms(PEER_STATS_MS);
         loop {
-            let (counts, answered, awaited) = self.count_once(topic.id).await?;
+            let (counts, awaited) = self.count_once(topic.id).await?;
             if awaited > 0 && mono_ms() < until {
                 pause(RECONCILE_RETRY_MS / 10).await;
-            } else if answered > 0 {
+            } else if !counts.partitions.is_empty() {
                 return Ok(counts);
             } else {
                 let message = format!("no owner of a partition of {} answers", topic.name);
@@ -221,8 +223,8 @@ impl Api {
         }
     }
 
-    /// Also returns how many partitions are counted, and how many others have a living owner.
-    async fn count_once(&self, topic: TopicId) -> Result<(Counts, usize, usize), WireFault> {
+    /// Also returns how many partitions are not counted, though their owner lives.
+    async fn count_once(&self, topic: TopicId) -> Result<(Counts, usize), WireFault> {
         let view = self.described(&[topic], Retention::default()).await.pop();
         let all = view.ok_or_else(|| faults::topic_id_gone(topic))?.partitions;
         let (known, unknown): (Vec<_>, Vec<_>) = all.into_iter().partition(|one| one.known);
@@ -242,7 +244,8 @@ impl Api {
         let awaited = unknown
             .into_iter()
             .filter(|one| state.is_alive(&NodeId(one.owner.clone())));
-        Ok((counts, known.len(), awaited.count()))
+        counts.partitions = known;
+        Ok((counts, awaited.count()))
     }
 
     /// The message id of the record that a repeat was dropped for. `None` if that has been deleted since.

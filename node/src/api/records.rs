@@ -26,7 +26,7 @@ use narad_core::budget::poll_bytes;
 use narad_core::consumers::Holder;
 use narad_core::defaults::VISIBILITY_MAX_MS;
 use narad_core::features::Feature;
-use narad_core::ids::{MonoMs, PartitionIndex, WallMs};
+use narad_core::ids::{MonoMs, Offset, PartitionIndex, WallMs};
 use narad_core::meta::{MetaState, Refusal, TopicSettings};
 use narad_core::record::{Fields, Sender};
 use narad_storage::{Batch, Record, RecordRef};
@@ -116,6 +116,8 @@ pub(crate) struct Consume {
     pub(crate) holder: Option<Holder>,
     /// A key of a FIFO queue may give several records, which the caller runs in order.
     pub(crate) runs: bool,
+    /// Records from this offset on get no first delivery.
+    pub(crate) below: Option<Offset>,
 }
 
 fn check_lease_time(name: &str, ms: u64, least_ms: u64) -> Result<(), WireFault> {
@@ -301,6 +303,13 @@ impl Api {
             return Err(WireFault::new(ErrorCode::Refused, message)
                 .hint("consume a child, or alter the topic with --feed-only=false"));
         }
+        // A parked poll would be woken for records that it does not take.
+        if request.below.is_some() && request.wait_ms > 0 {
+            return Err(faults::invalid(
+                "a consume with `below` cannot wait",
+                "set waitMs to 0",
+            ));
+        }
         let relayed = request
             .holder
             .filter(|_| !self.caller.is_denied(self.ctx(), Operation::Peer, ""));
@@ -310,11 +319,17 @@ impl Api {
             topic: topic.id,
             partition: request.partition,
             runs: request.runs,
+            below: request.below,
             name: request.topic,
             max_records: request.max_records.clamp(1, BATCH_MAX_RECORDS),
             max_bytes: request.max_bytes.clamp(1, READ_MAX_BYTES),
             visibility_ms: request.visibility_ms,
         };
+        if !request.local_only
+            && let Some(leased) = consumers::remote_turn(&self.router, &spec).await
+        {
+            return Ok(leased);
+        }
         let max_bytes = spec.max_bytes;
         let answer_permit = self
             .gate

@@ -9,7 +9,7 @@ use crate::clock::wall_ms;
 use crate::faults;
 use crate::lookup::lookup;
 use narad_core::access::Operation;
-use narad_core::ids::TopicName;
+use narad_core::ids::{Offset, TopicName};
 use narad_core::meta::{REDRIVES_MAX, Redrive, RedriveStatus};
 use narad_sqs::attributes::Draft;
 use narad_wire::error::{ErrorCode, WireFault};
@@ -45,6 +45,7 @@ impl Api {
                 ));
             }
         }
+        self.await_own_records(&source).await;
         let counts = self.count(&source).await?;
         if !counts.is_whole {
             let fault = WireFault::new(
@@ -60,6 +61,11 @@ impl Api {
             records_per_s,
             started: wall_ms(),
             wanted: counts.visible + counts.hidden + counts.delayed,
+            ends: counts
+                .partitions
+                .iter()
+                .map(|one| Offset(one.hwm))
+                .collect(),
             moved: 0,
             status: RedriveStatus::Running,
         };

@@ -394,6 +394,8 @@ pub enum ShardRequest {
         holder: Holder,
         /// A key of a FIFO queue may give several records.
         runs: bool,
+        /// Records from this offset on get no first delivery.
+        below: Option<Offset>,
         /// How long to park.
         wait_ms: u64,
         /// The caller polls each owner itself: it is another node, or a client that knows the

@@ -86,6 +86,7 @@ pub(super) async fn consume(
         consumer: params.get_consumer()?.to_string()?,
         holder: Some(Holder(params.get_holder())).filter(|holder| holder.0 != 0),
         runs: params.get_runs(),
+        below: Some(Offset(params.get_below())).filter(|below| below.0 != 0),
     };
     drop(message);
     let leased = api.consume(request).await?;

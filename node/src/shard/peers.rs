@@ -38,6 +38,7 @@ pub(crate) struct RemoteConsume {
     pub(crate) partition: Option<PartitionIndex>,
     pub(crate) holder: Holder,
     pub(crate) runs: bool,
+    pub(crate) below: Option<Offset>,
     /// How long to park at the other node.
     pub(crate) wait_ms: u32,
     /// 0 uses the topic's setting.
@@ -327,6 +328,7 @@ pub(crate) async fn consume(
         params.set_visibility_ms(wanted.visibility_ms);
         params.set_holder(wanted.holder.0);
         params.set_runs(wanted.runs);
+        params.set_below(wanted.below.map_or(0, |below| below.0));
         params.set_local_only(true);
     }
     let result = call(deadline, request.send(), |answer| {

@@ -166,6 +166,7 @@ impl Shard {
                 partition,
                 holder,
                 runs,
+                below,
                 wait_ms,
                 local_only,
                 is_empty,
@@ -179,6 +180,7 @@ impl Shard {
                     partition,
                     holder,
                     runs,
+                    below,
                     local_only,
                     is_empty,
                 };
@@ -410,6 +412,7 @@ mod tests {
                 partition: None,
                 holder: Default::default(),
                 runs: false,
+                below: None,
                 topic: TopicId(1),
                 max_records: 1,
                 max_bytes: 1,

@@ -135,7 +135,7 @@ pub(crate) struct Shard {
     /// Wakes the task that flushes frontiers.
     pub(super) flush: Rc<Notify>,
     /// Rotates starting points, so that no partition is always served first.
-    pub(super) rotation: Cell<usize>,
+    pub(super) rotation: Cell<u32>,
     /// Records being appended to the WAL, which does not count them yet.
     pub(super) wal_in_flight: Cell<u64>,
     pub(crate) memory: Rc<Memory>,
@@ -340,11 +340,12 @@ impl Shard {
         .await;
     }
 
-    /// A counter that advances with every call, for round-robin starting points.
-    pub(crate) fn next_rotation(&self) -> usize {
-        let rotation = self.rotation.get();
-        self.rotation.set(rotation.wrapping_add(1));
-        rotation
+    /// Which of `count` goes first. Callers share it, so it steps by the golden ratio: with steps of one, a caller that
+    /// gets every second value would always begin at the same of two.
+    pub(crate) fn next_rotation(&self, count: usize) -> usize {
+        let fraction = self.rotation.get().wrapping_add(0x9e37_79b9);
+        self.rotation.set(fraction);
+        ((u64::from(fraction) * count as u64) >> u32::BITS) as usize
     }
 
     /// A lease table's first nonce. It is random, so that nonces do not repeat across restarts or

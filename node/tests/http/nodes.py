@@ -70,7 +70,8 @@ class Node:
     def running(self, *args: str) -> Iterator[Self]:
         # With setpriv, a test run that is killed leaves no node behind.
         command = ["setpriv", "--pdeathsig", "KILL", os.environ["NARAD"], "serve", *args]
-        command += ["--node-id", self.name, "--data-dir", "data", "--shards", "1", "--cpus", "none"]
+        command += ["--node-id", self.name, "--data-dir", "data", "--cpus", "none"]
+        command += [] if "--shards" in args else ["--shards", "1"]
         command += ["--listen", self.address, "--http", f"127.0.0.1:{self.http_port}"]
         command += ["--certs-dir", "certs"] if self.tls else []
         command += [] if "--join" in args else ["--peers", f"{self.name}={self.address}"]

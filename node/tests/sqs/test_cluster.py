@@ -70,6 +70,31 @@ def test_a_short_poll_finds_a_message_on_any_node(pair: tuple[Node, Node], name:
     queues[0].settles_at(0)
 
 
+def test_a_backlog_starves_no_other_partition_shard_or_node(tmp_path: Path, name: str) -> None:
+    with (
+        Node(tmp_path).running("--shards", "2") as first,
+        Node(tmp_path, "n2").running("--join", first.address),
+    ):
+        first.http.post("/v1/cluster/pause").raise_for_status()
+        first.narad("topic", "create", name, "--partitions", "8")
+        queue = Queue(connect(first.url), name)
+        assert {one["owner"] for one in first.get(queue.topic)["partitions"]} == {"n1", "n2"}
+        for partition in range(8):
+            first.fill(queue.topic, [{"payload": str(partition)}] * 5, partition=partition)
+        queue.settles_at(40)
+        seen: set[str] = set()
+
+        def has_seen_all() -> bool:
+            for _ in range(16):
+                [message] = queue.take()
+                seen.add(message["Body"])
+                queue.delete(message)
+                first.fill(queue.topic, [{"payload": message["Body"]}], partition=int(message["Body"]))
+            return len(seen) == 8
+
+        until(has_seen_all)
+
+
 class InFlight:
     """Messages of both kinds of queue that are being worked on when their partitions close."""
 

@@ -129,3 +129,54 @@ def test_a_refused_message_holds_back_the_rest_of_its_group(sqs: Any, name: str)
     tasks.start(DestinationArn=queue.arn)
     assert "1024" in tasks.reaches("FAILED", 1)["FailureReason"]
     assert (bodies(queue.take()), bodies(dead.take(2))) == (["first"], [large, "last"])
+
+
+@pytest.mark.parametrize("suffix", ["", ".fifo"])
+def test_a_task_leaves_what_comes_after_its_start(sqs: Any, name: str, suffix: str) -> None:
+    dead = Queue.create(sqs, f"{name}-dead{suffix}")
+    queue, tasks = Queue.create(sqs, name + suffix, RedrivePolicy=dead.as_target()), Tasks(dead)
+    dead.fill("a1", "a2", "b1")
+    held = dead.take()
+    tasks.start(DestinationArn=queue.arn)
+    dead.fill("a3", "b2", "c1")
+    moved = queue.take()
+    dead.release(*held)
+    tasks.reaches("COMPLETED", 3)
+    queue.delete(*moved)
+    assert sorted(bodies(moved + queue.take(2))) == ["a1", "a2", "b1"]
+    left = dead.take(3)
+    assert (sorted(bodies(left)), receive_counts(left)) == (["a3", "b2", "c1"], [1, 1, 1])
+
+
+def test_a_task_fails_where_waiting_does_not_help(node: Node, sqs: Any, dead: Queue, name: str) -> None:
+    target, gone, tasks = Queue.create(sqs, name), Queue.create(sqs, f"{name}-gone"), Tasks(dead)
+    dead.set(RedrivePolicy=gone.as_target())
+    gone.delete_queue()
+    dead.take(VisibilityTimeout=0)
+    tasks.start(DestinationArn=target.arn)
+    assert "RedrivePolicy" in tasks.reaches("FAILED", 2)["FailureReason"]
+    dead.set(RedrivePolicy="")
+    node.narad("topic", "pause", dead.name)
+    tasks.start(DestinationArn=target.arn)
+    assert "paused" in tasks.reaches("FAILED", 0)["FailureReason"]
+    node.narad("topic", "resume", dead.name)
+    tasks.start(DestinationArn=target.arn)
+    tasks.reaches("COMPLETED", 1)
+
+
+def test_only_a_queue_that_sends_its_dead_letters_here_gets_them_back(node: Node, sqs: Any, name: str) -> None:
+    parent, dead, child = Queue.create(sqs, name), Queue.create(sqs, f"{name}-dead"), Queue(sqs, f"{name}-late")
+    node.narad("topic", "create", child.name, "--parent", name, "--delay", "1s")
+    child.set(RedrivePolicy=dead.as_target())
+    parent.set(RedrivePolicy=dead.as_target())
+    parent.send("late")
+    child.take(VisibilityTimeout=0)
+    dead.settles_at(1)
+    child.set(RedrivePolicy="")
+    tasks = Tasks(dead)
+    tasks.start()
+    assert "DestinationArn" in tasks.reaches("FAILED", 0)["FailureReason"]
+    child.set(RedrivePolicy=dead.as_target())
+    tasks.start()
+    tasks.reaches("COMPLETED", 1)
+    assert bodies(child.take()) == ["late"]

@@ -79,8 +79,9 @@ impl Keys {
             + self.behind * BEHIND_KEY_BYTES
     }
 
-    /// The first consecutive records that may be delivered, at most `max`.
-    pub(super) fn next_free(&self, max: u64) -> Option<Run> {
+    /// The first consecutive records that may be delivered, at most `max` and below `hwm`.
+    pub(super) fn next_free(&self, hwm: Offset, max: u64) -> Option<Run> {
+        let max = max.min(hwm.0.saturating_sub(self.free.first()?.0));
         let from = *self.free.first().filter(|_| max > 0)?;
         let consecutive = (0..max)
             .zip(&self.free)

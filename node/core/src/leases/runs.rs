@@ -24,14 +24,20 @@ impl LeaseTable {
                 break;
             }
             let room = self.fresh_room().min(max - offsets.len());
-            offsets.extend(self.reserve_followers(head.from, room, now));
+            offsets.extend(self.reserve_followers(head.from, hwm, room, now));
         }
         offsets.sort_unstable();
         Run::join(offsets)
     }
 
     /// Reserves the records behind a head, up to the first that is not ready.
-    fn reserve_followers(&mut self, head: Offset, max: usize, now: MonoMs) -> Vec<Offset> {
+    fn reserve_followers(
+        &mut self,
+        head: Offset,
+        hwm: Offset,
+        max: usize,
+        now: MonoMs,
+    ) -> Vec<Offset> {
         let Some((key, queue)) = self.keys.queue_of(head) else {
             return Vec::new();
         };
@@ -41,7 +47,7 @@ impl LeaseTable {
         let unfinished = queue.filter(|at| self.keys.is_follower(*at) || self.unseen.contains(*at));
         let ready = unfinished.map_while(|offset| match self.keys.is_follower(offset) {
             true => self.behind.get(offset).copied().filter(is_ready),
-            false => Some(Job::fresh(offset, now)),
+            false => (offset < hwm).then(|| Job::fresh(offset, now)),
         });
         let (jobs, mut before): (Vec<Job>, _) = (ready.take(max).collect(), head);
         for &job in &jobs {

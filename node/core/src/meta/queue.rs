@@ -8,7 +8,7 @@ use super::{Command, MetaState, Refusal, Topic, TopicSettings};
 use crate::dedup::Scope;
 use crate::defaults::FREE_KEY_BYTES;
 use crate::features::Feature;
-use crate::ids::{RaftIndex, TopicName, WallMs};
+use crate::ids::{Offset, RaftIndex, TopicName, WallMs};
 use alloc::collections::BTreeMap;
 use alloc::{format, string::String, sync::Arc, vec::Vec};
 use serde::{Deserialize, Serialize};
@@ -60,8 +60,10 @@ pub struct Redrive {
     pub records_per_s: Option<u32>,
     /// When it was started.
     pub started: WallMs,
-    /// The records that waited then. It moves no more, so records that fail again do not circle.
+    /// The records that waited then.
     pub wanted: u64,
+    /// The end of each partition then. Later records stay, so those that fail again do not circle. Emptied when it ends.
+    pub ends: Vec<Offset>,
     /// Records that it is known to have moved.
     pub moved: u64,
     /// Where it stands.

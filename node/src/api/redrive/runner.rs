@@ -1,7 +1,7 @@
 //! Runs the active redrives that fall to this node.
 //!
 //! A redrive is a consumer and a producer like any other, with the grants of its user. So it needs no state but its
-//! count, and another node can go on with it at any time.
+//! count and where the partitions ended, and another node can go on with it at any time.
 //!
 //! Invariants: a record is acked only after it is durable in its new place; two nodes that both run a redrive for a
 //! moment lease different records.
@@ -23,10 +23,11 @@ use futures::StreamExt;
 use futures::future::{Either, select};
 use futures::stream::FuturesUnordered;
 use narad_core::access::Principal;
-use narad_core::ids::TopicId;
+use narad_core::ids::{PartitionIndex, TopicId};
 use narad_core::meta::{MetaState, Redrive, RedriveStatus, Topic};
 use narad_core::record::{Record, header};
 use narad_wire::error::{ErrorCode, WireFault, code_is_transient};
+use narad_wire::view::PartitionView;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::pin;
@@ -34,12 +35,12 @@ use std::sync::Arc;
 
 /// Redrives that a node runs at once, each with a batch in memory. Further ones wait.
 const RUNNING_MAX: usize = 16;
-const BATCH_RECORDS: u64 = 100;
+const BATCH_RECORDS: u32 = 100;
 const BATCH_BYTES: usize = 1 << 20;
 /// Longer than a produce takes. After a crash, a batch waits for so long.
 const LEASE_MS: u32 = 30_000;
-/// How long a poll waits, and so how long a cancellation may take.
-const WAIT_MS: u32 = 500;
+/// The pause after a round that has found nothing, and so how long a cancellation may take.
+const IDLE_MS: u64 = 500;
 /// The count goes into the metadata at most so often.
 const REPORT_MS: u64 = 500;
 /// Looking for redrives costs a pass over all topics.
@@ -105,6 +106,10 @@ struct Runner {
     api: Api,
     topic: Arc<Topic>,
     redrive: Redrive,
+    /// The partitions that are still to be asked in this round.
+    round: Vec<PartitionIndex>,
+    /// The count when the round began.
+    moved_before_round: Option<u64>,
 }
 
 /// Runs a topic's redrive for as long as it falls to this node, and returns the topic.
@@ -121,7 +126,11 @@ async fn run(router: &Router, id: TopicId) -> TopicId {
             (reported_at, told) = (Some(mono_ms()), runner.redrive.moved);
             runner.report(end.as_ref()).await;
         }
-        if let Some(rate) = runner.redrive.records_per_s.filter(|_| runner.left() > 0) {
+        if let Some(rate) = runner
+            .redrive
+            .records_per_s
+            .filter(|_| runner.redrive.moved < runner.redrive.wanted)
+        {
             let share_ms = (runner.redrive.moved - before) * 1_000 / u64::from(rate.max(1));
             pause(share_ms.saturating_sub(mono_ms().since(began))).await;
         }
@@ -158,11 +167,9 @@ impl Runner {
             api,
             topic,
             redrive,
+            round: Vec::new(),
+            moved_before_round: None,
         })
-    }
-
-    const fn left(&self) -> u64 {
-        self.redrive.wanted.saturating_sub(self.redrive.moved)
     }
 
     /// `None` once the redrive has ended, or is another node's.
@@ -174,17 +181,19 @@ impl Runner {
 
     /// Moves a batch. Returns how the redrive has ended, if it has.
     async fn step(&mut self, status: &RedriveStatus) -> Option<RedriveStatus> {
-        if self.left() == 0 {
-            return Some(RedriveStatus::Completed);
-        } else if *status == RedriveStatus::Cancelling {
+        if *status == RedriveStatus::Cancelling {
             return Some(RedriveStatus::Cancelled);
         } else if wall_ms().0.saturating_sub(self.redrive.started.0) > LIFE_MAX_MS {
             return Some(RedriveStatus::Failed(
                 "it has not ended within 36 hours; start another".into(),
             ));
         }
-        match self.move_batch().await {
-            Ok(has_more) => (!has_more || self.left() == 0).then_some(RedriveStatus::Completed),
+        let has_more = match self.round.pop() {
+            Some(partition) => self.move_batch(partition).await.map(|()| true),
+            None => self.begin_round().await,
+        };
+        match has_more {
+            Ok(has_more) => (!has_more).then_some(RedriveStatus::Completed),
             Err(fault) if code_is_transient(fault.code) || fault.code == ErrorCode::Dead => {
                 tracing::debug!(topic = %self.topic.name, %fault, "a redrive waits");
                 pause(RECONCILE_RETRY_MS).await;
@@ -197,18 +206,56 @@ impl Runner {
         }
     }
 
-    /// Returns whether the topic may have more records.
-    async fn move_batch(&mut self) -> Result<bool, WireFault> {
+    /// Finds the partitions that have records from before the start. Returns whether any may have.
+    async fn begin_round(&mut self) -> Result<bool, WireFault> {
+        let (counts, ends) = (self.api.count(&self.topic).await?, &self.redrive.ends);
+        let is_open = |one: &&PartitionView| {
+            ends.get(one.index as usize)
+                .is_some_and(|end| one.frontier < end.0)
+        };
+        let open: Vec<_> = counts.partitions.iter().filter(is_open).collect();
+        if open.is_empty() && counts.is_whole {
+            return Ok(false);
+        }
+        self.round = open.iter().map(|one| PartitionIndex(one.index)).collect();
+        if self.moved_before_round.replace(self.redrive.moved) == Some(self.redrive.moved) {
+            self.check_stall(open.iter().any(|one| one.backlog.spent > 0))?;
+            pause(IDLE_MS).await;
+        }
+        Ok(true)
+    }
+
+    /// Fails where waiting does not help. Leases and delays end by themselves.
+    fn check_stall(&self, has_spent: bool) -> Result<(), WireFault> {
+        let (state, name) = (self.api.ctx().state(), &self.topic.name);
+        let topic = state.topics.get(&self.topic.id).unwrap_or(&self.topic);
+        let next = topic.settings.dead_letter.as_ref();
+        if topic.settings.paused {
+            Err(faults::invalid(
+                format!("{name} is paused"),
+                "run narad topic resume, and start another task",
+            ))
+        } else if has_spent && next.is_none_or(|next| !state.names.contains_key(next)) {
+            Err(faults::invalid(
+                format!(
+                    "messages have used up the receives of {name}, whose own dead-letter queue is gone"
+                ),
+                "remove its RedrivePolicy, and start another task",
+            ))
+        } else {
+            Ok(())
+        }
+    }
+
+    async fn move_batch(&mut self, partition: PartitionIndex) -> Result<(), WireFault> {
         let (name, rate) = (self.topic.name.0.clone(), self.redrive.records_per_s);
         let request = Consume {
             topic: name.clone(),
-            max_records: self
-                .left()
-                .min(BATCH_RECORDS)
-                .min(rate.map_or(u64::MAX, u64::from)) as usize,
+            max_records: BATCH_RECORDS.min(rate.unwrap_or(u32::MAX)) as usize,
             max_bytes: BATCH_BYTES,
             visibility_ms: LEASE_MS,
-            wait_ms: WAIT_MS,
+            partition: Some(partition),
+            below: Some(self.redrive.ends[partition.0 as usize]),
             consumer: "SQS move task".into(),
             // With several records of a group in a batch, those after a refused one would overtake it.
             runs: false,
@@ -218,9 +265,8 @@ impl Runner {
         let leased = self.api.consume(request).await?;
         if leased.topic != self.topic.id {
             return Err(faults::topic_id_gone(self.topic.id));
-        } else if leased.records.is_empty() {
-            let counts = self.api.count(&self.topic).await?;
-            return Ok(!counts.is_whole || counts.visible + counts.hidden + counts.delayed > 0);
+        } else if !leased.records.is_empty() {
+            self.round.push(partition);
         }
         let mut by_target: BTreeMap<&str, Vec<&Delivered>> = BTreeMap::new();
         let chosen = self.redrive.to.clone();
@@ -237,7 +283,7 @@ impl Runner {
             self.send(&name, target, &records).await?;
         }
         leased.guard.disarm();
-        Ok(true)
+        Ok(())
     }
 
     async fn send(
@@ -246,21 +292,13 @@ impl Runner {
         target: &str,
         leased: &[&Delivered],
     ) -> Result<(), WireFault> {
-        if target.is_empty() {
-            let message = format!(
-                "a message was sent to {source} directly, so it has no queue to go back to"
-            );
-            return Err(faults::invalid(
-                message,
-                "start a task with a DestinationArn",
-            ));
-        }
+        let hops = self.check_target(target)?;
         let records: Vec<Record> = leased.iter().map(|one| self.moved(one)).collect();
         let request = Produce::new(
             target.into(),
             records.iter().map(Record::as_ref).collect(),
             None,
-            0,
+            hops,
         )?;
         drop(records);
         let (mut stored, mut refusal) = (Vec::new(), None);
@@ -276,6 +314,25 @@ impl Runner {
             .await?;
         self.redrive.moved += acked.iter().flatten().count() as u64;
         refusal.map_or(Ok(()), Err)
+    }
+
+    /// Returns the hops to produce with: 1 lets a delay child take its own dead letters, which have had their delay.
+    fn check_target(&self, name: &str) -> Result<u8, WireFault> {
+        let (state, source) = (self.api.ctx().state(), &self.topic.name);
+        let target = state.names.get(name).and_then(|id| state.topics.get(id));
+        let origin = target.filter(|target| target.settings.dead_letter.as_ref() == Some(source));
+        // A consumer of the dead letters could forge a story, to have a record sent with this user's grants.
+        if origin.is_none() && self.redrive.to.is_none() {
+            let message = format!(
+                "a message was sent to {source} directly, or by a queue whose dead letters no longer go there"
+            );
+            return Err(faults::invalid(
+                message,
+                "start a task with a DestinationArn",
+            ));
+        }
+        let feed = origin.and_then(|origin| state.feeding(origin));
+        Ok(feed.is_some_and(|(_, child)| child.delay_ms > 0).into())
     }
 
     /// A FIFO queue gets a record once, also if it is moved again after a crash.
@@ -307,6 +364,9 @@ impl Runner {
             let stored = &mut queue.redrives[0];
             stored.moved = stored.moved.max(self.redrive.moved);
             stored.status = end.unwrap_or(&stored.status).clone();
+            if end.is_some() {
+                stored.ends.clear();
+            }
             match ctx
                 .propose(edit_command(&topic, queue, &topic.settings))
                 .await

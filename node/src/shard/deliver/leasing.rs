@@ -36,6 +36,8 @@ pub(crate) struct LeaseRequest {
     pub(crate) holder: Holder,
     /// A key of a FIFO queue may give several records.
     pub(crate) runs: bool,
+    /// Records from this offset on get no first delivery.
+    pub(crate) below: Option<Offset>,
     /// `None` uses the topic's setting.
     pub(crate) visibility_ms: Option<u64>,
     /// The caller polls each owner itself. When a record arrives, such a request yields to
@@ -53,6 +55,7 @@ struct Quota {
     visibility_ms: u64,
     holder: Holder,
     runs: bool,
+    below: Offset,
     /// The time at which to note first deliveries, in a queue of SQS.
     noted_at: Option<WallMs>,
     is_empty: bool,
@@ -148,7 +151,7 @@ impl Partition {
         self.apply_log_start();
         self.expire_leases(now);
         self.check_room();
-        let (hwm, max) = (self.log.hwm(), quota.max_records);
+        let (hwm, max) = (self.log.hwm().min(quota.below), quota.max_records);
         let take = if quota.runs {
             LeaseTable::take_runs
         } else {
@@ -329,7 +332,7 @@ impl Shard {
         if partitions.is_empty() || settings.feed_only {
             return Ok(Vec::new());
         }
-        let first = self.next_rotation() % partitions.len();
+        let first = self.next_rotation(partitions.len());
         partitions.rotate_left(first);
         let mut delivered: Vec<Delivered> = Vec::new();
         let mut bytes = 0usize;
@@ -345,6 +348,7 @@ impl Shard {
                 visibility_ms: request.visibility_ms.unwrap_or(settings.visibility_ms),
                 holder: request.holder,
                 runs: request.runs,
+                below: request.below.unwrap_or(Offset(u64::MAX)),
                 noted_at: topic.queue.is_some().then(wall_ms),
                 is_empty: request.is_empty && delivered.is_empty(),
             };

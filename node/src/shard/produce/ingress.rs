@@ -158,10 +158,8 @@ impl Shard {
             .filter(|member| member.id != self.ctx.id && state.can_receive(&member.id))
             .cloned()
             .collect();
-        if !nodes.is_empty() {
-            let first = self.next_rotation() % nodes.len();
-            nodes.rotate_left(first);
-        }
+        let first = self.next_rotation(nodes.len());
+        nodes.rotate_left(first);
         nodes.truncate(FORWARDS_MAX);
         nodes
     }
