@@ -6,10 +6,11 @@
 use crate::config::Config;
 use crate::messages::{Answer, ControlRequest, MoverRequest, ProposeError, Proposed, ShardRequest};
 use narad_core::ids::{
-    ClusterId, MonoMs, NodeId, NodeIncarnation, PartitionKey, RaftIndex, ShardIndex,
+    ClusterId, MonoMs, NodeId, NodeIncarnation, PartitionKey, RaftIndex, ShardIndex, TopicId,
 };
 use narad_core::meta::{Command, MetaState};
 use narad_core::moves::{Steer, Steering};
+use narad_core::routing::Turns;
 use narad_wire::error::WireFault;
 use narad_wire::pool::{PeerPool, PoolOptions};
 use narad_wire::rpc::Endpoint;
@@ -185,6 +186,8 @@ pub struct NodeContext {
     pub lease: LeaseCell,
     /// Partitions that records keep away from.
     pub steered: Steered,
+    /// Taken once for each MiB of records without a key.
+    pub(crate) unkeyed_turns: std::sync::Mutex<BTreeMap<TopicId, Turns>>,
     /// The time, for retention.
     pub clock: crate::clock::TrustedClock,
     pub(crate) full_of_delays: crate::delays::FullOfDelays,
@@ -220,6 +223,11 @@ pub struct Farewell {
 }
 
 impl NodeContext {
+    pub(crate) fn unkeyed_turns(&self) -> std::sync::MutexGuard<'_, BTreeMap<TopicId, Turns>> {
+        let locked = self.unkeyed_turns.lock();
+        locked.unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+
     /// The metadata as applied now.
     #[must_use]
     pub fn state(&self) -> Arc<MetaState> {

@@ -39,6 +39,7 @@ mod queues;
 mod records;
 mod replayer;
 mod settling;
+mod spreader;
 mod upkeep;
 mod users;
 
@@ -59,5 +60,6 @@ pub use name::{default_consumer_name, set_consumer_name};
 pub use narad_core::ids::WallMs;
 pub use producer::{Producer, ProducerOptions, Receipt, random_dedup_id};
 pub use replayer::Replay;
+pub use spreader::Spreader;
 pub use upkeep::{Backup, BackupView};
 pub use users::{AccessKey, NewSecret};

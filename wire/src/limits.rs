@@ -223,6 +223,12 @@ pub const RECORD_COST_BYTES: usize = 128;
 pub const LOCATE_PAUSE_MS: u64 = 100;
 /// A picture of the partitions older than this is asked for anew when it is used, in ms.
 pub const LOCATE_MAX_AGE_MS: u64 = 30_000;
+/// The same while records without a key go round, since no answer of an old owner tells of a new one.
+pub const LOCATE_SPREAD_AGE_MS: u64 = 1_000;
+/// How long a [`Spreader`](crate::client::Spreader) waits for a new connection, in ms. Its own node takes the batch otherwise.
+pub const SPREAD_REACH_MS: u64 = 500;
+/// How long it then leaves that owner alone, in ms, so that an address which it cannot reach costs little.
+pub const SPREAD_REST_MS: u64 = 10_000;
 
 const _: () = {
     assert!(PRODUCER_BATCH_RECORDS <= BATCH_MAX_RECORDS);

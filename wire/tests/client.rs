@@ -215,6 +215,38 @@ fn named_partitions_are_kept_and_unkeyed_records_are_spread() {
 }
 
 #[test]
+fn owners_get_shares_by_their_partitions_though_no_batch_is_full_and_a_new_one_is_found() {
+    run(async {
+        let cluster = Cluster::start(3, 4);
+        cluster.move_to(2, 0);
+        let client = client(&cluster, &[0]);
+        let options = ProducerOptions {
+            attempt: Duration::from_secs(60),
+            ..fast()
+        };
+        let producer = client.producer(TOPIC, options);
+        let calls_for = async |count: usize| {
+            let calls = || [0, 1, 2].map(|node| cluster.calls(node, "produce"));
+            let before = calls();
+            for n in 0..count {
+                let receipt = producer.send(Record::new(value(n)), None).await;
+                receipt.unwrap().await.unwrap();
+            }
+            [0, 1, 2].map(|node| calls()[node] - before[node])
+        };
+        assert_eq!(calls_for(80).await, [60, 20, 0]);
+        // The old owner keeps other partitions, so none of its answers tells of this move.
+        cluster.move_to(2, 2);
+        glommio::timer::sleep(Duration::from_millis(
+            narad_wire::limits::LOCATE_SPREAD_AGE_MS,
+        ))
+        .await;
+        calls_for(10).await;
+        assert_eq!(calls_for(80).await, [40, 20, 20]);
+    });
+}
+
+#[test]
 fn a_move_costs_a_detour_and_the_new_owner_is_found() {
     run(async {
         let cluster = Cluster::start(2, 2);

@@ -9,6 +9,7 @@
 use crate::ids::{NodeId, PartitionIndex, PartitionKey, ShardIndex};
 use crate::meta::{MetaState, Topic};
 use crate::moves::Steer;
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 /// The one hash: FNV-1a over the bytes, 64 bits, then the finaliser of MurmurHash3 (two rounds of
@@ -91,11 +92,57 @@ pub enum Route {
 /// commits, and few enough that partitions fill evenly.
 pub const STICKY_BYTES: u64 = 1 << 20;
 
+/// A shard has no producer once each shard could have had so many turns without one of its own.
+const IDLE_ROUNDS: u64 = 4;
+
 /// The partition that records without a key stick to. Each shard has one for each topic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sticky {
     at: Option<PartitionIndex>,
     bytes: u64,
+}
+
+impl Sticky {
+    /// Counts bytes that were routed as none.
+    pub const fn add(&mut self, bytes: u64) {
+        self.bytes += bytes;
+    }
+}
+
+/// An open partition of this node, and its shard.
+pub type Candidate = (PartitionIndex, ShardIndex);
+
+/// Who has had the latest turns of a topic's records without a key. The shards of a node share it.
+#[derive(Debug, Default)]
+pub struct Turns {
+    count: u64,
+    by_shard: BTreeMap<ShardIndex, u64>,
+    by_partition: BTreeMap<PartitionIndex, u64>,
+}
+
+impl Turns {
+    /// Chooses the partition that has waited longest, and of equals the first. That of another shard costs a hop, so it
+    /// counts only while that shard has no producer of its own, or this one has no partition.
+    ///
+    /// # Panics
+    /// When `open` is empty.
+    pub fn take(&mut self, shard: ShardIndex, shards: u32, open: &[Candidate]) -> PartitionIndex {
+        let is_new = self.by_shard.insert(shard, self.count).is_none();
+        let is_idle = |other| {
+            let last = self.by_shard.get(&other);
+            !is_new && last.is_none_or(|last| self.count - last > IDLE_ROUNDS * u64::from(shards))
+        };
+        let rank = |&&(partition, at): &&Candidate| {
+            (
+                at != shard && !is_idle(at),
+                self.by_partition.get(&partition),
+            )
+        };
+        let (chosen, _) = *open.iter().min_by_key(rank).expect("a partition is open");
+        self.count += 1;
+        self.by_partition.insert(chosen, self.count);
+        chosen
+    }
 }
 
 /// The inputs of a routing decision on one shard.
@@ -113,6 +160,8 @@ pub struct RouteContext<'a> {
     /// Whether a partition accepts appends here now: owned, not frozen, not stopped, and holding
     /// the owner's lease if it needs one.
     pub open: &'a dyn Fn(PartitionIndex) -> bool,
+    /// Calls [`Turns::take`] with these partitions, under the node's lock.
+    pub take_turn: &'a dyn Fn(&[Candidate]) -> PartitionIndex,
 }
 
 impl RouteContext<'_> {
@@ -213,54 +262,55 @@ impl RouteContext<'_> {
             sticky.bytes += bytes;
             return Route::Append(at);
         }
-        let near = |p: PartitionIndex| shard_of(self.key(p), self.shards) == self.shard;
-        let open: Vec<PartitionIndex> = self.all().filter(|p| self.is_open(*p)).collect();
-        let mut choice: Vec<PartitionIndex> = open.iter().copied().filter(|p| near(*p)).collect();
-        if choice.is_empty() {
-            choice = open;
+        let mut open: Vec<PartitionIndex> = self.all().filter(|p| self.is_open(*p)).collect();
+        if open.is_empty() {
+            return self.any_by_wal(bytes, sticky);
         }
-        let local = !choice.is_empty();
-        if !local {
-            // No partition is open here, so go through the WAL to any partition with a living
-            // owner. That includes a frozen local one.
-            let alive = |p: &PartitionIndex| {
-                self.state
-                    .is_alive(&self.topic.partitions[p.0 as usize].owner)
-            };
-            if sticky.bytes < STICKY_BYTES
-                && let Some(at) = sticky.at
-                && at.0 < self.partitions()
-                && alive(&at)
-            {
-                sticky.bytes += bytes;
-                return Route::Wal {
-                    partition: at,
-                    pinned: false,
-                };
-            }
-            choice = self.all().filter(alive).collect();
-            if choice.is_empty() {
-                choice = self.all().collect();
-            }
-        }
-        // Round robin. Each shard starts at a different partition.
-        let next = match sticky.at {
-            Some(last) => choice.iter().copied().find(|p| *p > last),
-            None => pick(&choice, hash(&self.shard.0.to_le_bytes())),
-        };
-        let partition = next.unwrap_or(choice[0]);
+        let first = self.next_of(&open, sticky);
+        open.sort_by_key(|p| *p < first);
+        let open = open
+            .into_iter()
+            .map(|p| (p, shard_of(self.key(p), self.shards)));
+        let partition = (self.take_turn)(&open.collect::<Vec<_>>());
         *sticky = Sticky {
             at: Some(partition),
             bytes,
         };
-        if local {
-            Route::Append(partition)
-        } else {
-            Route::Wal {
-                partition,
-                pinned: false,
+        Route::Append(partition)
+    }
+
+    /// No partition is open here, so any with a living owner will do. That includes a frozen local one.
+    fn any_by_wal(&self, bytes: u64, sticky: &mut Sticky) -> Route {
+        let alive = |p: &PartitionIndex| {
+            self.state
+                .is_alive(&self.topic.partitions[p.0 as usize].owner)
+        };
+        let stays = |at: &PartitionIndex| {
+            sticky.bytes < STICKY_BYTES && at.0 < self.partitions() && alive(at)
+        };
+        let partition = sticky.at.filter(stays).unwrap_or_else(|| {
+            let mut choice: Vec<_> = self.all().filter(alive).collect();
+            if choice.is_empty() {
+                choice = self.all().collect();
             }
+            sticky.bytes = 0;
+            self.next_of(&choice, sticky)
+        });
+        sticky.at = Some(partition);
+        sticky.add(bytes);
+        Route::Wal {
+            partition,
+            pinned: false,
         }
+    }
+
+    /// Round robin. Each shard starts at a different partition.
+    fn next_of(&self, choice: &[PartitionIndex], sticky: &Sticky) -> PartitionIndex {
+        let next = match sticky.at {
+            Some(last) => choice.iter().copied().find(|p| *p > last),
+            None => pick(choice, hash(&self.shard.0.to_le_bytes())),
+        };
+        next.unwrap_or(choice[0])
     }
 
     fn is_open(&self, partition: PartitionIndex) -> bool {

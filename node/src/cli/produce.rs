@@ -18,8 +18,9 @@ use futures::future::select;
 use futures::stream::{FuturesUnordered, StreamExt};
 use narad_core::ids::PartitionIndex;
 use narad_core::record::Record;
-use narad_wire::client::{Produced, Stored};
+use narad_wire::client::{Produced, Spreader, Stored};
 use narad_wire::error::{WireError, WireFault};
+use narad_wire::runtime::Tokio;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
@@ -112,6 +113,7 @@ async fn pump(
     let progress = Progress::new(session.json);
     let began = Instant::now();
     let mut batches = source.start(bounds);
+    let spreader = session.spreader(&args.topic);
     let mut running = FuturesUnordered::new();
     let mut failure: Option<CliError> = None;
     let (mut reading, mut read_bytes, mut is_id_used) = (true, 0_u64, false);
@@ -133,7 +135,8 @@ async fn pump(
                 }
                 if let Some((last, _)) = records.last() {
                     tally.last = *last;
-                    running.push(send(session, args, records, interrupt.clone()).boxed_local());
+                    let sent = send(session, &spreader, args, records, interrupt.clone());
+                    running.push(sent.boxed_local());
                 }
             }
             Event::Read(Err(error)) => {
@@ -280,6 +283,7 @@ struct Sent {
 
 async fn send(
     session: &Session,
+    spreader: &Spreader<Tokio>,
     args: &ProduceArgs,
     mut records: Vec<(u64, Record)>,
     mut interrupt: Interrupt,
@@ -289,8 +293,12 @@ async fn send(
     let (mut pause, mut has_told) = (PAUSE.0, false);
     loop {
         let calls: Vec<Record> = records.iter().map(|(_, record)| record.clone()).collect();
-        let call =
-            session.produce_once_full(&args.topic, &calls, args.partition.map(PartitionIndex));
+        let call = match args.partition.map(PartitionIndex) {
+            None => spreader.produce_once(&calls).left_future(),
+            named => session
+                .produce_once_full(&args.topic, &calls, named)
+                .right_future(),
+        };
         let Some(answer) = interrupt.with_grace(call).await else {
             break;
         };

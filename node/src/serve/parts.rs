@@ -106,6 +106,7 @@ impl Parts {
                 message: error.to_string(),
             })?;
         let ctx = Arc::new(NodeContext {
+            unkeyed_turns: Default::default(),
             id: config.node_id.clone(),
             incarnation: NodeIncarnation(rand::random_range(1..limits::JSON_EXACT_BELOW)),
             disk: dir.disk(),

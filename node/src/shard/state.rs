@@ -297,6 +297,7 @@ impl Shard {
             .retain(|topic, notify| keep(*topic) || Rc::strong_count(notify) > 1);
         self.flows.borrow_mut().retain(|topic, _| keep(*topic));
         self.sticky.borrow_mut().retain(|topic, _| keep(*topic));
+        self.ctx.unkeyed_turns().retain(|topic, _| keep(*topic));
         self.accepted.borrow_mut().retain(|topic, _| keep(*topic));
         self.slots.borrow_mut().retain(|key, slot| {
             keep(key.topic) || slot.open().is_some() || Rc::strong_count(slot) > 1

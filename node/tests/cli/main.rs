@@ -6,6 +6,7 @@
 mod help;
 mod input;
 mod manual;
+mod spread;
 mod support;
 mod work;
 

@@ -87,15 +87,8 @@ impl NodeSpec {
     pub fn command(&self) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_narad"));
         command
-            .args([
-                "serve",
-                "--node-id",
-                &self.id,
-                "--cpus",
-                "none",
-                "--shards",
-                "1",
-            ])
+            .args(["serve", "--node-id", &self.id, "--cpus", "none"])
+            .args((!self.more.iter().any(|arg| arg == "--shards")).then_some("--shards=1"))
             .arg("--data-dir")
             .arg(&self.dir)
             .args(["--listen", &self.addr()])

@@ -19,6 +19,8 @@ use std::time::{Duration, Instant};
 /// Owners of a topic's partitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Placement {
+    /// The topic's incarnation.
+    pub(super) topic: u64,
     /// Owner's address by partition; `None` where the owner is dead or has no address.
     owners: Vec<Option<Rc<str>>>,
     /// Every owner once, in the order of its first partition.
@@ -61,6 +63,9 @@ struct State {
     /// When it was asked for last.
     asked: Option<Instant>,
     stale: bool,
+    /// The partition whose owner gets records without a key, and how much it has had.
+    turn: usize,
+    taken_bytes: usize,
 }
 
 /// The picture of one topic. Clones share it.
@@ -91,6 +96,9 @@ impl<R: Runtime> Locator<R> {
                 placement: Rc::default(),
                 asked: None,
                 stale: true,
+                // Producers that send little must not all begin at one owner.
+                turn: rand::random::<u16>().into(),
+                taken_bytes: 0,
             })),
             asking: Rc::default(),
         }
@@ -112,6 +120,28 @@ impl<R: Runtime> Locator<R> {
     /// Something did not fit the picture: the next [`Locator::fresh`] asks again.
     pub(super) fn suspect(&self) {
         self.state.borrow_mut().stale = true;
+    }
+
+    /// Counts records without a key, and returns their owner. Each partition stands for a turn of `turn_bytes`, so
+    /// that owners get shares by their partitions.
+    pub(super) fn unkeyed_owner(&self, bytes: usize, turn_bytes: usize) -> Option<Rc<str>> {
+        let State {
+            placement,
+            asked,
+            stale,
+            turn,
+            taken_bytes,
+        } = &mut *self.state.borrow_mut();
+        if *taken_bytes > 0 && *taken_bytes + bytes > turn_bytes {
+            (*turn, *taken_bytes) = (*turn + 1, 0);
+            let max_age = Duration::from_millis(limits::LOCATE_SPREAD_AGE_MS);
+            *stale |= asked.is_some_and(|asked| asked.elapsed() >= max_age);
+        }
+        *taken_bytes += bytes;
+        let owners = &placement.owners;
+        let mut round = (*turn..*turn + owners.len()).map(|at| at % owners.len());
+        *turn = round.find(|at| owners[*at].is_some())?;
+        owners[*turn].clone()
     }
 
     /// Whether asking makes sense now.
@@ -143,6 +173,7 @@ impl<R: Runtime> Locator<R> {
             .map(|node| (node.id.as_str(), node.addr.as_str()))
             .collect();
         let mut placement = Placement {
+            topic: view.topic.id,
             visibility_ms: view.topic.settings.visibility_ms,
             is_ordered: view.topic.all_settings.ordered,
             max_deliveries: view.topic.settings.max_deliveries,

@@ -121,8 +121,6 @@ struct Shared<R: Runtime> {
     settled: Notify,
     /// Flushes under way: while there is one, nothing lingers.
     flushing: Cell<usize>,
-    /// Spreads unkeyed batches over the owners.
-    turn: Cell<usize>,
 }
 
 /// Produces records of one topic. Clones share batches. Not `Send`.
@@ -163,7 +161,6 @@ impl<R: Runtime> Client<R> {
                 pending: Cell::new(0),
                 settled: Notify::new(),
                 flushing: Cell::new(0),
-                turn: Cell::new(0),
             }),
         }
     }
@@ -243,7 +240,7 @@ impl<R: Runtime> Producer<R> {
             }
             (Some(index), _) => route(placement.owner(index).cloned()),
             (None, Some(_)) => BLIND,
-            (None, None) => route(self.unkeyed(placement.owners())),
+            (None, None) => route(self.unkeyed(bytes)),
         };
         let (done, receipt) = oneshot::channel();
         shared.pending.set(shared.pending.get() + 1);
@@ -266,12 +263,15 @@ impl<R: Runtime> Producer<R> {
         }
     }
 
-    /// The node of the current turn; it is another's turn after each batch.
-    fn unkeyed(&self, owners: &[Rc<str>]) -> Option<Rc<str>> {
-        if owners.is_empty() {
-            return None;
-        }
-        Some(owners[self.shared.turn.get() % owners.len()].clone())
+    /// The node of the current turn. A turn is as much as fills a batch, in however many calls that goes.
+    fn unkeyed(&self, bytes: usize) -> Option<Rc<str>> {
+        let ProducerOptions {
+            batch_bytes,
+            batch_records,
+            ..
+        } = self.shared.options;
+        let share_bytes = bytes.max(batch_bytes / batch_records).max(1);
+        self.shared.locator.unkeyed_owner(share_bytes, batch_bytes)
     }
 
     fn enqueue(&self, route: Route, pending: Pending, bytes: usize) {
@@ -286,9 +286,6 @@ impl<R: Runtime> Producer<R> {
         queue.bytes += bytes;
         if queue.bytes >= options.batch_bytes || queue.waiting.len() >= options.batch_records {
             queue.full.notify_one();
-            if route.partition.is_none() {
-                self.shared.turn.set(self.shared.turn.get().wrapping_add(1));
-            }
         }
         drop(queues);
         if is_new {

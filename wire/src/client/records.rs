@@ -10,7 +10,7 @@ use narad_core::ids::PartitionIndex;
 use std::time::Duration;
 
 /// One result a record, in order.
-type Outcomes<T = Produced> = Result<Vec<Result<T, WireFault>>, WireError>;
+pub(super) type Outcomes<T = Produced> = Result<Vec<Result<T, WireFault>>, WireError>;
 
 impl<R: Runtime> Client<R> {
     /// Produces one batch at any one node, once: records of partitions that the node does not own

@@ -99,6 +99,7 @@ impl Fixture {
             shard: ShardIndex(0),
             shards: 1,
             open: &open,
+            take_turn: &|open| open[0].0,
         };
         context.route_around(
             |p| self.steer.filter(|_| p.0 == 0),
@@ -235,11 +236,35 @@ fn an_own_shards_partition_is_preferred() {
             shard: ShardIndex(shard),
             shards: 4,
             open: &|_| true,
+            take_turn: &|open| Turns::default().take(ShardIndex(shard), 4, open),
         };
         let Route::Append(at) = context.route(Affinity::Any, 1, &mut Sticky::default()) else {
             panic!("all are open");
         };
         assert_eq!(shard_of(key(id, at.0), 4), ShardIndex(shard));
+    }
+}
+
+#[test]
+fn partitions_of_idle_shards_get_turns_and_those_of_busy_ones_cost_no_hop() {
+    let open: Vec<_> = (0..12)
+        .map(|p| (PartitionIndex(p), ShardIndex(p % 4)))
+        .collect();
+    for busy in 1..=4 {
+        let (mut turns, mut counts) = (Turns::default(), [0; 12]);
+        for turn in 0..1_200 {
+            let shard = turn % busy;
+            let chosen = turns.take(ShardIndex(shard), 4, &open).0;
+            counts[chosen as usize] += 1;
+            assert!(
+                chosen % 4 == shard || chosen % 4 >= busy,
+                "{busy} busy, turn {turn}"
+            );
+        }
+        assert!(
+            counts.iter().all(|count| (90..=110).contains(count)),
+            "{busy} busy: {counts:?}"
+        );
     }
 }
 

@@ -33,6 +33,7 @@ impl World {
                     shard: ShardIndex(0),
                     shards: 1,
                     open: &open,
+                    take_turn: &|open| open[0].0,
                 };
                 let steered = |partition| {
                     let p = self.number_of(narad_core::ids::PartitionKey {

@@ -75,12 +75,20 @@ impl Shard {
         usable: impl Fn(PartitionIndex) -> bool,
     ) -> Route {
         let target = |index: PartitionIndex| topic.partitions[index.0 as usize].target.as_ref();
+        let shards = u32::try_from(self.ctx.shards.len()).expect("shards fit u32");
         let context = RouteContext {
             state,
             topic,
             node: &self.ctx.id,
             shard: self.index,
-            shards: u32::try_from(self.ctx.shards.len()).expect("shards fit u32"),
+            shards,
+            take_turn: &|open| {
+                let mut turns = self.ctx.unkeyed_turns();
+                turns
+                    .entry(topic.id)
+                    .or_default()
+                    .take(self.index, shards, open)
+            },
             open: &|index| {
                 usable(index) && target(index).is_none_or(|target| target.handoff.is_none())
             },

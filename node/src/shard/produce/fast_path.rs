@@ -86,7 +86,16 @@ fn place(
     if !shard.is_mine(key) {
         return None;
     }
-    shard.known_slot(key)?.usable_at_once()
+    let partition = shard.known_slot(key)?.usable_at_once()?;
+    // A batch that takes the general path is counted there.
+    if named.is_none() && batch.get(0)?.key.is_none() {
+        shard
+            .sticky
+            .borrow_mut()
+            .get_mut(&topic.id)?
+            .add(bytes as u64);
+    }
+    Some(partition)
 }
 
 fn target(
@@ -103,12 +112,7 @@ fn target(
         (None, None) => Affinity::Any,
         (None, Some(key)) => Affinity::Keyed(key),
     };
-    let unkeyed = if affinity == Affinity::Any {
-        batch.bytes() as u64
-    } else {
-        0
-    };
-    match shard.route_one(state, topic, affinity, unkeyed, |_| true) {
+    match shard.route_one(state, topic, affinity, 0, |_| true) {
         Route::Append(index) => Some(index),
         Route::Wal { .. } | Route::UnknownPartition { .. } => None,
     }

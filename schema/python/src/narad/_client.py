@@ -40,6 +40,7 @@ from ._records import (
 )
 from ._settings import Setting, adopted, setting_fields
 from ._signals import working
+from ._spread import Spread
 from ._views import Consumers, Jobs, Member, Moves, NodeInfo, Topic, Unreached, view
 from ._worker import Worker
 
@@ -95,6 +96,7 @@ class Client:
     ) -> None:
         self._chosen_name = chosen_name(name)
         self._line = Line(servers, credentials or Credentials.from_env(), call_s)
+        self._spread = Spread(self._line)
         self._give_up_s = give_up_s
         self._dedup_ids = dedup_ids
         self._joiner = Joiner()
@@ -120,16 +122,17 @@ class Client:
         return self._chosen_name or process_name(os.getpid())
 
     def close(self) -> None:
-        """Ends the connection. Calls that still run fail."""
+        """Ends the connections. Calls that still run fail."""
         self._line.close()
+        self._spread.close()
 
     async def produce(
         self, topic: str, records: Iterable[Record], partition: int = -1, *, dedup_id: str | bytes | None = None
     ) -> list[Placed]:
         """Stores any number of records; each is on a disk when this returns. Raises `ProduceError` if any is not.
 
-        Without a partition the key decides, or else the id, or else the node. What is in doubt is sent again, so a
-        record without an id can be stored twice. `dedup_id` is the id of a single record.
+        Without a partition the key decides, or else the id, or else the owners take turns. What is in doubt is sent
+        again, so a record without an id can be stored twice. `dedup_id` is the id of a single record.
         Small batches of concurrent callers share a call. In an ordered topic, calls with a key in common take turns.
         """
         if not isinstance(topic, str) or type(partition) is not int:
@@ -148,7 +151,8 @@ class Client:
             return getattr(node, method)(topic=topic, records=part, partition=partition)
 
         # Each method is joined apart, so that a node without `produceFull` fails nobody else's plain records.
-        attempt = partial(self._joiner.send, (topic, partition, method), partial(self._attempt, send, read))
+        once = partial(self._attempt, send, read) if partition >= 0 else partial(self._in_turn, topic, send, read)
+        attempt = partial(self._joiner.send, (topic, partition, method), once)
         store = partial(self._repeat, attempt, self.repeated)
         if self._order.is_ordered(topic) is not False and (keys := {item["key"] for item in items if "key" in item}):
             results = await self._store_keyed(topic, keys, items, store)
@@ -433,16 +437,26 @@ class Client:
                 raise copy.copy(error)
         return [(one, error) for one, error in zip(deliveries, results) if error]
 
-    async def _attempt(self, send: SendItems, read: Callable[[Any], object], items: list[Fields]) -> list[Any]:
+    async def _in_turn(
+        self, topic: str, send: SendItems, read: Callable[[Any], object], items: list[Fields]
+    ) -> list[Any]:
+        owner, line = await self._spread.owner_for(topic, items) or ("", None)
+        results = await self._attempt(send, read, items, line)
+        if line and _any_failed(results) and any(type(one) is NaradError and one.code in TRANSIENT for one in results):
+            self._spread.rest(owner)
+        return results
+
+    async def _attempt(
+        self, send: SendItems, read: Callable[[Any], object], items: list[Fields], line: Line | None = None
+    ) -> list[Any]:
+        line = line or self._line
         if len(items) == 1 and size_bytes(items) > CALL_MAX_BYTES:  # it might end the connection
             return [NaradError("tooLarge", "the record is larger than a call may be", "split it")]
-        results = await self._line.attempt(
-            lambda node: send(node, items), lambda answer: list(map(read, answer.results))
-        )
+        results = await line.attempt(lambda node: send(node, items), lambda answer: list(map(read, answer.results)))
         if not isinstance(results, NaradError):
             if len(results) == len(items):
                 if _any_failed(results) and any(type(one) is NaradError and one.code in ELSEWHERE for one in results):
-                    self._line.drop()
+                    line.drop()
                 return results
             results = NaradError("internal", "the node did not answer every item", "see its log")
         results.whole_call = True
@@ -476,9 +490,9 @@ _clients: weakref.WeakSet[Client] = weakref.WeakSet()
 def _start_anew() -> None:
     """An inherited client makes a connection of its own, and sends nothing that the parent had queued."""
     for client in _clients:
-        _fork.inherited.append((client._line, client._joiner, client._floor, client._order))
+        _fork.inherited.append((client._line, client._joiner, client._floor, client._order, client._spread))
         client._line, client._joiner, client._floor = client._line.unconnected(), Joiner(), Floor()
-        client._order = Order()
+        client._order, client._spread = Order(), Spread(client._line)
 
 
 async def _each(parts: Iterable[list[Fields]], store: Attempt) -> list[Any]:

@@ -201,6 +201,7 @@ class Line:
         self._retiring: weakref.WeakSet[Connection] = weakref.WeakSet()
         self._dialling: asyncio.Task[Connection | NaradError] | None = None
         self._closed = False
+        self._logs_outages = True
         self._outage_logged = False
 
     def unconnected(self) -> Line:
@@ -210,6 +211,15 @@ class Line:
         line._retiring = weakref.WeakSet()
         line._outage_logged = False
         return line
+
+    def beside(self, server: str) -> Line:
+        """A line with the same settings to one other node. Its outages are not logged, since this line takes over."""
+        line = self.unconnected()
+        line._servers, line._logs_outages = [address(server)], False
+        return line
+
+    def is_connected(self) -> bool:
+        return self._connection is not None and self._connection.takes_calls()
 
     def close(self) -> None:
         self._closed = True
@@ -275,7 +285,7 @@ class Line:
         if any(error.code in TRANSIENT for error in errors):
             message = "no node answers: " + "; ".join(error.message for error in errors)
             # Once for each outage: calls are retried for a minute, and would be silent until then.
-            if not self._outage_logged:
+            if self._logs_outages and not self._outage_logged:
                 log(logging.WARNING, "%s", message)
                 self._outage_logged = True
             advice_ms = max(error.retry_after_ms for error in errors)

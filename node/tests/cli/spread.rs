@@ -1,0 +1,43 @@
+//! Records without a key reach every node, shard and partition.
+
+use crate::support::{Dir, PATIENCE, founding_with, ok};
+use serde_json::Value;
+use std::time::Instant;
+
+fn counts(server: &str, topic: &str) -> Vec<u64> {
+    let view: Value =
+        serde_json::from_str(&ok(server, &["--json", "topic", "describe", topic])).unwrap();
+    let partitions = view["partitions"].as_array().unwrap().iter();
+    partitions.map(|one| one["hwm"].as_u64().unwrap()).collect()
+}
+
+#[test]
+fn a_long_input_fills_all_partitions_alike_and_a_short_one_stays_together() {
+    let dir = Dir::new("spread");
+    let nodes = founding_with(&dir, 2, &["--shards", "2"]);
+    let (server, began) = (nodes[0].spec.addr(), Instant::now());
+    // An owner that is slow to connect is left out for a while, so a busy machine may need another round.
+    for round in 0.. {
+        let topic = format!("t{round}");
+        ok(&server, &["topic", "create", &topic, "--partitions", "8"]);
+        ok(
+            &server,
+            &["produce", &topic, "--count", "10", "--size", "64KiB"],
+        );
+        let short = counts(&server, &topic);
+        assert!(
+            short.iter().filter(|count| **count > 0).count() <= 1,
+            "{short:?}"
+        );
+        ok(
+            &server,
+            &["produce", &topic, "--count", "1024", "--size", "64KiB"],
+        );
+        let long = counts(&server, &topic);
+        if long.iter().all(|count| (96..=160).contains(count)) {
+            return;
+        }
+        assert!(began.elapsed() < PATIENCE, "{long:?}");
+        ok(&server, &["topic", "delete", &topic, "--yes"]);
+    }
+}

@@ -1,0 +1,56 @@
+"""Records without a key go to every owner."""
+
+import asyncio
+from unittest import mock
+
+from support import CLUSTER, Case, run
+
+import narad
+from narad import _spread
+
+QUARTERS = [narad.Record(bytes(1 << 18))] * 2
+
+
+@mock.patch.object(_spread, "_REACH_S", 60)  # a busy machine must not look like an owner that is away
+class Spread(Case):
+    partitions = 3
+
+    async def asyncSetUp(self):
+        await super().asyncSetUp()
+        for partition in range(3):
+            # This waits until the partition's log is open.
+            self.assertEqual([one async for one in self.client.replay(self.topic, partition)], [])
+
+    async def counts(self):
+        return [one.hwm for one in (await self.client.describe_topic(self.topic)).partitions]
+
+    async def produce(self, mib, records=QUARTERS):
+        for _ in range(2 * mib):
+            await self.client.produce(self.topic, records)
+
+    async def test_owners_take_turns_after_the_first_mib(self):
+        await self.produce(1)
+        self.assertEqual(await self.counts(), [4, 0, 0])
+        await self.produce(6)
+        self.assertEqual(await self.counts(), [12, 8, 8])
+
+    async def test_an_address_that_leads_to_another_topic_gets_nothing(self):
+        read = _spread._read_owners
+        with mock.patch.object(_spread, "_read_owners", lambda answer: (answer.topic.id + 1, read(answer)[1])):
+            await self.produce(4)
+        self.assertEqual(await self.counts(), [16, 0, 0])
+
+    async def test_the_own_node_takes_the_share_of_an_owner_that_is_away(self):
+        await self.produce(4)
+        partitions = (await self.client.describe_topic(self.topic)).partitions
+        leader = next(member.id for member in await self.client.members() if member.role == "leader")
+        away = next(one for one in partitions[1:] if one.owner != leader)
+        await run(CLUSTER, "kill", away.owner)
+        try:
+            await self.produce(3)
+        finally:
+            await run(CLUSTER, "restart", away.owner)
+        while not all(one.known for one in (await self.client.describe_topic(self.topic)).partitions):
+            await asyncio.sleep(0.05)
+        counts = await self.counts()
+        self.assertEqual((sum(counts), counts[away.index]), (28, away.hwm))

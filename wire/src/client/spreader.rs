@@ -1,0 +1,144 @@
+//! Spreads whole batches over a topic's owners, for a caller that makes its own batches and repeats them itself.
+//!
+//! Invariants: a batch goes on to the client's own node only if no owner may have stored it; an owner's address gets
+//! records only once it has shown the same topic, since behind a tunnel it may lead to another cluster.
+
+use super::calls;
+use super::handle::Client;
+use super::locator::Locator;
+use super::model::Stored;
+use super::records::Outcomes;
+use crate::convert::FullRecord;
+use crate::error::{WireError, code_is_transient};
+use crate::limits::{PRODUCER_BATCH_BYTES, SPREAD_REACH_MS, SPREAD_REST_MS};
+use crate::runtime::{Runtime, within};
+use narad_schema::client_capnp::node;
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+#[derive(Clone, Copy)]
+enum Reach {
+    Reached,
+    RestsUntil(Instant),
+}
+
+/// Produces batches of one topic, each in one call. Not `Send`.
+pub struct Spreader<R: Runtime> {
+    locator: Locator<R>,
+    /// A short input stays together at the client's own node, and needs no further connection.
+    own_left_bytes: Cell<usize>,
+    owners: RefCell<HashMap<Rc<str>, Reach>>,
+}
+
+impl<R: Runtime> Client<R> {
+    /// A spreader for one topic.
+    #[must_use]
+    pub fn spreader(&self, topic: &str) -> Spreader<R> {
+        Spreader {
+            locator: Locator::new(self.clone(), topic),
+            own_left_bytes: Cell::new(PRODUCER_BATCH_BYTES),
+            owners: RefCell::default(),
+        }
+    }
+}
+
+impl<R: Runtime> Spreader<R> {
+    /// As [`Client::produce_once_full`]. After the first MiB, batches without keys and dedup ids go to the owners in turn.
+    ///
+    /// # Errors
+    /// As [`Client::produce_once`].
+    pub async fn produce_once(&self, records: &[FullRecord]) -> Outcomes<Stored> {
+        let (client, topic) = (self.locator.client(), self.locator.topic());
+        if let Some(addr) = self.owner_for(records).await
+            && let Some(node) = self.reach(&addr).await
+        {
+            let (time, all) = (
+                client.options().deadline,
+                records.iter().map(FullRecord::as_ref),
+            );
+            let sent = calls::pass_on(client.runtime(), &node, time, topic, all, None, 0).await;
+            let is_troubled = |outcomes: &Vec<_>| {
+                let mut faults = outcomes.iter().filter_map(|one| Result::as_ref(one).err());
+                faults.any(|fault: &crate::error::WireFault| code_is_transient(fault.code))
+            };
+            if sent.as_ref().map_or(true, is_troubled) {
+                self.rest(&addr);
+            }
+            if sent.as_ref().is_err_and(WireError::connection_lost) {
+                client.pool().failed(&addr);
+            }
+            if sent.as_ref().err().is_none_or(WireError::outcome_unknown) {
+                return sent;
+            }
+        }
+        client.produce_once_full(topic, records, None).await
+    }
+
+    async fn owner_for(&self, records: &[FullRecord]) -> Option<Rc<str>> {
+        if records
+            .iter()
+            .any(|one| one.as_ref().routing_key().is_some())
+        {
+            return None;
+        }
+        let (bytes, left_bytes) = (
+            records.iter().map(FullRecord::bytes).sum(),
+            self.own_left_bytes.get(),
+        );
+        self.own_left_bytes.set(left_bytes.saturating_sub(bytes));
+        if left_bytes > 0 {
+            return None;
+        }
+        // An old picture costs a detour at worst.
+        let placement = self
+            .locator
+            .fresh()
+            .await
+            .unwrap_or_else(|_| self.locator.known());
+        self.owners
+            .borrow_mut()
+            .retain(|addr, _| placement.owners().contains(addr));
+        let owner = self.locator.unkeyed_owner(bytes, PRODUCER_BATCH_BYTES);
+        // With one owner there is nothing to spread, and a change of route would let records overtake others.
+        owner.filter(|_| placement.owners().len() > 1)
+    }
+
+    async fn reach(&self, addr: &Rc<str>) -> Option<node::Client> {
+        let is_checked = match self.owners.borrow().get(addr) {
+            Some(Reach::RestsUntil(until)) if Instant::now() < *until => return None,
+            known => matches!(known, Some(Reach::Reached)),
+        };
+        let (client, time) = (
+            self.locator.client(),
+            Duration::from_millis(SPREAD_REACH_MS),
+        );
+        let connect = async {
+            let node = client.pool().node(addr).await?;
+            let is_ours = is_checked || {
+                let there =
+                    calls::locate(client.runtime(), &node, time, self.locator.topic()).await?;
+                there.topic.id == self.locator.known().topic
+            };
+            Ok::<_, WireError>(is_ours.then_some(node))
+        };
+        let node = within(client.runtime(), time, connect).await.ok().flatten();
+        match node {
+            Some(_) => drop(
+                self.owners
+                    .borrow_mut()
+                    .insert(addr.clone(), Reach::Reached),
+            ),
+            None => self.rest(addr),
+        }
+        node
+    }
+
+    fn rest(&self, addr: &Rc<str>) {
+        let until = Instant::now() + Duration::from_millis(SPREAD_REST_MS);
+        self.owners
+            .borrow_mut()
+            .insert(addr.clone(), Reach::RestsUntil(until));
+    }
+}
