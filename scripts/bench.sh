@@ -15,7 +15,7 @@ usage() {
 usage: scripts/bench.sh [--check] [--peers | --only "COMMAND…"] [--dir DIR] [--out DIR]
 
   --check      exit with 1 when a bar falls short
-  --peers      the same work on Narad, Redis and NATS, which are installed with apt where they are missing
+  --peers      the same work on Narad, Redis, NATS, beanstalkd and RabbitMQ, which apt installs where they are missing
   --only LIST  of storage, copy, freeze, produce, flow, jobs, extras, once, throttle, drain and peers (default: the first
                three; each of the others takes some minutes more)
   --dir DIR    where data goes, on a real disk with 8 GiB of room (default: /var/tmp, or target)
@@ -101,7 +101,7 @@ for command in $ONLY; do
   drain) run drain ;;
   peers)
     PATH="$PATH:/usr/sbin"
-    ensure_packages redis-server=redis-server nats-server=nats-server
+    ensure_packages redis-server=redis-server nats-server=nats-server beanstalkd=beanstalkd rabbitmq-server=rabbitmq-server
     run peers
     ;;
   esac

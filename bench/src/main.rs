@@ -83,7 +83,7 @@ enum Command {
     Once(OnceArgs),
     /// A quiet user's p99 beside a user who sends all it can
     Neighbours(NeighboursArgs),
-    /// The same produce work on Narad, Redis and NATS, with bars
+    /// The same work on Narad and on other queues, with bars
     Peers(PeersArgs),
     /// Answer calls with the bytes that came, until standard input ends: one side of produce
     #[command(hide = true)]

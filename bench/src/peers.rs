@@ -1,5 +1,6 @@
-//! `narad-bench peers`: the same produce work on Narad, Redis and NATS, in turns on one disk; and Narad's moves.
+//! `narad-bench peers`: the same work on Narad and other queues, in turns on one disk; and Narad's moves.
 
+mod jobs;
 mod line;
 mod server;
 
@@ -51,6 +52,9 @@ pub struct PeersArgs {
     /// Leave out the rows about moves, which only Narad has
     #[arg(long)]
     pub no_moves: bool,
+    /// Measure only whole jobs
+    #[arg(long)]
+    pub only_jobs: bool,
     /// Exit with 1 when a bar falls short
     #[arg(long)]
     pub check: bool,
@@ -63,12 +67,38 @@ pub struct PeersArgs {
 pub async fn run(args: &PeersArgs, stop: &Stop) -> Result<(String, BarReport), RigError> {
     args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);
+    let (port, mut bars) = (crate::ports::claim()?, Vec::new());
     let sides = [
         format!("Narad {}, every record synced", env!("CARGO_PKG_VERSION")),
-        Kind::Redis.describe()?,
-        Kind::Nats.describe()?,
+        Kind::Redis.describe(&args.cluster.dir, port)?,
+        Kind::Nats.describe(&args.cluster.dir, port)?,
+        Kind::Beanstalkd.describe(&args.cluster.dir, port)?,
+        Kind::RabbitMq.describe(&args.cluster.dir, port)?,
     ];
-    let port = crate::ports::claim()?;
+    let (mut tables, jobs) = jobs::run(args, port, &mut bars, stop).await?;
+    let mut figures = json!({ "sides": sides, "jobs": jobs });
+    if !args.only_jobs {
+        tables += "\n\n";
+        tables += &produce_and_moves(args, port, &mut bars, &mut figures, stop).await?;
+    }
+    let report = BarReport {
+        command: "peers",
+        machine,
+        bars,
+        figures,
+    };
+    let text = format!("{}\n\n{tables}\n\n{}", sides.join("\n"), report.text());
+    Ok((text, report))
+}
+
+/// Adds the bars and the figures, and returns the table.
+async fn produce_and_moves(
+    args: &PeersArgs,
+    port: u16,
+    bars: &mut Vec<Bar>,
+    figures: &mut serde_json::Value,
+    stop: &Stop,
+) -> Result<String, RigError> {
     let mut rows = table(&[
         "records of 1 KiB, median (quartiles)",
         "Narad",
@@ -98,7 +128,7 @@ pub async fn run(args: &PeersArgs, stop: &Stop) -> Result<(String, BarReport), R
         rows.add_row(std::iter::once(name.to_owned()).chain(cells));
         produced.push(json!({"work": name, "records_per_s": rates}));
     }
-    let bars = vec![
+    bars.extend([
         Bar::paired(
             "batches / the best peer's",
             &turns.map(|[[narad, redis, nats], ..]| narad / redis.max(nats)),
@@ -114,26 +144,27 @@ pub async fn run(args: &PeersArgs, stop: &Stop) -> Result<(String, BarReport), R
             &turns.map(|[_, [narad, tasks, _], [_, clients, _], _]| narad / tasks.max(clients)),
             LEAD,
         ),
-    ];
+        Bar::paired(
+            "64 clients / Redis's 64 clients",
+            &turns.map(|[_, _, [narad, redis, _], _]| narad / redis),
+            Bound::AtLeast(1.2),
+        ),
+    ]);
     let moved = if args.no_moves {
         Vec::new()
     } else {
         moves(&args.cluster, stop).await?
     };
     rows.add_rows(moved.clone());
-    let report = BarReport {
-        command: "peers",
-        machine,
-        bars,
-        figures: json!({"sides": sides, "produce": produced, "moves": moved}),
-    };
-    let text = format!(
-        "{}\n\n{}\n\n{}",
-        sides.join("\n"),
-        render(&rows),
-        report.text()
-    );
-    Ok((text, report))
+    (figures["produce"], figures["moves"]) = (produced.into(), json!(moved));
+    Ok(render(&rows))
+}
+
+/// Gets what the server before has freed off the disk.
+fn settle_disk(args: &PeersArgs) -> std::io::Result<()> {
+    Ok(nix::unistd::syncfs(std::fs::File::open(
+        &args.cluster.dir,
+    )?)?)
 }
 
 /// Records a second of a fresh server: a peer on this port, or Narad.
@@ -145,8 +176,7 @@ async fn measure(
 ) -> Result<f64, RigError> {
     let shape = (records, RECORD_BYTES);
     let load = (tasks, Duration::from_millis(args.slot_ms));
-    // What the one before has freed is off the disk first.
-    nix::unistd::syncfs(std::fs::File::open(&args.cluster.dir)?).map_err(std::io::Error::from)?;
+    settle_disk(args)?;
     if let Some(kind) = peer {
         let server = Server::start(kind, &args.cluster.dir, port)?;
         return rate(

@@ -7,6 +7,7 @@
 pub mod bars;
 mod http;
 pub mod matrix;
+mod placement;
 
 use crate::limits::PAIRS_MIN;
 use crate::report::bars::{Bar, BarReport};
@@ -142,7 +143,9 @@ pub async fn run(args: &ProduceArgs, stop: &Stop) -> Result<Outcome, RigError> {
         if turn == 0 {
             bars.extend(bars::all(&bench, &mut figures).await?);
             bars.extend(http::bars(&bench, &mut figures).await?);
+            bars.extend(placement::keyed(&bench, &mut figures).await?);
         }
+        bars.extend(placement::spread(&bench, nodes, &mut figures).await?);
         if args.wants("matrix") {
             rows.extend(matrix::measure(&bench, nodes).await?);
         }

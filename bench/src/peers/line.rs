@@ -25,7 +25,7 @@ struct Line {
     _tasks: [glommio::Task<()>; 2],
 }
 
-fn publish(subject: &str, inbox: usize, body: &[u8]) -> Vec<u8> {
+pub(super) fn publish(subject: &str, inbox: usize, body: &[u8]) -> Vec<u8> {
     [
         format!("PUB {subject} in.{inbox} {}\r\n", body.len()).as_bytes(),
         body,
@@ -90,6 +90,7 @@ impl Line {
                 answer(&mut reader, &mut line).await?;
                 publish("s", number, &value(bytes))
             }
+            Kind::Beanstalkd | Kind::RabbitMq => unreachable!("they only run whole jobs"),
         };
         let (requests, queued) = mpsc::unbounded::<Rc<[u8]>>();
         let (waiters, mut waiting) = mpsc::unbounded::<Waiter>();
@@ -132,7 +133,7 @@ pub(super) struct PeerCaller {
     bytes: usize,
 }
 
-fn failed(error: impl ToString) -> WireError {
+pub(super) fn failed(error: impl ToString) -> WireError {
     WireError::Protocol {
         message: error.to_string(),
     }

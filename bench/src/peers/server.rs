@@ -1,17 +1,26 @@
-//! Redis and NATS as processes on loopback, each for one measurement.
+//! The peers as processes on loopback, each for one measurement.
 
 use crate::rig::RigError;
 use crate::rig::place::temp_dir_in;
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-const READY_WITHIN: Duration = Duration::from_secs(30);
+const READY_WITHIN: Duration = Duration::from_secs(60);
+/// Debian's `rabbitmq-server` on the path starts the system's own broker, as its user.
+const DEBIANS_RABBITMQ: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 pub(super) enum Kind {
     Redis,
     Nats,
+    Beanstalkd,
+    RabbitMq,
 }
 
 impl Kind {
@@ -19,27 +28,39 @@ impl Kind {
         match self {
             Self::Redis => "redis-server",
             Self::Nats => "nats-server",
+            Self::Beanstalkd => "beanstalkd",
+            Self::RabbitMq => "rabbitmq-server",
         }
     }
 
-    /// The fastest settings that are as durable as it can be. The last flag takes the directory.
-    const fn settings(self) -> &'static [&'static str] {
+    /// The fastest settings that are as durable as it can be. RabbitMQ takes the next two ports too.
+    fn commands(self, dir: &Path, port: u16) -> Vec<Command> {
+        let (mut command, text) = (Command::new(self.program()), port.to_string());
         match self {
-            Self::Redis => &[
-                "--appendonly",
-                "yes",
-                "--appendfsync",
-                "always",
-                "--save",
-                "",
-                "--auto-aof-rewrite-percentage",
-                "0",
-                "--bind",
+            Self::Redis => command
+                .args([
+                    "--appendonly",
+                    "yes",
+                    "--appendfsync",
+                    "always",
+                    "--save",
+                    "",
+                ])
+                .args(["--auto-aof-rewrite-percentage", "0"])
+                .args(["--bind", "127.0.0.1", "--port", &text, "--dir"]),
+            Self::Nats => command.args([
+                "--jetstream",
+                "--addr",
                 "127.0.0.1",
-                "--dir",
-            ],
-            Self::Nats => &["--jetstream", "--addr", "127.0.0.1", "--store_dir"],
+                "--port",
+                &text,
+                "--store_dir",
+            ]),
+            Self::Beanstalkd => command.args(["-f0", "-l", "127.0.0.1", "-p", &text, "-b"]),
+            Self::RabbitMq => return rabbitmq(dir, port),
         }
+        .arg(dir);
+        vec![command]
     }
 
     fn failed(self, why: impl std::fmt::Display) -> RigError {
@@ -50,55 +71,122 @@ impl Kind {
     }
 
     /// Its version, and what its answer promises.
-    pub(super) fn describe(self) -> Result<String, RigError> {
-        let out = Command::new(self.program())
-            .arg("--version")
-            .output()
-            .map_err(|error| self.failed(error))?;
-        let out = String::from_utf8_lossy(&out.stdout);
-        let version = out
+    pub(super) fn describe(self, dir: &Path, port: u16) -> Result<String, RigError> {
+        let printed = |flag| Ok(Command::new(self.program()).arg(flag).output()?.stdout);
+        let out = match self {
+            Self::Redis | Self::Nats => printed("--version"),
+            Self::Beanstalkd => printed("-v"),
+            // `rabbitmqctl version` would leave a port mapper behind, which listens on every address.
+            Self::RabbitMq => greeted_version(&Server::start(self, dir, port)?.addr),
+        };
+        let out = String::from_utf8_lossy(&out.map_err(|error| self.failed(error))?).into_owned();
+        let mut words = out
             .split_whitespace()
-            .find_map(|word| word.strip_prefix('v'))
-            .unwrap_or("?")
-            .trim_start_matches('=');
+            .map(|word| word.trim_start_matches(['v', '=']));
+        let version = words
+            .find(|word| word.starts_with(|c: char| c.is_ascii_digit()))
+            .unwrap_or("?");
         Ok(match self {
             Self::Redis => format!("Redis {version} streams, synced (appendfsync always)"),
             Self::Nats => format!("NATS {version} JetStream, file storage, not synced"),
+            Self::Beanstalkd => format!("beanstalkd {version}, synced (-f0)"),
+            Self::RabbitMq => {
+                format!("RabbitMQ {version}, a quorum queue of one member, synced before a confirm")
+            }
         })
     }
 }
 
+/// The version that RabbitMQ names in its greeting.
+fn greeted_version(addr: &str) -> std::io::Result<Vec<u8>> {
+    const FIELD: &[u8] = b"\x07versionS\0\0\0";
+    let (mut stream, mut greeting) = (TcpStream::connect(addr)?, [0; 4_096]);
+    stream.set_read_timeout(Some(READY_WITHIN))?;
+    stream.write_all(b"AMQP\0\0\x09\x01")?;
+    let length = stream.read(&mut greeting)?;
+    let mut rests = (0..length).map(|at| &greeting[at..length]);
+    let version = rests.find_map(|rest| {
+        let (length, text) = rest.strip_prefix(FIELD)?.split_first()?;
+        text.get(..usize::from(*length))
+    });
+    Ok(version.unwrap_or_default().into())
+}
+
+/// The first on the path.
+fn rabbitmq_program() -> String {
+    let (name, path) = (
+        Kind::RabbitMq.program(),
+        std::env::var_os("PATH").unwrap_or_default(),
+    );
+    let found = std::env::split_paths(&path).find(|dir| dir.join(name).exists());
+    match found {
+        Some(dir) if !dir.ends_with("sbin") => name.into(),
+        _ => DEBIANS_RABBITMQ.into(),
+    }
+}
+
+/// Erlang's port mapper and the broker, apart from any that the machine runs.
+fn rabbitmq(dir: &Path, port: u16) -> Vec<Command> {
+    let mut all = ["epmd".into(), rabbitmq_program()].map(Command::new);
+    for command in &mut all {
+        command
+            .envs(["HOME", "RABBITMQ_MNESIA_BASE", "RABBITMQ_LOG_BASE"].map(|name| (name, dir)))
+            .envs(
+                [
+                    "RABBITMQ_CONF_ENV_FILE",
+                    "RABBITMQ_CONFIG_FILE",
+                    "RABBITMQ_ADVANCED_CONFIG_FILE",
+                    "RABBITMQ_ENABLED_PLUGINS_FILE",
+                ]
+                .map(|name| (name, dir.join(name))),
+            )
+            .envs(["RABBITMQ_NODE_IP_ADDRESS", "ERL_EPMD_ADDRESS"].map(|name| (name, "127.0.0.1")))
+            .env("RABBITMQ_NODENAME", "bench@localhost")
+            .env(
+                "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS",
+                "-kernel inet_dist_use_interface {127,0,0,1}",
+            )
+            .env("RABBITMQ_NODE_PORT", port.to_string())
+            .env("RABBITMQ_DIST_PORT", (port + 1).to_string())
+            .env("ERL_EPMD_PORT", (port + 2).to_string());
+    }
+    all.into()
+}
+
 /// Ended and removed when dropped, so that its unwritten pages cost the next measurement nothing.
 pub(super) struct Server {
-    child: Child,
+    /// Each leads a process group.
+    children: Vec<Child>,
     pub(super) addr: String,
-    _place: tempfile::TempDir,
+    place: tempfile::TempDir,
 }
 
 impl Server {
     pub(super) fn start(kind: Kind, dir: &Path, port: u16) -> Result<Self, RigError> {
-        let place = temp_dir_in(dir)?;
-        let child = Command::new(kind.program())
-            .args(kind.settings())
-            .arg(place.path())
-            .args(["--port", &port.to_string()])
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .map_err(|error| kind.failed(error))?;
         let mut server = Self {
-            child,
+            children: Vec::new(),
             addr: format!("127.0.0.1:{port}"),
-            _place: place,
+            place: temp_dir_in(dir)?,
         };
+        for mut command in kind.commands(server.place.path(), port) {
+            let quiet = command
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .stderr(Stdio::null());
+            let child = quiet.process_group(0).spawn();
+            server
+                .children
+                .push(child.map_err(|error| kind.failed(error))?);
+        }
         let began = Instant::now();
         while began.elapsed() < READY_WITHIN {
             std::thread::sleep(Duration::from_millis(100));
-            if let Some(status) = server.child.try_wait()? {
-                return Err(kind.failed(status));
+            for child in &mut server.children {
+                if let Some(status) = child.try_wait()? {
+                    return Err(kind.failed(status));
+                }
             }
-            if std::net::TcpStream::connect(&server.addr).is_ok() {
+            if TcpStream::connect(&server.addr).is_ok() {
                 return Ok(server);
             }
         }
@@ -108,7 +196,14 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        for child in self.children.iter_mut().rev() {
+            let _ = killpg(Pid::from_raw(child.id().cast_signed()), Signal::SIGKILL);
+            let _ = child.wait();
+        }
+        // A script's children end a moment after it, and the next server needs the port.
+        let began = Instant::now();
+        while TcpStream::connect(&self.addr).is_ok() && began.elapsed() < READY_WITHIN {
+            std::thread::sleep(Duration::from_millis(10));
+        }
     }
 }

@@ -1,0 +1,248 @@
+//! Whole jobs on Narad and its peers: each worker has a connection, and produces, takes and acks one job at a time.
+//!
+//! Invariants: a job counts only if it has come back with its body; all sides run under one driver, in turns.
+
+mod amqp;
+mod text;
+
+use super::PeersArgs;
+use super::line::failed;
+use super::server::{Kind, Server};
+use crate::http::Http;
+use crate::limits::{CALL_DEADLINE, PAIRS_MIN};
+use crate::produce::{PARTITIONS, RECORD_BYTES, TOPIC, bars::slots};
+use crate::report::bars::{Bar, Bound, Pairs};
+use crate::report::{render, table};
+use crate::rig::bench_cluster::Measured;
+use crate::rig::callers::Caller;
+use crate::rig::cpu::Cpu;
+use crate::rig::drive::{self, Slot, Until};
+use crate::rig::{RigError, call};
+use crate::stop::Stop;
+use futures::io::BufReader;
+use hyper::body::Bytes;
+use narad_wire::error::WireError;
+use narad_wire::runtime::{Glommio, Runtime, within};
+use serde_json::{Value, json};
+use std::cell::RefCell;
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Workers, their row, and the least lead over the best peer that syncs.
+const ROWS: [(usize, &str, f64); 2] = [
+    (64, "whole jobs, 64 connections", 2.0),
+    (1, "whole jobs, one connection", 1.3),
+];
+/// NATS comes last, because it does not sync.
+const SIDES: [(&str, Option<Kind>); 5] = [
+    ("Narad", None),
+    ("Redis", Some(Kind::Redis)),
+    ("beanstalkd", Some(Kind::Beanstalkd)),
+    ("RabbitMQ", Some(Kind::RabbitMq)),
+    ("NATS", Some(Kind::Nats)),
+];
+const BODY: [u8; RECORD_BYTES] = [b'j'; RECORD_BYTES];
+
+type Stream = BufReader<<Glommio as Runtime>::Stream>;
+
+fn check_body(body: &[u8]) -> io::Result<()> {
+    match body == BODY {
+        true => Ok(()),
+        false => Err(io::Error::other("a job has come back with another body")),
+    }
+}
+
+struct Ours(Http);
+
+impl Caller for Ours {
+    async fn call(&self, _: usize) -> Result<u64, WireError> {
+        #[derive(serde::Deserialize)]
+        struct Leased<'a> {
+            payload: &'a str,
+            receipt_handle: &'a str,
+        }
+        let send = async |method, route: &str, body| {
+            let request = hyper::Request::builder()
+                .method(method)
+                .header("host", "narad");
+            self.0
+                .send(
+                    request.uri(format!("/v1/topics/{TOPIC}/{route}")),
+                    Bytes::from_static(body),
+                )
+                .await
+        };
+        send("POST", "produce", &BODY).await?;
+        let (_, answer) = send("GET", "consume?wait=10s", b"").await?;
+        let leased: Leased<'_> = serde_json::from_slice(&answer).map_err(failed)?;
+        check_body(leased.payload.as_bytes()).map_err(failed)?;
+        send(
+            "POST",
+            &format!("ack?receipt_handle={}", leased.receipt_handle),
+            b"",
+        )
+        .await?;
+        Ok(1)
+    }
+
+    fn record_bytes(&self) -> u64 {
+        RECORD_BYTES as u64
+    }
+}
+
+enum Worker {
+    Text(text::Worker),
+    Amqp(amqp::Worker),
+}
+
+/// The connections that run no job at present.
+struct Theirs(RefCell<Vec<Worker>>);
+
+impl Theirs {
+    async fn connect(kind: Kind, addr: &str, count: usize) -> io::Result<Self> {
+        // Each row has a queue of its own.
+        let (mut workers, queue) = (Vec::new(), format!("jobs{count}"));
+        for number in 0..count {
+            let stream = BufReader::new(Glommio.connect(addr, CALL_DEADLINE).await?);
+            workers.push(match kind {
+                Kind::RabbitMq => Worker::Amqp(amqp::Worker::open(stream, &queue).await?),
+                _ => Worker::Text(text::Worker::open(kind, stream, &queue, number).await?),
+            });
+        }
+        Ok(Self(workers.into()))
+    }
+}
+
+impl Caller for Theirs {
+    async fn call(&self, _: usize) -> Result<u64, WireError> {
+        let idle = self.0.borrow_mut().pop();
+        let mut worker = idle.ok_or_else(|| failed("its connection has failed before"))?;
+        let job = async {
+            match &mut worker {
+                Worker::Text(worker) => worker.job().await.map_err(failed),
+                Worker::Amqp(worker) => worker.job().await.map_err(failed),
+            }
+        };
+        within(&Glommio, CALL_DEADLINE, job).await?;
+        self.0.borrow_mut().push(worker);
+        Ok(1)
+    }
+
+    fn record_bytes(&self) -> u64 {
+        RECORD_BYTES as u64
+    }
+}
+
+async fn warm_slot(
+    caller: impl Caller + 'static,
+    workers: usize,
+    args: &PeersArgs,
+    stop: &Stop,
+) -> Result<Slot, RigError> {
+    let (caller, cpu) = (Rc::new(caller), Cpu::default());
+    let until = Until::Time(Duration::from_millis(args.slot_ms));
+    drive::closed(&caller, workers, until, &cpu, stop).await?;
+    drive::closed(&caller, workers, until, &cpu, stop).await
+}
+
+/// Every row, on a fresh server.
+async fn measure(
+    args: &PeersArgs,
+    peer: Option<Kind>,
+    port: u16,
+    stop: &Stop,
+) -> Result<Vec<Slot>, RigError> {
+    super::settle_disk(args)?;
+    let mut rows = Vec::new();
+    if let Some(kind) = peer {
+        let server = Server::start(kind, &args.cluster.dir, port)?;
+        for (workers, ..) in ROWS {
+            let connect = async {
+                Theirs::connect(kind, &server.addr, workers)
+                    .await
+                    .map_err(failed)
+            };
+            let theirs = call(
+                "connecting to a peer",
+                within(&Glommio, CALL_DEADLINE, connect).await,
+            )?;
+            rows.push(warm_slot(theirs, workers, args, stop).await?);
+        }
+        return Ok(rows);
+    }
+    let cluster = Measured::start(&args.cluster, 1).await?;
+    for (workers, ..) in ROWS {
+        cluster.fresh(TOPIC, PARTITIONS).await?;
+        let http = call(
+            "looking for the HTTP port",
+            Http::of(cluster.client(), Default::default()).await,
+        )?;
+        rows.push(warm_slot(Ours(http), workers, args, stop).await?);
+    }
+    Ok(rows)
+}
+
+/// Adds the bars, and returns the table and the figures.
+pub(super) async fn run(
+    args: &PeersArgs,
+    port: u16,
+    bars: &mut Vec<Bar>,
+    stop: &Stop,
+) -> Result<(String, Value), RigError> {
+    let mut all: [[Vec<Slot>; SIDES.len()]; ROWS.len()] = Default::default();
+    for turn in 0..PAIRS_MIN {
+        eprintln!("whole jobs: turn {} of {PAIRS_MIN}", turn + 1);
+        for side in (turn..turn + SIDES.len()).map(|at| at % SIDES.len()) {
+            for (row, slot) in all
+                .iter_mut()
+                .zip(measure(args, SIDES[side].1, port, stop).await?)
+            {
+                row[side].push(slot);
+            }
+        }
+    }
+    let mut rows = table(&[
+        "jobs of 1 KiB",
+        "server",
+        ">jobs/s",
+        ">quartiles",
+        ">p50 ms",
+        ">p99 ms",
+    ]);
+    let mut figures = Vec::new();
+    for ((_, name, lead), sides) in ROWS.into_iter().zip(&all) {
+        let rate = |side: usize, turn: usize| sides[side][turn].records_per_s();
+        let best = |turn| {
+            (1..SIDES.len() - 1)
+                .map(|side| rate(side, turn))
+                .fold(0.0, f64::max)
+        };
+        let ratios: Vec<_> = (0..PAIRS_MIN)
+            .map(|turn| rate(0, turn) / best(turn))
+            .collect();
+        bars.push(Bar::paired(
+            format!("{name} / the best synced peer's"),
+            &ratios,
+            Bound::AtLeast(lead),
+        ));
+        for ((server, _), runs) in SIDES.into_iter().zip(sides) {
+            let of = |figure: &dyn Fn(&Slot) -> f64| {
+                Pairs::of(&runs.iter().map(figure).collect::<Vec<_>>())
+                    .expect("every run has had calls")
+            };
+            let ms = |quantile| format!("{:.2}", of(&|slot| slot.us(quantile) as f64).median / 1e3);
+            let Pairs { median, q1, q3, .. } = of(&Slot::records_per_s);
+            rows.add_row([
+                name.into(),
+                server.into(),
+                format!("{median:.0}"),
+                format!("{q1:.0} .. {q3:.0}"),
+                ms(0.5),
+                ms(0.99),
+            ]);
+            figures.push(json!({ "work": name, "server": server, "figures": slots(runs) }));
+        }
+    }
+    Ok((render(&rows), figures.into()))
+}

@@ -1,0 +1,121 @@
+//! Where records go: keys over many partitions, and records without a key over nodes.
+
+use super::{Bench, RECORD_BYTES, TOPIC, bars::slots};
+use crate::limits::PAIRS_MIN;
+use crate::report::bars::{Bar, Bound};
+use crate::rig::callers::{Marks, ProduceCaller, SharedCaller};
+use crate::rig::drive::{self, Slot, Until};
+use crate::rig::turns::{compare, in_turns};
+use crate::rig::{RigError, call};
+use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+const CLIENTS: usize = 64;
+const KEYED_PARTITIONS: u32 = 64;
+/// Records a call, and the bar's name.
+const KEYED: [(usize, &str); 2] = [
+    (
+        1,
+        "keys over 64 partitions, one record a call: share of no keys",
+    ),
+    (
+        100,
+        "keys over 64 partitions, batches of 100: share of no keys",
+    ),
+];
+const KEYED_SHARE: Bound = Bound::AtLeast(0.8);
+const SPREAD_RECORDS: u64 = 200_000;
+/// How far a partition's records may be from the mean, as a share of it.
+const SPREAD_DEVIATION: Bound = Bound::AtMost(0.2);
+
+/// Records that all have different keys, against records without.
+pub(super) async fn keyed(
+    bench: &Bench<'_>,
+    figures: &mut Map<String, Value>,
+) -> Result<Vec<Bar>, RigError> {
+    let (mut bars, cluster) = (Vec::new(), bench.cluster);
+    for (records, name) in KEYED.into_iter().filter(|row| bench.args.wants(row.1)) {
+        let sides = in_turns(name, async |side| {
+            cluster.fresh(TOPIC, KEYED_PARTITIONS).await?;
+            let caller =
+                ProduceCaller::connect(cluster.servers(), CLIENTS, TOPIC, (records, RECORD_BYTES));
+            let marks = [Marks::Keys(u64::MAX), Marks::None][side];
+            let caller = Rc::new(call("connecting", caller.await)?.with_marks(marks));
+            let drive = |time| {
+                drive::closed(
+                    &caller,
+                    CLIENTS,
+                    Until::Time(time),
+                    cluster.cpu(),
+                    bench.stop,
+                )
+            };
+            // This makes the logs.
+            drive(bench.args.slot() / 2).await?;
+            drive(bench.args.slot()).await
+        })
+        .await?;
+        let rates = sides
+            .each_ref()
+            .map(|side| side.iter().map(Slot::records_per_s).collect());
+        compare(&mut bars, name, rates, KEYED_SHARE);
+        let told = json!({ "keyed": slots(&sides[0]), "unkeyed": slots(&sides[1]) });
+        figures.insert(format!("keys_{records}"), told);
+    }
+    Ok(bars)
+}
+
+/// Tasks share one producer, and wait for one record each.
+pub(super) async fn spread(
+    bench: &Bench<'_>,
+    nodes: usize,
+    figures: &mut Map<String, Value>,
+) -> Result<Option<Bar>, RigError> {
+    let (name, cluster) = (
+        format!("spread without keys, cluster of {nodes}: largest deviation of a partition"),
+        bench.cluster,
+    );
+    if !bench.args.wants(&name) {
+        return Ok(None);
+    }
+    eprintln!("measuring: {name}");
+    let (mut runs, mut deviations, mut bytes_by_node) = (Vec::new(), Vec::new(), BTreeMap::new());
+    for _ in 0..PAIRS_MIN {
+        cluster
+            .fresh(TOPIC, super::PARTITIONS * nodes as u32)
+            .await?;
+        let caller = Rc::new(SharedCaller::new(cluster.client(), TOPIC, RECORD_BYTES));
+        runs.push(
+            drive::closed(
+                &caller,
+                CLIENTS,
+                Until::Calls(SPREAD_RECORDS),
+                cluster.cpu(),
+                bench.stop,
+            )
+            .await?,
+        );
+        let topic = call(
+            "looking at the topic",
+            cluster.client().describe_topic(TOPIC).await,
+        )?;
+        let mean = SPREAD_RECORDS as f64 / topic.partitions.len() as f64;
+        let off = topic
+            .partitions
+            .iter()
+            .map(|one| (one.hwm as f64 / mean - 1.0).abs());
+        deviations.push(off.fold(0.0, f64::max));
+        for one in topic.partitions {
+            *bytes_by_node.entry(one.owner).or_insert(0) += one.hwm * RECORD_BYTES as u64;
+        }
+    }
+    let told = json!({ "produce": slots(&runs), "bytes_by_node": bytes_by_node });
+    figures.insert(format!("spread_{nodes}"), told);
+    Ok(Some(Bar::median(
+        name,
+        "ratio",
+        &deviations,
+        SPREAD_DEVIATION,
+    )))
+}
