@@ -38,6 +38,6 @@ fn a_long_input_fills_all_partitions_alike_and_a_short_one_stays_together() {
             return;
         }
         assert!(began.elapsed() < PATIENCE, "{long:?}");
-        ok(&server, &["topic", "delete", &topic, "--yes"]);
+        ok(&server, &["topic", "delete", &topic]);
     }
 }

@@ -22,7 +22,14 @@ class Spread(Case):
             self.assertEqual([one async for one in self.client.replay(self.topic, partition)], [])
 
     async def counts(self):
-        return [one.hwm for one in (await self.client.describe_topic(self.topic)).partitions]
+        return [one.hwm for one in await self.described()]
+
+    async def described(self):
+        while True:
+            partitions = (await self.client.describe_topic(self.topic)).partitions
+            if all(one.known for one in partitions):
+                return partitions
+            await asyncio.sleep(0.05)
 
     async def produce(self, mib, records=QUARTERS):
         for _ in range(2 * mib):
@@ -42,7 +49,7 @@ class Spread(Case):
 
     async def test_the_own_node_takes_the_share_of_an_owner_that_is_away(self):
         await self.produce(4)
-        partitions = (await self.client.describe_topic(self.topic)).partitions
+        partitions = await self.described()
         leader = next(member.id for member in await self.client.members() if member.role == "leader")
         away = next(one for one in partitions[1:] if one.owner != leader)
         await run(CLUSTER, "kill", away.owner)
@@ -50,7 +57,5 @@ class Spread(Case):
             await self.produce(3)
         finally:
             await run(CLUSTER, "restart", away.owner)
-        while not all(one.known for one in (await self.client.describe_topic(self.topic)).partitions):
-            await asyncio.sleep(0.05)
         counts = await self.counts()
         self.assertEqual((sum(counts), counts[away.index]), (28, away.hwm))
