@@ -441,7 +441,7 @@ class Client:
         self, topic: str, send: SendItems, read: Callable[[Any], object], items: list[Fields]
     ) -> list[Any]:
         owner, line = await self._spread.owner_for(topic, items) or ("", None)
-        results = await self._attempt(send, read, items, line)
+        results = await self._attempt(send, read, items, line=line)
         if line and _any_failed(results) and any(type(one) is NaradError and one.code in TRANSIENT for one in results):
             self._spread.rest(owner)
         return results
