@@ -1,6 +1,7 @@
 //! Produce, consume and ack over HTTP, on kept-alive connections.
 
 use crate::limits::CALL_DEADLINE;
+use crate::rig::callers::wrong;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Bytes;
@@ -26,12 +27,6 @@ pub struct Http {
 fn lost(error: impl ToString) -> WireError {
     WireError::Disconnected {
         message: error.to_string(),
-    }
-}
-
-fn unreadable(what: impl ToString) -> WireError {
-    WireError::Protocol {
-        message: what.to_string(),
     }
 }
 
@@ -163,7 +158,7 @@ impl Http {
         request: hyper::http::request::Builder,
         body: Bytes,
     ) -> Result<(u16, Bytes), WireError> {
-        let request = request.body(Full::new(body)).map_err(unreadable)?;
+        let request = request.body(Full::new(body)).map_err(wrong)?;
         narad_wire::rpc::with_deadline(CALL_DEADLINE, async {
             let kept = std::iter::from_fn(|| self.idle.borrow_mut().pop_front())
                 .find(|sender| !sender.is_closed());
@@ -212,7 +207,7 @@ impl Http {
         serde_json::Deserializer::from_slice(&body)
             .into_iter()
             .collect::<Result<_, _>>()
-            .map_err(unreadable)
+            .map_err(wrong)
     }
 
     pub(crate) async fn produce(
@@ -244,7 +239,7 @@ impl Http {
             .await?;
         lines
             .iter()
-            .map(|line| delivery(line).ok_or_else(|| unreadable(line)))
+            .map(|line| delivery(line).ok_or_else(|| wrong(line)))
             .collect()
     }
 

@@ -13,7 +13,7 @@ use crate::report::{MoveFigures, Outcome, mib, render, spread_ms, table};
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::callers::{Caller, ProduceCaller, SharedCaller};
 use crate::rig::cpu::Cpu;
-use crate::rig::drive::{self, Until};
+use crate::rig::drive::{self, Slot, Until};
 use crate::rig::{RigError, call};
 use crate::stop::Stop;
 use line::PeerCaller;
@@ -110,7 +110,9 @@ async fn produce_and_moves(
         eprintln!("peers: turn {} of {PAIRS_MIN}", turn + 1);
         for ((_, shape), rates) in WORK.into_iter().zip(rates) {
             for side in (turn..turn + 3).map(|at| at % 3) {
-                rates[side] = measure(args, (SIDES[side], port), shape, stop).await?;
+                rates[side] = measure(args, (SIDES[side], port), shape, stop)
+                    .await?
+                    .records_per_s();
             }
         }
     }
@@ -167,59 +169,41 @@ fn settle_disk(args: &PeersArgs) -> std::io::Result<()> {
     )?)?)
 }
 
-/// Records a second of a fresh server: a peer on this port, or Narad.
+/// One measurement of a fresh server: a peer on this port, or Narad.
 async fn measure(
     args: &PeersArgs,
     (peer, port): (Option<Kind>, u16),
     (records, connections, tasks): Shape,
     stop: &Stop,
-) -> Result<f64, RigError> {
+) -> Result<Slot, RigError> {
     let shape = (records, RECORD_BYTES);
-    let load = (tasks, Duration::from_millis(args.slot_ms));
     settle_disk(args)?;
     if let Some(kind) = peer {
         let server = Server::start(kind, &args.cluster.dir, port)?;
-        return rate(
-            call(
-                "connecting to a peer",
-                PeerCaller::connect(kind, &server.addr, connections, shape).await,
-            )?,
-            load,
-            stop,
-        )
-        .await;
+        let caller = PeerCaller::connect(kind, &server.addr, connections, shape).await;
+        return warm_slot(call("connecting to a peer", caller)?, tasks, args, stop).await;
     }
     let cluster = Measured::start(&args.cluster, 1).await?;
     cluster.fresh(TOPIC, PARTITIONS).await?;
     if connections == 1 {
-        return rate(
-            SharedCaller::new(cluster.client(), TOPIC, RECORD_BYTES),
-            load,
-            stop,
-        )
-        .await;
+        let caller = SharedCaller::new(cluster.client(), TOPIC, RECORD_BYTES);
+        return warm_slot(caller, tasks, args, stop).await;
     }
-    rate(
-        call(
-            "connecting",
-            ProduceCaller::connect(cluster.servers(), connections, TOPIC, shape).await,
-        )?,
-        load,
-        stop,
-    )
-    .await
+    let caller = ProduceCaller::connect(cluster.servers(), connections, TOPIC, shape).await;
+    warm_slot(call("connecting", caller)?, tasks, args, stop).await
 }
 
-async fn rate(
+/// Measures after a warm-up of the same length.
+async fn warm_slot(
     caller: impl Caller + 'static,
-    (tasks, slot): (usize, Duration),
+    tasks: usize,
+    args: &PeersArgs,
     stop: &Stop,
-) -> Result<f64, RigError> {
+) -> Result<Slot, RigError> {
     let (caller, cpu) = (Rc::new(caller), Cpu::default());
-    drive::closed(&caller, tasks, Until::Time(slot), &cpu, stop).await?;
-    Ok(drive::closed(&caller, tasks, Until::Time(slot), &cpu, stop)
-        .await?
-        .records_per_s())
+    let until = Until::Time(Duration::from_millis(args.slot_ms));
+    drive::closed(&caller, tasks, until, &cpu, stop).await?;
+    drive::closed(&caller, tasks, until, &cpu, stop).await
 }
 
 /// The rows about moves, as `freeze` and `drain` measure them.

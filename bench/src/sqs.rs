@@ -10,7 +10,7 @@ use crate::http::Http;
 use crate::produce::bars::slots;
 use crate::report::bars::{Bar, Bound};
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
-use crate::rig::callers::Caller;
+use crate::rig::callers::{Caller, wrong};
 use crate::rig::drive::{self, Slot, Until};
 use crate::rig::turns::compare;
 use crate::rig::{RigError, call};
@@ -76,12 +76,6 @@ trait Side {
 
 /// The body of every message.
 static BODY: LazyLock<String> = LazyLock::new(|| ('a'..='z').cycle().take(RECORD_BYTES).collect());
-
-fn wrong(message: impl ToString) -> WireError {
-    WireError::Protocol {
-        message: message.to_string(),
-    }
-}
 
 fn expect_count(what: &str, count: usize, wanted: usize) -> Result<(), WireError> {
     if count == wanted {

@@ -5,18 +5,16 @@
 mod amqp;
 mod text;
 
-use super::PeersArgs;
-use super::line::failed;
 use super::server::{Kind, Server};
+use super::{PeersArgs, warm_slot};
 use crate::http::Http;
 use crate::limits::{CALL_DEADLINE, PAIRS_MIN};
 use crate::produce::{PARTITIONS, RECORD_BYTES, TOPIC, bars::slots};
 use crate::report::bars::{Bar, Bound, Pairs};
 use crate::report::{render, table};
 use crate::rig::bench_cluster::Measured;
-use crate::rig::callers::Caller;
-use crate::rig::cpu::Cpu;
-use crate::rig::drive::{self, Slot, Until};
+use crate::rig::callers::{Caller, wrong};
+use crate::rig::drive::Slot;
 use crate::rig::{RigError, call};
 use crate::stop::Stop;
 use futures::io::BufReader;
@@ -26,8 +24,6 @@ use narad_wire::runtime::{Glommio, Runtime, within};
 use serde_json::{Value, json};
 use std::cell::RefCell;
 use std::io;
-use std::rc::Rc;
-use std::time::Duration;
 
 /// Workers, their row, and the least lead over the best peer that syncs.
 const ROWS: [(usize, &str, f64); 2] = [
@@ -75,8 +71,8 @@ impl Caller for Ours {
         };
         send("POST", "produce", &BODY).await?;
         let (_, answer) = send("GET", "consume?wait=10s", b"").await?;
-        let leased: Leased<'_> = serde_json::from_slice(&answer).map_err(failed)?;
-        check_body(leased.payload.as_bytes()).map_err(failed)?;
+        let leased: Leased<'_> = serde_json::from_slice(&answer).map_err(wrong)?;
+        check_body(leased.payload.as_bytes()).map_err(wrong)?;
         send(
             "POST",
             &format!("ack?receipt_handle={}", leased.receipt_handle),
@@ -117,11 +113,11 @@ impl Theirs {
 impl Caller for Theirs {
     async fn call(&self, _: usize) -> Result<u64, WireError> {
         let idle = self.0.borrow_mut().pop();
-        let mut worker = idle.ok_or_else(|| failed("its connection has failed before"))?;
+        let mut worker = idle.ok_or_else(|| wrong("its connection has failed before"))?;
         let job = async {
             match &mut worker {
-                Worker::Text(worker) => worker.job().await.map_err(failed),
-                Worker::Amqp(worker) => worker.job().await.map_err(failed),
+                Worker::Text(worker) => worker.job().await.map_err(wrong),
+                Worker::Amqp(worker) => worker.job().await.map_err(wrong),
             }
         };
         within(&Glommio, CALL_DEADLINE, job).await?;
@@ -132,18 +128,6 @@ impl Caller for Theirs {
     fn record_bytes(&self) -> u64 {
         RECORD_BYTES as u64
     }
-}
-
-async fn warm_slot(
-    caller: impl Caller + 'static,
-    workers: usize,
-    args: &PeersArgs,
-    stop: &Stop,
-) -> Result<Slot, RigError> {
-    let (caller, cpu) = (Rc::new(caller), Cpu::default());
-    let until = Until::Time(Duration::from_millis(args.slot_ms));
-    drive::closed(&caller, workers, until, &cpu, stop).await?;
-    drive::closed(&caller, workers, until, &cpu, stop).await
 }
 
 /// Every row, on a fresh server.
@@ -161,7 +145,7 @@ async fn measure(
             let connect = async {
                 Theirs::connect(kind, &server.addr, workers)
                     .await
-                    .map_err(failed)
+                    .map_err(wrong)
             };
             let theirs = call(
                 "connecting to a peer",

@@ -4,7 +4,7 @@
 //! server has answered it with its id. Both servers answer one stream's requests in order.
 
 use super::server::Kind;
-use crate::rig::callers::{Caller, value};
+use crate::rig::callers::{Caller, value, wrong};
 use futures::channel::{mpsc, oneshot};
 use futures::io::{BufReader, ReadHalf};
 use futures::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, StreamExt};
@@ -133,12 +133,6 @@ pub(super) struct PeerCaller {
     bytes: usize,
 }
 
-pub(super) fn failed(error: impl ToString) -> WireError {
-    WireError::Protocol {
-        message: error.to_string(),
-    }
-}
-
 impl PeerCaller {
     pub(super) async fn connect(
         kind: Kind,
@@ -151,7 +145,7 @@ impl PeerCaller {
             let open = async {
                 Line::open(kind, addr, number, (records, bytes))
                     .await
-                    .map_err(failed)
+                    .map_err(wrong)
             };
             lines.push(within(&Glommio, crate::limits::CALL_DEADLINE, open).await?);
         }
@@ -169,12 +163,12 @@ impl Caller for PeerCaller {
         let (waiter, answered) = oneshot::channel();
         line.waiters
             .unbounded_send((self.records, waiter))
-            .map_err(failed)?;
+            .map_err(wrong)?;
         line.requests
             .unbounded_send(line.request.clone())
-            .map_err(failed)?;
+            .map_err(wrong)?;
         within(&Glommio, crate::limits::CALL_DEADLINE, async {
-            answered.await.map_err(failed)?.map_err(failed)
+            answered.await.map_err(wrong)?.map_err(wrong)
         })
         .await?;
         Ok(self.records as u64)

@@ -1,6 +1,6 @@
 //! A queue's attributes and tags, as its topic's settings and [`Queue`].
 //!
-//! Invariants: where a topic has a setting for an attribute, that setting is the truth, whoever has changed it.
+//! Invariants: an attribute that has a topic setting is read from that setting, so changes by other clients show too.
 
 use crate::error::{Error, Kind, Result};
 use crate::limits::{DELAY_S, IN_FLIGHT_MAX, MESSAGE_MAX_BYTES, TAGS_MAX, VISIBILITY_S, WAIT_S};

@@ -10,7 +10,7 @@ from playwright.sync_api import Browser, expect, sync_playwright
 
 pytest.register_assert_rewrite("contract", "nodes", "pages")
 
-from nodes import PATIENCE_S, Node  # noqa: E402
+from nodes import PATIENCE_S, Node, running_pair  # noqa: E402
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -22,10 +22,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.fixture(scope="session")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Node, Node]]:
-    directory = tmp_path_factory.mktemp("pair")
-    with Node(directory).running() as first, Node(directory, "n2").running("--join", first.address) as second:
-        first.http.post("/v1/cluster/pause").raise_for_status()
-        yield first, second
+    with running_pair(tmp_path_factory.mktemp("pair")) as nodes:
+        yield nodes
 
 
 @pytest.fixture

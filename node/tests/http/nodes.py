@@ -125,3 +125,11 @@ class Node:
     def add_user(self, name: str, action: str, *patterns: str) -> None:
         user = {"username": name, "password": PASSWORD, "grants": [{"action": action, "patterns": patterns}]}
         assert self.http.post("/v1/users", json=user).status_code == 201
+
+
+@contextmanager
+def running_pair(directory: Path, *args: str) -> Iterator[tuple[Node, Node]]:
+    """A cluster of two in which nothing moves by itself. `args` are for its first node."""
+    with Node(directory).running(*args) as first, Node(directory, "n2").running("--join", first.address) as second:
+        first.http.post("/v1/cluster/pause").raise_for_status()
+        yield first, second

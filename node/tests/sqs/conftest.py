@@ -17,7 +17,7 @@ os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
 
 pytest.register_assert_rewrite("nodes", "queues", "raw")
 
-from nodes import Node  # noqa: E402
+from nodes import Node, running_pair  # noqa: E402
 from queues import PROTOCOL, connect  # noqa: E402
 
 # These bring their own clients, so a second run would show nothing new.
@@ -26,10 +26,8 @@ collect_ignore = ["test_celery.py", "test_cli.py", "test_javascript.py"] if PROT
 
 @pytest.fixture(scope="session")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Node, Node]]:
-    directory = tmp_path_factory.mktemp("pair")
-    with Node(directory).running() as first, Node(directory, "n2").running("--join", first.address) as second:
-        first.http.post("/v1/cluster/pause").raise_for_status()
-        yield first, second
+    with running_pair(tmp_path_factory.mktemp("pair")) as nodes:
+        yield nodes
 
 
 @pytest.fixture(scope="session")

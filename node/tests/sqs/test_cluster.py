@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from contract import lines
-from nodes import Node, until
+from nodes import Node, running_pair, until
 from queues import HOUR_S, Queue, bodies, connect, receive_counts, text
 from raw import Tasks
 
@@ -71,11 +71,7 @@ def test_a_short_poll_finds_a_message_on_any_node(pair: tuple[Node, Node], name:
 
 
 def test_a_backlog_starves_no_other_partition_shard_or_node(tmp_path: Path, name: str) -> None:
-    with (
-        Node(tmp_path).running("--shards", "2") as first,
-        Node(tmp_path, "n2").running("--join", first.address),
-    ):
-        first.http.post("/v1/cluster/pause").raise_for_status()
+    with running_pair(tmp_path, "--shards", "2") as (first, _):
         first.narad("topic", "create", name, "--partitions", "8")
         queue = Queue(connect(first.url), name)
         assert {one["owner"] for one in first.get(queue.topic)["partitions"]} == {"n1", "n2"}
