@@ -1,4 +1,4 @@
-//! The block size of a file: the alignment of positions and lengths in direct I/O.
+//! The block size of a file: the alignment of positions and lengths in direct I/O. And the kind of its disk's cache.
 //!
 //! Invariants: the size comes from the file itself or its own device. Logs, copies and the offline check all use it.
 
@@ -6,7 +6,7 @@ use crate::limits::{MIN_BLOCK_BYTES, PAGE_BYTES};
 use nix::libc;
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The block size of an open file: from `statx` (Linux 6.1), else from sysfs, else 4096, which also suits every smaller
 /// size.
@@ -15,16 +15,31 @@ use std::path::Path;
 /// The block is larger than the 4096 bytes in which the format lays out its files.
 pub fn block_bytes(file: &impl AsRawFd) -> io::Result<u64> {
     let reported = stat(file.as_raw_fd()).and_then(|stat| {
-        if stat.stx_mask & libc::STATX_DIOALIGN != 0 && stat.stx_dio_offset_align != 0 {
-            return Some(u64::from(stat.stx_dio_offset_align));
-        }
-        let device = format!(
-            "/sys/dev/block/{}:{}",
-            stat.stx_dev_major, stat.stx_dev_minor
-        );
-        of_device(Path::new(&device))
+        let device = (stat.stx_dev_major, stat.stx_dev_minor);
+        direct_alignment(&stat).or_else(|| of_device(&in_sysfs(device)))
     });
     usable(reported)
+}
+
+/// The major and minor number of a file's device, if the kernel confirms direct I/O on the file.
+pub(crate) fn direct_device(file: &impl AsRawFd) -> Option<(u32, u32)> {
+    let stat = stat(file.as_raw_fd())?;
+    direct_alignment(&stat).map(|_| (stat.stx_dev_major, stat.stx_dev_minor))
+}
+
+/// Whether a device has a volatile cache that no single write can bypass.
+pub(crate) fn needs_flushes(device: (u32, u32)) -> bool {
+    let is = |name, value| queue_setting(&in_sysfs(device), name).is_some_and(|text| text == value);
+    is("write_cache", "write back") && is("fua", "0")
+}
+
+fn direct_alignment(stat: &libc::statx) -> Option<u64> {
+    let is_told = stat.stx_mask & libc::STATX_DIOALIGN != 0 && stat.stx_dio_offset_align != 0;
+    is_told.then_some(stat.stx_dio_offset_align.into())
+}
+
+fn in_sysfs((major, minor): (u32, u32)) -> PathBuf {
+    format!("/sys/dev/block/{major}:{minor}").into()
 }
 
 fn usable(reported: Option<u64>) -> io::Result<u64> {
@@ -48,11 +63,15 @@ fn stat(fd: RawFd) -> Option<libc::statx> {
     }
 }
 
-/// A disk partition has no `queue` directory; its parent, the disk, has one.
 fn of_device(device: &Path) -> Option<u64> {
+    queue_setting(device, "logical_block_size")?.parse().ok()
+}
+
+/// A disk partition has no `queue` directory; its parent, the disk, has one.
+fn queue_setting(device: &Path, name: &str) -> Option<String> {
     ["queue", "../queue"].into_iter().find_map(|queue| {
-        let size = device.join(queue).join("logical_block_size");
-        std::fs::read_to_string(size).ok()?.trim().parse().ok()
+        let text = std::fs::read_to_string(device.join(queue).join(name)).ok()?;
+        Some(text.trim().to_owned())
     })
 }
 

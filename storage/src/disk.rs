@@ -1,7 +1,7 @@
 //! All disk access of an executor: O_DIRECT files on io_uring, and blocking calls on helper threads.
 //!
 //! [`dirs`] handles small files and directories. [`priority`], [`low_priority`] and [`shared`] let appends go before
-//! copies, also between nodes on one disk.
+//! copies, also between nodes on one disk. [`flush`] lets several logs share a sync.
 //!
 //! Invariants: the executor never blocks. A write is complete or an error. In test builds the fault layer can record
 //! and fail every operation.
@@ -14,7 +14,7 @@ use crate::limits::{IO_CHUNK_BYTES, POOLED_BUFFERS, POOLED_MIN_BYTES};
 use futures::future::join_all;
 use glommio::GlommioError;
 use glommio::io::{DmaBuffer, DmaFile, ReadResult};
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::VecDeque;
 use std::fs;
 use std::io::{self, Write as _};
@@ -24,6 +24,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 mod dirs;
+mod flush;
 mod gather;
 mod low_priority;
 mod open;
@@ -34,6 +35,7 @@ pub(crate) use dirs::{
     available_bytes, create_dir, exists, list_dir, list_dir_blocking, read_small,
     read_small_blocking, remove_file, rename, rename_if, replace_file, sync_dir,
 };
+pub(crate) use flush::sync_together;
 pub(crate) use low_priority::{LowPriority, flush_file};
 use open::open_direct;
 pub(crate) use priority::PriorityWrite;
@@ -113,6 +115,8 @@ pub(crate) struct DiskFile {
     dsync: bool,
     /// A second handle with O_DSYNC, opened by the first durable write.
     dsync_file: RefCell<Option<(Rc<DmaFile>, OpenFileGuard)>>,
+    /// Looked up on first use.
+    flusher: OnceCell<Option<Rc<flush::Flusher>>>,
     path: PathBuf,
     _open_guard: OpenFileGuard,
 }
@@ -145,6 +149,7 @@ impl DiskFile {
             file,
             dsync,
             dsync_file: RefCell::default(),
+            flusher: OnceCell::new(),
             path,
             _open_guard: OpenFileGuard::new(),
         }))

@@ -38,6 +38,11 @@ pub enum Op<'a> {
         /// The file.
         path: &'a Path,
     },
+    /// Makes the ended writes of every file durable that lie in space which was written and synced before.
+    Flush {
+        /// The file that is synced to flush the disk's cache.
+        path: &'a Path,
+    },
     /// Reserves space; the file becomes at least `len` long.
     Allocate {
         /// The file.
@@ -112,6 +117,11 @@ mod active {
         fn available(&mut self, real: u64) -> u64 {
             real
         }
+
+        /// Whether logs share flushes, given whether that pays on this disk.
+        fn shares_flushes(&mut self, pays: bool) -> bool {
+            pays
+        }
     }
 
     thread_local! {
@@ -143,10 +153,18 @@ mod active {
     pub(crate) fn available(real: u64) -> u64 {
         PROBE.with(|p| p.borrow_mut().as_mut().map_or(real, |p| p.available(real)))
     }
+
+    pub(crate) fn shares_flushes(pays: bool) -> bool {
+        PROBE.with(|p| {
+            p.borrow_mut()
+                .as_mut()
+                .map_or(pays, |p| p.shares_flushes(pays))
+        })
+    }
 }
 
 #[cfg(any(test, feature = "failpoints"))]
-pub(crate) use active::{after, available, before};
+pub(crate) use active::{after, available, before, shares_flushes};
 
 #[cfg(not(any(test, feature = "failpoints")))]
 pub(crate) const fn before(_: &Op<'_>) -> std::io::Result<()> {
@@ -159,4 +177,9 @@ pub(crate) const fn after(_: &Op<'_>) {}
 #[cfg(not(any(test, feature = "failpoints")))]
 pub(crate) const fn available(real: u64) -> u64 {
     real
+}
+
+#[cfg(not(any(test, feature = "failpoints")))]
+pub(crate) const fn shares_flushes(pays: bool) -> bool {
+    pays
 }

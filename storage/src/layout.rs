@@ -10,7 +10,7 @@ use crate::error::StorageError;
 use crate::format::list::SegmentList;
 use crate::format::meta;
 use crate::format::segment::file_name;
-use crate::limits::{MAX_LIST_BYTES, META_SLOT_BYTES};
+use crate::limits::MAX_LIST_BYTES;
 use crate::removal;
 use crate::store::maintenance::LIST_FILE;
 use crate::store::meta::META_FILE;
@@ -187,7 +187,7 @@ fn newer((path, found): (PathBuf, u32)) -> StorageError {
 type Scan<T> = Result<T, (PathBuf, u32)>;
 
 fn read_copy_blocking(path: &Path, key: PartitionKey, epoch: Epoch) -> io::Result<Scan<FoundCopy>> {
-    let bytes = disk::read_small_blocking(&path.join("meta"), 2 * META_SLOT_BYTES)?;
+    let bytes = crate::staging::read_meta_blocking(path)?;
     let meta = match meta::decode_file(&bytes.unwrap_or_default()) {
         Ok(file) => file.newest,
         Err(version) => return Ok(Err((path.to_path_buf(), version))),
@@ -323,7 +323,11 @@ pub async fn set_copy_aside(root: &Path, copy: CopyId) -> Result<PathBuf, Storag
 pub async fn adopt_copy(root: &Path, copy: CopyId, epoch: Epoch) -> Result<CopyId, StorageError> {
     let dir = partition_dir(root, copy);
     let path = dir.join(META_FILE);
-    let bytes = disk::read_small(&path, 2 * META_SLOT_BYTES).await?;
+    let owned = dir.clone();
+    let bytes = disk::blocking("read", &path, move || {
+        crate::staging::read_meta_blocking(&owned)
+    })
+    .await?;
     if let Ok(Some(saved)) = meta::decode_file(&bytes.unwrap_or_default()).map(|file| file.newest) {
         let install = None;
         disk::replace_file(

@@ -82,6 +82,9 @@ pub const PAGE_GROUP_BYTES: usize = 64 << 10;
 /// than a second pass.
 pub const COMBINE_MIN_BYTES: usize = 64 << 10;
 
+/// From this length on, deriving a payload's checksum from the segment's digest costs less than a pass over its bytes.
+pub const DERIVE_CRC_MIN_BYTES: usize = 8 << 10;
+
 /// A group of at least twice this size is written in chunks of about this size, so the first chunks are in flight while
 /// the rest is copied.
 pub const GROUP_CHUNK_BYTES: usize = 512 << 10;
@@ -197,6 +200,10 @@ pub const CHECKPOINT_BYTES: u64 = 64 << 20;
 
 /// Largest chunk that staging takes at once.
 pub const STAGE_CHUNK_BYTES: usize = 4 << 20;
+
+/// The longest tail that is synced together with the install mark. Whoever finds that mark reads such a tail back; beside a
+/// longer one, a further sync hardly counts.
+pub const PROVEN_TAIL_BYTES: u64 = 4 << 20;
 
 /// Bytes that one step of a removal frees.
 pub const REMOVE_STEP_BYTES: u64 = 4 << 20;

@@ -8,8 +8,11 @@ use crate::format::batch::STAMP_BYTES;
 use crate::format::frame::{FRAME_MAGIC, FrameHeader};
 use crate::format::list::Totals;
 use crate::format::segment::{SegmentHeader, SegmentIdent};
-use crate::format::{u32_at, u64_at};
-use crate::limits::{FORMAT_VERSION, FRAME_ALIGN_BYTES, FRAME_HEADER_BYTES, SEGMENT_HEADER_BYTES};
+use crate::format::{crc, u32_at, u64_at};
+use crate::limits::{
+    DERIVE_CRC_MIN_BYTES, FORMAT_VERSION, FRAME_ALIGN_BYTES, FRAME_HEADER_BYTES,
+    SEGMENT_HEADER_BYTES,
+};
 use narad_core::ids::{Offset, WallMs};
 
 /// A range of a segment in which bytes are damaged or records are missing.
@@ -80,9 +83,15 @@ enum State {
         pos: u64,
         left: usize,
         pad: usize,
+        /// The checksum of the payload so far. A long payload's is derived at its end; until then this is the digest before it.
         crc: u32,
         before: Totals,
     },
+}
+
+/// Whether a payload's checksum is derived from the digest, which saves a second pass over its bytes.
+const fn is_derived(header: &FrameHeader) -> bool {
+    header.payload_len as usize >= DERIVE_CRC_MIN_BYTES
 }
 
 /// Verifies a segment's bytes incrementally and reports [`ScanEvent`]s.
@@ -357,7 +366,11 @@ impl FrameScanner {
             pos,
             left: len,
             pad: header.total_len() as usize - FRAME_HEADER_BYTES - len,
-            crc: self.seed,
+            crc: if is_derived(&header) {
+                self.digest
+            } else {
+                self.seed
+            },
             before: self.edge,
         };
         if len == 0 && self.pad_left() == 0 {
@@ -389,12 +402,19 @@ impl FrameScanner {
             self.stamp.rotate_left(kept);
             self.stamp[STAMP_BYTES - kept..].copy_from_slice(&data[body - kept..body]);
         }
-        *crc = crc32c::crc32c_append(*crc, &data[..body]);
+        self.digest = crc32c::crc32c_append(self.digest, &data[..body]);
+        self.pos += body as u64;
         *left -= body;
+        if !is_derived(header) {
+            *crc = crc32c::crc32c_append(*crc, &data[..body]);
+        } else if body > 0 && *left == 0 {
+            // A CRC is linear, so two over the same bytes differ by a value that their seeds and the length give.
+            *crc = crc::join(*crc ^ self.seed, self.digest, header.payload_len as usize);
+        }
         let padding = (data.len() - body).min(*pad);
         *pad -= padding;
         let done = *left == 0 && *pad == 0;
-        self.consume(&data[..body + padding]);
+        self.consume(&data[body..body + padding]);
         if done {
             self.end_frame(sink);
         }

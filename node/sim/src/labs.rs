@@ -141,6 +141,7 @@ pub fn lab(mutation: Mutation) -> Lab {
         | Mutation::R13
         | Mutation::R14
         | Mutation::R15
+        | Mutation::R16
         | Mutation::HeirOpensUncaptured => Lab::Play,
     }
 }

@@ -215,6 +215,8 @@ mutations! {
     R15 = "R15: the rename carries the handoff's mark before any capture",
     /// R15.
     HeirOpensUncaptured = "R15: an heir opens a copy that has no capture",
+    /// R16.
+    R16 = "R16: the mark of a capture counts without its tail",
 }
 
 impl fmt::Display for Mutation {

@@ -222,6 +222,19 @@ pub const ALL: &[Scenario] = &[
         },
     },
     Scenario {
+        name: "the power fails when the mark is on the disk and the tail is not",
+        about: &[Mutation::R16],
+        script: |play| {
+            play.until(1, At::Freeze).append(0);
+            play.until(1, At::Finish)
+                .act(Action::Work(1, 0, How::Half))
+                .act(Action::Crash(1, Left::Nothing))
+                .act(Action::Restart(1))
+                .act(Action::Confirm(1));
+            play.until(1, At::Flip).act(Action::Work(1, 0, How::Ok));
+        },
+    },
+    Scenario {
         name: "the target becomes the heir before it writes the end state",
         about: &[Mutation::HeirOpensUncaptured],
         script: |play| {

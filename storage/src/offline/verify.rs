@@ -11,7 +11,7 @@ use crate::format::journal::{self, Content};
 use crate::format::list::{ListEntry, SegmentList};
 use crate::format::meta::{self, Meta};
 use crate::format::segment::{Owner, SegmentIdent, file_name, parse_file_name};
-use crate::limits::{JOURNAL_MAX_BYTES, MAX_LIST_BYTES, META_SLOT_BYTES};
+use crate::limits::{JOURNAL_MAX_BYTES, MAX_LIST_BYTES};
 use crate::scan::{Hole, ScanEvent};
 use crate::store::maintenance::LIST_FILE;
 use crate::store::meta::META_FILE;
@@ -106,8 +106,8 @@ fn newer(path: &Path, found: u32) -> StorageError {
 
 fn read_meta(dir: &Path, out: &mut LogReport) -> Result<Option<Meta>, StorageError> {
     let path = dir.join(META_FILE);
-    let bytes = read_small_blocking(&path, 2 * META_SLOT_BYTES)
-        .map_err(|e| StorageError::io("read", &path, e))?;
+    let bytes =
+        crate::staging::read_meta_blocking(dir).map_err(|e| StorageError::io("read", &path, e))?;
     let file = meta::decode_file(&bytes.unwrap_or_default()).map_err(|v| newer(&path, v))?;
     if let damaged @ 1.. = file.damaged.len() {
         // A crash during a save tears one slot and leaves the other, so this is no problem.

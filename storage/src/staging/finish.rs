@@ -1,12 +1,13 @@
 //! Installs a staged copy as a real one, and rolls an install back.
 //!
 //! Invariants: only a copy that equals the capture byte for byte gets an end state. Nothing is read back from the disk
-//! during the freeze. The copy is renamed with the mark "no capture" (R3, R15), which the real mark replaces only when
-//! bytes and list are durable.
+//! during the freeze. The copy is renamed with the mark "no capture" (R3, R15), and the real mark counts only
+//! with its bytes and their list (R16).
 
 use super::Staging;
 use super::installed::InstalledCopy;
 use super::progress::Progress;
+use super::proof::{CAPTURED_GENERATION, is_provable, read_meta_blocking};
 use super::segment::StagedSegment;
 use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
@@ -15,7 +16,7 @@ use crate::format::list::{ListEntry, Marks, SegmentList, Totals};
 use crate::format::meta::{self, Meta, decode_file};
 use crate::format::segment::Owner;
 use crate::layout;
-use crate::limits::{ACKED_SLOT_BYTES, MAX_LIST_BYTES, META_SLOT_BYTES, MIN_BLOCK_BYTES};
+use crate::limits::{ACKED_SLOT_BYTES, MAX_LIST_BYTES, MIN_BLOCK_BYTES};
 use crate::store::acked::ACKED_FILE;
 use crate::store::age::JUST_STORED;
 use crate::store::append::raise_mark;
@@ -27,6 +28,15 @@ use narad_core::ids::{CopyId, MoveId, Offset, Origin};
 use narad_core::manifest::{InstallMark, Manifest, SegmentState};
 use std::path::Path;
 use std::rc::Rc;
+
+/// What is durable before the freeze.
+#[derive(Debug)]
+pub(super) struct Prepared {
+    copy: CopyId,
+    /// The end in the slot with the mark "no capture".
+    end: Offset,
+    progress: Progress,
+}
 
 impl Staging {
     /// Does the work that can precede the freeze: checks that no real copy exists, creates the directories, writes the
@@ -51,18 +61,27 @@ impl Staging {
         self.check_usable()?;
         let result = self.prepare_files(next, reported).await;
         self.failed |= result.is_err();
-        result?;
+        let end = result?;
         self.sync().await?;
-        self.prepared = Some(next);
+        self.prepared = Some(Prepared {
+            copy: next,
+            end,
+            progress: Progress::of(self),
+        });
         Ok(())
     }
 
-    /// Creates the small files of the end state, so that the freeze only overwrites existing blocks.
+    fn prepared_for(&self, next: CopyId) -> Result<&Prepared, StageError> {
+        let prepared = self.prepared.as_ref().filter(|one| one.copy == next);
+        prepared.ok_or(StageError::OutOfOrder { key: self.key })
+    }
+
+    /// Creates the small files of the end state, so that the freeze only overwrites existing blocks. Returns the log's end.
     async fn prepare_files(
         &mut self,
         next: CopyId,
         reported: &Manifest,
-    ) -> Result<(), StorageError> {
+    ) -> Result<Offset, StorageError> {
         let list = SegmentList {
             owner: Owner::Partition(self.key),
             epoch: next.epoch,
@@ -90,7 +109,7 @@ impl Staging {
             self.write_list(list.encode()),
         )
         .await;
-        slots.and(written_list)
+        slots.and(written_list).map(|()| end)
     }
 
     /// Makes the segments and their list durable, skipping unchanged ones. A restart removes a staging's list.
@@ -109,11 +128,16 @@ impl Staging {
                 disk::write_whole(&file, &bytes, self.list_file_bytes).await
             }
         };
-        let data = join_all(self.segments.iter_mut().map(StagedSegment::complete));
+        let data = async {
+            let footers = join_all(self.segments.iter_mut().map(StagedSegment::complete)).await;
+            footers.into_iter().collect::<Result<(), _>>()?;
+            let synced = join_all(self.segments.iter_mut().map(StagedSegment::sync)).await;
+            synced.into_iter().collect()
+        };
         // All writes end before a failure is returned, because the caller may then reopen the files.
         let (data, room) = join(data, listing).await;
         (self.list_file_bytes, self.written_list) = (room?, bytes);
-        data.into_iter().collect()
+        data
     }
 
     async fn open_acked(&mut self) -> Result<Rc<DiskFile>, StorageError> {
@@ -155,7 +179,18 @@ impl Staging {
         mark: InstallMark,
         next: CopyId,
     ) -> Result<InstalledCopy, StageError> {
+        let finished = self.finish_writing(capture, mark, next).await;
+        // A refusal comes before the wait for the tail's writes.
         self.drain().await?;
+        finished
+    }
+
+    async fn finish_writing(
+        &mut self,
+        capture: &Manifest,
+        mark: InstallMark,
+        next: CopyId,
+    ) -> Result<InstalledCopy, StageError> {
         self.join_checkpoint().await?;
         self.check_usable()?;
         self.compare(capture)?;
@@ -175,16 +210,28 @@ impl Staging {
             entries,
             marks: self.marks_of(capture, promote),
         };
-        if !self.installed || self.prepared != Some(next) {
+        let prepared = self.prepared_for(next)?;
+        if !self.installed {
             return Err(StageError::OutOfOrder { key: self.key });
         }
+        let has_short_tail = !promote
+            && prepared.end < end
+            && !list.entries.is_empty()
+            && is_provable(&list.entries, &prepared.progress);
         let meta = meta_of(capture, mark, next, end);
         // Always the first slot: the file is new.
         let acked = Acked {
             generation: 1,
             ranges: capture.acked.clone(),
         };
-        let result = self.write_end_state(&list, &meta, &acked).await;
+        let list = list.encode();
+        let result = match has_short_tail
+            .then(|| self.overwrites(&list, &meta, &acked))
+            .flatten()
+        {
+            Some(overwrites) => self.write_at_once(list, overwrites).await,
+            None => self.write_in_order(list, &meta, &acked).await,
+        };
         self.failed |= result.is_err();
         result?;
         let segments = self.segments.iter().map(|s| (s.id(), s.len())).collect();
@@ -197,18 +244,20 @@ impl Staging {
         ))
     }
 
-    async fn write_end_state(
+    /// Makes the data durable, and then the mark.
+    async fn write_in_order(
         &mut self,
-        list: &SegmentList,
+        list: Vec<u8>,
         meta: &Meta,
         acked: &Acked,
     ) -> Result<(), StorageError> {
+        self.drain().await?;
         let acked_file = if acked.ranges.is_empty() {
             None
         } else {
             Some(self.open_acked().await?)
         };
-        self.write_list(list.encode()).await?;
+        self.write_list(list).await?;
         if std::mem::take(&mut self.dir_dirty) {
             disk::sync_dir(&self.dir).await?;
         }
@@ -355,9 +404,7 @@ impl Staging {
     /// [`StageError::OutOfOrder`]; [`StageError::RealCopyExists`] (rule R1); or the disk's error, after which only
     /// [`layout::scan`] can tell whether the rename happened.
     pub async fn install(&mut self, root: &Path, next: CopyId) -> Result<(), StageError> {
-        if self.prepared != Some(next) {
-            return Err(StageError::OutOfOrder { key: self.key });
-        }
+        self.prepared_for(next)?;
         self.drain().await?;
         self.join_checkpoint().await?;
         let (base, key) = (root.to_path_buf(), self.key);
@@ -394,7 +441,7 @@ async fn small_file(
     }
     *dir_dirty = true;
     Ok(open
-        .insert(DiskFile::create_synced(&dir.join(name)).await?)
+        .insert(DiskFile::create(&dir.join(name)).await?)
         .clone())
 }
 
@@ -404,7 +451,7 @@ fn meta_of(reported: &Manifest, mark: InstallMark, next: CopyId, end: Offset) ->
         has_journal: false,
         owner: Owner::Partition(next.key),
         epoch: next.epoch,
-        generation: 1 + u64::from(mark.is_captured()),
+        generation: CAPTURED_GENERATION - u64::from(!mark.is_captured()),
         start: reported.start,
         hwm: reported.hwm.min(end),
         durable_end: end,
@@ -415,8 +462,12 @@ fn meta_of(reported: &Manifest, mark: InstallMark, next: CopyId, end: Offset) ->
     }
 }
 
-async fn read_meta(path: &Path) -> Result<Option<Meta>, StorageError> {
-    let bytes = disk::read_small(path, 2 * META_SLOT_BYTES).await?;
+async fn read_meta(dir: &Path) -> Result<Option<Meta>, StorageError> {
+    let owned = dir.to_path_buf();
+    let bytes = disk::blocking("read", &dir.join(META_FILE), move || {
+        read_meta_blocking(&owned)
+    })
+    .await?;
     Ok(bytes.and_then(|bytes| decode_file(&bytes).ok()?.newest))
 }
 
@@ -431,7 +482,7 @@ pub async fn installed_manifest(
     by: MoveId,
 ) -> Result<Option<Manifest>, StorageError> {
     let dir = layout::partition_dir(root, copy);
-    let Some(meta) = read_meta(&dir.join(META_FILE)).await? else {
+    let Some(meta) = read_meta(&dir).await? else {
         return Ok(None);
     };
     if meta
@@ -474,7 +525,7 @@ pub async fn roll_back_install(root: &Path, copy: CopyId, to: MoveId) -> Result<
         return Ok(());
     }
     let meta_path = from.join(META_FILE);
-    let mark = read_meta(&meta_path).await?.and_then(|m| m.install);
+    let mark = read_meta(&from).await?.and_then(|m| m.install);
     if mark.is_none_or(|m| m.move_id != to) {
         return Err(StorageError::damaged(
             &meta_path,

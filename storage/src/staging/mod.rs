@@ -3,12 +3,14 @@
 //! Invariants: bytes are verified and digested on arrival, so the freeze reads nothing back. A restart resumes only
 //! from bytes that were synced and recorded. No staging is opened beside a real copy of the same partition (rule R1).
 
+mod at_once;
 mod buffer;
 mod checkpoint;
 mod finish;
 mod gate;
 mod installed;
 mod progress;
+mod proof;
 mod segment;
 mod writes;
 
@@ -28,11 +30,13 @@ use crate::store::acked::ACKED_FILE;
 use crate::store::maintenance::LIST_FILE;
 use crate::store::meta::META_FILE;
 use checkpoint::Checkpoint;
-use narad_core::ids::{CopyId, MoveId, PartitionKey};
+use finish::Prepared;
+use narad_core::ids::{MoveId, PartitionKey};
 use narad_core::leases::Run;
 use narad_core::manifest::{SegmentId, SegmentState};
 use narad_core::moves::target::SourceReport;
 pub(crate) use progress::Progress;
+pub(crate) use proof::read_meta_blocking;
 use segment::{StagedSegment, Verdict};
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -64,7 +68,7 @@ pub struct Staging {
     /// The list that is on the disk.
     written_list: Vec<u8>,
     /// The copy whose mark "no capture" is on the disk.
-    prepared: Option<CopyId>,
+    prepared: Option<Prepared>,
     /// `dir` is the real directory of the prepared copy.
     installed: bool,
     failed: bool,

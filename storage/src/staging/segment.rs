@@ -300,11 +300,11 @@ impl StagedSegment {
         Ok(())
     }
 
-    /// Leaves only the staged bytes and their footer in the file, durably, before the end state is written. Steps that
-    /// are already done are skipped.
+    /// Leaves only the staged bytes and their footer in the file; [`Self::sync`] makes that durable. Steps that are
+    /// already done are skipped.
     pub(super) async fn complete(&mut self) -> Result<(), StorageError> {
         if self.footer || self.completed {
-            return self.sync().await;
+            return Ok(());
         }
         let end = footer_at(self.len());
         let footer = (self.indexed && self.len() > 0).then(|| {
@@ -325,7 +325,7 @@ impl StagedSegment {
             self.dirty = true;
         }
         self.completed = true;
-        self.sync().await
+        Ok(())
     }
 
     /// Records that all writes up to number `upto` are durable.

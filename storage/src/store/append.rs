@@ -182,14 +182,24 @@ impl Store {
         let end = place.pos + layout.end as u64;
         self.reserve(&place, end).await?;
         self.wait_for_fill(end).await;
-        let durable = self.state.borrow().durable;
         let before = self.digest_before(&place);
-        let _priority = PriorityWrite::begin();
+        let (_priority, flight) = (PriorityWrite::begin(), place.file.begin_flight());
+        let (zeroed, mapped) = {
+            let state = self.state.borrow();
+            (state.zeroed.clone(), state.mapped.clone())
+        };
+        let shares = mapped.start <= place.pos && end <= mapped.end && flight.has_company();
         let written = self
-            .write_frames(group, &place, layout, durable, before)
+            .write_frames(group, &place, layout, before, !shares)
             .await?;
-        if !written.durable {
-            place.file.sync().await?;
+        if shares {
+            place.file.sync_overwrites().await?;
+            self.state.borrow_mut().work.shared_syncs += 1;
+        } else {
+            if !written.durable {
+                place.file.sync().await?;
+            }
+            self.state.borrow_mut().mapped = zeroed;
         }
         if place.fresh.is_some() {
             disk::sync_dir(&self.dir).await?;
@@ -268,7 +278,7 @@ impl Store {
             state.allocated = 0;
             state.extents_from = 0;
             state.reserve_after = 0;
-            state.filled = 0;
+            state.cut_fill(0);
             state.segment_groups = 0;
         }
         Ok(GroupPosition {

@@ -7,11 +7,23 @@
 
 use super::state::{State, Store};
 use super::wait::WaitUntil;
-use crate::disk::{self, DiskFile};
+use crate::disk::DiskFile;
 use crate::limits::{
     FILL_AFTER_GROUPS, FILL_ALWAYS_BYTES, FILL_BYTES, FILL_GROUP_BYTES, PAGE_BYTES,
 };
+use glommio::io::DmaBuffer;
 use std::rc::Rc;
+
+thread_local! {
+    /// All logs write the same zeros, so that no fill clears or maps memory.
+    static WHOLE_FILL: Rc<DmaBuffer> = zeros(FILL_BYTES);
+}
+
+fn zeros(len: u64) -> Rc<DmaBuffer> {
+    let mut zeros = glommio::allocate_dma_buffer_global(len as usize);
+    zeros.as_bytes_mut().fill(0);
+    Rc::new(zeros)
+}
 
 impl State {
     /// Claims the next range to fill, if appends are small and the filled space is running out.
@@ -36,6 +48,12 @@ impl State {
         self.filling = Some(from);
         Some((from, to))
     }
+
+    /// Notes that the active segment's file has no written space from `len` on.
+    pub(super) fn cut_fill(&mut self, len: u64) {
+        self.filled = self.filled.min(len);
+        (self.zeroed, self.mapped) = (0..0, 0..0);
+    }
 }
 
 impl Store {
@@ -46,15 +64,21 @@ impl Store {
         };
         let (store, file) = (self.clone(), file.clone());
         glommio::spawn_local(async move {
-            let mut zeros = disk::buffer((to - from) as usize);
-            zeros.as_bytes_mut().fill(0);
-            let result = file.write(Rc::new(zeros), from).await;
+            let zeros = match to - from {
+                FILL_BYTES => WHOLE_FILL.with(Rc::clone),
+                len => zeros(len),
+            };
+            let result = file.write(zeros, from).await;
             {
                 let mut state = store.state.borrow_mut();
                 state.filling = None;
                 match result {
                     Ok(()) => {
                         state.filled = state.filled.max(to);
+                        if state.zeroed.end != from {
+                            state.zeroed.start = from;
+                        }
+                        state.zeroed.end = to;
                         state.work.filled_bytes += to - from;
                     }
                     Err(error) => {

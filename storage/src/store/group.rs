@@ -1,7 +1,7 @@
 //! One group write: the layout of its frames, and their way to the disk.
 //!
 //! Invariants: every byte of a group is written, padding as zeros, and each write is block-aligned. A large batch is
-//! written in place; smaller ones are copied together. A group of one request is durable with that request, and any
+//! written in place; smaller ones are copied together. A group of one request can be durable with that request, and any
 //! other needs a sync. On return, also after a failure, no write of the group is in flight.
 
 use super::append::{GroupPosition, QueuedAppend, has_extras, now_ms};
@@ -184,14 +184,14 @@ pub(crate) struct WrittenGroup {
 
 impl Store {
     /// Writes a group; the result says whether a sync is still needed. `before` is the segment's digest up to the
-    /// group.
+    /// group. `durably` asks for the sync within the write, where the group is one request.
     pub(crate) async fn write_frames(
         &self,
         group: &mut [QueuedAppend],
         place: &GroupPosition,
         layout: Layout,
-        durable: Offset,
         before: u32,
+        durably: bool,
     ) -> Result<WrittenGroup, StorageError> {
         let id = place.fresh.unwrap_or_else(|| {
             let state = self.state.borrow();
@@ -202,7 +202,7 @@ impl Store {
             pos: place.pos,
             ident: self.ident(id),
             has_extras: has_extras(group),
-            durable,
+            durable: self.state.borrow().durable,
             chunk_bytes: self.options.io_chunk_bytes.min(GROUP_CHUNK_BYTES),
             len: layout.len,
             digest: crc32c::crc32c_append(before, &ZEROS[..layout.skipped]),
@@ -226,7 +226,7 @@ impl Store {
                 }
             }
         }
-        let (durable, digest, positions) = writer.finish(group).await?;
+        let (durable, digest, positions) = writer.finish(group, durably).await?;
         Ok(WrittenGroup {
             durable,
             len: layout.len as u64,
@@ -408,9 +408,10 @@ impl GroupWriter {
     async fn finish(
         self,
         group: &mut [QueuedAppend],
+        durably: bool,
     ) -> Result<(bool, u32, Vec<u64>), StorageError> {
         // Making each of several writes durable would cost one sync each.
-        let durable = self.writes.is_empty() && !self.queued.is_empty();
+        let durable = durably && self.writes.is_empty() && !self.queued.is_empty();
         let last = match self.queued.is_empty() {
             true => Ok(Vec::new()),
             false => write(self.file.clone(), self.queued, self.queued_at, durable).await,

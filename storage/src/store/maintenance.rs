@@ -188,7 +188,7 @@ impl Store {
             state.allocated = len;
             state.extents_from = len;
             state.reserve_after = 0;
-            state.filled = state.filled.min(len);
+            state.cut_fill(len);
             state.segment_groups = 0;
         }
         let mut state = self.state.borrow_mut();

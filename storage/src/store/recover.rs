@@ -20,11 +20,11 @@ use crate::format::segment::{Owner, SegmentIdent, parse_file_name};
 use crate::layout::DAMAGED;
 use crate::limits::{
     ACKED_SLOT_BYTES, FORMAT_VERSION, IO_CHUNK_BYTES, IO_DEPTH, MAX_HOLES, MAX_LIST_BYTES,
-    META_SLOT_BYTES, PAGE_BYTES,
+    PAGE_BYTES,
 };
 use crate::options::Options;
 use crate::scan::{FrameScanner, ScanError, ScanEvent};
-use crate::staging::InstalledCopy;
+use crate::staging::{InstalledCopy, read_meta_blocking};
 use futures::StreamExt as _;
 use narad_core::ids::{Epoch, Offset, WallMs};
 use narad_core::manifest::SegmentId;
@@ -127,7 +127,8 @@ fn read_dir(dir: &Path) -> Result<DirListing, StorageError> {
         segments: Vec::new(),
         written: BTreeMap::new(),
         unknown_files: Vec::new(),
-        meta: read(META_FILE, 2 * META_SLOT_BYTES)?,
+        meta: read_meta_blocking(dir)
+            .map_err(|e| StorageError::io("read", &dir.join(META_FILE), e))?,
         list: read(LIST_FILE, MAX_LIST_BYTES)?,
         acked: read(ACKED_FILE, 2 * ACKED_SLOT_BYTES)?,
         journal: [false; 2],

@@ -22,6 +22,7 @@ use narad_core::manifest::{InstallMark, SegmentId};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -56,6 +57,8 @@ pub struct LogStats {
     pub writes: u64,
     /// Syncs of segment data since the log was opened.
     pub syncs: u64,
+    /// The part of `syncs` that were flushes which other logs could share.
+    pub shared_syncs: u64,
     /// Bytes of group writes since the log was opened.
     pub written_bytes: u64,
     /// The part of `written_bytes` that is padding.
@@ -87,6 +90,10 @@ pub(crate) struct State {
     pub(crate) reserve_after: u64,
     /// The active segment's file is written, with data or zeros, up to this position.
     pub(crate) filled: u64,
+    /// The latest zero-fills of the active segment that adjoin each other.
+    pub(crate) zeroed: Range<u64>,
+    /// The part of the zero-fills that a sync of the file has covered. A write there changes no metadata.
+    pub(crate) mapped: Range<u64>,
     /// The start of the zero-fill in flight.
     pub(crate) filling: Option<u64>,
     /// Groups written to the active segment since it was created, opened or trimmed.
@@ -172,6 +179,8 @@ impl State {
             reserving: false,
             reserve_after: 0,
             filled: 0,
+            zeroed: 0..0,
+            mapped: 0..0,
             filling: None,
             segment_groups: 0,
             mean_group_bytes: 0,

@@ -193,3 +193,14 @@ pub fn write_acked(dir: &Path, saves: [Vec<narad_core::leases::Run>; 2]) {
     }
     std::fs::write(dir.join("acked"), file).unwrap();
 }
+
+/// Only ext4 shares flushes, from Linux 6.1 on.
+pub fn can_share(dir: &Path) -> bool {
+    use nix::sys::statfs::{EXT4_SUPER_MAGIC, statfs};
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    let version: Vec<u32> = release
+        .split('.')
+        .map_while(|part| part.parse().ok())
+        .collect();
+    statfs(dir).unwrap().filesystem_type() == EXT4_SUPER_MAGIC && version >= vec![6, 1]
+}

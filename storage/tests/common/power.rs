@@ -20,6 +20,8 @@ pub enum Event {
     Grow(PathBuf, u64),
     Truncate(PathBuf, u64),
     Sync(PathBuf),
+    /// A flush of the disk's cache has made the writes at these positions durable.
+    Flushed(Vec<(PathBuf, u64)>),
     Replace(PathBuf, Vec<u8>),
     Remove(PathBuf),
     /// Names in this directory are durable.
@@ -37,6 +39,67 @@ pub enum Event {
 pub struct Recorder {
     root: PathBuf,
     pub events: Rc<RefCell<Vec<Event>>>,
+    overwrites: Overwrites,
+}
+
+/// What a flush makes durable: writes that had ended before it began, into sectors that were written and synced before.
+#[derive(Clone, Default)]
+struct Overwrites {
+    written: BTreeMap<PathBuf, BTreeSet<u64>>,
+    mapped: BTreeMap<PathBuf, BTreeSet<u64>>,
+    begun: BTreeSet<(PathBuf, u64)>,
+    ended: Vec<(PathBuf, u64)>,
+    flushing: Vec<(PathBuf, u64)>,
+}
+
+fn sectors(pos: u64, bytes: &[u8]) -> std::ops::Range<u64> {
+    pos / 512..(pos + bytes.len() as u64) / 512
+}
+
+impl Overwrites {
+    fn before(&mut self, op: &Op<'_>) {
+        match *op {
+            Op::Write { path, pos, bytes } => {
+                let mapped = self.mapped.entry(path.into()).or_default();
+                if sectors(pos, bytes).all(|sector| mapped.contains(&sector)) {
+                    self.begun.insert((path.into(), pos));
+                }
+            }
+            Op::Flush { .. } => self.flushing = std::mem::take(&mut self.ended),
+            _ => {}
+        }
+    }
+
+    fn after(&mut self, op: &Op<'_>) {
+        match *op {
+            Op::Write { path, pos, bytes } => {
+                self.written
+                    .entry(path.into())
+                    .or_default()
+                    .extend(sectors(pos, bytes));
+                self.ended.extend(self.begun.take(&(path.into(), pos)));
+            }
+            Op::Sync { path } => {
+                let written = self.written.remove(path).unwrap_or_default();
+                self.mapped.entry(path.into()).or_default().extend(written);
+            }
+            Op::Rename { from, to } => {
+                for files in [&mut self.written, &mut self.mapped] {
+                    let before = std::mem::take(files).into_iter();
+                    files.extend(before.map(|(path, sectors)| (renamed(&path, from, to), sectors)));
+                }
+            }
+            Op::Truncate { path, len } => {
+                for sectors in [&mut self.written, &mut self.mapped] {
+                    sectors
+                        .entry(path.into())
+                        .or_default()
+                        .split_off(&(len / 512));
+                }
+            }
+            _ => {}
+        }
+    }
 }
 
 impl Recorder {
@@ -44,6 +107,7 @@ impl Recorder {
         let recorder = Self {
             root: root.to_path_buf(),
             events: Rc::default(),
+            overwrites: Overwrites::default(),
         };
         fault::set(Box::new(recorder.clone()));
         recorder
@@ -62,6 +126,7 @@ impl Recorder {
 
 impl Probe for Recorder {
     fn before(&mut self, op: &Op<'_>) -> std::io::Result<()> {
+        self.overwrites.before(op);
         // A write may reach the disk from the moment at which it is issued.
         match op {
             Op::Write { path, pos, bytes } => {
@@ -75,9 +140,15 @@ impl Probe for Recorder {
         Ok(())
     }
 
+    fn shares_flushes(&mut self, _: bool) -> bool {
+        true
+    }
+
     fn after(&mut self, op: &Op<'_>) {
+        self.overwrites.after(op);
         let file = |p: &&Path| p.to_path_buf();
         match op {
+            Op::Flush { path } => self.push(path, Event::Flushed(self.overwrites.flushing.clone())),
             Op::Open { path, create: true } => self.push(path, Event::Create(file(path))),
             Op::Sync { path } => self.push(path, Event::Sync(file(path))),
             Op::Allocate { path, len } => self.push(path, Event::Grow(file(path), *len)),
@@ -136,7 +207,11 @@ pub fn apply(files: &mut Files, event: &Event) {
                 .map(|(path, bytes)| (renamed(&path, from, to), bytes))
                 .collect();
         }
-        Event::Sync(_) | Event::SyncDir(_) | Event::Renamed(..) | Event::Acked(_) => {}
+        Event::Sync(_)
+        | Event::Flushed(_)
+        | Event::SyncDir(_)
+        | Event::Renamed(..)
+        | Event::Acked(_) => {}
     }
 }
 
@@ -169,6 +244,12 @@ pub fn image(events: &[Event], rng: &mut StdRng) -> Files {
                     }
                     !now
                 });
+            }
+            Event::Flushed(writes) => {
+                let is_flushed = |e: &mut Event| matches!(e, Event::Write(p, pos, _) if writes.contains(&(p.clone(), *pos)));
+                pending
+                    .extract_if(.., is_flushed)
+                    .for_each(|e| apply(&mut files, &e));
             }
             Event::Replace(at, _) | Event::SyncDir(at) => {
                 // The operation is durable on return, and so are the names in its directory.
@@ -257,6 +338,9 @@ pub fn moved(events: &[Event], from: &Path, to: &Path) -> Vec<Event> {
             Event::Grow(p, len) => Event::Grow(new(p), *len),
             Event::Truncate(p, len) => Event::Truncate(new(p), *len),
             Event::Sync(p) => Event::Sync(new(p)),
+            Event::Flushed(writes) => {
+                Event::Flushed(writes.iter().map(|(p, pos)| (new(p), *pos)).collect())
+            }
             Event::Replace(p, bytes) => Event::Replace(new(p), bytes.clone()),
             Event::Remove(p) => Event::Remove(new(p)),
             Event::SyncDir(p) => Event::SyncDir(new(p)),

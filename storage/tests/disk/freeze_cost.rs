@@ -4,7 +4,7 @@
 //! file syncs, no rename and no read. No cost grows with the partition or its active segment. A copy does not use the
 //! page cache.
 
-use crate::common::{copy, key, options, records, run};
+use crate::common::{can_share, copy, key, options, records, run};
 use narad_core::ids::{HandoffId, MoveId, Offset};
 use narad_core::manifest::{InstallMark, Manifest};
 use narad_storage::fault::{self, Op, Probe};
@@ -26,6 +26,8 @@ struct Cost {
     written: u64,
     read: u64,
     reserved: u32,
+    /// Syncs that had ended when the mark was written.
+    syncs_before_mark: u32,
 }
 
 struct CostProbe(Rc<RefCell<Cost>>);
@@ -46,10 +48,15 @@ impl Probe for CostProbe {
                 cost.renames += 1;
                 cost.dir_syncs += 1 + u32::from(from.parent() != to.parent());
             }
-            Op::Write { bytes, .. } => cost.written += bytes.len() as u64,
+            Op::Write { bytes, path, .. } => {
+                cost.written += bytes.len() as u64;
+                if path.ends_with("meta") {
+                    cost.syncs_before_mark = cost.file_syncs;
+                }
+            }
             Op::Read { len, .. } => cost.read += *len as u64,
             Op::Allocate { .. } | Op::Truncate { .. } => cost.reserved += 1,
-            Op::Open { .. } | Op::Remove { .. } => {}
+            Op::Open { .. } | Op::Remove { .. } | Op::Flush { .. } => {}
         }
         Ok(())
     }
@@ -229,7 +236,18 @@ fn a_freeze_does_not_grow_with_the_active_segment() {
 }
 
 #[test]
-fn a_tail_costs_two_syncs_more() {
+fn a_tail_that_is_too_long_to_be_read_back_is_synced_before_its_mark() {
+    let long = measure_move("freeze-long-tail", one_segment(), 1, 22).finish;
+    assert_eq!((long.file_syncs, long.syncs_before_mark), (3, 2));
+}
+
+#[test]
+fn a_short_tail_shares_its_round_of_syncs_with_the_mark() {
+    let syncs = if can_share(Path::new(env!("CARGO_TARGET_TMPDIR"))) {
+        1
+    } else {
+        3
+    };
     for options in [small_segments(), one_segment()] {
         let one = measure_move("freeze-tail", options, 11, 1);
         let Cost {
@@ -238,8 +256,9 @@ fn a_tail_costs_two_syncs_more() {
             read,
             ..
         } = one.finish;
-        assert!(file_syncs <= 3 && dir_syncs == 0, "{:?}", one.finish);
+        assert!(file_syncs == syncs && dir_syncs == 0, "{:?}", one.finish);
         assert_eq!(read, 0, "nothing is read back");
+        assert_eq!(one.finish.syncs_before_mark, 0);
         assert_eq!(one.open, Cost::default());
     }
 }

@@ -27,6 +27,7 @@ mod recovery;
 mod recovery_cost;
 mod retention;
 mod segment_order;
+mod shared_flush;
 mod slot_files;
 mod staging;
 mod wal;

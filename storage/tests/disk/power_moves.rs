@@ -2,13 +2,14 @@
 //! of the partition in one place, with all data confirmed as durable, and the move can resume.
 
 use crate::common::extras::{expect_mixed, stamped};
-use crate::common::power::{Recorder, acked, image, images, seeded_rng, store};
+use crate::common::power::{Event, Recorder, acked, image, images, seeded_rng, store};
 use crate::common::*;
 use narad_core::ids::{HandoffId, MoveId, Offset, Origin, WalId, WalSeq};
 use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use narad_storage::{Log, Options, StageBuf, Staging, fault, layout, roll_back_install};
 use rand::Rng as _;
 use std::fs;
+use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
@@ -59,9 +60,14 @@ async fn pass(log: &Log, staging: &mut Staging, manifest: &Manifest) {
     }
 }
 
-async fn source(root: &Path) -> Log {
+/// The log, and its manifest before the last `tail` records.
+async fn source(root: &Path, tail: u64) -> (Log, Manifest) {
     let log = Log::create(root, copy(1), &small()).await.unwrap();
+    let mut early = log.manifest();
     for n in 0..RECORDS {
+        if n + tail == RECORDS {
+            early = log.manifest();
+        }
         let origin = n.is_multiple_of(5).then_some(Origin {
             wal: WalId(9),
             seq: WalSeq(n + 1),
@@ -69,7 +75,8 @@ async fn source(root: &Path) -> Log {
         log.append(stamped(n..n + 1, LEN), origin).await.unwrap();
     }
     log.set_frontier(Offset(33));
-    log
+    log.wait_idle().await;
+    (log, early)
 }
 
 async fn staging_at(root: &Path) -> Staging {
@@ -82,20 +89,15 @@ async fn staging_at(root: &Path) -> Staging {
 async fn move_into(
     live: &Path,
     log: &Log,
-    capture: &Manifest,
+    (early, capture): (&Manifest, &Manifest),
     recorder: &Recorder,
 ) -> Vec<SegmentState> {
     let mut staging = staging_at(live).await;
-    // The first segments only: a move that is under way.
-    let early = Manifest {
-        segments: capture.segments[..2].to_vec(),
-        ..capture.clone()
-    };
-    pass(log, &mut staging, &early).await;
+    pass(log, &mut staging, early).await;
     staging.sync().await.unwrap();
     recorder.acked(STAGED);
     let synced = staging.progress();
-    install(&mut staging, live, 2, &early).await;
+    install(&mut staging, live, 2, early).await;
     recorder.acked(INSTALLED);
     pass(log, &mut staging, capture).await;
     staging.finish(capture, mark(), copy(2)).await.unwrap();
@@ -148,22 +150,56 @@ async fn resume_move(at: &Path, log: &Log, capture: &Manifest, least: &[SegmentS
 
 #[test]
 fn a_copy_is_whole_and_in_one_place_wherever_the_power_goes() {
-    let images = images(400);
+    power_cuts(RECORDS / 2, images(400), |events| 0..=events.len());
+}
+
+#[test]
+fn a_mark_that_overtakes_its_tail_does_not_count() {
+    let in_the_freeze = |events: &[Event]| {
+        let finished = events
+            .iter()
+            .position(|e| matches!(e, Event::Acked(FINISHED)))
+            .unwrap();
+        let is_mark = |e: &Event| matches!(e, Event::Write(path, ..) if path.ends_with("meta"));
+        events[..finished].iter().rposition(is_mark).unwrap()..=finished + 1
+    };
+    // A tail in the last segment, and one that begins a new segment too.
+    for tail in [2, 35] {
+        assert!(
+            power_cuts(tail, images(100), in_the_freeze) > 0,
+            "no mark came first"
+        );
+    }
+}
+
+/// Whether a copy's meta file has the mark of a capture, whatever is true of its tail.
+fn claims_capture(dir: &Path) -> bool {
+    let slots = narad_storage::format::meta::decode_file(&fs::read(dir.join("meta")).unwrap());
+    slots
+        .unwrap()
+        .newest
+        .unwrap()
+        .install
+        .unwrap()
+        .is_captured()
+}
+
+/// Cuts the power within `window` of a move with so many records in its tail. Returns how often a mark did not count.
+fn power_cuts(tail: u64, images: u64, window: fn(&[Event]) -> RangeInclusive<usize>) -> u64 {
     run("power-move", move |root| async move {
-        let log = source(&root.join("source")).await;
-        log.wait_idle().await;
+        let (log, early) = source(&root.join("source"), tail).await;
         let capture = log.manifest();
         assert!(capture.segments.len() > 2, "{capture:?}");
         let live = root.join("live");
         fs::create_dir_all(&live).unwrap();
         let events = Recorder::start(&live);
-        let synced = move_into(&live, &log, &capture, &events).await;
+        let synced = move_into(&live, &log, (&early, &capture), &events).await;
         fault::clear();
         let recorded = events.events.borrow().clone();
         let mut rng = seeded_rng(0x6a09_e667_f3bc_c908);
-        let (mut real, mut staged) = (0, 0);
+        let (mut real, mut staged, mut torn) = (0, 0, 0);
         for n in 0..images {
-            let cut = rng.random_range(0..=recorded.len());
+            let cut = rng.random_range(window(&recorded));
             let stage = acked(&recorded[..cut]);
             let at = root.join(format!("image-{n}"));
             fs::create_dir_all(&at).unwrap();
@@ -191,6 +227,11 @@ fn a_copy_is_whole_and_in_one_place_wherever_the_power_goes() {
                 check_copy(&at, &capture, &what).await;
             } else {
                 staged += 1;
+                torn += found
+                    .copies
+                    .iter()
+                    .filter(|copy| claims_capture(&copy.path))
+                    .count() as u64;
                 roll_back_install(&at, copy(2), MOVE).await.unwrap();
                 let least: &[SegmentState] = match stage {
                     0 => &[],
@@ -206,5 +247,6 @@ fn a_copy_is_whole_and_in_one_place_wherever_the_power_goes() {
             real > images / 20 && staged > images / 20,
             "{real} {staged}"
         );
-    });
+        torn
+    })
 }

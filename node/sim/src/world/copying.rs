@@ -355,14 +355,25 @@ impl World {
             };
         }
         let segments = staging.segments.clone();
-        let copy = self.end_state(segments, capture, mark);
+        let (copy, unproven) = (
+            self.end_state(segments, capture, mark),
+            self.off(Mutation::R16),
+        );
         let part = self.part(n, p);
         part.staging = None;
         let Some(installed) = part.copies.get_mut(&epoch) else {
             return failed("deleted with its topic");
         };
-        *installed = copy;
-        TargetInput::Finished
+        // The mark and the tail are written at once. `Half` gets the mark to the disk, and not the tail.
+        if how != How::Half || installed.segments == copy.segments {
+            *installed = copy;
+        } else if unproven && mark.handoff_id.is_some() {
+            installed.mark = copy.mark;
+        }
+        match how {
+            How::Half | How::FailDone => failed("the disk"),
+            _ => TargetInput::Finished,
+        }
     }
 
     pub(crate) fn install(&mut self, n: usize, p: usize, epoch: Epoch, how: How) -> TargetInput {

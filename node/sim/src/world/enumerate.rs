@@ -220,7 +220,9 @@ impl World {
             }
             TargetEffect::Propose(_) => PROPOSAL,
             TargetEffect::QueryBarrier => &[How::Ok, How::Lost],
-            TargetEffect::FinishStaging { .. } => &[How::Ok, How::Fail, How::Corrupt],
+            TargetEffect::FinishStaging { .. } => {
+                &[How::Ok, How::Fail, How::Corrupt, How::Half, How::FailDone]
+            }
             TargetEffect::Install { .. } => &[How::Ok, How::Fail, How::FailDone],
             TargetEffect::OpenStaging
             | TargetEffect::RollBack { .. }

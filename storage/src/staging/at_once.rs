@@ -1,0 +1,103 @@
+//! Writes a short tail and the end state at once, so that the freeze waits for one round of syncs.
+//!
+//! Invariants: any of these writes may reach the disk first, which `proof.rs` allows for. On return, also with an
+//! error, no write is in flight.
+
+use super::Staging;
+use super::segment::StagedSegment;
+use crate::disk::{self, DiskFile};
+use crate::error::StorageError;
+use crate::format::acked::{self, Acked};
+use crate::format::meta::{self, Meta};
+use crate::limits::IO_CHUNK_BYTES;
+use futures::future::{join, join_all, join3};
+use std::rc::Rc;
+
+/// Bytes for a position at which the file was written and synced before the freeze.
+pub(super) struct Overwrite {
+    file: Rc<DiskFile>,
+    bytes: Vec<u8>,
+    at: u64,
+}
+
+impl Staging {
+    /// The small files' part of the end state; `None` if it needs more room than was prepared.
+    pub(super) fn overwrites(
+        &self,
+        list: &[u8],
+        meta: &Meta,
+        acked: &Acked,
+    ) -> Option<Vec<Overwrite>> {
+        let room = self.list_file_bytes as usize;
+        if list.len() > room || room > IO_CHUNK_BYTES {
+            return None;
+        }
+        let mut list = list.to_vec();
+        list.resize(room, 0);
+        let overwrite = |file: &Option<Rc<DiskFile>>, at, bytes| {
+            Some(Overwrite {
+                file: file.clone()?,
+                bytes,
+                at,
+            })
+        };
+        let mark = meta.encode();
+        let mut all = vec![
+            overwrite(&self.list_file, 0, list)?,
+            overwrite(&self.meta_file, meta::FORMAT.position(&mark), mark)?,
+        ];
+        if !acked.ranges.is_empty() {
+            let ranges = acked.encode(meta.owner, meta.epoch);
+            all.push(overwrite(
+                &self.acked_file,
+                acked::FORMAT.position(&ranges),
+                ranges,
+            )?);
+        }
+        Some(all)
+    }
+
+    pub(super) async fn write_at_once(
+        &mut self,
+        list: Vec<u8>,
+        overwrites: Vec<Overwrite>,
+    ) -> Result<(), StorageError> {
+        let small = overwrites.iter().map(|one| {
+            one.file
+                .write(disk::buffer_of(&one.bytes, one.file.block()), one.at)
+        });
+        // A footer lies behind the blocks of the tail, so it need not wait for them.
+        let footers = self.segments.iter_mut().map(StagedSegment::complete);
+        let (tail, footers, small) = join3(
+            join_all(&mut self.pending),
+            join_all(footers),
+            join_all(small),
+        )
+        .await;
+        self.written += self.pending.drain(..).count() as u64;
+        self.written_list = list;
+        [tail, footers, small]
+            .into_iter()
+            .flatten()
+            .collect::<Result<(), _>>()?;
+        let changed = self
+            .segments
+            .iter()
+            .filter(|one| one.is_dirty())
+            .map(|one| &*one.file);
+        let overwritten = overwrites.iter().map(|one| &*one.file);
+        let names = async {
+            match self.dir_dirty {
+                true => disk::sync_dir(&self.dir).await,
+                false => Ok(()),
+            }
+        };
+        let (files, names) = join(disk::sync_together(changed.collect(), overwritten), names).await;
+        files.and(names)?;
+        self.dir_dirty = false;
+        self.segments
+            .iter_mut()
+            .for_each(|one| one.synced(self.queued));
+        Ok(())
+    }
+}
