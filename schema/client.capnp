@@ -21,14 +21,17 @@ interface Node {
 
   consume @2 (topic :Text, maxRecords :UInt32 = 100, maxBytes :UInt32 = 1048576, waitMs :UInt32 = 0,
               visibilityMs :UInt32 = 0, localOnly :Bool = false, partition :Int32 = -1,
-              consumer :Text, holder :UInt32 = 0, runs :Bool = false, below :UInt64 = 0)
-      -> (records :List(Delivery), error :Common.Error, receipt :Receipt);
+              consumer :Text, holder :UInt32 = 0, runs :Bool = false, below :UInt64 = 0, acks :List(Lease))
+      -> (records :List(Delivery), error :Common.Error, receipt :Receipt, acked :List(LeaseResult));
   # Leases up to maxRecords. waitMs > 0 parks until something is there (at most 60000). visibilityMs
   # 0: the topic's setting; at most 43200000 (12 h), more is invalid. localOnly: only partitions that
   # this node owns. receipt: see there; null when nothing was leased. partition: only this one; -1: any.
   # consumer: the caller's name in listConsumers; at most 128 bytes, no control characters. holder: for nodes that relay.
   # runs: in a FIFO queue of SQS, the answer may have several records of one key, which are to run in order.
   # below: records from this offset on get no first delivery; 0: no bound. Needs waitMs 0. Nodes before 0.8.0 pass over it.
+  # acks: leases that are acked first, as by ack with localOnly, so that no other node delays the call. acked has
+  # one result for each; send with ack what is neither ok nor staleLease. A lease that is refused after that is an
+  # answer without records. Nodes before 0.9.0 ack nothing, and leave acked empty.
   # A paused topic answers without records. One that only feeds children is refused.
 
   ack @3 (topic :Text, leases :List(Lease), localOnly :Bool = false, inTime :Bool = false)

@@ -141,6 +141,8 @@ pub struct Config {
     pub security: SecuritySettings,
     /// Shard executors.
     pub shards: u32,
+    /// Executors that carry out the moves into this node.
+    pub movers: usize,
     /// The memory budget, at least the least for these shards.
     pub memory_bytes: u64,
     /// CPU placement.

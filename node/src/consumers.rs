@@ -16,7 +16,7 @@ use crate::consumers::guard::LeaseGuard;
 use crate::consumers::hedge::first_of;
 use crate::consumers::polls::{Polls, Waiter};
 use crate::consumers::turns::Turns;
-use crate::messages::{Delivered, Settle, ShardRequest};
+use crate::messages::{Delivered, LeaseRequest, Settle, ShardRequest};
 use crate::shard::Shard;
 use crate::shard::limits::{
     PEER_CALL_MS, POLL_HEAD_START_MS, REMOTE_HEDGE_MS, REMOTE_NOW_MS, REMOTE_PARK_MS,
@@ -96,7 +96,7 @@ impl Leased {
         };
         let leases: Vec<_> = self.records.iter().map(|one| one.lease).collect();
         let verdict = Settle::Extend { visibility_ms }.into();
-        let results = owners::settle_following(shard, &topic, &verdict, &leases).await;
+        let results = Box::pin(owners::settle_following(shard, &topic, &verdict, &leases)).await;
         match results.iter().all(Result::is_ok) {
             true => self,
             false => Self::nothing(shard, self.topic),
@@ -150,22 +150,29 @@ impl ShardConsume {
         is_empty: bool,
     ) -> Result<Self, WireFault> {
         let (answer, receiver) = oneshot::channel();
-        shard.ctx.shards[at]
-            .send(ShardRequest::Consume {
-                topic: spec.topic,
-                max_records: spec.max_records,
-                partition: spec.partition,
-                holder: spec.holder,
-                runs: spec.runs,
-                below: spec.below,
-                max_bytes: spec.max_bytes,
-                visibility_ms: (spec.visibility_ms != 0).then_some(u64::from(spec.visibility_ms)),
+        let request = LeaseRequest {
+            topic: spec.topic,
+            max_records: spec.max_records,
+            partition: spec.partition,
+            holder: spec.holder,
+            runs: spec.runs,
+            below: spec.below,
+            max_bytes: spec.max_bytes,
+            visibility_ms: (spec.visibility_ms != 0).then_some(u64::from(spec.visibility_ms)),
+            local_only,
+            is_empty,
+        };
+        if wait_ms == 0 && at == shard.index.0 as usize {
+            // This saves the channel and a task. The caller runs to its end, as that task would.
+            shard.consume(request, wait_ms, answer).await;
+        } else {
+            let request = ShardRequest::Consume {
+                request,
                 wait_ms,
-                local_only,
-                is_empty,
                 answer,
-            })
-            .await?;
+            };
+            Box::pin(shard.ctx.shards[at].send(request)).await?;
+        }
         Ok(Self {
             shard: shard.clone(),
             topic: spec.topic,
@@ -201,7 +208,7 @@ impl Drop for ShardConsume {
     }
 }
 
-/// Asks this node's shards in rotating order.
+/// Asks this node's shards in rotating order. The future must not be dropped.
 pub(crate) async fn local_now(shard: &Rc<Shard>, spec: &ConsumeSpec) -> Result<Leased, WireFault> {
     let count = shard.ctx.shards.len();
     let first = shard.next_rotation(count);

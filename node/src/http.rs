@@ -10,6 +10,7 @@ mod exposition;
 pub(crate) mod extras;
 pub(crate) mod fields;
 mod go;
+mod io;
 mod leases;
 mod limits;
 pub(crate) mod line;

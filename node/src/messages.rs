@@ -16,8 +16,8 @@ mod shard;
 
 pub use shard::{
     AppendFailure, Appended, BackupHold, CaptureView, Delivered, Figures, Files, LeaseRef,
-    LocalCopies, PartitionStat, Rechecked, ReplayBatch, ReplayRange, Sequenced, SessionView,
-    Settle, ShardRequest, ShardSummary, Verdict,
+    LeaseRequest, LocalCopies, PartitionStat, Rechecked, ReplayBatch, ReplayRange, Sequenced,
+    SessionView, Settle, ShardRequest, ShardSummary, Verdict,
 };
 
 /// Where an answer goes.

@@ -1,10 +1,11 @@
-//! The mover: the executor that carries out every move into this node.
+//! The movers: the executors that carry out the moves into this node. The first also hands them out and sweeps.
 //!
-//! Invariants: each partition has at most one task, driven by the applied metadata; an installed
+//! Invariants: each partition has at most one task, on one mover, driven by the applied metadata; an installed
 //! copy whose flip is unknown (rule R3) is resolved before any other move of its partition; no move
 //! begins until a barrier has confirmed this start of the node.
 
 mod history;
+mod inbound;
 mod interrupt;
 mod janitor;
 mod limits;
@@ -20,7 +21,7 @@ mod throttle;
 use crate::context::NodeContext;
 use crate::messages::MoverRequest;
 use futures::future::{Either, select};
-use history::History;
+use inbound::Inbound;
 use narad_core::ids::PartitionKey;
 use narad_core::meta::MetaState;
 use narad_core::moves::target::TargetMove;
@@ -28,18 +29,15 @@ use narad_core::moves::{CatchUpLimits, FoundInstalled};
 use narad_storage::{Options, StorageError, layout};
 use narad_wire::pool::PeerPool;
 use narad_wire::rpc::Endpoint;
-use narad_wire::view::MoveView;
 use priority::CopyPriority;
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use task::RunningMove;
 use throttle::Throttle;
-use tokio::sync::{Notify, Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 
 /// An error that keeps the mover from starting.
 #[derive(Debug, thiserror::Error)]
@@ -52,52 +50,95 @@ pub enum MoverError {
 /// State shared by all move tasks on this executor.
 pub(crate) struct Mover {
     ctx: Arc<NodeContext>,
+    index: usize,
     root: PathBuf,
     options: Options,
     pool: PeerPool,
     throttle: Throttle,
     priority: Rc<CopyPriority>,
-    /// Limits concurrent handoffs; see [`permit`].
-    handoff_permits: Arc<Semaphore>,
-    running: RefCell<BTreeMap<PartitionKey, Rc<RunningMove>>>,
-    history: RefCell<History>,
-    /// Installed copies, found at startup, whose flip is unknown and whose task has not begun.
-    unresolved_installs: RefCell<Vec<FoundInstalled>>,
-    /// Partitions whose move ran out of space. The janitor deletes their staging without the usual
-    /// delay.
-    out_of_space: RefCell<BTreeSet<PartitionKey>>,
-    ended: Notify,
+    inbound: Arc<Inbound>,
 }
 
-/// Runs the mover until the node stops.
-///
-/// # Errors
-/// [`MoverError`] when the data directory cannot be read at the start.
-pub async fn run(
+/// A mover that waits for its executor.
+pub struct Unstarted {
     ctx: Arc<NodeContext>,
+    index: usize,
+    inbound: Arc<Inbound>,
+    moves: mpsc::UnboundedReceiver<TargetMove>,
+    /// Only the first has them.
+    requests: Option<mpsc::Receiver<MoverRequest>>,
+}
+
+/// The node's movers.
+#[must_use]
+pub fn all(ctx: &Arc<NodeContext>, requests: mpsc::Receiver<MoverRequest>) -> Vec<Unstarted> {
+    let (inbound, queues) = Inbound::new(ctx.config.movers, ctx.pace.clone());
+    let mut requests = Some(requests);
+    let movers = queues
+        .into_iter()
+        .enumerate()
+        .map(|(index, moves)| Unstarted {
+            ctx: ctx.clone(),
+            index,
+            inbound: inbound.clone(),
+            moves,
+            requests: requests.take(),
+        });
+    movers.collect()
+}
+
+impl Unstarted {
+    /// Runs the mover until the node stops. Its tasks are dropped with the executor: all state that matters is on disk
+    /// or in the metadata.
+    ///
+    /// # Errors
+    /// [`MoverError`] when the data directory cannot be read at the start.
+    pub async fn run(mut self) -> Result<(), MoverError> {
+        let ctx = self.ctx;
+        let root = ctx.config.data_dir.clone();
+        narad_storage::prepare_executor(&root).await?;
+        let mover = Rc::new(Mover {
+            index: self.index,
+            pool: ctx.peer_pool(Endpoint::Shard),
+            root,
+            options: Options {
+                segment_bytes: ctx.config.storage.segment_bytes,
+                ..Options::default()
+            },
+            throttle: Throttle::new(self.inbound.bucket.clone()),
+            priority: Rc::new(CopyPriority::new(ctx.pace.clone())),
+            inbound: self.inbound,
+            ctx,
+        });
+        let working = async {
+            while let Some(worker) = self.moves.recv().await {
+                mover.begin(worker);
+            }
+            Ok(())
+        };
+        let until_stop = async {
+            match self.requests {
+                Some(requests) => lead(&mover, requests).await,
+                None => {
+                    let _ = mover.ctx.stop.clone().wait_for(|stop| *stop).await;
+                    Ok(())
+                }
+            }
+        };
+        select(pin!(until_stop), pin!(working))
+            .await
+            .factor_first()
+            .0
+    }
+}
+
+/// Hands out the moves that the metadata names, and answers questions about them.
+async fn lead(
+    mover: &Rc<Mover>,
     mut requests: mpsc::Receiver<MoverRequest>,
 ) -> Result<(), MoverError> {
-    let root = ctx.config.data_dir.clone();
-    narad_storage::prepare_executor(&root).await?;
-    let options = Options {
-        segment_bytes: ctx.config.storage.segment_bytes,
-        ..Options::default()
-    };
-    let found = find_installed(&root).await?;
-    let mover = Rc::new(Mover {
-        pool: ctx.peer_pool(Endpoint::Shard),
-        root,
-        options,
-        throttle: Throttle::new(ctx.pace.clone()),
-        priority: Rc::new(CopyPriority::new(ctx.pace.clone())),
-        handoff_permits: Arc::new(Semaphore::new(limits::HANDOFF_PERMITS)),
-        running: RefCell::default(),
-        history: RefCell::default(),
-        unresolved_installs: RefCell::new(found),
-        out_of_space: RefCell::default(),
-        ended: Notify::new(),
-        ctx,
-    });
+    // Installed copies whose flip is unknown, and whose task has not begun.
+    let mut unresolved = find_installed(&mover.root).await?;
     let mut meta = mover.ctx.meta.clone();
     let mut confirmed = mover.ctx.confirmed.clone();
     let mut stop = mover.ctx.stop.clone();
@@ -112,7 +153,7 @@ pub async fn run(
             // tasks run immediately, and a second read behind a waiting writer deadlocks.
             let state = meta.borrow_and_update().clone();
             share.follow(&mover.ctx.id, &state);
-            mover.reconcile(&state, &share.inbound);
+            mover.reconcile(&state, std::mem::take(&mut unresolved), &share.inbound);
             if swept.elapsed() >= Duration::from_millis(limits::JANITOR_MS) {
                 swept = Instant::now();
                 mover.clone().sweep();
@@ -123,7 +164,7 @@ pub async fn run(
                 pin!(next_value(&mut meta)),
                 pin!(next_value(&mut confirmed)),
             );
-            let (stop, ended) = (pin!(stop.changed()), pin!(mover.ended.notified()));
+            let (stop, ended) = (pin!(stop.changed()), pin!(mover.inbound.ended.notified()));
             let janitor = pin!(glommio::timer::sleep(Duration::from_millis(
                 limits::JANITOR_MS
             )));
@@ -136,12 +177,11 @@ pub async fn run(
         match select(pin!(changed), pin!(requests.recv())).await {
             Either::Left(((), _)) => {}
             Either::Right((Some(MoverRequest::Moves { answer }), _)) => {
-                let _ = answer.send((mover.views(), mover.history.borrow().all()));
+                let _ = answer.send(mover.inbound.views());
             }
             Either::Right((None, _)) => break,
         }
     }
-    // Tasks are dropped with the executor. All state that matters is on disk or in the metadata.
     Ok(())
 }
 
@@ -173,13 +213,18 @@ async fn find_installed(root: &Path) -> Result<Vec<FoundInstalled>, StorageError
 
 impl Mover {
     /// Starts a task for each unresolved install, and for each inbound move that has none.
-    fn reconcile(self: &Rc<Self>, state: &MetaState, inbound: &BTreeSet<PartitionKey>) {
-        for found in self.unresolved_installs.take() {
+    fn reconcile(
+        &self,
+        state: &MetaState,
+        unresolved: Vec<FoundInstalled>,
+        inbound: &BTreeSet<PartitionKey>,
+    ) {
+        for found in unresolved {
             let assignment = state.assignment(found.copy.key);
             let id = self.ctx.id.clone();
             let worker = TargetMove::found_installed(id, found, state.applied, assignment)
                 .with_limits(self.limits());
-            self.begin(worker);
+            self.inbound.hand_out(worker);
         }
         for (key, assignment) in inbound
             .iter()
@@ -188,17 +233,17 @@ impl Mover {
             let Some(target) = &assignment.target else {
                 continue;
             };
-            if self.running.borrow().contains_key(&key) {
+            if self.inbound.lock().running.contains_key(&key) {
                 continue;
             }
-            if self.running.borrow().len() >= self.ctx.config.moves.max_in {
+            if self.inbound.lock().running.len() >= self.ctx.config.moves.max_in {
                 // Reconciliation runs again when a running move ends.
                 break;
             }
             let id = self.ctx.id.clone();
             let worker = TargetMove::new(id, key, target.move_id, state.applied, assignment)
                 .with_limits(self.limits());
-            self.begin(worker);
+            self.inbound.hand_out(worker);
         }
     }
 
@@ -212,22 +257,11 @@ impl Mover {
     }
 
     fn begin(self: &Rc<Self>, worker: TargetMove) {
-        let key = worker.key();
-        let running = Rc::new(RunningMove {
-            view: RefCell::default(),
-        });
-        self.running.borrow_mut().insert(key, running.clone());
-        let mover = self.clone();
+        let (key, mover) = (worker.key(), self.clone());
         glommio::spawn_local(async move {
-            task::run(mover.clone(), worker, running).await;
-            mover.running.borrow_mut().remove(&key);
-            mover.ended.notify_one();
+            task::run(mover.clone(), worker).await;
+            mover.inbound.end(key);
         })
         .detach();
-    }
-
-    fn views(&self) -> Vec<MoveView> {
-        let running = self.running.borrow();
-        running.values().map(|r| r.view.borrow().clone()).collect()
     }
 }

@@ -83,11 +83,20 @@ impl ServeError {
 /// What is checked before anything is touched: the settings, and that the machine allows their executors.
 fn prepare(args: ServeArgs) -> Result<(Config, Security, Budget), ServeError> {
     start_log();
-    let config = Config::resolve(args)?;
-    // The control core and the mover beside the shards.
-    let memory = Budget::for_executors(config.shards + 2)?;
+    let mut config = Config::resolve(args)?;
+    // The control core and the first mover beside the shards.
+    let memory = Budget::for_executors(config.shards + 2)?.with_movers(config.movers);
     if memory.is_short() {
         tracing::warn!("{memory}");
+    }
+    if memory.movers() < config.movers {
+        let (wanted, movers) = (config.movers, memory.movers());
+        tracing::warn!(
+            wanted,
+            movers,
+            "fewer movers run: each needs 1 MiB more of locked memory (ulimit -l)"
+        );
+        config.movers = movers;
     }
     data_dir::warn_unless_lasting(&config.data_dir);
     let security = Security::load(&config)?;

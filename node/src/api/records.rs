@@ -11,14 +11,15 @@ use crate::consumers::{
     self, ConsumeSpec, Leased,
     owners::{self, Settled},
 };
+use crate::context::NodeContext;
 use crate::faults::{self, bounded};
 use crate::lookup::lookup;
 use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle, Verdict};
 use crate::metrics::{ConsumeLabel, ConsumeOutcome};
 use crate::shard::deliver::stall::STALE_WINDOW_MS;
 use crate::shard::limits::{LEASES_OWED_MAX, RECORD_COST_BYTES, SETTLED_COST_BYTES};
-use crate::shard::produce::fast_path;
 use crate::shard::produce::{Placed, Terms, produce};
+use crate::shard::produce::{fast_path, keyed::Keyed};
 use crate::task;
 use futures::future::{Either, select};
 use narad_core::access::Operation;
@@ -42,6 +43,8 @@ use std::time::{Duration, Instant};
 enum Records {
     /// All records go into one partition, and need no check of their own.
     OnePartition(Batch),
+    /// All records have keys, and need no check of their own.
+    Keyed(Keyed),
     /// The records' keys may lead to several partitions, or some may be refused or delayed.
     Each(Vec<Record>),
 }
@@ -57,9 +60,17 @@ pub(crate) struct Produce {
     cost_bytes: usize,
 }
 
+/// The number of a topic's partitions, unless it is ordered: then its records are not sorted ahead.
+fn unordered_partitions(ctx: &NodeContext, name: &str) -> Option<u32> {
+    let state = ctx.state();
+    let topic = state.topics.get(state.names.get(name)?)?;
+    (!topic.settings.ordered).then_some(topic.partitions.len() as u32)
+}
+
 impl Produce {
     /// Checks the bytes of a batch, and gives a time to records without one. The caller has bounded their number.
     pub(crate) fn new(
+        ctx: &NodeContext,
         topic: String,
         mut records: Vec<RecordRef<'_>>,
         partition: Option<PartitionIndex>,
@@ -84,6 +95,12 @@ impl Produce {
             let mut batch = Batch::with_capacity(count, bytes);
             records.into_iter().for_each(|record| batch.push(record));
             Records::OnePartition(batch)
+        } else if is_simple
+            && hops == 0
+            && let Some(partitions) = unordered_partitions(ctx, &topic)
+            && let Some(keyed) = Keyed::sort(&records, partitions)
+        {
+            Records::Keyed(keyed)
         } else {
             Records::Each(records.iter().map(RecordRef::to_record).collect())
         };
@@ -209,14 +226,13 @@ impl Api {
             false => None,
         };
         let records = match records {
-            Records::OnePartition(batch) if no_extras.is_some() => batch.to_records(),
-            Records::OnePartition(batch) => {
+            Records::OnePartition(batch) if no_extras.is_none() => {
                 match fast_path::try_append(&shard, &topic, batch, partition).await {
                     Ok(placed) => return Ok(placed),
-                    Err(records) => records,
+                    Err(records) => Records::Each(records),
                 }
             }
-            Records::Each(records) => records,
+            other => other,
         };
         let terms = Terms {
             named: partition,
@@ -226,9 +242,21 @@ impl Api {
         };
         let placed = task::run("a produce", async move {
             let _reservation = reservation;
+            let records = match records {
+                Records::Keyed(keyed) if terms.no_extras.is_none() => {
+                    match keyed.try_append(&shard, &topic).await {
+                        Ok(placed) => return Ok(placed),
+                        Err(records) => records,
+                    }
+                }
+                Records::Keyed(keyed) => keyed.into_records(),
+                Records::OnePartition(batch) => batch.to_records(),
+                Records::Each(records) => records,
+            };
             produce(&shard, &topic, records, terms).await
         });
-        placed
+        // Boxed, so that the future of a call on the fast path stays small.
+        Box::pin(placed)
             .await
             .unwrap_or_else(|| Err(faults::internal("produce", "its task ended early")))
     }
@@ -349,7 +377,7 @@ impl Api {
         .await;
         let mut leased = leased?;
         if leased.records.is_empty() && !request.local_only {
-            let elsewhere = consumers::remote_now(&self.router, &spec, waits).await;
+            let elsewhere = Box::pin(consumers::remote_now(&self.router, &spec, waits)).await;
             leased = elsewhere.unwrap_or(leased);
         }
         if !leased.records.is_empty() || !waits {
@@ -360,7 +388,7 @@ impl Api {
             .gate
             .park(&self.line, poll_bytes(self.ctx().config.shards))?;
         let parked = consumers::parked(&self.router, &spec, until, request.local_only);
-        self.while_allowed(&spec.name, parked).await
+        Box::pin(self.while_allowed(&spec.name, parked)).await
     }
 
     /// The topic's settings, for a consumer that leaves a time to them.

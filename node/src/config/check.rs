@@ -72,6 +72,7 @@ pub(super) fn resolve(args: ServeArgs) -> Result<Config, ConfigErrors> {
     };
     let timings = timings(&args, &mut problems);
     let moves = moves(&args, &timings, &mut problems);
+    let movers = movers(&args, moves.max_in, &mut problems);
     let storage = storage(&args, &mut problems);
     let (min_voters, max_voters) = voters(&args, &mut problems);
     let node_id = node_id(&args, &mut problems);
@@ -125,6 +126,7 @@ pub(super) fn resolve(args: ServeArgs) -> Result<Config, ConfigErrors> {
             }),
             security,
             shards,
+            movers,
             memory_bytes,
             cpus,
             timings,
@@ -366,6 +368,16 @@ fn moves(args: &ServeArgs, timings: &Timings, problems: &mut Problems) -> MoveSe
         });
     }
     m
+}
+
+/// A mover without a move would only idle.
+fn movers(args: &ServeArgs, max_in: usize, problems: &mut Problems) -> usize {
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    let movers = args.movers.unwrap_or((cpus / 2).min(max_in).max(1));
+    problems.check((1..=max_in.max(1)).contains(&movers), "--movers", || {
+        format!("must be 1 to --max-moves-in ({max_in})")
+    });
+    movers
 }
 
 fn storage(args: &ServeArgs, problems: &mut Problems) -> StorageSettings {

@@ -74,22 +74,23 @@ pub(super) async fn settle_following(
                 .map(|a| a.epoch)
         };
         let has_moved = current().is_some_and(|now| epoch(&now) != epoch(&topic));
-        let settled =
-            if hops < SETTLE_HOPS_MAX && (has_moved || short_barrier(&shard.ctx).await.is_ok()) {
-                topic = current().unwrap_or(topic);
-                at_owners(shard, &topic, settle, &again, false).await
-            } else {
-                let fault = WireFault::new(
-                    ErrorCode::Unavailable,
-                    "the lease's partition is changing its owner",
-                );
-                vec![
-                    Err(fault
-                        .hint("the lease still counts; ask again shortly")
-                        .retry_after_ms(100));
-                    again.len()
-                ]
-            };
+        let settled = if hops < SETTLE_HOPS_MAX
+            && (has_moved || Box::pin(short_barrier(&shard.ctx)).await.is_ok())
+        {
+            topic = current().unwrap_or(topic);
+            at_owners(shard, &topic, settle, &again, false).await
+        } else {
+            let fault = WireFault::new(
+                ErrorCode::Unavailable,
+                "the lease's partition is changing its owner",
+            );
+            vec![
+                Err(fault
+                    .hint("the lease still counts; ask again shortly")
+                    .retry_after_ms(100));
+                again.len()
+            ]
+        };
         for (index, result) in indexes.into_iter().zip(settled) {
             results[index] = result;
         }
@@ -98,6 +99,32 @@ pub(super) async fn settle_following(
 }
 
 async fn at_owners(
+    shard: &Rc<Shard>,
+    topic: &Topic,
+    settle: &Verdict,
+    leases: &[LeaseRef],
+    local_only: bool,
+) -> Settled {
+    let is_here = |lease: &LeaseRef| {
+        let (partition, topic_id) = (lease.partition, topic.id);
+        let owner = topic
+            .partitions
+            .get(partition.0 as usize)
+            .map(|one| &one.owner);
+        owner == Some(&shard.ctx.id)
+            && shard.is_mine(PartitionKey {
+                topic: topic_id,
+                partition,
+            })
+    };
+    match leases.iter().all(is_here) {
+        true => shard.settle_leases(topic.id, settle, leases).await,
+        // Boxed, so that the future of every call stays small.
+        false => Box::pin(at_several(shard, topic, settle, leases, local_only)).await,
+    }
+}
+
+async fn at_several(
     shard: &Rc<Shard>,
     topic: &Topic,
     settle: &Verdict,

@@ -9,6 +9,7 @@ use crate::api::Api;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::HeaderMap;
 use hyper::body::{Body, Bytes, Incoming};
+use hyper::header::{CONTENT_ENCODING, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
 use narad_core::access::Operation;
 use narad_wire::error::WireFault;
@@ -118,6 +119,9 @@ pub(super) async fn read_body(
 
 /// The body of a route that takes only parameters.
 async fn read_parameters(body: Incoming) -> Answer<Vec<u8>> {
+    if body.is_end_stream() {
+        return Ok(Vec::new());
+    }
     let too_large = || {
         let hint = "this route takes only parameters; put them into the query";
         Problem::new(413, "invalid", "the body is too large", hint)
@@ -149,8 +153,11 @@ pub(super) fn refuse_compression(headers: &HeaderMap) -> Answer<()> {
         "xz",
         "aws-chunked",
     ];
-    for name in ["Content-Encoding", "Transfer-Encoding"] {
-        if !headers.contains_key(name) {
+    for (name, key) in [
+        ("Content-Encoding", CONTENT_ENCODING),
+        ("Transfer-Encoding", TRANSFER_ENCODING),
+    ] {
+        if !headers.contains_key(key) {
             continue;
         }
         for coding in header(headers, name).split(',').map(str::trim) {
@@ -180,6 +187,10 @@ pub(super) fn header(headers: &HeaderMap, name: &str) -> String {
 /// Whether a browser sent the request for a page of another origin. A page cannot forge these headers, and programs do not send them.
 /// `Sec-Fetch-Site` goes to secure origins only, but stays right behind a proxy that rewrites `Host`.
 pub(super) fn is_cross_origin(headers: &HeaderMap) -> bool {
+    let marks = ["sec-fetch-site", "origin", "referer", "accept-language"];
+    if !headers.keys().any(|name| marks.contains(&name.as_str())) {
+        return false;
+    }
     match header(headers, "sec-fetch-site").as_str() {
         "same-origin" => false,
         site @ ("" | "none") => {

@@ -1,5 +1,6 @@
 //! One HTTP connection: its deadlines and its login.
 
+use super::io::Io;
 use super::{limits, routes};
 use crate::accept;
 use crate::api::Api;
@@ -15,12 +16,12 @@ use crate::metrics::Call;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures::channel::oneshot;
 use futures::future::{Either, Shared, select};
+use futures::stream::{FuturesUnordered, StreamExt};
 use glommio::net::{TcpListener, TcpStream};
 use glommio::timer::sleep;
 use hyper::body::{Body, Bytes, Frame, SizeHint};
 use hyper::header::HeaderValue;
 use hyper::server::conn::http1;
-use hyper_util::rt::TokioIo;
 use narad_core::ids::TopicId;
 use narad_wire::error::WireFault;
 use narad_wire::rpc::{Line, Watched};
@@ -35,7 +36,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use subtle::ConstantTimeEq;
-use tokio_util::compat::FuturesAsyncReadCompatExt;
 
 /// Resolves when the shard has opened its WALs.
 type Opening = Shared<oneshot::Receiver<Router>>;
@@ -119,7 +119,9 @@ async fn serve(ctx: Arc<NodeContext>, opening: Opening, stream: TcpStream, seat:
         signer: Cell::default(),
         deadline: Cell::new(Some(Instant::now() + limits::FIRST_REQUEST)),
     };
-    select(pin!(connection.serve(stream)), pin!(connection.overdue())).await;
+    // The set polls its future only when that is woken. Each poll of a timer would enter it anew.
+    let mut overdue = FuturesUnordered::from_iter([connection.overdue()]);
+    select(pin!(connection.serve(stream)), overdue.next()).await;
 }
 
 /// The user and secret of an `Authorization` header.
@@ -248,10 +250,7 @@ impl Connection {
             .title_case_headers(true)
             .header_read_timeout(None)
             .max_buf_size(limits::BUFFER_MAX_BYTES)
-            .serve_connection(
-                TokioIo::new(Watched::new(&mut stream, self.line.clone()).compat()),
-                service,
-            );
+            .serve_connection(Io(Watched::new(&mut stream, self.line.clone())), service);
         if let Err(error) = served.await {
             tracing::debug!(%error, "an HTTP connection ended");
         }

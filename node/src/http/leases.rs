@@ -244,6 +244,26 @@ pub(super) async fn one<V: Verdict>(call: &Call<'_>, query: One<V>, (): ()) -> A
     Ok(Empty)
 }
 
+/// The ack that comes with a consume.
+pub(super) async fn ack(call: &Call<'_>, receipt_handle: &str) -> Answer<()> {
+    let (api, topic) = (call.api().await?, call.args[0]);
+    let acking = api.settle(
+        topic,
+        Settle::Ack.into(),
+        vec![lease(receipt_handle)?],
+        false,
+        "",
+    );
+    let acked = acking.await.and_then(|mut settled| {
+        settled
+            .pop()
+            .unwrap_or(Ok(()))
+            .map_err(|fault| gone(fault, topic))
+    });
+    // After a good ack, the call is counted with its lease.
+    acked.or_else(|fault| call.counted(Counted::Consume, Err(fault)))
+}
+
 pub(super) async fn many<V: Verdict>(
     call: &Call<'_>,
     verdict: V,

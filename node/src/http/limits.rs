@@ -32,3 +32,5 @@ pub(super) const JSON_MAX_BYTES: usize = 1 << 20;
 pub(super) const LINES_MAX_BYTES: usize = 2 * narad_wire::limits::BATCH_MAX_BYTES;
 
 const _: () = assert!(HEAD_MAX_BYTES < BUFFER_MAX_BYTES);
+/// The first room for an answer in JSON: a usual record fits without a second allocation.
+pub(super) const JSON_ROOM_BYTES: usize = 2 << 10;

@@ -202,6 +202,7 @@ impl Destination {
             });
         let partition = self.partition.map(PartitionIndex);
         Ok(Produce::new(
+            &call.connection.ctx,
             call.args[0].into(),
             records.collect(),
             partition,
@@ -308,6 +309,8 @@ pub(super) struct LeaseParams {
     partition: Option<u32>,
     /// The caller's name in the topic's `consumers`.
     consumer: Option<String>,
+    /// A receipt handle to ack first; empty: none. If that fails, nothing is leased.
+    ack: Option<String>,
 }
 
 impl LeaseParams {
@@ -326,7 +329,19 @@ impl LeaseParams {
             consumer: self.consumer.clone().unwrap_or_default(),
             ..Consume::default()
         };
-        Ok(call.connection.lease(&*call.api().await?, request).await?.1)
+        let api = call.api().await?;
+        if let Some(receipt_handle) = self.ack() {
+            super::leases::ack(call, receipt_handle).await?;
+        }
+        match call.connection.lease(&api, request).await {
+            // An error would hide that the ack is done. The caller's next consume gets it.
+            Err(_) if self.ack().is_some() => Ok(Vec::new()),
+            leased => Ok(leased?.1),
+        }
+    }
+
+    fn ack(&self) -> Option<&str> {
+        self.ack.as_deref().filter(|handle| !handle.is_empty())
     }
 
     /// Reads the record at an offset. Owners park only calls that lease, so waiting means asking again.
@@ -336,9 +351,14 @@ impl LeaseParams {
         partition: u32,
         offset: u64,
     ) -> Answer<ReplayBatch> {
-        if millis("visibility", self.visibility.as_deref())? > 0 {
+        if millis("visibility", self.visibility.as_deref())? > 0 || self.ack().is_some() {
+            let name = if self.ack().is_some() {
+                "ack"
+            } else {
+                "visibility"
+            };
             return Err(Problem::invalid(
-                "visibility contradicts offset, which reads without a lease",
+                format!("{name} contradicts offset, which reads without a lease"),
                 "leave one of them out",
             ));
         }

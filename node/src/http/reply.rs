@@ -36,7 +36,8 @@ pub(super) fn reply(status: u16, content_type: &'static str, body: impl Into<Byt
 }
 
 pub(super) fn json(status: u16, value: &impl Serialize) -> Reply {
-    let mut body = serde_json::to_vec(value).expect("a view is JSON");
+    let mut body = Vec::with_capacity(super::limits::JSON_ROOM_BYTES);
+    serde_json::to_writer(&mut body, value).expect("a view is JSON");
     body.push(b'\n');
     reply(status, JSON, body)
 }

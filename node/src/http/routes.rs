@@ -135,7 +135,9 @@ pub(super) async fn answer(connection: &Connection, request: hyper::Request<Inco
     let (head, body) = request.into_parts();
     if sqs::is_call(&head) {
         // A GET can change something there.
-        return sqs::answer(connection, &head, body, check(connection, &head, false)).await;
+        let checked = check(connection, &head, false);
+        // Boxed, so that the future of every other request stays small.
+        return Box::pin(sqs::answer(connection, &head, body, checked)).await;
     }
     let below = head
         .uri
@@ -221,7 +223,10 @@ fn check(connection: &Connection, head: &Parts, is_safe: bool) -> Answer<()> {
         ));
     }
     // Ignoring it would turn the DELETE that cancels a decommission into the POST that starts one.
-    if let Some(method) = head.headers.get("x-http-method-override")
+    if let Some((_, method)) = head
+        .headers
+        .iter()
+        .find(|(name, _)| name.as_str() == "x-http-method-override")
         && method != head.method.as_str()
     {
         return Err(Problem::invalid(

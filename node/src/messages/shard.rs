@@ -22,6 +22,32 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+/// A consumer's request to one shard.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LeaseRequest {
+    /// The topic.
+    pub topic: TopicId,
+    /// Most records.
+    pub max_records: usize,
+    /// One record is delivered even if it exceeds this.
+    pub max_bytes: usize,
+    /// Restricts the request to one partition.
+    pub partition: Option<PartitionIndex>,
+    /// Who gets the leases.
+    pub holder: Holder,
+    /// A key of a FIFO queue may give several records.
+    pub runs: bool,
+    /// Records from this offset on get no first delivery.
+    pub below: Option<Offset>,
+    /// `None` uses the topic's setting.
+    pub visibility_ms: Option<u64>,
+    /// The caller polls each owner itself. When a record arrives, such a request yields to
+    /// consumers parked at this node, which can take the record without another hop.
+    pub local_only: bool,
+    /// The caller has no records for its answer yet.
+    pub is_empty: bool,
+}
+
 /// A lease that a consumer names.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaseRef {
@@ -360,7 +386,7 @@ pub enum ShardRequest {
         /// The partition.
         key: PartitionKey,
         /// The records.
-        records: Vec<Record>,
+        records: Batch,
         /// Where they are.
         answer: Answer<Result<Appended, AppendFailure>>,
     },
@@ -380,29 +406,10 @@ pub enum ShardRequest {
     /// Lease records of this shard's partitions of a topic, parking for up to `wait_ms`. A caller
     /// that stops waiting closes the receiver and gives back any records it finds there.
     Consume {
-        /// The topic.
-        topic: TopicId,
-        /// Most records.
-        max_records: usize,
-        /// Most bytes.
-        max_bytes: usize,
-        /// `None` uses the topic's setting.
-        visibility_ms: Option<u64>,
-        /// Restricts the request to one partition.
-        partition: Option<PartitionIndex>,
-        /// Who gets the leases.
-        holder: Holder,
-        /// A key of a FIFO queue may give several records.
-        runs: bool,
-        /// Records from this offset on get no first delivery.
-        below: Option<Offset>,
+        /// What is wanted.
+        request: LeaseRequest,
         /// How long to park.
         wait_ms: u64,
-        /// The caller polls each owner itself: it is another node, or a client that knows the
-        /// owners.
-        local_only: bool,
-        /// The caller has no records for its answer yet.
-        is_empty: bool,
         /// The leased records.
         answer: Answer<Result<Vec<Delivered>, WireFault>>,
     },

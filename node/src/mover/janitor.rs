@@ -31,7 +31,7 @@ impl Mover {
         let found = layout::scan_staged(&self.root)
             .await
             .map_err(|e| text(&e))?;
-        let idle = |key| !self.running.borrow().contains_key(&key);
+        let idle = |key| !self.inbound.lock().running.contains_key(&key);
         let left: Vec<_> = found
             .stagings
             .into_iter()
@@ -44,7 +44,7 @@ impl Mover {
             .filter(|(key, _)| idle(*key))
             .collect();
         // A target that crashed after its install leaves no staging, only report files.
-        let no_moves = self.running.borrow().is_empty();
+        let no_moves = self.inbound.lock().running.is_empty();
         if left.is_empty() && asides.is_empty() && !(no_moves && report_file::any(&self.root).await)
         {
             return Ok(());
@@ -58,7 +58,7 @@ impl Mover {
                 layout::delete_staging(&self.root, staging.key, staging.move_id)
                     .await
                     .map_err(|e| text(&e))?;
-                self.out_of_space.borrow_mut().remove(&staging.key);
+                self.inbound.lock().out_of_space.remove(&staging.key);
                 tracing::info!(key = %staging.key, move_id = %staging.move_id, "left-over staging deleted");
             }
         }
@@ -87,7 +87,7 @@ impl Mover {
             StagingFate::Keep => false,
             StagingFate::Delete => true,
             StagingFate::AskOwner { owner, epoch } => {
-                let out_of_space = self.out_of_space.borrow().contains(&key);
+                let out_of_space = self.inbound.lock().out_of_space.contains(&key);
                 (out_of_space || old_enough(path)) && self.serves(key, owner, epoch).await
             }
         }

@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// The thread's priority, shared by all moves because they run on one executor.
+/// The thread's priority, shared by the moves of its mover.
 pub(super) struct CopyPriority {
     pace: Arc<Pace>,
     /// The number of active [`PriorityBoost`]s.

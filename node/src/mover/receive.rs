@@ -12,6 +12,7 @@ use super::throttle::Throttle;
 use crate::metrics::{Direction, DirectionLabel, Metrics};
 use narad_core::ids::{HandoffId, MoveId, PartitionKey};
 use narad_core::moves::target::CopyRange;
+use narad_storage::limits::PAGE_BYTES;
 use narad_storage::{StageError, Staging};
 use narad_wire::bulk::{BulkError, BulkStream, RangeRequest};
 use std::cell::Cell;
@@ -59,17 +60,23 @@ pub(super) struct RangeCopy<'a> {
     pub(super) report_is_saved: &'a dyn Fn() -> bool,
 }
 
-/// Splits the ranges into requests of at most [`RANGE_BYTES`]. The iterator is lazy because the
+/// Splits the ranges into requests of at most [`RANGE_BYTES`], which meet at pages. The iterator is lazy because the
 /// lengths come from a peer and may be huge.
 fn pieces(ranges: &[CopyRange], template: RangeRequest) -> impl Iterator<Item = RangeRequest> + '_ {
     ranges.iter().flat_map(move |range| {
-        let whole = range.to.saturating_sub(range.from);
+        let page = range.from - range.from % PAGE_BYTES;
+        let whole = if range.from < range.to {
+            range.to - page
+        } else {
+            0
+        };
         (0..whole.div_ceil(RANGE_BYTES)).map(move |nth| {
-            let from = range.from + nth * RANGE_BYTES;
+            let begin = page + nth * RANGE_BYTES;
+            let from = begin.max(range.from);
             RangeRequest {
                 segment: range.segment,
                 from,
-                len: RANGE_BYTES.min(range.to - from),
+                len: range.to.min(begin.saturating_add(RANGE_BYTES)) - from,
                 ..template
             }
         })
@@ -174,7 +181,9 @@ impl RangeCopy<'_> {
         while at < end {
             self.priority.apply();
             let chunk_bytes = self.throttle.map_or(CHUNK_BYTES, Throttle::chunk_bytes);
-            let want = usize::try_from(end - at).map_or(chunk_bytes, |left| left.min(chunk_bytes));
+            // A write that begins inside a page has the file to itself, so only a pass's first one does.
+            let room = chunk_bytes - (at % PAGE_BYTES) as usize;
+            let want = usize::try_from(end - at).map_or(room, |left| left.min(room));
             let mut buffer = staging.buffer(want);
             let got = self
                 .interrupt

@@ -47,6 +47,7 @@ fn pieces_cover_the_ranges_in_order_without_overlap() {
         assert_eq!(piece.from, at);
         assert!(piece.len <= RANGE_BYTES && piece.token == 4);
         at += piece.len;
+        assert!(at.is_multiple_of(PAGE_BYTES) || at == ranges[0].to);
     }
     assert_eq!(at, ranges[0].to);
     assert_eq!((pieces[3].segment, pieces[3].len), (segment(9), 512));
@@ -351,7 +352,7 @@ fn a_limit_slows_a_copy_down_and_a_drain_ignores_it() {
         let manifest = source.manifest();
         let ranges = ranges_of(&manifest, &[]);
         let mut target = Target::new();
-        let throttle = Throttle::new(std::sync::Arc::default());
+        let throttle = Throttle::new(crate::mover::throttle::Bucket::new(Arc::default()));
         // Half of the bytes per second: even with the allowed burst, the copy takes over a second.
         let rate = manifest.total_bytes() / 2;
         throttle.set(Some(rate));

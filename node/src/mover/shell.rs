@@ -83,7 +83,7 @@ impl MoveShell {
             owner,
         };
         Self {
-            permit: HandoffPermit::new(mover.handoff_permits.clone()),
+            permit: HandoffPermit::new(mover.inbound.handoff_permits.clone()),
             boost: PriorityBoost::new(mover.priority.clone()),
             mover,
             key,

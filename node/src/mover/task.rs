@@ -16,16 +16,10 @@ use narad_core::meta::MetaState;
 use narad_core::moves::target::{LogEvent, TargetEffect, TargetInput, TargetMove};
 use narad_core::moves::{MoveOutcome, OwnerWatch};
 use narad_wire::view::MoveView;
-use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
-
-/// The part of a running move that other tasks can read.
-pub(super) struct RunningMove {
-    pub(super) view: RefCell<MoveView>,
-}
 
 fn applied(machine: &TargetMove, state: &MetaState) -> TargetInput {
     TargetInput::AssignmentApplied {
@@ -35,10 +29,10 @@ fn applied(machine: &TargetMove, state: &MetaState) -> TargetInput {
 }
 
 /// Runs a move to its end. Dropping the future stops the move; it resumes at the node's next start.
-pub(super) async fn run(mover: Rc<Mover>, mut machine: TargetMove, running: Rc<RunningMove>) {
+pub(super) async fn run(mover: Rc<Mover>, mut machine: TargetMove) {
     let began = Instant::now();
     let (key, move_id) = (machine.key(), machine.move_id());
-    tracing::info!(%key, %move_id, from = %machine.from(), "move into this node");
+    tracing::info!(%key, %move_id, from = %machine.from(), mover = mover.index, "move into this node");
     let owner = machine.from().clone();
     let shell = MoveShell::new(mover.clone(), key, move_id, machine.epoch(), owner.clone());
     let mut meta = mover.ctx.meta.clone();
@@ -64,9 +58,8 @@ pub(super) async fn run(mover: Rc<Mover>, mut machine: TargetMove, running: Rc<R
                 }
             }
         }
-        running
-            .view
-            .replace(current_view(&mover, &machine, &shell, began));
+        let view = current_view(&mover, &machine, &shell, began);
+        mover.inbound.publish(key, view);
         if let Some(outcome) = ended {
             break outcome;
         }
@@ -159,12 +152,14 @@ async fn finish(
         "move ended"
     );
     let metrics = &mover.ctx.metrics;
+    let promoted = shell.promoted.get();
     mover
+        .inbound
+        .lock()
         .history
-        .borrow_mut()
-        .add(view, outcome, &freeze, shell.promoted.get(), metrics);
+        .add(view, outcome, &freeze, promoted, metrics);
     if outcome == MoveOutcome::NoRoom {
-        mover.out_of_space.borrow_mut().insert(machine.key());
+        mover.inbound.lock().out_of_space.insert(machine.key());
     }
     if outcome != MoveOutcome::Stopped {
         super::report_file::discard(&mover.root, machine.key(), machine.move_id()).await;

@@ -11,46 +11,85 @@ use super::limits::{CHUNK_BYTES, CHUNK_MIN_BYTES, THROTTLE_BURST_BYTES, THROTTLE
 use crate::pace::Pace;
 use narad_core::throttle::Limits;
 use narad_storage::WriteGate;
-use std::cell::Cell;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A token bucket that may go into debt by one request. Later requests wait until the debt is
-/// repaid.
-pub(super) struct Throttle {
+/// The node's token bucket, which may go into debt by one request. Later requests wait until the debt is repaid.
+pub(super) struct Bucket {
     pace: Arc<Pace>,
-    bytes_per_s: Cell<Option<u64>>,
-    tokens: Cell<f64>,
-    refilled_at: Cell<Instant>,
+    level: Mutex<Level>,
+    /// The movers that have a move.
+    busy_movers: AtomicU64,
+}
+
+struct Level {
+    bytes_per_s: Option<u64>,
+    tokens: f64,
+    refilled_at: Instant,
+}
+
+impl Bucket {
+    /// A bucket that follows the current limits in `pace`.
+    pub(super) fn new(pace: Arc<Pace>) -> Arc<Self> {
+        Arc::new(Self {
+            pace,
+            level: Mutex::new(Level {
+                bytes_per_s: None,
+                tokens: 0.0,
+                refilled_at: Instant::now(),
+            }),
+            busy_movers: AtomicU64::new(0),
+        })
+    }
+
+    pub(super) fn set_busy_movers(&self, movers: usize) {
+        self.busy_movers.store(movers as u64, Ordering::Relaxed);
+    }
+
+    /// The level under the current rate limit. It is emptied if that has changed.
+    fn level(&self) -> MutexGuard<'_, Level> {
+        let limit = self.pace.limit_bytes_per_s.load(Ordering::Relaxed);
+        let bytes_per_s = (limit > 0).then_some(limit);
+        let mut level = self.level.lock().unwrap_or_else(PoisonError::into_inner);
+        if level.bytes_per_s != bytes_per_s {
+            *level = Level {
+                bytes_per_s,
+                tokens: 0.0,
+                refilled_at: Instant::now(),
+            };
+        }
+        level
+    }
+}
+
+/// One mover's part of the limits.
+pub(super) struct Throttle {
+    bucket: Arc<Bucket>,
     gate: Rc<WriteGate>,
 }
 
 impl Throttle {
-    /// Creates a throttle that follows the current limits in `pace`.
-    pub(super) fn new(pace: Arc<Pace>) -> Self {
-        let gate = WriteGate::new(Limits::NONE.under_way_bytes, pace.disk_lock.clone());
-        Self {
-            pace,
-            bytes_per_s: Cell::new(None),
-            tokens: Cell::new(0.0),
-            refilled_at: Cell::new(Instant::now()),
-            gate,
-        }
+    pub(super) fn new(bucket: Arc<Bucket>) -> Self {
+        let gate = WriteGate::new(Limits::NONE.under_way_bytes, bucket.pace.disk_lock.clone());
+        Self { bucket, gate }
     }
 
-    /// The gate for the writes of all throttled copies, updated to the current in-flight limit.
+    /// The gate for the writes of this mover's throttled copies, updated to its share of the in-flight limit.
     pub(super) fn gate(&self) -> &Rc<WriteGate> {
         let max_bytes = self.in_flight_bytes();
-        self.gate.set_max_bytes(max_bytes);
-        self.gate
-            .set_low_priority(Limits::protects_foreground(max_bytes));
+        let is_low = Limits::protects_foreground(max_bytes);
+        // At low priority the movers take turns at the disk.
+        let busy = self.bucket.busy_movers.load(Ordering::Relaxed);
+        let sharers = if is_low { 1 } else { busy.max(1) };
+        self.gate.set_max_bytes(max_bytes / sharers);
+        self.gate.set_low_priority(is_low);
         &self.gate
     }
 
     fn in_flight_bytes(&self) -> u64 {
-        match self.pace.in_flight_bytes.load(Ordering::Relaxed) {
+        match self.bucket.pace.in_flight_bytes.load(Ordering::Relaxed) {
             0 => Limits::NONE.under_way_bytes,
             max_bytes => max_bytes,
         }
@@ -66,32 +105,22 @@ impl Throttle {
         }
     }
 
-    /// Loads the current rate limit, and empties the bucket if the limit has changed.
-    fn refresh_limit(&self) {
-        let limit = self.pace.limit_bytes_per_s.load(Ordering::Relaxed);
-        let bytes_per_s = (limit > 0).then_some(limit);
-        if self.bytes_per_s.replace(bytes_per_s) != bytes_per_s {
-            self.tokens.set(0.0);
-            self.refilled_at.set(Instant::now());
-        }
-    }
-
     /// Refills the bucket and takes `bytes` from it, or returns how long to wait before trying
     /// again.
     fn wait_at(&self, now: Instant, bytes: u64) -> Option<Duration> {
-        self.refresh_limit();
-        let rate = self.bytes_per_s.get()? as f64;
-        let earned = now.duration_since(self.refilled_at.get()).as_secs_f64() * rate;
-        self.refilled_at.set(now);
+        let mut level = self.bucket.level();
+        let rate = level.bytes_per_s? as f64;
+        let earned = now.duration_since(level.refilled_at).as_secs_f64() * rate;
+        level.refilled_at = level.refilled_at.max(now);
         // The burst covers short pauses, and the reordering between the streams of one move: bytes
         // are sent evenly but consumed range by range.
         let burst = (rate / 10.0).max(THROTTLE_BURST_BYTES as f64);
-        let tokens = (self.tokens.get() + earned).min(burst);
+        let tokens = (level.tokens + earned).min(burst);
         if tokens >= 0.0 {
-            self.tokens.set(tokens - bytes as f64);
+            level.tokens = tokens - bytes as f64;
             return None;
         }
-        self.tokens.set(tokens);
+        level.tokens = tokens;
         let wait = Duration::from_secs_f64(-tokens / rate);
         Some(wait.clamp(
             Duration::from_millis(1),
@@ -105,14 +134,20 @@ impl Throttle {
         while let Some(wait) = self.wait_at(Instant::now(), bytes) {
             glommio::timer::sleep(wait).await;
         }
-        self.pace.received_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.bucket
+            .pace
+            .received_bytes
+            .fetch_add(bytes, Ordering::Relaxed);
     }
 
     #[cfg(test)]
     pub(super) fn set(&self, bytes_per_s: Option<u64>) {
         let limit = bytes_per_s.unwrap_or(0);
-        self.pace.limit_bytes_per_s.store(limit, Ordering::Relaxed);
-        self.refresh_limit();
+        self.bucket
+            .pace
+            .limit_bytes_per_s
+            .store(limit, Ordering::Relaxed);
+        drop(self.bucket.level());
     }
 }
 
@@ -122,7 +157,7 @@ mod tests {
 
     #[test]
     fn a_limit_is_kept_over_time_and_none_is_none() {
-        let throttle = Throttle::new(Arc::default());
+        let throttle = Throttle::new(Bucket::new(Arc::default()));
         let start = Instant::now();
         assert_eq!(throttle.wait_at(start, u64::MAX), None);
         throttle.set(Some(1_000_000));
@@ -145,8 +180,18 @@ mod tests {
     }
 
     #[test]
+    fn movers_share_the_rate() {
+        let bucket = Bucket::new(Arc::default());
+        let [first, second] = [(); 2].map(|()| Throttle::new(bucket.clone()));
+        first.set(Some(1_000));
+        let now = Instant::now();
+        assert_eq!(first.wait_at(now, 1_000_000), None);
+        assert!(second.wait_at(now, 1).is_some());
+    }
+
+    #[test]
     fn a_limit_that_is_lifted_counts_at_once() {
-        let throttle = Throttle::new(Arc::default());
+        let throttle = Throttle::new(Bucket::new(Arc::default()));
         throttle.set(Some(1));
         let now = Instant::now();
         throttle.wait_at(now, 1_000_000);

@@ -16,9 +16,9 @@ const RINGS_BYTES: u64 = 256 << 10;
 const CALLS_BYTES: u64 = 256 << 10;
 /// The least that glommio registers.
 const LEAST_BYTES: u64 = 64 << 10;
-/// Buffers of the mover: enough for what four copies into a node receive and write at once.
+/// Buffers of all movers: enough for what four copies into a node receive and write at once.
 const COPIES_BYTES: u64 = 32 << 20;
-/// The mover takes at most this share of the limit, which all processes of a user have together.
+/// The movers take at most this share of the limit, which all processes of a user have together.
 const COPIES_SHARE: u64 = 16;
 /// Under a lower limit glommio makes no executor, whoever asks.
 const RUNTIME_MIN_BYTES: u64 = 512 << 10;
@@ -42,6 +42,8 @@ pub enum NoExecutor {
 #[derive(Clone, Copy, Debug)]
 pub struct Budget {
     executors: u64,
+    /// The executors among them that copy.
+    movers: u64,
     limit_bytes: u64,
     exempt: bool,
 }
@@ -56,6 +58,7 @@ impl Budget {
         let raised = setrlimit(Resource::RLIMIT_MEMLOCK, hard, hard);
         let budget = Self {
             executors: executors.into(),
+            movers: 1,
             limit_bytes: if raised.is_ok() { hard } else { soft },
             exempt: capabilities().is_some_and(|has| has & MAY_LOCK != 0),
         };
@@ -64,6 +67,26 @@ impl Budget {
             Ok(()) | Err(UringError::LockedMemory) => Err(NoExecutor::Memory(budget)),
             Err(refused) => Err(NoExecutor::Refused(refused)),
         }
+    }
+
+    /// Adds movers to the one that every node has, up to `wanted` in all, while they fit.
+    #[must_use]
+    pub fn with_movers(self, wanted: usize) -> Self {
+        let more = Self {
+            executors: self.executors + 1,
+            movers: self.movers + 1,
+            ..self
+        };
+        match more.movers() <= wanted && !more.is_short() {
+            true => more.with_movers(wanted),
+            false => self,
+        }
+    }
+
+    /// The movers that it has room for.
+    #[must_use]
+    pub const fn movers(self) -> usize {
+        self.movers as usize
     }
 
     const fn needed_bytes(self) -> u64 {
@@ -86,7 +109,7 @@ impl Budget {
         }) as usize
     }
 
-    /// What the mover registers.
+    /// What each mover registers.
     #[must_use]
     pub fn copies_bytes(self) -> usize {
         let limit = if self.exempt {
@@ -95,7 +118,7 @@ impl Budget {
             self.limit_bytes
         };
         let left = limit.saturating_sub(self.needed_bytes()) / RINGS;
-        let bytes = COPIES_BYTES.min(limit / COPIES_SHARE).min(left);
+        let bytes = COPIES_BYTES.min(limit / COPIES_SHARE).min(left) / self.movers;
         (bytes as usize).max(self.calls_bytes())
     }
 }
@@ -133,11 +156,17 @@ mod tests {
             for limit_bytes in (executors..600).map(|mib| mib << 20) {
                 let budget = Budget {
                     executors,
+                    movers: 1,
                     limit_bytes,
                     exempt: false,
-                };
-                let buffers =
-                    (executors - 1) * budget.calls_bytes() as u64 + budget.copies_bytes() as u64;
+                }
+                .with_movers(4);
+                let Budget {
+                    executors, movers, ..
+                } = budget;
+                assert_eq!(movers == 4, limit_bytes >= (executors + 4 - movers) << 20);
+                let buffers = (executors - movers) * budget.calls_bytes() as u64
+                    + movers * budget.copies_bytes() as u64;
                 assert!(!budget.is_short());
                 assert!(
                     RINGS * buffers + executors * RINGS_BYTES <= limit_bytes,

@@ -23,7 +23,7 @@ pub(super) async fn produce(
     params: node::ProduceParams,
     results: &mut node::ProduceResults,
 ) -> Handled {
-    let request = read_produce(params)?;
+    let request = read_produce(api, params)?;
     let placed = api.produce(request).await?;
     fill_placed(
         with_room(outcomes_room(placed.len()), || results.get()),
@@ -38,14 +38,14 @@ pub(super) async fn produce_full(
     params: node::ProduceFullParams,
     results: &mut node::ProduceFullResults,
 ) -> Handled {
-    let request = read_produce(node::ProduceParams::new(params.hook))?;
+    let request = read_produce(api, node::ProduceParams::new(params.hook))?;
     let placed = api.produce(request).await?;
     let answer = with_room(outcomes_room(placed.len()), || results.hook.get());
     fill_placed(answer?.get_as()?, &placed);
     Ok(())
 }
 
-fn read_produce(params: node::ProduceParams) -> Result<Produce, WireFault> {
+fn read_produce(api: &Api, params: node::ProduceParams) -> Result<Produce, WireFault> {
     let params = params.get()?;
     let partition = match params.get_partition() {
         -1 => None,
@@ -60,6 +60,7 @@ fn read_produce(params: node::ProduceParams) -> Result<Produce, WireFault> {
     faults::bounded("records in a batch", list.len() as usize, BATCH_MAX_RECORDS)?;
     let records = full_record_refs(list, &mut extras).map_err(WireFault::malformed)?;
     Produce::new(
+        api.ctx(),
         params.get_topic()?.to_string()?,
         records,
         partition,
@@ -88,13 +89,27 @@ pub(super) async fn consume(
         runs: params.get_runs(),
         below: Some(Offset(params.get_below())).filter(|below| below.0 != 0),
     };
+    let acks = read_leases(params.get_acks()?)?;
     drop(message);
-    let leased = api.consume(request).await?;
-    fill_leased(
-        with_room(leased.answer_bytes(), || results.get()),
-        leased,
-        &api.line,
-    );
+    let mut acked = Vec::new();
+    if !acks.is_empty() {
+        acked = api
+            .settle(&request.topic, Settle::Ack.into(), acks, true, "")
+            .await?;
+    }
+    let leased = match api.consume(request).await {
+        // An error would hide that the acks are done. The caller's next consume gets it.
+        Err(_) if !acked.is_empty() => None,
+        leased => Some(leased?),
+    };
+    let room = leased.as_ref().map_or(0, Leased::answer_bytes) + outcomes_room(acked.len());
+    let mut answer = with_room(room, || results.get());
+    if !acked.is_empty() {
+        fill_settled(answer.reborrow().init_acked(list_len(acked.len())), &acked);
+    }
+    if let Some(leased) = leased {
+        fill_leased(answer, leased, &api.line);
+    }
     Ok(())
 }
 

@@ -44,7 +44,7 @@ pub(super) enum Event {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Part {
     Control,
-    Mover,
+    Mover(usize),
     Shard(usize),
 }
 
@@ -52,7 +52,8 @@ impl std::fmt::Display for Part {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Control => f.write_str("control core"),
-            Self::Mover => f.write_str("mover"),
+            Self::Mover(0) => f.write_str("mover"),
+            Self::Mover(index) => write!(f, "mover {index}"),
             Self::Shard(index) => write!(f, "shard {index}"),
         }
     }
@@ -63,7 +64,7 @@ pub(super) struct Parts {
     stop: watch::Sender<bool>,
     stop_control: watch::Sender<bool>,
     bulk: Option<Arc<BulkServer>>,
-    /// The shards and the mover that have not ended.
+    /// The shards and the movers that have not ended.
     data: Vec<Part>,
     /// The control core has not ended.
     control_runs: bool,
@@ -329,11 +330,12 @@ fn start_data(
         })?;
         parts.push(part);
     }
-    let ctx = ctx.clone();
-    spawn(events, Part::Mover, None, memory, move || {
-        crate::mover::run(ctx, mover)
-    })?;
-    parts.push(Part::Mover);
+    for (index, mover) in crate::mover::all(ctx, mover).into_iter().enumerate() {
+        spawn(events, Part::Mover(index), None, memory, move || {
+            mover.run()
+        })?;
+        parts.push(Part::Mover(index));
+    }
     Ok(parts)
 }
 
@@ -355,7 +357,7 @@ where
         message: format!("{name}: {message}"),
     };
     let work = match part {
-        Part::Mover => Work::Copies,
+        Part::Mover(_) => Work::Copies,
         Part::Control | Part::Shard(_) => Work::Calls,
     };
     let handle = executors::start(name, cpu, work, memory, move || async move {

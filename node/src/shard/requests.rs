@@ -159,33 +159,10 @@ impl Shard {
                 let _ = answer.send(result);
             }
             ShardRequest::Consume {
-                topic,
-                max_records,
-                max_bytes,
-                visibility_ms,
-                partition,
-                holder,
-                runs,
-                below,
+                request,
                 wait_ms,
-                local_only,
-                is_empty,
                 answer,
-            } => {
-                let wanted = crate::shard::deliver::leasing::LeaseRequest {
-                    topic,
-                    max_records,
-                    max_bytes,
-                    visibility_ms,
-                    partition,
-                    holder,
-                    runs,
-                    below,
-                    local_only,
-                    is_empty,
-                };
-                self.consume(wanted, wait_ms, answer).await;
-            }
+            } => self.consume(request, wait_ms, answer).await,
             ShardRequest::Settle {
                 topic,
                 settle,
@@ -401,7 +378,6 @@ impl Shard {
 mod tests {
     use super::*;
     use futures::FutureExt;
-    use narad_core::ids::TopicId;
     use tokio::sync::oneshot;
 
     #[test]
@@ -409,17 +385,8 @@ mod tests {
         let permits = Arc::new(Semaphore::new(1));
         let acquire = |wait_ms| {
             let request = ShardRequest::Consume {
-                partition: None,
-                holder: Default::default(),
-                runs: false,
-                below: None,
-                topic: TopicId(1),
-                max_records: 1,
-                max_bytes: 1,
-                visibility_ms: None,
+                request: Default::default(),
                 wait_ms,
-                local_only: false,
-                is_empty: true,
                 answer: oneshot::channel().0,
             };
             permit_for(&permits, &request).now_or_never()

@@ -133,6 +133,8 @@ impl Machine {
             .arg(self.data())
             .args(std::mem::take(&mut self.restore).then_some("--restored"))
             .env_remove("NARAD_CONFIG")
+            // Earlier releases refuse the flag.
+            .env("NARAD_MOVERS", "2")
             .env("NARAD_STEP_SOCKET", steps::socket(&self.id()))
             .env("NARAD_CLOCK_FILE", self.clock())
             .stdout(log.try_clone().unwrap())

@@ -7,6 +7,7 @@ mod small_disk;
 #[path = "../support/mod.rs"]
 mod support;
 
+mod acks;
 mod disk;
 mod dispatch;
 mod nodes;

@@ -34,6 +34,30 @@ def test_nack_and_extend(node: Node, topic: str, many: str) -> None:
     assert node.get(topic)["partitions"][0].items() >= {"delayed": 1, "frontier": 0}.items()
 
 
+def test_a_consume_acks_the_job_before_through_any_node(pair: tuple[Node, Node], name: str) -> None:
+    topic = pair[0].create(name, max_leases=1)
+    pair[0].fill(topic, [{"payload": value} for value in "abcd"])
+    handle = ""
+    for node, value in zip(pair * 2, "abc"):
+        before, message = handle, node.get(f"{topic}/consume", ack=handle, wait="30s")
+        assert message["payload"] == value
+        handle = message["receipt_handle"]
+
+    def refused(**query: str) -> tuple[int, str]:
+        return refusal(node.http.get(f"{topic}/consume", params=query))
+
+    assert refused(ack=before) == (410, "staleLease")
+    for query in {"wait": "soon"}, {"offset": "0", "partition": "0"}:
+        assert refused(ack=handle, **query) == (400, "invalid")
+    assert refused(ack="handle") == refused(acks=handle) == (400, "invalid")
+    assert node.get(topic)["partitions"][0].items() >= {"frontier": 2, "in_flight": 1}.items()
+    (last,) = lines(node.http.post(f"{topic}/leases", params={"ack": handle, "wait": "30s"}))
+    # The topic has no such partition, and the ack is done all the same.
+    query = {"ack": last["receipt_handle"], "partition": "9"}
+    assert node.http.get(f"{topic}/consume", params=query).status_code == 204
+    assert node.get(topic)["partitions"][0]["frontier"] == 4
+
+
 def test_a_lease_that_cannot_stand_is_gone(pair: tuple[Node, Node], name: str) -> None:
     def are_gone(*handles: str) -> None:
         for node in pair:

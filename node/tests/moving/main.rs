@@ -9,6 +9,7 @@ mod deaths;
 mod frozen;
 mod handoffs;
 mod jobs;
+mod movers;
 mod sources;
 mod stage;
 mod steering;

@@ -91,6 +91,43 @@ fn ok_is_acked_and_errors_and_panics_become_reasons() {
 }
 
 #[test]
+fn acks_go_with_the_next_poll_and_no_more_is_leased_than_can_run() {
+    const JOBS: u64 = 200;
+    for concurrency in [1, 8] {
+        let (cluster, client) = queue("worker-acks", "");
+        run(async {
+            produce(&client, &["job"; JOBS as usize]).await;
+            let places = Arc::new(Semaphore::new(concurrency));
+            let handler = move |task: Task| {
+                let place = places.clone().try_acquire_owned();
+                async move {
+                    tokio::task::yield_now().await;
+                    assert_eq!(task.deliveries, 1);
+                    let _place = place?;
+                    Ok(())
+                }
+            };
+            let options = counted(concurrency as u32, JOBS);
+            let worked = client.work("t", options, pending(), handler).await.unwrap();
+            assert_eq!(
+                (worked.acknowledged, worked.failed, worked.unsettled),
+                (JOBS, 0, 0)
+            );
+            wait_in_flight(&client, 0).await;
+        });
+        let metrics = cluster.nodes[0].http("GET", "/metrics").unwrap().1;
+        let acks = metrics
+            .lines()
+            .filter(|line| line.starts_with("narad_calls_total{call=\"Ack\""));
+        let acks: u64 = acks
+            .map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap())
+            .sum();
+        // Only the last jobs have no poll behind them.
+        assert!(acks <= 2 * concurrency as u64, "{acks} calls");
+    }
+}
+
+#[test]
 fn a_last_failure_waits_for_no_retry() {
     let (cluster, client) = queue("worker-last", "--max-deliveries 1 --dead-letter dead");
     run(async {

@@ -7,6 +7,7 @@ import signal
 import sys
 import threading
 import time
+from unittest import mock
 
 from support import CLUSTER, Case, numbered, run, until
 
@@ -48,6 +49,23 @@ class Work(Case):
         self.assertIn("KeyError", logs.output[0])
         self.assertGreater(min(times[1] - times[0], times[2] - times[1]), 0.29)
         self.assertEqual(await self.frontier(), 1)
+
+    async def test_acks_go_with_the_next_poll(self) -> None:
+        owner = (await self.client.describe_topic(self.topic)).partitions[0].owner
+        for count, member in enumerate(await self.client.members(), 1):
+            stop, seen = asyncio.Event(), []
+
+            async def handle(delivery: Delivery, stop: asyncio.Event = stop, seen: list[int] = seen) -> None:
+                seen.append(delivery.deliveries)
+                if len(seen) == 50:
+                    stop.set()
+
+            await self.client.produce(self.topic, numbered(50))
+            with mock.patch.object(narad.Client, "ack", autospec=True, side_effect=narad.Client.ack) as ack:
+                await self.connect([member.addr]).work(self.topic, handle, stop=stop)
+            # Another node leaves the acks to the worker.
+            self.assertEqual(ack.call_count, 1 if member.id == owner else 50)
+            self.assertEqual((seen, await self.frontier()), ([1] * 50, 50 * count))
 
     async def test_extends_while_working_and_stopping(self) -> None:
         stop, taken = threading.Event(), []

@@ -152,7 +152,7 @@ pub async fn consume<R: Runtime>(
     topic: &str,
     ask: ConsumeRequest,
 ) -> Result<Vec<Delivery>, WireError> {
-    let leased = lease(runtime, node, addr, deadline, topic, ask).await?;
+    let leased = lease(runtime, node, addr, deadline, topic, (ask, &[])).await?;
     Ok(model::plain(leased.records))
 }
 
@@ -161,16 +161,18 @@ pub(super) struct Leased {
     pub(super) records: Vec<Delivery<FullRecord>>,
     /// Its one record is to run while no other lease is held.
     pub(super) alone: bool,
+    /// One result for each ack of the call; none from a node before 0.9.0.
+    pub(super) acked: Vec<Result<(), WireFault>>,
 }
 
-/// As [`consume`].
+/// As [`consume`]. The node first takes those of `acks` whose partitions it owns.
 pub(super) async fn lease<R: Runtime>(
     runtime: &R,
     node: &node::Client,
     addr: &Rc<str>,
     deadline: Duration,
     topic: &str,
-    ask: ConsumeRequest,
+    (ask, acks): (ConsumeRequest, &[Lease]),
 ) -> Result<Leased, WireError> {
     let mut request = node.consume_request();
     let mut params = request.get();
@@ -181,6 +183,9 @@ pub(super) async fn lease<R: Runtime>(
     params.set_visibility_ms(ask.visibility_ms);
     params.set_local_only(ask.local_only);
     params.set_consumer(super::name::consumer_name());
+    if !acks.is_empty() {
+        write_leases(params.init_acks(list_len(acks.len())), acks);
+    }
     let deadline = deadline + Duration::from_millis(ask.wait_ms.into());
     call_on(runtime, deadline, request.send(), |r| {
         check(r.has_error(), r.get_error())?;
@@ -204,7 +209,15 @@ pub(super) async fn lease<R: Runtime>(
                 })
             })
             .collect::<Result<_, WireError>>()?;
-        Ok(Leased { records, alone })
+        let acked = match r.has_acked() {
+            true => read_settled(r.get_acked()?, acks.len())?,
+            false => Vec::new(),
+        };
+        Ok(Leased {
+            records,
+            alone,
+            acked,
+        })
     })
     .await
 }

@@ -131,7 +131,7 @@ impl<R: Runtime> Client<R> {
         let wait = Duration::from_millis(ask.wait_ms.into());
         let deadline = self.options().deadline + wait;
         self.run(Kind::Question, deadline, async |node, addr, time| {
-            calls::lease(self.runtime(), &node, &addr, time, topic, ask).await
+            calls::lease(self.runtime(), &node, &addr, time, topic, (ask, &[])).await
         })
         .await
     }

@@ -295,6 +295,7 @@ impl Runner {
         let hops = self.check_target(target)?;
         let records: Vec<Record> = leased.iter().map(|one| self.moved(one)).collect();
         let request = Produce::new(
+            self.api.ctx(),
             target.into(),
             records.iter().map(Record::as_ref).collect(),
             None,

@@ -283,8 +283,8 @@ impl MoveShell {
     /// Bytes that older inbound moves still have to copy. When several moves do not fit together,
     /// the oldest proceeds.
     fn older_moves_bytes_left(&self) -> u64 {
-        let running = self.mover.running.borrow();
-        let views = running.values().map(|running| running.view.borrow());
+        let moves = self.mover.inbound.lock();
+        let views = moves.running.values().filter_map(|one| one.view.as_ref());
         let older = views.filter(|view| view.move_id < self.move_id.0);
         older.fold(0, |sum, view| sum.saturating_add(view.bytes_left))
     }

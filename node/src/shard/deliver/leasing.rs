@@ -6,7 +6,7 @@
 
 use crate::clock::{mono_ms, wall_ms};
 use crate::faults;
-use crate::messages::{Answer, Delivered, LeaseRef, Settle};
+use crate::messages::{Answer, Delivered, LeaseRef, LeaseRequest, Settle};
 use crate::shard::Shard;
 use crate::shard::deliver::dead_letter::await_dead_letters;
 use crate::shard::limits::{
@@ -15,7 +15,7 @@ use crate::shard::limits::{
 use crate::shard::partition::Partition;
 use futures::FutureExt;
 use narad_core::consumers::Holder;
-use narad_core::ids::{MonoMs, Offset, PartitionIndex, TopicId, WallMs};
+use narad_core::ids::{MonoMs, Offset, TopicId, WallMs};
 use narad_core::leases::{LeaseTable, Run};
 use narad_core::meta::TopicSettings;
 use narad_core::routing;
@@ -23,29 +23,6 @@ use narad_storage::{ReadBatch, StorageError};
 use narad_wire::error::WireFault;
 use std::rc::Rc;
 use std::time::Duration;
-
-/// A consumer's request to one shard.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct LeaseRequest {
-    pub(crate) topic: TopicId,
-    pub(crate) max_records: usize,
-    /// One record is delivered even if it exceeds this.
-    pub(crate) max_bytes: usize,
-    /// Restricts the request to one partition.
-    pub(crate) partition: Option<PartitionIndex>,
-    pub(crate) holder: Holder,
-    /// A key of a FIFO queue may give several records.
-    pub(crate) runs: bool,
-    /// Records from this offset on get no first delivery.
-    pub(crate) below: Option<Offset>,
-    /// `None` uses the topic's setting.
-    pub(crate) visibility_ms: Option<u64>,
-    /// The caller polls each owner itself. When a record arrives, such a request yields to
-    /// consumers parked at this node, which can take the record without another hop.
-    pub(crate) local_only: bool,
-    /// The caller has no records for its answer yet.
-    pub(crate) is_empty: bool,
-}
 
 /// The limits of one delivery from one partition.
 #[derive(Clone, Copy, Debug)]

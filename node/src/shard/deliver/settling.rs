@@ -32,8 +32,12 @@ impl Shard {
     ) -> Vec<Result<(), WireFault>> {
         // Leases of one partition are usually adjacent, so one lookup serves them all.
         let groups = leases.chunk_by(|one, next| one.partition == next.partition);
-        let settled = join_all(groups.map(|group| self.settle_group(topic, verdict, group))).await;
-        let results = settled.concat();
+        let results = match leases {
+            [_] => self.settle_group(topic, verdict, leases).await,
+            _ => join_all(groups.map(|group| self.settle_group(topic, verdict, group)))
+                .await
+                .concat(),
+        };
         let taken = results.iter().filter(|result| result.is_ok()).count() as u64;
         let metrics = &self.ctx.metrics;
         match verdict.how {

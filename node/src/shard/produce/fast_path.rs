@@ -10,7 +10,7 @@ use crate::shard::limits::PUT_BYTES;
 use crate::shard::produce::placement::{Placed, record_metrics};
 use crate::shard::produce::timestamps;
 use narad_core::ids::{PartitionIndex, PartitionKey};
-use narad_core::meta::Topic;
+use narad_core::meta::{MetaState, Topic};
 use narad_core::routing::{Affinity, Route};
 use narad_storage::{Batch, Record};
 use std::rc::Rc;
@@ -54,6 +54,21 @@ pub(crate) async fn try_append(
     Ok(placed)
 }
 
+/// The topic, if it takes each of these batches as it is.
+pub(super) fn taker<'a>(state: &'a MetaState, name: &str, batches: &[Batch]) -> Option<&'a Topic> {
+    let topic = state.topics.get(state.names.get(name)?)?;
+    crate::shard::deliver::children::check_produce(state, topic).ok()?;
+    let (settings, now) = (&topic.settings, wall_ms());
+    let fits = |batch: &Batch| {
+        let (earliest, latest) = batch.times();
+        batch.bytes() <= PUT_BYTES
+            && batch.largest() <= settings.max_record_bytes as usize
+            && timestamps::is_valid(earliest, settings, now)
+            && timestamps::is_valid(latest, settings, now)
+    };
+    (!settings.ordered && batches.iter().all(fits)).then_some(topic)
+}
+
 /// The one open partition of this shard that takes all of the records.
 fn place(
     shard: &Rc<Shard>,
@@ -62,22 +77,7 @@ fn place(
     named: Option<PartitionIndex>,
 ) -> Option<Rc<crate::shard::partition::Partition>> {
     let state = shard.ctx.state();
-    let topic = state.topics.get(state.names.get(name)?)?;
-    crate::shard::deliver::children::check_produce(&state, topic).ok()?;
-    let bytes = batch.bytes();
-    if topic.settings.ordered
-        || bytes > PUT_BYTES
-        || batch.largest() > topic.settings.max_record_bytes as usize
-    {
-        return None;
-    }
-    let ((earliest, latest), now) = (batch.times(), wall_ms());
-    if ![earliest, latest]
-        .iter()
-        .all(|time| timestamps::is_valid(*time, &topic.settings, now))
-    {
-        return None;
-    }
+    let topic = taker(&state, name, std::slice::from_ref(batch))?;
     let index = target(shard, &state, topic, batch, named)?;
     let key = PartitionKey {
         topic: topic.id,
@@ -93,14 +93,14 @@ fn place(
             .sticky
             .borrow_mut()
             .get_mut(&topic.id)?
-            .add(bytes as u64);
+            .add(batch.bytes() as u64);
     }
     Some(partition)
 }
 
 fn target(
     shard: &Rc<Shard>,
-    state: &narad_core::meta::MetaState,
+    state: &MetaState,
     topic: &Topic,
     batch: &Batch,
     named: Option<PartitionIndex>,

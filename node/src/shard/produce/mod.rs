@@ -1,8 +1,9 @@
 //! Takes records in: from a produce call to a durable place in a partition.
 //!
-//! `fast_path` appends a batch that fits one open partition of this shard. Every other batch goes
+//! `fast_path` appends a batch that fits one open partition of this shard, and `keyed` one whose keys all belong to
+//! this node. Every other batch goes
 //! through `placement`, which appends to this node's partitions and passes the remaining records to
-//! `ingress`. Both paths check record times with `timestamps`, and `extras` admits headers and due times.
+//! `ingress`. All paths check record times with `timestamps`, and `extras` admits headers and due times.
 //! `ordered` takes the records of an ordered topic to their owners instead, and `dedup` drops repeats there.
 //!
 //! `ingress` writes to the shard's ingress WAL, or forwards to another node while this one is
@@ -15,6 +16,7 @@ mod extras;
 pub(crate) mod fast_path;
 mod flush;
 mod ingress;
+pub(crate) mod keyed;
 mod ordered;
 mod placement;
 mod send;

@@ -171,7 +171,7 @@ async fn store(
 
 async fn append(shard: &Rc<Shard>, key: PartitionKey, records: Vec<Record>) -> Attempt {
     let count = records.len();
-    match append_to(shard, key, records).await {
+    match append_to(shard, key, records.into()).await {
         Ok(appended) => Attempt::Over(
             (0..count)
                 .map(|n| Placed::of(key.partition, &appended, n))

@@ -21,7 +21,7 @@ use narad_core::leases::Clock;
 use narad_core::meta::Topic;
 use narad_core::record::Sender;
 use narad_core::routing::{Affinity, Route, partition_of};
-use narad_storage::{Record, WalEntry};
+use narad_storage::{Batch, Record, WalEntry};
 use narad_wire::error::WireFault;
 use narad_wire::limits::BATCH_MAX_RECORDS;
 use std::collections::BTreeMap;
@@ -297,7 +297,7 @@ async fn append(
             continue;
         }
         let (indexes, records): (Vec<usize>, Vec<Record>) = part.into_iter().unzip();
-        match append_to(shard, key, records).await {
+        match append_to(shard, key, records.into()).await {
             Ok(appended) => {
                 let placed = (0..).map(|n| Placed::of(partition, &appended, n));
                 outcomes.extend(indexes.into_iter().zip(placed));
@@ -321,22 +321,27 @@ async fn append(
     (partition, outcomes, to_reroute)
 }
 
+/// Appends to a partition of any shard of this node.
 pub(super) async fn append_to(
     shard: &Rc<Shard>,
     key: PartitionKey,
-    records: Vec<Record>,
+    records: Batch,
 ) -> Result<Appended, AppendFailure> {
-    if shard.is_mine(key) {
-        return shard.append_here(key, records).await;
+    if !records.has_ids()
+        && let Some(partition) = shard.known_slot(key).and_then(|slot| slot.usable_at_once())
+    {
+        return Ok(Appended::From(partition.append(records, None).await?.base));
     }
-    shard
-        .ctx
-        .shard(key)
-        .ask(|answer| ShardRequest::Append {
-            key,
-            records,
-            answer,
-        })
+    // Boxed, because a call has one of these futures for each partition.
+    if shard.is_mine(key) {
+        return Box::pin(shard.append_here(key, records)).await;
+    }
+    let request = |answer| ShardRequest::Append {
+        key,
+        records,
+        answer,
+    };
+    Box::pin(shard.ctx.shard(key).ask(request))
         .await
         .unwrap_or_else(|_| Err(AppendFailure::terminal(faults::shutting_down())))
 }
@@ -413,11 +418,11 @@ impl Shard {
     pub(crate) async fn append_here(
         self: &Rc<Self>,
         key: PartitionKey,
-        records: Vec<Record>,
+        records: Batch,
     ) -> Result<Appended, AppendFailure> {
         match self.open_for_use(key).await {
-            Ok(partition) => partition.append_once(records.into(), None).await,
-            Err(fault) => Err(AppendFailure::reroutable(fault, records)),
+            Ok(partition) => partition.append_once(records, None).await,
+            Err(fault) => Err(AppendFailure::reroutable(fault, records.to_records())),
         }
     }
 

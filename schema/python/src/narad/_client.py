@@ -178,10 +178,7 @@ class Client:
             read_deliveries,
             wait_s=max(wait_ms, 0) / 1000,
         )
-        # Without the release, a caller that dies of a record at once would look like one that never got it.
-        for _ in range(_RELEASE_TURNS if deliveries else 0):
-            await asyncio.sleep(0)
-        return deliveries
+        return await _released(deliveries)
 
     async def ack(self, topic: str, deliveries: Iterable[Delivery]) -> Unsettled:
         """Done with these. Asks again for `give_up_s` while an owner is away. Returns those that were not settled.
@@ -365,6 +362,23 @@ class Client:
         patient._give_up_s = math.inf
         return patient
 
+    async def _ack_and_consume(
+        self, topic: str, done: list[Delivery], max_records: int, visibility_ms: int
+    ) -> tuple[list[NaradError | None], list[Delivery]]:
+        """One attempt that does not park. The acks have no results if it fails, or at a node before 0.9.0."""
+        answer = await self._line.attempt(
+            lambda node: node.consume(
+                topic=topic,
+                maxRecords=max_records,
+                waitMs=1,  # with no wait at all, a hanging owner would hold the answer up
+                visibilityMs=visibility_ms,
+                consumer=self.name,
+                acks=list(map(lease_fields, done)),
+            ),
+            lambda answer: (list(map(read_settled, answer.acked)), read_deliveries(answer)),
+        )
+        return ([], []) if isinstance(answer, NaradError) else (answer[0], await _released(answer[1]))
+
     async def _retry_rules(self, topic: str) -> tuple[bool, int]:
         """Whether the topic has a backoff, and its limit of deliveries."""
         return await self._call(
@@ -493,6 +507,13 @@ def _start_anew() -> None:
         _fork.inherited.append((client._line, client._joiner, client._floor, client._order, client._spread))
         client._line, client._joiner, client._floor = client._line.unconnected(), Joiner(), Floor()
         client._order, client._spread = Order(), Spread(client._line)
+
+
+async def _released(deliveries: list[Delivery]) -> list[Delivery]:
+    """Without the release, a caller that dies of a record at once would look like one that never got it."""
+    for _ in range(_RELEASE_TURNS if deliveries else 0):
+        await asyncio.sleep(0)
+    return deliveries
 
 
 async def _each(parts: Iterable[list[Fields]], store: Attempt) -> list[Any]:

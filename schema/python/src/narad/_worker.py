@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any
 
+from ._acks import Acks, NotCarried
 from ._batching import CALL_MAX_ITEMS
 from ._errors import LEASE_MAX_MS, TRANSIENT, NaradError, Retry, reason_of
 from ._fork import exit_child
@@ -22,7 +23,7 @@ from ._leases import Hold, Keeper
 from ._records import Delivery
 
 if TYPE_CHECKING:
-    from ._client import Client
+    from ._client import Client, Unsettled
 
 #: Short enough to notice a silent node soon.
 _POLL_MS = 10_000
@@ -123,6 +124,7 @@ class Worker:
         self._settling: dict[asyncio.Task[Any], float] = {}
         #: Those that the last tick saw, and those that the tick before saw too.
         self._ticked: set[asyncio.Task[Any]] = set()
+        self._acks = Acks()
         self._slow: set[asyncio.Task[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._grace_s = math.inf
@@ -176,6 +178,7 @@ class Worker:
     def _wind_down(self, grace_s: float) -> None:
         """From here on no handler starts, and no ack or nack takes longer than `grace_s`."""
         self._stopping.cancel()
+        self._acks.close()
         self._grace_s = min(grace_s, self._grace_s)
         self._settling = {task: min(left_s, grace_s) for task, left_s in self._settling.items()}
 
@@ -201,15 +204,27 @@ class Worker:
         return not self._stop.is_set() and not self._stopping.done()
 
     async def _fetch(self) -> None:
+        try:
+            await self._keep_busy()
+        finally:
+            self._acks.close()
+
+    async def _keep_busy(self) -> None:
         while self._wanted():
             for task in [task for task in self._running if task.done()]:
                 del self._running[task]
                 if not task.cancelled():
                     task.result()
-            room = self.concurrency - len(self._running) + min(len(self._slow), _SLOW_MAX)
+            # A job can be both slow and queued, and leaves only one place.
+            leaving = min(min(len(self._slow), _SLOW_MAX) + len(self._acks), len(self._settling))
+            room = self.concurrency - len(self._running) + leaving
             if self._floor.taken is not None:
+                self._acks.close()
                 await asyncio.wait([self._floor.taken, self._stopping], return_when=asyncio.FIRST_COMPLETED)
             elif room <= 0:
+                self._acks.is_open = True
+                if len(self._slow) >= _SLOW_MAX:  # the next poll may be far off
+                    self._acks.close()
                 self._freed.clear()
                 await self._freed.wait()
             else:
@@ -227,6 +242,11 @@ class Worker:
 
     async def _poll(self, count: int) -> list[Delivery]:
         try:
+            if self._acks:
+                return await self._acks.send(
+                    lambda done: self.client._ack_and_consume(self.topic, done, count, self.visibility_ms)
+                )
+            self._acks.close()
             return await self.client.consume(self.topic, count, wait_ms=_POLL_MS, visibility_ms=self.visibility_ms)
         except (NaradError, RuntimeError) as error:  # the latter: the client is closed
             if self._stopping.done():
@@ -234,6 +254,7 @@ class Worker:
             if not isinstance(error, NaradError) or error.code not in TRANSIENT:
                 raise
             log(logging.WARNING, "%s: cannot consume, still trying: %s", self.topic, error)
+        self._acks.close()
         await asyncio.sleep(_OUTAGE_PAUSE_S)
         return []
 
@@ -324,12 +345,21 @@ class Worker:
             self._lookup = asyncio.create_task(ask())
         await asyncio.wait([self._lookup], timeout=_LOOKUP_S)
 
+    async def _ack(self, delivery: Delivery) -> Unsettled:
+        # No other record may be leased before one that runs alone is settled.
+        if self._acks.is_open and not delivery.alone:
+            answer = self._acks.add(delivery)
+            self._freed.set()
+            with contextlib.suppress(NotCarried):
+                return [(delivery, error)] if (error := await answer) else []
+        return await self._patient.ack(self.topic, [delivery])
+
     async def _settle(self, delivery: Delivery, hold: Hold, delay_ms: int | None, raised: BaseException | None) -> None:
         """Asks until the owner answers, or `_tick` cancels it."""
         verb = "ack" if delay_ms is None else "nack"
         try:
             if delay_ms is None:
-                unsettled = await self._patient.ack(self.topic, [delivery])
+                unsettled = await self._ack(delivery)
             else:
                 unread = isinstance(raised, (Unread, NeverRan))
                 reason = "" if raised is None or unread else reason_of(raised)

@@ -195,7 +195,11 @@ async fn poll<R: Runtime>(shared: &Shared<R>, node: &Rc<str>, end: &Cell<bool>) 
 
 /// Lets a batch wait for the application. Others get it at once when that has gone meanwhile, and
 /// get all other records when one has to run alone.
-async fn keep<R: Runtime>(shared: &Shared<R>, node: &Rc<str>, Leased { records, alone }: Leased) {
+async fn keep<R: Runtime>(
+    shared: &Shared<R>,
+    node: &Rc<str>,
+    Leased { records, alone, .. }: Leased,
+) {
     if shared.closing.get() || shared.is_isolating() {
         settle_all(shared, &held(&records), Verdict::Unread).await;
         return;
@@ -245,7 +249,7 @@ async fn fetch<R: Runtime>(
     let result = async {
         let to = client.pool().node(node).await?;
         let deadline = client.options().attempt;
-        calls::lease(client.runtime(), &to, node, deadline, topic, ask).await
+        calls::lease(client.runtime(), &to, node, deadline, topic, (ask, &[])).await
     };
     let result = result.await;
     if result.as_ref().is_err_and(WireError::connection_lost) {

@@ -3,6 +3,7 @@
 //! What this file keeps true: there is one poll at a time, for no more records than can start, and none while a
 //! record that has to run alone is held. A stop ends every wait within a bound.
 
+mod acks;
 mod job;
 
 use super::{Consumer, ConsumerOptions};
@@ -161,6 +162,8 @@ struct Held {
     alone: bool,
     /// Its ack or nack takes long, and another record may have its place.
     is_slow: bool,
+    /// Its ack goes with a poll, which asks for a record in its place.
+    is_acking: bool,
 }
 
 /// Runs a handler for each record of a topic. Not `Send`.
@@ -171,6 +174,7 @@ pub struct Worker<R: Runtime> {
     phase: watch::Sender<Phase>,
     /// In the order in which they came.
     held: watch::Sender<BTreeMap<u64, Held>>,
+    acks: acks::Acks,
     worked: RefCell<Worked>,
     is_cut_off: Cell<bool>,
 }
@@ -189,6 +193,7 @@ impl<R: Runtime> Client<R> {
             warn: Box::new(|text| tracing::warn!("{text}")),
             phase: watch::Sender::new(Phase::Working),
             held: watch::Sender::default(),
+            acks: acks::Acks::default(),
             worked: RefCell::default(),
             is_cut_off: Cell::new(false),
         }
@@ -220,6 +225,7 @@ impl<R: Runtime> Worker<R> {
     ) -> (Worked, Result<(), WireError>) {
         let (arrivals, jobs) = mpsc::unbounded();
         let fetching = self.fetch(arrivals).inspect(|result| {
+            self.acks.close();
             if let Err(error) = result {
                 self.enter(Phase::Stopping);
                 if !self.held.borrow().is_empty() {
@@ -253,22 +259,24 @@ impl<R: Runtime> Worker<R> {
         }
         let (count, mut number) = (self.options.count.unwrap_or(u64::MAX), 0);
         while number < count {
-            let free = self.when_held(|held| self.room(held) > 0);
-            until(free, self.reached(Phase::Stopping)).await;
+            until(self.when_free(), self.reached(Phase::Stopping)).await;
             if self.is_stopping() {
                 break;
             }
             let was_idle = self.held.borrow().is_empty();
             let room = self.room(&self.held.borrow()).min(count - number);
-            let Some(polled) = until(self.poll(room), self.last_call()).await else {
+            let acks = self.acks.take();
+            let parks = acks.is_empty();
+            let Some(polled) = until(self.poll(room, acks), self.last_call()).await else {
                 break;
             };
-            let Some((Leased { records, alone }, visibility_ms)) = polled? else {
+            let Some((Leased { records, alone, .. }, visibility_ms)) = polled? else {
+                self.acks.close();
                 let pause = self.sleep(limits::CLIENT_PAUSE_MAX_MS);
                 until(pause, self.reached(Phase::Stopping)).await;
                 continue;
             };
-            if records.is_empty() {
+            if records.is_empty() && parks {
                 if was_idle && self.options.until_empty {
                     break;
                 }
@@ -282,6 +290,7 @@ impl<R: Runtime> Worker<R> {
                     key,
                     alone,
                     is_slow: false,
+                    is_acking: false,
                 };
                 self.held.send_modify(|held| drop(held.insert(number, one)));
                 // The receiver lives as long as this loop.
@@ -296,31 +305,55 @@ impl<R: Runtime> Worker<R> {
         Ok(())
     }
 
+    /// Waits for room. Acks wait for the next poll, unless they leave no room for one.
+    async fn when_free(&self) {
+        self.acks.open();
+        self.when_held(|held| self.room(held) > 0 || self.acks.are_waiting())
+            .await;
+        if self.room(&self.held.borrow()) == 0 {
+            self.acks.close();
+            self.when_held(|held| self.room(held) > 0).await;
+        }
+    }
+
     /// Records that could start now.
     fn room(&self, held: &BTreeMap<u64, Held>) -> u64 {
         if held.values().any(|one| one.alone && !one.is_slow) {
             return 0;
         }
-        let slow = held.values().filter(|one| one.is_slow).count();
-        let busy = held.len() - slow.min(limits::SETTLES_REPEATED_MAX);
+        let acking = held.values().filter(|one| one.is_acking).count();
+        let slow = held
+            .values()
+            .filter(|one| one.is_slow && !one.is_acking)
+            .count();
+        let busy = held.len() - acking - slow.min(limits::SETTLES_REPEATED_MAX);
         u64::from(self.options.concurrency).saturating_sub(busy as u64)
     }
 
     /// Records and how long their leases last, or `None` in an outage. It goes through one node, since polls at
     /// every owner would bring more than there is room for.
-    async fn poll(&self, room: u64) -> Result<Option<(Leased, u32)>, WireError> {
+    async fn poll(
+        &self,
+        room: u64,
+        acks: acks::Queued,
+    ) -> Result<Option<(Leased, u32)>, WireError> {
         let shared = &self.consumer.shared;
         let polled = async {
             shared.locator.fresh().await?;
             let ask = ConsumeRequest {
                 max_records: u32::try_from(room).unwrap_or(u32::MAX),
                 max_bytes: shared.options.max_bytes,
-                wait_ms: limits::WORKER_WAIT_MS,
+                // The acks' results must not wait. With no wait at all, a hanging owner would hold them up.
+                wait_ms: if acks.is_empty() {
+                    limits::WORKER_WAIT_MS
+                } else {
+                    1
+                },
                 // Named, so that a change of the topic's setting cannot outrun the extensions.
                 visibility_ms: shared.visibility_ms(),
                 local_only: false,
             };
-            let leased = self.client().consume_anywhere(self.topic(), ask).await?;
+            let leased = self.lease_and_ack(ask, acks).await?;
             Ok::<_, WireError>((leased, ask.visibility_ms))
         };
         let topic = self.topic();

@@ -157,9 +157,17 @@ impl<R: Runtime> Worker<R> {
     async fn settle(&self, number: u64, lease: Lease, verdict: &Verdict) -> bool {
         let patience = Duration::from_millis(limits::SETTLE_REPEAT_MS);
         let leases = [lease];
-        let asking = self
-            .client()
-            .settle_within(self.topic(), &leases, verdict, patience);
+        let asking = async {
+            if matches!(verdict, Verdict::Settle(Settle::Ack))
+                && let Some(acked) = self.ack_with_poll(number, lease).await
+            {
+                return Ok(vec![acked]);
+            }
+            let client = self.client();
+            client
+                .settle_within(self.topic(), &leases, verdict, patience)
+                .await
+        };
         let mut asking = pin!(until(asking, self.last_call()));
         let answer = match until(&mut asking, self.sleep(limits::WORKER_SLOW_SETTLE_MS)).await {
             Some(answer) => answer,

@@ -1,0 +1,106 @@
+//! What the movers of a node share: its inbound moves, and the limits on all of them together.
+//!
+//! Invariants: a move counts as running from before its mover gets it until its task has ended. A new move goes to a
+//! mover with the fewest, so that moves share a core only when each core has one.
+
+use super::history::History;
+use super::limits::HANDOFF_PERMITS;
+use super::throttle::Bucket;
+use crate::pace::Pace;
+use narad_core::ids::PartitionKey;
+use narad_core::moves::target::TargetMove;
+use narad_wire::view::MoveView;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::{Notify, Semaphore, mpsc};
+
+pub(super) struct RunningMove {
+    mover: usize,
+    /// `None` until its task has begun.
+    pub(super) view: Option<MoveView>,
+}
+
+#[derive(Default)]
+pub(super) struct Moves {
+    pub(super) running: BTreeMap<PartitionKey, RunningMove>,
+    pub(super) history: History,
+    /// Partitions whose move ran out of space. The janitor deletes their staging without the usual delay.
+    pub(super) out_of_space: BTreeSet<PartitionKey>,
+}
+
+pub(super) struct Inbound {
+    moves: Mutex<Moves>,
+    /// One for each mover. The limit on running moves bounds them.
+    queues: Vec<mpsc::UnboundedSender<TargetMove>>,
+    /// Limits concurrent handoffs; see [`super::permit`].
+    pub(super) handoff_permits: Arc<Semaphore>,
+    pub(super) bucket: Arc<Bucket>,
+    pub(super) ended: Notify,
+}
+
+impl Inbound {
+    pub(super) fn new(
+        movers: usize,
+        pace: Arc<Pace>,
+    ) -> (Arc<Self>, Vec<mpsc::UnboundedReceiver<TargetMove>>) {
+        let (queues, receivers) = (0..movers).map(|_| mpsc::unbounded_channel()).unzip();
+        let inbound = Self {
+            moves: Mutex::default(),
+            queues,
+            handoff_permits: Arc::new(Semaphore::new(HANDOFF_PERMITS)),
+            bucket: Bucket::new(pace),
+            ended: Notify::new(),
+        };
+        (Arc::new(inbound), receivers)
+    }
+
+    /// The guard must not be held across an `await`.
+    pub(super) fn lock(&self) -> MutexGuard<'_, Moves> {
+        self.moves.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn hand_out(&self, worker: TargetMove) {
+        let mut moves = self.lock();
+        let load = |mover: &usize| {
+            moves
+                .running
+                .values()
+                .filter(|one| one.mover == *mover)
+                .count()
+        };
+        let mover = (0..self.queues.len())
+            .min_by_key(load)
+            .expect("a node has a mover");
+        moves
+            .running
+            .insert(worker.key(), RunningMove { mover, view: None });
+        self.count_busy(&moves);
+        // A mover ends only with its node.
+        let _ = self.queues[mover].send(worker);
+    }
+
+    pub(super) fn end(&self, key: PartitionKey) {
+        let mut moves = self.lock();
+        moves.running.remove(&key);
+        self.count_busy(&moves);
+        self.ended.notify_one();
+    }
+
+    fn count_busy(&self, moves: &Moves) {
+        let busy: BTreeSet<usize> = moves.running.values().map(|one| one.mover).collect();
+        self.bucket.set_busy_movers(busy.len());
+    }
+
+    pub(super) fn publish(&self, key: PartitionKey, view: MoveView) {
+        if let Some(running) = self.lock().running.get_mut(&key) {
+            running.view = Some(view);
+        }
+    }
+
+    /// The running moves, and the latest that have finished.
+    pub(super) fn views(&self) -> (Vec<MoveView>, Vec<MoveView>) {
+        let moves = self.lock();
+        let running = moves.running.values().filter_map(|one| one.view.clone());
+        (running.collect(), moves.history.all())
+    }
+}

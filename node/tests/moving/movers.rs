@@ -1,0 +1,73 @@
+//! Several movers on one node.
+
+use crate::client::{drain, topic, with_client};
+use crate::stage::{TOPIC, names, order, partitions, produce};
+use crate::support::{Cluster, wait_for};
+use narad_wire::client::TopicSettingsView;
+use std::collections::BTreeSet;
+
+#[test]
+fn moves_at_the_same_time_get_a_mover_each_and_resume_after_a_crash() {
+    let mut cluster = Cluster::founders("movers", 3, &["--movers=3"]);
+    cluster.start_all();
+    cluster.wait_ready();
+    let addrs: Vec<String> = cluster.nodes.iter().map(|node| node.addr()).collect();
+    let leader = cluster.leader();
+    let to = cluster
+        .nodes
+        .iter()
+        .find(|node| node.id != leader)
+        .unwrap()
+        .id
+        .clone();
+    let target = to.clone();
+    let acked = with_client(addrs.clone(), async move |client| {
+        client.pause_rebalance(Some(true)).await.unwrap();
+        topic(&client, TOPIC, 6, TopicSettingsView::default()).await;
+        // No move ends before the limit is lifted.
+        client.throttle(Some(4 << 10)).await.unwrap();
+        let (mut acked, all) = (BTreeSet::new(), partitions(&client).await);
+        for one in all.iter().filter(|one| one.owner != target).take(3) {
+            produce(
+                &client,
+                one.index,
+                names(&one.index.to_string(), 600),
+                &mut acked,
+            )
+            .await;
+            order(&client, one.index, &target).await;
+        }
+        acked
+    });
+    let node = cluster.node(&to);
+    for round in 1..=2 {
+        wait_for("each mover has a move", || {
+            let log = node.log();
+            let begun = |mover| log.matches(&format!("mover={mover}")).count() == round;
+            (0..3).all(begun).then_some(())
+        });
+        wait_for("the moves are shown", || {
+            let moves = node.get("/v1/cluster/moves")?;
+            (moves["moves"].as_array()?.len() == 3).then_some(())
+        });
+        if round == 1 {
+            node.kill();
+            node.start();
+        }
+    }
+    with_client(addrs.clone(), async |client| {
+        client.throttle(Some(0)).await.unwrap()
+    });
+    wait_for("the moves have ended", || {
+        let moves = node.get("/v1/cluster/moves")?;
+        let flipped = moves["finished"]
+            .as_array()?
+            .iter()
+            .filter(|one| one["outcome"] == "flipped");
+        (flipped.count() == 3).then_some(())
+    });
+    with_client(addrs, async move |client| {
+        assert_eq!(drain(&client, TOPIC, &acked).await.len(), 1_800);
+    });
+    assert!(node.stop().success(), "{}", node.log());
+}

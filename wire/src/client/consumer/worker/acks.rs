@@ -1,0 +1,100 @@
+//! Acks that go out with a worker's next poll, so that a job takes one call and not two.
+//!
+//! Invariants: an ack is queued only while a poll is sure to follow soon, and that poll does not park. An ack that gets
+//! no final answer there is sent again by its job.
+
+use super::Worker;
+use crate::client::calls::{self, ConsumeRequest, Leased};
+use crate::client::handle::Kind;
+use crate::client::model::Lease;
+use crate::error::{ErrorCode, WireError, WireFault};
+use crate::runtime::Runtime;
+use futures::channel::oneshot;
+use std::cell::RefCell;
+use std::time::Duration;
+
+type Acked = Result<(), WireFault>;
+pub(super) type Queued = Vec<(Lease, oneshot::Sender<Acked>)>;
+
+/// `None` while no ack may wait for a poll. The worker's held records bound the queue.
+#[derive(Default)]
+pub(super) struct Acks(RefCell<Option<Queued>>);
+
+impl Acks {
+    pub(super) fn open(&self) {
+        self.0.borrow_mut().get_or_insert_default();
+    }
+
+    pub(super) fn are_waiting(&self) -> bool {
+        self.0
+            .borrow()
+            .as_ref()
+            .is_some_and(|queued| !queued.is_empty())
+    }
+
+    /// Leaves the queued acks, and further ones, to their jobs.
+    pub(super) fn close(&self) {
+        self.0.take();
+    }
+
+    /// The acks for the next poll. Without any, that poll may park, so no ack may wait behind it.
+    pub(super) fn take(&self) -> Queued {
+        let queued = self.0.take().unwrap_or_default();
+        if !queued.is_empty() {
+            self.open();
+        }
+        queued
+    }
+}
+
+impl<R: Runtime> Worker<R> {
+    /// Has the next poll carry the ack, and returns its final answer if it gets one.
+    pub(super) async fn ack_with_poll(&self, number: u64, lease: Lease) -> Option<Acked> {
+        // No other record may be leased before such a one is settled.
+        if self.held.borrow()[&number].alone {
+            return None;
+        }
+        let (sender, answer) = oneshot::channel();
+        self.acks.0.borrow_mut().as_mut()?.push((lease, sender));
+        let mark = |is_acking| {
+            self.held.send_modify(|held| {
+                held.entry(number)
+                    .and_modify(|one| one.is_acking = is_acking);
+            });
+        };
+        mark(true);
+        let is_final = |acked: &Acked| {
+            acked
+                .as_ref()
+                .err()
+                .is_none_or(|fault| fault.code == ErrorCode::StaleLease)
+        };
+        let acked = answer.await.ok().filter(is_final);
+        if acked.is_none() {
+            mark(false);
+        }
+        acked
+    }
+
+    /// Polls any one node. Only the first that is tried gets the acks.
+    pub(super) async fn lease_and_ack(
+        &self,
+        ask: ConsumeRequest,
+        acks: Queued,
+    ) -> Result<Leased, WireError> {
+        let (client, acks) = (self.client(), RefCell::new(acks));
+        let deadline = client.options().deadline + Duration::from_millis(ask.wait_ms.into());
+        let attempt = async |node, addr, time| {
+            let (leases, senders): (Vec<_>, Vec<_>) = acks.take().into_iter().unzip();
+            let asked = (ask, &leases[..]);
+            let leased =
+                calls::lease(client.runtime(), &node, &addr, time, self.topic(), asked).await;
+            let mut leased = leased.inspect_err(|_| self.acks.close())?;
+            for (sender, acked) in senders.into_iter().zip(leased.acked.drain(..)) {
+                let _ = sender.send(acked);
+            }
+            Ok(leased)
+        };
+        client.run(Kind::Question, deadline, attempt).await
+    }
+}
