@@ -6,6 +6,7 @@
 //! all data is removed, whatever happens.
 
 mod bare;
+mod memory;
 mod outcome;
 
 pub use outcome::Outcome;
@@ -36,6 +37,9 @@ pub struct CopyArgs {
     /// Where data goes; a directory on a real disk with room for eight times --size
     #[arg(long, default_value = "/var/tmp", value_name = "DIR")]
     pub dir: PathBuf,
+    /// Use a disk in memory, mounted below --dir: needs root, mkfs.ext4, and six times --size and 2 GiB in /dev/shm
+    #[arg(long, conflicts_with = "keep")]
+    pub in_memory: bool,
     /// Bytes of a copy
     #[arg(long, default_value = "1GiB", value_parser = parse_bytes, value_name = "SIZE")]
     pub size: u64,
@@ -71,6 +75,11 @@ pub enum CopyError {
     /// The disk of this process.
     #[error(transparent)]
     Storage(#[from] narad_storage::StorageError),
+    /// The disk in memory.
+    #[error(
+        "cannot make a disk in memory: {0}; run as root, with room in /dev/shm, or leave out --in-memory"
+    )]
+    MemoryDisk(std::io::Error),
     /// A raw measurement.
     #[error("{path}: {error}; name a directory on a real disk with --dir")]
     Raw {
@@ -88,7 +97,14 @@ impl From<FreezeError> for CopyError {
 }
 
 /// How long the nodes have to remove the old copy of a move.
-const REMOVED_WITHIN: Duration = Duration::from_millis(500);
+const REMOVED_WITHIN: Duration = Duration::from_secs(120);
+const REMOVED_POLL: Duration = Duration::from_millis(50);
+
+/// Gets what the step before has written or freed off the disk, so that no measurement pays for another.
+fn settle_disk(dir: &Path) -> Result<(), CopyError> {
+    let synced = std::fs::File::open(dir).and_then(|dir| Ok(nix::unistd::syncfs(dir)?));
+    at(dir, synced)
+}
 
 /// A cluster whose source sends in one way, and its partition.
 struct Side<'a> {
@@ -104,8 +120,27 @@ impl<'a> Side<'a> {
 
     /// One move, with what it cost.
     async fn copy(&mut self) -> Result<Copied, CopyError> {
-        // Removing the copy of the move before is not a part of this one.
-        glommio::timer::sleep(REMOVED_WITHIN).await;
+        settle_disk(self.cluster.dir())?;
+        let copied = self.measured_move().await?;
+        // The source deletes its copy in the background, which would slow down whatever is measured next.
+        let until = Instant::now() + REMOVED_WITHIN;
+        while self.copies_on_disk() > 1 && Instant::now() < until {
+            glommio::timer::sleep(REMOVED_POLL).await;
+        }
+        Ok(copied)
+    }
+
+    fn copies_on_disk(&self) -> usize {
+        let nodes = self
+            .cluster
+            .ids()
+            .into_iter()
+            .map(|id| self.cluster.dir().join(id));
+        let dirs = nodes.flat_map(|node| ["partitions", "deleting"].map(|name| node.join(name)));
+        dirs.flat_map(std::fs::read_dir).flatten().count()
+    }
+
+    async fn measured_move(&mut self) -> Result<Copied, CopyError> {
         let before = self.cluster.processes().map(|(id, pid)| (id, cpu::of(pid)));
         let before: Vec<(String, f64)> = before.collect();
         self.partition.one_move().await?;
@@ -125,6 +160,7 @@ impl<'a> Side<'a> {
             bytes_per_s: moved.bytes_done as f64 / (moved.elapsed_ms.max(1) as f64 / 1e3),
             source_cpu: used(&moved.source),
             target_cpu: used(&moved.target),
+            machine_cpu: None,
         })
     }
 }
@@ -142,9 +178,23 @@ async fn mover(args: &CopyArgs, cluster: &Cluster, stop: &Stop) -> Result<Mover,
 /// # Errors
 /// [`CopyError`].
 pub async fn run(args: &CopyArgs, stop: &Stop) -> Result<Outcome, CopyError> {
-    let machine = Machine::of(&args.dir);
+    let mount = || {
+        memory::MemoryDisk::mount(
+            &args.dir,
+            args.size.saturating_mul(6).saturating_add(2 << 30),
+        )
+    };
+    let in_memory = args
+        .in_memory
+        .then(mount)
+        .transpose()
+        .map_err(CopyError::MemoryDisk)?;
+    let disk = in_memory
+        .as_ref()
+        .map_or(&*args.dir, memory::MemoryDisk::path);
+    let machine = Machine::of(disk);
     let narad = program(args.narad.as_ref());
-    let mut splice = Cluster::start(&narad, &args.dir, 2)?;
+    let mut splice = Cluster::start(&narad, disk, 2)?;
     splice.keep = args.keep;
     let dir = splice.dir().to_owned();
     let mut read_send = Cluster::start_with(&narad, &dir, 2, &["--copy-path", "read-send"])?;
@@ -215,15 +265,25 @@ async fn one_round(
     let target = dir.join("raw-target");
     let (size, streams) = (args.size, usize::from(args.streams));
     let [splice, read_send, encrypted] = sides;
+    let bare = async |way| {
+        settle_disk(dir)?;
+        bare::copy(source, &target, size, streams, way).await
+    };
+    let disk = |work: &dyn Fn() -> std::io::Result<f64>| {
+        settle_disk(dir)?;
+        at(dir, work())
+    };
     Ok(Round {
         splice: splice.copy().await?,
-        bare_splice: bare::copy(source, &target, size, streams, Way::Splice).await?,
+        bare_splice: bare(Way::Splice).await?,
         read_send: read_send.copy().await?,
-        bare_read_send: bare::copy(source, &target, size, streams, Way::ReadSend).await?,
+        bare_read_send: bare(Way::ReadSend).await?,
         tls: encrypted.copy().await?,
-        bare_tls: bare::copy(source, &target, size, streams, Way::Tls(tls.current())).await?,
-        disk_read: at(source, raw::disk_read(source, size))?,
-        disk_write: at(&target, raw::disk_write(&target, size))?,
+        bare_tls: bare(Way::Tls(tls.current())).await?,
+        disk_read: disk(&|| raw::disk_read(source, size))?,
+        disk_write: disk(&|| raw::disk_write(None, &target, size))?,
+        disk_copy: disk(&|| raw::disk_write(Some(source), &target, size))?,
+        cores: std::thread::available_parallelism().map_or(1, usize::from),
         loopback: at(dir, raw::loopback(streams, size))?,
         rsync: rsync(source, &target, size),
         checksum_cpu: raw::checksum(),

@@ -44,6 +44,7 @@ pub(crate) fn process(pid: u32) -> Option<f64> {
 pub(crate) struct Ticks {
     all: u64,
     stolen: u64,
+    idle: u64,
 }
 
 impl Ticks {
@@ -62,7 +63,16 @@ impl Ticks {
         Self {
             all: ticks.iter().sum(),
             stolen: ticks.get(7).copied().unwrap_or(0),
+            idle: ticks.iter().skip(3).take(2).sum(),
         }
+    }
+
+    /// The processor seconds of all work on this machine since `before`, the kernel's own threads included.
+    pub(crate) fn busy_seconds_since(self, before: Self) -> f64 {
+        /// `USER_HZ` of proc_stat(5).
+        const TICKS_PER_S: f64 = 100.0;
+        let busy = |ticks: Self| ticks.all - ticks.idle - ticks.stolen;
+        busy(self).saturating_sub(busy(before)) as f64 / TICKS_PER_S
     }
 
     /// Share of the time since `before` that the hypervisor gave to others, or held back, in percent.
@@ -81,6 +91,7 @@ mod tests {
         let after = of("cpu  150 0 60 820 50 5 5 10 90 0\n");
         assert_eq!(after.stolen_since(before), 10.0);
         assert_eq!(before.stolen_since(before), 0.0);
+        assert_eq!(after.busy_seconds_since(before), 0.7);
         assert_eq!(of("").stolen_since(before), 0.0);
     }
 

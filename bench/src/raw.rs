@@ -132,12 +132,18 @@ pub(crate) fn disk_read(path: &Path, bytes: u64) -> io::Result<f64> {
     )
 }
 
-/// Writing a file and syncing it.
-pub(crate) fn disk_write(path: &Path, bytes: u64) -> io::Result<f64> {
+/// Writing a file and syncing it. With `from`, each chunk is read from that file first.
+pub(crate) fn disk_write(from: Option<&Path>, path: &Path, bytes: u64) -> io::Result<f64> {
+    let from = from.map(|from| open(from, false)).transpose()?;
     let file = reserved(path, bytes)?;
     let speed = by_chunks(
         bytes,
-        |buffer, at| file.write_all_at(buffer, at),
+        |buffer, at| {
+            if let Some(from) = &from {
+                from.read_exact_at(buffer, at)?;
+            }
+            file.write_all_at(buffer, at)
+        },
         || file.sync_data(),
     );
     std::fs::remove_file(path)?;

@@ -48,6 +48,8 @@ pub(super) struct Copied {
     /// Processor time a GiB.
     pub(super) source_cpu: f64,
     pub(super) target_cpu: f64,
+    /// Of the whole machine, with what the kernel does for the disk. Only a bare loop has it.
+    pub(super) machine_cpu: Option<f64>,
 }
 
 /// Ranges of one stream.
@@ -204,13 +206,14 @@ pub(super) async fn copy(
     reserved(to, bytes).map_err(at(to))?;
     let target = OpenOptions::new().read(true).write(true).dma_open(to).await;
     let target = Rc::new(target.map_err(|error| at(to)(system(error)))?);
-    let (used, began) = (cpu::own(), Instant::now());
+    let (used, ticks, began) = (cpu::own(), cpu::Ticks::now(), Instant::now());
     let (receivers, senders) = start(file, &target, bytes, streams, way).map_err(at(to))?;
     for receiver in receivers {
         receiver.await.map_err(at(to))?;
     }
     let synced = target.fdatasync().await;
     let took = began.elapsed().as_secs_f64();
+    let machine = cpu::Ticks::now().busy_seconds_since(ticks);
     let mut source = 0.0;
     for sender in senders {
         let joined = sender.join();
@@ -218,12 +221,15 @@ pub(super) async fn copy(
         source += sent.map_err(at(from))?;
     }
     synced.map_err(|error| at(to)(system(error)))?;
+    // Freeing the file's space is no part of the copy.
+    let used = cpu::own() - used;
     std::fs::remove_file(to).map_err(at(to))?;
     let gib = bytes as f64 / f64::from(1 << 30);
     Ok(Copied {
         bytes_per_s: bytes as f64 / took,
         source_cpu: source / gib,
-        target_cpu: (cpu::own() - used - source).max(0.0) / gib,
+        target_cpu: (used - source).max(0.0) / gib,
+        machine_cpu: Some(machine / gib),
     })
 }
 

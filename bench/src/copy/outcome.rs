@@ -22,10 +22,57 @@ pub(super) struct Round {
     /// Bytes/s.
     pub(super) disk_read: f64,
     pub(super) disk_write: f64,
+    /// Reading and writing at once, as a copy on one disk does.
+    pub(super) disk_copy: f64,
     pub(super) loopback: f64,
     pub(super) rsync: Option<f64>,
     /// Processor seconds a GiB.
     pub(super) checksum_cpu: f64,
+    pub(super) cores: usize,
+}
+
+impl Round {
+    /// Bytes/s at which the bare splice loop and a checksum use up all cores, or the one that receives.
+    fn processor(&self) -> f64 {
+        let bare = self.bare_splice;
+        let all = (bare.machine_cpu.unwrap_or(0.0) + self.checksum_cpu) / self.cores as f64;
+        f64::from(1 << 30) / all.max(bare.target_cpu + self.checksum_cpu)
+    }
+}
+
+/// What can limit a copy.
+const CEILINGS: [(&str, Of<f64>); 3] = [
+    ("disk", |r| r.disk_copy),
+    ("loopback", |r| r.loopback),
+    ("processor", Round::processor),
+];
+
+/// The lowest limit by its median, and B with splice as a share of it in each round.
+fn share_of_limit(rounds: &[Round]) -> Option<(&'static str, Pairs)> {
+    let over = |of: &dyn Fn(&Round) -> f64| Pairs::of(&rounds.iter().map(of).collect::<Vec<_>>());
+    let medians = CEILINGS
+        .into_iter()
+        .filter_map(|(name, of)| Some((over(&of)?.median, name, of)));
+    let (_, name, of) = medians.min_by(|one, other| one.0.total_cmp(&other.0))?;
+    Some((name, over(&|r| r.splice.bytes_per_s / of(r))?))
+}
+
+/// The further bars of a copy in memory, where the processor is the limit.
+fn memory_bars(rounds: &[Round]) -> [Bar; 2] {
+    let each = |of: Of<f64>| rounds.iter().map(of).collect::<Vec<f64>>();
+    [
+        Bar::paired(
+            "in memory: B / bare splice loop, splice",
+            &each(|r| r.splice.bytes_per_s / r.bare_splice.bytes_per_s),
+            Bound::AtLeast(1.0),
+        ),
+        Bar::median(
+            "in memory: CPU a GiB at the target, splice",
+            "s",
+            &each(|r| r.splice.target_cpu),
+            Bound::AtMost(0.42),
+        ),
+    ]
 }
 
 type Of<T> = fn(&Round) -> T;
@@ -41,10 +88,12 @@ const COPIES: [(&str, Of<Copied>); 6] = [
 ];
 
 /// The limits.
-const LIMITS: [(&str, Of<Option<f64>>); 4] = [
+const LIMITS: [(&str, Of<Option<f64>>); 6] = [
     ("disk read", |r| Some(r.disk_read)),
     ("disk write and sync", |r| Some(r.disk_write)),
+    ("disk read and write", |r| Some(r.disk_copy)),
     ("loopback", |r| Some(r.loopback)),
+    ("processor", |r| Some(r.processor())),
     ("rsync, file to file", |r| r.rsync),
 ];
 
@@ -101,6 +150,8 @@ impl Outcome {
         let figures = json!({
             "size_bytes": args.size,
             "streams": args.streams,
+            "in_memory": args.in_memory,
+            "limit": share_of_limit(&rounds).map(|(name, share)| json!({ "name": name, "share": share })),
             "rounds": rounds.iter().map(|r| json!({
                 "splice": copied(r.splice),
                 "bare_splice": copied(r.bare_splice),
@@ -110,16 +161,22 @@ impl Outcome {
                 "bare_tls": copied(r.bare_tls),
                 "disk_read_bytes_per_s": r.disk_read,
                 "disk_write_bytes_per_s": r.disk_write,
+                "disk_copy_bytes_per_s": r.disk_copy,
+                "processor_bytes_per_s": r.processor(),
                 "loopback_bytes_per_s": r.loopback,
                 "rsync_bytes_per_s": r.rsync,
                 "checksum_cpu_s_per_gib": r.checksum_cpu,
             })).collect::<Vec<_>>(),
             "lost": lost,
         });
+        let mut bars = bars(&rounds, lost);
+        if args.in_memory {
+            bars.extend(memory_bars(&rounds));
+        }
         let report = BarReport {
             command: "copy",
             machine,
-            bars: bars(&rounds, lost),
+            bars,
             figures,
         };
         Self {
@@ -205,9 +262,15 @@ impl report::Outcome for Outcome {
             ]);
         }
         let checksum = seconds(self.spread(|r| Some(r.checksum_cpu)));
+        let share = share_of_limit(&self.rounds).map_or(String::new(), |(name, p)| {
+            format!(
+                "\n\nthe limit is the {name}; B with splice is {:.2} of it ({:.2} .. {:.2})",
+                p.median, p.q1, p.q3
+            )
+        });
         format!(
             "copies of {} MiB, each with its syncs; medians of {} rounds; the checksum alone costs {checksum} \
-             CPU s/GiB\n\n{}\n\n{}\n\nlost: {}",
+             CPU s/GiB\n\n{}{share}\n\n{}\n\nlost: {}",
             mib(self.size),
             self.rounds.len(),
             render(&out),
@@ -235,6 +298,7 @@ mod tests {
             bytes_per_s: b,
             source_cpu,
             target_cpu,
+            machine_cpu: Some(1.9),
         };
         let round = Round {
             tls: copied(48.0, 0.5, 0.5),
@@ -245,6 +309,8 @@ mod tests {
             bare_read_send: copied(100.0, 0.2, 0.4),
             disk_read: 200.0,
             disk_write: 150.0,
+            disk_copy: 100.0,
+            cores: 2,
             loopback: 900.0,
             rsync: None,
             checksum_cpu: 0.1,
@@ -253,5 +319,14 @@ mod tests {
         let ok: Vec<bool> = bars.iter().map(|bar| bar.ok).collect();
         assert_eq!(ok, [true, true, true, false, false, true, true, true]);
         assert!((bars[2].value.unwrap() - 1.25).abs() < 1e-9);
+        let limit = |round| share_of_limit(&[round; 9]).map(|(name, share)| (name, share.median));
+        assert_eq!(limit(round), Some(("disk", 0.95)));
+        let (disk_copy, loopback) = (f64::MAX, f64::MAX);
+        let fast = Round {
+            disk_copy,
+            loopback,
+            ..round
+        };
+        assert_eq!(limit(fast), Some(("processor", 95.0 / f64::from(1 << 30))));
     }
 }

@@ -32,6 +32,11 @@ pub(super) fn of(points: &[Point]) -> Vec<Bar> {
                 over_tail(at_rest, p)
             }
         }));
+        let written = |p: &&&Point| !p.sibling && (p.ratio == 0.5 || p.ratio == 0.9);
+        bars.extend(ratios.iter().filter(written).map(|p| {
+            let name = format!("freeze / freeze at 0, W/B = {}", p.ratio);
+            Bar::paired(name, &freezes_over(at_rest, p), Bound::AtMost(1.5))
+        }));
     }
     let converging: Vec<&&Point> = ratios
         .iter()

@@ -1,13 +1,14 @@
 //! Whole jobs on Narad and its peers: each worker has a connection, and produces, takes and acks one job at a time.
 //!
-//! Invariants: a job counts only if it has come back with its body; all sides run under one driver, in turns.
+//! Invariants: a job counts only if it has come back with its body; all sides run under one driver, in turns, with
+//! requests that are encoded once and no round trip for an ack.
 
 mod amqp;
+mod http;
 mod text;
 
 use super::server::{Kind, Server};
 use super::{PeersArgs, warm_slot};
-use crate::http::Http;
 use crate::limits::{CALL_DEADLINE, PAIRS_MIN};
 use crate::produce::{PARTITIONS, RECORD_BYTES, TOPIC, bars::slots};
 use crate::report::bars::{Bar, Bound, Pairs};
@@ -18,7 +19,6 @@ use crate::rig::drive::Slot;
 use crate::rig::{RigError, call};
 use crate::stop::Stop;
 use futures::io::BufReader;
-use hyper::body::Bytes;
 use narad_wire::error::WireError;
 use narad_wire::runtime::{Glommio, Runtime, within};
 use serde_json::{Value, json};
@@ -49,73 +49,38 @@ fn check_body(body: &[u8]) -> io::Result<()> {
     }
 }
 
-struct Ours(Http);
-
-impl Caller for Ours {
-    async fn call(&self, _: usize) -> Result<u64, WireError> {
-        #[derive(serde::Deserialize)]
-        struct Leased<'a> {
-            payload: &'a str,
-            receipt_handle: &'a str,
-        }
-        let send = async |method, route: &str, body| {
-            let request = hyper::Request::builder()
-                .method(method)
-                .header("host", "narad");
-            self.0
-                .send(
-                    request.uri(format!("/v1/topics/{TOPIC}/{route}")),
-                    Bytes::from_static(body),
-                )
-                .await
-        };
-        send("POST", "produce", &BODY).await?;
-        let (_, answer) = send("GET", "consume?wait=10s", b"").await?;
-        let leased: Leased<'_> = serde_json::from_slice(&answer).map_err(wrong)?;
-        check_body(leased.payload.as_bytes()).map_err(wrong)?;
-        send(
-            "POST",
-            &format!("ack?receipt_handle={}", leased.receipt_handle),
-            b"",
-        )
-        .await?;
-        Ok(1)
-    }
-
-    fn record_bytes(&self) -> u64 {
-        RECORD_BYTES as u64
-    }
-}
-
 enum Worker {
+    Http(http::Worker),
     Text(text::Worker),
     Amqp(amqp::Worker),
 }
 
 /// The connections that run no job at present.
-struct Theirs(RefCell<Vec<Worker>>);
+struct Workers(RefCell<Vec<Worker>>);
 
-impl Theirs {
-    async fn connect(kind: Kind, addr: &str, count: usize) -> io::Result<Self> {
+impl Workers {
+    async fn connect(peer: Option<Kind>, addr: &str, count: usize) -> io::Result<Self> {
         // Each row has a queue of its own.
         let (mut workers, queue) = (Vec::new(), format!("jobs{count}"));
         for number in 0..count {
             let stream = BufReader::new(Glommio.connect(addr, CALL_DEADLINE).await?);
-            workers.push(match kind {
-                Kind::RabbitMq => Worker::Amqp(amqp::Worker::open(stream, &queue).await?),
-                _ => Worker::Text(text::Worker::open(kind, stream, &queue, number).await?),
+            workers.push(match peer {
+                None => Worker::Http(http::Worker::new(stream)),
+                Some(Kind::RabbitMq) => Worker::Amqp(amqp::Worker::open(stream, &queue).await?),
+                Some(kind) => Worker::Text(text::Worker::open(kind, stream, &queue, number).await?),
             });
         }
         Ok(Self(workers.into()))
     }
 }
 
-impl Caller for Theirs {
+impl Caller for Workers {
     async fn call(&self, _: usize) -> Result<u64, WireError> {
         let idle = self.0.borrow_mut().pop();
         let mut worker = idle.ok_or_else(|| wrong("its connection has failed before"))?;
         let job = async {
             match &mut worker {
+                Worker::Http(worker) => worker.job().await.map_err(wrong),
                 Worker::Text(worker) => worker.job().await.map_err(wrong),
                 Worker::Amqp(worker) => worker.job().await.map_err(wrong),
             }
@@ -138,31 +103,29 @@ async fn measure(
     stop: &Stop,
 ) -> Result<Vec<Slot>, RigError> {
     super::settle_disk(args)?;
+    let row = async |addr: &str, count| {
+        let connect = async { Workers::connect(peer, addr, count).await.map_err(wrong) };
+        let workers = call("connecting", within(&Glommio, CALL_DEADLINE, connect).await)?;
+        warm_slot(workers, count, args, stop).await
+    };
     let mut rows = Vec::new();
     if let Some(kind) = peer {
         let server = Server::start(kind, &args.cluster.dir, port)?;
         for (workers, ..) in ROWS {
-            let connect = async {
-                Theirs::connect(kind, &server.addr, workers)
-                    .await
-                    .map_err(wrong)
-            };
-            let theirs = call(
-                "connecting to a peer",
-                within(&Glommio, CALL_DEADLINE, connect).await,
-            )?;
-            rows.push(warm_slot(theirs, workers, args, stop).await?);
+            rows.push(row(&server.addr, workers).await?);
         }
         return Ok(rows);
     }
     let cluster = Measured::start(&args.cluster, 1).await?;
+    let members = call(
+        "looking for the HTTP port",
+        cluster.client().members().await,
+    )?
+    .members;
+    let addr = members.first().map_or("", |member| &member.http_addr);
     for (workers, ..) in ROWS {
         cluster.fresh(TOPIC, PARTITIONS).await?;
-        let http = call(
-            "looking for the HTTP port",
-            Http::of(cluster.client(), Default::default()).await,
-        )?;
-        rows.push(warm_slot(Ours(http), workers, args, stop).await?);
+        rows.push(row(addr, workers).await?);
     }
     Ok(rows)
 }

@@ -2,8 +2,9 @@
 
 use super::{Bench, RECORD_BYTES, TOPIC, bars::slots};
 use crate::limits::PAIRS_MIN;
-use crate::report::bars::{Bar, Bound};
+use crate::report::bars::{Bar, Bound, Pairs};
 use crate::rig::callers::{Marks, ProduceCaller, SharedCaller};
+use crate::rig::disk::scattered_seconds;
 use crate::rig::drive::{self, Slot, Until};
 use crate::rig::turns::{compare, in_turns};
 use crate::rig::{RigError, call};
@@ -62,8 +63,29 @@ pub(super) async fn keyed(
         compare(&mut bars, name, rates, KEYED_SHARE);
         let told = json!({ "keyed": slots(&sides[0]), "unkeyed": slots(&sides[1]) });
         figures.insert(format!("keys_{records}"), told);
+        if records > 1 && bench.args.cluster.server.is_empty() {
+            let share = bare_share(bench, CLIENTS * records * RECORD_BYTES).await?;
+            figures.insert("keys_bare_disk_share".into(), json!(share));
+        }
     }
     Ok(bars)
+}
+
+/// What the disk alone keeps of its speed when the bytes of all clients go to a file for each partition, and not to one.
+async fn bare_share(bench: &Bench<'_>, round_bytes: usize) -> Result<Option<Pairs>, RigError> {
+    const ROUNDS: u64 = 20;
+    let [many, one] = in_turns("the bare disk with many files", async |side| {
+        let files = [KEYED_PARTITIONS as usize, 1][side];
+        Ok(scattered_seconds(
+            &bench.args.cluster.dir,
+            files,
+            round_bytes,
+            ROUNDS,
+        )?)
+    })
+    .await?;
+    let shares: Vec<f64> = one.iter().zip(many).map(|(one, many)| one / many).collect();
+    Ok(Pairs::of(&shares))
 }
 
 /// Tasks share one producer, and wait for one record each.

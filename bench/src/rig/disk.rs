@@ -5,7 +5,9 @@
 
 use crate::storage::raw::{Aligned, RawFile, Space};
 use hdrhistogram::Histogram;
+use std::fs::File;
 use std::io;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -66,4 +68,38 @@ pub fn durable_writes(dir: &Path, time: Duration) -> io::Result<Histogram<u64>> 
     drop(file);
     std::fs::remove_file(path)?;
     Ok(times)
+}
+
+/// Seconds for `rounds` in each of which `round_bytes` are divided among so many files, and written and synced at once.
+///
+/// # Errors
+/// The system's.
+pub fn scattered_seconds(
+    dir: &Path,
+    files: usize,
+    round_bytes: usize,
+    rounds: u64,
+) -> io::Result<f64> {
+    let (dir, each) = (tempfile::tempdir_in(dir)?, round_bytes / files);
+    let create =
+        |n: usize| crate::raw::reserved(&dir.path().join(n.to_string()), rounds * each as u64);
+    let opened = (0..files).map(create).collect::<io::Result<Vec<_>>>()?;
+    let buffer = Aligned::new(each);
+    let (bytes, began) = (buffer.get(), Instant::now());
+    std::thread::scope(|scope| {
+        let write = |file: File| {
+            (0..rounds).try_for_each(|round| {
+                file.write_all_at(bytes, round * each as u64)?;
+                file.sync_data()
+            })
+        };
+        let threads: Vec<_> = opened
+            .into_iter()
+            .map(|file| scope.spawn(move || write(file)))
+            .collect();
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread.join().expect("a write does not panic"))
+    })?;
+    Ok(began.elapsed().as_secs_f64())
 }

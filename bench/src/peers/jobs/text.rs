@@ -15,6 +15,8 @@ pub(super) struct Worker {
     /// The requests that are the same for every job.
     produce: Vec<u8>,
     take: Vec<u8>,
+    /// The ack of the job before, which goes out with the next take.
+    ack: Vec<u8>,
 }
 
 fn redis(words: &[&[u8]]) -> Vec<u8> {
@@ -70,6 +72,7 @@ impl Worker {
             line: String::new(),
             produce,
             take,
+            ack: Vec::new(),
         };
         worker.prepare().await?;
         Ok(worker)
@@ -146,21 +149,26 @@ impl Worker {
                 &["*2", "$1", "v", "$", ""],
                 &[":1"],
             ],
-            Kind::Nats => [&["MSG", "{"], &["MSG"], &[""], &["MSG", ""]],
+            Kind::Nats => [&["MSG", "{"], &["MSG"], &[""], &[]],
             _ => [&["INSERTED"], &["RESERVED"], &[""], &["DELETED"]],
         };
         self.stream.write_all(&self.produce).await?;
         self.expect(stored).await?;
-        self.stream.write_all(&self.take).await?;
+        let has_ack = !self.ack.is_empty();
+        self.ack.extend(&self.take);
+        self.stream.write_all(&self.ack).await?;
+        if has_ack {
+            self.expect(acked).await?;
+        }
         let id = self.expect(id).await?.to_owned();
         check_body(self.expect(body).await?.as_bytes())?;
         let word = |nth| id.split(' ').nth(nth).unwrap_or_default();
-        let ack = match self.kind {
+        self.ack = match self.kind {
             Kind::Redis => redis(&[b"XACK", self.queue.as_bytes(), b"g", id.as_bytes()]),
-            Kind::Nats => publish(word(3), self.number, b"+ACK"),
+            // An answer could come before or after the next job, so none is asked for.
+            Kind::Nats => format!("PUB {} 4\r\n+ACK\r\n", word(3)).into_bytes(),
             _ => format!("delete {}\r\n", word(1)).into_bytes(),
         };
-        self.stream.write_all(&ack).await?;
-        self.expect(acked).await.map(drop)
+        Ok(())
     }
 }
