@@ -285,6 +285,8 @@ pub const WORKER_EXTENSIONS: u32 = 3;
 pub const WORKER_EXTEND_MAX_MS: u64 = 10_000;
 /// After this long an ack or a nack leaves its place to another record, in ms: a dead owner must not stall the others.
 pub const WORKER_SLOW_SETTLE_MS: u64 = 500;
+/// Acks of a partition that go by themselves after a poll has left one undone. Trying again finds a partition that has moved.
+pub const WORKER_ACK_DETOURS: u32 = 100;
 /// How long a failure waits to hear whether the topic has a backoff, in ms: enough to find another node.
 pub const WORKER_LOOKUP_MS: u64 = 2_000;
 /// The first delay of a failed record in a topic without a backoff, in ms: a job that always fails makes no busy loop.

@@ -60,13 +60,6 @@ pub(crate) struct Produce {
     cost_bytes: usize,
 }
 
-/// The number of a topic's partitions, unless it is ordered: then its records are not sorted ahead.
-fn unordered_partitions(ctx: &NodeContext, name: &str) -> Option<u32> {
-    let state = ctx.state();
-    let topic = state.topics.get(state.names.get(name)?)?;
-    (!topic.settings.ordered).then_some(topic.partitions.len() as u32)
-}
-
 impl Produce {
     /// Checks the bytes of a batch, and gives a time to records without one. The caller has bounded their number.
     pub(crate) fn new(
@@ -97,8 +90,7 @@ impl Produce {
             Records::OnePartition(batch)
         } else if is_simple
             && hops == 0
-            && let Some(partitions) = unordered_partitions(ctx, &topic)
-            && let Some(keyed) = Keyed::sort(&records, partitions)
+            && let Some(keyed) = Keyed::sort(ctx, &topic, &records)
         {
             Records::Keyed(keyed)
         } else {

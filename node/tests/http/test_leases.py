@@ -38,7 +38,7 @@ def test_a_consume_acks_the_job_before_through_any_node(pair: tuple[Node, Node],
     topic = pair[0].create(name, max_leases=1)
     pair[0].fill(topic, [{"payload": value} for value in "abcd"])
     handle = ""
-    for node, value in zip(pair * 2, "abc"):
+    for node, value in zip(pair * 2, "abc", strict=False):
         before, message = handle, node.get(f"{topic}/consume", ack=handle, wait="30s")
         assert message["payload"] == value
         handle = message["receipt_handle"]

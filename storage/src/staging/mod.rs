@@ -11,13 +11,14 @@ mod gate;
 mod installed;
 mod progress;
 mod proof;
+mod rollback;
 mod segment;
 mod writes;
 
 pub use buffer::StageBuf;
-pub use finish::{installed_manifest, roll_back_install};
 pub use gate::WriteGate;
 pub use installed::InstalledCopy;
+pub use rollback::{installed_manifest, roll_back_install};
 
 use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};

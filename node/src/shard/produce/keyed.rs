@@ -5,6 +5,7 @@
 
 use super::fast_path::taker;
 use super::placement::{Placed, append_to, record_metrics, store};
+use crate::context::NodeContext;
 use crate::messages::AppendFailure;
 use crate::shard::Shard;
 use futures::future::join_all;
@@ -24,11 +25,21 @@ pub(crate) struct Keyed {
 }
 
 impl Keyed {
-    /// `None` if a record has no key.
-    pub(crate) fn sort(records: &[RecordRef<'_>], partitions: u32) -> Option<Self> {
+    /// `None`, before anything is copied, if the topic is ordered, or a record has no key or that of another node.
+    pub(crate) fn sort(ctx: &NodeContext, name: &str, records: &[RecordRef<'_>]) -> Option<Self> {
+        let state = ctx.state();
+        let topic = state
+            .topics
+            .get(state.names.get(name)?)
+            .filter(|topic| !topic.settings.ordered)?;
+        let partitions = topic.partitions.len() as u32;
         let mut places = Vec::with_capacity(records.len());
         for (index, record) in records.iter().enumerate() {
-            places.push((partition_of(record.key?, partitions), index));
+            let partition = partition_of(record.key?, partitions);
+            if topic.partitions[partition.0 as usize].owner != ctx.id {
+                return None;
+            }
+            places.push((partition, index));
         }
         places.sort_unstable();
         let batches = places.chunk_by(|one, next| one.0 == next.0).map(|run| {

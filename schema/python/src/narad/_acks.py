@@ -10,6 +10,8 @@ from ._records import Delivery
 
 #: Acks these, and returns their results with the next records.
 Poll = Callable[[list[Delivery]], Awaitable[tuple[list["NaradError | None"], list[Delivery]]]]
+#: Acks of a partition that go by themselves after a poll has left one undone. Trying again finds one that has moved.
+_DETOURS = 100
 
 
 class NotCarried(Exception):
@@ -22,9 +24,18 @@ class Acks:
     def __init__(self) -> None:
         self.is_open = False
         self._queued: list[tuple[Delivery, asyncio.Future[NaradError | None]]] = []
+        self._detours: dict[int, int] = {}
 
     def __len__(self) -> int:
         return len(self._queued)
+
+    def takes(self, delivery: Delivery) -> bool:
+        partition = delivery.lease[0]
+        if self._detours.get(partition):
+            self._detours[partition] -= 1
+            return False
+        # No other record may be leased before one that runs alone is settled.
+        return self.is_open and not delivery.alone
 
     def add(self, delivery: Delivery) -> asyncio.Future[NaradError | None]:
         """The future has the ack's result, or raises `NotCarried`."""
@@ -40,8 +51,10 @@ class Acks:
         queued, self._queued = self._queued, []
         try:
             results, deliveries = await poll([delivery for delivery, _ in queued])
-            for (_, answer), error in zip(queued, results):
-                if not answer.done() and (error is None or error.code == "staleLease"):
+            for at, (delivery, answer) in enumerate(queued):
+                if at >= len(results) or ((error := results[at]) and error.code != "staleLease"):
+                    self._detours[delivery.lease[0]] = _DETOURS
+                elif not answer.done():
                     answer.set_result(error)
             return deliveries
         finally:

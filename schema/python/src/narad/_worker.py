@@ -346,8 +346,7 @@ class Worker:
         await asyncio.wait([self._lookup], timeout=_LOOKUP_S)
 
     async def _ack(self, delivery: Delivery) -> Unsettled:
-        # No other record may be leased before one that runs alone is settled.
-        if self._acks.is_open and not delivery.alone:
+        if self._acks.takes(delivery):
             answer = self._acks.add(delivery)
             self._freed.set()
             with contextlib.suppress(NotCarried):

@@ -8,25 +8,39 @@ use crate::client::calls::{self, ConsumeRequest, Leased};
 use crate::client::handle::Kind;
 use crate::client::model::Lease;
 use crate::error::{ErrorCode, WireError, WireFault};
+use crate::limits::WORKER_ACK_DETOURS;
 use crate::runtime::Runtime;
 use futures::channel::oneshot;
+use narad_core::ids::PartitionIndex;
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 type Acked = Result<(), WireFault>;
 pub(super) type Queued = Vec<(Lease, oneshot::Sender<Acked>)>;
 
-/// `None` while no ack may wait for a poll. The worker's held records bound the queue.
 #[derive(Default)]
-pub(super) struct Acks(RefCell<Option<Queued>>);
+pub(super) struct Acks {
+    /// `None` while no ack may wait for a poll. The worker's held records bound the queue.
+    queue: RefCell<Option<Queued>>,
+    /// For partitions whose ack a poll has left undone: how many of their next acks go by themselves.
+    detours: RefCell<BTreeMap<PartitionIndex, u32>>,
+}
+
+fn is_final(acked: &Acked) -> bool {
+    acked
+        .as_ref()
+        .err()
+        .is_none_or(|fault| fault.code == ErrorCode::StaleLease)
+}
 
 impl Acks {
     pub(super) fn open(&self) {
-        self.0.borrow_mut().get_or_insert_default();
+        self.queue.borrow_mut().get_or_insert_default();
     }
 
     pub(super) fn are_waiting(&self) -> bool {
-        self.0
+        self.queue
             .borrow()
             .as_ref()
             .is_some_and(|queued| !queued.is_empty())
@@ -34,12 +48,12 @@ impl Acks {
 
     /// Leaves the queued acks, and further ones, to their jobs.
     pub(super) fn close(&self) {
-        self.0.take();
+        self.queue.take();
     }
 
     /// The acks for the next poll. Without any, that poll may park, so no ack may wait behind it.
     pub(super) fn take(&self) -> Queued {
-        let queued = self.0.take().unwrap_or_default();
+        let queued = self.queue.take().unwrap_or_default();
         if !queued.is_empty() {
             self.open();
         }
@@ -54,8 +68,12 @@ impl<R: Runtime> Worker<R> {
         if self.held.borrow()[&number].alone {
             return None;
         }
+        if let Some(left @ 1..) = self.acks.detours.borrow_mut().get_mut(&lease.partition) {
+            *left -= 1;
+            return None;
+        }
         let (sender, answer) = oneshot::channel();
-        self.acks.0.borrow_mut().as_mut()?.push((lease, sender));
+        self.acks.queue.borrow_mut().as_mut()?.push((lease, sender));
         let mark = |is_acking| {
             self.held.send_modify(|held| {
                 held.entry(number)
@@ -63,13 +81,7 @@ impl<R: Runtime> Worker<R> {
             });
         };
         mark(true);
-        let is_final = |acked: &Acked| {
-            acked
-                .as_ref()
-                .err()
-                .is_none_or(|fault| fault.code == ErrorCode::StaleLease)
-        };
-        let acked = answer.await.ok().filter(is_final);
+        let acked = answer.await.ok();
         if acked.is_none() {
             mark(false);
         }
@@ -90,8 +102,18 @@ impl<R: Runtime> Worker<R> {
             let leased =
                 calls::lease(client.runtime(), &node, &addr, time, self.topic(), asked).await;
             let mut leased = leased.inspect_err(|_| self.acks.close())?;
-            for (sender, acked) in senders.into_iter().zip(leased.acked.drain(..)) {
-                let _ = sender.send(acked);
+            let mut results = std::mem::take(&mut leased.acked).into_iter();
+            for (lease, sender) in leases.iter().zip(senders) {
+                match results.next().filter(is_final) {
+                    Some(acked) => drop(sender.send(acked)),
+                    // The node is too old, or not the owner.
+                    None => drop(
+                        self.acks
+                            .detours
+                            .borrow_mut()
+                            .insert(lease.partition, WORKER_ACK_DETOURS),
+                    ),
+                }
             }
             Ok(leased)
         };

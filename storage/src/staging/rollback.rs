@@ -1,0 +1,115 @@
+//! Reads what an installed copy says about its move, and takes the install back.
+//!
+//! Invariants: only the move that installed a copy rolls it back, and no byte that was durable is lost by that.
+
+use super::progress::Progress;
+use super::proof::read_meta_blocking;
+use crate::disk;
+use crate::error::StorageError;
+use crate::format::acked::Acked;
+use crate::format::list::SegmentList;
+use crate::format::meta::{Meta, decode_file};
+use crate::layout;
+use crate::limits::{ACKED_SLOT_BYTES, MAX_LIST_BYTES};
+use crate::store::acked::ACKED_FILE;
+use crate::store::maintenance::LIST_FILE;
+use crate::store::meta::META_FILE;
+use narad_core::ids::{CopyId, MoveId, Origin};
+use narad_core::manifest::{InstallMark, Manifest};
+use std::path::Path;
+
+async fn read_meta(dir: &Path) -> Result<Option<Meta>, StorageError> {
+    let owned = dir.to_path_buf();
+    let bytes = disk::blocking("read", &dir.join(META_FILE), move || {
+        read_meta_blocking(&owned)
+    })
+    .await?;
+    Ok(bytes.and_then(|bytes| decode_file(&bytes).ok()?.newest))
+}
+
+/// The captured manifest, without segments, of a copy that move `by` installed and finished. `None` if there is no such
+/// copy.
+///
+/// # Errors
+/// The disk's error.
+pub async fn installed_manifest(
+    root: &Path,
+    copy: CopyId,
+    by: MoveId,
+) -> Result<Option<Manifest>, StorageError> {
+    let dir = layout::partition_dir(root, copy);
+    let Some(meta) = read_meta(&dir).await? else {
+        return Ok(None);
+    };
+    if meta
+        .install
+        .is_none_or(|mark| mark.move_id != by || !mark.is_captured())
+    {
+        return Ok(None);
+    }
+    let list = disk::read_small(&dir.join(LIST_FILE), MAX_LIST_BYTES).await?;
+    let list = list.and_then(|bytes| SegmentList::decode(&bytes).ok());
+    let entries = list.iter().flat_map(|list| &list.entries);
+    let stored = entries.map(|entry| (entry.id, entry.stored)).collect();
+    let marks = list.map(|list| list.marks).unwrap_or_default();
+    let acked = disk::read_small(&dir.join(ACKED_FILE), 2 * ACKED_SLOT_BYTES).await?;
+    Ok(Some(Manifest {
+        acked: Acked::decode_file(&acked.unwrap_or_default(), meta.owner, meta.epoch).ranges,
+        segments: Vec::new(),
+        stored,
+        start: meta.start,
+        hwm: meta.hwm,
+        frontier: meta.frontier,
+        marks: marks
+            .into_iter()
+            .map(|(wal, (seq, _))| Origin { wal, seq })
+            .collect(),
+        fence: meta.fence,
+        cursors: meta.cursors,
+    }))
+}
+
+/// Durably moves an installed copy, with all its data, back into the staging of move `to`. Does nothing if the copy
+/// does not exist. The caller has closed its log and knows that the flip was refused for good.
+///
+/// # Errors
+/// [`StorageError::Damaged`] when the copy has no install mark of that move, and stays in place;
+/// [`StorageError::Exists`] when that move has a staging; or the disk's error.
+pub async fn roll_back_install(root: &Path, copy: CopyId, to: MoveId) -> Result<(), StorageError> {
+    let from = layout::partition_dir(root, copy);
+    if !disk::exists(&from).await? {
+        return Ok(());
+    }
+    let meta_path = from.join(META_FILE);
+    let mark = read_meta(&from).await?.and_then(|m| m.install);
+    if mark.is_none_or(|m| m.move_id != to) {
+        return Err(StorageError::damaged(
+            &meta_path,
+            format!("{copy} was not installed by move {to}; it is not taken back"),
+        ));
+    }
+    let dir = layout::staging_dir(root, copy.key, to);
+    if disk::exists(&dir).await? {
+        return Err(StorageError::Exists { path: dir });
+    }
+    let list = disk::read_small(&from.join(LIST_FILE), MAX_LIST_BYTES).await?;
+    let staged = from.join(layout::STAGED_FILE);
+    let reported = match disk::read_small(&staged, 4 * MAX_LIST_BYTES).await? {
+        Some(bytes) => Progress::decode(&staged, &bytes)?.source_report,
+        None => None,
+    };
+    // Without a capture the list may be ahead of the bytes.
+    let list = list.filter(|_| mark.is_some_and(InstallMark::is_captured));
+    if let Some(Ok(list)) = list.map(|b| SegmentList::decode(&b)) {
+        let saved = Progress::of_list(&list.entries, &list.marks, reported);
+        disk::replace_file(&staged, saved.encode()).await?;
+    }
+    if let Some(parent) = dir.parent() {
+        disk::create_dir(parent).await?;
+    }
+    disk::rename(&from, &dir).await?;
+    disk::remove_file(&dir.join(META_FILE)).await?;
+    disk::remove_file(&dir.join(ACKED_FILE)).await?;
+    disk::remove_file(&dir.join(LIST_FILE)).await?;
+    disk::sync_dir(&dir).await
+}
