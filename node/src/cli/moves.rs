@@ -256,7 +256,8 @@ fn finished(moves: &[MoveView]) -> String {
     ];
     let mut rows = table(&heads);
     for one in moves {
-        let note = if one.outcome == "flipped" && !one.converged {
+        // A target that restarts before the flip has made no pass, and does not know.
+        let note = if one.outcome == "flipped" && one.passes > 0 && !one.converged {
             "not converged"
         } else {
             ""

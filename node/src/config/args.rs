@@ -149,7 +149,7 @@ serve_args! {
     /// Moves in flight out of one node.
     #[arg(long, value_name = "N", help_heading = "Moves", env = "NARAD_MAX_MOVES_OUT")]
     max_moves_out: Option<usize>,
-    /// Threads that receive moves, each move on one; default: half of the CPUs, and no more than --max-moves-in.
+    /// Threads that receive moves, each move on one; at most --max-moves-in. Default: half of the CPUs, within that.
     #[arg(long, value_name = "N", help_heading = "Moves", env = "NARAD_MOVERS")]
     movers: Option<usize>,
     /// How segments are sent to other nodes: splice, read-send, or auto (splice where the kernel and the

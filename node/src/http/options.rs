@@ -121,15 +121,18 @@ const SETTLING: &[&str] = &["receipt_handle", "extend", "reason"];
 /// The name that marks the places of new records.
 const PRODUCING: &[&str] = &["timestamp_ms"];
 
+/// The names with which workers of other queues say how a job has ended.
+const VERDICTS: &[&str] = &[
+    "ack_mode", "action", "bury", "discard", "error", "failed", "failure", "nak", "outcome",
+    "retry", "status", "success", "term",
+];
+
 /// Options of other queues that have no counterpart: the places, the names and the advice. Many are everyday words, so
 /// they count only in those places, and without slips.
 const FOREIGN: &[(&[&str], &[&str], &str)] = &[
     (
         SETTLING,
-        &[
-            "ack_mode", "action", "bury", "discard", "error", "failed", "failure", "nak",
-            "outcome", "retry", "status", "success", "term",
-        ],
+        VERDICTS,
         "the route alone decides: ack removes a record, nack gives it back and takes a reason, extend renews its lease",
     ),
     (
@@ -268,6 +271,15 @@ pub(super) fn asks_nothing(name: &str, value: &str) -> bool {
         }
         _ => false,
     }
+}
+
+/// Whether a name says that a job is not done. Ignoring it beside an `ack` would remove that job.
+pub(super) fn is_verdict(name: &str) -> bool {
+    let given = Spelling::given(name);
+    let mut verdicts = VERDICTS
+        .iter()
+        .chain(&["reason", "reject", "release", "renew"]);
+    verdicts.any(|verdict| Spelling::given(verdict).folded() == given.folded())
 }
 
 /// An option that a name can be taken for.

@@ -5,7 +5,7 @@ use super::call::Call;
 use super::fields::{self, skip_blanks};
 use super::limits::PARAMETERS_MAX;
 use super::line::PRINTED;
-use super::options::{Misread, Names, asks_nothing, quoted};
+use super::options::{Misread, Names, asks_nothing, is_verdict, quoted};
 use super::reply::Answer;
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
@@ -144,6 +144,14 @@ impl Takes {
                 }
             }
         }
+        if all.get("ack").is_some_and(|handle| handle != "")
+            && let Some(name) = all.keys().find(|name| !self.query.takes(name))
+        {
+            return Err(Misread::new(
+                format!("{} is not taken beside ack", quoted(name)),
+                "ack removes a record; POST /v1/topics/{topic}/nack gives it back and takes a reason",
+            ));
+        }
         serde_json::from_value(all.into()).map_err(|why| {
             let hint = format!("the parameters are {}", self.query.list());
             Misread::new(why.to_string(), hint).at("the query")
@@ -193,6 +201,7 @@ impl Takes {
                 ));
             }
             let text = value.as_deref().map(String::from_utf8_lossy);
+            let asks = || !text.as_ref().is_some_and(|text| asks_nothing(&name, text));
             if let Some(parameter) = self.parameters.iter().find(|one| one.name == name) {
                 let value = parameter.read(text.as_deref())?;
                 if let (Some(Value::Array(list)), Value::Array(more)) =
@@ -205,7 +214,7 @@ impl Takes {
                         "send it once",
                     ));
                 }
-            } else if !text.is_some_and(|text| asks_nothing(&name, &text))
+            } else if asks()
                 && let Some(refusal) = self.query.refusal(&name)
             {
                 return Err(refusal);
@@ -218,6 +227,9 @@ impl Takes {
                     format!("{} is not taken", quoted(&name)),
                     hint,
                 ));
+            } else if self.query.takes("ack") && asks() && is_verdict(&name) {
+                // Kept until the query and the body have shown whether there is an ack.
+                all.insert(name.into(), Value::Null);
             }
         }
         Ok(all)

@@ -190,7 +190,7 @@ impl History {
             if !promoted && freeze.requested_at.is_some() {
                 observe_freeze(freeze, m);
             }
-            if !promoted && !view.converged {
+            if !promoted && view.passes > 0 && !view.converged {
                 m.moves_not_converged.inc();
             }
         }

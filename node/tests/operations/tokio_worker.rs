@@ -115,16 +115,34 @@ fn acks_go_with_the_next_poll_and_no_more_is_leased_than_can_run() {
             );
             wait_in_flight(&client, 0).await;
         });
-        let metrics = cluster.nodes[0].http("GET", "/metrics").unwrap().1;
-        let acks = metrics
-            .lines()
-            .filter(|line| line.starts_with("narad_calls_total{call=\"Ack\""));
-        let acks: u64 = acks
-            .map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap())
-            .sum();
+        let acks = calls(&cluster, "Ack");
         // Only the last jobs have no poll behind them.
         assert!(acks <= 2 * concurrency as u64, "{acks} calls");
     }
+}
+
+#[test]
+fn one_empty_poll_after_the_last_ack_ends_a_worker() {
+    let (cluster, client) = queue("worker-empty", "");
+    run(async {
+        produce(&client, &["job"]).await;
+        let mut options = counted(1, 2);
+        options.until_empty = true;
+        let handler = |_: Task| async { Ok(()) };
+        let worked = client.work("t", options, pending(), handler).await.unwrap();
+        assert_eq!(worked.acknowledged, 1);
+    });
+    // The lease, the poll with the ack, and the poll that parks.
+    assert_eq!(calls(&cluster, "Consume"), 3);
+}
+
+fn calls(cluster: &Cluster, call: &str) -> u64 {
+    let metrics = cluster.nodes[0].http("GET", "/metrics").unwrap().1;
+    let start = format!("narad_calls_total{{call=\"{call}\"");
+    let counts = metrics.lines().filter(|line| line.starts_with(&start));
+    counts
+        .map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap())
+        .sum()
 }
 
 #[test]

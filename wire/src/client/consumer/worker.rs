@@ -263,10 +263,15 @@ impl<R: Runtime> Worker<R> {
             if self.is_stopping() {
                 break;
             }
-            let was_idle = self.held.borrow().is_empty();
             let room = self.room(&self.held.borrow()).min(count - number);
             let acks = self.acks.take();
             let parks = acks.is_empty();
+            if parks && self.options.until_empty {
+                // Jobs that have the answer to their ack are about to end, and must not count as work.
+                self.when_held(|held| !held.values().any(|one| one.is_acking))
+                    .await;
+            }
+            let was_idle = self.held.borrow().is_empty();
             let Some(polled) = until(self.poll(room, acks), self.last_call()).await else {
                 break;
             };
