@@ -195,6 +195,17 @@ pub fn walk_unknown() -> Setup {
     }
 }
 
+/// Walks in which time still passes after a flip, so that a handover can outlast its wait.
+#[must_use]
+pub fn walk_handovers() -> Setup {
+    Setup {
+        name: "walk-handovers",
+        faults: 60,
+        advances: 120,
+        ..walk_moves()
+    }
+}
+
 /// Walks without deaths: everything but leaders, leases and promotions.
 #[must_use]
 pub fn walk_moves() -> Setup {
@@ -317,6 +328,7 @@ pub fn walks() -> Vec<Setup> {
         walk_cluster(),
         walk_hot(),
         walk_unknown(),
+        walk_handovers(),
     ]
 }
 

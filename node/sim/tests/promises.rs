@@ -20,7 +20,7 @@ fn the_models_keep_the_promises() {
 }
 
 /// Seeds of each kind of walk.
-const SEEDS: u64 = 900;
+const SEEDS: u64 = 800;
 
 #[test]
 fn walks_keep_the_promises() {

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 const LIST_MAGIC: &[u8; 8] = b"NARADLST";
 const FOOTER_MAGIC: &[u8; 8] = b"NARADFTR";
 const HEAD: usize = 64;
-const ENTRY: usize = 96;
+pub(crate) const ENTRY: usize = 96;
 const MARK: usize = 24;
 const FOOTER_HEAD: usize = 64;
 const POINT: usize = 24;

@@ -12,7 +12,7 @@ use super::segment::StagedSegment;
 use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
 use crate::format::acked::{self, Acked};
-use crate::format::list::{ListEntry, Marks, SegmentList, Totals};
+use crate::format::list::{self, ListEntry, Marks, SegmentList, Totals};
 use crate::format::meta::{self, Meta};
 use crate::format::segment::Owner;
 use crate::layout;
@@ -125,7 +125,9 @@ impl Staging {
             if bytes == self.written_list {
                 Ok(self.list_file_bytes)
             } else {
-                disk::write_whole(&file, &bytes, self.list_file_bytes).await
+                // A tail may begin a segment, whose entry must fit too.
+                let room = self.list_file_bytes.max((bytes.len() + list::ENTRY) as u64);
+                disk::write_whole(&file, &bytes, room).await
             }
         };
         let data = async {

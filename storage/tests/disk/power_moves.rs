@@ -164,10 +164,10 @@ fn a_mark_that_overtakes_its_tail_does_not_count() {
         events[..finished].iter().rposition(is_mark).unwrap()..=finished + 1
     };
     // A tail in the last segment, and one that begins a new segment too.
-    for tail in [2, 35] {
+    for tail in [2, 12] {
         assert!(
             power_cuts(tail, images(100), in_the_freeze) > 0,
-            "no mark came first"
+            "no mark came before a tail of {tail}"
         );
     }
 }
