@@ -219,7 +219,8 @@ def test_options_of_other_queues(node: Node, plain: httpx.Client, topic: str) ->
     for option in "success=false status=failed Error=boom reason=boom reject=true".split():
         both = f"ack={message['receipt_handle']}&{option}"
         assert "nack gives it back" in said(plain.get(f"{topic}/consume?{both}"))
-        assert "nack gives it back" in said(plain.post(f"{topic}/leases?{option}", data={"ack": message["receipt_handle"]}))
+        form = {"ack": message["receipt_handle"]}
+        assert "nack gives it back" in said(plain.post(f"{topic}/leases?{option}", data=form))
         assert plain.get(f"{topic}/consume?ack=&{option}").status_code == 204
     assert "ttl" in said(plain.post(f"{topic}/records", json={"payload": "a", "ttl": 5}))
     assert state(node, topic) == (1, 0, 1, 0)
