@@ -78,6 +78,10 @@ pub const DIRECT_SLACK_SHARE: usize = 8;
 /// times as long as an aligned one.
 pub const PAGE_GROUP_BYTES: usize = 64 << 10;
 
+/// The same for a group that goes into space without zeros. There the file system clears the rest of each partial page,
+/// with writes of its own: 64 logs with groups of 50 KiB needed three requests for each.
+pub const UNFILLED_PAGE_GROUP_BYTES: usize = 16 << 10;
+
 /// A batch of this size or more is checksummed while it is filled. Combining that CRC with a seed or digest is cheaper
 /// than a second pass.
 pub const COMBINE_MIN_BYTES: usize = 64 << 10;
@@ -183,7 +187,7 @@ pub const FILL_GROUP_BYTES: u64 = 128 << 10;
 
 /// Groups up to this size always get zero-filling. Up to [`FILL_GROUP_BYTES`] the benefit depends on the disk and is
 /// measured.
-pub const FILL_ALWAYS_BYTES: u64 = 32 << 10;
+pub const FILL_ALWAYS_BYTES: u64 = 16 << 10;
 
 /// The first extent of a new or idle log: one record in each of 100,000 partitions must not fill the disk.
 pub const IDLE_EXTENT_BYTES: u64 = 64 << 10;

@@ -16,10 +16,11 @@ use crate::faults::{self, bounded};
 use crate::lookup::lookup;
 use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle, Verdict};
 use crate::metrics::{ConsumeLabel, ConsumeOutcome};
+use crate::shard::Shard;
 use crate::shard::deliver::stall::STALE_WINDOW_MS;
 use crate::shard::limits::{LEASES_OWED_MAX, RECORD_COST_BYTES, SETTLED_COST_BYTES};
 use crate::shard::produce::{Placed, Terms, produce};
-use crate::shard::produce::{fast_path, keyed::Keyed};
+use crate::shard::produce::{fast_path, keyed, rounds};
 use crate::task;
 use futures::future::{Either, select};
 use narad_core::access::Operation;
@@ -37,6 +38,7 @@ use narad_wire::limits::{
 };
 use narad_wire::rpc::{Charge, Share};
 use std::pin::pin;
+use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -44,9 +46,28 @@ enum Records {
     /// All records go into one partition, and need no check of their own.
     OnePartition(Batch),
     /// All records have keys, and need no check of their own.
-    Keyed(Keyed),
+    Keyed(Batch),
+    /// Such records, once they are in a round.
+    Joined(rounds::Joined),
     /// The records' keys may lead to several partitions, or some may be refused or delayed.
     Each(Vec<Record>),
+}
+
+impl Records {
+    /// Waits for the records' round, or takes the general path. The caller runs this in a task of its own.
+    async fn place(
+        self,
+        shard: &Rc<Shard>,
+        topic: &str,
+        terms: Terms,
+    ) -> Result<Vec<Placed>, WireFault> {
+        let records = match self {
+            Self::Joined(joined) => return joined.outcome(shard, topic).await,
+            Self::OnePartition(batch) | Self::Keyed(batch) => batch.to_records(),
+            Self::Each(records) => records,
+        };
+        produce(shard, topic, records, terms).await
+    }
 }
 
 /// A produce call, copied out of its message.
@@ -57,6 +78,7 @@ pub(crate) struct Produce {
     /// The number of nodes that have forwarded the records.
     hops: u8,
     has_extras: bool,
+    has_keys: bool,
     cost_bytes: usize,
 }
 
@@ -70,11 +92,11 @@ impl Produce {
         hops: u8,
     ) -> Result<Self, WireFault> {
         let (count, now) = (records.len(), wall_ms());
-        let (mut bytes, mut keyed, mut has_extras, mut is_simple) = (0usize, false, false, true);
+        let (mut bytes, mut has_keys, mut has_extras, mut is_simple) = (0usize, false, false, true);
         for record in &mut records {
             bytes = bytes.saturating_add(record.bytes());
             bounded("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
-            keyed |= record.key.is_some();
+            has_keys |= record.key.is_some();
             if record.time == WallMs(0) {
                 record.time = now;
             }
@@ -84,15 +106,15 @@ impl Produce {
                     && record.extras.check(Sender::Producer).is_ok();
             }
         }
-        let records = if is_simple && (partition.is_some() || !keyed || count == 1) {
+        let batch = || {
             let mut batch = Batch::with_capacity(count, bytes);
-            records.into_iter().for_each(|record| batch.push(record));
-            Records::OnePartition(batch)
-        } else if is_simple
-            && hops == 0
-            && let Some(keyed) = Keyed::sort(ctx, &topic, &records)
-        {
-            Records::Keyed(keyed)
+            records.iter().for_each(|record| batch.push(*record));
+            batch
+        };
+        let records = if is_simple && (partition.is_some() || !has_keys || count == 1) {
+            Records::OnePartition(batch())
+        } else if is_simple && hops == 0 && keyed::are_local(ctx, &topic, &records) {
+            Records::Keyed(batch())
         } else {
             Records::Each(records.iter().map(RecordRef::to_record).collect())
         };
@@ -102,6 +124,7 @@ impl Produce {
             partition,
             hops,
             has_extras,
+            has_keys,
             cost_bytes: bytes + (count + 1) * RECORD_COST_BYTES,
         })
     }
@@ -180,6 +203,7 @@ impl Api {
             partition,
             hops,
             has_extras,
+            has_keys,
             cost_bytes,
         } = request;
         // A delay child accepts forwarded records, so `hops` counts only from nodes and from users
@@ -217,7 +241,13 @@ impl Api {
             true => Box::pin(shard.allow_extras_in(&topic)).await?,
             false => None,
         };
+        if has_keys && !(matches!(records, Records::Keyed(_)) && no_extras.is_none()) {
+            rounds::start(&shard, &topic);
+        }
         let records = match records {
+            Records::Keyed(batch) if no_extras.is_none() => {
+                Records::Joined(rounds::join(&shard, &topic, batch))
+            }
             Records::OnePartition(batch) if no_extras.is_none() => {
                 match fast_path::try_append(&shard, &topic, batch, partition).await {
                     Ok(placed) => return Ok(placed),
@@ -234,18 +264,7 @@ impl Api {
         };
         let placed = task::run("a produce", async move {
             let _reservation = reservation;
-            let records = match records {
-                Records::Keyed(keyed) if terms.no_extras.is_none() => {
-                    match keyed.try_append(&shard, &topic).await {
-                        Ok(placed) => return Ok(placed),
-                        Err(records) => records,
-                    }
-                }
-                Records::Keyed(keyed) => keyed.into_records(),
-                Records::OnePartition(batch) => batch.to_records(),
-                Records::Each(records) => records,
-            };
-            produce(&shard, &topic, records, terms).await
+            records.place(&shard, &topic, terms).await
         });
         // Boxed, so that the future of a call on the fast path stays small.
         Box::pin(placed)

@@ -237,6 +237,19 @@ mod tests {
     }
 
     #[test]
+    fn a_move_that_was_resumed_at_its_flip_does_not_count_as_not_converged() {
+        for (passes, counted) in [(0, 0), (3, 1)] {
+            let (metrics, freeze) = (Metrics::new(), FreezeTimings::default());
+            let view = MoveView {
+                passes,
+                ..MoveView::default()
+            };
+            History::default().add(view, MoveOutcome::Flipped, &freeze, false, &metrics);
+            assert_eq!(metrics.moves_not_converged.get(), counted);
+        }
+    }
+
+    #[test]
     fn a_freeze_so_far_is_shown_while_the_source_is_frozen_and_not_before_or_after() {
         let requested_at = Instant::now() - Duration::from_millis(20);
         let frozen = FreezeTimings {

@@ -11,6 +11,7 @@ use crate::shard::deliver::deadlines::Deadlines;
 use crate::shard::limits::{OPENS_AT_ONCE, REPORT_EVERY_MS};
 use crate::shard::moves::handover::Tables;
 use crate::shard::partition::{Partition, Signals};
+use crate::shard::produce::rounds::Rounds;
 use crate::shard::produce::wals::Dispatchers;
 use crate::shard::upkeep::reconcile::ReconcileQueue;
 use narad_core::consumers::Consumers;
@@ -125,6 +126,7 @@ pub(crate) struct Shard {
     pub(crate) stall_detector: crate::shard::deliver::stall::StallDetector,
     /// Each topic's current partition for records without a key.
     pub(super) sticky: RefCell<HashMap<TopicId, Sticky>>,
+    pub(super) rounds: Rounds,
     /// Each topic's latest record in this shard's WAL, and when it was accepted.
     pub(super) accepted: RefCell<HashMap<TopicId, (WalSeq, MonoMs)>>,
     /// Copies whose background task is running or waiting to retry.
@@ -178,6 +180,7 @@ impl Shard {
             flows: RefCell::default(),
             stall_detector: Default::default(),
             sticky: RefCell::default(),
+            rounds: Rounds::default(),
             accepted: RefCell::default(),
             busy: RefCell::default(),
             opens: Semaphore::new(OPENS_AT_ONCE),

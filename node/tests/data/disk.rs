@@ -95,7 +95,7 @@ fn an_idle_partition_gives_back_files_and_space_and_retention_deletes() {
 }
 
 /// The value of a counter or gauge without labels.
-fn metric(node: &Node, name: &str) -> u64 {
+pub(crate) fn metric(node: &Node, name: &str) -> u64 {
     let text = node
         .http("GET", "/metrics")
         .map_or_else(String::new, |(_, text)| text);

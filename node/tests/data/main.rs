@@ -10,6 +10,7 @@ mod support;
 mod acks;
 mod disk;
 mod dispatch;
+mod keys;
 mod nodes;
 mod receipts;
 mod records;

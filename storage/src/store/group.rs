@@ -13,7 +13,7 @@ use crate::format::frame::{FrameHeader, frame_len};
 use crate::format::segment::{SegmentHeader, SegmentIdent};
 use crate::limits::{
     DIRECT_SLACK_SHARE, FRAME_HEADER_BYTES, GROUP_CHUNK_BYTES, PAGE_BYTES, PAGE_GROUP_BYTES,
-    SEGMENT_HEADER_BYTES,
+    SEGMENT_HEADER_BYTES, UNFILLED_PAGE_GROUP_BYTES,
 };
 use futures::future::join_all;
 use glommio::io::DmaBuffer;
@@ -68,7 +68,11 @@ impl Layout {
         let block = place.file.block();
         let frames = group.iter().map(|p| frame_len(p.batch.payload_len()));
         let used: usize = frames.sum();
-        let unit = match used < PAGE_GROUP_BYTES {
+        let page_from = match place.pos + used as u64 <= filled {
+            true => PAGE_GROUP_BYTES,
+            false => UNFILLED_PAGE_GROUP_BYTES,
+        };
+        let unit = match used < page_from {
             true => block,
             false => PAGE_BYTES,
         };

@@ -1,5 +1,6 @@
 //! Appending, reading and reopening a partition log on a real disk.
 
+use crate::common::power::{Event, Recorder};
 use crate::common::*;
 use narad_core::ids::{Offset, Origin, WalId, WalSeq, WallMs};
 use narad_storage::fault::{self, Op, Probe};
@@ -77,6 +78,30 @@ fn a_steady_append_is_one_write_and_one_sync_of_whole_blocks() {
         assert_eq!(after.extents, before.extents);
         assert_eq!(after.written_bytes - before.written_bytes, 20 * 512);
         assert!(after.padding_bytes - before.padding_bytes < 20 * 512);
+    });
+}
+
+#[test]
+fn groups_of_medium_size_write_whole_pages_into_space_without_zeros() {
+    run("log-pages", |root| async move {
+        let log = Log::create(&root, copy(1), &options()).await.unwrap();
+        log.append(records(0, 1, 100), None).await.unwrap();
+        let recorder = Recorder::start(&root);
+        for n in 0..5 {
+            let batch = records(1 + 20 * n, 20, 1_000);
+            log.append(batch, None).await.unwrap();
+        }
+        fault::clear();
+        let events = recorder.events.take();
+        let ends = events.iter().filter_map(|event| match event {
+            Event::Write(_, pos, bytes) => Some(pos + bytes.len() as u64),
+            _ => None,
+        });
+        let in_page: Vec<u64> = ends.map(|end| end % 4096).collect();
+        assert!(
+            in_page.len() >= 5 && in_page.iter().all(|at| *at == 0),
+            "{in_page:?}"
+        );
     });
 }
 

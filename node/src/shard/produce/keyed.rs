@@ -1,7 +1,7 @@
-//! The fast path for records with keys: they are copied once, from their call into a batch for each partition.
+//! The fast path for records with keys: the records of several calls are sorted into one batch for each partition.
 //!
 //! Invariants: records of one partition keep their order. Unless each batch goes to the partition of its keys, on
-//! this node, nothing is appended and the records are returned as they came.
+//! this node, nothing is appended and the calls are returned as they came.
 
 use super::fast_path::taker;
 use super::placement::{Placed, append_to, record_metrics, store};
@@ -10,141 +10,167 @@ use crate::messages::AppendFailure;
 use crate::shard::Shard;
 use futures::future::join_all;
 use narad_core::ids::{PartitionIndex, PartitionKey};
+use narad_core::meta::{MetaState, Topic};
 use narad_core::routing::{Affinity, Route, partition_of};
 use narad_storage::{Batch, Record, RecordRef};
 use std::rc::Rc;
 use std::time::Instant;
 
-/// The records of a call, sorted by the partition of their key.
-pub(crate) struct Keyed {
-    /// The topic's number of partitions when they were sorted.
-    partitions: u32,
-    batches: Vec<Batch>,
-    /// The partition and the index in the call of each record, in the order of the batches.
-    places: Vec<(PartitionIndex, usize)>,
+/// The records of a call, which all have keys.
+pub(super) struct Keyed {
+    batch: Batch,
+    began: Instant,
 }
 
+/// The outcome of each record of a call, or the records when they must take the general path.
+pub(super) type Outcome = Result<Vec<Placed>, Vec<Record>>;
+
 impl Keyed {
-    /// `None`, before anything is copied, if the topic is ordered, or a record has no key or that of another node.
-    pub(crate) fn sort(ctx: &NodeContext, name: &str, records: &[RecordRef<'_>]) -> Option<Self> {
-        let state = ctx.state();
-        let topic = state
-            .topics
-            .get(state.names.get(name)?)
-            .filter(|topic| !topic.settings.ordered)?;
-        let partitions = topic.partitions.len() as u32;
-        let mut places = Vec::with_capacity(records.len());
-        for (index, record) in records.iter().enumerate() {
-            let partition = partition_of(record.key?, partitions);
-            if topic.partitions[partition.0 as usize].owner != ctx.id {
-                return None;
-            }
-            places.push((partition, index));
-        }
+    pub(super) fn new(batch: Batch) -> Self {
+        let began = Instant::now();
+        Self { batch, began }
+    }
+}
+
+/// Whether the topic is unordered, and every record has a key of this node.
+pub(crate) fn are_local(ctx: &NodeContext, name: &str, records: &[RecordRef<'_>]) -> bool {
+    let state = ctx.state();
+    let topic = state.names.get(name).and_then(|id| state.topics.get(id));
+    let Some(topic) = topic.filter(|topic| !topic.settings.ordered) else {
+        return false;
+    };
+    let is_local = |key| topic.partitions[home(topic, key).0 as usize].owner == ctx.id;
+    records
+        .iter()
+        .all(|record| record.key.is_some_and(is_local))
+}
+
+fn home(topic: &Topic, key: &[u8]) -> PartitionIndex {
+    partition_of(key, topic.partitions.len() as u32)
+}
+
+/// The records of several calls, which are numbered through all of them.
+struct Sorted {
+    batches: Vec<Batch>,
+    /// The partition and the number of each record, in the order of the batches.
+    places: Vec<(PartitionIndex, usize)>,
+    /// The bytes of each record, by its number.
+    sizes: Vec<usize>,
+}
+
+impl Sorted {
+    /// `None` unless the topic takes the batches as they are, each in the partition of its keys.
+    fn of<'a>(
+        shard: &Shard,
+        state: &'a MetaState,
+        name: &str,
+        calls: &[Keyed],
+    ) -> Option<(&'a Topic, Self)> {
+        let topic = taker(state, name, &[])?;
+        let records: Vec<_> = calls.iter().flat_map(|call| call.batch.iter()).collect();
+        let key = |number: usize| records[number].key.unwrap_or_default();
+        let mut places: Vec<_> = (0..records.len())
+            .map(|number| (home(topic, key(number)), number))
+            .collect();
         places.sort_unstable();
-        let batches = places.chunk_by(|one, next| one.0 == next.0).map(|run| {
-            let part = run.iter().map(|(_, index)| records[*index]);
+        let runs = || places.chunk_by(|one, next| one.0 == next.0);
+        let stays = |&(partition, number): &(PartitionIndex, usize)| {
+            shard.route_one(state, topic, Affinity::Keyed(key(number)), 0, |_| true)
+                == Route::Append(partition)
+        };
+        if !runs().all(|run| stays(&run[0])) {
+            return None;
+        }
+        let batches = runs().map(|run| {
+            let part = run.iter().map(|(_, number)| records[*number]);
             let bytes = part.clone().map(|record| record.bytes()).sum();
             let mut batch = Batch::with_capacity(run.len(), bytes);
             part.for_each(|record| batch.push(record));
             batch
         });
-        Some(Self {
-            partitions,
+        let sorted = Self {
             batches: batches.collect(),
+            sizes: records.iter().map(RecordRef::bytes).collect(),
             places,
-        })
-    }
-
-    /// The records in the order of their call.
-    pub(crate) fn into_records(self) -> Vec<Record> {
-        let mut records = vec![Record::default(); self.places.len()];
-        let sorted = self.batches.iter().flat_map(Batch::iter);
-        for ((_, index), record) in self.places.iter().zip(sorted) {
-            records[*index] = record.to_record();
-        }
-        records
-    }
-
-    /// Appends the batches if they qualify. The caller runs this in a task of its own.
-    ///
-    /// # Errors
-    /// The records, when they must take the general path.
-    pub(crate) async fn try_append(
-        self,
-        shard: &Rc<Shard>,
-        name: &str,
-    ) -> Result<Vec<Placed>, Vec<Record>> {
-        let (began, state) = (Instant::now(), shard.ctx.state());
-        let runs: Vec<_> = self.places.chunk_by(|one, next| one.0 == next.0).collect();
-        let topic = taker(&state, name, &self.batches).filter(|topic| {
-            let stays = |(run, batch): (&&[(PartitionIndex, usize)], &Batch)| {
-                let key = batch
-                    .get(0)
-                    .and_then(|record| record.key)
-                    .unwrap_or_default();
-                shard.route_one(&state, topic, Affinity::Keyed(key), 0, |_| true)
-                    == Route::Append(run[0].0)
-            };
-            topic.partitions.len() == self.partitions as usize
-                && runs.iter().zip(&self.batches).all(stays)
-        });
-        let Some(topic) = topic else {
-            return Err(self.into_records());
         };
-        let sizes: Vec<usize> = self.batches.iter().map(Batch::bytes).collect();
-        let mut bytes: usize = sizes.iter().sum();
-        let appends = runs.iter().zip(self.batches).map(|(run, batch)| {
-            let key = PartitionKey {
-                topic: topic.id,
-                partition: run[0].0,
-            };
-            append_to(shard, key, batch)
-        });
-        let results = join_all(appends).await;
-        // Each of these is replaced by its record's outcome.
-        let mut placed = vec![Placed::Accepted; self.places.len()];
-        let (mut indexes, mut to_reroute) = (Vec::new(), Vec::new());
-        for ((run, result), size) in runs.into_iter().zip(results).zip(sizes) {
-            match result {
-                Ok(appended) => {
-                    for (nth, (partition, index)) in run.iter().enumerate() {
-                        placed[*index] = Placed::of(*partition, &appended, nth);
-                    }
-                }
-                Err(AppendFailure {
-                    records: Some(records),
-                    ..
-                }) => {
-                    indexes.extend(
-                        run.iter()
-                            .zip(&records)
-                            .map(|(place, record)| (place.1, record.bytes())),
-                    );
-                    to_reroute.extend(records);
-                }
-                Err(AppendFailure { fault, .. }) => {
-                    bytes -= size;
-                    run.iter()
-                        .for_each(|(_, index)| placed[*index] = Placed::Refused(fault.clone()));
-                }
+        Some((taker(state, name, &sorted.batches)?, sorted))
+    }
+}
+
+/// Appends the calls together if they qualify, and returns an outcome for each.
+pub(super) async fn append(shard: &Rc<Shard>, name: &str, calls: Vec<Keyed>) -> Vec<Outcome> {
+    let state = shard.ctx.state();
+    let Some((topic, sorted)) = Sorted::of(shard, &state, name, &calls) else {
+        let as_it_came = |call: Keyed| Err(call.batch.to_records());
+        return calls.into_iter().map(as_it_came).collect();
+    };
+    // The calls' bytes are freed here, because only one copy is charged.
+    let calls: Vec<_> = calls
+        .into_iter()
+        .map(|one| (one.batch.len(), one.began))
+        .collect();
+    let placed = append_batches(shard, topic, sorted.batches, &sorted.places).await;
+    let mut records = placed.into_iter().zip(sorted.sizes);
+    let outcome = |(count, began)| {
+        let (mut placed, mut bytes) = (Vec::with_capacity(count), 0);
+        for (one, size) in records.by_ref().take(count) {
+            if !matches!(one, Placed::Refused(_)) {
+                bytes += size;
             }
-        }
-        if !to_reroute.is_empty() {
-            shard
-                .ctx
-                .metrics
-                .rerouted_records
-                .inc_by(to_reroute.len() as u64);
-            for (nth, outcome) in Box::pin(store(shard, topic, to_reroute)).await {
-                let (index, size) = indexes[nth];
-                if matches!(outcome, Placed::Refused(_)) {
-                    bytes -= size;
-                }
-                placed[index] = outcome;
-            }
+            placed.push(one);
         }
         record_metrics(shard, &placed, bytes, began);
         Ok(placed)
+    };
+    calls.into_iter().map(outcome).collect()
+}
+
+/// Returns the outcomes by the records' numbers.
+async fn append_batches(
+    shard: &Rc<Shard>,
+    topic: &Topic,
+    batches: Vec<Batch>,
+    places: &[(PartitionIndex, usize)],
+) -> Vec<Placed> {
+    let runs = || places.chunk_by(|one, next| one.0 == next.0);
+    let appends = runs().zip(batches).map(|(run, batch)| {
+        let key = PartitionKey {
+            topic: topic.id,
+            partition: run[0].0,
+        };
+        append_to(shard, key, batch)
+    });
+    let results = join_all(appends).await;
+    // Each of these is replaced by its record's outcome.
+    let mut placed = vec![Placed::Accepted; places.len()];
+    let (mut numbers, mut to_reroute) = (Vec::new(), Vec::new());
+    for (run, result) in runs().zip(results) {
+        match result {
+            Ok(appended) => {
+                for (nth, (partition, number)) in run.iter().enumerate() {
+                    placed[*number] = Placed::of(*partition, &appended, nth);
+                }
+            }
+            Err(AppendFailure {
+                records: Some(records),
+                ..
+            }) => {
+                numbers.extend(run.iter().map(|(_, number)| *number));
+                to_reroute.extend(records);
+            }
+            Err(AppendFailure { fault, .. }) => {
+                for (_, number) in run {
+                    placed[*number] = Placed::Refused(fault.clone());
+                }
+            }
+        }
     }
+    if !to_reroute.is_empty() {
+        let rerouted = &shard.ctx.metrics.rerouted_records;
+        rerouted.inc_by(to_reroute.len() as u64);
+        for (nth, outcome) in Box::pin(store(shard, topic, to_reroute)).await {
+            placed[numbers[nth]] = outcome;
+        }
+    }
+    placed
 }

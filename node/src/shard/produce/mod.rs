@@ -1,7 +1,7 @@
 //! Takes records in: from a produce call to a durable place in a partition.
 //!
-//! `fast_path` appends a batch that fits one open partition of this shard, and `keyed` one whose keys all belong to
-//! this node. Every other batch goes
+//! `fast_path` appends a batch that fits one open partition of this shard. Batches whose keys all belong to this node
+//! meet in `rounds`, which `keyed` appends. Every other batch goes
 //! through `placement`, which appends to this node's partitions and passes the remaining records to
 //! `ingress`. All paths check record times with `timestamps`, and `extras` admits headers and due times.
 //! `ordered` takes the records of an ordered topic to their owners instead, and `dedup` drops repeats there.
@@ -19,6 +19,7 @@ mod ingress;
 pub(crate) mod keyed;
 mod ordered;
 mod placement;
+pub(crate) mod rounds;
 mod send;
 mod timestamps;
 pub(super) mod wals;

@@ -181,7 +181,10 @@ impl<R: Runtime> Worker<R> {
         let why = match answer.map(|results| results.map(|mut all| all.remove(0))) {
             Some(Ok(Ok(()))) => return true,
             Some(Ok(stale)) if settled(stale.clone()) == Settled::Stale => {
-                "its lease was lost".into()
+                // The client repeats a call whose answer is lost, and a repeat finds its own lease ended.
+                let told = "has no lease any more; it is delivered again, unless an earlier try has settled it";
+                self.tell(lease, told);
+                return false;
             }
             Some(Ok(Err(fault))) => fault.message,
             Some(Err(error)) => error.to_string(),

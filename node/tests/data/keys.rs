@@ -1,0 +1,151 @@
+//! Calls with many keys, which share their appends.
+
+use crate::client::{one_node, topic, with_client};
+use crate::disk::metric;
+use crate::support::PATIENCE;
+use futures::future::join_all;
+use narad_core::ids::{Offset, PartitionIndex, WallMs};
+use narad_core::routing::partition_of;
+use narad_wire::client::calls::{self, ReplayRequest};
+use narad_wire::client::{Client, FullRecord, Produced, TopicSettingsView};
+use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::rpc;
+use narad_wire::runtime::Glommio;
+
+const PARTITIONS: u32 = 8;
+const LIMIT_BYTES: usize = 20_000;
+
+type Outcomes = Vec<Result<Produced, WireFault>>;
+
+/// `count` records whose values tell their call, with this many keys in rotation.
+fn call(number: usize, count: usize, keys: usize, bytes: usize) -> Vec<FullRecord> {
+    let record = |nth| {
+        let mut record =
+            FullRecord::new(format!("{:-<bytes$}", format!("{number}.{nth}")).into_bytes());
+        record.key = Some(format!("key {}", (number + nth) % keys).into_bytes());
+        record
+    };
+    (0..count).map(record).collect()
+}
+
+/// Makes the topic and opens its logs.
+async fn prepare(client: &Client, addr: &str) {
+    let settings = TopicSettingsView {
+        max_record_bytes: LIMIT_BYTES as u32,
+        ..TopicSettingsView::default()
+    };
+    topic(client, "t", PARTITIONS, settings).await;
+    let mut records = call(0, 200, 200, 10);
+    // The first header of a cluster waits for a change of its metadata.
+    records[0] = records[0].clone().header("call", "first");
+    let first = at_once(addr, &[records]).await;
+    assert!(first[0].iter().all(Result::is_ok));
+}
+
+/// Sends the calls over one connection, a hundred at a time: beyond 128, a node queues them and keeps no order.
+async fn at_once(addr: &str, all: &[Vec<FullRecord>]) -> Vec<Outcomes> {
+    let node = rpc::connect(addr, PATIENCE).await.unwrap();
+    let send = async |records: &Vec<FullRecord>| {
+        let records = records.iter().map(FullRecord::as_ref);
+        let outcomes = calls::produce(&Glommio, &node, PATIENCE, "t", records, None);
+        outcomes.await.unwrap()
+    };
+    let mut outcomes = Vec::new();
+    for together in all.chunks(100) {
+        outcomes.extend(join_all(together.iter().map(&send)).await);
+    }
+    outcomes
+}
+
+async fn stored(client: &Client, partition: u32) -> Vec<FullRecord> {
+    let mut records = Vec::new();
+    loop {
+        let ask = ReplayRequest {
+            partition: PartitionIndex(partition),
+            from: Offset(records.len() as u64),
+            from_time: WallMs(0),
+            to: Offset(u64::MAX),
+            max_records: 1_000,
+            max_bytes: 1 << 20,
+        };
+        let read = client.replay_once_full("t", ask).await.unwrap().records;
+        if read.is_empty() {
+            return records;
+        }
+        records.extend(read.into_iter().map(|one| one.record));
+    }
+}
+
+/// Each record is where its call was told, right behind the one that was sent to its partition before it.
+async fn check(client: &Client, all: &[Vec<FullRecord>], outcomes: Vec<Outcomes>) {
+    let logs = join_all((0..PARTITIONS).map(|partition| stored(client, partition))).await;
+    let mut last = [None; PARTITIONS as usize];
+    for (records, outcomes) in all.iter().zip(outcomes) {
+        assert_eq!(records.len(), outcomes.len());
+        for (record, outcome) in records.iter().zip(outcomes) {
+            if record.value.len() > LIMIT_BYTES {
+                assert_eq!(outcome.unwrap_err().code, ErrorCode::TooLarge);
+                continue;
+            }
+            let Ok(Produced::Committed { partition, offset }) = outcome else {
+                panic!("{outcome:?}");
+            };
+            let home = partition_of(record.key.as_ref().unwrap(), PARTITIONS);
+            assert_eq!(partition, home);
+            let (partition, offset) = (partition.0 as usize, offset.0 as usize);
+            let found = &logs[partition][offset];
+            assert_eq!(
+                (&found.value, &found.extras),
+                (&record.value, &record.extras)
+            );
+            let before = last[partition].replace(offset);
+            assert!(
+                before.is_none_or(|before| before + 1 == offset),
+                "{before:?} {offset}"
+            );
+        }
+    }
+    for (log, last) in logs.iter().zip(last) {
+        assert!(last.is_none_or(|last| last + 1 == log.len()));
+    }
+}
+
+#[test]
+fn calls_that_wait_together_share_their_appends() {
+    const CALLS: usize = 400;
+    let (cluster, addrs) = one_node("data-rounds", &["--shards=2"]);
+    with_client(addrs.clone(), async move |client| {
+        prepare(&client, &addrs[0]).await;
+        let all: Vec<_> = (0..CALLS).map(|n| call(n, 30, 1_000, 10)).collect();
+        check(&client, &all, at_once(&addrs[0], &all).await).await;
+    });
+    // Call by call, nearly each has an append for each partition.
+    let appends = metric(&cluster.nodes[0], "narad_commit_seconds_count") as usize;
+    assert!(
+        (1..CALLS * PARTITIONS as usize / 2).contains(&appends),
+        "{appends}"
+    );
+}
+
+#[test]
+fn calls_of_every_kind_keep_their_order_and_their_own_outcomes() {
+    for shards in ["--shards=1", "--shards=2"] {
+        let (_cluster, addrs) = one_node("data-round-order", &[shards]);
+        with_client(addrs.clone(), async move |client| {
+            prepare(&client, &addrs[0]).await;
+            let kinds = (0..300).map(|n| {
+                let mut records = call(n, if n % 7 == 6 { 1 } else { 20 }, 50, 10);
+                match n % 23 {
+                    5 => records[0].value.resize(LIMIT_BYTES + 1, 0),
+                    13 => records[0] = records[0].clone().header("call", &n.to_string()),
+                    _ => {}
+                }
+                records
+            });
+            // One key takes more than a frame holds.
+            let hot = (300..340).map(|n| call(n, 20, 1, 10_000));
+            let all: Vec<_> = kinds.chain(hot).collect();
+            check(&client, &all, at_once(&addrs[0], &all).await).await;
+        });
+    }
+}
