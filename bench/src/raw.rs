@@ -4,6 +4,8 @@
 //! before the clock stops; what is written is removed.
 
 use crate::cpu;
+use glommio::io::DmaBuffer;
+use narad_storage::limits::HUGE_PAGES_FROM_BYTES;
 use rand::prelude::{RngCore, SeedableRng, SmallRng};
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
 use std::fs::{File, OpenOptions};
@@ -28,19 +30,45 @@ const LAYOUT: Layout = match Layout::from_size_align(2 << 20, 2 << 20) {
     Err(_) => panic!("a huge page is a valid allocation"),
 };
 
-const _: () = assert!(CHUNK_BYTES <= LAYOUT.size());
+const _: () = assert!(CHUNK_BYTES <= LAYOUT.size() && LAYOUT.size() <= HUGE_PAGES_FROM_BYTES);
+
+/// Zeroes memory and puts it on one huge page. With small pages a request of 1 MiB has 256 pieces, which fill the queue
+/// of a virtual disk: the loops then ran at a depth of one, and a move beat them by half.
+///
+/// # Safety
+/// `at` must begin a writable block of [`LAYOUT`] that nothing else uses.
+unsafe fn clear_as_huge_page(at: *mut u8) {
+    /// Linux 6.1 has it; the bindings name it only for glibc.
+    const MADV_COLLAPSE: i32 = 25;
+    // SAFETY: the caller vouches for the block. Advice changes no content, and nothing if it is refused.
+    unsafe {
+        nix::libc::madvise(at.cast(), LAYOUT.size(), nix::libc::MADV_HUGEPAGE);
+        at.write_bytes(0, LAYOUT.size());
+        // Memory that the allocator has used before keeps its small pages until it is collapsed.
+        nix::libc::madvise(at.cast(), LAYOUT.size(), MADV_COLLAPSE);
+    }
+}
+
+/// As [`Aligned`], for the executor's writes.
+pub(crate) fn huge_buffer() -> DmaBuffer {
+    // The program's allocator aligns a block of this size to a huge page. Only its first one is touched.
+    let mut buffer = glommio::allocate_dma_buffer_global(HUGE_PAGES_FROM_BYTES);
+    let at = buffer.as_bytes_mut().as_mut_ptr();
+    if at.addr().is_multiple_of(LAYOUT.align()) {
+        // SAFETY: the buffer is aligned, longer than a huge page, and not shared yet.
+        unsafe { clear_as_huge_page(at) };
+    }
+    buffer.trim_to_size(CHUNK_BYTES);
+    buffer
+}
 
 impl Aligned {
     pub(crate) fn new() -> Self {
         // SAFETY: the layout has a size above zero.
         let raw = unsafe { alloc(LAYOUT) };
         let at = NonNull::new(raw).unwrap_or_else(|| handle_alloc_error(LAYOUT));
-        // SAFETY: the allocation is that long and aligned. Advice that is refused changes nothing; it comes
-        // before the zeros, which are the first touch of memory that the system has just given out.
-        unsafe {
-            nix::libc::madvise(at.as_ptr().cast(), LAYOUT.size(), nix::libc::MADV_HUGEPAGE);
-            at.as_ptr().write_bytes(0, LAYOUT.size());
-        }
+        // SAFETY: the allocation is one aligned huge page, which nothing else uses.
+        unsafe { clear_as_huge_page(at.as_ptr()) };
         Self(at)
     }
 

@@ -7,10 +7,10 @@
 
 use super::CopyError;
 use crate::cpu;
-use crate::raw::{Aligned, CHUNK_BYTES, open, reserved};
+use crate::raw::{Aligned, CHUNK_BYTES, huge_buffer, open, reserved};
 use futures::future::Either;
 use futures::io::AsyncReadExt as _;
-use glommio::io::{DmaFile, OpenOptions};
+use glommio::io::{DmaBuffer, DmaFile, OpenOptions};
 use glommio::net::TcpStream as Inward;
 use narad_wire::bulk::TLS_BUFFER_BYTES;
 use narad_wire::tls::{Certificates, NODE_NAME, rustls};
@@ -141,12 +141,12 @@ fn send(
     Ok(cpu::thread() - before)
 }
 
-/// Receives one stream and writes it, with some of the writes in flight.
+/// Receives one stream and writes it, with all buffers but one in flight.
 async fn receive(
     inward: Inward,
     way: Way,
     file: Rc<DmaFile>,
-    in_flight: usize,
+    mut free: Vec<DmaBuffer>,
     of: impl Iterator<Item = (u64, u64)>,
 ) -> io::Result<()> {
     let mut of = of.peekable();
@@ -162,21 +162,24 @@ async fn receive(
         }
         _ => Either::Right(inward),
     };
-    let mut pending: VecDeque<glommio::Task<io::Result<()>>> = VecDeque::new();
+    let mut pending: VecDeque<glommio::Task<io::Result<DmaBuffer>>> = VecDeque::new();
     for (begin, len) in of {
         for at in (begin..begin + len).step_by(CHUNK_BYTES) {
             let len = (begin + len - at).min(CHUNK_BYTES as u64) as usize;
-            let mut buffer = glommio::allocate_dma_buffer(len);
+            let mut buffer = free.pop().unwrap_or_else(huge_buffer);
+            // Only the last chunk is shorter.
+            buffer.trim_to_size(len);
             inward.read_exact(buffer.as_bytes_mut()).await?;
-            if pending.len() >= in_flight
+            if free.is_empty()
                 && let Some(oldest) = pending.pop_front()
             {
-                oldest.await?;
+                free.push(oldest.await?);
             }
             let file = file.clone();
             pending.push_back(glommio::spawn_local(async move {
-                let written = file.write_rc_at(Rc::new(buffer), at).await;
-                written.map(drop).map_err(system)
+                let buffer = Rc::new(buffer);
+                file.write_rc_at(buffer.clone(), at).await.map_err(system)?;
+                Ok(Rc::into_inner(buffer).unwrap_or_else(huge_buffer))
             }));
         }
     }
@@ -206,8 +209,14 @@ pub(super) async fn copy(
     reserved(to, bytes).map_err(at(to))?;
     let target = OpenOptions::new().read(true).write(true).dma_open(to).await;
     let target = Rc::new(target.map_err(|error| at(to)(system(error)))?);
+    let of_stream = |_| {
+        (0..=(WRITES / streams).max(1))
+            .map(|_| huge_buffer())
+            .collect()
+    };
+    let buffers = (0..streams).map(of_stream).collect();
     let (used, ticks, began) = (cpu::own(), cpu::Ticks::now(), Instant::now());
-    let (receivers, senders) = start(file, &target, bytes, streams, way).map_err(at(to))?;
+    let (receivers, senders) = start(file, &target, bytes, buffers, way).map_err(at(to))?;
     for receiver in receivers {
         receiver.await.map_err(at(to))?;
     }
@@ -240,21 +249,21 @@ fn start(
     file: File,
     target: &Rc<DmaFile>,
     bytes: u64,
-    streams: usize,
+    buffers: Vec<Vec<DmaBuffer>>,
     way: Way,
 ) -> io::Result<(Receivers, Senders)> {
     use std::os::fd::{FromRawFd as _, IntoRawFd as _};
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let (mut receivers, mut senders) = (Vec::new(), Vec::new());
-    for stream in 0..streams {
+    let streams = buffers.len();
+    for (stream, buffers) in buffers.into_iter().enumerate() {
         let inward = TcpStream::connect(listener.local_addr()?)?;
         let (out, _) = listener.accept()?;
         inward.set_nonblocking(true)?;
         // SAFETY: the descriptor is a connected socket that nobody else owns from here on.
         let inward = unsafe { Inward::from_raw_fd(inward.into_raw_fd()) };
         let of = ranges(stream, streams, bytes);
-        let in_flight = (WRITES / streams).max(1);
-        let received = receive(inward, way.clone(), target.clone(), in_flight, of);
+        let received = receive(inward, way.clone(), target.clone(), buffers, of);
         receivers.push(glommio::spawn_local(received));
         let (file, way) = (file.try_clone()?, way.clone());
         let thread = std::thread::Builder::new().name("bare-sender".into());
