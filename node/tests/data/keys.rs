@@ -111,12 +111,15 @@ async fn check(client: &Client, all: &[Vec<FullRecord>], outcomes: Vec<Outcomes>
 }
 
 #[test]
-fn calls_that_wait_together_share_their_appends() {
+fn calls_that_wait_together_share_their_appends_also_beside_a_refused_record() {
     const CALLS: usize = 400;
     let (cluster, addrs) = one_node("data-rounds", &["--shards=2"]);
     with_client(addrs.clone(), async move |client| {
         prepare(&client, &addrs[0]).await;
-        let all: Vec<_> = (0..CALLS).map(|n| call(n, 30, 1_000, 10)).collect();
+        let mut all: Vec<_> = (0..CALLS).map(|n| call(n, 30, 1_000, 10)).collect();
+        for records in all.iter_mut().step_by(25) {
+            records[0].value.resize(LIMIT_BYTES + 1, 0);
+        }
         check(&client, &all, at_once(&addrs[0], &all).await).await;
     });
     // Call by call, nearly each has an append for each partition.
@@ -137,7 +140,7 @@ fn calls_of_every_kind_keep_their_order_and_their_own_outcomes() {
                 let mut records = call(n, if n % 7 == 6 { 1 } else { 20 }, 50, 10);
                 match n % 23 {
                     5 => records[0].value.resize(LIMIT_BYTES + 1, 0),
-                    13 => records[0] = records[0].clone().header("call", &n.to_string()),
+                    13 => records[0] = records[0].clone().header("call", n.to_string()),
                     _ => {}
                 }
                 records

@@ -6,6 +6,7 @@
 //! Invariants: rounds keep the order of their calls. A round of several calls fits one frame, even if all records have
 //! one key. No call waits for an earlier round for longer than [`ROUND_WAIT_MS`].
 
+use super::fast_path::taker;
 use super::keyed::{self, Keyed};
 use super::placement::{Placed, Terms, produce};
 use crate::faults;
@@ -57,13 +58,15 @@ pub(crate) fn join(shard: &Rc<Shard>, name: &str, batch: Batch) -> Joined {
     let is_full = |TopicRounds { next, .. }: &TopicRounds| {
         next.bytes + batch.bytes() > PUT_BYTES || next.records + batch.len() > BATCH_MAX_RECORDS
     };
-    if shard.rounds.0.borrow().get(name).is_some_and(is_full) {
+    // A record that may be refused would send the other calls of its round down the general path too.
+    let is_alone = taker(&shard.ctx.state(), name, std::slice::from_ref(&batch)).is_none();
+    if is_alone || shard.rounds.0.borrow().get(name).is_some_and(is_full) {
         start(shard, name);
     }
     let (answer, outcome) = oneshot::channel();
     let mut all = shard.rounds.0.borrow_mut();
     let rounds = all.entry(name.to_owned()).or_default();
-    let (waits, next) = (rounds.running > 0, &mut rounds.next);
+    let (waits, next) = (rounds.running > 0 && !is_alone, &mut rounds.next);
     let leads = (waits && next.calls.is_empty()).then_some(rounds.started);
     next.records += batch.len();
     next.bytes += batch.bytes();
