@@ -153,10 +153,13 @@ fn a_bad_sector_and_files_that_are_short_or_gone_cost_their_records_and_no_other
         .as_u64()
         .unwrap() as usize;
     assert!(lost < whole * 3 / 4, "{lost} of {whole}");
-    assert_eq!(
-        ok(&server, &["consume", "t"]).lines().count() + lost,
-        lines.len()
-    );
+    // `consume` ends after a second without a record, which a busy machine may need for one read.
+    let mut counted = lost;
+    wait_for("every undamaged record comes", || {
+        counted += ok(&server, &["consume", "t"]).lines().count();
+        (counted >= lines.len()).then_some(())
+    });
+    assert_eq!(counted, lines.len());
     drop(mount);
 }
 
