@@ -153,14 +153,34 @@ fn a_bad_sector_and_files_that_are_short_or_gone_cost_their_records_and_no_other
         .as_u64()
         .unwrap() as usize;
     assert!(lost < whole * 3 / 4, "{lost} of {whole}");
-    // `consume` ends after a second without a record, which a busy machine may need for one read.
-    let mut counted = lost;
-    wait_for("every undamaged record comes", || {
-        counted += ok(&server, &["consume", "t"]).lines().count();
-        (counted >= lines.len()).then_some(())
-    });
-    assert_eq!(counted, lines.len());
+    assert_eq!(
+        ok(&server, &["consume", "t"]).lines().count() + lost,
+        lines.len()
+    );
     drop(mount);
+}
+
+#[test]
+fn a_consumer_of_single_records_passes_a_lost_segment_in_one_call() {
+    let (mut cluster, server, lines) = filled(Cluster::founders("lost-segment", 2, &[]));
+    assert!(cluster.nodes[0].stop().success());
+    let (_, files) = segments(&cluster.nodes[0]);
+    let [before, lost] = [0, 1].map(|file| records(&files[file]).len());
+    fs::remove_file(&files[1]).unwrap();
+    cluster.nodes[0].start();
+    cluster.wait_ready();
+    wait_appended(&server, lines.len());
+    let take = |count: usize| ok(&server, &["consume", "t", "--count", &count.to_string()]);
+    assert_eq!(take(before).lines().count(), before);
+    assert_eq!(take(1).trim_end(), lines[before + lost]);
+    wait_metric(
+        &cluster.nodes[0],
+        &format!("narad_skipped_records_total {lost}"),
+    );
+    assert_eq!(
+        take(lines.len()).lines().count(),
+        lines.len() - before - lost - 1
+    );
 }
 
 #[test]

@@ -60,6 +60,14 @@ pub fn in_order(ranges: &[Run], end: Offset) -> bool {
 }
 
 impl LeaseTable {
+    /// The records from `from` on up to the first one that was ever taken. The run may be empty.
+    #[must_use]
+    pub fn unseen_from(&self, from: Offset) -> Run {
+        let unseen = self.unseen.from(from).next().filter(|run| run.from <= from);
+        let to = unseen.map_or(from, |run| run.to);
+        Run { from, to }
+    }
+
     /// The done ranges above the frontier, in offset order.
     pub fn done_ranges(&self) -> impl Iterator<Item = Run> {
         gaps(self.frontier(), self.entries(Offset(0)))

@@ -168,6 +168,16 @@ fn unreadable_records_are_passed_over() {
 }
 
 #[test]
+fn a_run_of_unseen_records_ends_at_one_that_was_taken() {
+    let mut t = table();
+    deliver(&mut t, 0, 100, 2);
+    t.skip(run(7, 9));
+    for (from, to) in [(1, 1), (2, 7), (5, 7), (8, 8), (9, END.0)] {
+        assert_eq!(t.unseen_from(Offset(from)), run(from, to));
+    }
+}
+
+#[test]
 fn retention_takes_leases_along() {
     let mut t = table();
     let got = deliver(&mut t, 0, 10, 10);

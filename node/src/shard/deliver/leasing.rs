@@ -44,6 +44,8 @@ struct Taken {
     delivered: Vec<Delivered>,
     /// The time of some has not come.
     has_deferred: bool,
+    /// Some cannot be read.
+    has_skipped: bool,
 }
 
 /// Offsets reserved in the lease table. Dropping this gives back those not yet granted or skipped.
@@ -78,15 +80,16 @@ impl Partition {
         self.leases.borrow_mut().skip(Run { from, to });
     }
 
-    /// Leases ready records, and looks past those whose time has not come or that wait behind their key.
+    /// Leases ready records, and looks past those that are damaged, are not due or wait behind their key.
     async fn deliver(self: &Rc<Self>, quota: Quota) -> Result<Vec<Delivered>, WireFault> {
         let until = mono_ms().plus_ms(SIFT_MS);
         while self.may_consume() {
             let has_indexed = self.index_keys(quota.max_records).await;
             let taken = self.take(quota).await?;
-            if !(taken.has_deferred || has_indexed) || !taken.delivered.is_empty() {
+            let has_advanced = taken.has_deferred || taken.has_skipped || has_indexed;
+            if !has_advanced || !taken.delivered.is_empty() {
                 return Ok(taken.delivered);
-            } else if !has_indexed {
+            } else if taken.has_deferred && !has_indexed {
                 self.sift().await;
             }
             glommio::yield_if_needed().await;
@@ -167,8 +170,11 @@ impl Partition {
     fn grant(&self, run: &mut Run, batch: ReadBatch, quota: Quota, taken: &mut Taken) -> usize {
         let (now, mut bytes, mut clock) = (mono_ms(), 0, None);
         taken.delivered.reserve(batch.records.len());
+        taken.has_skipped |= batch.skipped > 0;
+        let mut hole_end = batch.next;
         for (offset, record) in batch.records {
             if offset >= run.to {
+                hole_end = offset;
                 break;
             }
             self.skip(run.from, offset);
@@ -207,6 +213,9 @@ impl Partition {
         let next = batch.next.min(run.to);
         self.skip(run.from, next);
         run.from = run.from.max(next);
+        // The rest of a hole goes too, or a consumer of single records would need a read for each lost one.
+        let rest = self.leases.borrow().unseen_from(run.to);
+        self.skip(run.to, rest.to.min(hole_end));
         bytes
     }
 
