@@ -86,7 +86,8 @@ pub const UNFILLED_PAGE_GROUP_BYTES: usize = 16 << 10;
 /// than a second pass.
 pub const COMBINE_MIN_BYTES: usize = 64 << 10;
 
-/// From this length on, deriving a payload's checksum from the segment's digest costs less than a pass over its bytes.
+/// From this length on, deriving a payload's checksum and the segment's digest from each other costs less than a
+/// second pass over its bytes.
 pub const DERIVE_CRC_MIN_BYTES: usize = 8 << 10;
 
 /// A group of at least twice this size is written in chunks of about this size, so the first chunks are in flight while

@@ -16,7 +16,6 @@ use crate::faults::{self, bounded};
 use crate::lookup::lookup;
 use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle, Verdict};
 use crate::metrics::{ConsumeLabel, ConsumeOutcome};
-use crate::shard::Shard;
 use crate::shard::deliver::stall::STALE_WINDOW_MS;
 use crate::shard::limits::{LEASES_OWED_MAX, RECORD_COST_BYTES, SETTLED_COST_BYTES};
 use crate::shard::produce::{Placed, Terms, produce};
@@ -38,7 +37,6 @@ use narad_wire::limits::{
 };
 use narad_wire::rpc::{Charge, Share};
 use std::pin::pin;
-use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -47,27 +45,14 @@ enum Records {
     OnePartition(Batch),
     /// All records have keys, and need no check of their own.
     Keyed(Batch),
-    /// Such records, once they are in a round.
-    Joined(rounds::Joined),
     /// The records' keys may lead to several partitions, or some may be refused or delayed.
     Each(Vec<Record>),
 }
 
-impl Records {
-    /// Waits for the records' round, or takes the general path. The caller runs this in a task of its own.
-    async fn place(
-        self,
-        shard: &Rc<Shard>,
-        topic: &str,
-        terms: Terms,
-    ) -> Result<Vec<Placed>, WireFault> {
-        let records = match self {
-            Self::Joined(joined) => return joined.outcome(shard, topic).await,
-            Self::OnePartition(batch) | Self::Keyed(batch) => batch.to_records(),
-            Self::Each(records) => records,
-        };
-        produce(shard, topic, records, terms).await
-    }
+/// The part of a produce that runs in a task of its own.
+enum Rest {
+    Round(rounds::Joined),
+    General(Vec<Record>),
 }
 
 /// A produce call, copied out of its message.
@@ -106,15 +91,14 @@ impl Produce {
                     && record.extras.check(Sender::Producer).is_ok();
             }
         }
-        let batch = || {
-            let mut batch = Batch::with_capacity(count, bytes);
+        let filled = |mut batch: Batch| {
             records.iter().for_each(|record| batch.push(*record));
             batch
         };
         let records = if is_simple && (partition.is_some() || !has_keys || count == 1) {
-            Records::OnePartition(batch())
+            Records::OnePartition(filled(Batch::with_capacity(count, bytes)))
         } else if is_simple && hops == 0 && keyed::are_local(ctx, &topic, &records) {
-            Records::Keyed(batch())
+            Records::Keyed(filled(Batch::unaligned(count, bytes)))
         } else {
             Records::Each(records.iter().map(RecordRef::to_record).collect())
         };
@@ -241,20 +225,25 @@ impl Api {
             true => Box::pin(shard.allow_extras_in(&topic)).await?,
             false => None,
         };
-        if has_keys && !(matches!(records, Records::Keyed(_)) && no_extras.is_none()) {
-            rounds::start(&shard, &topic);
-        }
-        let records = match records {
+        let rest = match records {
             Records::Keyed(batch) if no_extras.is_none() => {
-                Records::Joined(rounds::join(&shard, &topic, batch))
+                Rest::Round(rounds::join(&shard, &topic, batch))
             }
-            Records::OnePartition(batch) if no_extras.is_none() => {
-                match fast_path::try_append(&shard, &topic, batch, partition).await {
-                    Ok(placed) => return Ok(placed),
-                    Err(records) => Records::Each(records),
+            records => {
+                if has_keys {
+                    rounds::start(&shard, &topic);
                 }
+                Rest::General(match records {
+                    Records::OnePartition(batch) if no_extras.is_none() => {
+                        match fast_path::try_append(&shard, &topic, batch, partition).await {
+                            Ok(placed) => return Ok(placed),
+                            Err(records) => records,
+                        }
+                    }
+                    Records::OnePartition(batch) | Records::Keyed(batch) => batch.to_records(),
+                    Records::Each(records) => records,
+                })
             }
-            other => other,
         };
         let terms = Terms {
             named: partition,
@@ -264,7 +253,10 @@ impl Api {
         };
         let placed = task::run("a produce", async move {
             let _reservation = reservation;
-            records.place(&shard, &topic, terms).await
+            match rest {
+                Rest::Round(joined) => joined.outcome(&shard, &topic).await,
+                Rest::General(records) => produce(&shard, &topic, records, terms).await,
+            }
         });
         // Boxed, so that the future of a call on the fast path stays small.
         Box::pin(placed)

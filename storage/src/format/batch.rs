@@ -59,13 +59,23 @@ impl Batch {
     #[must_use]
     pub fn with_capacity(records: usize, content: usize) -> Self {
         let payload = content + records * RECORD_HEAD_BYTES;
-        let bytes = if payload < DIRECT_MIN_BYTES {
-            Bytes::Heap(Vec::with_capacity(payload + STAMP_BYTES))
-        } else {
-            Bytes::Aligned(AlignedBuf::new(buffer_bytes(payload + STAMP_BYTES)))
-        };
+        if payload < DIRECT_MIN_BYTES {
+            return Self::unaligned(records, content);
+        }
         Self {
-            bytes,
+            bytes: Bytes::Aligned(AlignedBuf::new(buffer_bytes(payload + STAMP_BYTES))),
+            starts: Vec::with_capacity(records.saturating_sub(1)),
+            ..Self::default()
+        }
+    }
+
+    /// As [`Self::with_capacity`], for records that are copied again before they are written. No checksum is computed
+    /// while it is filled.
+    #[must_use]
+    pub fn unaligned(records: usize, content: usize) -> Self {
+        let payload = content + records * RECORD_HEAD_BYTES;
+        Self {
+            bytes: Bytes::Heap(Vec::with_capacity(payload + STAMP_BYTES)),
             starts: Vec::with_capacity(records.saturating_sub(1)),
             ..Self::default()
         }

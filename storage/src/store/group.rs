@@ -5,23 +5,23 @@
 //! other needs a sync. On return, also after a failure, no write of the group is in flight.
 
 use super::append::{GroupPosition, QueuedAppend, has_extras, now_ms};
+use super::chunks::{Chunks, ZEROS};
 use super::state::Store;
 use crate::aligned::{AlignedBuf, SharedBuf};
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
+use crate::format::crc;
 use crate::format::frame::{FrameHeader, frame_len};
 use crate::format::segment::{SegmentHeader, SegmentIdent};
 use crate::limits::{
-    DIRECT_SLACK_SHARE, FRAME_HEADER_BYTES, GROUP_CHUNK_BYTES, PAGE_BYTES, PAGE_GROUP_BYTES,
-    SEGMENT_HEADER_BYTES, UNFILLED_PAGE_GROUP_BYTES,
+    DERIVE_CRC_MIN_BYTES, DIRECT_SLACK_SHARE, FRAME_HEADER_BYTES, GROUP_CHUNK_BYTES, PAGE_BYTES,
+    PAGE_GROUP_BYTES, SEGMENT_HEADER_BYTES, UNFILLED_PAGE_GROUP_BYTES,
 };
 use futures::future::join_all;
 use glommio::io::DmaBuffer;
 use narad_core::ids::Offset;
 use std::ops::Range;
 use std::rc::Rc;
-
-const ZEROS: [u8; PAGE_BYTES as usize] = [0; PAGE_BYTES as usize];
 
 /// The positions of a group's frames, relative to the group's start.
 pub(crate) struct Layout {
@@ -305,12 +305,12 @@ struct GroupWriter {
 }
 
 impl GroupWriter {
-    fn header(&self, pending: &QueuedAppend) -> [u8; FRAME_HEADER_BYTES] {
+    fn header(&self, pending: &QueuedAppend, payload_crc: u32) -> [u8; FRAME_HEADER_BYTES] {
         let seed = self.ident.seed();
         let batch = &pending.batch;
         FrameHeader {
             payload_len: batch.payload_len() as u32,
-            payload_crc: batch.crc(seed),
+            payload_crc,
             record_count: batch.len() as u32,
             base: pending.base,
             durable_end: self.durable,
@@ -322,6 +322,12 @@ impl GroupWriter {
             origin: pending.origin,
         }
         .encode(seed)
+    }
+
+    /// Continues the digest over a payload without a second pass over its bytes. The checksum is linear, so the seed
+    /// in `payload_crc` cancels out.
+    fn digest_payload(&mut self, payload_crc: u32, len: usize) {
+        self.digest = crc::join(self.digest ^ self.ident.seed(), payload_crc, len);
     }
 
     fn send(&mut self, pieces: Vec<Piece>, pos: u64) {
@@ -345,11 +351,12 @@ impl GroupWriter {
     fn direct(&mut self, (at, len): (usize, usize), (frame, pending): (usize, &mut QueuedAppend)) {
         let pos = self.pos + at as u64;
         self.positions.push(pos);
-        let header = self.header(pending);
+        let payload_crc = pending.batch.crc(self.ident.seed());
+        let header = self.header(pending, payload_crc);
         let counted = len.min(self.len - at);
         let padding_len = counted - FRAME_HEADER_BYTES - pending.batch.payload_len();
         self.digest = crc32c::crc32c_append(self.digest, &header);
-        self.digest = pending.batch.crc(self.digest);
+        self.digest_payload(payload_crc, pending.batch.payload_len());
         self.digest = crc32c::crc32c_append(self.digest, &ZEROS[..padding_len]);
         let aligned = pending.batch.take_frame(&header, len);
         self.enqueue(Piece::Frame(frame, aligned.share()), pos);
@@ -370,10 +377,17 @@ impl GroupWriter {
             out.put(&header.encode());
             out.zeros(block as usize - SEGMENT_HEADER_BYTES);
         }
+        let mut digested = 0;
         for pending in group {
             self.positions.push(pos + out.at as u64);
             let payload = pending.batch.payload();
-            out.put(&self.header(pending));
+            let payload_crc = pending.batch.crc(self.ident.seed());
+            out.put(&self.header(pending, payload_crc));
+            if payload.len() >= DERIVE_CRC_MIN_BYTES {
+                self.digest = out.crc(self.digest, digested..out.at);
+                self.digest_payload(payload_crc, payload.len());
+                digested = out.at + payload.len();
+            }
             for part in payload.chunks(out.chunk_len) {
                 out.put(part);
                 if self.send_full(&mut out, pos) {
@@ -384,13 +398,8 @@ impl GroupWriter {
         }
         out.zeros(len - out.at);
         self.send_full(&mut out, pos);
-        let mut counted = len.min(self.len - at);
-        for chunk in out.chunks {
-            let bytes = &chunk.as_bytes()[..chunk.len().min(counted)];
-            self.digest = crc32c::crc32c_append(self.digest, bytes);
-            counted -= bytes.len();
-            self.chunks.push(chunk);
-        }
+        self.digest = out.crc(self.digest, digested..len.min(self.len - at));
+        self.chunks.extend(out.chunks);
     }
 
     /// Submits every full chunk and returns whether a write started.
@@ -432,59 +441,5 @@ impl GroupWriter {
             }
         }
         Ok((durable, self.digest, self.positions))
-    }
-}
-
-/// Aligned buffers that together hold frames that are copied.
-struct Chunks {
-    chunks: Vec<Rc<DmaBuffer>>,
-    chunk_len: usize,
-    at: usize,
-    /// The number of chunks that are submitted and must not change.
-    sent: usize,
-}
-
-impl Chunks {
-    fn new(len: usize, about: usize) -> Self {
-        // Equal sizes avoid a small last chunk, which would cost a request of its own.
-        let chunk_len = len
-            .div_ceil((len / about).max(1))
-            .next_multiple_of(PAGE_BYTES as usize);
-        let mut chunks = Vec::new();
-        let mut left = len;
-        while left > 0 {
-            chunks.push(Rc::new(disk::write_buffer(left.min(chunk_len))));
-            left -= left.min(chunk_len);
-        }
-        Self {
-            chunks,
-            chunk_len,
-            at: 0,
-            sent: 0,
-        }
-    }
-
-    fn end_of(&self, chunk: usize) -> usize {
-        chunk * self.chunk_len + self.chunks[chunk].len()
-    }
-
-    fn put(&mut self, mut bytes: &[u8]) {
-        while !bytes.is_empty() {
-            let chunk = Rc::get_mut(&mut self.chunks[self.at / self.chunk_len])
-                .expect("a chunk that was sent does not change");
-            let chunk = &mut chunk.as_bytes_mut()[self.at % self.chunk_len..];
-            let len = bytes.len().min(chunk.len());
-            chunk[..len].copy_from_slice(&bytes[..len]);
-            bytes = &bytes[len..];
-            self.at += len;
-        }
-    }
-
-    fn zeros(&mut self, mut len: usize) {
-        while len > 0 {
-            let part = len.min(ZEROS.len());
-            self.put(&ZEROS[..part]);
-            len -= part;
-        }
     }
 }

@@ -8,6 +8,7 @@ pub(crate) mod age;
 pub(crate) mod append;
 pub(crate) mod bad_blocks;
 pub(crate) mod cache;
+mod chunks;
 pub(crate) mod fill;
 mod fill_trial;
 pub(crate) mod group;

@@ -48,6 +48,30 @@ fn acked_records_are_read_back_and_survive_reopening() {
 }
 
 #[test]
+fn the_digest_is_that_of_the_bytes_when_a_group_mixes_frames_of_all_sizes() {
+    run("log-digest", |root| async move {
+        let options = narad_storage::Options {
+            segment_bytes: 64 << 20,
+            ..options()
+        };
+        let log = Log::create(&root, copy(1), &options).await.unwrap();
+        // Below and above the sizes from which a digest is derived and a batch is written in place.
+        let counts = [1, 8, 9, 60, 2, 100, 61, 61, 7];
+        for frames in [1, 2, 3, 4, 6, 9, 54] {
+            let counts = counts.into_iter().cycle().take(frames);
+            let appends = counts.map(|count| log.append(records(0, count, 1_001), None));
+            for appended in futures::future::join_all(appends).await {
+                appended.unwrap();
+            }
+            let segment = log.manifest().segments[0];
+            let bytes = std::fs::read(log.segment_path(segment.id).unwrap()).unwrap();
+            let written = &bytes[..segment.durable_len as usize];
+            assert_eq!(segment.digest, crc32c::crc32c(written), "{frames} frames");
+        }
+    });
+}
+
+#[test]
 fn concurrent_appends_share_writes_and_syncs() {
     run("log-group", |root| async move {
         let log = Log::create(&root, copy(1), &options()).await.unwrap();

@@ -4,7 +4,7 @@
 //! this node, nothing is appended and the calls are returned as they came.
 
 use super::fast_path::taker;
-use super::placement::{Placed, append_to, record_metrics, store};
+use super::placement::{Placed, append_to, record_metrics, store, stored_bytes};
 use crate::context::NodeContext;
 use crate::messages::AppendFailure;
 use crate::shard::Shard;
@@ -23,7 +23,7 @@ pub(super) struct Keyed {
 }
 
 /// The outcome of each record of a call, or the records when they must take the general path.
-pub(super) type Outcome = Result<Vec<Placed>, Vec<Record>>;
+pub(super) type Attempt = Result<Vec<Placed>, Vec<Record>>;
 
 impl Keyed {
     pub(super) fn new(batch: Batch) -> Self {
@@ -98,7 +98,7 @@ impl Sorted {
 }
 
 /// Appends the calls together if they qualify, and returns an outcome for each.
-pub(super) async fn append(shard: &Rc<Shard>, name: &str, calls: Vec<Keyed>) -> Vec<Outcome> {
+pub(super) async fn append(shard: &Rc<Shard>, name: &str, calls: Vec<Keyed>) -> Vec<Attempt> {
     let state = shard.ctx.state();
     let Some((topic, sorted)) = Sorted::of(shard, &state, name, &calls) else {
         let as_it_came = |call: Keyed| Err(call.batch.to_records());
@@ -110,16 +110,11 @@ pub(super) async fn append(shard: &Rc<Shard>, name: &str, calls: Vec<Keyed>) -> 
         .map(|one| (one.batch.len(), one.began))
         .collect();
     let placed = append_batches(shard, topic, sorted.batches, &sorted.places).await;
-    let mut records = placed.into_iter().zip(sorted.sizes);
+    let (mut outcomes, mut sizes) = (placed.into_iter(), sorted.sizes.as_slice());
     let outcome = |(count, began)| {
-        let (mut placed, mut bytes) = (Vec::with_capacity(count), 0);
-        for (one, size) in records.by_ref().take(count) {
-            if !matches!(one, Placed::Refused(_)) {
-                bytes += size;
-            }
-            placed.push(one);
-        }
-        record_metrics(shard, &placed, bytes, began);
+        let placed: Vec<_> = outcomes.by_ref().take(count).collect();
+        record_metrics(shard, &placed, stored_bytes(&placed, sizes), began);
+        sizes = &sizes[count..];
         Ok(placed)
     };
     calls.into_iter().map(outcome).collect()

@@ -132,10 +132,7 @@ pub(crate) async fn produce(
             })
         })
         .collect();
-    let taken = placed.iter().zip(sizes);
-    let taken = taken.filter(|(one, _)| !matches!(one, Placed::Refused(_)));
-    let bytes = taken.map(|(_, bytes)| bytes).sum();
-    record_metrics(shard, &placed, bytes, began);
+    record_metrics(shard, &placed, stored_bytes(&placed, &sizes), began);
     Ok(placed)
 }
 
@@ -239,6 +236,13 @@ fn record_outcomes(placed: &mut [Option<Placed>], outcomes: Outcomes) {
     for (index, outcome) in outcomes {
         placed[index] = Some(outcome);
     }
+}
+
+/// The sum of the `sizes` of the records that were not refused.
+pub(super) fn stored_bytes(placed: &[Placed], sizes: &[usize]) -> usize {
+    let stored = placed.iter().zip(sizes);
+    let stored = stored.filter(|(one, _)| !matches!(one, Placed::Refused(_)));
+    stored.map(|(_, bytes)| bytes).sum()
 }
 
 /// Adds a call's outcomes, its stored `bytes` and its latency to the metrics.
