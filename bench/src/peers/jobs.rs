@@ -4,6 +4,7 @@
 //! requests that are encoded once and no round trip for an ack.
 
 mod amqp;
+mod bare;
 mod http;
 mod text;
 
@@ -22,6 +23,7 @@ use futures::io::BufReader;
 use narad_wire::error::WireError;
 use narad_wire::runtime::{Glommio, Runtime, within};
 use serde_json::{Value, json};
+use std::array::from_fn;
 use std::cell::RefCell;
 use std::io;
 
@@ -30,17 +32,30 @@ const ROWS: [(usize, &str, f64); 2] = [
     (64, "whole jobs, 64 connections", 2.0),
     (1, "whole jobs, one connection", 1.3),
 ];
-/// NATS comes last, because it does not sync.
-const SIDES: [(&str, Option<Kind>); 5] = [
-    ("Narad", None),
-    ("Redis", Some(Kind::Redis)),
-    ("beanstalkd", Some(Kind::Beanstalkd)),
-    ("RabbitMQ", Some(Kind::RabbitMq)),
-    ("NATS", Some(Kind::Nats)),
+const SIDES: [(&str, Side); 6] = [
+    ("Narad", Side::Narad),
+    ("Redis", Side::Peer(Kind::Redis)),
+    ("beanstalkd", Side::Peer(Kind::Beanstalkd)),
+    ("RabbitMQ", Side::Peer(Kind::RabbitMq)),
+    ("NATS", Side::Peer(Kind::Nats)),
+    ("bare loop", Side::Bare),
 ];
 const BODY: [u8; RECORD_BYTES] = [b'j'; RECORD_BYTES];
 
 type Stream = BufReader<<Glommio as Runtime>::Stream>;
+
+#[derive(Clone, Copy)]
+enum Side {
+    Narad,
+    Peer(Kind),
+    Bare,
+}
+
+impl Side {
+    fn is_synced_peer(self) -> bool {
+        matches!(self, Self::Peer(kind) if kind != Kind::Nats)
+    }
+}
 
 fn check_body(body: &[u8]) -> io::Result<()> {
     match body == BODY {
@@ -59,15 +74,19 @@ enum Worker {
 struct Workers(RefCell<Vec<Worker>>);
 
 impl Workers {
-    async fn connect(peer: Option<Kind>, addr: &str, count: usize) -> io::Result<Self> {
+    async fn connect(side: Side, addr: &str, count: usize) -> io::Result<Self> {
         // Each row has a queue of its own.
         let (mut workers, queue) = (Vec::new(), format!("jobs{count}"));
         for number in 0..count {
             let stream = BufReader::new(Glommio.connect(addr, CALL_DEADLINE).await?);
-            workers.push(match peer {
-                None => Worker::Http(http::Worker::new(stream)),
-                Some(Kind::RabbitMq) => Worker::Amqp(amqp::Worker::open(stream, &queue).await?),
-                Some(kind) => Worker::Text(text::Worker::open(kind, stream, &queue, number).await?),
+            workers.push(match side {
+                Side::Narad | Side::Bare => Worker::Http(http::Worker::new(stream)),
+                Side::Peer(Kind::RabbitMq) => {
+                    Worker::Amqp(amqp::Worker::open(stream, &queue).await?)
+                }
+                Side::Peer(kind) => {
+                    Worker::Text(text::Worker::open(kind, stream, &queue, number).await?)
+                }
             });
         }
         Ok(Self(workers.into()))
@@ -98,34 +117,41 @@ impl Caller for Workers {
 /// Every row, on a fresh server.
 async fn measure(
     args: &PeersArgs,
-    peer: Option<Kind>,
+    side: Side,
     port: u16,
     stop: &Stop,
 ) -> Result<Vec<Slot>, RigError> {
     super::settle_disk(args)?;
     let row = async |addr: &str, count| {
-        let connect = async { Workers::connect(peer, addr, count).await.map_err(wrong) };
+        let connect = async { Workers::connect(side, addr, count).await.map_err(wrong) };
         let workers = call("connecting", within(&Glommio, CALL_DEADLINE, connect).await)?;
         warm_slot(workers, count, args, stop).await
     };
     let mut rows = Vec::new();
-    if let Some(kind) = peer {
-        let server = Server::start(kind, &args.cluster.dir, port)?;
-        for (workers, ..) in ROWS {
-            rows.push(row(&server.addr, workers).await?);
+    match side {
+        Side::Narad => {
+            let cluster = Measured::start(&args.cluster, 1).await?;
+            let view = cluster.client().members().await;
+            let members = call("looking for the HTTP port", view)?.members;
+            let addr = members.first().map_or("", |member| &member.http_addr);
+            for (workers, ..) in ROWS {
+                cluster.fresh(TOPIC, PARTITIONS).await?;
+                rows.push(row(addr, workers).await?);
+            }
         }
-        return Ok(rows);
-    }
-    let cluster = Measured::start(&args.cluster, 1).await?;
-    let members = call(
-        "looking for the HTTP port",
-        cluster.client().members().await,
-    )?
-    .members;
-    let addr = members.first().map_or("", |member| &member.http_addr);
-    for (workers, ..) in ROWS {
-        cluster.fresh(TOPIC, PARTITIONS).await?;
-        rows.push(row(addr, workers).await?);
+        Side::Peer(kind) => {
+            let server = Server::start(kind, &args.cluster.dir, port)?;
+            for (workers, ..) in ROWS {
+                rows.push(row(&server.addr, workers).await?);
+            }
+        }
+        Side::Bare => {
+            for (workers, ..) in ROWS {
+                // Its thread ends with the workers' connections, and a failure there fails their job.
+                let addr = bare::start(&args.cluster.dir, workers)?;
+                rows.push(row(&addr, workers).await?);
+            }
+        }
     }
     Ok(rows)
 }
@@ -156,24 +182,25 @@ pub(super) async fn run(
         ">quartiles",
         ">p50 ms",
         ">p99 ms",
+        ">over the best synced peer",
     ]);
     let mut figures = Vec::new();
     for ((_, name, lead), sides) in ROWS.into_iter().zip(&all) {
         let rate = |side: usize, turn: usize| sides[side][turn].records_per_s();
         let best = |turn| {
-            (1..SIDES.len() - 1)
+            (0..SIDES.len())
+                .filter(|side| SIDES[*side].1.is_synced_peer())
                 .map(|side| rate(side, turn))
                 .fold(0.0, f64::max)
         };
-        let ratios: Vec<_> = (0..PAIRS_MIN)
-            .map(|turn| rate(0, turn) / best(turn))
-            .collect();
+        let ratios = |side| -> [f64; PAIRS_MIN] { from_fn(|turn| rate(side, turn) / best(turn)) };
         bars.push(Bar::paired(
             format!("{name} / the best synced peer's"),
-            &ratios,
+            &ratios(0),
             Bound::AtLeast(lead),
         ));
-        for ((server, _), runs) in SIDES.into_iter().zip(sides) {
+        for (side, ((server, _), runs)) in SIDES.into_iter().zip(sides).enumerate() {
+            let over = Pairs::of(&ratios(side)).expect("there are turns");
             let of = |figure: &dyn Fn(&Slot) -> f64| {
                 Pairs::of(&runs.iter().map(figure).collect::<Vec<_>>())
                     .expect("every run has had calls")
@@ -187,8 +214,9 @@ pub(super) async fn run(
                 format!("{q1:.0} .. {q3:.0}"),
                 ms(0.5),
                 ms(0.99),
+                format!("{:.2} ({:.2} .. {:.2})", over.median, over.q1, over.q3),
             ]);
-            figures.push(json!({ "work": name, "server": server, "figures": slots(runs) }));
+            figures.push(json!({ "work": name, "server": server, "figures": slots(runs), "over_best_peer": over }));
         }
     }
     Ok((render(&rows), figures.into()))
