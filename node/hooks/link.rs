@@ -6,6 +6,9 @@ pub(crate) fn replace_functions(instruction: &str) {
         "io_uring_queue_init_params",
         "rust_io_uring_prep_timeout",
         "io_uring_wait_cqes",
+        "io_uring_submit",
+        "rust_io_uring_peek_cqe",
+        "rust_io_uring_cqe_seen",
         "syscall",
         "realpath",
     ] {

@@ -1,11 +1,12 @@
 //! Link-time fixes for glommio 0.9, which has no settings for them.
 //!
-//! The linker wraps five C functions. Each wrapper calls the real function, or fails as that function may.
+//! The linker wraps eight C functions. Each wrapper calls the real function, or fails as that function may.
 //!
 //! | function | fix |
 //! | --- | --- |
 //! | `io_uring_queue_init_params` | completions interrupt no thread ([`rings`]) |
 //! | `rust_io_uring_prep_timeout`, `io_uring_wait_cqes` | an executor never sleeps while a task can run ([`parking`]) |
+//! | `io_uring_submit`, `rust_io_uring_peek_cqe`, `rust_io_uring_cqe_seen` (all or none) | a sleep sets and cancels no timers ([`chores`]) |
 //! | `syscall` | going to sleep interrupts no other processor ([`barrier`]) |
 //! | `realpath` | glommio does not look up the wrong disk ([`devices`]) |
 //!
@@ -13,11 +14,13 @@
 //! needs the macro even if it does not use glommio, because the standard library calls `syscall`.
 
 pub mod barrier;
+pub mod chores;
 pub mod devices;
+pub mod liburing;
 pub mod parking;
 pub mod rings;
 
-/// Defines the wrappers that the linker puts in place of the five functions.
+/// Defines the wrappers that the linker puts in place of the eight functions.
 #[macro_export]
 macro_rules! runtime_hooks {
     () => {
@@ -41,6 +44,15 @@ macro_rules! runtime_hooks {
                 time: *const ::std::ffi::c_void,
                 signals: *const ::std::ffi::c_void,
             ) -> ::std::ffi::c_int;
+            fn __real_io_uring_submit(ring: *mut $crate::liburing::Ring) -> ::std::ffi::c_int;
+            fn __real_rust_io_uring_peek_cqe(
+                ring: *mut $crate::liburing::Ring,
+                found: *mut *mut $crate::liburing::Completion,
+            ) -> ::std::ffi::c_int;
+            fn __real_rust_io_uring_cqe_seen(
+                ring: *mut $crate::liburing::Ring,
+                completion: *mut $crate::liburing::Completion,
+            );
             fn __real_realpath(
                 path: *const ::std::ffi::c_char,
                 resolved: *mut ::std::ffi::c_char,
@@ -65,7 +77,42 @@ macro_rules! runtime_hooks {
         ) -> ::std::ffi::c_int {
             let real = __real_io_uring_queue_init_params;
             // SAFETY: glommio's call, with its ring and its parameters.
-            unsafe { $crate::rings::init(real, entries, ring, params) }
+            let failure = unsafe { $crate::rings::init(real, entries, ring, params) };
+            if failure == 0 {
+                // SAFETY: liburing has made the ring.
+                $crate::chores::ring_is_made(unsafe { &*ring.cast() });
+            }
+            failure
+        }
+
+        // SAFETY: nothing else has this name; it is called as liburing's function would be.
+        #[unsafe(no_mangle)]
+        unsafe extern "C" fn __wrap_io_uring_submit(
+            ring: *mut $crate::liburing::Ring,
+        ) -> ::std::ffi::c_int {
+            // SAFETY: glommio's call, with its ring.
+            unsafe { $crate::chores::submit(__real_io_uring_submit, ring) }
+        }
+
+        // SAFETY: nothing else has this name; it is called as glommio's function would be.
+        #[unsafe(no_mangle)]
+        unsafe extern "C" fn __wrap_rust_io_uring_peek_cqe(
+            ring: *mut $crate::liburing::Ring,
+            found: *mut *mut $crate::liburing::Completion,
+        ) -> ::std::ffi::c_int {
+            let (real, seen) = (__real_rust_io_uring_peek_cqe, __real_rust_io_uring_cqe_seen);
+            // SAFETY: glommio's call, with its ring and a place for the result.
+            unsafe { $crate::chores::peek(real, seen, ring, found) }
+        }
+
+        // SAFETY: nothing else has this name; it is called as glommio's function would be.
+        #[unsafe(no_mangle)]
+        unsafe extern "C" fn __wrap_rust_io_uring_cqe_seen(
+            ring: *mut $crate::liburing::Ring,
+            completion: *mut $crate::liburing::Completion,
+        ) {
+            // SAFETY: glommio's call, with its ring and the completion that it has read.
+            unsafe { $crate::chores::seen(__real_rust_io_uring_cqe_seen, ring, completion) }
         }
 
         // SAFETY: nothing else has this name; it is called as glommio's function would be.
@@ -90,7 +137,7 @@ macro_rules! runtime_hooks {
             time: *const ::std::ffi::c_void,
             signals: *const ::std::ffi::c_void,
         ) -> ::std::ffi::c_int {
-            if let Some(refused) = $crate::parking::refusal() {
+            if let Some(refused) = $crate::chores::refusal().or_else($crate::parking::refusal) {
                 return refused;
             }
             // SAFETY: glommio's call, with its ring and what it waits for.

@@ -2,9 +2,9 @@
 //!
 //! By default the kernel interrupts the thread that a ring belongs to with each completion, so that the
 //! completion is posted at once: an inter-processor interrupt for every readable socket, where the thread
-//! runs anyway and will look by itself. glommio looks at every turn of its loop and enters the kernel before
-//! it sleeps, so it needs none of them; with `IORING_SETUP_COOP_TASKRUN` (Linux 5.19) the kernel posts
-//! at the thread's next entry, whatever that is for.
+//! runs anyway and will look by itself. With `IORING_SETUP_COOP_TASKRUN` (Linux 5.19) the kernel posts
+//! at the thread's next entry, whatever that is for, and raises a flag until then. Every turn of an executor enters
+//! the kernel if that flag is up ([`chores`](crate::chores)).
 //!
 //! What this file keeps true: a ring that polls its device is made as it was asked for; a kernel
 //! that does not know the flag makes the ring without it.
@@ -16,14 +16,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// `IORING_SETUP_IOPOLL` of `linux/io_uring.h`: who waits asks the device, nothing interrupts.
 const IOPOLL: u32 = 1 << 0;
-/// `IORING_SETUP_COOP_TASKRUN`.
-const COOP_TASKRUN: u32 = 1 << 8;
+/// `IORING_SETUP_COOP_TASKRUN` with `IORING_SETUP_TASKRUN_FLAG`, which came in the same release.
+const COOP_TASKRUN: u32 = 1 << 8 | 1 << 9;
 
 static AS_ASKED: AtomicBool = AtomicBool::new(false);
 
-/// Makes the rings of this process as glommio asks for them, from now on: for what a node is compared with.
+/// Makes and uses the rings of this process as glommio asks for them, from now on: for what a node is compared with.
 pub fn make_as_asked() {
     AS_ASKED.store(true, Ordering::Relaxed);
+}
+
+pub(crate) fn is_as_asked() -> bool {
+    AS_ASKED.load(Ordering::Relaxed)
 }
 
 /// The beginning of `struct io_uring_params`.
@@ -46,7 +50,7 @@ pub type Init = unsafe extern "C" fn(c_uint, *mut c_void, *mut Params) -> c_int;
 pub unsafe fn init(init: Init, entries: c_uint, ring: *mut c_void, params: *mut Params) -> c_int {
     // SAFETY: the caller's promise.
     let asked = unsafe { (*params).flags };
-    if asked & IOPOLL == 0 && !AS_ASKED.load(Ordering::Relaxed) {
+    if asked & IOPOLL == 0 && !is_as_asked() {
         // SAFETY: the caller's promise.
         let made = unsafe {
             (*params).flags = asked | COOP_TASKRUN;
@@ -109,6 +113,7 @@ mod tests {
             refused,
             (-(Errno::EINVAL as c_int), vec![COOP_TASKRUN | 4, 4])
         );
+        // This holds for the whole process, and each test has its own.
         super::make_as_asked();
         assert_eq!(tries(new, 0), (0, vec![0]));
     }
