@@ -110,6 +110,8 @@ fn any_node_takes_any_record_and_any_node_delivers_it() {
 /// A consumer whose own node gets what it waits for leaves no poll behind at the others with each call.
 fn nobody_is_asked_for_what_is_here(cluster: &crate::support::Cluster, addrs: &[String]) {
     const ROUNDS: u64 = 50;
+    /// A poll parks so long at its node, and is then begun anew.
+    const PARK_MS: u64 = 500;
     let asked = || -> u64 {
         let calls = |node: &crate::support::Node| -> u64 {
             let text = node.http("GET", "/metrics").expect("it answers").1;
@@ -119,7 +121,7 @@ fn nobody_is_asked_for_what_is_here(cluster: &crate::support::Cluster, addrs: &[
         };
         cluster.nodes[1..].iter().map(calls).sum()
     };
-    let before = asked();
+    let (before, began) = (asked(), Instant::now());
     with_client(vec![addrs[0].clone()], async move |client| {
         topic(&client, "near", 6, TopicSettingsView::default()).await;
         let me = client.info().await.unwrap().id;
@@ -140,9 +142,10 @@ fn nobody_is_asked_for_what_is_here(cluster: &crate::support::Cluster, addrs: &[
         }
     });
     let more = asked() - before;
+    let ran_out = (addrs.len() as u64 - 1) * (began.elapsed().as_millis() as u64 / PARK_MS);
     assert!(
-        more < ROUNDS,
-        "{more} polls for {ROUNDS} records that were here"
+        more < ROUNDS + ran_out,
+        "{more} polls for {ROUNDS} records that were here; {ran_out} may have run out"
     );
 }
 
