@@ -310,10 +310,14 @@ impl Partition {
             .metrics
             .commit_seconds
             .observe(began.elapsed().as_secs_f64());
-        self.check_ack().map_err(|fault| AppendFailure {
-            fault: Box::new(fault),
-            records: reroutable,
-        })?;
+        if let Err(fault) = self.check_ack() {
+            // Only appends that were under way come here, so these lines are few.
+            tracing::warn!(copy = %self.copy, from = %appended.base, to = %appended.end, "the lease or the partition was lost before these records were acknowledged; they may be stored twice");
+            return Err(AppendFailure {
+                fault: Box::new(fault),
+                records: reroutable,
+            });
+        }
         Ok(appended)
     }
 
