@@ -5,7 +5,7 @@
 
 use crate::cpu;
 use glommio::io::DmaBuffer;
-use narad_storage::limits::HUGE_PAGES_FROM_BYTES;
+use narad_storage::limits::{HUGE_PAGES_FROM_BYTES, PAGE_BYTES};
 use rand::prelude::{RngCore, SeedableRng, SmallRng};
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
 use std::fs::{File, OpenOptions};
@@ -105,6 +105,48 @@ pub(crate) fn reserved(path: &Path, bytes: u64) -> io::Result<File> {
     let len = i64::try_from(bytes).map_err(io::Error::other)?;
     nix::fcntl::fallocate(&file, nix::fcntl::FallocateFlags::empty(), 0, len)?;
     Ok(file)
+}
+
+/// A log in space that was written before, so that a sync changes no metadata. It begins anew at its end.
+pub(crate) struct Circle {
+    file: File,
+    buffer: Aligned,
+    len: usize,
+    at: usize,
+}
+
+impl Circle {
+    const PAGE: usize = PAGE_BYTES as usize;
+    /// One buffer fills it.
+    pub(crate) const PAGES_MAX: usize = CHUNK_BYTES / Self::PAGE;
+
+    pub(crate) fn create(path: &Path, pages: usize) -> io::Result<Self> {
+        let len = pages * Self::PAGE;
+        let (file, mut buffer) = (reserved(path, len as u64)?, Aligned::new());
+        // A virtual disk may treat zeros as no data.
+        buffer.bytes().fill(1);
+        file.write_all_at(&buffer.bytes()[..len], 0)?;
+        file.sync_all()?;
+        Ok(Self {
+            file,
+            buffer,
+            len,
+            at: 0,
+        })
+    }
+
+    /// Writes the pages that hold so many bytes, and syncs.
+    pub(crate) fn append(&mut self, bytes: usize) -> io::Result<()> {
+        let len = bytes.next_multiple_of(Self::PAGE);
+        assert!(len <= self.len, "an entry fits its log");
+        if self.at + len > self.len {
+            self.at = 0;
+        }
+        self.file
+            .write_all_at(&self.buffer.bytes()[..len], self.at as u64)?;
+        self.at += len;
+        self.file.sync_data()
+    }
 }
 
 /// Makes the file that the bare loops send.

@@ -10,60 +10,26 @@
 //! writes and syncs it meanwhile, as they do; with the first voter's answer and its own sync it is committed, and the
 //! leader's answer says so.
 
-use crate::raw::{Aligned, CHUNK_BYTES, reserved};
+use crate::raw::Circle;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 /// Bytes of a question and of its answer: a small capture, a command.
 const MESSAGE_BYTES: usize = 512;
-/// Bytes of a small file and of an entry.
-const BLOCK_BYTES: usize = 4_096;
 /// Entries that are written before the file begins anew; their blocks are reserved.
-const ENTRIES: u64 = 128;
-
-const _: () = assert!(ENTRIES as usize * BLOCK_BYTES <= CHUNK_BYTES);
+const ENTRIES: usize = 128;
 
 /// What the other side does before it answers.
 #[derive(Clone, Copy)]
 enum Work {
     Nothing,
     Append,
-}
-
-/// A file whose blocks are there, written over in place and past the page cache.
-struct Blocks {
-    file: File,
-    block: Aligned,
-    next: u64,
-}
-
-impl Blocks {
-    fn new(path: &Path, count: u64) -> io::Result<Self> {
-        let bytes = count * BLOCK_BYTES as u64;
-        let (file, mut block) = (reserved(path, bytes)?, Aligned::new());
-        file.write_all_at(&block.bytes()[..bytes as usize], 0)?;
-        file.sync_all()?;
-        Ok(Self {
-            file,
-            block,
-            next: 0,
-        })
-    }
-
-    fn write(&mut self, count: u64) -> io::Result<()> {
-        let at = self.next % count * BLOCK_BYTES as u64;
-        self.file
-            .write_all_at(&self.block.bytes()[..BLOCK_BYTES], at)?;
-        self.next += 1;
-        self.file.sync_data()
-    }
 }
 
 /// Another node: answers on a socket, and has a log of its own.
@@ -103,10 +69,10 @@ fn answering(
 impl Other {
     /// Answers, and appends to its log first when it is asked to.
     fn voter(log: &Path) -> io::Result<Self> {
-        let mut log = Blocks::new(log, ENTRIES)?;
+        let mut log = Circle::create(log, ENTRIES)?;
         answering("bare-voter", move |work| {
             if work == Work::Append as u8 {
-                log.write(ENTRIES)?;
+                log.append(1)?;
             }
             Ok(())
         })
@@ -114,14 +80,14 @@ impl Other {
 
     /// Has two voters, and answers once it and one of them have appended.
     fn leader(log: &Path, mut voters: [Self; 2]) -> io::Result<Self> {
-        let mut log = Blocks::new(log, ENTRIES)?;
+        let mut log = Circle::create(log, ENTRIES)?;
         let mut owed = [0_u32; 2];
         answering("bare-leader", move |_| {
             for (voter, owed) in voters.iter_mut().zip(&mut owed) {
                 voter.ask(Work::Append)?;
                 *owed += 1;
             }
-            log.write(ENTRIES)?;
+            log.append(1)?;
             // An answer of the round before, of the slower voter, is not one of this.
             while owed.iter().all(|owed| *owed > 0) {
                 for at in readable(&voters)? {
@@ -157,14 +123,14 @@ struct Beside {
 }
 
 impl Beside {
-    fn start(mut file: Blocks) -> io::Result<Self> {
+    fn start(mut file: Circle) -> io::Result<Self> {
         let (go, told) = sync_channel(1);
         let (tell, done) = sync_channel(1);
         std::thread::Builder::new()
             .name("bare-beside".into())
             .spawn(move || {
                 while told.recv().is_ok() {
-                    if tell.send(file.write(1)).is_err() {
+                    if tell.send(file.append(1)).is_err() {
                         return;
                     }
                 }
@@ -188,7 +154,7 @@ impl Beside {
 pub(super) struct Bare {
     from: PathBuf,
     to: PathBuf,
-    list: Blocks,
+    list: Circle,
     meta: Beside,
     source: Other,
     leader: Other,
@@ -206,8 +172,8 @@ impl Bare {
             Other::voter(&dir.join("voter-2"))?,
         ];
         let bare = Self {
-            list: Blocks::new(&from.join("list"), 1)?,
-            meta: Beside::start(Blocks::new(&from.join("meta"), 1)?)?,
+            list: Circle::create(&from.join("list"), 1)?,
+            meta: Beside::start(Circle::create(&from.join("meta"), 1)?)?,
             source: Other::voter(&dir.join("source"))?,
             leader: Other::leader(&dir.join("leader"), voters)?,
             to: dir.join("partitions").join("copy"),
@@ -225,7 +191,7 @@ impl Bare {
         self.source.ask(Work::Nothing)?;
         self.source.answer()?;
         self.meta.begin();
-        self.list.write(1)?;
+        self.list.append(1)?;
         self.meta.wait()?;
         std::fs::rename(&self.from, &self.to)?;
         sync_parent(&self.to)?;

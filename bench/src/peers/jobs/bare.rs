@@ -3,56 +3,20 @@
 //! It keeps no queue, so it shows what loopback, the disk and the workers leave for any server that syncs.
 
 use super::BODY;
-use crate::raw::{Aligned, CHUNK_BYTES, reserved};
+use crate::raw::Circle;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-/// Every disk takes direct writes of this size.
-const PAGE_BYTES: usize = 4_096;
 const STORED: &[u8] = b"HTTP/1.1 202 Accepted\r\n\r\n";
-
-/// Space that was written before, so that a sync changes no metadata. It is used in a circle.
-struct Log {
-    file: File,
-    buffer: Aligned,
-    at: usize,
-}
-
-impl Log {
-    fn create(path: &Path) -> io::Result<Self> {
-        let (file, mut buffer) = (reserved(path, CHUNK_BYTES as u64)?, Aligned::new());
-        std::fs::remove_file(path)?;
-        buffer.bytes().fill(BODY[0]);
-        file.write_all_at(buffer.bytes(), 0)?;
-        file.sync_all()?;
-        Ok(Self {
-            file,
-            buffer,
-            at: 0,
-        })
-    }
-
-    fn append(&mut self, records: usize) -> io::Result<()> {
-        let len = (records * BODY.len()).next_multiple_of(PAGE_BYTES);
-        if self.at + len > CHUNK_BYTES {
-            self.at = 0;
-        }
-        self.file
-            .write_all_at(&self.buffer.bytes()[..len], self.at as u64)?;
-        self.at += len;
-        self.file.sync_data()
-    }
-}
 
 /// Starts a thread that serves so many workers until one of them leaves, and returns its address.
 pub(super) fn start(dir: &Path, workers: usize) -> io::Result<String> {
-    assert!(workers * BODY.len() <= CHUNK_BYTES, "a group fits the log");
-    let log = Log::create(&dir.join(format!("bare-jobs-{}", std::process::id())))?;
+    let path = dir.join(format!("bare-jobs-{}", std::process::id()));
+    let log = Circle::create(&path, Circle::PAGES_MAX)?;
+    std::fs::remove_file(path)?;
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let addr = listener.local_addr()?.to_string();
     let thread = std::thread::Builder::new().name("bare-server".into());
@@ -65,7 +29,7 @@ pub(super) fn start(dir: &Path, workers: usize) -> io::Result<String> {
     Ok(addr)
 }
 
-fn serve(streams: &[TcpStream], mut log: Log) -> io::Result<()> {
+fn serve(streams: &[TcpStream], mut log: Circle) -> io::Result<()> {
     let job = format!(
         r#"{{"payload":"{}","receipt_handle":"0"}}"#,
         BODY.escape_ascii()
@@ -79,7 +43,7 @@ fn serve(streams: &[TcpStream], mut log: Log) -> io::Result<()> {
         stream.set_nodelay(true)?;
         fds.push(PollFd::new(stream.as_fd(), PollFlags::POLLIN));
     }
-    let (mut request, mut producers) = ([0; PAGE_BYTES], Vec::new());
+    let (mut request, mut producers) = ([0; 2 * BODY.len()], Vec::new());
     loop {
         poll(&mut fds, PollTimeout::NONE)?;
         let ready = streams.iter().zip(&fds);
@@ -94,10 +58,33 @@ fn serve(streams: &[TcpStream], mut log: Log) -> io::Result<()> {
             }
         }
         if !producers.is_empty() {
-            log.append(producers.len())?;
+            log.append(producers.len() * BODY.len())?;
         }
         for mut stream in producers.drain(..) {
             stream.write_all(STORED)?;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Side, Workers};
+    use crate::rig::callers::Caller;
+    use futures::future::try_join_all;
+
+    #[test]
+    fn workers_get_their_jobs_and_no_file_stays() {
+        const WORKERS: usize = 5;
+        let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
+        let addr = super::start(dir.path(), WORKERS).unwrap();
+        glommio::LocalExecutor::default().run(async {
+            let workers = Workers::connect(Side::Bare, &addr, WORKERS).await.unwrap();
+            // More than the log holds.
+            for _ in 0..=super::Circle::PAGES_MAX {
+                let jobs = try_join_all((0..WORKERS).map(|worker| workers.call(worker))).await;
+                assert_eq!(jobs.unwrap(), [1; WORKERS]);
+            }
+        });
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }
