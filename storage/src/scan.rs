@@ -408,8 +408,7 @@ impl FrameScanner {
         if !is_derived(header) {
             *crc = crc32c::crc32c_append(*crc, &data[..body]);
         } else if body > 0 && *left == 0 {
-            // A CRC is linear, so two over the same bytes differ by a value that their seeds and the length give.
-            *crc = crc::join(*crc ^ self.seed, self.digest, header.payload_len as usize);
+            *crc = crc::reseed(self.digest, *crc, self.seed, header.payload_len as usize);
         }
         let padding = (data.len() - body).min(*pad);
         *pad -= padding;

@@ -225,25 +225,22 @@ impl Api {
             true => Box::pin(shard.allow_extras_in(&topic)).await?,
             false => None,
         };
+        let is_allowed = no_extras.is_none();
+        if has_keys && !(is_allowed && matches!(records, Records::Keyed(_))) {
+            rounds::start(&shard, &topic);
+        }
         let rest = match records {
-            Records::Keyed(batch) if no_extras.is_none() => {
-                Rest::Round(rounds::join(&shard, &topic, batch))
-            }
-            records => {
-                if has_keys {
-                    rounds::start(&shard, &topic);
+            Records::Keyed(batch) if is_allowed => Rest::Round(rounds::join(&shard, &topic, batch)),
+            Records::OnePartition(batch) if is_allowed => {
+                match fast_path::try_append(&shard, &topic, batch, partition).await {
+                    Ok(placed) => return Ok(placed),
+                    Err(records) => Rest::General(records),
                 }
-                Rest::General(match records {
-                    Records::OnePartition(batch) if no_extras.is_none() => {
-                        match fast_path::try_append(&shard, &topic, batch, partition).await {
-                            Ok(placed) => return Ok(placed),
-                            Err(records) => records,
-                        }
-                    }
-                    Records::OnePartition(batch) | Records::Keyed(batch) => batch.to_records(),
-                    Records::Each(records) => records,
-                })
             }
+            Records::OnePartition(batch) | Records::Keyed(batch) => {
+                Rest::General(batch.to_records())
+            }
+            Records::Each(records) => Rest::General(records),
         };
         let terms = Terms {
             named: partition,

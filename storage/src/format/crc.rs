@@ -55,6 +55,12 @@ pub(crate) const fn join(first: u32, second: u32, len: usize) -> u32 {
     product(shift, first) ^ second
 }
 
+/// The CRC32C that `len` bytes have from the seed `to`, given their `crc` from the seed `from`. A CRC is linear, so the two
+/// differ by a value that the seeds and the length give.
+pub(crate) const fn reseed(crc: u32, from: u32, to: u32, len: usize) -> u32 {
+    join(from ^ to, crc, len)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -82,6 +88,8 @@ mod tests {
             let first = crc32c::crc32c_append(seed, front);
             let joined = join(first, crc32c::crc32c(back), back.len());
             prop_assert_eq!(joined, crc32c::crc32c_append(first, back));
+            let reseeded = reseed(joined, first, seed, back.len());
+            prop_assert_eq!(reseeded, crc32c::crc32c_append(seed, back));
         }
     }
 }

@@ -324,10 +324,9 @@ impl GroupWriter {
         .encode(seed)
     }
 
-    /// Continues the digest over a payload without a second pass over its bytes. The checksum is linear, so the seed
-    /// in `payload_crc` cancels out.
+    /// Continues the digest over a payload without a second pass over its bytes.
     fn digest_payload(&mut self, payload_crc: u32, len: usize) {
-        self.digest = crc::join(self.digest ^ self.ident.seed(), payload_crc, len);
+        self.digest = crc::reseed(payload_crc, self.ident.seed(), self.digest, len);
     }
 
     fn send(&mut self, pieces: Vec<Piece>, pos: u64) {

@@ -214,8 +214,10 @@ impl Partition {
         self.skip(run.from, next);
         run.from = run.from.max(next);
         // The rest of a hole goes too, or a consumer of single records would need a read for each lost one.
-        let rest = self.leases.borrow().unseen_from(run.to);
-        self.skip(run.to, rest.to.min(hole_end));
+        if hole_end > run.to {
+            let rest = self.leases.borrow().unseen_from(run.to);
+            self.skip(run.to, rest.to.min(hole_end));
+        }
         bytes
     }
 
