@@ -3,9 +3,9 @@
 //! For each sleep glommio 0.9 makes five requests for itself and cancels them again: two timers that count completions, the
 //! timer that preempts tasks, one for the nearest timer of a task, and a poll that links its two rings. With them a sleep takes
 //! ten system calls, and without them two. glommio never looks at their results: it reads the clock and its rings at every
-//! turn. So they are completed here at once, and the kernel gets only what is not there yet ([`Standing`]).
+//! turn. So they are completed here at once, and the kernel gets only what is not there yet (`Standing`).
 //!
-//! Invariants: after a timer is asked for, something completes in its ring by that time and [`SLACK_NS`]; an executor sleeps
+//! Invariants: after a timer is asked for, something completes in its ring by that time and `SLACK_NS`; an executor sleeps
 //! only while its rings are linked and the kernel has taken all their entries; every other request is passed on in its order.
 //!
 //! The price: a timer that is no longer needed still ends a sleep, so an idle executor wakes once in each preemption interval.
