@@ -34,7 +34,7 @@ use narad_wire::rpc::deliveries_room;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
@@ -148,6 +148,7 @@ impl ShardConsume {
         at: usize,
         (wait_ms, local_only): (u64, bool),
         is_empty: bool,
+        caller: Option<Weak<()>>,
     ) -> Result<Self, WireFault> {
         let (answer, receiver) = oneshot::channel();
         let request = LeaseRequest {
@@ -161,6 +162,7 @@ impl ShardConsume {
             visibility_ms: (spec.visibility_ms != 0).then_some(u64::from(spec.visibility_ms)),
             local_only,
             is_empty,
+            caller,
         };
         if wait_ms == 0 && at == shard.index.0 as usize {
             // This saves the channel and a task. The caller runs to its end, as that task would.
@@ -208,8 +210,12 @@ impl Drop for ShardConsume {
     }
 }
 
-/// Asks this node's shards in rotating order. The future must not be dropped.
-pub(crate) async fn local_now(shard: &Rc<Shard>, spec: &ConsumeSpec) -> Result<Leased, WireFault> {
+/// Asks this node's shards in rotating order. The future must not be dropped, but it begins no read once `caller` has gone.
+pub(crate) async fn local_now(
+    shard: &Rc<Shard>,
+    spec: &ConsumeSpec,
+    caller: Weak<()>,
+) -> Result<Leased, WireFault> {
     let count = shard.ctx.shards.len();
     let first = shard.next_rotation(count);
     let mut all = Leased::nothing(shard, spec.topic);
@@ -223,7 +229,8 @@ pub(crate) async fn local_now(shard: &Rc<Shard>, spec: &ConsumeSpec) -> Result<L
             break;
         }
         let at = (first + step) % count;
-        match ShardConsume::ask(shard, &part, at, (0, true), all.records.is_empty())
+        let (is_empty, caller) = (all.records.is_empty(), Some(caller.clone()));
+        match ShardConsume::ask(shard, &part, at, (0, true), is_empty, caller)
             .await?
             .wait()
             .await
@@ -376,7 +383,7 @@ pub(crate) async fn parked(
     let wait_ms = u64::try_from(left.as_millis()).unwrap_or(0).max(1);
     let mut consumes = FuturesUnordered::new();
     for at in 0..shard.ctx.shards.len() {
-        let consume = ShardConsume::ask(shard, spec, at, (wait_ms, local_only), true).await?;
+        let consume = ShardConsume::ask(shard, spec, at, (wait_ms, local_only), true, None).await?;
         consumes.push(consume.wait());
     }
     let local = async {

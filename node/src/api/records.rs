@@ -368,10 +368,11 @@ impl Api {
         let waits = request.wait_ms > 0;
         // The permit ends with the read, which goes on when its caller has gone. Other nodes may be
         // slow, and they bound their own answers.
-        let shard = self.shard().clone();
+        let (shard, is_waiting) = (self.shard().clone(), std::sync::Arc::new(()));
+        let caller = std::sync::Arc::downgrade(&is_waiting);
         let (spec, leased) = task::to_the_end("a consume", async move {
             let _permit = answer_permit;
-            let leased = consumers::local_now(&shard, &spec).await;
+            let leased = consumers::local_now(&shard, &spec, caller).await;
             (spec, leased)
         })
         .await;

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 /// A consumer's request to one shard.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct LeaseRequest {
     /// The topic.
     pub topic: TopicId,
@@ -46,6 +46,8 @@ pub struct LeaseRequest {
     pub local_only: bool,
     /// The caller has no records for its answer yet.
     pub is_empty: bool,
+    /// It lives while the consumer waits, where the answer's channel outlives the consumer.
+    pub caller: Option<std::sync::Weak<()>>,
 }
 
 /// A lease that a consumer names.

@@ -30,6 +30,8 @@ pub(crate) enum Health {
     RefusesData,
     /// Does so many more flushes; the next one never ends.
     Fading(u32),
+    /// Its next read waits for another health.
+    HoldsReads,
     /// Refuses everything.
     Dead,
     /// Confirms flushes that it does not do.
@@ -82,6 +84,9 @@ impl fuser::Filesystem for Drive {
         _: Option<LockOwner>,
         reply: fuser::ReplyData,
     ) {
+        while self.0.lock().unwrap().health == Health::HoldsReads {
+            sleep_ms(5);
+        }
         let state = self.0.lock().unwrap();
         let mut bytes = vec![0; len as usize];
         if state.health == Health::Dead || state.image.read_exact_at(&mut bytes, at).is_err() {

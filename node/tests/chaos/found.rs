@@ -237,3 +237,64 @@ fn a_stop_in_the_middle_of_a_save_forgets_no_ack() {
         assert_eq!(topic.unwrap().partitions[0].backlog.acked_ahead, 1);
     });
 }
+
+#[test]
+fn nothing_is_read_for_consumers_that_gave_up_behind_a_slow_read() {
+    const CONSUMERS: usize = 12;
+    let ask = ConsumeRequest {
+        max_records: 1,
+        max_bytes: 1,
+        wait_ms: 0,
+        visibility_ms: 600_000,
+        local_only: false,
+    };
+    sandboxed(|dir| {
+        let mut world = World::new(dir, 1, 1);
+        let (topic, settings) = ("slow", Default::default());
+        let patient = || {
+            let options = ClientOptions::new(vec![setup::addr(0)]);
+            setup::Client::secure(Tokio, options, Default::default())
+        };
+        setup::block_on(async {
+            let client = patient();
+            client
+                .create_topic(topic, 1, None, &settings)
+                .await
+                .unwrap();
+            // Too large to be read ahead with each other.
+            let record = [Record::new(vec![1; 1_000_000])];
+            for _ in 0..CONSUMERS + 2 {
+                client.produce_once(topic, &record, None).await.unwrap();
+            }
+        });
+        let take = || {
+            let got = setup::block_on(async { patient().consume_once(topic, ask).await });
+            got.ok()?.pop()
+        };
+        // A new process has no record in memory.
+        world.machines[0].kill();
+        world.heal().unwrap();
+        wait_for("the partition is open", take);
+        let before = world.machines[0].counter("delivered_records");
+
+        world.machines[0].disk.set(Health::HoldsReads);
+        let served = setup::block_on(async {
+            let clients = [(); CONSUMERS].map(|()| patient());
+            let calls = clients.iter().map(|client| {
+                let call = client.consume_once(topic, ask);
+                tokio::time::timeout(std::time::Duration::from_secs(3), call)
+            });
+            let ends = futures::future::join_all(calls).await;
+            ends.iter().filter(|end| end.is_ok()).count()
+        });
+        assert!(served < CONSUMERS / 2, "{served} did not wait for the disk");
+        // The one shard has seen their connections end by the time it answers a new one.
+        setup::block_on(async { patient().info().await }).unwrap();
+        world.machines[0].disk.set(Health::Good);
+
+        wait_for("a new consumer is served", take);
+        let leased = world.machines[0].counter("delivered_records") - before;
+        // One read had begun, and one is the new consumer's.
+        assert!(leased <= served as u64 + 2, "{leased} for {served}");
+    });
+}

@@ -278,12 +278,16 @@ impl Machine {
 
     /// The handovers that this process has seen answered, and unanswered.
     pub(crate) fn handovers(&self) -> [u64; 2] {
-        let metrics = self.get("/metrics").unwrap();
-        ["answered", "unanswered"].map(|kind| {
-            let name = format!("narad_handovers_{kind}_total ");
-            let value = metrics.lines().find_map(|line| line.strip_prefix(&name));
-            value.expect(&name).parse().unwrap()
-        })
+        ["answered", "unanswered"].map(|kind| self.counter(&format!("handovers_{kind}")))
+    }
+
+    pub(crate) fn counter(&self, name: &str) -> u64 {
+        let (metrics, name) = (
+            self.get("/metrics").unwrap(),
+            format!("narad_{name}_total "),
+        );
+        let value = metrics.lines().find_map(|line| line.strip_prefix(&name));
+        value.expect(&name).parse().unwrap()
     }
 
     /// Tells the recorder which handovers the node has given up. The metric names no partition and ends with its process.

@@ -22,6 +22,7 @@ use narad_core::routing;
 use narad_storage::{ReadBatch, StorageError};
 use narad_wire::error::WireFault;
 use std::rc::Rc;
+use std::sync::Weak;
 use std::time::Duration;
 
 /// The limits of one delivery from one partition.
@@ -273,7 +274,7 @@ impl Shard {
         let arrivals = self.arrivals(request.topic);
         loop {
             let arrived = arrivals.notified();
-            let got = self.collect(request).await;
+            let got = self.collect(&request, &answer).await;
             let now = mono_ms();
             if answer.is_closed() || now >= until || !matches!(&got, Ok(none) if none.is_empty()) {
                 return self.send_answer(request.topic, answer, got).await;
@@ -305,7 +306,11 @@ impl Shard {
             .clamp(PARK_MIN_MS, PARK_SLICE_MS)
     }
 
-    async fn collect(self: &Rc<Self>, request: LeaseRequest) -> Result<Vec<Delivered>, WireFault> {
+    async fn collect(
+        self: &Rc<Self>,
+        request: &LeaseRequest,
+        answer: &Answer<Result<Vec<Delivered>, WireFault>>,
+    ) -> Result<Vec<Delivered>, WireFault> {
         let state = self.ctx.state();
         let Some(topic) = state.topics.get(&request.topic) else {
             return Err(faults::topic_id_gone(request.topic));
@@ -330,6 +335,11 @@ impl Shard {
                 break;
             }
             let _guard = partition.delivery.lock().await;
+            // On a slow disk, reads for consumers that have given up would make their next calls time out too.
+            let has_left = |caller: &Weak<()>| caller.strong_count() == 0;
+            if answer.is_closed() || request.caller.as_ref().is_some_and(has_left) {
+                break;
+            }
             let quota = Quota {
                 max_records: request.max_records - delivered.len(),
                 max_bytes: request.max_bytes - bytes,
