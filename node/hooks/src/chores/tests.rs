@@ -1,3 +1,5 @@
+//! Standing timers and links, as decisions and on real rings.
+
 use super::{Fate, OWN, Request, SLACK_NS, Standing, submissions};
 use glommio::net::UnixStream;
 use glommio::timer::sleep;
