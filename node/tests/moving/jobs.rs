@@ -73,7 +73,11 @@ fn busy(addrs: &[String]) -> Vec<Lease> {
         }
         let (first, _) = take(&client, RUNNING).await;
         settle(&client, &first, Settle::Nack { delay_ms: 0 }).await;
-        take(&client, RUNNING).await.0
+        let (running, deliveries) = take(&client, RUNNING).await;
+        assert_eq!(deliveries, [2; RUNNING]);
+        // A further call tells the node that the answer has arrived. Without it, closing may take these deliveries back.
+        client.info().await.unwrap();
+        running
     })
 }
 

@@ -23,7 +23,14 @@ pub fn with_client<T: Send + 'static, F: Future<Output = T> + 'static>(
     work: impl FnOnce(Client) -> F + Send + 'static,
 ) -> T {
     LocalExecutorBuilder::new(Placement::Unbound)
-        .spawn(move || async move { work(Client::new(addrs)).await })
+        .spawn(move || async move {
+            let result = work(Client::new(addrs)).await;
+            // The connections' tasks still release the last answer's receipt. A preempted turn would end the executor first.
+            for _ in 0..16 {
+                glommio::executor().yield_now().await;
+            }
+            result
+        })
         .expect("an executor starts")
         .join()
         .expect("the work ends")
