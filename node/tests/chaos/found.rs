@@ -17,6 +17,12 @@ use narad_wire::convert::Record;
 use narad_wire::runtime::Tokio;
 use nix::sys::signal::Signal;
 
+/// A client of the first host with the default deadlines, which outlast a slow disk.
+fn patient() -> setup::Client {
+    let options = ClientOptions::new(vec![setup::addr(0)]);
+    setup::Client::secure(Tokio, options, Default::default())
+}
+
 #[test]
 fn a_voter_with_damaged_raft_files_comes_back_as_its_error_says() {
     sandboxed(|dir| {
@@ -211,8 +217,7 @@ fn a_stop_in_the_middle_of_a_save_forgets_no_ack() {
     sandboxed(|dir| {
         let mut world = World::new(dir, 1, 1);
         setup::block_on(async {
-            let options = ClientOptions::new(vec![setup::addr(0)]);
-            let client = setup::Client::secure(Tokio, options, Default::default());
+            let client = patient();
             let (name, settings) = ("saved", Default::default());
             client.create_topic(name, 1, None, &settings).await?;
             let records = vec![Record::new(b"job".to_vec()); 2];
@@ -251,10 +256,6 @@ fn nothing_is_read_for_consumers_that_gave_up_behind_a_slow_read() {
     sandboxed(|dir| {
         let mut world = World::new(dir, 1, 1);
         let (topic, settings) = ("slow", Default::default());
-        let patient = || {
-            let options = ClientOptions::new(vec![setup::addr(0)]);
-            setup::Client::secure(Tokio, options, Default::default())
-        };
         setup::block_on(async {
             let client = patient();
             client
