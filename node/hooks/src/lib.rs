@@ -1,6 +1,6 @@
 //! Link-time fixes for glommio 0.9, which has no settings for them.
 //!
-//! The linker wraps eight C functions. Each wrapper calls the real function, or fails as that function may.
+//! The linker wraps eight C functions. Each wrapper calls the real function, or answers as that function may.
 //!
 //! | function | fix |
 //! | --- | --- |
