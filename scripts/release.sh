@@ -20,6 +20,12 @@ if [[ ! -x "$PLACE/narad" ]]; then
   sed -i '/^\[profile\.dev\]/,$d' Cargo.toml
   sed -n '/^\[profile\.dev\]/,$ { /^narad/!p }' "$ROOT/Cargo.toml" >>Cargo.toml
   for crate in narad narad-core narad-storage narad-wire narad-schema; do echo "$crate.debug = false"; done >>Cargo.toml
+  # Today's flag for glommio's C code, without which it neither builds with glibc 2.43 nor shares glommio with today's build.
+  mkdir -p node/hooks && cp -a "$ROOT/node/hooks/cflags" node/hooks/
+  sed -i "/^\[workspace\.dependencies\]/a $(grep ^published-shlex "$ROOT/Cargo.toml")" Cargo.toml
+  sed -i 's|^members = \[|&"node/hooks/cflags", |' Cargo.toml
+  grep -A1 '^\[patch\.crates-io\]' "$ROOT/Cargo.toml" >>Cargo.toml
+  cargo update --quiet --package shlex
   CARGO_INCREMENTAL=0 CARGO_BUILD_BUILD_DIR="$BUILD" \
     cargo build --quiet --locked --workspace --bin narad --target-dir "$PLACE/target" >&2
   cp "$PLACE/target/debug/narad" "$PLACE/narad.new"

@@ -10,10 +10,11 @@ use std::path::{Path, PathBuf};
 narad_wire::runtime_hooks!();
 
 /// Crate directory, its package name, and what of this workspace it may depend on.
-const ARROWS: [(&str, &str, &[&str]); 12] = [
+const ARROWS: [(&str, &str, &[&str]); 13] = [
     ("storage/tests", "narad-storage-tests", &[]),
     ("wire/client", "narad-client", &["narad-wire"]),
     ("node/hooks", "narad-hooks", &[]),
+    ("node/hooks/cflags", "shlex", &[]),
     ("node/core", "narad-core", &[]),
     ("storage", "narad-storage", &["narad-core"]),
     ("node/raft", "narad-raft", &["narad-storage"]),
