@@ -48,7 +48,7 @@ pub(crate) async fn each<F: Future<Output = ()> + 'static>(
 ) {
     let mut refused = 0u64;
     loop {
-        match listener.accept().await {
+        match narad_wire::runtime::wakers::bounded(listener.accept()).await {
             Ok(stream) if crate::process::files::is_reserved(&stream) => {
                 refused += 1;
                 if refused.is_power_of_two() {

@@ -12,6 +12,8 @@
 //!
 //! A program calls [`runtime_hooks!`] once and passes `-Wl,--wrap=` for each name (see `link.rs`). With those arguments it
 //! needs the macro even if it does not use glommio, because the standard library calls `syscall`.
+//!
+//! [`wakers`] is a fix that callers apply themselves, and the crate in `cflags` is one for glommio's build.
 
 pub mod barrier;
 pub mod chores;
@@ -19,6 +21,7 @@ pub mod devices;
 pub mod liburing;
 pub mod parking;
 pub mod rings;
+pub mod wakers;
 
 /// Defines the wrappers that the linker puts in place of the eight functions.
 #[macro_export]

@@ -48,9 +48,7 @@ pub async fn open(dir: &Path, node_id: &str) -> Result<Opened, StoreError> {
         });
     }
     let (path, id): (PathBuf, String) = (dir.to_owned(), node_id.to_owned());
-    let found = glommio::executor()
-        .spawn_blocking(move || recover::recover(&path, &id))
-        .await?;
+    let found = narad_hooks::wakers::blocking(move || recover::recover(&path, &id)).await?;
     let closing = files::Closing::default();
     let snapshot = SnapshotFile::new(dir, found.snapshot.clone(), closing.clone());
     let log = LogStore::new(dir, found, closing).await?;

@@ -108,8 +108,7 @@ async fn watch(core: &Core) {
             );
             let write = move || crate::data_dir::replace(&dir, FILE, |_| Ok(saved));
             // A full disk is tried again.
-            noted = glommio::executor()
-                .spawn_blocking(write)
+            noted = narad_wire::runtime::wakers::blocking(write)
                 .await
                 .ok()
                 .map(|()| is);

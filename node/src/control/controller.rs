@@ -216,9 +216,10 @@ impl Core {
     /// The same on a helper thread: a flip must not wait in its freeze for a plan of thousands of partitions.
     async fn plan_aside(&self, state: Arc<MetaState>) -> Plan {
         let (known, limits) = (self.beats.borrow().known(), self.plan_limits());
-        glommio::executor()
-            .spawn_blocking(move || planner::plan(&state, Some(known.disks()), limits))
-            .await
+        narad_wire::runtime::wakers::blocking(move || {
+            planner::plan(&state, Some(known.disks()), limits)
+        })
+        .await
     }
 
     /// The same with all that comes later, as far as it is shown.

@@ -160,7 +160,7 @@ impl Core {
         }
         let dir = self.ctx.config.data_dir.clone();
         let noting = move || crate::data_dir::remember_cluster(&dir, cluster);
-        let noted = glommio::executor().spawn_blocking(noting).await;
+        let noted = narad_wire::runtime::wakers::blocking(noting).await;
         self.noting.set(false);
         match noted {
             Ok(()) => {

@@ -315,7 +315,7 @@ impl Core {
             return;
         }
         let root = self.ctx.config.data_dir.clone();
-        let removed = glommio::executor().spawn_blocking(move || drop_set_aside(&root));
+        let removed = narad_wire::runtime::wakers::blocking(move || drop_set_aside(&root));
         if let Err(error) = removed.await {
             return self.fail(ControlError::Raft(error.to_string()));
         }

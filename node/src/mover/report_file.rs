@@ -7,6 +7,7 @@
 use super::limits::REPORT_FILE_MAX_BYTES;
 use narad_core::ids::{MoveId, PartitionKey};
 use narad_core::moves::target::SourceReport;
+use narad_wire::runtime::wakers::blocking;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -23,10 +24,6 @@ fn path(root: &Path, key: PartitionKey, move_id: MoveId, slot: u64) -> PathBuf {
         "t{}-p{}-m{move_id}.{slot}",
         key.topic, key.partition
     ))
-}
-
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    glommio::executor().spawn_blocking(work).await
 }
 
 /// FNV-1a, to detect a torn slot.
@@ -119,7 +116,7 @@ pub(super) async fn save(
     blocking(move || {
         let existed = path.exists();
         if !existed {
-            fs::create_dir_all(&dir)?;
+            crate::data_dir::private::create_dirs(&dir)?;
         }
         let mut file = OpenOptions::new()
             .write(true)

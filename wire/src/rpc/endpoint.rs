@@ -55,7 +55,7 @@ impl Endpoint {
         // Set the socket options before waiting, because a peer may vanish without sending a byte.
         crate::runtime::tune(stream).map_err(ended)?;
         let mut first = [0];
-        let got = stream.peek(&mut first).await;
+        let got = narad_hooks::wakers::bounded(stream.peek(&mut first)).await;
         if got.map_err(|error| ended(error.into()))? == 0 {
             return Err(ended(io::ErrorKind::UnexpectedEof.into()));
         }

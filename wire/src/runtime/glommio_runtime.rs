@@ -3,6 +3,7 @@
 use super::{Runtime, Socket, tune};
 use futures::future::{FutureExt, LocalBoxFuture};
 use glommio::net::TcpStream;
+use narad_hooks::wakers::{blocking, bounded};
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::{Duration, Instant};
@@ -38,9 +39,8 @@ async fn resolve(addr: &str) -> io::Result<Vec<SocketAddr>> {
         return Ok(vec![addr]);
     }
     let name = addr.to_owned();
-    let found: Vec<SocketAddr> = glommio::executor()
-        .spawn_blocking(move || name.to_socket_addrs().map(Iterator::collect))
-        .await?;
+    let found: Vec<SocketAddr> =
+        blocking(move || name.to_socket_addrs().map(Iterator::collect)).await?;
     if found.is_empty() {
         return Err(io::Error::new(
             io::ErrorKind::NotFound,
@@ -59,7 +59,7 @@ pub(crate) async fn connect(addr: &str, deadline: Duration) -> io::Result<TcpStr
         if left.is_zero() {
             break;
         }
-        match TcpStream::connect_timeout(addr, left).await {
+        match bounded(TcpStream::connect_timeout(addr, left)).await {
             Ok(stream) => {
                 tune(&stream)?;
                 return Ok(stream);

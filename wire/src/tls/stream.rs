@@ -30,7 +30,7 @@ pub fn is_hello(first: &[u8]) -> Option<bool> {
 pub async fn starts_handshake(stream: &glommio::net::TcpStream) -> io::Result<bool> {
     let mut first = [0; 2];
     loop {
-        let got = stream.peek(&mut first).await?;
+        let got = narad_hooks::wakers::bounded(stream.peek(&mut first)).await?;
         if got == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
