@@ -1,9 +1,12 @@
-//! The block size of a file: the alignment of positions and lengths in direct I/O. And the kind of its disk's cache.
+//! The block size of a file: the alignment of positions and lengths in direct I/O. And its disk's physical sector
+//! and kind of cache.
 //!
 //! Invariants: the size comes from the file itself or its own device. Logs, copies and the offline check all use it.
 
 use crate::limits::{MIN_BLOCK_BYTES, PAGE_BYTES};
 use nix::libc;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 use std::path::{Path, PathBuf};
@@ -19,6 +22,34 @@ pub fn block_bytes(file: &impl AsRawFd) -> io::Result<u64> {
         direct_alignment(&stat).or_else(|| of_device(&in_sysfs(device)))
     });
     usable(reported)
+}
+
+/// The least that a file's disk writes, and so the least that a power cut can tear; at most a page, which is also the
+/// answer for an unknown disk.
+pub(crate) fn sector_bytes(file: &impl AsRawFd) -> u64 {
+    thread_local! {
+        /// A journal opens its file for every save, and sysfs is slow.
+        static KNOWN: RefCell<BTreeMap<(u32, u32), u64>> = const { RefCell::new(BTreeMap::new()) };
+    }
+    let Some(stat) = stat(file.as_raw_fd()) else {
+        return PAGE_BYTES;
+    };
+    KNOWN.with_borrow_mut(|known| {
+        let entry = known.entry((stat.stx_dev_major, stat.stx_dev_minor));
+        *entry.or_insert_with_key(|device| sector_of(&in_sysfs(*device)))
+    })
+}
+
+fn sector_of(device: &Path) -> u64 {
+    let told = queue_setting(device, "physical_block_size").and_then(|text| text.parse().ok());
+    told.filter(|sector| PAGE_BYTES.is_multiple_of(*sector))
+        .unwrap_or(PAGE_BYTES)
+}
+
+/// Whether a power cut may lose writes that the device with this major and minor number has completed. An unknown one may.
+#[must_use]
+pub fn has_volatile_cache(device: (u32, u32)) -> bool {
+    queue_setting(&in_sysfs(device), "write_cache").is_none_or(|mode| mode != "write through")
 }
 
 /// The major and minor number of a file's device, if the kernel confirms direct I/O on the file.
@@ -87,9 +118,12 @@ mod tests {
             std::fs::create_dir_all(sys.join(dir)).unwrap();
         }
         std::fs::write(sys.join("nvme1n1/queue/logical_block_size"), "2048\n").unwrap();
+        std::fs::write(sys.join("nvme1n1/queue/physical_block_size"), "1024\n").unwrap();
         std::os::unix::fs::symlink("nvme1n1/nvme1n1p2", sys.join("259:0")).unwrap();
         let found = ["nvme1n1", "259:0", "0:31"].map(|name| of_device(&sys.join(name)));
+        let sectors = ["259:0", "0:31"].map(|name| sector_of(&sys.join(name)));
         root.close().unwrap();
+        assert_eq!(sectors, [1024, 4096]);
         assert_eq!(found, [Some(2048), Some(2048), None]);
     }
 

@@ -14,10 +14,12 @@ use crate::limits::{IO_CHUNK_BYTES, POOLED_BUFFERS, POOLED_MIN_BYTES};
 use futures::future::join_all;
 use glommio::GlommioError;
 use glommio::io::{DmaBuffer, DmaFile, ReadResult};
+use narad_hooks::wakers::{self, bounded};
 use std::cell::{OnceCell, RefCell};
 use std::collections::VecDeque;
 use std::fs;
 use std::io::{self, Write as _};
+use std::ops::Range;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -100,8 +102,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
     path: &Path,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T> {
-    glommio::executor()
-        .spawn_blocking(work)
+    wakers::blocking(work)
         .await
         .map_err(|e| StorageError::io(op, path, e))
 }
@@ -111,6 +112,8 @@ pub(crate) async fn blocking<T: Send + 'static>(
 pub(crate) struct DiskFile {
     file: DmaFile,
     block_bytes: u64,
+    /// Looked up on first use.
+    sector_bytes: OnceCell<u64>,
     /// The file is open with O_DSYNC.
     dsync: bool,
     /// A second handle with O_DSYNC, opened by the first durable write.
@@ -140,12 +143,15 @@ impl DiskFile {
     async fn open_with(path: &Path, create: bool, dsync: bool) -> Result<Rc<Self>> {
         let fail = |e| StorageError::io("open", path, e);
         fault::before(&Op::Open { path, create }).map_err(fail)?;
-        let file = open_direct(path, create, dsync).await.map_err(fail)?;
+        let file = bounded(open_direct(path, create, dsync))
+            .await
+            .map_err(fail)?;
         fault::after(&Op::Open { path, create });
         let block_bytes = crate::block_bytes(&file).map_err(fail)?;
         let path = path.to_path_buf();
         Ok(Rc::new(Self {
             block_bytes,
+            sector_bytes: OnceCell::new(),
             file,
             dsync,
             dsync_file: RefCell::default(),
@@ -160,7 +166,7 @@ impl DiskFile {
         if let Some((file, _)) = &*self.dsync_file.borrow() {
             return Some(file.clone());
         }
-        match open_direct(&self.path, false, true).await {
+        match bounded(open_direct(&self.path, false, true)).await {
             Ok(file) => {
                 let file = Rc::new(file);
                 self.dsync_file
@@ -194,6 +200,12 @@ impl DiskFile {
         self.block_bytes
     }
 
+    /// The alignment that keeps a write off the physical sectors of its neighbours; a multiple of the block.
+    pub(crate) fn sector(&self) -> u64 {
+        let physical = || fault::sector(crate::block::sector_bytes(&self.file));
+        (*self.sector_bytes.get_or_init(physical)).max(self.block_bytes)
+    }
+
     /// Writes the whole buffer at `pos`; both must be aligned.
     pub(crate) async fn write(&self, buffer: Rc<DmaBuffer>, pos: u64) -> Result<()> {
         self.write_to(&self.file, buffer, pos).await
@@ -201,9 +213,9 @@ impl DiskFile {
 
     /// Writes and syncs in one request, which wakes the executor once instead of twice.
     ///
-    /// A disk may write through its cache without flushing it. Earlier writes therefore count as durable only if they
-    /// changed the file's metadata, as filling preallocated space does.
+    /// Only this write becomes durable, and only if all earlier writes to its range were synced.
     pub(crate) async fn write_durably(&self, buffer: Rc<DmaBuffer>, pos: u64) -> Result<()> {
+        let range = pos..pos + buffer.len() as u64;
         if self.dsync {
             self.write_to(&self.file, buffer, pos).await?;
         } else if let Some(file) = self.dsync_handle().await {
@@ -212,7 +224,7 @@ impl DiskFile {
             self.write(buffer, pos).await?;
             return self.sync().await;
         }
-        self.report_implied_sync()
+        self.report_implied_sync(range)
     }
 
     /// Durably writes an encoded slot to its place in a two-slot file.
@@ -234,8 +246,7 @@ impl DiskFile {
         buffer: &Rc<DmaBuffer>,
         pos: u64,
     ) -> Result<()> {
-        let written = file
-            .write_rc_at(buffer.clone(), pos)
+        let written = bounded(file.write_rc_at(buffer.clone(), pos))
             .await
             .map_err(|e| StorageError::io("write", &self.path, system_error(e)))?;
         self.check_complete(written, buffer.len(), pos)?;
@@ -302,13 +313,14 @@ impl DiskFile {
         if !durable {
             return self.sync().await;
         }
-        self.report_implied_sync()
+        self.report_implied_sync(pos..pos + len as u64)
     }
 
-    /// Shows the fault layer the sync that an O_DSYNC write implies.
-    fn report_implied_sync(&self) -> Result<()> {
+    /// Shows the fault layer the sync that an O_DSYNC write of this range implies.
+    fn report_implied_sync(&self, range: Range<u64>) -> Result<()> {
         let op = Op::Sync { path: &self.path };
         fault::before(&op).map_err(|e| StorageError::io("sync", &self.path, e))?;
+        fault::syncs_only(range);
         fault::after(&op);
         Ok(())
     }
@@ -322,9 +334,7 @@ impl DiskFile {
         };
         let fail = |e| StorageError::io("read", &self.path, e);
         fault::before(&op).map_err(fail)?;
-        let out = self
-            .file
-            .read_at_aligned(pos, len)
+        let out = bounded(self.file.read_at_aligned(pos, len))
             .await
             .map_err(|e| fail(system_error(e)))?;
         fault::after(&op);
@@ -336,8 +346,7 @@ impl DiskFile {
         let op = Op::Sync { path: &self.path };
         let fail = |e| StorageError::io("sync", &self.path, e);
         fault::before(&op).map_err(fail)?;
-        self.file
-            .fdatasync()
+        bounded(self.file.fdatasync())
             .await
             .map_err(|e| fail(system_error(e)))?;
         fault::after(&op);
@@ -352,8 +361,7 @@ impl DiskFile {
         };
         let fail = |e| StorageError::io("reserve space for", &self.path, e);
         fault::before(&op).map_err(fail)?;
-        self.file
-            .pre_allocate(len, false)
+        bounded(self.file.pre_allocate(len, false))
             .await
             .map_err(|e| fail(system_error(e)))?;
         fault::after(&op);
@@ -368,8 +376,7 @@ impl DiskFile {
         };
         let fail = |e| StorageError::io("truncate", &self.path, e);
         fault::before(&op).map_err(fail)?;
-        self.file
-            .truncate(len)
+        bounded(self.file.truncate(len))
             .await
             .map_err(|e| fail(system_error(e)))?;
         fault::after(&op);

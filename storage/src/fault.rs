@@ -89,13 +89,14 @@ pub enum Op<'a> {
 }
 
 #[cfg(any(test, feature = "failpoints"))]
-pub use active::{Probe, clear, set};
+pub use active::{Probe, clear, set, set_sector};
 
 #[cfg(any(test, feature = "failpoints"))]
 mod active {
     use super::Op;
-    use std::cell::RefCell;
+    use std::cell::{Cell, RefCell};
     use std::io;
+    use std::ops::Range;
 
     /// Sees the operations of this thread.
     pub trait Probe {
@@ -118,6 +119,11 @@ mod active {
             real
         }
 
+        /// Called before `after` of a sync that an O_DSYNC write implies, and that covers only the range of that write.
+        fn syncs_only(&mut self, range: Range<u64>) {
+            let _ = range;
+        }
+
         /// Whether logs share flushes, given whether that pays on this disk.
         fn shares_flushes(&mut self, pays: bool) -> bool {
             pays
@@ -126,11 +132,17 @@ mod active {
 
     thread_local! {
         static PROBE: RefCell<Option<Box<dyn Probe>>> = const { RefCell::new(None) };
+        static SECTOR_BYTES: Cell<Option<u64>> = const { Cell::new(None) };
     }
 
     /// Sets the probe of this thread.
     pub fn set(probe: Box<dyn Probe>) {
         PROBE.with(|p| *p.borrow_mut() = Some(probe));
+    }
+
+    /// Has this thread take every disk's physical sector to be of this size.
+    pub fn set_sector(bytes: u64) {
+        SECTOR_BYTES.set(Some(bytes));
     }
 
     /// Removes the probe of this thread.
@@ -154,6 +166,14 @@ mod active {
         PROBE.with(|p| p.borrow_mut().as_mut().map_or(real, |p| p.available(real)))
     }
 
+    pub(crate) fn syncs_only(range: Range<u64>) {
+        PROBE.with(|p| p.borrow_mut().as_mut().map_or((), |p| p.syncs_only(range)));
+    }
+
+    pub(crate) fn sector(real: u64) -> u64 {
+        SECTOR_BYTES.get().unwrap_or(real)
+    }
+
     pub(crate) fn shares_flushes(pays: bool) -> bool {
         PROBE.with(|p| {
             p.borrow_mut()
@@ -164,7 +184,7 @@ mod active {
 }
 
 #[cfg(any(test, feature = "failpoints"))]
-pub(crate) use active::{after, available, before, shares_flushes};
+pub(crate) use active::{after, available, before, sector, shares_flushes, syncs_only};
 
 #[cfg(not(any(test, feature = "failpoints")))]
 pub(crate) const fn before(_: &Op<'_>) -> std::io::Result<()> {
@@ -182,4 +202,12 @@ pub(crate) const fn available(real: u64) -> u64 {
 #[cfg(not(any(test, feature = "failpoints")))]
 pub(crate) const fn shares_flushes(pays: bool) -> bool {
     pays
+}
+
+#[cfg(not(any(test, feature = "failpoints")))]
+pub(crate) const fn syncs_only(_: std::ops::Range<u64>) {}
+
+#[cfg(not(any(test, feature = "failpoints")))]
+pub(crate) const fn sector(real: u64) -> u64 {
+    real
 }

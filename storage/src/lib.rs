@@ -37,7 +37,7 @@ mod removal;
 mod store;
 
 pub use affinity::unpin_thread;
-pub use block::block_bytes;
+pub use block::{block_bytes, has_volatile_cache};
 pub use direct::read_durable;
 pub use disk::{
     prepare_executor, share_disk, wait_for_priority_writes, wake_copies, with_low_priority,

@@ -1,7 +1,7 @@
 //! Appending: the queue, and the single writer that merges queued batches into group writes.
 //!
-//! Invariants: one group is in flight at a time. A group starts on a fresh block, so a block with acked bytes is never
-//! rewritten. Nothing is acked before the sync that covers it. After a failed write or sync nothing is written until
+//! Invariants: one group is in flight at a time. A group starts on a fresh physical sector, so a sector with acked bytes is
+//! never rewritten. Nothing is acked before the sync that covers it. After a failed write or sync nothing is written until
 //! the log is reopened.
 
 use super::cache::CachedFrame;
@@ -182,24 +182,21 @@ impl Store {
         let end = place.pos + layout.end as u64;
         self.reserve(&place, end).await?;
         self.wait_for_fill(end).await;
+        if let Some(error) = self.state.borrow_mut().fill_error.take() {
+            return Err(error.into());
+        }
         let before = self.digest_before(&place);
         let (_priority, flight) = (PriorityWrite::begin(), place.file.begin_flight());
-        let (zeroed, mapped) = {
-            let state = self.state.borrow();
-            (state.zeroed.clone(), state.mapped.clone())
-        };
-        let shares = mapped.start <= place.pos && end <= mapped.end && flight.has_company();
+        let zeroed = self.state.borrow().zeroed.clone();
+        let shares = zeroed.start <= place.pos && end <= zeroed.end && flight.has_company();
         let written = self
             .write_frames(group, &place, layout, before, !shares)
             .await?;
         if shares {
             place.file.sync_overwrites().await?;
             self.state.borrow_mut().work.shared_syncs += 1;
-        } else {
-            if !written.durable {
-                place.file.sync().await?;
-            }
-            self.state.borrow_mut().mapped = zeroed;
+        } else if !written.durable {
+            place.file.sync().await?;
         }
         if place.fresh.is_some() {
             disk::sync_dir(&self.dir).await?;
@@ -214,7 +211,7 @@ impl Store {
         }
         let state = self.state.borrow();
         let totals = state.segments[state.segments.len() - 1].totals;
-        // There is a gap if this disk's block is larger than that of the disk that wrote the segment.
+        // There is a gap if this disk's sector is larger than that of the disk that wrote the segment.
         let gap = vec![0; (place.pos - totals.len) as usize];
         crc32c::crc32c_append(totals.digest, &gap)
     }
@@ -248,7 +245,7 @@ impl Store {
             let Some(file) = self.segment_file(id).await? else {
                 unreachable!("the active segment is never removed while the writer holds it");
             };
-            let pos = len.next_multiple_of(file.block());
+            let pos = len.next_multiple_of(file.sector());
             return Ok(GroupPosition {
                 file,
                 pos,

@@ -3,7 +3,8 @@
 //! A sync after a write into preallocated space costs a journal commit; a sync after an overwrite does not.
 //!
 //! Invariants: zeros go only to unwritten space, and the writer never writes where zeros are in flight.
-//! [`Store::wait_for_fill`] orders the two.
+//! [`Store::wait_for_fill`] orders the two. A fill ends with its own sync: the file system takes a later write there for an
+//! overwrite, and may then answer O_DSYNC without making the fill's extents durable.
 
 use super::state::{State, Store};
 use super::wait::WaitUntil;
@@ -52,7 +53,7 @@ impl State {
     /// Notes that the active segment's file has no written space from `len` on.
     pub(super) fn cut_fill(&mut self, len: u64) {
         self.filled = self.filled.min(len);
-        (self.zeroed, self.mapped) = (0..0, 0..0);
+        self.zeroed = 0..0;
     }
 }
 
@@ -68,7 +69,10 @@ impl Store {
                 FILL_BYTES => WHOLE_FILL.with(Rc::clone),
                 len => zeros(len),
             };
-            let result = file.write(zeros, from).await;
+            let result = match file.write(zeros, from).await {
+                Ok(()) => file.sync().await,
+                failed => failed,
+            };
             {
                 let mut state = store.state.borrow_mut();
                 state.filling = None;
@@ -84,6 +88,7 @@ impl Store {
                     Err(error) => {
                         // The disk fails at the position of the next appends, so stop the log.
                         state.closed.get_or_insert(error.to_string());
+                        state.fill_error = Some(error);
                     }
                 }
             }

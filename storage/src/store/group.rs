@@ -1,6 +1,6 @@
 //! One group write: the layout of its frames, and their way to the disk.
 //!
-//! Invariants: every byte of a group is written, padding as zeros, and each write is block-aligned. A large batch is
+//! Invariants: every byte of a group is written, padding as zeros, and each write is sector-aligned. A large batch is
 //! written in place; smaller ones are copied together. A group of one request can be durable with that request, and any
 //! other needs a sync. On return, also after a failure, no write of the group is in flight.
 
@@ -26,14 +26,14 @@ use std::rc::Rc;
 /// The positions of a group's frames, relative to the group's start.
 pub(crate) struct Layout {
     runs: Vec<Run>,
-    /// Bytes up to the end of the last frame's block. The segment grows by this much even if the group is padded to a
+    /// Bytes up to the end of the last frame's sector. The segment grows by this much even if the group is padded to a
     /// page, so that recovery finds the same length.
     pub(crate) len: usize,
     /// The end of the trailing padding.
     pub(crate) end: usize,
     /// Leading padding that is already zero on the disk.
     skipped: usize,
-    /// Zeros that fill blocks and pages.
+    /// Zeros that fill sectors and pages.
     padding: usize,
 }
 
@@ -65,7 +65,7 @@ impl Layout {
         filled: u64,
         io_chunk_bytes: usize,
     ) -> Self {
-        let block = place.file.block();
+        let sector = place.file.sector();
         let frames = group.iter().map(|p| frame_len(p.batch.payload_len()));
         let used: usize = frames.sum();
         let page_from = match place.pos + used as u64 <= filled {
@@ -73,7 +73,7 @@ impl Layout {
             false => UNFILLED_PAGE_GROUP_BYTES,
         };
         let unit = match used < page_from {
-            true => block,
+            true => sector,
             false => PAGE_BYTES,
         };
         let mut builder = LayoutBuilder {
@@ -84,7 +84,7 @@ impl Layout {
             runs: Vec::with_capacity(1),
             open: None,
         };
-        let head = if place.fresh.is_some() { block } else { 0 } as usize;
+        let head = if place.fresh.is_some() { sector } else { 0 } as usize;
         if head > 0 {
             builder.open = Some((0, 0..0));
             builder.at = head;
@@ -110,7 +110,7 @@ impl Layout {
                 builder.copied(frame, total);
             }
         }
-        let len = builder.frames_end.next_multiple_of(block as usize);
+        let len = builder.frames_end.next_multiple_of(sector as usize);
         builder.close();
         let written: usize = builder.runs.iter().map(Run::len).sum();
         Self {
@@ -366,15 +366,15 @@ impl GroupWriter {
         let mut out = Chunks::new(len, self.chunk_bytes);
         let pos = self.pos + at as u64;
         if head {
-            let block = self.file.block();
+            let sector = self.file.sector();
             let header = SegmentHeader {
                 ident: self.ident,
-                block: block as u32,
+                block: sector as u32,
                 created_ms: now_ms(),
                 has_extras: self.has_extras,
             };
             out.put(&header.encode());
-            out.zeros(block as usize - SEGMENT_HEADER_BYTES);
+            out.zeros(sector as usize - SEGMENT_HEADER_BYTES);
         }
         let mut digested = 0;
         for pending in group {

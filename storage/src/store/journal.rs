@@ -176,13 +176,13 @@ impl Store {
         let file = DiskFile::create_synced(&self.journal_path(journal.generation)).await?;
         frame.generation = journal.generation;
         let mut bytes = frame.encode();
-        let at = journal.end.next_multiple_of(file.block());
+        let at = journal.end.next_multiple_of(file.sector());
         journal.end = at + bytes.len() as u64;
         if journal.end > journal.len {
             journal.len = journal.end.next_multiple_of(JOURNAL_GROWTH_BYTES);
             bytes.resize((journal.len - at) as usize, 0);
         }
-        let buffer = disk::buffer_of(&bytes, file.block());
+        let buffer = disk::buffer_of(&bytes, file.sector());
         file.write_durably(buffer, at).await?;
         journal.whole_at = journal.whole_at.or(whole.then_some(journal.end));
         if whole && journal.has_older_file && !pinned {

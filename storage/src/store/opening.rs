@@ -3,6 +3,7 @@
 //! Invariants: no acked record is cut. A cut lies at or above every known durable end, and is reported like damage.
 
 use super::append::{push_point, raise_mark};
+use super::index::footer_at;
 use super::maintenance::LIST_FILE;
 use super::meta::META_FILE;
 use super::recover::{Cut, Damage, RecoveryReport, pad, scan_file};
@@ -274,7 +275,7 @@ impl Recovery<'_> {
         if scanned.totals.end == id.base && next_base == id.base {
             return self.drop_file(id).await;
         }
-        self.add_scanned(id, from, scanned, file.block(), |h| {
+        self.add_scanned(id, from, scanned, file.sector(), |h| {
             // The bytes after the last frame are the footer or the rest of a lost frame.
             h.until.is_some()
         });
@@ -319,7 +320,9 @@ impl Recovery<'_> {
         let grew = scanned.totals.len > from.len;
         let broken_tail = scanned.totals.end < durable;
         let new = scanned.last_frame.is_some() || torn.is_some();
-        self.add_scanned(id, from, scanned, file.block(), |_| true);
+        // A log that stopped may have left zeros there whose extents are not durable. An orderly close leaves no space.
+        let has_space = len > footer_at(scanned.totals.len);
+        self.add_scanned(id, from, scanned, file.sector(), |_| true);
         if broken_tail && let Some(segment) = self.segments.last_mut() {
             let t = &mut segment.totals;
             self.report.damage.push(Damage {
@@ -331,7 +334,7 @@ impl Recovery<'_> {
             t.missing += durable.0 - t.end.0;
             t.end = durable;
         }
-        if grew || new {
+        if grew || new || has_space {
             file.sync().await?;
         }
         if entry.is_none() {
@@ -350,7 +353,7 @@ impl Recovery<'_> {
         id: SegmentId,
         from: Totals,
         scanned: SegmentScan,
-        block: u64,
+        sector: u64,
         counts: impl Fn(&Hole) -> bool,
     ) {
         for hole in scanned.holes.iter().filter(|h| counts(h)) {
@@ -366,7 +369,7 @@ impl Recovery<'_> {
         }
         self.segments.push(Segment {
             id,
-            totals: pad(scanned.totals, block),
+            totals: pad(scanned.totals, sector),
             index: scanned.index,
             unindexed: from.len,
             has_footer: false,

@@ -1,7 +1,7 @@
 //! Clears a torn tail for good.
 //!
 //! Invariants: after [`clear_from`] all bytes from the given position read as zeros, also after a power cut. Earlier
-//! bytes never change.
+//! bytes never change, and a sector that holds only acked bytes is not written.
 
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
@@ -16,25 +16,27 @@ pub(crate) async fn clear_from(
     at: u64,
     len: u64,
 ) -> Result<u64, StorageError> {
-    let block = file.block();
+    let sector = file.sector();
     let end = at.next_multiple_of(PAGE_BYTES);
-    let begin = at - at % block;
-    if end > begin && begin < len {
-        let mut bytes = vec![0; (end - begin) as usize];
-        let keep = (at - begin) as usize;
-        if keep > 0 {
-            // Only the torn group has bytes in this block, because every group starts on a fresh block.
-            let old = file.read(begin, block as usize).await?;
-            let have = keep.min(old.len());
-            bytes[..have].copy_from_slice(&old[..have]);
+    let (mut begin, mut bytes) = (at.next_multiple_of(sector), Vec::new());
+    let keep = (at % sector) as usize;
+    if keep > 0 {
+        let old = file.read(begin - sector, sector as usize).await?;
+        // Every group starts on a fresh sector, so a sector with torn bytes is the torn group's own.
+        if old.iter().skip(keep).any(|byte| *byte != 0) {
+            begin -= sector;
+            bytes.extend_from_slice(&old[..keep]);
         }
-        file.write(disk::buffer_of(&bytes, block), begin).await?;
+    }
+    if end > begin && begin < len {
+        bytes.resize((end - begin) as usize, 0);
+        file.write(disk::buffer_of(&bytes, sector), begin).await?;
     }
     let new_len = if len > end {
         file.truncate(end).await?;
         end
     } else {
-        len.max(end)
+        file.len()?
     };
     file.sync().await?;
     Ok(new_len)

@@ -90,10 +90,10 @@ pub(crate) struct State {
     pub(crate) reserve_after: u64,
     /// The active segment's file is written, with data or zeros, up to this position.
     pub(crate) filled: u64,
-    /// The latest zero-fills of the active segment that adjoin each other.
+    /// The latest zero-fills of the active segment that adjoin each other. A write there changes no metadata.
     pub(crate) zeroed: Range<u64>,
-    /// The part of the zero-fills that a sync of the file has covered. A write there changes no metadata.
-    pub(crate) mapped: Range<u64>,
+    /// The error of a zero-fill, for the group that waits for its space.
+    pub(crate) fill_error: Option<crate::error::StorageError>,
     /// The start of the zero-fill in flight.
     pub(crate) filling: Option<u64>,
     /// Groups written to the active segment since it was created, opened or trimmed.
@@ -180,7 +180,7 @@ impl State {
             reserve_after: 0,
             filled: 0,
             zeroed: 0..0,
-            mapped: 0..0,
+            fill_error: None,
             filling: None,
             segment_groups: 0,
             mean_group_bytes: 0,

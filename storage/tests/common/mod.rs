@@ -45,6 +45,8 @@ where
     LocalExecutorBuilder::new(Placement::Unbound)
         .io_memory(256 << 10)
         .spawn(move || async move {
+            // Tests name positions in files, which must not depend on the build's disk.
+            narad_storage::fault::set_sector(512);
             narad_storage::prepare_executor(&path).await.unwrap();
             body(path).await
         })

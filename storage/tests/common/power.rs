@@ -7,6 +7,7 @@ use rand::{Rng as _, SeedableRng as _};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -20,7 +21,7 @@ pub enum Event {
     Grow(PathBuf, u64),
     Truncate(PathBuf, u64),
     Sync(PathBuf),
-    /// A flush of the disk's cache has made the writes at these positions durable.
+    /// A flush of the disk's cache, or O_DSYNC, has made the writes at these positions durable.
     Flushed(Vec<(PathBuf, u64)>),
     Replace(PathBuf, Vec<u8>),
     Remove(PathBuf),
@@ -40,6 +41,8 @@ pub struct Recorder {
     root: PathBuf,
     pub events: Rc<RefCell<Vec<Event>>>,
     overwrites: Overwrites,
+    /// The range of the O_DSYNC write whose sync is reported next.
+    syncs_only: Option<Range<u64>>,
 }
 
 /// What a flush makes durable: writes that had ended before it began, into sectors that were written and synced before.
@@ -48,15 +51,28 @@ struct Overwrites {
     written: BTreeMap<PathBuf, BTreeSet<u64>>,
     mapped: BTreeMap<PathBuf, BTreeSet<u64>>,
     begun: BTreeSet<(PathBuf, u64)>,
+    /// The latest write at each of these positions went into sectors that were never written.
+    allocating: BTreeSet<(PathBuf, u64)>,
     ended: Vec<(PathBuf, u64)>,
     flushing: Vec<(PathBuf, u64)>,
 }
 
-fn sectors(pos: u64, bytes: &[u8]) -> std::ops::Range<u64> {
+fn sectors(pos: u64, bytes: &[u8]) -> Range<u64> {
     pos / 512..(pos + bytes.len() as u64) / 512
 }
 
 impl Overwrites {
+    /// Whether a write that has ended changed no extent, so that its O_DSYNC covers no metadata.
+    fn was_overwrite(&self, path: &Path, pos: u64) -> bool {
+        !self.allocating.contains(&(path.into(), pos))
+    }
+
+    /// Whether the extents below a range are durable.
+    fn is_mapped(&self, path: &Path, range: &Range<u64>) -> bool {
+        let mapped = self.mapped.get(path);
+        (range.start / 512..range.end / 512).all(|at| mapped.is_some_and(|all| all.contains(&at)))
+    }
+
     fn before(&mut self, op: &Op<'_>) {
         match *op {
             Op::Write { path, pos, bytes } => {
@@ -64,6 +80,11 @@ impl Overwrites {
                 if sectors(pos, bytes).all(|sector| mapped.contains(&sector)) {
                     self.begun.insert((path.into(), pos));
                 }
+                let written = self.written.entry(path.into()).or_default();
+                match sectors(pos, bytes).all(|at| mapped.contains(&at) || written.contains(&at)) {
+                    true => self.allocating.remove(&(path.into(), pos)),
+                    false => self.allocating.insert((path.into(), pos)),
+                };
             }
             Op::Flush { .. } => self.flushing = std::mem::take(&mut self.ended),
             _ => {}
@@ -108,6 +129,7 @@ impl Recorder {
             root: root.to_path_buf(),
             events: Rc::default(),
             overwrites: Overwrites::default(),
+            syncs_only: None,
         };
         fault::set(Box::new(recorder.clone()));
         recorder
@@ -144,7 +166,21 @@ impl Probe for Recorder {
         true
     }
 
+    fn syncs_only(&mut self, range: Range<u64>) {
+        self.syncs_only = Some(range);
+    }
+
     fn after(&mut self, op: &Op<'_>) {
+        // As on ext4 with fast_commit: an overwrite with O_DSYNC syncs no extents, not even those that it lies in.
+        if let (Op::Sync { path }, Some(range)) = (op, self.syncs_only.take())
+            && self.overwrites.was_overwrite(path, range.start)
+        {
+            if self.overwrites.is_mapped(path, &range) {
+                let pieces = range.step_by(512).map(|pos| (path.to_path_buf(), pos));
+                self.push(path, Event::Flushed(pieces.collect()));
+            }
+            return;
+        }
         self.overwrites.after(op);
         let file = |p: &&Path| p.to_path_buf();
         match op {

@@ -70,6 +70,8 @@ fn move_between_disks(dir: &Path) {
         drop(Log::create(&here, copy(1), &small()).await.unwrap());
         let mut written = 0;
         for step in 1..=4u64 {
+            // The third step is on a disk whose sectors are larger than its blocks.
+            narad_storage::fault::set_sector(if step == 3 { 4096 } else { 512 });
             let to = written + 17 + step * 8;
             reopen_and_append(&here, written, to).await;
             written = to;

@@ -3,7 +3,7 @@
 
 use crate::common::extras::{expect_spared, mixed, stamped};
 use crate::common::power::{
-    Recorder, acked, everything, files_of, image, images, moved, seeded_rng, store,
+    Event, Recorder, acked, everything, files_of, image, images, moved, seeded_rng, store,
 };
 use crate::common::*;
 use narad_core::ids::{Offset, PartitionIndex, TopicId, WalSeq};
@@ -239,5 +239,49 @@ fn a_wal_keeps_acked_entries_that_are_not_done() {
             assert!(next.0 > acked, "image {n} at {cut}");
             let _ = fs::remove_dir_all(&at);
         }
+    });
+}
+
+#[test]
+fn no_write_shares_a_physical_sector_with_acked_bytes() {
+    const SECTOR: u64 = 4096;
+    run("sectors", |root| async move {
+        drop(Log::create(&root, copy(1), &small()).await.unwrap());
+        fault::set_sector(SECTOR);
+        let recorder = Recorder::start(&root);
+        let next = work(&root, &recorder, 0, 15).await;
+        // A torn group after the last acked one, which the next open clears.
+        let last = segment_files(&root.join("partitions/t7-p3-e1"))
+            .pop()
+            .unwrap();
+        let used = fs::read(&last).unwrap().iter().rposition(|byte| *byte != 0);
+        patch(
+            &last,
+            (used.unwrap() as u64).next_multiple_of(SECTOR),
+            b"torn",
+        );
+        work(&root, &recorder, next, 15).await;
+        fault::clear();
+        let (events, mut used) = (recorder.events.take(), BTreeSet::new());
+        for event in &events {
+            let Event::Write(path, pos, bytes) = event else {
+                continue;
+            };
+            if path.extension().is_none_or(|end| end != "seg") {
+                continue;
+            }
+            assert_eq!(
+                (pos % SECTOR, bytes.len() as u64 % SECTOR),
+                (0, 0),
+                "{path:?}"
+            );
+            for (nth, sector) in (pos / SECTOR..).zip(bytes.chunks(SECTOR as usize)) {
+                assert!(!used.contains(&(path, nth)), "{path:?}, sector {nth}");
+                if sector.iter().any(|byte| *byte != 0) && !bytes.starts_with(b"NARADFTR") {
+                    used.insert((path, nth));
+                }
+            }
+        }
+        assert!(used.len() >= 30);
     });
 }

@@ -43,6 +43,8 @@ async fn create(root: &Path) -> Vec<Log> {
 #[test]
 fn no_log_loses_an_acked_record_wherever_the_power_goes() {
     run("shared-flush", |root| async move {
+        // As on most drives; the other power cuts have sectors of 512 bytes.
+        fault::set_sector(4096);
         let live = root.join("live");
         let (logs, recorder) = (create(&live).await, Recorder::start(&live));
         join_all((0..).zip(&logs).map(async |(number, log): (u64, _)| {
