@@ -15,6 +15,8 @@ pub(super) const HEADER_BYTES: usize = 64;
 pub(super) const FRAME_HEADER_BYTES: usize = 24;
 /// Frames start at multiples of this, so that a scan can find the next one behind a hole.
 pub(super) const FRAME_ALIGN: usize = 8;
+/// A group of frames ends on a page, the unit in which a buffered write reaches the disk.
+pub(super) const PAGE_BYTES: usize = 4_096;
 
 /// A segment's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,6 +96,16 @@ pub(super) fn frame_crc(segment_id: u64, len: u32, marks: &[u8], payload: &[u8])
 /// Bytes that a payload of `len` bytes takes in a segment.
 pub(super) fn frame_bytes(len: usize) -> usize {
     (FRAME_HEADER_BYTES + len).next_multiple_of(FRAME_ALIGN)
+}
+
+/// The JSON of a group's last frame, which begins at `at`, with spaces up to the end of its page. The next group then rewrites
+/// no sector that holds a confirmed entry.
+pub(super) fn padded(json: &[u8], at: usize) -> Vec<u8> {
+    let payload_at = at + FRAME_HEADER_BYTES;
+    let len = (payload_at + json.len()).next_multiple_of(PAGE_BYTES) - payload_at;
+    let mut out = json.to_vec();
+    out.resize(len.min(MAX_ENTRY_BYTES).max(json.len()), b' ');
+    out
 }
 
 /// Appends one frame to `out`. `durable_end` is the segment's synced length at this moment.

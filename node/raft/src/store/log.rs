@@ -6,6 +6,7 @@
 
 use super::error::StoreError;
 use super::files::Closing;
+use super::frame;
 use super::memory::{Batch, Encoded, Memory, Place, Record};
 use super::recover::{Located, Recovered};
 use super::room::{Admitted, Room};
@@ -13,6 +14,7 @@ use super::segments::Segments;
 use super::slots::SlotFile;
 use crate::limits::MAX_ENTRY_BYTES;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
+use narad_hooks::wakers::bounded;
 use openraft::storage::IOFlushed;
 use std::cell::RefCell;
 use std::io;
@@ -97,9 +99,9 @@ impl LogStore {
         })
     }
 
-    /// Holds room for the entries of a proposal or message of so many bytes; in the log they take at most twice that.
+    /// Holds room for the entries of a proposal or message of so many bytes; in the log they take at most twice that, and their padding.
     pub(crate) async fn admit(&self, bytes: usize) -> Result<Admitted, StoreError> {
-        self.room.admit(2 * bytes as u64).await
+        bounded(self.room.admit((2 * bytes + frame::PAGE_BYTES) as u64)).await
     }
 
     /// The directory of the log.
@@ -282,7 +284,7 @@ impl LogStore {
         let Some(reader) = reader else {
             return Ok(None);
         };
-        let json = reader.read(index, place, len).await?;
+        let json = bounded(reader.read(index, place, len)).await?;
         let entry = serde_json::from_slice(&json);
         entry.map(Some).map_err(|error| {
             StoreError::corrupt(

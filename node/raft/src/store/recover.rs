@@ -197,7 +197,7 @@ fn read_segment(
         header,
         |offset, frame| match serde_json::from_slice::<Entry>(frame.payload) {
             Ok(entry) if entry.log_id.index == frame.index => {
-                let (offset, len) = (offset as u64, frame.payload.len() as u32);
+                let (offset, len) = (offset as u64, frame.payload.trim_ascii_end().len() as u32);
                 found.entries.push(Located {
                     entry,
                     segment: first,

@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use tokio::sync::Mutex;
 
-/// Kept for the entries that Raft makes itself, one an election.
-const MARGIN_BYTES: u64 = 64 << 10;
+/// Kept for the entries that Raft makes itself, a page for each election.
+const MARGIN_BYTES: u64 = 512 << 10;
 
 const _: () =
     assert!(MARGIN_BYTES + (2 * MAX_MESSAGE_BYTES + MAX_ENTRY_BYTES) as u64 <= SEGMENT_BYTES);

@@ -52,11 +52,11 @@ impl SegmentReader {
     ) -> Result<Vec<u8>, StoreError> {
         let bytes = self
             .file
-            .read_at(place.offset, frame::frame_bytes(len))
+            .read_at(place.offset, frame::frame_bytes(len) + frame::PAGE_BYTES)
             .await;
         let bytes = bytes.map_err(StoreError::io(&self.path, "read"))?;
         match frame::frame_at(&bytes, 0, self.segment_id) {
-            Some(found) if found.index == index => Ok(found.payload.to_vec()),
+            Some(found) if found.index == index => Ok(found.payload.trim_ascii_end().to_vec()),
             _ => Err(StoreError::corrupt(
                 &self.path,
                 place.offset,
@@ -215,7 +215,8 @@ impl Segments {
     ) -> Result<Vec<(u64, Place)>, StoreError> {
         let mut places = Vec::new();
         let mut group = Vec::new();
-        for (index, json) in entries {
+        let mut entries = entries.peekable();
+        while let Some((index, json)) = entries.next() {
             let full = |segment: &Segment, group: &Vec<u8>| {
                 segment.end + (group.len() + frame::frame_bytes(json.len())) as u64 > SEGMENT_BYTES
             };
@@ -232,12 +233,14 @@ impl Segments {
                     offset,
                 },
             ));
+            let is_last = entries.peek().is_none();
+            let padded = is_last.then(|| frame::padded(json, offset as usize));
             frame::push_frame(
                 &mut group,
                 segment.header.segment_id,
                 *index,
                 segment.end,
-                json,
+                padded.as_ref().unwrap_or(json),
             );
         }
         self.write_group(&mut group).await?;

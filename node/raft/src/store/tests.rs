@@ -127,6 +127,20 @@ fn flip(path: &Path, at: u64) {
 }
 
 #[test]
+fn a_group_shares_no_page_with_confirmed_entries() {
+    GlommioRuntime::run(async {
+        let dir = scratch("pages");
+        let mut log = filled(dir.path(), 3).await;
+        let group = [entry(1, 3, 100), entry(1, 4, 5_000)];
+        log.blocking_append(group).await.unwrap();
+        log.blocking_append([entry(1, 5, 100)]).await.unwrap();
+        let at = frames(&segments(dir.path())[0]);
+        assert_eq!(at[..4], [64, 4_096, 8_192, 12_288]);
+        assert!(at[4] < 12_800 && at[5] == 20_480, "{at:?}");
+    });
+}
+
+#[test]
 fn a_log_comes_back_with_its_vote_purge_and_commit_marks() {
     GlommioRuntime::run(async {
         let dir = scratch("reopen");
