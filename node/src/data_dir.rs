@@ -9,11 +9,13 @@ pub(crate) mod contents;
 pub(crate) mod copying;
 mod lasting;
 mod ports;
+mod power;
 pub(crate) mod private;
 pub mod restored;
 
 pub(crate) use lasting::Volatile;
 pub use lasting::warn_unless_lasting;
+use power::sync_leftovers;
 
 use crate::clock::wall_ms;
 use crate::config::{Config, Start};
@@ -258,6 +260,9 @@ pub fn open(config: &Config) -> Result<DataDir, DataDirError> {
         Some(node) => (node, false),
         None => (write_node(path, config)?, true),
     };
+    if !fresh {
+        sync_leftovers(&lock).map_err(io("sync", path))?;
+    }
     remove_leftovers(path);
     contents::forget(path)?;
     private::close_to_others(path);
@@ -292,6 +297,7 @@ pub fn hold(path: &Path) -> Result<DataDir, DataDirError> {
         });
     }
     let lock = lock(path)?;
+    sync_leftovers(&lock).map_err(io("sync", path))?;
     contents::forget(path)?;
     Ok(DataDir {
         // The runtime opens no directory by a relative path.

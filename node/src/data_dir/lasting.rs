@@ -1,9 +1,10 @@
 //! Whether a directory is in a place that does not last.
 
+use super::power::PowerRisk;
 use nix::sys::stat::{major, minor};
 use std::fmt;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Why files vanish from a place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,11 +19,8 @@ pub(crate) enum Volatile {
 impl Volatile {
     /// The danger for `dir`, or for the place where it would be made.
     pub(crate) fn of(dir: &Path) -> Option<Self> {
-        let real = dir.ancestors().find_map(|at| at.canonicalize().ok())?;
-        let device = real.metadata().map_or(0, |found| found.dev());
-        let device = format!("{}:{}", major(device), minor(device));
-        let mounts = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
-        danger(&real, &device, &String::from_utf8_lossy(&mounts))
+        let (real, (major, minor), mounts) = locate(dir)?;
+        danger(&real, &format!("{major}:{minor}"), &mounts)
     }
 
     /// Whether a backup there is worthless. The operator can copy one away from the other places.
@@ -54,21 +52,42 @@ impl fmt::Display for Volatile {
     }
 }
 
-/// Warns if the data directory does not last. A node starts there all the same, as people do for a first try.
+/// The real path of `dir` or of the place where it would be made, the numbers of its device, and the table of mounts.
+fn locate(dir: &Path) -> Option<(PathBuf, (u32, u32), String)> {
+    let real = dir.ancestors().find_map(|at| at.canonicalize().ok())?;
+    let device = real.metadata().map_or(0, |found| found.dev());
+    let mounts = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
+    let mounts = String::from_utf8_lossy(&mounts).into_owned();
+    Some((real, (major(device) as u32, minor(device) as u32), mounts))
+}
+
+/// Warns if the data directory does not last, or may not outlast a power cut. A node starts there all the same, as people do for a first try.
 pub fn warn_unless_lasting(dir: &Path) {
     if let Some(danger) = Volatile::of(dir) {
         tracing::warn!(data_dir = %dir.display(), "the data directory is {danger}");
     }
+    let risk = locate(dir)
+        .and_then(|(real, device, mounts)| PowerRisk::of(nearest_mount(&real, &mounts)?, device));
+    if let Some(risk) = risk {
+        tracing::warn!(data_dir = %dir.display(), "a power cut can lose acknowledged records: the data directory is {risk}");
+    }
 }
 
-/// `mounts` has the lines of proc_pid_mountinfo(5): device, root and mount point are fields 2 to 4.
-fn danger(dir: &Path, device: &str, mounts: &str) -> Option<Volatile> {
-    let field = |line: &str, index| line.split(' ').nth(index).unwrap_or_default().to_owned();
+/// A field of a line of proc_pid_mountinfo(5): device, root and mount point are fields 2 to 4.
+fn field(line: &str, index: usize) -> &str {
+    line.split(' ').nth(index).unwrap_or_default()
+}
+
+fn nearest_mount<'a>(dir: &Path, mounts: &'a str) -> Option<&'a str> {
     // Of several mounts at one point the last hides the others, and `max_by_key` picks the last.
-    let nearest = mounts
+    mounts
         .lines()
         .filter(|line| dir.starts_with(field(line, 4).replace("\\040", " ")))
-        .max_by_key(|line| field(line, 4).len());
+        .max_by_key(|line| field(line, 4).len())
+}
+
+fn danger(dir: &Path, device: &str, mounts: &str) -> Option<Volatile> {
+    let nearest = nearest_mount(dir, mounts);
     if nearest.is_some_and(|line| field(line, 3).contains("/systemd-private-")) {
         return Some(Volatile::PrivateTmp);
     }

@@ -1,4 +1,4 @@
-//! A drive with a volatile write cache, under a real ext4: a file served by FUSE, on a loop device.
+//! A drive, usually with a volatile write cache, under a real file system: a file served by FUSE, on a loop device.
 //!
 //! What this file keeps true: a write, direct or not, outlasts a power cut for certain only after the kernel has flushed the drive.
 
@@ -38,7 +38,25 @@ pub(crate) enum Health {
     Lying,
 }
 
+/// A file system and the drive's kind of cache.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Kind {
+    /// The command that makes it.
+    pub(crate) mkfs: &'static str,
+    /// The options of `mount`.
+    pub(crate) options: &'static str,
+    /// Without a cache the kernel sends no flushes, and takes shortcuts for O_DSYNC.
+    pub(crate) has_cache: bool,
+}
+
+const USUAL: Kind = Kind {
+    mkfs: "mkfs.ext4 -q -b 4096 -m 0 -N 8192 -J size=16 -E lazy_itable_init=0",
+    options: "errors=remount-ro",
+    has_cache: true,
+};
+
 struct State {
+    has_cache: bool,
     image: File,
     cache: Vec<(u64, Vec<u8>)>,
     health: Health,
@@ -124,7 +142,10 @@ impl fuser::Filesystem for Drive {
                 reply.error(Errno::EIO)
             }
             _ => {
-                state.cache.push((at, bytes.to_vec()));
+                match state.has_cache {
+                    true => state.cache.push((at, bytes.to_vec())),
+                    false => state.image.write_all_at(bytes, at).unwrap(),
+                }
                 reply.written(bytes.len() as u32);
             }
         }
@@ -157,7 +178,17 @@ impl fuser::Filesystem for Drive {
 
 pub(crate) struct Disk {
     drive: Drive,
+    kind: Kind,
     pub(crate) dir: PathBuf,
+}
+
+/// A loop device keeps its cache mode for its next user.
+impl Drop for Disk {
+    fn drop(&mut self) {
+        if !self.kind.has_cache {
+            self.tell_kernel(true);
+        }
+    }
 }
 
 /// Mounts a disk at each of these, for the calling thread and what it starts from now on.
@@ -165,24 +196,27 @@ pub(crate) struct Disk {
 /// A process that is killed while it waits for its own FUSE file would never end. So the threads that serve have
 /// descriptors of their own, whose closing aborts the wait, and are not in the namespace whose end unmounts.
 pub(crate) fn mount_all(dirs: impl Iterator<Item = PathBuf>) -> Vec<Disk> {
-    let disks: Vec<_> = dirs.map(Disk::new).collect();
+    mount_kinds(dirs.map(|dir| (dir, USUAL)))
+}
+
+/// As [`mount_all`], with a kind for each.
+pub(crate) fn mount_kinds(dirs: impl Iterator<Item = (PathBuf, Kind)>) -> Vec<Disk> {
+    let disks: Vec<_> = dirs.map(|(dir, kind)| Disk::new(dir, kind)).collect();
     unshare(CloneFlags::CLONE_NEWNS).unwrap();
     disks.iter().for_each(Disk::mount);
     disks
 }
 
 impl Disk {
-    fn new(dir: PathBuf) -> Self {
+    fn new(dir: PathBuf, kind: Kind) -> Self {
         let (path, served) = (dir.with_extension("img"), dir.with_extension("drive"));
         fs::create_dir(&dir).unwrap();
         File::create(&served).unwrap();
         let image = File::create_new(&path).unwrap();
         image.set_len(DISK_BYTES).unwrap();
-        run(
-            command("mkfs.ext4 -q -b 4096 -m 0 -N 8192 -J size=16 -E lazy_itable_init=0")
-                .arg(&path),
-        );
+        run(command(kind.mkfs).arg(&path));
         let drive = Drive(Arc::new(Mutex::new(State {
+            has_cache: kind.has_cache,
             image,
             cache: Vec::new(),
             health: Health::Good,
@@ -196,13 +230,32 @@ impl Disk {
         })
         .join()
         .unwrap();
-        Self { drive, dir }
+        Self { drive, kind, dir }
     }
 
     fn mount(&self) {
-        run(command("mount -t ext4 -o loop,noatime,errors=remount-ro")
-            .arg(self.dir.with_extension("drive"))
-            .arg(&self.dir));
+        run(
+            command(&format!("mount -o loop,noatime,{}", self.kind.options))
+                .arg(self.dir.with_extension("drive"))
+                .arg(&self.dir),
+        );
+        self.tell_kernel(self.kind.has_cache);
+    }
+
+    /// Sets the cache mode of the loop device, if one is mounted.
+    fn tell_kernel(&self, has_cache: bool) {
+        let found = command("findmnt -no SOURCE --mountpoint")
+            .arg(&self.dir)
+            .output();
+        let device = String::from_utf8(found.unwrap().stdout).unwrap();
+        if let Some(name) = device.trim().strip_prefix("/dev/") {
+            let mode = if has_cache {
+                "write back"
+            } else {
+                "write through"
+            };
+            fs::write(format!("/sys/block/{name}/queue/write_cache"), mode).unwrap();
+        }
     }
 
     pub(crate) fn is_dead(&self) -> bool {
@@ -219,6 +272,7 @@ impl Disk {
     /// Each cached block survives with this probability. Mounts what is left, and says how many were dropped.
     pub(crate) fn cut_power(&self, survival: f64, rng: &mut impl Rng) -> u64 {
         self.set(Health::Dead);
+        self.tell_kernel(true);
         // The kernel closes the files of a killed process's rings a little later.
         wait_for("the disk is unmounted", || {
             command("umount")
@@ -245,6 +299,14 @@ impl Disk {
         }
         state.health = Health::Good;
         drop(state);
+        if self.kind.mkfs.contains("^has_journal") {
+            // As a boot does. 1 means that it has corrected something.
+            let checked = command("e2fsck -fy")
+                .arg(self.dir.with_extension("img"))
+                .output()
+                .unwrap();
+            assert!(matches!(checked.status.code(), Some(0 | 1)), "{checked:?}");
+        }
         self.mount();
         dropped
     }

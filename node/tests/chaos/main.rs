@@ -21,6 +21,7 @@ mod network;
 mod operator;
 mod order;
 mod plan;
+mod power;
 mod producer;
 mod redeliveries;
 mod releases;

@@ -1,0 +1,96 @@
+//! What a start does and checks, so that a synced record outlasts a power cut. `storage/FORMAT.md` lists the assumptions.
+
+use std::fmt;
+use std::fs::{self, File};
+use std::io;
+
+/// Syncs the file system of an open file. A killed process or a `cp` leaves names and extents that are visible and not
+/// durable, and new records would depend on them.
+pub(super) fn sync_leftovers(file: &File) -> io::Result<()> {
+    // The first call also reports an earlier error of any file there.
+    Ok(nix::unistd::syncfs(file).or_else(|_| nix::unistd::syncfs(file))?)
+}
+
+/// Why a sync on a mount does not make records durable.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum PowerRisk {
+    NoBarriers { option: String },
+    NoJournal,
+    Untested { kind: String },
+}
+
+impl PowerRisk {
+    /// The risk of the mount that this line of proc_pid_mountinfo(5) describes.
+    pub(super) fn of(mount: &str, device: (u32, u32)) -> Option<Self> {
+        let has_cache = narad_storage::has_volatile_cache(device);
+        Self::judge(mount, has_cache, lacks_journal(device))
+    }
+
+    fn judge(mount: &str, has_cache: bool, lacks_journal: bool) -> Option<Self> {
+        let mut fields = mount.split_once(" - ")?.1.split(' ');
+        let (kind, options) = (fields.next()?, fields.nth(1)?);
+        let skips_flushes = |option: &&str| option.ends_with("nobarrier") || *option == "barrier=0";
+        match (kind, options.split(',').find(skips_flushes)) {
+            (_, Some(option)) if has_cache => Some(Self::NoBarriers {
+                option: option.into(),
+            }),
+            ("ext2", _) => Some(Self::NoJournal),
+            ("ext3" | "ext4" | "xfs", _) => lacks_journal.then_some(Self::NoJournal),
+            // These have a warning of their own.
+            ("overlay" | "tmpfs" | "ramfs", _) => None,
+            _ => Some(Self::Untested { kind: kind.into() }),
+        }
+    }
+}
+
+/// Whether the device has an ext4 file system without a journal.
+fn lacks_journal((major, minor): (u32, u32)) -> bool {
+    let task = || {
+        let device = fs::read_link(format!("/sys/dev/block/{major}:{minor}")).ok()?;
+        let name = device.file_name()?.to_str()?;
+        fs::read_to_string(format!("/sys/fs/ext4/{name}/journal_task")).ok()
+    };
+    task().is_some_and(|task| task.trim() == "<none>")
+}
+
+impl fmt::Display for PowerRisk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NoBarriers { option } => write!(
+                f,
+                "mounted with {option}, so a sync does not flush the disk's volatile cache; mount it without that option"
+            ),
+            Self::NoJournal => f.write_str(
+                "on a file system without a journal, which a cut can leave damaged; add one with tune2fs -O has_journal",
+            ),
+            Self::Untested { kind } => write!(
+                f,
+                "on {kind}, whose syncs Narad is not tested with; use ext4 or XFS"
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::PowerRisk;
+
+    #[test]
+    fn barriers_count_only_with_a_cache_and_other_file_systems_are_named() {
+        let risk = |mount: &str, has_cache| {
+            let line = format!("2 1 259:2 / /data rw - {mount}");
+            PowerRisk::judge(&line, has_cache, false).map(|risk| risk.to_string())
+        };
+        assert_eq!(risk("ext4 /dev/sda rw,data=ordered", true), None);
+        assert_eq!(risk("xfs /dev/sda rw,attr2", true), None);
+        assert_eq!(risk("ext4 /dev/sda rw,nobarrier", false), None);
+        for (mount, cause) in [
+            ("ext4 /dev/sda rw,nobarrier", "with nobarrier"),
+            ("f2fs /dev/sda rw,fsync_mode=nobarrier", "with fsync_mode="),
+            ("ext2 /dev/sda rw", "without a journal"),
+            ("nfs4 host:/data rw", "on nfs4"),
+        ] {
+            assert!(risk(mount, true).unwrap().contains(cause), "{mount}");
+        }
+    }
+}
