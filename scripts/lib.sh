@@ -72,6 +72,13 @@ install_packages() {
     die "could not install $*" "as root: apt-get install $*"
 }
 
+# Prints the Debian mirror that apt uses here.
+debian_mirror() {
+  # shellcheck disable=SC2016
+  apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p | grep . ||
+    die "apt knows no Debian mirror" "run this on Debian, after apt-get update"
+}
+
 # version_at_least HAVE WANTED
 version_at_least() { [[ "$(printf '%s\n%s\n' "$2" "$1" | sort -V | head -n1)" == "$2" ]]; }
 

@@ -16,9 +16,7 @@ debian_tree() {
   release="$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)"
   TREE="$TARGET_DIR/package-test/$release.tar"
   [[ ! -f "$TREE" ]] || return 0
-  # shellcheck disable=SC2016
-  mirror="$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' "Codename: $release" | sed -n 1p)"
-  [[ -n "$mirror" ]] || die "apt knows no Debian mirror" "run this on Debian, after apt-get update"
+  mirror="$(debian_mirror)"
   mkdir -p "${TREE%/*}"
   say "making a minimal Debian $release"
   TMPDIR="$RUN" unshare --mount mmdebstrap --quiet --variant=apt --include=systemd-sysv "$release" "$RUN/tree.tar" "$mirror"

@@ -20,3 +20,20 @@ pub fn hides(path: &CStr) -> bool {
     }
     hidden
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_wrapper_hides_only_the_first_device_of_a_major_number() {
+        for device in std::fs::read_dir("/sys/dev/block").unwrap() {
+            let path = device.unwrap().path();
+            // Another test may just have removed its loop device.
+            let is_hidden = path.canonicalize().is_err() && path.exists();
+            assert_eq!(
+                is_hidden,
+                path.to_str().unwrap().ends_with(":0"),
+                "{path:?}"
+            );
+        }
+    }
+}

@@ -21,6 +21,10 @@ const COOP_TASKRUN: u32 = 1 << 8 | 1 << 9;
 
 static AS_ASKED: AtomicBool = AtomicBool::new(false);
 
+/// Rings for which the flag was tried.
+#[cfg(test)]
+static TRIED: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
+
 /// Makes and uses the rings of this process as glommio asks for them, from now on: for what a node is compared with.
 pub fn make_as_asked() {
     AS_ASKED.store(true, Ordering::Relaxed);
@@ -51,6 +55,8 @@ pub unsafe fn init(init: Init, entries: c_uint, ring: *mut c_void, params: *mut 
     // SAFETY: the caller's promise.
     let asked = unsafe { (*params).flags };
     if asked & IOPOLL == 0 && !is_as_asked() {
+        #[cfg(test)]
+        TRIED.fetch_add(1, Ordering::Relaxed);
         // SAFETY: the caller's promise.
         let made = unsafe {
             (*params).flags = asked | COOP_TASKRUN;
@@ -104,6 +110,9 @@ mod tests {
 
     #[test]
     fn a_ring_is_made_with_the_flag_where_it_is_known_and_wanted() {
+        drop(glommio::LocalExecutor::default());
+        let tried = super::TRIED.load(super::Ordering::Relaxed);
+        assert!(tried >= 2, "the wrapper saw {tried} rings of an executor");
         let (new, old) = (kernel::<{ COOP_TASKRUN | IOPOLL }>, kernel::<IOPOLL>);
         assert_eq!(tries(new, 0), (0, vec![COOP_TASKRUN]));
         assert_eq!(tries(old, 0), (0, vec![COOP_TASKRUN, 0]));
