@@ -6,7 +6,7 @@
 use crate::config::Config;
 use crate::messages::{Answer, ControlRequest, MoverRequest, ProposeError, Proposed, ShardRequest};
 use narad_core::ids::{
-    ClusterId, MonoMs, NodeId, NodeIncarnation, PartitionKey, RaftIndex, ShardIndex, TopicId,
+    ClusterId, MonoMs, NodeId, NodeIncarnation, PartitionKey, ShardIndex, TopicId,
 };
 use narad_core::meta::{Command, MetaState};
 use narad_core::moves::{Steer, Steering};
@@ -297,22 +297,6 @@ impl NodeContext {
             .await
             .unwrap_or_else(|Stopping| {
                 Err(ProposeError::Unknown {
-                    reason: "the node is shutting down".into(),
-                })
-            })
-    }
-
-    /// A barrier through the leader: afterwards [`NodeContext::state`] holds everything that was
-    /// committed before the call.
-    ///
-    /// # Errors
-    /// [`ProposeError`] when no leader confirmed it.
-    pub async fn barrier(&self) -> Result<RaftIndex, ProposeError> {
-        self.control
-            .ask(|answer| ControlRequest::Barrier { answer })
-            .await
-            .unwrap_or_else(|Stopping| {
-                Err(ProposeError::Unavailable {
                     reason: "the node is shutting down".into(),
                 })
             })

@@ -11,6 +11,7 @@ narad_wire::runtime_hooks!();
 
 mod accept;
 mod api;
+pub mod barrier;
 mod caller;
 pub mod cli;
 pub mod clock;

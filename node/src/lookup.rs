@@ -4,6 +4,7 @@
 //! so that a topic made through another node is found; known names never wait for anybody; that there
 //! is no such topic, for which producers give records up, is said only where a leader confirmed it.
 
+use crate::barrier::Barrier;
 use crate::context::NodeContext;
 use crate::faults;
 use crate::limits::LOOKUP_WAIT_MS;
@@ -53,11 +54,22 @@ pub(crate) async fn lookup(ctx: &NodeContext, name: &str) -> Result<Arc<Topic>, 
 }
 
 /// A barrier that gives up before a client does.
-pub(crate) async fn short_barrier(ctx: &NodeContext) -> Result<(), String> {
+pub(crate) async fn short_barrier(ctx: &NodeContext) -> Result<Barrier, String> {
     match select(pin!(ctx.barrier()), pin!(sleep(WAIT))).await {
-        Either::Left((confirmed, _)) => confirmed.map(drop).map_err(|error| error.to_string()),
+        Either::Left((confirmed, _)) => confirmed.map_err(|error| error.to_string()),
         Either::Right(_) => Err(format!("no answer within {LOOKUP_WAIT_MS} ms")),
     }
+}
+
+/// A barrier before an operator's order deletes records of a topic.
+pub(crate) async fn barrier_to_delete(ctx: &NodeContext) -> Result<Barrier, WireFault> {
+    short_barrier(ctx).await.map_err(|why| {
+        let message = format!(
+            "nothing is deleted, because no leader confirms which children need the records: {why}"
+        );
+        WireFault::new(ErrorCode::Unavailable, message)
+            .hint("try again; narad cluster members shows who is away")
+    })
 }
 
 /// Refuses a feature that some member's release does not know. A node that has just started may not have heard of an
@@ -88,6 +100,10 @@ pub(crate) async fn lookup_for(
     if partition.is_none_or(|index| (index.0 as usize) < topic.partitions.len()) {
         return Ok(topic);
     }
-    select(pin!(ctx.barrier()), pin!(sleep(WAIT))).await;
+    short_barrier(ctx).await.map_err(|why| {
+        let known = topic.partitions.len();
+        let message = format!("{name} has {known} partitions here, and no leader confirms that it has not grown: {why}");
+        WireFault::new(ErrorCode::Unavailable, message).hint("try again shortly, or at another node")
+    })?;
     topic_of(&ctx.state(), name)
 }

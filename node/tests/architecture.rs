@@ -16,8 +16,8 @@ const ARROWS: [(&str, &str, &[&str]); 13] = [
     ("node/hooks", "narad-hooks", &[]),
     ("node/hooks/cflags", "shlex", &[]),
     ("node/core", "narad-core", &[]),
-    ("storage", "narad-storage", &["narad-core"]),
-    ("node/raft", "narad-raft", &["narad-storage"]),
+    ("storage", "narad-storage", &["narad-core", "narad-hooks"]),
+    ("node/raft", "narad-raft", &["narad-hooks", "narad-storage"]),
     ("node/sqs", "narad-sqs", &["narad-core"]),
     ("schema", "narad-schema", &[]),
     (
@@ -167,6 +167,27 @@ fn modules_of_the_node_import_only_earlier_ones() {
             );
         }
     });
+}
+
+#[test]
+fn records_are_deleted_only_with_a_barrier_and_threads_are_awaited_with_bounded_wakers() {
+    let deletions = ["layout::delete_", "log.delete_before(", "log.retain("];
+    for dir in ["node/src", "node/raft/src", "storage/src", "wire/src"] {
+        each_source(&root().join(dir), &mut |path, text| {
+            let text: String = text
+                .split("#[cfg(test)]")
+                .take(1)
+                .flat_map(str::split_whitespace)
+                .collect();
+            let may_delete = dir != "node/src" || path.ends_with("barrier.rs");
+            let deletes = deletions.iter().any(|call| text.contains(call));
+            assert!(may_delete || !deletes, "{path:?} needs a `Barrier`");
+            assert!(
+                !text.contains(".spawn_blocking("),
+                "{path:?} needs `wakers::blocking`"
+            );
+        });
+    }
 }
 
 /// A watched value stays locked to the end of the statement that reads it, and a spawned task runs at once. A second read

@@ -1,7 +1,7 @@
 //! Calls about this very node: its disk space, and its part of a bug report.
 
 use super::Api;
-use crate::lookup::lookup;
+use crate::lookup::{barrier_to_delete, lookup};
 use crate::messages::ShardRequest;
 use crate::shard::produce::Placed;
 use crate::shard::upkeep::describe::local_stats;
@@ -18,8 +18,8 @@ impl Api {
     /// Deletes the topic's acknowledged records here. Answers their number and bytes.
     pub(crate) async fn trim(&self, name: &str) -> Result<(u64, u64), WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
-        // A child that was just attached needs its records. A full disk may keep this node from catching up.
-        let _ = crate::lookup::short_barrier(self.ctx()).await;
+        // The name may belong to a newer topic by now.
+        barrier_to_delete(self.ctx()).await?;
         let topic = lookup(self.ctx(), name).await?.id;
         self.may_still_change(name)?;
         self.audit(json!({ "command": "trim_topic", "name": name }));

@@ -9,7 +9,7 @@ use super::registration::refused;
 use crate::context::NodeContext;
 use crate::limits;
 use crate::messages::ProposeError;
-use narad_core::ids::{NodeId, PartitionKey, RaftIndex};
+use narad_core::ids::{NodeId, PartitionKey};
 use narad_core::meta::{EpochEnd, Member, MemberStatus, MetaState};
 use narad_core::planner::{DrainHold, Plan};
 use narad_wire::client::{
@@ -207,7 +207,7 @@ impl Core {
 pub(crate) async fn known(
     ctx: &NodeContext,
     node: &NodeId,
-    barrier: impl Future<Output = Result<RaftIndex, ProposeError>>,
+    barrier: impl Future<Output = Result<impl Sized, ProposeError>>,
 ) -> Result<(), WireFault> {
     let mentions =
         |state: &MetaState| state.members.contains_key(node) || state.removed.contains_key(node);

@@ -49,13 +49,14 @@ impl Mover {
         {
             return Ok(());
         }
-        self.ctx.barrier().await.map_err(|e| text(&e))?;
+        let barrier = self.ctx.barrier().await.map_err(|e| text(&e))?;
         let state = self.ctx.state();
         for staging in left {
             let gone = self.may_delete(&state, staging.key, &staging.path).await;
             // A move may have begun during the call to the owner.
             if gone && idle(staging.key) {
-                layout::delete_staging(&self.root, staging.key, staging.move_id)
+                barrier
+                    .delete_staging(&self.root, staging.key, staging.move_id)
                     .await
                     .map_err(|e| text(&e))?;
                 self.inbound.lock().out_of_space.remove(&staging.key);
@@ -64,7 +65,8 @@ impl Mover {
         }
         for (key, path) in asides {
             if self.may_delete(&state, key, &path).await && idle(key) {
-                layout::delete_asides(&self.root, key)
+                barrier
+                    .delete_asides(&self.root, key)
                     .await
                     .map_err(|e| text(&e))?;
                 tracing::info!(%key, "bytes that were set aside are deleted: the partition is served");

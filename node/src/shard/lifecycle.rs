@@ -11,7 +11,7 @@ use crate::shard::deliver::{deadlines, saving};
 use crate::shard::limits::{FLUSHES_AT_ONCE, STOP_GRACE_MS};
 use crate::shard::produce::wals::Dispatchers;
 use crate::shard::requests;
-use crate::shard::upkeep::{idle_logs, reconcile, scrub, timers, trim};
+use crate::shard::upkeep::{idle_logs, reconcile, retention, scrub, timers, trim};
 use futures::stream::{self, StreamExt};
 use narad_core::ids::ShardIndex;
 use narad_storage::{Options, StorageError};
@@ -67,7 +67,7 @@ pub(crate) async fn run(shard: Rc<Shard>, requests: mpsc::Receiver<ShardRequest>
         glommio::spawn_local(reconcile::run(shard.clone())),
         glommio::spawn_local(deadlines::run(shard.clone())),
         glommio::spawn_local(timers::tick_sources(shard.clone())),
-        glommio::spawn_local(timers::retain(shard.clone())),
+        glommio::spawn_local(retention::retain(shard.clone())),
         glommio::spawn_local(trim::delete_acked(shard.clone())),
         glommio::spawn_local(idle_logs::trim_idle(shard.clone())),
         glommio::spawn_local(idle_logs::bound_files(shard.clone())),

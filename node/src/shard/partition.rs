@@ -481,35 +481,6 @@ impl Partition {
         }
     }
 
-    /// Deletes the segments that the topic's retention allows.
-    pub(crate) async fn retain(self: &Rc<Self>) -> Result<(), narad_storage::StorageError> {
-        let state = self.ctx.state();
-        let Some(topic) = state.topics.get(&self.key().topic) else {
-            return Ok(());
-        };
-        let settings = &topic.settings;
-        // Stamp even without a retention, because one may be set later.
-        let now = self.ctx.clock.now().inspect(|now| self.log.stamp(*now));
-        self.expire_ids().await;
-        if settings.retention_ms.is_none() && settings.retention_bytes.is_none() {
-            return Ok(());
-        }
-        let stored_before = now
-            .zip(settings.retention_ms)
-            .map(|(now, ms)| WallMs(now.0.saturating_sub(ms)));
-        let _pins = (self.hold_for_children(topic).await?, self.hold_for_ids());
-        if self
-            .log
-            .retain(stored_before, settings.retention_bytes)
-            .await?
-            > 0
-        {
-            self.wake_feeders();
-        }
-        self.apply_log_start();
-        Ok(())
-    }
-
     /// Removes deleted records from the lease table, and counts the unacked ones as expired.
     pub(crate) fn apply_log_start(&self) {
         let start = self.log.start();

@@ -111,15 +111,46 @@ fn an_owner_without_a_leader_deletes_nothing() {
     let lines = numbered("job", 5);
     produce(&server, "t", &lines);
     wait_appended(&server, 5);
-    cluster.nodes[1].kill();
-    wait_dead(&mut cluster, 0, "n2");
-    cluster.nodes[2].kill();
+    lose_majority(&mut cluster);
     wait_consumed(&server, "t", &lines);
+    says(
+        &fails(&server, &words("topic trim t")),
+        &["nothing is deleted", "no leader"],
+    );
     // Three rounds: the second finds the partition quiet.
     std::thread::sleep(std::time::Duration::from_secs(15));
     assert_eq!(partition(&server)["start"], 0);
     cluster.nodes[2].start();
     wait_start(&server, 5);
+}
+
+/// Leaves n1 alone, serving its partitions.
+fn lose_majority(cluster: &mut Cluster) {
+    cluster.nodes[1].kill();
+    wait_dead(cluster, 0, "n2");
+    cluster.nodes[2].kill();
+}
+
+#[test]
+fn retention_waits_for_a_leader() {
+    let mut cluster = Cluster::founders("space-retention", 3, &[]);
+    cluster.nodes[0].set("--segment-bytes", "1MiB");
+    let server = with_topic(&mut cluster);
+    run(&server, "topic alter t --retention-bytes 2MiB");
+    for records in 1..=4 {
+        run(&server, "produce t --count 1 --size 900KiB");
+        wait_appended(&server, records);
+        // A log takes its first record only with a leader.
+        if records == 1 {
+            lose_majority(&mut cluster);
+        }
+    }
+    wait_for("retention is due", || {
+        cluster.nodes[0].log().find("retention deletes nothing")
+    });
+    assert_eq!(partition(&server)["start"], 0);
+    cluster.nodes[2].start();
+    wait_start(&server, 2);
 }
 
 #[test]

@@ -6,6 +6,7 @@
 //! confirmed that it serves; a copy with damage in those records is set aside instead; an installed
 //! copy whose flip is unknown is left to the mover (R3).
 
+use crate::barrier::Barrier;
 use crate::failpoint::steps;
 use crate::faults;
 use crate::shard::Shard;
@@ -201,6 +202,7 @@ impl Shard {
             salvaged: self.salvaged.borrow().get(&copy).copied(),
             ..Retiring::default()
         };
+        let mut barrier = None;
         loop {
             done.damaged = self.damaged.borrow().contains(&copy);
             let state = self.ctx.state();
@@ -221,7 +223,7 @@ impl Shard {
                 }
                 RetireStep::Confirm => {
                     Self::await_report_tick().await;
-                    self.ctx.barrier().await?;
+                    barrier = Some(self.ctx.barrier().await?);
                     done.confirmed = true;
                 }
                 RetireStep::AskOwner => {
@@ -229,7 +231,8 @@ impl Shard {
                     done.served = true;
                 }
                 RetireStep::Delete { report } => {
-                    self.delete(copy).await?;
+                    let barrier = barrier.expect("`Confirm` comes before `Delete`");
+                    self.delete(barrier, copy).await?;
                     if report {
                         return self.mark_reclaimed(copy).await;
                     }
@@ -245,8 +248,8 @@ impl Shard {
         }
     }
 
-    async fn delete(&self, copy: CopyId) -> Result<(), RetireError> {
-        match layout::delete_copy(&self.root, copy).await {
+    async fn delete(&self, barrier: Barrier, copy: CopyId) -> Result<(), RetireError> {
+        match barrier.delete_copy(&self.root, copy).await {
             Ok(()) => {}
             // An interrupted attempt renamed the copy away (the next start removes the rest), or
             // the mover rolled it back.

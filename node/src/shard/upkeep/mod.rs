@@ -1,7 +1,7 @@
 //! Background work on a shard's partitions, and reports about them.
 //!
 //! `lifecycle` starts the loops. `reconcile` opens and retires partitions as the metadata changes,
-//! `timers` flushes frontiers, expires freezes and applies retention, `idle_logs` releases unused
+//! `timers` expires freezes, `retention` deletes expired records, `idle_logs` releases unused
 //! resources, and `scrub` rereads sealed segments. `trim` deletes acked records. `orders` and `backup`
 //! run on an operator's request.
 //!
@@ -15,6 +15,7 @@ mod health;
 pub(super) mod idle_logs;
 pub(crate) mod orders;
 pub(super) mod reconcile;
+pub(super) mod retention;
 pub(super) mod scrub;
 pub(super) mod timers;
 pub(super) mod trim;

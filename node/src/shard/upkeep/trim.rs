@@ -1,11 +1,12 @@
 //! Frees the disk space of acked records: on request, and by itself for topics with `delete_acked`.
 //!
-//! Invariants: records that a child lacks stay, however full the disk is; what is deleted by itself was stored before a
+//! Invariants: records that a child lacks stay, however full the disk is; what is deleted was stored before a
 //! barrier, and the children and settings that allow it were read after that barrier.
 
+use crate::barrier::Barrier;
 use crate::clock::mono_ms;
 use crate::faults;
-use crate::lookup::short_barrier;
+use crate::lookup::{barrier_to_delete, short_barrier};
 use crate::shard::Shard;
 use crate::shard::limits::{DELETE_ACKED_TICK_MS, DELETIONS_AT_ONCE};
 use crate::shard::partition::Partition;
@@ -27,9 +28,9 @@ impl Partition {
     }
 
     /// Deletes the segments below `end`, and returns the number of their records.
-    async fn delete_before(&self, end: Offset) -> Result<u64, StorageError> {
+    async fn delete_before(&self, barrier: Barrier, end: Offset) -> Result<u64, StorageError> {
         let _pin = self.hold_for_ids();
-        let records = self.log.delete_before(end).await?;
+        let records = barrier.delete_before(&self.log, end).await?;
         self.apply_log_start();
         Ok(records)
     }
@@ -40,7 +41,12 @@ impl Partition {
     }
 
     /// Acks and deletes what the topic's settings allow of the records below `hwm`.
-    async fn let_go(self: &Rc<Self>, hwm: Offset, may_delete: bool) -> Result<(), StorageError> {
+    async fn let_go(
+        self: &Rc<Self>,
+        barrier: Barrier,
+        hwm: Offset,
+        may_delete: bool,
+    ) -> Result<(), StorageError> {
         let state = self.ctx.state();
         let Some(topic) = state
             .topics
@@ -58,7 +64,7 @@ impl Partition {
         if may_delete && topic.settings.delete_acked && self.sessions.borrow().is_empty() {
             let end = self.deletable_end(topic, self.log.frontier().min(hwm));
             self.log.seal_below(end).await;
-            self.delete_before(end).await?;
+            self.delete_before(barrier, end).await?;
         }
         Ok(())
     }
@@ -67,21 +73,21 @@ impl Partition {
 impl Shard {
     /// Deletes a topic's acked records, and returns how many records and bytes were deleted.
     pub(in crate::shard) async fn trim(&self, topic: TopicId) -> Result<(u64, u64), WireFault> {
+        let open = self.open_of_topic(topic);
+        // A child whose attach the barrier misses may be owed the records that are stored from here on.
+        let ends: Vec<_> = open.iter().map(|one| one.log.hwm()).collect();
+        let barrier = barrier_to_delete(&self.ctx).await?;
         let mut sum = (0, 0);
-        for partition in self
-            .open_of_topic(topic)
-            .iter()
-            .filter(|open| open.may_consume())
-        {
+        for (partition, hwm) in open.iter().zip(ends).filter(|(one, _)| one.may_consume()) {
             let state = self.ctx.state();
             let topic = state
                 .topics
                 .get(&topic)
                 .ok_or_else(|| faults::topic_id_gone(topic))?;
             let before = partition.log.manifest().segments;
-            let deleted =
-                partition.delete_before(partition.deletable_end(topic, partition.log.frontier()));
-            let records = deleted
+            let end = partition.deletable_end(topic, partition.log.frontier().min(hwm));
+            let records = partition
+                .delete_before(barrier, end)
                 .await
                 .map_err(|error| faults::internal("trim", error))?;
             let gone = before.iter().filter(|one| one.end <= partition.log.start());
@@ -124,15 +130,18 @@ pub(crate) async fn delete_acked(shard: Rc<Shard>) {
             }
             glommio::yield_if_needed().await;
         }
-        if due.is_empty() || short_barrier(&shard.ctx).await.is_err() {
+        if due.is_empty() {
             continue;
         }
+        let Ok(barrier) = short_barrier(&shard.ctx).await else {
+            continue;
+        };
         for (partition, hwm, deletes) in due {
             // Space is freed with pauses. A deletion that is still running must not keep the next from beginning.
             let permit = permits.clone().acquire_owned().await;
             task::spawn("deleting acked records", async move {
                 let _permit = permit;
-                match partition.let_go(hwm, deletes).await {
+                match partition.let_go(barrier, hwm, deletes).await {
                     Ok(()) | Err(StorageError::Closed { .. }) => {}
                     Err(error) => {
                         tracing::warn!(copy = %partition.copy, %error, "acked records are not deleted; tried again")

@@ -1,0 +1,71 @@
+//! The proof that a read barrier has succeeded, and the deletions of records, which need one.
+//!
+//! Invariants: no other module of the node calls the storage functions that delete records (`tests/architecture.rs`). A caller
+//! reads the metadata that allows a deletion after it has got the proof.
+
+use crate::context::NodeContext;
+use crate::messages::{ControlRequest, ProposeError};
+use narad_core::ids::{CopyId, MoveId, Offset, PartitionKey, WallMs};
+use narad_storage::{Log, StorageError, layout};
+use std::path::Path;
+
+/// A leader has just confirmed this node's metadata. Only [`NodeContext::barrier`] makes one.
+#[derive(Clone, Copy, Debug)]
+pub struct Barrier(());
+
+impl NodeContext {
+    /// A barrier through the leader: afterwards [`NodeContext::state`] holds everything that was committed before the call.
+    ///
+    /// # Errors
+    /// [`ProposeError`] when no leader confirmed it.
+    pub async fn barrier(&self) -> Result<Barrier, ProposeError> {
+        let asked = self
+            .control
+            .ask(|answer| ControlRequest::Barrier { answer });
+        let answer = asked.await.map_err(|_| ProposeError::Unavailable {
+            reason: "the node is shutting down".into(),
+        })?;
+        answer.map(|_| Barrier(()))
+    }
+}
+
+impl Barrier {
+    /// See [`Log::delete_before`].
+    pub(crate) async fn delete_before(self, log: &Log, end: Offset) -> Result<u64, StorageError> {
+        log.delete_before(end).await
+    }
+
+    /// See [`Log::retain`].
+    pub(crate) async fn apply_retention(
+        self,
+        log: &Log,
+        stored_before: Option<WallMs>,
+        max_bytes: Option<u64>,
+    ) -> Result<u64, StorageError> {
+        log.retain(stored_before, max_bytes).await
+    }
+
+    /// See [`layout::delete_copy`].
+    pub(crate) async fn delete_copy(self, root: &Path, copy: CopyId) -> Result<(), StorageError> {
+        layout::delete_copy(root, copy).await
+    }
+
+    /// See [`layout::delete_staging`].
+    pub(crate) async fn delete_staging(
+        self,
+        root: &Path,
+        key: PartitionKey,
+        move_id: MoveId,
+    ) -> Result<(), StorageError> {
+        layout::delete_staging(root, key, move_id).await
+    }
+
+    /// See [`layout::delete_asides`].
+    pub(crate) async fn delete_asides(
+        self,
+        root: &Path,
+        key: PartitionKey,
+    ) -> Result<(), StorageError> {
+        layout::delete_asides(root, key).await
+    }
+}

@@ -1,0 +1,93 @@
+//! Deletes records by their topic's retention.
+//!
+//! Invariants: what is deleted was stored before a barrier, and the retention and the children were read after it. An owner
+//! that is cut off may not know that the retention was raised.
+
+use crate::barrier::Barrier;
+use crate::lookup::short_barrier;
+use crate::shard::Shard;
+use crate::shard::limits::RETENTION_TICK_MS;
+use crate::shard::partition::Partition;
+use crate::shard::upkeep::pause;
+use narad_core::ids::{Offset, WallMs};
+use narad_core::meta::Topic;
+use narad_storage::StorageError;
+use std::rc::Rc;
+
+/// The time before which records have expired, and the bytes that a partition may keep.
+fn limits(topic: &Topic, now: Option<WallMs>) -> (Option<WallMs>, Option<u64>) {
+    let settings = &topic.settings;
+    let ages = now.zip(settings.retention_ms);
+    let stored_before = ages.map(|(now, ms)| WallMs(now.0.saturating_sub(ms)));
+    (stored_before, settings.retention_bytes)
+}
+
+impl Partition {
+    /// Notes the time, and says whether the retention that is known here would delete anything.
+    async fn has_expired_records(self: &Rc<Self>) -> bool {
+        let state = self.ctx.state();
+        let Some(topic) = state.topics.get(&self.key().topic) else {
+            return false;
+        };
+        if state.allows_extras {
+            self.note_room_for_delays();
+        }
+        // Stamp even without a retention, because one may be set later.
+        let now = self.ctx.clock.now().inspect(|now| self.log.stamp(*now));
+        self.expire_ids().await;
+        let (stored_before, max_bytes) = limits(topic, now);
+        self.log.expiring(stored_before, max_bytes).bytes > 0
+    }
+
+    /// Deletes the segments below `hwm` that the topic's retention allows.
+    async fn retain(self: &Rc<Self>, barrier: Barrier, hwm: Offset) -> Result<(), StorageError> {
+        let state = self.ctx.state();
+        let Some(topic) = state.topics.get(&self.key().topic) else {
+            return Ok(());
+        };
+        let (stored_before, max_bytes) = limits(topic, self.ctx.clock.now());
+        let for_children = self.hold_for_children(topic).await?;
+        let _pins = (for_children, self.hold_for_ids(), self.log.pin(hwm));
+        let deleted = barrier.apply_retention(&self.log, stored_before, max_bytes);
+        // The log's start may have risen before a failure.
+        let deleted = deleted.await;
+        self.wake_feeders();
+        self.apply_log_start();
+        deleted.map(drop)
+    }
+}
+
+/// Applies retention to every open partition.
+pub(crate) async fn retain(shard: Rc<Shard>) {
+    loop {
+        pause(RETENTION_TICK_MS).await;
+        let mut due = Vec::new();
+        for partition in shard.open_partitions() {
+            if partition.has_expired_records().await {
+                due.push((partition.log.hwm(), partition));
+            }
+        }
+        if due.is_empty() {
+            continue;
+        }
+        let barrier = match short_barrier(&shard.ctx).await {
+            Ok(barrier) => barrier,
+            Err(why) => {
+                tracing::warn!(why, "retention deletes nothing until a leader confirms it");
+                continue;
+            }
+        };
+        for (hwm, partition) in due {
+            match partition.retain(barrier, hwm).await {
+                Ok(()) => {}
+                // The log was closed, and perhaps reopened, while earlier partitions were processed.
+                Err(StorageError::Closed { reason, .. }) => {
+                    tracing::debug!(copy = %partition.copy, reason, "no retention of a closed log");
+                }
+                Err(error) => {
+                    tracing::warn!(copy = %partition.copy, %error, "retention failed; tried again");
+                }
+            }
+        }
+    }
+}
