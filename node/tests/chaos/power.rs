@@ -10,9 +10,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-const PARTITIONS: usize = 2;
 /// Records for each partition before a cut. They reach well into the second zero-fill.
-const RECORDS: usize = 90;
+const RECORDS: usize = 110;
 const RECORD_BYTES: usize = 7_000;
 
 fn with_and_without_cache(dir: &Path, mkfs: &'static str, options: &'static str) -> Vec<Disk> {
@@ -66,15 +65,16 @@ fn survives(dir: &Path, mkfs: &'static str, options: &'static str) -> [bool; 2] 
         node.set("--data-dir", disk.dir.join("data").to_str().unwrap());
         node.start();
         node.wait_ready();
-        let create = format!("topic create t --partitions {PARTITIONS}");
-        wait_for("the topic is made", || ask(node, &create));
+        wait_for("the topic is made", || {
+            ask(node, "topic create t --partitions 2")
+        });
         let (mut acked, mut rng) = (Vec::new(), StdRng::seed_from_u64(1));
         for (round, survival) in [0.0, 0.5].into_iter().enumerate() {
-            // The partitions write at the same time, so that they share flushes.
+            // One partition alone gets no help from another's syncs. Then two write at once, and share flushes.
             std::thread::scope(|threads| {
                 let node = &*node;
-                let producers =
-                    [0, 1].map(|at| threads.spawn(move || produce(node, &disk.dir, round, at)));
+                let spawn = |at| threads.spawn(move || produce(node, &disk.dir, round, at));
+                let producers: Vec<_> = (0..=round).map(spawn).collect();
                 acked.extend(producers.into_iter().flat_map(|one| one.join().unwrap()));
             });
             node.signal(Signal::SIGSTOP);
