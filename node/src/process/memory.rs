@@ -22,10 +22,14 @@ pub(crate) fn check(memory_bytes: u64) {
     let (machine, cgroup) = limits();
     let available_bytes = machine.min(cgroup.unwrap_or(u64::MAX));
     if memory_bytes > available_bytes {
+        let holder = match available_bytes < machine {
+            true => "cgroup",
+            false => "machine",
+        };
         tracing::warn!(
             memory_bytes,
             available_bytes,
-            "the setting memory is more than the machine or the cgroup has: the kernel may end the node under load"
+            "the setting memory is more than the {holder} has: the kernel may throttle or end the node under load"
         );
     }
 }
@@ -42,21 +46,18 @@ fn cgroup_limit(root: &Path, groups: &str) -> Option<u64> {
     let places = groups.lines().filter_map(|line| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
         match controllers {
-            "" => Some((root.to_owned(), "memory.max", path)),
-            "memory" => Some((root.join("memory"), "memory.limit_in_bytes", path)),
+            // Above `memory.high` the kernel ends no process, but slows it until it misses its heartbeats.
+            "" => Some((root.to_owned(), &["memory.max", "memory.high"][..], path)),
+            "memory" => Some((root.join("memory"), &["memory.limit_in_bytes"][..], path)),
             _ => None,
         }
     });
-    let limits = places.flat_map(|(base, file, path)| {
+    let files = places.flat_map(|(base, names, path)| {
         let groups = Path::new(path.trim_start_matches('/')).ancestors();
-        groups.filter_map(move |group| {
-            read_to_string(base.join(group).join(file))
-                .ok()?
-                .trim()
-                .parse()
-                .ok()
-        })
+        let dirs = groups.map(move |group| base.join(group));
+        dirs.flat_map(move |dir| names.iter().map(move |name| dir.join(name)))
     });
+    let limits = files.filter_map(|file| read_to_string(file).ok()?.trim().parse().ok());
     limits.min()
 }
 
@@ -70,6 +71,10 @@ mod tests {
         for (file, limit) in [
             ("a/memory.max", "700\n"),
             ("a/b/memory.max", "max\n"),
+            ("a/b/memory.high", "800\n"),
+            ("a/c/memory.high", "600\n"),
+            ("a/c/d/memory.high", "max\n"),
+            ("e/memory.high", "500\n"),
             ("memory/memory.limit_in_bytes", "900\n"),
         ] {
             let path = root.path().join(file);
@@ -78,6 +83,8 @@ mod tests {
         }
         let limit = |groups| cgroup_limit(root.path(), groups);
         assert_eq!(limit("0::/a/b\n"), Some(700));
+        assert_eq!(limit("0::/a/c/d\n"), Some(600));
+        assert_eq!(limit("0::/e\n"), Some(500));
         assert_eq!(limit("3:cpu:/a\n4:memory:/docker/x\n"), Some(900));
         assert_eq!((limit("0::/other\n"), limit("")), (None, None));
     }
