@@ -5,12 +5,15 @@
 
 pub(crate) mod refusal;
 
-use crate::names;
+use crate::{names, units};
+use narad_core::defaults::{APPEND_RESERVE_BYTES, DISK_FULL_BYTES};
 use narad_core::features::Feature;
 use narad_core::ids::{CopyId, NodeId, PartitionIndex, PartitionKey, TopicId};
 use narad_core::meta::{Member, MetaState};
 use narad_storage::{AppendError, StorageError};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
+use narad_wire::view::PartitionView;
+use std::path::Path;
 
 /// Longest name of anything, in bytes.
 const NAME_MAX_BYTES: usize = 255;
@@ -193,6 +196,15 @@ pub(crate) fn unknown_append(key: PartitionKey) -> WireFault {
     .hint("send them again; they may then be delivered twice")
 }
 
+/// Why a description has no figures of a partition.
+pub(crate) fn why_unknown(topic: &str, partition: &PartitionView) -> String {
+    let (index, owner) = (partition.index, &partition.owner);
+    match partition.failure.as_str() {
+        "" => format!("{owner}, the owner of {topic}/{index}, does not answer"),
+        failure => format!("{owner} cannot serve {topic}/{index}: {failure}"),
+    }
+}
+
 /// The log is being opened.
 pub(crate) fn opening(key: PartitionKey) -> WireFault {
     WireFault::new(
@@ -247,7 +259,10 @@ pub(crate) fn append_failed(key: PartitionKey, error: &AppendError) -> WireFault
         .retry_after_ms(500),
         AppendError::Full { .. } => WireFault::new(
             ErrorCode::DiskFull,
-            format!("no room for partition {}: {error}", names::partition(key)),
+            format!(
+                "no room for partition {}: its owner's disk is full",
+                names::partition(key)
+            ),
         )
         .hint("free disk space, lower the retention, or add a node")
         .retry_after_ms(1_000),
@@ -266,21 +281,48 @@ pub(crate) fn append_failed(key: PartitionKey, error: &AppendError) -> WireFault
     }
 }
 
-/// Records that the ingress WAL did not take.
-pub(crate) fn wal_failed(error: &AppendError) -> WireFault {
+/// Says so if the disk of this data directory is so full that records are refused.
+pub(crate) fn full_disk(data_dir: &Path) -> Option<String> {
+    let stat = nix::sys::statvfs::statvfs(data_dir).ok()?;
+    let free_bytes = stat.blocks_available() * stat.fragment_size();
+    (free_bytes < DISK_FULL_BYTES).then(|| {
+        format!(
+            "the disk is full, so records are refused: {} are free, and the node keeps {} in reserve",
+            units::size(free_bytes),
+            units::size(APPEND_RESERVE_BYTES)
+        )
+    })
+}
+
+/// Records that the ingress WAL in this data directory did not take.
+pub(crate) fn wal_failed(error: &AppendError, data_dir: &Path) -> WireFault {
+    let mut cause = error.to_string();
     let (code, hint) = match error {
         AppendError::Closed { .. } => (
             ErrorCode::UnknownOutcome,
             "send them again at another node; see this node's log for the cause",
         ),
-        AppendError::Full { .. } => (
-            ErrorCode::DiskFull,
-            "the owners of the partitions cannot be reached; wait, or raise the WAL's cap",
-        ),
+        AppendError::Full { .. } => match full_disk(data_dir) {
+            Some(full) => {
+                cause = full;
+                (
+                    ErrorCode::DiskFull,
+                    "free disk space, lower the retention, or add a node",
+                )
+            }
+            None => {
+                cause =
+                    "it is at its cap, with records that their owners have not taken yet".into();
+                (
+                    ErrorCode::DiskFull,
+                    "narad cluster members shows who is away or full; wait, or raise --wal-cap-bytes",
+                )
+            }
+        },
         AppendError::Busy { .. } => (ErrorCode::Busy, "try again shortly"),
         AppendError::TooLarge { .. } => (ErrorCode::TooLarge, "send less at once"),
     };
-    WireFault::new(code, format!("the ingress WAL: {error}"))
+    WireFault::new(code, format!("the ingress WAL: {cause}"))
         .hint(hint)
         .retry_after_ms(if code == ErrorCode::TooLarge { 0 } else { 100 })
 }

@@ -80,6 +80,8 @@ pub const SEGMENT_BYTES: u64 = 256 << 20;
 /// Free bytes that the appends of logs and ingress WALs leave on a disk: what closing files in order,
 /// their lists and the Raft log need.
 pub const APPEND_RESERVE_BYTES: u64 = 256 << 20;
+/// With fewer free bytes a disk counts as full: the reserve leaves no room for the largest write, of 4 MiB.
+pub const DISK_FULL_BYTES: u64 = APPEND_RESERVE_BYTES + (4 << 20);
 /// Free bytes that copies leave on a target's disk. What they may not take is what the partitions that are
 /// there already append until somebody makes room or retention does: three segments, and all that
 /// copies still write while the planner has only heard of the disk as it was a heartbeat ago.

@@ -195,6 +195,7 @@ fn members(view: &MembersView) -> String {
     let mut rows = table(&heads);
     for member in &view.members {
         let status = match (member.status.as_str(), member.draining) {
+            (_, false) if member.is_disk_full() => "alive, full".to_owned(),
             (status, false) => status.to_owned(),
             ("alive", true) => "draining".to_owned(),
             (status, true) => format!("{status}, draining"),
@@ -250,8 +251,11 @@ fn notes(member: &MemberView) -> String {
     let failed = (count > 0).then(|| format!("{id} cannot serve {count} of its partitions (failed): its /readyz and its log name them"));
     let older =
         (!features.is_empty()).then(|| format!("{id} holds back until it is upgraded: {features}"));
-    failed
-        .into_iter()
+    let full = member.is_disk_full().then(|| {
+        format!("{id} refuses records, because its disk is full: free space there, as with narad topic trim")
+    });
+    full.into_iter()
+        .chain(failed)
         .chain(older)
         .map(|note| format!("\n{}", wrap(&note)))
         .collect()

@@ -17,18 +17,33 @@ use serde::{Deserialize, Serialize};
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Health {
     status: &'static str,
+    /// Says that the disk is full. The node stays ready, because consumers free space.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
 }
 
 pub(super) async fn health(_: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Health>> {
-    Ok(Json(Health { status: "ok" }))
+    Ok(Json(Health {
+        status: "ok",
+        warning: None,
+    }))
 }
 
 pub(super) async fn ready(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Health>> {
-    let not_ready = |why| Problem::new(503, "notReady", why, "wait, or look at the node's log");
-    crate::ready::check(&call.connection.ctx)
-        .await
-        .map_err(not_ready)?;
-    Ok(Json(Health { status: "ready" }))
+    let ctx = &call.connection.ctx;
+    let warning = crate::faults::full_disk(&ctx.config.data_dir);
+    let not_ready = |why| {
+        let why = match &warning {
+            Some(warning) => format!("{why}; {warning}"),
+            None => why,
+        };
+        Problem::new(503, "notReady", why, "wait, or look at the node's log")
+    };
+    crate::ready::check(ctx).await.map_err(not_ready)?;
+    Ok(Json(Health {
+        status: "ready",
+        warning,
+    }))
 }
 
 pub(super) async fn metrics(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Reply> {
@@ -241,6 +256,9 @@ fn not_done(fault: WireFault) -> Problem {
     let (status, code) = match refusal {
         Refusal::TargetHoldsOldCopy => {
             return fault.hint("GET this path shows what is lost").into();
+        }
+        Refusal::WrongStatus | Refusal::OtherDeath => {
+            return Problem::new(409, "refused", fault.message, "see /v1/cluster/members");
         }
         Refusal::UnknownMember => (404, "notMember"),
         Refusal::MemberRemoved => (410, "notMember"),

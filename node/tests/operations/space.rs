@@ -157,3 +157,30 @@ fn the_record_that_keeps_a_disk_full_is_named_and_ending_it_frees_the_disk_as_ro
         (partition(&server)["bytes"] == 0).then_some(())
     });
 }
+
+#[test]
+fn a_full_disk_is_told_by_a_node_that_stays_ready_until_there_is_room_again_as_root() {
+    let mut cluster = Cluster::founders("space-told", 1, &[]);
+    let disk = on_small_disk(cluster.node("n1"), 512 << 20);
+    let (server, filler) = (with_topic(&mut cluster), disk.0.join("filler"));
+    let (node, value) = (&cluster.nodes[0], "x".repeat(1 << 19));
+    for is_full in [true, false] {
+        let mut change = Command::new(if is_full { "fallocate" } else { "rm" });
+        change.args(is_full.then_some("-l300M")).arg(&filler);
+        assert!(change.status().unwrap().success());
+        let told = wait_for("records are refused, or taken again", || {
+            let (_, told) = node.send("POST", "/v1/topics/t/produce", "", &value)?;
+            (told.contains("diskFull") == is_full).then_some(told)
+        });
+        assert_eq!(told.contains("disk is full"), is_full, "{told}");
+        wait_for("the members say so", || {
+            let members = json(&server, &words("cluster members"));
+            (members["members"][0]["disk_full"] == is_full).then_some(())
+        });
+        let (status, ready) = node.http("GET", "/readyz").unwrap();
+        assert_eq!(status, 200);
+        for text in [ready, run(&server, "cluster members")] {
+            assert_eq!(text.contains("disk is full"), is_full, "{text}");
+        }
+    }
+}

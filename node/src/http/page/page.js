@@ -34,6 +34,7 @@ function nodeRow(node) {
     [
       alive && node.draining ? badge("draining", "warn") : badge(node.status, alive ? "good" : "bad"),
       small(node.held),
+      node.disk_full && small("disk full: it refuses records", "bad"),
       node.failed_partitions && small(`failed partitions: ${node.failed_partitions}`, "bad"),
     ],
     node.role,
