@@ -7,6 +7,7 @@
 mod attributes;
 pub(crate) mod backup;
 mod children;
+mod following;
 pub(crate) mod gate;
 mod holders;
 pub(crate) mod keys;

@@ -169,8 +169,7 @@ impl Api {
             let described = match attach.from_start {
                 true => None,
                 false => self
-                    .shard()
-                    .describe(&[parent.id], Retention::default())
+                    .described(&[parent.id], Retention::default())
                     .await
                     .pop(),
             };

@@ -1,9 +1,9 @@
 //! Who holds what: a topic's consumers, and its unfinished records with their counts and times.
 
-use super::queues::{Missing, owners};
+use super::following::replay;
+use super::queues::Missing;
 use super::{Api, CallPermits, LargeAnswer};
 use crate::clock::mono_ms;
-use crate::consumers::owners::replay;
 use crate::faults;
 use crate::lookup::{lookup_for, topic_of};
 use crate::messages::orders::{JOBS_MAX, Order, Outcome, Place};
@@ -91,15 +91,15 @@ impl Api {
     }
 
     /// Every member is asked, since a consumer may call at any.
-    async fn sightings(&self, topic: &Topic, missing: &mut Missing) -> Outcome {
+    async fn sightings(
+        &self,
+        topic: &Arc<Topic>,
+        wanted: impl Fn(PartitionIndex) -> bool,
+    ) -> (Outcome, Missing) {
         let state = self.ctx().state();
-        let living = state
-            .members
-            .keys()
-            .filter(|id| state.is_alive(id))
-            .cloned();
-        let nodes: BTreeSet<_> = living.chain(owners(topic)).collect();
-        self.order_all(nodes, topic, &Order::Consumers, missing)
+        let living = state.members.keys().filter(|id| state.is_alive(id));
+        let living: Vec<_> = living.cloned().collect();
+        self.ask_owners(topic, &Order::Consumers, wanted, &living)
             .await
     }
 
@@ -110,9 +110,7 @@ impl Api {
             .gate
             .reserve_answer(LargeAnswer::List, &self.line)
             .await?;
-        let mut missing = Missing::default();
-        let mut found = self.sightings(&topic, &mut missing).await;
-        missing.add_silent(&topic, &found, |_| true);
+        let (mut found, missing) = self.sightings(&topic, |_| true).await;
         let recent = found.seen.iter().filter(|(_, one)| one.idle_ms < LISTED_MS);
         let holders: BTreeSet<Holder> = recent
             .map(|(holder, _)| holder)
@@ -175,17 +173,8 @@ impl Api {
         } else {
             PartitionIndex(u32::MAX)
         };
-        let (state, max, mut missing) = (
-            query.state,
-            (query.max_records as usize).clamp(1, JOBS_MAX),
-            Missing::default(),
-        );
+        let (state, max) = (query.state, (query.max_records as usize).clamp(1, JOBS_MAX));
         let wanted = |index| (from.0..=last).contains(&index);
-        let partitions = (0..).map(PartitionIndex).zip(topic.partitions.iter());
-        let nodes: BTreeSet<_> = partitions
-            .filter(|(index, _)| wanted(*index))
-            .map(|(_, one)| one.owner.clone())
-            .collect();
         // One more than is listed tells whether more follow.
         let order = Order::Jobs {
             state,
@@ -193,11 +182,12 @@ impl Api {
             last,
             max: max + 1,
         };
-        let found = self.order_all(nodes, &topic, &order, &mut missing).await;
-        missing.add_silent(&topic, &found, wanted);
+        let (found, mut missing) = self.ask_owners(&topic, &order, wanted, &[]).await;
         let seen = match state {
             JobState::InFlight if !found.jobs.is_empty() => {
-                self.sightings(&topic, &mut missing).await.seen
+                let (sighted, unreached) = self.sightings(&topic, wanted).await;
+                missing.merge(unreached);
+                sighted.seen
             }
             _ => Default::default(),
         };

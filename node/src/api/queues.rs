@@ -4,6 +4,7 @@
 //! has not done its part is named.
 
 use super::Api;
+use super::following::{is_changing_owner, past_moves};
 use crate::faults;
 use crate::lookup::{lookup, short_barrier};
 use crate::messages::orders::{Order, Outcome, Place, QueueOrder};
@@ -13,13 +14,14 @@ use crate::shard::upkeep::{orders, pause};
 use futures::future::join_all;
 use narad_core::access::Operation;
 use narad_core::features::Feature;
-use narad_core::ids::{Epoch, NodeId, Offset, PartitionIndex};
+use narad_core::ids::{Epoch, NodeId, Offset, PartitionIndex, PartitionKey};
 use narad_core::meta::{EpochEnd, Setting, Topic, TopicSettings};
 use narad_core::reclaim::has_log;
 use narad_core::retention::Retention;
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::view::{JobAction, PauseView, PurgeView, Unreached};
 use serde_json::json;
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,25 +34,16 @@ const AGAIN_MS: u64 = RECONCILE_RETRY_MS / 10;
 pub(super) struct Missing(BTreeMap<NodeId, String>);
 
 impl Missing {
-    pub(super) fn add(&mut self, node: &NodeId, reason: impl ToString) {
+    pub(super) fn merge(&mut self, other: Self) {
+        for (node, reason) in other.0 {
+            self.add(&node, reason);
+        }
+    }
+
+    fn add(&mut self, node: &NodeId, reason: impl ToString) {
         self.0
             .entry(node.clone())
             .or_insert_with(|| reason.to_string());
-    }
-
-    /// Names the owners of the partitions that have a log, are `wanted`, and are not in the outcome.
-    pub(super) fn add_silent(
-        &mut self,
-        topic: &Topic,
-        outcome: &Outcome,
-        wanted: impl Fn(PartitionIndex) -> bool,
-    ) {
-        for (index, owner) in silent(topic, outcome).filter(|(index, _)| wanted(*index)) {
-            self.add(
-                owner,
-                format!("its partition {index} is moving, being opened or has failed"),
-            );
-        }
     }
 
     /// Names the nodes whose disks may still hand over records, after a forced promotion.
@@ -94,7 +87,14 @@ fn silent<'a>(
         .map(|(index, one)| (index, &one.owner))
 }
 
-pub(super) fn owners(topic: &Topic) -> BTreeSet<NodeId> {
+const fn key(topic: &Topic, partition: PartitionIndex) -> PartitionKey {
+    PartitionKey {
+        topic: topic.id,
+        partition,
+    }
+}
+
+fn owners(topic: &Topic) -> BTreeSet<NodeId> {
     topic
         .partitions
         .iter()
@@ -134,7 +134,7 @@ impl Api {
     }
 
     /// Gives an order to some nodes at once, and merges what they answer.
-    pub(super) async fn order_all(
+    async fn order_all(
         &self,
         nodes: impl IntoIterator<Item = NodeId>,
         topic: &Topic,
@@ -162,6 +162,75 @@ impl Api {
             }
         }
         all
+    }
+
+    /// Names the owners of the partitions that have a log, are `wanted`, and are not in the outcome.
+    async fn name_silent(
+        &self,
+        topic: &Topic,
+        outcome: &Outcome,
+        wanted: impl Fn(PartitionIndex) -> bool,
+        missing: &mut Missing,
+    ) {
+        for (index, owner) in silent(topic, outcome).filter(|(index, _)| wanted(*index)) {
+            if !missing.0.contains_key(owner) {
+                let cause = self.why_silent(topic, index).await;
+                missing.add(owner, format!("its partition {index} {cause}"));
+            }
+        }
+    }
+
+    /// Why a partition has taken no order, although its owner has answered.
+    async fn why_silent(&self, topic: &Topic, index: PartitionIndex) -> String {
+        let described = self
+            .shard()
+            .describe(&[topic.id], Retention::default())
+            .await;
+        let view = described
+            .first()
+            .and_then(|view| view.partitions.get(index.0 as usize));
+        match view.filter(|view| !view.failure.is_empty()) {
+            Some(view) => format!("has failed: {}", view.failure),
+            None if is_changing_owner(&self.ctx().state(), key(topic, index)) => {
+                "is changing its owner".into()
+            }
+            None => "is being opened".into(),
+        }
+    }
+
+    /// Asks the owners of the `wanted` partitions, and `others`. It follows partitions that move meanwhile.
+    pub(super) async fn ask_owners(
+        &self,
+        topic: &Arc<Topic>,
+        what: &Order,
+        wanted: impl Fn(PartitionIndex) -> bool,
+        others: &[NodeId],
+    ) -> (Outcome, Missing) {
+        let ask = async || {
+            let now = self
+                .ctx()
+                .state()
+                .topics
+                .get(&topic.id)
+                .unwrap_or(topic)
+                .clone();
+            let partitions = (0..).map(PartitionIndex).zip(now.partitions.iter());
+            let owners = partitions
+                .filter(|(index, _)| wanted(*index))
+                .map(|(_, one)| &one.owner);
+            let nodes: BTreeSet<_> = owners.chain(others).cloned().collect();
+            let mut missing = Missing::default();
+            let outcome = self.order_all(nodes, &now, what, &mut missing).await;
+            (now, outcome, missing)
+        };
+        let lacks = |(now, outcome, _): &(Arc<Topic>, Outcome, Missing)| {
+            let lacking = silent(now, outcome).filter(|(index, _)| wanted(*index));
+            lacking.map(|(index, _)| key(now, index)).collect()
+        };
+        let (now, outcome, mut missing) = past_moves(self.ctx(), ask, lacks).await;
+        self.name_silent(&now, &outcome, &wanted, &mut missing)
+            .await;
+        (outcome, missing)
     }
 
     /// The topic as a leader has just confirmed it, for a caller who may change it.
@@ -224,7 +293,7 @@ impl Api {
             let now = now.ok_or_else(|| faults::unknown_topic(topic.name.as_str()))?;
             round(&now, outcome, missing).await;
             if missing.explains(&now, outcome) || Instant::now() >= until {
-                missing.add_silent(&now, outcome, |_| true);
+                self.name_silent(&now, outcome, |_| true, missing).await;
                 return Ok(now);
             }
             pause(AGAIN_MS).await;
@@ -319,17 +388,55 @@ impl Api {
             .who
             .user()
             .map_or_else(|| "an operator".into(), |user| format!("user {user}"));
-        let outcome = self.order_at(
-            &assignment.owner,
-            &topic,
-            Order::Settle { place, action, by },
-        );
-        match outcome.await?.partitions.is_empty() {
-            true => Err(faults::opening(narad_core::ids::PartitionKey {
-                topic: topic.id,
-                partition: index,
-            })),
-            false => Ok(()),
+        self.settle_at_owner(&topic, place, action, by).await
+    }
+
+    /// Gives an order about one record to its partition's owner, and again to the next if the partition moves.
+    async fn settle_at_owner(
+        &self,
+        topic: &Topic,
+        place: Place,
+        action: JobAction,
+        by: String,
+    ) -> Result<(), WireFault> {
+        let (index, what) = (place.0, Order::Settle { place, action, by });
+        // A former owner has carried it out, and hands the change over with its lease table.
+        let was_begun = Cell::new(false);
+        let give = async || {
+            let owner = self
+                .ctx()
+                .state()
+                .assignment(key(topic, index))
+                .map(|now| now.owner.clone());
+            let owner = owner.ok_or_else(|| faults::unknown_topic(topic.name.as_str()))?;
+            match self.order_at(&owner, topic, what.clone()).await {
+                Ok(outcome) => {
+                    was_begun.set(was_begun.get() || outcome.records > 0);
+                    // A second give-back could end the lease of the record's next consumer.
+                    let is_final = was_begun.get() && action == JobAction::GiveBack;
+                    Ok(is_final || !outcome.partitions.is_empty())
+                }
+                Err(fault) if was_begun.get() && fault.detail == orders::DONE_ALREADY => Ok(true),
+                Err(fault) => Err(fault),
+            }
+        };
+        let lacks = |done: &Result<bool, WireFault>| {
+            Vec::from_iter(matches!(done, Ok(false)).then(|| key(topic, index)))
+        };
+        if past_moves(self.ctx(), give, lacks).await? {
+            return Ok(());
         }
+        let message = format!(
+            "{}/{index} {}",
+            topic.name,
+            self.why_silent(topic, index).await
+        );
+        let code = match was_begun.get() {
+            true => ErrorCode::UnknownOutcome,
+            false => ErrorCode::Unavailable,
+        };
+        Err(WireFault::new(code, message)
+            .hint("give the order again once narad topic describe shows the partition's figures")
+            .retry_after_ms(100))
     }
 }

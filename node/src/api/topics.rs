@@ -1,6 +1,7 @@
 //! Topics: create, list, describe, alter, delete and locate.
 
 use super::Api;
+use super::following::past_moves;
 use crate::faults;
 use crate::lookup::lookup;
 use crate::messages::ReplayRange;
@@ -10,7 +11,7 @@ use futures::StreamExt;
 use narad_core::access::{AccessChange, Operation};
 use narad_core::features::Feature;
 use narad_core::ids::{
-    ClusterId, NodeId, Offset, PartitionIndex, RecoveryId, TopicId, TopicName, WallMs,
+    ClusterId, NodeId, Offset, PartitionIndex, PartitionKey, RecoveryId, TopicId, TopicName, WallMs,
 };
 use narad_core::meta::{Command, Holdings, Refusal, Reply};
 use narad_core::meta::{Member, MetaState, Setting, TopicSettings};
@@ -94,7 +95,18 @@ impl Api {
     /// These topics with their figures.
     pub(super) async fn described(&self, ids: &[TopicId], retention: Retention) -> Vec<TopicView> {
         let _charge = self.room_for(ids, true).await;
-        self.shard().describe(ids, retention).await
+        let unknown = |views: &Vec<TopicView>| {
+            let all = views
+                .iter()
+                .flat_map(|view| view.partitions.iter().map(|one| (view.id, one)));
+            let silent = all.filter(|(_, one)| !one.known && one.failure.is_empty());
+            Vec::from_iter(silent.map(|(id, one)| PartitionKey {
+                topic: TopicId(id),
+                partition: PartitionIndex(one.index),
+            }))
+        };
+        let describe = async || self.shard().describe(ids, retention).await;
+        past_moves(self.ctx(), describe, unknown).await
     }
 
     /// Whether a node was removed, and all topics. A barrier comes first because the caller discards records of other topics.

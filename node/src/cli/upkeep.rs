@@ -74,14 +74,29 @@ pub(super) async fn report(session: &Session, file: &Path) -> CliResult {
     )
 }
 
+/// Rounds of a trim. Each follows the partitions that have moved during the one before.
+const TRIM_ROUNDS_MAX: usize = 3;
+
 pub(super) async fn trim(session: &Session, name: &str) -> CliResult {
-    let nodes = session.locate(name).await?.nodes;
-    let trimmed = join_all(
-        nodes
-            .iter()
-            .map(|node| session.trim_topic(&node.addr, name)),
-    )
-    .await;
+    // A description waits until a partition that has just moved is open at its new owner.
+    let epochs = async || {
+        let topic = session.describe_topic(name).await?;
+        CliResult::Ok(Vec::from_iter(topic.partitions.iter().map(|one| one.epoch)))
+    };
+    let (mut before, mut trimmed) = (epochs().await?, Vec::new());
+    for _ in 0..TRIM_ROUNDS_MAX {
+        let nodes = session.locate(name).await?.nodes;
+        let each = nodes.into_iter().map(async |node| {
+            let outcome = session.trim_topic(&node.addr, name).await;
+            outcome.map_err(|error| at_node(&node.id, error))
+        });
+        trimmed.retain(Result::is_ok);
+        trimmed.extend(join_all(each).await);
+        match epochs().await {
+            Ok(now) if now != before => before = now,
+            _ => break,
+        }
+    }
     let (records, bytes) = trimmed
         .iter()
         .flatten()
@@ -98,10 +113,9 @@ pub(super) async fn trim(session: &Session, name: &str) -> CliResult {
             text,
         )?;
     }
-    nodes
-        .iter()
-        .zip(trimmed)
-        .try_for_each(|(node, outcome)| outcome.map(drop).map_err(|error| at_node(&node.id, error)))
+    trimmed
+        .into_iter()
+        .try_for_each(|outcome| outcome.map(drop))
 }
 
 pub(super) fn at_node(id: &str, error: WireError) -> CliError {

@@ -12,6 +12,7 @@ use narad_wire::client::calls::Settle;
 use narad_wire::error::ErrorCode;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Repeats an order that a busy machine has let time out.
 fn order(server: &str, line: &str) -> Value {
@@ -141,6 +142,65 @@ fn purges_beside_moves_and_a_producer_end_all_before_them_and_nothing_after() {
             !got.iter().any(|line| line.starts_with("before")),
             "{got:?}"
         );
+    }
+}
+
+#[test]
+fn no_order_or_question_fails_because_its_partition_moves() {
+    let mut cluster = Cluster::founders("orders-moving", 2, &[]);
+    let server = with_topic(&mut cluster);
+    produce(&server, "t", &numbered("job", 2_000));
+    wait_appended(&server, 2_000);
+    let call = |node: &Node, method: &str, rest: &str| {
+        let (status, body) = node
+            .send(method, &format!("/v1/topics/t{rest}"), "", "")
+            .unwrap();
+        let is_whole = !body.contains(r#""known":false"#) && !body.contains(r#""reason":"#);
+        assert!(status < 300 && is_whole, "{method} {rest}: {status} {body}");
+    };
+    let (nodes, discarded) = (&cluster.nodes, AtomicU64::new(0));
+    let discard = |node: &Node| {
+        let offset = discarded.fetch_add(1, Ordering::Relaxed);
+        if offset < 2_000 {
+            call(
+                node,
+                "POST",
+                &format!("/discard?partition=0&offset={offset}"),
+            );
+        }
+    };
+    let purge = |node: &Node| call(node, "POST", "/purge");
+    let look = |node: &Node| {
+        for rest in [
+            "",
+            "/records?partition=0&max=1",
+            "/jobs?max=1",
+            "/consumers",
+        ] {
+            call(node, "GET", rest);
+        }
+    };
+    let orders: [&(dyn Fn(&Node) + Sync); 2] = [&discard, &purge];
+    for order in orders {
+        std::thread::scope(|scope| {
+            let moves = scope.spawn(|| {
+                ["n2", "n1"]
+                    .repeat(2)
+                    .iter()
+                    .for_each(|to| move_to(&server, to))
+            });
+            let moves = std::sync::Arc::new(moves);
+            for (node, work) in nodes.iter().flat_map(|node| [(node, order), (node, &look)]) {
+                let moves = moves.clone();
+                scope.spawn(move || {
+                    while !moves.is_finished() {
+                        work(node);
+                    }
+                });
+            }
+        });
+        let left = 2_000_u64.saturating_sub(discarded.swap(2_000, Ordering::Relaxed));
+        assert_eq!(unfinished(&server), left);
     }
 }
 

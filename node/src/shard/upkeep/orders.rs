@@ -1,7 +1,8 @@
 //! Carries out an operator's orders on this shard's partitions of a topic.
 //!
 //! Invariants: a partition that is between two owners does nothing and is not named in the outcome; a change is saved
-//! before it is reported.
+//! before its partition is named. A partition that moves away before the save is not named either: its records are
+//! counted, and the order goes on at the next owner.
 
 use crate::clock::mono_ms;
 use crate::context::NodeContext;
@@ -19,6 +20,9 @@ use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::JobAction;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+
+/// The detail of the refusal of an order about a record that is finished.
+pub(crate) const DONE_ALREADY: &str = "done_already";
 
 /// The merged outcome of this node's shards.
 pub(crate) async fn on_all_shards(
@@ -55,11 +59,24 @@ fn not_given_back(why: NotGivenBack, partition: &Partition, offset: Offset) -> W
         format!("record {offset} of {place} {what}"),
     )
     .hint(hint)
+    .detail(if matches!(why, NotGivenBack::Done) {
+        DONE_ALREADY
+    } else {
+        ""
+    })
 }
 
 impl Partition {
     fn takes_orders(self: &Rc<Self>) -> bool {
         self.may_consume() && self.leases.borrow().takes_orders()
+    }
+
+    /// Whether this copy's epoch has ended, which closes its log.
+    pub(super) fn has_left(&self) -> bool {
+        let state = self.ctx.state();
+        state
+            .assignment(self.key())
+            .is_none_or(|now| now.epoch != self.copy.epoch)
     }
 }
 
@@ -110,7 +127,7 @@ impl Shard {
             } => {
                 partitions.retain(|one| one.key().partition == index);
                 if let Some(partition) = partitions.first() {
-                    self.settle_job(partition, offset, action, &by).await?;
+                    return self.settle_job(partition, offset, action, &by).await;
                 }
             }
         }
@@ -155,14 +172,12 @@ impl Shard {
                 .borrow_mut()
                 .purge(partition.log.hwm().min(*end))?;
             drop(idle);
-            Some(self.save_order(&partition).await.map(|()| (index, records)))
+            Some(self.save_order(&partition, records).await)
         });
         let purged: Vec<_> = purges.buffer_unordered(FLUSHES_AT_ONCE).collect().await;
         let mut outcome = Outcome::default();
         for one in purged.into_iter().flatten() {
-            let (index, records) = one?;
-            outcome.partitions.insert(index);
-            outcome.records += records;
+            outcome.merge(one?);
         }
         Ok(outcome)
     }
@@ -173,7 +188,7 @@ impl Shard {
         offset: Offset,
         action: JobAction,
         by: &str,
-    ) -> Result<(), WireFault> {
+    ) -> Result<Outcome, WireFault> {
         let (key, hwm) = (partition.key(), partition.log.hwm());
         if offset >= hwm {
             let message = format!(
@@ -188,7 +203,7 @@ impl Shard {
         // The lock also keeps a handover waiting.
         let idle = partition.dead_lettering.lock().await;
         if !partition.takes_orders() {
-            return Err(faults::opening(key));
+            return Ok(Outcome::default());
         }
         let (now, run) = (mono_ms(), Run::of(offset));
         partition.expire_leases(now);
@@ -206,10 +221,11 @@ impl Shard {
             JobAction::Discard => partition.leases.borrow_mut().skip(run),
         }
         drop(idle);
-        self.save_order(partition).await
+        self.save_order(partition, 1).await
     }
 
-    async fn save_order(&self, partition: &Partition) -> Result<(), WireFault> {
+    /// Saves an order that has touched so many records.
+    async fn save_order(&self, partition: &Partition, records: u64) -> Result<Outcome, WireFault> {
         partition.leases_changed();
         partition.signals.arrivals.notify_waiters();
         let saved = async {
@@ -217,12 +233,23 @@ impl Shard {
             // Another task may still be writing the frontier.
             partition.log.persist_meta().await
         };
-        saved.await.map_err(|error| {
-            let place = names::partition(partition.key());
-            let message = format!("the order is carried out in {place}, but is not saved: {error}");
-            WireFault::new(ErrorCode::UnknownOutcome, message)
-                .hint("give it again; see the node's log")
-        })
+        let mut outcome = Outcome {
+            records,
+            ..Outcome::default()
+        };
+        let cause = match saved.await {
+            Ok(()) => {
+                outcome.partitions.insert(partition.key().partition);
+                return Ok(outcome);
+            }
+            Err(_) if partition.has_left() => return Ok(outcome),
+            Err(_) if *self.ctx.stop.borrow() => "its owner is shutting down".into(),
+            Err(error) => error.to_string(),
+        };
+        let place = names::partition(partition.key());
+        let message = format!("the order is carried out in {place}, but is not saved: {cause}");
+        Err(WireFault::new(ErrorCode::UnknownOutcome, message)
+            .hint("give it again; see the node's log"))
     }
 }
 
