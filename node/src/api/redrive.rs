@@ -48,10 +48,13 @@ impl Api {
         self.await_own_records(&source).await;
         let counts = self.count(&source).await?;
         if !counts.is_whole {
-            let fault = WireFault::new(
-                ErrorCode::Unavailable,
-                format!("an owner of a partition of {name} does not answer"),
-            );
+            let described = self.described(&[source.id], Default::default()).await;
+            let mut partitions = described.iter().flat_map(|view| &view.partitions);
+            let message = match partitions.find(|one| !one.known) {
+                Some(unknown) => faults::why_unknown(name, unknown),
+                None => format!("an owner of a partition of {name} has not answered in time"),
+            };
+            let fault = WireFault::new(ErrorCode::Unavailable, message);
             return Err(fault.hint("narad cluster members shows who is away"));
         }
         let redrive = Redrive {

@@ -5,6 +5,7 @@
 //! that topic's children would get them again, it is ordered, or the caller cannot produce to it.
 
 mod plan;
+mod withheld;
 
 use super::connect::Session;
 use super::error::{CliError, CliResult};
@@ -197,7 +198,7 @@ async fn drive(session: &Session, plan: &Plan<'_>, held: &mut Vec<Lease>) -> Cli
         let fate =
             |one: &Delivery<Record>| plan.fate(one.lease.partition, one.lease.offset, &one.record);
         let (stay, go): (Vec<_>, Vec<_>) = session
-            .consume_once_full(from, BATCH)
+            .consume_to_redrive(from, BATCH)
             .await?
             .into_iter()
             .map(|one| (fate(&one), one))
@@ -268,8 +269,9 @@ fn check_complete(plan: &Plan<'_>, moved: u64) -> CliResult {
         return Err(CliError::new(
             "incomplete",
             format!(
-                "{} more are delayed, spent, or with another consumer",
-                plan.wanted - moved
+                "{} more were not handed out: {}",
+                plan.wanted - moved,
+                withheld::causes(&plan.from)
             ),
             "run it again later",
         ));

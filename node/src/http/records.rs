@@ -123,16 +123,16 @@ impl Message {
 
 /// A time as in `500ms` or `1m30s`; absent or empty is 0.
 pub(super) fn millis(name: &str, text: Option<&str>) -> Answer<u32> {
-    let Some(text) = text.filter(|text| !["", "0"].contains(text)) else {
+    let Some(text) = text.filter(|text| !text.is_empty()) else {
         return Ok(0);
     };
-    let time = humantime::parse_duration(text).map_err(|why| {
+    let ms = crate::units::parse_with_unit(text).map_err(|why| {
         Problem::invalid(
             format!("{name}: {why}"),
             "write a time as in 500ms, 10s or 1m30s",
         )
     })?;
-    Ok(time.as_millis().try_into().unwrap_or(u32::MAX))
+    Ok(ms.try_into().unwrap_or(u32::MAX))
 }
 
 /// The length of a lease or of a nack's delay. The API's own refusal would quote the field of the RPC schema.
@@ -155,7 +155,7 @@ pub(super) struct Destination {
     pub(super) partition: Option<u32>,
     /// The time of the records; default: the node's clock.
     timestamp_ms: Option<u64>,
-    /// A header of the records, as `NAME=VALUE`; it may be repeated.
+    /// A header of the records, as `NAME=VALUE` or `Name: value`; it may be repeated.
     #[serde(default)]
     header: Vec<String>,
     /// They are not delivered until so long from now, as in `10m`.
@@ -225,14 +225,13 @@ impl Destination {
             .filter(|text| !text.is_empty())
             .collect();
         let headers = given.iter().map(|text| {
-            let at = text.iter().position(|byte| *byte == b'=').ok_or_else(|| {
+            crate::typed::header(text).ok_or_else(|| {
                 let message = format!(
                     "header={} has no value",
                     quoted(&String::from_utf8_lossy(text))
                 );
                 Problem::invalid(message, "write header=NAME=VALUE")
-            })?;
-            Ok((&text[..at], &text[at + 1..]))
+            })
         });
         Ok(Extras::new(
             fields,
@@ -311,6 +310,8 @@ pub(super) struct LeaseParams {
     consumer: Option<String>,
     /// A receipt handle to ack first; empty: none. If that fails, nothing is leased.
     ack: Option<String>,
+    /// `true`: the caller only moves the records, so a `max_leases` below 1024 does not bound it.
+    redrive: Option<bool>,
 }
 
 impl LeaseParams {
@@ -327,6 +328,7 @@ impl LeaseParams {
             wait_ms: millis("wait", self.wait.as_deref())?,
             partition: self.partition.map(PartitionIndex),
             consumer: self.consumer.clone().unwrap_or_default(),
+            redrive: self.redrive.unwrap_or_default(),
             ..Consume::default()
         };
         let api = call.api().await?;
@@ -426,10 +428,15 @@ pub(super) async fn consume(
         (Some(offset), Some(partition)) => {
             let batch = query.params.await_record(call, partition, offset).await?;
             if batch.records.is_empty() && offset < batch.hwm.0 {
+                let fate = if offset < batch.start.0 {
+                    "deleted"
+                } else {
+                    "damaged"
+                };
                 return Err(Problem::new(
                     410,
                     "gone",
-                    format!("the record at {offset} is deleted or damaged"),
+                    format!("the record at {offset} is {fate}"),
                     format!("go on at offset {}", batch.next),
                 ));
             }

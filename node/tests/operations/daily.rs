@@ -209,6 +209,35 @@ fn redrive_takes_what_the_filter_wants_behind_more_others_than_can_be_leased() {
 }
 
 #[test]
+fn a_redrive_moves_batches_however_few_leases_its_topic_gives_to_workers() {
+    let mut cluster = Cluster::founders("daily-redrive-one", 1, &[]);
+    let server = with_topic(&mut cluster);
+    ok(
+        &server,
+        &words("topic create dead --partitions 1 --max-leases 1"),
+    );
+    let lines = [numbered("other", 150), numbered("wanted", 150)].concat();
+    produce(&server, "dead", &lines);
+    wait_for("they are stored", || {
+        let plan = json(&server, &words("topic redrive dead --to t --dry-run"));
+        (plan["waiting"] == 300).then_some(())
+    });
+    let moved = json(
+        &server,
+        &words("topic redrive dead --to t --contains wanted"),
+    );
+    assert_eq!(moved["records"], 150);
+    let node = &cluster.nodes[0];
+    wait_metric(node, r#"narad_calls_total{call="Consume",outcome="ok"} 1"#);
+    for (query, leased) in [("", 1), ("", 0), ("?redrive=true", 100)] {
+        let (_, body) = node
+            .http("POST", &format!("/v1/topics/dead/leases{query}"))
+            .unwrap();
+        assert_eq!(body.lines().count(), leased, "{query}");
+    }
+}
+
+#[test]
 fn trim_keeps_what_a_consumer_or_a_child_lacks() {
     let mut cluster = Cluster::founders("daily-trim", 1, &[]);
     let server = with_topic(&mut cluster);

@@ -259,6 +259,7 @@ impl Runner {
             consumer: "SQS move task".into(),
             // With several records of a group in a batch, those after a refused one would overtake it.
             runs: false,
+            redrive: true,
             ..Consume::default()
         };
         // Dropping them gives back those that are not acked.
@@ -324,9 +325,16 @@ impl Runner {
         let origin = target.filter(|target| target.settings.dead_letter.as_ref() == Some(source));
         // A consumer of the dead letters could forge a story, to have a record sent with this user's grants.
         if origin.is_none() && self.redrive.to.is_none() {
-            let message = format!(
-                "a message was sent to {source} directly, or by a queue whose dead letters no longer go there"
-            );
+            let message = match target {
+                _ if name.is_empty() => format!("a message was sent to {source} directly"),
+                None => format!(
+                    "a message came from {}, which does not exist any more",
+                    faults::shown(name)
+                ),
+                Some(_) => format!(
+                    "a message came from {name}, whose dead letters no longer go to {source}"
+                ),
+            };
             return Err(faults::invalid(
                 message,
                 "start a task with a DestinationArn",

@@ -1,5 +1,6 @@
 //! What a redrive will do, worked out without taking a lease. A dry run prints this plan, and a real run follows it.
 
+use super::withheld::{blocked, unblock, why_blocked};
 use super::{BATCH, RedriveArgs};
 use crate::cli::connect::Session;
 use crate::cli::error::{CliError, CliResult};
@@ -115,8 +116,7 @@ pub(super) fn no_destination(from: &TopicView, records: u64) -> CliError {
     }
     if records > 0 {
         let count = Count::Exactly(records).of("record");
-        message +=
-            &format!("; {count} there came from another topic, or from one that is not noted");
+        message += &format!("; {count} there lack a story that names one of them");
     }
     let hint = "say where they go with --to TOPIC; peek --json shows their stories, and --header narad.topic=NAME chooses those of one topic";
     CliError::usage(message, hint)
@@ -132,9 +132,10 @@ impl<'a> Plan<'a> {
     pub(super) async fn make(
         session: &Session,
         args: &'a RedriveArgs,
-        from: TopicView,
+        mut from: TopicView,
         to: Vec<TopicView>,
     ) -> CliResult<Self> {
+        unblock(&mut from);
         let mut plan = Self {
             args,
             from,
@@ -260,7 +261,7 @@ impl<'a> Plan<'a> {
         if !partition.known {
             return Err(CliError::new(
                 "unavailable",
-                format!("the owner of {name}/{} does not answer", partition.index),
+                crate::faults::why_unknown(name, partition),
                 "see narad cluster members",
             ));
         }
@@ -348,7 +349,7 @@ impl<'a> Plan<'a> {
                 move_below,
                 requeue_below,
             });
-            let withheld = delayed(partition).saturating_add(partition.backlog.spent);
+            let withheld = blocked(partition) + partition.backlog.delayed + partition.backlog.spent;
             // Owners tell how many records they withhold, not which.
             exact &= withheld == 0 || moves == 0 || moves == scan.waiting;
             expected += moves.min(scan.waiting.saturating_sub(withheld));
@@ -441,9 +442,10 @@ impl<'a> Plan<'a> {
                 "they are out with consumers".to_owned(),
             ),
             (
-                sum(delayed),
-                "they are delayed, or behind records that are out".to_owned(),
+                sum(|one| one.backlog.delayed),
+                "they are delayed".to_owned(),
             ),
+            (sum(blocked), why_blocked(&self.from).to_owned()),
             (
                 self.too_large,
                 format!("they are larger than the --max-record-bytes of {to}"),
@@ -480,11 +482,4 @@ impl<'a> Plan<'a> {
         }
         touches
     }
-}
-
-/// Records that wait and that a consumer gets only later.
-const fn delayed(partition: &PartitionView) -> u64 {
-    let backlog = &partition.backlog;
-    let blocked = backlog.blocked.saturating_sub(backlog.behind_key);
-    backlog.delayed.saturating_add(blocked)
 }

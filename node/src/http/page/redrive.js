@@ -45,6 +45,14 @@ function* bodies(records) {
 
 const handles = (records) => records.map(({ receipt_handle }) => ({ receipt_handle }));
 
+// Says why so many records were not handed out, by the figures from before the redrive.
+function withheld(partitions, records) {
+  const causes = [["in_flight", "with consumers"], ["delayed", "delayed"], ["spent", "spent"]]
+    .map(([figure, text]) => [sum(partitions, (one) => one[figure]), text]);
+  causes.push([records - sum(causes, ([some]) => some), "held back by earlier records"]);
+  return `Of these: ${causes.filter(([some]) => some > 0).map(([some, text]) => `${count(some)} ${text}`).join(", ")}.`;
+}
+
 class Redrive {
   moved = new Map();
   stayed = new Map();
@@ -109,7 +117,7 @@ class Redrive {
       }
       // In an ordered topic, a record that stays must hold back the later ones of its key.
       const max = this.from.settings.ordered ? 1 : Math.min(left, BATCH_RECORDS);
-      const query = `partition=${partition.index}&max=${max}&wait=2s&visibility=${VISIBILITY_MS}ms&consumer=redrive`;
+      const query = `partition=${partition.index}&max=${max}&wait=2s&visibility=${VISIBILITY_MS}ms&consumer=redrive&redrive=true`;
       const leased = await lines("POST", `${this.path}/leases?${query}`);
       const later = leased.filter((one) => one.offset >= partition.hwm);
       this.held.push(...handles(later));
@@ -126,14 +134,14 @@ class Redrive {
     const troubles = [];
     for (const partition of this.from.partitions) {
       const trouble = (failure) => troubles.push(`Partition ${partition.index}: ${failure.message}`);
-      if (!partition.known) trouble(new Error("Its owner does not answer, so its records stay."));
+      if (!partition.known) trouble(new Error(`Its records stay: ${partition.failure || "its owner does not answer"}.`));
       else if (!this.unacked) await this.drain(partition).catch(trouble);
       while (this.held.length) await lines("POST", `${this.path}/nacks?delay=0s`, this.held.splice(0, BATCH_RECORDS)).catch(trouble);
     }
     const rest = sum(this.from.partitions, unfinished) - sum([...this.moved.values(), ...this.stayed.values()], Number);
     const why = this.signal.aborted || troubles.length
       ? "The redrive stopped early."
-      : "Others hold them, or they are delayed, spent or behind records that stay. Try later, or use narad topic redrive.";
+      : `${withheld(this.from.partitions, rest)} Try later, or use narad topic redrive.`;
     return [
       !this.moved.size && note("No record went back.", "warn"),
       [...this.moved].map(([to, records]) => note(`${counted(records, "record")} went back to ${to}.`, "good")),

@@ -1,0 +1,48 @@
+//! The waiting records of a dead-letter topic that a redrive does not get, and why.
+
+use narad_core::defaults::LEASES_MAX;
+use narad_wire::view::{Count, PartitionView, TopicView};
+
+/// Takes the records that only a low `max_leases` blocks out of the figures, since that bound is not the redrive's.
+pub(super) fn unblock(topic: &mut TopicView) {
+    let bound = u64::from(topic.settings.max_leases);
+    if topic.all_settings.paused || bound >= LEASES_MAX as u64 {
+        return;
+    }
+    for backlog in topic.partitions.iter_mut().map(|one| &mut one.backlog) {
+        if backlog.in_flight + backlog.retries() >= bound {
+            backlog.blocked = backlog.behind_key;
+        }
+    }
+}
+
+/// Records that are due, and that their partition holds back for another cause than their key.
+pub(super) const fn blocked(partition: &PartitionView) -> u64 {
+    let backlog = &partition.backlog;
+    backlog.blocked.saturating_sub(backlog.behind_key)
+}
+
+/// What is said of the [`blocked`] records.
+pub(super) const fn why_blocked(topic: &TopicView) -> &'static str {
+    match topic.all_settings.paused {
+        true => "it is paused",
+        false => "they are blocked, and narad topic describe says by what",
+    }
+}
+
+/// Why wanted records have not come, by the figures from before the redrive.
+pub(super) fn causes(topic: &TopicView) -> String {
+    let sum = |figure: fn(&PartitionView) -> u64| Count::sum(topic, figure).records();
+    let all = [
+        (sum(|one| one.backlog.delayed), "delayed"),
+        (sum(|one| one.backlog.spent), "spent"),
+        (sum(blocked), "blocked"),
+        (sum(|one| one.backlog.in_flight), "leased"),
+    ];
+    let some = all.into_iter().filter(|(records, _)| *records > 0);
+    let some = Vec::from_iter(some.map(|(records, state)| format!("{records} {state}")));
+    match some.is_empty() {
+        true => "another consumer has taken them meanwhile".into(),
+        false => format!("{} has {}", topic.name, some.join(", ")),
+    }
+}
