@@ -90,7 +90,7 @@ impl Caller {
                 "this node requires TLS".into(),
                 "use the cluster's ca.crt: narad --certs-dir DIR, or https".into(),
             ),
-            Some(denial) => self.words(denial, name),
+            Some(denial) => self.words(ctx, denial, name),
         };
         ctx.metrics
             .access
@@ -112,7 +112,12 @@ impl Caller {
         }
     }
 
-    fn words(&self, denial: Denial, name: &str) -> (&'static str, String, String) {
+    fn words(
+        &self,
+        ctx: &NodeContext,
+        denial: Denial,
+        name: &str,
+    ) -> (&'static str, String, String) {
         let who = &self.who;
         match denial {
             Denial::NoLogin => (
@@ -122,7 +127,13 @@ impl Caller {
             ),
             Denial::LoginEnded => (
                 denied::LOGIN_ENDED,
-                format!("{who} does not exist, or has a new password or token"),
+                match who.user() {
+                    Some(user) if ctx.state().access.users.contains_key(user) => {
+                        format!("{who} has a new password or token")
+                    }
+                    Some(_) => format!("{who} does not exist"),
+                    None => format!("{who} was removed from the cluster"),
+                },
                 "log in again, or ask an administrator".into(),
             ),
             Denial::NoNode => (

@@ -151,7 +151,16 @@ fn may_begin(named: &Named, topic: &str, target: &NodeId) -> Result<(), WireFaul
         return refuse(Refusal::OwnerDead);
     }
     if !state.can_receive(target) {
-        return refuse(Refusal::CannotReceive);
+        let (is, hint) = match state.is_alive(target) {
+            true => (
+                "draining",
+                "choose another node, or cancel its decommission",
+            ),
+            false => ("marked dead", "choose another node, or start it again"),
+        };
+        let message = format!("{target} is {is} and cannot receive partitions");
+        let fault = refusal::fault(&Refusal::CannotReceive).hint(hint);
+        return Err(WireFault { message, ..fault });
     }
     Ok(())
 }

@@ -129,6 +129,10 @@ impl Api {
                 }
                 None => fault.hint("try again: it has changed since"),
             },
+            Refusal::WrongStatus => {
+                let message = format!("{id} is alive, and only a dead node can be given up");
+                WireFault { message, ..fault }.hint("decommission it instead, which loses nothing")
+            }
             Refusal::OtherDeath => {
                 let message =
                     format!("{id} was heard since its loss was listed: nothing was changed");

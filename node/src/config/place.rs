@@ -172,7 +172,8 @@ pub(super) fn binds(args: &ServeArgs, closed: bool, problems: &mut Problems) -> 
     });
     if let Some(http) = http {
         problems.check(http != listen && http != bulk, "--http", || {
-            format!("{http} is taken by --listen or --bulk")
+            let other = if http == listen { "--listen" } else { "--bulk" };
+            format!("{http} is taken by {other}")
         });
     }
     Some(Binds { listen, bulk, http })
@@ -232,9 +233,12 @@ fn parse_cpus(text: &str) -> Result<Vec<usize>, String> {
                 return Err(format!("CPU {cpu} is named twice"));
             }
             if !allowed.contains(&cpu) {
-                return Err(format!(
-                    "CPU {cpu} does not exist or is not allowed to this process"
-                ));
+                let exists =
+                    std::path::Path::new(&format!("/sys/devices/system/cpu/cpu{cpu}")).exists();
+                return Err(match exists {
+                    true => format!("CPU {cpu} is not allowed to this process"),
+                    false => format!("CPU {cpu} does not exist"),
+                });
             }
             list.push(cpu);
         }

@@ -32,7 +32,10 @@ fn a_dead_node_is_given_up_and_hands_over_what_it_has_when_it_comes_back() {
     let early = produce_everywhere(&server, "t", 6, 150);
     // A living node is not given up.
     let refused = fails(&server, &["cluster", "forget", "n3", "--accept-loss"]);
-    assert!(refused.contains("not in the state"), "{refused}");
+    assert!(
+        refused.contains("is alive, and only a dead node"),
+        "{refused}"
+    );
     cluster.node("n3").kill();
     wait_dead(&mut cluster, 0, "n3");
 

@@ -110,7 +110,9 @@ impl Shard {
             Duration::from_millis(PEER_APPEND_MS),
         )
         .await?;
-        self.ctx.full_of_delays.note(key, is_full);
+        self.ctx
+            .full_of_delays
+            .note(key, is_full.then_some(crate::delays::Bound::OfOwner));
         Ok(appended)
     }
 }
