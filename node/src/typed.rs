@@ -1,7 +1,9 @@
-//! Addresses, lists and paths as people type them, for nodes and clients alike.
+//! Addresses, lists, headers and paths as people type them, for nodes and clients alike.
 //!
 //! What this file keeps true: blanks do not matter, and a usual mistake is named as what it is.
 
+pub(crate) mod lengths;
+pub(crate) mod number;
 pub(crate) mod spelling;
 
 use std::net::IpAddr;
@@ -26,6 +28,25 @@ pub(crate) fn boolean(text: &str) -> Option<bool> {
         "false" | "f" | "no" | "n" | "off" | "0" => Some(false),
         _ => None,
     }
+}
+
+/// The name and the value of a header that is written as `NAME=VALUE`, `NAME = VALUE` or `Name: value`. A colon without
+/// a blank is a part of the name if `=` follows, as in `app:tenant=7`.
+pub(crate) fn header(text: &[u8]) -> Option<(&[u8], &[u8])> {
+    let equals = text.iter().position(|byte| *byte == b'=');
+    let before = &text[..equals.unwrap_or(text.len())];
+    let colon = before
+        .windows(2)
+        .position(|two| matches!(two, [b':', b' ' | b'\t']));
+    let at = colon
+        .or(equals)
+        .or_else(|| text.iter().position(|byte| *byte == b':'))?;
+    let (name, value) = (&text[..at], &text[at + 1..]);
+    let is_spaced = text[at] == b':' || name.ends_with(b" ");
+    Some((
+        name.trim_ascii(),
+        if is_spaced { value.trim_ascii() } else { value },
+    ))
 }
 
 /// The text of a TOML file.
@@ -131,6 +152,25 @@ mod tests {
     fn blanks_in_lists_do_not_matter() {
         let typed = [" a = x:1", "", "b=y:2 c=z:3\r\n", "d=w:4, "].map(String::from);
         assert_eq!(list(&typed), ["a=x:1", "b=y:2", "c=z:3", "d=w:4"]);
+    }
+
+    #[test]
+    fn a_header_is_split_where_its_writer_has_split_it() {
+        for (text, name, value) in [
+            ("a=b: c ", "a", "b: c "),
+            ("a = b", "a", "b"),
+            ("Authorization: Basic YQ==\r", "Authorization", "Basic YQ=="),
+            ("Link:http://h/", "Link", "http://h/"),
+            ("app:tenant=7", "app:tenant", "7"),
+            ("a:", "a", ""),
+        ] {
+            assert_eq!(
+                header(text.as_bytes()),
+                Some((name.as_bytes(), value.as_bytes())),
+                "{text}"
+            );
+        }
+        assert_eq!(header(b"a"), None);
     }
 
     #[test]

@@ -3,10 +3,23 @@
 //! What this file keeps true: a unit is never guessed. `KiB MiB GiB TiB` are powers of 1024,
 //! `KB MB GB TB` powers of 1000, a bare number is bytes; anything else is refused with an example.
 
-use narad_wire::duration::parse_duration;
+use crate::faults::shown;
+use crate::typed::{lengths, number};
+use narad_wire::duration::{parse_backoff, parse_duration};
 
-const UNITS: [(&str, u64); 9] = [
+/// Ms from which a fraction is rounded up. Below, it shows that seconds were meant.
+const MS_FRACTIONS_FROM: u64 = 100;
+/// The same for a point in time: as ms, this is in 1973.
+const POINT_FRACTIONS_FROM: u64 = 100_000_000_000;
+
+const UNITS: [(&str, u64); 15] = [
     ("b", 1),
+    ("byte", 1),
+    ("bytes", 1),
+    ("ki", 1 << 10),
+    ("mi", 1 << 20),
+    ("gi", 1 << 30),
+    ("ti", 1 << 40),
     ("kib", 1 << 10),
     ("mib", 1 << 20),
     ("gib", 1 << 30),
@@ -22,19 +35,28 @@ const UNITS: [(&str, u64); 9] = [
 /// # Errors
 /// A sentence for the user when it is no size or does not fit.
 pub fn parse_size(text: &str) -> Result<u64, String> {
-    let wrong = || format!("'{text}' is not a size; write 4096, 64KiB, 1.5GiB or 2GB");
-    let text = text.trim();
-    let split = text
-        .find(|c: char| !c.is_ascii_digit() && c != '.')
-        .unwrap_or(text.len());
-    let (number, unit) = text.split_at(split);
-    let unit = unit.trim().to_ascii_lowercase();
-    let factor = if unit.is_empty() {
-        1
-    } else {
-        let found = UNITS.iter().find(|(name, _)| *name == unit);
-        found.ok_or_else(wrong)?.1
+    let wrong = || {
+        format!(
+            "'{}' is not a size; write 4096, 64KiB, 1.5GiB or 2GB",
+            shown(text)
+        )
     };
+    let (digits, unit) = text.trim().split_at(number::length(text.trim()));
+    let unit = unit.trim().to_ascii_lowercase();
+    if unit.is_empty() && !digits.is_empty() {
+        return number::whole(digits);
+    }
+    let number = number::plain(digits, false)?.ok_or_else(wrong)?;
+    if let "k" | "m" | "g" | "t" = unit.as_str() {
+        let unit = unit.to_uppercase();
+        return Err(format!(
+            "'{number}{unit}' is ambiguous; write {number}{unit}iB for powers of 1024, or {number}{unit}B"
+        ));
+    }
+    let (_, factor) = *UNITS
+        .iter()
+        .find(|(name, _)| *name == unit)
+        .ok_or_else(wrong)?;
     if let Ok(whole) = number.parse::<u64>() {
         return whole.checked_mul(factor).ok_or_else(wrong);
     }
@@ -56,8 +78,13 @@ pub fn parse_rate(text: &str) -> Result<u64, String> {
     if trimmed.eq_ignore_ascii_case("unlimited") || trimmed.eq_ignore_ascii_case("none") {
         return Ok(0);
     }
-    parse_speed(trimmed)
-        .map_err(|_| format!("'{text}' is not a rate; write 50MiB/s, 500KB/s or unlimited"))
+    match number::length(trimmed) {
+        0 => Err(format!(
+            "'{}' is not a rate; write 50MiB/s, 500KB/s or unlimited",
+            shown(text)
+        )),
+        _ => parse_speed(trimmed),
+    }
 }
 
 /// As [`parse_rate`], where 0 does not stand for `unlimited`.
@@ -66,6 +93,12 @@ pub fn parse_rate(text: &str) -> Result<u64, String> {
 /// A sentence for the user when it is no rate.
 pub fn parse_speed(text: &str) -> Result<u64, String> {
     let text = text.trim();
+    if text.ends_with("bps") || text.ends_with("bit/s") {
+        return Err(format!(
+            "'{}' counts bits; write bytes a second, as in 50MiB/s",
+            shown(text)
+        ));
+    }
     parse_size(
         text.strip_suffix("/s")
             .or_else(|| text.strip_suffix("ps"))
@@ -78,7 +111,56 @@ pub fn parse_speed(text: &str) -> Result<u64, String> {
 /// # Errors
 /// A sentence for the user when it is none or does not fit.
 pub fn parse_ms<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
-    T::try_from(parse_duration(text, 1)?).map_err(|_| format!("'{text}' is too long"))
+    let ms = match number::plain(text, true)? {
+        Some(_) => number::rounded(text, MS_FRACTIONS_FROM)
+            .map_err(|why| format!("{why} of ms; add a unit, as in 1.5s"))?,
+        None => parse_duration(&lengths::with_units(text)?, 1)?,
+    };
+    T::try_from(ms).map_err(|_| format!("'{}' is too long", shown(text)))
+}
+
+/// Parses a length of time that must have a unit, unless it is 0; ms. Other queues count seconds, and others ms.
+///
+/// # Errors
+/// A sentence for the user when it is none.
+pub fn parse_with_unit(text: &str) -> Result<u64, String> {
+    match number::plain(text, true)? {
+        Some(bare) if bare != "0" => Err(format!(
+            "time unit needed; write it with its unit, as in {bare}s or {bare}ms"
+        )),
+        _ => parse_ms(text),
+    }
+}
+
+/// Rewrites a retry backoff in the notation that nodes take.
+///
+/// # Errors
+/// A sentence for the user when it is none.
+pub fn plain_backoff(text: &str) -> Result<String, String> {
+    // After a third point, the longest wait would be read as a fraction.
+    let mark = if text.contains("...") { "..." } else { ".." };
+    let ends: Result<Vec<_>, _> = text.split(mark).map(lengths::with_units).collect();
+    let plain = ends?.join(mark);
+    parse_backoff(&plain).map(|_| plain)
+}
+
+/// Parses the number of a field or setting, whose name ends in its unit.
+///
+/// # Errors
+/// A sentence for the user when it is none.
+pub fn parse_named(name: &str, text: &str) -> Result<u64, String> {
+    if let Ok(whole) = text.parse() {
+        return Ok(whole);
+    }
+    match name {
+        _ if text.trim_start().starts_with('-') => number::whole(text),
+        "at_ms" | "time_ms" | "timestamp_ms" => number::rounded(text, POINT_FRACTIONS_FROM),
+        _ if name.ends_with("_ms") => parse_ms(text),
+        _ if name.ends_with("_bytes") || name == "memory" => parse_size(text),
+        "bytes_per_s" => parse_rate(text),
+        _ if name.ends_with("_bytes_per_s") => parse_speed(text),
+        _ => number::whole(text),
+    }
 }
 
 /// Parses a length of time with a unit, or a number of seconds.
@@ -86,7 +168,11 @@ pub fn parse_ms<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
 /// # Errors
 /// A sentence for the user when it is none.
 pub fn parse_seconds(text: &str) -> Result<std::time::Duration, String> {
-    parse_duration(text, 1_000).map(std::time::Duration::from_millis)
+    let ms = match number::plain(text, true)? {
+        Some(seconds) => parse_ms(&format!("{seconds}s")),
+        None => parse_ms(text),
+    };
+    ms.map(std::time::Duration::from_millis)
 }
 
 /// Bytes in at most four digits and a binary unit: `0 B`, `999 B`, `1.5 KiB`, `12.3 GiB`.
@@ -169,6 +255,19 @@ mod tests {
             ("1h30m", 5_400_000),
             (" 1.5 s", 1_500),
             ("1us", 1),
+            ("5e3", 5_000),
+            ("1500.25", 1_501),
+            ("+5 S", 5_000),
+            ("1,5s", 1_500),
+            ("1_500MS", 1_500),
+            ("1h0m0.5s", 3_600_500),
+            ("500µs", 1),
+            ("PT5M", 300_000),
+            ("P0Y0M1DT1H0M0,5S", 90_000_500),
+            ("0:05:00", 300_000),
+            ("1 day, 0:00:01.500000", 86_401_500),
+            ("1.00:00:01", 86_401_000),
+            ("1 Hour, 30 Minutes", 5_400_000),
         ] {
             assert_eq!(parse_ms::<u64>(text), Ok(ms), "{text}");
         }
@@ -179,12 +278,38 @@ mod tests {
     }
 
     #[test]
+    fn what_has_two_meanings_is_refused_with_both() {
+        for (parsed, cause) in [
+            (parse_ms("5M"), "minutes or months"),
+            (parse_ms("P5M"), "no fixed length"),
+            (parse_ms("1,500s"), "1500 or 1.5"),
+            (parse_ms("5:00"), "not a length of time"),
+            (parse_ms("PT"), "not a length of time"),
+            (parse_with_unit("5.0"), "5s or 5ms"),
+            (parse_size("2G"), "2GiB"),
+            (parse_size("1,024MiB"), "1024 or 1.024"),
+            (parse_rate("100Mbps"), "bits"),
+            (parse_named("at_ms", "1700000000.5"), "not a whole number"),
+        ] {
+            assert!(
+                parsed.as_ref().is_err_and(|why| why.contains(cause)),
+                "{cause}: {parsed:?}"
+            );
+        }
+        assert_eq!(parse_seconds("1.5"), parse_seconds("1500ms"));
+        assert_eq!(plain_backoff("PT1S .. 10 Min"), Ok("1s..10min".into()));
+        assert!(plain_backoff("1s...10m").is_err());
+    }
+
+    #[test]
     fn sizes_are_parsed_by_their_unit() {
         assert_eq!(parse_size("4096"), Ok(4096));
         assert_eq!(parse_size("64KiB"), Ok(64 << 10));
         assert_eq!(parse_size("1.5 GiB"), Ok(3 << 29));
         assert_eq!(parse_size("2GB"), Ok(2_000_000_000));
         assert_eq!(parse_size("7b"), Ok(7));
+        assert_eq!(parse_size("512Mi"), Ok(512 << 20));
+        assert_eq!(parse_size("1e+06"), Ok(1_000_000));
         for wrong in [
             "",
             "GiB",

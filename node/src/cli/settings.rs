@@ -1,6 +1,6 @@
 //! The flags for a topic's settings.
 
-use crate::units::{parse_ms, parse_size};
+use crate::units::{parse_ms, parse_size, plain_backoff};
 use narad_core::meta::Setting;
 use narad_wire::view::Settings;
 
@@ -25,7 +25,13 @@ macro_rules! parser {
         size::<$sent>
     };
     (RANGE, $sent:ty) => {
-        |text: &str| narad_wire::duration::parse_backoff(text).map(|_| text.to_owned())
+        plain_backoff
+    };
+    (N, $sent:ty) => {
+        crate::typed::number::whole::<$sent>
+    };
+    (BOOL, $sent:ty) => {
+        clap::builder::BoolishValueParser::new()
     };
     ($plain:ident, $sent:ty) => {
         clap::value_parser!($sent)

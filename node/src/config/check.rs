@@ -179,27 +179,35 @@ fn read_file(path: &Path, problems: &mut Problems) -> Option<ServeArgs> {
     Some(all)
 }
 
-/// One key of the file. Its name ends in its unit, which says what a text in the place of a number means.
+/// One key of the file. It takes what its flag takes, in quotes or without.
 fn setting(key: &str, value: toml::Value) -> Result<ServeArgs, String> {
     let flags = <ServeArgs as clap::Args>::augment_args(clap::Command::default());
-    let keys = || flags.get_arguments().map(|flag| flag.get_id().as_str());
-    if keys().all(|known| known != key) {
-        let meant = typed::spelling::suggestion(key, keys());
+    let Some(flag) = flags.get_arguments().find(|flag| flag.get_id() == key) else {
+        let keys = flags.get_arguments().map(|flag| flag.get_id().as_str());
+        let meant = typed::spelling::suggestion(key, keys);
         return Err(format!(
             "there is no such setting (narad serve --help lists them){meant}"
         ));
-    }
-    let number = |n: u64| {
-        i64::try_from(n)
-            .map(toml::Value::from)
-            .map_err(|_| format!("{n} is too large"))
     };
-    let value = match value.as_str() {
-        Some(text) if key.ends_with("_ms") => number(units::parse_ms(text)?)?,
-        Some(text) if key.ends_with("_bytes") || key == "memory" => {
-            number(units::parse_size(text)?)?
+    let text = match &value {
+        toml::Value::String(text) => Some(text.clone()),
+        toml::Value::Integer(number) => Some(number.to_string()),
+        toml::Value::Float(number) => Some(number.to_string()),
+        _ => None,
+    };
+    let kind = flag.get_value_names().and_then(<[_]>::first);
+    let value = match (kind.map(clap::builder::Str::as_str), text) {
+        (Some("N" | "MS" | "BYTES" | "BYTES/S"), Some(text)) => {
+            let number = units::parse_named(key, &text)?;
+            i64::try_from(number)
+                .map_err(|_| format!("{number} is too large"))?
+                .into()
         }
-        Some(text) if key.ends_with("_bytes_per_s") => number(units::parse_speed(text)?)?,
+        (Some("BOOL"), Some(text)) => typed::boolean(&text)
+            .ok_or_else(|| format!("{text:?} is neither true nor false"))?
+            .into(),
+        (_, Some(text)) if flag.get_value_delimiter().is_some() => vec![text].into(),
+        (_, Some(text)) if value.is_integer() => text.into(),
         _ => value,
     };
     let one = toml::Table::from_iter([(key.to_owned(), value)]);

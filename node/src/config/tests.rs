@@ -181,6 +181,21 @@ fn a_flag_beats_the_file_and_an_unknown_key_is_told() {
 }
 
 #[test]
+fn a_file_takes_values_as_templates_write_them() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let text = "\u{feff}heartbeat_ms = 5e2\r\nshards = '2'\r\nmemory = '1Gi'\r\nscrub_every_ms = 'P2D'\r\nrestored = 'True'\r\n";
+    std::fs::write(&file, text).unwrap();
+    let config =
+        Config::resolve(args(&with(&["--config", file.path().to_str().unwrap()]))).unwrap();
+    assert_eq!((config.timings.heartbeat_ms, config.shards), (500, 2));
+    assert_eq!(
+        (config.memory_bytes, config.restored),
+        (1 << 30, Some(true))
+    );
+    assert_eq!(config.storage.scrub_every_ms, 172_800_000);
+}
+
+#[test]
 fn every_wrong_key_of_a_file_is_told_beside_every_other_problem() {
     let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../target");
     std::fs::create_dir_all(&dir).expect("the target directory can be made");

@@ -112,6 +112,15 @@ impl<T, const STATUS: u16> Lines<T, STATUS> {
 pub(super) struct Batch<T>(Bytes, &'static Names, PhantomData<T>);
 
 impl<T> Batch<T> {
+    /// The same batch, [mended](super::mend) for the sake of its reasons.
+    pub(super) fn mended(&self) -> Option<Self> {
+        Some(Self(
+            super::mend::mended(&self.0)?.into(),
+            self.1,
+            PhantomData,
+        ))
+    }
+
     pub(super) fn parse<'a, L: Deserialize<'a>>(&'a self) -> Answer<Vec<L>> {
         let text = fields::text(&self.0).map_err(|why| why.at("the body"))?;
         let lines = Reader::new(self.1).many(text, BATCH_MAX_RECORDS)?;

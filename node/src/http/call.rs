@@ -43,9 +43,25 @@ impl Call<'_> {
         takes: &'static Takes,
         handler: impl AsyncFn(&Call<'_>, Q, B) -> Answer<R>,
     ) -> Answer<Reply> {
-        let ((body, _charge), parameters) = match B::MAX_BYTES {
-            Some(max_bytes) => (self.read(body, max_bytes).await?, Vec::new()),
-            None => (Default::default(), read_parameters(body).await?),
+        let is_small = body
+            .size_hint()
+            .upper()
+            .is_some_and(|bytes| bytes <= limits::PARAMETERS_MAX_BYTES as u64);
+        let (body, parameters, _charge) = match B::MAX_BYTES {
+            Some(max_bytes) => {
+                let (body, charge) = self.read(body, max_bytes).await?;
+                (body, Bytes::new(), charge)
+            }
+            // The reason of a nack may be a whole traceback.
+            None if !is_small && takes.takes_reason() => {
+                let (parameters, charge) = self.read(body, limits::JSON_MAX_BYTES).await?;
+                (Bytes::new(), parameters, charge)
+            }
+            None => (
+                Bytes::new(),
+                read_parameters(body).await?,
+                Charge::default(),
+            ),
         };
         self.body_unread.set(false);
         self.connection.allow(None);
@@ -118,9 +134,9 @@ pub(super) async fn read_body(
 }
 
 /// The body of a route that takes only parameters.
-async fn read_parameters(body: Incoming) -> Answer<Vec<u8>> {
+async fn read_parameters(body: Incoming) -> Answer<Bytes> {
     if body.is_end_stream() {
-        return Ok(Vec::new());
+        return Ok(Bytes::new());
     }
     let too_large = || {
         let hint = "this route takes only parameters; put them into the query";
@@ -133,7 +149,7 @@ async fn read_parameters(body: Incoming) -> Answer<Vec<u8>> {
         .collect()
         .await
     {
-        Ok(whole) => Ok(whole.to_bytes().into()),
+        Ok(whole) => Ok(whole.to_bytes()),
         Err(why) if why.is::<LengthLimitError>() => Err(too_large()),
         Err(why) => Err(Problem::unreadable("the body", why)),
     }

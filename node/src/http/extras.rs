@@ -40,8 +40,36 @@ pub(crate) fn print_headers(extras: ExtrasRef<'_>) -> Option<BTreeMap<String, He
 
 /// The `headers` of a line. A map would hide a repeated name.
 #[derive(Default, JsonSchema)]
-#[schemars(with = "BTreeMap<String, serde_json::Value>")]
-pub(super) struct GivenHeaders<'a>(Vec<(String, &'a RawValue)>);
+#[schemars(with = "HeaderForms")]
+pub(super) struct GivenHeaders<'a>(Vec<(String, Cow<'a, RawValue>)>);
+
+#[derive(JsonSchema)]
+#[serde(untagged)]
+#[allow(dead_code, reason = "only its schema is used")]
+enum HeaderForms {
+    Object(BTreeMap<String, serde_json::Value>),
+    List(Vec<serde_json::Value>),
+}
+
+/// An item of a list of headers: `["a","1"]`, `{"name":"a","value":"1"}` or `"a: 1"`.
+fn listed(item: &RawValue) -> Option<(String, Cow<'_, RawValue>)> {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Pair<'a> {
+        #[serde(alias = "key", alias = "Name", alias = "Key")]
+        name: String,
+        #[serde(borrow, alias = "Value")]
+        value: &'a RawValue,
+    }
+    // Serde reads a struct from a list of its fields too.
+    if let Ok(Pair { name, value }) = serde_json::from_str(item.get()) {
+        return Some((name, Cow::Borrowed(value)));
+    }
+    let line: String = serde_json::from_str(item.get()).ok()?;
+    let (name, value) = crate::typed::header(line.as_bytes())?;
+    let value = serde_json::value::to_raw_value(str::from_utf8(value).ok()?).ok()?;
+    Some((str::from_utf8(name).ok()?.into(), Cow::Owned(value)))
+}
 
 impl<'de: 'a, 'a> Deserialize<'de> for GivenHeaders<'a> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
@@ -57,23 +85,27 @@ impl<'de: 'a, 'a> Visitor<'de> for GivenHeaders<'a> {
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
-        while let Some(header) = map.next_entry()? {
+        while let Some((name, value)) = map.next_entry()? {
+            self.0
+                .extend((self.0.len() < READ_MAX).then_some((name, Cow::Borrowed(value))));
+        }
+        Ok(self)
+    }
+
+    fn visit_seq<A: serde::de::SeqAccess<'de>>(mut self, mut items: A) -> Result<Self, A::Error> {
+        while let Some(item) = items.next_element::<&RawValue>()? {
+            let header = listed(item).ok_or_else(|| {
+                serde::de::Error::custom(format_args!(
+                    "{} is no name with a value; send an object of names and values, or a list of pairs",
+                    quoted(item.get())
+                ))
+            })?;
             self.0.extend((self.0.len() < READ_MAX).then_some(header));
         }
         Ok(self)
     }
 
-    // Typed clients send an empty list or text for what is not set.
-    fn visit_seq<A: serde::de::SeqAccess<'de>>(self, mut items: A) -> Result<Self, A::Error> {
-        match items.next_element::<&RawValue>()? {
-            None => Ok(self),
-            Some(_) => Err(serde::de::Error::invalid_type(
-                serde::de::Unexpected::Seq,
-                &self,
-            )),
-        }
-    }
-
+    // Typed clients send an empty text for what is not set.
     fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Self, E> {
         match text {
             "" => Ok(self),
@@ -129,32 +161,24 @@ pub(super) fn timing(
     (delay, delay_ms): (Option<&str>, Option<u64>),
     (at, at_ms): (Option<&str>, Option<u64>),
 ) -> Result<Fields<'static>, Misread> {
-    let is_given = |text: &&str| !["", "0"].contains(text);
+    let is_given = |text: &&str| !text.is_empty();
     let delay = delay.filter(is_given).map(|text| {
         let hint = "write it with its unit, as in 500ms, 10m or 2h30m";
-        let time = humantime::parse_duration(text)
-            .map_err(|why| Misread::new(why.to_string(), hint).at("delay"))?;
-        Ok(u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX))
+        crate::units::parse_with_unit(text).map_err(|why| Misread::new(why, hint).at("delay"))
     });
     let at = at.filter(is_given).map(|text| {
-        // An unescaped + in a query arrives as a space.
-        let with_plus = text
-            .rsplit_once(' ')
-            .map(|(time, offset)| format!("{time}+{offset}"));
         let parsed = crate::when::parse_due(text);
-        let parsed = parsed.or_else(|why| {
-            with_plus
-                .and_then(|text| crate::when::parse_due(&text).ok())
-                .ok_or(why)
-        });
         parsed.map_err(|why| Misread::new(why, "correct it, or give a delay").at("at"))
     });
     let is_set = |ms: &u64| *ms > 0;
     let delay_ms = agreed([
-        ("delay", delay.transpose()?),
+        ("delay", delay.transpose()?.filter(is_set)),
         ("delay_ms", delay_ms.filter(is_set)),
     ])?;
-    let at_ms = agreed([("at", at.transpose()?), ("at_ms", at_ms.filter(is_set))])?;
+    let at_ms = agreed([
+        ("at", at.transpose()?.filter(is_set)),
+        ("at_ms", at_ms.filter(is_set)),
+    ])?;
     Ok(Fields {
         at: at_ms.map(WallMs),
         delay_ms: delay_ms.unwrap_or(0),

@@ -75,13 +75,22 @@ impl Reader {
         let mut json = serde_json::Deserializer::from_str(text);
         let object = Object(self, PhantomData).deserialize(&mut json);
         let object = object.map_err(|error| self.explain(&error, "", text))?;
-        match json.end() {
-            Ok(()) => Ok(object),
-            Err(_) => Err(Misread::new(
-                "more follows the object, such as a comma or a line end of CR alone",
-                "send one object, with nothing behind it",
-            )),
-        }
+        let rest = &text[json.into_iter::<IgnoredAny>().byte_offset()..];
+        let what = match rest
+            .trim_start_matches([' ', '\t', '\r', '\n'])
+            .chars()
+            .next()
+        {
+            None => return Ok(object),
+            Some(',') => "a comma",
+            Some(_) if rest.starts_with('\r') && !rest.contains('\n') => "a line end of CR alone",
+            Some('{') => "a second object",
+            Some(_) => "text",
+        };
+        Err(Misread::new(
+            format!("more follows the object: {what}"),
+            "send one object, with nothing behind it",
+        ))
     }
 
     /// Objects, or arrays of them, with any white space between. Reading stops behind the first object beyond `most`.
@@ -254,8 +263,19 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Taken<'_, 'de, A> {
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, A::Error> {
-        self.map
-            .next_value_seed(seed)
-            .inspect_err(|_| self.reader.field = Some(self.name.to_string()))
+        let value = match self.reader.names.scalar(&self.name) {
+            None => self.map.next_value_seed(seed),
+            Some(scalar) => self
+                .map
+                .next_value()
+                .and_then(|json| match scalar.read_json(json) {
+                    Ok(value) => seed.deserialize(value).map_err(Error::custom),
+                    Err(refusal) => {
+                        self.reader.refusal = Some(refusal);
+                        Err(Error::custom("refused"))
+                    }
+                }),
+        };
+        value.inspect_err(|_| self.reader.field = Some(self.name.to_string()))
     }
 }

@@ -194,10 +194,7 @@ async fn settle(call: &Call<'_>, verdict: &impl Verdict, lines: &[Line]) -> Answ
             .first()
             .and_then(|line| line.reason.as_ref())
             .filter(|_| is_nack);
-        let own = own.map(|json| {
-            json.as_str()
-                .map_or_else(|| json.to_string(), str::to_owned)
-        });
+        let own = own.cloned().map(super::scalar::text_of);
         let said = messages::Verdict::new(how, own.as_deref().unwrap_or(verdict.reason()))?;
         let leases = leases.by_ref().take(run.len()).collect();
         let results = api.settle(topic, said, leases, false, verdict.consumer());
@@ -269,7 +266,11 @@ pub(super) async fn many<V: Verdict>(
     verdict: V,
     body: Batch<Line>,
 ) -> Answer<Outcomes> {
-    let lines = body.parse()?;
+    let lines = body.parse().or_else(|why| {
+        let is_nack = matches!(verdict.how(), Ok(Settle::Nack { .. }));
+        let mended = is_nack.then(|| body.mended()).flatten();
+        mended.map_or(Err(why), |body| body.parse())
+    })?;
     drop(body);
     let settled = settle(call, &verdict, &lines).await?;
     let outcomes = settled.into_iter().map(|one| match one {

@@ -4,6 +4,7 @@
 use super::extras::{GivenHeaders, timing};
 use super::options::{Misread, Names};
 use super::payload::{Encoding, decode};
+use crate::typed::number::whole;
 use narad_core::ids::WallMs;
 use narad_core::record::{Extras, Fields, OWN_PREFIX, RecordRef};
 use schemars::JsonSchema;
@@ -65,7 +66,7 @@ pub(crate) struct NewRecord<'a> {
     timestamp_ms: Option<u64>,
     /// The same as `timestamp_ms`.
     time_ms: Option<u64>,
-    /// Names and values: a string, or `{"base64":"…"}` for other bytes. Other JSON is stored as it is written.
+    /// Names and values: a string, or `{"base64":"…"}` for other bytes. Other JSON is stored as it is written. A list of pairs is taken too.
     #[serde(borrow)]
     headers: Option<GivenHeaders<'a>>,
     /// Not delivered until so long from now, as in `10m`.
@@ -176,10 +177,9 @@ impl<'a> NewRecord<'a> {
             ("time_ms", self.time_ms),
         ])?;
         if self.offset.is_none() {
-            if self
-                .partition
-                .is_some_and(|named| partition.is_none() || named.get().parse().ok() != partition)
-            {
+            if self.partition.is_some_and(|named| {
+                partition.is_none() || whole(named.get().trim_matches('"')).ok() != partition
+            }) {
                 return Err(Misread::new(
                     "\"partition\" is not taken here",
                     "name one partition for all lines, with ?partition= or --partition",
@@ -216,11 +216,12 @@ impl<'a> NewRecord<'a> {
     }
 
     fn extras(&self) -> Result<Extras, Misread> {
-        let text = |json: Option<&'a RawValue>| json.map(|json| json.get().trim_matches('"'));
-        let mut fields = timing(
-            (text(self.delay), self.delay_ms),
-            (text(self.at), self.at_ms),
-        )?;
+        let [(_, delay), (_, at)] = [
+            from_json("delay", self.delay, None)?,
+            from_json("at", self.at, None)?,
+        ];
+        let [delay, at] = [&delay, &at].map(|bytes| str::from_utf8(bytes.as_deref()?).ok());
+        let mut fields = timing((delay, self.delay_ms), (at, self.at_ms))?;
         // A record that was read has had its wait, so a delay for the whole call applies to it too.
         fields
             .at

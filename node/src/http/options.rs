@@ -4,6 +4,7 @@
 //! sender expects an effect. Any other is ignored. The names of routes come from the types of their handlers.
 
 use super::routes::ROUTES;
+use super::scalar::Scalar;
 use crate::typed::spelling::{Difference, Spelling};
 use std::sync::LazyLock;
 
@@ -329,6 +330,8 @@ static ELSEWHERE: LazyLock<Vec<Known>> = LazyLock::new(|| {
 /// The names of one place: a route's query, its body, or a line.
 pub(crate) struct Names {
     own: Vec<String>,
+    /// Those of them that are numbers or booleans.
+    scalars: Vec<Scalar>,
     /// Names that are ignored although they are known.
     passed: &'static [&'static str],
     /// The own names, their synonyms, other queues' options for this place, and the names of the other part of the request.
@@ -340,8 +343,8 @@ pub(crate) struct Names {
 impl Names {
     /// The properties of an object's JSON Schema.
     pub(super) fn of(schema: &serde_json::Value, passed: &'static [&'static str]) -> Self {
-        let properties = schema["properties"].as_object().into_iter().flatten();
-        let own: Vec<String> = properties.map(|(name, _)| name.clone()).collect();
+        let properties = || schema["properties"].as_object().into_iter().flatten();
+        let own: Vec<String> = properties().map(|(name, _)| name.clone()).collect();
         let known = |name: &str| Known::new(name, format!("write {name}"));
         let mut near: Vec<Known> = own.iter().map(|name| known(name)).collect();
         for (name, synonyms) in SYNONYMS {
@@ -363,6 +366,7 @@ impl Names {
         }
         Self {
             own,
+            scalars: properties().filter_map(Scalar::of).collect(),
             passed,
             near,
             closed: schema["additionalProperties"] == false,
@@ -377,6 +381,10 @@ impl Names {
 
     pub(super) fn takes(&self, name: &str) -> bool {
         self.own.iter().any(|own| own == name) || self.passed.contains(&name)
+    }
+
+    pub(super) fn scalar(&self, name: &str) -> Option<&Scalar> {
+        self.scalars.iter().find(|scalar| scalar.name == name)
     }
 
     pub(super) fn list(&self) -> String {

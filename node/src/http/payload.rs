@@ -32,7 +32,8 @@ pub(crate) fn decode(
         None => json.as_bytes().into(),
         Some(plain) if !plain.contains('\\') => plain.as_bytes().into(),
         Some(_) => serde_json::from_str::<String>(json)
-            .map_err(|why| why.to_string())?
+            // Nothing else is wrong with a string that the parser has passed.
+            .map_err(|_| "it has half of a surrogate pair, which is no character")?
             .into_bytes()
             .into(),
     };

@@ -5,8 +5,10 @@ use super::call::Call;
 use super::fields::{self, skip_blanks};
 use super::limits::PARAMETERS_MAX;
 use super::line::PRINTED;
+use super::mend::mended;
 use super::options::{Misread, Names, asks_nothing, is_verdict, quoted};
 use super::reply::Answer;
+use super::scalar::text_of;
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
@@ -23,17 +25,10 @@ pub(super) struct Takes {
 
 struct Parameter {
     name: String,
-    kind: Kind,
+    /// It is text that may be given several times.
+    is_list: bool,
     /// Whether leaving it out differs from every value.
     optional: bool,
-}
-
-enum Kind {
-    Text,
-    /// Text that may be given several times.
-    List,
-    Boolean,
-    Number(std::ops::RangeInclusive<u64>),
 }
 
 /// The names and values of a query or form. A name without `=` has no value.
@@ -57,25 +52,14 @@ pub(super) fn pairs(text: &str) -> impl Iterator<Item = (Cow<'_, str>, Option<Ve
 
 impl Parameter {
     fn new((name, schema): (&String, &Value)) -> Self {
-        let most = if schema["format"] == "uint32" {
-            u32::MAX.into()
-        } else {
-            u64::MAX
-        };
-        let nullable = schema["type"].get(0);
         Self {
             name: name.clone(),
-            optional: nullable.is_some(),
-            kind: match nullable.unwrap_or(&schema["type"]).as_str() {
-                Some("array") => Kind::List,
-                Some("boolean") => Kind::Boolean,
-                Some("integer") => Kind::Number(schema["minimum"].as_u64().unwrap_or(0)..=most),
-                _ => Kind::Text,
-            },
+            is_list: schema["type"] == "array",
+            optional: schema["type"].is_array(),
         }
     }
 
-    fn read(&self, text: Option<&str>) -> Result<Value, Misread> {
+    fn read(&self, text: Option<&str>, names: &Names) -> Result<Value, Misread> {
         let name = &self.name;
         // Some libraries write an unset parameter without `=`.
         let Some(text) = text.or(self.optional.then_some("")) else {
@@ -84,28 +68,10 @@ impl Parameter {
                 format!("write {name}=VALUE"),
             ));
         };
-        let wrong = |what, hint| Misread::new(format!("{name}={} is {what}", quoted(text)), hint);
-        match &self.kind {
-            Kind::Text => Ok(text.into()),
-            Kind::List => Ok(Value::Array(vec![text.into()])),
-            _ if self.optional && text.is_empty() => Ok(Value::Null),
-            Kind::Boolean => crate::typed::boolean(text).map(Value::from).ok_or_else(|| {
-                wrong(
-                    "neither true nor false",
-                    format!("write {name}=true or {name}=false"),
-                )
-            }),
-            Kind::Number(range) => match text.parse::<u64>() {
-                Ok(number) if range.contains(&number) => Ok(number.into()),
-                _ => Err(wrong(
-                    "no number in range",
-                    format!(
-                        "write a whole number from {} to {}",
-                        range.start(),
-                        range.end()
-                    ),
-                )),
-            },
+        match names.scalar(name) {
+            Some(scalar) => scalar.read(text),
+            None if self.is_list => Ok(Value::Array(vec![text.into()])),
+            None => Ok(text.into()),
         }
     }
 }
@@ -127,6 +93,11 @@ impl Takes {
         }
     }
 
+    /// Whether the route gives leases back, with a reason.
+    pub(super) fn takes_reason(&self) -> bool {
+        self.query.takes("reason")
+    }
+
     /// `body` is that of a route which takes none, or empty.
     pub(super) fn parameters<Q: DeserializeOwned>(
         &self,
@@ -137,7 +108,11 @@ impl Takes {
             .gather(pairs(query))
             .map_err(|why| why.at("the query"))?;
         if !body.is_empty() {
-            for (name, value) in self.of_body(body).map_err(|why| why.at("the body"))? {
+            let given = self.of_body(body).or_else(|why| {
+                let mended = self.takes_reason().then(|| mended(body)).flatten();
+                mended.map_or(Err(why), |text| self.of_body(text.as_bytes()))
+            });
+            for (name, value) in given.map_err(|why| why.at("the body"))? {
                 if *all.entry(&name).or_insert(value.clone()) != value {
                     let message = format!("the query and the body differ in {name}");
                     return Err(Misread::new(message, "send it once"));
@@ -180,12 +155,7 @@ impl Takes {
             let printed = is_lease && PRINTED.contains(&name.as_str()) && !self.query.takes(name);
             !printed && !value.is_null()
         });
-        self.gather(asked.map(|(name, value)| {
-            let text = value
-                .as_str()
-                .map_or_else(|| value.to_string(), str::to_owned);
-            (name.into(), Some(text.into_bytes()))
-        }))
+        self.gather(asked.map(|(name, value)| (name.into(), Some(text_of(value).into_bytes()))))
     }
 
     fn gather<'a>(
@@ -203,7 +173,7 @@ impl Takes {
             let text = value.as_deref().map(String::from_utf8_lossy);
             let asks = || !text.as_ref().is_some_and(|text| asks_nothing(&name, text));
             if let Some(parameter) = self.parameters.iter().find(|one| one.name == name) {
-                let value = parameter.read(text.as_deref())?;
+                let value = parameter.read(text.as_deref(), &self.query)?;
                 if let (Some(Value::Array(list)), Value::Array(more)) =
                     (all.get_mut(&*name), &value)
                 {

@@ -202,10 +202,11 @@ fn check(connection: &Connection, head: &Parts, is_safe: bool) -> Answer<()> {
     if head.headers.len() > limits::HEADERS_MAX {
         return too_large("too many headers");
     }
-    let url_bytes = head
-        .uri
-        .path_and_query()
-        .map_or(0, |url| url.as_str().len());
+    // A long reason is cut, and must not fail its nack. The connection's buffer bounds it.
+    let mut pairs = head.uri.query().unwrap_or_default().split('&');
+    let reason = pairs.find(|pair| pair.starts_with("reason="));
+    let url = head.uri.path_and_query().map_or("", |url| url.as_str());
+    let url_bytes = url.len() - reason.map_or(0, str::len);
     let header_bytes: usize = head
         .headers
         .iter()

@@ -167,17 +167,11 @@ pub(super) async fn describe(call: &Call<'_>, which: Which, (): ()) -> Answer<Js
         .into());
     }
     // Its clients know no `known`, and would take the zeros for an empty partition.
-    if call.go
-        && view
-            .partitions
-            .iter()
-            .any(|one| !one.known && which.partition.is_none_or(|index| index == one.index))
-    {
-        return Err(WireFault::new(
-            ErrorCode::Unavailable,
-            "the owner of a partition does not answer",
-        )
-        .into());
+    let mut asked = (view.partitions.iter())
+        .filter(|one| which.partition.is_none_or(|index| index == one.index));
+    if let Some(unknown) = asked.find(|one| call.go && !one.known) {
+        let message = crate::faults::why_unknown(&view.name, unknown);
+        return Err(WireFault::new(ErrorCode::Unavailable, message).into());
     }
     let times = if call.go {
         call.api().await?.first_times(&view).await?
@@ -292,7 +286,10 @@ impl TopicRequest {
                 self.max_acked_ahead_per_partition,
             ),
         ])?;
-        let (view, named) = self.named();
+        let (mut view, named) = self.named();
+        view.retry_backoff = crate::units::plain_backoff(&view.retry_backoff).map_err(|why| {
+            Problem::invalid(format!("retry_backoff: {why}"), "correct it and try again")
+        })?;
         Ok((
             settings_from_view(&view).map_err(WireFault::malformed)?,
             named,

@@ -112,7 +112,7 @@ def test_fields_of_lines(node: Node, topic: str) -> None:
         ("payloadEncoding", "base64", "mean payload_encoding?"),
         ("encoding", "base64", "mean payload_encoding?"),
         ("timestamp", 1_700_000_000, "mean timestamp_ms?"),
-        ("timestamp_ms", "soon", "timestamp_ms: invalid type"),
+        ("timestamp_ms", "soon", "is not a number"),
         ("partition", 0, "?partition="),
         ("value", "other", "payload and value"),
         ("key_hex", "+f", "key_hex"),
@@ -142,7 +142,7 @@ def test_fields_of_settings(node: Node, topic: str, name: str) -> None:
     assert "belongs in the body" in said(node.http.patch(f"{topic}?retention_ms=5000", json={"max_leases": 3}))
     assert "differ" in said(node.http.patch(topic, json={"max_leases": 3, "max_in_flight_per_partition": 4}))
     assert "owner" in said(node.http.patch(topic, json={"max_leases": 3, "owner": "ann"}))
-    assert "from_start: " in said(node.http.post(f"{topic}/children", json={"child": name, "from_start": "no"}))
+    assert "from_start=" in said(node.http.post(f"{topic}/children", json={"child": name, "from_start": "maybe"}))
     assert node.get(topic)["settings"]["max_leases"] == 1_024
 
 

@@ -1,0 +1,78 @@
+//! Numbers and booleans, which a query, a JSON body and a line take in the same notations.
+
+use super::options::{Misread, quoted};
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+/// A parameter or field that is a number or a boolean.
+pub(super) struct Scalar {
+    pub(super) name: String,
+    /// `None` for a boolean.
+    range: Option<std::ops::RangeInclusive<u64>>,
+    /// Whether leaving it out differs from every value.
+    optional: bool,
+}
+
+impl Scalar {
+    /// `None` if the property's JSON Schema is of another type.
+    pub(super) fn of((name, schema): (&String, &Value)) -> Option<Self> {
+        let most = match schema["format"] == "uint32" {
+            true => u32::MAX.into(),
+            false => u64::MAX,
+        };
+        let nullable = schema["type"].get(0);
+        let range = match nullable.unwrap_or(&schema["type"]).as_str()? {
+            "boolean" => None,
+            "integer" => Some(schema["minimum"].as_u64().unwrap_or(0)..=most),
+            _ => return None,
+        };
+        Some(Self {
+            name: name.clone(),
+            range,
+            optional: nullable.is_some(),
+        })
+    }
+
+    pub(super) fn read(&self, text: &str) -> Result<Value, Misread> {
+        let name = &self.name;
+        let wrong = |why: &str, hint| Misread::new(format!("{name}={}: {why}", quoted(text)), hint);
+        if self.optional && text.is_empty() {
+            return Ok(Value::Null);
+        }
+        let Some(range) = &self.range else {
+            let hint = || format!("write {name}=true or {name}=false");
+            let value = crate::typed::boolean(text).map(Value::from);
+            return value.ok_or_else(|| wrong("it is neither true nor false", hint()));
+        };
+        let hint = || {
+            format!(
+                "write a whole number from {} to {}",
+                range.start(),
+                range.end()
+            )
+        };
+        match crate::units::parse_named(name, text) {
+            Ok(number) if range.contains(&number) => Ok(number.into()),
+            Ok(_) => Err(wrong("it is out of range", hint())),
+            Err(why) => Err(wrong(&why, hint())),
+        }
+    }
+
+    pub(super) fn read_json(&self, json: &RawValue) -> Result<Value, Misread> {
+        match serde_json::from_str(json.get()) {
+            // Typed clients send null for a switch that is not set.
+            Ok(Value::Null) if !self.optional && self.range.is_none() => Ok(false.into()),
+            Ok(Value::Null) => Ok(Value::Null),
+            Ok(value) => self.read(&text_of(value)),
+            Err(_) => self.read(json.get()),
+        }
+    }
+}
+
+/// A JSON value as a query would have it.
+pub(super) fn text_of(value: Value) -> String {
+    match value {
+        Value::String(text) => text,
+        other => other.to_string(),
+    }
+}
