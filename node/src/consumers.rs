@@ -130,6 +130,7 @@ pub(crate) struct ConsumeSpec {
     pub(crate) partition: Option<PartitionIndex>,
     pub(crate) holder: Holder,
     pub(crate) runs: bool,
+    pub(crate) redrive: bool,
     pub(crate) below: Option<Offset>,
 }
 
@@ -157,6 +158,7 @@ impl ShardConsume {
             partition: spec.partition,
             holder: spec.holder,
             runs: spec.runs,
+            redrive: spec.redrive,
             below: spec.below,
             max_bytes: spec.max_bytes,
             visibility_ms: (spec.visibility_ms != 0).then_some(u64::from(spec.visibility_ms)),
@@ -278,6 +280,7 @@ fn remote(spec: &ConsumeSpec, wait_ms: u32) -> RemoteConsume {
         partition: spec.partition,
         holder: spec.holder,
         runs: spec.runs,
+        redrive: spec.redrive,
         below: spec.below,
         max_bytes: spec.max_bytes,
         wait_ms,

@@ -211,6 +211,17 @@ pub struct MemberView {
 }
 
 impl MemberView {
+    /// Whether it lives and refuses records, because its disk is full.
+    #[must_use]
+    pub fn is_disk_full(&self) -> bool {
+        // A node that could not ask its disk tells 0 for both figures.
+        let free = self
+            .disk_free_bytes
+            .filter(|_| self.disk_used_bytes > Some(0));
+        self.status == "alive"
+            && free.is_some_and(|free| free < narad_core::defaults::DISK_FULL_BYTES)
+    }
+
     /// Features that the cluster does not use until this member is upgraded.
     #[must_use]
     pub fn holds_back(&self) -> Vec<&'static str> {

@@ -293,6 +293,22 @@ impl LeaseTable {
             || self.next_to_index(hwm, 1).is_some()
     }
 
+    /// As [`Self::take`], for a caller that only moves the records: a low bound of leases, which is meant for workers,
+    /// is raised to the default for this call.
+    pub fn take_to_redrive(
+        &mut self,
+        now: MonoMs,
+        hwm: Offset,
+        max: usize,
+        is_empty: bool,
+    ) -> Vec<Run> {
+        let own = self.policy.max_leases;
+        self.policy.max_leases = own.max(crate::defaults::LEASES_MAX as u32);
+        let runs = self.take(now, hwm, max, is_empty);
+        self.policy.max_leases = own;
+        runs
+    }
+
     /// Reserves up to `max` records for delivery: first those due again, longest overdue first,
     /// then fresh ones below `hwm`. Returns runs in offset order. A record that has to run
     /// [alone](Grant::alone) is taken by itself, and only if the answer `is_empty` so far.

@@ -132,6 +132,8 @@ pub(crate) struct Consume {
     pub(crate) holder: Option<Holder>,
     /// A key of a FIFO queue may give several records, which the caller runs in order.
     pub(crate) runs: bool,
+    /// The caller only moves the records, so a low `max_leases` does not bound it.
+    pub(crate) redrive: bool,
     /// Records from this offset on get no first delivery.
     pub(crate) below: Option<Offset>,
 }
@@ -347,6 +349,7 @@ impl Api {
             topic: topic.id,
             partition: request.partition,
             runs: request.runs,
+            redrive: request.redrive,
             below: request.below,
             name: request.topic,
             max_records: request.max_records.clamp(1, BATCH_MAX_RECORDS),
@@ -444,7 +447,7 @@ impl Api {
         let (shard, topic) = (self.shard().clone(), topic.to_owned());
         task::to_the_end("a replay", async move {
             let _permit = answer_permit;
-            owners::replay(&shard, &topic, range, local_only).await
+            super::following::replay(&shard, &topic, range, local_only).await
         })
         .await
     }

@@ -35,16 +35,16 @@ pub(super) fn within_retention(mut record: Record, topic: &TopicView) -> Record 
 
 /// Parses `NAME=VALUE`.
 pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or("write NAME=VALUE")?;
-    Ok((name.into(), value.into()))
+    let (name, value) = crate::typed::header(text.as_bytes()).ok_or("write NAME=VALUE")?;
+    Ok((
+        String::from_utf8_lossy(name).into(),
+        String::from_utf8_lossy(value).into(),
+    ))
 }
 
 /// Parses a delay in ms. Other queues count seconds, so a bare number would run a job far too early.
 pub(super) fn parse_delay(text: &str) -> Result<u64, String> {
-    match text.trim().parse::<u64>() {
-        Ok(1..) => Err(format!("write it with its unit, as in {text}s or {text}ms")),
-        _ => crate::units::parse_ms(text),
-    }
+    crate::units::parse_with_unit(text)
 }
 
 impl ProduceArgs {

@@ -37,6 +37,8 @@ pub struct LeaseRequest {
     pub holder: Holder,
     /// A key of a FIFO queue may give several records.
     pub runs: bool,
+    /// The caller only moves the records, so a low `max_leases` does not bound it.
+    pub redrive: bool,
     /// Records from this offset on get no first delivery.
     pub below: Option<Offset>,
     /// `None` uses the topic's setting.

@@ -87,6 +87,7 @@ pub(super) async fn consume(
         consumer: params.get_consumer()?.to_string()?,
         holder: Some(Holder(params.get_holder())).filter(|holder| holder.0 != 0),
         runs: params.get_runs(),
+        redrive: params.get_redrive(),
         below: Some(Offset(params.get_below())).filter(|below| below.0 != 0),
     };
     let acks = read_leases(params.get_acks()?)?;

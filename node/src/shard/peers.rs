@@ -38,6 +38,7 @@ pub(crate) struct RemoteConsume {
     pub(crate) partition: Option<PartitionIndex>,
     pub(crate) holder: Holder,
     pub(crate) runs: bool,
+    pub(crate) redrive: bool,
     pub(crate) below: Option<Offset>,
     /// How long to park at the other node.
     pub(crate) wait_ms: u32,
@@ -328,6 +329,7 @@ pub(crate) async fn consume(
         params.set_visibility_ms(wanted.visibility_ms);
         params.set_holder(wanted.holder.0);
         params.set_runs(wanted.runs);
+        params.set_redrive(wanted.redrive);
         params.set_below(wanted.below.map_or(0, |below| below.0));
         params.set_local_only(true);
     }

@@ -172,10 +172,24 @@ pub(super) async fn lease<R: Runtime>(
     addr: &Rc<str>,
     deadline: Duration,
     topic: &str,
+    asked: (ConsumeRequest, &[Lease]),
+) -> Result<Leased, WireError> {
+    lease_for(runtime, node, addr, deadline, topic, asked, false).await
+}
+
+/// As [`lease`], for a worker or for a `redrive`.
+pub(super) async fn lease_for<R: Runtime>(
+    runtime: &R,
+    node: &node::Client,
+    addr: &Rc<str>,
+    deadline: Duration,
+    topic: &str,
     (ask, acks): (ConsumeRequest, &[Lease]),
+    redrive: bool,
 ) -> Result<Leased, WireError> {
     let mut request = node.consume_request();
     let mut params = request.get();
+    params.set_redrive(redrive);
     params.set_topic(topic);
     params.set_max_records(ask.max_records);
     params.set_max_bytes(ask.max_bytes);

@@ -123,6 +123,23 @@ impl<R: Runtime> Client<R> {
         Ok(self.consume_anywhere(topic, ask).await?.records)
     }
 
+    /// As [`Self::consume_once_full`], for a caller that only moves the records. A `max_leases` below the default does
+    /// not bound it, except at nodes before 0.10.0.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn consume_to_redrive(
+        &self,
+        topic: &str,
+        ask: ConsumeRequest,
+    ) -> Result<Vec<Delivery<FullRecord>>, WireError> {
+        let deadline = self.options().deadline + Duration::from_millis(ask.wait_ms.into());
+        let leased = self.run(Kind::Question, deadline, async |node, addr, time| {
+            calls::lease_for(self.runtime(), &node, &addr, time, topic, (ask, &[]), true).await
+        });
+        Ok(leased.await?.records)
+    }
+
     pub(super) async fn consume_anywhere(
         &self,
         topic: &str,

@@ -10,6 +10,8 @@ pub(super) struct Member<'a> {
     one: &'a MemberView,
     /// Features that wait for this member's upgrade.
     holds_back: Vec<&'static str>,
+    /// It refuses records, because its disk is full.
+    disk_full: bool,
     owned_partitions: u32,
     outbound_moves: u32,
 }
@@ -18,6 +20,7 @@ pub(super) fn members<S: Serializer>(members: &[MemberView], to: S) -> Result<S:
     to.collect_seq(members.iter().map(|one| Member {
         one,
         holds_back: one.holds_back(),
+        disk_full: one.is_disk_full(),
         owned_partitions: one.owned,
         outbound_moves: one.outbound,
     }))

@@ -122,8 +122,19 @@ impl Shard {
             self.send_dead_letters(partition, &topics, runs, tells_story, failure)
                 .await
         };
+        let named = || {
+            self.ctx
+                .state()
+                .topics
+                .get(&partition.key().topic)?
+                .settings
+                .dead_letter
+                .clone()
+        };
         sent.await.map_err(|obstacle| match obstacle {
-            Obstacle::TopicMissing => WireFault::new(ErrorCode::Refused, "the topic has no dead-letter topic, or that was deleted")
+            Obstacle::TopicMissing if let Some(name) = named() => WireFault::new(ErrorCode::Refused, format!("the dead-letter topic {name} does not exist"))
+                .hint("create it, or discard the record"),
+            Obstacle::TopicMissing => WireFault::new(ErrorCode::Refused, "the topic has no dead-letter topic")
                 .hint("name one with narad topic alter --dead-letter and --max-deliveries, or discard the record"),
             other => WireFault::new(ErrorCode::Unavailable, format!("the record cannot go to the dead-letter topic: {other}"))
                 .hint("try again shortly"),

@@ -33,6 +33,7 @@ struct Quota {
     visibility_ms: u64,
     holder: Holder,
     runs: bool,
+    redrive: bool,
     below: Offset,
     /// The time at which to note first deliveries, in a queue of SQS.
     noted_at: Option<WallMs>,
@@ -135,6 +136,8 @@ impl Partition {
         let (hwm, max) = (self.log.hwm().min(quota.below), quota.max_records);
         let take = if quota.runs {
             LeaseTable::take_runs
+        } else if quota.redrive {
+            LeaseTable::take_to_redrive
         } else {
             LeaseTable::take
         };
@@ -346,6 +349,7 @@ impl Shard {
                 visibility_ms: request.visibility_ms.unwrap_or(settings.visibility_ms),
                 holder: request.holder,
                 runs: request.runs,
+                redrive: request.redrive,
                 below: request.below.unwrap_or(Offset(u64::MAX)),
                 noted_at: topic.queue.is_some().then(wall_ms),
                 is_empty: request.is_empty && delivered.is_empty(),

@@ -52,8 +52,11 @@ impl Partition {
     /// Has delayed records refused well before those that wait would stop the delivery of ready ones.
     pub(crate) fn note_room_for_delays(&self) {
         let records = self.leases.borrow().outstanding();
-        let is_full = records >= DELAYED_MAX || !self.has_memory(PRODUCERS_PERCENT);
-        if self.ctx.full_of_delays.note(self.key(), is_full) {
+        let reached = match records >= DELAYED_MAX {
+            true => Some(crate::delays::Bound::Records),
+            false => (!self.has_memory(PRODUCERS_PERCENT)).then_some(crate::delays::Bound::Memory),
+        };
+        if self.ctx.full_of_delays.note(self.key(), reached) {
             tracing::warn!(copy = %self.copy, records, "so many records wait that new delayed ones are refused");
         }
     }

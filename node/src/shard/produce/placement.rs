@@ -391,7 +391,9 @@ async fn accept_part(
                 .insert(topic.id, (last, mono_ms()));
             Placed::Accepted
         }
-        Err(error) => Placed::Refused(faults::wal_failed(&error).into()),
+        Err(error) => {
+            Placed::Refused(faults::wal_failed(&error, &shard.ctx.config.data_dir).into())
+        }
     };
     vec![outcome; count]
 }

@@ -81,9 +81,11 @@ impl Shard {
             let before = partition.log.manifest().segments;
             let deleted =
                 partition.delete_before(partition.deletable_end(topic, partition.log.frontier()));
-            let records = deleted
-                .await
-                .map_err(|error| faults::internal("trim", error))?;
+            let records = match deleted.await {
+                // A move has closed the log. The caller goes on at the next owner.
+                Err(_) if partition.has_left() => continue,
+                deleted => deleted.map_err(|error| faults::internal("trim", error))?,
+            };
             let gone = before.iter().filter(|one| one.end <= partition.log.start());
             let bytes: u64 = gone.map(|one| one.durable_len).sum();
             sum = (sum.0 + records, sum.1 + bytes);
