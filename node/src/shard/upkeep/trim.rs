@@ -86,10 +86,11 @@ impl Shard {
                 .ok_or_else(|| faults::topic_id_gone(topic))?;
             let before = partition.log.manifest().segments;
             let end = partition.deletable_end(topic, partition.log.frontier().min(hwm));
-            let records = partition
-                .delete_before(barrier, end)
-                .await
-                .map_err(|error| faults::internal("trim", error))?;
+            let records = match partition.delete_before(barrier, end).await {
+                // A move has closed the log. The caller goes on at the next owner.
+                Err(_) if partition.has_left() => continue,
+                deleted => deleted.map_err(|error| faults::internal("trim", error))?,
+            };
             let gone = before.iter().filter(|one| one.end <= partition.log.start());
             let bytes: u64 = gone.map(|one| one.durable_len).sum();
             sum = (sum.0 + records, sum.1 + bytes);
