@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# usage: scripts/newest-libc.sh
+# usage: scripts/newest-libc.sh [OPTIONS OF mmdebstrap]
 # Installs the last commit with `cargo install --git` on Debian unstable, which has the newest C library, kernel headers and
 # C compiler, and runs a job on the result. Needs root and a Debian mirror; takes minutes.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
-no_arguments "$@"
+[[ "${1:-}" != -h && "${1:-}" != --help ]] || no_arguments "$@"
 exec </dev/null
 ((EUID == 0)) || die "it needs root"
 ensure_build_tools
@@ -14,7 +14,7 @@ trap 'rm -rf --one-file-system -- "$RUN"' EXIT
 
 say "making a minimal Debian unstable"
 TMPDIR="$RUN" unshare --mount mmdebstrap --quiet --variant=essential --include=gcc,libc6-dev,make,git \
-  unstable "$RUN/root" "$(debian_mirror)"
+  "$@" unstable "$RUN/root" "$(debian_mirror)"
 git clone --quiet "$ROOT" "$RUN/root/source"
 cargo fetch --quiet --locked --manifest-path "$RUN/root/source/Cargo.toml"
 mkdir -p "$RUN"/root/{rust,root/.cargo/registry}
