@@ -1,11 +1,11 @@
-//! Has glommio 0.9 compile its copy of liburing with `-D_GNU_SOURCE`.
+//! Has glommio 0.9 compile its copy of liburing with the declarations that its `configure` saw.
 //!
-//! liburing's `configure` looks for `struct open_how` with that flag, and glommio's build script compiles without it. From glibc
-//! 2.43 on, the struct exists only under the flag, so the build fails.
+//! liburing's `configure` looks for `struct open_how` in `fcntl.h`, under `_GNU_SOURCE`, and declares the struct itself if it is not
+//! there. glibc 2.43 has it there. But glommio compiles with neither that header nor that flag, so the build fails.
 //!
 //! A manifest cannot set a variable for a dependency's build script, and `cargo install --git` reads no `.cargo/config.toml`.
 //! But a manifest can patch a crate that the script links. The script uses `cc`, and `cc` takes one type from `shlex`. So this crate
-//! takes the place of `shlex`, passes that type on, and adds the flag to `CFLAGS` before the script's `main`.
+//! takes the place of `shlex`, passes that type on, and adds the flags to `CFLAGS` before the script's `main`.
 //!
 //! Invariants: no other package's build changes; the user's own `CFLAGS` stay; no program of ours links this crate.
 
@@ -18,7 +18,7 @@ pub use published_shlex::Shlex;
 fn flags_for(package: Option<OsString>, given: Option<OsString>) -> Option<OsString> {
     (package? == "glommio").then(|| {
         let mut flags = given.unwrap_or_default();
-        flags.push(" -D_GNU_SOURCE");
+        flags.push(" -D_GNU_SOURCE -include fcntl.h");
         flags
     })
 }
@@ -42,9 +42,12 @@ mod tests {
     use super::flags_for;
 
     #[test]
-    fn only_glommio_gets_the_flag_and_keeps_those_of_the_user() {
+    fn only_glommio_gets_the_flags_and_keeps_those_of_the_user() {
         let flags = |package: &str| flags_for(Some(package.into()), Some("-O1".into()));
-        assert_eq!(flags("glommio"), Some("-O1 -D_GNU_SOURCE".into()));
+        assert_eq!(
+            flags("glommio"),
+            Some("-O1 -D_GNU_SOURCE -include fcntl.h".into())
+        );
         assert_eq!(flags("ring"), None);
         assert_eq!(flags_for(None, None), None);
     }
