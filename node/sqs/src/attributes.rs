@@ -6,7 +6,7 @@ use crate::error::{Error, Kind, Result};
 use crate::limits::{DELAY_S, IN_FLIGHT_MAX, MESSAGE_MAX_BYTES, TAGS_MAX, VISIBILITY_S, WAIT_S};
 use crate::names::{self, FIFO_SUFFIX, NAME_RULE, Site};
 use crate::policy;
-use crate::text::{is_message_text, shown};
+use crate::text::{is_message_text, shown, whole_number};
 use narad_core::defaults::{DEFAULT_PARTITIONS, LEASE_BOUND_MAX};
 use narad_core::ids::{TopicName, WallMs};
 use narad_core::meta::{Queue, Topic, TopicSettings};
@@ -52,27 +52,37 @@ pub fn unknown(name: &str) -> Error {
     Kind::InvalidAttributeName.says(format!("Unknown Attribute {}.", shown(name)))
 }
 
+/// As [`unknown`], with the cause where the name is that of an attribute.
+fn not_settable(name: &str) -> Error {
+    let why = match name {
+        "FifoQueue" | "ContentBasedDeduplication" | "DeduplicationScope" | THROUGHPUT => {
+            " Only a FIFO queue has it; leave it out."
+        }
+        _ if COUNTS.contains(&name)
+            || ["QueueArn", "CreatedTimestamp", "LastModifiedTimestamp"].contains(&name) =>
+        {
+            " It can only be read; leave it out."
+        }
+        _ => "",
+    };
+    Kind::InvalidAttributeName.says(unknown(name).message + why)
+}
+
 fn number(name: &str, text: &str, range: RangeInclusive<u32>) -> Result<u32> {
-    let number = text.parse().ok().filter(|number| range.contains(number));
-    number.ok_or_else(|| {
-        bad_value(
-            name,
-            format_args!(
-                "it must be a whole number from {} to {}",
-                range.start(),
-                range.end()
-            ),
-        )
-    })
+    whole_number(text, &range).map_err(|why| bad_value(name, why))
 }
 
 /// Whether a text is the second of two words.
 fn choice(name: &str, text: &str, words @ [first, second]: [&str; 2]) -> Result<bool> {
     let at = words
         .iter()
-        .position(|word| word.eq_ignore_ascii_case(text));
-    at.map(|at| at == 1)
-        .ok_or_else(|| bad_value(name, format_args!("it must be {first} or {second}")))
+        .position(|word| word.eq_ignore_ascii_case(text.trim()));
+    at.map(|at| at == 1).ok_or_else(|| {
+        bad_value(
+            name,
+            format_args!("it must be {first} or {second}, not {:?}", shown(text)),
+        )
+    })
 }
 
 fn truth(name: &str, text: &str) -> Result<bool> {
@@ -97,12 +107,14 @@ impl Draft {
     pub fn new(name: &str, attributes: &[(&str, &str)], now: WallMs) -> Result<Self> {
         let said = attributes.iter().find(|(name, _)| *name == "FifoQueue");
         let is_fifo = said.map_or(Ok(false), |(name, text)| truth(name, text))?;
-        if !names::is_queue(name) || is_fifo != name.ends_with(FIFO_SUFFIX) {
-            return Err(Error::invalid(
-                "QueueName",
-                name,
-                format_args!("it {NAME_RULE}"),
-            ));
+        let breach = match (names::is_queue(name), is_fifo, name.ends_with(FIFO_SUFFIX)) {
+            (false, ..) => Some(format!("it {NAME_RULE}")),
+            (_, true, false) => Some("FifoQueue is true, so the name must end in .fifo".into()),
+            (_, false, true) => Some("it ends in .fifo, so FifoQueue must be true".into()),
+            _ => None,
+        };
+        if let Some(why) = breach {
+            return Err(Error::invalid("QueueName", name, why));
         }
         let mut draft = Self {
             name: TopicName(name.into()),
@@ -205,7 +217,7 @@ impl Draft {
                 queue.allowed_sources = policy::allowed_sources(text)?;
                 self.keep(name, text);
             }
-            _ => return Err(unknown(name)),
+            _ => return Err(not_settable(name)),
         }
         Ok(())
     }

@@ -8,11 +8,11 @@ use crate::error::{Error, Kind, Result};
 use crate::limits::{ATTRIBUTES_MAX, DELAY_S};
 use crate::params::{Names, Params};
 use crate::text::{hex, is_message_text, shown};
-use base64::prelude::{BASE64_STANDARD, Engine};
+use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine};
 use md5::{Digest, Md5};
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_core::meta::Topic;
-use narad_core::record::{Extras, Fields, Record, RecordRef};
+use narad_core::record::{Extras, ExtrasRef, Fields, Record, RecordRef};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
@@ -66,6 +66,13 @@ fn is_attribute_name(name: &str) -> bool {
         && !is_reserved("amazon.")
 }
 
+/// Bytes, unless there are none. Some encoders wrap their lines, and some leave the padding out.
+fn unbase64(text: &str) -> Option<Vec<u8>> {
+    let joined: String = text.split_ascii_whitespace().collect();
+    let bytes = BASE64_STANDARD_NO_PAD.decode(joined.trim_end_matches('='));
+    bytes.ok().filter(|bytes| !bytes.is_empty())
+}
+
 impl<'a> Attribute<'a> {
     fn read((name, params): (&'a str, Params<'a>)) -> Result<Self> {
         let invalid = |why: &str| {
@@ -89,12 +96,14 @@ impl<'a> Attribute<'a> {
         let given = params.text(field)?.filter(|text| !text.is_empty());
         let text = given.ok_or_else(|| invalid(&format!("needs a {field} that is not empty")))?;
         let value = match base {
-            "Binary" => BASE64_STANDARD
-                .decode(text)
-                .map_err(|_| invalid("has a BinaryValue that is not base64"))?
+            "Binary" => unbase64(text)
+                .ok_or_else(|| invalid("has a BinaryValue that is not base64"))?
                 .into(),
             "Number" if !text.trim().parse().is_ok_and(f64::is_finite) => {
-                return Err(invalid("is no number"));
+                return Err(invalid(&format!(
+                    "has the value {:?}, which is no finite number as in -1234.5 or 1e6",
+                    shown(text)
+                )));
             }
             _ if !is_message_text(text) => {
                 return Err(invalid(
@@ -374,6 +383,17 @@ fn read_trace(params: Params<'_>) -> Result<Option<Attribute<'_>>> {
         .pop())
 }
 
+/// When a message was sent to a FIFO queue. `None` for a record that came another way, so that it keeps its own due time.
+#[must_use]
+pub fn sent_at(extras: ExtrasRef<'_>) -> Option<WallMs> {
+    let Fields { accepted, at, .. } = extras.fields();
+    // Any producer can write the header. The factor allows for the clock of a node that has forwarded the message.
+    let longest_ms = 2 * 1_000 * u64::from(*DELAY_S.end());
+    let may_be_queues =
+        |sent: &WallMs| at.is_none_or(|at| at.0.saturating_sub(sent.0) <= longest_ms);
+    accepted.filter(|sent| may_be_queues(sent) && extras.header(header::ID).is_some())
+}
+
 /// A dead letter as a move task sends it on: a new message, with a new id and age.
 #[must_use]
 pub fn moved(record: Record) -> Record {
@@ -389,5 +409,20 @@ pub fn moved(record: Record) -> Record {
         key,
         value,
         extras: Extras::new(Fields::default(), kept),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn base64_is_taken_with_line_ends_and_without_padding() {
+        for text in ["YWJjZA==", "YWJjZA", "YWJj\r\nZA==\n"] {
+            assert_eq!(unbase64(text).as_deref(), Some(&b"abcd"[..]), "{text}");
+        }
+        for text in ["\n", "==", "Y", "YW=j", "a-b_"] {
+            assert_eq!(unbase64(text), None, "{text}");
+        }
     }
 }

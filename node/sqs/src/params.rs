@@ -2,7 +2,7 @@
 
 use crate::error::{Error, Kind, Result};
 use crate::limits::BATCH_MAX;
-use crate::text::{is_name, shown};
+use crate::text::{is_name, shown, whole_number};
 use crate::tree::{Field, Value};
 use std::ops::RangeInclusive;
 
@@ -63,17 +63,7 @@ impl<'a> Params<'a> {
 
     /// A whole number within a range.
     pub fn number(self, name: &str, range: RangeInclusive<u32>) -> Result<Option<u32>> {
-        let read = |text: &str| {
-            let (least, most) = (range.start(), range.end());
-            let number = text.parse().ok().filter(|number| range.contains(number));
-            number.ok_or_else(|| {
-                Error::invalid(
-                    name,
-                    text,
-                    format_args!("it must be a whole number from {least} to {most}"),
-                )
-            })
-        };
+        let read = |text| whole_number(text, &range).map_err(|why| Error::invalid(name, text, why));
         self.text(name)?.map(read).transpose()
     }
 

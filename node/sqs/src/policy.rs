@@ -6,7 +6,7 @@ use crate::attributes::{Draft, POLICY, bad_value};
 use crate::error::{Error, Kind, Result};
 use crate::limits::POLICY_MAX_BYTES;
 use crate::names::{self, FIFO_SUFFIX, Site};
-use crate::text::{is_message_text, is_name};
+use crate::text::{is_message_text, is_name, shown, whole_number};
 use narad_core::ids::TopicName;
 use serde_json::{Value, json};
 
@@ -23,16 +23,20 @@ fn object(text: &str) -> std::result::Result<Option<Value>, String> {
     match serde_json::from_str(text) {
         _ if text.is_empty() => Ok(None),
         Ok(object @ Value::Object(_)) => Ok(Some(object)),
-        _ => Err("it must be a JSON object".into()),
+        Ok(_) => Err("it must be a JSON object".into()),
+        Err(why) => Err(format!("it must be a JSON object, and is no JSON: {why}")),
     }
 }
 
-fn has_only(policy: &Value, names: [&str; 2]) -> bool {
-    policy
-        .as_object()
-        .into_iter()
-        .flatten()
-        .all(|(name, _)| names.contains(&name.as_str()))
+fn has_only(policy: &Value, names @ [first, second]: [&str; 2]) -> std::result::Result<(), String> {
+    let mut given = policy.as_object().into_iter().flatten();
+    match given.find(|(name, _)| !names.contains(&name.as_str())) {
+        Some((name, _)) => Err(format!(
+            "its fields are {first} and {second}, not {:?}",
+            shown(name)
+        )),
+        None => Ok(()),
+    }
 }
 
 /// The dead-letter topic and the deliveries of a `RedrivePolicy`. A queue that names itself keeps its messages.
@@ -41,21 +45,16 @@ pub(crate) fn redrive(source: &TopicName, text: &str) -> Result<Option<(TopicNam
     let Some(policy) = object(text).map_err(|why| invalid(&why))? else {
         return Ok(None);
     };
-    let count = &policy["maxReceiveCount"];
-    let count = count
-        .as_str()
-        .map_or_else(|| count.to_string(), Into::into)
-        .parse()
-        .ok();
-    let (Some(count @ 1..=1_000), Some(arn), true) = (
-        count,
-        policy["deadLetterTargetArn"].as_str(),
-        has_only(&policy, ["deadLetterTargetArn", "maxReceiveCount"]),
-    ) else {
-        return Err(invalid(
-            "it needs a deadLetterTargetArn and a maxReceiveCount from 1 to 1000, and nothing else",
-        ));
+    has_only(&policy, ["deadLetterTargetArn", "maxReceiveCount"]).map_err(|why| invalid(&why))?;
+    let count = match &policy["maxReceiveCount"] {
+        Value::Null => return Err(invalid("it lacks a maxReceiveCount")),
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
     };
+    let count = whole_number(&count, &(1..=1_000))
+        .map_err(|why| invalid(&format!("its maxReceiveCount is wrong: {why}")))?;
+    let arn = policy["deadLetterTargetArn"].as_str();
+    let arn = arn.ok_or_else(|| invalid("it lacks a deadLetterTargetArn as text"))?;
     let target = names::in_arn("RedrivePolicy", arn)?;
     if target.ends_with(FIFO_SUFFIX) != source.as_str().ends_with(FIFO_SUFFIX) {
         return Err(invalid(
@@ -77,17 +76,16 @@ pub(crate) fn allowed_sources(text: &str) -> Result<Option<Vec<String>>> {
     let name = |arn: &Value| {
         Ok(names::in_arn("RedriveAllowPolicy", arn.as_str().unwrap_or_default())?.into())
     };
-    let permission = policy["redrivePermission"].as_str();
-    match (
-        permission.filter(|_| has_only(&policy, ["redrivePermission", "sourceQueueArns"])),
-        arns.len(),
-    ) {
+    has_only(&policy, ["redrivePermission", "sourceQueueArns"]).map_err(|why| invalid(&why))?;
+    match (policy["redrivePermission"].as_str(), arns.len()) {
         (Some("allowAll"), 0) => Ok(None),
         (Some("denyAll"), 0) | (Some("byQueue"), 1..=SOURCES_MAX) => {
             arns.iter().map(name).collect::<Result<_>>().map(Some)
         }
+        (Some("allowAll" | "denyAll"), _) => Err(invalid("only byQueue takes sourceQueueArns")),
+        (Some("byQueue"), _) => Err(invalid("byQueue needs a list of 1 to 10 sourceQueueArns")),
         _ => Err(invalid(
-            "redrivePermission is allowAll, denyAll, or byQueue with 1 to 10 sourceQueueArns",
+            "its redrivePermission must be allowAll, denyAll or byQueue",
         )),
     }
 }

@@ -240,7 +240,12 @@ impl<'a> Received<'a> {
             ("ApproximateReceiveCount", Some(count.to_string())),
             (
                 "ApproximateFirstReceiveTimestamp",
-                Some(first.max(record.time).to_string()),
+                Some(
+                    first
+                        .min(self.receipt.received)
+                        .max(record.time)
+                        .to_string(),
+                ),
             ),
             (
                 "MessageGroupId",

@@ -1,5 +1,7 @@
 //! The characters that SQS takes.
 
+use std::ops::RangeInclusive;
+
 /// Longest piece of a request that an error repeats.
 const SHOWN_MAX_BYTES: usize = 300;
 
@@ -26,6 +28,20 @@ pub(crate) fn message_text(bytes: &[u8]) -> Option<&str> {
 pub(crate) fn is_name(text: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
     (1..=80).contains(&text.len()) && text.bytes().all(is_allowed)
+}
+
+/// A whole number within a range, also as those write it who keep numbers as floats: `30.0`, `3e1`.
+pub(crate) fn whole_number(text: &str, range: &RangeInclusive<u32>) -> Result<u32, String> {
+    let (least, most) = (*range.start(), *range.end());
+    match text.trim().parse::<f64>() {
+        Ok(number) if number.fract() == 0.0 && (least.into()..=most.into()).contains(&number) => {
+            Ok(number as u32)
+        }
+        _ => Err(format!(
+            "it must be a whole number from {least} to {most}, not {:?}",
+            shown(text)
+        )),
+    }
 }
 
 pub(crate) fn shown(text: &str) -> &str {

@@ -177,3 +177,22 @@ def test_what_would_not_hold_is_refused(
     with refused(code, saying):
         queue.set(DelaySeconds=9, **attributes)
     assert queue.attributes() == before
+
+
+def test_numbers_are_taken_as_tools_write_them_or_refused_with_the_cause(sqs: Any, name: str) -> None:
+    dead = Queue.create(sqs, f"{name}-dead")
+    policy = dead.as_target() | {"maxReceiveCount": 5.0}
+    queue = Queue.create(sqs, name, VisibilityTimeout="30.0", DelaySeconds=" 7\n", RedrivePolicy=policy)
+    assert queue.attributes("VisibilityTimeout", "DelaySeconds") == {"VisibilityTimeout": "30", "DelaySeconds": "7"}
+    assert queue.poll(WaitTimeSeconds=0.0, VisibilityTimeout=30.0) == []
+    for wrong in "1.5", "30s", "-1", "NaN", "":
+        with refused("InvalidAttributeValue", f'not "{wrong}"'):
+            queue.set(VisibilityTimeout=wrong)
+    for attribute, cause in ("FifoQueue", "Only a FIFO queue"), ("QueueArn", "only be read"):
+        with refused("InvalidAttributeName", cause):
+            queue.set(**{attribute: "false"})
+    for change, cause in ({"maxReceiveCount": 0}, 'not "0"'), ({"MaxReceiveCount": 1}, 'not "MaxReceiveCount"'):
+        with refused(INVALID, cause):
+            queue.set(RedrivePolicy=policy | change)
+    with refused(INVALID, "so FifoQueue must be true"):
+        sqs.create_queue(QueueName=f"{name}.fifo")
