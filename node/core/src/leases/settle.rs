@@ -1,7 +1,7 @@
 //! How leases end: by their consumer's word, or by time.
 //!
 //! Invariants: a lease is settled only with its own nonce. That nonce stays valid after the lease
-//! has expired, until the record is reserved for somebody else.
+//! has expired, until the record is reserved for somebody else. A delivery is taken off the count at most once.
 
 use super::{Held, Job, LeaseTable, Run};
 use crate::ids::{MonoMs, Nonce, Offset};
@@ -51,6 +51,12 @@ impl fmt::Display for StaleLease {
 
 impl core::error::Error for StaleLease {}
 
+/// What a job keeps in place of its nonce while that lease's delivery is taken off its count. So the mark is saved and
+/// moved with the nonce, and an older release, which does not know it, finds the lease stale.
+const fn uncounted(nonce: Nonce) -> Nonce {
+    Nonce(!nonce.0)
+}
+
 impl LeaseTable {
     /// Whether this table can judge a lease of the record now. Otherwise the caller waits for the
     /// handover or, if the table is closed, asks the next owner.
@@ -84,8 +90,13 @@ impl LeaseTable {
                 .find_map(|set| Some((*set.get(offset)?, now))),
         };
         let is_late = |job: &Job| how == Settle::AckInTime && job.due <= now;
-        let valid = found.filter(|(job, _)| job.unsettled && job.nonce == nonce && !is_late(job));
+        let is_its_lease = |job: &Job| job.nonce == nonce || job.nonce == uncounted(nonce);
+        let valid = found.filter(|(job, _)| job.unsettled && is_its_lease(job) && !is_late(job));
         let (mut job, since) = valid.ok_or(StaleLease { offset })?;
+        if job.nonce != nonce {
+            // The consumer has got the record after all, so its word decides whether the delivery counts.
+            (job.nonce, job.deliveries) = (nonce, job.deliveries.saturating_add(1));
+        }
         self.remove_job(offset);
         self.changed(Run::of(offset));
         job.due = now;
@@ -96,11 +107,11 @@ impl LeaseTable {
                 self.hold(job, since);
             }
             Settle::Nack { delay_ms } => {
+                (job.unsettled, job.silences) = (false, 0);
                 job.due = now.plus_ms(match delay_ms {
                     0 => self.policy.backoff_ms(&job),
                     named => named,
                 });
-                (job.unsettled, job.silences) = (false, 0);
                 self.wait(job);
             }
             Settle::Undeliver => {
@@ -109,6 +120,7 @@ impl LeaseTable {
             }
             Settle::Abandon if job.silences == 0 => {
                 (job.silences, job.deliveries) = (1, job.deliveries.saturating_sub(1));
+                job.nonce = uncounted(nonce);
                 self.wait(job);
             }
             Settle::Abandon => self.fall_silent(job),
