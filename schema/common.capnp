@@ -69,7 +69,8 @@ struct Backlog {
   inFlightForMs @2 :UInt64;  # until the last of their leases ends
   delayed @3 :UInt64;        # waiting for a retry, or for their own due time
   delayedForMs @4 :UInt64;   # until the last of them is due
-  blocked @5 :UInt64;        # behind those, because the partition is paused, at maxLeases or its limit of waiting records
+  blocked @5 :UInt64;        # due, and not delivered
+  blockedBy @13 :Block;      # why not
   spent @6 :UInt64;          # delivered maxDeliveries times, and not in the dead-letter topic yet
   oldestLeaseMs @7 :UInt64;  # how long the oldest lease has been held
   oldestReadyMs @8 :UInt64;  # how long the oldest record has been due; 0: none is, or its owner has not looked yet
@@ -77,6 +78,18 @@ struct Backlog {
   duplicates @11 :UInt64;    # not records: repeats dropped by their dedup ids since the owner opened the partition
   behindKey @10 :UInt64;     # of the blocked ones, those known to wait for an earlier record of their key
   pinnedBytes @12 :UInt64;   # with deleteAcked: about how many bytes of acked records stay for the unfinished one at the frontier
+}
+
+enum Block {
+  unknown @0;                # nothing is blocked, or the owner is of a release before 0.10.0
+  key @1;                    # all of them wait for earlier records of their keys
+  paused @2;                 # the topic is paused
+  handover @3;               # the leases are on their way to a new owner
+  maxLeases @4;              # consumers hold as many records as the topic allows
+  retries @5;                # records that wait for a retry fill a maxLeases that is below its default
+  memory @6;                 # the owner's memory for delivery state is used up
+  waitingLimit @7;           # as many records wait as any partition may have
+  clock @8;                  # they have due times, and the owner doubts its clock
 }
 
 struct Expiring {

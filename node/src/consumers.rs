@@ -3,21 +3,24 @@
 //!
 //! Invariants: a [`LeaseGuard`] holds every lease until its consumer has the answer, and gives it
 //! back on drop; a poll of another node is never cancelled while it may have leased records; a node
-//! that hangs does not hold back the records of other nodes.
+//! that hangs or cannot read does not hold back the records of other nodes.
 
 pub(crate) mod guard;
 mod hedge;
 pub(crate) mod owners;
 mod polls;
 mod turns;
+mod unreadable;
 
 use crate::clock::mono_ms;
 use crate::consumers::guard::LeaseGuard;
 use crate::consumers::hedge::first_of;
 use crate::consumers::polls::{Polls, Waiter};
 use crate::consumers::turns::Turns;
+use crate::consumers::unreadable::Unreadable;
 use crate::messages::{Delivered, LeaseRequest, Settle, ShardRequest};
 use crate::shard::Shard;
+use crate::shard::deliver::read_failures::is_unreadable;
 use crate::shard::limits::{
     PEER_CALL_MS, POLL_HEAD_START_MS, REMOTE_HEDGE_MS, REMOTE_NOW_MS, REMOTE_PARK_MS,
     REMOTE_POLLS_MAX,
@@ -44,6 +47,7 @@ pub(crate) struct Router {
     pub(crate) shard: Rc<Shard>,
     polls: Rc<RemotePolls>,
     turns: Rc<RefCell<Turns>>,
+    unreadable: Rc<RefCell<Unreadable>>,
 }
 
 impl Router {
@@ -52,6 +56,7 @@ impl Router {
             shard,
             polls: Rc::default(),
             turns: Rc::default(),
+            unreadable: Rc::default(),
         }
     }
 }
@@ -313,6 +318,7 @@ fn poll(
     let deadline = began + Duration::from_millis(u64::from(wait_ms));
     let (poll, completer) = router.polls.begin(key(&member, spec), deadline);
     let (shard, spec) = (router.shard.clone(), spec.clone());
+    let unreadable = router.unreadable.clone();
     task::spawn("a poll of another node", async move {
         let timeout = Duration::from_millis(u64::from(wait_ms) + PEER_CALL_MS);
         let asked = remote(&spec, wait_ms);
@@ -325,13 +331,30 @@ fn poll(
                     polled_at: Some(began),
                 });
             }
-            Ok(_) => {}
+            Ok(_) => unreadable.borrow_mut().note(&member.id, &spec, None),
             Err(error) => {
+                let fault = error.fault().filter(|fault| is_unreadable(fault));
+                unreadable.borrow_mut().note(&member.id, &spec, fault);
                 tracing::debug!(node = %member.id, %error, "another node could not be polled");
             }
         }
     });
     poll
+}
+
+/// Turns an empty answer into the error of another owner that cannot read its records.
+pub(crate) fn unless_unreadable(
+    router: &Router,
+    spec: &ConsumeSpec,
+    leased: Leased,
+) -> Result<Leased, WireFault> {
+    let unreadable = router.unreadable.borrow();
+    if !leased.records.is_empty() || unreadable.is_empty() {
+        return Ok(leased);
+    }
+    let owners = remote_owners(&router.shard, spec);
+    let fault = owners.iter().find_map(|one| unreadable.get(&one.id, spec));
+    fault.map_or(Ok(leased), Err)
 }
 
 /// Asks the other owners first, if it is their turn.

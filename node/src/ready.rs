@@ -51,7 +51,9 @@ pub(crate) async fn started(ctx: &NodeContext) -> Result<Vec<(PartitionKey, Stri
             .await
             .map_err(|_| format!("shard {index} does not answer"))?;
         if !summary.started {
-            return Err(format!("shard {index} is opening its partitions"));
+            return Err(format!(
+                "shard {index} is opening its partitions, or reading their keys"
+            ));
         }
         failures.extend(summary.failures);
     }

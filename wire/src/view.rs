@@ -20,10 +20,11 @@ pub use queues::{
 pub use settings::{Settings, TopicSettingsView};
 pub use touches::{Count, Relation, TouchView};
 
-pub use narad_core::leases::{Backlog, JobState};
+pub use narad_core::leases::{Backlog, Block, JobState};
 pub use narad_core::retention::{Expiring, Retention};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// Stands for the name of a private topic on which the caller has no grant. No topic can be called this.
 pub const HIDDEN_TOPIC: &str = "(hidden)";
@@ -145,6 +146,25 @@ pub struct TopicView {
     pub all_settings: Settings,
     /// Partitions by index.
     pub partitions: Vec<PartitionView>,
+}
+
+impl TopicView {
+    /// How many records each cause blocks. Those whose owner is too old to name the cause are left out.
+    #[must_use]
+    pub fn blocked_by(&self) -> BTreeMap<Block, u64> {
+        let paused = self.all_settings.paused.then_some(Block::Paused);
+        let mut sums = BTreeMap::<_, u64>::new();
+        for PartitionView { backlog, .. } in &self.partitions {
+            let others = backlog.blocked.saturating_sub(backlog.behind_key);
+            let others = backlog.blocked_by.or(paused).map(|cause| (cause, others));
+            for (cause, records) in others.into_iter().chain([(Block::Key, backlog.behind_key)]) {
+                let sum = sums.entry(cause).or_default();
+                *sum = sum.saturating_add(records);
+            }
+        }
+        sums.retain(|_, records| *records > 0);
+        sums
+    }
 }
 
 /// One user. It has no secret in it.

@@ -30,6 +30,7 @@ mod handover;
 mod keys;
 mod orders;
 mod policy;
+mod queue_delay;
 mod ranges;
 mod runs;
 mod schedule;
@@ -39,7 +40,7 @@ mod tracker;
 mod update;
 mod waiting;
 
-pub use backlog::{Backlog, in_order};
+pub use backlog::{Backlog, Block, in_order};
 pub use follow::Follower;
 pub use handover::{Call, Handover, Stream};
 use keys::Keys;
@@ -147,6 +148,10 @@ pub struct LeaseTable {
     unseen: Ranges,
     /// Records that wait for their own due time. Unlike retries, they never count as leases.
     scheduled: Waiting,
+    /// The due times of unseen records that cannot be scheduled yet, since they are not known to be the first of their keys.
+    later: Waiting,
+    /// From where the due times may still be those of an earlier [queue's delay](Policy::queue_delay_ms).
+    review_from: Option<Offset>,
     /// The wall clock by which those times were converted.
     clock: Option<Clock>,
     held: BTreeMap<Offset, Held>,
@@ -183,6 +188,8 @@ impl LeaseTable {
         Self {
             unseen: Ranges::starting_at(frontier),
             scheduled: Waiting::default(),
+            later: Waiting::default(),
+            review_from: None,
             clock: None,
             held: BTreeMap::new(),
             expiry: BTreeSet::new(),
@@ -205,7 +212,11 @@ impl LeaseTable {
     /// the table is within it.
     pub fn set_policy(&mut self, policy: Policy) {
         let before = core::mem::replace(&mut self.policy, policy);
-        if before.max_deliveries == policy.max_deliveries {
+        if before.queue_delay_ms != policy.queue_delay_ms {
+            self.review_anew();
+        }
+        let limit = |policy: Policy| (policy.max_deliveries, policy.spent_by_receive);
+        if limit(before) == limit(policy) {
             return;
         }
         let revived = self.spent.extract(|job| !policy.is_spent(job));
@@ -254,7 +265,7 @@ impl LeaseTable {
     /// About how much memory the table takes.
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
-        (self.outstanding() - self.held.len()) as u64 * WAITING_BYTES
+        (self.outstanding() - self.held.len() + self.later.len()) as u64 * WAITING_BYTES
             + self.held.len() as u64 * LEASE_BYTES
             + self.keys.memory_bytes()
             + self.first_leases.len() as u64 * WAITING_BYTES
@@ -302,6 +313,10 @@ impl LeaseTable {
         while retries.len() < max
             && let Some(job) = self.next_retry(now)
         {
+            if self.policy.is_used_up(&job) {
+                self.spend(job);
+                continue;
+            }
             let alone = self.policy.runs_alone(&job);
             if alone && !(is_empty && retries.is_empty()) {
                 break;
@@ -390,6 +405,7 @@ impl LeaseTable {
     /// letters or were acked earlier.
     pub fn skip(&mut self, run: Run) {
         if run.from < run.to {
+            self.keys.drop_unseen(run, &self.unseen);
             self.unseen.remove(run);
             self.remove_jobs(run);
             self.finish(run);
@@ -530,6 +546,7 @@ impl LeaseTable {
             self.reasons.remove(&offset);
         }
         self.scheduled.remove_run(run);
+        self.later.remove_run(run);
         self.waiting.remove_run(run);
         self.behind.remove_run(run);
         self.spent.remove_run(run);

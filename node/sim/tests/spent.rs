@@ -1,7 +1,8 @@
 //! Every order of deliveries, failures, restarts and changes of the dead-letter topic, over the real lease table.
 //!
 //! In each state no record is lost. From each state consumers get every record that is not spent, with or without a
-//! dead-letter topic, and once there is one every record ends acked or in it.
+//! dead-letter topic, and once there is one every record ends acked or in it. A queue of SQS takes a late ack until a
+//! consumer has asked again.
 
 use narad_core::ids::{MonoMs, Nonce, Offset};
 use narad_core::leases::{LeaseTable, Policy, Settle};
@@ -9,8 +10,8 @@ use narad_sim::hash::Hash128;
 use std::collections::{BTreeMap, BTreeSet};
 
 const HWM: Offset = Offset(4);
-const NOW: MonoMs = MonoMs(0);
-/// Deliveries in a run. Each has a nonce of its own, so they have to be bounded.
+const NOW: MonoMs = MonoMs(1);
+/// Deliveries in a run. Each has a nonce of its own, so they have to be bounded. A queue has more actions, and two fewer.
 const DELIVERIES_MAX: u8 = 6;
 
 /// A rule that is switched off.
@@ -21,12 +22,17 @@ enum Mutation {
     SpentOnlyWithTopic,
     /// A new limit does not reach the records that wait.
     SpentStay,
+    /// A queue spends a message as soon as its last lease has run out.
+    SpentWithoutReceive,
 }
 
 #[derive(Clone, Hash)]
 struct World {
     off: Option<Mutation>,
     table: LeaseTable,
+    is_queue: bool,
+    /// The lease that has run out since a consumer last asked.
+    lapsed: Option<(Offset, Nonce)>,
     has_topic: bool,
     max_deliveries: u32,
     deliveries: u8,
@@ -43,6 +49,7 @@ impl World {
             self.table.set_policy(Policy {
                 max_leases: 1,
                 max_deliveries: knows.then_some(self.max_deliveries),
+                spent_by_receive: self.is_queue && self.off != Some(Mutation::SpentWithoutReceive),
                 ..Policy::default()
             });
         }
@@ -53,6 +60,7 @@ impl World {
         self.table =
             LeaseTable::new(self.table.frontier(), Nonce(0)).with_acked(&self.table.acked_ranges());
         self.counts.clear();
+        self.lapsed = None;
     }
 
     fn dead_letters(&mut self, durable: bool) {
@@ -70,14 +78,21 @@ impl World {
         }
     }
 
-    fn deliver(&mut self, how: Settle) {
+    /// Without a word from its consumer, the lease runs out.
+    fn deliver(&mut self, how: Option<Settle>) {
+        self.lapsed = None;
         let runs = self.table.take(NOW, HWM, 1, true);
         let Some(offset) = runs.first().map(|run| run.from) else {
             return;
         };
-        let nonce = self.table.grant(offset, NOW, 1).unwrap().nonce;
+        let nonce = self.table.grant(offset, MonoMs(0), 1).unwrap().nonce;
         self.deliveries += 1;
         *self.counts.entry(offset).or_default() += 1;
+        let Some(how) = how else {
+            self.lapsed = self.is_queue.then_some((offset, nonce));
+            self.table.expire(NOW);
+            return;
+        };
         self.table.settle(offset, nonce, how, NOW).unwrap();
         if how == Settle::Ack {
             self.safe.insert(offset);
@@ -87,7 +102,7 @@ impl World {
     fn work_off(&mut self) {
         for _ in 0..2 * HWM.0 {
             self.dead_letters(true);
-            self.deliver(Settle::Ack);
+            self.deliver(Some(Settle::Ack));
         }
     }
 
@@ -97,6 +112,11 @@ impl World {
         let mut passed = (0..self.table.frontier().0).chain(ahead);
         if passed.any(|at| !self.safe.contains(&Offset(at))) {
             return Err("lost");
+        }
+        if let Some((offset, nonce)) = self.lapsed
+            && (self.table.clone().settle(offset, nonce, Settle::Ack, NOW)).is_err()
+        {
+            return Err("a late ack is refused");
         }
         let is_spent = |at: &Offset| self.counts.get(at) >= Some(&self.max_deliveries);
         let mut later = self.clone();
@@ -118,9 +138,10 @@ impl World {
     }
 }
 
-const ACTIONS: [fn(&mut World); 7] = [
-    |world| world.deliver(Settle::Ack),
-    |world| world.deliver(Settle::Nack { delay_ms: 0 }),
+const ACTIONS: [fn(&mut World); 8] = [
+    |world| world.deliver(Some(Settle::Ack)),
+    |world| world.deliver(Some(Settle::Nack { delay_ms: 0 })),
+    |world| world.deliver((!world.is_queue).then_some(Settle::Ack)),
     |world| world.dead_letters(true),
     |world| world.dead_letters(false),
     |world| world.has_topic = !world.has_topic,
@@ -129,10 +150,12 @@ const ACTIONS: [fn(&mut World); 7] = [
 ];
 
 /// The number of states, and everything that is wrong in one of them.
-fn explore(off: Option<Mutation>) -> (usize, BTreeSet<&'static str>) {
+fn explore(is_queue: bool, off: Option<Mutation>) -> (usize, BTreeSet<&'static str>) {
     let mut first = World {
         off,
         table: LeaseTable::new(Offset(0), Nonce(0)),
+        is_queue,
+        lapsed: None,
         has_topic: true,
         max_deliveries: 1,
         deliveries: 0,
@@ -142,7 +165,9 @@ fn explore(off: Option<Mutation>) -> (usize, BTreeSet<&'static str>) {
     first.set_policy();
     let (mut known, mut found, mut open) = (BTreeSet::new(), BTreeSet::new(), vec![first]);
     while let Some(world) = open.pop() {
-        if world.deliveries > DELIVERIES_MAX || !known.insert(Hash128::of(&world)) {
+        if world.deliveries > DELIVERIES_MAX - 2 * u8::from(is_queue)
+            || !known.insert(Hash128::of(&world))
+        {
             continue;
         }
         found.extend(world.check().err());
@@ -158,7 +183,7 @@ fn explore(off: Option<Mutation>) -> (usize, BTreeSet<&'static str>) {
 
 #[test]
 fn spent_records_are_kept_block_nothing_and_heal_and_each_rule_is_needed() {
-    let (states, found) = explore(None);
+    let (states, found) = explore(false, None);
     narad_sim::report::say(&format!("spent records: {states} states"));
     assert!(found.is_empty(), "{found:?}");
     for (off, what) in [
@@ -167,6 +192,15 @@ fn spent_records_are_kept_block_nothing_and_heal_and_each_rule_is_needed() {
         (Mutation::SpentOnlyWithTopic, "delivered too often"),
         (Mutation::SpentStay, "blocked"),
     ] {
-        assert!(explore(Some(off)).1.contains(what), "{off:?}");
+        assert!(explore(false, Some(off)).1.contains(what), "{off:?}");
     }
+}
+
+#[test]
+fn a_queue_takes_a_late_ack_until_a_consumer_asks_again() {
+    let (states, found) = explore(true, None);
+    narad_sim::report::say(&format!("spent messages: {states} states"));
+    assert!(found.is_empty(), "{found:?}");
+    let (_, found) = explore(true, Some(Mutation::SpentWithoutReceive));
+    assert!(found.contains("a late ack is refused"));
 }

@@ -16,6 +16,7 @@ use crate::faults::{self, bounded};
 use crate::lookup::lookup;
 use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle, Verdict};
 use crate::metrics::{ConsumeLabel, ConsumeOutcome};
+use crate::shard::deliver::read_failures::is_unreadable;
 use crate::shard::deliver::stall::STALE_WINDOW_MS;
 use crate::shard::limits::{LEASES_OWED_MAX, RECORD_COST_BYTES, SETTLED_COST_BYTES};
 use crate::shard::produce::{Placed, Terms, produce};
@@ -370,26 +371,33 @@ impl Api {
         // slow, and they bound their own answers.
         let (shard, is_waiting) = (self.shard().clone(), std::sync::Arc::new(()));
         let caller = std::sync::Arc::downgrade(&is_waiting);
-        let (spec, leased) = task::to_the_end("a consume", async move {
+        let (spec, mut leased) = task::to_the_end("a consume", async move {
             let _permit = answer_permit;
             let leased = consumers::local_now(&shard, &spec, caller).await;
             (spec, leased)
         })
         .await;
-        let mut leased = leased?;
-        if leased.records.is_empty() && !request.local_only {
-            let elsewhere = Box::pin(consumers::remote_now(&self.router, &spec, waits)).await;
-            leased = elsewhere.unwrap_or(leased);
+        // Records that cannot be read are an error only where no others come.
+        if !(leased.as_ref()).map_or_else(is_unreadable, |got| got.records.is_empty()) {
+            return leased;
         }
-        if !leased.records.is_empty() || !waits {
-            return Ok(leased);
+        if !request.local_only
+            && let Some(got) = Box::pin(consumers::remote_now(&self.router, &spec, waits)).await
+        {
+            return Ok(got);
         }
-        drop(permit);
-        let _parked = self
-            .gate
-            .park(&self.line, poll_bytes(self.ctx().config.shards))?;
-        let parked = consumers::parked(&self.router, &spec, until, request.local_only);
-        Box::pin(self.while_allowed(&spec.name, parked)).await
+        if waits {
+            drop(permit);
+            let _parked = self
+                .gate
+                .park(&self.line, poll_bytes(self.ctx().config.shards))?;
+            let parked = consumers::parked(&self.router, &spec, until, request.local_only);
+            leased = Box::pin(self.while_allowed(&spec.name, parked)).await;
+        }
+        match request.local_only {
+            true => leased,
+            false => consumers::unless_unreadable(&self.router, &spec, leased?),
+        }
     }
 
     /// The topic's settings, for a consumer that leaves a time to them.

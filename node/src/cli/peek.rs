@@ -4,7 +4,7 @@
 
 use super::args::PeekArgs;
 use super::connect::Session;
-use super::error::CliResult;
+use super::error::{CliError, CliResult};
 use super::output::{Out, as_text, render, table};
 use super::queues::{holder_cells, missing};
 use super::remaining::{self, Remaining};
@@ -14,7 +14,7 @@ use super::totals::Totals;
 use super::units;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_wire::client::calls::ReplayRequest;
-use narad_wire::client::{FullRecord, JobState, JobView, JobsQuery};
+use narad_wire::client::{FullRecord, JobState, JobView, JobsQuery, TopicView};
 use std::collections::BTreeSet;
 use std::time::Instant;
 
@@ -86,7 +86,20 @@ pub(super) async fn run(session: &Session, args: PeekArgs) -> CliResult {
         eprintln!("narad: {} records shown, none taken", units::count(records));
         remaining.tell();
     }
-    all_readable(skipped)
+    all_readable(skipped)?;
+    none_failed(&topic, &args)
+}
+
+/// A partition that its owner cannot read must not pass for an empty one.
+fn none_failed(topic: &TopicView, args: &PeekArgs) -> CliResult {
+    let partitions = topic.partitions.iter();
+    let mut asked = partitions.filter(|one| args.partition.is_none_or(|index| index == one.index));
+    let Some(one) = asked.find(|one| !one.failure.is_empty()) else {
+        return Ok(());
+    };
+    let message = format!("{}/{} is not shown: {}", topic.name, one.index, one.failure);
+    let hint = format!("see the log of node {}", one.owner);
+    Err(CliError::new("closed", message, hint))
 }
 
 /// Shows the records that are in flight or delayed.
@@ -122,14 +135,17 @@ async fn jobs(session: &Session, args: &PeekArgs, state: JobState) -> CliResult 
             "{}",
             serde_json::json!({ "records": records, "left_out": left_out })
         );
-        return Ok(());
+    } else {
+        eprintln!(
+            "narad: {} records shown, none taken; --json has their keys and headers",
+            units::count(records)
+        );
+        left_out.iter().for_each(|line| eprintln!("narad: {line}"));
     }
-    eprintln!(
-        "narad: {} records shown, none taken; --json has their keys and headers",
-        units::count(records)
-    );
-    left_out.iter().for_each(|line| eprintln!("narad: {line}"));
-    Ok(())
+    match left_out.is_empty() {
+        true => Ok(()),
+        false => none_failed(&session.describe_topic(&args.topic).await?, args),
+    }
 }
 
 fn job_json(job: &JobView<FullRecord>) -> serde_json::Value {

@@ -81,8 +81,8 @@ pub(crate) const READ_FAILURE_OFFSETS_MAX: usize = 64;
 /// loop anyway.
 pub(crate) const RECONCILE_TICK_MS: u64 = 2_000;
 
-/// Delay from a frontier change to its flush: half of the 100 ms within which an ack is to be
-/// durable.
+/// Pause before a round of saves, so that many changes share a sync. A change waits for the round that runs, this pause
+/// and its own round.
 pub(crate) const FRONTIER_FLUSH_MS: u64 = 50;
 /// Updates of one lease table that a round of saves writes: enough for a shard's changes, and few
 /// enough that a large table does not delay the next round.
@@ -102,8 +102,8 @@ pub(crate) const FLUSHES_AT_ONCE: usize = 16;
 /// Interval at which freezes are checked for expiry and proposals are repeated. Far below the
 /// freeze's time-to-live.
 pub(crate) const SOURCE_TICK_MS: u64 = 250;
-/// How long an empty answer from a queue waits for its dead letters: the first of them opens a log.
-pub(crate) const DEAD_LETTER_WAIT_MS: u64 = 100;
+/// How long a receive waits for the dead letters that it has made: the first of them opens a log.
+pub(crate) const DEAD_LETTER_WAIT_MS: u64 = 250;
 /// Interval at which retention is applied.
 pub(crate) const RETENTION_TICK_MS: u64 = 10_000;
 /// How often acked records are deleted, where a topic asks for that. Each round that finds some costs a barrier.
@@ -167,6 +167,8 @@ pub(crate) const STANDBY_POLLS_MAX: usize = 256;
 pub(crate) const REMOTE_HEDGE_MS: u64 = 50;
 /// How long a non-waiting consume waits for answers after it has polled the last node.
 pub(crate) const REMOTE_NOW_MS: u64 = 1_000;
+/// How long another node's word counts that it cannot read records: until its next parked poll must have answered.
+pub(crate) const REMOTE_FAULT_MS: u64 = 2 * REMOTE_PARK_MS as u64 + REMOTE_NOW_MS;
 /// Most other nodes that one parked consumer polls at once.
 pub(crate) const REMOTE_POLLS_MAX: usize = 16;
 
@@ -193,6 +195,9 @@ pub(crate) const CLOCK_WAIT_MS: u64 = HEARTBEAT_MS;
 pub(crate) const SIFT_RECORDS: usize = 4_096;
 /// How long one consume call searches in one partition, in ms. The next call goes on from there.
 pub(crate) const SIFT_MS: u64 = 100;
+
+/// By how much a message's own time may lie before the time from which its queue's delay counts, in ms.
+pub(crate) const SENT_SLACK_MS: u64 = 5_000;
 
 /// Delayed records and dedup ids are refused from so many percent of the share for delivery state on. The rest keeps
 /// deliveries going.
@@ -240,7 +245,6 @@ const _: () = {
     );
     assert!(SALVAGE_BYTES < READ_MAX_BYTES);
     assert!(ANSWERS_OWED_MAX as usize >= 4 * READ_MAX_BYTES);
-    assert!(FRONTIER_FLUSH_MS * 2 <= 100);
     assert!(SOURCE_TICK_MS * 8 <= FREEZE_TTL_MS);
     assert!(PEER_CALL_MS > HEARTBEAT_MS);
     assert!((REMOTE_PARK_MS as u64) < PEER_CALL_MS);

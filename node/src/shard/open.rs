@@ -222,6 +222,7 @@ impl Shard {
         ));
         partition.leases_changed();
         partition.load_ids_ahead();
+        partition.read_ahead();
         if let Some(asking) = asking {
             let work = self.clone().take_over(partition.clone(), asking);
             task::spawn("a handover", work);

@@ -12,6 +12,7 @@ use crate::messages::{AppendFailure, Figures, ReplayBatch, ReplayRange, Sequence
 use crate::shard::deliver::deadlines::Deadlines;
 use crate::shard::deliver::dirty_frontier::DirtyFrontier;
 use crate::shard::deliver::read_failures::ReadFailures;
+use crate::shard::deliver::scheduling::due_times;
 use crate::shard::moves::session::Sessions;
 use crate::shard::moves::write_rate::RateMeter;
 use crate::shard::upkeep::reconcile::ReconcileQueue;
@@ -27,7 +28,7 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
-use tokio::sync::{Mutex, Notify};
+use tokio::sync::{Mutex, Notify, Semaphore};
 
 /// The shard's signals and counters that an open partition uses.
 #[derive(Clone)]
@@ -40,6 +41,7 @@ pub(crate) struct Signals {
     /// Wakes the task that flushes frontiers.
     pub(crate) flush: Rc<Notify>,
     pub(crate) deadlines: Rc<Deadlines>,
+    pub(crate) opens: Rc<Semaphore>,
 }
 
 /// An open partition of this shard.
@@ -65,6 +67,8 @@ pub(crate) struct Partition {
     pub(super) deadline: Cell<Option<MonoMs>>,
     /// A task moves the spent records to the dead-letter topic.
     pub(super) moves_spent: Cell<bool>,
+    /// A task reads what the lease table has to know before it can deliver.
+    pub(super) reads_ahead: Cell<bool>,
     /// The handover is not over, or not saved yet, so the previous owner has to keep its table.
     pub(super) needs_source: Cell<bool>,
     /// These keep a warning from being logged again.
@@ -160,6 +164,7 @@ impl Partition {
             signals,
             deadline: Cell::default(),
             moves_spent: Cell::default(),
+            reads_ahead: Cell::default(),
             save_failed: Cell::default(),
             was_full: Cell::default(),
             counted_bytes: Cell::default(),
@@ -198,6 +203,8 @@ impl Partition {
             let policy = topic.policy();
             if self.leases.borrow().policy() != policy {
                 self.leases.borrow_mut().set_policy(policy);
+                self.first_stored.set(None);
+                self.read_ahead();
                 self.signals.arrivals.notify_waiters();
             }
             self.leases_changed();
@@ -287,21 +294,13 @@ impl Partition {
         };
         // Stamp even without children: this node may not know of a newly attached child yet.
         let batch = batch.stamped(self.ctx.clock.latest());
-        let mut dues = Vec::new();
-        if batch.last_due() > WallMs(0) {
-            let each = (0..).zip(batch.iter());
-            dues.extend(each.filter_map(|(index, record)| Some((index, record.extras.at()?))));
-        }
+        let policy = self.leases.borrow().policy();
+        let dues = due_times(&batch, &policy);
         let ticket = self.log.submit(batch, origin).map_err(failed)?;
         let began = Instant::now();
         let appended = ticket.durable().await.map_err(failed)?;
         *is_durable = true;
-        if !dues.is_empty() {
-            self.schedule(
-                dues.into_iter()
-                    .map(|(index, at)| (appended.base.plus(index), at)),
-            );
-        }
+        self.schedule_appended(appended.base, dues, policy.queue_delay_ms);
         self.signals
             .flow
             .appended
@@ -448,6 +447,8 @@ impl Partition {
         });
         let now = mono_ms();
         self.expire_leases(now);
+        self.apply_log_start();
+        self.note_crowding();
         let mut backlog = self.leases.borrow().backlog(now, self.log.hwm());
         backlog.duplicates = self.ids.dropped.get();
         backlog.oldest_ready_ms = backlog.oldest_ready_ms.max(self.fresh_age_ms());

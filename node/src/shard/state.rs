@@ -131,8 +131,8 @@ pub(crate) struct Shard {
     pub(super) accepted: RefCell<HashMap<TopicId, (WalSeq, MonoMs)>>,
     /// Copies whose background task is running or waiting to retry.
     pub(super) busy: RefCell<HashSet<CopyId>>,
-    /// Bounds the logs that are opened at once.
-    pub(super) opens: Semaphore,
+    /// Bounds the logs that are opened, or read ahead of their consumers, at once.
+    pub(super) opens: Rc<Semaphore>,
     pub(super) reconcile_queue: Rc<ReconcileQueue>,
     /// Wakes the task that flushes frontiers.
     pub(super) flush: Rc<Notify>,
@@ -183,7 +183,7 @@ impl Shard {
             rounds: Rounds::default(),
             accepted: RefCell::default(),
             busy: RefCell::default(),
-            opens: Semaphore::new(OPENS_AT_ONCE),
+            opens: Rc::new(Semaphore::new(OPENS_AT_ONCE)),
             reconcile_queue: Rc::default(),
             flush: Rc::new(Notify::new()),
             rotation: Cell::new(0),
@@ -314,6 +314,7 @@ impl Shard {
             flow: self.flows.borrow_mut().entry(topic).or_default().clone(),
             flush: self.flush.clone(),
             deadlines: self.deadlines.clone(),
+            opens: self.opens.clone(),
         }
     }
 

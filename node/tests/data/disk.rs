@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 const MIB: u64 = 1 << 20;
 
 /// Segment files of all partitions of a node.
-fn segments(data: &Path) -> Vec<PathBuf> {
+pub(crate) fn segments(data: &Path) -> Vec<PathBuf> {
     let Ok(partitions) = std::fs::read_dir(data.join("partitions")) else {
         return Vec::new();
     };

@@ -16,3 +16,4 @@ mod receipts;
 mod records;
 mod retries;
 mod settings;
+mod truth;

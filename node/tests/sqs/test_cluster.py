@@ -104,6 +104,9 @@ class InFlight:
         fifo.fill("a1", "a2", "a3", "a4")
         self.run = fifo.answer(3)
         fifo.delete(self.run[0])
+        self.delayed = Queue.create(sqs, f"{name}-delayed.fifo")
+        self.delayed.fill("a1", "a2", "b1")
+        self.delayed.set(DelaySeconds=900)
 
     def go_on(self) -> None:
         standard, fifo = self.queues
@@ -124,6 +127,11 @@ class InFlight:
         rest = fifo.answer()
         assert (bodies(rest), receive_counts(rest)) == (["a3", "a4"], [2, 1])
 
+        self.delayed.settles_at(0, delayed=3)
+        assert self.delayed.poll() == []
+        self.delayed.set(DelaySeconds=0)
+        assert sorted(bodies(self.delayed.take(3))) == ["a1", "a2", "b1"]
+
 
 def test_messages_in_flight_move_with_their_partitions(node: Node, sqs: Any, name: str) -> None:
     work = InFlight(sqs, name)
@@ -139,6 +147,7 @@ def test_messages_in_flight_move_with_their_partitions(node: Node, sqs: Any, nam
     for partition in range(3):
         move(work.queues[0], partition)
     move(work.queues[1], 0)
+    move(work.delayed, 0)
     work.go_on()
 
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from nodes import Node
-from queues import INVALID, NO_QUEUE, Queue, bodies, connect, receive_counts, refused, text
+from nodes import Node, until
+from queues import COUNTS, HOUR_S, INVALID, NO_QUEUE, Queue, bodies, connect, receive_counts, refused, text
 from raw import Tasks
 
 NOT_FOUND = "ResourceNotFoundException"
@@ -26,6 +26,7 @@ def test_a_message_goes_to_its_dead_letter_queue_and_back(
     queue.take(VisibilityTimeout=0)
     [last] = queue.take()
     queue.release(last)
+    assert queue.poll() == []
     [letter] = dead.take(VisibilityTimeout=0)
     assert (letter["MessageId"], letter["MessageAttributes"]) == (sent["MessageId"], attributes)
     assert receive_counts([last, letter]) == [2, 3] and letter["Attributes"]["DeadLetterQueueSourceArn"] == queue.arn
@@ -43,6 +44,29 @@ def test_a_message_goes_to_its_dead_letter_queue_and_back(
     dead.settles_at(0)
     queue.set(RedrivePolicy="")
     assert "RedrivePolicy" not in queue.attributes() and not dead.list_dead_letter_source_queues().get("queueUrls")
+
+
+@pytest.mark.parametrize("suffix", ["", ".fifo"])
+def test_a_message_stays_after_its_last_timeout_until_a_receive(sqs: Any, name: str, suffix: str) -> None:
+    dead = Queue.create(sqs, f"{name}-dead{suffix}")
+    queue = Queue.create(sqs, name + suffix, RedrivePolicy=dead.as_target())
+    queue.fill("a1")
+    [late] = queue.take(VisibilityTimeout=0)
+    queue.settles_at(1)
+    queue.hide(late, HOUR_S)
+    assert queue.poll() == []
+    if not suffix:
+        queue.release(late)
+    queue.delete(late)
+    queue.settles_at(0)
+
+    queue.fill("a2")
+    queue.take(VisibilityTimeout=1)
+    queue.fill("a3")
+    # In a FIFO queue, this long poll waits for the timeout, moves the message, and gets the next of its group.
+    assert bodies(queue.take()) == ["a3"]
+    until(lambda: queue.poll() == [] and dead.attributes(COUNTS[0]) == {COUNTS[0]: "1"})
+    assert bodies(dead.answer()) == ["a2"]
 
 
 def test_who_may_name_a_dead_letter_queue(node: Node, sqs: Any, name: str, capfd: pytest.CaptureFixture[str]) -> None:
@@ -171,6 +195,7 @@ def test_only_a_queue_that_sends_its_dead_letters_here_gets_them_back(node: Node
     parent.set(RedrivePolicy=dead.as_target())
     parent.send("late")
     child.take(VisibilityTimeout=0)
+    assert child.poll() == []
     dead.settles_at(1)
     child.set(RedrivePolicy="")
     tasks = Tasks(dead)

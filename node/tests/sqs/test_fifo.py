@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from nodes import Node
 from queues import HOUR_S, INVALID, Queue, bodies, entries, receive_counts, refused, text
 
 
@@ -109,3 +110,20 @@ def test_a_late_delete_is_refused_unless_the_time_was_extended(queue: Queue) -> 
     assert timely["Body"] == "a2"
     queue.delete(timely, timely)
     queue.settles_at(0)
+
+
+def test_a_changed_delay_applies_to_the_messages_that_nobody_has_received(node: Node, queue: Queue) -> None:
+    queue.fill("a1", "a2", "a3", "b1")
+    [received] = queue.take()
+    node.fill(queue.topic, [{"payload": "own time", "key": "c", "delay": "10m", "dedup_id": "own"}])
+    queue.set(DelaySeconds=900)
+    queue.fill("b2")
+    queue.settles_at(0, hidden=1, delayed=5)
+    queue.release(received)
+    [again] = queue.answer()
+    queue.delete(again)
+    assert (again["Body"], queue.poll()) == ("a1", [])
+    queue.settles_at(0, delayed=5)
+    queue.set(DelaySeconds=1)
+    queue.settles_at(4, delayed=1)
+    assert sorted(bodies(queue.answer())) == ["a2", "a3", "b1", "b2"]

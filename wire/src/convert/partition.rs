@@ -6,10 +6,10 @@ use narad_core::fanout::CHILDREN_MAX;
 use narad_core::ids::{
     Epoch, Offset, Origin, PartitionIndex, PartitionKey, TopicId, WalId, WalSeq, WallMs,
 };
-use narad_core::leases::{Backlog, Run, in_order};
+use narad_core::leases::{Backlog, Block, Run, in_order};
 use narad_core::manifest::{Manifest, SegmentId, SegmentState};
 use narad_core::retention::Expiring;
-use narad_schema::common_capnp::{backlog, expiring, partition};
+use narad_schema::common_capnp::{self, backlog, expiring, partition};
 use narad_schema::peer_capnp::{manifest, range, segment};
 
 /// Length of something as a list length.
@@ -44,10 +44,25 @@ pub fn write_partition_key(mut builder: partition::Builder<'_>, key: PartitionKe
     builder.set_index(key.partition.0);
 }
 
+const BLOCKS: [(Block, common_capnp::Block); 8] = [
+    (Block::Key, common_capnp::Block::Key),
+    (Block::Paused, common_capnp::Block::Paused),
+    (Block::Handover, common_capnp::Block::Handover),
+    (Block::MaxLeases, common_capnp::Block::MaxLeases),
+    (Block::Retries, common_capnp::Block::Retries),
+    (Block::Memory, common_capnp::Block::Memory),
+    (Block::WaitingLimit, common_capnp::Block::WaitingLimit),
+    (Block::Clock, common_capnp::Block::Clock),
+];
+
 /// Reads why records are not delivered.
 #[must_use]
 pub fn read_backlog(reader: backlog::Reader<'_>) -> Backlog {
+    let block = BLOCKS
+        .iter()
+        .find(|(_, sent)| reader.get_blocked_by() == Ok(*sent));
     Backlog {
+        blocked_by: block.map(|(ours, _)| *ours),
         acked_ahead: reader.get_acked_ahead(),
         in_flight: reader.get_in_flight(),
         in_flight_for_ms: reader.get_in_flight_for_ms(),
@@ -75,6 +90,10 @@ pub fn write_backlog(mut builder: backlog::Builder<'_>, backlog: &Backlog) {
     builder.set_behind_key(backlog.behind_key);
     builder.set_duplicates(backlog.duplicates);
     builder.set_blocked(backlog.blocked);
+    let block = BLOCKS
+        .iter()
+        .find(|(ours, _)| backlog.blocked_by == Some(*ours));
+    builder.set_blocked_by(block.map_or(common_capnp::Block::Unknown, |(_, sent)| *sent));
     builder.set_spent(backlog.spent);
     builder.set_oldest_lease_ms(backlog.oldest_lease_ms);
     builder.set_oldest_ready_ms(backlog.oldest_ready_ms);

@@ -55,6 +55,10 @@ pub(super) struct Backlog {
     delayed_for_ms: u64,
     scheduled: u64,
     blocked: u64,
+    /// Why the blocked records are not delivered: `key`, `paused`, `handover`, `max_leases`, `retries`, `memory`,
+    /// `waiting_limit` or `clock`.
+    #[schemars(with = "Option<String>")]
+    blocked_by: Option<super::Block>,
     behind_key: u64,
     spent: u64,
     duplicates: u64,

@@ -3,9 +3,10 @@
 use super::follow::Entry;
 use super::schedule::UNKNOWN_DUE;
 use super::{END, LeaseTable, Run, Waiting};
-use crate::defaults::ACKED_AHEAD_MAX;
+use crate::defaults::{ACKED_AHEAD_MAX, WAITING_MAX};
 use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
+use core::fmt;
 use serde::{Deserialize, Serialize};
 
 /// The records between frontier and high-watermark that a consumer does not get now, by reason.
@@ -24,8 +25,10 @@ pub struct Backlog {
     pub delayed_for_ms: u64,
     /// Of the delayed ones, those that wait for their own due time.
     pub scheduled: u64,
-    /// Not delivered because the partition has reached its bound of leases or of waiting records, doubts its clock, is paused, or keeps their key in order.
+    /// Due, and not delivered.
     pub blocked: u64,
+    /// Why the blocked ones are not. `None` if there are none, or their owner is of a release before 0.10.0.
+    pub blocked_by: Option<Block>,
     /// Of the blocked ones, those known to wait for an earlier record of their key.
     pub behind_key: u64,
     /// Delivered as often as the topic allows, and not in its dead-letter topic yet.
@@ -38,6 +41,44 @@ pub struct Backlog {
     pub oldest_ready_ms: u64,
     /// In a topic that deletes what is acked: about how many bytes of acked records stay for the unfinished one at the frontier.
     pub pinned_bytes: u64,
+}
+
+/// What keeps a partition's due records from its consumers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Block {
+    /// All of them wait for earlier records of their keys.
+    Key,
+    /// The topic is paused.
+    Paused,
+    /// The delivery state is on its way from one owner to the next.
+    Handover,
+    /// Consumers hold as many records as the topic allows.
+    MaxLeases,
+    /// Under a low bound of leases, the records that wait for a retry fill it.
+    Retries,
+    /// The owner's share of memory for delivery state is used up.
+    Memory,
+    /// The partition has as many waiting records as any may have.
+    WaitingLimit,
+    /// They have due times, and the owner doubts its clock.
+    Clock,
+}
+
+impl fmt::Display for Block {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Key => "waiting for an earlier record of the same key",
+            Self::Paused => "not delivered while the topic is paused; see narad topic resume",
+            Self::Handover => "waiting a moment, until their partition's new owner has its leases",
+            Self::MaxLeases => "waiting behind those in flight: their partition is at --max-leases",
+            Self::Retries => "waiting behind retries, which count as in flight under a low --max-leases",
+            Self::Memory => "waiting because their node's memory for delivery state is used up; finish the records that wait, or raise its --memory",
+            Self::WaitingLimit => return write!(f, "waiting because their partition has its limit of {WAITING_MAX} records that are delayed, spent or behind their key"),
+            Self::Clock => "waiting because their node doubts its clock; set it right, or run narad cluster confirm-clock",
+        })
+    }
 }
 
 impl Backlog {
@@ -109,9 +150,10 @@ impl LeaseTable {
     /// [fresh records](Self::first_fresh), whose times are in the log.
     #[must_use]
     pub fn backlog(&self, now: MonoMs, hwm: Offset) -> Backlog {
-        let (retries, last_retry) = self.waiting.not_due(now);
-        let (scheduled, last_scheduled) = self.scheduled.not_due(now);
-        let (delayed, last_due) = (retries + scheduled, last_retry.max(last_scheduled));
+        let scheduled = self.not_due_below(END, now);
+        let delayed = self.waiting.not_due(now, END) + scheduled;
+        let last_dues = [&self.waiting, &self.scheduled, &self.later].map(Waiting::last_due);
+        let last_due = last_dues.into_iter().flatten().max().unwrap_or(now);
         let first_dues = [&self.waiting, &self.scheduled].map(Waiting::first_due);
         let first_due = first_dues
             .into_iter()
@@ -120,7 +162,8 @@ impl LeaseTable {
             .min();
         let last_expiry = self.expiry.last().map_or(now, |(at, _)| *at);
         let oldest = self.held.values().filter_map(|held| held.since).min();
-        let behind_key = self.keys.behind() + self.behind.len() as u64;
+        let behind_key = self.keys.behind() + self.behind.len() as u64
+            - self.later.not_due(now, self.keys.end());
         let mut backlog = Backlog {
             acked_ahead: self.acked_ahead(),
             in_flight: self.expiry.len() as u64,
@@ -129,6 +172,7 @@ impl LeaseTable {
             delayed_for_ms: last_due.since(now),
             scheduled,
             blocked: behind_key,
+            blocked_by: (behind_key > 0).then_some(Block::Key),
             behind_key,
             spent: self.spent.len() as u64,
             duplicates: 0,
@@ -136,13 +180,35 @@ impl LeaseTable {
             oldest_lease_ms: oldest.map_or(0, |since| now.since(since)),
             oldest_ready_ms: first_due.map_or(0, |due| now.since(due)),
         };
-        if self.is_in_charge() && !self.has_work(now, hwm) {
+        if !self.has_work(now, hwm) {
             let unseen = self.unseen.offsets().saturating_sub(END.0 - hwm.0);
-            backlog.blocked = unseen
-                + (self.waiting.len() + self.scheduled.len() + self.behind.len()) as u64
-                - delayed;
+            let jobs = self.waiting.len() + self.scheduled.len() + self.behind.len();
+            backlog.blocked = (unseen + jobs as u64).saturating_sub(delayed);
+            if let others @ 1.. = backlog.blocked.saturating_sub(behind_key) {
+                backlog.blocked_by = Some(self.block(others, now));
+            }
         }
         backlog
+    }
+
+    /// Why none of so many due records is delivered, which wait for no key.
+    fn block(&self, records: u64, now: MonoMs) -> Block {
+        let timed = self.scheduled.len() as u64 - self.scheduled.not_due(now, END);
+        if self.policy.paused {
+            Block::Paused
+        } else if !self.is_in_charge() {
+            Block::Handover
+        } else if self.room() == 0 {
+            Block::MaxLeases
+        } else if self.fresh_room() == 0 {
+            Block::Retries
+        } else if records == timed {
+            Block::Clock
+        } else if self.crowded {
+            Block::Memory
+        } else {
+            Block::WaitingLimit
+        }
     }
 
     /// The first record below `hwm` that no consumer has had. It has been due since it was stored.

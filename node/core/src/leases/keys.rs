@@ -7,7 +7,7 @@
 //! Invariants: only a head is delivered, or a [run](super::runs) that begins with it; a head stays one until it is done; the
 //! others of its key are unseen, or followers.
 
-use super::{END, LeaseTable, Run};
+use super::{END, Job, LeaseTable, Ranges, Run};
 use crate::budget::{BEHIND_KEY_BYTES, KEY_BYTES};
 use crate::defaults::WAITING_MAX;
 use crate::ids::Offset;
@@ -26,7 +26,10 @@ pub(super) struct Keys {
     heads: BTreeMap<Offset, u64>,
     /// The records behind each key's head, in order.
     queues: BTreeMap<u64, VecDeque<Offset>>,
+    /// The length of all queues.
     behind: u64,
+    /// The records in the queues that are done. Nothing tells their keys, so they stay until their turn.
+    dropped: u64,
     /// The heads, and the records without a key, that were never taken.
     free: BTreeSet<Offset>,
     /// The records behind a head that have a job: the key of each, and the record after which it was last reserved.
@@ -36,7 +39,31 @@ pub(super) struct Keys {
 impl Keys {
     /// The number of unseen records behind the heads.
     pub(super) fn behind(&self) -> u64 {
-        self.behind - self.followers.len() as u64
+        self.behind - self.dropped - self.followers.len() as u64
+    }
+
+    /// Every unfinished record below this offset is indexed.
+    pub(super) const fn end(&self) -> Offset {
+        self.end
+    }
+
+    /// Notes that the unseen records of a run are about to be done.
+    pub(super) fn drop_unseen(&mut self, run: Run, unseen: &Ranges) {
+        let end = run.to.min(self.end);
+        let indexed = unseen.from(run.from).take_while(|one| one.from < end);
+        let records: u64 = indexed.map(|one| one.to.min(end).0 - one.from.0).sum();
+        self.dropped += records - self.free.range(run.from..run.to).count() as u64;
+    }
+
+    /// Notes that a record has no job any more, and is unseen again.
+    pub(super) fn put_back(&mut self, offset: Offset) {
+        if self.followers.remove(&offset).is_none() && self.is_indexed(offset) {
+            self.free.insert(offset);
+        }
+    }
+
+    pub(super) fn is_free(&self, offset: Offset) -> bool {
+        self.free.contains(&offset)
     }
 
     pub(super) fn is_follower(&self, offset: Offset) -> bool {
@@ -134,6 +161,9 @@ impl LeaseTable {
             self.keys.behind += 1;
             // It was scheduled, or the ack of the record before it was lost in a crash. It starts anew.
             if !is_unseen && !self.restore_follower(offset, key) {
+                if let Some(job) = self.scheduled.get(offset) {
+                    self.later.insert(Job::fresh(offset, job.due));
+                }
                 self.remove_job(offset);
                 self.unseen.insert(offset);
             }
@@ -143,7 +173,20 @@ impl LeaseTable {
             self.keys.queues.insert(key, VecDeque::new());
             self.keys.heads.insert(offset, key);
         }
-        self.keys.free.extend(is_unseen.then_some(offset));
+        if is_unseen {
+            self.free(offset);
+        }
+    }
+
+    /// Lets an unseen record go that waits for no other, at once or at its time.
+    fn free(&mut self, offset: Offset) {
+        let Some(job) = self.later.remove(offset) else {
+            self.keys.free.insert(offset);
+            return;
+        };
+        self.unseen.remove(Run::of(offset));
+        self.scheduled.insert(job);
+        self.changed(Run::of(offset));
     }
 
     /// Whether a record may be scheduled before its key is known. Every record before it has to be indexed then,
@@ -155,7 +198,8 @@ impl LeaseTable {
     }
 
     /// Whether a restored or scheduled job may have an earlier record of its key that is not done.
-    pub(super) fn has_unindexed_job(&self) -> bool {
+    #[must_use]
+    pub fn has_unindexed_job(&self) -> bool {
         let (end, sets) = (self.keys.end, [&self.scheduled, &self.waiting]);
         self.policy.ordered
             && (self.held.range(end..).next().is_some()
@@ -172,9 +216,12 @@ impl LeaseTable {
             let queue = keys.queues.get_mut(&key).expect("a head has its queue");
             let mut popped =
                 core::iter::from_fn(|| queue.pop_front()).inspect(|_| keys.behind -= 1);
-            // Retention or damage may have taken some.
-            let is_open =
-                |next: &_| self.unseen.contains(*next) || keys.followers.contains_key(next);
+            // An order, retention or damage may have taken some.
+            let is_open = |next: &_| {
+                let is_open = self.unseen.contains(*next) || keys.followers.contains_key(next);
+                keys.dropped -= u64::from(!is_open);
+                is_open
+            };
             let Some(next) = popped.find(is_open) else {
                 keys.queues.remove(&key);
                 continue;
@@ -184,7 +231,7 @@ impl LeaseTable {
                 queue.shrink_to(2 * queue.len());
             }
             if keys.followers.remove(&next).is_none() {
-                keys.free.insert(next);
+                self.free(next);
             } else if let Some(job) = self.behind.remove(next) {
                 self.wait(job);
             }

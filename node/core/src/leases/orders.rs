@@ -79,7 +79,7 @@ impl LeaseTable {
         leases.filter_map(move |held| Some(listed(&held.job, Some(held.since?), now)))
     }
 
-    /// The unfinished records of a run, in offset order. Those that no consumer has had are left out unless `with_fresh`.
+    /// The unfinished records of a run, in offset order. Those of which nothing is noted are left out unless `with_fresh`.
     pub fn unfinished(
         &self,
         within: Run,
@@ -89,14 +89,22 @@ impl LeaseTable {
         let entries = self.entries(within.from);
         let entries = entries.take_while(move |entry| entry.run().from < within.to);
         entries.flat_map(move |entry| {
-            let (job, fresh) = match entry {
+            let (job, unseen) = match entry {
                 Entry::Job(job, since) => (Some(listed(job, since, now)), 0..0),
-                Entry::Unseen(_) if !with_fresh => (None, 0..0),
                 Entry::Unseen(run) => (None, run.from.max(within.from).0..run.to.min(within.to).0),
             };
-            let fresh =
-                fresh.map(move |offset| listed(&Job::fresh(Offset(offset), now), None, now));
-            job.into_iter().chain(fresh)
+            let (fresh, noted) = match with_fresh {
+                true => (unseen, 0..0),
+                false => (0..0, unseen),
+            };
+            let fresh = fresh.map(Offset).map(move |offset| {
+                let noted = self.later.get(offset).copied();
+                noted.unwrap_or(Job::fresh(offset, now))
+            });
+            let later = self.later.from(Offset(noted.start)).copied();
+            let unseen = fresh.chain(later.take_while(move |job| job.offset.0 < noted.end));
+            job.into_iter()
+                .chain(unseen.map(move |job| listed(&job, None, now)))
         })
     }
 

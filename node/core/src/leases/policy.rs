@@ -2,6 +2,7 @@
 
 use super::Job;
 use crate::defaults::LEASES_MAX;
+use crate::ids::WallMs;
 use serde::{Deserialize, Serialize};
 
 /// How long a failed record waits: `min_ms` after its first delivery, and twice as long after each
@@ -45,6 +46,10 @@ pub struct Policy {
     pub runs: bool,
     /// Nothing is delivered.
     pub paused: bool,
+    /// In a queue of SQS, a record whose last lease has run out is spent only when a consumer would get it.
+    pub spent_by_receive: bool,
+    /// In a FIFO queue of SQS: how long after they were sent its messages are due.
+    pub queue_delay_ms: Option<u64>,
 }
 
 impl Default for Policy {
@@ -56,6 +61,8 @@ impl Default for Policy {
             ordered: false,
             runs: false,
             paused: false,
+            spent_by_receive: false,
+            queue_delay_ms: None,
         }
     }
 }
@@ -67,8 +74,26 @@ impl Policy {
         (self.max_leases as usize) < LEASES_MAX
     }
 
-    pub(super) fn is_spent(&self, job: &Job) -> bool {
+    /// The due time of a record that carries `at`. For a message that was `sent` to a FIFO queue, the queue's present delay
+    /// counts instead.
+    #[must_use]
+    pub fn due_time(&self, at: Option<WallMs>, sent: Option<WallMs>) -> Option<WallMs> {
+        match sent.zip(self.queue_delay_ms) {
+            None => at,
+            Some((_, 0)) => None,
+            // A part of the ms that `sent` names was over already.
+            Some((sent, delay_ms)) => Some(WallMs(sent.0.saturating_add(delay_ms + 1))),
+        }
+    }
+
+    /// Whether a job may have no further delivery.
+    pub(super) fn is_used_up(&self, job: &Job) -> bool {
         self.max_deliveries.is_some_and(|max| job.deliveries >= max)
+    }
+
+    /// Whether a job that waits is for the dead-letter topic.
+    pub(super) fn is_spent(&self, job: &Job) -> bool {
+        self.is_used_up(job) && !(self.spent_by_receive && job.unsettled)
     }
 
     /// Whether a job's next delivery runs alone. One silence is common, as when a worker's machine

@@ -42,16 +42,20 @@ impl LeaseTable {
             return Vec::new();
         };
         let is_ready = |job: &Job| {
-            job.due <= now && !self.policy.is_spent(job) && !self.policy.runs_alone(job)
+            job.due <= now && !self.policy.is_used_up(job) && !self.policy.runs_alone(job)
         };
         let unfinished = queue.filter(|at| self.keys.is_follower(*at) || self.unseen.contains(*at));
         let ready = unfinished.map_while(|offset| match self.keys.is_follower(offset) {
             true => self.behind.get(offset).copied().filter(is_ready),
-            false => (offset < hwm).then(|| Job::fresh(offset, now)),
+            false => {
+                let is_due = self.later.get(offset).is_none_or(|job| job.due <= now);
+                (offset < hwm && is_due).then(|| Job::fresh(offset, now))
+            }
         });
         let (jobs, mut before): (Vec<Job>, _) = (ready.take(max).collect(), head);
         for &job in &jobs {
             self.unseen.remove(Run::of(job.offset));
+            self.later.remove(job.offset);
             self.behind.remove(job.offset);
             self.held.insert(job.offset, Held { job, since: None });
             self.keys.follow(job.offset, key, Some(before));

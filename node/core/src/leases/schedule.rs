@@ -56,22 +56,32 @@ impl LeaseTable {
         if step_ms.unsigned_abs() >= STEP_MIN_MS {
             *known = clock;
             // A step that may be wrong would be saved and moved with the jobs.
-            self.scheduled
-                .bring_forward(if is_sure { step_ms } else { i64::MAX });
+            let step_ms = if is_sure { step_ms } else { i64::MAX };
+            self.scheduled.bring_forward(step_ms);
+            self.later.bring_forward(step_ms);
         }
     }
 
     /// Notes the due time of a record that was never taken, so that no consumer has to read past it. Without room
     /// for it, [`Self::defer`] finds it later.
     pub fn schedule(&mut self, offset: Offset, at: WallMs, clock: Clock) {
-        let has_room = !self.crowded && self.outstanding() < WAITING_MAX;
+        let has_room = !self.crowded && self.outstanding() + self.later.len() < WAITING_MAX;
         let waits = has_room
             && !clock.has_passed(at)
             && self.may_settle(offset)
-            && self.may_wait_unindexed(offset)
-            && self.unseen.remove(Run::of(offset));
-        if waits {
-            self.hold_back(Job::fresh(offset, clock.to_mono(at)), clock);
+            && self.unseen.contains(offset);
+        if !waits {
+            return;
+        }
+        let job = Job::fresh(offset, clock.to_mono(at));
+        self.later.remove(offset);
+        if self.keys.is_free(offset) || self.may_wait_unindexed(offset) {
+            self.unseen.remove(Run::of(offset));
+            self.keys.take(Run::of(offset));
+            self.hold_back(job, clock);
+        } else {
+            self.set_clock(clock);
+            self.later.insert(job);
         }
     }
 
@@ -83,6 +93,7 @@ impl LeaseTable {
         }
         if self.keys.is_follower(offset) {
             self.give_back(offset, clock.mono);
+            self.reschedule(offset, Some(at), clock);
         } else if let Some(Held { job, since: None }) = self.held.get(&offset).copied() {
             self.held.remove(&offset);
             let due = clock.to_mono(at);
@@ -100,10 +111,6 @@ impl LeaseTable {
     /// The number of records below `end` that are known to wait for their own due time.
     #[must_use]
     pub fn not_due_below(&self, end: Offset, now: MonoMs) -> u64 {
-        let below = self
-            .scheduled
-            .from(Offset(0))
-            .take_while(|job| job.offset < end);
-        below.filter(|job| job.due > now).count() as u64
+        self.scheduled.not_due(now, end) + self.later.not_due(now, end)
     }
 }

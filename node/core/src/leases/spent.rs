@@ -2,7 +2,7 @@
 //!
 //! Invariants: only a record that has been spent has a reason, so a record that waits for a retry costs no more with one.
 
-use super::{LeaseTable, Run};
+use super::{Job, LeaseTable, Run};
 use crate::defaults::{REASON_MAX_BYTES, REASONS_MAX};
 use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
@@ -28,6 +28,16 @@ impl LeaseTable {
         let mut offsets = self.spent.settle_due(now, max);
         offsets.sort_unstable();
         Run::join(offsets)
+    }
+
+    /// Ends the late acks of a job that a consumer would get now, had it not used up its deliveries.
+    pub(super) fn spend(&mut self, job: Job) {
+        self.remove_job(job.offset);
+        self.spent.insert(Job {
+            unsettled: false,
+            ..job
+        });
+        self.changed(Run::of(job.offset));
     }
 
     /// Keeps the reason that a nack has just given, if that was the record's last delivery.

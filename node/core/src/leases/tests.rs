@@ -3,6 +3,8 @@
 use super::*;
 use crate::defaults::{ACKED_AHEAD_MAX, LEASES_MAX};
 
+mod counts;
+mod deliveries;
 mod due_times;
 mod following;
 mod keys;

@@ -73,17 +73,21 @@ impl Waiting {
         })
     }
 
-    /// The number of jobs that are due after `now`, and the last due time.
-    pub(super) fn not_due(&self, now: MonoMs) -> (u64, MonoMs) {
-        let later = self.chunks.values().filter(|chunk| chunk.last_due > now);
-        later.fold((0, now), |(count, last), chunk| {
-            let jobs = if chunk.first_due > now {
-                chunk.jobs.len()
-            } else {
-                chunk.jobs.iter().filter(|job| job.due > now).count()
-            };
-            (count + jobs as u64, last.max(chunk.last_due))
-        })
+    /// The number of jobs below `end` that are due after `now`.
+    pub(super) fn not_due(&self, now: MonoMs, end: Offset) -> u64 {
+        let chunks = self.chunks.range(..end).map(|(_, chunk)| chunk);
+        let counts = chunks.filter(|chunk| chunk.last_due > now).map(|chunk| {
+            let jobs = &chunk.jobs[..chunk.jobs.partition_point(|job| job.offset < end)];
+            match chunk.first_due > now {
+                true => jobs.len(),
+                false => jobs.iter().filter(|job| job.due > now).count(),
+            }
+        });
+        counts.sum::<usize>() as u64
+    }
+
+    pub(super) fn last_due(&self) -> Option<MonoMs> {
+        self.chunks.values().map(|chunk| chunk.last_due).max()
     }
 
     /// Ends the late acks of up to `max` due jobs, and returns their offsets.

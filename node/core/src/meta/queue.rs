@@ -28,7 +28,7 @@ pub struct Queue {
     pub created: WallMs,
     /// When an attribute was last set.
     pub modified: WallMs,
-    /// The delay of a message that names none.
+    /// The delay of a message that names none. In a FIFO queue, a change applies to the messages that it holds.
     pub delay_s: u32,
     /// How long a receive waits that names no time.
     pub wait_s: u32,

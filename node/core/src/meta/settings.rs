@@ -130,15 +130,18 @@ impl super::Topic {
 
     /// The settings that a lease table follows.
     #[must_use]
-    pub const fn policy(&self) -> Policy {
+    pub fn policy(&self) -> Policy {
         let settings = &self.settings;
+        let fifo = self.queue.as_ref().filter(|_| settings.ordered);
         Policy {
             max_leases: settings.max_leases,
             max_deliveries: settings.max_deliveries,
             backoff: settings.retry_backoff,
             ordered: settings.ordered,
-            runs: settings.ordered && self.queue.is_some(),
+            runs: fifo.is_some(),
             paused: settings.paused,
+            spent_by_receive: self.queue.is_some(),
+            queue_delay_ms: fifo.map(|queue| u64::from(queue.delay_s) * 1_000),
         }
     }
 }

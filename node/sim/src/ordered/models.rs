@@ -129,12 +129,11 @@ pub fn explore((_, bounds, deliveries, delayed): Setup, off: Option<Mutation>) -
     ]
     .map(|(max_leases, batch, runs)| {
         let policy = Policy {
-            paused: false,
             max_leases: max_leases as u32,
             max_deliveries: Some(deliveries),
-            backoff: None,
             ordered: true,
             runs,
+            ..Policy::default()
         };
         let mut model = Model::new(policy, batch, delayed, off);
         (later..KEYS.len()).for_each(|_| model.produce().expect("nothing is frozen"));

@@ -18,6 +18,16 @@ const PINNING_MAX = 3;
 const TEXT_MAX_CHARS = 2_000;
 const HEADER_MAX_CHARS = 600;
 const STATES = { waiting: "Waiting", in_flight: "In flight", delayed: "Delayed" };
+const BLOCKS = {
+  key: "by earlier records of their keys",
+  paused: "by the pause",
+  handover: "until its new owner has the leases",
+  max_leases: "by max-leases",
+  retries: "by retries, which count under a low max-leases",
+  memory: "since its node's memory for delivery state is used up",
+  waiting_limit: "by its limit of waiting records",
+  clock: "since its node doubts its clock",
+};
 
 let topics = null;
 // Null while no topic is open. `list` is a state, "newest", or "one" for the record at `place`. `tokens` lead to the pages
@@ -72,7 +82,8 @@ function chosen(partitions) {
 function partitionRow(one) {
   const figures = [count(waiting(one)), count(ready(one)), count(retries(one)), count(one.in_flight), count(one.hwm), size(one.bytes)];
   return [
-    [`Partition ${one.index}`, small(one.failure || (!one.known && "its owner does not answer"), "bad")],
+    [`Partition ${one.index}`, small(one.failure || (!one.known && "its owner does not answer"), "bad"),
+      small(one.blocked > 0 && `${count(one.blocked)} blocked ${BLOCKS[one.blocked_by] ?? ""}`, "warn")],
     one.target ? `${one.owner} → ${one.target}` : one.owner,
     ...figures.map((figure) => (one.known ? figure : UNKNOWN)),
   ];

@@ -7,9 +7,7 @@
 
 use crate::clock::{mono_ms, wall_ms};
 use crate::shard::Shard;
-use crate::shard::limits::{
-    DEAD_LETTER_BATCH, DEAD_LETTER_WAIT_MS, RECONCILE_RETRY_MS, SALVAGE_BYTES,
-};
+use crate::shard::limits::{DEAD_LETTER_BATCH, RECONCILE_RETRY_MS, SALVAGE_BYTES};
 use crate::shard::partition::Partition;
 use crate::shard::produce::{Placed, store};
 use crate::shard::upkeep::pause;
@@ -37,17 +35,6 @@ enum Obstacle {
     Other(String),
 }
 
-/// Gives the dead letters that are on their way a moment to arrive. In SQS, a receive that finds nothing has moved them.
-pub(super) async fn await_dead_letters(partitions: &[Rc<Partition>]) {
-    if let Some(partition) = partitions.iter().find(|one| one.moves_spent.get()) {
-        select(
-            pin!(partition.dead_lettering.lock()),
-            pin!(pause(DEAD_LETTER_WAIT_MS)),
-        )
-        .await;
-    }
-}
-
 impl Shard {
     /// Starts the partition's task if spent records are due.
     pub(super) fn start_dead_letters(self: &Rc<Self>, partition: &Rc<Partition>, now: MonoMs) {
@@ -58,6 +45,37 @@ impl Shard {
         }
     }
 
+    /// Moves the spent records of these partitions of one topic. Returns whether some have left before `until`.
+    pub(super) async fn move_dead_letters(
+        self: &Rc<Self>,
+        partitions: &[Rc<Partition>],
+        until: MonoMs,
+    ) -> bool {
+        let now = mono_ms();
+        // Nobody waits for a dead-letter topic that is missing.
+        let may_move = |one: &&Rc<Partition>| {
+            let due = one.leases.borrow().next_spent();
+            due.is_some_and(|due| due <= now)
+                && one.may_consume()
+                && self.dead_letter_route(one).is_ok()
+        };
+        let moving: Vec<_> = partitions.iter().filter(may_move).collect();
+        for partition in &moving {
+            self.start_dead_letters(partition, now);
+        }
+        for partition in &moving {
+            loop {
+                let ended = partition.signals.arrivals.notified();
+                match until.since(mono_ms()) {
+                    0 => return false,
+                    _ if !partition.moves_spent.get() => break,
+                    left_ms => drop(select(pin!(ended), pin!(pause(left_ms))).await),
+                }
+            }
+        }
+        !moving.is_empty()
+    }
+
     async fn move_all_spent(self: Rc<Self>, partition: Weak<Partition>) {
         let mut logged = None;
         while let Some(partition) = partition.upgrade() {
@@ -65,7 +83,7 @@ impl Shard {
             partition.moves_spent.set(moved != Ok(false));
             partition.leases_changed();
             match moved {
-                Ok(false) => return,
+                Ok(false) => return partition.signals.arrivals.notify_waiters(),
                 Ok(true) => glommio::yield_if_needed().await,
                 Err(obstacle) => {
                     if logged.as_ref() != Some(&obstacle) {

@@ -1,24 +1,26 @@
 //! Leases records to consumers.
 //!
 //! Invariants: every reserved offset is granted, deferred, skipped or given back, even if its consumer goes
-//! away during the read; a failed read is retried after a pause and holds no other record back; a
+//! away during the read; a failed read is retried after a pause and holds no other record back; no answer is
+//! empty while records cannot be read; a
 //! record's own due time is read from the log before every lease; a parked consumer wakes for a new record, an expired lease and a newly opened partition.
 
 use crate::clock::{mono_ms, wall_ms};
 use crate::faults;
 use crate::messages::{Answer, Delivered, LeaseRef, LeaseRequest, Settle};
 use crate::shard::Shard;
-use crate::shard::deliver::dead_letter::await_dead_letters;
+use crate::shard::deliver::read_failures::{is_unreadable, unreadable};
+use crate::shard::deliver::scheduling::due_time;
 use crate::shard::limits::{
-    INDEX_RECORDS, PARK_MIN_MS, PARK_SLICE_MS, RECONCILE_RETRY_MS, SALVAGE_BYTES, SIFT_MS,
+    DEAD_LETTER_WAIT_MS, PARK_MIN_MS, PARK_SLICE_MS, RECONCILE_RETRY_MS, SIFT_MS,
 };
 use crate::shard::partition::Partition;
 use futures::FutureExt;
 use narad_core::consumers::Holder;
 use narad_core::ids::{MonoMs, Offset, TopicId, WallMs};
 use narad_core::leases::{LeaseTable, Run};
-use narad_core::meta::TopicSettings;
-use narad_core::routing;
+use narad_core::meta::Topic;
+use narad_core::reclaim::has_log;
 use narad_storage::{ReadBatch, StorageError};
 use narad_wire::error::WireFault;
 use std::rc::Rc;
@@ -82,14 +84,16 @@ impl Partition {
     }
 
     /// Leases ready records, and looks past those that are damaged, are not due or wait behind their key.
-    async fn deliver(self: &Rc<Self>, quota: Quota) -> Result<Vec<Delivered>, WireFault> {
+    async fn deliver(self: &Rc<Self>, quota: Quota) -> Vec<Delivered> {
         let until = mono_ms().plus_ms(SIFT_MS);
         while self.may_consume() {
-            let has_indexed = self.index_keys(quota.max_records).await;
-            let taken = self.take(quota).await?;
-            let has_advanced = taken.has_deferred || taken.has_skipped || has_indexed;
+            let has_reviewed = self.review_due_times().await;
+            let has_indexed = self.index_keys(self.log.hwm(), quota.max_records).await;
+            let taken = self.take(quota).await;
+            let has_advanced =
+                taken.has_deferred || taken.has_skipped || has_indexed || has_reviewed;
             if !has_advanced || !taken.delivered.is_empty() {
-                return Ok(taken.delivered);
+                return taken.delivered;
             } else if taken.has_deferred && !has_indexed {
                 self.sift().await;
             }
@@ -100,32 +104,10 @@ impl Partition {
                 break;
             }
         }
-        Ok(Vec::new())
+        Vec::new()
     }
 
-    /// In an ordered topic, learns the keys of further records if `wanted` ones are not ready. Returns whether it did.
-    async fn index_keys(&self, wanted: usize) -> bool {
-        let next = self.leases.borrow().next_to_index(self.log.hwm(), wanted);
-        let Some(mut at) = next else {
-            return false;
-        };
-        let read = self.read(at, INDEX_RECORDS, SALVAGE_BYTES).await;
-        let Ok(batch) = read.inspect_err(|error| self.record_read_failure(at, error)) else {
-            return false;
-        };
-        self.apply_log_start();
-        for (offset, record) in &batch.records {
-            self.skip(at, *offset);
-            self.leases
-                .borrow_mut()
-                .index(*offset, record.get().key.map(routing::hash));
-            at = offset.plus(1);
-        }
-        self.skip(at, batch.next);
-        true
-    }
-
-    async fn take(self: &Rc<Self>, quota: Quota) -> Result<Taken, WireFault> {
+    async fn take(self: &Rc<Self>, quota: Quota) -> Taken {
         let clock = self.ctx.clock.reading();
         let now = clock.mono;
         self.leases.borrow_mut().set_clock(clock);
@@ -144,7 +126,7 @@ impl Partition {
             runs,
         };
         let mut taken = Taken::default();
-        let (mut bytes, mut read_fault) = (0usize, None);
+        let mut bytes = 0usize;
         for run in &mut reserved.runs {
             while run.from < run.to && (bytes < quota.max_bytes || taken.delivered.is_empty()) {
                 let count = usize::try_from(run.to.0 - run.from.0).unwrap_or(usize::MAX);
@@ -153,18 +135,13 @@ impl Partition {
                     Ok(batch) if batch.next <= run.from => break,
                     Ok(batch) => bytes += self.grant(run, batch, quota, &mut taken),
                     Err(error) => {
-                        self.record_read_failure(run.from, &error);
-                        read_fault = Some(faults::read_failed(self.key(), &error));
+                        self.fail_consumers(run.from, &error);
                         self.give_back(run, mono_ms().plus_ms(RECONCILE_RETRY_MS));
                     }
                 }
             }
         }
-        match read_fault {
-            Some(fault) if taken.delivered.is_empty() => Err(fault),
-            // Records that are leased already must be delivered, even after a failed read.
-            _ => Ok(taken),
-        }
+        taken
     }
 
     /// Leases the records read from the front of a reserved run, and returns their bytes.
@@ -181,7 +158,7 @@ impl Partition {
             self.skip(run.from, offset);
             run.from = offset.plus(1);
             let mut leases = self.leases.borrow_mut();
-            if let Some(at) = record.at()
+            if let Some(at) = due_time(&leases, offset, &record)
                 && leases.defer(
                     offset,
                     at,
@@ -246,6 +223,30 @@ impl Partition {
         self.log.read_without_retry(at, count, left).await
     }
 
+    /// Records that a read for consumers has failed, so that they are told.
+    pub(super) fn fail_consumers(&self, at: Offset, error: &StorageError) {
+        self.record_read_failure(at, error);
+        let fault = unreadable(faults::read_failed(self.key(), error));
+        self.read_failures.borrow_mut().tell(mono_ms(), at, fault);
+    }
+
+    /// The error for a consumer that has got nothing, while unfinished records wait for their read to be repeated.
+    fn read_fault(&self) -> Option<WireFault> {
+        let (now, failures) = (mono_ms(), self.read_failures.borrow());
+        let (at, fault) = failures.told(now)?;
+        let from = Run {
+            from: at,
+            to: self.log.hwm(),
+        };
+        let is_unfinished = self
+            .leases
+            .borrow()
+            .unfinished(from, true, now)
+            .next()
+            .is_some();
+        is_unfinished.then(|| fault.clone())
+    }
+
     /// Records that a read at `at` has failed.
     pub(crate) fn record_read_failure(&self, at: Offset, error: &StorageError) {
         self.ctx.metrics.failed_reads.inc();
@@ -263,7 +264,7 @@ impl Partition {
 
 impl Shard {
     /// Leases records of this shard's open partitions and answers. Parks for up to `wait_ms` while
-    /// there are none.
+    /// there are none that can be read.
     pub(crate) async fn consume(
         self: &Rc<Self>,
         request: LeaseRequest,
@@ -276,7 +277,8 @@ impl Shard {
             let arrived = arrivals.notified();
             let got = self.collect(&request, &answer).await;
             let now = mono_ms();
-            if answer.is_closed() || now >= until || !matches!(&got, Ok(none) if none.is_empty()) {
+            let waits = got.as_ref().map_or_else(is_unreadable, Vec::is_empty);
+            if answer.is_closed() || now >= until || !waits {
                 return self.send_answer(request.topic, answer, got).await;
             }
             let pause = self
@@ -315,21 +317,55 @@ impl Shard {
         let Some(topic) = state.topics.get(&request.topic) else {
             return Err(faults::topic_id_gone(request.topic));
         };
-        let settings: &TopicSettings = &topic.settings;
-        let mut partitions = self.open_of_topic(request.topic);
-        partitions.retain(|open| {
+        let mut slots = self.slots_of(Some(request.topic));
+        slots.retain(|slot| {
             request
                 .partition
-                .is_none_or(|only| only == open.key().partition)
+                .is_none_or(|only| only == slot.key.partition)
         });
-        if partitions.is_empty() || settings.feed_only {
+        if slots.is_empty() || topic.settings.feed_only {
             return Ok(Vec::new());
         }
+        let mut partitions: Vec<_> = slots.iter().filter_map(|slot| slot.open()).collect();
         let first = self.next_rotation(partitions.len());
         partitions.rotate_left(first);
+        let mut delivered = Self::deliver_from(&partitions, topic, request, answer).await;
+        // In SQS, a receive that finds nothing has moved the dead letters, and gets what has waited behind them.
+        let until = delivered
+            .is_empty()
+            .then(|| mono_ms().plus_ms(DEAD_LETTER_WAIT_MS));
+        while let Some(until) = until.filter(|_| delivered.is_empty() && topic.queue.is_some())
+            && Box::pin(self.move_dead_letters(&partitions, until)).await
+        {
+            delivered = Box::pin(Self::deliver_from(&partitions, topic, request, answer)).await;
+        }
+        if !delivered.is_empty() || topic.settings.paused {
+            return Ok(delivered);
+        }
+        let has_records = |key| {
+            state
+                .assignment(key)
+                .is_some_and(|now| self.owns(now) && has_log(now))
+        };
+        let closed = slots
+            .iter()
+            .find_map(|slot| slot.failure().filter(|_| has_records(slot.key)));
+        let fault = closed
+            .map(unreadable)
+            .or_else(|| partitions.iter().find_map(|one| one.read_fault()));
+        fault.map_or(Ok(delivered), Err)
+    }
+
+    /// Leases from one partition after another. One that cannot be read does not hold back the others.
+    async fn deliver_from(
+        partitions: &[Rc<Partition>],
+        topic: &Topic,
+        request: &LeaseRequest,
+        answer: &Answer<Result<Vec<Delivered>, WireFault>>,
+    ) -> Vec<Delivered> {
         let mut delivered: Vec<Delivered> = Vec::new();
         let mut bytes = 0usize;
-        for partition in &partitions {
+        for partition in partitions {
             let is_alone = delivered.first().is_some_and(|one| one.alone);
             if is_alone || delivered.len() >= request.max_records || bytes >= request.max_bytes {
                 break;
@@ -343,28 +379,20 @@ impl Shard {
             let quota = Quota {
                 max_records: request.max_records - delivered.len(),
                 max_bytes: request.max_bytes - bytes,
-                visibility_ms: request.visibility_ms.unwrap_or(settings.visibility_ms),
+                visibility_ms: request
+                    .visibility_ms
+                    .unwrap_or(topic.settings.visibility_ms),
                 holder: request.holder,
                 runs: request.runs,
                 below: request.below.unwrap_or(Offset(u64::MAX)),
                 noted_at: topic.queue.is_some().then(wall_ms),
                 is_empty: request.is_empty && delivered.is_empty(),
             };
-            match partition.deliver(quota).await {
-                Ok(got) => {
-                    bytes += got.iter().map(|one| one.record.bytes()).sum::<usize>();
-                    delivered.extend(got);
-                }
-                Err(fault) => {
-                    // An unreadable partition does not hold back the records of the others.
-                    tracing::debug!(copy = %partition.copy, %fault, "a partition cannot be read");
-                }
-            }
+            let got = partition.deliver(quota).await;
+            bytes += got.iter().map(|one| one.record.bytes()).sum::<usize>();
+            delivered.extend(got);
         }
-        if delivered.is_empty() && topic.queue.is_some() {
-            await_dead_letters(&partitions).await;
-        }
-        Ok(delivered)
+        delivered
     }
 
     /// Sends the answer. If the caller is gone, its records are due again at once.

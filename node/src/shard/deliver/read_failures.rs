@@ -1,18 +1,41 @@
-//! Tracks how long reads of a partition have been failing, by offset.
+//! Tracks how long reads of a partition have been failing, by offset, and what its consumers are told meanwhile.
 //!
 //! Invariants: a failure is first treated as transient; one that persists at the same offset is
 //! treated as a loss, so that it does not block the partition for ever; each offset has its own
 //! timer.
 
-use crate::shard::limits::{READ_FAILURE_OFFSETS_MAX, READ_FAILURE_RESET_MS, READ_GIVE_UP_MS};
+use crate::shard::limits::{
+    PARK_MIN_MS, READ_FAILURE_OFFSETS_MAX, READ_FAILURE_RESET_MS, READ_GIVE_UP_MS,
+    RECONCILE_RETRY_MS,
+};
 use narad_core::ids::{MonoMs, Offset};
+use narad_wire::error::{ErrorCode, WireFault};
 use std::collections::BTreeMap;
+
+/// The detail of the error that stands for an empty answer while records cannot be read.
+const UNREADABLE: &str = "unreadable";
+
+/// A failed read or opening, as consumers are told of it. Its code makes clients ask again, so they go on with the topic's
+/// other partitions.
+pub(super) fn unreadable(cause: WireFault) -> WireFault {
+    WireFault::new(ErrorCode::Closed, cause.message)
+        .hint(cause.hint)
+        .detail(UNREADABLE)
+        .retry_after_ms(RECONCILE_RETRY_MS as u32)
+}
+
+/// Whether the error concerns only some partitions, so that a consumer looks on elsewhere.
+pub(crate) fn is_unreadable(fault: &WireFault) -> bool {
+    fault.detail == UNREADABLE
+}
 
 /// The streaks of failed reads of one partition, and the latest cause.
 #[derive(Default)]
 pub(crate) struct ReadFailures {
     cause: String,
     streaks: BTreeMap<Offset, Streak>,
+    /// The latest failed read for consumers: when, where, and their error.
+    told: Option<(MonoMs, Offset, WireFault)>,
 }
 
 struct Streak {
@@ -44,6 +67,17 @@ impl ReadFailures {
             cause.clone_into(&mut self.cause);
         }
         new
+    }
+
+    /// Keeps the error of a read for consumers that began at `at`.
+    pub(super) fn tell(&mut self, now: MonoMs, at: Offset, fault: WireFault) {
+        self.told = Some((now, at, fault));
+    }
+
+    /// That offset and error, until the read has had time to be repeated.
+    pub(super) fn told(&self, now: MonoMs) -> Option<(Offset, &WireFault)> {
+        let (failed, at, fault) = self.told.as_ref()?;
+        (now.since(*failed) <= RECONCILE_RETRY_MS + PARK_MIN_MS).then_some((*at, fault))
     }
 
     /// The latest cause, while reads are failing.

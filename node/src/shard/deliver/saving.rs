@@ -1,6 +1,6 @@
 //! Writes lease tables and frontiers to the disk.
 //!
-//! Invariants: an idle shard writes nothing; a change is on the disk well within the promised time;
+//! Invariants: an idle shard writes nothing; a change is in the next round of saves, unless its table has very many;
 //! saves run concurrently, so one partition's slow write does not delay the rest of its round; the
 //! log's frontier follows the acks and never runs ahead of them.
 

@@ -8,12 +8,68 @@ use crate::shard::partition::Partition;
 use narad_core::budget::{Shares, Standing};
 use narad_core::defaults::DELAYED_MAX;
 use narad_core::ids::{Offset, WallMs};
+use narad_core::leases::{LeaseTable, Policy};
+use narad_sqs::message::sent_at;
+use narad_storage::{Batch, ReadBatch, StoredRecord};
+use std::rc::Rc;
 
 const _: () = assert!(RETENTION_TICK_MS < crate::delays::NOTE_MS);
 
+/// The time before which a table's record is not delivered.
+pub(in crate::shard) fn due_time(
+    table: &LeaseTable,
+    offset: Offset,
+    record: &StoredRecord,
+) -> Option<WallMs> {
+    match table.policy().queue_delay_ms {
+        None => record.at(),
+        Some(_) => table.due_time(offset, record.at(), sent_at(record.get().extras)),
+    }
+}
+
+/// The due times in a batch that is to be appended, each with its record's index.
+pub(in crate::shard) fn due_times(batch: &Batch, policy: &Policy) -> Vec<(u64, WallMs)> {
+    if batch.last_due() == WallMs(0) && policy.queue_delay_ms.unwrap_or(0) == 0 {
+        return Vec::new();
+    }
+    let dues = batch.iter().map(|record| {
+        let sent = policy.queue_delay_ms.and_then(|_| sent_at(record.extras));
+        policy.due_time(record.extras.at(), sent)
+    });
+    let each = (0..).zip(dues);
+    each.filter_map(|(index, at)| Some((index, at?))).collect()
+}
+
 impl Partition {
+    /// Notes the [`due_times`] of a batch that was appended at `base`, when the queue had this delay.
+    pub(in crate::shard) fn schedule_appended(
+        self: &Rc<Self>,
+        base: Offset,
+        dues: Vec<(u64, WallMs)>,
+        queue_delay_ms: Option<u64>,
+    ) {
+        if self.leases.borrow().policy().queue_delay_ms != queue_delay_ms {
+            self.leases.borrow_mut().review_anew();
+            self.read_ahead();
+        } else if !dues.is_empty() {
+            self.schedule(dues.into_iter().map(|(index, at)| (base.plus(index), at)));
+        }
+    }
+
+    /// Notes the due times of records that were read.
+    pub(super) fn schedule_read(&self, batch: &ReadBatch) {
+        let table = self.leases.borrow();
+        let records = batch.records.iter();
+        let dues = records.filter_map(|(at, record)| Some((*at, due_time(&table, *at, record)?)));
+        let dues: Vec<_> = dues.collect();
+        drop(table);
+        if !dues.is_empty() {
+            self.schedule(dues.into_iter());
+        }
+    }
+
     /// Makes the records wait whose time has not come.
-    pub(crate) fn schedule(&self, dues: impl Iterator<Item = (Offset, WallMs)>) {
+    fn schedule(&self, dues: impl Iterator<Item = (Offset, WallMs)>) {
         self.check_room();
         let (clock, mut table) = (self.ctx.clock.reading(), self.leases.borrow_mut());
         for (offset, at) in dues {
@@ -31,8 +87,7 @@ impl Partition {
         if let Some(first) = first
             && let Ok(batch) = self.read(first, SIFT_RECORDS, SALVAGE_BYTES).await
         {
-            let records = batch.records.iter();
-            self.schedule(records.filter_map(|(offset, record)| Some((*offset, record.at()?))));
+            self.schedule_read(&batch);
         }
     }
 
@@ -58,11 +113,17 @@ impl Partition {
         }
     }
 
+    /// Tells the table whether the node has no memory for more of it, and returns that.
+    pub(in crate::shard) fn note_crowding(&self) -> bool {
+        let is_crowded = !self.has_memory(100);
+        self.leases.borrow_mut().set_crowded(is_crowded);
+        is_crowded
+    }
+
     /// Stops fresh deliveries while the node has no memory for this table, and reports either limit.
     pub(super) fn check_room(&self) {
-        let is_crowded = !self.has_memory(100);
-        let mut table = self.leases.borrow_mut();
-        table.set_crowded(is_crowded);
+        let is_crowded = self.note_crowding();
+        let table = self.leases.borrow();
         if is_crowded {
             let shortages = &self.ctx.metrics.memory.shortages;
             shortages.get_or_create(&[("share", "delivery")]).inc();

@@ -230,6 +230,7 @@ impl Shard {
                 }
             }
         }
+        partition.read_ahead();
         partition.request_save();
         partition.leases_changed();
         partition.signals.arrivals.notify_waiters();

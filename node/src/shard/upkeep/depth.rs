@@ -4,6 +4,7 @@
 use crate::clock::wall_ms;
 use crate::metrics::Depth;
 use crate::shard::Shard;
+use crate::shard::deliver::scheduling::due_time;
 use crate::shard::partition::Partition;
 use narad_core::ids::{Offset, TopicId};
 use narad_core::retention::Retention;
@@ -38,16 +39,18 @@ impl Partition {
             && let Some((_, record)) = batch.records.first()
         {
             let stored = record.stored().unwrap_or(record.get().time);
-            let ready = stored.max(record.at().unwrap_or_default());
+            let ready =
+                stored.max(due_time(&self.leases.borrow(), offset, record).unwrap_or_default());
             self.first_stored.set(Some((offset, ready)));
         }
     }
 }
 
-/// Learns the ages of these partitions' oldest records.
+/// Learns the ages of these partitions' oldest records, and which are due.
 pub(in crate::shard) async fn read_ages(partitions: &[Rc<Partition>]) {
     let reading = async {
         for partition in partitions {
+            partition.finish_review().await;
             partition.read_first_stored().await;
             glommio::yield_if_needed().await;
         }

@@ -64,12 +64,16 @@ impl Shard {
             .collect()
     }
 
-    /// Whether every owned log has been tried since the start. Once true it stays true, even when
-    /// more partitions arrive.
+    /// Whether every owned log has been tried since the start, and has been read as far as a first delivery
+    /// needs. Once true it stays true, even when more partitions arrive.
     pub(crate) fn has_started(&self) -> bool {
         if !self.started.get() && *self.ctx.confirmed.borrow() {
             let state = self.ctx.state();
-            let tried = |slot: Rc<Slot>| !matches!(*slot.state.borrow(), SlotState::Idle);
+            let tried = |slot: Rc<Slot>| match &*slot.state.borrow() {
+                SlotState::Idle => false,
+                SlotState::Failed(_) => true,
+                SlotState::Open(open) => !open.reads_ahead.get(),
+            };
             let mut logs = state
                 .owned_by(&self.ctx.id)
                 .filter(|(key, now)| self.is_mine(*key) && has_log(now));

@@ -1,0 +1,80 @@
+//! The delay of a FIFO queue of SQS, which applies to the messages that the queue holds whenever it changes.
+//!
+//! The log says when a message was sent, and [`LeaseTable::due_time`] adds the present delay before every lease. After a
+//! change the owner *reviews* the records whose noted times may be wrong. So does every new owner, since saved and moved
+//! times do not say which delay they are of.
+//!
+//! Invariants: a message that a consumer has had is not delayed again.
+
+use super::{Clock, END, Job, LeaseTable};
+use crate::ids::{Offset, WallMs};
+
+impl Job {
+    const fn was_delivered(&self) -> bool {
+        self.deliveries > 0 || self.unsettled
+    }
+}
+
+impl LeaseTable {
+    /// As [`super::Policy::due_time`], for one of this table's records.
+    #[must_use]
+    pub fn due_time(
+        &self,
+        offset: Offset,
+        at: Option<WallMs>,
+        sent: Option<WallMs>,
+    ) -> Option<WallMs> {
+        let was_delivered = || {
+            let held = self.held.get(&offset);
+            held.is_some_and(|held| held.job.was_delivered())
+        };
+        let due = self.policy.due_time(at, sent);
+        due.filter(|_| sent.is_none() || !was_delivered())
+    }
+
+    /// Begins a review of all due times, in a FIFO queue.
+    pub fn review_anew(&mut self) {
+        self.review_from = self.policy.queue_delay_ms.map(|_| Offset(0));
+    }
+
+    /// How far the review has come, if one can go on now.
+    #[must_use]
+    pub fn review(&self) -> Option<Offset> {
+        self.review_from.filter(|_| self.is_in_charge())
+    }
+
+    /// The next record to be read and [rescheduled](Self::reschedule): one that has a noted time, or any unfinished one from
+    /// `recent` on. The records before `recent` were sent longer ago than the delay.
+    #[must_use]
+    pub fn next_to_review(&self, recent: Offset) -> Offset {
+        let from = self.review_from.unwrap_or(END);
+        let noted = [&self.scheduled, &self.later].map(|set| set.from(from).next());
+        let noted = noted.into_iter().flatten().map(|job| job.offset);
+        let unfinished = self.entries(from.max(recent)).next();
+        let next = noted.chain(unfinished.map(|entry| entry.run().from));
+        next.min().unwrap_or(END)
+    }
+
+    /// Notes where the review goes on. `None` ends it.
+    pub const fn reviewed(&mut self, next: Option<Offset>) {
+        self.review_from = next;
+    }
+
+    /// Replaces what is noted of the due time of a record that no consumer has had.
+    pub fn reschedule(&mut self, offset: Offset, at: Option<WallMs>, clock: Clock) {
+        if !self.is_in_charge() {
+            return;
+        }
+        self.later.remove(offset);
+        let sets = [&self.scheduled, &self.waiting, &self.behind];
+        let job = sets.into_iter().find_map(|set| set.get(offset));
+        if job.is_some_and(|job| !job.was_delivered()) {
+            self.remove_job(offset);
+            self.unseen.insert(offset);
+            self.keys.put_back(offset);
+        }
+        if let Some(at) = at {
+            self.schedule(offset, at, clock);
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! What other owners have last said of records that they cannot read.
+//!
+//! Polls are shared and may outlive their consumers, so their errors are kept here for whoever ends with no record.
+
+use super::ConsumeSpec;
+use crate::clock::mono_ms;
+use crate::shard::limits::REMOTE_FAULT_MS;
+use narad_core::ids::{MonoMs, NodeId, PartitionIndex, TopicId};
+use narad_wire::error::WireFault;
+use std::collections::BTreeMap;
+
+/// A topic, the partition that was named, and the node that was asked.
+type Asked = (TopicId, Option<PartitionIndex>, NodeId);
+
+/// The errors of recent polls, each with its time.
+#[derive(Default)]
+pub(super) struct Unreadable(BTreeMap<Asked, (MonoMs, WireFault)>);
+
+fn asked(node: &NodeId, spec: &ConsumeSpec) -> Asked {
+    (spec.topic, spec.partition, node.clone())
+}
+
+impl Unreadable {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Notes the error of a poll, or that it has had none.
+    pub(super) fn note(&mut self, node: &NodeId, spec: &ConsumeSpec, fault: Option<&WireFault>) {
+        let now = mono_ms();
+        self.0.retain(|_, (at, _)| now.since(*at) < REMOTE_FAULT_MS);
+        match fault {
+            Some(fault) => self.0.insert(asked(node, spec), (now, fault.clone())),
+            None => self.0.remove(&asked(node, spec)),
+        };
+    }
+
+    pub(super) fn get(&self, node: &NodeId, spec: &ConsumeSpec) -> Option<WireFault> {
+        let (at, fault) = self.0.get(&asked(node, spec))?;
+        (mono_ms().since(*at) < REMOTE_FAULT_MS).then(|| fault.clone())
+    }
+}

@@ -1,0 +1,137 @@
+//! Reads what a lease table has to learn from the log: the keys of an ordered topic, and the due times of a FIFO queue
+//! whose delay may have changed.
+//!
+//! Consumers do this as they go. A task does it where they would otherwise wait long: after an opening, a handover or a
+//! change of the settings.
+//!
+//! Invariants: the partition's lock for deliveries is held for each read, so keys are indexed without a gap.
+
+use super::scheduling::due_time;
+use crate::shard::limits::{INDEX_RECORDS, SALVAGE_BYTES, SENT_SLACK_MS, SIFT_RECORDS};
+use crate::shard::partition::Partition;
+use crate::task;
+use narad_core::ids::{Offset, WallMs};
+use narad_core::routing;
+use narad_storage::{ReadBatch, StorageError};
+use std::rc::{Rc, Weak};
+
+impl Partition {
+    /// Starts the partition's task if its table cannot deliver what is due before it has read more.
+    pub(in crate::shard) fn read_ahead(self: &Rc<Self>) {
+        let table = self.leases.borrow();
+        let is_needed = table.review().is_some() || table.has_unindexed_job();
+        drop(table);
+        if is_needed && !self.reads_ahead.replace(true) {
+            let work = Self::read_until_ready(Rc::downgrade(self));
+            task::spawn("reading ahead of consumers", work);
+        }
+    }
+
+    async fn read_until_ready(partition: Weak<Self>) {
+        // A new task runs at once, while its spawner may be halfway through a change of the partition.
+        glommio::executor().yield_now().await;
+        // Producers must not keep the task, and with it the node's start, from ending.
+        let Some(end) = partition.upgrade().map(|one| one.log.hwm()) else {
+            return;
+        };
+        while let Some(partition) = partition.upgrade() {
+            let _permit = partition.signals.opens.acquire().await;
+            let _guard = partition.delivery.lock().await;
+            partition.check_room();
+            let has_advanced = partition.may_consume()
+                && (partition.review_due_times().await || partition.index_keys(end, 1).await);
+            partition.leases_changed();
+            if !has_advanced {
+                partition.reads_ahead.set(false);
+                return partition.signals.arrivals.notify_waiters();
+            }
+            glommio::yield_if_needed().await;
+        }
+    }
+
+    /// Finishes a review of the due times, so that the counts are those of the queue's present delay.
+    pub(in crate::shard) async fn finish_review(self: &Rc<Self>) {
+        while self.may_consume() && self.leases.borrow().review().is_some() {
+            let _guard = self.delivery.lock().await;
+            if !self.review_due_times().await {
+                return;
+            }
+            glommio::yield_if_needed().await;
+        }
+    }
+
+    /// In an ordered topic, learns the keys of further records below `end` if `wanted` ones are not ready. Returns whether
+    /// it did.
+    pub(super) async fn index_keys(&self, end: Offset, wanted: usize) -> bool {
+        let Some(first) = self.leases.borrow().next_to_index(end, wanted) else {
+            return false;
+        };
+        let read = self.read(first, INDEX_RECORDS, SALVAGE_BYTES).await;
+        let Ok(batch) = read.inspect_err(|error| self.fail_consumers(first, error)) else {
+            return false;
+        };
+        self.apply_log_start();
+        let mut at = first;
+        for (offset, record) in &batch.records {
+            self.skip(at, *offset);
+            self.leases
+                .borrow_mut()
+                .index(*offset, record.get().key.map(routing::hash));
+            at = offset.plus(1);
+        }
+        self.skip(at, batch.next);
+        self.schedule_read(&batch);
+        batch.next > first
+    }
+
+    /// Corrects the due times of further messages, if the queue's delay may have changed. Returns whether it got on.
+    pub(super) async fn review_due_times(&self) -> bool {
+        let standing = || {
+            let table = self.leases.borrow();
+            table.review().zip(table.policy().queue_delay_ms)
+        };
+        let Some(began @ (from, delay_ms)) = standing() else {
+            return false;
+        };
+        let hwm = self.log.hwm();
+        let read = Box::pin(self.read_to_review(delay_ms, hwm)).await;
+        let Ok(batch) = read.inspect_err(|error| {
+            let frontier = self.leases.borrow().frontier();
+            self.fail_consumers(from.max(frontier), error);
+        }) else {
+            return false;
+        };
+        // The delay may have changed once more during the read.
+        if standing() == Some(began) {
+            self.check_room();
+            let (clock, mut table) = (self.ctx.clock.reading(), self.leases.borrow_mut());
+            for (offset, record) in batch.iter().flat_map(|batch| &batch.records) {
+                let at = due_time(&table, *offset, record);
+                table.reschedule(*offset, at, clock);
+            }
+            let next = batch.map(|batch| batch.next);
+            table.reviewed(next.filter(|next| from < *next && *next < hwm));
+            drop(table);
+            self.leases_changed();
+        }
+        true
+    }
+
+    async fn read_to_review(
+        &self,
+        delay_ms: u64,
+        hwm: Offset,
+    ) -> Result<Option<ReadBatch>, StorageError> {
+        let now = self.ctx.clock.reading().wall;
+        let since = WallMs(now.0.saturating_sub(delay_ms + SENT_SLACK_MS));
+        let recent = match delay_ms {
+            0 => hwm,
+            _ => self.log.offset_at(since).await?,
+        };
+        let next = self.leases.borrow().next_to_review(recent);
+        match next < hwm {
+            true => self.read(next, SIFT_RECORDS, SALVAGE_BYTES).await.map(Some),
+            false => Ok(None),
+        }
+    }
+}
