@@ -1,9 +1,10 @@
 //! What a node says of its records is true: they are not called absent, blocked or ready when they are not.
 
-use crate::client::{ask, one_node, with_client};
+use crate::client::{one_node, with_client};
 use crate::disk::segments;
-use crate::support::{Cluster, Node, wait_for};
+use crate::support::{Cluster, Node, PATIENCE, wait_for};
 use narad_wire::error::ErrorCode;
+use narad_wire::rpc;
 use serde_json::{Value, json};
 use std::process::{Command, Output};
 
@@ -87,12 +88,17 @@ fn records_that_cannot_be_read_are_an_error_at_every_node_and_hold_no_others_bac
         assert_eq!(run(node, "peek plain").status.code(), Some(1));
     }
     let addrs = vec![cluster.node(owner.as_str().unwrap()).addr()];
-    with_client(addrs, async |client| {
+    with_client(addrs.clone(), async move |_| {
+        // A client would repeat the call until its deadline.
+        let node = rpc::connect(&addrs[0], PATIENCE).await.unwrap();
         // The second call comes while the read waits to be repeated.
         for topic in ["plain", "plain", "ordered"] {
-            let error = client.consume_once(topic, ask(1, 0)).await.unwrap_err();
-            let told = error.fault().map(|fault| (fault.code, &*fault.detail));
-            assert_eq!(told, Some((ErrorCode::Closed, "unreadable")), "{error}");
+            let mut request = node.consume_request();
+            request.get().set_topic(topic);
+            let answer = request.send().promise.await.unwrap();
+            let error = answer.get().unwrap().get_error().unwrap();
+            assert_eq!(error.get_code(), Ok(ErrorCode::Closed), "{topic}");
+            assert_eq!(error.get_detail().unwrap(), "unreadable");
         }
     });
     for (node, index) in cluster

@@ -84,6 +84,7 @@ def test_a_task_has_the_grants_of_its_user(secure: Node, name: str) -> None:
     queue = Queue.create(admin, name, RedrivePolicy=dead.as_target())
     queue.send("x")
     queue.take(VisibilityTimeout=0)
+    assert queue.poll() == []
     dead.settles_at(1)
     key = add_user(secure, name, f"produce:{dead.name}")
     tasks = raw.Tasks(Queue(connect(in_clear(secure), key), dead.name), key)
