@@ -298,6 +298,7 @@ fn keys_views_and_settings_survive() {
                 delayed: 4,
                 delayed_for_ms: 5,
                 blocked: 6,
+                blocked_by: Some(narad_wire::view::Block::Memory),
                 spent: 7,
                 behind_key: 11,
                 duplicates: 12,

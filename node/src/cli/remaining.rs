@@ -25,6 +25,7 @@ pub(super) struct Remaining {
     delayed_for_ms: u64,
     scheduled: u64,
     blocked: u64,
+    blocked_by: std::collections::BTreeMap<narad_wire::view::Block, u64>,
     behind_key: u64,
     spent: u64,
     paused: bool,
@@ -59,6 +60,7 @@ impl Remaining {
     pub(super) fn of(topic: &TopicView) -> Self {
         let mut sum = Self {
             paused: topic.all_settings.paused,
+            blocked_by: topic.blocked_by(),
             ..Self::default()
         };
         for one in &topic.partitions {
@@ -107,10 +109,9 @@ impl Remaining {
                 self.delayed,
                 format!("waiting for {awaited}, the last {}", until(self.delayed_for_ms)),
             ),
-            (self.behind_key, "waiting for an earlier record of the same key".into()),
             (
-                self.blocked.saturating_sub(self.behind_key),
-                if self.paused { "not delivered while the topic is paused; see narad topic resume".into() } else { format!("waiting behind those: their partition is at --max-leases, has {} records that wait or are spent, or doubts its clock", units::count(narad_core::defaults::WAITING_MAX as u64)) },
+                self.blocked_by.values().fold(self.blocked, |left, named| left.saturating_sub(*named)),
+                "blocked at a node before release 0.10.0, which does not say why".into(),
             ),
             (
                 self.spent,
@@ -122,6 +123,8 @@ impl Remaining {
             .iter()
             .filter_map(|(count, why)| counted(*count, why))
             .collect();
+        let blocks = self.blocked_by.iter();
+        lines.extend(blocks.filter_map(|(cause, count)| counted(*count, &cause.to_string())));
         lines.extend(named(&self.failed, "has failed, and its records wait: "));
         lines
     }

@@ -47,6 +47,7 @@ class Backlog(View):
     oldestReadyMs: int
     duplicates: int
     behindKey: int
+    blockedBy: str
     pinnedBytes: int
 
 
