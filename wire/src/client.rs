@@ -31,6 +31,7 @@ mod consumer;
 mod deliver;
 mod handle;
 mod locator;
+mod members;
 mod model;
 mod name;
 mod previews;

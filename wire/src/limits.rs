@@ -190,6 +190,13 @@ pub const CLIENT_PAUSE_MAX_MS: u64 = 1_000;
 /// Least time of another attempt, in ms: one that can hardly be answered would only hide why the
 /// ones before it failed, and leave a change in doubt.
 pub const CLIENT_LEAST_ATTEMPT_MS: u64 = 100;
+/// How long a call waits for a connection to an address that the client has learned, in ms, before it tries the next.
+/// Behind a proxy none of them answers.
+pub const CLIENT_REACH_MS: u64 = 500;
+/// How often a client asks for the members, in ms: sooner than a node can join and another be drained.
+pub const CLIENT_MEMBERS_MS: u64 = 2_000;
+/// The same after a failure, and where the question goes to the leader.
+pub const CLIENT_MEMBERS_SLOW_MS: u64 = 10_000;
 /// Node addresses that a client remembers.
 pub const CLIENT_MAX_SERVERS: usize = 256;
 
@@ -291,7 +298,20 @@ pub const WORKER_ACK_DETOURS: u32 = 100;
 pub const WORKER_LOOKUP_MS: u64 = 2_000;
 /// The first delay of a failed record in a topic without a backoff, in ms: a job that always fails makes no busy loop.
 pub const WORKER_RETRY_MS: u32 = 1_000;
-/// How often that delay doubles: to about four minutes.
+/// How long a failure waits for a stop that may have caused it, in ms, since a service manager's signal can reach a
+/// handler's child first. This time is taken off the record's delay.
+pub const WORKER_DOUBT_MS: u32 = 500;
+/// The same where the topic's backoff follows, which the wait prolongs.
+pub const WORKER_DOUBT_BACKOFF_MS: u32 = 100;
+/// The same in a last delivery, which would make a dead letter.
+pub const WORKER_DOUBT_LAST_MS: u32 = 1_000;
+/// How long records that did not start wait for another to try, in ms: more than a poll takes.
+pub const WORKER_TRIAL_MS: u64 = 3_000;
+/// Such records that leave their place to others. Each keeps its lease, so other workers cannot have it.
+pub const WORKER_TRIALS_MAX: usize = 100;
+/// Records that a worker remembers to be the reason why they do not start. A forgotten one is tried again.
+pub const WORKER_BLAMED_MAX: usize = 1_024;
+/// How often the first delay of a failed record doubles: to about four minutes.
 pub const WORKER_RETRY_DOUBLINGS: u32 = 8;
 
 const _: () = assert!((WORKER_WAIT_MS as u64) < WORKER_LAST_CALL_MS);

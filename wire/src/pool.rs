@@ -5,8 +5,10 @@
 //! (bounded, growing, jittered) and callers until then get the error of the last one at once; a
 //! connection that has ended is never handed out again.
 
+mod roster;
 mod slots;
 
+pub(crate) use roster::Roster;
 pub use slots::{NodePool, PoolOptions};
 
 use crate::convert::check;

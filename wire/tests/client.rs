@@ -106,6 +106,21 @@ fn questions_go_round_dead_and_stalled_nodes_and_orders_are_given_once() {
 }
 
 #[test]
+fn an_idle_client_learns_the_members_and_outlives_its_only_address() {
+    run(async {
+        let cluster = Cluster::start(2, 2);
+        let client = client(&cluster, &[0]);
+        assert_eq!(client.info().await.unwrap().id, "n0");
+        until("the other member is learned", || {
+            client.servers().len() == 2
+        })
+        .await;
+        cluster.kill(0).await;
+        assert_eq!(client.info().await.unwrap().id, "n1");
+    });
+}
+
+#[test]
 fn a_definite_refusal_of_an_order_is_final_and_a_passing_one_is_not() {
     run(async {
         let cluster = Cluster::start(2, 2);

@@ -263,7 +263,7 @@ impl<R: Runtime> Client<R> {
                 })
             })
             .await?;
-        self.learn(&view.members);
+        self.roster().learn(&view.members, true);
         Ok(view)
     }
 
@@ -455,7 +455,7 @@ impl<R: Runtime> Client<R> {
                 super::calls::locate(self.runtime(), &node, time, topic).await
             })
             .await?;
-        self.learn(&view.nodes);
+        self.roster().learn(&view.nodes, false);
         Ok(view)
     }
 }

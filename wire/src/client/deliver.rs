@@ -15,6 +15,7 @@ use crate::limits;
 use crate::runtime::Runtime;
 use futures::channel::oneshot;
 use narad_core::ids::PartitionIndex;
+use std::ops::RangeFrom;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 use tokio::sync::OwnedSemaphorePermit;
@@ -47,9 +48,11 @@ pub(super) async fn deliver<R: Runtime>(
     } = batch;
     let client = locator.client();
     let until = Instant::now() + options.give_up;
-    let mut attempt = 0usize;
+    let (mut attempt, mut turns, mut failed) = (0usize, 0.., None);
     loop {
-        let addr = owner.take().or_else(|| any_node(client, attempt));
+        let addr = owner
+            .take()
+            .or_else(|| any_node(client, &mut turns, failed.as_ref()));
         let sent = match &addr {
             Some(addr) => send(locator, options, addr, &left, partition).await,
             None => Err(WireError::Connect {
@@ -92,7 +95,7 @@ pub(super) async fn deliver<R: Runtime>(
         }
         tracing::debug!(%error, attempt, records = left.len(), "a batch is sent again");
         locator.suspect();
-        attempt += 1;
+        (attempt, failed) = (attempt + 1, addr);
         pause(client, &error, attempt).await;
         if attempt == 1 {
             owner = relocate(locator, &left, partition).await;
@@ -180,12 +183,14 @@ async fn relocate<R: Runtime>(
         .then(|| first.clone())
 }
 
-fn any_node<R: Runtime>(client: &Client<R>, attempt: usize) -> Option<Rc<str>> {
-    let servers = client.servers();
-    if servers.is_empty() {
-        return None;
-    }
-    Some(servers[attempt % servers.len()].clone())
+/// The next node in turn, beginning with the client's own. The one that has just `failed` is passed over.
+fn any_node<R: Runtime>(
+    client: &Client<R>,
+    turns: &mut RangeFrom<usize>,
+    failed: Option<&Rc<str>>,
+) -> Option<Rc<str>> {
+    let mut next = || client.roster().nth(turns.next()?);
+    next().filter(|addr| Some(addr) != failed).or_else(next)
 }
 
 async fn pause<R: Runtime>(client: &Client<R>, error: &WireError, attempt: usize) {

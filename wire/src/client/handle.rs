@@ -1,17 +1,18 @@
 //! The client itself: which node is asked, and when the next one is.
 //!
 //! What this file keeps true: a question goes from node to node until one answers or the deadline
-//! passes; a change goes on to the next node only when it certainly had no effect. Nodes are
-//! learned from every answer that names members, within a bound.
+//! passes; a change goes on to the next node only when it certainly had no effect. The wait for a
+//! connection counts in the deadline.
 
 use crate::credentials::Credentials;
 use crate::error::{ErrorCode, WireError};
 use crate::limits;
-use crate::pool::{NodePool, PoolOptions};
+use crate::pool::{NodePool, PoolOptions, Roster};
 use crate::runtime::{DefaultRuntime, Runtime};
-use crate::view::MemberView;
+use futures::future::{Either, select};
 use narad_schema::client_capnp::node;
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, RefCell, RefMut};
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -44,17 +45,16 @@ impl ClientOptions {
 pub(super) struct Inner<R: Runtime> {
     pool: NodePool<R>,
     options: ClientOptions,
-    /// Addresses to ask, those named by the user first.
-    servers: RefCell<Vec<Rc<str>>>,
-    /// Index of the one that answered last.
-    last_good: Cell<usize>,
+    roster: Rc<RefCell<Roster>>,
+    /// Whether a task keeps the roster fresh.
+    pub(super) is_watching: Cell<bool>,
     /// Settles that are being repeated in the background.
     repeating: Cell<usize>,
 }
 
 /// A client of a cluster. Clones share connections. Not `Send`: one an executor.
 pub struct Client<R: Runtime = DefaultRuntime> {
-    inner: Rc<Inner<R>>,
+    pub(super) inner: Rc<Inner<R>>,
 }
 
 impl<R: Runtime> Clone for Client<R> {
@@ -90,14 +90,18 @@ impl<R: Runtime> Client<R> {
     /// A client that uses TLS or a login; see [`Credentials::from_env`].
     #[must_use]
     pub fn secure(runtime: R, options: ClientOptions, credentials: Credentials) -> Self {
-        let servers = options.servers.iter().map(|s| Rc::from(s.as_str()));
-        let servers = servers.collect();
+        let roster = Rc::new(RefCell::new(Roster::new(&options.servers)));
         Self {
             inner: Rc::new(Inner {
-                pool: NodePool::secure(runtime, options.pool, credentials),
+                pool: NodePool::of_cluster(
+                    runtime,
+                    options.pool,
+                    credentials,
+                    Some(roster.clone()),
+                ),
                 options,
-                servers: RefCell::new(servers),
-                last_good: Cell::new(0),
+                roster,
+                is_watching: Cell::new(false),
                 repeating: Cell::new(0),
             }),
         }
@@ -124,28 +128,39 @@ impl<R: Runtime> Client<R> {
     /// Addresses that are asked, those given at the start first.
     #[must_use]
     pub fn servers(&self) -> Vec<Rc<str>> {
-        self.inner.servers.borrow().clone()
+        self.roster().servers().to_vec()
     }
 
     /// Has the next call begin at another node.
     pub(super) fn turn_to_next(&self) {
-        self.inner
-            .last_good
-            .update(|index| (index + 1) % self.inner.servers.borrow().len().max(1));
+        let mut roster = self.roster();
+        if let Some(next) = roster.nth(1) {
+            roster.turn_to(&next);
+        }
     }
 
     pub(super) fn repeating(&self) -> &Cell<usize> {
         &self.inner.repeating
     }
 
-    /// Remembers addresses that an answer named.
-    pub(super) fn learn(&self, members: &[MemberView]) {
-        let mut servers = self.inner.servers.borrow_mut();
-        for member in members {
-            let known = servers.iter().any(|addr| **addr == *member.addr);
-            if !known && !member.addr.is_empty() && servers.len() < limits::CLIENT_MAX_SERVERS {
-                servers.push(Rc::from(member.addr.as_str()));
-            }
+    pub(super) fn roster(&self) -> RefMut<'_, Roster> {
+        self.inner.roster.borrow_mut()
+    }
+
+    /// The node at `addr`, if it is connected within `time`. The attempt goes on after that, for the next caller.
+    ///
+    /// # Errors
+    /// [`WireError::Connect`], or the refusal of the login.
+    pub async fn connect(&self, addr: &str, time: Duration) -> Result<node::Client, WireError> {
+        // No timer is made for a connection that is there.
+        let over = async { self.runtime().sleep(time).await };
+        match select(pin!(self.inner.pool.node(addr)), pin!(over)).await {
+            Either::Left((node, _)) => node,
+            Either::Right(_) => Err(WireError::Connect {
+                addr: addr.to_owned(),
+                message: format!("no answer within {} ms", time.as_millis()),
+                retry_after_ms: 0,
+            }),
         }
     }
 
@@ -183,9 +198,9 @@ impl<R: Runtime> Client<R> {
             if left.is_zero() || (left < least && last.is_some()) {
                 return Err(last.unwrap_or_else(|| WireError::timeout(deadline)));
             }
-            let (addr, index) = match elsewhere.take() {
-                Some(addr) => (addr, None),
-                None => self.nth(tried)?,
+            let (addr, is_in_turn) = match elsewhere.take() {
+                Some(addr) => (addr, false),
+                None => (self.nth(tried)?, true),
             };
             let time = match kind {
                 Kind::Question => left.min(self.inner.options.attempt),
@@ -194,11 +209,10 @@ impl<R: Runtime> Client<R> {
             let error = match self.attempt(&addr, time, &op).await {
                 Ok(value) => {
                     // A long poll that ends well must not lead back to a node that others have left meanwhile.
-                    if let Some(index) = index
-                        && tried > 0
-                    {
-                        self.inner.last_good.set(index);
+                    if is_in_turn && tried > 0 {
+                        self.roster().turn_to(&addr);
                     }
+                    self.watch_members();
                     return Ok(value);
                 }
                 Err(error) => error,
@@ -212,16 +226,18 @@ impl<R: Runtime> Client<R> {
             if let Some(fault) = error.fault()
                 && !fault.node.is_empty()
                 && *fault.node != *addr
-                && index.is_some()
+                && is_in_turn
             {
                 elsewhere = Some(Rc::from(fault.node.as_str()));
             } else {
-                tried += usize::from(index.is_some());
+                tried += usize::from(is_in_turn);
                 self.pause(tried, &error, until).await;
             }
             last = Some(match (error, last) {
                 // Silence says less than what was answered before.
                 (WireError::Timeout { .. }, Some(told)) => told,
+                // Behind a proxy no member's own address leads anywhere, and that is not what is wrong.
+                (WireError::Connect { .. }, Some(told)) if !self.roster().is_given(&addr) => told,
                 (error, _) => whole(error, until, deadline),
             });
         }
@@ -229,7 +245,7 @@ impl<R: Runtime> Client<R> {
 
     /// After a whole round without an answer, a pause before the next.
     async fn pause(&self, tried: usize, error: &WireError, until: Instant) {
-        if !tried.is_multiple_of(self.inner.servers.borrow().len().max(1)) {
+        if !tried.is_multiple_of(self.roster().servers().len().max(1)) {
             return;
         }
         let advised = match error {
@@ -243,17 +259,12 @@ impl<R: Runtime> Client<R> {
         self.runtime().sleep(pause).await;
     }
 
-    fn nth(&self, tried: usize) -> Result<(Rc<str>, Option<usize>), WireError> {
-        let servers = self.inner.servers.borrow();
-        if servers.is_empty() {
-            return Err(WireError::Connect {
-                addr: String::new(),
-                message: "no server was named".into(),
-                retry_after_ms: 0,
-            });
-        }
-        let index = (self.inner.last_good.get() + tried) % servers.len();
-        Ok((servers[index].clone(), Some(index)))
+    fn nth(&self, tried: usize) -> Result<Rc<str>, WireError> {
+        self.roster().nth(tried).ok_or_else(|| WireError::Connect {
+            addr: String::new(),
+            message: "no server was named".into(),
+            retry_after_ms: 0,
+        })
     }
 
     async fn attempt<T>(
@@ -263,7 +274,11 @@ impl<R: Runtime> Client<R> {
         op: impl AsyncFn(node::Client, Rc<str>, Duration) -> Result<T, WireError>,
     ) -> Result<T, WireError> {
         let started = Instant::now();
-        let node = self.inner.pool.node(addr).await?;
+        let patience = match self.roster().is_given(addr) {
+            true => time,
+            false => time.min(Duration::from_millis(limits::CLIENT_REACH_MS)),
+        };
+        let node = self.connect(addr, patience).await?;
         let left = time.saturating_sub(started.elapsed());
         let result = op(node, addr.clone(), left.max(Duration::from_millis(1))).await;
         if let Err(error) = &result

@@ -1,7 +1,6 @@
 //! Spreads whole batches over a topic's owners, for a caller that makes its own batches and repeats them itself.
 //!
-//! Invariants: a batch goes on to the client's own node only if no owner may have stored it; an owner's address gets
-//! records only once it has shown the same topic, since behind a tunnel it may lead to another cluster.
+//! Invariants: a batch goes on to the client's own node only if no owner may have stored it.
 
 use super::calls;
 use super::handle::Client;
@@ -11,25 +10,18 @@ use super::records::Outcomes;
 use crate::convert::FullRecord;
 use crate::error::{WireError, code_is_transient};
 use crate::limits::{PRODUCER_BATCH_BYTES, SPREAD_REACH_MS, SPREAD_REST_MS};
-use crate::runtime::{Runtime, within};
+use crate::runtime::Runtime;
 use narad_schema::client_capnp::node;
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-#[derive(Clone, Copy)]
-enum Reach {
-    Reached,
-    RestsUntil(Instant),
-}
-
 /// Produces batches of one topic, each in one call. Not `Send`.
 pub struct Spreader<R: Runtime> {
     locator: Locator<R>,
-    /// A short input stays together at the client's own node, and needs no further connection.
-    own_left_bytes: Cell<usize>,
-    owners: RefCell<HashMap<Rc<str>, Reach>>,
+    /// Owners that are left alone, and until when.
+    resting: RefCell<HashMap<Rc<str>, Instant>>,
 }
 
 impl<R: Runtime> Client<R> {
@@ -38,14 +30,14 @@ impl<R: Runtime> Client<R> {
     pub fn spreader(&self, topic: &str) -> Spreader<R> {
         Spreader {
             locator: Locator::new(self.clone(), topic),
-            own_left_bytes: Cell::new(PRODUCER_BATCH_BYTES),
-            owners: RefCell::default(),
+            resting: RefCell::default(),
         }
     }
 }
 
 impl<R: Runtime> Spreader<R> {
-    /// As [`Client::produce_once_full`]. After the first MiB, batches without keys and dedup ids go to the owners in turn.
+    /// As [`Client::produce_once_full`]. Batches without keys and dedup ids go to the owners in turns of a MiB,
+    /// beginning at any.
     ///
     /// # Errors
     /// As [`Client::produce_once`].
@@ -83,62 +75,34 @@ impl<R: Runtime> Spreader<R> {
         {
             return None;
         }
-        let (bytes, left_bytes) = (
-            records.iter().map(FullRecord::bytes).sum(),
-            self.own_left_bytes.get(),
-        );
-        self.own_left_bytes.set(left_bytes.saturating_sub(bytes));
-        if left_bytes > 0 {
-            return None;
-        }
         // An old picture costs a detour at worst.
         let placement = self
             .locator
             .fresh()
             .await
             .unwrap_or_else(|_| self.locator.known());
-        self.owners
-            .borrow_mut()
-            .retain(|addr, _| placement.owners().contains(addr));
+        let bytes = records.iter().map(FullRecord::bytes).sum();
         let owner = self.locator.unkeyed_owner(bytes, PRODUCER_BATCH_BYTES);
         // With one owner there is nothing to spread, and a change of route would let records overtake others.
         owner.filter(|_| placement.owners().len() > 1)
     }
 
     async fn reach(&self, addr: &Rc<str>) -> Option<node::Client> {
-        let is_checked = match self.owners.borrow().get(addr) {
-            Some(Reach::RestsUntil(until)) if Instant::now() < *until => return None,
-            known => matches!(known, Some(Reach::Reached)),
-        };
+        let now = Instant::now();
+        self.resting.borrow_mut().retain(|_, until| now < *until);
+        if self.resting.borrow().contains_key(addr) {
+            return None;
+        }
         let (client, time) = (
             self.locator.client(),
             Duration::from_millis(SPREAD_REACH_MS),
         );
-        let connect = async {
-            let node = client.pool().node(addr).await?;
-            let is_ours = is_checked || {
-                let there =
-                    calls::locate(client.runtime(), &node, time, self.locator.topic()).await?;
-                there.topic.id == self.locator.known().topic
-            };
-            Ok::<_, WireError>(is_ours.then_some(node))
-        };
-        let node = within(client.runtime(), time, connect).await.ok().flatten();
-        match node {
-            Some(_) => drop(
-                self.owners
-                    .borrow_mut()
-                    .insert(addr.clone(), Reach::Reached),
-            ),
-            None => self.rest(addr),
-        }
-        node
+        let node = client.connect(addr, time).await;
+        node.inspect_err(|_| self.rest(addr)).ok()
     }
 
     fn rest(&self, addr: &Rc<str>) {
         let until = Instant::now() + Duration::from_millis(SPREAD_REST_MS);
-        self.owners
-            .borrow_mut()
-            .insert(addr.clone(), Reach::RestsUntil(until));
+        self.resting.borrow_mut().insert(addr.clone(), until);
     }
 }

@@ -1,5 +1,6 @@
 //! One slot an address: live, being connected, or waiting after a failure.
 
+use super::Roster;
 use crate::convert::read_node;
 use crate::credentials::Credentials;
 use crate::error::{ErrorCode, WireError};
@@ -93,6 +94,8 @@ struct Inner<R: Runtime> {
     runtime: R,
     options: PoolOptions,
     credentials: Credentials,
+    /// A client's. It judges each node before the login is sent.
+    roster: Option<Rc<RefCell<Roster>>>,
     slots: RefCell<HashMap<String, Slot>>,
     hasher: RandomState,
     draws: Cell<u64>,
@@ -131,11 +134,22 @@ impl<R: Runtime> NodePool<R> {
     /// An empty pool whose connections use TLS or a login.
     #[must_use]
     pub fn secure(runtime: R, options: PoolOptions, credentials: Credentials) -> Self {
+        Self::of_cluster(runtime, options, credentials, None)
+    }
+
+    /// As [`Self::secure`], for the nodes that the roster admits.
+    pub(crate) fn of_cluster(
+        runtime: R,
+        options: PoolOptions,
+        credentials: Credentials,
+        roster: Option<Rc<RefCell<Roster>>>,
+    ) -> Self {
         Self {
             inner: Rc::new(Inner {
                 runtime,
                 options,
                 credentials,
+                roster,
                 slots: RefCell::default(),
                 hasher: RandomState::new(),
                 draws: Cell::new(0),
@@ -411,12 +425,12 @@ async fn establish_at<R: Runtime>(
     let (runtime, deadline) = (&pool.runtime, pool.options.connect_deadline);
     let (link, certified) = dial(runtime, addr, deadline, endpoint, tls).await?;
     let asked = within(runtime, deadline, link.node().info_request().send().promise);
-    let info = match asked.await {
+    let (info, cluster) = match asked.await {
         Ok(response) => {
             let results = response.get()?;
-            Some(read_node(results.get_info()?)?)
+            (Some(read_node(results.get_info()?)?), results.get_cluster())
         }
-        Err(error) if error.code() == Some(ErrorCode::Unsupported) => None,
+        Err(error) if error.code() == Some(ErrorCode::Unsupported) => (None, 0),
         Err(error) => return Err(error),
     };
     if let Some(holder) = certified
@@ -425,6 +439,18 @@ async fn establish_at<R: Runtime>(
         return Err(WireError::Connect {
             addr: addr.to_owned(),
             message: format!("wrong name: it shows the certificate of {holder}"),
+            retry_after_ms: 0,
+        });
+    }
+    if let (Some(roster), Some(info)) = (&pool.roster, &info)
+        && !roster.borrow_mut().admits(addr, info, cluster)
+    {
+        return Err(WireError::Connect {
+            addr: addr.to_owned(),
+            message: format!(
+                "node {} answers there, and is no known member of this cluster",
+                info.id
+            ),
             retry_after_ms: 0,
         });
     }

@@ -1,0 +1,21 @@
+//! The members as clients need them to find another node.
+
+use super::Api;
+use crate::control::views::registered;
+use narad_core::access::Operation;
+use narad_wire::client::MembersView;
+use narad_wire::error::WireFault;
+
+impl Api {
+    /// The members in this node's metadata, without figures. Every client asks this often, so the leader is left alone.
+    pub(crate) async fn roster(&self) -> Result<MembersView, WireFault> {
+        let _permit = self.enter(Operation::Look, "").await?;
+        let state = self.ctx().state();
+        Ok(MembersView {
+            members: state.members.values().map(|one| registered(one)).collect(),
+            applied: state.applied.0,
+            local: true,
+            ..MembersView::default()
+        })
+    }
+}

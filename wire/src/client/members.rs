@@ -1,0 +1,53 @@
+//! Keeps a client's list of members fresh, so that it outlives the nodes that it was given.
+
+use super::handle::{Client, Kind, answer};
+use crate::convert::read_member;
+use crate::error::WireError;
+use crate::limits;
+use crate::runtime::Runtime;
+use futures::FutureExt;
+use std::rc::Rc;
+use std::time::Duration;
+
+impl<R: Runtime> Client<R> {
+    /// Asks for the members now and then, also while the client is idle. That ends with the client, and rests from a
+    /// lasting refusal until a call succeeds again.
+    pub(super) fn watch_members(&self) {
+        if self.inner.is_watching.replace(true) {
+            return;
+        }
+        let (weak, runtime) = (Rc::downgrade(&self.inner), self.runtime().clone());
+        let watching = async move {
+            while let Some(client) = weak.upgrade().map(|inner| Self { inner }) {
+                let asked = client.learn_members().await;
+                let pause_ms = match asked {
+                    Ok(true) => limits::CLIENT_MEMBERS_MS,
+                    _ => limits::CLIENT_MEMBERS_SLOW_MS,
+                };
+                let is_refused = asked.is_err_and(|error| !error.is_transient());
+                drop(client);
+                runtime.sleep(Duration::from_millis(pause_ms)).await;
+                if is_refused && let Some(inner) = weak.upgrade() {
+                    return inner.is_watching.set(false);
+                }
+            }
+        };
+        self.runtime().spawn(watching.boxed_local());
+    }
+
+    /// Whether the node has answered by itself. One before 0.10.0 asks the leader.
+    async fn learn_members(&self) -> Result<bool, WireError> {
+        let ask = async |node: narad_schema::client_capnp::node::Client, _, time| {
+            let mut request = node.members_request();
+            request.get().set_local(true);
+            answer!(self, time, request, |r| {
+                let members = r.get_members()?.iter().map(read_member);
+                Ok((members.collect::<Result<Vec<_>, _>>()?, r.get_local()))
+            })
+        };
+        let deadline = self.options().deadline;
+        let (members, is_local) = self.run(Kind::Question, deadline, ask).await?;
+        self.roster().learn(&members, true);
+        Ok(is_local)
+    }
+}

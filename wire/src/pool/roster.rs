@@ -1,0 +1,200 @@
+//! The addresses that a client asks, and whether the node behind one belongs to its cluster.
+//!
+//! Invariants: an address that the user gave is never forgotten. Any other is used only if its node shows the cluster's
+//! id, or, in releases before 0.10.0, a member's incarnation. Behind a tunnel, or after a node has left, such an
+//! address can lead to another cluster with the same names of nodes and topics.
+
+use crate::limits::CLIENT_MAX_SERVERS;
+use crate::view::{MemberView, NodeView};
+use std::rc::Rc;
+
+struct Member {
+    id: String,
+    addr: Rc<str>,
+    incarnation: u64,
+}
+
+/// An address from the user.
+struct Given {
+    addr: Rc<str>,
+    /// The node that has answered there last.
+    node: Option<String>,
+}
+
+/// What one client knows of its cluster.
+#[derive(Default)]
+pub(crate) struct Roster {
+    given: Vec<Given>,
+    members: Vec<Member>,
+    /// The members are all there are, and not only the owners of some topics.
+    is_whole: bool,
+    /// 0: not told.
+    cluster: u64,
+    /// The given addresses, and then the members' others.
+    servers: Vec<Rc<str>>,
+    /// The index of the server at which a call begins.
+    current: usize,
+}
+
+impl Roster {
+    pub(crate) fn new(servers: &[String]) -> Self {
+        let given = servers.iter().map(|addr| Given {
+            addr: Rc::from(addr.as_str()),
+            node: None,
+        });
+        let mut roster = Self {
+            given: given.collect(),
+            ..Self::default()
+        };
+        roster.list_servers();
+        roster
+    }
+
+    pub(crate) fn servers(&self) -> &[Rc<str>] {
+        &self.servers
+    }
+
+    pub(crate) fn is_given(&self, addr: &str) -> bool {
+        self.given.iter().any(|one| *one.addr == *addr)
+    }
+
+    /// The server that comes so many places after the current one.
+    pub(crate) fn nth(&self, places: usize) -> Option<Rc<str>> {
+        let at = (self.current + places).checked_rem(self.servers.len())?;
+        Some(self.servers[at].clone())
+    }
+
+    /// Has calls begin at this server.
+    pub(crate) fn turn_to(&mut self, addr: &str) {
+        let at = self.servers.iter().position(|one| **one == *addr);
+        self.current = at.unwrap_or(0);
+    }
+
+    /// Takes in some of the members, or with `is_whole` all of them.
+    pub(crate) fn learn(&mut self, members: &[MemberView], is_whole: bool) {
+        // A node that is joining knows nobody yet.
+        if is_whole && !members.is_empty() {
+            self.is_whole = true;
+            self.members.clear();
+        }
+        for told in members {
+            let member = Member {
+                id: told.id.clone(),
+                addr: Rc::from(told.addr.as_str()),
+                incarnation: told.incarnation,
+            };
+            match self.members.iter().position(|one| one.id == told.id) {
+                Some(at) => self.members[at] = member,
+                None if self.members.len() < CLIENT_MAX_SERVERS => self.members.push(member),
+                None => {}
+            }
+        }
+        self.list_servers();
+    }
+
+    /// Whether the node that has answered at `addr` may be used. `cluster` is what it has told, or 0.
+    pub(crate) fn admits(&mut self, addr: &str, node: &NodeView, cluster: u64) -> bool {
+        let is_ours = self.is_ours(addr, node, cluster);
+        let Some(at) = self.given.iter().position(|one| *one.addr == *addr) else {
+            return is_ours;
+        };
+        // The user's address says which cluster is meant, unless its node has left that cluster.
+        let has_left = |id: &String| self.is_whole && self.members.iter().all(|one| one.id != *id);
+        if !is_ours && self.cluster != 0 && self.given[at].node.as_ref().is_some_and(has_left) {
+            return false;
+        }
+        self.given[at].node = Some(node.id.clone());
+        if cluster != 0 && std::mem::replace(&mut self.cluster, cluster) != 0 && !is_ours {
+            self.is_whole = false;
+            self.members.clear();
+            self.list_servers();
+        }
+        true
+    }
+
+    fn is_ours(&self, addr: &str, node: &NodeView, cluster: u64) -> bool {
+        if cluster != 0 && self.cluster != 0 {
+            return cluster == self.cluster;
+        }
+        let members = || self.members.iter();
+        members().any(|one| one.incarnation == node.incarnation)
+            || !members().any(|one| *one.addr == *addr && one.incarnation != 0)
+    }
+
+    fn list_servers(&mut self) {
+        let current = self.nth(0);
+        self.servers = self.given.iter().map(|one| one.addr.clone()).collect();
+        for Member { addr, .. } in &self.members {
+            if !addr.is_empty() && !self.servers.contains(addr) {
+                self.servers.push(addr.clone());
+            }
+        }
+        self.turn_to(current.as_deref().unwrap_or_default());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(number: u64) -> NodeView {
+        NodeView {
+            id: format!("n{}", number % 10),
+            incarnation: number,
+            ..NodeView::default()
+        }
+    }
+
+    fn members(numbers: &[u64]) -> Vec<MemberView> {
+        let member = |number: &u64| MemberView {
+            id: node(*number).id,
+            addr: format!("a{}", number % 10),
+            incarnation: *number,
+            ..MemberView::default()
+        };
+        numbers.iter().map(member).collect()
+    }
+
+    /// Was given `a1`, and has learned `a2` and `a3`.
+    fn roster(cluster: u64) -> Roster {
+        let mut roster = Roster::new(&["a1".into()]);
+        assert!(roster.admits("a1", &node(1), cluster));
+        roster.learn(&members(&[1, 2, 3]), true);
+        roster
+    }
+
+    #[test]
+    fn members_come_and_go_and_the_given_address_stays() {
+        let mut roster = roster(7);
+        roster.turn_to("a3");
+        roster.learn(&members(&[3, 4]), true);
+        roster.learn(&members(&[5]), false);
+        roster.learn(&[], true);
+        assert_eq!(roster.servers().join(" "), "a1 a3 a4 a5");
+        assert_eq!(roster.nth(0).as_deref(), Some("a3"));
+    }
+
+    #[test]
+    fn a_learned_address_must_show_the_cluster_or_else_an_incarnation() {
+        assert!(roster(7).admits("a2", &node(12), 7), "it has restarted");
+        assert!(!roster(7).admits("a2", &node(12), 8));
+        for (ours, theirs) in [(0, 0), (7, 0), (0, 8)] {
+            let mut roster = roster(ours);
+            assert!(roster.admits("a2", &node(2), theirs));
+            assert!(!roster.admits("a2", &node(12), theirs));
+            roster.learn(&members(&[12]), false);
+            assert!(roster.admits("a2", &node(12), theirs));
+        }
+    }
+
+    #[test]
+    fn the_given_address_leads_to_a_new_cluster_unless_its_node_has_left_the_old_one() {
+        let mut anew = roster(7);
+        assert!(anew.admits("a1", &node(11), 8));
+        assert_eq!(anew.servers().join(" "), "a1");
+        let mut drained = roster(7);
+        drained.learn(&members(&[2, 3]), true);
+        assert!(!drained.admits("a1", &node(11), 8));
+        assert!(drained.admits("a1", &node(14), 7));
+    }
+}
