@@ -107,6 +107,11 @@ impl Sticky {
     pub const fn add(&mut self, bytes: u64) {
         self.bytes += bytes;
     }
+
+    /// Has the next records go to the next partition.
+    pub fn end_turn(&mut self) {
+        self.bytes = self.bytes.max(STICKY_BYTES);
+    }
 }
 
 /// An open partition of this node, and its shard.

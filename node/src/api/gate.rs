@@ -13,10 +13,13 @@ use narad_core::defaults::RECORD_MAX_BYTES;
 use narad_wire::error::WireFault;
 use narad_wire::limits::READ_MAX_BYTES;
 use narad_wire::rpc::{Charge, Line, Share};
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Topics that a connection is known to have produced to. One with more is not short-lived.
+const TOPICS_MAX: usize = 16;
 
 /// The bounds of one connection.
 #[derive(Clone)]
@@ -26,6 +29,7 @@ pub(crate) struct Gate {
     waiting: Rc<Cell<usize>>,
     /// A byte budget for each kind of [`LargeAnswer`].
     answer_budgets: Rc<[Arc<Semaphore>; 3]>,
+    topics: Rc<RefCell<Vec<String>>>,
 }
 
 /// The kinds of answers that may be large. Each has its own budget, so that a kind which waits for
@@ -60,7 +64,18 @@ impl Gate {
             answer_budgets: Rc::new(
                 [(); 3].map(|()| Arc::new(Semaphore::new(ANSWERS_BUILDING_BYTES))),
             ),
+            topics: Rc::default(),
         }
+    }
+
+    /// Whether this is the connection's first produce to the topic.
+    pub(crate) fn is_new_to(&self, topic: &str) -> bool {
+        let mut topics = self.topics.borrow_mut();
+        let is_new = topics.len() < TOPICS_MAX && topics.iter().all(|known| known != topic);
+        if is_new {
+            topics.push(topic.into());
+        }
+        is_new
     }
 
     /// Waits for a permit to run a call.

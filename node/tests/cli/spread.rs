@@ -41,3 +41,26 @@ fn a_long_input_fills_all_partitions_alike_and_a_short_one_stays_together() {
         ok(&server, &["topic", "delete", &topic]);
     }
 }
+
+#[test]
+fn short_runs_reach_every_node_and_partition_and_no_other_cluster() {
+    let dir = Dir::new("spread-short");
+    let mut nodes = founding_with(&dir, 2, &[]);
+    let server = nodes[0].spec.addr();
+    ok(&server, &["topic", "create", "t", "--partitions", "4"]);
+    // By chance, one node would get fewer than two of so many less than once in a billion tests.
+    let produce_one = || ok(&server, &["produce", "t", "--count", "1", "--size", "1"]);
+    (0..40).for_each(|_| drop(produce_one()));
+    let spread = counts(&server, "t");
+    assert!(spread.iter().all(|count| *count > 0), "{spread:?}");
+
+    // A node of another cluster takes over the address, the node's name and the topic's.
+    let mut spec = nodes.pop().unwrap().spec.clone();
+    spec.dir = dir.path().join("other");
+    spec.more = vec!["--peers".into(), format!("n2={}", spec.addr())];
+    let mut other = spec.start();
+    other.wait_ready();
+    ok(&spec.addr(), &["topic", "create", "t", "--partitions", "1"]);
+    (0..10).for_each(|_| drop(produce_one()));
+    assert_eq!(counts(&spec.addr(), "t"), [0]);
+}

@@ -209,7 +209,7 @@ fn records_without_a_key_stick_to_an_open_local_partition_and_go_round() {
     fixture.closed.clear();
     let mut counts = BTreeMap::new();
     for _ in 0..9 {
-        sticky.bytes = STICKY_BYTES;
+        sticky.end_turn();
         let Route::Append(at) = fixture.route(Affinity::Any, &mut sticky) else {
             panic!("something is open here");
         };

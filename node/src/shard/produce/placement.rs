@@ -418,6 +418,16 @@ pub(super) fn split<T>(items: Vec<T>, bytes: impl Fn(&T) -> usize) -> Vec<Vec<T>
 }
 
 impl Shard {
+    /// Has a topic's next records without a key go to its next partition. A new producer does that, since producers
+    /// that send little would fill one partition for a long time.
+    pub(crate) fn end_turn(&self, name: &str) {
+        if let Some(topic) = self.ctx.state().names.get(name)
+            && let Some(sticky) = self.sticky.borrow_mut().get_mut(topic)
+        {
+            sticky.end_turn();
+        }
+    }
+
     /// Appends to a partition of this shard. The error carries the records if they can be rerouted.
     pub(crate) async fn append_here(
         self: &Rc<Self>,
