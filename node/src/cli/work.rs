@@ -1,10 +1,12 @@
 //! `narad work`: runs a command for each record.
 //!
-//! What this file keeps true: only exit code 0 acknowledges; a command that cannot be started costs no delivery; the
-//! first signal lets running commands finish, and the second or the end of the grace ends them.
+//! What this file keeps true: only exit code 0 acknowledges; a command that cannot be started, or that a stop
+//! cuts short, costs no delivery; the first signal lets running commands finish, and the second or the end of the
+//! grace ends them.
 
 mod command;
 mod environment;
+mod program;
 
 use super::args::GlobalArgs;
 use super::connect::Session;
@@ -14,13 +16,15 @@ use super::pipe::reader_is_gone;
 use super::remaining::{self, Remaining};
 use super::totals::Totals;
 use super::units::{self, parse_ms, parse_seconds};
-use command::{Program, TERM_GRACE};
+use command::{Exit, NoStart, TERM_GRACE};
 use futures::future::pending;
 use narad_wire::client::{
     Failure, Task, Worked, WorkerOptions, default_consumer_name, set_consumer_name,
 };
+use narad_wire::error::WireError;
 use narad_wire::limits::{WORKER_GRACE_MS, WORKER_LAST_CALL_MS};
-use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signal::{SigHandler, SigSet, Signal, signal};
+use program::Program;
 use std::cell::{Cell, RefCell};
 use std::ffi::OsString;
 use std::io::Write;
@@ -31,6 +35,8 @@ use tokio::sync::watch;
 const CONCURRENCY_MAX: i64 = 256;
 /// How long the end of a command may take: SIGTERM, SIGKILL, and the rest of its standard error.
 const ENDING: Duration = TERM_GRACE.saturating_mul(3);
+/// How long a command that has died of a stop signal waits for the worker's own. Signals to many processes come in any order.
+const SIGNAL_LAG: Duration = Duration::from_secs(2);
 
 /// `narad work`.
 #[derive(Debug, clap::Args)]
@@ -49,13 +55,13 @@ pub struct WorkArgs {
     /// End a command that runs longer, as in 5m, and retry its record
     #[arg(long, value_name = "SECONDS", value_parser = parse_limit)]
     pub time_limit: Option<Duration>,
-    /// How long commands may go on after SIGINT or SIGTERM (default: 20s)
+    /// How long commands may go on after SIGINT, SIGTERM or SIGHUP (default: 20s)
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     pub grace: Option<Duration>,
     /// Stop after so many records, failed ones included
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub count: Option<u64>,
-    /// Stop when no command runs and no record is due
+    /// Stop when no command runs and no record is due; end with 1 if due records cannot be had
     #[arg(long)]
     pub until_empty: bool,
     /// With --until-empty: end with 1 if there was no record
@@ -138,6 +144,7 @@ impl Run<'_> {
         let located = until(session.locate(&args.topic), self.wished(Wish::Finish)).await;
         if let Some(Ok(located)) = located
             && located.topic.all_settings.paused
+            && !args.until_empty
         {
             note(
                 as_json,
@@ -153,12 +160,12 @@ impl Run<'_> {
             .run(async |task| self.job(task).await, stop)
             .await;
         let totals = Totals {
-            records: worked.acknowledged + worked.failed + worked.unsettled,
+            records: worked.acknowledged + worked.failed + worked.unsettled + worked.given_back,
             bytes: self.bytes.get(),
             took: began.elapsed(),
         };
         let result = result
-            .map_err(CliError::from)
+            .map_err(|error| self.explain(error))
             .and_then(|()| self.outcome(totals.records));
         let mut remaining = None;
         if result.is_ok() && *self.wish.borrow() == Wish::Work {
@@ -174,12 +181,15 @@ impl Run<'_> {
 
     async fn job(&self, task: Task) -> Result<(), Failure> {
         let started = match reader_is_gone() {
-            true => Err(CliError::reader_gone()),
+            true => Err(NoStart::Program(CliError::reader_gone())),
             false => self.program.start(&self.args.topic, &task),
         };
-        let running = started.map_err(|error| {
-            self.obstacle.replace(Some(error));
-            Failure::cannot_start()
+        let running = started.map_err(|why| match why {
+            NoStart::Record(failure) => failure,
+            NoStart::Program(error) => {
+                self.obstacle.replace(Some(error));
+                Failure::cannot_start()
+            }
         })?;
         self.bytes.update(|sum| sum + task.record.bytes() as u64);
         drop(task);
@@ -197,7 +207,31 @@ impl Run<'_> {
                 Failure::stopped()
             })
         };
-        running.finish(end).await
+        self.judge(running.finish(end).await?).await
+    }
+
+    async fn judge(&self, exit: Exit) -> Result<(), Failure> {
+        if exit.status.success() {
+            return Ok(());
+        }
+        if exit.is_by_stop_signal() {
+            // The worker gives back uncounted what fails while it stops.
+            until(self.wished(Wish::Finish), tokio::time::sleep(SIGNAL_LAG)).await;
+        }
+        Err(match self.program.loss() {
+            Some(loss) => Failure::not_started(loss),
+            None if exit.is_no_start() => Failure::not_started(exit.reason()),
+            None => exit.reason().into(),
+        })
+    }
+
+    fn explain(&self, error: WireError) -> CliError {
+        match error {
+            WireError::Fault(fault) if fault.detail == Failure::NOT_STARTED => {
+                self.program.refused(fault.message, &fault.hint)
+            }
+            error => error.into(),
+        }
     }
 
     /// How a run ends that no call has failed.
@@ -209,7 +243,7 @@ impl Run<'_> {
         if self.ended.get() > 0 {
             Err(CliError::interrupted(
                 &format!("commands that had not finished: {}", self.ended.get()),
-                "their records are retried; --grace gives commands longer",
+                "their records go back uncounted; --grace gives commands longer",
             ))
         } else if is_signalled && args.count.map_or(args.until_empty, |count| records < count) {
             Err(CliError::interrupted(
@@ -232,9 +266,16 @@ impl Run<'_> {
     }
 }
 
-/// Takes SIGINT and SIGTERM over. Threads keep the times, since the main one can hang in a write to standard error.
+/// Takes the stop signals over. Threads keep the times, since the main one can hang in a write to standard error.
 fn take_signals(grace: Duration) -> watch::Receiver<Wish> {
-    let signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM]);
+    let mut signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM]);
+    // SAFETY: ignoring a signal runs no code of ours, and no handler is set that this could put back.
+    let hangup = |action| unsafe { signal(Signal::SIGHUP, action) };
+    // Under nohup, SIGHUP stays ignored.
+    if hangup(SigHandler::SigIgn) == Ok(SigHandler::SigDfl) {
+        let _ = hangup(SigHandler::SigDfl);
+        signals.add(Signal::SIGHUP);
+    }
     signals.thread_block().expect("signals can be blocked");
     let (sender, wish) = watch::channel(Wish::Work);
     let end_commands = |sender: watch::Sender<Wish>| {
@@ -272,6 +313,7 @@ fn report(as_json: bool, totals: &Totals, worked: Worked, remaining: Option<Rema
             ("acknowledged", worked.acknowledged),
             ("failed", worked.failed),
             ("delivered_again", worked.unsettled),
+            ("given_back", worked.given_back),
         ]);
         totals["remaining"] = serde_json::json!(remaining);
         let _ = writeln!(std::io::stderr(), "{totals}");
@@ -290,6 +332,12 @@ fn report(as_json: bool, totals: &Totals, worked: Worked, remaining: Option<Rema
     if worked.unsettled > 0 {
         text.push_str(&format!(
             "; {unsettled} were not settled, and may be delivered again"
+        ));
+    }
+    if worked.given_back > 0 {
+        let count = units::count(worked.given_back);
+        text.push_str(&format!(
+            "; {count} went back uncounted because of the stop"
         ));
     }
     note(false, &text);

@@ -1,5 +1,7 @@
 //! `narad work` with real commands. Commands wait for files, so no test depends on how long something takes.
 
+mod harmless;
+
 use crate::support::{
     Dir, LOOK_EVERY, Node, PATIENCE, fails, founding, narad, ok, produce, signal,
 };
@@ -296,8 +298,8 @@ fn a_time_limit_the_grace_a_second_signal_and_sigkill_leave_no_process() {
     let worker = queue.work("--grace 100ms", STUCK);
     queue.wait_lines("pids", 1);
     signal(&worker.0, Signal::SIGTERM);
-    assert_eq!(worker.code(), Some(1));
-    assert_eq!(queue.totals(), [0, 1, 0]);
+    assert_eq!((worker.code(), queue.totals()), (Some(1), [0, 0, 0]));
+    queue.wait_told("\"given_back\":1");
 
     let mut worker = queue.work("--grace 1h", STUCK);
     queue.wait_lines("pids", 2);
@@ -305,7 +307,8 @@ fn a_time_limit_the_grace_a_second_signal_and_sigkill_leave_no_process() {
         signal(&worker.0, Signal::SIGINT);
         worker.has_ended()
     });
-    assert_eq!((worker.code(), queue.totals()), (Some(1), [0, 1, 0]));
+    assert_eq!((worker.code(), queue.totals()), (Some(1), [0, 0, 0]));
+    queue.wait_told("\"given_back\":1");
 
     let worker = queue.work("--visibility-ms 1s", STUCK);
     queue.wait_lines("pids", 3);

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 const UNIT: &str = include_str!("../../docs/narad.service");
+const WORKER_UNIT: &str = include_str!("../../docs/narad-worker.service");
 const SAMPLE: &str = include_str!("../../docs/narad.toml");
 
 /// The manager's side of `NOTIFY_SOCKET`.
@@ -102,8 +103,9 @@ fn verified(unit: &str) -> String {
 }
 
 #[test]
-fn systemd_has_nothing_to_say_about_the_unit() {
+fn systemd_has_nothing_to_say_about_the_units() {
     assert_eq!(verified(UNIT), "");
+    assert_eq!(verified(WORKER_UNIT), "");
     // It would say so if there were something.
     let wrong = UNIT.replace("RestartSec=", "RestartSecs=");
     let told = verified(&wrong);

@@ -204,10 +204,34 @@ fn a_lease_is_extended_and_the_end_of_the_grace_gives_the_record_back_at_once() 
             }
         };
         let worked = client.work("t", options, stop, handler).await.unwrap();
-        assert_eq!((worked.acknowledged, worked.failed), (0, 1));
+        assert_eq!((worked.failed, worked.given_back), (0, 1));
         assert!(running.recv().await.is_none(), "the handler is dropped");
         let again = client.consume("t", 1, PATIENCE).await.unwrap();
-        assert_eq!(again[0].deliveries, 2);
+        assert_eq!(again[0].deliveries, 1);
+    });
+}
+
+#[test]
+fn a_failure_just_before_the_stop_is_not_counted() {
+    let (_cluster, client) = queue("worker-stop", "--max-deliveries 1 --dead-letter dead");
+    run(async {
+        produce(&client, &["a"]).await;
+        let (failed, mut failures) = mpsc::unbounded_channel();
+        let handler = move |_| {
+            failed.send(()).unwrap();
+            async { Err("its child was killed".into()) }
+        };
+        let stop = async {
+            failures.recv().await;
+            sleep(Duration::from_millis(50)).await;
+        };
+        let worked = client
+            .work("t", WorkerOptions::new(1), stop, handler)
+            .await
+            .unwrap();
+        assert_eq!((worked.failed, worked.given_back), (0, 1));
+        let again = client.consume("t", 1, PATIENCE).await.unwrap();
+        assert_eq!(again[0].deliveries, 1);
     });
 }
 

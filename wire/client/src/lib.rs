@@ -71,8 +71,12 @@ pub struct Client {
     room: Arc<Semaphore>,
 }
 
+/// Rounded up, since 0 stands for a topic's setting.
 fn millis(time: Duration) -> u32 {
-    time.as_millis().try_into().unwrap_or(u32::MAX)
+    time.as_nanos()
+        .div_ceil(1_000_000)
+        .try_into()
+        .unwrap_or(u32::MAX)
 }
 
 impl Client {

@@ -34,7 +34,7 @@ impl Client {
             let ended = one.join_next().await.expect("it has a task");
             ended.unwrap_or_else(|error| match error.try_into_panic() {
                 Ok(payload) => Err(Failure::of_panic(&*payload)),
-                Err(_) => Err("the worker's runtime has ended".into()),
+                Err(_) => Err(Failure::stopped()),
             })
         };
         let (go_on, stopped) = oneshot::channel::<()>();

@@ -3,8 +3,9 @@
 //! What this file keeps true: a command has a session of its own, so the terminal's signals do not reach it; no
 //! process of its group outlives its job or this program; whatever it reads or writes, memory stays bounded.
 
+use super::program::{Exec, Program, is_text};
 use super::{environment, until};
-use crate::cli::error::{CliError, CliResult};
+use crate::cli::error::CliError;
 use narad_core::defaults::REASON_MAX_BYTES;
 use narad_wire::client::{Failure, Task};
 use nix::errno::Errno;
@@ -12,15 +13,12 @@ use nix::libc;
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::signal::{SigHandler, SigSet, Signal, killpg, signal};
-use nix::unistd::{AccessFlags, Pid, access, setsid};
-use std::ffi::OsString;
+use nix::unistd::{Pid, setsid};
 use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, RawFd};
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
@@ -36,94 +34,38 @@ const READ_BYTES: usize = 64 << 10;
 /// Linux's `fcntl` command that chooses the signal of `O_ASYNC`. The crate `libc` does not name it.
 const F_SETSIG: libc::c_int = 10;
 
-/// A program and its arguments.
-pub(super) struct Program {
-    name: PathBuf,
-    args: Vec<OsString>,
+/// Why no command runs for a record.
+pub(super) enum NoStart {
+    /// None would for any other.
+    Program(CliError),
+    Record(Failure),
 }
 
 impl Program {
-    /// Refuses what can be seen not to run, before a record is leased for it.
-    pub(super) fn find(words: &[OsString]) -> CliResult<Self> {
-        let (name, args) = words.split_first().expect("the command is required");
-        let program = Self {
-            name: name.into(),
-            args: args.to_vec(),
-        };
-        let places: Vec<PathBuf> = match std::env::var_os("PATH") {
-            _ if name.as_bytes().contains(&b'/') => vec![name.into()],
-            Some(path) => std::env::split_paths(&path)
-                .map(|dir| dir.join(name))
-                .collect(),
-            // The system has a path of its own, and the first start tells.
-            None => return Ok(program),
-        };
-        let runs = |path: &PathBuf| path.is_file() && access(path, AccessFlags::X_OK).is_ok();
-        if places.iter().any(runs) {
-            Ok(program)
-        } else if places.iter().any(|path| path.is_file()) {
-            Err(program.refused(
-                "it is not executable",
-                "chmod +x it, or name its interpreter first",
-            ))
-        } else if Path::new(name).is_file() {
-            Err(program.refused(
-                "it is not in PATH",
-                "write ./ before a program of this directory",
-            ))
-        } else {
-            let hint = "check its name; for pipes or variables, use -- sh -c 'COMMAND'";
-            Err(program.refused("there is no such program", hint))
-        }
-    }
-
-    fn refused(&self, why: impl std::fmt::Display, hint: &str) -> CliError {
-        CliError::new(
-            "command",
-            format!("cannot run {:?}: {why}", self.name),
-            hint,
-        )
-    }
-
-    pub(super) fn start(&self, topic: &str, task: &Task) -> CliResult<Running> {
-        self.spawn(topic, task).map_err(|error| {
-            let hint = match error.kind() {
-                io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied => {
+    pub(super) fn start(&self, topic: &str, task: &Task) -> Result<Running, NoStart> {
+        let path = self.locate().map_err(NoStart::Program)?;
+        let (variables, record_bytes) = environment::of(topic, task);
+        let spawn = |by_shell| Running::spawn(self.exec(&path, by_shell, &variables)?, task);
+        let errno = |error: &io::Error| error.raw_os_error().map(Errno::from_raw);
+        let started = spawn(false).or_else(|error| match errno(&error) {
+            Some(Errno::ENOEXEC) if is_text(&path) => spawn(true),
+            _ => Err(error),
+        });
+        started.map_err(|error| {
+            let hint = match errno(&error) {
+                // This program was started with the same arguments and limits, so the record makes the difference.
+                Some(Errno::E2BIG) if record_bytes > 0 => {
+                    let why = format!("its key and headers, {record_bytes} bytes, do not fit into the environment");
+                    return NoStart::Record(why.into());
+                }
+                Some(Errno::ENOENT | Errno::EACCES) => {
                     "check that it is still there, and the interpreter in its #! line"
                 }
+                Some(Errno::ENOEXEC) => "check that it is whole, and built for this machine",
+                Some(Errno::ETXTBSY) => "it is being written; deploy it under another name, and rename it",
                 _ => "check the program, and the limits on processes and open files for this --concurrency",
             };
-            self.refused(error, hint)
-        })
-    }
-
-    fn spawn(&self, topic: &str, task: &Task) -> io::Result<Running> {
-        // A file in memory needs no writer, so a command may read it late, in part or never.
-        let input = File::from(memfd_create(c"narad-record", MFdFlags::MFD_CLOEXEC)?);
-        input.write_all_at(&task.record.value, 0)?;
-        let mut command = Command::new(&self.name);
-        command.args(&self.args).stdin(input).stderr(Stdio::piped());
-        environment::set(&mut command, topic, task);
-        let leash = io::pipe()?;
-        let ends = [leash.0.as_raw_fd(), leash.1.as_raw_fd()];
-        // SAFETY: between fork and exec it makes only system calls, and allocates nothing.
-        unsafe { command.pre_exec(move || detach(ends)) };
-        // The thread comes first, so that no command begins which then cannot be watched.
-        let (hand_over, handed) = std::sync::mpsc::channel();
-        let ((exited, status), (said, last_line)) = (oneshot::channel(), oneshot::channel());
-        std::thread::Builder::new().spawn(move || {
-            if let Ok(child) = handed.recv() {
-                let _ = said.send(watch(child, exited));
-            }
-        })?;
-        let child = command.spawn()?;
-        let group = Pid::from_raw(child.id().cast_signed());
-        let _ = hand_over.send(child);
-        Ok(Running {
-            group,
-            _leash: leash,
-            status,
-            last_line,
+            NoStart::Program(self.refused(error, hint))
         })
     }
 }
@@ -153,6 +95,38 @@ fn detach(ends: [RawFd; 2]) -> io::Result<()> {
     Ok(SigSet::empty().thread_set_mask()?)
 }
 
+/// How a command has ended by itself.
+pub(super) struct Exit {
+    pub(super) status: ExitStatus,
+    last_line: String,
+}
+
+impl Exit {
+    /// Whether it has died of a signal that asks for a stop, or says so as shells do.
+    pub(super) fn is_by_stop_signal(&self) -> bool {
+        let told = || Some(self.status.code()? - 128);
+        let signal = self.status.signal().or_else(told);
+        matches!(signal, Some(libc::SIGHUP | libc::SIGINT | libc::SIGTERM))
+    }
+
+    /// Whether it has the code with which shells, `env` and the dynamic loader say that they could not start a program.
+    pub(super) fn is_no_start(&self) -> bool {
+        matches!(self.status.code(), Some(126 | 127))
+    }
+
+    pub(super) fn reason(self) -> String {
+        match (self.status.code(), self.status.signal()) {
+            _ if !self.last_line.is_empty() => self.last_line,
+            (Some(code), _) => format!("exit code {code}"),
+            (None, number) => {
+                let number = number.unwrap_or_default();
+                let name = Signal::try_from(number).map(|name| format!(" ({name})"));
+                format!("killed by signal {number}{}", name.unwrap_or_default())
+            }
+        }
+    }
+}
+
 /// A command that has started. Dropping it kills its process group.
 pub(super) struct Running {
     group: Pid,
@@ -163,11 +137,41 @@ pub(super) struct Running {
 }
 
 impl Running {
+    fn spawn(exec: Exec, task: &Task) -> io::Result<Self> {
+        // A file in memory needs no writer, so a command may read it late, in part or never.
+        let input = File::from(memfd_create(c"narad-record", MFdFlags::MFD_CLOEXEC)?);
+        input.write_all_at(&task.record.value, 0)?;
+        // The standard library forks and reports errors. It never gets to its own exec.
+        let mut command = Command::new("/");
+        command.stdin(input).stderr(Stdio::piped());
+        let leash = io::pipe()?;
+        let ends = [leash.0.as_raw_fd(), leash.1.as_raw_fd()];
+        // SAFETY: between fork and exec it makes only system calls, and allocates nothing.
+        unsafe { command.pre_exec(move || detach(ends).and_then(|()| Err(exec.call()))) };
+        // The thread comes first, so that no command begins which then cannot be watched.
+        let (hand_over, handed) = std::sync::mpsc::channel();
+        let ((exited, status), (said, last_line)) = (oneshot::channel(), oneshot::channel());
+        std::thread::Builder::new().spawn(move || {
+            if let Ok(child) = handed.recv() {
+                let _ = said.send(watch(child, exited));
+            }
+        })?;
+        let child = command.spawn()?;
+        let group = Pid::from_raw(child.id().cast_signed());
+        let _ = hand_over.send(child);
+        Ok(Self {
+            group,
+            _leash: leash,
+            status,
+            last_line,
+        })
+    }
+
     /// Waits for the command. If `end` comes first, the command is ended and fails in that way, whatever its exit code.
     pub(super) async fn finish(
         mut self,
         end: impl Future<Output = Failure>,
-    ) -> Result<(), Failure> {
+    ) -> Result<Exit, Failure> {
         let mut cut = None;
         let status = until(&mut self.status, async { cut = Some(end.await) }).await;
         let Some(status) = status else {
@@ -182,18 +186,10 @@ impl Running {
             }
             return Err(cut.expect("the end has come"));
         };
-        let (status, line) = (status??, (&mut self.last_line).await?);
-        Err(match (status.code(), status.signal()) {
-            (Some(0), _) => return Ok(()),
-            _ if !line.is_empty() => line,
-            (Some(code), _) => format!("exit code {code}"),
-            (None, number) => {
-                let number = number.unwrap_or_default();
-                let name = Signal::try_from(number).map(|name| format!(" ({name})"));
-                format!("killed by signal {number}{}", name.unwrap_or_default())
-            }
-        }
-        .into())
+        Ok(Exit {
+            status: status??,
+            last_line: (&mut self.last_line).await?,
+        })
     }
 }
 

@@ -1,6 +1,6 @@
 //! The variables in which a command learns about its record.
 //!
-//! What this file keeps true: every record can be started, whatever its key and headers are; what does not fit is
+//! What this file keeps true: no key or header makes a variable that Linux refuses; what does not fit is
 //! named; no variable of another record is inherited.
 
 use narad_core::record::{OWN_PREFIX, Record};
@@ -8,26 +8,32 @@ use narad_wire::client::Task;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::process::Command;
 
 /// Linux refuses a variable of 128 KiB, with its name.
 const VALUE_MAX_BYTES: usize = 127 << 10;
 const OMITTED: &str = "NARAD_OMITTED";
 
-pub(super) fn set(command: &mut Command, topic: &str, task: &Task) {
-    for (name, _) in std::env::vars_os() {
+/// All variables of a command, and the bytes of those that the record's key and headers make.
+pub(super) fn of(topic: &str, task: &Task) -> (BTreeMap<OsString, OsString>, usize) {
+    let inherited = std::env::vars_os().filter(|(name, _)| {
         let begins = |start: &str| name.as_bytes().starts_with(start.as_bytes());
-        if name == "NARAD_KEY" || name == OMITTED || begins("NARAD_HEADER_") || begins("NARAD_HEX_")
-        {
-            command.env_remove(name);
-        }
-    }
-    command
-        .env("NARAD_TOPIC", topic)
-        .env("NARAD_PARTITION", task.lease.partition.0.to_string())
-        .env("NARAD_OFFSET", task.lease.offset.0.to_string())
-        .env("NARAD_DELIVERIES", task.deliveries.to_string())
-        .envs(of_record(&task.record));
+        !(name == "NARAD_KEY" || name == OMITTED || begins("NARAD_HEADER_") || begins("NARAD_HEX_"))
+    });
+    let place = [
+        ("NARAD_TOPIC", topic.to_owned()),
+        ("NARAD_PARTITION", task.lease.partition.0.to_string()),
+        ("NARAD_OFFSET", task.lease.offset.0.to_string()),
+        ("NARAD_DELIVERIES", task.deliveries.to_string()),
+    ];
+    let own = of_record(&task.record);
+    let bytes = own
+        .iter()
+        .map(|(name, value)| name.len() + value.len())
+        .sum();
+    let mut variables: BTreeMap<_, _> = inherited.collect();
+    variables.extend(place.map(|(name, value)| (name.into(), value.into())));
+    variables.extend(own.into_iter().map(|(name, value)| (name.into(), value)));
+    (variables, bytes)
 }
 
 fn of_record(record: &Record) -> BTreeMap<String, OsString> {

@@ -173,6 +173,10 @@ async fn poll<R: Runtime>(shared: &Shared<R>, node: &Rc<str>, end: &Cell<bool>) 
             Err(error) if error.is_transient() || error.outcome_unknown() => {
                 tracing::debug!(%error, node = %node, "a poll failed");
                 failures = failures.saturating_add(1);
+                if failures == limits::CONSUMER_UNREACHABLE_FAILURES {
+                    let topic = shared.locator.topic();
+                    tracing::warn!("cannot consume {topic} at {node}, still trying: {error}");
+                }
                 if failures >= limits::CONSUMER_UNREACHABLE_FAILURES && **node != *ANY_NODE {
                     shared.unreachable.borrow_mut().insert(node.clone());
                 }

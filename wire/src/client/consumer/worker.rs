@@ -4,7 +4,12 @@
 //! record that has to run alone is held. A stop ends every wait within a bound.
 
 mod acks;
+mod empty;
+mod failure;
 mod job;
+mod starts;
+
+pub use failure::Failure;
 
 use super::{Consumer, ConsumerOptions};
 use crate::client::calls::{ConsumeRequest, Leased};
@@ -20,7 +25,6 @@ use futures::{FutureExt, StreamExt};
 use job::Job;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::fmt::Display;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,7 +43,8 @@ pub struct WorkerOptions {
     pub grace: Duration,
     /// Ends after so many deliveries, whether they succeed or fail.
     pub count: Option<u64>,
-    /// Ends when no handler runs and no record has been due for a second.
+    /// Ends when no handler runs and no record has been due for a second. Due records that wait for other consumers'
+    /// jobs are waited for. A pause is an error, and so is any other obstacle or outage that outlasts the client's deadline.
     pub until_empty: bool,
 }
 
@@ -77,63 +82,6 @@ impl Task {
     }
 }
 
-/// Why a handler has not done its record. Any error or text becomes one, by `?` or `into()`.
-#[derive(Clone, Debug)]
-pub struct Failure {
-    /// `None`: nothing has seen the record.
-    reason: Option<String>,
-    delay: Option<Duration>,
-    is_stop: bool,
-}
-
-impl<E: Display> From<E> for Failure {
-    fn from(error: E) -> Self {
-        Self {
-            reason: Some(error.to_string()),
-            delay: None,
-            is_stop: false,
-        }
-    }
-}
-
-impl Failure {
-    /// The record comes again after this time, at most 12 h, whatever the topic's backoff is.
-    #[must_use]
-    pub fn retry_in(mut self, delay: Duration) -> Self {
-        self.delay = Some(delay);
-        self
-    }
-
-    /// A stop has cut the handler short. The record is due at once, and does not become a dead letter for this.
-    #[must_use]
-    pub fn stopped() -> Self {
-        Self {
-            is_stop: true,
-            ..Self::from("the worker was stopped").retry_in(Duration::ZERO)
-        }
-    }
-
-    /// The handler could not begin, and could not with any other record. The delivery does not count, and the worker stops.
-    #[must_use]
-    pub fn cannot_start() -> Self {
-        Self {
-            reason: None,
-            delay: None,
-            is_stop: false,
-        }
-    }
-
-    /// The failure of a handler that has panicked with this payload.
-    #[must_use]
-    pub fn of_panic(payload: &(dyn std::any::Any + Send)) -> Self {
-        let text = payload.downcast_ref::<String>().map(String::as_str);
-        match text.or_else(|| payload.downcast_ref::<&str>().copied()) {
-            Some(text) => format!("the handler panicked: {text}").into(),
-            None => "the handler panicked".into(),
-        }
-    }
-}
-
 /// What became of the records that handlers began with. Each is counted once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -144,6 +92,8 @@ pub struct Worked {
     pub failed: u64,
     /// Their lease was lost, or their ack or nack got no answer. They may come again.
     pub unsettled: u64,
+    /// Cut short by the stop. They are due at once, and their delivery does not count.
+    pub given_back: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -160,10 +110,12 @@ struct Held {
     /// Only in an ordered topic.
     key: Option<Vec<u8>>,
     alone: bool,
-    /// Its ack or nack takes long, and another record may have its place.
+    /// Its handler has ended and the rest takes long, so another record may have its place.
     is_slow: bool,
     /// Its ack goes with a poll, which asks for a record in its place.
     is_acking: bool,
+    /// Its work did not begin, and other records are to show why.
+    is_on_trial: bool,
 }
 
 /// Runs a handler for each record of a topic. Not `Send`.
@@ -175,6 +127,7 @@ pub struct Worker<R: Runtime> {
     /// In the order in which they came.
     held: watch::Sender<BTreeMap<u64, Held>>,
     acks: acks::Acks,
+    starts: starts::Starts,
     worked: RefCell<Worked>,
     is_cut_off: Cell<bool>,
 }
@@ -194,6 +147,7 @@ impl<R: Runtime> Client<R> {
             phase: watch::Sender::new(Phase::Working),
             held: watch::Sender::default(),
             acks: acks::Acks::default(),
+            starts: starts::Starts::default(),
             worked: RefCell::default(),
             is_cut_off: Cell::new(false),
         }
@@ -248,7 +202,8 @@ impl<R: Runtime> Worker<R> {
             Either::Left((never, _)) => match never {},
             Either::Right(((result, ()), _)) => result,
         };
-        (self.worked.take(), result)
+        let obstacle = self.starts.obstacle.take();
+        (self.worked.take(), obstacle.map_or(result, Err))
     }
 
     async fn fetch(&self, arrivals: mpsc::UnboundedSender<Job>) -> Result<(), WireError> {
@@ -258,6 +213,7 @@ impl<R: Runtime> Worker<R> {
             return Err(WireFault::new(ErrorCode::Invalid, message).into());
         }
         let (count, mut number) = (self.options.count.unwrap_or(u64::MAX), 0);
+        let mut stall = empty::Stall::default();
         while number < count {
             until(self.when_free(), self.reached(Phase::Stopping)).await;
             if self.is_stopping() {
@@ -271,8 +227,8 @@ impl<R: Runtime> Worker<R> {
                 self.when_held(|held| !held.values().any(|one| one.is_acking))
                     .await;
             }
-            let was_idle = self.held.borrow().is_empty();
-            let Some(polled) = until(self.poll(room, acks), self.last_call()).await else {
+            let may_end = self.options.until_empty && self.held.borrow().is_empty();
+            let Some(polled) = until(self.poll(room, acks, may_end), self.last_call()).await else {
                 break;
             };
             let Some((Leased { records, alone, .. }, visibility_ms)) = polled? else {
@@ -282,8 +238,11 @@ impl<R: Runtime> Worker<R> {
                 continue;
             };
             if records.is_empty() && parks {
-                if was_idle && self.options.until_empty {
-                    break;
+                if may_end {
+                    let looked = until(self.is_empty(&mut stall), self.reached(Phase::Stopping));
+                    if looked.await.unwrap_or(Ok(true))? {
+                        break;
+                    }
                 }
                 // A node that answers an empty poll at once must not be asked in a tight loop.
                 self.sleep(limits::CLIENT_PAUSE_MS).await;
@@ -296,7 +255,9 @@ impl<R: Runtime> Worker<R> {
                     alone,
                     is_slow: false,
                     is_acking: false,
+                    is_on_trial: false,
                 };
+                stall = empty::Stall::default();
                 self.held.send_modify(|held| drop(held.insert(number, one)));
                 // The receiver lives as long as this loop.
                 let _ = arrivals.unbounded_send(Job {
@@ -336,11 +297,12 @@ impl<R: Runtime> Worker<R> {
     }
 
     /// Records and how long their leases last, or `None` in an outage. It goes through one node, since polls at
-    /// every owner would bring more than there is room for.
+    /// every owner would bring more than there is room for. For a worker that `may_end`, an outage is an error.
     async fn poll(
         &self,
         room: u64,
         acks: acks::Queued,
+        may_end: bool,
     ) -> Result<Option<(Leased, u32)>, WireError> {
         let shared = &self.consumer.shared;
         let polled = async {
@@ -369,6 +331,7 @@ impl<R: Runtime> Worker<R> {
                 }
                 Ok(Some(leased))
             }
+            Err(error) if may_end => Err(error),
             Err(error) if error.is_transient() || error.code() == Some(ErrorCode::Dead) => {
                 if !self.is_cut_off.replace(true) {
                     (self.warn)(&format!("cannot consume {topic}, still trying: {error}"));
@@ -402,6 +365,12 @@ impl<R: Runtime> Worker<R> {
 
     async fn reached(&self, phase: Phase) {
         let _ = self.phase.subscribe().wait_for(|now| *now >= phase).await;
+    }
+
+    fn change_held(&self, number: u64, change: impl FnOnce(&mut Held)) {
+        self.held.send_modify(|held| {
+            held.entry(number).and_modify(change);
+        });
     }
 
     async fn when_held(&self, is_so: impl FnMut(&BTreeMap<u64, Held>) -> bool) {

@@ -74,12 +74,7 @@ impl<R: Runtime> Worker<R> {
         }
         let (sender, answer) = oneshot::channel();
         self.acks.queue.borrow_mut().as_mut()?.push((lease, sender));
-        let mark = |is_acking| {
-            self.held.send_modify(|held| {
-                held.entry(number)
-                    .and_modify(|one| one.is_acking = is_acking);
-            });
-        };
+        let mark = |is_acking| self.change_held(number, |one| one.is_acking = is_acking);
         mark(true);
         let acked = answer.await.ok();
         if acked.is_none() {

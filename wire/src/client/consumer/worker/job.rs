@@ -1,8 +1,9 @@
 //! One record of a worker, from its lease to its ack or nack.
 //!
 //! What this file keeps true: the lease is extended for as long as the record waits or runs; only a handler's `Ok` is
-//! acked; a record that no handler has seen goes back uncounted.
+//! acked; a record goes back uncounted if no handler has seen it, or if the stop may be why its handler failed.
 
+use super::failure::Cause;
 use super::{Failure, Phase, Task, Worker, until};
 use crate::client::calls::Settle;
 use crate::client::consumer::{Settled, settled};
@@ -41,56 +42,98 @@ impl<R: Runtime> Worker<R> {
             lost: lost.clone(),
         };
         let handling = self.handle(job.number, task, handler);
-        let verdict = until(handling, self.keep(&job, &lost)).await;
-        let verdict = verdict.expect("a lease is kept for ever");
+        let handled = until(handling, self.keep(&job, &lost)).await;
+        let handled = handled.expect("a lease is kept for ever");
+        let verdict = handled.as_ref().unwrap_or(&Verdict::Unread);
         let is_settled =
-            !lost.load(Ordering::Relaxed) && self.settle(job.number, lease, &verdict).await;
+            !lost.load(Ordering::Relaxed) && self.settle(job.number, lease, verdict).await;
         let mut worked = self.worked.borrow_mut();
-        match verdict {
-            Verdict::Unread => {}
+        match handled {
+            None => {}
             _ if !is_settled => worked.unsettled += 1,
-            Verdict::Failed(..) => worked.failed += 1,
-            Verdict::Settle(_) => worked.acknowledged += 1,
+            Some(Verdict::Unread) => worked.given_back += 1,
+            Some(Verdict::Failed(..)) => worked.failed += 1,
+            Some(Verdict::Settle(_)) => worked.acknowledged += 1,
         }
         self.held.send_modify(|held| drop(held.remove(&job.number)));
     }
 
+    /// `None` if the work has not begun.
     async fn handle(
         &self,
         number: u64,
         task: Task,
         handler: &impl AsyncFn(Task) -> Result<(), Failure>,
-    ) -> Verdict {
+    ) -> Option<Verdict> {
         until(self.turn(number), self.reached(Phase::Stopping)).await;
         if self.is_stopping() || task.lease_lost() {
-            return Verdict::Unread;
+            return None;
         }
         let (lease, deliveries) = (task.lease, task.deliveries);
         let running = AssertUnwindSafe(async { handler(task).await }).catch_unwind();
         let failure = match until(running, self.reached(Phase::Over)).await {
-            Some(Ok(Ok(()))) => return Verdict::Settle(Settle::Ack),
+            Some(Ok(Ok(()))) => {
+                self.starts.has_begun(number);
+                return Some(Verdict::Settle(Settle::Ack));
+            }
             Some(Ok(Err(failure))) => failure,
             Some(Err(panic)) => Failure::of_panic(&*panic),
             None => Failure::stopped(),
         };
-        let Some(reason) = failure.reason else {
-            self.enter(Phase::Stopping);
-            return Verdict::Unread;
-        };
-        if failure.is_stop && self.is_last(deliveries) {
+        match failure.cause {
+            Cause::CannotStart => {
+                self.enter(Phase::Stopping);
+                return None;
+            }
+            Cause::NotStarted if !self.starts.blames(lease) => {
+                self.try_others(number, lease, &failure.reason).await;
+                return None;
+            }
+            Cause::Job => self.starts.has_begun(number),
+            Cause::NotStarted | Cause::Stop => {}
+        }
+        let reason = &failure.reason;
+        let Some(delay_ms) = self
+            .delay_unless_stopped(number, deliveries, &failure)
+            .await
+        else {
             self.tell(
                 lease,
-                "was stopped in its last delivery, which does not count",
+                &format!("goes back uncounted because of the stop: {reason}"),
             );
-            return Verdict::Unread;
-        }
+            return Some(Verdict::Unread);
+        };
         self.tell(lease, &format!("failed in delivery {deliveries}: {reason}"));
+        Some(Verdict::Failed(delay_ms, failure.reason.into()))
+    }
+
+    /// The delay of a failure's nack, or `None` if a stop may be its cause. The signal that stops a worker can kill a
+    /// handler's child a moment earlier, so the failure waits for that moment, and leaves its place meanwhile.
+    async fn delay_unless_stopped(
+        &self,
+        number: u64,
+        deliveries: u32,
+        failure: &Failure,
+    ) -> Option<u32> {
+        if failure.cause == Cause::Stop {
+            return None;
+        }
         let delay_ms = match failure.delay {
             // A delay of 0 would ask for the topic's backoff.
             Some(delay) => delay.as_millis().clamp(1, VISIBILITY_MAX_MS.into()) as u32,
             None => self.retry_delay_ms(deliveries).await,
         };
-        Verdict::Failed(delay_ms, reason.into())
+        let doubt_ms = match (failure.delay, delay_ms) {
+            _ if self.is_last(deliveries) => limits::WORKER_DOUBT_LAST_MS,
+            // An uncounted record would come at once, against the handler's wish.
+            (Some(_), _) => return Some(delay_ms),
+            (None, 0) => limits::WORKER_DOUBT_BACKOFF_MS,
+            (None, _) => limits::WORKER_DOUBT_MS,
+        };
+        self.change_held(number, |one| one.is_slow = !one.alone);
+        let stopped = until(self.reached(Phase::Stopping), self.sleep(doubt_ms.into()));
+        let left_ms = delay_ms.saturating_sub(doubt_ms).max(delay_ms.min(1));
+        stopped.await.is_none().then_some(left_ms)
     }
 
     /// Waits for the records that must end first. The owner delivers one record of a key at a time, but a handler
@@ -98,7 +141,7 @@ impl<R: Runtime> Worker<R> {
     async fn turn(&self, number: u64) {
         self.when_held(|held| {
             let own = &held[&number];
-            let mut earlier = held.range(..number);
+            let mut earlier = held.range(..number).filter(|(_, one)| !one.is_on_trial);
             !earlier.any(|(_, one)| own.alone || (own.key.is_some() && own.key == one.key))
         })
         .await;
@@ -143,9 +186,7 @@ impl<R: Runtime> Worker<R> {
         }
         lost.store(true, Ordering::Relaxed);
         // An operator may have ended a handler's lease because it hangs. Its key then goes on, as at any other worker.
-        self.held.send_modify(|held| {
-            held.entry(job.number).and_modify(|one| one.key = None);
-        });
+        self.change_held(job.number, |one| one.key = None);
         self.tell(
             lease,
             "has lost its lease: it ran out, or an operator has ended it",
@@ -172,9 +213,7 @@ impl<R: Runtime> Worker<R> {
         let answer = match until(&mut asking, self.sleep(limits::WORKER_SLOW_SETTLE_MS)).await {
             Some(answer) => answer,
             None => {
-                self.held.send_modify(|held| {
-                    held.entry(number).and_modify(|one| one.is_slow = true);
-                });
+                self.change_held(number, |one| one.is_slow = true);
                 asking.await
             }
         };
@@ -197,7 +236,7 @@ impl<R: Runtime> Worker<R> {
         false
     }
 
-    fn tell(&self, lease: Lease, what: &str) {
+    pub(super) fn tell(&self, lease: Lease, what: &str) {
         let (topic, partition, offset) = (self.topic(), lease.partition.0, lease.offset.0);
         (self.warn)(&format!("{topic}/{partition}@{offset} {what}"));
     }

@@ -1,0 +1,159 @@
+//! The program that a worker runs, and the signs that it cannot be started.
+//!
+//! Invariants: the program is looked up anew for each record, since a deployment may replace it. Only text is given to
+//! the shell for want of a `#!` line: the shell would take an empty file for a job that is done.
+
+use crate::cli::error::{CliError, CliResult};
+use nix::libc;
+use nix::unistd::{AccessFlags, access};
+use std::collections::BTreeMap;
+use std::ffi::{CString, OsStr, OsString};
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+/// Where programs are without `PATH`, as the C library has it.
+const DEFAULT_PATH: &str = "/bin:/usr/bin";
+/// So much of a file shows whether it is text.
+const HEAD_BYTES: u64 = 256;
+
+/// A program and its arguments.
+pub(super) struct Program {
+    name: PathBuf,
+    args: Vec<OsString>,
+    /// The first argument that is no option, if it was a file at first: the script of an interpreter.
+    script: Option<PathBuf>,
+    had_directory: bool,
+}
+
+impl Program {
+    /// Refuses what can be seen not to run, before a record is leased for it.
+    pub(super) fn find(words: &[OsString]) -> CliResult<Self> {
+        let (name, args) = words.split_first().expect("the command is required");
+        let first = args.iter().find(|arg| !arg.as_bytes().starts_with(b"-"));
+        let program = Self {
+            name: name.into(),
+            args: args.to_vec(),
+            script: first.map(PathBuf::from).filter(|path| path.is_file()),
+            had_directory: std::env::current_dir().is_ok(),
+        };
+        program.locate()?;
+        Ok(program)
+    }
+
+    pub(super) fn locate(&self) -> CliResult<PathBuf> {
+        let places: Vec<PathBuf> = if self.name.as_os_str().as_bytes().contains(&b'/') {
+            vec![self.name.clone()]
+        } else {
+            let path = std::env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
+            let dirs = std::env::split_paths(&path);
+            dirs.map(|dir| dir.join(&self.name)).collect()
+        };
+        let runs = |path: &&PathBuf| path.is_file() && access(*path, AccessFlags::X_OK).is_ok();
+        let (why, hint) = match places.iter().find(runs) {
+            Some(path) if is_empty(path) => ("it is an empty file", "deploy it again"),
+            Some(path) => return Ok(path.clone()),
+            None if places.iter().any(|path| path.is_file()) => (
+                "it is not executable",
+                "chmod +x it, or name its interpreter first",
+            ),
+            None if self.name.is_file() => (
+                "it is not in PATH",
+                "write ./ before a program of this directory",
+            ),
+            None => (
+                "there is no such program",
+                "check its name; for pipes or variables, use -- sh -c 'COMMAND'",
+            ),
+        };
+        Err(self.refused(why, hint))
+    }
+
+    pub(super) fn refused(&self, why: impl std::fmt::Display, hint: &str) -> CliError {
+        let message = format!("cannot run {:?}: {why}", self.name);
+        CliError::new("command", message, hint)
+    }
+
+    /// What the command had at first and has lost. An interpreter tells that with an exit code like any other.
+    pub(super) fn loss(&self) -> Option<String> {
+        if self.had_directory && std::env::current_dir().is_err() {
+            return Some("the working directory is gone".into());
+        }
+        let script = self.script.as_ref();
+        let lost = script.filter(|path| access(*path, AccessFlags::R_OK).is_err())?;
+        Some(format!("{lost:?} cannot be read any more"))
+    }
+
+    /// The call that starts the file at `path`, or with `by_shell` has the shell read it.
+    pub(super) fn exec(
+        &self,
+        path: &Path,
+        by_shell: bool,
+        variables: &BTreeMap<OsString, OsString>,
+    ) -> io::Result<Exec> {
+        let shell = Path::new("/bin/sh");
+        let (file, first) = match by_shell {
+            true => (shell, vec![shell, path]),
+            false => (path, vec![&*self.name]),
+        };
+        let first = first.into_iter().map(Path::as_os_str);
+        let args = first.chain(self.args.iter().map(OsString::as_os_str));
+        let variables = variables
+            .iter()
+            .map(|(name, value)| [name.as_bytes(), value.as_bytes()].join(&b'='));
+        Ok(Exec {
+            file: CString::new(file.as_os_str().as_bytes())?,
+            args: Strings::new(args.map(OsStr::as_bytes))?,
+            variables: Strings::new(variables)?,
+        })
+    }
+}
+
+fn is_empty(path: &Path) -> bool {
+    path.metadata().is_ok_and(|file| file.len() == 0)
+}
+
+/// Whether a file that the kernel does not run can be a shell script.
+pub(super) fn is_text(path: &Path) -> bool {
+    let mut head = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(HEAD_BYTES).read_to_end(&mut head));
+    let is_binary = |byte: &u8| byte.is_ascii_control() && !b"\t\n\r\x0c\x1b".contains(byte);
+    matches!(read, Ok(1..)) && !head.starts_with(b"#!") && !head.iter().any(is_binary)
+}
+
+/// A list of strings as the kernel takes it.
+struct Strings {
+    _owned: Vec<CString>,
+    /// Their addresses, and a null. Pointers could not be handed to `pre_exec`.
+    addresses: Vec<usize>,
+}
+
+impl Strings {
+    fn new(all: impl Iterator<Item = impl Into<Vec<u8>>>) -> io::Result<Self> {
+        let owned: Vec<CString> = all.map(CString::new).collect::<Result<_, _>>()?;
+        let addresses = owned.iter().map(|one| one.as_ptr().expose_provenance());
+        Ok(Self {
+            addresses: addresses.chain([0]).collect(),
+            _owned: owned,
+        })
+    }
+}
+
+/// An `execve` that is made ready before the fork. The standard library's `execvp` gives any file that the kernel
+/// refuses to the shell, whose complaint looks like a failed job.
+pub(super) struct Exec {
+    file: CString,
+    args: Strings,
+    variables: Strings,
+}
+
+impl Exec {
+    /// Returns only if it fails.
+    pub(super) fn call(&self) -> io::Error {
+        let [args, variables] = [&self.args, &self.variables].map(|list| list.addresses.as_ptr());
+        // SAFETY: both lists end with a null, and they and their strings live as long as `self`.
+        unsafe { libc::execve(self.file.as_ptr(), args.cast(), variables.cast()) };
+        io::Error::last_os_error()
+    }
+}

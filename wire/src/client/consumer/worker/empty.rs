@@ -1,0 +1,95 @@
+//! Decides whether a worker that runs until its topic is empty has got there.
+//!
+//! Invariants: an empty poll is no proof. The owners of all partitions must say that no record is due.
+
+use super::Worker;
+use crate::error::{ErrorCode, WireError, WireFault};
+use crate::runtime::Runtime;
+use crate::view::{PartitionView, TopicView};
+use narad_core::ids::PartitionIndex;
+use std::time::Instant;
+
+/// How soon an obstacle may pass, the most lasting first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Passes {
+    WithAnOrder,
+    Perhaps,
+    WithOthersJobs,
+}
+
+/// What keeps a partition's due records from a consumer whose poll was empty.
+fn obstacle(topic: &TopicView, one: &PartitionView, is_alive: bool) -> Option<(Passes, String)> {
+    let (index, owner, backlog) = (one.index, &one.owner, one.backlog);
+    let place = format!("partition {index} on {owner}");
+    if !one.failure.is_empty() {
+        return Some((
+            Passes::Perhaps,
+            format!("{place} has failed: {}", one.failure),
+        ));
+    }
+    if !one.known || !is_alive {
+        return Some((Passes::Perhaps, format!("{place} cannot be reached")));
+    }
+    let due = one.ready().saturating_add(backlog.blocked);
+    let (passes, why) = match (backlog.blocked, backlog.in_flight, backlog.behind_key) {
+        _ if due == 0 => return None,
+        _ if topic.all_settings.paused => (Passes::WithAnOrder, "the topic is paused"),
+        (1.., 1.., _) => (
+            Passes::WithOthersJobs,
+            "they wait for records that other consumers hold",
+        ),
+        (_, _, 1..) => (
+            Passes::Perhaps,
+            "they wait for an earlier record of their key",
+        ),
+        _ => (Passes::Perhaps, "their owner does not deliver them"),
+    };
+    Some((
+        passes,
+        format!("{place} has due records ({due}), but {why}"),
+    ))
+}
+
+/// An obstacle that has lasted through empty polls.
+#[derive(Default)]
+pub(super) struct Stall {
+    since: Option<Instant>,
+    is_told: bool,
+}
+
+impl<R: Runtime> Worker<R> {
+    /// Whether nothing is due. Other consumers' jobs are waited for, and any other obstacle for the client's deadline.
+    pub(super) async fn is_empty(&self, stall: &mut Stall) -> Result<bool, WireError> {
+        let (locator, name) = (&self.consumer.shared.locator, self.topic());
+        locator.suspect();
+        let (topic, placement) =
+            futures::try_join!(self.client().describe_topic(name), locator.fresh())?;
+        // Records for a dead owner wait on other nodes, even if its partition has no log yet.
+        let is_alive = |one: &PartitionView| placement.owner(PartitionIndex(one.index)).is_some();
+        let partitions = topic.partitions.iter();
+        let obstacles = partitions.filter_map(|one| obstacle(&topic, one, is_alive(one)));
+        let Some((passes, why)) = obstacles.min() else {
+            return Ok(true);
+        };
+        // The first look may only have seen a record that came after the poll.
+        let is_first = stall.since.is_none();
+        if is_first || passes == Passes::WithOthersJobs {
+            stall.since = Some(Instant::now());
+        }
+        let deadline = self.client().options().deadline;
+        let is_overdue = stall.since.is_some_and(|since| since.elapsed() >= deadline);
+        if is_overdue || passes == Passes::WithAnOrder {
+            let message = format!("{name} is not known to be empty: {why}");
+            let hint = format!(
+                "narad topic describe {name} shows what is left; run the worker again later"
+            );
+            return Err(WireFault::new(ErrorCode::Unavailable, message)
+                .hint(hint)
+                .into());
+        }
+        if !is_first && !std::mem::replace(&mut stall.is_told, true) {
+            (self.warn)(&format!("waiting for {name}: {why}"));
+        }
+        Ok(false)
+    }
+}

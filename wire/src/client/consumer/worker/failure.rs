@@ -1,0 +1,75 @@
+//! How a handler tells that it has not done its record.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Cause {
+    Job,
+    Stop,
+    CannotStart,
+    NotStarted,
+}
+
+/// Why a handler has not done its record. Any error or text becomes one, by `?` or `into()`.
+#[derive(Clone, Debug)]
+pub struct Failure {
+    pub(super) cause: Cause,
+    pub(super) reason: String,
+    pub(super) delay: Option<Duration>,
+}
+
+impl<E: Display> From<E> for Failure {
+    fn from(error: E) -> Self {
+        Self::of(Cause::Job, error)
+    }
+}
+
+impl Failure {
+    /// The `detail` of the error with which a worker ends after [`Self::not_started`].
+    pub const NOT_STARTED: &str = "not_started";
+
+    fn of(cause: Cause, reason: impl Display) -> Self {
+        Self {
+            cause,
+            reason: reason.to_string(),
+            delay: None,
+        }
+    }
+
+    /// The record comes again after this time, at most 12 h, whatever the topic's backoff is.
+    #[must_use]
+    pub fn retry_in(mut self, delay: Duration) -> Self {
+        self.delay = Some(delay);
+        self
+    }
+
+    /// A stop has cut the handler short. The record is due at once, and the delivery does not count.
+    #[must_use]
+    pub fn stopped() -> Self {
+        Self::of(Cause::Stop, "the worker was stopped")
+    }
+
+    /// The handler could not begin, and could not with any other record. The delivery does not count, and the worker stops.
+    #[must_use]
+    pub fn cannot_start() -> Self {
+        Self::of(Cause::CannotStart, "")
+    }
+
+    /// The work did not begin, because of the deployment or of this record. The worker tries other records. If one of
+    /// them begins, this record's next failures count. If none does, nothing counts and the worker ends with an error.
+    #[must_use]
+    pub fn not_started(reason: impl Display) -> Self {
+        Self::of(Cause::NotStarted, reason)
+    }
+
+    /// The failure of a handler that has panicked with this payload.
+    #[must_use]
+    pub fn of_panic(payload: &(dyn std::any::Any + Send)) -> Self {
+        let text = payload.downcast_ref::<String>().map(String::as_str);
+        match text.or_else(|| payload.downcast_ref::<&str>().copied()) {
+            Some(text) => format!("the handler panicked: {text}").into(),
+            None => "the handler panicked".into(),
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Tells a broken deployment from a record with which alone the work does not begin.
+//!
+//! Invariants: such a failure counts only for a record after which a later one has begun. A record on trial keeps its
+//! lease, because it would be the next to come otherwise.
+
+use super::{Failure, Held, Phase, Worker, until};
+use crate::client::model::Lease;
+use crate::error::{ErrorCode, WireError, WireFault};
+use crate::limits::{WORKER_BLAMED_MAX, WORKER_TRIAL_MS, WORKER_TRIALS_MAX};
+use crate::runtime::Runtime;
+use narad_core::ids::{Offset, PartitionIndex};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+use tokio::sync::watch;
+
+#[derive(Default)]
+pub(super) struct Starts {
+    /// The highest number of a job whose work has begun.
+    latest: watch::Sender<u64>,
+    /// Records that did not begin though a later one did, the newest first.
+    blamed: RefCell<VecDeque<(PartitionIndex, Offset)>>,
+    /// Why the worker has given up.
+    pub(super) obstacle: RefCell<Option<WireError>>,
+}
+
+impl Starts {
+    pub(super) fn has_begun(&self, number: u64) {
+        self.latest
+            .send_modify(|latest| *latest = number.max(*latest));
+    }
+
+    pub(super) fn blames(&self, lease: Lease) -> bool {
+        let blamed = self.blamed.borrow();
+        blamed.contains(&(lease.partition, lease.offset))
+    }
+}
+
+fn on_trial(held: &BTreeMap<u64, Held>) -> usize {
+    held.values().filter(|one| one.is_on_trial).count()
+}
+
+impl<R: Runtime> Worker<R> {
+    /// Holds a record that did not begin until other records have shown whose fault that is.
+    pub(super) async fn try_others(&self, number: u64, lease: Lease, reason: &str) {
+        let is_first = on_trial(&self.held.borrow()) == 0;
+        if is_first {
+            self.tell(
+                lease,
+                &format!("did not start, which does not count until another record does: {reason}"),
+            );
+        }
+        let has_room = on_trial(&self.held.borrow()) < WORKER_TRIALS_MAX;
+        self.change_held(number, |one| {
+            (one.is_on_trial, one.is_slow) = (true, has_room);
+        });
+        let mut latest = self.starts.latest.subscribe();
+        let later_began = async { drop(latest.wait_for(|latest| *latest > number).await) };
+        let judged = until(later_began, self.nothing_else_comes());
+        match until(judged, self.reached(Phase::Stopping)).await {
+            Some(Some(())) => {
+                let mut blamed = self.starts.blamed.borrow_mut();
+                blamed.push_front((lease.partition, lease.offset));
+                blamed.truncate(WORKER_BLAMED_MAX);
+            }
+            Some(None) => self.give_up(reason),
+            None => {}
+        }
+    }
+
+    async fn nothing_else_comes(&self) {
+        loop {
+            self.when_held(|held| on_trial(held) == held.len()).await;
+            let another = self.when_held(|held| on_trial(held) < held.len());
+            if until(another, self.sleep(WORKER_TRIAL_MS)).await.is_none() {
+                return;
+            }
+        }
+    }
+
+    /// One record proves nothing, so a worker that is to run for good tries it again.
+    fn give_up(&self, reason: &str) {
+        let records = on_trial(&self.held.borrow());
+        if records == 1 && !self.options.until_empty && self.options.count.is_none() {
+            return;
+        }
+        let message = format!("the work does not start (records tried: {records}): {reason}");
+        let fault = WireFault::new(ErrorCode::Refused, message)
+            .hint("mend what the worker runs; no delivery was counted")
+            .detail(Failure::NOT_STARTED);
+        self.starts.obstacle.replace(Some(fault.into()));
+        self.enter(Phase::Stopping);
+    }
+}
