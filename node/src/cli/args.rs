@@ -49,9 +49,9 @@ pub struct GlobalArgs {
     /// Machine-readable output: JSON, one document or one line a record
     #[arg(long, global = true)]
     pub json: bool,
-    /// How long to wait for the answer to one call: seconds, or as in 500ms or 2m
-    #[arg(long, global = true, default_value = "15", value_name = "SECONDS", value_parser = parse_timeout)]
-    pub timeout: Duration,
+    /// How long one call may take with its repeats: seconds, or as in 500ms or 2m (default: 15s; a batch of produce, 60s)
+    #[arg(long, global = true, value_name = "SECONDS", value_parser = parse_timeout)]
+    pub timeout: Option<Duration>,
     /// Who connects, and how
     #[command(flatten)]
     pub login: super::contexts::LoginArgs,
@@ -287,7 +287,7 @@ pub struct ProduceArgs {
     /// Partition to append to; without it keys or the node decide
     #[arg(long, value_name = "P")]
     pub partition: Option<u32>,
-    /// A header of every record; may be repeated
+    /// A header of every record, also as 'Name: value'; may be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = super::input::parse_header)]
     pub header: Vec<(String, String)>,
     /// Deliver each record only so long after it is stored, as in 10m; at most 365d

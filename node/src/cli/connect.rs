@@ -10,12 +10,18 @@ use crate::typed;
 use narad_wire::client::{Client, ClientOptions};
 use narad_wire::runtime::Tokio;
 use std::ops::Deref;
+use std::time::{Duration, Instant};
+
+/// How long a call may take without `--timeout`.
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What a client command works with: the client, and how to print.
 pub struct Session {
     client: Client<Tokio>,
     /// Machine-readable output is wanted.
     pub json: bool,
+    /// `--timeout`, if it was given.
+    pub timeout: Option<Duration>,
     has_tls: bool,
 }
 
@@ -34,19 +40,25 @@ impl Session {
     /// [`CliError`] when none can be, or an address makes no sense.
     pub async fn open(global: &GlobalArgs) -> CliResult<Self> {
         let (servers, credentials) = super::contexts::resolve(global)?;
+        let deadline = global.timeout.unwrap_or(TIMEOUT);
         let options = ClientOptions {
-            deadline: global.timeout,
+            deadline,
             ..ClientOptions::new(servers.clone())
         };
         let has_tls = credentials.tls.is_some();
         let client = Client::secure(Tokio, options, credentials);
         let mut last = None;
-        for server in &servers {
-            match client.pool().node(server).await {
+        let until = Instant::now() + deadline;
+        for (tried, server) in servers.iter().enumerate() {
+            // A server that hangs leaves time for the others.
+            let left = until.saturating_duration_since(Instant::now());
+            let share = left / if tried + 1 < servers.len() { 2 } else { 1 };
+            match client.connect(server, share).await {
                 Ok(_) => {
                     return Ok(Self {
                         client,
                         json: global.json,
+                        timeout: global.timeout,
                         has_tls,
                     });
                 }
@@ -114,7 +126,8 @@ async fn other_family(client: &Client<Tokio>, server: &str) -> Option<String> {
         "[::1]" => (format!("127.0.0.1:{port}"), "IPv4"),
         _ => return None,
     };
-    client.pool().node(&other).await.ok()?;
+    let time = Duration::from_millis(narad_wire::limits::CLIENT_REACH_MS);
+    client.connect(&other, time).await.ok()?;
     Some(format!(
         "a node serves this port on {family} only: use --server {other}"
     ))

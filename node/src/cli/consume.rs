@@ -115,8 +115,15 @@ pub async fn run(session: &Session, args: ConsumeArgs, interrupt: &mut Interrupt
         }
     };
     let remaining = remaining.map(|asked| asked.map(|topic| Remaining::of(&topic)));
+    let unread = remaining
+        .as_ref()
+        .and_then(|asked| asked.as_ref().ok()?.unread());
     report(session.json, run.args.no_ack, &run.tally, took, remaining);
     result?;
+    let has_run_dry = !run.args.follow && run.args.count != Some(run.tally.printed);
+    if let Some(error) = unread.filter(|_| has_run_dry) {
+        return Err(error);
+    }
     if run.args.fail_empty && run.tally.printed == 0 {
         return Err(CliError::new(
             "empty",

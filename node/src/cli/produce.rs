@@ -19,7 +19,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use narad_core::ids::PartitionIndex;
 use narad_core::record::Record;
 use narad_wire::client::{Produced, Spreader, Stored};
-use narad_wire::error::{WireError, WireFault};
+use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::runtime::Tokio;
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -28,8 +28,10 @@ use tokio::sync::mpsc;
 /// Calls in flight: enough to share group commits, few enough that a lost connection leaves few
 /// answers unknown.
 const IN_FLIGHT: usize = 4;
-/// A batch that is refused for this long with reasons that pass by themselves fails the command.
+/// Without `--timeout`, a batch that is refused for this long with reasons that pass by themselves fails the command.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
+/// How long after that the last call is waited for. One that is cut off leaves open whether its records are stored.
+const LAST_ANSWER: Duration = Duration::from_millis(500);
 /// After this long, the reason is told while it is still tried.
 const TELL_AFTER: Duration = Duration::from_secs(10);
 /// First and longest pause before a batch is sent again.
@@ -290,7 +292,8 @@ async fn send(
 ) -> Sent {
     let mut sent = Sent::default();
     let began = Instant::now();
-    let (mut pause, mut has_told) = (PAUSE.0, false);
+    let patience = session.timeout.unwrap_or(GIVE_UP_AFTER);
+    let (mut pause, mut has_told, mut before) = (PAUSE.0, false, None);
     loop {
         let calls: Vec<Record> = records.iter().map(|(_, record)| record.clone()).collect();
         let call = match args.partition.map(PartitionIndex) {
@@ -299,17 +302,18 @@ async fn send(
                 .produce_once_full(&args.topic, &calls, named)
                 .right_future(),
         };
+        let call = tokio::time::timeout_at((began + patience + LAST_ANSWER).into(), call);
         let Some(answer) = interrupt.with_grace(call).await else {
             break;
         };
-        let errors = match answer {
+        let errors = match answer.unwrap_or_else(|_| Err(unanswered(patience, before))) {
             Ok(results) => take_results(&mut records, results, &mut sent),
             Err(error) => vec![error; records.len()],
         };
         let Some(error) = errors.first().cloned() else {
             return sent;
         };
-        if !errors.iter().all(WireError::is_transient) || began.elapsed() >= GIVE_UP_AFTER {
+        if !errors.iter().all(WireError::is_transient) || began.elapsed() + pause >= patience {
             sent.refused = records
                 .iter()
                 .map(|(number, _)| *number)
@@ -330,10 +334,21 @@ async fn send(
                 .filter(|(_, record)| record.extras.dedup_id().is_none());
             sent.sent_again += without_ids.count() as u64;
         }
-        pause = (pause * 2).min(PAUSE.1);
+        (pause, before) = ((pause * 2).min(PAUSE.1), Some(error));
     }
     sent.in_doubt_from = Some(records[0].0);
     sent
+}
+
+/// The error of a call that the end of the time has cut off. The call `before` it may have told the cause.
+fn unanswered(patience: Duration, before: Option<WireError>) -> WireError {
+    let timeout = WireError::timeout(patience);
+    before.map(CliError::from).map_or(timeout.clone(), |cause| {
+        let message = format!("{timeout}; before that: {}", cause.message);
+        WireFault::new(ErrorCode::Timeout, message)
+            .hint(cause.hint)
+            .into()
+    })
 }
 
 /// Takes acknowledged records out; what is left was refused, and its reasons are returned.

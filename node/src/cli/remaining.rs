@@ -3,7 +3,7 @@
 //! What this file keeps true: a partition of which nothing is known is named, never counted as empty.
 
 use super::connect::Session;
-use super::error::CliResult;
+use super::error::{CliError, CliResult};
 use super::units;
 use narad_wire::client::TopicView;
 use serde::Serialize;
@@ -124,6 +124,14 @@ impl Remaining {
             .collect();
         lines.extend(named(&self.failed, "has failed, and its records wait: "));
         lines
+    }
+
+    /// The error of a command that has found no more records, where partitions could not be read.
+    pub(super) fn unread(&self) -> Option<CliError> {
+        let count = self.failed.len() + self.unreachable.len();
+        let message = format!("there may be more records; partitions that cannot be read: {count}");
+        let hint = "narad topic describe shows them; run it again when they are back";
+        (count > 0).then(|| CliError::new("unavailable", message, hint))
     }
 
     /// Says all of it on standard error; nothing where nothing is left.
