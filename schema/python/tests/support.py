@@ -8,6 +8,7 @@ import sys
 import unittest
 from collections.abc import Callable
 from pathlib import Path
+from unittest import mock
 
 import capnp
 
@@ -161,7 +162,15 @@ class Case(unittest.IsolatedAsyncioTestCase):
         self.addAsyncCleanup(program.kill)
         return program
 
+    def hide_members(self):
+        """The test's clients learn no other way to the cluster, and make no calls of their own."""
+        patch = mock.patch.object(narad._connection.Connection, "watch_members")
+        for one in patch, mock.patch.object(narad._roster.Roster, "learn"):
+            one.start()
+            self.addCleanup(one.stop)
+
     async def start_relay(self):
+        self.hide_members()
         relay = Relay()
         await relay.start(self.servers[0])
         self.addCleanup(relay.refuse)

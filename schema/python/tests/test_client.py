@@ -42,6 +42,7 @@ class Records(Case):
 
     async def test_tasks_share_a_call_but_no_errors(self) -> None:
         records = [Record("text"), Record(b"x", time_ms=1 << 60), Record(b"cancelled"), *numbered(200)]
+        await self.client._spread.owner_for(self.topic, [])  # the first lookup of the owners
         with mock.patch.object(self.client, "_attempt", wraps=self.client._attempt) as calls:
             tasks = [asyncio.create_task(self.client.produce(self.topic, [one])) for one in records]
             await asyncio.sleep(0)
@@ -170,6 +171,7 @@ class BrokenConnections(Case):
         That answer is lost, or comes with a pause after so many bytes.
         """
         self.cut = False
+        self.hide_members()
 
         async def pump(source: asyncio.StreamReader, sink: asyncio.StreamWriter, answers: bool) -> None:
             while data := await source.read(1 << 16):
@@ -194,7 +196,7 @@ class BrokenConnections(Case):
         port = int(await run(CLUSTER.replace("cluster.sh", "ports.sh"), str(CERTS)))
         server = await asyncio.start_server(serve, "127.0.0.1", port, ssl=tls)
         client = self.connect([f"127.0.0.1:{port}"], give_up_s=0.3)
-        await client.info()
+        await client._spread.owner_for(self.topic, [])  # connects, and looks the owners up
         self.cut = True
         return client
 

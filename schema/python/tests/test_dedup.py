@@ -22,8 +22,8 @@ class IdsOfTheTuples(unittest.TestCase):
             self.assertEqual((twin.dedup_id, twin.delay_ms), ("größe".encode(), 5))
         without = record._replace(dedup_id=None)
         self.assertEqual((without.dedup_id, without.delay_ms), (None, 5))
-        with self.assertRaisesRegex(TypeError, "dedup_id must be str or bytes, not int"):
-            Record(b"", dedup_id=7)
+        with self.assertRaisesRegex(TypeError, "dedup_id must be str, bytes, a number or a UUID, not list"):
+            Record(b"", dedup_id=[7])
 
     def test_a_result_is_pickled_as_in_earlier_releases(self):
         earlier = b"\x80\x03cnarad._records\nPlaced\nq\x00K\x01K\x02\x86q\x01\x81q\x02."

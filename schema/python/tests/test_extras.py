@@ -55,11 +55,11 @@ class ExtrasOfTheTuple(unittest.TestCase):
             (ValueError, "negative", {"delay": timedelta(seconds=-1)}),
             (ValueError, "surrogate", {"headers": {"\udc80": ""}}),
             (TypeError, "delay_ms takes a number", {"delay": 600}),
-            (TypeError, "at_ms must be an int", {"at_ms": time.time()}),
+            (TypeError, "at_ms must be a number", {"at_ms": "tomorrow"}),
             (TypeError, "not both", {"delay": timedelta(0), "delay_ms": 1}),
-            (TypeError, "must be a dict", {"headers": [("a", "1")]}),
+            (TypeError, "must be a dict", {"headers": ["a: 1"]}),
             (TypeError, "must be a str", {"headers": {b"a": "1"}}),
-            (TypeError, "'a' must be str or bytes", {"headers": {"a": 1}}),
+            (TypeError, "'a' must be str, bytes", {"headers": {"a": None}}),
             (TypeError, "no argument 'header'", {"header": {}}),
         ):
             with self.assertRaisesRegex(error, words):

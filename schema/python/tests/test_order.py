@@ -191,10 +191,10 @@ class PartlyRefused(Case):
         node = Fussy(lambda _: False)
         client = await self.connect_to_mock(node)
         await client.produce("t", [Record(b"no key")])
-        self.assertEqual(node.lookups, 0)
+        self.assertEqual(node.lookups, 1, "for its owners, and not for its order")
         for node.ordered, calls in ((False, [["a0", "a1"]]), (True, [["a0"], ["a1"]])):
             node.calls = []
             with mock.patch("narad._order._KNOWN_S", 0):
                 await asyncio.gather(*(client.produce("t", keyed(name)) for name in ("a0", "a1")))
             self.assertEqual(node.calls, calls)
-        self.assertEqual(node.lookups, 2)
+        self.assertEqual(node.lookups, 3)

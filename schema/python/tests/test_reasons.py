@@ -76,8 +76,8 @@ class Reasons(Case):
     async def test_nacks_share_a_call_only_with_the_same_reason(self):
         await self.client.produce(self.topic, numbered(5))
         pairs = list(zip(await self.leased(self.topic, 5), ["a", "b", "a", "", "\udc80"]))
-        with self.assertRaisesRegex(TypeError, "reason must be a str"):
-            await self.client.nack(self.topic, [pairs[0][0]], reason=KeyError())
+        with self.assertRaisesRegex(TypeError, "delay_ms must be a number"):
+            await self.client.nack(self.topic, [pairs[0][0]], "why")
         with mock.patch.object(self.client, "_attempt", wraps=self.client._attempt) as calls:
             await asyncio.gather(*(self.client.nack(self.topic, [one], reason=reason) for one, reason in pairs))
         self.assertEqual([len(call.args[-1]) for call in calls.call_args_list], [2, 1, 1, 1])

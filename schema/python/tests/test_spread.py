@@ -3,7 +3,7 @@
 import asyncio
 from unittest import mock
 
-from support import CLUSTER, Case, run
+from support import CLUSTER, Case, numbered, run
 
 import narad
 from narad import _spread
@@ -35,15 +35,22 @@ class Spread(Case):
         for _ in range(2 * mib):
             await self.client.produce(self.topic, records)
 
-    async def test_owners_take_turns_after_the_first_mib(self):
+    async def test_owners_take_turns_of_a_mib(self):
         await self.produce(1)
-        self.assertEqual(await self.counts(), [4, 0, 0])
-        await self.produce(6)
-        self.assertEqual(await self.counts(), [12, 8, 8])
+        self.assertEqual(sorted(await self.counts()), [0, 0, 4])
+        await self.produce(5)
+        self.assertEqual(await self.counts(), [8, 8, 8])
 
-    async def test_an_address_that_leads_to_another_topic_gets_nothing(self):
-        read = _spread._read_owners
-        with mock.patch.object(_spread, "_read_owners", lambda answer: (answer.topic.id + 1, read(answer)[1])):
+    async def test_clients_that_send_little_begin_at_any_owner(self):
+        for _ in range(60):
+            async with narad.Client(self.servers[:1]) as client:
+                await client.produce(self.topic, numbered(1))
+            if all(await self.counts()):
+                return
+        self.fail(await self.counts())
+
+    async def test_an_address_that_leads_to_another_cluster_gets_nothing(self):
+        with mock.patch.object(self.client._line.roster, "admits", return_value=False):
             await self.produce(4)
         self.assertEqual(await self.counts(), [16, 0, 0])
 

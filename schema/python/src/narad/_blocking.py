@@ -14,6 +14,7 @@ from ._background import background
 from ._client import LAST_OFFSET, Client
 from ._credentials import Credentials
 from ._handler_threads import HandlerThreads
+from ._numbers import Millis, Seconds, count
 from ._records import Delivery, Replayed
 from ._signals import working
 from ._worker import Worker
@@ -76,7 +77,8 @@ class _Work:
 
 def _evaluated(value: Any) -> Any:
     """A caller's generator runs on the caller's thread: it may block, or use the client."""
-    return list(value) if isinstance(value, Iterable) and not isinstance(value, (str, bytes, list)) else value
+    is_whole = isinstance(value, (str, bytes, bytearray, memoryview, list))
+    return list(value) if isinstance(value, Iterable) and not is_whole else value
 
 
 def _blocking(
@@ -96,8 +98,8 @@ class BlockingClient:
     def __init__(
         self,
         servers: Sequence[str] | None = None,
-        call_s: float = 10.0,
-        give_up_s: float = 60.0,
+        call_s: Seconds = 10.0,
+        give_up_s: Seconds = 60.0,
         *,
         credentials: Credentials | None = None,
         dedup_ids: bool = False,
@@ -147,6 +149,7 @@ class BlockingClient:
         self, topic: str, partition: int, start: int = 0, end: int = LAST_OFFSET, from_time_ms: int = 0
     ) -> Iterator[Replayed]:
         """As `Client.replay`."""
+        start, end = count("start", start, most=LAST_OFFSET), count("end", end, most=LAST_OFFSET)
         while start < end:
             page, start = self._page(topic, partition, start, end, from_time_ms)
             from_time_ms = 0
@@ -158,8 +161,8 @@ class BlockingClient:
         handler: Callable[[Delivery], object],
         *,
         concurrency: int = 1,
-        visibility_ms: int = 30_000,
-        retry_delay_ms: int | None = None,
+        visibility_ms: Millis = 30_000,
+        retry_delay_ms: Millis | None = None,
         stop: threading.Event | None = None,
     ) -> None:
         """As `Client.work`. The handlers run on `concurrency` threads of their own."""
@@ -167,7 +170,7 @@ class BlockingClient:
             raise TypeError(f"stop must be a threading.Event, not {type(stop).__name__}")
         threads = HandlerThreads(handler)
         work = _Work(threads, stop)
-        worker = Worker(self._client, topic, work.handle, concurrency, visibility_ms, retry_delay_ms)
+        worker = Worker.checked(self._client, topic, work.handle, concurrency, visibility_ms, retry_delay_ms)
         with working(work.ask_to_stop if stop is None else None):
             atexit.register(work.finish)
             try:

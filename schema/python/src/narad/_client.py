@@ -19,10 +19,11 @@ from . import _fork
 from ._batching import CALL_MAX_BYTES, Attempt, Joiner, size_bytes, split
 from ._connection import TOO_OLD, Line, Send
 from ._credentials import Credentials
-from ._errors import ELSEWHERE, TRANSIENT, TRY_AGAIN, UNKNOWN, NaradError, ProduceError, cut_reason
-from ._extras import give_id, give_random_ids
+from ._errors import ELSEWHERE, TRANSIENT, TRY_AGAIN, UNKNOWN, NaradError, ProduceError, Reason, read_reason
+from ._extras import Text, give_id, give_random_ids
 from ._floor import Floor
 from ._name import chosen_name, process_name
+from ._numbers import UINT32_MAX, UINT64_MAX, Millis, Seconds, count, millis, seconds
 from ._order import Order, unsent
 from ._records import (
     Delivery,
@@ -50,7 +51,7 @@ Unsettled = list[tuple[Delivery, NaradError]]
 JobState = Literal["waiting", "inFlight", "delayed"]
 JobAction = Literal["giveBack", "deadLetter", "discard"]
 
-LAST_OFFSET = (1 << 64) - 1
+LAST_OFFSET = UINT64_MAX
 #: Between attempts: a freeze is over by the first, and a node that is back is found within the longest.
 _PAUSE_S = 0.05
 _PAUSE_MAX_S = 1.0
@@ -76,7 +77,9 @@ class _Backoff:
 
 
 class Client:
-    """Talks to one of `servers` ("host:port"), and to the next when that fails. Tasks of one event loop can share it.
+    """Talks to one of `servers` ("host:port"), and to the next or another member when that fails.
+
+    Tasks of one event loop can share it. Every time in ms or seconds can be a timedelta.
 
     `servers` and `credentials` default to the NARAD_* variables. An attempt may take `call_s` on top of what a
     long poll waits; none is begun after `give_up_s`. The first call connects.
@@ -87,17 +90,17 @@ class Client:
     def __init__(
         self,
         servers: Sequence[str] | None = None,
-        call_s: float = 10.0,
-        give_up_s: float = 60.0,
+        call_s: Seconds = 10.0,
+        give_up_s: Seconds = 60.0,
         *,
         credentials: Credentials | None = None,
         dedup_ids: bool = False,
         name: str | None = None,
     ) -> None:
         self._chosen_name = chosen_name(name)
-        self._line = Line(servers, credentials or Credentials.from_env(), call_s)
+        self._line = Line(servers, credentials or Credentials.from_env(), seconds("call_s", call_s))
         self._spread = Spread(self._line)
-        self._give_up_s = give_up_s
+        self._give_up_s = seconds("give_up_s", give_up_s)
         self._dedup_ids = dedup_ids
         self._joiner = Joiner()
         self._order = Order()
@@ -127,7 +130,7 @@ class Client:
         self._spread.close()
 
     async def produce(
-        self, topic: str, records: Iterable[Record], partition: int = -1, *, dedup_id: str | bytes | None = None
+        self, topic: str, records: Iterable[Record], partition: int = -1, *, dedup_id: Text | None = None
     ) -> list[Placed]:
         """Stores any number of records; each is on a disk when this returns. Raises `ProduceError` if any is not.
 
@@ -135,8 +138,9 @@ class Client:
         again, so a record without an id can be stored twice. `dedup_id` is the id of a single record.
         Small batches of concurrent callers share a call. In an ordered topic, calls with a key in common take turns.
         """
-        if not isinstance(topic, str) or type(partition) is not int:
-            raise TypeError("topic must be a str, and partition an int")
+        if not isinstance(topic, str):
+            raise TypeError(f"topic must be a str, not {type(topic).__name__}")
+        partition = count("partition", partition, -1, UINT32_MAX >> 1)
         items = list(map(record_fields, records))
         if dedup_id is not None:
             give_id(items, dedup_id)
@@ -163,9 +167,17 @@ class Client:
         return results
 
     async def consume(
-        self, topic: str, max_records: int = 100, max_bytes: int = 1 << 20, wait_ms: int = 0, visibility_ms: int = 0
+        self,
+        topic: str,
+        max_records: int = 100,
+        max_bytes: int = 1 << 20,
+        wait_ms: Millis = 0,
+        visibility_ms: Millis = 0,
     ) -> list[Delivery]:
         """Leases records for `visibility_ms` (0: the topic's setting). Waits up to `wait_ms` for the first."""
+        max_records, max_bytes = count("max_records", max_records), count("max_bytes", max_bytes)
+        wait_ms = millis("wait_ms", wait_ms, most=UINT32_MAX)
+        visibility_ms = millis("visibility_ms", visibility_ms, most=UINT32_MAX)
         deliveries = await self._call(
             lambda node: node.consume(
                 topic=topic,
@@ -176,7 +188,7 @@ class Client:
                 consumer=self.name,
             ),
             read_deliveries,
-            wait_s=max(wait_ms, 0) / 1000,
+            wait_s=wait_ms / 1000,
         )
         return await _released(deliveries)
 
@@ -188,24 +200,29 @@ class Client:
         return await self._settle(deliveries, lambda node, leases: node.ack(topic=topic, leases=leases), (topic, "ack"))
 
     async def nack(
-        self, topic: str, deliveries: Iterable[Delivery], delay_ms: int = 0, *, unread: bool = False, reason: str = ""
+        self,
+        topic: str,
+        deliveries: Iterable[Delivery],
+        delay_ms: Millis = 0,
+        *,
+        unread: bool = False,
+        reason: Reason | None = "",
     ) -> Unsettled:
         """Gives these back, for delivery after `delay_ms`; 0: the topic's retry backoff, if any. Returns as `ack`.
 
         `unread`: nobody has looked at them, so they come again at once, and this delivery does not count.
-        `reason`: why they failed, cut to 512 bytes. After a last delivery, the dead letter has it as `narad.reason`.
+        `reason`: text or an exception, cut to 512 bytes. A last delivery's dead letter has it as `narad.reason`.
         """
-        if not isinstance(reason, str):
-            raise TypeError(f"reason must be a str, not {type(reason).__name__}")
-        reason = cut_reason(reason)
+        delay_ms, reason = millis("delay_ms", delay_ms, most=UINT32_MAX), read_reason(reason)
         return await self._settle(
             deliveries,
             lambda node, leases: node.nack(topic=topic, leases=leases, delayMs=delay_ms, unread=unread, reason=reason),
             (topic, "nack", delay_ms, unread, reason),
         )
 
-    async def extend(self, topic: str, deliveries: Iterable[Delivery], visibility_ms: int) -> Unsettled:
+    async def extend(self, topic: str, deliveries: Iterable[Delivery], visibility_ms: Millis) -> Unsettled:
         """Keeps these for `visibility_ms` from now. Returns as `ack`."""
+        visibility_ms = millis("visibility_ms", visibility_ms, most=UINT32_MAX)
         return await self._settle(
             deliveries, lambda node, leases: node.extend(topic, leases, visibility_ms, consumer=self.name)
         )
@@ -216,19 +233,20 @@ class Client:
         handler: Callable[[Delivery], Awaitable[object]],
         *,
         concurrency: int = 1,
-        visibility_ms: int = 30_000,
-        retry_delay_ms: int | None = None,
+        visibility_ms: Millis = 30_000,
+        retry_delay_ms: Millis | None = None,
         stop: asyncio.Event | None = None,
     ) -> None:
         """Calls `handler` for each record and extends the lease meanwhile. Acks when it returns, retries if it raises.
 
-        Runs until `stop` is set or, without one, until SIGINT or SIGTERM. Running handlers finish first.
+        Runs until `stop` is set or, without one, until SIGINT, SIGTERM or SIGHUP. Running handlers finish first; the
+        record of one that fails meanwhile goes back uncounted.
         Without `retry_delay_ms`, the topic's retry backoff decides when a record comes again, or else 1 s, doubling.
         A handler learns from `delivery.lease_lost` that the record may go to another worker.
         """
         if stop is not None and not inspect.iscoroutinefunction(getattr(stop, "wait", None)):
             raise TypeError("stop must be an asyncio.Event; BlockingClient takes a threading.Event")
-        worker = Worker(self, topic, handler, concurrency, visibility_ms, retry_delay_ms)
+        worker = Worker.checked(self, topic, handler, concurrency, visibility_ms, retry_delay_ms)
         loop, stopping = asyncio.get_running_loop(), asyncio.Event() if stop is None else stop
 
         def on_signal() -> None:
@@ -248,6 +266,7 @@ class Client:
 
         With `from_time_ms` it begins at the first record from `start` on whose time is that or later.
         """
+        start, end = count("start", start, most=LAST_OFFSET), count("end", end, most=LAST_OFFSET)
         while start < end:
             page, start = await self._page(topic, partition, start, end, from_time_ms)
             from_time_ms = 0
@@ -259,7 +278,7 @@ class Client:
 
         `ordered=True` delivers each key's records in order, one at a time. `dedup_window` takes a timedelta.
         """
-        fields = setting_fields(settings)
+        fields, partitions = setting_fields(settings), count("partitions", partitions)
         created = await self._call(
             lambda node: node.createTopic(topic, partitions, parent, fields), _read_topic, TRY_AGAIN
         )
@@ -272,11 +291,13 @@ class Client:
         altered = await self._call(lambda node: node.alterTopic(topic, fields, list(fields)), _read_topic)
         return adopted(altered, fields, "altered")
 
-    async def describe_topic(self, topic: str, *, retention_ms: int = 0, retention_bytes: int = 0) -> Topic:
+    async def describe_topic(self, topic: str, *, retention_ms: Millis = 0, retention_bytes: int = 0) -> Topic:
         """Its settings, and its partitions with owners and offsets.
 
         With a retention, each partition's `expiring` says what that would delete. Nothing is changed.
         """
+        retention_ms = millis("retention_ms", retention_ms, most=UINT64_MAX)
+        retention_bytes = count("retention_bytes", retention_bytes, most=UINT64_MAX)
         return await self._call(lambda node: node.describeTopic(topic, retention_ms, retention_bytes), _read_topic)
 
     async def delete_topic(self, topic: str) -> None:
@@ -320,6 +341,8 @@ class Client:
         With `more`, the next page begins at `nextPartition` and `nextOffset`.
         """
         _check_choice("state", state, JobState)
+        partition, offset = count("partition", partition), count("offset", offset, most=LAST_OFFSET)
+        max_records = count("max_records", max_records)
         return await self._call(
             lambda node: node.listJobs(topic, state, partition, offset, maxRecords=max_records), partial(view, Jobs)
         )
@@ -327,6 +350,7 @@ class Client:
     async def settle_job(self, topic: str, partition: int, offset: int, action: JobAction) -> None:
         """Gives back, dead-letters or discards one record, even if a consumer holds it."""
         _check_choice("action", action, JobAction)
+        partition, offset = count("partition", partition), count("offset", offset, most=LAST_OFFSET)
         await self._call(lambda node: node.settleJob(topic, partition, offset, action), lambda _: None, TRY_AGAIN)
 
     async def members(self) -> list[Member]:
@@ -337,6 +361,7 @@ class Client:
 
     async def move_to(self, topic: str, partition: int, node_id: str) -> int:
         """Starts to move a partition, and returns the move's id."""
+        partition = count("partition", partition)
         return await self._call(
             lambda node: node.moveTo(topic, partition, node_id), lambda answer: int(answer.moveId), TRY_AGAIN
         )
@@ -416,6 +441,9 @@ class Client:
         self, topic: str, partition: int, start: int, end: int, from_time_ms: int
     ) -> tuple[list[Replayed], int]:
         """Records, and where to go on: `end` after the last."""
+        partition = count("partition", partition)
+        whole_ms = from_time_ms // 1 if isinstance(from_time_ms, float) else from_time_ms
+        from_time_ms = count("from_time_ms", whole_ms, most=UINT64_MAX)
 
         def read(answer: Any) -> tuple[list[Replayed], int]:
             page = [Replayed(one.offset, read_record(one.record)) for one in answer.records]

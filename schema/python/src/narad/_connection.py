@@ -26,6 +26,7 @@ from ._credentials import NODE_NAME, Credentials, certificate_error, explain_no_
 from ._errors import ELSEWHERE, TRANSIENT, NaradError
 from ._green import NativeLocal, NativeSocket, log, native_getaddrinfo
 from ._records import schema
+from ._roster import Address, Roster, address, read_members
 
 T = TypeVar("T")
 Send = Callable[[Any], Awaitable[Any]]
@@ -34,9 +35,15 @@ Send = Callable[[Any], Awaitable[Any]]
 _GOODBYE = "narad:goodbye"
 #: The message for a method that the node lacks.
 TOO_OLD = "the node is too old for this call"
-_DEFAULT_PORT = 7420
 #: For TCP and TLS together; allows for two lost SYNs.
 _CONNECT_S = 5.0
+#: Learned addresses that a round of dials tries, and the time of each. Behind a proxy none of them answers.
+_LEARNED_DIALS = 2
+_LEARNED_CONNECT_S = 1.5
+#: How often the members are asked for: sooner than a node can join and another be drained.
+_MEMBERS_S = 2.0
+#: The same after a failure, and at a node before 0.10.0, which asks the leader.
+_MEMBERS_SLOW_S = 10.0
 _BROKEN = (OSError, asyncio.TimeoutError, capnp.KjException)
 
 
@@ -78,13 +85,6 @@ def _words(cause: BaseException) -> str:
     return line or ("no answer in time" if isinstance(cause, asyncio.TimeoutError) else "the connection was closed")
 
 
-def address(server: str) -> tuple[str, int]:
-    found = re.fullmatch(r"(?:\[([\w:.%]+)\]|((?:[\w-]{1,63}\.)*[\w-]{1,63}\.?))(?::(\d{1,5}))?", server.strip())
-    if not found or not 0 < (port := int(found[3] or _DEFAULT_PORT)) < 1 << 16:
-        raise ValueError(f"{server!r} is not HOST:PORT")
-    return found[1] or found[2], port
-
-
 async def _open_socket(host: str, port: int) -> socket.socket:
     """Connects here, because pycapnp does not show the socket that it would make."""
     loop = asyncio.get_running_loop()
@@ -122,11 +122,14 @@ class Connection:
         self._ended.add_done_callback(lambda _: self.close())
         self._calls = 0
         self._retired = False
+        self._watching: asyncio.Task[None] | asyncio.TimerHandle | None = None
         _thread.connections.add(self)
 
     def close(self) -> None:
         if self.node is not None:
             self._ended.cancel()
+            if self._watching:
+                self._watching.cancel()
             self._stream.close()
             self.node = self._rpc = self._stream = None
 
@@ -139,10 +142,30 @@ class Connection:
     def takes_calls(self) -> bool:
         return self.node is not None and not self._retired
 
-    async def greet(self, login: tuple[str, str] | None) -> NaradError | None:
+    def watch_members(self, roster: Roster) -> None:
+        """Keeps the roster fresh while this connection lasts, also if it is idle."""
+        self._watching = asyncio.create_task(self._learn_members(roster))
+
+    async def _learn_members(self, roster: Roster) -> None:
+        is_local = False
+        # A failure here must not end the connection under the program's calls.
+        with contextlib.suppress(*_BROKEN):
+            answer = await within(_MEMBERS_SLOW_S, self.node.members(local=True))
+            roster.learn(read_members(answer.members), is_whole=True)
+            is_local = answer.local
+        if self.takes_calls():
+            pause_s = _MEMBERS_S if is_local else _MEMBERS_SLOW_S
+            self._watching = asyncio.get_running_loop().call_later(pause_s, self.watch_members, roster)
+
+    async def greet(self, place: Address, roster: Roster, login: tuple[str, str] | None) -> NaradError | None:
+        # In TLS 1.3 a client learns only from its first read that its certificate was refused.
+        answer = await self.node.info()
+        if not roster.admits(place, answer.info.id, answer.info.incarnation, answer.cluster):
+            why = f"node {answer.info.id} answers there, and is no known member of this cluster"
+            return NaradError("unavailable", f"{place[0]}:{place[1]}: {why}")
+        if self.node is None:
+            return NaradError("unavailable", "the connection was closed", "try again")
         if login is None:
-            # In TLS 1.3 a client learns only from its first read that its certificate was refused.
-            await self.node.info()
             return None
         answer = await self.node.login(*login)
         if answer._has("error"):
@@ -185,7 +208,7 @@ class Connection:
 
 
 class Line:
-    """Replaces its connection when that has ended."""
+    """Replaces its connection when that has ended: at one of the given servers, or else at another member."""
 
     def __init__(self, servers: Sequence[str] | None, credentials: Credentials, call_s: float) -> None:
         if servers is None:
@@ -195,13 +218,14 @@ class Line:
         self._servers = [address(server) for server in servers]
         if not self._servers:
             raise ValueError("a client needs the address of at least one node")
+        self.roster = Roster(self._servers)
         self._credentials = credentials
         self._call_s = call_s
         self._connection: Connection | None = None
         self._retiring: weakref.WeakSet[Connection] = weakref.WeakSet()
         self._dialling: asyncio.Task[Connection | NaradError] | None = None
         self._closed = False
-        self._logs_outages = True
+        self._is_main = True
         self._outage_logged = False
 
     def unconnected(self) -> Line:
@@ -215,7 +239,7 @@ class Line:
     def beside(self, server: str) -> Line:
         """A line with the same settings to one other node. Its outages are not logged, since this line takes over."""
         line = self.unconnected()
-        line._servers, line._logs_outages = [address(server)], False
+        line._servers, line._is_main = [address(server)], False
         return line
 
     def is_connected(self) -> bool:
@@ -276,30 +300,37 @@ class Line:
         errors = []
         for _ in range(len(self._servers)):
             self._servers = self._servers[1:] + self._servers[:1]
-            result = await self._dial(*self._servers[-1])
+            result = await self._dial(self._servers[-1], _CONNECT_S)
             if isinstance(result, Connection) or result.detail == "wrong_secret":
                 self._outage_logged = False
                 return result
             errors.append(result)
+        # What is wrong with these is not told: the user has not chosen them.
+        for place in self.roster.others(_LEARNED_DIALS) if self._is_main else []:
+            if isinstance(result := await self._dial(place, _LEARNED_CONNECT_S), Connection):
+                self._outage_logged = False
+                return result
         # One node's bad certificate is no reason to give up while another may come back.
         if any(error.code in TRANSIENT for error in errors):
             message = "no node answers: " + "; ".join(error.message for error in errors)
             # Once for each outage: calls are retried for a minute, and would be silent until then.
-            if self._logs_outages and not self._outage_logged:
+            if self._is_main and not self._outage_logged:
                 log(logging.WARNING, "%s", message)
                 self._outage_logged = True
             advice_ms = max(error.retry_after_ms for error in errors)
             return NaradError("unavailable", message, "are the addresses and the TLS settings right?", advice_ms)
         return errors[0]
 
-    async def _dial(self, host: str, port: int) -> Connection | NaradError:
-        connection, tls = None, None
+    async def _dial(self, place: Address, connect_s: float) -> Connection | NaradError:
+        (host, port), connection, tls = place, None, None
         try:
             tls, login = load(self._credentials)
-            connection = Connection(await within(_CONNECT_S, _open_stream(host, port, tls)))
-            if error := await within(self._call_s, connection.greet(login)):
+            connection = Connection(await within(connect_s, _open_stream(host, port, tls)))
+            if error := await within(self._call_s, connection.greet(place, self.roster, login)):
                 return error
             self._connection = connection
+            if self._is_main and connection.takes_calls():
+                connection.watch_members(self.roster)
             return connection
         except NaradError as unreadable:
             return unreadable

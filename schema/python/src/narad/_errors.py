@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+import re
+from typing import TYPE_CHECKING, Any, Union
 
 import capnp
+
+from ._numbers import Millis, WrongArgument, millis
 
 if TYPE_CHECKING:
     from ._records import Placed
@@ -18,10 +21,11 @@ UNKNOWN = frozenset({"unknownOutcome", "timeout", "internal"})
 TRANSIENT = TRY_AGAIN | UNKNOWN
 #: Codes after which another node may do better than the same one.
 ELSEWHERE = frozenset({"diskFull", "shuttingDown", "internal"})
-#: The longest delay or lease that a node takes: 12 hours.
-LEASE_MAX_MS = 43_200_000
 #: What a node keeps of a nack's reason.
 _REASON_MAX_BYTES = 512
+
+Reason = Union[str, bytes, BaseException]
+_REASONS = (str, bytes, bytearray, BaseException)
 
 
 class NaradError(Exception):
@@ -65,8 +69,9 @@ class ProduceError(NaradError):
 
 
 class Retry(Exception):
-    """Raised by a worker's handler: deliver the record again after `delay_ms`. None: as a nack without a delay.
+    """Raised by a worker's handler: deliver the record again after a delay, or without one as a nack does.
 
+    It takes a delay (ms or a timedelta), a reason (text or an exception), or both in any order.
     If this was its last delivery, its dead letter has `reason` as the header `narad.reason`.
     """
 
@@ -75,14 +80,36 @@ class Retry(Exception):
     reason = ""
     _names_delay = False
 
-    def __init__(self, delay_ms: int | None = None, reason: str = "") -> None:
-        if not 0 <= (delay_ms or 0) <= LEASE_MAX_MS:
-            raise ValueError(f"delay_ms must be from 0 to {LEASE_MAX_MS}")
-        super().__init__(delay_ms or 0)
-        self._names_delay = delay_ms is not None
-        self.delay_ms = int(delay_ms or 0)
-        if reason:
-            self.reason = reason
+    def __init__(
+        self,
+        delay_ms: Millis | Reason | None = None,
+        reason: Reason | Millis | None = "",
+        *,
+        delay: Millis | None = None,
+    ) -> None:
+        first, second = delay_ms, reason
+        if isinstance(first, _REASONS):
+            if isinstance(first, str) and re.fullmatch(r"\s*[\d.]+\s*(ms|s|m|h)?\s*", first):
+                raise WrongArgument(f"{first!r} is text: give a delay in ms or as a timedelta, and a reason as reason=")
+            first, second = None if second == "" else second, first
+        if first is not None and delay is not None:
+            raise WrongArgument("give delay or delay_ms, not both")
+        if first is None and delay is None:
+            self.delay_ms, self._names_delay = 0, False
+        else:
+            self.delay_ms, self._names_delay = millis("the delay of Retry", first if delay is None else delay), True
+        super().__init__(self.delay_ms)
+        if second:
+            self.reason = second if isinstance(second, str) else read_reason(second)
+
+
+def read_reason(given: object) -> str:
+    """The text that a node keeps of anything that is given as a reason."""
+    if isinstance(given, BaseException):
+        return reason_of(given)
+    if isinstance(given, (bytes, bytearray)):
+        return cut_reason(given[: 2 * _REASON_MAX_BYTES].decode(errors="backslashreplace"))
+    return cut_reason("" if given is None else str(given))
 
 
 def cut_reason(reason: str) -> str:
@@ -95,7 +122,7 @@ def reason_of(error: BaseException) -> str:
     name = type(error).__name__
     try:
         if isinstance(error, Retry):
-            return cut_reason(str(error.reason or ""))
+            return read_reason(error.reason)
         lines = cut_reason(str(error).lstrip()).splitlines()
     except BaseException:  # whatever a broken `__str__` raises, the record must go back
         lines = []

@@ -5,10 +5,16 @@ Types are checked here. Bounds are left to the node, which refuses a record with
 
 from __future__ import annotations
 
+import math
+import numbers
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta, timezone
-from typing import Any, NamedTuple, TypedDict
+from decimal import Decimal
+from typing import Any, NamedTuple, TypedDict, Union
+from uuid import UUID
+
+from ._numbers import Millis, WrongArgument, millis
 
 #: The headers that Narad writes, and refuses from producers.
 _OWN_PREFIX = "narad."
@@ -17,20 +23,22 @@ _HEADER_COST_BYTES = 40
 _RECORD_COST_BYTES = 26
 #: 128 bits in hex, so that no two are alike and every interface can show them.
 _RANDOM_ID_BYTES = 32
-_UINT64_MAX = (1 << 64) - 1
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _MS = timedelta(milliseconds=1)
+
+#: What stands for bytes in a header or a dedup id.
+Text = Union[str, bytes, float, UUID]
 
 
 class Options(TypedDict, total=False):
     """The keywords of `Record`."""
 
-    headers: Mapping[str, str | bytes] | None
+    headers: Mapping[str, Text] | Sequence[tuple[str, Text]] | None
     delay: timedelta | None
-    delay_ms: int | None
+    delay_ms: Millis | None
     at: datetime | None
-    at_ms: int | None
-    dedup_id: str | bytes | None
+    at_ms: float | None
+    dedup_id: Text | None
 
 
 class Extras(NamedTuple):
@@ -88,11 +96,26 @@ def extras_bytes(item: dict[str, Any]) -> int:
 
 
 def id_bytes(given: object) -> bytes | None:
-    if given is None:
-        return None
-    if not isinstance(given, (str, bytes, bytearray, memoryview)):
-        raise TypeError(f"dedup_id must be str or bytes, not {type(given).__name__}")
-    return given.encode() if isinstance(given, str) else bytes(given)
+    if isinstance(given, bool):
+        raise TypeError("dedup_id must be the id itself; Client(dedup_ids=True) gives random ones")
+    return None if given is None else _text_bytes("dedup_id", given)
+
+
+def _text_bytes(what: str, given: object) -> bytes:
+    """Numbers and bools become the text that JSON has for them, as in the node's other interfaces."""
+    if isinstance(given, (bytes, bytearray, memoryview)):
+        return bytes(given)
+    if isinstance(given, bool):
+        return b"true" if given else b"false"
+    if isinstance(given, numbers.Integral):
+        return b"%d" % int(given)
+    if not isinstance(given, (str, float, Decimal, UUID)):
+        raise TypeError(f"{what} must be str, bytes, a number or a UUID, not {type(given).__name__}")
+    try:
+        return (given if isinstance(given, str) else str(given)).encode()
+    except UnicodeEncodeError as error:
+        error.reason = f"{what} has a surrogate, which UTF-8 cannot hold"
+        raise
 
 
 def give_id(items: list[dict[str, Any]], dedup_id: object) -> None:
@@ -112,16 +135,18 @@ def give_random_ids(items: list[dict[str, Any]]) -> None:
 def _headers(given: object) -> dict[str, bytes]:
     if given is None:
         return {}
+    if isinstance(given, (list, tuple)) and all(isinstance(one, (list, tuple)) and len(one) == 2 for one in given):
+        pairs, given = len(given), dict(given)
+        if len(given) < pairs:
+            raise ValueError("headers has a name twice")
     if not isinstance(given, Mapping):
-        raise TypeError(f"headers must be a dict, not {type(given).__name__}")
+        raise TypeError(f"headers must be a dict or a list of pairs, not {type(given).__name__}")
     headers = {}
     for name, value in given.items():
         if not isinstance(name, str):
             raise TypeError(f"the name of a header must be a str, not {type(name).__name__}")
-        if not isinstance(value, (str, bytes, bytearray, memoryview)):
-            raise TypeError(f"the header {name!r} must be str or bytes, not {type(value).__name__}")
         # A name with a surrogate, or a subclass of str, would fail the call that this record shares with others.
-        headers[name.encode().decode()] = value.encode() if isinstance(value, str) else bytes(value)
+        headers[name.encode().decode()] = _text_bytes(f"the header {name!r}", value)
     return headers
 
 
@@ -135,8 +160,7 @@ def _delay_ms(name: str, delay: object) -> int | None:
         return None
     if not isinstance(delay, timedelta):
         raise TypeError(f"{name} must be a timedelta, not {type(delay).__name__}; {name}_ms takes a number")
-    whole_ms, rest = divmod(delay, _MS)
-    return whole_ms + bool(rest)  # up, so that no record is early
+    return millis(name, delay, most=math.inf)
 
 
 def _at_ms(at: object) -> int | None:
@@ -153,10 +177,6 @@ def _ms(name: str, converted_ms: int | None, given_ms: object) -> int:
     if converted_ms is not None and given_ms is not None:
         raise TypeError(f"give {name} or {name}_ms, not both")
     ms = converted_ms if given_ms is None else given_ms
-    if ms is None:
-        return 0
-    if type(ms) is not int:
-        raise TypeError(f"{name}_ms must be an int, not {type(ms).__name__}")
-    if ms < 0:
-        raise ValueError(f"{name} must not be negative")
-    return min(ms, _UINT64_MAX)
+    if name == "at" and isinstance(ms, timedelta):
+        raise WrongArgument("at_ms is a time since 1970; delay takes a timedelta")
+    return 0 if ms is None else millis(f"{name}_ms", ms, most=math.inf)

@@ -44,7 +44,10 @@ class HandlerThreads:
         """Raises what the handler raises. That travels as a result, since futures treat some exceptions specially."""
         ended: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
         if len(self.unfinished) >= self._threads:
-            self._start()
+            try:
+                self._start()
+            except RuntimeError as cause:
+                raise NeverRan(f"no thread can be started for the handler: {cause}; lower concurrency") from cause
             self._threads += 1
         self.unfinished.add(ended)
         self._waiting[ended] = True

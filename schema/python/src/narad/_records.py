@@ -11,6 +11,7 @@ import capnp
 
 from ._errors import NaradError
 from ._extras import NO_EXTRAS, Extras, Options
+from ._numbers import UINT64_MAX, count
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
@@ -34,8 +35,8 @@ class _Record(NamedTuple):
 class Record(_Record):
     """Records of one key go to one partition; None is not the empty key. With `time_ms` 0 the node's clock decides.
 
-    `headers` maps names to str or bytes. One of `delay` (a timedelta), `delay_ms`, `at` (an aware datetime) and `at_ms`
-    holds the record back. Within its topic's window, a repeat of its key and `dedup_id` (str or bytes) is not stored.
+    `headers` maps names to str, bytes or numbers. One of `delay` (a timedelta), `delay_ms`, `at` (an aware datetime)
+    and `at_ms` holds the record back. Within its topic's window, a repeat of its key and `dedup_id` is not stored.
     These are no items of the tuple, so `==` ignores them.
     A record that was read is produced without its due time, its id and its `narad.` headers.
     """
@@ -166,9 +167,8 @@ def record_fields(record: Record) -> Fields:
     if key is not None:
         fields["key"] = _bytes("key", key)
     if time_ms != 0:
-        if type(time_ms) is not int or not 0 < time_ms < 1 << 64:
-            raise TypeError("time_ms must be an int: milliseconds since 1970")
-        fields["timeMs"] = time_ms
+        whole_ms = time_ms // 1 if isinstance(time_ms, float) else time_ms
+        fields["timeMs"] = count("time_ms, in ms since 1970,", whole_ms, most=UINT64_MAX)
     if extras is not NO_EXTRAS:
         fields.update(extras.fields())
     return fields

@@ -8,16 +8,24 @@ from typing import Union
 
 from ._errors import NaradError
 from ._extras import span_ms
+from ._numbers import UINT64_MAX, count, millis
 from ._records import Fields
 from ._views import Topic
 
-Setting = Union[int, str, timedelta]
+Setting = Union[float, str, timedelta]
 
 
 def setting_fields(settings: dict[str, Setting]) -> Fields:
     fields = {re.sub("_(.)", lambda found: found[1].upper(), name): value for name, value in settings.items()}
     if "dedupWindow" in fields:
         fields["dedupWindowMs"] = span_ms("dedup_window", fields.pop("dedupWindow"), fields.get("dedupWindowMs"))
+    for name, value in fields.items():
+        if name.endswith("Ms"):
+            fields[name] = millis(name, value, most=UINT64_MAX)
+        elif name.endswith("Bytes") or name.startswith("max"):
+            fields[name] = count(name, value, most=UINT64_MAX)
+        elif name == "retryBackoff" and isinstance(value, timedelta):
+            fields[name] = f"{millis(name, value)}ms"
     return fields
 
 

@@ -1,16 +1,19 @@
-"""Stops workers on SIGINT and SIGTERM, and keeps that from the rest of the program and from forked children."""
+"""Stops workers on SIGINT, SIGTERM and SIGHUP, and keeps that from the rest of the program and from forked children."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import signal
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from typing import Any
 
 from ._green import Job, native_thread_id
 
-_DEFAULTS: dict[int, Any] = {signal.SIGINT: signal.default_int_handler, signal.SIGTERM: signal.SIG_DFL}
+#: Windows has none.
+HANGUP = [signal.SIGHUP] if hasattr(signal, "SIGHUP") else []
+_DEFAULTS: dict[int, Any] = {signal.SIGINT: signal.default_int_handler}
+_DEFAULTS.update(dict.fromkeys([signal.SIGTERM, *HANGUP], signal.SIG_DFL))
 
 #: The running workers, each with what a signal calls; None if it has an event of its own.
 _workers: dict[object, Job | None] = {}
@@ -21,7 +24,8 @@ _masks: dict[int, set[Any]] = {}
 
 def _install() -> None:
     for number in _DEFAULTS:
-        if signal.getsignal(number) == signal.SIG_IGN:
+        # A program's own handler of SIGHUP is likely to reload something.
+        if (now := signal.getsignal(number)) == signal.SIG_IGN or (number in HANGUP and now != signal.SIG_DFL):
             continue
         try:
             former = signal.signal(number, _on_signal)
@@ -31,16 +35,17 @@ def _install() -> None:
             _former_handlers[number] = former or signal.SIG_DFL
 
 
-def _restore() -> None:
+def _restore(but: Container[int] = ()) -> None:
     for number, former in _former_handlers.items():
-        if signal.getsignal(number) is _on_signal:  # else the program has set another one meanwhile
+        # The program may have set another one meanwhile.
+        if number not in but and signal.getsignal(number) is _on_signal:
             signal.signal(number, former)
 
 
 def _on_signal(number: int, _: object) -> None:
     installed = signal.getsignal(number) is _on_signal
-    _restore()
     stops = [stop for stop in list(_workers.values()) if stop]
+    _restore(but=HANGUP if stops else ())  # systemd can send SIGHUP right after SIGTERM, and means one stop
     for stop in stops:
         stop()
     if installed and not stops:  # the program has put this handler back after the last worker
@@ -49,9 +54,9 @@ def _on_signal(number: int, _: object) -> None:
 
 @contextlib.contextmanager
 def working(stop: Job | None) -> Iterator[None]:
-    """Surrounds a worker. With `stop`, the first SIGINT or SIGTERM calls that; a second does what it did before.
+    """Surrounds a worker. With `stop`, the first stop signal calls that.
 
-    A signal that the program ignores stays ignored.
+    A second SIGINT or SIGTERM does what it did before. A signal that the program ignores stays ignored.
     """
     worker = object()
     _workers[worker] = stop

@@ -1,6 +1,7 @@
 """Spreads records without a key over their topic's owners, so that a cluster takes what its nodes take.
 
-The client's own line takes a topic's first MiB, and the share of every owner that it cannot reach.
+The turns begin at any owner, for producers that send little. The client's own line takes the share of every owner
+that it cannot reach.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from ._batching import size_bytes
 from ._connection import Line, within
 from ._errors import NaradError
 from ._records import Fields
+from ._roster import Known, read_members
 
 #: What an owner gets for each of its partitions in one round: enough for large writes.
 _TURN_BYTES = 1 << 20
@@ -34,15 +36,16 @@ class _Turns:
     taken_bytes: int = 0
     #: By partition, of those that live.
     owners: list[str] = field(default_factory=list)
-    topic_id: int = 0
-    asked: float = -_MAX_AGE_S
+    asked: float | None = None
+    #: Calls wait for the first lookup in their order.
+    first_lookup: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
-def _read_owners(answer: Any) -> tuple[int, list[str]]:
+def _read_owners(answer: Any) -> tuple[list[Known], list[str]]:
     alive = {node.id: node.addr for node in answer.nodes if node.status != "dead" and node.addr}
     owners = [alive[one.owner] for one in answer.topic.partitions if one.owner in alive]
     # With one owner there is nothing to spread, and a change of route would let records overtake others.
-    return answer.topic.id, owners if len(set(owners)) > 1 else []
+    return read_members(answer.nodes), owners if len(set(owners)) > 1 else []
 
 
 class Spread:
@@ -50,7 +53,6 @@ class Spread:
         self._own = own
         self._topics: dict[str, _Turns] = {}
         self._lines: dict[str, Line] = {}
-        self._checked: set[str] = set()
         self._rests_until: dict[str, float] = {}
 
     def close(self) -> None:
@@ -68,32 +70,35 @@ class Spread:
         turns.taken_bytes = size_bytes(items) + (0 if is_over else turns.taken_bytes)
         turns.at += is_over
         at = turns.at
-        if is_over and time.monotonic() - turns.asked >= _MAX_AGE_S:
+        if turns.asked is None:
+            async with turns.first_lookup:
+                if turns.asked is None:
+                    await self._look_up(topic, turns)
+                    turns.asked = time.monotonic()
+        elif is_over and time.monotonic() - turns.asked >= _MAX_AGE_S:
             turns.asked = time.monotonic()
-            found = await self._own.attempt(lambda node: node.locate(topic), _read_owners)
-            if not isinstance(found, NaradError):
-                turns.topic_id, turns.owners = found
+            await self._look_up(topic, turns)
         if not turns.owners:
             return None
         owner = turns.owners[at % len(turns.owners)]
         if self._rests_until.get(owner, 0) > time.monotonic():
             return None
-        line = await self._reach(owner, topic, turns.topic_id)
+        line = await self._reach(owner)
         return (owner, line) if line else None
+
+    async def _look_up(self, topic: str, turns: _Turns) -> None:
+        found = await self._own.attempt(lambda node: node.locate(topic), _read_owners)
+        if not isinstance(found, NaradError):
+            members, turns.owners = found
+            self._own.roster.learn(members, is_whole=False)
 
     def rest(self, owner: str) -> None:
         self._rests_until[owner] = time.monotonic() + _REST_S
-        self._checked.discard(owner)
 
-    async def _reach(self, owner: str, topic: str, topic_id: int) -> Line | None:
+    async def _reach(self, owner: str) -> Line | None:
         try:
             line = self._lines.get(owner) or self._lines.setdefault(owner, self._own.beside(owner))
-            if owner in self._checked and line.is_connected():
-                return line
-            # Behind a tunnel, a member's address may lead to another cluster.
-            ask = line.attempt(lambda node: node.locate(topic), lambda answer: int(answer.topic.id))
-            if await within(_REACH_S, ask) == topic_id:
-                self._checked.add(owner)
+            if line.is_connected() or not isinstance(await within(_REACH_S, line.connected()), NaradError):
                 return line
         except (asyncio.TimeoutError, ValueError):
             pass

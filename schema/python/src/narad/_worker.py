@@ -8,19 +8,24 @@ import inspect
 import logging
 import math
 import os
+import signal
+import subprocess
 import time
 from collections.abc import Awaitable, Callable
+from concurrent.futures import BrokenExecutor
 from dataclasses import dataclass
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any
 
 from ._acks import Acks, NotCarried
 from ._batching import CALL_MAX_ITEMS
-from ._errors import LEASE_MAX_MS, TRANSIENT, NaradError, Retry, reason_of
+from ._errors import TRANSIENT, NaradError, Retry, reason_of
 from ._fork import exit_child
 from ._green import log
 from ._leases import Hold, Keeper
+from ._numbers import LEASE_MAX_MS, Millis, count, millis
 from ._records import Delivery
+from ._signals import HANGUP
 
 if TYPE_CHECKING:
     from ._client import Client, Unsettled
@@ -37,6 +42,13 @@ _DOUBLINGS_MAX = 8
 _AT_ONCE_MS = 1
 #: How long a failure waits to hear whether the topic has a backoff: enough to find another node.
 _LOOKUP_S = 2.0
+#: How long a failure waits for a stop that may have caused it, since a service manager's signal can reach a handler's
+#: child first. That is taken off its delay. The wait is shorter before the topic's backoff, which it prolongs, and
+#: longer where a dead letter would follow, or a child has died of such a signal.
+_DOUBT_MS = 500
+_DOUBT_BACKOFF_MS = 100
+_DOUBT_LAST_MS = 1_000
+_DOUBT_SIGNAL_MS = 2_000
 #: How long an ack or nack is repeated, unless `give_up_s` is more: longer than a restart takes.
 _SETTLE_S = 120.0
 #: Slow acks and nacks that leave their handler's place to other records. Each keeps its record in memory.
@@ -62,11 +74,11 @@ class WrongHandler(TypeError):
 
 
 class NeverRan(WrongHandler):
-    """The call of the handler has only made a generator or a coroutine, so nothing has seen the record."""
+    """The handler could not be called, or has only made a generator or a coroutine, so nothing has seen the record."""
 
 
 class Unread(Exception):
-    """The record goes back before a handler was called with it."""
+    """The record goes back uncounted: no handler was called with it, or the stop may have cut its handler short."""
 
 
 class Abandoned(Exception):
@@ -79,6 +91,14 @@ def check_handler(handler: object) -> None:
         raise WrongHandler(f"the handler must be a function, not {type(handler).__name__}")
     if inspect.isasyncgenfunction(handler):
         raise WrongHandler(NO_GENERATOR)
+    try:
+        signature = inspect.signature(handler, follow_wrapped=False)
+    except (TypeError, ValueError):  # a built-in function need not tell
+        return
+    try:
+        signature.bind(None)
+    except TypeError as error:
+        raise WrongHandler(f"the handler must take one argument, the delivery: {error}") from None
 
 
 def check_result(result: object, if_coroutine: str, error: type[WrongHandler] = WrongHandler) -> None:
@@ -96,6 +116,12 @@ def _asks_to_exit(error: BaseException) -> bool:
     return isinstance(error, (SystemExit, KeyboardInterrupt))
 
 
+def _is_of_killed_child(error: BaseException | None) -> bool:
+    if isinstance(error, subprocess.CalledProcessError):
+        return any(error.returncode in (-one, 128 + one) for one in (signal.SIGINT, signal.SIGTERM, *HANGUP))
+    return isinstance(error, BrokenExecutor)
+
+
 @dataclass
 class Worker:
     client: Client
@@ -105,15 +131,23 @@ class Worker:
     visibility_ms: int
     retry_delay_ms: int | None
 
+    @classmethod
+    def checked(
+        cls,
+        client: Client,
+        topic: str,
+        handler: Callable[[Delivery], Awaitable[object]],
+        concurrency: int,
+        visibility_ms: Millis,
+        retry_delay_ms: Millis | None,
+    ) -> Worker:
+        """From a user's arguments."""
+        check_handler(handler)
+        retry_ms = None if retry_delay_ms is None else millis("retry_delay_ms", retry_delay_ms)
+        concurrency = count("concurrency", concurrency, 1, CALL_MAX_ITEMS)
+        return cls(client, topic, handler, concurrency, millis("visibility_ms", visibility_ms, 1), retry_ms)
+
     def __post_init__(self) -> None:
-        for name, value, least, most in (
-            ("concurrency", self.concurrency, 1, CALL_MAX_ITEMS),
-            ("visibility_ms", self.visibility_ms, 1, LEASE_MAX_MS),
-            ("retry_delay_ms", 0 if self.retry_delay_ms is None else self.retry_delay_ms, 0, LEASE_MAX_MS),
-        ):
-            if type(value) is not int or not least <= value <= most:
-                raise ValueError(f"{name} must be an int from {least} to {most}")
-        check_handler(self.handler)
         #: A stop signal has come, so a KeyboardInterrupt in a handler is the second one.
         self.signalled = False
         self._pid = os.getpid()
@@ -126,6 +160,8 @@ class Worker:
         self._ticked: set[asyncio.Task[Any]] = set()
         self._acks = Acks()
         self._slow: set[asyncio.Task[Any]] = set()
+        #: The failed ones that wait for a stop. They count as slow.
+        self._doubting: set[asyncio.Task[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._grace_s = math.inf
         self._cancelled = False
@@ -188,7 +224,7 @@ class Worker:
             self._settling[task] = left_s - _TICK_S
             if left_s <= 0:
                 task.cancel()
-        self._slow, self._ticked = self._ticked & self._settling.keys(), set(self._settling)
+        self._slow, self._ticked = (self._ticked & self._settling.keys()) | self._doubting, set(self._settling)
         for task in self._slow:
             self._floor.leave(task)
             self._freed.set()
@@ -240,14 +276,14 @@ class Worker:
         if may_run and delivery.alone:
             self._floor.take(task)
 
-    async def _poll(self, count: int) -> list[Delivery]:
+    async def _poll(self, room: int) -> list[Delivery]:
         try:
             if self._acks:
                 return await self._acks.send(
-                    lambda done: self.client._ack_and_consume(self.topic, done, count, self.visibility_ms)
+                    lambda done: self.client._ack_and_consume(self.topic, done, room, self.visibility_ms)
                 )
             self._acks.close()
-            return await self.client.consume(self.topic, count, wait_ms=_POLL_MS, visibility_ms=self.visibility_ms)
+            return await self.client.consume(self.topic, room, wait_ms=_POLL_MS, visibility_ms=self.visibility_ms)
         except (NaradError, RuntimeError) as error:  # the latter: the client is closed
             if self._stopping.done():
                 return []
@@ -282,20 +318,30 @@ class Worker:
         if self._pid != os.getpid():
             exit_child(error)
         self._handling.discard(task)
-        self._keeper.release(delivery)
+        if error is None:
+            self._keeper.release(delivery)
         self._settling[task] = min(max(_SETTLE_S, self.client._give_up_s), self._grace_s)
         if self._timer is None:
             self._tick()
+        was_cancelled = isinstance(error, asyncio.CancelledError)
         try:
-            if isinstance(error, asyncio.CancelledError):
+            if was_cancelled:
                 await asyncio.sleep(0)  # `asyncio.run` cancels all tasks at once, and `run` may hear of it later
-            delay_ms = None if error is None else await self._failed(delivery, hold, error)
+            try:
+                delay_ms = None if error is None else await self._failed(delivery, hold, error)
+            except Unread as unread:
+                how = "was cancelled with the worker" if was_cancelled else "failed in the stop"
+                where, shown = (self.topic, *delivery.lease[:2]), None if was_cancelled else error
+                log(logging.WARNING, "%s/%d@%d %s; again at once, uncounted", *where, how, error=shown)
+                delay_ms, error = 0, unread
+            finally:
+                self._keeper.release(delivery)
             if hold.told and not hold.gone:
                 hold.report_overdue()
                 delay_ms = delay_ms or 0  # an ack might succeed, for work that the handler has dropped
             if not hold.gone:
                 await self._settle(delivery, hold, delay_ms, error)
-            if isinstance(error, asyncio.CancelledError):
+            if was_cancelled:
                 hold.gone = True  # for a thread that the handler has left running
         finally:
             del self._settling[task]
@@ -303,36 +349,69 @@ class Worker:
             self._freed.set()
 
     async def _failed(self, delivery: Delivery, hold: Hold, error: BaseException) -> int:
-        """Logs how a handler has ended, and returns the delay for its nack."""
-        where = (self.topic, *delivery.lease[:2])
-        if isinstance(error, Retry):
-            return max(error.delay_ms, _AT_ONCE_MS) if error._names_delay else error.delay_ms
+        """Logs how a handler has ended, and returns the delay for its nack. Raises `Unread` if a stop may be why."""
         if isinstance(error, Unread):
             return 0
         if isinstance(error, Abandoned):
             hold.lose("the worker was interrupted while the handler ran")
             return 0
         if isinstance(error, asyncio.CancelledError) and self._cancelled:
-            log(logging.WARNING, "%s/%d@%d was cancelled with the worker; again at once", *where)
-            return _AT_ONCE_MS
-        if isinstance(error, WrongHandler) or _asks_to_exit(error):
+            raise Unread
+        if isinstance(error, Retry):
+            return await self._retried(delivery, error)
+        ends = isinstance(error, WrongHandler) or _asks_to_exit(error)
+        was_wanted = self._wanted() and not self.signalled
+        if ends:
             if self._ending is None:
                 self._ending = error
             self._wind_down(_STOP_GRACE_S)
             if self.signalled and isinstance(error, KeyboardInterrupt):
                 self._cancel_handlers()
+        if not was_wanted:
+            raise Unread
         first_ms = 0 if isinstance(error, WrongHandler) else self.retry_delay_ms
         doublings = min(max(delivery.deliveries - 1, 0), _DOUBLINGS_MAX)
         delay_ms = min((_RETRY_DELAY_MS if first_ms is None else first_ms) << doublings, LEASE_MAX_MS)
-        try:
-            if first_ms is None:
-                await self._look_up_backoff()
-        finally:
-            is_last = first_ms is None and 0 < self._max_deliveries <= delivery.deliveries
-            by_topic = is_last or (first_ms is None and self._has_backoff)
-            when = "again after the topic's backoff" if by_topic else f"again in {delay_ms} ms"
-            log(logging.ERROR, "%s/%d@%d failed; %s", *where, "a dead letter now" if is_last else when, error=error)
-        return 0 if by_topic or isinstance(error, NeverRan) else max(delay_ms, _AT_ONCE_MS)
+        if not ends:
+            await self._look_up_backoff()
+        is_last = self._is_last(delivery)
+        by_topic = first_ms is None and (is_last or self._has_backoff)
+        doubt_ms = _DOUBT_LAST_MS if is_last else _DOUBT_BACKOFF_MS if by_topic else min(delay_ms, _DOUBT_MS)
+        doubt_ms = 0 if ends else _DOUBT_SIGNAL_MS if _is_of_killed_child(error) else doubt_ms
+        if not ends:
+            await self._doubt(doubt_ms)
+        when = "again after the topic's backoff" if by_topic else f"again in {delay_ms} ms"
+        where = (self.topic, *delivery.lease[:2])
+        log(logging.ERROR, "%s/%d@%d failed; %s", *where, "a dead letter now" if is_last else when, error=error)
+        return 0 if by_topic or isinstance(error, NeverRan) else max(delay_ms - doubt_ms, _AT_ONCE_MS)
+
+    async def _retried(self, delivery: Delivery, retry: Retry) -> int:
+        """The handler's wish holds in a stop, unless a dead letter would follow, or the signal is its reason."""
+        if _is_of_killed_child(retry.__context__):
+            await self._doubt(_DOUBT_SIGNAL_MS)
+        else:
+            await self._look_up_backoff()
+            if self._is_last(delivery):
+                await self._doubt(_DOUBT_LAST_MS)
+        return max(retry.delay_ms, _AT_ONCE_MS) if retry._names_delay else retry.delay_ms
+
+    def _is_last(self, delivery: Delivery) -> bool:
+        return 0 < self._max_deliveries <= delivery.deliveries
+
+    async def _doubt(self, time_ms: int) -> None:
+        """Raises `Unread` if a stop comes in this time. The job leaves its place meanwhile."""
+        task = asyncio.current_task()
+        assert task is not None
+        if time_ms and self._wanted():
+            self._doubting.add(task)
+            self._slow.add(task)
+            self._freed.set()
+            try:
+                await asyncio.wait([self._stopping], timeout=time_ms / 1000)
+            finally:
+                self._doubting.discard(task)
+        if not self._wanted() or self.signalled:
+            raise Unread
 
     async def _look_up_backoff(self) -> None:
         """For each failure, since the setting can change. Failures at the same time share a call."""

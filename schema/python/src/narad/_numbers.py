@@ -1,0 +1,64 @@
+"""Times and counts as people write them. Each is taken, or refused at once with its name."""
+
+from __future__ import annotations
+
+import math
+import numbers
+from datetime import timedelta
+from decimal import Decimal
+from typing import Any, Union
+
+#: Milliseconds, or a timedelta.
+Millis = Union[float, timedelta]
+#: Seconds, or a timedelta.
+Seconds = Union[float, timedelta]
+
+UINT32_MAX = (1 << 32) - 1
+UINT64_MAX = (1 << 64) - 1
+#: The longest delay or lease that a node takes: 12 hours.
+LEASE_MAX_MS = 43_200_000
+_MS = timedelta(milliseconds=1)
+
+
+class WrongArgument(TypeError, ValueError):
+    """Both, since callers catch either for a wrong number."""
+
+
+def _number(name: str, given: Any, wanted: str) -> Any:
+    if isinstance(given, bool) or not isinstance(given, (numbers.Real, Decimal)):
+        raise WrongArgument(f"{name} must be {wanted}, not {type(given).__name__}")
+    if not isinstance(given, int) and math.isnan(given):
+        raise WrongArgument(f"{name} must be {wanted}, not {given}")
+    return given
+
+
+def count(name: str, given: object, least: int = 0, most: int = UINT32_MAX) -> int:
+    """A whole number, also as in 1e3."""
+    if type(given) is int and least <= given <= most:
+        return given
+    number = _number(name, given, "a whole number")
+    if not least <= number <= most or number != int(number):
+        raise WrongArgument(f"{name} must be a whole number from {least} to {most}, not {given}")
+    return int(number)
+
+
+def millis(name: str, given: object, least: int = 0, most: float = LEASE_MAX_MS) -> int:
+    """Rounded up, so that nothing is early and a short time does not become 0, which stands for a default."""
+    if type(given) is int and least <= given <= min(most, UINT64_MAX):
+        return given
+    ms = -(-given // _MS) if isinstance(given, timedelta) else _number(name, given, "a number of ms or a timedelta")
+    if ms < 0:
+        raise WrongArgument(f"{name} must not be negative, as {given} is")
+    # Without the rounding, 1.1 * 1000 would become 1101.
+    whole = math.ceil(round(min(ms, UINT64_MAX), 6))
+    if not least <= whole <= most:
+        raise WrongArgument(f"{name} must be from {least} to {most} ms, not {given}")
+    return int(whole)
+
+
+def seconds(name: str, given: object) -> float:
+    """Infinity is no limit."""
+    time_s = given.total_seconds() if isinstance(given, timedelta) else given
+    if _number(name, time_s, "a number of seconds or a timedelta") < 0:
+        raise WrongArgument(f"{name} must not be negative, as {given} is")
+    return float(time_s)  # type: ignore[arg-type]

@@ -1,0 +1,77 @@
+"""The members that a client has learned, and whether the node behind an address belongs to its cluster.
+
+Behind a tunnel, or after a node has left, a member's address can lead to another cluster with the same names of nodes
+and topics. So its node must show the cluster's id or, in releases before 0.10.0, a member's incarnation.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from typing import Any, NamedTuple
+
+Address = tuple[str, int]
+
+_DEFAULT_PORT = 7420
+#: More than a cluster has.
+_MEMBERS_MAX = 256
+
+
+def address(server: str) -> Address:
+    found = re.fullmatch(r"(?:\[([\w:.%]+)\]|((?:[\w-]{1,63}\.)*[\w-]{1,63}\.?))(?::(\d{1,5}))?", server.strip())
+    if not found or not 0 < (port := int(found[3] or _DEFAULT_PORT)) < 1 << 16:
+        raise ValueError(f"{server!r} is not HOST:PORT")
+    return found[1] or found[2], port
+
+
+class Known(NamedTuple):
+    id: str
+    addr: str
+    incarnation: int
+
+
+def read_members(members: Any) -> list[Known]:
+    return [Known(one.id, one.addr, one.incarnation) for one in members]
+
+
+class Roster:
+    def __init__(self, given: list[Address]) -> None:
+        #: The user's addresses, each with the node that has answered there last.
+        self._given: dict[Address, str | None] = dict.fromkeys(given)
+        self._members: dict[str, tuple[Address, int]] = {}
+        #: The members are all there are, and not only the owners of some topics.
+        self._is_whole = False
+        self._cluster = 0
+        self._turn = 0
+
+    def learn(self, members: list[Known], is_whole: bool) -> None:
+        if is_whole and members:  # a node that is joining knows nobody yet
+            self._members, self._is_whole = {}, True
+        for one in members:
+            if one.id in self._members or len(self._members) < _MEMBERS_MAX:
+                with contextlib.suppress(ValueError):  # after a restore a member has no address
+                    self._members[one.id] = address(one.addr), one.incarnation
+
+    def others(self, most: int) -> list[Address]:
+        """The next few of the learned addresses."""
+        learned = [place for place, _ in self._members.values() if place not in self._given]
+        at, self._turn = self._turn % (len(learned) or 1), self._turn + most
+        return (learned[at:] + learned[:at])[:most]
+
+    def admits(self, place: Address, node_id: str, incarnation: int, cluster: int) -> bool:
+        """Whether the node that has answered there may be used. `cluster` is what it has told, or 0."""
+        if cluster and self._cluster:
+            is_ours = cluster == self._cluster
+        else:
+            known = self._members.values()
+            is_ours = any(one == incarnation for _, one in known) or not any(at == place and one for at, one in known)
+        if place not in self._given:
+            return is_ours
+        # The user's address says which cluster is meant, unless its node has left that cluster.
+        has_left = self._is_whole and self._given[place] not in (None, *self._members)
+        if not is_ours and self._cluster and has_left:
+            return False
+        if cluster and self._cluster and not is_ours:
+            self._members, self._is_whole = {}, False
+        self._given[place], self._cluster = node_id, cluster or self._cluster
+        return True
