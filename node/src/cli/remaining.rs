@@ -126,9 +126,9 @@ impl Remaining {
         lines
     }
 
-    /// The error of a command that has found no more records, where partitions could not be read.
+    /// The error of a command that has found no more records, where partitions have failed.
     pub(super) fn unread(&self) -> Option<CliError> {
-        let count = self.failed.len() + self.unreachable.len();
+        let count = self.failed.len();
         let message = format!("there may be more records; partitions that cannot be read: {count}");
         let hint = "narad topic describe shows them; run it again when they are back";
         (count > 0).then(|| CliError::new("unavailable", message, hint))

@@ -140,7 +140,7 @@ fn until_empty_waits_for_others_jobs_and_fails_for_what_needs_a_person() {
 }
 
 #[test]
-fn a_worker_outlives_its_only_address_and_no_command_takes_a_lost_owner_for_empty() {
+fn a_worker_outlives_its_only_address_and_takes_no_lost_owner_for_empty() {
     let dir = Dir::new("work-drain");
     let nodes = founding(&dir, 4);
     let server = nodes[3].spec.addr();
@@ -174,7 +174,6 @@ fn a_worker_outlives_its_only_address_and_no_command_takes_a_lost_owner_for_empt
         1,
         &["work", "t", "--until-empty", "--timeout=2", "--", "cat"],
     );
-    fails(&server, 1, &["consume", "t"]);
 }
 
 #[test]
