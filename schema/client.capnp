@@ -8,8 +8,8 @@ using Common = import "common.capnp";
 using Peer = import "peer.capnp";
 
 interface Node {
-  info @0 () -> (info :NodeInfo, timeMs :UInt64);
-  # Who answers: id, version, limits; and its wall clock (0: not told).
+  info @0 () -> (info :NodeInfo, timeMs :UInt64, cluster :UInt64);
+  # Who answers: id, version, limits; its wall clock and the id of its cluster (each 0: not told).
 
   produce @1 (topic :Text, records :List(Common.Record), partition :Int32 = -1, hops :UInt8 = 0)
       -> (results :List(ProduceResult), error :Common.Error);
@@ -72,8 +72,9 @@ interface Node {
   deleteTopic @10 (name :Text) -> (error :Common.Error);
   # Detaches its children. Topics whose dead-letter topic it is keep their spent records. See previewRemoval.
 
-  members @11 () -> (members :List(Member), leader :Text, term :UInt64, applied :UInt64,
-                     error :Common.Error, local :Bool);
+  members @11 (local :Bool = false)
+      -> (members :List(Member), leader :Text, term :UInt64, applied :UInt64, error :Common.Error, local :Bool);
+  # Ask with local to learn addresses: from 0.10.0 on the node then answers by itself, without leader, roles and figures.
   # local: what the asked node has applied so far, because the leader could not be asked. It may be old.
   moves @12 () -> (moves :List(Move), finished :List(Move), error :Common.Error);
   # Running moves, and the latest finished ones (a bounded history of this cluster's targets).

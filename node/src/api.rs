@@ -18,6 +18,7 @@ mod privacy;
 mod queues;
 pub(crate) mod records;
 pub(crate) mod redrive;
+mod roster;
 pub(crate) mod topics;
 mod upkeep;
 pub(crate) mod users;

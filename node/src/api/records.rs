@@ -217,6 +217,9 @@ impl Api {
             shard.producing.clone(),
         );
         let _permit = self.enter(Operation::Produce, &topic).await?;
+        if partition.is_none() && self.gate.is_new_to(&topic) {
+            shard.end_turn(&topic);
+        }
         // What another node forwards was accepted there.
         if hops == 0 || self.caller.who.user().is_some() {
             check_quota(&shard.ctx.state(), &topic)?;

@@ -47,7 +47,7 @@ pub(super) fn run(shell: Shell, words: Vec<String>) -> CliResult {
     } else if let Some((global, nodes)) = wanted(words) {
         super::on_tokio(async {
             let session = Session::open(&GlobalArgs {
-                timeout: PATIENCE,
+                timeout: Some(PATIENCE),
                 ..global
             })
             .await?;

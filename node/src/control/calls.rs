@@ -26,6 +26,7 @@ use std::sync::Arc;
 /// Answers `info`.
 pub(crate) fn fill_info(mut results: node::info_results::Builder<'_>, ctx: &NodeContext) {
     results.set_time_ms(crate::clock::wall_ms().0);
+    results.set_cluster(ctx.cluster().map_or(0, |cluster| cluster.0));
     write_node(results.init_info(), &who(ctx));
 }
 

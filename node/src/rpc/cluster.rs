@@ -10,10 +10,13 @@ use narad_wire::write_fields;
 
 pub(super) async fn members(
     api: &Api,
-    _: node::MembersParams,
+    params: node::MembersParams,
     results: &mut node::MembersResults,
 ) -> Handled {
-    let view = api.members().await?;
+    let view = match params.get()?.get_local() {
+        true => api.roster().await?,
+        false => api.members().await?,
+    };
     write_fields!(results.get(), view; members[member], leader, term, applied, local);
     Ok(())
 }
