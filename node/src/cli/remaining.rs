@@ -3,7 +3,7 @@
 //! What this file keeps true: a partition of which nothing is known is named, never counted as empty.
 
 use super::connect::Session;
-use super::error::CliResult;
+use super::error::{CliError, CliResult};
 use super::units;
 use narad_wire::client::TopicView;
 use serde::Serialize;
@@ -127,6 +127,14 @@ impl Remaining {
         lines.extend(blocks.filter_map(|(cause, count)| counted(*count, &cause.to_string())));
         lines.extend(named(&self.failed, "has failed, and its records wait: "));
         lines
+    }
+
+    /// The error of a command that has found no more records, where partitions have failed.
+    pub(super) fn unread(&self) -> Option<CliError> {
+        let count = self.failed.len();
+        let message = format!("there may be more records; partitions that cannot be read: {count}");
+        let hint = "narad topic describe shows them; run it again when they are back";
+        (count > 0).then(|| CliError::new("unavailable", message, hint))
     }
 
     /// Says all of it on standard error; nothing where nothing is left.
