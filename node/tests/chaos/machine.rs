@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ExitStatus};
 use std::time::Duration;
 
-/// Acks are durable within 100 ms; a busy machine gets a hundred times that.
+/// Acks are durable within about 100 ms on a quiet disk; a busy machine gets a hundred times that.
 const ACK_GRACE_US: Time = 10_000_000;
 
 /// What was done to a machine since its node was last ready.
