@@ -84,7 +84,8 @@ impl Layout {
             runs: Vec::with_capacity(1),
             open: None,
         };
-        let head = if place.fresh.is_some() { sector } else { 0 } as usize;
+        // The header is written with the first group, so they may share a sector.
+        let head = place.fresh.map_or(0, |_| place.file.block()) as usize;
         if head > 0 {
             builder.open = Some((0, 0..0));
             builder.at = head;
@@ -366,15 +367,15 @@ impl GroupWriter {
         let mut out = Chunks::new(len, self.chunk_bytes);
         let pos = self.pos + at as u64;
         if head {
-            let sector = self.file.sector();
+            let block = self.file.block();
             let header = SegmentHeader {
                 ident: self.ident,
-                block: sector as u32,
+                block: block as u32,
                 created_ms: now_ms(),
                 has_extras: self.has_extras,
             };
             out.put(&header.encode());
-            out.zeros(sector as usize - SEGMENT_HEADER_BYTES);
+            out.zeros(block as usize - SEGMENT_HEADER_BYTES);
         }
         let mut digested = 0;
         for pending in group {
