@@ -7,6 +7,7 @@
 
 use crate::fanout::{self, Cursor};
 use crate::ids::{MonoMs, Offset, WallMs};
+use crate::leases::Policy;
 use crate::meta::Child;
 use alloc::sync::Arc;
 use serde::{Deserialize, Serialize};
@@ -141,9 +142,29 @@ pub fn pinned_bytes(bytes: u64, acked: u64, records: u64) -> u64 {
     (u128::from(bytes) * u128::from(acked.min(records)) / u128::from(records.max(1))) as u64
 }
 
+/// Records that were stored and due before this time have expired. The log does not know that a FIFO queue's delay was
+/// raised, so the present delay comes on top.
+#[must_use]
+pub fn expired_before(policy: &Policy, now: WallMs, retention_ms: u64) -> WallMs {
+    let kept_ms = retention_ms.saturating_add(policy.queue_delay_ms.unwrap_or(0));
+    WallMs(now.0.saturating_sub(kept_ms))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_message_of_a_fifo_queue_does_not_expire_before_a_raised_delay_is_over() {
+        let policy = Policy {
+            queue_delay_ms: Some(900_000),
+            ..Policy::default()
+        };
+        let sent = WallMs(1_000_000);
+        let due = policy.due_time(None, Some(sent)).unwrap();
+        assert!(expired_before(&policy, due, 60_000) < sent);
+        assert!(expired_before(&Policy::default(), due, 60_000) > sent);
+    }
 
     #[test]
     fn agreement_takes_more_than_half_and_somebody_else() {

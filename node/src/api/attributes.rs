@@ -240,6 +240,12 @@ impl Api {
             counts.hidden += backlog.in_flight + backlog.retries() + backlog.spent;
             counts.delayed += backlog.scheduled;
         }
+        let failed = unknown.iter().find(|one| !one.failure.is_empty());
+        if let Some(one) = failed.filter(|_| known.is_empty()) {
+            let message = format!("partition {} has failed: {}", one.index, one.failure);
+            return Err(WireFault::new(ErrorCode::Unavailable, message)
+                .hint(format!("see the log of {}", one.owner)));
+        }
         let state = self.ctx().state();
         let awaited = unknown
             .into_iter()

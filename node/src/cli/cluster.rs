@@ -252,7 +252,7 @@ fn notes(member: &MemberView) -> String {
     let older =
         (!features.is_empty()).then(|| format!("{id} holds back until it is upgraded: {features}"));
     let full = member.is_disk_full().then(|| {
-        format!("{id} refuses records, because its disk is full: free space there, as with narad topic trim")
+        format!("{id} refuses records that need new space, because its disk is full: free space there, as with narad topic trim")
     });
     full.into_iter()
         .chain(failed)

@@ -34,8 +34,7 @@ impl PowerRisk {
             (_, Some(option)) if has_cache => Some(Self::NoBarriers {
                 option: option.into(),
             }),
-            ("ext2", _) => Some(Self::NoJournal),
-            ("ext3" | "ext4" | "xfs", _) => lacks_journal.then_some(Self::NoJournal),
+            ("ext4" | "xfs", _) => lacks_journal.then_some(Self::NoJournal),
             // These have a warning of their own.
             ("overlay" | "tmpfs" | "ramfs", _) => None,
             _ => Some(Self::Untested { kind: kind.into() }),
@@ -87,7 +86,7 @@ mod tests {
         for (mount, cause) in [
             ("ext4 /dev/sda rw,nobarrier", "with nobarrier"),
             ("f2fs /dev/sda rw,fsync_mode=nobarrier", "with fsync_mode="),
-            ("ext2 /dev/sda rw", "without a journal"),
+            ("ext2 /dev/sda rw", "use ext4 or XFS"),
             ("nfs4 host:/data rw", "on nfs4"),
         ] {
             assert!(risk(mount, true).unwrap().contains(cause), "{mount}");

@@ -20,7 +20,7 @@ use narad_core::dispatch::is_new;
 use narad_core::ids::{CopyId, MonoMs, Offset, Origin, PartitionKey, RaftIndex, WalId, WallMs};
 use narad_core::leases::{Backlog, Follower, LeaseTable, Run};
 use narad_core::moves::{AckRefusal, AppendRefusal, SourceInput, SourcePartition, StopReason};
-use narad_core::retention::{Retention, pinned_bytes};
+use narad_core::retention::{Retention, expired_before, pinned_bytes};
 use narad_storage::{AppendError, AppendedRange, Batch, Log};
 use narad_wire::error::WireFault;
 use std::cell::{Cell, RefCell};
@@ -434,7 +434,8 @@ impl Partition {
             let next = wall_ms()
                 .0
                 .saturating_add(crate::shard::limits::RETENTION_TICK_MS);
-            let before = (asked.ms > 0).then(|| WallMs(next.saturating_sub(asked.ms)));
+            let policy = self.leases.borrow().policy();
+            let before = (asked.ms > 0).then(|| expired_before(&policy, WallMs(next), asked.ms));
             let mut expiring = self
                 .log
                 .expiring(before, (asked.bytes > 0).then_some(asked.bytes));

@@ -35,7 +35,7 @@ impl PurgeView {
             .map(|one| format!("{} ({})", one.node, one.reason))
             .collect();
         format!(
-            "{} records are purged, but these nodes keep theirs: {}",
+            "{} records are purged for certain, but these nodes may keep theirs: {}",
             self.records,
             nodes.join(", ")
         )

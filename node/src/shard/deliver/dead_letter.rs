@@ -69,7 +69,7 @@ impl Shard {
                 match until.since(mono_ms()) {
                     0 => return false,
                     _ if !partition.moves_spent.get() => break,
-                    left_ms => drop(select(pin!(ended), pin!(pause(left_ms))).await),
+                    left_ms => _ = select(pin!(ended), pin!(pause(left_ms))).await,
                 }
             }
         }

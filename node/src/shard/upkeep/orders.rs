@@ -44,6 +44,10 @@ fn not_given_back(why: NotGivenBack, partition: &Partition, offset: Offset) -> W
     let (what, hint) = match why {
         NotGivenBack::Done => ("is done already", "narad peek shows the unfinished records"),
         NotGivenBack::Due => ("waits for a consumer already", "nothing needs to be done"),
+        NotGivenBack::Scheduled if partition.leases.borrow().policy().queue_delay_ms > Some(0) => (
+            "waits for its queue's DelaySeconds",
+            "lower that, which applies to all messages of the queue",
+        ),
         NotGivenBack::Scheduled => (
             "waits for the time that its producer gave",
             "produce it again without a delay, and discard this one",

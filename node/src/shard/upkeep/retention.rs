@@ -11,6 +11,7 @@ use crate::shard::partition::Partition;
 use crate::shard::upkeep::pause;
 use narad_core::ids::{Offset, WallMs};
 use narad_core::meta::Topic;
+use narad_core::retention::expired_before;
 use narad_storage::StorageError;
 use std::rc::Rc;
 
@@ -18,7 +19,7 @@ use std::rc::Rc;
 fn limits(topic: &Topic, now: Option<WallMs>) -> (Option<WallMs>, Option<u64>) {
     let settings = &topic.settings;
     let ages = now.zip(settings.retention_ms);
-    let stored_before = ages.map(|(now, ms)| WallMs(now.0.saturating_sub(ms)));
+    let stored_before = ages.map(|(now, ms)| expired_before(&topic.policy(), now, ms));
     (stored_before, settings.retention_bytes)
 }
 

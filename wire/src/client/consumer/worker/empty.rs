@@ -31,6 +31,10 @@ fn obstacle(topic: &TopicView, one: &PartitionView, is_alive: bool) -> Option<(P
         return Some((Passes::Perhaps, format!("{place} cannot be reached")));
     }
     let due = one.ready().saturating_add(backlog.blocked);
+    let named = backlog.blocked_by.map_or_else(
+        || "their owner does not deliver them".to_owned(),
+        |cause| format!("they are {cause}"),
+    );
     let (passes, why) = match (backlog.blocked, backlog.in_flight, backlog.behind_key) {
         _ if due == 0 => return None,
         _ if topic.all_settings.paused => (Passes::WithAnOrder, "the topic is paused"),
@@ -42,7 +46,7 @@ fn obstacle(topic: &TopicView, one: &PartitionView, is_alive: bool) -> Option<(P
             Passes::Perhaps,
             "they wait for an earlier record of their key",
         ),
-        _ => (Passes::Perhaps, "their owner does not deliver them"),
+        _ => (Passes::Perhaps, &*named),
     };
     Some((
         passes,
