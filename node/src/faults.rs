@@ -5,7 +5,9 @@
 
 pub(crate) mod refusal;
 
-use crate::{names, units};
+pub(crate) use crate::names::shown;
+use crate::names::{self, NAME_MAX_BYTES};
+use crate::units;
 use narad_core::defaults::{APPEND_RESERVE_BYTES, DISK_FULL_BYTES};
 use narad_core::features::Feature;
 use narad_core::ids::{CopyId, NodeId, PartitionIndex, PartitionKey, TopicId};
@@ -14,17 +16,6 @@ use narad_storage::{AppendError, StorageError};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::view::PartitionView;
 use std::path::Path;
-
-/// Longest name of anything, in bytes.
-const NAME_MAX_BYTES: usize = 255;
-
-/// What a caller has sent as a name, fit to be repeated: within the limit of names, and without a token.
-pub(crate) fn shown(text: &str) -> &str {
-    if text.contains("narad~") {
-        return "(a token)";
-    }
-    &text[..text.floor_char_boundary(NAME_MAX_BYTES)]
-}
 
 /// Refuses what is too long to be a name.
 pub(crate) fn check_name(name: &str) -> Result<(), WireFault> {
@@ -287,7 +278,7 @@ pub(crate) fn full_disk(data_dir: &Path) -> Option<String> {
     let free_bytes = stat.blocks_available() * stat.fragment_size();
     (free_bytes < DISK_FULL_BYTES).then(|| {
         format!(
-            "the disk is full, so records are refused: {} are free, and the node keeps {} in reserve",
+            "the disk is full, so records that need new space are refused: {} are free, and the node keeps {} in reserve",
             units::size(free_bytes),
             units::size(APPEND_RESERVE_BYTES)
         )

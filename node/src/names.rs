@@ -1,4 +1,4 @@
-//! Topic names for messages and log lines, which mostly have only a topic's number at hand.
+//! Names for messages and log lines: of topics, which mostly have only their number at hand, and as callers have sent them.
 
 use narad_core::ids::{PartitionKey, TopicId, TopicName};
 use narad_core::meta::MetaState;
@@ -32,4 +32,15 @@ pub(crate) fn in_log_line(line: &str) -> Option<TopicName> {
     let values = line.split("=t").skip(1).chain(line.split("[0mt").skip(1));
     let mut ids = values.filter_map(|value| value.split_once('/')?.0.parse().ok());
     topic(TopicId(ids.next()?))
+}
+
+/// Longest name of anything, in bytes.
+pub(crate) const NAME_MAX_BYTES: usize = 255;
+
+/// What a caller has sent as a name, fit to be repeated: within the limit of names, and without a token.
+pub(crate) fn shown(text: &str) -> &str {
+    if text.contains("narad~") {
+        return "(a token)";
+    }
+    &text[..text.floor_char_boundary(NAME_MAX_BYTES)]
 }

@@ -31,16 +31,19 @@ pub(crate) fn boolean(text: &str) -> Option<bool> {
 }
 
 /// The name and the value of a header that is written as `NAME=VALUE`, `NAME = VALUE` or `Name: value`. A colon without
-/// a blank is a part of the name if `=` follows, as in `app:tenant=7`.
+/// a blank is a part of the name if `=` follows, as in `app:tenant=7`, unless a blank comes before that.
 pub(crate) fn header(text: &[u8]) -> Option<(&[u8], &[u8])> {
     let equals = text.iter().position(|byte| *byte == b'=');
     let before = &text[..equals.unwrap_or(text.len())];
     let colon = before
         .windows(2)
         .position(|two| matches!(two, [b':', b' ' | b'\t']));
-    let at = colon
-        .or(equals)
-        .or_else(|| text.iter().position(|byte| *byte == b':'))?;
+    let tight = before.iter().position(|byte| *byte == b':');
+    let is_sentence = |at: &usize| equals.is_none() || before[*at..].trim_ascii().contains(&b' ');
+    let at = colon.or(tight.filter(is_sentence));
+    // JSON is no header.
+    let is_json = matches!(text.trim_ascii().first(), Some(b'{' | b'[' | b'"'));
+    let at = at.filter(|_| !is_json).or(equals)?;
     let (name, value) = (&text[..at], &text[at + 1..]);
     let is_spaced = text[at] == b':' || name.ends_with(b" ");
     Some((
@@ -163,6 +166,7 @@ mod tests {
             ("Link:http://h/", "Link", "http://h/"),
             ("app:tenant=7", "app:tenant", "7"),
             ("a:", "a", ""),
+            ("Authorization:Basic YQ==", "Authorization", "Basic YQ=="),
         ] {
             assert_eq!(
                 header(text.as_bytes()),
@@ -171,6 +175,7 @@ mod tests {
             );
         }
         assert_eq!(header(b"a"), None);
+        assert_eq!(header(br#"{"a":"b"}"#), None);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! What this file keeps true: a unit is never guessed. `KiB MiB GiB TiB` are powers of 1024,
 //! `KB MB GB TB` powers of 1000, a bare number is bytes; anything else is refused with an example.
 
-use crate::faults::shown;
+use crate::names::shown;
 use crate::typed::{lengths, number};
 use narad_wire::duration::{parse_backoff, parse_duration};
 

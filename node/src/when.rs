@@ -3,7 +3,7 @@
 //! What this file keeps true: a bare number counts from 1970, in seconds or ms, which differ by their digits; a
 //! number with a unit is an age, and a date carries its `Z` or offset: nobody's time zone is assumed.
 
-use crate::faults::shown;
+use crate::names::shown;
 use crate::typed::number;
 use chrono::{DateTime, Datelike, NaiveDate};
 use std::time::{SystemTime, UNIX_EPOCH};

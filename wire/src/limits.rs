@@ -284,7 +284,7 @@ const _: () = {
 pub const WORKER_WAIT_MS: u32 = 1_000;
 /// How long handlers may go on after a worker's stop, in ms: within the 30 s after which Kubernetes kills.
 pub const WORKER_GRACE_MS: u64 = 20_000;
-/// How long a worker that stops waits for a node's answer, in ms.
+/// How long a worker that stops waits for its last poll, and after its grace for an ack or nack, in ms.
 pub const WORKER_LAST_CALL_MS: u64 = CLIENT_ATTEMPT_MS;
 /// Extensions in a lease's time: one can be lost, and the next is still in time.
 pub const WORKER_EXTENSIONS: u32 = 3;

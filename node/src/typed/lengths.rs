@@ -1,7 +1,7 @@
 //! Lengths of time in the notations of other tools, rewritten as numbers with units.
 
 use super::number;
-use crate::faults::shown;
+use crate::names::shown;
 
 /// Rewrites a length of time that has units, as `1h 30M 0s`, `PT1H30M` or `1:30:00`, for
 /// [`narad_wire::duration::parse_duration`]. That refuses whatever is left as it is here.

@@ -2,7 +2,7 @@
 //!
 //! What this file keeps true: a mark that may part thousands or a fraction is never guessed.
 
-use crate::faults::shown;
+use crate::names::shown;
 
 /// Whether the marks in a text stand where those of thousands do, as in `1,234,567`.
 fn is_grouped(text: &str, mark: char) -> bool {

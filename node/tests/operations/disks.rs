@@ -114,7 +114,10 @@ fn a_partition_that_cannot_be_opened_shows_everywhere_and_heals() {
             if root { "uid 4321" } else { "chmod" },
         ];
         says(&told, &cause);
-        says(&lines_and_notes(&server, &["consume", "t"]).1, &cause);
+        says(
+            &crate::fails(&server, &["consume", "t", "--timeout", "2s"]),
+            &cause,
+        );
         says(&ok(&server, &["topic", "describe", "t"]), &cause[..1]);
         wait_metric(node, "narad_failed_partitions 1");
         wait_for("members says so", || {

@@ -199,14 +199,16 @@ fn one_that_joins_late(cluster: &mut Cluster, leader: &str) -> Vec<String> {
     let late = cluster.add("n4", &[&join]);
     cluster.nodes[late].start();
     cluster.nodes[late].wait_ready();
-    wait_for("it serves", || {
+    let own = wait_for("it serves", || {
         let view = cluster.nodes[late].get("/v1/topics/kept")?;
         let mut parts = view["partitions"].as_array()?.iter();
-        let serves = |p: &serde_json::Value| p["owner"] == "n4" && p["known"] == true;
-        parts.any(serves).then_some(())
+        let serves = |p: &&serde_json::Value| p["owner"] == "n4" && p["known"] == true;
+        parts.find(serves).map(|own| own["index"].to_string())
     });
     let lines = numbered("kept", 30);
-    produce(&cluster.nodes[late].addr(), "kept", &lines);
+    let args = ["produce", "kept", "--partition", &own];
+    let mut producer = crate::producing(&cluster.nodes[late].addr(), &args, &lines);
+    assert!(producer.wait().unwrap().success());
     lines
 }
 

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import signal
+import subprocess
 import unittest
 from unittest import mock
 
@@ -28,6 +29,19 @@ class Stops(Case):
             (again,) = await self.client.consume(self.topic, wait_ms=30_000)
             self.assertEqual(again.deliveries, 1)
             await self.client.ack(self.topic, [again])
+
+    async def test_no_job_takes_the_place_of_a_killed_child_before_the_signal_is_handled(self):
+        await self.client.produce(self.topic, numbered(2), partition=0)
+        stop, begun = asyncio.Event(), []
+
+        async def handle(delivery):
+            begun.append(delivery)
+            asyncio.get_running_loop().call_later(0.1, stop.set)
+            raise subprocess.CalledProcessError(-signal.SIGTERM, "child")
+
+        with self.assertLogs("narad"):
+            await self.client.work(self.topic, handle, stop=stop)
+        self.assertEqual(len(begun), 1)
 
     async def test_a_handler_that_cannot_be_called_costs_no_delivery(self):
         await self.client.produce(self.topic, numbered(1))

@@ -17,6 +17,11 @@ use std::path::{Path, PathBuf};
 const DEFAULT_PATH: &str = "/bin:/usr/bin";
 /// So much of a file shows whether it is text.
 const HEAD_BYTES: u64 = 256;
+/// Programs that take a script as their first argument, without their versions, and the endings of such scripts.
+const INTERPRETERS: [&str; 10] = [
+    "sh", "bash", "dash", "zsh", "python", "pypy", "node", "ruby", "perl", "php",
+];
+const SCRIPT_ENDINGS: [&str; 9] = ["sh", "py", "js", "mjs", "cjs", "ts", "rb", "pl", "php"];
 
 /// A program and its arguments.
 pub(super) struct Program {
@@ -39,7 +44,34 @@ impl Program {
             had_directory: std::env::current_dir().is_ok(),
         };
         program.locate()?;
-        Ok(program)
+        match first.filter(|first| program.lacks_script(first)) {
+            Some(script) => Err(program.refused(
+                format_args!("there is no script {script:?}"),
+                "check its name, and the working directory",
+            )),
+            None => Ok(program),
+        }
+    }
+
+    /// Whether this is an interpreter whose `first` argument names no file. It would fail as a job does.
+    fn lacks_script(&self, first: &OsString) -> bool {
+        let name = self.name.file_name().unwrap_or_default().to_string_lossy();
+        let name = name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
+        // Other options may take code, a module or a search path.
+        let mut options = self.args.iter().take_while(|arg| *arg != first);
+        let is_plain = options.all(|option| option == "-u" || option == "-B");
+        let path = Path::new(first);
+        let ending = path.extension().and_then(OsStr::to_str);
+        // Shells look for a script in PATH too.
+        let is_in_path = || {
+            let dirs = std::env::var_os("PATH").unwrap_or_default();
+            std::env::split_paths(&dirs).any(|dir| dir.join(path).exists())
+        };
+        INTERPRETERS.contains(&name)
+            && is_plain
+            && ending.is_some_and(|ending| SCRIPT_ENDINGS.contains(&ending))
+            && !path.exists()
+            && !(name.ends_with("sh") && is_in_path())
     }
 
     pub(super) fn locate(&self) -> CliResult<PathBuf> {

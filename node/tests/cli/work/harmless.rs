@@ -3,10 +3,12 @@
 use super::{GATED, Queue, Worker, wait_for};
 use crate::json_lines;
 use crate::support::{Dir, fails, founding, narad, produce, run, signal};
+use narad_wire::limits::WORKER_LAST_CALL_MS;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use serde_json::json;
 use std::os::unix::fs::PermissionsExt;
+use std::time::Duration;
 
 const ONE_CHANCE: &str = "--max-deliveries 1 --dead-letter dead";
 
@@ -54,13 +56,33 @@ fn jobs_that_are_signalled_with_their_worker_go_back_uncounted() {
 }
 
 #[test]
+fn a_job_that_ends_in_a_stop_is_acked_when_its_node_is_back() {
+    let mut queue = Queue::new(ONE_CHANCE);
+    produce(&queue.server, "t", "a\n");
+    let script = "echo >> begun; until [ -e go ]; do sleep 0.1; done";
+    let worker = queue.work("--grace 10m --visibility-ms 10m", script);
+    queue.wait_lines("begun", 1);
+    signal(&worker.0, Signal::SIGTERM);
+    queue.wait_told("stopping");
+    let node = queue.nodes.remove(0);
+    let spec = node.spec.clone();
+    assert!(node.stop());
+    queue.go();
+    // Longer than a stopping worker waits for a poll.
+    std::thread::sleep(Duration::from_millis(WORKER_LAST_CALL_MS + 1_000));
+    queue.nodes.push(spec.start());
+    assert_eq!((worker.code(), queue.totals()), (Some(0), [1, 0, 0]));
+}
+
+#[test]
 fn a_broken_deployment_costs_no_delivery() {
     let queue = Queue::new(ONE_CHANCE);
     produce(&queue.server, "t", "a\nb\nc\n");
     let foreign = queue.install("foreign", b"\x7fELF\x02\x01\x01\0\0 (");
     let empty = queue.install("empty", b"");
     let doomed = queue.install("doomed", b"rm -f \"$0\"; exit 2");
-    let commands: [(&[&str], &str); 5] = [
+    let commands: [(&[&str], &str); 6] = [
+        (&["sh", "-u", "wroker.sh"], "no script \"wroker.sh\""),
         (&[&foreign], "format"),
         (&[&empty], "empty file"),
         (&["sh", "-c", "no-such-program"], "no-such-program"),

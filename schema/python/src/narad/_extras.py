@@ -140,7 +140,8 @@ def _headers(given: object) -> dict[str, bytes]:
         if len(given) < pairs:
             raise ValueError("headers has a name twice")
     if not isinstance(given, Mapping):
-        raise TypeError(f"headers must be a dict or a list of pairs, not {type(given).__name__}")
+        kind = f"{type(given).__name__}{' of other things' if isinstance(given, (list, tuple)) else ''}"
+        raise TypeError(f"headers must be a dict or a list of pairs, not {kind}")
     headers = {}
     for name, value in given.items():
         if not isinstance(name, str):

@@ -399,13 +399,17 @@ class Worker:
         return 0 < self._max_deliveries <= delivery.deliveries
 
     async def _doubt(self, time_ms: int) -> None:
-        """Raises `Unread` if a stop comes in this time. The job leaves its place meanwhile."""
+        """Raises `Unread` if a stop comes in this time. The job leaves its place meanwhile.
+
+        After a killed child it leaves only when it is slow, or the next job would start before the signal is handled.
+        """
         task = asyncio.current_task()
         assert task is not None
         if time_ms and self._wanted():
-            self._doubting.add(task)
-            self._slow.add(task)
-            self._freed.set()
+            if time_ms != _DOUBT_SIGNAL_MS:
+                self._doubting.add(task)
+                self._slow.add(task)
+                self._freed.set()
             try:
                 await asyncio.wait([self._stopping], timeout=time_ms / 1000)
             finally:

@@ -209,7 +209,12 @@ impl<R: Runtime> Worker<R> {
                 .settle_within(self.topic(), &leases, verdict, patience)
                 .await
         };
-        let mut asking = pin!(until(asking, self.last_call()));
+        // The owner may be restarting beside this worker, and a job that is not settled runs again.
+        let too_late = async {
+            self.reached(Phase::Over).await;
+            self.sleep(limits::WORKER_LAST_CALL_MS).await;
+        };
+        let mut asking = pin!(until(asking, too_late));
         let answer = match until(&mut asking, self.sleep(limits::WORKER_SLOW_SETTLE_MS)).await {
             Some(answer) => answer,
             None => {
