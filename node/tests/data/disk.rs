@@ -107,7 +107,10 @@ pub(crate) fn metric(node: &Node, name: &str) -> u64 {
 /// Flips one bit of a record that is stored in this file, and tells its number.
 fn decay(segment: &Path) -> u64 {
     let bytes = std::fs::read(segment).expect("it is there");
-    let at = bytes.len() / 2;
+    // The middle itself may be padding or a header, depending on the disk's sector.
+    let middle = bytes.len() / 2;
+    let dots = bytes[middle..].windows(10).position(|w| w == b"..........");
+    let at = middle + dots.expect("a record is in the second half");
     let file = std::fs::File::options().write(true).open(segment);
     let file = file.expect("it can be written");
     file.write_all_at(&[bytes[at] ^ 4], at as u64).unwrap();
