@@ -154,5 +154,14 @@ def _copy(value: Any) -> Any:
         return value
     if hasattr(value, "__len__"):
         return [_copy(one) for one in value]
+    if hasattr(value, "raw"):
+        return _enumerant(value)
     name = value.schema.node.displayName.rpartition(":")[2]
     return read_record(value) if name == "Record" else view(_KINDS.get(name, View), value)
+
+
+def _enumerant(value: Any) -> str:
+    try:
+        return str(value)
+    except RuntimeError:  # a newer node may know more of them
+        return "unknown"
