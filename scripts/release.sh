@@ -20,7 +20,7 @@ if [[ ! -x "$PLACE/narad" ]]; then
   sed -i '/^\[profile\.dev\]/,$d' Cargo.toml
   sed -n '/^\[profile\.dev\]/,$ { /^narad/!p }' "$ROOT/Cargo.toml" >>Cargo.toml
   for crate in narad narad-core narad-storage narad-wire narad-schema; do echo "$crate.debug = false"; done >>Cargo.toml
-  # Today's flag for glommio's C code, without which it neither builds with glibc 2.43 nor shares glommio with today's build.
+  # Today's flags for glommio's C code, without which it does not build with glibc 2.43.
   mkdir -p node/hooks && cp -a "$ROOT/node/hooks/cflags" node/hooks/
   sed -i "/^\[workspace\.dependencies\]/a $(grep ^published-shlex "$ROOT/Cargo.toml")" Cargo.toml
   sed -i 's|^members = \[|&"node/hooks/cflags", |' Cargo.toml

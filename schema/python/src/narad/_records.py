@@ -25,6 +25,9 @@ schema: Any = _parser.load(str(Path(__file__).with_name("client.capnp")))
 Fields = dict[str, Any]
 _new = tuple.__new__
 
+#: As ms this is in 1973, so a smaller float comes from `time.time()`.
+_FLOAT_MS_MIN = 1e11
+
 
 class _Record(NamedTuple):
     value: bytes
@@ -167,6 +170,8 @@ def record_fields(record: Record) -> Fields:
     if key is not None:
         fields["key"] = _bytes("key", key)
     if time_ms != 0:
+        if isinstance(time_ms, float) and time_ms < _FLOAT_MS_MIN:
+            raise TypeError(f"time_ms counts milliseconds since 1970, and {time_ms} looks like seconds")
         whole_ms = time_ms // 1 if isinstance(time_ms, float) else time_ms
         fields["timeMs"] = count("time_ms, in ms since 1970,", whole_ms, most=UINT64_MAX)
     if extras is not NO_EXTRAS:
