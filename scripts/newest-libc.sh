@@ -16,8 +16,10 @@ say "making a minimal Debian unstable"
 TMPDIR="$RUN" unshare --mount mmdebstrap --quiet --variant=essential --include=gcc,libc6-dev,make,git \
   "$@" unstable "$RUN/root" "$(debian_mirror)"
 git clone --quiet "$ROOT" "$RUN/root/source"
-cargo fetch --quiet --locked --manifest-path "$RUN/root/source/Cargo.toml"
-mkdir -p "$RUN"/root/{rust,root/.cargo/registry}
+mkdir -p "$RUN"/root/{rust,root/.cargo}
+# There is no network inside, so the crates come in as a directory.
+cargo vendor --quiet --locked --manifest-path "$RUN/root/source/Cargo.toml" "$RUN/root/crates"
+printf 'source.crates-io.replace-with = "copy"\nsource.copy.directory = "/crates"\n' >"$RUN/root/root/.cargo/config.toml"
 
 cat >"$RUN/root/check" <<'CHECK'
 ldd --version | head -n 1
@@ -29,14 +31,12 @@ narad topic create jobs
 echo hello | narad produce jobs
 narad work jobs --count 1 -- grep hello
 CHECK
-# Only this machine's toolchain and downloaded crates come in. The index is read as cached, since there is no network.
 # shellcheck disable=SC2016
 timeout 3600 unshare --mount --net --pid --fork --kill-child bash -ec '
   ip link set lo up
   mount --bind -o ro "$1" "$0/rust"
-  mount --bind "$2/registry" "$0/root/.cargo/registry"
   mount -t proc none "$0/proc"
   mount --rbind /sys "$0/sys"
   exec chroot "$0" env -i HOME=/root PATH=/root/.cargo/bin:/rust/bin:/usr/bin bash -e /check
-' "$RUN/root" "$(rustc --print sysroot)" "${CARGO_HOME:-$HOME/.cargo}"
+' "$RUN/root" "$(rustc --print sysroot)"
 say "it builds and runs"
