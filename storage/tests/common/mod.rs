@@ -206,3 +206,12 @@ pub fn can_share(dir: &Path) -> bool {
         .collect();
     statfs(dir).unwrap().filesystem_type() == EXT4_SUPER_MAGIC && version >= vec![6, 1]
 }
+
+/// Waits until a background task has made a file so long.
+pub async fn wait_len(file: &Path, bytes: u64) {
+    let began = std::time::Instant::now();
+    while std::fs::metadata(file).map_or(0, |found| found.len()) < bytes {
+        assert!(began.elapsed().as_secs() < 90, "{file:?} stays short");
+        glommio::timer::sleep(std::time::Duration::from_millis(2)).await;
+    }
+}

@@ -96,7 +96,11 @@ fn run(command: &mut Command) -> Result<String, String> {
 /// file system, and the device then ends before it. Nothing on the disk may be open.
 pub fn break_block(mount: &Mount, image: &Path, file: &Path, nth: u64) {
     let script = r#"set -e
+        # Another test's mount namespace may keep the file system and its cache alive, so a copy is mounted.
+        mount -o remount,ro "$1"
         umount "$1"
+        cp --sparse=always "$2" "$2.new"
+        mv "$2.new" "$2"
         last=$(($(stat -c %s "$2") / 4096 - 1))
         printf 'setb %s\nbmap %s %s %s\n' $last "${3#"$1"}" "$4" $last | debugfs -w -f - "$2"
         mount -o loop "$2" "$1"

@@ -381,11 +381,7 @@ fn opening_reads_the_active_segment_only() {
             let log = many_segments(&live, count).await;
             let sealed = log.stats().segments as u64 - 1;
             // Wait until the list names the sealed segments.
-            while fs::read(log.dir().join("segments.list")).map_or(0, |b| b.len() as u64)
-                < 64 + 96 * sealed
-            {
-                glommio::timer::sleep(std::time::Duration::from_millis(5)).await;
-            }
+            wait_len(&log.dir().join("segments.list"), 64 + 96 * sealed).await;
             let crash = root.join(name).join("crash");
             copy_tree(&live.join("partitions"), &crash.join("partitions"));
             let (log, report) = Log::open(&crash, copy(1), &options()).await.unwrap();
@@ -422,11 +418,8 @@ fn opening_reads_the_same_bytes_behind_one_and_behind_a_hundred_sealed_segments(
                 if log.stats().segments > before {
                     active = 1;
                     // Wait for the list, so that it is written before the new segment grows past one page.
-                    let named = 64 + 96 * before;
-                    while before > 0
-                        && fs::read(log.dir().join("segments.list")).map_or(0, |b| b.len()) < named
-                    {
-                        glommio::timer::sleep(std::time::Duration::from_millis(2)).await;
+                    if before > 0 {
+                        wait_len(&log.dir().join("segments.list"), 64 + 96 * before as u64).await;
                     }
                 }
             }

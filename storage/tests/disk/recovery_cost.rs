@@ -29,9 +29,7 @@ async fn crashed(root: &Path, count: u64) -> (u64, PathBuf) {
     let written = log.stats().bytes;
     let file = segment_files(log.dir()).pop().unwrap();
     // Space is reserved ahead in the background.
-    while std::fs::metadata(&file).unwrap().len() < written + 8 * MIB {
-        glommio::timer::sleep(std::time::Duration::from_millis(5)).await;
-    }
+    wait_len(&file, written + 8 * MIB).await;
     (written, file)
 }
 
