@@ -216,7 +216,7 @@ pub(crate) async fn once(
     })
     .await?;
     for _ in 0..RECEIVERS {
-        cluster.grow(args)?;
+        cluster.grow()?;
     }
     cluster.fresh("beside", RECEIVERS).await?;
     let staying = &cluster.servers()[1..];

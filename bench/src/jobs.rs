@@ -137,7 +137,7 @@ impl Waiting {
             "pausing the controller",
             self.cluster.client().pause_rebalance(Some(true)).await,
         )?;
-        self.cluster.grow(&args.cluster)?;
+        self.cluster.grow()?;
         for _ in 0..REPEATS {
             moves::reclaimed(&self.cluster).await?;
             let moved = moves::all(&self.cluster, TOPIC).await?;

@@ -3,7 +3,6 @@
 //! What this crate keeps true: it imports nothing of the node; figures come from histograms of every
 //! sample; a run that loses a record fails.
 
-mod admin;
 pub mod check;
 pub mod children;
 pub mod copy;
@@ -23,8 +22,6 @@ pub mod node;
 pub mod once;
 pub mod peers;
 pub mod plot;
-#[path = "../../scripts/ports.rs"]
-mod ports;
 pub mod produce;
 mod raw;
 pub mod replay;

@@ -1,21 +1,8 @@
-//! Nodes of a benchmark's own cluster, as processes of the `narad` program.
-//!
-//! What this file keeps true: every process that is started here is ended here, also when the
-//! benchmark fails; data goes to a directory on a real disk and is removed.
+//! A benchmark's own cluster, with errors that name the benchmark's options.
 
-use crate::admin;
-use std::fs::File;
-use std::os::unix::process::CommandExt;
+use nix::sys::signal::Signal;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
-
-/// How long a node may take until it is ready.
-const READY_WITHIN: Duration = Duration::from_secs(60);
-/// How long a node may take to stop before it is killed.
-const STOP_WITHIN: Duration = Duration::from_secs(20);
-/// Between two looks.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+use std::process::{Command, Stdio};
 
 /// What goes wrong with the nodes.
 #[derive(Debug, thiserror::Error)]
@@ -38,16 +25,9 @@ pub enum NodeError {
         /// Why.
         error: std::io::Error,
     },
-    /// It ended or does not answer.
-    #[error("node {id} is not ready: {why}; its log: {log}")]
-    NotReady {
-        /// Which.
-        id: String,
-        /// What was seen.
-        why: String,
-        /// Where it says why.
-        log: PathBuf,
-    },
+    /// A node has no ports, has ended or does not answer.
+    #[error(transparent)]
+    Node(#[from] std::io::Error),
 }
 
 /// Makes an authority in `dir`, and runs `narad cert` with each of these arguments.
@@ -60,257 +40,106 @@ pub(crate) fn certificates(narad: &Path, dir: &Path, holders: &[&[&str]]) -> std
     Ok(())
 }
 
-/// One running node.
-#[derive(Debug)]
-pub struct Node {
-    id: String,
-    command: Command,
-    child: Child,
-    listen: String,
-    http: String,
-    log: PathBuf,
-}
-
-/// A cluster of founding members; ended and removed when dropped.
+/// Running nodes, which are stopped in order when this is dropped.
 #[derive(Debug)]
 pub struct Cluster {
-    dir: PathBuf,
-    nodes: Vec<Node>,
+    launched: narad_launch::Cluster,
     /// Leave the directory, for its logs.
     pub keep: bool,
 }
 
 impl Cluster {
     /// Starts `count` founding members with their data below `dir` and waits until they are ready.
-    ///
-    /// # Errors
-    /// [`NodeError`]; whatever was started is ended.
     pub fn start(program: &Path, dir: &Path, count: usize) -> Result<Self, NodeError> {
         Self::start_with(program, dir, count, &[])
     }
 
     /// As [`Cluster::start`], with further arguments for every node.
-    ///
-    /// # Errors
-    /// [`NodeError`]; whatever was started is ended.
     pub fn start_with(
         program: &Path,
         dir: &Path,
         count: usize,
         more: &[&str],
     ) -> Result<Self, NodeError> {
-        let dir = dir.join(format!("narad-bench-{}", std::process::id()));
-        let at = |path: &Path, error| NodeError::Directory {
-            path: path.to_owned(),
-            error,
-        };
-        std::fs::create_dir_all(&dir).map_err(|error| at(&dir, error))?;
+        let path = dir.join(format!("narad-bench-{}", std::process::id()));
+        let mut launched = narad_launch::Cluster::try_new(&program.to_string_lossy(), path.clone())
+            .map_err(|error| NodeError::Directory { path, error })?;
+        launched.try_add_founders("b", count, more)?;
         let mut cluster = Self {
-            dir: dir.clone(),
-            nodes: Vec::new(),
+            launched,
             keep: false,
         };
-        let mut ports = Vec::new();
-        for _ in 0..count {
-            let first = crate::ports::claim().map_err(|error| at(&dir, error))?;
-            ports.push([first, first + 1, first + 2]);
-        }
-        let name = |index: usize| format!("b{}", index + 1);
-        let peers: Vec<String> = (0..count)
-            .map(|index| format!("{}=127.0.0.1:{}", name(index), ports[index][0]))
-            .collect();
-        for (index, ports) in ports.iter().enumerate() {
-            let node = launch(
-                program,
-                &dir,
-                &name(index),
-                *ports,
-                ["--peers", &peers.join(",")],
-                more,
-            )?;
-            cluster.nodes.push(node);
-        }
-        for node in &mut cluster.nodes {
-            node.wait_ready()?;
-        }
+        cluster.start_from(0)?;
         Ok(cluster)
     }
 
+    fn start_from(&mut self, first: usize) -> Result<(), NodeError> {
+        let nodes = &mut self.launched.nodes[first..];
+        for node in &mut *nodes {
+            node.has_own_group = true;
+            let program = node.program.clone().into();
+            node.try_start()
+                .map_err(|error| NodeError::Start { program, error })?;
+        }
+        Ok(nodes
+            .iter_mut()
+            .try_for_each(|node| node.try_wait_ready())?)
+    }
+
     /// Starts one more node, which joins.
-    ///
-    /// # Errors
-    /// [`NodeError`].
-    pub fn join(&mut self, program: &Path) -> Result<(), NodeError> {
-        let first = crate::ports::claim().map_err(|error| NodeError::Directory {
-            path: self.dir.clone(),
-            error,
-        })?;
-        let id = format!("b{}", self.nodes.len() + 1);
-        self.nodes.push(launch(
-            program,
-            &self.dir,
-            &id,
-            [first, first + 1, first + 2],
-            ["--join", &self.nodes[0].listen],
-            &[],
-        )?);
-        self.nodes.last_mut().expect("pushed").wait_ready()
+    pub fn join(&mut self) -> Result<(), NodeError> {
+        let servers = self.servers();
+        let id = format!("b{}", servers.len() + 1);
+        let at = self.launched.try_add(&id, &["--join", &servers[0]])?;
+        self.start_from(at)
     }
 
     /// Stops the first node in order and starts it again, without waiting until it is ready.
     pub(crate) fn restart_first(&mut self) -> Result<(), NodeError> {
-        let node = &mut self.nodes[0];
-        node.signal(nix::sys::signal::Signal::SIGTERM);
-        let began = Instant::now();
-        while node.running() {
-            if began.elapsed() >= STOP_WITHIN {
-                return Err(NodeError::NotReady {
-                    id: node.id.clone(),
-                    why: "it does not stop".into(),
-                    log: node.log.clone(),
-                });
-            }
-            // This wait is part of a measured time.
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        node.child = node.command.spawn().map_err(|error| NodeError::Start {
-            program: node.command.get_program().into(),
-            error,
-        })?;
-        Ok(())
+        let node = &mut self.launched.nodes[0];
+        node.signal(Signal::SIGTERM);
+        node.try_wait_end()?;
+        Ok(node.try_start()?)
     }
 
     /// Addresses for clients.
-    #[must_use]
     pub fn servers(&self) -> Vec<String> {
-        self.nodes.iter().map(|node| node.listen.clone()).collect()
+        self.launched.addrs()
     }
 
     /// Ids and processes, in order.
     pub fn processes(&self) -> impl Iterator<Item = (String, u32)> {
-        self.nodes
-            .iter()
-            .map(|node| (node.id.clone(), node.child.id()))
+        self.ids().into_iter().zip(self.pids())
     }
 
     /// Ids in order.
-    #[must_use]
     pub fn ids(&self) -> Vec<String> {
-        self.nodes.iter().map(|node| node.id.clone()).collect()
+        self.launched.ids()
     }
 
     /// Process ids in order.
-    #[must_use]
     pub fn pids(&self) -> Vec<u32> {
-        self.nodes.iter().map(|node| node.child.id()).collect()
+        let nodes = self.launched.nodes.iter();
+        nodes.map(|node| node.pid() as u32).collect()
     }
 
     /// Where data and logs are.
-    #[must_use]
     pub fn dir(&self) -> &Path {
-        &self.dir
+        &self.launched.dir
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        for node in &mut self.nodes {
-            node.signal(nix::sys::signal::Signal::SIGTERM);
-        }
-        let began = Instant::now();
-        for node in &mut self.nodes {
-            while node.running() && began.elapsed() < STOP_WITHIN {
-                std::thread::sleep(LOOK_EVERY);
-            }
-            if node.running() {
-                eprintln!("node {} did not stop, killing it", node.id);
-                let _ = node.child.kill();
-                let _ = node.child.wait();
-            }
-        }
-        if !self.keep
-            && let Err(error) = std::fs::remove_dir_all(&self.dir)
+        self.launched.keep = self.keep;
+        let nodes = &mut self.launched.nodes;
+        nodes.retain_mut(|node| node.runs());
+        nodes.iter().for_each(|node| node.signal(Signal::SIGTERM));
+        for error in nodes
+            .iter_mut()
+            .filter_map(|node| node.try_wait_end().err())
         {
-            eprintln!("{} is left behind: {error}", self.dir.display());
-        }
-    }
-}
-
-fn launch(
-    program: &Path,
-    dir: &Path,
-    id: &str,
-    [listen, bulk, http]: [u16; 3],
-    cluster: [&str; 2],
-    more: &[&str],
-) -> Result<Node, NodeError> {
-    let home = dir.join(id);
-    let log = dir.join(format!("{id}.log"));
-    let at = |path: &Path, error| NodeError::Directory {
-        path: path.to_owned(),
-        error,
-    };
-    std::fs::create_dir_all(&home).map_err(|error| at(&home, error))?;
-    let out = File::create(&log).map_err(|error| at(&log, error))?;
-    let err = out.try_clone().map_err(|error| at(&log, error))?;
-    let mut command = Command::new(program);
-    let child = command
-        .args(["serve", "--node-id", id, "--cpus", "none", "--shards", "1"])
-        .arg("--data-dir")
-        .arg(&home)
-        .args(["--listen", &format!("127.0.0.1:{listen}")])
-        .args(["--bulk", &format!("127.0.0.1:{bulk}")])
-        .args(["--http", &format!("127.0.0.1:{http}")])
-        .args(cluster)
-        .args(more)
-        // A group of their own: ctrl-c in the terminal reaches the benchmark, which ends them.
-        .process_group(0)
-        .stdin(Stdio::null())
-        .stdout(out)
-        .stderr(err)
-        .spawn()
-        .map_err(|error| NodeError::Start {
-            program: program.to_owned(),
-            error,
-        })?;
-    Ok(Node {
-        id: id.to_owned(),
-        command,
-        child,
-        listen: format!("127.0.0.1:{listen}"),
-        http: format!("127.0.0.1:{http}"),
-        log,
-    })
-}
-
-impl Node {
-    fn running(&mut self) -> bool {
-        matches!(self.child.try_wait(), Ok(None))
-    }
-
-    fn signal(&mut self, signal: nix::sys::signal::Signal) {
-        if self.running() {
-            let pid = i32::try_from(self.child.id()).expect("a pid fits");
-            let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), signal);
-        }
-    }
-
-    fn wait_ready(&mut self) -> Result<(), NodeError> {
-        let began = Instant::now();
-        loop {
-            let why = match admin::ready(&self.http) {
-                Ok(true) => return Ok(()),
-                Ok(false) => "it says so itself".to_owned(),
-                Err(error) => error.to_string(),
-            };
-            if !self.running() || began.elapsed() >= READY_WITHIN {
-                return Err(NodeError::NotReady {
-                    id: self.id.clone(),
-                    why,
-                    log: self.log.clone(),
-                });
-            }
-            std::thread::sleep(LOOK_EVERY);
+            eprintln!("{error}");
         }
     }
 }

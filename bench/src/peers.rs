@@ -67,7 +67,7 @@ pub struct PeersArgs {
 pub async fn run(args: &PeersArgs, stop: &Stop) -> Result<(String, BarReport), RigError> {
     args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);
-    let (port, mut bars) = (crate::ports::claim()?, Vec::new());
+    let (port, mut bars) = (narad_launch::ports::claim()?, Vec::new());
     let sides = [
         format!("Narad {}, every record synced", env!("CARGO_PKG_VERSION")),
         Kind::Redis.describe(&args.cluster.dir, port)?,

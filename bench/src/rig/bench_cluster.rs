@@ -146,9 +146,9 @@ impl Measured {
     }
 
     /// Lets one more node join a cluster of its own.
-    pub(crate) fn grow(&mut self, args: &ClusterArgs) -> Result<(), RigError> {
+    pub(crate) fn grow(&mut self) -> Result<(), RigError> {
         let own = self.own.as_mut().expect("a cluster of its own");
-        own.join(&crate::freeze::program(args.narad.as_ref()))?;
+        own.join()?;
         (self.servers, self.cpu) = (own.servers(), Cpu::of(own.pids()));
         Ok(())
     }

@@ -5,8 +5,8 @@
 
 use super::bench_cluster::Measured;
 use super::{RigError, call};
-use crate::admin;
 use narad_core::ids::PartitionIndex;
+use narad_launch::http;
 use narad_wire::client::{Client, MoveView};
 use narad_wire::error::ErrorCode;
 use std::cell::Cell;
@@ -112,10 +112,10 @@ pub async fn reclaimed(cluster: &Measured) -> Result<(), RigError> {
     let until = Instant::now() + RECLAIMED_WITHIN;
     for member in members {
         while Instant::now() < until {
-            let http = member.http_addr.clone();
-            let held = move || admin::metric(&http, HELD_COPIES);
-            let held = glommio::executor().spawn_blocking(held).await;
-            if !matches!(held, Ok(Some(held)) if held > 0.0) {
+            let addr = member.http_addr.clone();
+            let ask = move || http::request(&addr, None, "GET /metrics", "", "");
+            let answer = glommio::executor().spawn_blocking(ask).await;
+            if !answer.is_ok_and(|(_, metrics)| http::metric(&metrics, HELD_COPIES) > Some(0)) {
                 break;
             }
             glommio::timer::sleep(LOOK_EVERY).await;

@@ -5,16 +5,13 @@
 use crate::disk::{Disk, list, name};
 use crate::history::{Excuse, Key, ORDERLY, Recorder, Span, Time, now, say};
 use crate::steps::{self, Steps};
-use crate::{access, sandbox, setup};
-use narad_wire::tls::rustls;
-use nix::sys::signal::{Signal, kill};
+use crate::{access, setup};
+use narad_launch::{Node, http};
+use nix::sys::signal::Signal;
 use rand::prelude::*;
-use std::fs::{self, File};
-use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, ExitStatus};
-use std::time::Duration;
+use std::process::ExitStatus;
 
 /// Acks are durable within about 100 ms on a quiet disk; a busy machine gets a hundred times that.
 const ACK_GRACE_US: Time = 10_000_000;
@@ -34,7 +31,8 @@ pub(crate) struct Machine {
     enter: String,
     recorder: Recorder,
     steps: Steps,
-    child: Option<Child>,
+    /// The latest start, until its end has been seen.
+    node: Option<Node>,
     stopping: bool,
     restore: bool,
     crashed: Option<Time>,
@@ -48,11 +46,6 @@ pub(crate) struct Machine {
 pub(crate) fn key_of(path: &Path) -> Option<Key> {
     let (topic, rest) = name(path).strip_prefix('t')?.split_once("-p")?;
     Some((topic.parse().ok()?, rest.split('-').next()?.parse().ok()?))
-}
-
-fn exchange(mut stream: impl Read + Write, request: &str) -> std::io::Result<String> {
-    stream.write_all(request.as_bytes())?;
-    std::io::read_to_string(stream)
 }
 
 impl Machine {
@@ -73,7 +66,7 @@ impl Machine {
             enter,
             recorder,
             steps,
-            child: None,
+            node: None,
             stopping: false,
             restore: false,
             crashed: None,
@@ -88,7 +81,7 @@ impl Machine {
     }
 
     pub(crate) fn pid(&self) -> u32 {
-        self.child.as_ref().unwrap().id()
+        self.node.as_ref().unwrap().pid() as u32
     }
 
     pub(crate) fn data(&self) -> PathBuf {
@@ -109,8 +102,8 @@ impl Machine {
 
     /// Starts the node unless it runs.
     pub(crate) fn start(&mut self) {
-        if let Some(child) = &mut self.child {
-            let Some(status) = child.try_wait().unwrap() else {
+        if let Some(node) = &mut self.node {
+            let Some(status) = node.take_end() else {
                 return;
             };
             self.ended(status);
@@ -121,30 +114,25 @@ impl Machine {
         if let Some(at) = self.crashed.take() {
             self.excuse("not yet durable at a crash", at);
         }
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(self.disk.dir.with_extension("log"))
-            .unwrap();
-        let child = sandbox::command(&self.enter)
-            .arg(&self.program)
-            .args(setup::node_args(self.host, self.generation, self.hosts))
-            .arg("--data-dir")
-            .arg(self.data())
-            .args(std::mem::take(&mut self.restore).then_some("--restored"))
-            .env_remove("NARAD_CONFIG")
+        let mut node = Node::new(&self.program, &self.id(), &self.data(), 0);
+        node.log_file = self.disk.dir.with_extension("log");
+        node.starter = self.enter.split(' ').map(String::from).collect();
+        node.set_all(&setup::node_args(self.host, self.generation, self.hosts));
+        if std::mem::take(&mut self.restore) {
+            node.set_all(&["--restored"]);
+        }
+        node.next_env = vec![
             // Earlier releases refuse the flag.
-            .env("NARAD_MOVERS", "2")
-            .env("NARAD_STEP_SOCKET", steps::socket(&self.id()))
-            .env("NARAD_CLOCK_FILE", self.clock())
-            .stdout(log.try_clone().unwrap())
-            .stderr(log)
-            .spawn();
-        (self.child, self.stopping) = (Some(child.unwrap()), false);
+            ("NARAD_MOVERS".into(), "2".into()),
+            ("NARAD_STEP_SOCKET".into(), steps::socket(&self.id())),
+            ("NARAD_CLOCK_FILE".into(), self.clock()),
+        ];
+        node.start();
+        (self.node, self.stopping) = (Some(node), false);
     }
 
     fn ended(&mut self, status: ExitStatus) {
-        self.child = None;
+        self.node = None;
         let (id, log) = (self.id(), self.log());
         let last = log.lines().rev().take(3).collect::<Vec<_>>().join(" / ");
         let dismissed = self.recorder.get().dismissed.contains(&id);
@@ -223,21 +211,20 @@ impl Machine {
             self.stopping = true;
             self.excuse(ORDERLY, now());
         }
-        if let Some(child) = &self.child {
-            kill(nix::unistd::Pid::from_raw(child.id() as i32), signal).unwrap();
+        if let Some(node) = &self.node {
+            node.signal(signal);
         }
     }
 
     pub(crate) fn kill(&mut self) {
-        let Some(mut child) = self.child.take() else {
+        let Some(mut node) = self.node.take() else {
             return;
         };
-        if let Some(status) = child.try_wait().unwrap() {
+        if let Some(status) = node.take_end() {
             return self.ended(status);
         }
         self.crashed.get_or_insert_with(now);
-        child.kill().unwrap();
-        child.wait().unwrap();
+        node.kill();
     }
 
     /// The node and its drive stop in the same moment; [`Self::reboot`] follows.
@@ -257,21 +244,20 @@ impl Machine {
             .count("disks: unflushed blocks dropped", dropped);
     }
 
-    fn get(&self, path: &str) -> std::io::Result<String> {
-        let stream = TcpStream::connect(setup::http_addr(self.host))?;
-        stream.set_read_timeout(Some(Duration::from_secs(5)))?;
-        let request = format!("GET {path} HTTP/1.1\r\nHost: narad\r\nConnection: close\r\n\r\n");
-        let Some(tls) = access::tls() else {
-            return exchange(stream, &request);
-        };
-        let name = "node.narad.internal".try_into().unwrap();
-        let session = rustls::ClientConnection::new(tls.current().client.clone(), name).unwrap();
-        exchange(rustls::StreamOwned::new(session, stream), &request)
+    fn get(&self, path: &str) -> std::io::Result<(u16, String)> {
+        let tls = access::tls().map(|tls| tls.current().client.clone());
+        http::request(
+            &setup::http_addr(self.host),
+            tls,
+            &format!("GET {path}"),
+            "",
+            "",
+        )
     }
 
     pub(crate) fn ready(&self) -> Result<(), String> {
         match self.get("/readyz") {
-            Ok(answer) if answer.starts_with("HTTP/1.1 200") && !self.stopping => Ok(()),
+            Ok((200, _)) if !self.stopping => Ok(()),
             other => Err(format!("not ready: {}: {other:?}", self.id())),
         }
     }
@@ -282,12 +268,8 @@ impl Machine {
     }
 
     pub(crate) fn counter(&self, name: &str) -> u64 {
-        let (metrics, name) = (
-            self.get("/metrics").unwrap(),
-            format!("narad_{name}_total "),
-        );
-        let value = metrics.lines().find_map(|line| line.strip_prefix(&name));
-        value.expect(&name).parse().unwrap()
+        let (_, metrics) = self.get("/metrics").unwrap();
+        http::metric(&metrics, &format!("narad_{name}_total")).expect(name)
     }
 
     /// Tells the recorder which handovers the node has given up. The metric names no partition and ends with its process.

@@ -1,6 +1,7 @@
 //! Help pages are short, and the options that they leave out still work and are in completions and manual pages.
 
-use crate::support::{Dir, fails, narad, ok};
+use crate::setup::fails;
+use crate::support::commands::{narad, ok};
 use clap::{Command, CommandFactory};
 use narad::cli::args::Cli;
 use std::collections::BTreeSet;
@@ -118,7 +119,7 @@ fn the_short_form_keeps_long_explanations() {
 
 #[test]
 fn options_that_a_page_leaves_out_are_accepted_completed_and_in_the_manual_pages() {
-    let dir = Dir::new("man");
+    let dir = tempfile::tempdir().unwrap();
     ok("", &["man", dir.path().to_str().unwrap()]);
     let bash = ok("", &["completions", "bash"]);
     for (words, command) in commands() {

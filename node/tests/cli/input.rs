@@ -1,7 +1,7 @@
 //! What users hand to a command is understood or named: lines, contexts and settings.
 
-use crate::one_node;
-use crate::support::{Dir, fails, narad, ok};
+use crate::setup::{fails, founding, produce};
+use crate::support::commands::{narad, ok};
 use std::io::Write;
 use std::process::{Command, Stdio};
 
@@ -42,8 +42,7 @@ fn ends((code, printed): (Option<i32>, String), wanted: i32, part: &str) {
 
 #[test]
 fn wide_text_is_named_and_binary_records_are_stored() {
-    let dir = Dir::new("wide");
-    let (_nodes, server) = one_node(&dir);
+    let (cluster, server) = founding(1, &[]);
     ok(&server, &["topic", "create", "t", "--partitions", "1"]);
     let produce =
         |flags: &[&str], input: &[u8]| fed(narad(&server, &["produce", "t"]).args(flags), input);
@@ -52,7 +51,7 @@ fn wide_text_is_named_and_binary_records_are_stored() {
             ends(produce(&[], &bytes), 1, name);
         }
     }
-    let file = dir.path().join("input");
+    let file = cluster.dir.join("input");
     for (name, bytes) in wide("{\"value\":1}\r\n") {
         std::fs::write(&file, &bytes).unwrap();
         ends(
@@ -89,8 +88,7 @@ fn wide_text_is_named_and_binary_records_are_stored() {
 
 #[test]
 fn an_option_in_a_line_is_refused_by_name() {
-    let dir = Dir::new("options");
-    let (_nodes, server) = one_node(&dir);
+    let (_cluster, server) = founding(1, &[]);
     ok(&server, &["topic", "create", "t", "--partitions", "1"]);
     let produce = |line: &str| {
         fed(
@@ -128,13 +126,14 @@ fn an_option_in_a_line_is_refused_by_name() {
 
 #[test]
 fn a_context_that_cannot_be_followed_is_an_error_and_can_be_repaired() {
-    let dir = Dir::new("contexts");
-    let (_nodes, server) = one_node(&dir);
-    let file = dir.path().join("narad/contexts.toml");
+    let (cluster, server) = founding(1, &[]);
+    let file = cluster.dir.join("narad/contexts.toml");
     let with = |variable: (&str, &str), words: &str| {
         let mut command = narad("", &words.split(' ').collect::<Vec<_>>());
         fed(
-            command.env("XDG_CONFIG_HOME", dir.path()).envs([variable]),
+            command
+                .env("XDG_CONFIG_HOME", &cluster.dir)
+                .envs([variable]),
             b"",
         )
     };
@@ -205,7 +204,7 @@ fn a_context_that_cannot_be_followed_is_an_error_and_can_be_repaired() {
 
 #[test]
 fn a_file_of_settings_is_read_whole_or_named() {
-    let dir = Dir::new("settings");
+    let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("narad.toml");
     let check = |bytes: &[u8], part: &str| {
         std::fs::write(&file, bytes).unwrap();
@@ -227,13 +226,12 @@ fn a_file_of_settings_is_read_whole_or_named() {
 
 #[test]
 fn wide_contexts_and_secrets_are_named() {
-    let dir = Dir::new("secrets");
-    let (_nodes, server) = one_node(&dir);
+    let (cluster, server) = founding(1, &[]);
     let (secret, contexts) = (
-        dir.path().join("secret"),
-        dir.path().join("narad/contexts.toml"),
+        cluster.dir.join("secret"),
+        cluster.dir.join("narad/contexts.toml"),
     );
-    std::fs::create_dir(dir.path().join("narad")).unwrap();
+    std::fs::create_dir(cluster.dir.join("narad")).unwrap();
     for (name, bytes) in wide("# correct horse\r\n") {
         std::fs::write(&secret, &bytes).unwrap();
         for flag in ["--password-file", "--token-file"] {
@@ -250,6 +248,6 @@ fn wide_contexts_and_secrets_are_named() {
         );
         std::fs::write(&contexts, &bytes).unwrap();
         let mut list = narad(&server, &["context", "list"]);
-        ends(fed(list.env("XDG_CONFIG_HOME", dir.path()), b""), 1, name);
+        ends(fed(list.env("XDG_CONFIG_HOME", &cluster.dir), b""), 1, name);
     }
 }

@@ -3,29 +3,24 @@
 //! What this file keeps true: exit codes, hints and JSON fields are an interface; a command that is
 //! refused leaves nothing behind.
 
+#[path = "../support/mod.rs"]
+mod support;
+
 mod help;
 mod input;
 mod manual;
+mod setup;
 mod spread;
-mod support;
 mod work;
 
+use narad_launch::process::signal;
 use serde_json::Value;
+use setup::{fails, founding, produce, window};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, ChildStdout, Stdio};
-use support::{
-    Dir, Node, NodeSpec, fails, founding, free_ports, narad, ok, produce, run, signal, window,
-};
-
-// As `build.rs` asks the linker to.
-narad_wire::runtime_hooks!();
-
-fn one_node(dir: &Dir) -> (Vec<Node>, String) {
-    let nodes = founding(dir, 1);
-    let server = nodes[0].spec.addr();
-    (nodes, server)
-}
+use support::commands::{narad, ok, output};
+use support::{Node, free_ports};
 
 fn json_lines(text: &str) -> Vec<Value> {
     text.lines()
@@ -65,7 +60,7 @@ fn wrong_usage_exits_with_2() {
 
 #[test]
 fn a_wrong_address_says_what_to_do() {
-    let [port] = free_ports();
+    let port = free_ports();
     let server = format!("127.0.0.1:{port}");
     let error = fails(&server, 1, &["topic", "list", "--timeout", "5"]);
     assert!(
@@ -89,8 +84,7 @@ fn completions_are_printed_without_a_node() {
 
 #[test]
 fn topics_live_and_die() {
-    let dir = Dir::new("topics");
-    let (_nodes, server) = one_node(&dir);
+    let (_cluster, server) = founding(1, &[]);
     let error = fails(&server, 1, &["topic", "describe", "orders"]);
     assert!(
         error.contains("orders") && error.contains("hint"),
@@ -113,7 +107,7 @@ fn topics_live_and_die() {
     assert!(ok(&server, &["topic", "describe", "orders"]).contains("n1"));
     let alter = |visibility: &str| {
         let change = ["--visibility-ms", visibility, "--json"];
-        run(
+        output(
             &server,
             &[&["topic", "alter", "orders"], &change[..]].concat(),
         )
@@ -159,8 +153,7 @@ fn watching_fits_a_small_window(server: &str) {
 
 #[test]
 fn what_is_produced_is_consumed_and_replayed() {
-    let dir = Dir::new("records");
-    let (_nodes, server) = one_node(&dir);
+    let (_cluster, server) = founding(1, &[]);
     let error = fails(
         &server,
         1,
@@ -235,10 +228,9 @@ fn what_is_produced_is_consumed_and_replayed() {
 
 #[test]
 fn a_line_that_is_too_long_is_named_and_the_ones_before_are_kept() {
-    let dir = Dir::new("long");
-    let (_nodes, server) = one_node(&dir);
+    let (cluster, server) = founding(1, &[]);
     ok(&server, &["topic", "create", "t", "--partitions", "1"]);
-    let file = dir.path().join("input");
+    let file = cluster.dir.join("input");
     let mut text = b"short\n".to_vec();
     text.extend(vec![b'x'; 3 << 20]);
     std::fs::write(&file, text).expect("written");
@@ -250,8 +242,7 @@ fn a_line_that_is_too_long_is_named_and_the_ones_before_are_kept() {
 
 #[test]
 fn generated_records_and_keys() {
-    let dir = Dir::new("generated");
-    let (_nodes, server) = one_node(&dir);
+    let (_cluster, server) = founding(1, &[]);
     ok(&server, &["topic", "create", "t", "--partitions", "4"]);
     let told = ok(
         &server,
@@ -320,8 +311,7 @@ const REPLAY: [&str; 7] = ["replay", "t", "--partition", "0", "--from", "0", "--
 
 #[test]
 fn readers_that_go_away_end_a_command_and_signals_fail_it_and_nothing_is_lost() {
-    let dir = Dir::new("pipe");
-    let (_nodes, server) = one_node(&dir);
+    let (_cluster, server) = founding(1, &[]);
     ok(&server, &["topic", "create", "t", "--partitions", "1"]);
     let all = 60_000;
     ok(
@@ -362,8 +352,7 @@ fn readers_that_go_away_end_a_command_and_signals_fail_it_and_nothing_is_lost() 
 
 #[test]
 fn ctrl_c_ends_follow_with_its_totals_and_fails_produce() {
-    let dir = Dir::new("follow");
-    let (_nodes, server) = one_node(&dir);
+    let (_cluster, server) = founding(1, &[]);
     ok(&server, &["topic", "create", "t", "--partitions", "1"]);
     let mut input = narad(&server, &["produce", "t"])
         .stdin(Stdio::piped())
@@ -391,46 +380,30 @@ fn ctrl_c_ends_follow_with_its_totals_and_fails_produce() {
 
 #[test]
 fn a_node_that_cannot_start_says_why_and_changes_nothing() {
-    let dir = Dir::new("refused");
-    let (nodes, server) = one_node(&dir);
+    let (mut cluster, server) = founding(1, &[]);
     ok(&server, &["topic", "create", "t", "--partitions", "1"]);
     produce(&server, "t", "kept\n");
-    let spec = nodes[0].spec.clone();
-    let refused = |spec: &NodeSpec, says: &str| {
-        let output = spec.command().output().expect("narad runs");
+    let (dir, port) = (cluster.nodes[0].dir.clone(), cluster.nodes[0].port);
+    let refused = |id: &str, dir: &std::path::Path, port: u16, says: &str| {
+        let mut node = Node::new(env!("CARGO_BIN_EXE_narad"), id, dir, port);
+        node.set("--peers", &format!("{id}={}", node.addr()));
+        let mut command = node.command();
+        narad_launch::process::limit_time(&mut command, support::HANG);
+        let output = command.output().expect("narad runs");
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(!output.status.success(), "{text}");
+        assert!(output.status.code() > Some(0), "{text}");
         assert!(text.contains(says), "'{says}' is missing in: {text}");
     };
-    let other_ports = free_ports();
-    let peers = format!("n1=127.0.0.1:{}", other_ports[0]);
-    let second = NodeSpec {
-        ports: other_ports,
-        more: vec!["--peers".into(), peers],
-        ..spec.clone()
-    };
-    refused(&second, spec.dir.to_str().expect("a path"));
-    let port_taken = NodeSpec {
-        dir: dir.path().join("fresh"),
-        ..spec.clone()
-    };
-    refused(&port_taken, &spec.ports[0].to_string());
+    refused("n1", &dir, free_ports(), dir.to_str().unwrap());
+    refused("n1", &cluster.dir.join("fresh"), port, &port.to_string());
     assert_eq!(
         ok(&server, &["consume", "t", "--no-ack"]),
         "kept\n",
         "the node was not disturbed"
     );
-    for node in nodes {
-        assert!(node.stop(), "SIGTERM is a clean end");
-    }
-    let other_node = NodeSpec {
-        id: "n9".into(),
-        more: vec!["--peers".into(), format!("n9=127.0.0.1:{}", spec.ports[0])],
-        ..spec.clone()
-    };
-    refused(&other_node, "n1");
-    let mut again = spec.start();
-    again.wait_ready();
+    assert!(cluster.nodes[0].stop().success(), "SIGTERM is a clean end");
+    refused("n9", &dir, port, "n1");
+    cluster.start_ready();
     assert_eq!(
         ok(&server, &["consume", "t"]),
         "kept\n",
@@ -440,13 +413,8 @@ fn a_node_that_cannot_start_says_why_and_changes_nothing() {
 
 #[test]
 fn a_drained_founding_member_is_held_by_min_voters() {
-    let dir = Dir::new("minvoters");
-    let nodes = founding(&dir, 3);
-    let server = nodes
-        .iter()
-        .map(|node| node.spec.addr())
-        .collect::<Vec<_>>()
-        .join(",");
+    let (cluster, _) = founding(3, &[]);
+    let server = cluster.addrs().join(",");
     ok(&server, &["topic", "create", "t", "--partitions", "6"]);
     ok(
         &server,
@@ -495,6 +463,6 @@ fn a_drained_founding_member_is_held_by_min_voters() {
     );
     let all = ok(&server, &["consume", "t"]);
     assert_eq!(values(&all).len(), 1000, "every record is still there");
-    assert!(run(&server, &["cluster", "plan"]).status.success());
+    assert!(output(&server, &["cluster", "plan"]).status.success());
     assert!(ok(&server, &["cluster", "moves"]).contains("flipped"));
 }

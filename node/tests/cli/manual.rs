@@ -1,6 +1,5 @@
 //! The manual has no dead link, in the repository and as the packages lay it out.
 
-use crate::support::Dir;
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -88,7 +87,7 @@ fn the_pages_of_the_repository_have_no_dead_link() {
 /// `scripts/package.sh` makes the same directory for the tarball, and checks that the .deb has it unchanged.
 #[test]
 fn the_packaged_manual_has_every_page_and_no_dead_link() {
-    let dir = Dir::new("manual");
+    let dir = tempfile::tempdir().unwrap();
     output(Command::new(repository().join("scripts/manual.sh")).arg(dir.path()));
     let files = dir.path().read_dir().unwrap();
     let pages: Vec<_> = files
@@ -111,7 +110,7 @@ fn the_packaged_manual_has_every_page_and_no_dead_link() {
 
 #[test]
 fn missing_files_and_headings_and_links_out_of_the_manual_are_found() {
-    let dir = Dir::new("dead-links");
+    let dir = tempfile::tempdir().unwrap();
     let page = dir.path().join("a.md");
     let text =
         "# A `b`, c\n[1](#a-b-c) [2](a.md#a-b-c) [3](b.md) [4](a.md#d) [5](..) `[6](e.md)`\n";

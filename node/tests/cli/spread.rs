@@ -1,6 +1,8 @@
 //! Records without a key reach every node, shard and partition.
 
-use crate::support::{Dir, PATIENCE, founding_with, ok};
+use crate::setup::founding;
+use crate::support::PATIENCE;
+use crate::support::commands::ok;
 use serde_json::Value;
 use std::time::Instant;
 
@@ -13,9 +15,8 @@ fn counts(server: &str, topic: &str) -> Vec<u64> {
 
 #[test]
 fn a_long_input_fills_all_partitions_alike_and_a_short_one_stays_together() {
-    let dir = Dir::new("spread");
-    let nodes = founding_with(&dir, 2, &["--shards", "2"]);
-    let (server, began) = (nodes[0].spec.addr(), Instant::now());
+    let (_cluster, server) = founding(2, &["--shards=2"]);
+    let began = Instant::now();
     // An owner that is slow to connect is left out for a while, so a busy machine may need another round.
     for round in 0.. {
         let topic = format!("t{round}");
@@ -44,9 +45,7 @@ fn a_long_input_fills_all_partitions_alike_and_a_short_one_stays_together() {
 
 #[test]
 fn short_runs_reach_every_node_and_partition_and_no_other_cluster() {
-    let dir = Dir::new("spread-short");
-    let mut nodes = founding_with(&dir, 2, &[]);
-    let server = nodes[0].spec.addr();
+    let (mut cluster, server) = founding(2, &[]);
     ok(&server, &["topic", "create", "t", "--partitions", "4"]);
     // By chance, one node would get fewer than two of so many less than once in a billion tests.
     let produce_one = || ok(&server, &["produce", "t", "--count", "1", "--size", "1"]);
@@ -55,12 +54,15 @@ fn short_runs_reach_every_node_and_partition_and_no_other_cluster() {
     assert!(spread.iter().all(|count| *count > 0), "{spread:?}");
 
     // A node of another cluster takes over the address, the node's name and the topic's.
-    let mut spec = nodes.pop().unwrap().spec.clone();
-    spec.dir = dir.path().join("other");
-    spec.more = vec!["--peers".into(), format!("n2={}", spec.addr())];
-    let mut other = spec.start();
-    other.wait_ready();
-    ok(&spec.addr(), &["topic", "create", "t", "--partitions", "1"]);
+    let other = cluster.node("n2");
+    other.kill();
+    std::fs::remove_dir_all(&other.dir).unwrap();
+    other.set("--peers", &format!("n2={}", other.addr()));
+    other.start_ready();
+    ok(
+        &other.addr(),
+        &["topic", "create", "t", "--partitions", "1"],
+    );
     (0..10).for_each(|_| drop(produce_one()));
-    assert_eq!(counts(&spec.addr(), "t"), [0]);
+    assert_eq!(counts(&other.addr(), "t"), [0]);
 }

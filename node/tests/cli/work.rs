@@ -2,10 +2,11 @@
 
 mod harmless;
 
-use crate::support::{
-    Dir, LOOK_EVERY, Node, PATIENCE, fails, founding, narad, ok, produce, signal,
-};
-use crate::{json_lines, one_node};
+use crate::json_lines;
+use crate::setup::{fails, founding, produce};
+use crate::support::Cluster;
+use crate::support::commands::{narad, ok, output};
+use narad_launch::process::signal;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
@@ -13,7 +14,6 @@ use std::fs::File;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
-use std::time::Instant;
 
 /// Says that it runs, and ends when the test lets it.
 const GATED: &str =
@@ -22,17 +22,12 @@ const GATED: &str =
 const STUCK: &str = "(trap '' TERM; exec sleep 1000) & echo $! >> pids; wait";
 
 struct Queue {
-    nodes: Vec<Node>,
+    cluster: Cluster,
     server: String,
-    dir: Dir,
 }
 
 fn wait_for(what: &str, mut is_so: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !is_so() {
-        assert!(began.elapsed() < PATIENCE, "never: {what}");
-        std::thread::sleep(LOOK_EVERY);
-    }
+    crate::support::wait_for(what, || is_so().then_some(()));
 }
 
 /// Is killed when its test fails.
@@ -59,9 +54,8 @@ impl Worker {
 impl Queue {
     /// A node with the topics `t` and `dead`.
     fn new(settings: &str) -> Self {
-        let dir = Dir::new("work");
-        let (nodes, server) = one_node(&dir);
-        let queue = Self { nodes, server, dir };
+        let (cluster, server) = founding(1, &[]);
+        let queue = Self { cluster, server };
         queue.ok("topic create dead --partitions 1");
         queue.ok(&format!("topic create t --partitions 1 {settings}"));
         queue
@@ -72,7 +66,7 @@ impl Queue {
     }
 
     fn produce_json(&self, records: &[Value]) {
-        let file = self.dir.path().join("records");
+        let file = self.cluster.dir.join("records");
         let lines: String = records.iter().map(|one| format!("{one}\n")).collect();
         std::fs::write(&file, lines).unwrap();
         let args = [
@@ -87,11 +81,11 @@ impl Queue {
 
     fn command(&self, flags: &str, script: &str) -> Command {
         let mut command = narad(&self.server, &["work", "t", "--json"]);
-        let file = |name| File::create(self.dir.path().join(name)).unwrap();
+        let file = |name| File::create(self.cluster.dir.join(name)).unwrap();
         command
             .args(flags.split_whitespace())
             .args(["--", "sh", "-c", script])
-            .current_dir(self.dir.path())
+            .current_dir(&self.cluster.dir)
             .stdout(file("out"))
             .stderr(file("errors"))
             .process_group(0);
@@ -103,7 +97,7 @@ impl Queue {
     }
 
     fn bytes(&self, name: &str) -> Vec<u8> {
-        std::fs::read(self.dir.path().join(name)).unwrap_or_default()
+        std::fs::read(self.cluster.dir.join(name)).unwrap_or_default()
     }
 
     fn text(&self, name: &str) -> String {
@@ -125,7 +119,7 @@ impl Queue {
     }
 
     fn go(&self) {
-        File::create(self.dir.path().join("go")).unwrap();
+        File::create(self.cluster.dir.join("go")).unwrap();
     }
 
     /// Acknowledged, failed, not settled.
@@ -245,7 +239,7 @@ fn a_failure_is_retried_and_its_dead_letter_says_why() {
 fn a_command_that_cannot_run_or_a_wrong_topic_costs_no_delivery() {
     let queue = Queue::new("");
     produce(&queue.server, "t", "a\nb\n");
-    let script = queue.dir.path().join("script");
+    let script = queue.cluster.dir.join("script");
     std::fs::write(&script, "#!/no/such/interpreter\n").unwrap();
     let refused = |topic, program| {
         let args = ["work", topic, "--concurrency", "2", "--", program];
@@ -364,10 +358,8 @@ fn a_lost_lease_is_told_and_a_deleted_topic_ends_the_worker() {
 
 #[test]
 fn jobs_run_once_through_a_move_and_a_restart() {
-    let dir = Dir::new("work-moves");
-    let nodes = founding(&dir, 2);
-    let server = nodes[0].spec.addr();
-    let mut queue = Queue { nodes, server, dir };
+    let (cluster, server) = founding(2, &[]);
+    let mut queue = Queue { cluster, server };
     queue.ok("cluster pause");
     queue.ok("topic create t --partitions 1 --visibility-ms 10m");
     produce(&queue.server, "t", "a\nb\nc\n");
@@ -378,15 +370,13 @@ fn jobs_run_once_through_a_move_and_a_restart() {
     let to = usize::from(owner() == "n1");
     let id = format!("n{}", to + 1);
     wait_for("the partition has moved", || {
-        crate::support::run(&queue.server, &["cluster", "move", "t/0", "--to", &id]);
+        output(&queue.server, &["cluster", "move", "t/0", "--to", &id]);
         owner() == *id
     });
     queue.ok("cluster moves --wait");
-    let node = queue.nodes.remove(to);
-    let spec = node.spec.clone();
-    assert!(node.stop());
+    assert!(queue.cluster.nodes[to].stop().success());
     queue.go();
-    queue.nodes.push(spec.start());
+    queue.cluster.nodes[to].start();
     assert_eq!((worker.code(), queue.totals()), (Some(0), [3, 0, 0]));
     assert_eq!(queue.sorted("began"), ["a1", "b1", "c1"]);
 }

@@ -45,7 +45,7 @@ async fn consume(
 #[test]
 fn a_consume_acks_the_leases_of_its_node_first_and_says_what_became_of_each() {
     let (cluster, addrs) = three_nodes("data-acks");
-    let ids: Vec<String> = cluster.nodes.iter().map(|node| node.id.clone()).collect();
+    let ids = cluster.ids();
     with_client(addrs.clone(), async move |client| {
         let settings = TopicSettingsView {
             max_leases: 1,

@@ -4,7 +4,7 @@
 
 use crate::client::{ask, leases, one_node, topic, with_client};
 use crate::small_disk::small_disk;
-use crate::support::{Cluster, Node, PATIENCE, limit_files, wait_for};
+use crate::support::{Node, PATIENCE, founders, limit_files, wait_for};
 use narad_core::ids::PartitionIndex;
 use narad_core::meta::Setting;
 use narad_wire::client::calls::Settle;
@@ -96,12 +96,7 @@ fn an_idle_partition_gives_back_files_and_space_and_retention_deletes() {
 
 /// The value of a counter or gauge without labels.
 pub(crate) fn metric(node: &Node, name: &str) -> u64 {
-    let text = node
-        .http("GET", "/metrics")
-        .map_or_else(String::new, |(_, text)| text);
-    let mut lines = text.lines().filter_map(|line| line.split_once(' '));
-    let value = lines.find(|(found, _)| *found == name);
-    value.map_or(0, |(_, value)| value.parse().expect("a whole number"))
+    node.metric(name).unwrap_or(0)
 }
 
 /// Flips one bit of a record that is stored in this file, and tells its number.
@@ -127,10 +122,9 @@ fn decay(segment: &Path) -> u64 {
 #[test]
 fn decay_of_a_sealed_segment_is_told_before_a_consumer_meets_it() {
     let settings = ["--scrub-every-ms=1000", "--cache-bytes=65536"];
-    let mut cluster = Cluster::founders("disk-decay", 1, &settings);
+    let mut cluster = founders("disk-decay", 1, &settings);
     cluster.nodes[0].set("--segment-bytes", "1048576");
-    cluster.start_all();
-    cluster.wait_ready();
+    cluster.start_ready();
     let addrs = vec![cluster.nodes[0].addr()];
     let count = 64;
     with_client(addrs.clone(), async move |client| {
@@ -195,12 +189,11 @@ fn decay_of_a_sealed_segment_is_told_before_a_consumer_meets_it() {
 
 #[test]
 fn a_disk_that_fills_up_refuses_produce_early_and_loses_nothing_as_root() {
-    let mut cluster = Cluster::founders("disk-full", 1, &[]);
+    let mut cluster = founders("disk-full", 1, &[]);
     let data = cluster.nodes[0].dir.clone();
     let image = cluster.dir.join("image");
     let mount = small_disk(&image, &data, 420 * MIB);
-    cluster.start_all();
-    cluster.wait_ready();
+    cluster.start_ready();
     let addrs = vec![cluster.nodes[0].addr()];
     let at = data.clone();
     with_client(addrs, async move |client| {

@@ -3,7 +3,7 @@
 //! What this file keeps true: this test speaks as a node would, over the interface between nodes; what
 //! an owner has is recognised by WAL and sequence, wherever the partition has gone.
 
-use crate::client::{text, three_nodes, topic, with_client};
+use crate::client::{eventually, text, three_nodes, topic, with_client};
 use crate::support::PATIENCE;
 use narad_core::ids::{PartitionIndex, PartitionKey, TopicId};
 use narad_schema::peer_capnp::peer;
@@ -114,11 +114,7 @@ fn a_dispatch_that_comes_again_is_recognised_also_after_a_move() {
         let to = members.iter().find(|member| member.id != first.owner);
         let to = to.unwrap().id.clone();
         let index = PartitionIndex(0);
-        let until = Instant::now() + PATIENCE;
-        while let Err(error) = client.move_to("again", index, &to).await {
-            assert!(Instant::now() < until, "{error}");
-            glommio::timer::sleep(Duration::from_millis(100)).await;
-        }
+        eventually(async || client.move_to("again", index, &to).await).await;
         let moved = loop {
             let (_, now) = partition(&client).await;
             if now.owner == to && now.target.is_empty() {

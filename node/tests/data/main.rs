@@ -10,6 +10,7 @@ mod support;
 mod acks;
 mod disk;
 mod dispatch;
+mod idle_partitions;
 mod keys;
 mod nodes;
 mod receipts;

@@ -2,7 +2,8 @@
 //! death of either side.
 
 use crate::client::{ask, drain, text, three_nodes, topic, value, with_client};
-use crate::support::PATIENCE;
+use crate::support::commands::ok;
+use crate::support::{Node, PATIENCE, founders, wait_for};
 use narad_core::ids::{Offset, PartitionIndex};
 use narad_wire::client::calls::ReplayRequest;
 use narad_wire::client::{Client, Produced, TopicSettingsView};
@@ -101,27 +102,21 @@ fn any_node_takes_any_record_and_any_node_delivers_it() {
         }
         assert_eq!(value(&parked.await[0]), "late");
     });
-    nobody_is_asked_for_what_is_here(&cluster, &addrs);
     cluster.nodes.iter_mut().for_each(|node| {
         assert!(node.stop().success(), "{}", node.log());
     });
 }
 
 /// A consumer whose own node gets what it waits for leaves no poll behind at the others with each call.
-fn nobody_is_asked_for_what_is_here(cluster: &crate::support::Cluster, addrs: &[String]) {
+#[test]
+fn nobody_is_asked_for_what_is_here() {
     const ROUNDS: u64 = 50;
-    /// A poll parks so long at its node, and is then begun anew.
-    const PARK_MS: u64 = 500;
-    let asked = || -> u64 {
-        let calls = |node: &crate::support::Node| -> u64 {
-            let text = node.http("GET", "/metrics").expect("it answers").1;
-            let of = |line: &&str| line.starts_with("narad_calls_total{call=\"Consume\"");
-            let count = |line: &str| line.rsplit(' ').next()?.parse::<u64>().ok();
-            text.lines().filter(of).filter_map(count).sum()
-        };
-        cluster.nodes[1..].iter().map(calls).sum()
-    };
-    let (before, began) = (asked(), Instant::now());
+    let mut cluster = founders("data-near", 3, &["--shards=2"]);
+    // A poll that runs out is begun anew, which would make the count depend on the machine's speed.
+    let park = ("NARAD_POLL_PARK_MS".into(), "60000".into());
+    cluster.nodes[0].next_env.push(park);
+    cluster.start_ready();
+    let addrs = cluster.addrs();
     with_client(vec![addrs[0].clone()], async move |client| {
         topic(&client, "near", 6, TopicSettingsView::default()).await;
         let me = client.info().await.unwrap().id;
@@ -141,11 +136,17 @@ fn nobody_is_asked_for_what_is_here(cluster: &crate::support::Cluster, addrs: &[
             assert_eq!(value(&parked.await[0]), name);
         }
     });
-    let more = asked() - before;
-    let ran_out = (addrs.len() as u64 - 1) * (began.elapsed().as_millis() as u64 / PARK_MS);
+    // A call is counted when it ends, and a deleted topic ends the polls that are parked.
+    ok(&addrs[0], &["topic", "delete", "near", "--yes"]);
+    for node in &cluster.nodes[1..] {
+        let ended = r#"narad_calls_total{call="Consume",outcome="unknownTopic""#;
+        wait_for("the parked polls end", || node.metric(ended));
+    }
+    let polls = |node: &Node| node.metric("narad_calls_total{call=\"Consume\"");
+    let polls: u64 = cluster.nodes[1..].iter().filter_map(polls).sum();
     assert!(
-        more < ROUNDS + ran_out,
-        "{more} polls for {ROUNDS} records that were here; {ran_out} may have run out"
+        polls < ROUNDS,
+        "{polls} polls for {ROUNDS} records that were here"
     );
 }
 
@@ -274,8 +275,7 @@ fn what_a_leaving_node_acknowledges_is_kept_by_the_others() {
     });
     let join = format!("--join={}", addrs[0]);
     let fourth = cluster.add("n4", &[&join, "--shards=2"]);
-    cluster.nodes[fourth].start();
-    cluster.nodes[fourth].wait_ready();
+    cluster.nodes[fourth].start_ready();
     let at = cluster.nodes[fourth].addr();
     let (stop, stopped) = std::sync::mpsc::channel::<()>();
     let producer = std::thread::spawn(move || {

@@ -222,8 +222,7 @@ fn leases_that_another_node_passes_on_come_back_when_it_or_its_client_is_gone() 
         }
         killed.send(()).unwrap();
         consumer.join().expect("the records come to another");
-        cluster.nodes[index].start();
-        cluster.nodes[index].wait_ready();
+        cluster.nodes[index].start_ready();
     }
     drop(to);
 }

@@ -1,7 +1,9 @@
 //! Produce, consume, leases and replay over Cap'n Proto at one node: on a real process, disk and
 //! sockets.
 
-use crate::client::{ask, drain, leases, one_node, text, topic, value, with_client};
+use crate::client::{
+    ask, drain, eventually, leases, one_node, only_if, text, topic, value, with_client,
+};
 use crate::support::{PATIENCE, wait_for};
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_wire::client::calls::{ReplayRequest, Settle};
@@ -128,8 +130,7 @@ fn nothing_acked_is_lost_when_the_process_is_killed_while_it_is_written_to() {
         killed.store(true, Ordering::SeqCst);
         let acked = producer.join().expect("the producer ends");
         assert!(acked.len() >= 500);
-        cluster.nodes[0].start();
-        cluster.nodes[0].wait_ready();
+        cluster.nodes[0].start_ready();
         with_client(addrs.clone(), async move |client| {
             drain(&client, "orders", &acked).await;
         });
@@ -150,16 +151,11 @@ fn nothing_acked_is_lost_when_the_process_is_killed_while_it_is_written_to() {
     // What was acked stays acked: over a kill as soon as the node says that all frontiers are written, and
     // over an orderly stop.
     wait_for("every frontier is on the disk", || {
-        let text = cluster.nodes[0].http("GET", "/metrics")?.1;
-        let written = text
-            .lines()
-            .any(|line| line == "narad_unwritten_frontiers 0");
-        written.then_some(())
+        (cluster.nodes[0].metric("narad_unwritten_frontiers")? == 0).then_some(())
     });
     cluster.nodes[0].kill();
     for _ in 0..2 {
-        cluster.nodes[0].start();
-        cluster.nodes[0].wait_ready();
+        cluster.nodes[0].start_ready();
         with_client(addrs.clone(), async |client| {
             let described = client.describe_topic("orders").await.unwrap();
             assert!(
@@ -307,11 +303,7 @@ fn a_deleted_topic_leaves_nothing_and_the_same_name_begins_anew() {
             }
             assert!(count() > 1);
             client.delete_topic("orders").await.expect("deleted");
-            let until = Instant::now() + PATIENCE;
-            while count() > 0 {
-                assert!(Instant::now() < until, "{} copies stay", count());
-                glommio::timer::sleep(Duration::from_millis(50)).await;
-            }
+            eventually(async || only_if(count(), |copies| *copies == 0)).await;
         }
     });
 }

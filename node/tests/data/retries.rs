@@ -1,7 +1,8 @@
 //! Jobs that fail or end late: backoff, late acks, dead letters by the owner's clock, and jobs that run alone.
 
-use crate::client::{ask, leases, one_node, text, three_nodes, topic, value, with_client};
-use crate::support::PATIENCE;
+use crate::client::{
+    ask, eventually, leases, one_node, only_if, text, three_nodes, topic, value, with_client,
+};
 use narad_core::ids::PartitionIndex;
 use narad_core::meta::Setting;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
@@ -9,18 +10,9 @@ use narad_wire::client::{
     Client, ConsumerOptions, Delivery, Settings, TopicSettingsView, TopicView,
 };
 use narad_wire::error::ErrorCode;
-use std::time::{Duration, Instant};
 
 async fn wait_until(client: &Client, name: &str, holds: impl Fn(&TopicView) -> bool) -> TopicView {
-    let until = Instant::now() + PATIENCE;
-    loop {
-        let topic = client.describe_topic(name).await.unwrap();
-        if holds(&topic) {
-            return topic;
-        }
-        assert!(Instant::now() < until, "{topic:?}");
-        glommio::timer::sleep(Duration::from_millis(20)).await;
-    }
+    eventually(async || only_if(client.describe_topic(name).await.unwrap(), &holds)).await
 }
 
 async fn fill(client: &Client, partition: u32, values: &[&str]) {

@@ -2,11 +2,12 @@
 
 use crate::client::{one_node, with_client};
 use crate::disk::segments;
-use crate::support::{Cluster, Node, PATIENCE, wait_for};
+use crate::support::commands::{ok, output, words};
+use crate::support::{Node, PATIENCE, started, wait_for};
 use narad_wire::error::ErrorCode;
 use narad_wire::rpc;
 use serde_json::{Value, json};
-use std::process::{Command, Output};
+use std::process::Output;
 
 fn post(node: &Node, path: &str, body: &str) -> (u16, String) {
     let answer = node.send("POST", &format!("/v1/topics{path}"), "", body);
@@ -14,15 +15,11 @@ fn post(node: &Node, path: &str, body: &str) -> (u16, String) {
 }
 
 fn run(node: &Node, args: &str) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_narad"));
-    command.args(args.split(' ')).env_clear();
-    command.env("NARAD_SERVER", node.addr()).output().unwrap()
+    output(&node.addr(), &words(args))
 }
 
 fn narad(node: &Node, args: &str) -> String {
-    let output = run(node, args);
-    assert!(output.status.success(), "{args}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
+    ok(&node.addr(), &words(args))
 }
 
 fn partition(node: &Node, topic: &str, index: usize) -> Value {
@@ -48,9 +45,7 @@ fn lease(node: &Node, topic: &str) -> String {
 
 #[test]
 fn records_that_cannot_be_read_are_an_error_at_every_node_and_hold_no_others_back() {
-    let mut cluster = Cluster::founders("read-fault", 2, &[]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started("read-fault", 2, &[]);
     let first = &cluster.nodes[0];
     narad(first, "topic create plain --partitions 4");
     narad(first, "topic create ordered --partitions 1 --ordered");
@@ -66,8 +61,7 @@ fn records_that_cannot_be_read_are_an_error_at_every_node_and_hold_no_others_bac
     // After a restart, the records are in no cache and their files are not open.
     let node = cluster.node(owner.as_str().unwrap());
     node.stop();
-    node.start();
-    node.wait_ready();
+    node.start_ready();
     let files = segments(&node.dir);
     for file in &files {
         std::fs::rename(file, file.with_extension("away")).unwrap();
@@ -165,8 +159,7 @@ fn a_node_that_is_ready_has_read_the_keys_that_its_first_delivery_needs() {
     fill(node, "t", "", ["retried"]);
     assert_eq!(post(node, "/t/nacks", &lease(node, "t")).0, 200);
     node.stop();
-    node.start();
-    node.wait_ready();
+    node.start_ready();
     let body = wait_for("an answer", || {
         let (status, body) = post(node, "/t/leases", "");
         (status == 200).then_some(body)

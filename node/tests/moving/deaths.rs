@@ -18,8 +18,7 @@ fn target_dies(step: &str) {
     target
         .next_env
         .push(("NARAD_DIE_BEFORE".into(), step.into()));
-    target.start();
-    target.wait_ready();
+    target.start_ready();
     let ordered = plan.clone();
     with_client(addrs.clone(), async move |client| {
         order(&client, ordered.partition, &ordered.to).await;
@@ -34,8 +33,7 @@ fn target_dies(step: &str) {
         more
     });
     acked.extend(more);
-    cluster.node(&plan.to).start();
-    cluster.node(&plan.to).wait_ready();
+    cluster.node(&plan.to).start_ready();
     check_end(&mut cluster, &addrs, &plan, acked);
 }
 
@@ -84,8 +82,7 @@ fn a_source_that_dies_while_it_is_copied_is_copied_on_when_it_is_back() {
         (running["bytes_done"].as_u64()? > 0).then_some(())
     });
     cluster.node(&plan.from).kill();
-    cluster.node(&plan.from).start();
-    cluster.node(&plan.from).wait_ready();
+    cluster.node(&plan.from).start_ready();
     with_client(addrs.clone(), async move |client| {
         client.throttle(Some(0)).await.expect("the limit is lifted");
     });
@@ -160,9 +157,7 @@ fn a_snapshot_from_before_the_capture_is_not_served_while_the_old_owner_has_the_
     // The flip must not wait for an election.
     if cluster.leader() == plan.from {
         let source = cluster.node(&plan.from);
-        assert!(source.stop().success());
-        source.start();
-        source.wait_ready();
+        source.restart();
     }
     order_planned(&addrs, &plan);
     let held = steps.hold("begin");

@@ -1,7 +1,7 @@
 //! Handoffs that go wrong: an answer that is lost, a freeze that outlives its time, a source that
 //! starts again under it, orders that come in the middle.
 
-use crate::client::{drain, topic, with_client};
+use crate::client::{drain, eventually, topic, with_client};
 use crate::stage::{
     PARTITIONS, Plan, TOPIC, begin, begin_with, check_end, order_planned, partitions,
     prepare_target, produce, produce_at, wait_moved, wait_open, wait_stopped,
@@ -61,8 +61,7 @@ fn a_source_that_starts_again_between_capture_and_flip_stays_frozen() {
     wait_stopped(cluster.node(&plan.to));
     let source = cluster.node(&plan.from);
     source.kill();
-    source.start();
-    source.wait_ready();
+    source.start_ready();
     // Nobody has opened it since: what is sent to it is kept in the WAL, not put behind the capture.
     for n in 0..20 {
         let name = format!("frozen-{n}");
@@ -145,11 +144,7 @@ fn a_topic_that_is_deleted_and_made_again_during_its_move_shares_nothing_with_th
         .cloned()
         .collect();
     with_client(alive, async move |client| {
-        let until = Instant::now() + PATIENCE;
-        while let Err(error) = client.delete_topic(TOPIC).await {
-            assert!(Instant::now() < until, "{error}");
-            glommio::timer::sleep(Duration::from_millis(100)).await;
-        }
+        eventually(async || client.delete_topic(TOPIC).await).await;
         topic(&client, TOPIC, PARTITIONS, TopicSettingsView::default()).await;
     });
     cluster.node(&plan.to).signal(Signal::SIGCONT);

@@ -2,7 +2,8 @@
 
 use crate::client::{ask, leases, text, topic, with_client};
 use crate::stage::{TOPIC, order, partitions};
-use crate::support::{Cluster, Node, PATIENCE, wait_for};
+use crate::support::commands::ok;
+use crate::support::{Cluster, Node, PATIENCE, started, wait_for};
 use futures::future::{join, select};
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{Client, Lease, TopicSettingsView};
@@ -21,10 +22,8 @@ const WAITING: usize = 9_000;
 
 /// A cluster with one partition, whose moves only the test orders.
 fn stage(name: &str, nodes: usize) -> (Cluster, Vec<String>) {
-    let mut cluster = Cluster::founders(name, nodes, &[]);
-    cluster.start_all();
-    cluster.wait_ready();
-    let addrs: Vec<String> = cluster.nodes.iter().map(Node::addr).collect();
+    let mut cluster = started(name, nodes, &[]);
+    let addrs = cluster.addrs();
     with_client(addrs.clone(), async |client| {
         let settings = TopicSettingsView {
             visibility_ms: HOUR_MS.into(),
@@ -75,8 +74,6 @@ fn busy(addrs: &[String]) -> Vec<Lease> {
         settle(&client, &first, Settle::Nack { delay_ms: 0 }).await;
         let (running, deliveries) = take(&client, RUNNING).await;
         assert_eq!(deliveries, [2; RUNNING]);
-        // A further call tells the node that the answer has arrived. Without it, closing may take these deliveries back.
-        client.info().await.unwrap();
         running
     })
 }
@@ -124,20 +121,14 @@ fn move_to(addrs: &[String], to: &str) {
     wait_for("the flip", || (owner(addrs) == to).then_some(()));
 }
 
-fn metric(node: &Node, name: &str) -> Option<u64> {
-    let (_, text) = node.http("GET", "/metrics")?;
-    let mut values = text.lines().filter_map(|line| line.strip_prefix(name));
-    values.find_map(|value| value.trim().parse().ok())
-}
-
 fn wait_metric(node: &Node, name: &str, value: u64) {
-    wait_for(name, || (metric(node, name)? == value).then_some(()));
+    wait_for(name, || (node.metric(name)? == value).then_some(()));
 }
 
 /// The owner and another node, both not the leader of a cluster of three.
 fn source_and_target(cluster: &mut Cluster, addrs: &[String]) -> (String, String) {
     let leader = cluster.leader();
-    let mut ids: Vec<String> = cluster.nodes.iter().map(|node| node.id.clone()).collect();
+    let mut ids = cluster.ids();
     ids.retain(|id| *id != leader);
     let from = owner(addrs);
     if from == leader {
@@ -192,21 +183,14 @@ fn jobs_move_there_and_back_and_are_settled_through_any_node() {
 fn jobs_are_in_the_backup_of_a_busy_node() {
     let (mut cluster, addrs) = stage("jobs-backup", 1);
     let running = busy(&addrs);
-    let narad = |args: &[&str]| {
-        let output = std::process::Command::new(env!("CARGO_BIN_EXE_narad"))
-            .args(args)
-            .output();
-        assert!(output.as_ref().unwrap().status.success(), "{output:?}");
-    };
     let dir = cluster.dir.join("backup").display().to_string();
-    narad(&["backup", &dir, "--server", &addrs[0]]);
+    ok("", &["backup", &dir, "--server", &addrs[0]]);
     let node = &mut cluster.nodes[0];
     node.kill();
     std::fs::remove_dir_all(&node.dir).unwrap();
     let (from, to) = (format!("{dir}/{}", node.id), node.dir.display().to_string());
-    narad(&["restore", &from, "--data-dir", &to, "--first"]);
-    node.start();
-    node.wait_ready();
+    ok("", &["restore", &from, "--data-dir", &to, "--first"]);
+    node.start_ready();
     finish(&addrs, running);
 }
 
@@ -219,8 +203,7 @@ fn move_from_failing_source(name: &str, what: &str) -> (Cluster, String, String,
     source
         .next_env
         .push((what.into(), "source_handover".into()));
-    source.start();
-    source.wait_ready();
+    source.start_ready();
     let running = busy(&addrs);
     move_to(&[cluster.node(&to).addr()], &to);
     (cluster, from, to, running)
@@ -302,7 +285,7 @@ fn no_job_runs_twice_while_its_partition_circles() {
     assert!(!runs.is_empty() && runs.len() == distinct.len());
     assert!(distinct.values().all(|deliveries| *deliveries == 1));
     for node in &cluster.nodes {
-        assert_eq!(metric(node, "narad_handovers_unanswered_total"), Some(0));
+        assert_eq!(node.metric("narad_handovers_unanswered_total"), Some(0));
     }
 }
 

@@ -2,16 +2,14 @@
 
 use crate::client::{drain, topic, with_client};
 use crate::stage::{TOPIC, names, order, partitions, produce};
-use crate::support::{Cluster, wait_for};
+use crate::support::{started, wait_for};
 use narad_wire::client::TopicSettingsView;
 use std::collections::BTreeSet;
 
 #[test]
 fn moves_at_the_same_time_get_a_mover_each_and_resume_after_a_crash() {
-    let mut cluster = Cluster::founders("movers", 3, &["--movers=3"]);
-    cluster.start_all();
-    cluster.wait_ready();
-    let addrs: Vec<String> = cluster.nodes.iter().map(|node| node.addr()).collect();
+    let mut cluster = started("movers", 3, &["--movers=3"]);
+    let addrs = cluster.addrs();
     let leader = cluster.leader();
     let to = cluster
         .nodes

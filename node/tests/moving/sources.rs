@@ -1,11 +1,11 @@
 //! Sources that die, are cut off, or change while they are copied.
 
-use crate::client::{drain, text, topic, with_client};
+use crate::client::{drain, eventually, text, topic, with_client};
 use crate::stage::{
     PARTITIONS, Plan, TOPIC, begin, begin_with, check_end, choose, logged, names, order_planned,
     partitions, prepare_target, produce, produce_at, wait_moved, wait_stopped,
 };
-use crate::support::{Cluster, wait_for};
+use crate::support::{Cluster, started, wait_for};
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_wire::client::calls::ReplayRequest;
 use narad_wire::client::{Produced, TopicSettingsView};
@@ -21,9 +21,7 @@ use std::time::Duration;
 /// Limits the copies, or lifts the limit (0).
 fn throttle(addrs: &[String], bytes_per_s: u64) {
     with_client(addrs.to_vec(), async move |client| {
-        while client.throttle(Some(bytes_per_s)).await.is_err() {
-            glommio::timer::sleep(Duration::from_millis(100)).await;
-        }
+        eventually(async || client.throttle(Some(bytes_per_s)).await).await;
     });
 }
 
@@ -58,8 +56,7 @@ fn a_source_that_dies_before_its_copy_is_whole_is_not_promoted_over() {
     });
     assert_eq!((part.owner, part.epoch), (plan.from.clone(), plan.epoch));
     assert_eq!(part.target, plan.to, "the copy waits for its source");
-    cluster.node(&plan.from).start();
-    cluster.node(&plan.from).wait_ready();
+    cluster.node(&plan.from).start_ready();
     throttle(&addrs, 0);
     check_end(&mut cluster, &addrs, &plan, acked);
 }
@@ -131,8 +128,7 @@ fn an_old_copy_whose_last_records_are_damaged_is_kept_and_the_others_come_back()
     source.kill();
     // Not the last one: a torn tail would be something else.
     damage(&source.dir.join("partitions"), b"late-10");
-    source.start();
-    source.wait_ready();
+    source.start_ready();
     let kept = source.dir.join("damaged");
     wait_for("the damaged copy is kept", || {
         let mut found = std::fs::read_dir(&kept).ok()?;
@@ -173,8 +169,7 @@ fn a_target_that_starts_again_does_not_copy_again_what_it_has() {
     wait_copied(&mut cluster, &plan, enough);
     let before = cluster.node(&plan.to).log().len();
     cluster.node(&plan.to).kill();
-    cluster.node(&plan.to).start();
-    cluster.node(&plan.to).wait_ready();
+    cluster.node(&plan.to).start_ready();
     throttle(&addrs, 0);
     wait_moved(&addrs, &plan);
     let log = cluster.node(&plan.to).log().split_off(before);
@@ -216,11 +211,9 @@ fn shown(addrs: &[String], partition: u32) -> (usize, u64) {
 
 #[test]
 fn a_partition_that_retention_has_emptied_moves_and_its_offsets_go_on() {
-    let mut cluster = Cluster::founders("retention-emptied", 3, &[]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started("retention-emptied", 3, &[]);
     cluster.leader();
-    let addrs: Vec<String> = cluster.nodes.iter().map(|node| node.addr()).collect();
+    let addrs = cluster.addrs();
     let parts = with_client(addrs.clone(), async move |client| {
         let settings = TopicSettingsView {
             retention_ms: 1_000,
@@ -287,13 +280,7 @@ fn segments_that_are_being_copied_outlive_their_retention_until_the_copy_is_done
     throttle(&addrs, 1 << 20);
     let ordered = to.clone();
     with_client(addrs.clone(), async move |client| {
-        while client
-            .move_to("short", PartitionIndex(0), &ordered)
-            .await
-            .is_err()
-        {
-            glommio::timer::sleep(Duration::from_millis(100)).await;
-        }
+        eventually(async || client.move_to("short", PartitionIndex(0), &ordered).await).await;
     });
     // Twelve seconds of copying, four of retention, which runs every ten: it meets the copy.
     let node = cluster.node(&to);
@@ -397,8 +384,7 @@ fn new_leaders_plan_nothing_twice_and_destroy_nothing() {
         // It has a whole pass of the controller for it, with one node away.
         std::thread::sleep(Duration::from_millis(2_500));
         assert_eq!(look(&alive), before, "a dead owner's partitions stay");
-        cluster.node(&leader).start();
-        cluster.node(&leader).wait_ready();
+        cluster.node(&leader).start_ready();
     }
     assert_eq!(look(&addrs), before);
     with_client(addrs, async move |client| {

@@ -2,10 +2,9 @@
 //!
 //! What this file keeps true: what was acknowledged is remembered by name and looked for at the end;
 //! every wait has a generous bound.
-#![allow(dead_code, reason = "each test uses its own part")]
 
-use crate::client::{drain, text, three_nodes, topic, with_client};
-use crate::support::{Cluster, Node, PATIENCE, wait_for};
+use crate::client::{drain, eventually, only_if, text, three_nodes, topic, with_client};
+use crate::support::{Cluster, Node, PATIENCE, founders, wait_for};
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::{Client, PartitionView, Produced, TopicSettingsView};
 use narad_wire::convert::Record;
@@ -23,14 +22,17 @@ pub(crate) const RECORD_BYTES: usize = 4_096;
 pub(crate) const PARTITIONS: u32 = 4;
 
 pub(crate) async fn partitions(client: &Client) -> Vec<PartitionView> {
-    let until = Instant::now() + PATIENCE;
-    loop {
-        match client.describe_topic(TOPIC).await {
-            Ok(topic) => return topic.partitions,
-            Err(error) => assert!(Instant::now() < until, "{error}"),
-        }
-        glommio::timer::sleep(Duration::from_millis(100)).await;
-    }
+    let topic = eventually(async || client.describe_topic(TOPIC).await);
+    topic.await.partitions
+}
+
+/// Waits until a partition is as wanted.
+pub(crate) async fn partition_when(
+    client: &Client,
+    index: usize,
+    is_so: impl Fn(&PartitionView) -> bool,
+) -> PartitionView {
+    eventually(async || only_if(partitions(client).await.remove(index), &is_so)).await
 }
 
 /// Orders a move until it is taken: a leader may be changing, or an old copy still be there.
@@ -53,19 +55,15 @@ pub(crate) async fn produce(
     names: Vec<String>,
     acked: &mut BTreeSet<String>,
 ) {
-    let until = Instant::now() + PATIENCE;
     let records: Vec<Record> = names.iter().map(|name| text(name)).collect();
-    loop {
-        match client
-            .produce_once(TOPIC, &records, Some(PartitionIndex(partition)))
-            .await
-        {
-            Ok(results) if results.iter().all(Result::is_ok) => break,
-            Ok(results) => assert!(Instant::now() < until, "{results:?}"),
-            Err(error) => assert!(Instant::now() < until, "{error}"),
-        }
-        glommio::timer::sleep(Duration::from_millis(100)).await;
-    }
+    eventually(async || {
+        let results = client.produce_once(TOPIC, &records, Some(PartitionIndex(partition)));
+        only_if(results.await, |all| {
+            all.as_ref().is_ok_and(|all| all.iter().all(Result::is_ok))
+        })
+        .map(drop)
+    })
+    .await;
     acked.extend(names);
 }
 
@@ -91,7 +89,7 @@ pub(crate) struct Plan {
 pub(crate) fn choose(cluster: &mut Cluster, parts: &[PartitionView]) -> Plan {
     let leader = cluster.leader();
     let owned = |id: &str| parts.iter().filter(|p| p.owner == id).count();
-    let ids: Vec<String> = cluster.nodes.iter().map(|n| n.id.clone()).collect();
+    let ids = cluster.ids();
     let from = ids
         .iter()
         .find(|id| owned(id) == 2)
@@ -117,15 +115,10 @@ pub(crate) fn choose(cluster: &mut Cluster, parts: &[PartitionView]) -> Plan {
 pub(crate) fn wait_moved(client_addrs: &[String], plan: &Plan) {
     let plan = plan.clone();
     with_client(client_addrs.to_vec(), async move |client| {
-        let until = Instant::now() + PATIENCE;
-        loop {
-            let now = partitions(&client).await[plan.partition as usize].clone();
-            if now.owner == plan.to && now.epoch == plan.epoch + 1 && now.target.is_empty() {
-                return;
-            }
-            assert!(Instant::now() < until, "not moved: {now:?}");
-            glommio::timer::sleep(Duration::from_millis(100)).await;
-        }
+        partition_when(&client, plan.partition as usize, |now| {
+            now.owner == plan.to && now.epoch == plan.epoch + 1 && now.target.is_empty()
+        })
+        .await;
     });
 }
 
@@ -142,16 +135,15 @@ pub(crate) fn begin_with(
     more: &[(&str, &str)],
     count: usize,
 ) -> (Cluster, Vec<String>, Plan, BTreeSet<String>) {
-    let mut cluster = Cluster::founders(name, nodes, &[]);
+    let mut cluster = founders(name, nodes, &[]);
     for node in &mut cluster.nodes {
         for (flag, value) in more {
             node.set(flag, value);
         }
     }
-    cluster.start_all();
-    cluster.wait_ready();
+    cluster.start_ready();
     cluster.leader();
-    let addrs = cluster.nodes.iter().map(|node| node.addr()).collect();
+    let addrs = cluster.addrs();
     filled(cluster, addrs, count)
 }
 
@@ -182,8 +174,7 @@ pub(crate) fn prepare_target(cluster: &mut Cluster, plan: &Plan, what: &str, ste
     let target = cluster.node(&plan.to);
     assert!(target.stop().success());
     target.next_env.push((what.into(), step.into()));
-    target.start();
-    target.wait_ready();
+    target.start_ready();
 }
 
 /// Holds a target's move at its steps while the rest of the node runs. Dropping it lets all further steps pass.
@@ -302,23 +293,7 @@ pub(crate) fn check_end(
     mut acked: BTreeSet<String>,
 ) {
     wait_moved(addrs, plan);
-    let owner = vec![cluster.node(&plan.to).addr()];
-    let named = Some(PartitionIndex(plan.partition));
-    with_client(owner, async move |client| {
-        let until = Instant::now() + PATIENCE;
-        loop {
-            // Taken by the log, not by the new owner's ingress WAL: the freeze is over.
-            let committed = client.produce_once(TOPIC, &[text("last")], named).await;
-            if let Ok(results) = &committed
-                && matches!(results[..], [Ok(Produced::Committed { .. })])
-            {
-                break;
-            }
-            assert!(Instant::now() < until, "never open again: {committed:?}");
-            glommio::timer::sleep(Duration::from_millis(100)).await;
-        }
-    });
-    acked.insert("last".into());
+    wait_open(cluster.node(&plan.to), plan, "last", &mut acked);
     with_client(addrs.to_vec(), async move |client| {
         drain(&client, TOPIC, &acked).await;
     });

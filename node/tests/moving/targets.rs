@@ -1,8 +1,10 @@
 //! Targets that leave in the middle of a move: their slots are given up and planned anew.
 
-use crate::client::{drain, with_client};
-use crate::stage::{Plan, TOPIC, begin_with, check_end, filled, order_planned, partitions};
-use crate::support::{Cluster, PATIENCE, wait_for};
+use crate::client::{drain, eventually, only_if, with_client};
+use crate::stage::{
+    Plan, TOPIC, begin_with, check_end, filled, order_planned, partition_when, partitions,
+};
+use crate::support::{founders, wait_for};
 use narad_core::ids::PartitionIndex;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -20,11 +22,7 @@ fn a_target_that_is_drained_off_gives_its_slot_up_and_leaves_with_nothing() {
     let leaving = plan.to.clone();
     let asked = leaving.clone();
     with_client(addrs.clone(), async move |client| {
-        let until = Instant::now() + PATIENCE;
-        while let Err(error) = client.decommission(&asked, false, false).await {
-            assert!(Instant::now() < until, "{error}");
-            glommio::timer::sleep(Duration::from_millis(100)).await;
-        }
+        eventually(async || client.decommission(&asked, false, false).await).await;
     });
     let alive: Vec<String> = {
         let stay = cluster.nodes.iter().filter(|node| node.id != leaving);
@@ -32,30 +30,20 @@ fn a_target_that_is_drained_off_gives_its_slot_up_and_leaves_with_nothing() {
     };
     let (index, gone) = (plan.partition as usize, leaving.clone());
     with_client(alive.clone(), async move |client| {
-        let until = Instant::now() + PATIENCE;
-        loop {
-            let part = partitions(&client).await[index].clone();
-            if part.target != gone && part.owner != gone {
-                break;
-            }
-            assert!(Instant::now() < until, "still bound for {gone}: {part:?}");
-            glommio::timer::sleep(Duration::from_millis(100)).await;
-        }
+        partition_when(&client, index, |part| {
+            part.target != gone && part.owner != gone
+        })
+        .await;
         client.throttle(Some(0)).await.expect("no limit");
     });
     let end = cluster.node(&leaving).wait_end();
     assert!(end.success(), "{}", cluster.node(&leaving).log());
     // It has left; whatever it had is elsewhere, and the partition moves on like any other.
     let parts = with_client(alive.clone(), async move |client| {
-        let until = Instant::now() + PATIENCE;
-        loop {
-            let parts = partitions(&client).await;
-            if parts.iter().all(|part| part.target.is_empty()) {
-                return parts;
-            }
-            assert!(Instant::now() < until, "{parts:?}");
-            glommio::timer::sleep(Duration::from_millis(100)).await;
-        }
+        let at_rest = |parts: &Vec<narad_wire::client::PartitionView>| {
+            parts.iter().all(|part| part.target.is_empty())
+        };
+        eventually(async || only_if(partitions(&client).await, at_rest)).await
     });
     assert!(parts.iter().all(|part| part.owner != leaving), "{parts:?}");
     let part = &parts[plan.partition as usize];
@@ -77,11 +65,7 @@ fn a_target_that_dies_in_the_middle_gives_its_slot_up_to_another() {
     // Drained off, so that the controller chooses who takes the partition.
     let target = with_client(addrs.clone(), async move |client| {
         client.throttle(Some(1 << 20)).await.expect("a limit");
-        let until = Instant::now() + PATIENCE;
-        while let Err(error) = client.decommission(&leaving, false, false).await {
-            assert!(Instant::now() < until, "{error}");
-            glommio::timer::sleep(Duration::from_millis(100)).await;
-        }
+        eventually(async || client.decommission(&leaving, false, false).await).await;
         loop {
             let part = partitions(&client).await[index].clone();
             if !part.target.is_empty() {
@@ -98,23 +82,14 @@ fn a_target_that_dies_in_the_middle_gives_its_slot_up_to_another() {
     };
     let (gone, from) = (target.clone(), plan.from.clone());
     with_client(alive, async move |client| {
-        let until = Instant::now() + PATIENCE;
-        loop {
-            let part = partitions(&client).await[index].clone();
+        partition_when(&client, index, |part| {
             let another = !part.target.is_empty() && part.target != gone;
-            if another || (part.owner != from && part.owner != gone) {
-                break;
-            }
-            assert!(
-                Instant::now() < until,
-                "a dead target keeps its slot: {part:?}"
-            );
-            glommio::timer::sleep(Duration::from_millis(200)).await;
-        }
+            another || (part.owner != from && part.owner != gone)
+        })
+        .await;
         client.throttle(Some(0)).await.expect("no limit");
     });
-    cluster.node(&target).start();
-    cluster.node(&target).wait_ready();
+    cluster.node(&target).start_ready();
     let end = cluster.node(&plan.from).wait_end();
     assert!(end.success(), "{}", cluster.node(&plan.from).log());
     let stay: Vec<String> = {
@@ -172,7 +147,7 @@ impl Drop for SmallDisk {
 
 #[test]
 fn a_target_whose_disk_fills_up_gives_its_slot_up_and_what_it_staged() {
-    let mut cluster = Cluster::founders("target-full", 3, &[]);
+    let mut cluster = founders("target-full", 3, &[]);
     let Some(disk) = SmallDisk::new(&cluster.dir) else {
         eprintln!("not run: a loop device cannot be mounted here");
         return;
@@ -184,10 +159,9 @@ fn a_target_whose_disk_fills_up_gives_its_slot_up_and_what_it_staged() {
     for node in &mut cluster.nodes {
         node.set("--segment-bytes", "1048576");
     }
-    cluster.start_all();
-    cluster.wait_ready();
+    cluster.start_ready();
     cluster.leader();
-    let addrs: Vec<String> = cluster.nodes.iter().map(|node| node.addr()).collect();
+    let addrs = cluster.addrs();
     let (cluster, addrs, plan, acked) = filled(cluster, addrs, 20);
     let mut cluster = cluster;
     let plan = Plan {
@@ -210,18 +184,7 @@ fn a_target_whose_disk_fills_up_gives_its_slot_up_and_what_it_staged() {
     let filler = disk.fill(64 << 20);
     let index = plan.partition as usize;
     let part = with_client(addrs.clone(), async move |client| {
-        let until = Instant::now() + PATIENCE;
-        loop {
-            let part = partitions(&client).await[index].clone();
-            if part.target != "n3" {
-                return part;
-            }
-            assert!(
-                Instant::now() < until,
-                "a full disk keeps its slot: {part:?}"
-            );
-            glommio::timer::sleep(Duration::from_millis(200)).await;
-        }
+        partition_when(&client, index, |part| part.target != "n3").await
     });
     assert_eq!((&part.owner, part.epoch), (&plan.from, plan.epoch));
     let target = cluster.node(&plan.to);

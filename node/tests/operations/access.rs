@@ -11,7 +11,7 @@ mod quotas;
 mod switching;
 
 use crate::on_tokio;
-use crate::support::Cluster;
+use crate::support::{Cluster, founders};
 use narad_core::access::Principal;
 use narad_core::ids::NodeId;
 use narad_wire::client::{Client, ClientOptions, Credentials};
@@ -61,17 +61,12 @@ fn node(id: &str) -> Principal {
 impl Secure {
     /// Nothing is started or switched on yet.
     fn prepare(name: &str, nodes: usize) -> Self {
-        let cluster = Cluster::founders(name, nodes, &[]);
+        let cluster = founders(name, nodes, &[]);
         let certs = cluster.dir.join("certs").display().to_string();
         cert(&certs, "ca");
         cert(&certs, "node n1 n2 n3");
         Self {
-            servers: cluster
-                .nodes
-                .iter()
-                .map(|node| node.addr())
-                .collect::<Vec<_>>()
-                .join(","),
+            servers: cluster.addrs().join(","),
             cluster,
             certs,
         }
@@ -88,15 +83,14 @@ impl Secure {
         let tls = this.tls(Principal::Nobody);
         for node in &mut this.cluster.nodes {
             node.set("--certs-dir", &this.certs);
-            node.tls = Some(tls.clone());
+            node.tls = Some(tls.current().client.clone());
             node.next_env.extend(
                 variables
                     .iter()
                     .map(|(name, value)| (name.to_string(), value.to_string())),
             );
         }
-        this.cluster.start_all();
-        this.cluster.wait_ready();
+        this.cluster.start_ready();
         this.root("cluster pause");
         this.root("topic create t --partitions 1");
         this
@@ -155,17 +149,15 @@ impl Secure {
     fn move_topic(name: &str, id: &str, narad: impl Fn(&str) -> Command) {
         crate::support::wait_for("the move", || {
             let _ = narad(&format!("cluster move {name}/0 --to {id}")).output();
-            loop {
+            wait_for("the move ends", || {
                 let topic: serde_json::Value = serde_json::from_str(&done(&mut narad(&format!(
                     "topic describe {name} --json"
                 ))))
                 .unwrap();
                 let now = &topic["partitions"][0];
-                if now["target"] == "" {
-                    return (now["owner"] == id).then_some(());
-                }
-                std::thread::sleep(std::time::Duration::from_millis(100));
-            }
+                (now["target"] == "").then(|| now["owner"] == id)
+            })
+            .then_some(())
         });
     }
 }

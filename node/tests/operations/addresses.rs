@@ -1,7 +1,7 @@
 //! Addresses that change, and settings as people and container files write them.
 
 use crate::client::with_client;
-use crate::support::{Cluster, free_ports, wait_for};
+use crate::support::{Cluster, founders, free_ports, no_nodes, wait_for};
 use crate::{
     fails, json, move_to, narad, numbered, ok, produce, says, text, wait_consumed, with_topic,
 };
@@ -21,14 +21,13 @@ fn restart_at(cluster: &mut Cluster, ports: [u16; 4]) {
             _ => node.set("--join", &format!("127.0.0.1:{}", ports[0])),
         }
     }
-    cluster.start_all();
-    cluster.wait_ready();
+    cluster.start_ready();
 }
 
 #[test]
 fn all_nodes_get_new_addresses_at_once_and_then_each_other_s() {
     // No list names a majority of the four voters.
-    let mut cluster = Cluster::founders("new-addresses", 2, &[]);
+    let mut cluster = founders("new-addresses", 2, &[]);
     let join = format!("--join={}", cluster.nodes[0].addr());
     cluster.add("n3", &[&join]);
     cluster.add("n4", &[&join]);
@@ -76,7 +75,7 @@ fn silent_listener(addr: &str) -> Option<TcpListener> {
 
 #[test]
 fn raft_messages_of_one_id_are_taken_from_one_process_at_a_time() {
-    let mut cluster = Cluster::founders("one-speaker", 2, &[]);
+    let mut cluster = founders("one-speaker", 2, &[]);
     let server = with_topic(&mut cluster);
     let second_is_heard = || {
         let addr = server.clone();
@@ -108,7 +107,7 @@ fn raft_messages_of_one_id_are_taken_from_one_process_at_a_time() {
 
 #[test]
 fn a_client_is_told_what_is_wrong_with_its_address() {
-    let mut cluster = Cluster::founders("wrong-address", 1, &[]);
+    let mut cluster = founders("wrong-address", 1, &[]);
     let server = with_topic(&mut cluster);
     let port = cluster.nodes[0].port;
     let list = ["topic", "list"];
@@ -132,7 +131,7 @@ fn a_client_is_told_what_is_wrong_with_its_address() {
 
 #[test]
 fn a_check_takes_units_a_tilde_and_empty_variables_and_touches_nothing() {
-    let home = Cluster::new("check");
+    let home = no_nodes("check");
     let settings = "\u{feff}node_id = 'a'\r\ndata_dir = '~/data'\nlisten = 'localhost:7000'\njoin = ['127.0.0.1:1, 127.0.0.1:2']\n\
                     segment_bytes = '64 MiB'\nscrub_every_ms = '7d'\nscrub_bytes_per_s = '1MiB/s'\n";
     std::fs::write(home.dir.join("narad.toml"), settings).unwrap();
@@ -169,7 +168,7 @@ fn a_check_takes_units_a_tilde_and_empty_variables_and_touches_nothing() {
 
 #[test]
 fn a_topic_is_made_in_the_first_moment_of_a_cluster_and_json_is_exact() {
-    let mut cluster = Cluster::founders("first-moment", 3, &[]);
+    let mut cluster = founders("first-moment", 3, &[]);
     let server = cluster.nodes[0].addr();
     cluster.nodes[0].start();
     wait_for("it listens", || std::net::TcpStream::connect(&server).ok());

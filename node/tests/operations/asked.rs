@@ -4,7 +4,7 @@
 //! What this file keeps true: a person at a terminal is asked, scripts are not; over HTTP and on the command
 //! line a drain can be made to begin only if it can end.
 
-use crate::support::{Cluster, wait_for};
+use crate::support::{Cluster, started, wait_for};
 use crate::{fails, ok, text};
 use std::io::Write as _;
 use std::process::{Command, Output, Stdio};
@@ -37,9 +37,7 @@ fn draining(cluster: &mut Cluster, id: &str) -> bool {
 #[test]
 fn who_does_not_say_yes_has_begun_nothing() {
     // Three voters, of which three have to stay.
-    let mut cluster = Cluster::founders("asked", 3, &[]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started("asked", 3, &[]);
     let leader = cluster.leader();
     let leaves = if leader == "n3" { "n2" } else { "n3" };
     let server = cluster.nodes[0].addr();

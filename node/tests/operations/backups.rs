@@ -1,13 +1,13 @@
 //! Backups of running nodes, and what a restore brings back.
 
 use crate::small_disk::mount;
-use crate::support::{Cluster, wait_for};
+use crate::support::{founders, wait_for};
 use crate::{fails, json, load, numbered, ok, partition, produce, says, wait_consumed, with_topic};
 use std::process::Command;
 
 #[test]
 fn a_cluster_under_load_is_restored_with_everything_acknowledged_before_its_backup() {
-    let mut cluster = Cluster::founders("backup-cluster", 3, &["--shards=2"]);
+    let mut cluster = founders("backup-cluster", 3, &["--shards=2"]);
     cluster
         .nodes
         .iter_mut()
@@ -34,8 +34,7 @@ fn a_cluster_under_load_is_restored_with_everything_acknowledged_before_its_back
         std::fs::remove_dir_all(&node.dir).unwrap();
         ok("", &restore[..if node.id == "n2" { 5 } else { 4 }]);
     }
-    cluster.nodes[1].start();
-    cluster.nodes[1].wait_ready();
+    cluster.nodes[1].start_ready();
     cluster.nodes[0].start();
     cluster.nodes[2].start();
     cluster.wait_ready();
@@ -50,7 +49,7 @@ fn a_cluster_under_load_is_restored_with_everything_acknowledged_before_its_back
 
 #[test]
 fn nothing_moves_or_is_deleted_during_a_backup_and_an_abandoned_one_leaves_nothing() {
-    let mut cluster = Cluster::founders("backup-hold", 2, &[]);
+    let mut cluster = founders("backup-hold", 2, &[]);
     let server = with_topic(&mut cluster);
     let lines = numbered("r", 10);
     produce(&server, "t", &lines);
@@ -77,7 +76,7 @@ fn nothing_moves_or_is_deleted_during_a_backup_and_an_abandoned_one_leaves_nothi
 
 #[test]
 fn a_restored_node_that_is_still_starting_does_not_look_empty() {
-    let mut cluster = Cluster::founders("backup-starting", 1, &[]);
+    let mut cluster = founders("backup-starting", 1, &[]);
     let server = with_topic(&mut cluster);
     let dir = cluster.dir.join("backup").display().to_string();
     ok(&server, &["backup", &dir]);
@@ -97,7 +96,7 @@ fn a_restored_node_that_is_still_starting_does_not_look_empty() {
 
 #[test]
 fn a_backup_that_would_vanish_is_refused_as_root() {
-    let mut cluster = Cluster::founders("backup-vanishing", 1, &[]);
+    let mut cluster = founders("backup-vanishing", 1, &[]);
     let (memory, private) = (cluster.dir.join("memory"), cluster.dir.join("private"));
     let hidden = cluster.dir.join("systemd-private-0-narad.service-0/tmp");
     std::fs::create_dir_all(&hidden).unwrap();
@@ -119,7 +118,7 @@ fn a_backup_that_would_vanish_is_refused_as_root() {
 
 #[test]
 fn a_backup_needs_only_the_room_that_its_clones_take_as_root() {
-    let mut cluster = Cluster::founders("backup-clones", 1, &[]);
+    let mut cluster = founders("backup-clones", 1, &[]);
     let (image, disk) = (cluster.dir.join("xfs.img"), cluster.dir.join("xfs"));
     let file = std::fs::File::create(&image).unwrap();
     file.set_len(700 << 20).unwrap();
@@ -148,7 +147,7 @@ fn a_backup_needs_only_the_room_that_its_clones_take_as_root() {
 
 #[test]
 fn no_other_account_can_read_a_data_directory_its_backup_or_its_restore() {
-    let mut cluster = Cluster::founders("backup-private", 1, &[]);
+    let mut cluster = founders("backup-private", 1, &[]);
     let (backup, restored) = (cluster.dir.join("backup"), cluster.dir.join("restored"));
     let node = &mut cluster.nodes[0];
     node.starter = ["sh", "-c", "umask 0; exec \"$@\"", "sh"]
@@ -185,7 +184,7 @@ fn no_other_account_can_read_a_data_directory_its_backup_or_its_restore() {
 
 #[test]
 fn the_boot_time_of_another_machine_is_no_leap_of_the_clock() {
-    let mut cluster = Cluster::founders("backup-clock", 1, &[]);
+    let mut cluster = founders("backup-clock", 1, &[]);
     let server = with_topic(&mut cluster);
     let backup = cluster.dir.join("backup");
     ok(&server, &["backup", backup.to_str().unwrap()]);
@@ -206,7 +205,7 @@ fn the_boot_time_of_another_machine_is_no_leap_of_the_clock() {
 
 #[test]
 fn a_backup_that_lacks_files_and_a_running_node_are_no_backups() {
-    let mut cluster = Cluster::founders("backup-incomplete", 1, &[]);
+    let mut cluster = founders("backup-incomplete", 1, &[]);
     let server = with_topic(&mut cluster);
     produce(&server, "t", &numbered("r", 1));
     let path = |name: &str| cluster.dir.join(name).display().to_string();

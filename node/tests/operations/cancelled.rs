@@ -5,7 +5,7 @@
 //! What this file keeps true: however far it was, the node stays and gets its share again, every
 //! node shows the same, and every record that was acknowledged comes.
 
-use crate::support::{Cluster, votes, wait_for};
+use crate::support::{Cluster, founders, votes, wait_for};
 use crate::{fails, numbered, ok, produce, produce_everywhere, wait_consumed};
 use nix::sys::signal::Signal;
 
@@ -27,7 +27,7 @@ fn stands_still(pid: i32) -> bool {
 impl Stage {
     /// `stop_before`: these processes stop themselves at this step, once.
     fn new(name: &str, nodes: usize, stop_before: Option<(&[&str], &str)>) -> Self {
-        let mut cluster = Cluster::founders(name, nodes, &[]);
+        let mut cluster = founders(name, nodes, &[]);
         for node in &mut cluster.nodes {
             // One after the other, so that the first one is the only one; nobody else takes over from a
             // node that stands still.
@@ -43,8 +43,7 @@ impl Stage {
                     .push(("NARAD_STOP_BEFORE".into(), step.into()));
             }
         }
-        cluster.start_all();
-        cluster.wait_ready();
+        cluster.start_ready();
         cluster.leader();
         let server = cluster.nodes[0].addr();
         let parts = PARTITIONS.to_string();

@@ -2,24 +2,16 @@
 
 use crate::client::{ask, text, with_client};
 use crate::clocks::{set_clock, wait_retention, with_clocks};
-use crate::support::{Cluster, Node, PATIENCE, wait_for};
+use crate::support::{Cluster, Node, PATIENCE, founders, wait_for};
 use crate::{
-    fails, move_to, numbered, ok, partition, produce, says, wait_appended, wait_consumed,
-    wait_dead, wait_metric, with_topic,
+    fails, move_to, numbered, ok, partition, produce, run, says, wait_appended, wait_consumed,
+    wait_dead, wait_metric, with_topic, words,
 };
 use narad_core::ids::WallMs;
 use narad_core::routing::partition_of;
 use narad_wire::client::Record;
 use serde_json::Value;
 use std::time::{Duration, Instant};
-
-fn words(command: &str) -> Vec<&str> {
-    command.split(' ').collect()
-}
-
-fn run(server: &str, command: &str) -> String {
-    ok(server, &words(command))
-}
 
 /// Waits until a child of `t` is so many records behind.
 fn wait_lag(server: &str, name: &str, records: usize) -> Value {
@@ -47,13 +39,12 @@ fn holds(server: &str, topic: &str, lines: &[String]) {
 
 fn crash(node: &mut Node) {
     node.kill();
-    node.start();
-    node.wait_ready();
+    node.start_ready();
 }
 
 #[test]
 fn a_child_gets_what_comes_while_it_is_attached() {
-    let mut cluster = Cluster::founders("attach", 1, &["--shards=2"]);
+    let mut cluster = founders("attach", 1, &["--shards=2"]);
     let server = &with_topic(&mut cluster);
     with_client(vec![server.clone()], async |client| {
         client
@@ -108,7 +99,7 @@ fn a_child_gets_what_comes_while_it_is_attached() {
 
 #[test]
 fn a_delay_goes_by_when_a_record_was_stored_and_keeps_key_and_time() {
-    let mut cluster = Cluster::founders("delay", 2, &[]);
+    let mut cluster = founders("delay", 2, &[]);
     let server = &with_topic(&mut cluster);
     run(
         server,
@@ -238,7 +229,7 @@ fn a_dead_owner_stops_neither_a_child_nor_an_attach() {
 
 #[test]
 fn a_salvage_brings_back_what_a_child_lacks_and_what_a_delay_child_held() {
-    let mut cluster = Cluster::founders("salvaged-parent", 3, &[]);
+    let mut cluster = founders("salvaged-parent", 3, &[]);
     let server = &with_topic(&mut cluster);
     move_to(server, "n2");
     run(server, "topic create held --partitions 3");
@@ -262,7 +253,7 @@ fn a_salvage_brings_back_what_a_child_lacks_and_what_a_delay_child_held() {
 
 #[test]
 fn a_cursor_holds_retention_back_until_the_disk_is_full_as_root() {
-    let mut cluster = Cluster::founders("held-retention", 1, &[]);
+    let mut cluster = founders("held-retention", 1, &[]);
     let disk = crate::disks::on_small_disk(cluster.node("n1"), 512 << 20);
     cluster.node("n1").set("--segment-bytes", "1MiB");
     let server = &with_topic(&mut cluster);

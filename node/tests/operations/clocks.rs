@@ -1,10 +1,10 @@
 //! Retention, with clocks that leap and producers that give wrong times.
 
 use crate::client::{text, with_client};
-use crate::support::{Cluster, Node, wait_for};
+use crate::support::{Cluster, Node, founders, wait_for};
 use crate::{
-    fails, lines_and_notes, move_to, numbered, ok, partition, produce, restart, says,
-    wait_appended, wait_metric, with_topic,
+    fails, lines_and_notes, move_to, numbered, ok, partition, produce, says, wait_appended,
+    wait_metric, with_topic,
 };
 use narad_core::ids::WallMs;
 use narad_wire::convert::Record;
@@ -12,7 +12,7 @@ use narad_wire::convert::Record;
 const DAY_MS: i64 = 86_400_000;
 
 pub(crate) fn with_clocks(name: &str, nodes: usize) -> (Cluster, String) {
-    let mut cluster = Cluster::founders(name, nodes, &[]);
+    let mut cluster = founders(name, nodes, &[]);
     for node in &mut cluster.nodes {
         node.starter = vec![
             "env".into(),
@@ -104,7 +104,7 @@ fn a_lone_node_deletes_nothing_after_a_leap_until_the_operator_confirms() {
         set_clock(node, days);
         wait_metric(node, &format!("narad_clock_doubted {doubted}"));
     }
-    restart(node);
+    node.restart();
     wait_retention(&server, "n1");
     assert_eq!(ok(&server, &["peek", "t"]), "in seconds\n");
     says(

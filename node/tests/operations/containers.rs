@@ -1,6 +1,6 @@
 //! What a container takes away: io_uring, locked memory, processors.
 
-use crate::support::{Cluster, Node};
+use crate::support::{Node, founders};
 use crate::{narad, numbered, produce, says, text, with_topic};
 use nix::libc;
 use std::collections::BTreeMap;
@@ -42,7 +42,7 @@ fn without(call: libc::c_long, errno: i32, mut command: Command) -> Output {
 
 #[test]
 fn without_io_uring_a_node_says_the_cure_and_clients_work() {
-    let mut cluster = Cluster::founders("no-uring", 1, &[]);
+    let mut cluster = founders("no-uring", 1, &[]);
     for (call, errno) in [
         (libc::SYS_io_uring_setup, libc::EPERM),
         (libc::SYS_io_uring_setup, libc::ENOSYS),
@@ -83,7 +83,7 @@ fn without_io_uring_a_node_says_the_cure_and_clients_work() {
 
 #[test]
 fn too_little_locked_memory_is_told_with_the_total() {
-    let mut cluster = Cluster::founders("memlock", 1, &["--shards=5"]);
+    let mut cluster = founders("memlock", 1, &["--shards=5"]);
     cluster.nodes[0].starter = ["prlimit", "--memlock=65536"].map(String::from).into();
     let ended = cluster.nodes[0].command().output().unwrap();
     says(
@@ -117,7 +117,7 @@ fn threads_keep_to_the_cpus_given_and_two_nodes_do_not_pin_the_same() {
     let [.., other, last] = narad::process::cpus::allowed()[..] else {
         return;
     };
-    let mut cluster = Cluster::founders("taskset", 2, &[]);
+    let mut cluster = founders("taskset", 2, &[]);
     let give =
         |node: &mut Node, cpus: String| node.starter = vec!["taskset".into(), "-c".into(), cpus];
     cluster.nodes[0].unset("--cpus");
@@ -138,8 +138,7 @@ fn threads_keep_to_the_cpus_given_and_two_nodes_do_not_pin_the_same() {
         node.unset("--cpus");
         give(node, format!("{other},{last}"));
     }
-    cluster.start_all();
-    cluster.wait_ready();
+    cluster.start_ready();
     let pinned = |node: &&Node| {
         threads(node)
             .values()

@@ -1,6 +1,6 @@
 //! The controller acts on events: with its tick out of reach everything happens all the same.
 
-use crate::support::{Cluster, wait_for};
+use crate::support::{Cluster, founders, started, wait_for};
 use crate::{numbered, ok, produce, wait_consumed};
 
 /// Passes that only a tick brought about, over all nodes that run.
@@ -10,12 +10,7 @@ fn ticks(cluster: &mut Cluster) -> u64 {
         if !node.runs() {
             continue;
         }
-        let (_, metrics) = node.http("GET", "/metrics").expect("it answers");
-        let line = metrics
-            .lines()
-            .find(|line| line.starts_with("narad_controller_ticks_total"))
-            .expect("the counter is there");
-        sum += line.split(' ').nth(1).unwrap().parse::<u64>().unwrap();
+        sum += node.metric("narad_controller_ticks_total").unwrap();
     }
     sum
 }
@@ -28,7 +23,7 @@ fn owned(cluster: &Cluster) -> Option<Vec<u64>> {
 
 #[test]
 fn a_join_a_pause_and_a_drain_need_no_tick() {
-    let mut cluster = Cluster::founders("no-ticks", 3, &[]);
+    let mut cluster = founders("no-ticks", 3, &[]);
     for node in &mut cluster.nodes {
         node.set("--planner-tick-ms", "86400000");
         // One move at a time: the next begins because the one before has ended.
@@ -36,8 +31,7 @@ fn a_join_a_pause_and_a_drain_need_no_tick() {
         node.set("--max-moves-in", "1");
         node.set("--max-moves-out", "1");
     }
-    cluster.start_all();
-    cluster.wait_ready();
+    cluster.start_ready();
     let server = cluster.nodes[0].addr();
     ok(&server, &["topic", "create", "t", "--partitions", "12"]);
     let lines = numbered("tickless", 600);
@@ -48,8 +42,7 @@ fn a_join_a_pause_and_a_drain_need_no_tick() {
     let join = format!("--join={server}");
     let fourth = cluster.add("n4", &[&join]);
     cluster.nodes[fourth].set("--planner-tick-ms", "86400000");
-    cluster.nodes[fourth].start();
-    cluster.nodes[fourth].wait_ready();
+    cluster.nodes[fourth].start_ready();
     // It votes although nothing else has changed since it caught up.
     wait_for("it votes", || {
         (cluster.nodes[0].member("n4")?["role"] == "voter").then_some(())
@@ -81,8 +74,7 @@ fn a_join_a_pause_and_a_drain_need_no_tick() {
     ] {
         cluster.nodes[fifth].set(flag, value);
     }
-    cluster.nodes[fifth].start();
-    cluster.nodes[fifth].wait_ready();
+    cluster.nodes[fifth].start_ready();
     wait_for("it owns its share", || {
         (owned(&cluster)? == [3, 3, 3, 3]).then_some(())
     });
@@ -97,9 +89,7 @@ fn a_join_a_pause_and_a_drain_need_no_tick() {
 
 #[test]
 fn the_limit_on_copies_is_adaptive_until_an_operator_says_otherwise() {
-    let mut cluster = Cluster::founders("throttle", 1, &["--min-voters=1"]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started("throttle", 1, &["--min-voters=1"]);
     let server = cluster.nodes[0].addr();
     let told = |args: &[&str]| ok(&server, &[&["cluster", "throttle"], args].concat());
     assert!(told(&[]).contains("adaptive"));

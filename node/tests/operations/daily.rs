@@ -1,16 +1,12 @@
 //! The first five minutes, and the commands of every day.
 
-use crate::support::{Cluster, wait_for};
+use crate::support::{founders, no_nodes, wait_for};
 use crate::{
-    fails, json, numbered, ok, produce, producing, restart, says, text, wait_consumed, wait_metric,
-    with_topic,
+    fails, json, numbered, ok, produce, producing, says, text, wait_consumed, wait_metric,
+    with_topic, words,
 };
 use std::collections::BTreeSet;
 use std::process::Command;
-
-fn words(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
-}
 
 fn bash(server: &str, script: &str) -> Command {
     let mut command = Command::new("bash");
@@ -29,7 +25,7 @@ fn bash(server: &str, script: &str) -> Command {
 
 #[test]
 fn serve_alone_starts_a_node_and_what_it_says_to_type_works_as_root() {
-    let home = Cluster::new("daily-dev");
+    let home = no_nodes("daily-dev");
     // The default ports are free in a network namespace.
     let script = "ip link set lo up; narad serve 2>log & trap 'kill $!; wait' EXIT
         until grep -qs 'narad consume' log; do kill -0 $!; sleep 0.1; done
@@ -47,7 +43,7 @@ fn serve_alone_starts_a_node_and_what_it_says_to_type_works_as_root() {
 
 #[test]
 fn keys_json_replay_completion_and_reports() {
-    let mut cluster = Cluster::founders("daily-lines", 1, &["--metrics-topics=2"]);
+    let mut cluster = founders("daily-lines", 1, &["--metrics-topics=2"]);
     let server = with_topic(&mut cluster);
     for name in ["keyed", "copy"] {
         ok(&server, &["topic", "create", name, "--partitions", "3"]);
@@ -154,7 +150,7 @@ fn keys_json_replay_completion_and_reports() {
 
 #[test]
 fn what_a_windows_editor_adds_is_stored_and_named() {
-    let mut cluster = Cluster::founders("daily-windows", 1, &[]);
+    let mut cluster = founders("daily-windows", 1, &[]);
     let server = with_topic(&mut cluster);
     for (input, flags, named) in [
         (r"\xef\xbb\xbfa\r\n", "", Some("a byte order mark and CRLF")),
@@ -172,7 +168,7 @@ fn what_a_windows_editor_adds_is_stored_and_named() {
 
 #[test]
 fn redrive_takes_what_the_filter_wants_behind_more_others_than_can_be_leased() {
-    let mut cluster = Cluster::founders("daily-redrive", 1, &[]);
+    let mut cluster = founders("daily-redrive", 1, &[]);
     let server = with_topic(&mut cluster);
     ok(
         &server,
@@ -210,7 +206,7 @@ fn redrive_takes_what_the_filter_wants_behind_more_others_than_can_be_leased() {
 
 #[test]
 fn a_redrive_moves_batches_however_few_leases_its_topic_gives_to_workers() {
-    let mut cluster = Cluster::founders("daily-redrive-one", 1, &[]);
+    let mut cluster = founders("daily-redrive-one", 1, &[]);
     let server = with_topic(&mut cluster);
     ok(
         &server,
@@ -239,7 +235,7 @@ fn a_redrive_moves_batches_however_few_leases_its_topic_gives_to_workers() {
 
 #[test]
 fn trim_keeps_what_a_consumer_or_a_child_lacks() {
-    let mut cluster = Cluster::founders("daily-trim", 1, &[]);
+    let mut cluster = founders("daily-trim", 1, &[]);
     let server = with_topic(&mut cluster);
     let trim = || json(&server, &words("topic trim t"))["records"].take();
     let lines = numbered("r", 10);
@@ -248,7 +244,7 @@ fn trim_keeps_what_a_consumer_or_a_child_lacks() {
     assert_eq!(trim(), 0);
     wait_consumed(&server, "t", &lines[9..]);
     assert_eq!(trim(), 10);
-    restart(&mut cluster.nodes[0]);
+    cluster.nodes[0].restart();
     ok(&server, &words("topic create later --parent t --delay 1h"));
     produce(&server, "t", &lines);
     wait_consumed(&server, "t", &lines);

@@ -1,7 +1,7 @@
 //! Disks that are damaged or full.
 
 use crate::disks::{on_small_disk, segments};
-use crate::support::{Cluster, wait_for};
+use crate::support::{Cluster, founders, wait_for};
 use crate::{
     json, load, move_to, numbered, ok, partition, produce, says, wait_appended, wait_consumed,
     wait_metric, with_topic,
@@ -66,7 +66,7 @@ fn filled(mut cluster: Cluster) -> (Cluster, String, Vec<String>) {
 
 #[test]
 fn a_node_with_damaged_segments_leaves_under_load_and_the_report_names_them() {
-    let (mut cluster, server, mut lines) = filled(Cluster::founders("damaged-drain", 4, &[]));
+    let (mut cluster, server, mut lines) = filled(founders("damaged-drain", 4, &[]));
     let (_, files) = segments(&cluster.nodes[0]);
     let hit = [(0, 10), (0, 70), (1, 100), (2, 0), (files.len() - 1, 50)];
     let lost = hit
@@ -100,14 +100,14 @@ fn a_node_with_damaged_segments_leaves_under_load_and_the_report_names_them() {
         &format!("narad_arrived_damaged_records_total {}", lost.len()),
     );
     // It is no trap for the next owner either.
-    crate::restart(owner);
+    owner.restart();
     move_to(&server, if owner.id == "n2" { "n3" } else { "n2" });
     wait_consumed(&server, "t", &lines);
 }
 
 #[test]
 fn damage_from_before_a_start_moves_too() {
-    let (mut cluster, server, mut lines) = filled(Cluster::founders("damaged-stopped", 2, &[]));
+    let (mut cluster, server, mut lines) = filled(founders("damaged-stopped", 2, &[]));
     assert!(cluster.nodes[0].stop().success());
     let (_, files) = segments(&cluster.nodes[0]);
     let last = files.len() - 1;
@@ -128,7 +128,7 @@ fn damage_from_before_a_start_moves_too() {
 
 #[test]
 fn a_bad_sector_and_files_that_are_short_or_gone_cost_their_records_and_no_others_as_root() {
-    let mut cluster = Cluster::founders("bad-sector", 2, &[]);
+    let mut cluster = founders("bad-sector", 2, &[]);
     let mount = on_small_disk(&mut cluster.nodes[0], 1 << 30);
     let (mut cluster, server, lines) = filled(cluster);
     assert!(cluster.nodes[0].stop().success());
@@ -162,7 +162,7 @@ fn a_bad_sector_and_files_that_are_short_or_gone_cost_their_records_and_no_other
 
 #[test]
 fn a_consumer_of_single_records_passes_a_lost_segment_in_one_call() {
-    let (mut cluster, server, lines) = filled(Cluster::founders("lost-segment", 2, &[]));
+    let (mut cluster, server, lines) = filled(founders("lost-segment", 2, &[]));
     assert!(cluster.nodes[0].stop().success());
     let (_, files) = segments(&cluster.nodes[0]);
     let [before, lost] = [0, 1].map(|file| records(&files[file]).len());
@@ -185,7 +185,7 @@ fn a_consumer_of_single_records_passes_a_lost_segment_in_one_call() {
 
 #[test]
 fn a_node_starts_on_a_disk_without_a_free_byte_and_retention_makes_room_as_root() {
-    let mut cluster = Cluster::founders("full-start", 1, &[]);
+    let mut cluster = founders("full-start", 1, &[]);
     let mount = on_small_disk(&mut cluster.nodes[0], 500 << 20);
     let server = with_topic(&mut cluster);
     ok(
@@ -203,8 +203,7 @@ fn a_node_starts_on_a_disk_without_a_free_byte_and_retention_makes_room_as_root(
         }
         filler = File::create(mount.0.join("byte")).unwrap();
         assert!(filler.write_all(b"x").is_err());
-        node.start();
-        node.wait_ready();
+        node.start_ready();
         assert_eq!(partition(&server)["hwm"], 100);
     }
     // Acks behind a record that is out want a file of their own.
@@ -230,11 +229,10 @@ fn a_node_starts_on_a_disk_without_a_free_byte_and_retention_makes_room_as_root(
 /// As after a failed sync: the page cache holds, as clean, what the disk does not have.
 #[test]
 fn a_start_reads_raft_files_from_the_disk_and_not_from_the_page_cache_as_root() {
-    let mut cluster = Cluster::founders("past-the-cache", 1, &[]);
+    let mut cluster = founders("past-the-cache", 1, &[]);
     let node = &mut cluster.nodes[0];
     let mount = on_small_disk(node, 32 << 20);
-    node.start();
-    node.wait_ready();
+    node.start_ready();
     for topic in ["only-in-the-cache", "later", "last"] {
         ok(
             &node.addr(),

@@ -1,16 +1,10 @@
 //! Delete, detach and redrive say what they touch, their dry runs agree with them, and what they leave heals.
 
-use crate::support::{Cluster, wait_for};
-use crate::{lines_and_notes, narad, numbered, produce, says, wait_consumed, with_topic};
+use crate::support::{Cluster, founders, wait_for};
+use crate::{
+    lines_and_notes, narad, numbered, produce, run, says, wait_consumed, with_topic, words,
+};
 use serde_json::{Value, json};
-
-fn words(command: &str) -> Vec<&str> {
-    command.split(' ').collect()
-}
-
-fn run(server: &str, command: &str) -> String {
-    crate::ok(server, &words(command))
-}
 
 fn ask(server: &str, command: &str) -> Value {
     crate::json(server, &words(command))
@@ -80,7 +74,7 @@ fn agreed(server: &str, command: &str, code: i32) -> (String, Value) {
 }
 
 fn one_node(name: &str, topics: &[&str]) -> (Cluster, String) {
-    let mut cluster = Cluster::founders(name, 1, &[]);
+    let mut cluster = founders(name, 1, &[]);
     let server = with_topic(&mut cluster);
     for topic in topics {
         run(&server, &format!("topic {topic}"));
@@ -90,7 +84,7 @@ fn one_node(name: &str, topics: &[&str]) -> (Cluster, String) {
 
 #[test]
 fn spent_records_wait_for_a_deleted_dead_letter_topic_and_block_nothing() {
-    let mut cluster = Cluster::founders("dependents-missing", 2, &[]);
+    let mut cluster = founders("dependents-missing", 2, &[]);
     let server = &with_topic(&mut cluster);
     // The figures come from another node than the one that is asked.
     crate::move_to(server, "n2");
@@ -161,7 +155,7 @@ fn spent_records_survive_a_restart_and_follow_an_altered_setting() {
     let (server, bad) = (&server, numbered("bad", 10));
     produce(server, "t", &bad);
     work(server, "t", 10);
-    crate::restart(&mut cluster.nodes[0]);
+    cluster.nodes[0].restart();
     wait_for("they are still spent", || {
         (crate::partition(server)["spent"] == 10).then_some(())
     });
@@ -239,7 +233,7 @@ fn delete_and_detach_count_what_each_neighbour_loses() {
 
 #[test]
 fn a_silent_owner_makes_the_counts_lower_bounds_and_stops_no_delete() {
-    let mut cluster = Cluster::founders("dependents-silent", 3, &[]);
+    let mut cluster = founders("dependents-silent", 3, &[]);
     let server = &with_topic(&mut cluster);
     crate::move_to(server, "n3");
     run(server, "topic create late --parent t --delay 1d");
@@ -393,7 +387,7 @@ fn the_delete_routes_name_what_they_touched_in_a_header() {
 
 #[test]
 fn a_child_whose_dead_letters_go_to_its_parent_is_warned_of() {
-    let mut cluster = Cluster::founders("dependents-loop", 1, &[]);
+    let mut cluster = founders("dependents-loop", 1, &[]);
     let server = crate::with_topic(&mut cluster);
     let create = words("topic create child --parent t --dead-letter t --max-deliveries 1");
     says(

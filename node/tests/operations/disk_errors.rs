@@ -1,7 +1,7 @@
 //! A disk that refuses writes for a while: the ingress WAL stops, says so, and is opened again while
 //! the node runs.
 
-use crate::support::{Cluster, limit_files, wait_for};
+use crate::support::{limit_files, started, wait_for};
 use crate::{ok, producing, text, wait_consumed};
 use nix::sys::signal::{SigHandler, Signal, signal};
 
@@ -14,11 +14,9 @@ fn an_ingress_wal_that_an_error_has_stopped_is_open_again_without_a_restart() {
     // SAFETY: only the disposition of a signal that nothing here uses; the nodes inherit it, so that a
     // refused write is an error to them and not their end.
     unsafe { signal(Signal::SIGXFSZ, SigHandler::SigIgn) }.expect("it can be ignored");
-    let mut cluster = Cluster::founders("wal-reopened", 3, &[]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started("wal-reopened", 3, &[]);
     let leader = cluster.leader();
-    let servers: Vec<String> = cluster.nodes.iter().map(|node| node.addr()).collect();
+    let servers = cluster.addrs();
     let at = |id: &str| id[1..].parse::<usize>().unwrap() - 1;
     ok(&servers[0], &["topic", "create", "t", "--partitions", "3"]);
     let view = cluster.nodes[0].get("/v1/topics/t").unwrap();
@@ -50,7 +48,6 @@ fn an_ingress_wal_that_an_error_has_stopped_is_open_again_without_a_restart() {
     let log = cluster.nodes[through].log();
     assert!(log.contains("the ingress WAL is open again"), "{log}");
 
-    cluster.node(&owner).start();
-    cluster.node(&owner).wait_ready();
+    cluster.node(&owner).start_ready();
     wait_consumed(&server, "t", &lines);
 }

@@ -1,6 +1,6 @@
 //! Disks as users have them: partitions, other block sizes, overlays, files of another owner.
 
-use crate::support::{Cluster, Node, wait_for};
+use crate::support::{Node, founders, wait_for};
 use crate::{
     lines_and_notes, move_to, numbered, ok, produce, says, small_disk, wait_metric, with_topic,
 };
@@ -32,7 +32,7 @@ pub(crate) fn segments(node: &Node) -> (PathBuf, Vec<PathBuf>) {
 
 #[test]
 fn a_partition_moves_between_block_sizes_both_ways_and_off_again_as_root() {
-    let mut cluster = Cluster::founders("block-sizes", 3, &[]);
+    let mut cluster = founders("block-sizes", 3, &[]);
     let mut mounts = Vec::new();
     for (node, (block, way)) in
         cluster
@@ -72,7 +72,7 @@ fn a_partition_moves_between_block_sizes_both_ways_and_off_again_as_root() {
 
 #[test]
 fn a_partition_that_cannot_be_opened_shows_everywhere_and_heals() {
-    let mut cluster = Cluster::founders("not-readable", 1, &[]);
+    let mut cluster = founders("not-readable", 1, &[]);
     let root = nix::unistd::geteuid().is_root();
     if root {
         cluster.nodes[0].starter = [
@@ -132,7 +132,7 @@ fn a_partition_that_cannot_be_opened_shows_everywhere_and_heals() {
 
 #[test]
 fn data_on_an_overlay_gets_a_warning_as_root() {
-    let mut cluster = Cluster::founders("overlay", 1, &[]);
+    let mut cluster = founders("overlay", 1, &[]);
     let layers = ["lowerdir", "upperdir", "workdir"].map(|layer| {
         std::fs::create_dir(cluster.dir.join(layer)).unwrap();
         format!("{layer}={}", cluster.dir.join(layer).display())

@@ -1,13 +1,11 @@
 //! Drains at awkward moments: of a node that is dead, of one while another joins, of two at once.
 
-use crate::support::{Cluster, votes, wait_for};
+use crate::support::{founders, started, votes, wait_for};
 use crate::{fails, ok, produce_everywhere, wait_consumed, wait_dead};
 
 #[test]
 fn a_dead_node_says_what_holds_it_and_leaves_when_it_is_back() {
-    let mut cluster = Cluster::founders("dead-drain", 4, &[]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started("dead-drain", 4, &[]);
     let leader = cluster.leader();
     let dead = if leader == "n4" { "n3" } else { "n4" };
     let at = (0..4).find(|n| cluster.nodes[*n].id != dead).unwrap();
@@ -57,9 +55,7 @@ fn a_dead_node_says_what_holds_it_and_leaves_when_it_is_back() {
 
 #[test]
 fn two_drains_while_two_nodes_join_end_with_the_planned_ownership() {
-    let mut cluster = Cluster::founders("drain-join", 3, &[]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started("drain-join", 3, &[]);
     let leader = cluster.leader();
     let server = cluster.node(&leader).addr();
     ok(&server, &["topic", "create", "t", "--partitions", "9"]);
@@ -94,14 +90,13 @@ fn two_drains_while_two_nodes_join_end_with_the_planned_ownership() {
 #[test]
 fn of_two_drains_one_is_cancelled_and_the_other_ends() {
     // One after the other, so that the cancel comes in the middle.
-    let mut cluster = Cluster::founders("drain-two", 5, &[]);
+    let mut cluster = founders("drain-two", 5, &[]);
     for node in &mut cluster.nodes {
         for limit in ["--max-in-flight-moves", "--max-moves-in", "--max-moves-out"] {
             node.set(limit, "1");
         }
     }
-    cluster.start_all();
-    cluster.wait_ready();
+    cluster.start_ready();
     let leader = cluster.leader();
     let server = cluster.node(&leader).addr();
     ok(&server, &["topic", "create", "t", "--partitions", "40"]);
@@ -133,19 +128,16 @@ fn of_two_drains_one_is_cancelled_and_the_other_ends() {
 
 #[test]
 fn a_node_leaves_although_the_leader_dies_in_the_middle_of_its_removal() {
-    let mut cluster = Cluster::founders("drain-orphan", 4, &[]);
+    let mut cluster = founders("drain-orphan", 4, &[]);
     for node in &mut cluster.nodes {
         let dies = ("NARAD_DIE_BEFORE".into(), "remove".into());
         node.next_env.push(dies);
     }
-    cluster.start_all();
-    cluster.wait_ready();
+    cluster.start_ready();
     let leader = cluster.leader();
     // Only the present leader is to die.
     for node in cluster.nodes.iter_mut().filter(|node| node.id != leader) {
-        assert!(node.stop().success());
-        node.start();
-        node.wait_ready();
+        node.restart();
     }
     cluster.lead(&leader);
     let mut others = cluster.nodes.iter().filter(|node| node.id != leader);
@@ -161,13 +153,12 @@ fn a_node_leaves_although_the_leader_dies_in_the_middle_of_its_removal() {
 
 #[test]
 fn a_change_of_voters_that_was_left_half_made_holds_no_later_one_up() {
-    let mut cluster = Cluster::founders("half-voter", 3, &[]);
+    let mut cluster = founders("half-voter", 3, &[]);
     for node in &mut cluster.nodes {
         let left = ("NARAD_LOSE_REPLY".into(), "promote".into());
         node.next_env.push(left);
     }
-    cluster.start_all();
-    cluster.wait_ready();
+    cluster.start_ready();
     let join = format!("--join={}", cluster.nodes[0].addr());
     for id in ["n4", "n5"] {
         let at = cluster.add(id, &[&join]);

@@ -1,13 +1,13 @@
 //! Backups that are restored while their cluster runs.
 
-use crate::support::{Cluster, Node, copy_dir, votes, wait_for};
+use crate::support::{Cluster, Node, copy_dir, founders, votes, wait_for};
 use crate::{fails, json, load, ok, produce_everywhere, says, wait_consumed, with_topic};
 use std::net::TcpListener;
 use std::path::Path;
 
 /// Three nodes with a topic `spread` on all of them and a child, their backup, and the records in it.
 fn backed_up(name: &str) -> (Cluster, Vec<String>) {
-    let mut live = Cluster::founders(name, 3, &[]);
+    let mut live = founders(name, 3, &[]);
     let server = with_topic(&mut live);
     ok(&server, &["topic", "create", "spread", "--partitions=6"]);
     ok(&server, &["topic", "create", "child", "--parent=spread"]);
@@ -44,11 +44,10 @@ fn a_drill_beside_a_cluster_under_load_harms_nothing_and_has_every_record() {
     let check = load::Check::start(crate::bench().arg("check").env("NARAD_SERVER", &server));
     let later = produce_everywhere(&server, "spread", 6, 20);
     for more in [&[][..], &["--new-cluster=drill"]] {
-        let mut drill = Cluster::founders("drill-copy", 3, &[]);
+        let mut drill = founders("drill-copy", 3, &[]);
         let at = drill.nodes[0].addr();
         restore(&live.dir, &drill.nodes[0], &[&["--first"], more].concat());
-        drill.nodes[0].start();
-        drill.nodes[0].wait_ready();
+        drill.nodes[0].start_ready();
         // The other owners are only in the original so far.
         let early = crate::narad(&at, &["consume", "spread", "--timeout=2"]).output();
         let early = String::from_utf8(early.unwrap().stdout).unwrap();
@@ -83,7 +82,7 @@ fn a_restored_cluster_and_its_clients_dial_no_address_of_the_backup() {
     let old: Vec<_> = ports
         .map(|port| wait_for("it is free", || TcpListener::bind(("127.0.0.1", port)).ok()))
         .collect();
-    let mut drill = Cluster::founders("drill-silent-copy", 3, &[]);
+    let mut drill = founders("drill-silent-copy", 3, &[]);
     let at = drill.nodes[0].addr();
     restore(&live.dir, &drill.nodes[0], &["--first"]);
     // A plain copy is found out at its start, and so is one without any address in its settings.
@@ -95,7 +94,7 @@ fn a_restored_cluster_and_its_clients_dial_no_address_of_the_backup() {
     for index in [0, 1, fresh] {
         drill.nodes[index].wait_ready();
     }
-    crate::restart(&mut drill.nodes[fresh]);
+    drill.nodes[fresh].restart();
     produce_everywhere(&at, "spread", 6, 1);
     let again = drill.dir.join("again").display().to_string();
     says(&fails(&at, &["backup", &again]), &["n3", "--node"]);
@@ -120,7 +119,7 @@ fn a_restored_cluster_and_its_clients_dial_no_address_of_the_backup() {
 fn a_first_node_refuses_while_it_reaches_a_leader_and_a_plain_one_returns_in_place() {
     let (mut live, lines) = backed_up("drill-refused-live");
     let (server, dir) = (live.nodes[1].addr(), live.dir.clone());
-    let mut drill = Cluster::founders("drill-refused-copy", 1, &[]);
+    let mut drill = founders("drill-refused-copy", 1, &[]);
     let copy = &mut drill.nodes[0];
     restore(&dir, copy, &["--first"]);
     join_through(copy, &server);
@@ -174,12 +173,12 @@ fn of_two_first_nodes_at_most_one_goes_on() {
 /// The original runs the release `commit`.
 pub(crate) fn rejects_a_new_cluster(commit: &str) {
     let old = crate::releases::program(commit);
-    let mut live = Cluster::founders(&format!("drill-live-{commit}"), 3, &[]);
+    let mut live = founders(&format!("drill-live-{commit}"), 3, &[]);
     for node in &mut live.nodes {
         node.program.clone_from(&old);
     }
     let server = with_topic(&mut live);
-    let mut drill = Cluster::founders(&format!("drill-copy-{commit}"), 3, &[]);
+    let mut drill = founders(&format!("drill-copy-{commit}"), 3, &[]);
     let copy = &mut drill.nodes[2];
     assert!(live.nodes[2].stop().success());
     std::fs::create_dir(live.dir.join("backup")).unwrap();
@@ -189,8 +188,7 @@ pub(crate) fn rejects_a_new_cluster(commit: &str) {
     is_refused(copy, &["belongs to cluster", "the same --new-cluster"]);
     // The original does not count as its cluster, so it leads beside it.
     restore(&live.dir, copy, &["--new-cluster=drill", "--first"]);
-    copy.start();
-    copy.wait_ready();
+    copy.start_ready();
     ok(&copy.addr(), &["topic", "delete", "t"]);
     live.nodes[2].start();
     live.wait_ready();

@@ -2,24 +2,16 @@
 
 use crate::client::{ask, with_client};
 use crate::clocks::{set_clock, wait_retention, with_clocks};
-use crate::support::{Cluster, wait_for};
+use crate::support::{founders, wait_for};
 use crate::{
-    fails, json, move_to, numbered, ok, partition, producing, restart, says, text, wait_appended,
-    wait_metric, with_topic,
+    fails, json, move_to, numbered, ok, partition, producing, run, says, text, wait_appended,
+    wait_metric, with_topic, words,
 };
 use narad_core::record::header;
 use narad_wire::client::{FullRecord, Record, WallMs};
 use narad_wire::error::ErrorCode;
 use serde_json::{Value, json};
 use std::time::Duration;
-
-pub(crate) fn words(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
-}
-
-pub(crate) fn run(server: &str, line: &str) -> String {
-    ok(server, &words(line))
-}
 
 fn produce(server: &str, line: &str, values: &[String]) {
     let output = producing(server, &words(line), values)
@@ -44,7 +36,7 @@ fn wait_records(server: &str, line: &str, count: usize) -> Vec<Value> {
 
 #[test]
 fn a_full_record_keeps_its_headers_through_a_wal_a_child_a_move_and_its_death() {
-    let mut cluster = Cluster::founders("extras-paths", 2, &[]);
+    let mut cluster = founders("extras-paths", 2, &[]);
     let owner = with_topic(&mut cluster);
     run(&owner, "topic create dead --partitions 1");
     run(
@@ -155,7 +147,7 @@ fn no_record_is_early_after_a_move_a_restart_or_lost_state_and_none_holds_anothe
     move_to(&server, "n2");
     only_ready_comes("moved");
     let owner = &mut cluster.nodes[1];
-    restart(owner);
+    owner.restart();
     only_ready_comes("restarted");
     wait_metric(owner, "narad_topic_retry_records{topic=\"t\"} 0");
     assert!(owner.stop().success());
@@ -170,8 +162,7 @@ fn no_record_is_early_after_a_move_a_restart_or_lost_state_and_none_holds_anothe
             .count()
             > 0
     );
-    owner.start();
-    owner.wait_ready();
+    owner.start_ready();
     for again in ["moved", "restarted"] {
         assert_eq!(run(&server, "consume t --follow --count 1").trim(), again);
     }
@@ -226,7 +217,7 @@ fn retention_by_age_spares_what_is_not_due_and_a_limit_of_bytes_says_what_it_tak
 
 #[test]
 fn dead_letters_tell_their_stories_and_return_to_where_they_came_from() {
-    let mut cluster = Cluster::founders("extras-stories", 1, &[]);
+    let mut cluster = founders("extras-stories", 1, &[]);
     let server = with_topic(&mut cluster);
     run(&server, "topic create dead --partitions 1");
     for topic in ["a", "b"] {
@@ -261,7 +252,7 @@ fn dead_letters_tell_their_stories_and_return_to_where_they_came_from() {
             }
         }
     });
-    restart(&mut cluster.nodes[0]);
+    cluster.nodes[0].restart();
     run(&server, "topic create dead --partitions 1");
     for mut letter in wait_records(&server, "peek dead", 4) {
         let (topic, offset) = letter["value"]
@@ -323,7 +314,7 @@ fn dead_letters_tell_their_stories_and_return_to_where_they_came_from() {
 
 #[test]
 fn a_partition_refuses_delayed_records_before_they_stop_the_ready_ones() {
-    let mut cluster = Cluster::founders("extras-full", 2, &["--memory", "240MiB"]);
+    let mut cluster = founders("extras-full", 2, &["--memory", "240MiB"]);
     let owner = with_topic(&mut cluster);
     let flood = words("produce t --count 400000 --size 1 --delay 1d");
     says(&fails(&owner, &flood), &["takes no more delayed records"]);
@@ -342,7 +333,7 @@ fn a_partition_refuses_delayed_records_before_they_stop_the_ready_ones() {
 
 #[test]
 fn a_redrive_passes_a_closed_destination_and_a_second_death_keeps_the_origin() {
-    let mut cluster = Cluster::founders("extras-twice", 1, &[]);
+    let mut cluster = founders("extras-twice", 1, &[]);
     let server = with_topic(&mut cluster);
     run(
         &server,

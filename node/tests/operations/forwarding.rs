@@ -2,7 +2,7 @@
 //! somebody who takes records. What they pass on to each other ends.
 
 use crate::client::{text, with_client};
-use crate::support::{Cluster, wait_for};
+use crate::support::{founders, wait_for};
 use crate::{ok, produce_everywhere, wait_consumed};
 use capnp::capability::Rc as CapRc;
 use glommio::net::TcpListener;
@@ -135,7 +135,7 @@ async fn join(leader: &str, addr: &str) {
 
 #[test]
 fn what_two_leaving_nodes_pass_on_to_each_other_ends() {
-    let mut cluster = Cluster::founders("hops", 3, &[]);
+    let mut cluster = founders("hops", 3, &[]);
     for node in &mut cluster.nodes {
         // The mirror sends no heartbeats, and must not be found dead meanwhile.
         node.set("--dead-after-ms", "600000");
@@ -143,8 +143,7 @@ fn what_two_leaving_nodes_pass_on_to_each_other_ends() {
         // It may get a vote, which must not let the drained node go.
         node.set("--min-voters", "4");
     }
-    cluster.start_all();
-    cluster.wait_ready();
+    cluster.start_ready();
     let leader = cluster.leader();
     let server = cluster.node(&leader).addr();
     ok(&server, &["topic", "create", "t", "--partitions", "3"]);

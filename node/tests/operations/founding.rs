@@ -1,6 +1,8 @@
 //! Founders whose disks were lost, wholly or in part: nobody founds a second cluster.
 
-use crate::support::{Cluster, wait_for};
+use crate::support::{Cluster, founders, started, wait_for};
+use narad::limits::PROPOSE_RETRY_MS;
+use std::time::Duration;
 
 /// What a node has logged since its log was `since` bytes long.
 fn news(cluster: &mut Cluster, id: &str, since: usize) -> String {
@@ -8,9 +10,7 @@ fn news(cluster: &mut Cluster, id: &str, since: usize) -> String {
 }
 
 fn three(name: &str) -> Cluster {
-    let mut cluster = Cluster::founders(name, 3, &[]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started(name, 3, &[]);
     cluster.leader();
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     cluster
@@ -25,8 +25,15 @@ fn two_of_three_founders_with_empty_disks_refuse_to_found_beside_the_third() {
         if node.id != "n3" {
             std::fs::remove_dir_all(&node.dir).unwrap();
         }
-        node.start();
     }
+    cluster.node("n3").start();
+    cluster.node("n2").start();
+    // n1 starts so late that n2 has ended by the time n1 counts the empty disks.
+    wait_for("n2 waits for a leader", || {
+        news(&mut cluster, "n2", since[1]).find("not registered yet")
+    });
+    std::thread::sleep(Duration::from_millis(PROPOSE_RETRY_MS / 3));
+    cluster.node("n1").start();
     for (at, id) in ["n1", "n2"].into_iter().enumerate() {
         assert!(!cluster.node(id).wait_end().success());
         let log = news(&mut cluster, id, since[at]);
@@ -78,7 +85,7 @@ fn a_vote_without_a_log_keeps_everybody_from_founding() {
 
 #[test]
 fn a_node_without_confirmed_metadata_does_not_claim_that_there_are_no_topics() {
-    let mut cluster = Cluster::founders("founding-alone", 3, &[]);
+    let mut cluster = founders("founding-alone", 3, &[]);
     cluster.nodes[0].start();
     let server = cluster.nodes[0].addr();
     wait_for("it says that it is starting", || {

@@ -1,6 +1,6 @@
 //! A node that stops in order leaves no call with an unknown outcome.
 
-use crate::support::{Cluster, PATIENCE};
+use crate::support::{PATIENCE, founders};
 use crate::{ok, with_topic};
 use narad_wire::client::calls;
 use narad_wire::error::ErrorCode;
@@ -10,7 +10,7 @@ use std::cell::Cell;
 
 #[test]
 fn a_client_that_slept_through_the_stop_learns_that_its_calls_were_not_started() {
-    let mut cluster = Cluster::founders("goodbye-asleep", 1, &[]);
+    let mut cluster = founders("goodbye-asleep", 1, &[]);
     let server = with_topic(&mut cluster);
     crate::on_tokio(async {
         let link = connect_link(&Tokio, &server, PATIENCE).await.unwrap();
@@ -30,7 +30,7 @@ fn a_client_that_slept_through_the_stop_learns_that_its_calls_were_not_started()
 
 #[test]
 fn every_call_that_races_the_stop_is_either_stored_or_refused() {
-    let mut cluster = Cluster::founders("goodbye-race", 1, &[]);
+    let mut cluster = founders("goodbye-race", 1, &[]);
     let server = with_topic(&mut cluster);
     ok(&server, &["topic", "create", "idle", "--partitions=1"]);
     let stored = crate::on_tokio(async {

@@ -16,6 +16,7 @@ mod backups;
 mod cancelled;
 mod children;
 mod clocks;
+mod cluster;
 mod containers;
 mod controller;
 mod daily;
@@ -51,23 +52,18 @@ mod watching;
 mod worst_day;
 
 use std::collections::BTreeSet;
-use std::io::Write;
-use std::process::{Command, Output, Stdio};
+use std::process::Command;
+use support::commands::{
+    fails, json, lines_and_notes, narad, ok, produce, producing, run, says, text, words,
+};
 use support::{Cluster, wait_for};
-
-/// A command of the program against these servers.
-fn narad(server: &str, args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_narad"));
-    command
-        .args(args)
-        .env("NARAD_SERVER", server)
-        .stdin(Stdio::null());
-    command
-}
 
 /// `narad-bench`, which `cargo test --workspace` builds beside the program.
 fn bench() -> Command {
-    Command::new(std::path::Path::new(env!("CARGO_BIN_EXE_narad")).with_file_name("narad-bench"))
+    let program = std::path::Path::new(env!("CARGO_BIN_EXE_narad")).with_file_name("narad-bench");
+    let mut command = Command::new(program);
+    narad_launch::process::limit_time(&mut command, support::HANG);
+    command
 }
 
 fn on_tokio<T>(work: impl Future<Output = T>) -> T {
@@ -75,59 +71,14 @@ fn on_tokio<T>(work: impl Future<Output = T>) -> T {
         .enable_all()
         .build()
         .unwrap();
-    tokio::task::LocalSet::new().block_on(&runtime, work)
-}
-
-fn text(output: &Output) -> String {
-    let both = [&output.stdout[..], &output.stderr[..]].concat();
-    String::from_utf8_lossy(&both).into_owned()
-}
-
-/// Runs a command that must succeed; what it printed.
-fn ok(server: &str, args: &[&str]) -> String {
-    let output = narad(server, args).output().expect("narad runs");
-    assert!(output.status.success(), "narad {args:?}: {}", text(&output));
-    String::from_utf8_lossy(&output.stdout).into_owned()
-}
-
-/// Runs a command that must fail; everything that it printed.
-fn fails(server: &str, args: &[&str]) -> String {
-    let output = narad(server, args).output().expect("narad runs");
-    assert!(
-        !output.status.success(),
-        "narad {args:?}: {}",
-        text(&output)
-    );
-    text(&output)
-}
-
-/// Runs a command that must succeed; the JSON that it printed.
-fn json(server: &str, args: &[&str]) -> serde_json::Value {
-    serde_json::from_str(&ok(server, &[args, &["--json"]].concat())).expect("JSON")
-}
-
-/// Runs a command that must succeed; its lines, and what it said beside them.
-fn lines_and_notes(server: &str, args: &[&str]) -> (Vec<String>, String) {
-    let output = narad(server, args).output().expect("narad runs");
-    assert!(output.status.success(), "narad {args:?}: {}", text(&output));
-    let lines = String::from_utf8_lossy(&output.stdout)
-        .lines()
-        .map(String::from)
-        .collect();
-    (lines, String::from_utf8_lossy(&output.stderr).into_owned())
-}
-
-#[track_caller]
-fn says(told: &str, parts: &[&str]) {
-    for part in parts {
-        assert!(told.contains(part), "{part:?} is missing:\n{told}");
-    }
+    let work = async { tokio::time::timeout(support::HANG, Box::pin(work)).await };
+    let result = tokio::task::LocalSet::new().block_on(&runtime, work);
+    result.expect("the client's work hangs")
 }
 
 /// Starts all nodes, and makes a topic `t` of one partition that moves only by hand; the first node's address.
 fn with_topic(cluster: &mut Cluster) -> String {
-    cluster.start_all();
-    cluster.wait_ready();
+    cluster.start_ready();
     let server = cluster.nodes[0].addr();
     ok(&server, &["cluster", "pause"]);
     ok(&server, &["topic", "create", "t", "--partitions", "1"]);
@@ -159,12 +110,6 @@ fn wait_appended(server: &str, records: usize) {
     });
 }
 
-fn restart(node: &mut support::Node) {
-    assert!(node.stop().success());
-    node.start();
-    node.wait_ready();
-}
-
 fn wait_metric(node: &support::Node, sample: &str) {
     wait_for(sample, || {
         node.http("GET", "/metrics")?
@@ -173,29 +118,6 @@ fn wait_metric(node: &support::Node, sample: &str) {
             .any(|line| line == sample)
             .then_some(())
     });
-}
-
-/// Starts to produce these lines; further arguments as given.
-fn producing(server: &str, args: &[&str], lines: &[String]) -> std::process::Child {
-    let mut child = narad(server, args)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .expect("narad runs");
-    let mut input = child.stdin.take().expect("a pipe");
-    let text = lines.join("\n");
-    std::thread::spawn(move || {
-        // A command that gives up early closes its end.
-        let _ = input.write_all(text.as_bytes());
-    });
-    child
-}
-
-fn produce(server: &str, topic: &str, lines: &[String]) {
-    let child = producing(server, &["produce", topic], lines);
-    let output = child.wait_with_output().expect("it ends");
-    assert!(output.status.success(), "{}", text(&output));
 }
 
 /// Produces `each` lines into each of the partitions of a topic, by name; all of them.

@@ -1,11 +1,11 @@
 //! Dedup ids and ordered topics, through other nodes, restarts and moves.
 
-use crate::client::{ask, leases, value, with_client};
-use crate::extras::{records, run, words};
-use crate::support::{Cluster, wait_for};
+use crate::client::{ask, eventually, leases, only_if, value, with_client};
+use crate::extras::records;
+use crate::support::{Cluster, founders, wait_for};
 use crate::{
-    fails, move_to, numbered, partition, producing, restart, says, text, wait_appended, wait_dead,
-    wait_metric, with_topic,
+    fails, move_to, numbered, partition, producing, run, says, text, wait_appended, wait_dead,
+    wait_metric, with_topic, words,
 };
 use narad_wire::client::calls::Settle;
 use narad_wire::client::{Produced, Record};
@@ -31,7 +31,7 @@ fn keyed(lines: &str) -> Vec<String> {
 }
 
 fn with_ordered(name: &str, nodes: usize) -> (Cluster, String) {
-    let mut cluster = Cluster::founders(name, nodes, &[]);
+    let mut cluster = founders(name, nodes, &[]);
     let server = with_topic(&mut cluster);
     run(&server, "topic delete t");
     let create = words("topic create t --partitions 1 --ordered --visibility-ms 1h");
@@ -43,7 +43,7 @@ fn with_ordered(name: &str, nodes: usize) -> (Cluster, String) {
 
 #[test]
 fn a_repeat_is_stored_once_through_a_wal_a_move_a_restart_and_a_dead_owner() {
-    let mut cluster = Cluster::founders("once-ids", 3, &[]);
+    let mut cluster = founders("once-ids", 3, &[]);
     let server = with_topic(&mut cluster);
     run(&server, "topic alter t --dedup-window 1h");
     run(&server, "topic create child --parent t");
@@ -61,7 +61,7 @@ fn a_repeat_is_stored_once_through_a_wal_a_move_a_restart_and_a_dead_owner() {
     move_to(&server, "n2");
     assert_eq!(send(100..200)["accepted"], 100);
     wait_appended(&server, 200);
-    restart(&mut cluster.nodes[1]);
+    cluster.nodes[1].restart();
     send(0..201);
     wait_appended(&server, 201);
     cluster.nodes[1].kill();
@@ -101,7 +101,7 @@ fn an_id_counts_for_its_window_and_its_segment_stays_so_long() {
     assert_eq!(run(&server, "consume t --json").lines().count(), 5);
     run(&server, "topic trim t");
     crate::clocks::wait_retention(&server, "n1");
-    restart(&mut cluster.nodes[0]);
+    cluster.nodes[0].restart();
     produce(&server, "t --from-json", &with_ids(0..2));
     wait_appended(&server, 6);
     run(&server, "topic alter t --dedup-window 1s");
@@ -117,7 +117,7 @@ fn an_id_counts_for_its_window_and_its_segment_stays_so_long() {
 
 #[test]
 fn ids_beyond_the_memory_are_refused_and_the_window_holds() {
-    let mut cluster = Cluster::founders("once-memory", 1, &[]);
+    let mut cluster = founders("once-memory", 1, &[]);
     cluster.nodes[0].set("--shards", "1");
     cluster.nodes[0].set("--memory", "236MiB");
     let server = with_topic(&mut cluster);
@@ -153,14 +153,12 @@ fn keys_keep_their_order_through_a_move_a_restart_and_a_dead_letter() {
     let take = |expected: &'static [&str]| {
         with_client(vec![other.clone()], async move |client| {
             let mut got = Vec::new();
-            while got.len() < expected.len() {
-                got.extend(
-                    client
-                        .consume_once("t", ask(9, 1_000))
-                        .await
-                        .unwrap_or_default(),
-                );
-            }
+            eventually(async || {
+                let more = client.consume_once("t", ask(9, 1_000)).await;
+                got.extend(more.unwrap_or_default());
+                only_if(got.len(), |count| *count >= expected.len())
+            })
+            .await;
             got.extend(client.consume_once("t", ask(9, 0)).await.unwrap());
             assert_eq!(got.iter().map(value).collect::<Vec<_>>(), expected);
             leases(&got)
@@ -184,7 +182,7 @@ fn keys_keep_their_order_through_a_move_a_restart_and_a_dead_letter() {
     move_to(&server, "n2");
     settle(first[1], ack);
     take(&["b2"]);
-    restart(&mut cluster.nodes[1]);
+    cluster.nodes[1].restart();
     settle(first[0], nack);
     settle(take(&["a1"])[0], nack);
     settle(take(&["a2"])[0], ack);
@@ -279,7 +277,7 @@ fn a_filtered_redrive_keeps_the_order_of_what_stays() {
 
 #[test]
 fn a_salvage_and_a_redrive_drop_no_record_for_its_own_id() {
-    let mut cluster = Cluster::founders("once-salvage", 3, &[]);
+    let mut cluster = founders("once-salvage", 3, &[]);
     let server = with_topic(&mut cluster);
     run(&server, "topic alter t --dedup-window 1s");
     move_to(&server, "n3");

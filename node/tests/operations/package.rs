@@ -1,11 +1,11 @@
 //! The Debian package's maintainer scripts, on a tree of their own. `scripts/package-test.sh` installs the package.
 
-use crate::support::Cluster;
+use crate::support::no_nodes;
 use std::process::Command;
 
 #[test]
 fn a_purge_deletes_only_inside_the_tree_that_dpkg_works_on_as_root() {
-    let cluster = Cluster::new("package-root");
+    let cluster = no_nodes("package-root");
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/package/debian/postrm");
     // A script that ignores the tree must not reach this machine's records.
     let trial = r#"set -e

@@ -2,11 +2,11 @@
 
 use crate::asked::at_a_terminal;
 use crate::client::{ask, leases, with_client};
-use crate::extras::{records, run, words};
-use crate::support::{Cluster, Node, wait_for};
+use crate::extras::records;
+use crate::support::{Node, founders, wait_for};
 use crate::{
     fails, json, lines_and_notes, move_to, narad, numbered, partition, produce, produce_everywhere,
-    restart, says, text, wait_appended, wait_consumed, wait_dead, with_topic,
+    run, says, text, wait_appended, wait_consumed, wait_dead, with_topic, words,
 };
 use narad_wire::client::calls::Settle;
 use narad_wire::error::ErrorCode;
@@ -44,7 +44,7 @@ fn hold(node: &Node, name: &str) -> String {
 
 #[test]
 fn a_purge_ends_waiting_leased_and_delayed_records_for_good_and_leaves_the_child_alone() {
-    let mut cluster = Cluster::founders("purge-all", 3, &["--shards=2"]);
+    let mut cluster = founders("purge-all", 3, &["--shards=2"]);
     let (server, other) = (with_topic(&mut cluster), cluster.nodes[1].addr());
     run(&server, "topic create child --parent t");
     let lines = numbered("job", 100);
@@ -70,8 +70,7 @@ fn a_purge_ends_waiting_leased_and_delayed_records_for_good_and_leaves_the_child
             .then_some(())
     });
     cluster.nodes[0].kill();
-    cluster.nodes[0].start();
-    cluster.nodes[0].wait_ready();
+    cluster.nodes[0].start_ready();
     assert_eq!(unfinished(&server), 0);
     let ack = cluster.nodes[0].http("POST", &format!("/v1/topics/t/ack?receipt_handle={handle}"));
     assert_eq!(ack.unwrap().0, 410);
@@ -81,7 +80,7 @@ fn a_purge_ends_waiting_leased_and_delayed_records_for_good_and_leaves_the_child
 
 #[test]
 fn a_purge_waits_for_ingress_wals_and_one_that_has_failed_touches_no_later_record() {
-    let mut cluster = Cluster::founders("purge-wal", 3, &[]);
+    let mut cluster = founders("purge-wal", 3, &[]);
     let server = with_topic(&mut cluster);
     move_to(&server, "n2");
     let send = |node: &Node, value: &str| {
@@ -118,7 +117,7 @@ fn a_purge_waits_for_ingress_wals_and_one_that_has_failed_touches_no_later_recor
 
 #[test]
 fn purges_beside_moves_and_a_producer_end_all_before_them_and_nothing_after() {
-    let mut cluster = Cluster::founders("purge-moving", 3, &[]);
+    let mut cluster = founders("purge-moving", 3, &[]);
     let server = with_topic(&mut cluster);
     for (round, to) in ["n2", "n3", "n1", "n2"].into_iter().enumerate() {
         let via = cluster.nodes[round % 3].addr();
@@ -147,7 +146,7 @@ fn purges_beside_moves_and_a_producer_end_all_before_them_and_nothing_after() {
 
 #[test]
 fn no_order_or_question_fails_because_its_partition_moves() {
-    let mut cluster = Cluster::founders("orders-moving", 2, &[]);
+    let mut cluster = founders("orders-moving", 2, &[]);
     let server = with_topic(&mut cluster);
     produce(&server, "t", &numbered("job", 2_000));
     wait_appended(&server, 2_000);
@@ -206,7 +205,7 @@ fn no_order_or_question_fails_because_its_partition_moves() {
 
 #[test]
 fn a_pause_stops_deliveries_alone_and_holds_through_a_move_and_a_restart() {
-    let mut cluster = Cluster::founders("pause", 3, &[]);
+    let mut cluster = founders("pause", 3, &[]);
     let (server, other) = (with_topic(&mut cluster), cluster.nodes[2].addr());
     run(&server, "topic create child --parent t");
     produce(&server, "t", &numbered("early", 1));
@@ -218,7 +217,7 @@ fn a_pause_stops_deliveries_alone_and_holds_through_a_move_and_a_restart() {
     assert_eq!(cluster.nodes[0].http("POST", &ack).unwrap().0, 204);
     wait_consumed(&server, "child", &lines);
     move_to(&server, "n2");
-    restart(&mut cluster.nodes[1]);
+    cluster.nodes[1].restart();
     wait_for("the pause is told", || {
         let (got, notes) = lines_and_notes(&other, &words("consume t"));
         assert!(got.is_empty(), "{got:?}");
@@ -236,7 +235,7 @@ fn a_pause_stops_deliveries_alone_and_holds_through_a_move_and_a_restart() {
 
 #[test]
 fn holders_are_told_through_a_relay_and_a_move_and_again_after_their_node_restarts() {
-    let mut cluster = Cluster::founders("holders", 3, &["--shards=2"]);
+    let mut cluster = founders("holders", 3, &["--shards=2"]);
     let server = with_topic(&mut cluster);
     produce(&server, "t", &numbered("job", 3));
     let stuck = hold(&cluster.nodes[2], "stuck");
@@ -264,7 +263,7 @@ fn holders_are_told_through_a_relay_and_a_move_and_again_after_their_node_restar
             == json!([["job-000000", 1, "stuck"], ["job-000001", 1, "busy"]]))
         .then_some(())
     });
-    restart(&mut cluster.nodes[2]);
+    cluster.nodes[2].restart();
     assert_eq!(holders()[0], json!(["", "", 1, 0]));
     let extend = format!("/v1/topics/t/extend?receipt_handle={stuck}&visibility=1h&consumer=stuck");
     wait_for("it is extended", || {
@@ -275,7 +274,7 @@ fn holders_are_told_through_a_relay_and_a_move_and_again_after_their_node_restar
 
 #[test]
 fn an_operator_gives_back_dead_letters_and_discards_single_records() {
-    let mut cluster = Cluster::founders("job-orders", 1, &[]);
+    let mut cluster = founders("job-orders", 1, &[]);
     let server = with_topic(&mut cluster);
     let about =
         |action: &str, offset: u64| format!("topic {action} t --partition 0 --offset {offset}");
@@ -324,8 +323,7 @@ fn an_operator_gives_back_dead_letters_and_discards_single_records() {
         &["done already"],
     );
     cluster.nodes[0].kill();
-    cluster.nodes[0].start();
-    cluster.nodes[0].wait_ready();
+    cluster.nodes[0].start_ready();
     with_client(vec![server.clone()], async move |client| {
         for result in client.settle_once("t", &held, Settle::Ack).await.unwrap() {
             let fault = result.unwrap_err();

@@ -1,6 +1,6 @@
 //! A node that has left in order and is started once more: it is told so, touches nothing, and ends.
 
-use crate::support::{Cluster, wait_for};
+use crate::support::{started, wait_for};
 use crate::{ok, produce_everywhere, wait_consumed};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -22,9 +22,7 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, u64> {
 
 #[test]
 fn a_removed_node_is_told_so_and_does_nothing() {
-    let mut cluster = Cluster::founders("removed", 4, &[]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started("removed", 4, &[]);
     let leader = cluster.leader();
     let gone = if leader == "n4" { "n3" } else { "n4" };
     let server = cluster.node(&leader).addr();
@@ -113,7 +111,6 @@ fn a_removed_node_is_told_so_and_does_nothing() {
     // Under a new one it may.
     std::fs::remove_dir_all(&dir).unwrap();
     let fresh = cluster.add("n9", &[&join]);
-    cluster.nodes[fresh].start();
-    cluster.nodes[fresh].wait_ready();
+    cluster.nodes[fresh].start_ready();
     wait_consumed(&server, "t", &lines);
 }

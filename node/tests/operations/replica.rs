@@ -1,7 +1,7 @@
 //! Runs the commands of `docs/replica.md`, loses a disk under load, and prints what that cost.
 
 use crate::client::{text, with_client};
-use crate::support::{Cluster, wait_for};
+use crate::support::{started, wait_for};
 use crate::{json, ok, wait_dead};
 use narad_wire::client::Produced;
 use std::collections::BTreeSet;
@@ -9,9 +9,7 @@ use std::time::{Duration, Instant};
 
 #[test]
 fn a_child_keeps_the_records_of_a_lost_disk() {
-    let mut cluster = Cluster::founders("replica", 3, &[]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started("replica", 3, &[]);
     let server = cluster.nodes[0].addr();
     let mut blocks = include_str!("../../docs/replica.md")
         .split("```sh\n")

@@ -1,10 +1,10 @@
 //! Nodes that start on a copy of their directory.
 
-use crate::support::copy_dir;
-use crate::support::{Cluster, Node, free_ports, votes, wait_for};
+use crate::support::{Node, free_ports, votes, wait_for};
+use crate::support::{copy_dir, founders};
 use crate::{
-    move_to, numbered, ok, produce, produce_everywhere, restart, says, wait_appended,
-    wait_consumed, with_topic,
+    move_to, numbered, ok, produce, produce_everywhere, says, wait_appended, wait_consumed,
+    with_topic,
 };
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -31,7 +31,7 @@ fn is_refused(node: &mut Node, words: &[&str]) {
 
 #[test]
 fn a_restored_voter_comes_back_and_no_new_record_is_taken_for_a_duplicate() {
-    let mut cluster = Cluster::founders("restored", 3, &[]);
+    let mut cluster = founders("restored", 3, &[]);
     let server = with_topic(&mut cluster);
     let through = cluster.nodes[2].addr();
     ok(&server, &["topic", "create", "spread", "--partitions", "6"]);
@@ -63,12 +63,11 @@ fn a_restored_voter_comes_back_and_no_new_record_is_taken_for_a_duplicate() {
             fs::remove_file(node.dir.join("start.json")).unwrap();
             node.next_env.push(("NARAD_RESTORED".into(), "true".into()));
         }
-        node.start();
-        node.wait_ready();
+        node.start_ready();
         wait_for("it votes again", || node.member("n3").filter(votes));
         wait_consumed(&through, way, &produce_everywhere(&through, way, 3, 5));
     }
-    restart(&mut cluster.nodes[2]);
+    cluster.nodes[2].restart();
     assert_eq!(cluster.nodes[2].log().matches("joins it anew").count(), 2);
     wait_consumed(&server, "spread", &spread);
     // Its vote is needed now.
@@ -95,7 +94,7 @@ fn through_the_wal(addr: &str, lines: &[String]) {
 
 #[test]
 fn a_restored_voter_elects_no_leader_that_lacks_what_it_had_confirmed() {
-    let mut cluster = Cluster::founders("restored-vote", 3, &[]);
+    let mut cluster = founders("restored-vote", 3, &[]);
     let server = with_topic(&mut cluster);
     assert!(cluster.nodes[1].stop().success());
     let backup = back_up(&mut cluster.nodes[2]);
@@ -120,7 +119,7 @@ fn a_restored_voter_elects_no_leader_that_lacks_what_it_had_confirmed() {
 
 #[test]
 fn a_copy_beside_its_original_is_refused() {
-    let mut cluster = Cluster::founders("restored-beside", 3, &[]);
+    let mut cluster = founders("restored-beside", 3, &[]);
     let server = with_topic(&mut cluster);
     let backup = back_up(&mut cluster.nodes[2]);
     cluster.wait_ready();
@@ -139,7 +138,7 @@ fn a_copy_beside_its_original_is_refused() {
 
 #[test]
 fn a_whole_cluster_is_restored_by_way_of_one_sole_voter() {
-    let mut cluster = Cluster::founders("restored-all", 3, &[]);
+    let mut cluster = founders("restored-all", 3, &[]);
     let server = with_topic(&mut cluster);
     ok(&server, &["topic", "create", "spread", "--partitions", "6"]);
     let lines = produce_everywhere(&server, "spread", 6, 10);
@@ -165,15 +164,14 @@ fn a_whole_cluster_is_restored_by_way_of_one_sole_voter() {
             );
             cluster.nodes[2].relocate(free_ports());
         }
-        cluster.start_all();
-        cluster.wait_ready();
+        cluster.start_ready();
     }
     wait_consumed(&server, "spread", &lines);
 }
 
 #[test]
 fn a_copy_from_before_the_cluster_grew_founds_no_second_one_and_its_moved_partition_can_return() {
-    let mut cluster = Cluster::founders("restored-grown", 1, &[]);
+    let mut cluster = founders("restored-grown", 1, &[]);
     let server = with_topic(&mut cluster);
     let lines = numbered("a", 10);
     produce(&server, "t", &lines);
@@ -192,8 +190,7 @@ fn a_copy_from_before_the_cluster_grew_founds_no_second_one_and_its_moved_partit
     is_refused(node, &["name one with --join"]);
     node.unset("--peers");
     node.set("--join", &other);
-    node.start();
-    node.wait_ready();
+    node.start_ready();
     move_to(&other, "n1");
     wait_consumed(&other, "t", &lines);
 
@@ -204,15 +201,14 @@ fn a_copy_from_before_the_cluster_grew_founds_no_second_one_and_its_moved_partit
     let node = &mut cluster.nodes[0];
     node.kill();
     restore(node, &backup);
-    node.start();
-    node.wait_ready();
+    node.start_ready();
     says(&node.log(), &["it is served as it was then"]);
     wait_consumed(&other, "t", &lines);
 }
 
 #[test]
 fn a_restored_sole_voter_reuses_no_topic_id_and_a_learner_that_knows_more_does_not_follow() {
-    let mut cluster = Cluster::founders("restored-sole", 1, &["--max-voters=1", "--min-voters=1"]);
+    let mut cluster = founders("restored-sole", 1, &["--max-voters=1", "--min-voters=1"]);
     let join = format!("--join={}", cluster.nodes[0].addr());
     cluster.add("n2", &[&join]);
     let server = with_topic(&mut cluster);
@@ -230,8 +226,7 @@ fn a_restored_sole_voter_reuses_no_topic_id_and_a_learner_that_knows_more_does_n
     assert!(node.stop().success());
     // Over the files that are there.
     copy_dir(&backup, &node.dir);
-    node.start();
-    node.wait_ready();
+    node.start_ready();
     ["d", "e", "f"].into_iter().for_each(&mut create);
     assert_eq!(
         ids.iter().collect::<std::collections::BTreeSet<_>>().len(),
@@ -247,7 +242,7 @@ fn a_restored_sole_voter_reuses_no_topic_id_and_a_learner_that_knows_more_does_n
 
 #[test]
 fn an_original_does_not_end_the_copy_that_has_replaced_it() {
-    let mut cluster = Cluster::founders("restored-replaced", 3, &[]);
+    let mut cluster = founders("restored-replaced", 3, &[]);
     let server = with_topic(&mut cluster);
     let backup = back_up(&mut cluster.nodes[2]);
     cluster.wait_ready();
@@ -256,8 +251,7 @@ fn an_original_does_not_end_the_copy_that_has_replaced_it() {
     let twin = &mut cluster.nodes[at];
     twin.set("--node-id", "n3");
     copy_dir(&backup, &twin.dir);
-    twin.start();
-    twin.wait_ready();
+    twin.start_ready();
     is_refused(&mut cluster.nodes[2], &["has replaced this directory"]);
     move_to(&server, "n3");
     assert!(cluster.nodes[at].runs());
@@ -265,7 +259,7 @@ fn an_original_does_not_end_the_copy_that_has_replaced_it() {
 
 #[test]
 fn a_partition_that_moved_away_and_back_is_restored_with_its_records_and_frontier() {
-    let mut cluster = Cluster::founders("restored-back", 3, &[]);
+    let mut cluster = founders("restored-back", 3, &[]);
     let server = with_topic(&mut cluster);
     let lines = numbered("saved", 10);
     produce(&server, "t", &lines);
@@ -286,8 +280,7 @@ fn a_partition_that_moved_away_and_back_is_restored_with_its_records_and_frontie
     let node = &mut cluster.nodes[0];
     node.kill();
     restore(node, &backup);
-    node.start();
-    node.wait_ready();
+    node.start_ready();
     move_to(&server, "n3");
     assert!(ok(&server, &["peek", "t"]).lines().eq(&lines[4..]));
 }

@@ -1,6 +1,6 @@
 //! What a service manager is told, and the unit file that it is told by.
 
-use crate::support::{Cluster, Node, wait_for};
+use crate::support::{Node, founders, wait_for};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
@@ -49,7 +49,7 @@ impl Manager {
 
 #[test]
 fn the_service_manager_hears_of_readiness_when_there_is_some_and_of_the_stop() {
-    let mut cluster = Cluster::founders("notify", 3, &[]);
+    let mut cluster = founders("notify", 3, &[]);
     let path = cluster.dir.join("notify");
     let first = Manager::at_path(&mut cluster.nodes[0], &path);
     let name = format!("narad-test-{}", std::process::id());
@@ -82,8 +82,7 @@ fn the_service_manager_hears_of_readiness_when_there_is_some_and_of_the_stop() {
     drop(second);
     let gone = ("NOTIFY_SOCKET".into(), format!("@{name}"));
     cluster.nodes[1].next_env.push(gone);
-    cluster.nodes[1].start();
-    cluster.nodes[1].wait_ready();
+    cluster.nodes[1].start_ready();
 }
 
 /// What systemd says about a unit.

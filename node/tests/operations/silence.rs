@@ -1,7 +1,7 @@
 //! Nothing is taken or left in silence.
 
 use crate::client::{ask, with_client};
-use crate::support::{Cluster, wait_for};
+use crate::support::{founders, wait_for};
 use crate::{
     lines_and_notes, move_to, narad, numbered, ok, partition, produce, says, text, wait_metric,
     with_topic,
@@ -37,7 +37,7 @@ fn shell(server: &str, line: &str) -> String {
 
 #[test]
 fn one_stuck_record_holds_nothing_back_and_keeps_its_lease() {
-    let mut cluster = Cluster::founders("stuck", 2, &[]);
+    let mut cluster = founders("stuck", 2, &[]);
     let server = with_topic(&mut cluster);
     produce(&server, "t", &["stuck".to_owned()]);
     strand_one(&server);
@@ -64,8 +64,7 @@ fn one_stuck_record_holds_nothing_back_and_keeps_its_lease() {
                 node.kill();
             }
         }
-        node.start();
-        node.wait_ready();
+        node.start_ready();
         assert_eq!(ok(&node.addr(), &["peek", "t"]), "", "after a {event}");
         assert_eq!(partition(&node.addr())["in_flight"], 1, "after a {event}");
     }
@@ -73,7 +72,7 @@ fn one_stuck_record_holds_nothing_back_and_keeps_its_lease() {
 
 #[test]
 fn consume_says_what_waits_behind_a_bound_and_at_an_owner_that_is_away() {
-    let mut cluster = Cluster::founders("left", 3, &[]);
+    let mut cluster = founders("left", 3, &[]);
     let server = with_topic(&mut cluster);
     ok(&server, &["topic", "alter", "t", "--max-leases", "1"]);
     produce(&server, "t", &numbered("a", 8));
@@ -93,7 +92,7 @@ fn consume_says_what_waits_behind_a_bound_and_at_an_owner_that_is_away() {
 
 #[test]
 fn looking_is_not_taking_and_a_pipe_takes_what_is_read() {
-    let mut cluster = Cluster::founders("pipes", 1, &[]);
+    let mut cluster = founders("pipes", 1, &[]);
     let server = with_topic(&mut cluster);
     let mut lines = numbered("a", 500);
     lines[2] = "long".repeat(50_000);
@@ -127,7 +126,7 @@ fn looking_is_not_taking_and_a_pipe_takes_what_is_read() {
 
 #[test]
 fn a_terminal_shows_the_escapes_of_a_record_and_a_pipe_gets_them() {
-    let mut cluster = Cluster::founders("escapes", 1, &[]);
+    let mut cluster = founders("escapes", 1, &[]);
     let server = with_topic(&mut cluster);
     let record = "é\u{1b}[2J\u{9b}0m".to_owned();
     produce(&server, "t", std::slice::from_ref(&record));
@@ -157,7 +156,7 @@ fn a_terminal_shows_the_escapes_of_a_record_and_a_pipe_gets_them() {
 
 #[test]
 fn one_signal_ends_a_command_that_would_wait_for_ten_minutes() {
-    let mut cluster = Cluster::founders("signals", 1, &[]);
+    let mut cluster = founders("signals", 1, &[]);
     let server = with_topic(&mut cluster);
     let commands = [
         ("produce t --count 1000000 --size 10 --rate 1KiB/s", 1),
@@ -194,7 +193,7 @@ fn one_signal_ends_a_command_that_would_wait_for_ten_minutes() {
 
 #[test]
 fn the_admin_port_minds_the_format_and_the_origin() {
-    let mut cluster = Cluster::founders("origins", 1, &[]);
+    let mut cluster = founders("origins", 1, &[]);
     with_topic(&mut cluster);
     let node = &cluster.nodes[0];
     let (_, plain) = node
@@ -221,7 +220,7 @@ fn the_admin_port_minds_the_format_and_the_origin() {
 
 #[test]
 fn a_node_that_stood_still_gives_no_records_to_calls_that_were_given_up() {
-    let mut cluster = Cluster::founders("standstill", 1, &[]);
+    let mut cluster = founders("standstill", 1, &[]);
     let server = with_topic(&mut cluster);
     ok(&server, &["topic", "alter", "t", "--visibility-ms", "1h"]);
     let lines = numbered("a", 1_000);

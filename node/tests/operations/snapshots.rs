@@ -3,7 +3,7 @@
 //! What this file keeps true: a node that joins when the beginning of the log is gone gets a snapshot; all
 //! nodes show the same afterwards, also after a restart, and their logs stay short.
 
-use crate::support::{Cluster, wait_for};
+use crate::support::{Cluster, started, wait_for};
 use crate::{numbered, ok, produce, wait_consumed};
 
 const SNAPSHOT: &str = "the metadata came as a snapshot";
@@ -11,9 +11,7 @@ const SNAPSHOT: &str = "the metadata came as a snapshot";
 #[test]
 fn a_joiner_gets_a_snapshot_when_the_log_does_not_begin_at_the_beginning() {
     let every = ["--snapshot-entries=32"];
-    let mut cluster = Cluster::founders("snapshots", 3, &every);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started("snapshots", 3, &every);
     let server = cluster.nodes[0].addr();
     ok(&server, &["topic", "create", "t", "--partitions", "8"]);
     let lines = numbered("line", 200);
@@ -28,8 +26,7 @@ fn a_joiner_gets_a_snapshot_when_the_log_does_not_begin_at_the_beginning() {
 
     let join = format!("--join={server}");
     let at = cluster.add("n4", &[every[0], &join]);
-    cluster.nodes[at].start();
-    cluster.nodes[at].wait_ready();
+    cluster.nodes[at].start_ready();
     assert!(cluster.nodes[at].log().contains(SNAPSHOT));
     let topics = |cluster: &Cluster, at: usize| {
         let list = cluster.nodes[at].get("/v1/topics").expect("topics");
@@ -49,8 +46,7 @@ fn a_joiner_gets_a_snapshot_when_the_log_does_not_begin_at_the_beginning() {
     // Every node begins from its own snapshot again.
     for node in &mut cluster.nodes {
         assert!(node.stop().success(), "{}", node.id);
-        node.start();
-        node.wait_ready();
+        node.start_ready();
     }
     for at in 0..cluster.nodes.len() {
         assert_eq!(topics(&cluster, at), all, "{}", cluster.nodes[at].id);

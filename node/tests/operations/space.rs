@@ -1,11 +1,10 @@
 //! Space that comes back by itself: `--delete-acked` and `--feed-only`.
 
 use crate::disks::{on_small_disk, segments};
-use crate::extras::{run, words};
-use crate::support::{Cluster, wait_for};
+use crate::support::{Cluster, founders, wait_for};
 use crate::{
-    fails, json, move_to, numbered, ok, partition, produce, restart, says, wait_appended,
-    wait_consumed, wait_dead, with_topic,
+    fails, json, move_to, numbered, ok, partition, produce, run, says, wait_appended,
+    wait_consumed, wait_dead, with_topic, words,
 };
 use std::process::Command;
 
@@ -33,7 +32,7 @@ fn wait_round(server: &str) {
 
 #[test]
 fn a_quiet_topic_is_emptied_and_moves_restarts_and_is_restored_at_its_offset() {
-    let mut cluster = Cluster::founders("space-quiet", 2, &[]);
+    let mut cluster = founders("space-quiet", 2, &[]);
     let server = with_topic(&mut cluster);
     run(&server, "topic alter t --delete-acked");
     produce(&server, "t", &numbered("first", 10));
@@ -44,7 +43,7 @@ fn a_quiet_topic_is_emptied_and_moves_restarts_and_is_restored_at_its_offset() {
         segments(&cluster.nodes[0]).1.is_empty().then_some(())
     });
     move_to(&server, "n2");
-    restart(&mut cluster.nodes[1]);
+    cluster.nodes[1].restart();
     let lines = numbered("second", 3);
     produce(&server, "t", &lines);
     wait_appended(&server, 13);
@@ -63,7 +62,7 @@ fn a_quiet_topic_is_emptied_and_moves_restarts_and_is_restored_at_its_offset() {
 
 #[test]
 fn records_stay_for_a_consumer_and_for_a_child_and_a_feeding_topic_has_no_backlog() {
-    let mut cluster = Cluster::founders("space-child", 1, &[]);
+    let mut cluster = founders("space-child", 1, &[]);
     let server = with_topic(&mut cluster);
     run(
         &server,
@@ -105,7 +104,7 @@ fn records_stay_for_a_consumer_and_for_a_child_and_a_feeding_topic_has_no_backlo
 
 #[test]
 fn an_owner_without_a_leader_deletes_nothing() {
-    let mut cluster = Cluster::founders("space-cut-off", 3, &[]);
+    let mut cluster = founders("space-cut-off", 3, &[]);
     let server = with_topic(&mut cluster);
     run(&server, "topic alter t --delete-acked");
     let lines = numbered("job", 5);
@@ -133,7 +132,7 @@ fn lose_majority(cluster: &mut Cluster) {
 
 #[test]
 fn retention_waits_for_a_leader() {
-    let mut cluster = Cluster::founders("space-retention", 3, &[]);
+    let mut cluster = founders("space-retention", 3, &[]);
     cluster.nodes[0].set("--segment-bytes", "1MiB");
     let server = with_topic(&mut cluster);
     run(&server, "topic alter t --retention-bytes 2MiB");
@@ -155,7 +154,7 @@ fn retention_waits_for_a_leader() {
 
 #[test]
 fn the_record_that_keeps_a_disk_full_is_named_and_ending_it_frees_the_disk_as_root() {
-    let mut cluster = Cluster::founders("space-pinned", 1, &[]);
+    let mut cluster = founders("space-pinned", 1, &[]);
     let disk = on_small_disk(cluster.node("n1"), 512 << 20);
     let server = with_topic(&mut cluster);
     run(&server, "topic alter t --delete-acked");
@@ -191,7 +190,7 @@ fn the_record_that_keeps_a_disk_full_is_named_and_ending_it_frees_the_disk_as_ro
 
 #[test]
 fn a_full_disk_is_told_by_a_node_that_stays_ready_until_there_is_room_again_as_root() {
-    let mut cluster = Cluster::founders("space-told", 1, &[]);
+    let mut cluster = founders("space-told", 1, &[]);
     let disk = on_small_disk(cluster.node("n1"), 512 << 20);
     let (server, filler) = (with_topic(&mut cluster), disk.0.join("filler"));
     let (node, value) = (&cluster.nodes[0], "x".repeat(1 << 19));

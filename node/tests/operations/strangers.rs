@@ -1,20 +1,19 @@
 //! A node with data whose addresses lead to another cluster: it is refused there, and keeps what it has.
 
-use crate::support::{Cluster, wait_for};
+use crate::support::{founders, wait_for};
 use crate::{ok, produce_everywhere, wait_consumed};
 
 #[test]
 fn a_node_that_is_joined_to_another_cluster_by_its_address_is_refused_and_keeps_its_data() {
-    let mut own = Cluster::founders("strangers-own", 1, &[]);
-    let mut other = Cluster::founders("strangers-other", 1, &[]);
+    let mut own = founders("strangers-own", 1, &[]);
+    let mut other = founders("strangers-other", 1, &[]);
     own.start_all();
     other.start_all();
     own.wait_ready();
     other.wait_ready();
     let server = own.nodes[0].addr();
     own.add("n2", &[&format!("--join={server}")]);
-    own.node("n2").start();
-    own.node("n2").wait_ready();
+    own.node("n2").start_ready();
     ok(&server, &["topic", "create", "t", "--partitions", "4"]);
     let lines = produce_everywhere(&server, "t", 4, 50);
     own.nodes.iter_mut().for_each(|node| node.kill());

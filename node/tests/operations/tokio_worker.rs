@@ -137,12 +137,8 @@ fn one_empty_poll_after_the_last_ack_ends_a_worker() {
 }
 
 fn calls(cluster: &Cluster, call: &str) -> u64 {
-    let metrics = cluster.nodes[0].http("GET", "/metrics").unwrap().1;
     let start = format!("narad_calls_total{{call=\"{call}\"");
-    let counts = metrics.lines().filter(|line| line.starts_with(&start));
-    counts
-        .map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap())
-        .sum()
+    cluster.nodes[0].metric(&start).unwrap_or(0)
 }
 
 #[test]

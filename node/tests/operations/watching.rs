@@ -1,16 +1,14 @@
 //! Watching, while what is watched comes and goes.
 
-use crate::support::Cluster;
+use crate::support::{founders, started};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::io::{BufRead as _, BufReader, Read as _};
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::process::{Child, ChildStdout, Stdio};
 
 fn watching(server: &str, args: &[&str]) -> (Child, BufReader<ChildStdout>) {
-    let mut child = Command::new(env!("CARGO_BIN_EXE_narad"))
-        .args(["cluster", "members", "--watch", "--timeout", "2"])
+    let mut child = crate::narad(server, &["cluster", "members", "--watch", "--timeout", "2"])
         .args(args)
-        .env("NARAD_SERVER", server)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
@@ -30,17 +28,13 @@ fn view(out: &mut BufReader<ChildStdout>) -> serde_json::Value {
 
 #[test]
 fn a_node_that_restarts_does_not_end_the_watching_of_it() {
-    let mut cluster = Cluster::founders("watching", 1, &[]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started("watching", 1, &[]);
     let server = cluster.nodes[0].addr();
     let (mut child, mut out) = watching(&server, &["--json"]);
     assert_eq!(view(&mut out)["members"][0]["id"], "n1");
 
     // The last columns say what holds a node, so a narrow window must not lose them.
-    let narrow = Command::new(env!("CARGO_BIN_EXE_narad"))
-        .args(["cluster", "members"])
-        .env("NARAD_SERVER", &server)
+    let narrow = crate::narad(&server, &["cluster", "members"])
         .env("COLUMNS", "72")
         .output()
         .expect("it runs");
@@ -68,7 +62,7 @@ fn a_node_that_restarts_does_not_end_the_watching_of_it() {
 
 #[test]
 fn the_first_look_says_at_once_that_nobody_answers() {
-    let mut cluster = Cluster::founders("watched-by-nobody", 1, &[]);
+    let mut cluster = founders("watched-by-nobody", 1, &[]);
     let server = cluster.nodes[0].addr();
     let (mut child, mut out) = watching(&server, &[]);
     let mut rest = String::new();

@@ -1,15 +1,13 @@
 //! The worst day: a node that never comes back, and one that does after all; a quorum that is lost.
 
 use crate::service::Manager;
-use crate::support::{Cluster, wait_for};
+use crate::support::{Cluster, started, wait_for};
 use crate::{fails, narad, numbered, ok, produce, produce_everywhere, wait_consumed, wait_dead};
 use nix::sys::signal::Signal;
 use std::process::Command;
 
 fn founders(name: &str, count: usize) -> (Cluster, String) {
-    let mut cluster = Cluster::founders(name, count, &[]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started(name, count, &[]);
     cluster.leader();
     let server = cluster.nodes[0].addr();
     (cluster, server)
@@ -154,11 +152,9 @@ fn a_survivor_becomes_the_only_voter_and_the_lost_ones_are_given_up() {
     let refused = fails(&server, &["recover-quorum", &dir, "--accept-loss"]);
     assert!(refused.contains("only voter already"), "{refused}");
 
-    cluster.node("n3").start();
-    cluster.node("n3").wait_ready();
+    cluster.node("n3").start_ready();
     // The other survivor is admitted again.
-    cluster.node("n4").start();
-    cluster.node("n4").wait_ready();
+    cluster.node("n4").start_ready();
     wait_for("it votes again", || {
         (cluster.nodes[2].member("n4")?["role"] == "voter").then_some(())
     });
@@ -175,8 +171,7 @@ fn a_survivor_becomes_the_only_voter_and_the_lost_ones_are_given_up() {
     // A new node joins as ever.
     let join = format!("--join={server}");
     let fifth = cluster.add("n5", &[&join]);
-    cluster.nodes[fifth].start();
-    cluster.nodes[fifth].wait_ready();
+    cluster.nodes[fifth].start_ready();
     wait_for("it votes", || {
         (cluster.nodes[2].member("n5")?["role"] == "voter").then_some(())
     });
@@ -197,8 +192,7 @@ fn a_survivor_becomes_the_only_voter_and_the_lost_ones_are_given_up() {
 fn one_that_joins_late(cluster: &mut Cluster, leader: &str) -> Vec<String> {
     let join = format!("--join={}", cluster.node(leader).addr());
     let late = cluster.add("n4", &[&join]);
-    cluster.nodes[late].start();
-    cluster.nodes[late].wait_ready();
+    cluster.nodes[late].start_ready();
     let own = wait_for("it serves", || {
         let view = cluster.nodes[late].get("/v1/topics/kept")?;
         let mut parts = view["partitions"].as_array()?.iter();
@@ -228,8 +222,7 @@ fn a_lost_voter_that_knew_more_than_the_chosen_survivor_ends_and_keeps_what_it_h
 
     let dir = cluster.node(chosen).dir.display().to_string();
     ok(&knew, &["recover-quorum", &dir, "--accept-loss"]);
-    cluster.node(chosen).start();
-    cluster.node(chosen).wait_ready();
+    cluster.node(chosen).start_ready();
     let server = cluster.node(chosen).addr();
     ok(&server, &["topic", "create", "other", "--partitions", "3"]);
 

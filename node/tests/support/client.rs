@@ -7,66 +7,85 @@
     reason = "each test binary uses its own part"
 )]
 
-use crate::support::{Cluster, PATIENCE};
+use crate::support::{Cluster, HANG, PATIENCE, started};
+use futures::future::{LocalBoxFuture, select};
 use glommio::{LocalExecutorBuilder, Placement};
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{Client, Delivery, Lease, TopicSettingsView};
 use narad_wire::convert::Record;
 use narad_wire::error::ErrorCode;
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
-use std::time::{Duration, Instant};
+use std::fmt::Debug;
+use std::time::Instant;
 
 /// Runs a client on an executor of its own.
 pub fn with_client<T: Send + 'static, F: Future<Output = T> + 'static>(
     addrs: Vec<String>,
     work: impl FnOnce(Client) -> F + Send + 'static,
 ) -> T {
-    LocalExecutorBuilder::new(Placement::Unbound)
-        .spawn(move || async move {
-            let result = work(Client::new(addrs)).await;
-            // The connections' tasks still release the last answer's receipt. A preempted turn would end the executor first.
-            for _ in 0..16 {
-                glommio::executor().yield_now().await;
+    // Boxed, so that the executor is compiled once and not for every caller.
+    let (answer, result) = std::sync::mpsc::channel();
+    on_executor(
+        addrs,
+        Box::new(|client| Box::pin(async move { answer.send(work(client).await).unwrap() })),
+    );
+    result.try_recv().expect("the client's work hangs")
+}
+
+type Work = Box<dyn FnOnce(Client) -> LocalBoxFuture<'static, ()> + Send>;
+
+fn on_executor(addrs: Vec<String>, work: Work) {
+    let run = async move || {
+        let client = Client::new(addrs);
+        select(work(client.clone()), Box::pin(glommio::timer::sleep(HANG))).await;
+        client.close().await;
+    };
+    let executor = LocalExecutorBuilder::new(Placement::Unbound).spawn(run);
+    executor.unwrap().join().expect("the work ends");
+}
+
+/// Repeats an attempt until it succeeds. At the deadline the test fails with the last error.
+#[track_caller]
+pub fn eventually<T, E: Debug>(
+    mut attempt: impl AsyncFnMut() -> Result<T, E>,
+) -> impl Future<Output = T> {
+    let (until, place) = (Instant::now() + PATIENCE, std::panic::Location::caller());
+    async move {
+        loop {
+            match attempt().await {
+                Ok(value) => return value,
+                Err(error) => assert!(Instant::now() < until, "{place}: still {error:?}"),
             }
-            result
-        })
-        .expect("an executor starts")
-        .join()
-        .expect("the work ends")
+            glommio::timer::sleep(narad_launch::LOOK_EVERY).await;
+        }
+    }
+}
+
+/// Turns a state that is not as wanted into an error for [`eventually`].
+pub fn only_if<T>(state: T, is_so: impl Fn(&T) -> bool) -> Result<T, T> {
+    if is_so(&state) { Ok(state) } else { Err(state) }
 }
 
 pub fn one_node(name: &str, more: &[&str]) -> (Cluster, Vec<String>) {
-    let mut cluster = Cluster::founders(name, 1, more);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started(name, 1, more);
     let addrs = vec![cluster.nodes[0].addr()];
     (cluster, addrs)
 }
 
 pub fn three_nodes(name: &str) -> (Cluster, Vec<String>) {
-    let mut cluster = Cluster::founders(name, 3, &["--shards=2"]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started(name, 3, &["--shards=2"]);
     cluster.leader();
-    let addrs = cluster.nodes.iter().map(|node| node.addr()).collect();
+    let addrs = cluster.addrs();
     (cluster, addrs)
 }
 
 pub async fn topic(client: &Client, name: &str, partitions: u32, settings: TopicSettingsView) {
-    let until = Instant::now() + PATIENCE;
-    loop {
-        match client.create_topic(name, partitions, None, &settings).await {
-            Ok(topic) => {
-                assert_eq!(topic.partitions.len(), partitions as usize);
-                return;
-            }
-            Err(error) if error.code() == Some(ErrorCode::TopicExists) => return,
-            // Founders register one after the other.
-            Err(error) => assert!(Instant::now() < until, "{error}"),
-        }
-        glommio::timer::sleep(Duration::from_millis(100)).await;
-    }
+    // Founders register one after the other.
+    let create = async || match client.create_topic(name, partitions, None, &settings).await {
+        Err(error) if error.code() == Some(ErrorCode::TopicExists) => Ok(()),
+        made => made.map(|topic| assert_eq!(topic.partitions.len(), partitions as usize)),
+    };
+    eventually(create).await;
 }
 
 pub fn text(value: &str) -> Record {

@@ -279,10 +279,10 @@ pub fn client_on<R: Runtime>(runtime: R, cluster: &Cluster, servers: &[usize]) -
     Client::with(runtime, options)
 }
 
-#[path = "../../../scripts/ports.rs"]
-mod ports;
-
 /// An address that nobody else gets, also while nothing listens there.
 pub fn unused_addr() -> String {
-    format!("127.0.0.1:{}", ports::claim().expect("free ports"))
+    format!(
+        "127.0.0.1:{}",
+        narad_launch::ports::claim().expect("free ports")
+    )
 }

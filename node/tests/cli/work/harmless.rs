@@ -2,7 +2,9 @@
 
 use super::{GATED, Queue, Worker, wait_for};
 use crate::json_lines;
-use crate::support::{Dir, fails, founding, narad, produce, run, signal};
+use crate::setup::{fails, founding, produce};
+use crate::support::commands::{narad, ok, output};
+use narad_launch::process::signal;
 use narad_wire::limits::WORKER_LAST_CALL_MS;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
@@ -14,7 +16,7 @@ const ONE_CHANCE: &str = "--max-deliveries 1 --dead-letter dead";
 
 impl Queue {
     fn install(&self, name: &str, content: &[u8]) -> String {
-        let path = self.dir.path().join(name);
+        let path = self.cluster.dir.join(name);
         std::fs::write(&path, content).unwrap();
         std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).unwrap();
         path.to_str().unwrap().into()
@@ -51,7 +53,7 @@ fn jobs_that_are_signalled_with_their_worker_go_back_uncounted() {
         queue.wait_told("\"given_back\":3");
         assert_eq!(queue.ok("peek dead"), "");
         assert_eq!(queue.take_sorted(3), ["a1", "b1", "c1"]);
-        std::fs::remove_file(queue.dir.path().join("pids")).unwrap();
+        std::fs::remove_file(queue.cluster.dir.join("pids")).unwrap();
     }
 }
 
@@ -64,13 +66,11 @@ fn a_job_that_ends_in_a_stop_is_acked_when_its_node_is_back() {
     queue.wait_lines("begun", 1);
     signal(&worker.0, Signal::SIGTERM);
     queue.wait_told("stopping");
-    let node = queue.nodes.remove(0);
-    let spec = node.spec.clone();
-    assert!(node.stop());
+    assert!(queue.cluster.nodes[0].stop().success());
     queue.go();
     // Longer than a stopping worker waits for a poll.
     std::thread::sleep(Duration::from_millis(WORKER_LAST_CALL_MS + 1_000));
-    queue.nodes.push(spec.start());
+    queue.cluster.nodes[0].start();
     assert_eq!((worker.code(), queue.totals()), (Some(0), [1, 0, 0]));
 }
 
@@ -114,7 +114,7 @@ fn a_record_that_alone_does_not_start_fails_like_any_other() {
     command.args(["-c", line, env!("CARGO_BIN_EXE_narad")]);
     command
         .env("NARAD_SERVER", &queue.server)
-        .current_dir(queue.dir.path());
+        .current_dir(&queue.cluster.dir);
     let _worker = Worker(command.spawn().unwrap());
     wait_for("it is tried again", || {
         queue.text("errors").matches("did not start").count() > 1
@@ -147,7 +147,7 @@ fn until_empty_waits_for_others_jobs_and_fails_for_what_needs_a_person() {
         &queue.server,
         &["work", "t", "--count=1", "--", "sh", "-c", GATED],
     );
-    let holder = Worker(holder.current_dir(queue.dir.path()).spawn().unwrap());
+    let holder = Worker(holder.current_dir(&queue.cluster.dir).spawn().unwrap());
     queue.wait_lines("began", 1);
     let worker = queue.work("--until-empty", "cat");
     queue.wait_told("other consumers hold");
@@ -163,34 +163,33 @@ fn until_empty_waits_for_others_jobs_and_fails_for_what_needs_a_person() {
 
 #[test]
 fn a_worker_outlives_its_only_address_and_takes_no_lost_owner_for_empty() {
-    let dir = Dir::new("work-drain");
-    let nodes = founding(&dir, 4);
-    let server = nodes[3].spec.addr();
-    let mut queue = Queue { nodes, server, dir };
+    let (cluster, _) = founding(4, &[]);
+    let server = cluster.nodes[3].addr();
+    let mut queue = Queue { cluster, server };
     queue.ok("cluster pause");
     queue.ok("topic create t --partitions 1 --visibility-ms 10m");
     let owner = |queue: &Queue| {
         json_lines(&queue.ok("topic describe t --json"))[0]["partitions"][0]["owner"].clone()
     };
     wait_for("the partition is on n4", || {
-        run(&queue.server, &["cluster", "move", "t/0", "--to", "n4"]);
+        output(&queue.server, &["cluster", "move", "t/0", "--to", "n4"]);
         owner(&queue) == "n4"
     });
     produce(&queue.server, "t", "a\nb\n");
     let worker = queue.work("--count 2", GATED);
     queue.wait_lines("began", 1);
-    queue.server = queue.nodes[0].spec.addr();
+    queue.server = queue.cluster.nodes[0].addr();
     queue.ok("cluster resume");
     queue.ok("cluster decommission n4 --wait --yes");
-    queue.nodes.pop().unwrap().kill();
+    queue.cluster.nodes.pop().unwrap().kill();
     queue.go();
     assert_eq!((worker.code(), queue.totals()), (Some(0), [2, 0, 0]));
     assert_eq!(queue.sorted("began"), ["a1", "b1"]);
 
     produce(&queue.server, "t", "c\n");
     let lost = owner(&queue);
-    queue.nodes.retain(|node| lost != node.spec.id);
-    let server = queue.nodes[0].spec.addr();
+    queue.cluster.nodes.retain(|node| lost != node.id);
+    let server = queue.cluster.nodes[0].addr();
     fails(
         &server,
         1,
@@ -200,16 +199,14 @@ fn a_worker_outlives_its_only_address_and_takes_no_lost_owner_for_empty() {
 
 #[test]
 fn produce_gives_up_after_its_timeout_and_names_the_cause() {
-    let dir = Dir::new("timeout");
-    let mut nodes = founding(&dir, 2);
-    let server = nodes[0].spec.addr();
-    crate::support::ok(
+    let (mut cluster, server) = founding(2, &[]);
+    ok(
         &server,
         &["topic", "create", "t", "--ordered", "--partitions=2"],
     );
-    nodes.pop().unwrap().kill();
+    cluster.nodes.pop().unwrap().kill();
     // One of these keys belongs to the lost owner, and an ordered topic has no other place for it.
-    let file = dir.path().join("lines");
+    let file = cluster.dir.join("lines");
     std::fs::write(&file, "a:1\nb:2\nc:3\nd:4\n").unwrap();
     let args = [
         "produce",

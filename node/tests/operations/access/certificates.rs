@@ -228,7 +228,7 @@ fn a_copy_is_readable_on_the_wire_only_if_both_nodes_say_so() {
     for (at, readable) in [(0, false), (1, true)] {
         let node = &mut secure.cluster.nodes[at];
         node.set("--bulk-tls", "false");
-        crate::restart(node);
+        node.restart();
         says(&node.log(), &["can read and alter"]);
         for to in ["n1", "n2"] {
             seen.lock().unwrap().clear();

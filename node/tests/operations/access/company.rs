@@ -387,9 +387,8 @@ fn the_expiry_metric_is_the_earliest_end_in_the_chain() {
     let tls = company.load().unwrap();
     let cluster = &mut company.secure.cluster;
     cluster.nodes[0].set("--certs-dir", &company.secure.certs);
-    cluster.nodes[0].tls = Some(tls);
-    cluster.start_all();
-    cluster.wait_ready();
+    cluster.nodes[0].tls = Some(tls.current().client.clone());
+    cluster.start_ready();
     let n1 = &company.secure.cluster.nodes[0];
     let now_s = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() as i64;
     let days_left = || {

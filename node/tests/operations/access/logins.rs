@@ -24,7 +24,7 @@ fn passwords_tokens_certificates_and_contexts_log_in_and_no_secret_is_kept() {
             .stdin(std::fs::File::open(&file).unwrap()),
     );
     let token = secure.root("user add app produce:t --token");
-    crate::restart(&mut secure.cluster.nodes[0]);
+    secure.cluster.nodes[0].restart();
     let ann = |line: &str| {
         let mut command = secure.narad(line);
         command

@@ -130,7 +130,8 @@ fn every_method_and_route_needs_what_the_table_says() {
         .collect();
     let mut ask = |way: &str, holder: Option<Principal>, token: &str| {
         if way.contains(' ') {
-            secure.cluster.nodes[0].tls = holder.map(|holder| secure.tls(holder));
+            secure.cluster.nodes[0].tls =
+                holder.map(|holder| secure.tls(holder).current().client.clone());
             return http(&secure.cluster.nodes[0], way, token);
         }
         let detail = on_tokio(async {

@@ -1,8 +1,7 @@
 //! Every kind of careless client at once, beside a well-behaved user and a move.
 
 use super::{Secure, cert, done};
-use crate::support::wait_for;
-use capnp::traits::HasTypeId;
+use crate::support::{founders, wait_for};
 use capnp_rpc::rpc_capnp::message;
 use narad_core::access::Principal;
 use narad_schema::client_capnp::node;
@@ -244,7 +243,7 @@ fn ten_times_the_bad_neighbours_stay_within_the_same_budget() {
 
 #[test]
 fn a_poll_whose_client_has_left_returns_its_share() {
-    let mut cluster = crate::support::Cluster::founders("access-left", 1, &[]);
+    let mut cluster = founders("access-left", 1, &[]);
     crate::with_topic(&mut cluster);
     let node = &cluster.nodes[0];
     let has_polls = || {

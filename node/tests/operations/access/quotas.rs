@@ -29,7 +29,7 @@ fn a_topic_at_its_quota_refuses_produce_and_keeps_its_records() {
         (status != 202).then_some(body)
     });
     says(&refusal, &["ann.q", "quota of 1.0 MiB"]);
-    crate::restart(&mut secure.cluster.nodes[0]);
+    secure.cluster.nodes[0].restart();
     refused(
         &mut secure.user(&ann, "produce ann.q --count 1 --size 9"),
         "quota",

@@ -30,8 +30,8 @@ fn roll(secure: &mut Secure, tls: &str, access: &str) {
         node.set("--certs-dir", &secure.certs);
         node.set("--tls", tls);
         node.set("--access", access);
-        node.tls = trust;
-        crate::restart(node);
+        node.tls = trust.map(|tls| tls.current().client.clone());
+        node.restart();
         if at == 0 {
             for to in ["n1", "n2"] {
                 secure.move_to(to, |line| {

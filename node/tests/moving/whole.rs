@@ -1,66 +1,37 @@
 //! Whole moves between real processes: under load, with kills on both sides, without the source.
 
-mod support;
-
-use glommio::{LocalExecutorBuilder, Placement};
+use crate::client::{eventually, topic, with_client};
+use crate::stage::{TOPIC, order, partition_when};
+use crate::support::{Cluster, started, wait_for};
 use narad_core::ids::{Offset, PartitionIndex};
 use narad_wire::client::calls::ReplayRequest;
 use narad_wire::client::{Client, MoveView, Produced, TopicSettingsView};
 use narad_wire::convert::Record;
-use narad_wire::error::ErrorCode;
 use nix::sys::signal::Signal;
 use rand::prelude::{Rng, SeedableRng, StdRng};
 use std::collections::BTreeSet;
-use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
-use support::{Cluster, PATIENCE};
-
-const TOPIC: &str = "orders";
-
-fn with_client<T: Send + 'static, F: Future<Output = T> + 'static>(
-    addrs: Vec<String>,
-    work: impl FnOnce(Client) -> F + Send + 'static,
-) -> T {
-    LocalExecutorBuilder::new(Placement::Unbound)
-        .spawn(move || async move { work(Client::new(addrs)).await })
-        .expect("an executor starts")
-        .join()
-        .expect("the work ends")
-}
+use std::time::Duration;
 
 /// A cluster with a topic of one partition, which is balanced wherever it is.
 fn cluster_with_topic(name: &str, nodes: usize) -> (Cluster, Vec<String>) {
-    let mut cluster = Cluster::founders(name, nodes, &[]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started(name, nodes, &[]);
     cluster.leader();
-    let addrs: Vec<String> = cluster.nodes.iter().map(|node| node.addr()).collect();
+    let addrs = cluster.addrs();
     with_client(addrs.clone(), async move |client| {
-        let settings = TopicSettingsView::default();
-        wait("the topic", async || {
-            match client.create_topic(TOPIC, 1, None, &settings).await {
-                Ok(_) => Some(()),
-                Err(error) if error.code() == Some(ErrorCode::TopicExists) => Some(()),
-                Err(_) => None,
-            }
-        })
-        .await;
+        topic(&client, TOPIC, 1, TopicSettingsView::default()).await;
     });
     (cluster, addrs)
 }
 
 /// Polls until `found` gives something.
 async fn wait<T>(what: &str, mut found: impl AsyncFnMut() -> Option<T>) -> T {
-    let until = Instant::now() + PATIENCE;
-    loop {
-        if let Some(value) = found().await {
-            return value;
-        }
-        assert!(Instant::now() < until, "waited too long: {what}");
-        glommio::timer::sleep(Duration::from_millis(100)).await;
-    }
+    eventually(async || found().await.ok_or(what)).await
+}
+
+async fn moved(client: &Client, node: &str) {
+    partition_when(client, 0, |now| now.owner == node && now.target.is_empty()).await;
 }
 
 async fn owner(client: &Client, partition: u32) -> Option<String> {
@@ -110,27 +81,6 @@ async fn content(client: &Client, partition: u32) -> Option<Vec<String>> {
         out.extend(batch.records.iter().map(|r| text(&r.record.value)));
         from = batch.next;
     }
-}
-
-async fn move_to(client: &Client, partition: u32, node: &str) {
-    wait("the move begins", async || {
-        match client.move_to(TOPIC, PartitionIndex(partition), node).await {
-            Ok(_) => Some(()),
-            // An old copy is being reclaimed, a handoff runs, or a leader is being elected.
-            Err(_) if owner(client, partition).await.as_deref() == Some(node) => Some(()),
-            Err(_) => None,
-        }
-    })
-    .await;
-}
-
-async fn moved(client: &Client, partition: u32, node: &str) {
-    wait(&format!("{partition} is at {node}"), async || {
-        let view = client.describe_topic(TOPIC).await.ok()?;
-        let held = &view.partitions[partition as usize];
-        (held.owner == node && held.target.is_empty()).then_some(())
-    })
-    .await;
 }
 
 async fn last_move(client: &Client, partition: u32) -> MoveView {
@@ -186,8 +136,8 @@ fn a_partition_that_is_written_to_goes_round_all_nodes_and_loses_nothing() {
         // Twice round: the second time each node has held it before, and is given it back within
         // seconds.
         for node in nodes.iter().chain(&nodes) {
-            move_to(&client, 0, node).await;
-            moved(&client, 0, node).await;
+            order(&client, 0, node).await;
+            moved(&client, node).await;
             let told = last_move(&client, 0).await;
             assert_eq!(told.outcome, "flipped", "{told:?}");
             assert!(told.freeze_us > 0 && told.split.flip_us > 0, "{told:?}");
@@ -217,12 +167,12 @@ fn a_copy_goes_on_after_its_target_and_its_source_were_killed() {
         let target = target.expect("there are three").to_owned();
         let wanted = fill(&client, 0, 40_000, 1_000).await;
         client.throttle(Some(5 << 20)).await.expect("a limit");
-        move_to(&client, 0, &target).await;
+        order(&client, 0, &target).await;
         (source, target, wanted)
     });
     let copied = |cluster: &mut Cluster, bytes: u64| {
         let node = cluster.node(&target);
-        support::wait_for("some bytes are copied", || {
+        wait_for("some bytes are copied", || {
             let view = node.get("/v1/cluster/moves")?;
             let moves = view["moves"].as_array()?.clone();
             let mine = moves.iter().find(|m| m["partition"] == 0)?;
@@ -232,19 +182,17 @@ fn a_copy_goes_on_after_its_target_and_its_source_were_killed() {
     // Long enough for a checkpoint of the pass.
     copied(&mut cluster, 14 << 20);
     cluster.node(&target).kill();
-    cluster.node(&target).start();
-    cluster.node(&target).wait_ready();
+    cluster.node(&target).start_ready();
     copied(&mut cluster, 20 << 20);
     cluster.node(&source).kill();
-    cluster.node(&source).start();
-    cluster.node(&source).wait_ready();
+    cluster.node(&source).start_ready();
     let to = target.clone();
     with_client(addrs, async move |client| {
         wait("the limit goes", async || {
             client.throttle(Some(0)).await.ok()
         })
         .await;
-        moved(&client, 0, &to).await;
+        moved(&client, &to).await;
         let told = last_move(&client, 0).await;
         assert_eq!(told.outcome, "flipped");
         let seen = wait("the content", async || content(&client, 0).await).await;
@@ -262,7 +210,7 @@ fn a_whole_copy_of_a_dead_owner_is_promoted_and_the_owner_comes_back() {
         let target = target.expect("there are four").to_owned();
         let wanted = fill(&client, 0, 20_000, 1_000).await;
         client.throttle(Some(4 << 20)).await.expect("a limit");
-        move_to(&client, 0, &target).await;
+        order(&client, 0, &target).await;
         (source, target, wanted)
     });
     // Without the others nothing can be committed: the copy becomes whole, and cannot flip.
@@ -276,7 +224,7 @@ fn a_whole_copy_of_a_dead_owner_is_promoted_and_the_owner_comes_back() {
         cluster.node(id).signal(Signal::SIGSTOP);
     }
     let node = cluster.node(&target);
-    support::wait_for("the copy is whole", || {
+    wait_for("the copy is whole", || {
         node.log().contains("converged: handing over").then_some(())
     });
     cluster.node(&source).kill();
@@ -292,18 +240,17 @@ fn a_whole_copy_of_a_dead_owner_is_promoted_and_the_owner_comes_back() {
     let to = target.clone();
     let expected = wanted.clone();
     with_client(alive, async move |client| {
-        moved(&client, 0, &to).await;
+        moved(&client, &to).await;
         let told = last_move(&client, 0).await;
         assert_eq!(told.outcome, "promoted", "{told:?}");
         assert_eq!(told.freeze_us, 0, "nobody was frozen");
         let seen = wait("the content", async || content(&client, 0).await).await;
         assert_eq!(seen.into_iter().collect::<BTreeSet<_>>(), expected);
     });
-    cluster.node(&source).start();
-    cluster.node(&source).wait_ready();
+    cluster.node(&source).start_ready();
     // What the old owner held above the told high-watermark is nothing here; its copy goes.
     let root = cluster.dir.join(&source).join("partitions");
-    support::wait_for("the old copy is reclaimed", || {
+    wait_for("the old copy is reclaimed", || {
         let left = std::fs::read_dir(&root).ok()?;
         let mut names = left.filter_map(|e| e.ok()?.file_name().into_string().ok());
         (!names.any(|name| name.contains("-p0-e1"))).then_some(())
@@ -385,8 +332,7 @@ fn nothing_is_lost_when_nodes_die_or_stand_still_at_any_moment_of_a_move() {
         if rng.random_bool(0.5) {
             cluster.node(victim).kill();
             std::thread::sleep(Duration::from_millis(rng.random_range(0..6_000)));
-            cluster.node(victim).start();
-            cluster.node(victim).wait_ready();
+            cluster.node(victim).start_ready();
         } else {
             // Longer than a freeze lives, sometimes longer than a death takes.
             cluster.node(victim).signal(Signal::SIGSTOP);

@@ -1,13 +1,11 @@
 //! What partitions cost that do nothing: no open file, a few KiB of disk, one short read at a start.
 //!
-//! `NARAD_IDLE_PARTITIONS=10000 cargo test --release -p narad --test idle_partitions -- --nocapture` prints
+//! `NARAD_IDLE_PARTITIONS=10000 cargo test --release -p narad --test data idle_partitions -- --nocapture` prints
 //! the figures of node/docs/idle-partitions.md.
 
-#[path = "support/client.rs"]
-mod client;
-mod support;
-
-use client::{one_node, topic, with_client};
+use crate::client::{one_node, topic, with_client};
+use crate::disk::metric;
+use crate::support::{Node, wait_for};
 use futures::StreamExt as _;
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::TopicSettingsView;
@@ -15,7 +13,6 @@ use narad_wire::convert::Record;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
-use support::{Node, wait_for};
 
 /// First appends that are under way at once.
 const AT_ONCE: usize = 64;
@@ -54,13 +51,6 @@ fn number(text: &str, name: &str) -> u64 {
 fn proc_number(node: &Node, file: &str, name: &str) -> u64 {
     let text = std::fs::read_to_string(format!("/proc/{}/{file}", node.pid()));
     number(&text.expect("the process is ours"), name)
-}
-
-fn metric(node: &Node, name: &str) -> u64 {
-    let text = node
-        .http("GET", "/metrics")
-        .map_or_else(String::new, |(_, text)| text);
-    number(&text, name)
 }
 
 fn cpu_ticks(node: &Node) -> u64 {
@@ -166,8 +156,7 @@ fn partitions_that_do_nothing_cost_no_open_file_and_one_short_read_at_a_start() 
         }
         let said = node.log().len();
         let began = Instant::now();
-        node.start();
-        node.wait_ready();
+        node.start_ready();
         let ready = began.elapsed();
         let node = &cluster.nodes[0];
         wait_for("all logs are open", || {
@@ -196,8 +185,7 @@ fn more_busy_partitions_than_open_files() {
     let node = &mut cluster.nodes[0];
     assert!(node.stop().success());
     node.starter = vec!["prlimit".into(), format!("--nofile={most}:{most}")];
-    node.start();
-    node.wait_ready();
+    node.start_ready();
     with_client(addrs.clone(), async move |client| {
         topic(&client, "idle", count, TopicSettingsView::default()).await;
     });

@@ -1,10 +1,7 @@
 //! Founding, restarting, joining, draining, and what a start refuses: on real processes.
 
-mod support;
-
+use crate::support::{Cluster, started, wait_for};
 use nix::sys::signal::Signal;
-use std::process::Command;
-use support::{Cluster, wait_for};
 
 fn incarnations(cluster: &Cluster) -> Vec<u64> {
     cluster
@@ -20,16 +17,14 @@ fn incarnations(cluster: &Cluster) -> Vec<u64> {
 
 #[test]
 fn three_founders_elect_a_leader_register_and_come_back() {
-    let mut cluster = Cluster::founders("founders", 3, &[]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started("founders", 3, &[]);
     cluster.leader();
     wait_for("all three vote and are alive", || {
         let view = cluster.nodes[0].get("/v1/cluster/members")?;
         let members = view["members"].as_array()?;
         (members.len() == 3
             && members.iter().all(|m| m["status"] == "alive")
-            && members.iter().all(support::votes))
+            && members.iter().all(crate::support::votes))
         .then_some(())
     });
     let before = incarnations(&cluster);
@@ -37,22 +32,18 @@ fn three_founders_elect_a_leader_register_and_come_back() {
         assert!(node.stop().success(), "{}", node.log());
         assert!(!node.log().contains("ended badly"), "{}", node.log());
     }
-    cluster.start_all();
-    cluster.wait_ready();
+    cluster.start_ready();
     let after = incarnations(&cluster);
     assert!(before.iter().zip(&after).all(|(old, new)| old != new));
 
     // The same after all of them were killed.
     cluster.nodes.iter_mut().for_each(|node| node.kill());
-    cluster.start_all();
-    cluster.wait_ready();
+    cluster.start_ready();
 }
 
 #[test]
 fn a_stopped_leader_is_replaced_and_a_dead_member_is_marked_and_revived() {
-    let mut cluster = Cluster::founders("leader-stops", 3, &[]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started("leader-stops", 3, &[]);
     let leader = cluster.leader();
     assert!(cluster.node(&leader).stop().success());
     assert!(
@@ -66,8 +57,7 @@ fn a_stopped_leader_is_replaced_and_a_dead_member_is_marked_and_revived() {
     wait_for("the stopped node is marked dead", || {
         (cluster.node(&other).member(&leader)?["status"] == "dead").then_some(())
     });
-    cluster.node(&leader).start();
-    cluster.node(&leader).wait_ready();
+    cluster.node(&leader).start_ready();
     wait_for("it is alive again", || {
         (cluster.node(&other).member(&leader)?["status"] == "alive").then_some(())
     });
@@ -75,9 +65,7 @@ fn a_stopped_leader_is_replaced_and_a_dead_member_is_marked_and_revived() {
 
 #[test]
 fn a_paused_member_is_marked_dead_and_revives_by_itself() {
-    let mut cluster = Cluster::founders("paused", 3, &[]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started("paused", 3, &[]);
     let leader = cluster.leader();
     let paused = ["n1", "n2", "n3"]
         .into_iter()
@@ -95,9 +83,7 @@ fn a_paused_member_is_marked_dead_and_revives_by_itself() {
 
 #[test]
 fn a_fourth_node_joins_votes_and_can_be_drained_off_again() {
-    let mut cluster = Cluster::founders("joins", 3, &[]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started("joins", 3, &[]);
     // Through a node that need not lead.
     let leader = cluster.leader();
     let through = cluster
@@ -108,8 +94,7 @@ fn a_fourth_node_joins_votes_and_can_be_drained_off_again() {
         .addr();
     let join = format!("--join={through}");
     let fourth = cluster.add("n4", &[&join]);
-    cluster.nodes[fourth].start();
-    cluster.nodes[fourth].wait_ready();
+    cluster.nodes[fourth].start_ready();
     wait_for("it votes", || {
         (cluster.nodes[0].member("n4")?["role"] == "voter").then_some(())
     });
@@ -133,9 +118,7 @@ fn a_fourth_node_joins_votes_and_can_be_drained_off_again() {
 
 #[test]
 fn the_drained_leader_of_four_gives_leadership_away_and_leaves() {
-    let mut cluster = Cluster::founders("leader-leaves", 4, &[]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started("leader-leaves", 4, &[]);
     let leader = cluster.leader();
     let path = format!("/v1/cluster/members/{leader}/decommission");
     assert_eq!(cluster.nodes[0].http("POST", &path).unwrap().0, 202);
@@ -148,9 +131,7 @@ fn the_drained_leader_of_four_gives_leadership_away_and_leaves() {
 
 #[test]
 fn three_members_cannot_lose_one_and_the_reason_is_shown() {
-    let mut cluster = Cluster::founders("min-voters", 3, &[]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started("min-voters", 3, &[]);
     let leader = cluster.leader();
     let drained = ["n1", "n2", "n3"]
         .into_iter()
@@ -167,9 +148,7 @@ fn three_members_cannot_lose_one_and_the_reason_is_shown() {
         });
     }
     // The flag survives a restart of the drained node, and can be taken back.
-    assert!(cluster.node(drained).stop().success());
-    cluster.node(drained).start();
-    cluster.node(drained).wait_ready();
+    cluster.node(drained).restart();
     assert_eq!(
         cluster.node(&leader).member(drained).unwrap()["draining"],
         true
@@ -181,9 +160,7 @@ fn three_members_cannot_lose_one_and_the_reason_is_shown() {
 
 #[test]
 fn the_admin_port_answers_with_proper_codes() {
-    let mut cluster = Cluster::founders("admin", 1, &["--min-voters=1"]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started("admin", 1, &["--min-voters=1"]);
     let node = &cluster.nodes[0];
     for (method, path, status) in [
         ("GET", "/healthz", 200),
@@ -214,7 +191,7 @@ fn the_admin_port_answers_with_proper_codes() {
 }
 
 /// Sends bytes to the admin port as they are; what comes back until the end.
-fn raw_http(node: &support::Node, bytes: &[u8]) -> String {
+fn raw_http(node: &crate::support::Node, bytes: &[u8]) -> String {
     use std::io::{Read, Write};
     let mut stream = std::net::TcpStream::connect(("127.0.0.1", node.port + 2)).unwrap();
     stream.write_all(bytes).unwrap();
@@ -225,9 +202,7 @@ fn raw_http(node: &support::Node, bytes: &[u8]) -> String {
 
 #[test]
 fn what_a_client_of_the_admin_port_claims_or_leaves_out_harms_nobody() {
-    let mut cluster = Cluster::founders("admin", 1, &["--min-voters=1"]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started("admin", 1, &["--min-voters=1"]);
     let node = &cluster.nodes[0];
     let path = "/v1/cluster/members/n1/decommission";
     let endless_chunk = format!("fffffff\r\n{}", "a".repeat(5_000));
@@ -294,8 +269,8 @@ fn what_a_client_of_the_admin_port_claims_or_leaves_out_harms_nobody() {
 
 /// Runs `narad serve` that should be refused; its standard error.
 fn refused(args: &[String]) -> String {
-    let output = Command::new(env!("CARGO_BIN_EXE_narad"))
-        .arg("serve")
+    let output = crate::narad("", &["serve"])
+        .env_remove("NARAD_SERVER")
         .args(args)
         .output()
         .expect("narad starts");
@@ -306,10 +281,8 @@ fn refused(args: &[String]) -> String {
 
 #[test]
 fn a_start_that_cannot_be_right_is_refused_and_changes_nothing() {
-    let mut cluster = Cluster::founders("refusals", 1, &["--min-voters=1"]);
-    cluster.start_all();
-    cluster.wait_ready();
-    let port = support::free_ports();
+    let mut cluster = started("refusals", 1, &["--min-voters=1"]);
+    let port = crate::support::free_ports();
     let base = |id: &str, dir: &std::path::Path, port: u16| -> Vec<String> {
         vec![
             format!("--node-id={id}"),
@@ -379,15 +352,12 @@ fn a_start_that_cannot_be_right_is_refused_and_changes_nothing() {
     let text = refused(&base("n1", &own, port));
     assert!(text.contains("format 99"), "{text}");
     std::fs::write(&file, json).unwrap();
-    cluster.nodes[0].start();
-    cluster.nodes[0].wait_ready();
+    cluster.nodes[0].start_ready();
 }
 
 #[test]
 fn a_wiped_disk_under_an_old_id_is_refused() {
-    let mut cluster = Cluster::founders("wiped", 3, &[]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started("wiped", 3, &[]);
     let leader = cluster.leader();
     let wiped = ["n1", "n2", "n3"]
         .into_iter()
@@ -409,28 +379,22 @@ fn a_wiped_disk_under_an_old_id_is_refused() {
 
 #[test]
 fn a_signal_ends_the_process_in_order() {
-    let mut cluster = Cluster::founders("signals", 1, &["--min-voters=1"]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started("signals", 1, &["--min-voters=1"]);
     for signal in [Signal::SIGINT, Signal::SIGTERM] {
         let node = &mut cluster.nodes[0];
         node.signal(signal);
         assert!(node.wait_end().success());
         assert!(node.log().trim_end().ends_with("stopped"), "{}", node.log());
-        node.start();
-        node.wait_ready();
+        node.start_ready();
     }
 }
 
 #[test]
 fn a_member_may_come_back_at_another_address() {
-    let mut cluster = Cluster::founders("address", 3, &[]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started("address", 3, &[]);
     let join = format!("--join={}", cluster.nodes[0].addr());
     let fourth = cluster.add("n4", &[&join]);
-    cluster.nodes[fourth].start();
-    cluster.nodes[fourth].wait_ready();
+    cluster.nodes[fourth].start_ready();
     wait_for("it votes", || {
         (cluster.nodes[0].member("n4")?["role"] == "voter").then_some(())
     });
@@ -438,9 +402,8 @@ fn a_member_may_come_back_at_another_address() {
     for id in ["n3", "n4"] {
         let node = cluster.node(id);
         assert!(node.stop().success());
-        node.relocate(support::free_ports());
-        node.start();
-        node.wait_ready();
+        node.relocate(crate::support::free_ports());
+        node.start_ready();
         let addr = node.addr();
         wait_for("the others know its new address", || {
             (cluster.nodes[0].member(id)?["addr"] == addr.as_str()).then_some(())
@@ -462,13 +425,10 @@ fn a_member_may_come_back_at_another_address() {
 
 #[test]
 fn a_learner_becomes_a_voter_before_the_drained_leader_leaves() {
-    let mut cluster = Cluster::founders("learner-first", 3, &["--max-voters=3"]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started("learner-first", 3, &["--max-voters=3"]);
     let join = format!("--join={}", cluster.nodes[1].addr());
     let fourth = cluster.add("n4", &[&join, "--max-voters=3"]);
-    cluster.nodes[fourth].start();
-    cluster.nodes[fourth].wait_ready();
+    cluster.nodes[fourth].start_ready();
     let leader = cluster.leader();
     assert_eq!(
         cluster.node(&leader).member("n4").unwrap()["role"],
@@ -480,6 +440,6 @@ fn a_learner_becomes_a_voter_before_the_drained_leader_leaves() {
     wait_for("three voters are left", || {
         let view = cluster.nodes[fourth].get("/v1/cluster/members")?;
         let members = view["members"].as_array()?;
-        (members.len() == 3 && members.iter().all(support::votes)).then_some(())
+        (members.len() == 3 && members.iter().all(crate::support::votes)).then_some(())
     });
 }

@@ -1,24 +1,19 @@
 //! The Rust example against a cluster whose partitions move while it works.
 
-#[path = "support/client.rs"]
-mod client;
 #[allow(dead_code, unreachable_pub, reason = "it is a program of its own")]
-#[path = "../../wire/examples/work_queue.rs"]
+#[path = "../../../wire/examples/work_queue.rs"]
 mod work_queue;
 
-mod support;
-
-use client::{three_nodes, with_client};
+use crate::client::{eventually, three_nodes, with_client};
 use narad_core::ids::PartitionIndex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
-use support::PATIENCE;
+use std::time::Duration;
 
 #[test]
 fn the_example_does_every_job_while_partitions_move() {
     let (mut cluster, addrs) = three_nodes("rust-example");
-    let ids: Vec<String> = cluster.nodes.iter().map(|node| node.id.clone()).collect();
+    let ids = cluster.ids();
     cluster.leader();
     let over = Arc::new(AtomicBool::new(false));
     let (to, ended) = (addrs.clone(), over.clone());
@@ -39,14 +34,9 @@ fn the_example_does_every_job_while_partitions_move() {
         })
     });
     with_client(addrs, async move |client| {
-        let until = Instant::now() + PATIENCE;
-        loop {
-            match work_queue::run(&client, "jobs").await {
-                Ok(jobs) => break assert_eq!(jobs, 500),
-                // Founders register one after the other.
-                Err(error) => assert!(Instant::now() < until, "{error}"),
-            }
-        }
+        // Founders register one after the other.
+        let jobs = eventually(async || work_queue::run(&client, "jobs").await).await;
+        assert_eq!(jobs, 500);
     });
     over.store(true, Ordering::SeqCst);
     let moves = mover.join().unwrap();

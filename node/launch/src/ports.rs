@@ -1,12 +1,12 @@
-//! Ports for the nodes of tests and benches, from `ports.sh`.
+//! Loopback ports that no other test, benchmark or script gets.
 
 use std::io;
 use std::process::Command;
 
 /// The first of four neighbouring loopback ports that are this process's until it ends.
-pub(crate) fn claim() -> io::Result<u16> {
+pub fn claim() -> io::Result<u16> {
     let told = Command::new("bash")
-        .args(["-c", include_str!("ports.sh"), "ports.sh"])
+        .args(["-c", include_str!("../../../scripts/ports.sh"), "ports.sh"])
         .arg(format!("/proc/{}", std::process::id()))
         .output()?;
     let port = String::from_utf8_lossy(&told.stdout).trim().parse();

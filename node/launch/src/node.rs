@@ -1,0 +1,257 @@
+//! One node: its arguments, its log, and its process while it runs.
+
+use crate::{LOOK_EVERY, http, poll, process};
+use nix::sys::signal::Signal;
+use serde_json::Value;
+use std::io::{Error, Result};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A node, which is killed when it is dropped.
+#[derive(Debug)]
+pub struct Node {
+    /// Its `--node-id`.
+    pub id: String,
+    /// The first of its ports: Cap'n Proto, bulk, HTTP.
+    pub port: u16,
+    /// Its `--data-dir`.
+    pub dir: PathBuf,
+    /// Where its output goes.
+    pub log_file: PathBuf,
+    /// Variables of its next start only.
+    pub next_env: Vec<(String, String)>,
+    /// A program, with its arguments, that becomes the node in the end.
+    pub starter: Vec<String>,
+    /// The `narad` that its next start runs.
+    pub program: String,
+    /// With this, HTTP requests go over TLS.
+    pub tls: Option<Arc<rustls::ClientConfig>>,
+    /// Keeps the terminal's ctrl-c from it, for a parent that handles the signal.
+    pub has_own_group: bool,
+    args: Vec<String>,
+    child: Option<Child>,
+}
+
+impl Node {
+    /// A node with one shard on loopback, not started yet.
+    pub fn new(program: &str, id: &str, dir: &Path, port: u16) -> Self {
+        let mut node = Self {
+            id: id.to_owned(),
+            port,
+            dir: dir.to_owned(),
+            log_file: dir.with_added_extension("log"),
+            next_env: Vec::new(),
+            starter: Vec::new(),
+            program: program.to_owned(),
+            tls: None,
+            has_own_group: false,
+            args: vec!["--cpus=none".into(), "--shards=1".into()],
+            child: None,
+        };
+        node.set("--node-id", id);
+        node.set("--data-dir", &dir.to_string_lossy());
+        node.relocate(port);
+        node
+    }
+
+    /// The address of its Cap'n Proto listener.
+    pub fn addr(&self) -> String {
+        format!("127.0.0.1:{}", self.port)
+    }
+
+    /// Everything that it has logged.
+    pub fn log(&self) -> String {
+        std::fs::read_to_string(&self.log_file).unwrap_or_default()
+    }
+
+    fn log_tail(&self) -> String {
+        let log = self.log();
+        let lines: Vec<&str> = log.lines().collect();
+        let tail = lines[lines.len().saturating_sub(25)..].join("\n");
+        format!("--- {}\n{tail}", self.log_file.display())
+    }
+
+    fn error(&self, what: &str) -> Error {
+        Error::other(format!("node {} {what}\n{}", self.id, self.log_tail()))
+    }
+
+    /// The id of its process.
+    pub fn pid(&self) -> i32 {
+        self.child.as_ref().expect("it runs").id() as i32
+    }
+
+    /// Adds arguments to its next start. Each replaces an earlier `--name` or `--name=value`.
+    pub fn set_all(&mut self, args: &[impl AsRef<str>]) {
+        let args = args.iter().map(AsRef::as_ref);
+        for name in args.clone().filter_map(|arg| arg.split('=').next()) {
+            self.unset(name);
+        }
+        self.args.extend(args.map(String::from));
+    }
+
+    /// Changes one argument of its next start.
+    pub fn set(&mut self, name: &str, value: &str) {
+        self.set_all(&[format!("{name}={value}")]);
+    }
+
+    /// Leaves an argument out from now on.
+    pub fn unset(&mut self, name: &str) {
+        self.args.retain(|arg| arg.split('=').next() != Some(name));
+    }
+
+    /// The next start listens at other ports.
+    pub fn relocate(&mut self, port: u16) {
+        let [old, new] = [self.port, port].map(|port| format!("{}=127.0.0.1:{port}", self.id));
+        if let Some(peers) = self.args.iter_mut().find(|arg| arg.starts_with("--peers=")) {
+            *peers = peers.replace(&old, &new);
+        }
+        self.port = port;
+        self.set("--listen", &self.addr());
+        self.set("--http", &format!("127.0.0.1:{}", port + 2));
+    }
+
+    /// What its next start runs.
+    pub fn command(&mut self) -> Command {
+        let mut words = self.starter.iter().chain([&self.program]);
+        let mut command = Command::new(words.next().expect("the program at least"));
+        command.args(words).arg("serve").args(&self.args);
+        command.env_remove("NARAD_CONFIG").stdin(Stdio::null());
+        command.envs(self.next_env.drain(..));
+        if self.has_own_group {
+            command.process_group(0);
+        }
+        command
+    }
+
+    /// Starts it, without waiting until it is ready.
+    pub fn try_start(&mut self) -> Result<()> {
+        assert!(self.child.is_none(), "{} runs already", self.id);
+        self.child = Some(process::spawn(self.command(), &self.log_file)?);
+        Ok(())
+    }
+
+    /// As [`Self::try_start`].
+    pub fn start(&mut self) {
+        self.try_start().expect("narad starts");
+    }
+
+    /// Waits until it says that it is ready.
+    pub fn try_wait_ready(&mut self) -> Result<()> {
+        let outcome = poll(LOOK_EVERY, || match self.runs() {
+            true => (self.http("GET", "/readyz")?.0 == 200).then_some(Ok(())),
+            false => Some(Err(self.error("has ended"))),
+        });
+        outcome.unwrap_or_else(|| Err(self.error("is not ready")))
+    }
+
+    /// As [`Self::try_wait_ready`].
+    pub fn wait_ready(&mut self) {
+        self.try_wait_ready().unwrap_or_else(|why| panic!("{why}"));
+    }
+
+    /// Starts it, and waits until it is ready.
+    pub fn start_ready(&mut self) {
+        self.start();
+        self.wait_ready();
+    }
+
+    /// Whether it has a process that has not ended.
+    pub fn runs(&mut self) -> bool {
+        let child = self.child.as_mut();
+        child.is_some_and(|child| matches!(child.try_wait(), Ok(None)))
+    }
+
+    /// How its process has ended, if it has. After that it can be started again.
+    pub fn take_end(&mut self) -> Option<ExitStatus> {
+        let status = self.child.as_mut()?.try_wait().ok()??;
+        self.child = None;
+        Some(status)
+    }
+
+    /// Waits until it has ended. The pause is short because benchmarks time a restart.
+    pub fn try_wait_end(&mut self) -> Result<ExitStatus> {
+        assert!(self.child.is_some(), "{} was not started", self.id);
+        poll(Duration::from_millis(2), || self.take_end()).ok_or_else(|| self.error("does not end"))
+    }
+
+    /// As [`Self::try_wait_end`].
+    pub fn wait_end(&mut self) -> ExitStatus {
+        self.try_wait_end().unwrap_or_else(|why| panic!("{why}"))
+    }
+
+    /// Signals its process.
+    pub fn signal(&self, signal: Signal) {
+        process::signal(self.child.as_ref().expect("it runs"), signal);
+    }
+
+    /// Sends SIGTERM, and waits for the end.
+    pub fn stop(&mut self) -> ExitStatus {
+        self.signal(Signal::SIGTERM);
+        self.wait_end()
+    }
+
+    /// Sends SIGKILL, and waits for the end.
+    pub fn kill(&mut self) {
+        let child = self.child.as_mut().expect("it runs");
+        child.kill().expect("the process is ours");
+        self.wait_end();
+    }
+
+    /// Stops it, which must succeed, and waits until it is ready again.
+    pub fn restart(&mut self) {
+        assert!(self.stop().success(), "{} did not stop cleanly", self.id);
+        self.start_ready();
+    }
+
+    /// The status and body of the answer to an HTTP request, if there is one.
+    pub fn http(&self, method: &str, path: &str) -> Option<(u16, String)> {
+        self.send(method, path, "", "")
+    }
+
+    /// The same with more headers, each with its line end.
+    pub fn http_with(&self, method: &str, path: &str, headers: &str) -> Option<(u16, String)> {
+        self.send(method, path, headers, "")
+    }
+
+    /// The same with a body.
+    pub fn send(&self, method: &str, path: &str, head: &str, body: &str) -> Option<(u16, String)> {
+        let (addr, call) = (
+            format!("127.0.0.1:{}", self.port + 2),
+            [method, path].join(" "),
+        );
+        http::request(&addr, self.tls.clone(), &call, head, body).ok()
+    }
+
+    /// The JSON of a successful GET.
+    pub fn get(&self, path: &str) -> Option<Value> {
+        let (status, body) = self.http("GET", path)?;
+        (status == 200).then(|| serde_json::from_str(&body).expect("JSON"))
+    }
+
+    /// One of its metrics, as [`http::metric`] reads it.
+    pub fn metric(&self, name: &str) -> Option<u64> {
+        http::metric(&self.http("GET", "/metrics")?.1, name)
+    }
+
+    /// A member as this node shows it.
+    pub fn member(&self, id: &str) -> Option<Value> {
+        let view = self.get("/v1/cluster/members")?;
+        let list = view["members"].as_array()?;
+        list.iter().find(|member| member["id"] == id).cloned()
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        if let Some(child) = &mut self.child {
+            let _ = child.kill();
+            let _ = self.try_wait_end();
+        }
+        if std::thread::panicking() {
+            eprintln!("{}", self.log_tail());
+        }
+    }
+}
