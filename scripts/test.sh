@@ -7,6 +7,8 @@ source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 no_arguments "$@"
 cd "$ROOT"
 exec </dev/null
+# It slows a whole build down. scripts/check.sh is for small changes.
+export CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}"
 
 step "tests" scripts/nextest.sh default
 step "examples in the documentation" cargo test --workspace --locked --doc

@@ -133,12 +133,13 @@ fn acked_is_there_once_and_refused_is_not_there() {
     }
 }
 
+mod long {
 #[test]
-#[ignore = "a longer storm; NARAD_RAFT_SEEDS says how many"]
 fn many_storms() {
     let seeds = std::env::var("NARAD_RAFT_SEEDS").map_or(20, |seeds| seeds.parse().unwrap());
     for seed in 100..100 + seeds {
         println!("seed {seed}");
-        run(storm(seed));
+        super::run(super::storm(seed));
     }
+}
 }

@@ -235,11 +235,11 @@ fn bad_neighbours_stay_within_the_budget_and_fail_nobody_else() {
     bad_neighbours(1);
 }
 
+mod long {
 #[test]
-#[ignore = "takes minutes: scripts/long.sh runs it"]
 fn ten_times_the_bad_neighbours_stay_within_the_same_budget() {
-    bad_neighbours(10);
-}
+    super::bad_neighbours(10);
+}}
 
 #[test]
 fn a_poll_whose_client_has_left_returns_its_share() {
