@@ -1,12 +1,11 @@
 //! Calls with many keys, which share their appends.
 
-use crate::client::{one_node, topic, with_client};
+use crate::client::{one_node, replay_from, topic, with_client};
 use crate::disk::metric;
 use crate::support::PATIENCE;
 use futures::future::join_all;
-use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_core::routing::partition_of;
-use narad_wire::client::calls::{self, ReplayRequest};
+use narad_wire::client::calls::{self};
 use narad_wire::client::{Client, FullRecord, Produced, TopicSettingsView};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::rpc;
@@ -60,14 +59,7 @@ async fn at_once(addr: &str, all: &[Vec<FullRecord>]) -> Vec<Outcomes> {
 async fn stored(client: &Client, partition: u32) -> Vec<FullRecord> {
     let mut records = Vec::new();
     loop {
-        let ask = ReplayRequest {
-            partition: PartitionIndex(partition),
-            from: Offset(records.len() as u64),
-            from_time: WallMs(0),
-            to: Offset(u64::MAX),
-            max_records: 1_000,
-            max_bytes: 1 << 20,
-        };
+        let ask = replay_from(partition, records.len() as u64, 1_000);
         let read = client.replay_once_full("t", ask).await.unwrap().records;
         if read.is_empty() {
             return records;

@@ -1,17 +1,18 @@
 //! Records that cross nodes: through an ingress WAL, to a consumer of another node, and over the
 //! death of either side.
 
-use crate::client::{ask, drain, text, three_nodes, topic, value, with_client};
+use crate::client::{
+    ask, drain, eventually, only_if, replay_from, text, three_nodes, topic, value, with_client,
+};
 use crate::support::commands::ok;
 use crate::support::{Node, PATIENCE, founders, wait_for};
-use narad_core::ids::{Offset, PartitionIndex};
-use narad_wire::client::calls::ReplayRequest;
+use narad_core::ids::PartitionIndex;
 use narad_wire::client::{Client, Produced, TopicSettingsView};
 use narad_wire::convert::{Record, check};
 use narad_wire::error::ErrorCode;
 use narad_wire::rpc;
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 #[test]
 fn any_node_takes_any_record_and_any_node_delivers_it() {
@@ -61,17 +62,7 @@ fn any_node_takes_any_record_and_any_node_delivers_it() {
         // Each in the partition that its producer named, and only once.
         for partition in 0..6 {
             let batch = client
-                .replay_once(
-                    "orders",
-                    ReplayRequest {
-                        partition: PartitionIndex(partition),
-                        from: Offset(0),
-                        from_time: narad_core::ids::WallMs(0),
-                        to: Offset(u64::MAX),
-                        max_records: 100,
-                        max_bytes: 1 << 20,
-                    },
-                )
+                .replay_once("orders", replay_from(partition, 0, 100))
                 .await
                 .unwrap();
             let values: Vec<String> = batch
@@ -254,15 +245,8 @@ fn the_largest_batches_are_taken_directly_and_through_the_wal() {
         }
         assert!(committed > 0 && accepted > 0, "{committed} {accepted}");
         assert_eq!(committed + accepted, sent);
-        let until = Instant::now() + crate::support::PATIENCE;
-        loop {
-            let view = client.describe_topic("large").await.unwrap();
-            if view.partitions[0].hwm == sent {
-                return;
-            }
-            assert!(Instant::now() < until, "{:?} of {sent}", view.partitions[0]);
-            glommio::timer::sleep(Duration::from_millis(100)).await;
-        }
+        let end = async || client.describe_topic("large").await.unwrap().partitions[0].hwm;
+        eventually(async || only_if(end().await, |hwm| *hwm == sent)).await;
     });
 }
 

@@ -2,11 +2,11 @@
 //! sockets.
 
 use crate::client::{
-    ask, drain, eventually, leases, one_node, only_if, text, topic, value, with_client,
+    ask, drain, eventually, leases, one_node, only_if, replay_from, text, topic, value, with_client,
 };
 use crate::support::{PATIENCE, wait_for};
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
-use narad_wire::client::calls::{ReplayRequest, Settle};
+use narad_wire::client::calls::Settle;
 use narad_wire::client::{Client, ClientOptions, Produced, TopicSettingsView};
 use narad_wire::convert::Record;
 use narad_wire::error::ErrorCode;
@@ -53,17 +53,7 @@ fn what_is_produced_is_consumed_once_acked_and_replayed() {
             let mut from = Offset(0);
             loop {
                 let batch = client
-                    .replay_once(
-                        "orders",
-                        ReplayRequest {
-                            partition,
-                            from,
-                            from_time: narad_core::ids::WallMs(0),
-                            to: Offset(u64::MAX),
-                            max_records: 7,
-                            max_bytes: 1 << 20,
-                        },
-                    )
+                    .replay_once("orders", replay_from(partition.0, from.0, 7))
                     .await
                     .expect("a replay");
                 for one in &batch.records {
@@ -252,7 +242,9 @@ fn what_was_leased_for_a_consumer_that_is_gone_is_delivered_to_another_at_once()
             for _ in 0..4 {
                 let to = to.clone();
                 let parked = std::thread::spawn(move || {
-                    with_client(to, async |client| {
+                    with_client(to.clone(), async |_| {
+                        // This client is never closed in order.
+                        let client = Client::new(to);
                         let parked = client.consume_once("jobs", ask(1, 60_000));
                         let gone = glommio::timer::sleep(Duration::from_millis(300));
                         let (parked, gone) = (std::pin::pin!(parked), std::pin::pin!(gone));

@@ -1,13 +1,13 @@
 //! Sources that die, are cut off, or change while they are copied.
 
-use crate::client::{drain, eventually, text, topic, with_client};
+use crate::client::{content, drain, eventually, text, topic, with_client};
 use crate::stage::{
-    PARTITIONS, Plan, TOPIC, begin, begin_with, check_end, choose, logged, names, order_planned,
-    partitions, prepare_target, produce, produce_at, wait_moved, wait_stopped,
+    PARTITIONS, Plan, TOPIC, addrs_without, begin, begin_with, bystanders, check_end, choose,
+    logged, names, order_planned, partitions, plan_single, prepare_target, produce, produce_at,
+    throttle, wait_copied, wait_moved, wait_stopped,
 };
 use crate::support::{Cluster, started, wait_for};
-use narad_core::ids::{Offset, PartitionIndex, WallMs};
-use narad_wire::client::calls::ReplayRequest;
+use narad_core::ids::{Offset, PartitionIndex};
 use narad_wire::client::{Produced, TopicSettingsView};
 use nix::sys::signal::Signal;
 use std::collections::BTreeSet;
@@ -17,24 +17,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-
-/// Limits the copies, or lifts the limit (0).
-fn throttle(addrs: &[String], bytes_per_s: u64) {
-    with_client(addrs.to_vec(), async move |client| {
-        eventually(async || client.throttle(Some(bytes_per_s)).await).await;
-    });
-}
-
-/// Waits until so many bytes are at the target.
-fn wait_copied(cluster: &mut Cluster, plan: &Plan, bytes: u64) {
-    let node = cluster.node(&plan.to);
-    wait_for("bytes are copied", || {
-        let view = node.get("/v1/cluster/moves")?;
-        let moves = view["moves"].as_array()?.clone();
-        let mine = moves.iter().find(|m| m["partition"] == plan.partition)?;
-        (mine["bytes_done"].as_u64()? >= bytes).then_some(())
-    });
-}
 
 #[test]
 fn a_source_that_dies_before_its_copy_is_whole_is_not_promoted_over() {
@@ -78,12 +60,7 @@ fn promote_over_isolated(name: &str) -> (Cluster, Vec<String>, Plan, BTreeSet<St
         }
     }
     assert!(late > 0, "the source took nothing behind what it had told");
-    let others: Vec<String> = cluster
-        .nodes
-        .iter()
-        .map(|node| node.id.clone())
-        .filter(|id| *id != plan.from && *id != plan.to)
-        .collect();
+    let others = bystanders(&cluster, &plan);
     for id in &others {
         cluster.node(id).signal(Signal::SIGSTOP);
     }
@@ -101,10 +78,7 @@ fn promote_over_isolated(name: &str) -> (Cluster, Vec<String>, Plan, BTreeSet<St
     for id in others.iter().chain([&plan.to]) {
         cluster.node(id).signal(Signal::SIGCONT);
     }
-    let alive: Vec<String> = {
-        let nodes = cluster.nodes.iter().filter(|node| node.id != plan.from);
-        nodes.map(|node| node.addr()).collect()
-    };
+    let alive = addrs_without(&cluster, &plan.from);
     wait_moved(&alive, &plan);
     (cluster, addrs, plan, acked)
 }
@@ -183,32 +157,6 @@ fn a_target_that_starts_again_does_not_copy_again_what_it_has() {
     check_end(&mut cluster, &addrs, &plan, acked);
 }
 
-/// Everything that the planned partition shows, and where it goes on.
-fn shown(addrs: &[String], partition: u32) -> (usize, u64) {
-    with_client(addrs.to_vec(), async move |client| {
-        let (mut count, mut from) = (0, Offset(0));
-        loop {
-            let request = ReplayRequest {
-                partition: PartitionIndex(partition),
-                from,
-                from_time: WallMs(0),
-                to: Offset(u64::MAX),
-                max_records: 2_000,
-                max_bytes: 2 << 20,
-            };
-            let Ok(batch) = client.replay_once(TOPIC, request).await else {
-                glommio::timer::sleep(Duration::from_millis(100)).await;
-                continue;
-            };
-            from = batch.next;
-            if batch.records.is_empty() {
-                return (count, from.0);
-            }
-            count += batch.records.len();
-        }
-    })
-}
-
 #[test]
 fn a_partition_that_retention_has_emptied_moves_and_its_offsets_go_on() {
     let mut cluster = started("retention-emptied", 3, &[]);
@@ -228,7 +176,11 @@ fn a_partition_that_retention_has_emptied_moves_and_its_offsets_go_on() {
     });
     let plan = choose(&mut cluster, &parts);
     wait_for("retention takes everything", || {
-        (shown(&addrs, plan.partition).0 == 0).then_some(())
+        let index = plan.partition;
+        let shown = with_client(addrs.clone(), async move |client| {
+            content(&client, TOPIC, index).await
+        });
+        shown.is_empty().then_some(())
     });
     order_planned(&addrs, &plan);
     wait_moved(&addrs, &plan);
@@ -311,19 +263,7 @@ fn a_partition_that_is_written_faster_than_it_is_copied_moves_all_the_same() {
         produce(&client, 0, names("first", 500), &mut acked).await;
         (partitions(&client).await.remove(0), acked)
     });
-    let to = cluster
-        .nodes
-        .iter()
-        .find(|node| node.id != part.owner)
-        .unwrap()
-        .id
-        .clone();
-    let plan = Plan {
-        partition: 0,
-        from: part.owner,
-        to,
-        epoch: part.epoch,
-    };
+    let plan = plan_single(part);
     throttle(&addrs, 1 << 20);
     let halt = Arc::new(AtomicBool::new(false));
     let (stop, to, partition) = (halt.clone(), addrs.clone(), plan.partition);
@@ -371,10 +311,7 @@ fn new_leaders_plan_nothing_twice_and_destroy_nothing() {
     for _ in 0..3 {
         let leader = cluster.leader();
         cluster.node(&leader).kill();
-        let alive: Vec<String> = {
-            let others = cluster.nodes.iter().filter(|node| node.id != leader);
-            others.map(|node| node.addr()).collect()
-        };
+        let alive = addrs_without(&cluster, &leader);
         wait_for("another node leads", || {
             let node = cluster.nodes.iter().find(|node| node.id != leader)?;
             let view = node.get("/v1/cluster/members")?;

@@ -298,3 +298,43 @@ pub(crate) fn check_end(
         drain(&client, TOPIC, &acked).await;
     });
 }
+
+/// Limits the copies, or lifts the limit (0).
+pub(crate) fn throttle(addrs: &[String], bytes_per_s: u64) {
+    with_client(addrs.to_vec(), async move |client| {
+        eventually(async || client.throttle(Some(bytes_per_s)).await).await;
+    });
+}
+
+/// Waits until so many bytes are at the target.
+pub(crate) fn wait_copied(cluster: &mut Cluster, plan: &Plan, bytes: u64) {
+    let node = cluster.node(&plan.to);
+    wait_for("bytes are copied", || {
+        let view = node.get("/v1/cluster/moves")?;
+        let moves = view["moves"].as_array()?.clone();
+        let mine = moves.iter().find(|m| m["partition"] == plan.partition)?;
+        (mine["bytes_done"].as_u64()? >= bytes).then_some(())
+    });
+}
+
+/// The nodes that take no part in the move.
+pub(crate) fn bystanders(cluster: &Cluster, plan: &Plan) -> Vec<String> {
+    let ids = cluster.ids().into_iter();
+    ids.filter(|id| *id != plan.from && *id != plan.to)
+        .collect()
+}
+
+pub(crate) fn addrs_without(cluster: &Cluster, id: &str) -> Vec<String> {
+    let others = cluster.nodes.iter().filter(|node| node.id != id);
+    others.map(Node::addr).collect()
+}
+
+/// Plans the move of a topic's only partition.
+pub(crate) fn plan_single(part: PartitionView) -> Plan {
+    Plan {
+        partition: 0,
+        to: if part.owner == "n1" { "n2" } else { "n1" }.into(),
+        from: part.owner,
+        epoch: part.epoch,
+    }
+}

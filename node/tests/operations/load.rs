@@ -24,7 +24,7 @@ pub(crate) fn during(servers: &str, work: impl FnOnce()) -> Vec<String> {
             if ended.unwrap().status.success() {
                 acknowledged.extend(lines);
             }
-            std::thread::sleep(Duration::from_millis(20));
+            std::thread::sleep(Duration::from_millis(100));
         }
         acknowledged
     });

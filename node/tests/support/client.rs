@@ -10,7 +10,8 @@
 use crate::support::{Cluster, HANG, PATIENCE, started};
 use futures::future::{LocalBoxFuture, select};
 use glommio::{LocalExecutorBuilder, Placement};
-use narad_wire::client::calls::{ConsumeRequest, Settle};
+use narad_core::ids::{Offset, PartitionIndex, WallMs};
+use narad_wire::client::calls::{ConsumeRequest, ReplayRequest, Settle};
 use narad_wire::client::{Client, Delivery, Lease, TopicSettingsView};
 use narad_wire::convert::Record;
 use narad_wire::error::ErrorCode;
@@ -99,6 +100,41 @@ pub fn ask(max_records: u32, wait_ms: u32) -> ConsumeRequest {
         wait_ms,
         visibility_ms: 0,
         local_only: false,
+    }
+}
+
+/// A replay from this offset to the partition's end.
+pub fn replay_from(partition: u32, from: u64, max_records: u32) -> ReplayRequest {
+    ReplayRequest {
+        partition: PartitionIndex(partition),
+        from: Offset(from),
+        from_time: WallMs(0),
+        to: Offset(u64::MAX),
+        max_records,
+        max_bytes: 2 << 20,
+    }
+}
+
+/// The values that a partition shows.
+pub async fn content(client: &Client, topic: &str, partition: u32) -> Vec<String> {
+    let (mut values, mut from) = (Vec::new(), 0);
+    loop {
+        let read = async || {
+            client
+                .replay_once(topic, replay_from(partition, from, 2_000))
+                .await
+        };
+        let batch = eventually(read).await;
+        if batch.records.is_empty() {
+            return values;
+        }
+        from = batch.next.0;
+        values.extend(
+            batch
+                .records
+                .into_iter()
+                .map(|one| String::from_utf8(one.record.value).unwrap()),
+        );
     }
 }
 

@@ -236,10 +236,11 @@ fn bad_neighbours_stay_within_the_budget_and_fail_nobody_else() {
 }
 
 mod long {
-#[test]
-fn ten_times_the_bad_neighbours_stay_within_the_same_budget() {
-    super::bad_neighbours(10);
-}}
+    #[test]
+    fn ten_times_the_bad_neighbours_stay_within_the_same_budget() {
+        super::bad_neighbours(10);
+    }
+}
 
 #[test]
 fn a_poll_whose_client_has_left_returns_its_share() {
