@@ -208,7 +208,7 @@ fn no_executor(why: impl ToString) -> CliError {
 
 async fn dispatch(global: GlobalArgs, command: Command, mut interrupt: Interrupt) -> CliResult {
     let session = interrupt.asking(Session::open(&global)).await?;
-    match command {
+    let result = match command {
         Command::Topic(command) => {
             interrupt
                 .ordering(topic::run(&session, command, &mut interrupt.clone()))
@@ -240,5 +240,7 @@ async fn dispatch(global: GlobalArgs, command: Command, mut interrupt: Interrupt
         | Command::Work(_)
         | Command::RecoverQuorum(_)
         | Command::Salvage(_) => unreachable!("handled before an executor is made"),
-    }
+    };
+    session.close().await;
+    result
 }

@@ -35,7 +35,11 @@ fn main() {
     });
     let options = narad_wire::client::ClientOptions::new(servers);
     let client = Client::secure(narad_wire::runtime::Glommio, options, credentials);
-    let done = executor.run(async move { run(&client, "example-jobs").await });
+    let done = executor.run(async move {
+        let done = run(&client, "example-jobs").await;
+        client.close().await;
+        done
+    });
     match done {
         Ok(jobs) => println!("{jobs} jobs were done"),
         Err(error) => {

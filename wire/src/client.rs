@@ -18,6 +18,8 @@
 //! let mut consumer = client.consumer("orders", ConsumerOptions::default());
 //! let batch = consumer.next().await?;
 //! consumer.ack(&batch).await;
+//! consumer.close().await;
+//! client.close().await;
 //! # Ok(())
 //! # }
 //! ```

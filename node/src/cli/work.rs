@@ -176,6 +176,7 @@ impl Run<'_> {
         if result.is_ok() || totals.records > 0 {
             report(as_json, &totals, worked, remaining);
         }
+        session.close().await;
         result
     }
 

@@ -48,7 +48,9 @@ async fn run() -> Result<(), Box<dyn Error>> {
         client.ack(TOPIC, &leases).await?;
     }
     println!("{} jobs done", done.len());
-    Ok(client
+    client
         .with(|c| async move { c.delete_topic(TOPIC).await })
-        .await?)
+        .await?;
+    client.close().await;
+    Ok(())
 }

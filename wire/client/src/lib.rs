@@ -100,12 +100,27 @@ impl Client {
                     while let Some(call) = queue.recv().await {
                         call(state.clone());
                     }
+                    state.client.close().await;
                 })
             })?;
         Ok(Self {
             calls,
             room: Arc::new(Semaphore::new(CALLS_MAX)),
         })
+    }
+
+    /// Tells the nodes that their answers have arrived, and ends the connections of all clones; see
+    /// [`narad_wire::client::Client::close`]. Dropping the last clone does the same, but the process may end first.
+    pub async fn close(&self) {
+        let (done, closed) = oneshot::channel::<()>();
+        // It takes no room, since long polls may hold all of that.
+        let _ = self.calls.send(Box::new(move |state| {
+            tokio::task::spawn_local(async move {
+                state.client.close().await;
+                drop(done);
+            });
+        }));
+        let _ = closed.await;
     }
 
     /// Runs `work` on the client's thread. It is given the way to answer, and so can tell that its caller has gone.

@@ -49,6 +49,7 @@ pub(super) async fn deliver<R: Runtime>(
     let client = locator.client();
     let until = Instant::now() + options.give_up;
     let (mut attempt, mut turns, mut failed) = (0usize, 0.., None);
+    let mut doubt = None;
     loop {
         let addr = owner
             .take()
@@ -87,7 +88,12 @@ pub(super) async fn deliver<R: Runtime>(
         }
         // Within the call's own failure only: a refusal that lasts is the same at every node.
         let lasting = !error.is_transient() && !matches!(error, WireError::Protocol { .. });
+        if error.outcome_unknown() {
+            doubt = Some(error.clone());
+        }
         if lasting || Instant::now() >= until {
+            // A closed client's refusal says nothing about an attempt whose answer was lost.
+            let error = doubt.filter(|_| client.pool().is_closed()).unwrap_or(error);
             for pending in left {
                 report(pending, Err(error.clone()));
             }

@@ -107,6 +107,16 @@ impl<R: Runtime> Client<R> {
         }
     }
 
+    /// Tells the nodes that their answers have arrived, and ends the connections. Call it before the executor ends:
+    /// a node takes back the leases of an answer that is not confirmed. Silent nodes cost one second in all.
+    ///
+    /// It closes every clone, and closing again does no harm. Later calls fail with [`ErrorCode::Invalid`]. Calls in
+    /// flight are not waited for: they may fail with an unknown outcome, and what they lease is given back. So flush
+    /// producers, close consumers and stop workers first.
+    pub async fn close(&self) {
+        self.inner.pool.close().await;
+    }
+
     /// The executor.
     #[must_use]
     pub fn runtime(&self) -> &R {
@@ -218,6 +228,7 @@ impl<R: Runtime> Client<R> {
                 Err(error) => error,
             };
             let again = error.is_transient()
+                && !self.pool().is_closed()
                 && (kind == Kind::Question || !error.outcome_unknown())
                 && error.code() != Some(ErrorCode::Refused);
             if !again {

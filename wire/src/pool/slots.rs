@@ -3,7 +3,7 @@
 use super::Roster;
 use crate::convert::read_node;
 use crate::credentials::Credentials;
-use crate::error::{ErrorCode, WireError};
+use crate::error::{ErrorCode, WireError, WireFault};
 use crate::limits;
 use crate::rpc::{Endpoint, Link, call_on, dial};
 use crate::runtime::{Runtime, within};
@@ -11,7 +11,7 @@ use crate::tls::{Tls, TlsMode};
 use crate::view::NodeView;
 use futures::FutureExt;
 use futures::channel::oneshot;
-use futures::future::Shared;
+use futures::future::{Shared, join_all};
 use narad_core::access::Principal;
 use narad_schema::client_capnp::node;
 use narad_schema::peer_capnp::peer;
@@ -99,6 +99,7 @@ struct Inner<R: Runtime> {
     slots: RefCell<HashMap<String, Slot>>,
     hasher: RandomState,
     draws: Cell<u64>,
+    is_closed: Cell<bool>,
 }
 
 /// Connections by address. One an executor; clones share.
@@ -153,6 +154,7 @@ impl<R: Runtime> NodePool<R> {
                 slots: RefCell::default(),
                 hasher: RandomState::new(),
                 draws: Cell::new(0),
+                is_closed: Cell::new(false),
             }),
         }
     }
@@ -187,6 +189,7 @@ impl<R: Runtime> NodePool<R> {
     }
 
     pub(crate) async fn connection(&self, addr: &str) -> Outcome {
+        self.check_open()?;
         if addr.is_empty() {
             return Err(WireError::Connect {
                 addr: "a member without an address".into(),
@@ -223,7 +226,7 @@ impl<R: Runtime> NodePool<R> {
             }
         };
         match attempt.await {
-            Ok(outcome) => outcome,
+            Ok(outcome) => self.check_open().and(outcome),
             Err(oneshot::Canceled) => Err(WireError::Connect {
                 addr: addr.to_owned(),
                 message: "the connection pool was taken down".into(),
@@ -320,12 +323,51 @@ impl<R: Runtime> NodePool<R> {
     /// Addresses with a live connection.
     #[must_use]
     pub fn live(&self) -> usize {
-        self.inner
-            .slots
-            .borrow()
-            .values()
-            .filter(|slot| matches!(&slot.state, State::Live(conn) if !conn.link.is_closed()))
-            .count()
+        self.connections().len()
+    }
+
+    fn connections(&self) -> Vec<Rc<Conn>> {
+        let slots = self.inner.slots.borrow();
+        let live = slots.values().filter_map(|slot| match &slot.state {
+            State::Live(conn) if !conn.link.is_closed() => Some(conn.clone()),
+            _ => None,
+        });
+        live.collect()
+    }
+
+    /// Sends a question on every connection, and returns the bounded wait for the answers. A node reads in order, so
+    /// any answer shows that it has seen the release of every earlier receipt.
+    pub(crate) fn confirm(&self) -> impl Future<Output = ()> {
+        let grace = Duration::from_millis(limits::CLOSE_GRACE_MS);
+        let ask = |conn: Rc<Conn>| {
+            within(
+                self.runtime(),
+                grace,
+                conn.node.info_request().send().promise,
+            )
+        };
+        join_all(self.connections().into_iter().map(ask)).map(drop)
+    }
+
+    /// Confirms the answers so far and no later ones, ends every connection, and refuses new ones.
+    pub(crate) async fn close(&self) {
+        self.inner.is_closed.set(true);
+        let confirmed = self.confirm();
+        self.connections().iter().for_each(|conn| conn.link.mute());
+        confirmed.await;
+        self.retain(|_| false);
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.inner.is_closed.get()
+    }
+
+    fn check_open(&self) -> Result<(), WireError> {
+        if self.is_closed() {
+            let fault = WireFault::new(ErrorCode::Invalid, "the client is closed");
+            return Err(fault.hint("make a new client").into());
+        }
+        Ok(())
     }
 }
 

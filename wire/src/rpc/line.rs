@@ -34,6 +34,8 @@ struct Standing {
     goodbye: Cell<bool>,
     /// Wakes waiters after each change of these four fields, once `closing` is set.
     closing_changed: Notify,
+    /// Whether new messages are discarded instead of sent.
+    muted: Cell<bool>,
     meter: super::meter::Meter,
 }
 
@@ -153,6 +155,14 @@ impl Line {
     /// Counts a receipt as released.
     pub fn receipt_released(&self) {
         self.count_down(&self.0.receipts);
+    }
+
+    pub(super) fn mute(&self) {
+        self.0.muted.set(true);
+    }
+
+    pub(super) fn is_muted(&self) -> bool {
+        self.0.muted.get()
     }
 
     pub(super) fn call_read(&self) {

@@ -88,6 +88,7 @@ impl Drop for ClosedFlag {
 /// [`WireError::Disconnected`].
 pub struct Link {
     node: node::Client,
+    line: Line,
     closed: Rc<Cell<bool>>,
     close: Option<oneshot::Sender<Closing>>,
 }
@@ -108,12 +109,13 @@ impl Link {
     {
         let (read, write) = stream.split();
         let options = reader_options(Side::Client);
+        let line = Line::default();
         let network = Network::new(
             read,
             ReaderReports(write),
             Side::Client,
             options,
-            Line::default(),
+            line.clone(),
         );
         let mut system = RpcSystem::new(Box::new(network), None);
         let node: node::Client = system.bootstrap(Side::Server);
@@ -148,6 +150,7 @@ impl Link {
         };
         let link = Self {
             node,
+            line,
             closed,
             close: Some(close),
         };
@@ -164,6 +167,12 @@ impl Link {
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.closed.get()
+    }
+
+    /// Sends nothing beyond the messages that are queued. That includes the final `Abort`, on which a node would release
+    /// the receipts of answers that nobody has read.
+    pub(crate) fn mute(&self) {
+        self.line.mute();
     }
 
     /// Lets the connection live until the peer goes away.

@@ -181,6 +181,9 @@ impl OutgoingMessage for Counted {
     }
 
     fn send(self: Box<Self>) -> (Promise<(), Error>, Rc<Builder<HeapAllocator>>) {
+        if self.line.is_muted() {
+            return (Promise::ok(()), Rc::new(self.library.take()));
+        }
         let (written, message) = self.library.send();
         let words = compute_serialized_size_in_words(&*message);
         self.line.keep(&message, self.draft.sent(words as u64 * 8));

@@ -172,6 +172,8 @@ impl<R: Runtime> Worker<R> {
 
     /// Works until `stop` completes, the options say so, or an error comes that no waiting cures, as an unknown
     /// topic. Outages are waited out. Handlers run on this thread, so one that blocks it loses the leases.
+    ///
+    /// At its end it confirms its answers as [`Client::close`] does, but leaves the client open.
     pub async fn run(
         self,
         handler: impl AsyncFn(Task) -> Result<(), Failure>,
@@ -202,6 +204,7 @@ impl<R: Runtime> Worker<R> {
             Either::Left((never, _)) => match never {},
             Either::Right(((result, ()), _)) => result,
         };
+        self.client().pool().confirm().await;
         let obstacle = self.starts.obstacle.take();
         (self.worked.take(), obstacle.map_or(result, Err))
     }

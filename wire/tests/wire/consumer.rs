@@ -4,9 +4,7 @@
 //! move left behind is no error; what was fetched in vain is given back; a slow application is not
 //! handed leases that have ended.
 
-mod common;
-
-use common::{Cluster, OnClock, TOPIC, client, client_on, run, until, value};
+use crate::common::{Cluster, OnClock, TOPIC, client, client_on, run, until, value};
 use narad_core::ids::{Offset, PartitionIndex};
 use narad_wire::client::{ConsumerOptions, Delivery, Record, Settled};
 use narad_wire::error::ErrorCode;

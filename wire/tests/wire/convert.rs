@@ -15,9 +15,6 @@ use narad_wire::client::{
 use narad_wire::convert::{self, CopyManifest, Record};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 
-// As `build.rs` asks the linker to.
-narad_wire::runtime_hooks!();
-
 /// Writes into a message, sends it through bytes, reads it again.
 macro_rules! through {
     ($module:ident, |$builder:ident| $write:expr, |$reader:ident| $read:expr) => {{

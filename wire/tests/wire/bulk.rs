@@ -3,11 +3,10 @@
 //! What this file keeps true: a copy is byte-exact, leaves the page cache alone, and nothing is
 //! sent that the session does not allow.
 
-mod bulk_source;
-
-use bulk_source::{
-    MOVE, Source, TOKEN, bytes, copy, key, range, refused, run, segment, segment_file,
+use crate::bulk_source::{
+    MOVE, Source, TOKEN, bytes, copy, key, range, refused, segment, segment_file,
 };
+use crate::common::run;
 use narad_core::ids::MoveId;
 use narad_wire::bulk::{BulkError, BulkStatus, BulkStream, CopyPath};
 use std::fs::File;

@@ -1,8 +1,7 @@
 //! A source of bulk ranges with real files on a real disk, and a receiver that copies.
 
-#![allow(dead_code, unreachable_pub)]
+#![allow(unreachable_pub)]
 
-use glommio::LocalExecutor;
 use narad_core::ids::{Epoch, MoveId, Offset, PartitionIndex, PartitionKey, TopicId};
 use narad_core::manifest::SegmentId;
 use narad_wire::bulk::{
@@ -10,13 +9,10 @@ use narad_wire::bulk::{
 };
 use rand::prelude::{RngCore, SeedableRng, StdRng};
 use std::fs::File;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-
-// As `build.rs` asks the linker to.
-narad_wire::runtime_hooks!();
 
 pub const TOKEN: u64 = 0x5eed;
 pub const MOVE: MoveId = MoveId(40);
@@ -111,10 +107,6 @@ impl Source {
     }
 }
 
-pub fn run<T>(future: impl Future<Output = T>) -> T {
-    LocalExecutor::default().run(future)
-}
-
 pub async fn copy(addr: &str, base: u64, len: u64, range_len: u64) -> Vec<u8> {
     let mut stream = BulkStream::connect(addr).await.unwrap();
     let mut out = Vec::new();
@@ -150,4 +142,15 @@ pub async fn refused(stream: &mut BulkStream, request: RangeRequest) -> (BulkSta
         }
         other => panic!("not refused: {other:?}"),
     }
+}
+
+/// All that a source answers to a request of garbage.
+pub fn answer_to_garbage(addr: &str) -> Vec<u8> {
+    let mut raw = std::net::TcpStream::connect(addr).unwrap();
+    raw.set_read_timeout(Some(crate::common::PATIENCE)).unwrap();
+    raw.write_all(&[0xaa; narad_wire::bulk::header::REQUEST_BYTES])
+        .unwrap();
+    let mut answer = Vec::new();
+    raw.read_to_end(&mut answer).unwrap();
+    answer
 }

@@ -4,26 +4,40 @@ use super::{Cluster, Mood, TOPIC, TOPIC_ID};
 use capnp::capability::Rc as CapRc;
 use narad_core::ids::{Offset, PartitionIndex};
 use narad_core::routing::partition_of;
-use narad_schema::client_capnp::node;
+use narad_schema::client_capnp::{node, receipt};
 use narad_schema::peer_capnp::peer;
 use narad_wire::client::{Lease, MemberView, NodeView, PartitionView, PlanStepView, TopicView};
 use narad_wire::convert::{self, Record};
 use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::rpc::Line;
+use std::cell::RefCell;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 pub struct TestNode {
     cluster: Weak<Cluster>,
     index: usize,
+    line: Line,
+}
+
+struct Receipt(Line, Rc<RefCell<Vec<bool>>>);
+
+impl receipt::Server for Receipt {}
+
+impl Drop for Receipt {
+    fn drop(&mut self) {
+        self.1.borrow_mut().push(!self.0.has_ended());
+    }
 }
 
 type Outcome = Result<(), capnp::Error>;
 
 impl TestNode {
-    pub fn client(cluster: &Rc<Cluster>, index: usize) -> node::Client {
+    pub fn client(cluster: &Rc<Cluster>, index: usize, line: Line) -> node::Client {
         capnp_rpc::new_client(Self {
             cluster: Rc::downgrade(cluster),
             index,
+            line,
         })
     }
 
@@ -230,6 +244,10 @@ impl node::Server for TestNode {
             left -= nap;
             glommio::timer::sleep(Duration::from_millis(nap)).await;
         };
+        if !taken.is_empty() {
+            let receipt = Receipt(self.line.clone(), cluster.receipts.clone());
+            r.get().set_receipt(capnp_rpc::new_client(receipt));
+        }
         let mut list = r.get().init_records(u32::try_from(taken.len()).unwrap());
         for (index, (lease, record)) in (0u32..).zip(taken) {
             let mut out = list.reborrow().get(index);

@@ -3,9 +3,7 @@
 //! What this file keeps true: large messages do not end a connection, one connection an address
 //! serves everybody, ends are noticed at once, and outcomes are told apart.
 
-mod common;
-
-use common::{Cluster, Mood, run};
+use crate::common::{Cluster, Mood, join, run};
 use narad_core::ids::{NodeId, NodeIncarnation};
 use narad_wire::convert::check;
 use narad_wire::error::{ErrorCode, WireError};
@@ -44,7 +42,7 @@ fn a_plain_connection_calls_and_serves() {
 #[test]
 fn nothing_listens_is_a_connect_error_with_nothing_done() {
     run(async {
-        let addr = common::unused_addr();
+        let addr = crate::common::unused_addr();
         let Err(error) = rpc::connect(&addr, DEADLINE).await else {
             panic!("connected to nobody");
         };
@@ -340,7 +338,7 @@ fn recorded_session() -> Vec<u8> {
         let short = Duration::from_millis(600);
         let _ = rpc::call(short, node.info_request().send(), |_| Ok(())).await;
     });
-    record.join().unwrap()
+    join(record)
 }
 
 #[test]

@@ -4,9 +4,7 @@
 //! What this file keeps true: no record is lost, whatever a node does; what may have been stored
 //! is sent again; what cannot succeed is reported; an order is given once.
 
-mod common;
-
-use common::{Cluster, Mood, Refusal, TOPIC, client, run, until, value};
+use crate::common::{Cluster, Mood, Refusal, TOPIC, client, run, until, value};
 use futures::future::join_all;
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::{

@@ -3,9 +3,8 @@
 //! What this file keeps true: a closed session, a silent side, a full server and a stop all end a
 //! stream with a typed error, and no thread stays behind.
 
-mod bulk_source;
-
-use bulk_source::{MOVE, Source, bytes, copy, key, range, refused, run};
+use crate::bulk_source::{MOVE, Source, answer_to_garbage, bytes, copy, key, range, refused};
+use crate::common::{join, run, until};
 use narad_wire::bulk::header::{REQUEST_BYTES, Response};
 use narad_wire::bulk::{BulkError, BulkStatus, BulkStream, RangeRequest};
 use std::io::{Read, Write};
@@ -48,9 +47,7 @@ fn idle_streams_end_at_both_sides() {
         s.request(range(0, 0, 4096)).await.unwrap();
         let mut buf = vec![0; 4096];
         s.read_into(&mut buf).await.unwrap();
-        while source.server.stats().streams > 0 {
-            glommio::timer::sleep(Duration::from_millis(5)).await;
-        }
+        until("the streams' end", || source.server.stats().streams == 0).await;
         let _ = s.request(range(0, 0, 4096)).await;
         assert!(matches!(
             s.read_into(&mut buf).await,
@@ -120,7 +117,7 @@ fn a_stream_that_trickles_is_not_silent() {
         assert_eq!(got.unwrap(), all.len());
         assert!(buf == all);
     });
-    source.join().unwrap();
+    join(source);
 }
 
 #[test]
@@ -144,7 +141,7 @@ fn a_reader_is_not_woken_for_every_piece_that_arrives() {
         // For the request's answer, and for the bytes; all of them may also have been there at once.
         assert!(woken * 8 <= PIECES, "{woken} times for {PIECES} pieces");
     });
-    source.join().unwrap();
+    join(source);
 }
 
 #[test]
@@ -164,9 +161,7 @@ fn too_many_streams_are_turned_away_with_a_reason() {
         let answer = refused(&mut third, range(0, 0, 4096)).await;
         assert_eq!(answer.0, BulkStatus::Busy);
         held.clear();
-        while source.server.stats().streams > 0 {
-            glommio::timer::sleep(Duration::from_millis(5)).await;
-        }
+        until("the streams' end", || source.server.stats().streams == 0).await;
         let mut fourth = BulkStream::connect(&source.addr).await.unwrap();
         fourth.request(range(0, 0, 4096)).await.unwrap();
         assert_eq!(fourth.read_into(&mut buf).await.unwrap(), 4096);
@@ -177,11 +172,7 @@ fn too_many_streams_are_turned_away_with_a_reason() {
 #[test]
 fn garbage_gets_a_typed_answer_and_an_end() {
     let source = Source::start("garbage", |_| {});
-    let mut raw = TcpStream::connect(&source.addr).unwrap();
-    raw.write_all(&[0xaa; narad_wire::bulk::header::REQUEST_BYTES])
-        .unwrap();
-    let mut answer = Vec::new();
-    raw.read_to_end(&mut answer).unwrap();
+    let answer = answer_to_garbage(&source.addr);
     let header = answer.as_slice().try_into().unwrap();
     let response = narad_wire::bulk::header::Response::decode(header).unwrap();
     assert_eq!(response.status, BulkStatus::BadRequest);
@@ -189,9 +180,9 @@ fn garbage_gets_a_typed_answer_and_an_end() {
     let mut half = TcpStream::connect(&source.addr).unwrap();
     half.write_all(&[1; 10]).unwrap();
     drop(half);
-    while source.server.stats().streams > 0 {
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    run(until("the streams' end", || {
+        source.server.stats().streams == 0
+    }));
     source.end();
 }
 

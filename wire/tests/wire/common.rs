@@ -4,7 +4,7 @@
 //! What this file keeps true: each record is counted where it is stored, so that a test can tell
 //! loss from repetition; nodes can be cut off, stalled and made to refuse.
 
-#![allow(dead_code, unreachable_pub)]
+#![allow(unreachable_pub)]
 
 mod node;
 
@@ -12,7 +12,8 @@ use futures::future::LocalBoxFuture;
 use glommio::net::TcpListener;
 use narad_wire::client::{Client, ClientOptions};
 use narad_wire::convert::Record;
-use narad_wire::error::ErrorCode;
+use narad_wire::error::{ErrorCode, WireError};
+use narad_wire::rpc::{Line, with_deadline};
 use narad_wire::runtime::{Glommio, Runtime};
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -20,9 +21,6 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 pub use node::TestNode;
-
-// As `build.rs` asks the linker to.
-narad_wire::runtime_hooks!();
 
 pub const TOPIC: &str = "orders";
 pub const TOPIC_ID: u64 = 17;
@@ -78,6 +76,8 @@ pub struct Cluster {
     pub calls: RefCell<HashMap<(usize, &'static str), u64>>,
     pub throttle: Cell<u64>,
     pub connections: Cell<u64>,
+    /// For each receipt that has ended, whether its client released it. A real node gives the others' leases back.
+    pub receipts: Rc<RefCell<Vec<bool>>>,
     tasks: RefCell<Vec<Vec<glommio::Task<()>>>>,
 }
 
@@ -120,10 +120,10 @@ impl Cluster {
                     return;
                 };
                 cluster.connections.set(cluster.connections.get() + 1);
-                let node = TestNode::client(&cluster, index);
+                let line = Line::default();
+                let node = TestNode::client(&cluster, index, line.clone());
                 let serve = glommio::spawn_local(async move {
-                    let _ = narad_wire::rpc::serve(stream, node, narad_wire::rpc::Line::default())
-                        .await;
+                    let _ = narad_wire::rpc::serve(stream, node, line).await;
                 });
                 cluster.tasks.borrow_mut()[index].push(serve);
             }
@@ -134,14 +134,6 @@ impl Cluster {
     /// Cuts a node off: its listener and every connection end.
     pub async fn kill(&self, index: usize) {
         let tasks = std::mem::take(&mut self.tasks.borrow_mut()[index]);
-        for task in tasks {
-            task.cancel().await;
-        }
-    }
-
-    /// Ends the connections and leaves the listener: what a network hiccup does.
-    pub async fn cut(&self, index: usize) {
-        let tasks: Vec<_> = self.tasks.borrow_mut()[index].drain(1..).collect();
         for task in tasks {
             task.cancel().await;
         }
@@ -244,9 +236,20 @@ impl Runtime for OnClock {
     }
 }
 
-/// Runs a test's future on a glommio executor of its own.
+/// The deadline of a test's waits, far beyond what a busy machine needs.
+pub const PATIENCE: Duration = Duration::from_secs(180);
+
+/// Runs a test's future on a glommio executor of its own, and fails it after [`PATIENCE`].
 pub fn run<T>(future: impl Future<Output = T>) -> T {
-    glommio::LocalExecutor::default().run(future)
+    let work = async { Ok::<_, WireError>(future.await) };
+    let ended = glommio::LocalExecutor::default().run(with_deadline(PATIENCE, Box::pin(work)));
+    ended.expect("the test ends in time")
+}
+
+/// Waits for a thread's result.
+pub fn join<T>(thread: std::thread::JoinHandle<T>) -> T {
+    run(until("the thread's end", || thread.is_finished()));
+    thread.join().unwrap()
 }
 
 pub fn value(n: usize) -> Vec<u8> {

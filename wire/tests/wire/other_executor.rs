@@ -3,9 +3,7 @@
 //!
 //! What this file keeps true: nothing in RPC, pool and client needs glommio.
 
-mod common;
-
-use common::{Cluster, TOPIC, value};
+use crate::common::{Cluster, PATIENCE, TOPIC, join, run, value};
 use futures::channel::{mpsc, oneshot};
 use futures::future::{FutureExt, LocalBoxFuture};
 use futures::io::{AsyncRead, AsyncWrite};
@@ -21,7 +19,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Wakes a parked thread.
 struct Unpark(std::thread::Thread);
@@ -43,7 +41,9 @@ impl Threads {
         let mut cx = Context::from_waker(&waker);
         let mut main = std::pin::pin!(main);
         let mut tasks = FuturesUnordered::new();
+        let began = Instant::now();
         loop {
+            assert!(began.elapsed() < PATIENCE, "the test ends in time");
             if let Poll::Ready(value) = main.as_mut().poll(&mut cx) {
                 return value;
             }
@@ -181,7 +181,7 @@ fn a_client_without_glommio_produces_and_consumes() {
     let (tell, addr) = std::sync::mpsc::channel();
     let (stop, stopped) = oneshot::channel::<()>();
     let node = std::thread::spawn(move || {
-        common::run(async move {
+        run(async move {
             let cluster = Cluster::start(1, 2);
             tell.send(cluster.addr(0)).unwrap();
             let _ = stopped.await;
@@ -190,7 +190,7 @@ fn a_client_without_glommio_produces_and_consumes() {
         })
     });
     let threads = Threads::default();
-    let addr = addr.recv().unwrap();
+    let addr = addr.recv_timeout(PATIENCE).unwrap();
     threads.block_on(async {
         let mut options = ClientOptions::new(vec![addr]);
         options.deadline = Duration::from_secs(20);
@@ -215,5 +215,5 @@ fn a_client_without_glommio_produces_and_consumes() {
         }
     });
     stop.send(()).unwrap();
-    assert_eq!(node.join().unwrap(), (100, 0));
+    assert_eq!(join(node), (100, 0));
 }

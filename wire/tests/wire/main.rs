@@ -1,0 +1,16 @@
+//! The tests of `narad-wire` over real sockets. They are one program, because linking takes longer than running.
+
+mod bulk;
+mod bulk_affinity;
+mod bulk_source;
+mod bulk_streams;
+mod client;
+mod close;
+mod common;
+mod consumer;
+mod convert;
+mod other_executor;
+mod rpc;
+
+// As `build.rs` asks the linker to.
+narad_wire::runtime_hooks!();
