@@ -11,9 +11,10 @@ mod outcome;
 
 pub use outcome::Outcome;
 
-use crate::freeze::{FreezeError, Mover, Partition, call, program, text_lines};
+use crate::freeze::{FreezeError, Mover, Partition, call, text_lines};
 use crate::node::{Cluster, NodeError};
 use crate::report::machine::Machine;
+use crate::rig::place::program;
 use crate::servers::Servers;
 use crate::stop::Stop;
 use crate::units::parse_bytes;

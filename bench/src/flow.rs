@@ -8,12 +8,11 @@ mod fan_out;
 pub mod moving;
 
 use crate::limits::{CALL_DEADLINE, PAIRS_MIN};
-use crate::produce::bars::slots;
 use crate::report::bars::{Bar, BarReport, Bound, Pairs};
 use crate::report::machine::Machine;
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::callers::{CONSUME_ROUND, Marks, ProduceCaller};
-use crate::rig::drive::{self, Slot, Until};
+use crate::rig::drive::{self, Slot, Until, slots};
 use crate::rig::{RigError, call};
 use crate::sqs;
 use crate::stop::Stop;

@@ -10,13 +10,16 @@ mod jobs;
 mod moving;
 mod outcome;
 mod partition;
+mod point;
 
-pub use outcome::{Outcome, Point};
+pub use outcome::Outcome;
+pub use point::Point;
 
 use crate::lines::{Lines, LinesError};
 use crate::load::LoadError;
 use crate::node::{Cluster, NodeError};
 use crate::report::machine::Machine;
+use crate::rig::place::program;
 use crate::servers::Servers;
 use crate::stop::Stop;
 use crate::units::parse_bytes;
@@ -174,15 +177,6 @@ pub enum FreezeError {
 
 pub(crate) fn call<T>(what: &'static str, result: Result<T, WireError>) -> Result<T, FreezeError> {
     result.map_err(|error| FreezeError::Call { what, error })
-}
-
-/// The program beside this one, unless another one is named.
-pub(crate) fn program(named: Option<&PathBuf>) -> PathBuf {
-    let beside = || {
-        let own = std::env::current_exe().unwrap_or_default();
-        own.with_file_name("narad")
-    };
-    named.cloned().unwrap_or_else(beside)
 }
 
 /// Where cargo keeps the sources of dependencies.

@@ -49,6 +49,8 @@ pub const MOVES_EVERY: Duration = Duration::from_millis(500);
 pub const PAIRS_MIN: usize = 9;
 /// Lost records that are named.
 pub const LOST_SHOWN: usize = 20;
+/// Bytes of a small record.
+pub const RECORD_BYTES: usize = 1 << 10;
 
 const _: () = assert!(
     3 * (BATCH_BYTES + LINE_MAX_BYTES + 64) <= 4 << 20,

@@ -118,7 +118,7 @@ fn flood(node: (&str, &Path), time: Duration, stop: &Stop) -> Result<Slot, RigEr
 pub async fn run(args: &NeighboursArgs, stop: &Stop) -> Result<BarReport, RigError> {
     args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);
-    let narad = crate::freeze::program(args.cluster.narad.as_ref());
+    let narad = crate::rig::place::program(args.cluster.narad.as_ref());
     let mut place = Cluster::start(&narad, &args.cluster.dir, 0)?;
     place.keep = args.cluster.keep;
     let certs = place.dir().join("certs");

@@ -5,8 +5,8 @@ mod line;
 mod server;
 
 use crate::freeze::{self, FreezeArgs};
-use crate::limits::PAIRS_MIN;
-use crate::produce::{PARTITIONS, RECORD_BYTES, TOPIC};
+use crate::limits::{PAIRS_MIN, RECORD_BYTES};
+use crate::produce::{PARTITIONS, TOPIC};
 use crate::report::bars::{Bar, BarReport, Bound, Pairs};
 use crate::report::machine::Machine;
 use crate::report::{MoveFigures, Outcome, mib, render, spread_ms, table};

@@ -27,8 +27,6 @@ use std::time::Duration;
 pub const TOPIC: &str = "narad-bench-produce";
 /// Its partitions, for each node.
 pub const PARTITIONS: u32 = 4;
-/// Bytes of a small record.
-pub const RECORD_BYTES: usize = 1 << 10;
 
 /// Arguments.
 #[derive(Clone, Debug, clap::Args)]

@@ -12,6 +12,7 @@ pub mod drive;
 pub mod echo;
 pub mod moves;
 pub mod place;
+pub mod raw;
 pub(crate) mod stock;
 pub(crate) mod turns;
 

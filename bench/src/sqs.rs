@@ -7,11 +7,10 @@ mod ours;
 mod signed;
 
 use crate::http::Http;
-use crate::produce::bars::slots;
 use crate::report::bars::{Bar, Bound};
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::callers::{Caller, wrong};
-use crate::rig::drive::{self, Slot, Until};
+use crate::rig::drive::{self, Slot, Until, slots};
 use crate::rig::turns::compare;
 use crate::rig::{RigError, call};
 use crate::stop::Stop;
@@ -25,7 +24,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 const QUEUE: &str = "narad-bench-sqs";
-const RECORD_BYTES: usize = crate::produce::RECORD_BYTES;
+const RECORD_BYTES: usize = crate::limits::RECORD_BYTES;
 /// Connections of each side, with one call at a time.
 const CONNECTIONS: usize = 64;
 /// Least share of our own routes.

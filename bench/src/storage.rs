@@ -7,17 +7,16 @@ pub mod append;
 pub mod opening;
 pub mod pairs;
 pub mod place;
-pub mod raw;
 pub mod reading;
 
 use crate::limits::PAIRS_MIN;
 use crate::report::bars::{Bar, BarReport};
 use crate::report::machine::Machine;
+use crate::rig::raw::Space;
 use crate::stop::Stop;
 use crate::units::parse_bytes;
 use narad_storage::{AppendError, StorageError};
 use place::Place;
-use raw::Space;
 use serde_json::{Map, Value};
 use std::path::PathBuf;
 

@@ -8,12 +8,13 @@ mod advertise;
 mod args;
 mod check;
 mod place;
+mod problems;
 mod security;
 
 pub use crate::process::cpus::Cpus;
-pub use args::ServeArgs;
-pub use check::{ConfigErrors, ConfigProblem};
-pub use security::{AccessMode, SecuritySettings};
+pub use args::{AccessMode, ServeArgs};
+pub use problems::{ConfigErrors, ConfigProblem};
+pub use security::SecuritySettings;
 
 use narad_core::ids::NodeId;
 use narad_wire::bulk::CopyPath;

@@ -20,11 +20,11 @@ use crate::consumers::turns::Turns;
 use crate::consumers::unreadable::Unreadable;
 use crate::messages::{Delivered, LeaseRequest, Settle, ShardRequest};
 use crate::shard::Shard;
-use crate::shard::deliver::read_failures::is_unreadable;
 use crate::shard::limits::{
     PEER_CALL_MS, POLL_HEAD_START_MS, REMOTE_HEDGE_MS, REMOTE_NOW_MS, REMOTE_PARK_MS,
     REMOTE_POLLS_MAX,
 };
+use crate::shard::partition::read_failures::is_unreadable;
 use crate::shard::peers::{self, RemoteConsume};
 use crate::task;
 use futures::future::Either;

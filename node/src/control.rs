@@ -3,13 +3,13 @@
 //!
 //! What this module keeps true: nothing is destroyed, planned or promoted on a local view (a
 //! barrier through the leader comes first); an unknown outcome is never reported as a failure; the
-//! decisions (who is dead, what moves where) are made in the core crate.
+//! decisions (who is dead, what moves where) are made in the core crate. `Core` lives on the control
+//! executor, and no borrow of it is held across an await.
 
 mod beats;
 pub(crate) mod calls;
 mod clock_watch;
 mod controller;
-mod core;
 mod decommission;
 mod founding;
 mod heartbeat;
@@ -19,7 +19,7 @@ mod machine;
 pub(crate) mod other_leader;
 pub(crate) mod pacing;
 mod peers;
-mod plans;
+pub(crate) mod plans;
 mod propose;
 mod reach;
 pub(crate) mod registration;
@@ -36,18 +36,24 @@ use crate::context::{Farewell, NodeContext};
 use crate::data_dir::restored::RECOVERED;
 use crate::limits;
 use crate::messages::ControlRequest;
-use core::Core;
+use beats::{Beats, Clock};
 use futures::FutureExt;
 use futures::future::Either;
-use narad_core::meta::MetaState;
+use heartbeat::Hearing;
+use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm};
+use narad_core::meta::{Heritage, LogPoint, MetaState, Stranger};
+use narad_core::restore::Part;
 use narad_raft::{RaftNode, RaftOptions};
 use narad_wire::bulk::BulkServer;
+use narad_wire::error::WireFault;
+use narad_wire::pool::PeerPool;
 use narad_wire::rpc::Endpoint;
+use reach::Reach;
 use restore::Entered;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use transport::PeerTransport;
 
 /// What the control core gets besides the context: the ends of channels that it alone holds.
@@ -309,4 +315,179 @@ fn raft_options(ctx: &NodeContext) -> RaftOptions {
     options.snapshot_every = ctx.config.storage.snapshot_entries;
     options.keep_entries = options.snapshot_every / limits::SNAPSHOT_KEEP;
     options
+}
+
+/// The control core of this node.
+struct Core {
+    ctx: Arc<NodeContext>,
+    raft: RaftNode,
+    machine: Rc<RefCell<MetaMachine>>,
+    /// Connections to other nodes' shards, for views of the cluster.
+    pool: PeerPool,
+    /// Connections to other nodes' control cores, past their shards.
+    peers: PeerPool,
+    /// Where members are reached, and which process speaks for each.
+    reach: Rc<Reach>,
+    /// The leader's clock over the members.
+    clock: RefCell<Clock>,
+    /// What the members have told this leader.
+    beats: RefCell<Beats>,
+    /// Raft messages are taken: it is certain that this data directory is the one that the
+    /// cluster knows under this id (or that there is no cluster yet).
+    open: Cell<bool>,
+    /// How far this node takes part in Raft: wholly, except after a restore.
+    part: Cell<Part>,
+    /// The addresses that a restored node asked for the leader.
+    remembered: Vec<String>,
+    /// This incarnation is registered, as far as this node knows.
+    registered: watch::Sender<bool>,
+    /// A barrier of this start was applied.
+    confirmed: watch::Sender<bool>,
+    /// Wakes the controller before its tick.
+    replan: Rc<tokio::sync::Notify>,
+    /// The foreign cluster that was told of last, so that each is told of once.
+    foreign: Cell<Option<ClusterId>>,
+    /// The cluster's identity is being noted in the data directory.
+    noting: Cell<bool>,
+    /// Which of the owned partitions the next heartbeat tells of first, where one cannot tell of all.
+    told_from: Cell<usize>,
+    /// When the clock was last said to differ from the leader's.
+    skew_warned: Cell<Option<std::time::Instant>>,
+    /// Whether heartbeats reach a leader.
+    hearing: Cell<Hearing>,
+    /// Views that are being asked of the leader.
+    forwarded: Semaphore,
+    fatal: mpsc::Sender<ControlError>,
+}
+
+impl Core {
+    /// The core, and where a fatal error arrives.
+    fn new(
+        ctx: Arc<NodeContext>,
+        (raft, machine): (RaftNode, Rc<RefCell<MetaMachine>>),
+        (pool, peers): (PeerPool, PeerPool),
+        reach: Rc<Reach>,
+        (part, remembered): (Part, Vec<String>),
+        confirmed: watch::Sender<bool>,
+    ) -> (Rc<Self>, mpsc::Receiver<ControlError>) {
+        let (fatal, received) = mpsc::channel(1);
+        let clock = RefCell::new(Clock::new(&ctx.config.timings));
+        let core = Rc::new(Self {
+            ctx,
+            raft,
+            machine,
+            pool,
+            peers,
+            reach,
+            clock,
+            beats: RefCell::default(),
+            open: Cell::new(false),
+            part: Cell::new(part),
+            remembered,
+            registered: watch::Sender::new(false),
+            confirmed,
+            replan: Rc::new(tokio::sync::Notify::new()),
+            foreign: Cell::new(None),
+            noting: Cell::new(false),
+            told_from: Cell::new(0),
+            skew_warned: Cell::default(),
+            hearing: Cell::default(),
+            forwarded: Semaphore::new(limits::VIEWS_FORWARDED),
+            fatal,
+        });
+        (core, received)
+    }
+
+    /// This node's id.
+    fn id(&self) -> &NodeId {
+        &self.ctx.id
+    }
+
+    /// The metadata as applied now.
+    fn state(&self) -> Arc<MetaState> {
+        self.ctx.state()
+    }
+
+    /// Where the metadata on this disk comes from.
+    fn heritage(&self) -> Heritage {
+        let status = self.raft.status();
+        let (term, index) = status.applied_at.unwrap_or_default();
+        Heritage {
+            cluster: self.ctx.cluster(),
+            has_log: status.last_log.is_some() || status.snapshot.is_some(),
+            // The state was published before Raft said that it is applied: it is not older.
+            recovery: self.state().recovery(),
+            applied: LogPoint {
+                term: RaftTerm(term),
+                index: RaftIndex(index),
+            },
+        }
+    }
+
+    /// The refusal for a node of another cluster, told once each in the log.
+    fn foreign(&self, cluster: Option<ClusterId>) -> Option<WireFault> {
+        let fault = crate::control::calls::foreign(&self.ctx, cluster)?;
+        if self.foreign.replace(cluster) != cluster {
+            tracing::error!("{fault}");
+        }
+        Some(fault)
+    }
+
+    /// Notes in the data directory which cluster this is, once that is known.
+    async fn remember(&self, cluster: ClusterId) {
+        match self.ctx.cluster.get() {
+            Some(noted) if noted == cluster => return,
+            Some(noted) => {
+                let stranger = Stranger::OtherCluster {
+                    theirs: noted,
+                    ours: cluster,
+                };
+                self.fail(ControlError::Stranger {
+                    id: self.id().to_string(),
+                    reason: stranger.to_string(),
+                });
+                return;
+            }
+            None => {}
+        }
+        // Several hear of it at the same moment, and one file is written.
+        if self.noting.replace(true) {
+            return;
+        }
+        let dir = self.ctx.config.data_dir.clone();
+        let noting = move || crate::data_dir::remember_cluster(&dir, cluster);
+        let noted = narad_wire::runtime::wakers::blocking(noting).await;
+        self.noting.set(false);
+        match noted {
+            Ok(()) => {
+                self.ctx.cluster.set(cluster);
+                tracing::info!("this node belongs to cluster {:016x}", cluster.0);
+            }
+            // It is tried again when the metadata changes next; until then the metadata says it.
+            Err(error) => tracing::warn!(%error, "the cluster's identity could not be noted"),
+        }
+    }
+
+    /// The node cannot go on; the first reason wins.
+    fn fail(&self, error: ControlError) {
+        // Full: a reason is there already, and the process is about to end with it.
+        let _ = self.fatal.try_send(error);
+    }
+
+    /// Where a member is reached now; `known` is the address that Raft has.
+    fn addr_of(&self, id: &str, known: &str) -> String {
+        self.reach.addr(&self.state(), id, known)
+    }
+
+    /// The leader, if one is known, with its address.
+    fn leader(&self) -> Option<(NodeId, String)> {
+        let (id, addr) = self.raft.leader()?;
+        let addr = self.addr_of(&id, &addr);
+        Some((NodeId(id), addr))
+    }
+
+    /// Whether the leader that is known is this node.
+    fn leads(&self) -> bool {
+        self.raft.is_leader()
+    }
 }

@@ -4,7 +4,7 @@
 //! every shard answers and no partition fails; anything else comes with the reason.
 
 use crate::context::NodeContext;
-use crate::control::views::topic_name;
+use crate::control::plans::topic_name;
 use crate::messages::ShardRequest;
 use narad_core::ids::PartitionKey;
 

@@ -3,7 +3,7 @@
 //! What this file keeps true: the table in `node/docs/ARCHITECTURE.md` is what the manifests say; a
 //! new arrow is a decision that somebody makes here, not an accident.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 // As `build.rs` asks the linker to.
@@ -108,35 +108,196 @@ fn no_arrow_outside_the_table() {
     }
 }
 
-/// The top-level modules that a source names after `crate::`.
-fn imported(text: &str) -> Vec<String> {
-    let code: String = text
-        .lines()
-        .filter(|line| !line.trim_start().starts_with("//"))
-        .collect();
-    let paths = code
-        .split("crate::")
-        .skip(1)
-        .flat_map(|rest| match rest.strip_prefix('{') {
-            Some(list) => list.split(';').next().unwrap().split(',').collect(),
-            None => vec![rest],
+type Module = Vec<String>;
+
+/// The modules of a crate, without their tests.
+struct Modules(BTreeMap<Module, Source>);
+
+#[derive(Default)]
+struct Source {
+    tokens: Vec<String>,
+    /// Every path in the code.
+    paths: Vec<Vec<String>>,
+    /// The names that `use` brings in, with their paths.
+    uses: Vec<(String, Vec<String>)>,
+}
+
+impl Source {
+    fn of(text: &str) -> Self {
+        let mut code = String::new();
+        for line in text.lines().filter(|line| !line.trim().starts_with("//")) {
+            for c in line.replace("::", "∷").chars().chain([' ']) {
+                match c.is_alphanumeric() || c == '_' {
+                    true => code.push(c),
+                    false => code.extend([' ', c, ' ']),
+                }
+            }
+        }
+        let tokens: Vec<_> = code.split_whitespace().collect();
+        let (mut source, mut rest) = (Self::default(), &tokens[..]);
+        loop {
+            rest = match rest {
+                ["use", path @ ..] => source.read(path, Vec::new(), true),
+                [_, "∷", ..] => source.read(rest, Vec::new(), false),
+                [_, rest @ ..] => rest,
+                [] => break,
+            };
+        }
+        source.tokens = tokens.into_iter().map(String::from).collect();
+        source
+    }
+
+    /// Notes the paths of a tree such as `a::{b, c::D as E}`, and returns what follows it.
+    fn read<'a>(
+        &mut self,
+        mut rest: &'a [&'a str],
+        mut path: Vec<String>,
+        is_use: bool,
+    ) -> &'a [&'a str] {
+        if rest[0] == "{" {
+            while matches!(rest[0], "{" | ",") {
+                rest = &rest[1..];
+                if rest[0] != "}" {
+                    rest = self.read(rest, path.clone(), is_use);
+                }
+            }
+            return &rest[1..];
+        }
+        path.extend((rest[0] != "self").then(|| rest[0].to_owned()));
+        let (name, rest) = match &rest[1..] {
+            ["∷", rest @ ..] => return self.read(rest, path, is_use),
+            ["as", name, rest @ ..] if is_use => (name.to_string(), rest),
+            rest => (path.last().cloned().unwrap_or_default(), rest),
+        };
+        self.uses.extend(is_use.then(|| (name, path.clone())));
+        self.paths.push(path);
+        rest
+    }
+
+    fn defines(&self, name: &str) -> bool {
+        let kinds = ["fn", "struct", "enum", "const", "static", "type", "trait"];
+        // A name that a macro pastes together begins with a bracket, and is not known here.
+        name != "["
+            && self
+                .tokens
+                .windows(2)
+                .any(|pair| pair[1] == name && kinds.contains(&&*pair[0]))
+    }
+}
+
+impl Modules {
+    fn of(dir: &str) -> Self {
+        let (source, mut all) = (root().join(dir).join("src"), BTreeMap::new());
+        each_source(&source, &mut |path, text| {
+            let path = path.strip_prefix(&source).unwrap().with_extension("");
+            let names = path.iter().map(|name| name.to_str().unwrap().to_owned());
+            let module: Module = names
+                .filter(|name| name != "mod" && name != "lib")
+                .collect();
+            if !module.iter().any(|name| name.ends_with("tests")) {
+                let product = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+                all.insert(module, Source::of(product));
+            }
         });
-    paths
-        .map(|path| {
-            path.trim()
-                .chars()
-                .take_while(|c| c.is_alphanumeric() || *c == '_')
-                .collect()
-        })
-        .collect()
+        Self(all)
+    }
+
+    /// The module that a path leads to from `at`, through re-exports. What is not of this crate leads nowhere else.
+    fn resolve(&self, at: &[String], path: &[String]) -> Module {
+        let ([name, rest @ ..], Some(source)) = (path, self.0.get(at)) else {
+            return at.to_vec();
+        };
+        let child = [at, &path[..1]].concat();
+        match name.as_str() {
+            "crate" => self.resolve(&[], rest),
+            "super" => self.resolve(&at[..at.len().saturating_sub(1)], rest),
+            _ if self.0.contains_key(&child) => self.resolve(&child, rest),
+            _ => {
+                let found = source.uses.iter().find_map(|(used, path)| {
+                    let glob = [at, &path[..1]].concat();
+                    match used.as_str() {
+                        "*" => self.0.get(&glob)?.defines(name).then_some(glob),
+                        _ => (used == name && path[0] != *name)
+                            .then(|| self.resolve(at, &[path, rest].concat())),
+                    }
+                });
+                found.unwrap_or_else(|| at.to_vec())
+            }
+        }
+    }
+
+    /// The imports that lie on a circle of siblings. A module counts together with all below it.
+    fn circles(&self) -> Vec<String> {
+        let mut edges = BTreeMap::new();
+        for (module, source) in &self.0 {
+            for path in &source.paths {
+                let target = self.resolve(module, path);
+                if let Some(fork) = module.iter().zip(&target).position(|(a, b)| a != b) {
+                    let edge = (module[..=fork].join("/"), target[..=fork].join("/"));
+                    edges.entry(edge).or_insert((module, path));
+                }
+            }
+        }
+        let on_circle = edges.iter().filter(|((from, to), _)| {
+            let (mut reached, mut open) = (BTreeSet::new(), vec![to]);
+            while let Some(at) = open.pop() {
+                let next = edges.keys().filter(|(a, b)| a == at && reached.insert(b));
+                open.extend(next.map(|(_, b)| b));
+            }
+            reached.contains(from)
+        });
+        on_circle
+            .map(|((from, to), (module, path))| {
+                format!(
+                    "{from} -> {to}: {} uses {}",
+                    module.join("/"),
+                    path.join("::")
+                )
+            })
+            .collect()
+    }
+}
+
+#[test]
+fn only_a_module_and_its_own_children_import_each_other() {
+    let sample = [
+        ("", "pub use b::B as Hidden; pub use c::*;"),
+        ("a", "use inner::I;"),
+        ("a/inner", "use {super::A, crate::{Hidden,}};"),
+        ("b", "fn f() { super::g() }"),
+        ("c", "use crate::a::{self, A}; fn g() {}"),
+        ("e", "use crate::a::A;"),
+    ]
+    .map(|(name, text)| {
+        (
+            name.split_terminator('/').map(String::from).collect(),
+            Source::of(text),
+        )
+    });
+    assert_eq!(
+        Modules(sample.into()).circles(),
+        [
+            "a -> b: a/inner uses crate::Hidden",
+            "b -> c: b uses super::g",
+            "c -> a: c uses crate::a"
+        ]
+    );
+
+    let crates = ARROWS
+        .iter()
+        .filter(|(dir, ..)| root().join(dir).join("src").is_dir());
+    let mut found: Vec<_> = crates
+        .map(|(dir, ..)| (dir, Modules::of(dir).circles()))
+        .collect();
+    found.retain(|(_, edges)| !edges.is_empty());
+    assert!(
+        found.is_empty(),
+        "move items to break these circles: {found:#?}"
+    );
 }
 
 #[test]
 fn modules_of_the_node_import_only_earlier_ones() {
-    assert_eq!(
-        imported("use crate::{a, b::C};\n// crate::x\ncrate::d::e();"),
-        ["a", "b", "d"]
-    );
     let page = include_str!("../docs/ARCHITECTURE.md");
     let section = page
         .split("\n## ")
@@ -159,9 +320,14 @@ fn modules_of_the_node_import_only_earlier_ones() {
             rank(module).is_some(),
             "{module} is missing in ARCHITECTURE.md"
         );
-        for other in imported(text) {
+        let paths = Source::of(text).paths;
+        for other in paths
+            .iter()
+            .filter(|path| path[0] == "crate")
+            .map(|path| &path[1])
+        {
             assert!(
-                rank(&other) <= rank(module),
+                rank(other) <= rank(module),
                 "{} imports {other}",
                 path.display()
             );

@@ -4,6 +4,7 @@
 //! touches only that directory (rule R2).
 
 pub(crate) mod copy_index;
+pub(crate) mod proof;
 
 use crate::disk;
 use crate::error::StorageError;
@@ -12,8 +13,6 @@ use crate::format::meta;
 use crate::format::segment::file_name;
 use crate::limits::MAX_LIST_BYTES;
 use crate::removal;
-use crate::store::maintenance::LIST_FILE;
-use crate::store::meta::META_FILE;
 use narad_core::ids::{CopyId, Epoch, MoveId, Offset, PartitionIndex, PartitionKey, TopicId};
 use narad_core::manifest::{InstallMark, SegmentId};
 use std::io;
@@ -24,6 +23,9 @@ const PARTITIONS: &str = "partitions";
 const STAGING: &str = "staging";
 const ASIDE: &str = "aside";
 pub(crate) const DAMAGED: &str = "damaged";
+pub(crate) const ACKED_FILE: &str = "acked";
+pub(crate) const LIST_FILE: &str = "segments.list";
+pub(crate) const META_FILE: &str = "meta";
 
 /// Directory of a real copy.
 #[must_use]
@@ -187,7 +189,7 @@ fn newer((path, found): (PathBuf, u32)) -> StorageError {
 type Scan<T> = Result<T, (PathBuf, u32)>;
 
 fn read_copy_blocking(path: &Path, key: PartitionKey, epoch: Epoch) -> io::Result<Scan<FoundCopy>> {
-    let bytes = crate::staging::read_meta_blocking(path)?;
+    let bytes = proof::read_meta_blocking(path)?;
     let meta = match meta::decode_file(&bytes.unwrap_or_default()) {
         Ok(file) => file.newest,
         Err(version) => return Ok(Err((path.to_path_buf(), version))),
@@ -324,10 +326,7 @@ pub async fn adopt_copy(root: &Path, copy: CopyId, epoch: Epoch) -> Result<CopyI
     let dir = partition_dir(root, copy);
     let path = dir.join(META_FILE);
     let owned = dir.clone();
-    let bytes = disk::blocking("read", &path, move || {
-        crate::staging::read_meta_blocking(&owned)
-    })
-    .await?;
+    let bytes = disk::blocking("read", &path, move || proof::read_meta_blocking(&owned)).await?;
     if let Ok(Some(saved)) = meta::decode_file(&bytes.unwrap_or_default()).map(|file| file.newest) {
         let install = None;
         disk::replace_file(

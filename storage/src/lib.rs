@@ -52,15 +52,14 @@ pub use log::{Log, PendingAppend, Pin, Saved};
 pub use options::Options;
 pub use removal::{removed_bytes, set_low_priority_removal};
 pub use scan::{FrameScanner, ScanEvent};
-pub use staging::{
-    InstalledCopy, StageBuf, Staging, WriteGate, installed_manifest, roll_back_install,
-};
-pub use store::append::AppendedRange;
+pub use staging::{StageBuf, Staging, WriteGate, installed_manifest, roll_back_install};
+pub use store::LogStats;
 pub use store::cache::{cached_bytes, limit_caches};
+pub use store::installed::InstalledCopy;
+pub use store::queued::AppendedRange;
 pub use store::read::ReadBatch;
-pub use store::recover::{Cut, Damage, RecoveryReport};
+pub use store::report::{Cut, Damage, RecoveryReport};
 pub use store::scrub::ScrubReport;
-pub use store::state::LogStats;
 pub use wal::{Wal, WalEntry, WalOptions, WalPending, WalRecovery};
 
 /// A test directory on the build's disk, because `/tmp` may lack O_DIRECT. Only `close` removes the directory, so a

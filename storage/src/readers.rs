@@ -5,8 +5,8 @@
 use crate::error::StorageError;
 use crate::format::FormatError;
 use crate::format::list::{Marks, Totals};
+use crate::format::progress::Progress;
 use crate::format::record::Record;
-use crate::staging::Progress;
 use crate::wal::{self, WalEntry};
 use narad_core::ids::WalId;
 use narad_core::manifest::SegmentId;

@@ -20,6 +20,7 @@ mod requests;
 mod secure;
 mod sender;
 mod session;
+mod shared;
 mod stream;
 
 pub use header::{BulkStatus, RangeRequest};

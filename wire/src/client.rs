@@ -30,7 +30,6 @@ mod admin;
 pub mod calls;
 mod children;
 mod consumer;
-mod deliver;
 mod handle;
 mod locator;
 mod members;

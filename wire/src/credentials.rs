@@ -2,17 +2,13 @@
 //!
 //! Secrets come from files or the environment. They are sent in clear text only if TLS is switched off by name.
 
-use crate::tls::{Certificates, Tls, TlsError, TlsMode, files_of};
+use crate::tls::{Certificates, Tls, TlsError, TlsMode, files_of, read_bytes};
 use narad_core::access::Principal;
 use narad_core::ids::NodeId;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub use narad_core::access::Secret;
-
-/// Largest file of certificates or secrets. A system's whole trust store is a fifth of it.
-const FILE_MAX_BYTES: u64 = 1 << 20;
 
 /// What a client connects with. The default is clear text without a login.
 #[derive(Clone, Debug, Default)]
@@ -58,16 +54,6 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(name)
         .ok()
         .filter(|value| !value.trim().is_empty())
-}
-
-pub(crate) fn read_bytes(path: &Path) -> Result<Vec<u8>, TlsError> {
-    let mut bytes = Vec::new();
-    let read = std::fs::File::open(path)
-        .and_then(|file| file.take(FILE_MAX_BYTES).read_to_end(&mut bytes));
-    if read.map_err(TlsError::at(path))? as u64 == FILE_MAX_BYTES {
-        return Err(TlsError::at(path)("the file is larger than 1 MiB"));
-    }
-    Ok(bytes)
 }
 
 /// A small text file, without a byte order mark.

@@ -24,6 +24,10 @@ pub mod denied {
     pub const TOO_MANY_LOGINS: &str = "too_many_logins";
 }
 
+/// The reason in the `Abort` message with which a stopping node ends a connection. It promises that no unanswered call
+/// was started, so the client may send those to another node. An `Abort` has no other field that libraries pass on.
+pub const GOODBYE: &str = "narad:goodbye";
+
 /// The name of a code, as in the interface files.
 #[must_use]
 pub fn code_name(code: ErrorCode) -> &'static str {
@@ -292,7 +296,7 @@ impl From<capnp::Error> for WireError {
         let reason = error.extra.strip_prefix("remote exception: ");
         let remote = reason.is_some();
         match error.kind {
-            K::Disconnected if reason == Some(crate::rpc::GOODBYE) => Self::Fault(
+            K::Disconnected if reason == Some(GOODBYE) => Self::Fault(
                 WireFault::new(ErrorCode::ShuttingDown, "this node is shutting down")
                     .hint("use another node"),
             ),

@@ -13,12 +13,12 @@ mod incoming;
 mod line;
 mod link;
 mod memory;
-mod meter;
 mod network;
 mod outgoing;
 mod room;
 mod share;
 
+pub use crate::error::GOODBYE;
 pub use caught::{OwnDispatch, new_client, panic_is_caught};
 pub use endpoint::Endpoint;
 pub use line::{Line, Watched};
@@ -39,10 +39,6 @@ use {
     crate::runtime::{Glommio, Socket, tune},
     narad_schema::client_capnp::node,
 };
-
-/// The reason in the `Abort` message with which a stopping node ends a connection. It promises that no unanswered call
-/// was started, so the client may send those to another node. An `Abort` has no other field that libraries pass on.
-pub const GOODBYE: &str = "narad:goodbye";
 
 /// Connects and returns the connection; it ends when the [`Link`] is dropped.
 ///

@@ -8,7 +8,7 @@ mod formats;
 mod stream;
 mod verify;
 
-pub use files::{Certificates, Check, Tls, TlsError, signing_key};
+pub use files::{Certificates, Check, Tls, signing_key};
 pub use formats::File;
 pub use rustls;
 #[cfg(feature = "glommio")]
@@ -20,12 +20,15 @@ use narad_core::access::Principal;
 use narad_core::ids::NodeId;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::CertificateDer;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 /// The DNS name in every node's certificate.
 pub const NODE_NAME: &str = "node.narad.internal";
 /// The file with the trusted authorities.
 pub const CA_FILE: &str = "ca.crt";
+/// Largest file of certificates or secrets. A system's whole trust store is a fifth of it.
+const FILE_MAX_BYTES: u64 = 1 << 20;
 
 /// Whether TLS is used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -106,4 +109,33 @@ pub(crate) fn peer_of(state: &rustls::CommonState) -> Principal {
         .and_then(<[_]>::first)
         .map(holder)
         .unwrap_or_default()
+}
+
+pub(crate) fn read_bytes(path: &Path) -> Result<Vec<u8>, TlsError> {
+    let mut bytes = Vec::new();
+    let read = std::fs::File::open(path)
+        .and_then(|file| file.take(FILE_MAX_BYTES).read_to_end(&mut bytes));
+    if read.map_err(TlsError::at(path))? as u64 == FILE_MAX_BYTES {
+        return Err(TlsError::at(path)("the file is larger than 1 MiB"));
+    }
+    Ok(bytes)
+}
+
+/// A certificate, key or secret cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}: {why}", path.display())]
+pub struct TlsError {
+    /// The file.
+    pub path: PathBuf,
+    /// What is wrong with it.
+    pub why: String,
+}
+
+impl TlsError {
+    pub(crate) fn at<E: ToString>(path: &Path) -> impl Fn(E) -> Self {
+        |why| Self {
+            path: path.to_owned(),
+            why: why.to_string(),
+        }
+    }
 }

@@ -5,10 +5,9 @@
 //! told of them is what their target says.
 
 use super::{CONSUMERS, FlowArgs, consume};
-use crate::produce::bars::slots;
 use crate::rig::bench_cluster::Measured;
 use crate::rig::callers::ProduceCaller;
-use crate::rig::drive::{self, Slot, Until};
+use crate::rig::drive::{self, Slot, Until, slots};
 use crate::rig::{RigError, call, moves};
 use crate::stop::Stop;
 use narad_wire::client::MoveView;

@@ -3,7 +3,7 @@
 //! What this file keeps true: ratios are of moves of the same round; what was not measured in this run
 //! has no bar.
 
-use super::outcome::{Point, lag_bound};
+use super::point::{Point, lag_bound};
 use crate::report::bars::{Bar, Bound};
 
 /// Up to here the tail has to come below the lag bound.

@@ -5,7 +5,7 @@
 //! they saw before it; before a partition is dropped, every acknowledged record is looked up in it.
 
 use super::moving::Mover;
-use super::outcome::Point;
+use super::point::Point;
 use super::{FreezeError, call};
 use crate::load::{self, Load, Shape};
 use crate::replay;

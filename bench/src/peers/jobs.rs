@@ -10,13 +10,13 @@ mod text;
 
 use super::server::{Kind, Server};
 use super::{PeersArgs, warm_slot};
-use crate::limits::{CALL_DEADLINE, PAIRS_MIN};
-use crate::produce::{PARTITIONS, RECORD_BYTES, TOPIC, bars::slots};
+use crate::limits::{CALL_DEADLINE, PAIRS_MIN, RECORD_BYTES};
+use crate::produce::{PARTITIONS, TOPIC};
 use crate::report::bars::{Bar, Bound, Pairs};
 use crate::report::{render, table};
 use crate::rig::bench_cluster::Measured;
 use crate::rig::callers::{Caller, wrong};
-use crate::rig::drive::Slot;
+use crate::rig::drive::{Slot, slots};
 use crate::rig::{RigError, call};
 use crate::stop::Stop;
 use futures::io::BufReader;

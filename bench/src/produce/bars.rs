@@ -3,11 +3,12 @@
 //! What this file keeps true: both sides of a pair are measured back to back, and who goes first changes
 //! from pair to pair; what is compared with the disk is compared for the same number of bytes.
 
-use super::{Bench, PARTITIONS, RECORD_BYTES, TOPIC};
+use super::{Bench, PARTITIONS, TOPIC};
+use crate::limits::RECORD_BYTES;
 use crate::report::bars::{Bar, Bound, Pairs};
 use crate::rig::callers::{EchoCaller, ProduceCaller, SharedCaller};
 use crate::rig::cpu::Cpu;
-use crate::rig::drive::{self, Slot, Until};
+use crate::rig::drive::{self, Slot, Until, slots};
 use crate::rig::{RigError, call, disk};
 use serde_json::{Map, Value, json};
 use std::rc::Rc;
@@ -311,24 +312,6 @@ impl Bare {
         }
         Ok(())
     }
-}
-
-/// Measurements of one kind, for programs.
-#[must_use]
-pub fn slots(slots: &[Slot]) -> Value {
-    let of = |figure: &dyn Fn(&Slot) -> f64| {
-        let values: Vec<f64> = slots.iter().map(figure).collect();
-        json!(Pairs::of(&values))
-    };
-    let cpus: Option<Vec<f64>> = slots.iter().map(Slot::cpu_s_per_million).collect();
-    json!({
-        "calls_per_s": of(&Slot::calls_per_s),
-        "records_per_s": of(&Slot::records_per_s),
-        "bytes_per_s": of(&Slot::bytes_per_s),
-        "cpu_s_per_million_records": cpus.and_then(|cpus| Pairs::of(&cpus)),
-        "p50_us": of(&|slot| slot.us(0.5) as f64),
-        "p99_us": of(&|slot| slot.us(0.99) as f64),
-    })
 }
 
 fn median(values: impl Iterator<Item = f64>) -> f64 {

@@ -1,10 +1,11 @@
 //! Produce over HTTP against the same calls over Cap'n Proto. Bodies are text and are made beforehand.
 
-use super::{Bench, PARTITIONS, RECORD_BYTES, TOPIC, bars::slots};
+use super::{Bench, PARTITIONS, TOPIC};
 use crate::http::Http;
+use crate::limits::RECORD_BYTES;
 use crate::report::bars::{Bar, Bound};
 use crate::rig::callers::{Caller, ProduceCaller};
-use crate::rig::drive::{self, Until};
+use crate::rig::drive::{self, Until, slots};
 use crate::rig::{RigError, call};
 use hyper::body::Bytes;
 use narad_wire::error::WireError;

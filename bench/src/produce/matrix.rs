@@ -4,7 +4,8 @@
 //! What this file keeps true: a rate is the median of several runs with its spread; times are taken at a
 //! fixed rate, from when each call was due.
 
-use super::{Bench, PARTITIONS, RECORD_BYTES, TOPIC};
+use super::{Bench, PARTITIONS, TOPIC};
+use crate::limits::RECORD_BYTES;
 use crate::report::bars::Pairs;
 use crate::report::{render, table};
 use crate::rig::callers::ProduceCaller;

@@ -1,11 +1,11 @@
 //! Where records go: keys over many partitions, and records without a key over nodes.
 
-use super::{Bench, RECORD_BYTES, TOPIC, bars::slots};
-use crate::limits::PAIRS_MIN;
+use super::{Bench, TOPIC};
+use crate::limits::{PAIRS_MIN, RECORD_BYTES};
 use crate::report::bars::{Bar, Bound, Pairs};
 use crate::rig::callers::{Marks, ProduceCaller, SharedCaller};
 use crate::rig::disk::scattered_seconds;
-use crate::rig::drive::{self, Slot, Until};
+use crate::rig::drive::{self, Slot, Until, slots};
 use crate::rig::turns::{compare, in_turns};
 use crate::rig::{RigError, call};
 use serde_json::{Map, Value, json};

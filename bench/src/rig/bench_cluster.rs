@@ -86,7 +86,7 @@ impl Measured {
         let mut dir = temp_dir_in(&args.dir)?;
         dir.disable_cleanup(args.keep);
         let (program, certs) = (
-            crate::freeze::program(args.narad.as_ref()),
+            super::place::program(args.narad.as_ref()),
             dir.path().join("certs"),
         );
         certificates(&program, &certs, &[&["node", "b1"]])?;
@@ -122,7 +122,7 @@ impl Measured {
         if !args.server.is_empty() {
             return Ok(Self::over(args.server.clone(), Cpu::default(), None));
         }
-        let program = crate::freeze::program(args.narad.as_ref());
+        let program = super::place::program(args.narad.as_ref());
         let mut own = Cluster::start_with(&program, &args.dir, count, more)?;
         own.keep = args.keep;
         let measured = Self::over(own.servers(), Cpu::of(own.pids()), Some(own));
@@ -148,7 +148,7 @@ impl Measured {
     /// Lets one more node join a cluster of its own.
     pub(crate) fn grow(&mut self, args: &ClusterArgs) -> Result<(), RigError> {
         let own = self.own.as_mut().expect("a cluster of its own");
-        own.join(&crate::freeze::program(args.narad.as_ref()))?;
+        own.join(&super::place::program(args.narad.as_ref()))?;
         (self.servers, self.cpu) = (own.servers(), Cpu::of(own.pids()));
         Ok(())
     }

@@ -3,7 +3,7 @@
 //! What this file keeps true: O_DIRECT into preallocated space, as the product writes; what is measured
 //! includes the sync that makes it durable and nothing else; the file is removed.
 
-use crate::storage::raw::{Aligned, RawFile, Space};
+use super::raw::{Aligned, RawFile, Space};
 use hdrhistogram::Histogram;
 use std::fs::File;
 use std::io;

@@ -6,9 +6,11 @@
 use super::RigError;
 use super::callers::Caller;
 use super::cpu::Cpu;
+use crate::report::bars::Pairs;
 use crate::stop::Stop;
 use hdrhistogram::Histogram;
 use narad_wire::error::WireError;
+use serde_json::{Value, json};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -238,4 +240,22 @@ pub async fn open_while<C: Caller + 'static>(
     }
     let seconds = began.elapsed().as_secs_f64();
     tally.slot(caller.record_bytes(), seconds, (before, cpu.seconds()))
+}
+
+/// Measurements of one kind, for programs.
+#[must_use]
+pub fn slots(slots: &[Slot]) -> Value {
+    let of = |figure: &dyn Fn(&Slot) -> f64| {
+        let values: Vec<f64> = slots.iter().map(figure).collect();
+        json!(Pairs::of(&values))
+    };
+    let cpus: Option<Vec<f64>> = slots.iter().map(Slot::cpu_s_per_million).collect();
+    json!({
+        "calls_per_s": of(&Slot::calls_per_s),
+        "records_per_s": of(&Slot::records_per_s),
+        "bytes_per_s": of(&Slot::bytes_per_s),
+        "cpu_s_per_million_records": cpus.and_then(|cpus| Pairs::of(&cpus)),
+        "p50_us": of(&|slot| slot.us(0.5) as f64),
+        "p99_us": of(&|slot| slot.us(0.99) as f64),
+    })
 }

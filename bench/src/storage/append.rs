@@ -7,9 +7,9 @@
 
 use super::pairs::{Sample, Turns, Watch, median, take_turns};
 use super::place::{Place, records};
-use super::raw::{Aligned, RawFile, Space};
 use super::{Figures, StorageBenchError};
 use crate::report::bars::{Bar, Bound, Pairs};
+use crate::rig::raw::{Aligned, RawFile, Space};
 use futures::future::try_join_all;
 use narad_storage::{AppendError, Batch, Log, Options, Record};
 use serde_json::json;

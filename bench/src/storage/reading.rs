@@ -6,9 +6,9 @@
 use super::append::RECORD_BYTES;
 use super::pairs::{Sample, Turns, Watch, take_turns};
 use super::place::{Place, records};
-use super::raw::{Aligned, RawFile};
 use super::{Figures, StorageBenchError};
 use crate::report::bars::{Bar, Bound};
+use crate::rig::raw::{Aligned, RawFile};
 use narad_core::ids::Offset;
 use narad_storage::{Batch, Log, Options};
 use serde_json::json;

@@ -8,8 +8,8 @@ mod quotas;
 mod tests;
 mod users;
 
+pub use crate::meta::users::{Access, AccessChange, Action, Creation, Grant, Secret, User};
 pub use operations::{Need, Operation};
-pub use users::{Access, AccessChange, Action, Creation, Grant, Secret, User};
 
 use crate::ids::{NodeId, RaftIndex};
 use crate::meta::{Command, MetaState};

@@ -9,43 +9,14 @@
 use crate::budget::DEDUP_ID_BYTES;
 use crate::ids::{Offset, WallMs};
 use crate::leases::Run;
+pub use crate::meta::Scope;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
-use core::hash::Hasher;
-use serde::{Deserialize, Serialize};
 
 /// Ids are kept for so much longer than their window, in ms, so that an ordinary dispatch finds them.
 pub const SLACK_MS: u64 = 10_000;
 /// After a repeat that was later still, no id expires for so long, in ms: more of its WAL will follow.
 const LATE_HOLD_MS: u64 = 30_000;
-
-/// Which records with one dedup id are repeats of each other. By default, those with one key.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct Scope {
-    /// Their keys may differ.
-    pub across_keys: bool,
-    /// None that is accepted after this time repeats one that was accepted until then.
-    pub cleared: WallMs,
-}
-
-impl Scope {
-    /// Feeds a hasher with what makes a record's fingerprint.
-    pub fn hash_id(
-        self,
-        key: Option<&[u8]>,
-        id: &[u8],
-        accepted: WallMs,
-        hasher: &mut impl Hasher,
-    ) {
-        let key = key.filter(|_| !self.across_keys);
-        hasher.write_usize(
-            2 * key.map_or(0, |key| key.len() + 1) + usize::from(accepted > self.cleared),
-        );
-        hasher.write(key.unwrap_or_default());
-        hasher.write(id);
-    }
-}
 
 /// One record's id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -251,6 +222,7 @@ impl IdTable {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use core::hash::Hasher;
 
     const WINDOW: u64 = 100;
 

@@ -116,6 +116,16 @@ pub const MEMBERS_MAX: usize = 1_000;
 pub const MEMBER_TEXT_MAX: usize = 256;
 /// Longest visibility timeout, in ms: twelve hours.
 pub const VISIBILITY_MAX_MS: u64 = 12 * 60 * 60 * 1_000;
+/// Most children of a topic: their cursors fit one slot of a partition's meta file.
+pub const CHILDREN_MAX: usize = 108;
+/// Shortest delay: records may be up to a second late.
+pub const DELAY_MIN_MS: u64 = 1_000;
+/// Longest delay, a year.
+pub const DELAY_MAX_MS: u64 = 365 * 24 * RETENTION_MARGIN_MS;
+/// How much longer than a delay the parent must keep records, so that a short outage on a full disk loses none.
+pub const RETENTION_MARGIN_MS: u64 = 60 * 60 * 1_000;
+/// Clocks that differ by no more agree, and a smaller step is no leap, in ms.
+pub const LEAP_MS: u64 = 60_000;
 
 /// A process may stall this long without anything being mistaken for a death, in ms.
 const STALL_MS: u64 = 1_000;

@@ -6,22 +6,15 @@
 //!
 //! What this file keeps true: a cursor never passes a record that its child is owed and does not have.
 
+use crate::defaults::LEAP_MS;
+pub use crate::defaults::{CHILDREN_MAX, DELAY_MAX_MS, DELAY_MIN_MS, RETENTION_MARGIN_MS};
 use crate::ids::{AttachEpoch, Offset, PartitionIndex, StreamId, TopicId, WalId, WalSeq, WallMs};
 use crate::meta::{Child, MetaState, Topic};
-use crate::retention::LEAP_MS;
 use crate::routing;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// Most children of a topic: their cursors fit one slot of a partition's meta file.
-pub const CHILDREN_MAX: usize = 108;
-/// Shortest delay: records may be up to a second late.
-pub const DELAY_MIN_MS: u64 = 1_000;
-/// Longest delay, a year.
-pub const DELAY_MAX_MS: u64 = 365 * 24 * RETENTION_MARGIN_MS;
-/// How much longer than a delay the parent must keep records, so that a short outage on a full disk loses none.
-pub const RETENTION_MARGIN_MS: u64 = 60 * 60 * 1_000;
 /// Clocks that differ by more are warned about: after a move, delayed records can be early by as much.
 pub const CLOCK_SKEW_WARN_MS: u64 = 500;
 /// Consecutive records without a key that go to one partition, so that appends stay large.

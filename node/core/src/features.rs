@@ -5,9 +5,6 @@
 //!
 //! What this file keeps true: a version that cannot be read knows nothing; a dead member counts, since it may come back.
 
-use crate::meta::{Member, MetaState};
-use alloc::sync::Arc;
-
 /// Something new in metadata, manifests or files that move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Feature {
@@ -72,20 +69,6 @@ impl Feature {
     #[must_use]
     pub fn is_known_to(self, version: &str) -> bool {
         Self::unknown_to(version).all(|(unknown, _)| unknown != self)
-    }
-}
-
-impl MetaState {
-    /// The members that do not know a feature.
-    pub fn holding_back(&self, feature: Feature) -> impl Iterator<Item = &Arc<Member>> {
-        let members = self.members.values();
-        members.filter(move |member| !feature.is_known_to(&member.version))
-    }
-
-    /// Whether every member knows a feature.
-    #[must_use]
-    pub fn all_know(&self, feature: Feature) -> bool {
-        self.holding_back(feature).next().is_none()
     }
 }
 

@@ -4,6 +4,7 @@
 //! move id and a handoff id, milliseconds of one clock and of another) are different types, and
 //! every one of them has a stable text and JSON form.
 
+use crate::defaults::LEAP_MS;
 use alloc::string::String;
 use core::fmt;
 use serde::{Deserialize, Serialize};
@@ -297,6 +298,27 @@ pub struct Origin {
     pub wal: WalId,
     /// Sequence of the last record of the batch in that WAL.
     pub seq: WalSeq,
+}
+
+/// The time of boot, as the wall clock has it now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BootTime(pub i64);
+
+impl BootTime {
+    /// Agrees with no clock.
+    pub const UNKNOWN: Self = Self(i64::MIN);
+
+    /// From both clocks, read together.
+    #[must_use]
+    pub const fn of(wall: WallMs, mono: MonoMs) -> Self {
+        Self(wall.0.wrapping_sub(mono.0) as i64)
+    }
+
+    /// Whether there is no leap between the two.
+    #[must_use]
+    pub const fn agrees(self, other: Self) -> bool {
+        self.0.abs_diff(other.0) <= LEAP_MS
+    }
 }
 
 #[cfg(test)]

@@ -8,8 +8,8 @@ mod extras;
 mod rules;
 mod story;
 
-pub use extras::{Extras, ExtrasRef, Fields};
-pub use rules::{Breach, EXTRAS_MAX_BYTES, OWN_PREFIX, Sender};
+pub use extras::{Extras, ExtrasRef, Fields, OWN_PREFIX};
+pub use rules::{Breach, EXTRAS_MAX_BYTES, Sender};
 pub use story::{Story, header};
 
 /// One record.

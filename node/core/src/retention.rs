@@ -5,36 +5,14 @@
 //! What this file keeps true: a clock that has leapt is believed again only when it leaps back, most members' clocks
 //! agree with it, or the operator says so.
 
+pub use crate::defaults::LEAP_MS;
 use crate::fanout::{self, Cursor};
-use crate::ids::{MonoMs, Offset, WallMs};
+pub use crate::ids::BootTime;
+use crate::ids::{Offset, WallMs};
 use crate::leases::Policy;
 use crate::meta::Child;
 use alloc::sync::Arc;
 use serde::{Deserialize, Serialize};
-
-/// Clocks that differ by no more agree, and a smaller step is no leap, in ms.
-pub const LEAP_MS: u64 = 60_000;
-
-/// The time of boot, as the wall clock has it now.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BootTime(pub i64);
-
-impl BootTime {
-    /// Agrees with no clock.
-    pub const UNKNOWN: Self = Self(i64::MIN);
-
-    /// From both clocks, read together.
-    #[must_use]
-    pub const fn of(wall: WallMs, mono: MonoMs) -> Self {
-        Self(wall.0.wrapping_sub(mono.0) as i64)
-    }
-
-    /// Whether there is no leap between the two.
-    #[must_use]
-    pub const fn agrees(self, other: Self) -> bool {
-        self.0.abs_diff(other.0) <= LEAP_MS
-    }
-}
 
 /// Whether the clock is believed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

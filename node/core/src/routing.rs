@@ -8,7 +8,6 @@
 
 use crate::ids::{NodeId, PartitionIndex, PartitionKey, ShardIndex};
 use crate::meta::{MetaState, Topic};
-use crate::moves::Steer;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
@@ -377,6 +376,16 @@ pub fn live_sibling(
         .map(|(_, index)| PartitionIndex(index))
         .collect();
     pick(&live, hash)
+}
+
+/// The records to divert from a partition. Records addressed to that specific partition are never
+/// diverted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Steer {
+    /// Records without a key. Dispatched records wait in their WALs.
+    Unkeyed,
+    /// Records with a key as well.
+    All,
 }
 
 #[cfg(test)]

@@ -9,7 +9,6 @@ use super::limits::{
 };
 use super::machine::{Machine, MachineAdaptor, Unfit};
 use super::network::{AddressBook, PeerFactory, RaftTransport};
-use super::receive::Arriving;
 use super::runtime::GlommioRuntime;
 use super::store::{self, LogStore, StoreError};
 use super::types::{Proposal, RaftNodeId, RaftPeer, TypeConfig};
@@ -466,4 +465,10 @@ impl RaftNode {
             tracing::warn!(%error, "the Raft log was not flushed at shutdown; what was confirmed is durable");
         }
     }
+}
+
+/// A snapshot that is arriving.
+pub(crate) struct Arriving {
+    pub(crate) session: u64,
+    pub(crate) data: Vec<u8>,
 }

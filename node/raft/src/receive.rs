@@ -12,6 +12,7 @@ use super::wire::{
     ChunkHeader, ChunkReply, DecodeError, RaftMessage, RaftMessageKind, ReadIndexReply,
     decode_chunk, from_bytes, to_bytes,
 };
+use crate::node::Arriving;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
 
@@ -40,12 +41,6 @@ pub enum RaftHandleError {
         /// CRC32C that the sender named.
         sent: u32,
     },
-}
-
-/// A snapshot that is arriving.
-pub(super) struct Arriving {
-    session: u64,
-    data: Vec<u8>,
 }
 
 fn stopped(error: impl std::fmt::Display) -> RaftHandleError {

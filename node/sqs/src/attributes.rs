@@ -2,10 +2,11 @@
 //!
 //! Invariants: an attribute that has a topic setting is read from that setting, so changes by other clients show too.
 
+mod policy;
+
 use crate::error::{Error, Kind, Result};
 use crate::limits::{DELAY_S, IN_FLIGHT_MAX, MESSAGE_MAX_BYTES, TAGS_MAX, VISIBILITY_S, WAIT_S};
 use crate::names::{self, FIFO_SUFFIX, NAME_RULE, Site};
-use crate::policy;
 use crate::text::{is_message_text, shown, whole_number};
 use narad_core::defaults::{DEFAULT_PARTITIONS, LEASE_BOUND_MAX};
 use narad_core::ids::{TopicName, WallMs};

@@ -13,7 +13,6 @@ pub mod limits;
 pub mod message;
 pub mod names;
 pub mod params;
-pub mod policy;
 pub mod received;
 pub mod request;
 pub mod signature;

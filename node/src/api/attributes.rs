@@ -10,7 +10,7 @@ use crate::lookup::lookup;
 use crate::messages::ReplayRange;
 use crate::messages::orders::Place;
 use crate::shard::limits::{LISTED_BYTES, PEER_STATS_MS, RECONCILE_RETRY_MS};
-use crate::shard::upkeep::pause;
+use crate::shard::pause;
 use narad_core::access::Operation;
 use narad_core::features::Feature;
 use narad_core::ids::{NodeId, TopicId};

@@ -3,7 +3,7 @@
 use super::Api;
 use crate::lookup::{barrier_to_delete, lookup};
 use crate::messages::ShardRequest;
-use crate::shard::produce::Placed;
+use crate::shard::placed::Placed;
 use crate::shard::upkeep::describe::local_stats;
 use narad_core::access::Operation;
 use narad_core::retention::{PINNED_MUCH_BYTES, Retention};
@@ -49,7 +49,7 @@ impl Api {
         let mut worst = (0, String::new(), 0, 0);
         for stat in Box::pin(local_stats(self.ctx(), None, Retention::default())).await {
             let (key, figures) = (stat.copy.key, stat.figures.unwrap_or_default());
-            let name = crate::control::views::topic_name(&state, key);
+            let name = crate::control::plans::topic_name(&state, key);
             if figures.backlog.pinned_bytes > worst.0 && self.sees(&name) {
                 worst = (
                     figures.backlog.pinned_bytes,

@@ -1,12 +1,16 @@
-//! The command line: every command, option and its help text.
+//! The command line: every command with its help text, and the options that no other file defines.
 //!
 //! Invariants: names and meanings here are an interface that scripts rely on; they
 //! are only added to. Nothing here talks to a node.
 
 use super::children::FeedArgs;
+use super::contexts::GlobalArgs;
+use super::input::ProduceArgs;
+use super::offline::{DumpArgs, VerifyArgs};
 use super::queues::{PurgeArgs, RecordArgs};
+use super::rescue::{RecoverQuorumArgs, SalvageArgs};
 pub use super::settings::TopicSettingArgs;
-use super::units::{parse_ms, parse_rate, parse_seconds, parse_size};
+use super::units::{parse_ms, parse_rate, parse_seconds};
 use crate::config::ServeArgs;
 use crate::typed::path_parser;
 use crate::when::parse_time;
@@ -31,39 +35,6 @@ pub struct Cli {
     /// The command.
     #[command(subcommand)]
     pub command: Command,
-}
-
-/// Options of every command.
-#[derive(Clone, Debug, Args)]
-#[command(next_help_heading = "Global options")]
-pub struct GlobalArgs {
-    /// Nodes to ask; the first that answers is used (default: the context's, or 127.0.0.1:7420)
-    #[arg(
-        long,
-        global = true,
-        env = "NARAD_SERVER",
-        value_delimiter = ',',
-        value_name = "HOST:PORT,…"
-    )]
-    pub server: Vec<String>,
-    /// Machine-readable output: JSON, one document or one line a record
-    #[arg(long, global = true)]
-    pub json: bool,
-    /// How long one call may take with its repeats: seconds, or as in 500ms or 2m (default: 15s; a batch of produce, 60s)
-    #[arg(long, global = true, value_name = "SECONDS", value_parser = parse_timeout)]
-    pub timeout: Option<Duration>,
-    /// Who connects, and how
-    #[command(flatten)]
-    pub login: super::contexts::LoginArgs,
-}
-
-fn parse_timeout(text: &str) -> Result<Duration, String> {
-    let time = parse_seconds(text)?;
-    let allowed = Duration::from_millis(100)..=Duration::from_secs(600);
-    allowed
-        .contains(&time)
-        .then_some(time)
-        .ok_or_else(|| "it can be 100ms to 10m".into())
 }
 
 /// The commands.
@@ -264,55 +235,6 @@ pub struct TopicAlterArgs {
     pub settings: TopicSettingArgs,
 }
 
-/// `narad produce`.
-#[derive(Debug, Args)]
-pub struct ProduceArgs {
-    /// The topic
-    pub topic: String,
-    /// Read records from this file instead of standard input, one a line
-    #[arg(long, value_name = "FILE", value_parser = path_parser(), conflicts_with = "count")]
-    pub file: Option<PathBuf>,
-    /// Key of every record; records of one key go to one partition
-    #[arg(long, value_name = "KEY", conflicts_with = "partition")]
-    pub key: Option<String>,
-    /// Each line is a key, this text, and the value; \t is a tab
-    #[arg(long, value_name = "TEXT", conflicts_with_all = ["key", "count"], value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    pub key_separator: Option<String>,
-    /// Each line is a record as consume, peek and replay print it with --json
-    ///
-    /// consume acknowledges what this command has read, also if it then cannot be stored. To move records from
-    /// one topic to another without that risk, use topic redrive --to.
-    #[arg(long, conflicts_with_all = ["key", "key_separator", "count"])]
-    pub from_json: bool,
-    /// Partition to append to; without it keys or the node decide
-    #[arg(long, value_name = "P")]
-    pub partition: Option<u32>,
-    /// A header of every record, also as 'Name: value'; may be repeated
-    #[arg(long, value_name = "NAME=VALUE", value_parser = super::input::parse_header)]
-    pub header: Vec<(String, String)>,
-    /// Deliver each record only so long after it is stored, as in 10m; at most 365d
-    #[arg(long, value_name = "TIME", value_parser = super::input::parse_delay, conflicts_with = "at")]
-    pub delay: Option<u64>,
-    /// Deliver them only from this time on, as in 2027-01-31T06:00:00Z
-    #[arg(long, value_name = "TIME", value_parser = crate::when::parse_due)]
-    pub at: Option<u64>,
-    /// The id of the one record; within the topic's window, a repeat with this key and id is not stored
-    #[arg(long, value_name = "ID")]
-    pub dedup_id: Option<String>,
-    /// Give each record a random dedup id, so that this command's own retries store nothing twice
-    #[arg(long, conflicts_with = "dedup_id")]
-    pub auto_dedup: bool,
-    /// Produce so many generated records instead of reading lines
-    #[arg(long, value_name = "N", requires = "size")]
-    pub count: Option<u64>,
-    /// Bytes of each generated record, as in 1KiB
-    #[arg(long, value_name = "SIZE", value_parser = parse_size, requires = "count")]
-    pub size: Option<u64>,
-    /// Produce no faster than this, as in 2MiB/s
-    #[arg(long, value_name = "RATE", value_parser = parse_rate)]
-    pub rate: Option<u64>,
-}
-
 /// `narad consume`.
 #[derive(Debug, Args)]
 pub struct ConsumeArgs {
@@ -493,41 +415,6 @@ pub struct DecommissionArgs {
     /// Do not ask before starting what cannot end as things are
     #[arg(long, conflicts_with_all = ["cancel", "dry_run", "if_possible"])]
     pub yes: bool,
-}
-
-/// `narad recover-quorum`.
-#[derive(Debug, Args)]
-pub struct RecoverQuorumArgs {
-    /// The data directory of the survivor
-    #[arg(value_parser = path_parser())]
-    pub dir: PathBuf,
-    /// Do it: changes of the metadata that only the lost voters had are lost
-    #[arg(long)]
-    pub accept_loss: bool,
-}
-
-/// `narad salvage`.
-#[derive(Debug, Args)]
-pub struct SalvageArgs {
-    /// The data directory of the node that was given up
-    #[arg(value_parser = path_parser())]
-    pub dir: PathBuf,
-}
-
-/// `narad verify`.
-#[derive(Debug, Args)]
-pub struct VerifyArgs {
-    /// A node's data directory, or any directory inside it
-    #[arg(value_parser = path_parser())]
-    pub dir: PathBuf,
-}
-
-/// `narad dump`.
-#[derive(Debug, Args)]
-pub struct DumpArgs {
-    /// A segment (.seg) or WAL file
-    #[arg(value_parser = path_parser())]
-    pub file: PathBuf,
 }
 
 /// A partition as a person names it: `TOPIC/P`.

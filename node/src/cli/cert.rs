@@ -2,7 +2,7 @@
 
 mod issuer;
 
-use super::args::GlobalArgs;
+use super::contexts::GlobalArgs;
 use super::error::{CliError, CliResult};
 use super::files::{replace, unwritable};
 use super::output::{Progress, render, table};

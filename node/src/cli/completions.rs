@@ -1,7 +1,8 @@
 //! Shell completions and manual pages, both from the command line's definition.
 
-use super::args::{Cli, GlobalArgs};
+use super::args::Cli;
 use super::connect::Session;
+use super::contexts::GlobalArgs;
 use super::error::CliResult;
 use super::output::Out;
 use clap::{CommandFactory, FromArgMatches};

@@ -3,7 +3,7 @@
 //! What this file keeps true: an address at which nobody listens is told at once; after that the
 //! client goes from node to node for questions and leaves a change with an unknown outcome alone.
 
-use super::args::GlobalArgs;
+use super::contexts::GlobalArgs;
 use super::error::{CliError, CliResult};
 use super::output::Progress;
 use crate::typed;
@@ -86,36 +86,6 @@ impl Session {
             Progress::new(self.json).note(&format!("the key of {node} stays valid until the authority is rotated: wipe it, or see narad cert ca --rotate"));
         }
     }
-}
-
-/// Says when `NARAD_SERVER` leads away from the servers of a context that was asked for by name.
-pub(super) fn note_overridden_servers(global: &GlobalArgs, is_named: bool, saved: &[String]) {
-    let servers = typed::list(&global.server);
-    let from_variable =
-        std::env::var("NARAD_SERVER").is_ok_and(|value| typed::list(&[value]) == servers);
-    if is_named && from_variable && servers.iter().any(|one| !saved.contains(one)) {
-        Progress::new(global.json).note(&format!(
-            "NARAD_SERVER overrides the context: this goes to {}, not to {}",
-            servers.join(","),
-            saved.join(",")
-        ));
-    }
-}
-
-/// Refuses what can never be connected to.
-pub(super) fn check_addresses(servers: &[String]) -> CliResult {
-    let wrong = |why: String| {
-        CliError::usage(
-            why,
-            "name a node's --listen address, as in --server 10.0.0.1:7420",
-        )
-    };
-    if servers.is_empty() {
-        return Err(wrong("--server is empty, not HOST:PORT".into()));
-    }
-    servers
-        .iter()
-        .try_for_each(|server| typed::host_and_port(server).map(drop).map_err(wrong))
 }
 
 /// `localhost` has two addresses, and a node serves one of them: says so if it is the other one.

@@ -3,11 +3,12 @@
 //! A context holds paths and names, never a secret. A saved choice that cannot be followed is an error, since the
 //! default address may be another cluster.
 
-use super::args::GlobalArgs;
 use super::error::{CliError, CliResult};
 use super::output::{Out, Progress, render, table};
+use super::units::parse_seconds;
 use crate::typed::spelling::{closest, suggestion};
 use crate::typed::{self, path_parser};
+use clap::Args;
 use narad_core::ids::NodeId;
 use narad_wire::credentials::{Credentials, Secret, Sources, read_text};
 use narad_wire::tls::TlsMode;
@@ -15,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, IsTerminal};
 use std::path::PathBuf;
+use std::time::Duration;
 
 pub(super) const DEFAULT_SERVER: &str = "127.0.0.1:7420";
 
@@ -239,7 +241,7 @@ fn merged(global: &GlobalArgs, saved: Context) -> CliResult<Context> {
         .into_iter()
         .find(|list| !list.is_empty())
         .map_or_else(|| vec![DEFAULT_SERVER.into()], |list| typed::list(list));
-    super::connect::check_addresses(&server)?;
+    check_addresses(&server)?;
     Ok(Context { server, sources })
 }
 
@@ -271,7 +273,7 @@ pub(super) fn resolve(global: &GlobalArgs) -> CliResult<(Vec<String>, Credential
     {
         Progress::new(global.json).note(&doubt);
     }
-    super::connect::note_overridden_servers(global, named, &context.server);
+    note_overridden_servers(global, named, &context.server);
     let Context { server, sources } = merged(global, context)?;
     let ask = |user: &str| {
         std::io::stderr().is_terminal().then(|| {
@@ -356,4 +358,67 @@ fn list(saved: &Saved, global: &GlobalArgs) -> CliResult {
         out.line(render(&rows))?;
     }
     out.flush()
+}
+
+/// Options of every command.
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Global options")]
+pub struct GlobalArgs {
+    /// Nodes to ask; the first that answers is used (default: the context's, or 127.0.0.1:7420)
+    #[arg(
+        long,
+        global = true,
+        env = "NARAD_SERVER",
+        value_delimiter = ',',
+        value_name = "HOST:PORT,…"
+    )]
+    pub server: Vec<String>,
+    /// Machine-readable output: JSON, one document or one line a record
+    #[arg(long, global = true)]
+    pub json: bool,
+    /// How long one call may take with its repeats: seconds, or as in 500ms or 2m (default: 15s; a batch of produce, 60s)
+    #[arg(long, global = true, value_name = "SECONDS", value_parser = parse_timeout)]
+    pub timeout: Option<Duration>,
+    /// Who connects, and how
+    #[command(flatten)]
+    pub login: super::contexts::LoginArgs,
+}
+
+fn parse_timeout(text: &str) -> Result<Duration, String> {
+    let time = parse_seconds(text)?;
+    let allowed = Duration::from_millis(100)..=Duration::from_secs(600);
+    allowed
+        .contains(&time)
+        .then_some(time)
+        .ok_or_else(|| "it can be 100ms to 10m".into())
+}
+
+/// Says when `NARAD_SERVER` leads away from the servers of a context that was asked for by name.
+pub(super) fn note_overridden_servers(global: &GlobalArgs, is_named: bool, saved: &[String]) {
+    let servers = typed::list(&global.server);
+    let from_variable =
+        std::env::var("NARAD_SERVER").is_ok_and(|value| typed::list(&[value]) == servers);
+    if is_named && from_variable && servers.iter().any(|one| !saved.contains(one)) {
+        Progress::new(global.json).note(&format!(
+            "NARAD_SERVER overrides the context: this goes to {}, not to {}",
+            servers.join(","),
+            saved.join(",")
+        ));
+    }
+}
+
+/// Refuses what can never be connected to.
+pub(super) fn check_addresses(servers: &[String]) -> CliResult {
+    let wrong = |why: String| {
+        CliError::usage(
+            why,
+            "name a node's --listen address, as in --server 10.0.0.1:7420",
+        )
+    };
+    if servers.is_empty() {
+        return Err(wrong("--server is empty, not HOST:PORT".into()));
+    }
+    servers
+        .iter()
+        .try_for_each(|server| typed::host_and_port(server).map(drop).map_err(wrong))
 }

@@ -5,7 +5,6 @@
 //! in motion.
 
 use super::args::DecommissionArgs;
-use super::cluster;
 use super::connect::Session;
 use super::departure::{end_of, left, left_before};
 use super::draining;
@@ -45,7 +44,7 @@ pub async fn run(
             if session.json {
                 return out.json(&checked);
             }
-            out.line(cluster::plan(&checked))?;
+            out.line(super::plan::plan(&checked))?;
             out.line(estimate)?;
             for why in &checked.blocked {
                 out.line(format_args!("will not end as things are: {why}"))?;
@@ -79,7 +78,7 @@ pub async fn run(
     out.line(format_args!(
         "{node} is draining; narad cluster decommission {node} --wait shows how far it is"
     ))?;
-    out.line(cluster::plan(&plan))
+    out.line(super::plan::plan(&plan))
 }
 
 /// The answer to the order was lost: whether it was carried out shows in the cluster. It is not given again, since

@@ -1,17 +1,20 @@
 //! From what a command has read to a record.
 
-use super::args::ProduceArgs;
 use super::error::{CliError, CliResult};
 use super::lines::Batch;
+use super::units::{parse_rate, parse_size};
 use crate::clock::wall_ms;
 use crate::http::extras::{merged, one_id_for_many};
 use crate::http::fields::{self, Reader};
 use crate::http::line::{self, NewRecord};
 use crate::http::options::Misread;
+use crate::typed::path_parser;
+use clap::Args;
 use narad_core::ids::WallMs;
 use narad_core::record::{EXTRAS_MAX_BYTES, Extras, Fields, Record, Sender};
 use narad_wire::text::Wide;
 use narad_wire::view::TopicView;
+use std::path::PathBuf;
 
 /// A node refuses record times beyond the retention. This allows for the way there and for its clock.
 const MARGIN_MS: u64 = 60_000;
@@ -45,6 +48,55 @@ pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
 /// Parses a delay in ms. Other queues count seconds, so a bare number would run a job far too early.
 pub(super) fn parse_delay(text: &str) -> Result<u64, String> {
     crate::units::parse_with_unit(text)
+}
+
+/// `narad produce`.
+#[derive(Debug, Args)]
+pub struct ProduceArgs {
+    /// The topic
+    pub topic: String,
+    /// Read records from this file instead of standard input, one a line
+    #[arg(long, value_name = "FILE", value_parser = path_parser(), conflicts_with = "count")]
+    pub file: Option<PathBuf>,
+    /// Key of every record; records of one key go to one partition
+    #[arg(long, value_name = "KEY", conflicts_with = "partition")]
+    pub key: Option<String>,
+    /// Each line is a key, this text, and the value; \t is a tab
+    #[arg(long, value_name = "TEXT", conflicts_with_all = ["key", "count"], value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub key_separator: Option<String>,
+    /// Each line is a record as consume, peek and replay print it with --json
+    ///
+    /// consume acknowledges what this command has read, also if it then cannot be stored. To move records from
+    /// one topic to another without that risk, use topic redrive --to.
+    #[arg(long, conflicts_with_all = ["key", "key_separator", "count"])]
+    pub from_json: bool,
+    /// Partition to append to; without it keys or the node decide
+    #[arg(long, value_name = "P")]
+    pub partition: Option<u32>,
+    /// A header of every record, also as 'Name: value'; may be repeated
+    #[arg(long, value_name = "NAME=VALUE", value_parser = super::input::parse_header)]
+    pub header: Vec<(String, String)>,
+    /// Deliver each record only so long after it is stored, as in 10m; at most 365d
+    #[arg(long, value_name = "TIME", value_parser = super::input::parse_delay, conflicts_with = "at")]
+    pub delay: Option<u64>,
+    /// Deliver them only from this time on, as in 2027-01-31T06:00:00Z
+    #[arg(long, value_name = "TIME", value_parser = crate::when::parse_due)]
+    pub at: Option<u64>,
+    /// The id of the one record; within the topic's window, a repeat with this key and id is not stored
+    #[arg(long, value_name = "ID")]
+    pub dedup_id: Option<String>,
+    /// Give each record a random dedup id, so that this command's own retries store nothing twice
+    #[arg(long, conflicts_with = "dedup_id")]
+    pub auto_dedup: bool,
+    /// Produce so many generated records instead of reading lines
+    #[arg(long, value_name = "N", requires = "size")]
+    pub count: Option<u64>,
+    /// Bytes of each generated record, as in 1KiB
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, requires = "count")]
+    pub size: Option<u64>,
+    /// Produce no faster than this, as in 2MiB/s
+    #[arg(long, value_name = "RATE", value_parser = parse_rate)]
+    pub rate: Option<u64>,
 }
 
 impl ProduceArgs {

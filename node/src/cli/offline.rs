@@ -3,15 +3,16 @@
 //! What this file keeps true: nothing on the disk is changed; damage is a failure with exit code 1,
 //! a torn tail is not: recovery removes it and no acknowledged record is in it.
 
-use super::args::{DumpArgs, VerifyArgs};
 use super::error::{CliError, CliResult};
 use super::output::{Out, render, table};
 use super::units;
+use crate::typed::path_parser;
+use clap::Args;
 use narad_storage::StorageError;
 use narad_storage::offline::{self, LogReport, Report};
 use serde_json::json;
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Runs `narad verify`.
 ///
@@ -171,6 +172,22 @@ fn text(report: &Report, dir: &Path) -> String {
         }
     }
     text
+}
+
+/// `narad verify`.
+#[derive(Debug, Args)]
+pub struct VerifyArgs {
+    /// A node's data directory, or any directory inside it
+    #[arg(value_parser = path_parser())]
+    pub dir: PathBuf,
+}
+
+/// `narad dump`.
+#[derive(Debug, Args)]
+pub struct DumpArgs {
+    /// A segment (.seg) or WAL file
+    #[arg(value_parser = path_parser())]
+    pub file: PathBuf,
 }
 
 #[cfg(test)]

@@ -125,7 +125,7 @@ impl Default for Out {
 /// out wider loses its last columns there, and those say what went wrong.
 #[must_use]
 pub fn width() -> u16 {
-    let columns = u16::try_from(super::screen::Size::of_stdout().columns).unwrap_or(MAX_WIDTH);
+    let columns = u16::try_from(Size::of_stdout().columns).unwrap_or(MAX_WIDTH);
     columns.clamp(MIN_WIDTH, MAX_WIDTH)
 }
 
@@ -297,6 +297,60 @@ pub fn bytes_for_json(bytes: &[u8]) -> (&'static str, String) {
             }
             ("_hex", hex)
         }
+    }
+}
+
+/// Room of a terminal.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Size {
+    /// Columns.
+    pub columns: usize,
+    /// Rows.
+    pub rows: usize,
+}
+
+impl Size {
+    /// Of the terminal behind standard output, as it is now: windows are resized.
+    #[must_use]
+    pub fn of_stdout() -> Self {
+        let mut told = nix::libc::winsize {
+            ws_row: 0,
+            ws_col: 0,
+            ws_xpixel: 0,
+            ws_ypixel: 0,
+        };
+        // SAFETY: the call writes to `told` alone, which has the layout that it expects.
+        let done = unsafe {
+            nix::libc::ioctl(
+                nix::libc::STDOUT_FILENO,
+                nix::libc::TIOCGWINSZ,
+                std::ptr::from_mut(&mut told),
+            )
+        };
+        let known = |count: u16| (done == 0 && count > 0).then_some(usize::from(count));
+        let columns = || std::env::var("COLUMNS").ok()?.parse().ok();
+        Self {
+            columns: known(told.ws_col)
+                .or_else(columns)
+                .unwrap_or(usize::from(super::output::MAX_WIDTH)),
+            rows: known(told.ws_row).unwrap_or(usize::MAX),
+        }
+    }
+
+    /// The lines of `text` that there is room for. The last row is left to the cursor.
+    pub(super) fn cut(self, text: &str) -> Vec<String> {
+        let all = text.lines().count();
+        let room = self.rows.saturating_sub(1).max(1);
+        let shown = if all > room { room - 1 } else { all };
+        let line = |line: &str| line.chars().take(self.columns).collect();
+        let mut lines: Vec<String> = text.lines().take(shown).map(line).collect();
+        if shown < all {
+            let hidden = all - shown;
+            lines.push(line(&format!(
+                "{hidden} more rows are not shown: the window is too low"
+            )));
+        }
+        lines
     }
 }
 

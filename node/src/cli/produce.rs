@@ -4,9 +4,9 @@
 //! names those that are not. A batch whose answer was lost is sent again (at least once),
 //! and that is told.
 
-use super::args::ProduceArgs;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
+use super::input::ProduceArgs;
 use super::interrupt::Interrupt;
 use super::lines::{BATCH_BYTES, Batch, Bounds, Source};
 use super::output::{Out, Progress};

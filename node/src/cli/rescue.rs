@@ -4,18 +4,20 @@
 //! What this file keeps true: without the word that accepts a loss nothing is changed, and what would be
 //! done and lost is said; a directory that a node runs on is refused; the node can open what is written there.
 
-use super::args::{GlobalArgs, RecoverQuorumArgs, SalvageArgs};
+use super::contexts::GlobalArgs;
 use super::error::{CliError, CliResult};
 use super::output::Out;
 use super::units;
 use crate::control;
 use crate::data_dir::{self, DataDir, DataDirError, restored};
 use crate::salvage::{self, SalvageError, What};
+use crate::typed::path_parser;
+use clap::Args;
 use narad_core::ids::NodeIncarnation;
 use narad_raft::rescue::{self, RescueError, Standing};
 use narad_wire::pool::PeerPool;
 use serde_json::json;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Has this thread, and those that it starts, make files as the owner of the directory: an operator is root, the node
 /// is not, and could not open what root had left there. Root stays root where the owner cannot get at the directory,
@@ -218,4 +220,23 @@ pub fn salvage(args: &SalvageArgs, global: &GlobalArgs) -> CliResult {
         ))?;
     }
     out.flush()
+}
+
+/// `narad recover-quorum`.
+#[derive(Debug, Args)]
+pub struct RecoverQuorumArgs {
+    /// The data directory of the survivor
+    #[arg(value_parser = path_parser())]
+    pub dir: PathBuf,
+    /// Do it: changes of the metadata that only the lost voters had are lost
+    #[arg(long)]
+    pub accept_loss: bool,
+}
+
+/// `narad salvage`.
+#[derive(Debug, Args)]
+pub struct SalvageArgs {
+    /// The data directory of the node that was given up
+    #[arg(value_parser = path_parser())]
+    pub dir: PathBuf,
 }

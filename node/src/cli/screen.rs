@@ -7,66 +7,12 @@
 
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
-use super::output::Out;
+use super::output::{Out, Size};
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 /// Between two looks.
 pub const LOOK_EVERY: Duration = Duration::from_millis(1_000);
-
-/// Room of a terminal.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Size {
-    /// Columns.
-    pub columns: usize,
-    /// Rows.
-    pub rows: usize,
-}
-
-impl Size {
-    /// Of the terminal behind standard output, as it is now: windows are resized.
-    #[must_use]
-    pub fn of_stdout() -> Self {
-        let mut told = nix::libc::winsize {
-            ws_row: 0,
-            ws_col: 0,
-            ws_xpixel: 0,
-            ws_ypixel: 0,
-        };
-        // SAFETY: the call writes to `told` alone, which has the layout that it expects.
-        let done = unsafe {
-            nix::libc::ioctl(
-                nix::libc::STDOUT_FILENO,
-                nix::libc::TIOCGWINSZ,
-                std::ptr::from_mut(&mut told),
-            )
-        };
-        let known = |count: u16| (done == 0 && count > 0).then_some(usize::from(count));
-        let columns = || std::env::var("COLUMNS").ok()?.parse().ok();
-        Self {
-            columns: known(told.ws_col)
-                .or_else(columns)
-                .unwrap_or(usize::from(super::output::MAX_WIDTH)),
-            rows: known(told.ws_row).unwrap_or(usize::MAX),
-        }
-    }
-
-    /// The lines of `text` that there is room for. The last row is left to the cursor.
-    fn cut(self, text: &str) -> Vec<String> {
-        let all = text.lines().count();
-        let room = self.rows.saturating_sub(1).max(1);
-        let shown = if all > room { room - 1 } else { all };
-        let line = |line: &str| line.chars().take(self.columns).collect();
-        let mut lines: Vec<String> = text.lines().take(shown).map(line).collect();
-        if shown < all {
-            let hidden = all - shown;
-            lines.push(line(&format!(
-                "{hidden} more rows are not shown: the window is too low"
-            )));
-        }
-        lines
-    }
-}
 
 /// What a terminal shows.
 #[derive(Debug, Default)]

@@ -8,8 +8,8 @@ mod command;
 mod environment;
 mod program;
 
-use super::args::GlobalArgs;
 use super::connect::Session;
+use super::contexts::GlobalArgs;
 use super::error::{CliError, CliResult};
 use super::interrupt::{ONE_WISH, until};
 use super::pipe::reader_is_gone;

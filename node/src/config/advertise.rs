@@ -2,8 +2,8 @@
 //!
 //! What this file keeps true: an address that cannot lead to this node is refused before anybody is told it.
 
-use super::check::Problems;
 use super::place::Binds;
+use super::problems::Problems;
 use super::{ServeArgs, Start};
 use crate::typed;
 use narad_core::ids::NodeId;

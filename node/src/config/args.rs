@@ -183,3 +183,15 @@ serve_args! {
     #[arg(long, value_name = "N", value_parser = whole::<u64>, help_heading = "Storage", env = "NARAD_SNAPSHOT_ENTRIES")]
     snapshot_entries: Option<u64>,
 }
+
+/// Whether calls need a login and a grant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AccessMode {
+    /// Every call is allowed
+    Off,
+    /// Calls without them are counted, logged and allowed
+    Log,
+    /// Calls without them are refused
+    Required,
+}

@@ -5,60 +5,14 @@
 
 use super::advertise::advertised;
 use super::place::{binds, executors, start};
+use super::problems::{ConfigErrors, Problems};
 use super::{Config, MoveSettings, ServeArgs, StorageSettings, Timings};
 use crate::{limits, typed, units};
 use narad_core::defaults;
 use narad_core::ids::NodeId;
 use narad_wire::bulk::CopyPath;
-use std::fmt;
 use std::io::{self, Read};
 use std::path::Path;
-
-/// One thing that is wrong with the configuration.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConfigProblem {
-    /// The flag (its variable and file key have the same name).
-    pub flag: &'static str,
-    /// What is wrong and what to do.
-    pub message: String,
-}
-
-/// Everything that is wrong with the configuration.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub struct ConfigErrors(pub Vec<ConfigProblem>);
-
-impl fmt::Display for ConfigErrors {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the configuration cannot be used:")?;
-        for problem in &self.0 {
-            write!(f, "\n  {}: {}", problem.flag, problem.message)?;
-        }
-        Ok(())
-    }
-}
-
-#[derive(Default)]
-pub(super) struct Problems(Vec<ConfigProblem>);
-
-impl Problems {
-    pub(super) fn add(&mut self, flag: &'static str, message: impl Into<String>) {
-        self.0.push(ConfigProblem {
-            flag,
-            message: message.into(),
-        });
-    }
-
-    pub(super) fn check(
-        &mut self,
-        holds: bool,
-        flag: &'static str,
-        message: impl FnOnce() -> String,
-    ) {
-        if !holds {
-            self.add(flag, message());
-        }
-    }
-}
 
 pub(super) fn resolve(args: ServeArgs) -> Result<Config, ConfigErrors> {
     let mut problems = Problems::default();

@@ -2,7 +2,7 @@
 //!
 //! What this file keeps true: ports do not collide; nothing binds beyond loopback unless the operator said so.
 
-use super::check::Problems;
+use super::problems::Problems;
 use super::{Cpus, ServeArgs, Start};
 use crate::{limits, typed};
 use narad_core::budget::least_bytes;

@@ -1,20 +1,10 @@
 //! The settings for TLS and access.
 
-use super::{ServeArgs, check::Problems};
+use super::ServeArgs;
+use super::args::AccessMode;
+use super::problems::Problems;
 use narad_wire::tls::TlsMode;
 use std::path::PathBuf;
-
-/// Whether calls need a login and a grant.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum AccessMode {
-    /// Every call is allowed
-    Off,
-    /// Calls without them are counted, logged and allowed
-    Log,
-    /// Calls without them are refused
-    Required,
-}
 
 /// TLS and access of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@
 //! What this file keeps true: a beat counts only when a quorum round that began after its arrival
 //! confirmed this leader; what was told to another leader, or by an earlier process, is forgotten.
 
-use super::core::Core;
+use super::Core;
 use crate::clock::mono_ms;
 use crate::config::Timings;
 use crate::limits;

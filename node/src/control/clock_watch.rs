@@ -3,7 +3,7 @@
 //! What this file keeps true: a member of a cluster believes its clock after a start or a leap only when most members
 //! agree; a restart ends no doubt; while there is none, nobody is asked and nothing is written.
 
-use super::core::Core;
+use super::Core;
 use super::peers::call_identity;
 use crate::clock::{boot_time, mono_ms, wall_ms};
 use narad_core::fanout::{CLOCK_SKEW_WARN_MS, clock_skew_ms};

@@ -5,7 +5,7 @@
 //! overlap; a pass follows every change of the metadata that the last plan did not expect, and a tick catches
 //! what was missed.
 
-use super::core::Core;
+use super::Core;
 use crate::limits;
 use futures::future::{Either, join_all, select};
 use narad_core::defaults::{APPEND_RESERVE_BYTES, SEGMENT_BYTES};

@@ -4,7 +4,7 @@
 //! learner is promoted before a voter leaves; a drained node goes only when nothing holds it (core
 //! says what does) and never while it leads.
 
-use super::core::Core;
+use super::Core;
 use crate::clock::mono_ms;
 use crate::failpoint::{self, Removal};
 use crate::limits;

@@ -5,8 +5,7 @@
 //! after it has the founding entry itself, so that none of its votes is without a log. A disk that
 //! was wiped under an old id is recognised by those who remember it, before this node casts a vote.
 
-use super::ControlError;
-use super::core::Core;
+use super::{ControlError, Core};
 use crate::limits;
 use narad_core::founding::{FounderDisk, Verdict, judge};
 use narad_core::ids::NodeId;
@@ -24,10 +23,6 @@ pub(super) enum Founding {
     /// The cluster runs already; it decides whether it knows this directory.
     Exists,
 }
-
-/// Number of the question among Raft's messages, far from those of Raft itself. It is answered
-/// from the disk, also by a node that takes none of Raft's messages yet.
-pub(super) const ASK_KIND: u16 = 1_000;
 
 /// What one founder answers about its disk. Raft's role or leader would not tell: a founder that has
 /// just been restarted has applied nothing and knows no leader, however much its log holds.

@@ -5,7 +5,7 @@
 //! once the commit index that came with it is applied here (R10; the core's lease machine decides);
 //! a slow answer or a slow shard never delays the next beat.
 
-use super::core::Core;
+use super::Core;
 use crate::clock::{mono_ms, wall_ms};
 use crate::limits;
 use crate::messages::{Beat, BeatAnswer, ShardRequest, ShardSummary};

@@ -4,7 +4,7 @@
 //! newer process is told so, before Raft hears of the node; a registered node is in Raft's
 //! membership, as a learner at least, at its current address.
 
-use super::core::Core;
+use super::Core;
 use super::registration::refused;
 use crate::messages::{JoinRequest, ProposeError};
 use narad_core::ids::RaftIndex;

@@ -3,8 +3,7 @@
 //! What this file keeps true: a leader's clocks begin anew with its term; when leadership is lost,
 //! everything that only a leader may do ends, and nothing of it is remembered.
 
-use super::core::Core;
-use super::{ControlError, controller};
+use super::{ControlError, Core, controller};
 use crate::metrics::{Direction, DirectionLabel};
 use narad_core::ids::RaftTerm;
 use narad_core::liveness::LivenessInput;

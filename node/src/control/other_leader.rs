@@ -2,9 +2,8 @@
 //!
 //! What this file keeps true: the question changes nothing at the nodes that are asked.
 
-use super::ControlError;
-use super::core::Core;
 use super::peers::whoever_is_at;
+use super::{ControlError, Core};
 use crate::limits;
 use narad_core::ids::NodeId;
 use narad_wire::error::{ErrorCode, WireError};

@@ -3,7 +3,7 @@
 //! What this file keeps true: the limit holds for what leaves this node and for what comes to it, each; while
 //! nothing is copied and nobody calls, a look is a few loads.
 
-use super::core::Core;
+use super::Core;
 use narad_core::throttle::{Adaptive, Limits, WINDOW_MS, Window};
 use narad_wire::bulk::BulkServer;
 use std::rc::Rc;

@@ -3,7 +3,7 @@
 //! What this file keeps true: each call has a deadline; a connection that is of no more use is
 //! given up, so that the next call makes a new one.
 
-use super::core::Core;
+use super::Core;
 use crate::limits;
 use crate::messages::{Beat, BeatAnswer, JoinRequest};
 use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm, WallMs};
@@ -16,6 +16,10 @@ use narad_wire::pool::PeerPool;
 use narad_wire::read_fields;
 use narad_wire::rpc;
 use std::time::Duration;
+
+/// Number of the question among Raft's messages, far from those of Raft itself. It is answered
+/// from the disk, also by a node that takes none of Raft's messages yet.
+pub(super) const ASK_KIND: u16 = 1_000;
 
 /// How long one call may take.
 fn deadline() -> Duration {
@@ -136,7 +140,7 @@ impl Core {
         addr: &str,
     ) -> Result<Vec<u8>, WireError> {
         let mut call = self.peer(node, addr).await?.raft_request();
-        call.get().set_kind(super::founding::ASK_KIND);
+        call.get().set_kind(ASK_KIND);
         let answer = rpc::call(deadline(), call.send(), |results| {
             convert::check(results.has_error(), results.get_error())?;
             Ok(results.get_body()?.to_vec())

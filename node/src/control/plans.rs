@@ -3,8 +3,7 @@
 //! What this file keeps true: only a leader shows a plan, because only it knows the disks; a list that is cut
 //! short says how much there is in all; topics have their names.
 
-use super::core::Core;
-use super::views::{shown, topic_name};
+use super::Core;
 use crate::limits;
 use narad_core::ids::{NodeId, PartitionKey};
 use narad_core::meta::MetaState;
@@ -130,6 +129,25 @@ fn note(state: &MetaState, note: &PlanNote) -> String {
     // A text takes whatever is written to it.
     let _ = manual_target_dead(&mut text, &partition, target);
     text
+}
+
+/// The holds in words. Leadership is moved away last, so it is named only when nothing else holds.
+pub(super) fn shown(holds: &[DrainHold]) -> Vec<String> {
+    let last = |hold: &DrainHold| matches!(hold, DrainHold::Leader);
+    let only = holds.iter().all(last);
+    holds
+        .iter()
+        .filter(|hold| only || !last(hold))
+        .map(ToString::to_string)
+        .collect()
+}
+
+/// The name of a partition's topic, or its incarnation when it is gone.
+pub(crate) fn topic_name(state: &MetaState, key: PartitionKey) -> String {
+    state
+        .topics
+        .get(&key.topic)
+        .map_or_else(|| format!("t{}", key.topic), |topic| topic.name.0.clone())
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! every other end without an answer is "unknown"; an answered command is applied here too before
 //! the caller hears of it.
 
-use super::core::Core;
+use super::Core;
 use super::machine::{decode, encode};
 use crate::limits;
 use crate::messages::{ProposeError, Proposed};

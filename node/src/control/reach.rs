@@ -2,7 +2,7 @@
 //!
 //! What this file keeps true: nobody is asked while all members answer; only a node of this cluster is believed.
 
-use super::core::Core;
+use super::Core;
 use crate::limits;
 use crate::messages::{JoinRequest, Sender};
 use futures::future::join_all;

@@ -4,10 +4,9 @@
 //! barrier of this start is applied nothing is confirmed, so no partition is opened for appending;
 //! a node that was removed, or whose disk is another one, ends with a clear error.
 
-use super::ControlError;
-use super::core::Core;
 use super::founding::Founding;
 use super::propose::Retry;
+use super::{ControlError, Core};
 use crate::config::Start;
 use crate::limits;
 use crate::messages::JoinRequest;

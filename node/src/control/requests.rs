@@ -3,8 +3,7 @@
 //! What this file keeps true: requests never wait behind each other's network calls; Raft's own
 //! messages have a bound of their own, so that a flood of proposals cannot cost an election.
 
-use super::ControlError;
-use super::core::Core;
+use super::{ControlError, Core};
 use crate::limits;
 use crate::messages::{Answer, ControlRequest, ProposeError};
 use narad_core::ids::{ClusterId, NodeId};
@@ -180,7 +179,7 @@ async fn raft_message(
     body: Vec<u8>,
     cluster: Option<ClusterId>,
 ) -> Result<Vec<u8>, WireFault> {
-    if kind == super::founding::ASK_KIND {
+    if kind == super::peers::ASK_KIND {
         return Ok(core.founding_answer());
     }
     let Some(kind) = RaftMessageKind::from_number(kind) else {

@@ -3,11 +3,10 @@
 //! What this file keeps true: Raft does not run on the copy's log. That log is set aside only after a leader, confirmed
 //! by a majority without this node, has taken the node out; a leader does not do so while it hears the original.
 
-use super::core::Core;
 use super::join::{not_changed, unproposed};
 use super::peers::whoever_is_at;
 use super::registration::refused;
-use super::{ControlError, other_leader};
+use super::{ControlError, Core, other_leader};
 use crate::clock::mono_ms;
 use crate::context::NodeContext;
 use crate::data_dir::restored::{self, SET_ASIDE, drop_set_aside};

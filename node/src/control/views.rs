@@ -3,15 +3,15 @@
 //! What this file keeps true: every node answers from what it has applied; what only the leader
 //! knows (what nodes have told it) is shown by the leader and forwarded to it by the others.
 
-use super::core::Core;
-use super::plans;
+use super::plans::{shown, topic_name};
 use super::registration::refused;
+use super::{Core, plans};
 use crate::context::NodeContext;
 use crate::limits;
 use crate::messages::ProposeError;
-use narad_core::ids::{NodeId, PartitionKey};
+use narad_core::ids::NodeId;
 use narad_core::meta::{EpochEnd, Member, MemberStatus, MetaState};
-use narad_core::planner::{DrainHold, Plan};
+use narad_core::planner::Plan;
 use narad_wire::client::{
     LossView, LostCopyView, LostPartitionView, MemberView, MembersView, PlanView,
 };
@@ -312,23 +312,4 @@ pub(crate) fn heirless(state: &MetaState, node: &NodeId) -> Option<String> {
         topic_name(state, *first),
         first.partition
     ))
-}
-
-/// The holds in words. Leadership is moved away last, so it is named only when nothing else holds.
-pub(super) fn shown(holds: &[DrainHold]) -> Vec<String> {
-    let last = |hold: &DrainHold| matches!(hold, DrainHold::Leader);
-    let only = holds.iter().all(last);
-    holds
-        .iter()
-        .filter(|hold| only || !last(hold))
-        .map(ToString::to_string)
-        .collect()
-}
-
-/// The name of a partition's topic, or its incarnation when it is gone.
-pub(crate) fn topic_name(state: &MetaState, key: PartitionKey) -> String {
-    state
-        .topics
-        .get(&key.topic)
-        .map_or_else(|| format!("t{}", key.topic), |topic| topic.name.0.clone())
 }

@@ -5,7 +5,7 @@ use super::call::Call;
 use super::line::{Decoded, NewRecord};
 use super::records::{self, Destination, LeaseParams, Message};
 use super::reply::{Answer, Problem};
-use crate::shard::produce::Placed;
+use crate::shard::placed::Placed;
 use futures::future::Either;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -10,7 +10,7 @@ use crate::api::records::{Consume, Produce};
 use crate::faults;
 use crate::messages::{Delivered, LeaseRef, ReplayBatch, ReplayRange};
 use crate::metrics::Call as Counted;
-use crate::shard::produce::Placed;
+use crate::shard::placed::Placed;
 use futures::future::Either;
 use hyper::body::Bytes;
 use narad_core::defaults::VISIBILITY_MAX_MS;

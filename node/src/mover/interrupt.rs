@@ -2,7 +2,6 @@
 //!
 //! Invariants: a cancelled operation still returns a result, so the worker never waits forever.
 
-use super::receive::CopyError;
 use futures::future::{Either, select};
 use std::cell::Cell;
 use std::future::Future;
@@ -12,12 +11,6 @@ use tokio::sync::Notify;
 /// The operation was cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Stopped;
-
-impl From<Stopped> for CopyError {
-    fn from(_: Stopped) -> Self {
-        Self::Interrupted
-    }
-}
 
 /// A cancellation signal, reused for each operation of one move.
 #[derive(Default)]

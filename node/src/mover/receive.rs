@@ -4,7 +4,7 @@
 //! kept; checkpoints make them durable without pausing the copy; memory is bounded by the writes in
 //! flight; only a copy outside the freeze waits for the rate limit.
 
-use super::interrupt::Interrupt;
+use super::interrupt::{Interrupt, Stopped};
 use super::limits::{CHECKPOINT_MS, CHUNK_BYTES, PIPELINE_DEPTH, RANGE_BYTES, RENEW_MS, STREAMS};
 use super::priority::CopyPriority;
 use super::source::{NotMember, Source};
@@ -233,3 +233,9 @@ impl RangeCopy<'_> {
 #[cfg(test)]
 #[path = "receive_tests.rs"]
 mod tests;
+
+impl From<Stopped> for CopyError {
+    fn from(_: Stopped) -> Self {
+        Self::Interrupted
+    }
+}

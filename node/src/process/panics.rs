@@ -91,7 +91,7 @@ mod tests {
         std::panic::set_hook(before);
         assert!(is_late_helper(&file, &what), "{file}: {what}");
         assert!(!is_late_helper(
-            "node/src/shard/state.rs",
+            "node/src/shard/mod.rs",
             "failed to send response"
         ));
         assert!(!is_late_helper(&file, "another one"));

@@ -5,7 +5,6 @@
 mod children;
 mod cluster;
 mod connection;
-mod copy_session;
 mod node;
 mod peer;
 mod queues;

@@ -3,13 +3,14 @@
 //! What this file keeps true: every body and batch is bounded before it is copied. What the control core
 //! answers is in [`crate::control::calls`].
 
+mod copy_session;
+
 use crate::api::gate::Gate;
 use crate::api::moves;
 use crate::control::calls::{ControlCalls, control_methods};
 use crate::faults::bounded;
 use crate::messages::{PartitionStat, Sender, Sequenced, ShardRequest};
 use crate::methods::{Handled, methods};
-use crate::rpc::copy_session;
 use crate::shard::Shard;
 use crate::shard::limits::RECORD_COST_BYTES;
 use crate::shard::upkeep::{describe::local_stats, orders};

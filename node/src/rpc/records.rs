@@ -8,7 +8,7 @@ use crate::consumers::{Leased, guard::Receipt, owners::Settled};
 use crate::faults;
 use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle, Verdict};
 use crate::methods::Handled;
-use crate::shard::produce::Placed;
+use crate::shard::placed::Placed;
 use narad_core::consumers::Holder;
 use narad_core::ids::{Nonce, Offset, PartitionIndex, WallMs};
 use narad_schema::client_capnp::{lease, lease_result, node};

@@ -4,7 +4,7 @@ use crate::api::redrive;
 use crate::consumers::Router;
 use crate::context::NodeContext;
 use crate::messages::ShardRequest;
-use crate::shard::lifecycle::{self, ShardError};
+use crate::shard::{ShardError, lifecycle};
 use crate::{http, rpc};
 use futures::FutureExt;
 use futures::channel::oneshot;

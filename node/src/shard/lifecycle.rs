@@ -6,32 +6,21 @@
 
 use crate::context::NodeContext;
 use crate::messages::ShardRequest;
-use crate::shard::Shard;
-use crate::shard::deliver::{deadlines, saving};
+use crate::shard::deliver::saving;
 use crate::shard::limits::{FLUSHES_AT_ONCE, STOP_GRACE_MS};
+use crate::shard::partition::deadlines;
 use crate::shard::produce::wals::Dispatchers;
 use crate::shard::requests;
 use crate::shard::upkeep::{idle_logs, reconcile, retention, scrub, timers, trim};
+use crate::shard::{Shard, ShardError};
 use futures::stream::{self, StreamExt};
 use narad_core::ids::ShardIndex;
-use narad_storage::{Options, StorageError};
+use narad_storage::Options;
 use narad_wire::rpc::Endpoint;
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-
-/// Why a shard could not start or had to end.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum ShardError {
-    #[error("{0}")]
-    Storage(#[from] StorageError),
-    #[error("cannot listen on {addr}: {message}; choose another address with --listen")]
-    Listen { addr: String, message: String },
-    #[error("cannot read {}: {message}", path.display())]
-    Directory { path: PathBuf, message: String },
-}
 
 /// The storage settings of this node's partitions.
 fn options(ctx: &NodeContext) -> Options {

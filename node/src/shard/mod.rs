@@ -4,14 +4,14 @@
 //! `produce` takes records in, `deliver` hands them to consumers and child topics, `moves` hands
 //! partitions to other nodes, and `upkeep` runs the background work and reports on the partitions.
 //!
-//! The files at this level are shared by all four. `state` and `partition` define the two types
+//! The files at this level are shared by all four. `Shard` and `Partition` are the two types
 //! that the groups add methods to. `lifecycle` starts and stops the shard, `open` opens and closes
-//! logs, `requests` serves the other executors, and `peers` calls other nodes. `limits` and
-//! `budgets` hold the bounds.
+//! logs, `requests` serves the other executors, and `peers` calls other nodes. `limits` holds the bounds.
 //!
 //! Invariants: only its own shard touches a partition, so freeze, append and capture exclude each
 //! other without locks; every acknowledged record is durable; a copy that this node does not own
-//! any more is salvaged before it is deleted.
+//! any more is salvaged before it is deleted. A log is reached only through its slot, whose mutex
+//! serialises opening, retiring and deleting the partition's copies.
 
 pub(crate) mod deliver;
 pub(crate) mod lifecycle;
@@ -20,9 +20,380 @@ mod moves;
 mod open;
 pub(crate) mod partition;
 pub(crate) mod peers;
+pub(crate) mod placed;
 pub(crate) mod produce;
+mod reconcile_queue;
 mod requests;
-mod state;
 pub(crate) mod upkeep;
 
-pub(crate) use state::Shard;
+use crate::context::NodeContext;
+use crate::faults;
+use crate::memory::Memory;
+use deliver::children::FeedPermits;
+use limits::{OPENS_AT_ONCE, REPORT_EVERY_MS};
+use moves::handover::Tables;
+use narad_core::consumers::Consumers;
+use narad_core::ids::{
+    CopyId, MonoMs, Nonce, Offset, PartitionIndex, PartitionKey, ShardIndex, TopicId, WalSeq,
+};
+use narad_core::manifest::InstallMark;
+use narad_core::meta::{Assignment, EpochEnd};
+use narad_core::routing::Sticky;
+use narad_storage::{InstalledCopy, Options, StorageError, Wal};
+use narad_wire::error::WireFault;
+use narad_wire::pool::PeerPool;
+use partition::deadlines::Deadlines;
+use partition::{Partition, Signals};
+use produce::rounds::Rounds;
+use produce::wals::Dispatchers;
+use reconcile_queue::ReconcileQueue;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Mutex, Notify, Semaphore};
+
+#[derive(Clone, Default)]
+pub(crate) enum SlotState {
+    /// No log is open: it is not opened yet, was never appended to, or is not owned here.
+    #[default]
+    Idle,
+    Open(Rc<Partition>),
+    /// The last open failed. It is retried after a pause, unless the log is missing.
+    Failed(WireFault),
+}
+
+/// This shard's entry for one partition.
+pub(crate) struct Slot {
+    key: PartitionKey,
+    /// Locked while a copy of the partition is opened, retired or deleted.
+    mutex: Mutex<()>,
+    state: RefCell<SlotState>,
+    /// When the last open failed.
+    failed_at: Cell<MonoMs>,
+    /// A task of [`Shard::open_for_use`] is running.
+    opening: Cell<bool>,
+    /// The error of the last such task.
+    open_error: RefCell<Option<WireFault>>,
+    /// Notified when such a task ends.
+    open_finished: Notify,
+    /// Callers that wait for that task leave in the order in which they came.
+    turn: Mutex<()>,
+}
+
+impl Slot {
+    pub(crate) fn open(&self) -> Option<Rc<Partition>> {
+        match &*self.state.borrow() {
+            SlotState::Open(partition) => Some(partition.clone()),
+            SlotState::Idle | SlotState::Failed(_) => None,
+        }
+    }
+
+    /// The open partition, once Raft knows that its log exists.
+    pub(crate) fn usable(&self) -> Option<Rc<Partition>> {
+        self.open()
+            .filter(|partition| partition.marked_opened.get())
+    }
+
+    /// As [`Self::usable`], unless a new call would overtake those that have waited for the log.
+    pub(crate) fn usable_at_once(&self) -> Option<Rc<Partition>> {
+        self.usable().filter(|_| self.turn.try_lock().is_ok())
+    }
+
+    /// The error of the last open, if it failed.
+    pub(crate) fn failure(&self) -> Option<WireFault> {
+        match &*self.state.borrow() {
+            SlotState::Failed(fault) => Some(fault.clone()),
+            SlotState::Idle | SlotState::Open(_) => None,
+        }
+    }
+}
+
+/// One shard executor's data plane.
+pub(crate) struct Shard {
+    pub(crate) ctx: Arc<NodeContext>,
+    pub(crate) index: ShardIndex,
+    /// The data directory.
+    root: PathBuf,
+    options: Options,
+    pub(crate) pool: PeerPool,
+    dispatchers: Dispatchers,
+    /// This shard's copies on the disk, stagings excluded: scanned at the start and updated since.
+    copies: RefCell<BTreeMap<CopyId, Option<InstallMark>>>,
+    /// Copies that the mover has installed and that are not opened yet.
+    installed: RefCell<BTreeMap<CopyId, InstalledCopy>>,
+    /// Ended copies whose salvage is complete, with the epoch end that the salvage used.
+    salvaged: RefCell<HashMap<CopyId, EpochEnd>>,
+    /// Ended copies that stayed open until their flip and hold nothing beyond its capture, so they
+    /// need no salvage under this epoch end.
+    handed_over: RefCell<HashMap<CopyId, EpochEnd>>,
+    /// Where an interrupted salvage resumes. The offset is valid only under the same epoch end.
+    salvage_at: RefCell<BTreeMap<CopyId, (EpochEnd, Offset)>>,
+    /// Ended copies with damaged records that could not be salvaged.
+    damaged: RefCell<HashSet<CopyId>>,
+    /// Copies that the metadata does not account for, kept here so that each is logged once.
+    strays: RefCell<HashSet<CopyId>>,
+    /// The number of backups that pin this shard's logs.
+    backups: Cell<u32>,
+    /// How many of them are copying the journals.
+    journal_pins: Cell<u32>,
+    /// Lease tables of partitions that are arriving or have left.
+    tables: Tables,
+    deadlines: Rc<Deadlines>,
+    /// Each topic's counts since the metrics were last read.
+    flows: RefCell<HashMap<TopicId, Rc<crate::metrics::Flow>>>,
+    /// Every owned log has been tried since the start.
+    started: Cell<bool>,
+    pub(crate) stall_detector: crate::shard::deliver::stall::StallDetector,
+    /// Each topic's current partition for records without a key.
+    sticky: RefCell<HashMap<TopicId, Sticky>>,
+    rounds: Rounds,
+    /// Each topic's latest record in this shard's WAL, and when it was accepted.
+    accepted: RefCell<HashMap<TopicId, (WalSeq, MonoMs)>>,
+    /// Copies whose background task is running or waiting to retry.
+    busy: RefCell<HashSet<CopyId>>,
+    /// Bounds the logs that are opened, or read ahead of their consumers, at once.
+    opens: Rc<Semaphore>,
+    reconcile_queue: Rc<ReconcileQueue>,
+    /// Wakes the task that flushes frontiers.
+    flush: Rc<Notify>,
+    /// Rotates starting points, so that no partition is always served first.
+    rotation: Cell<u32>,
+    /// Records being appended to the WAL, which does not count them yet.
+    wal_in_flight: Cell<u64>,
+    pub(crate) memory: Rc<Memory>,
+    /// Each produce call holds a clone until it is answered.
+    pub(crate) producing: Rc<()>,
+    /// Held to ask Raft for the first use of extras, so that the calls which wait for it make one entry.
+    allowing_extras: tokio::sync::Mutex<()>,
+    feed_permits: FeedPermits,
+    pub(crate) consumers: RefCell<Consumers>,
+    slots: RefCell<BTreeMap<PartitionKey, Rc<Slot>>>,
+    arrivals: RefCell<HashMap<TopicId, Rc<Notify>>>,
+}
+
+impl Shard {
+    pub(crate) fn new(
+        ctx: Arc<NodeContext>,
+        index: ShardIndex,
+        options: Options,
+        pool: PeerPool,
+        dispatchers: Dispatchers,
+    ) -> Self {
+        Self {
+            root: ctx.config.data_dir.clone(),
+            index,
+            options,
+            pool,
+            dispatchers,
+            copies: RefCell::default(),
+            installed: RefCell::default(),
+            salvaged: RefCell::default(),
+            handed_over: RefCell::default(),
+            salvage_at: RefCell::default(),
+            damaged: RefCell::default(),
+            strays: RefCell::default(),
+            started: Cell::new(false),
+            backups: Cell::new(0),
+            journal_pins: Cell::new(0),
+            tables: Tables::default(),
+            deadlines: Rc::default(),
+            flows: RefCell::default(),
+            stall_detector: Default::default(),
+            sticky: RefCell::default(),
+            rounds: Rounds::default(),
+            accepted: RefCell::default(),
+            busy: RefCell::default(),
+            opens: Rc::new(Semaphore::new(OPENS_AT_ONCE)),
+            reconcile_queue: Rc::default(),
+            flush: Rc::new(Notify::new()),
+            rotation: Cell::new(0),
+            wal_in_flight: Cell::new(0),
+            memory: Memory::here(&ctx),
+            producing: Rc::default(),
+            allowing_extras: Default::default(),
+            feed_permits: FeedPermits::new(),
+            consumers: RefCell::default(),
+            slots: RefCell::default(),
+            arrivals: RefCell::default(),
+            ctx,
+        }
+    }
+
+    /// This shard's ingress WAL. Recovery from a disk error replaces it, so callers must not cache
+    /// it.
+    pub(crate) fn wal(&self) -> Wal {
+        self.dispatchers.own()
+    }
+
+    /// Whether the partition hashes to this shard, regardless of which node owns it.
+    pub(crate) fn is_mine(&self, key: PartitionKey) -> bool {
+        self.ctx.shard_of(key) == self.index
+    }
+
+    /// Whether an assignment names this node as the owner.
+    pub(crate) fn owns(&self, assignment: &Assignment) -> bool {
+        assignment.owner == self.ctx.id
+    }
+
+    /// The partition's slot, created on first use.
+    pub(crate) fn slot(&self, key: PartitionKey) -> Rc<Slot> {
+        self.slots
+            .borrow_mut()
+            .entry(key)
+            .or_insert_with(|| {
+                Rc::new(Slot {
+                    key,
+                    mutex: Mutex::new(()),
+                    state: RefCell::default(),
+                    failed_at: Cell::default(),
+                    opening: Cell::default(),
+                    open_error: RefCell::default(),
+                    open_finished: Notify::new(),
+                    turn: Mutex::default(),
+                })
+            })
+            .clone()
+    }
+
+    /// The partition's slot, without creating one.
+    pub(crate) fn known_slot(&self, key: PartitionKey) -> Option<Rc<Slot>> {
+        self.slots.borrow().get(&key).cloned()
+    }
+
+    /// Drops the slot of a deleted partition.
+    pub(crate) fn forget_slot(&self, key: PartitionKey) {
+        self.slots.borrow_mut().remove(&key);
+    }
+
+    /// Open partitions of a topic, in partition order.
+    pub(crate) fn open_of_topic(&self, topic: TopicId) -> Vec<Rc<Partition>> {
+        self.slots_of(Some(topic))
+            .iter()
+            .filter_map(|slot| slot.open())
+            .collect()
+    }
+
+    /// The slots of one topic, or of all topics.
+    fn slots_of(&self, topic: Option<TopicId>) -> Vec<Rc<Slot>> {
+        let key = |or, index| PartitionKey {
+            topic: topic.unwrap_or(TopicId(or)),
+            partition: PartitionIndex(index),
+        };
+        self.slots
+            .borrow()
+            .range(key(0, 0)..=key(u64::MAX, u32::MAX))
+            .map(|(_, slot)| slot.clone())
+            .collect()
+    }
+
+    /// The first open partition after the key `after` that satisfies `wanted`.
+    fn next_open(
+        &self,
+        after: Option<PartitionKey>,
+        wanted: impl Fn(&Rc<Partition>) -> bool,
+    ) -> Option<Rc<Partition>> {
+        use std::ops::Bound::{Excluded, Unbounded};
+        self.slots
+            .borrow()
+            .range((after.map_or(Unbounded, Excluded), Unbounded))
+            .filter_map(|(_, slot)| slot.open())
+            .find(wanted)
+    }
+
+    pub(crate) fn open_partitions(&self) -> Vec<Rc<Partition>> {
+        self.slots
+            .borrow()
+            .values()
+            .filter_map(|slot| slot.open())
+            .collect()
+    }
+
+    /// The signal that wakes the topic's parked consumers.
+    pub(crate) fn arrivals(&self, topic: TopicId) -> Rc<Notify> {
+        self.arrivals.borrow_mut().entry(topic).or_default().clone()
+    }
+
+    /// Drops the state of deleted topics, except for entries that are still in use.
+    pub(crate) fn forget_topics(&self, keep: impl Fn(TopicId) -> bool) {
+        self.arrivals
+            .borrow_mut()
+            .retain(|topic, notify| keep(*topic) || Rc::strong_count(notify) > 1);
+        self.flows.borrow_mut().retain(|topic, _| keep(*topic));
+        self.sticky.borrow_mut().retain(|topic, _| keep(*topic));
+        self.ctx.unkeyed_turns().retain(|topic, _| keep(*topic));
+        self.accepted.borrow_mut().retain(|topic, _| keep(*topic));
+        self.slots.borrow_mut().retain(|key, slot| {
+            keep(key.topic) || slot.open().is_some() || Rc::strong_count(slot) > 1
+        });
+    }
+
+    pub(crate) fn signals(&self, topic: TopicId) -> Signals {
+        Signals {
+            arrivals: self.arrivals(topic),
+            reconcile_queue: self.reconcile_queue.clone(),
+            flow: self.flows.borrow_mut().entry(topic).or_default().clone(),
+            flush: self.flush.clone(),
+            deadlines: self.deadlines.clone(),
+            opens: self.opens.clone(),
+        }
+    }
+
+    /// The partition if it is open, or else the reason why not. Never opens or creates a log.
+    pub(crate) fn opened(&self, key: PartitionKey) -> Result<Rc<Partition>, WireFault> {
+        if let Some(slot) = self.known_slot(key) {
+            if let Some(partition) = slot.open() {
+                return Ok(partition);
+            }
+            if let Some(fault) = slot.failure() {
+                return Err(fault);
+            }
+        }
+        let state = self.ctx.state();
+        match state.assignment(key) {
+            None => Err(faults::unassigned(&state, key)),
+            Some(assignment) if self.owns(assignment) => Err(faults::opening(key)),
+            Some(_) => Err(faults::not_owner(&state, key)),
+        }
+    }
+
+    /// Waits for the next node-wide tick. Raft calls that are not urgent go out on it, so that they
+    /// share one round and one write.
+    async fn await_report_tick() {
+        glommio::timer::sleep(Duration::from_millis(
+            REPORT_EVERY_MS - crate::clock::mono_ms().0 % REPORT_EVERY_MS,
+        ))
+        .await;
+    }
+
+    /// Which of `count` goes first. Callers share it, so it steps by the golden ratio: with steps of one, a caller that
+    /// gets every second value would always begin at the same of two.
+    pub(crate) fn next_rotation(&self, count: usize) -> usize {
+        let fraction = self.rotation.get().wrapping_add(0x9e37_79b9);
+        self.rotation.set(fraction);
+        ((u64::from(fraction) * count as u64) >> u32::BITS) as usize
+    }
+
+    /// A lease table's first nonce. It is random, so that nonces do not repeat across restarts or
+    /// owners.
+    pub(crate) fn first_nonce() -> Nonce {
+        Nonce(rand::random::<u64>())
+    }
+}
+
+pub(crate) async fn pause(ms: u64) {
+    glommio::timer::sleep(Duration::from_millis(ms)).await;
+}
+
+/// Why a shard could not start or had to end.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ShardError {
+    #[error("{0}")]
+    Storage(#[from] StorageError),
+    #[error("cannot listen on {addr}: {message}; choose another address with --listen")]
+    Listen { addr: String, message: String },
+    #[error("cannot read {}: {message}", path.display())]
+    Directory { path: PathBuf, message: String },
+}

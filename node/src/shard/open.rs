@@ -8,7 +8,7 @@ use crate::clock::mono_ms;
 use crate::faults;
 use crate::shard::limits::{OPEN_WAIT_MS, RECONCILE_RETRY_MS};
 use crate::shard::partition::Partition;
-use crate::shard::state::{Shard, Slot, SlotState};
+use crate::shard::{Shard, Slot, SlotState};
 use crate::task;
 use futures::future::Either;
 use narad_core::ids::{CopyId, MoveId, PartitionKey};

@@ -5,17 +5,22 @@
 //! awaited between the check and queueing the append in the log; the check is repeated before an
 //! append is acknowledged (R8).
 
+pub(super) mod deadlines;
+pub(super) mod dedup;
+pub(super) mod dirty_frontier;
+pub(super) mod feeders;
+pub(crate) mod read_failures;
+pub(super) mod scheduling;
+pub(super) mod sessions;
+pub(super) mod write_rate;
+
 use crate::clock::{mono_ms, wall_ms};
 use crate::context::NodeContext;
 use crate::faults;
 use crate::messages::{AppendFailure, Figures, ReplayBatch, ReplayRange, Sequenced};
-use crate::shard::deliver::deadlines::Deadlines;
-use crate::shard::deliver::dirty_frontier::DirtyFrontier;
-use crate::shard::deliver::read_failures::ReadFailures;
-use crate::shard::deliver::scheduling::due_times;
-use crate::shard::moves::session::Sessions;
-use crate::shard::moves::write_rate::RateMeter;
-use crate::shard::upkeep::reconcile::ReconcileQueue;
+use crate::shard::reconcile_queue::ReconcileQueue;
+use deadlines::Deadlines;
+use dirty_frontier::DirtyFrontier;
 use narad_core::dispatch::is_new;
 use narad_core::ids::{CopyId, MonoMs, Offset, Origin, PartitionKey, RaftIndex, WalId, WallMs};
 use narad_core::leases::{Backlog, Follower, LeaseTable, Run};
@@ -23,12 +28,16 @@ use narad_core::moves::{AckRefusal, AppendRefusal, SourceInput, SourcePartition,
 use narad_core::retention::{Retention, expired_before, pinned_bytes};
 use narad_storage::{AppendError, AppendedRange, Batch, Log};
 use narad_wire::error::WireFault;
+use read_failures::ReadFailures;
+use scheduling::due_times;
+use sessions::Sessions;
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::{Mutex, Notify, Semaphore};
+use write_rate::RateMeter;
 
 /// The shard's signals and counters that an open partition uses.
 #[derive(Clone)]
@@ -60,8 +69,8 @@ pub(crate) struct Partition {
     pub(crate) sessions: RefCell<Sessions>,
     pub(crate) writes: Rc<RefCell<RateMeter>>,
     pub(crate) signals: Signals,
-    pub(super) ids: crate::shard::produce::dedup::Ids,
-    pub(super) feeders: crate::shard::deliver::children::Feeders,
+    pub(super) ids: dedup::Ids,
+    pub(super) feeders: feeders::Feeders,
     pub(crate) dirty_frontier: DirtyFrontier,
     /// The partition's entry in the shard's [`Deadlines`].
     pub(super) deadline: Cell<Option<MonoMs>>,

@@ -7,7 +7,7 @@ use crate::messages::orders::{Outcome, QueueOrder};
 use crate::messages::{
     Delivered, Figures, LeaseRef, PartitionStat, ReplayBatch, ReplayRange, Settle, Verdict,
 };
-use crate::shard::produce::Placed;
+use crate::shard::placed::Placed;
 use narad_core::consumers::Holder;
 use narad_core::ids::{
     CopyId, Epoch, Nonce, Offset, PartitionIndex, PartitionKey, TopicId, WalId, WalSeq, WallMs,

@@ -4,7 +4,7 @@ use super::{Call, Done, Lease, attempts};
 use crate::api::records::Consume;
 use crate::clock::wall_ms;
 use crate::messages::{Delivered, ReplayRange, Settle};
-use crate::shard::upkeep::pause;
+use crate::shard::pause;
 use narad_core::access::Operation;
 use narad_core::meta::Topic;
 use narad_sqs::answer::Answer;

@@ -4,7 +4,7 @@ use super::{Call, Done, error};
 use crate::api::records::Produce;
 use crate::messages::orders::Place;
 use crate::metrics::Call as Counted;
-use crate::shard::produce::Placed;
+use crate::shard::placed::Placed;
 use narad_core::access::Operation;
 use narad_core::meta::Topic;
 use narad_sqs::answer::Answer;

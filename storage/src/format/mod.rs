@@ -9,6 +9,7 @@ pub mod frame;
 pub mod journal;
 pub mod list;
 pub mod meta;
+pub(crate) mod progress;
 pub mod record;
 pub mod segment;
 pub mod slots;

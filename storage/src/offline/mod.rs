@@ -14,7 +14,7 @@ use crate::error::StorageError;
 use crate::format::list::Totals;
 use crate::format::segment::{Owner, SegmentIdent};
 use crate::scan::{FrameScanner, ScanEvent};
-use crate::store::recover::scan_error;
+use crate::store::scanning::scan_error;
 use std::path::Path;
 
 /// Scans the first `upto` bytes of a segment's file.

@@ -11,10 +11,9 @@ use crate::format::journal::{self, Content};
 use crate::format::list::{ListEntry, SegmentList};
 use crate::format::meta::{self, Meta};
 use crate::format::segment::{Owner, SegmentIdent, file_name, parse_file_name};
+use crate::layout::{LIST_FILE, META_FILE};
 use crate::limits::{JOURNAL_MAX_BYTES, MAX_LIST_BYTES};
 use crate::scan::{Hole, ScanEvent};
-use crate::store::maintenance::LIST_FILE;
-use crate::store::meta::META_FILE;
 use crate::wal::DAMAGED;
 use narad_core::ids::Offset;
 use narad_core::manifest::SegmentId;
@@ -106,8 +105,8 @@ fn newer(path: &Path, found: u32) -> StorageError {
 
 fn read_meta(dir: &Path, out: &mut LogReport) -> Result<Option<Meta>, StorageError> {
     let path = dir.join(META_FILE);
-    let bytes =
-        crate::staging::read_meta_blocking(dir).map_err(|e| StorageError::io("read", &path, e))?;
+    let bytes = crate::layout::proof::read_meta_blocking(dir)
+        .map_err(|e| StorageError::io("read", &path, e))?;
     let file = meta::decode_file(&bytes.unwrap_or_default()).map_err(|v| newer(&path, v))?;
     if let damaged @ 1.. = file.damaged.len() {
         // A crash during a save tears one slot and leaves the other, so this is no problem.

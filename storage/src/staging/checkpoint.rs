@@ -4,9 +4,9 @@
 //! runs at a time, and operations that need the files exclusively wait for it. A failed checkpoint stops the copy.
 
 use super::Staging;
-use super::progress::Progress;
 use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
+use crate::format::progress::Progress;
 use crate::layout;
 use futures::future::join_all;
 use std::cell::RefCell;
@@ -30,6 +30,14 @@ struct CheckpointTask {
 }
 
 impl Staging {
+    pub(super) fn progress_to_save(&self) -> Progress {
+        Progress::from_parts(
+            self.segments.iter().map(|s| (s.id(), *s.resume_point())),
+            &self.marks,
+            self.source_report.clone(),
+        )
+    }
+
     /// Requests a [`Self::sync`] of all bytes so far in the background, while writes continue. Does nothing if a
     /// checkpoint is pending. A failure is returned by the next [`Self::write`] or [`Self::sync`].
     pub fn checkpoint(&mut self) {
@@ -41,7 +49,7 @@ impl Staging {
             upto: self.queued,
             files: dirty.map(|s| s.file.clone()).collect(),
             dir: std::mem::take(&mut self.dir_dirty),
-            progress: Progress::of(self).encode(),
+            progress: self.progress_to_save().encode(),
             running: None,
         });
     }

@@ -5,24 +5,22 @@
 //! with its bytes and their list (R16).
 
 use super::Staging;
-use super::installed::InstalledCopy;
-use super::progress::Progress;
-use super::proof::{CAPTURED_GENERATION, is_provable};
 use super::segment::StagedSegment;
 use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
 use crate::format::acked::{self, Acked};
 use crate::format::list::{self, ListEntry, Marks, SegmentList, Totals};
 use crate::format::meta::{self, Meta};
+use crate::format::progress::Progress;
 use crate::format::segment::Owner;
 use crate::layout;
+use crate::layout::proof::{CAPTURED_GENERATION, is_provable};
+use crate::layout::{ACKED_FILE, LIST_FILE, META_FILE};
 use crate::limits::{ACKED_SLOT_BYTES, MIN_BLOCK_BYTES};
-use crate::store::acked::ACKED_FILE;
 use crate::store::age::JUST_STORED;
 use crate::store::append::raise_mark;
-use crate::store::maintenance::LIST_FILE;
-use crate::store::meta::META_FILE;
-use crate::store::recover::pad;
+use crate::store::installed::InstalledCopy;
+use crate::store::opening::pad;
 use futures::future::{join, join_all};
 use narad_core::ids::{CopyId, Offset};
 use narad_core::manifest::{InstallMark, Manifest, SegmentState};
@@ -66,7 +64,7 @@ impl Staging {
         self.prepared = Some(Prepared {
             copy: next,
             end,
-            progress: Progress::of(self),
+            progress: self.progress_to_save(),
         });
         Ok(())
     }

@@ -8,36 +8,29 @@ mod buffer;
 mod checkpoint;
 mod finish;
 mod gate;
-mod installed;
-mod progress;
-mod proof;
 mod rollback;
 mod segment;
 mod writes;
 
 pub use buffer::StageBuf;
 pub use gate::WriteGate;
-pub use installed::InstalledCopy;
 pub use rollback::{installed_manifest, roll_back_install};
 
 use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
 use crate::format::list::Marks;
+use crate::format::progress::Progress;
 use crate::format::segment::{Owner, SegmentIdent, file_name, parse_file_name};
 use crate::layout;
+use crate::layout::{ACKED_FILE, LIST_FILE, META_FILE};
 use crate::limits::MAX_SEGMENTS;
 use crate::options::Options;
-use crate::store::acked::ACKED_FILE;
-use crate::store::maintenance::LIST_FILE;
-use crate::store::meta::META_FILE;
 use checkpoint::Checkpoint;
 use finish::Prepared;
 use narad_core::ids::{MoveId, PartitionKey};
 use narad_core::leases::Run;
 use narad_core::manifest::{SegmentId, SegmentState};
 use narad_core::moves::target::SourceReport;
-pub(crate) use progress::Progress;
-pub(crate) use proof::read_meta_blocking;
 use segment::{StagedSegment, Verdict};
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -359,7 +352,7 @@ impl Staging {
         // `replace_file` syncs the directory. If a power cut still loses a new segment's name, that segment is copied
         // again.
         self.dir_dirty = false;
-        let bytes = Progress::of(self).encode();
+        let bytes = self.progress_to_save().encode();
         disk::replace_file(&self.dir.join(layout::STAGED_FILE), bytes).await?;
         Ok(())
     }

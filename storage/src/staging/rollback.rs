@@ -2,18 +2,16 @@
 //!
 //! Invariants: only the move that installed a copy rolls it back, and no byte that was durable is lost by that.
 
-use super::progress::Progress;
-use super::proof::read_meta_blocking;
 use crate::disk;
 use crate::error::StorageError;
 use crate::format::acked::Acked;
 use crate::format::list::SegmentList;
 use crate::format::meta::{Meta, decode_file};
+use crate::format::progress::Progress;
 use crate::layout;
+use crate::layout::proof::read_meta_blocking;
+use crate::layout::{ACKED_FILE, LIST_FILE, META_FILE};
 use crate::limits::{ACKED_SLOT_BYTES, MAX_LIST_BYTES};
-use crate::store::acked::ACKED_FILE;
-use crate::store::maintenance::LIST_FILE;
-use crate::store::meta::META_FILE;
 use narad_core::ids::{CopyId, MoveId, Origin};
 use narad_core::manifest::{InstallMark, Manifest};
 use std::path::Path;

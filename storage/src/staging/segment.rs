@@ -13,7 +13,7 @@ use crate::scan::{FrameScanner, ScanEvent};
 use crate::staging::StageBuf;
 use crate::store::append::push_point;
 use crate::store::index::{footer_at, write_footer};
-use crate::store::recover::scan_file;
+use crate::store::scanning::scan_file;
 use glommio::io::DmaBuffer;
 use narad_core::ids::{Offset, Origin};
 use narad_core::leases::Run;

@@ -3,13 +3,12 @@
 //! Invariants: a range never covers an offset that may be assigned to another record. If recovery finds a shorter log,
 //! the file is removed before any append. An old file is never wrong, because acked records stay acked.
 
-use super::state::Store;
+use super::Store;
 use crate::disk;
 use crate::error::StorageError;
 use crate::format::acked::Acked;
+use crate::layout::ACKED_FILE;
 use narad_core::leases::in_order;
-
-pub(crate) const ACKED_FILE: &str = "acked";
 
 impl Store {
     /// Adopts the recovered ranges, or removes the file if they exceed the log.

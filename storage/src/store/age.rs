@@ -5,7 +5,7 @@
 //!
 //! Invariants: a segment never counts as older than it is, whatever times its producers gave.
 
-use super::state::{Segment, State, Store};
+use super::{Segment, State, Store};
 use crate::format::list::SegmentList;
 use narad_core::ids::{Offset, WallMs};
 use narad_core::manifest::SegmentId;

@@ -5,66 +5,22 @@
 //! the log is reopened.
 
 use super::cache::CachedFrame;
-use super::group::{Layout, WrittenGroup};
-use super::state::{Segment, State, Store};
+use super::group::{GroupPosition, Layout, WrittenGroup};
+use super::queued::{AppendedRange, QueuedAppend, Submission, has_extras};
+use super::{Segment, State, Store};
 use crate::disk::{self, DiskFile, PriorityWrite};
 use crate::error::{AppendError, StorageError};
 use crate::format::batch::Batch;
-use crate::format::frame::frame_len;
 use crate::format::list::{IndexPoint, Totals, bound_marks};
 use crate::limits::{
     CHECKPOINT_BYTES, FIRST_EXTENT_BYTES, GROUP_BYTES, INDEX_STEP_BYTES, MAX_FRAME_PAYLOAD_BYTES,
-    MAX_FRAME_RECORDS, PAGE_BYTES,
+    MAX_FRAME_RECORDS,
 };
 use futures::channel::oneshot;
 use narad_core::ids::{Offset, Origin};
 use narad_core::manifest::SegmentId;
 use std::rc::Rc;
 use std::sync::Arc;
-
-/// The offsets of appended records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AppendedRange {
-    /// The offset of the first record.
-    pub base: Offset,
-    /// The offset after the last record.
-    pub end: Offset,
-}
-
-/// The assigned offsets, and a receiver that completes when the records are durable (`None` for an empty batch).
-pub(crate) type Submission = (
-    AppendedRange,
-    Option<oneshot::Receiver<Result<(), AppendError>>>,
-);
-
-#[derive(Debug)]
-pub(crate) struct QueuedAppend {
-    pub(crate) base: Offset,
-    pub(crate) batch: Batch,
-    pub(crate) origin: Option<Origin>,
-    done: oneshot::Sender<Result<(), AppendError>>,
-}
-
-impl QueuedAppend {
-    fn end(&self) -> Offset {
-        Offset(self.base.0 + self.batch.len() as u64)
-    }
-
-    /// The frame's length, plus the padding that may precede a page-aligned frame.
-    fn room(&self) -> usize {
-        let before = if self.batch.is_aligned() {
-            PAGE_BYTES as usize
-        } else {
-            0
-        };
-        frame_len(self.batch.payload_len()) + before
-    }
-}
-
-/// Whether a group needs a segment of version 2.
-pub(crate) fn has_extras(group: &[QueuedAppend]) -> bool {
-    group.iter().any(|one| one.batch.encoding().has_extras)
-}
 
 /// The reason why a group did not become durable.
 pub(crate) enum GroupError {
@@ -78,15 +34,6 @@ impl From<StorageError> for GroupError {
     fn from(error: StorageError) -> Self {
         Self::Failed(error)
     }
-}
-
-/// The position of a group in the active segment.
-pub(crate) struct GroupPosition {
-    pub(crate) file: Rc<DiskFile>,
-    /// The start of the group; 0 in a new segment, whose header is written with the group.
-    pub(crate) pos: u64,
-    /// The segment's id, if this group creates it.
-    pub(crate) fresh: Option<SegmentId>,
 }
 
 impl Store {
@@ -450,10 +397,4 @@ pub(crate) fn raise_mark(marks: &mut crate::format::list::Marks, origin: Origin,
     mark.0 = mark.0.max(origin.seq);
     mark.1 = mark.1.max(end);
     bound_marks(marks);
-}
-
-pub(crate) fn now_ms() -> u64 {
-    std::time::SystemTime::now()
-        .duration_since(std::time::UNIX_EPOCH)
-        .map_or(0, |d| d.as_millis() as u64)
 }

@@ -12,6 +12,8 @@ use std::sync::Arc;
 
 thread_local! {
     static CACHED_BYTES: Cell<usize> = const { Cell::new(0) };
+    /// The bytes that all readers of this executor have requested or keep decoded.
+    pub(super) static REQUESTED_BYTES: Cell<u64> = const { Cell::new(0) };
     static LIMIT_BYTES: Cell<usize> = const { Cell::new(EXECUTOR_CACHE_BYTES) };
 }
 
@@ -23,7 +25,7 @@ pub fn limit_caches(bytes: u64) {
 /// The memory that all logs of this executor keep.
 #[must_use]
 pub fn cached_bytes() -> u64 {
-    CACHED_BYTES.get() as u64 + super::read_ahead::used_bytes()
+    CACHED_BYTES.get() as u64 + REQUESTED_BYTES.get()
 }
 
 /// What recent frames may take, and read-ahead as well.

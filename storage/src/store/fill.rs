@@ -6,8 +6,8 @@
 //! [`Store::wait_for_fill`] orders the two. A fill ends with its own sync: the file system takes a later write there for an
 //! overwrite, and may then answer O_DSYNC without making the fill's extents durable.
 
-use super::state::{State, Store};
 use super::wait::WaitUntil;
+use super::{State, Store};
 use crate::disk::DiskFile;
 use crate::limits::{
     FILL_AFTER_GROUPS, FILL_ALWAYS_BYTES, FILL_BYTES, FILL_GROUP_BYTES, PAGE_BYTES,

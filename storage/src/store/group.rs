@@ -4,9 +4,9 @@
 //! written in place; smaller ones are copied together. A group of one request can be durable with that request, and any
 //! other needs a sync. On return, also after a failure, no write of the group is in flight.
 
-use super::append::{GroupPosition, QueuedAppend, has_extras, now_ms};
+use super::Store;
 use super::chunks::{Chunks, ZEROS};
-use super::state::Store;
+use super::queued::{QueuedAppend, has_extras};
 use crate::aligned::{AlignedBuf, SharedBuf};
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
@@ -20,6 +20,7 @@ use crate::limits::{
 use futures::future::join_all;
 use glommio::io::DmaBuffer;
 use narad_core::ids::Offset;
+use narad_core::manifest::SegmentId;
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -442,4 +443,19 @@ impl GroupWriter {
         }
         Ok((durable, self.digest, self.positions))
     }
+}
+
+/// The position of a group in the active segment.
+pub(crate) struct GroupPosition {
+    pub(crate) file: Rc<DiskFile>,
+    /// The start of the group; 0 in a new segment, whose header is written with the group.
+    pub(crate) pos: u64,
+    /// The segment's id, if this group creates it.
+    pub(crate) fresh: Option<SegmentId>,
+}
+
+pub(crate) fn now_ms() -> u64 {
+    std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .map_or(0, |d| d.as_millis() as u64)
 }

@@ -2,9 +2,9 @@
 //!
 //! Invariants: an index only says where to start reading. A missing or damaged footer costs a scan, never a record.
 
+use super::Store;
 use super::append::push_point;
-use super::recover::scan_file;
-use super::state::Store;
+use super::scanning::scan_file;
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
 use crate::format::list::{IndexPoint, Totals, decode_footer, encode_footer, footer_len};

@@ -7,8 +7,8 @@
 //! slot whose durable end covers it, and frames beyond a shorter log are removed before any append. The files count only
 //! while the meta slot says so; a release that does not know them clears that flag. No damage fails an open.
 
-use super::recover::RecoveryReport;
-use super::state::Store;
+use super::Store;
+use super::report::RecoveryReport;
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
 use crate::format::journal::{Content, FILES, Frame};

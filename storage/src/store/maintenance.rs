@@ -4,19 +4,18 @@
 //! behind the segment files, because recovery scans unlisted ones, but it is never ahead of them.
 
 use super::index::{footer_at, write_footer};
-use super::state::{Segment, State, Store};
+use super::{Segment, State, Store};
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
 use crate::format::list::{ListEntry, SegmentList};
 use crate::format::segment::file_name;
+use crate::layout::LIST_FILE;
 use crate::removal::{self, Tombstone};
 use glommio::sync::Permit;
 use narad_core::ids::{Offset, WallMs};
 use narad_core::manifest::SegmentId;
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
-
-pub(crate) const LIST_FILE: &str = "segments.list";
 
 impl State {
     pub(crate) fn list(&self, store: &Store) -> SegmentList {

@@ -3,15 +3,14 @@
 //! Invariants: one write runs at a time, to the slot that does not hold the newest intact generation. Appends never
 //! wait for it.
 
-use super::state::Store;
+use super::Store;
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
 use crate::format::meta::{FORMAT, Meta};
+use crate::layout::META_FILE;
 use crate::limits::META_SLOT_BYTES;
 use std::path::Path;
 use std::rc::Rc;
-
-pub(crate) const META_FILE: &str = "meta";
 
 /// Opens or creates the meta file of a directory.
 pub(crate) async fn open_meta(dir: &Path) -> Result<Rc<DiskFile>, StorageError> {

@@ -4,17 +4,16 @@
 
 use super::append::{push_point, raise_mark};
 use super::index::footer_at;
-use super::maintenance::LIST_FILE;
-use super::meta::META_FILE;
-use super::recover::{Cut, Damage, RecoveryReport, pad, scan_file};
-use super::repair;
-use super::state::Segment;
+use super::report::{Cut, Damage, RecoveryReport};
+use super::scanning::scan_file;
+use super::{Segment, repair};
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
 use crate::format::FormatError;
 use crate::format::list::{IndexPoint, ListEntry, Marks, SegmentList, Totals};
 use crate::format::meta::{self, Meta};
 use crate::format::segment::{Owner, SegmentIdent, file_name};
+use crate::layout::{LIST_FILE, META_FILE};
 use crate::limits::MAX_HOLES;
 use crate::scan::{Hole, ScanEvent, torn_tail};
 use narad_core::ids::{Epoch, Offset, Origin};
@@ -403,5 +402,16 @@ impl Recovery<'_> {
                 before.totals.end = next;
             }
         }
+    }
+}
+
+/// Extends `totals` with zeros to the end of the block.
+pub(crate) fn pad(totals: Totals, block: u64) -> Totals {
+    let len = totals.len.next_multiple_of(block);
+    let zeros = vec![0; (len - totals.len) as usize];
+    Totals {
+        len,
+        digest: crc32c::crc32c_append(totals.digest, &zeros),
+        ..totals
     }
 }

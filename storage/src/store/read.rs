@@ -3,8 +3,8 @@
 //! Invariants: nothing at or above the high-watermark is returned. Frames from the disk are verified first; damaged
 //! records are skipped and counted. A read error counts as damage only at the caller's request.
 
+use super::Store;
 use super::read_ahead::ReadAhead;
-use super::state::Store;
 use crate::error::StorageError;
 use crate::format::batch::{StoredRecord, compact_sparse_batches};
 use crate::limits::{OPEN_SEGMENTS, READ_AHEAD_BYTES};

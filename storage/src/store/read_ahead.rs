@@ -5,7 +5,7 @@
 //! readers of an executor have requested and decoded.
 
 use super::bad_blocks;
-use super::cache::limit_bytes;
+use super::cache::{REQUESTED_BYTES, limit_bytes};
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
 use crate::format::batch::{Batch, StoredRecord};
@@ -17,7 +17,6 @@ use crate::limits::{
 use glommio::io::ReadResult;
 use narad_core::ids::Offset;
 use narad_core::manifest::SegmentId;
-use std::cell::Cell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -30,15 +29,6 @@ struct Chunk {
     len: u64,
     read: glommio::Task<Result<ReadResult, StorageError>>,
     bytes: BudgetGuard,
-}
-
-thread_local! {
-    static REQUESTED_BYTES: Cell<u64> = const { Cell::new(0) };
-}
-
-/// The bytes that all readers of this executor have requested or keep decoded.
-pub(super) fn used_bytes() -> u64 {
-    REQUESTED_BYTES.get()
 }
 
 /// Counts bytes against the executor's budget until dropped.
@@ -107,7 +97,7 @@ impl ReadAhead {
     pub(crate) fn rest(&mut self) -> bool {
         let records = self.records.capacity() * size_of::<(Offset, StoredRecord)>();
         self.resting = BudgetGuard::new((self.bytes + records + self.partial.capacity()) as u64);
-        used_bytes() <= limit_bytes() as u64
+        REQUESTED_BYTES.get() <= limit_bytes() as u64
     }
 
     /// Decodes the next chunk of a file whose durable length is `len` and whose records end at `end`. Returns the bytes

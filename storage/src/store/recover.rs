@@ -4,84 +4,27 @@
 //! become visible. A hole below the highest known durable end is damage and stays; a hole at or above it is a torn tail
 //! and is cleared for good.
 
-use super::acked::ACKED_FILE;
-use super::maintenance::LIST_FILE;
-use super::meta::META_FILE;
+use super::installed::InstalledCopy;
 use super::opening::Recovery;
-use super::state::{State, Store};
+use super::report::RecoveryReport;
+use super::{State, Store};
 use crate::access;
-use crate::disk::{self, DiskFile};
+use crate::disk;
 use crate::error::StorageError;
-use crate::extents;
 use crate::format::acked::Acked;
 use crate::format::journal;
-use crate::format::list::{Marks, Totals};
-use crate::format::segment::{Owner, SegmentIdent, parse_file_name};
-use crate::layout::DAMAGED;
-use crate::limits::{
-    ACKED_SLOT_BYTES, FORMAT_VERSION, IO_CHUNK_BYTES, IO_DEPTH, MAX_HOLES, MAX_LIST_BYTES,
-    PAGE_BYTES,
-};
+use crate::format::list::Marks;
+use crate::format::segment::{Owner, parse_file_name};
+use crate::layout::proof::read_meta_blocking;
+use crate::layout::{ACKED_FILE, DAMAGED, LIST_FILE, META_FILE};
+use crate::limits::{ACKED_SLOT_BYTES, MAX_LIST_BYTES};
 use crate::options::Options;
-use crate::scan::{FrameScanner, ScanError, ScanEvent};
-use crate::staging::{InstalledCopy, read_meta_blocking};
-use futures::StreamExt as _;
 use narad_core::ids::{Epoch, Offset, WallMs};
 use narad_core::manifest::SegmentId;
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::rc::Rc;
-
-/// Damage found by recovery or a scrub.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Damage {
-    /// The segment.
-    pub segment: SegmentId,
-    /// The position in the segment's file.
-    pub at: u64,
-    /// First offset that is not readable.
-    pub from: Offset,
-    /// The offset at which records resume.
-    pub until: Offset,
-}
-
-/// A torn tail that recovery removed: records that were never acked.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Cut {
-    /// The segment.
-    pub segment: SegmentId,
-    /// The position from which the file was cleared.
-    pub at: u64,
-    /// Offset of the next record.
-    pub end: Offset,
-}
-
-/// The findings and repairs of a log's recovery.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RecoveryReport {
-    /// Segments of the log.
-    pub segments: usize,
-    /// The segments that were scanned instead of trusted from the list.
-    pub scanned_segments: usize,
-    /// Bytes read from segments.
-    pub bytes_read: u64,
-    /// A torn tail that was removed.
-    pub cut: Option<Cut>,
-    /// Damage found; it stays, and reads skip it.
-    pub damage: Vec<Damage>,
-    /// Other differences from a clean close, as text for operators.
-    pub notes: Vec<String>,
-}
-
-impl RecoveryReport {
-    pub(crate) fn note(&mut self, text: String) {
-        if self.notes.len() < MAX_HOLES {
-            self.notes.push(text);
-        }
-    }
-}
 
 /// The files in a log's directory.
 struct DirListing {
@@ -157,82 +100,6 @@ fn read_dir(dir: &Path) -> Result<DirListing, StorageError> {
     }
     found.segments.sort_unstable();
     Ok(found)
-}
-
-/// Scans the bytes `from.len..upto` of a file; also returns the bytes read. Unwritten preallocated space is fed as
-/// zeros without a read.
-pub(crate) async fn scan_file(
-    file: &Rc<DiskFile>,
-    ident: SegmentIdent,
-    from: Totals,
-    upto: u64,
-    sink: &mut dyn FnMut(ScanEvent),
-) -> Result<(FrameScanner, u64), StorageError> {
-    let mut scanner = FrameScanner::resume(ident, from);
-    let fail = |e| scan_error(file.path(), ident, &e);
-    let upto = upto.min(file.len()?);
-    let written = extents::written(file.path(), from.len, upto).await?;
-    let mut reads = futures::stream::iter(read_requests(&written))
-        .map(|(pos, len)| async move { file.read(pos, len).await.map(|bytes| (pos, bytes)) })
-        .buffered(IO_DEPTH);
-    let mut total = 0;
-    while let Some(read) = reads.next().await {
-        let (pos, bytes) = read?;
-        total += bytes.len() as u64;
-        feed_zeros(&mut scanner, pos, sink).map_err(fail)?;
-        let skip = scanner.fed().saturating_sub(pos) as usize;
-        let end = upto.saturating_sub(pos).min(bytes.len() as u64) as usize;
-        if skip < end {
-            scanner.feed(&bytes[skip..end], sink).map_err(fail)?;
-        }
-    }
-    feed_zeros(&mut scanner, upto, sink).map_err(fail)?;
-    Ok((scanner, total))
-}
-
-/// Aligned read requests of bounded length that cover `parts` in order.
-fn read_requests(parts: &[Range<u64>]) -> Vec<(u64, usize)> {
-    let mut out = Vec::new();
-    let mut done = 0;
-    for part in parts {
-        let begin = part.start - part.start % PAGE_BYTES;
-        let end = part.end.next_multiple_of(PAGE_BYTES);
-        done = begin.max(done);
-        while done < end {
-            let len = (end - done).min(IO_CHUNK_BYTES as u64);
-            out.push((done, len as usize));
-            done += len;
-        }
-    }
-    out
-}
-
-fn feed_zeros(
-    scanner: &mut FrameScanner,
-    upto: u64,
-    sink: &mut dyn FnMut(ScanEvent),
-) -> Result<(), ScanError> {
-    static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
-    while scanner.fed() < upto {
-        let len = (upto - scanner.fed()).min(ZEROS.len() as u64) as usize;
-        scanner.feed(&ZEROS[..len], sink)?;
-    }
-    Ok(())
-}
-
-pub(crate) fn scan_error(path: &Path, ident: SegmentIdent, error: &ScanError) -> StorageError {
-    match error {
-        ScanError::Newer(found) => StorageError::NewerVersion {
-            path: path.to_path_buf(),
-            found: *found,
-            supported: FORMAT_VERSION,
-        },
-        ScanError::Foreign(found) => StorageError::Foreign {
-            path: path.to_path_buf(),
-            found: found.to_string(),
-            expected: ident.to_string(),
-        },
-    }
 }
 
 impl Store {
@@ -321,16 +188,5 @@ impl Store {
             store.schedule_list_write();
         }
         Ok((store, report))
-    }
-}
-
-/// Extends `totals` with zeros to the end of the block.
-pub(crate) fn pad(totals: Totals, block: u64) -> Totals {
-    let len = totals.len.next_multiple_of(block);
-    let zeros = vec![0; (len - totals.len) as usize];
-    Totals {
-        len,
-        digest: crc32c::crc32c_append(totals.digest, &zeros),
-        ..totals
     }
 }

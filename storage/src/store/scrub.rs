@@ -4,9 +4,10 @@
 //! segment's totals (digest, readable and missing records), so that a damaged partition can still move. After a close
 //! it reports and writes nothing, because the files may be deleted or reopened.
 
+use super::Store;
 use super::bad_blocks::read_blocks;
-use super::recover::{Damage, scan_error};
-use super::state::Store;
+use super::report::Damage;
+use super::scanning::scan_error;
 use crate::error::StorageError;
 use crate::format::list::Totals;
 use crate::limits::{MAX_HOLES, PAGE_BYTES};

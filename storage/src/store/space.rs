@@ -3,9 +3,10 @@
 //! Invariants: the disk keeps its reserve. A group without room is refused before any of it is written. Appends that
 //! need the space, sealing and trimming wait for a background preallocation.
 
-use super::append::{GroupError, GroupPosition};
-use super::state::{State, Store};
+use super::append::GroupError;
+use super::group::GroupPosition;
 use super::wait::WaitUntil;
+use super::{State, Store};
 use crate::disk::{self, DiskFile};
 use crate::error::{StorageError, is_full};
 use crate::limits::{FIRST_EXTENT_BYTES, IDLE_EXTENT_BYTES, PAGE_BYTES, SPACE_SHARE};

@@ -7,8 +7,8 @@
 use super::Inner;
 use crate::disk;
 use crate::error::StorageError;
+use crate::store::Segment;
 use crate::store::read::ReadBatch;
-use crate::store::state::Segment;
 use narad_core::ids::Offset;
 use narad_core::manifest::SegmentId;
 

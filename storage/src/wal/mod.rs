@@ -22,9 +22,8 @@ use crate::format::record::Record;
 use crate::format::segment::Owner;
 use crate::limits::{QUEUE_BYTES, READ_AHEAD_BYTES};
 use crate::options::Options;
-use crate::store::Store;
-use crate::store::recover::RecoveryReport;
-use crate::store::state::{LogStats, Segment};
+use crate::store::report::RecoveryReport;
+use crate::store::{LogStats, Segment, Store};
 use entry::{ROUTE_BYTES, identity};
 use narad_core::ids::{Epoch, Offset, PartitionIndex, TopicId, WalId, WalSeq};
 use narad_core::manifest::SegmentId;
@@ -292,11 +291,6 @@ impl Wal {
     #[must_use]
     pub fn is_done(&self, seq: WalSeq) -> bool {
         self.0.is_done(seq.0.saturating_sub(1))
-    }
-
-    /// Waits until entries at or above `seq` are durable, or the WAL has stopped.
-    pub async fn wait_from(&self, seq: WalSeq) {
-        self.0.store.past(Offset(seq.0.saturating_sub(1))).await;
     }
 
     /// Marks entries as delivered or dropped. Durable with the next [`Self::checkpoint`]; a crash before that delivers

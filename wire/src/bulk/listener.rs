@@ -9,16 +9,16 @@ use super::requests::{refuse_busy, serve};
 use super::secure::{BulkTls, Channel, OnUnauthenticated};
 use super::sender::{CopyPath, PipePool, probe};
 use super::session::SessionTable;
+use super::shared::Shared;
 use crate::limits;
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
-use std::collections::HashMap;
 use std::io;
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{Shutdown, TcpListener};
 use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -74,67 +74,6 @@ pub struct BulkStats {
     pub interrupted: u64,
     /// Streams open now.
     pub streams: u64,
-}
-
-/// State shared by the accept thread and the serving threads.
-pub(super) struct Shared {
-    pub(super) sessions: Arc<SessionTable>,
-    pub(super) path: CopyPath,
-    pub(super) idle: Duration,
-    pub(super) pipes: PipePool,
-    pub(super) block_bytes: fn(&std::fs::File) -> io::Result<u64>,
-    pub(super) sent_bytes: AtomicU64,
-    pub(super) ranges: AtomicU64,
-    pub(super) refused: AtomicU64,
-    pub(super) interrupted: AtomicU64,
-    stopping: AtomicBool,
-    pacer: Pacer,
-    reads: ReadGate,
-    low_priority: AtomicBool,
-    streams: Mutex<Streams>,
-    max_streams: usize,
-    cpus: CpuSet,
-}
-
-#[derive(Default)]
-struct Streams {
-    next: u64,
-    open: HashMap<u64, TcpStream>,
-    threads: HashMap<u64, JoinHandle<()>>,
-}
-
-impl Shared {
-    pub(super) fn is_stopping(&self) -> bool {
-        self.stopping.load(Ordering::SeqCst)
-    }
-
-    /// Waits until the rate limit admits up to `len` bytes, and returns how many. `mid_range`: the
-    /// bytes continue a range.
-    pub(super) fn pace(&self, len: usize, mid_range: bool) -> usize {
-        let piece = self.pacer.quantum(len);
-        self.pacer.pace(piece, mid_range, &self.stopping);
-        piece
-    }
-
-    /// The size of one disk read, at most `len`.
-    pub(super) fn piece(&self, len: usize) -> usize {
-        self.reads.piece(len)
-    }
-
-    /// The gate for disk reads, and the stop flag that ends a wait there.
-    pub(super) fn read_gate(&self) -> (&ReadGate, &AtomicBool) {
-        (&self.reads, &self.stopping)
-    }
-
-    pub(super) fn low_priority(&self) -> bool {
-        self.low_priority.load(Ordering::Relaxed)
-    }
-
-    fn streams(&self) -> MutexGuard<'_, Streams> {
-        self.streams
-            .lock()
-            .expect("no holder of this lock can panic")
-    }
 }
 
 /// The sending side of the bulk channel. Stop it with [`BulkServer::stop`]; dropping it stops it

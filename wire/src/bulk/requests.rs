@@ -6,9 +6,9 @@
 
 use super::CopyPath;
 use super::header::{BulkStatus, HeaderError, REQUEST_BYTES, RangeRequest, Response};
-use super::listener::Shared;
 use super::secure::Channel;
 use super::sender::{ChunkReads, SendError, Sender, open_direct, send_in_block};
+use super::shared::Shared;
 use crate::limits;
 use crate::runtime::{Behind, stand};
 use std::fs::File;

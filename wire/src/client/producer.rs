@@ -5,7 +5,8 @@
 //! twice, it is not lost); what waits here is bounded in bytes. Batches of one partition may
 //! overtake each other, except in an ordered topic, where each has one on its way at a time.
 
-use super::deliver::{Batch, Pending, deliver};
+mod deliver;
+
 use super::handle::Client;
 use super::locator::Locator;
 use super::model::{Produced, Stored};
@@ -13,6 +14,7 @@ use crate::convert::{FullRecord, Record};
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::limits;
 use crate::runtime::Runtime;
+use deliver::{Batch, Pending, deliver};
 use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::select;

@@ -5,6 +5,8 @@
 //! peer from a lost one; a message counts as owed from its creation until it is written or dropped,
 //! so a peer that calls without reading is noticed.
 
+mod meter;
+
 use futures::io::{AsyncRead, AsyncWrite};
 use std::cell::Cell;
 use std::io::{self, IoSlice};
@@ -36,7 +38,7 @@ struct Standing {
     closing_changed: Notify,
     /// Whether new messages are discarded instead of sent.
     muted: Cell<bool>,
-    meter: super::meter::Meter,
+    meter: meter::Meter,
 }
 
 /// A handle on the state of one connection. Clones share the state.
@@ -44,7 +46,7 @@ struct Standing {
 pub struct Line(Rc<Standing>);
 
 impl Line {
-    pub(super) fn meter(&self) -> &super::meter::Meter {
+    pub(super) fn meter(&self) -> &meter::Meter {
         &self.0.meter
     }
 
@@ -133,7 +135,7 @@ impl Line {
         }
     }
 
-    /// Ends the connection with [`GOODBYE`](super::GOODBYE) as soon as no call is left unanswered.
+    /// Ends the connection with [`GOODBYE`](crate::error::GOODBYE) as soon as no call is left unanswered.
     pub fn say_goodbye(&self) {
         self.0.goodbye.set(true);
         self.begin_closing();

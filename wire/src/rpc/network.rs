@@ -144,7 +144,8 @@ impl<R: AsyncRead + Unpin + 'static> Connection<Side> for End<R> {
             };
             resting.replace(Some(incoming));
             // The library sends a read error to the peer as `Abort`, behind all answers.
-            let message = message.ok_or_else(|| Error::disconnected(super::GOODBYE.into()))?;
+            let message =
+                message.ok_or_else(|| Error::disconnected(crate::error::GOODBYE.into()))?;
             if let Some(message) = &message
                 && let Ok(message::Call(_) | message::Bootstrap(_)) =
                     message.get_root::<message::Reader<'_>>()?.which()

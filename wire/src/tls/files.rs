@@ -3,10 +3,10 @@
 //! Files that do not fit together, as in the middle of a renewal, never replace ones that work.
 
 use super::verify::{Side, Unfit, put_first, verify};
-use super::{CA_FILE, File, NODE_NAME, TlsMode, files_of, provider};
+use super::{CA_FILE, File, TlsError, TlsMode, files_of, provider};
 use narad_core::access::Principal;
 use rustls::client::Resumption;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::sign::{CertifiedKey, SigningKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
@@ -16,25 +16,6 @@ use std::time::{Duration, Instant};
 
 /// A handshake reads the files again if nobody has for this long. A node does it sooner, off its executors.
 const FRESH: Duration = Duration::from_secs(3);
-
-/// A certificate, key or secret cannot be used.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{}: {why}", path.display())]
-pub struct TlsError {
-    /// The file.
-    pub path: PathBuf,
-    /// What is wrong with it.
-    pub why: String,
-}
-
-impl TlsError {
-    pub(crate) fn at<E: ToString>(path: &Path) -> impl Fn(E) -> Self {
-        |why| Self {
-            path: path.to_owned(),
-            why: why.to_string(),
-        }
-    }
-}
 
 /// One reading of the files.
 pub struct Certificates {
@@ -163,10 +144,6 @@ impl Tls {
         }
         self.lock().1.clone()
     }
-}
-
-pub(super) fn node_name() -> ServerName<'static> {
-    ServerName::try_from(NODE_NAME).expect("a DNS name")
 }
 
 fn read(dir: &Path, holder: &Principal) -> Result<Vec<File>, TlsError> {

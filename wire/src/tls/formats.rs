@@ -22,7 +22,7 @@ impl File {
     pub fn read(path: &Path) -> Result<Self, TlsError> {
         Ok(Self {
             path: path.to_owned(),
-            bytes: crate::credentials::read_bytes(path)?,
+            bytes: super::read_bytes(path)?,
         })
     }
 

@@ -64,7 +64,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
         buffer_bytes: usize,
     ) -> io::Result<Self> {
         let shaken = TlsConnector::from(tls.current().client.clone()).connect(
-            super::files::node_name(),
+            super::verify::node_name(),
             BufReader::with_capacity(buffer_bytes, stream),
         );
         let shaken = shaken.await.map_err(|error| match error.kind() {

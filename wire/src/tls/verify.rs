@@ -2,7 +2,7 @@
 
 use super::{NODE_NAME, holder, uri};
 use narad_core::access::Principal;
-use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use webpki::{EndEntityCert, Error, KeyUsage};
 
 /// The identifier of RSA-PSS, 1.2.840.113549.1.1.10, in DER.
@@ -177,7 +177,7 @@ pub fn verify(
         return Err(unfit(error, in_leaf));
     }
     if side == Side::Server {
-        leaf.verify_is_valid_for_subject_name(&super::files::node_name())
+        leaf.verify_is_valid_for_subject_name(&node_name())
             .map_err(|error| unfit(error, true))?;
     }
     Ok(())
@@ -205,4 +205,8 @@ pub(super) fn put_first(chain: &mut [CertificateDer<'_>], who: &Principal) -> Re
         ),
         named => format!("wrong name: it is for {named}, not {who}"),
     })
+}
+
+pub(super) fn node_name() -> ServerName<'static> {
+    ServerName::try_from(NODE_NAME).expect("a DNS name")
 }

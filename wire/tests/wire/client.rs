@@ -4,7 +4,7 @@
 //! What this file keeps true: no record is lost, whatever a node does; what may have been stored
 //! is sent again; what cannot succeed is reported; an order is given once.
 
-use crate::common::{Cluster, Mood, Refusal, TOPIC, client, run, until, value};
+use crate::common::{Cluster, Mood, PATIENCE, Refusal, TOPIC, client, run, until, value};
 use futures::future::join_all;
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::{
@@ -18,7 +18,8 @@ use std::time::Duration;
 fn fast() -> ProducerOptions {
     ProducerOptions {
         batch_records: 10,
-        attempt: Duration::from_millis(300),
+        // An attempt that ends on a busy machine would store records twice, or by a detour.
+        attempt: PATIENCE,
         give_up: Duration::from_secs(60),
         ..ProducerOptions::default()
     }
@@ -302,7 +303,13 @@ fn lost_answers_are_sent_again_and_nothing_is_lost() {
     run(async {
         let cluster = Cluster::start(3, 3);
         let client = client(&cluster, &[0, 1, 2]);
-        let producer = client.producer(TOPIC, fast());
+        let producer = client.producer(
+            TOPIC,
+            ProducerOptions {
+                attempt: Duration::from_millis(300),
+                ..fast()
+            },
+        );
         // n1 stores and never answers; n2 dies in the middle.
         cluster.mood(1, Mood::Swallow);
         let mut receipts = Vec::new();

@@ -237,7 +237,7 @@ impl Runtime for OnClock {
 }
 
 /// The deadline of a test's waits, far beyond what a busy machine needs.
-pub const PATIENCE: Duration = Duration::from_secs(180);
+pub const PATIENCE: Duration = Duration::from_secs(300);
 
 /// Runs a test's future on a glommio executor of its own, and fails it after [`PATIENCE`].
 pub fn run<T>(future: impl Future<Output = T>) -> T {

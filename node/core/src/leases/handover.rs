@@ -6,22 +6,10 @@
 //! Invariants: at most one table grants or settles a lease of a record, unless the target gives up
 //! waiting; a lost, late or repeated call loses no change; the freeze does none of this work.
 
+use super::tracker::Call;
 use super::{Follower, LeaseTable, Update};
 use crate::ids::{Epoch, MonoMs, NodeId, Offset};
 use crate::meta::{Assignment, EpochEnd};
-
-/// One request of a target for the next update.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Call {
-    /// Identifies the target's table.
-    pub stream: u64,
-    /// Counts the stream's calls, from 1.
-    pub seq: u64,
-    /// The call whose answer the target has applied last; 0 if none.
-    pub applied: u64,
-    /// The target owns the partition now.
-    pub handover: bool,
-}
 
 /// The target's place in the source's changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -3,33 +3,8 @@
 use super::Job;
 use crate::defaults::LEASES_MAX;
 use crate::ids::WallMs;
-use serde::{Deserialize, Serialize};
-
-/// How long a failed record waits: `min_ms` after its first delivery, and twice as long after each
-/// further one, up to `max_ms`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Backoff {
-    /// The shortest wait.
-    pub min_ms: u64,
-    /// The longest wait.
-    pub max_ms: u64,
-}
-
-impl Backoff {
-    /// The wait after a number of deliveries. `seed` moves it by up to a quarter within the two
-    /// bounds, so that records that failed together do not return together.
-    #[must_use]
-    pub fn delay_ms(self, deliveries: u32, seed: u64) -> u64 {
-        let factor = 1_u64 << deliveries.saturating_sub(1).min(63);
-        let middle = self.min_ms.saturating_mul(factor).min(self.max_ms);
-        let low = (middle - middle / 4).max(self.min_ms);
-        let high = middle.saturating_add(middle / 4).min(self.max_ms);
-        // Fibonacci hashing spreads consecutive seeds evenly.
-        let fraction = u128::from(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        low + ((fraction * (u128::from(high.saturating_sub(low)) + 1)) >> 64) as u64
-    }
-}
+use crate::meta::Backoff;
+use crate::meta::Topic;
 
 /// The rules of one lease table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -108,5 +83,24 @@ impl Policy {
     pub(super) fn backoff_ms(&self, job: &Job) -> u64 {
         let backoff = self.backoff.filter(|_| !self.is_spent(job));
         backoff.map_or(0, |backoff| backoff.delay_ms(job.deliveries, job.nonce.0))
+    }
+}
+
+impl Topic {
+    /// The settings that a lease table follows.
+    #[must_use]
+    pub fn policy(&self) -> Policy {
+        let settings = &self.settings;
+        let fifo = self.queue.as_ref().filter(|_| settings.ordered);
+        Policy {
+            max_leases: settings.max_leases,
+            max_deliveries: settings.max_deliveries,
+            backoff: settings.retry_backoff,
+            ordered: settings.ordered,
+            runs: fifo.is_some(),
+            paused: settings.paused,
+            spent_by_receive: self.queue.is_some(),
+            queue_delay_ms: fifo.map(|queue| u64::from(queue.delay_s) * 1_000),
+        }
     }
 }

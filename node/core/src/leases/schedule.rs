@@ -7,8 +7,7 @@
 
 use super::{Held, Job, LeaseTable, Run};
 use crate::defaults::WAITING_MAX;
-use crate::ids::{MonoMs, Offset, WallMs};
-use crate::retention::BootTime;
+use crate::ids::{BootTime, MonoMs, Offset, WallMs};
 
 /// The two clocks are not read at the same instant, so a smaller difference is no step.
 const STEP_MIN_MS: u64 = 20;

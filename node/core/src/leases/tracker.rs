@@ -3,7 +3,7 @@
 //! Invariants: an offset is forgotten only once an update that describes it has arrived. Describing
 //! an offset too often does no harm, so the list may be made coarser to bound its memory.
 
-use super::{Call, Run};
+use super::Run;
 use crate::ids::Offset;
 use alloc::vec::Vec;
 
@@ -61,4 +61,17 @@ impl Tracker {
         runs.into_iter().for_each(|run| self.mark(run));
         self.scan = scan.into_iter().chain(self.scan).min();
     }
+}
+
+/// One request of a target for the next update.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Call {
+    /// Identifies the target's table.
+    pub stream: u64,
+    /// Counts the stream's calls, from 1.
+    pub seq: u64,
+    /// The call whose answer the target has applied last; 0 if none.
+    pub applied: u64,
+    /// The target owns the partition now.
+    pub handover: bool,
 }

@@ -12,8 +12,7 @@ use crate::defaults::{
     TOPICS_MAX, VISIBILITY_MAX_MS,
 };
 use crate::ids::{Epoch, NodeId, PartitionKey, RaftIndex, TopicId, TopicName};
-use crate::leases::Backoff;
-use crate::meta::{Assignment, Command, MetaState, Refusal, Topic, TopicSettings};
+use crate::meta::{Assignment, Backoff, Command, MetaState, Refusal, Topic, TopicSettings};
 use alloc::format;
 use alloc::sync::Arc;
 use alloc::vec::Vec;

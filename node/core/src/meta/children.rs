@@ -4,69 +4,13 @@
 //! children's delays; a child's beginning is never above a record that was committed after its attach.
 
 use super::apply::{Applied, bad_settings};
+use super::state::{Attachment, Child};
 use super::{Command, MetaState, Refusal, Topic, TopicSettings};
-use crate::fanout::{CHILDREN_MAX, DELAY_MAX_MS, DELAY_MIN_MS, RETENTION_MARGIN_MS};
-use crate::ids::{
-    AttachEpoch, Epoch, Offset, PartitionIndex, PartitionKey, RaftIndex, TopicId, WallMs,
-};
-use crate::retention::LEAP_MS;
+use crate::defaults::{CHILDREN_MAX, DELAY_MAX_MS, DELAY_MIN_MS, RETENTION_MARGIN_MS};
+use crate::ids::{AttachEpoch, Offset, PartitionKey, RaftIndex, TopicId};
 use alloc::format;
 use alloc::string::String;
 use alloc::sync::Arc;
-use alloc::vec::Vec;
-use serde::{Deserialize, Serialize};
-
-/// How a child is to be attached.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Attachment {
-    /// The topic that feeds it.
-    pub parent: TopicId,
-    /// How long each record is held back; 0 for not at all.
-    pub delay_ms: u64,
-    /// When it was asked for.
-    pub at: WallMs,
-    /// Epoch and high-watermark of each partition, where its owner answered. They are asked for before the command is
-    /// proposed, so it does not matter when an owner applies it. Empty: the child gets all that the parent holds.
-    pub tails: Vec<Option<(Epoch, Offset)>>,
-}
-
-/// A topic that is attached to a parent.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Child {
-    /// Which.
-    pub topic: TopicId,
-    /// Identity of this attachment.
-    pub epoch: AttachEpoch,
-    /// How long each record is held back; 0 for not at all.
-    pub delay_ms: u64,
-    /// When it was attached.
-    pub attached: WallMs,
-    /// See [`Self::begin`].
-    pub begins: Vec<Option<Offset>>,
-}
-
-impl Child {
-    /// Where it begins in a partition of the parent, unless that one's owner did not answer.
-    #[must_use]
-    pub fn begin(&self, partition: PartitionIndex) -> Option<Offset> {
-        self.begins
-            .get(partition.0 as usize)
-            .copied()
-            .unwrap_or(Some(Offset(0)))
-    }
-
-    /// It is owed no record that was stored before this time, on any clock that agrees with the cluster's.
-    #[must_use]
-    pub fn owed_since(&self) -> WallMs {
-        if self.begins.is_empty() {
-            WallMs(0)
-        } else {
-            WallMs(self.attached.0.saturating_sub(LEAP_MS))
-        }
-    }
-}
 
 impl MetaState {
     /// The children of a topic; none if it is gone.

@@ -277,7 +277,7 @@ pub enum Command {
         /// The user's name.
         user: String,
         /// What changes.
-        change: crate::access::AccessChange,
+        change: super::users::AccessChange,
         /// The proposer's wall clock.
         at_ms: u64,
     },

@@ -5,33 +5,12 @@
 //! for entries that both sides have; what only such a lost quorum knew is not taken for deleted.
 
 use super::apply::{Applied, bad_settings};
+use super::state::{LogPoint, Recovery};
 use crate::defaults::{RECOVERIES_MAX, TOPIC_INDEX_BITS};
-use crate::ids::{ClusterId, NodeId, RaftIndex, RaftTerm, RecoveryId, TopicId};
+use crate::ids::{ClusterId, NodeId, RaftIndex, RecoveryId, TopicId};
 use crate::meta::{MetaState, Refusal};
 use alloc::format;
 use core::fmt;
-use serde::{Deserialize, Serialize};
-
-/// Position in the log, in the order in which Raft compares logs.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub struct LogPoint {
-    /// Term of the entry.
-    pub term: RaftTerm,
-    /// Its index.
-    pub index: RaftIndex,
-}
-
-/// A lost quorum that was replaced.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Recovery {
-    /// Which one.
-    pub id: RecoveryId,
-    /// Last entry of the log that the cluster goes on with.
-    pub kept: LogPoint,
-}
 
 /// Where the metadata on a node's disk comes from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -9,6 +9,7 @@ mod apply;
 mod apply_forget;
 mod apply_member;
 mod apply_move;
+mod apply_queue;
 mod apply_topic;
 mod changes;
 mod children;
@@ -16,23 +17,23 @@ mod chunks;
 mod command;
 mod heritage;
 mod invariants;
-mod loads;
 mod placement;
 mod queue;
 mod settings;
 mod state;
+pub(crate) mod users;
 
 #[cfg(test)]
 pub(crate) mod tests;
 
 pub use changes::Share;
-pub use children::{Attachment, Child};
 pub use chunks::{ChunkedList, ChunkedMap};
 pub use command::{Command, Refusal, Reply};
-pub use heritage::{Heritage, LogPoint, Recovery, Stranger};
-pub use loads::Loads;
+pub use heritage::{Heritage, Stranger};
 pub use queue::{Queue, REDRIVES_MAX, Redrive, RedriveStatus};
-pub use settings::{Setting, TopicSettings};
+pub use settings::{Backoff, Scope, Setting, TopicSettings};
+pub use state::loads::Loads;
 pub use state::{
-    Assignment, EndedEpoch, EpochEnd, Holdings, Member, MemberStatus, MetaState, MoveTarget, Topic,
+    Assignment, Attachment, Child, EndedEpoch, EpochEnd, Holdings, LogPoint, Member, MemberStatus,
+    MetaState, MoveTarget, Recovery, Topic,
 };

@@ -3,18 +3,13 @@
 //! Invariants: a queue changes in one entry with its topic's creation or settings, and only from the state that its
 //! proposer has seen; no member is of a release that does not know queues.
 
-use super::apply::{Applied, bad_settings};
-use super::{Command, MetaState, Refusal, Topic, TopicSettings};
-use crate::dedup::Scope;
-use crate::defaults::FREE_KEY_BYTES;
-use crate::features::Feature;
+use super::settings::Scope;
 use crate::ids::{Offset, RaftIndex, TopicName, WallMs};
 use alloc::collections::BTreeMap;
-use alloc::{format, string::String, sync::Arc, vec::Vec};
+use alloc::string::String;
+use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// Bytes of tags and policies in a cluster, which every snapshot holds: 800 for each of the most topics.
-const TEXTS_MAX_BYTES: usize = 8 << 20;
 /// Redrives that a queue remembers, as many as SQS lists.
 pub const REDRIVES_MAX: usize = 10;
 
@@ -98,115 +93,8 @@ impl Queue {
         .then_some(latest)
     }
 
-    fn text_bytes(&self) -> usize {
+    pub(super) fn text_bytes(&self) -> usize {
         let all = self.texts.iter().chain(&self.tags);
         all.map(|(name, text)| name.len() + text.len()).sum()
-    }
-}
-
-impl Topic {
-    /// Which of its records are repeats of each other.
-    #[must_use]
-    pub fn dedup_scope(&self) -> Scope {
-        self.queue
-            .as_ref()
-            .map(|queue| queue.dedup)
-            .unwrap_or_default()
-    }
-
-    /// The bytes of a record that [`TopicSettings::max_record_bytes`] limits.
-    #[must_use]
-    pub const fn limited_bytes(&self, key_bytes: usize, value_bytes: usize) -> usize {
-        match self.queue.is_some() && key_bytes <= FREE_KEY_BYTES {
-            true => value_bytes,
-            false => key_bytes + value_bytes,
-        }
-    }
-}
-
-impl MetaState {
-    pub(super) fn with_queue(
-        &mut self,
-        index: RaftIndex,
-        queue: &Queue,
-        change: &Command,
-    ) -> Applied {
-        if !self.all_know(Feature::Sqs) {
-            return Err(Refusal::WrongStatus);
-        }
-        let (id, old, partitions) = match change.without_quota() {
-            Command::CreateTopic { partitions, .. }
-            | Command::CreateTopicAvoiding { partitions, .. } => {
-                (self.topic_id_at(index), None, *partitions as usize)
-            }
-            Command::AlterWithoutDeadLetter { topic, .. } => {
-                let now = self.topics.get(topic).ok_or(Refusal::UnknownTopic)?;
-                (*topic, now.queue.as_deref(), now.partitions.len())
-            }
-            _ => {
-                return Err(bad_settings(
-                    "this command neither makes nor alters a topic",
-                ));
-            }
-        };
-        let changed = old.map_or(RaftIndex(0), |old| old.changed);
-        if changed != queue.changed {
-            return Err(Refusal::ChangedSince { changed });
-        }
-        if queue.dedup.across_keys && partitions > 1 {
-            return Err(bad_settings(
-                "dedup ids count across keys only in a topic with one partition",
-            ));
-        }
-        if let Some(more @ 1..) = queue
-            .text_bytes()
-            .checked_sub(old.map_or(0, Queue::text_bytes))
-        {
-            let queues = self
-                .topics
-                .values()
-                .filter_map(|topic| topic.queue.as_deref());
-            if queues.map(Queue::text_bytes).sum::<usize>() + more > TEXTS_MAX_BYTES {
-                return Err(bad_settings(format!(
-                    "a cluster's tags and policies have at most {TEXTS_MAX_BYTES} bytes; remove some first"
-                )));
-            }
-        }
-        self.dispatch(index, change)?;
-        let queue = Arc::new(Queue {
-            changed: index,
-            ..queue.clone()
-        });
-        self.change_topic(id, |topic| topic.queue = Some(queue));
-        Ok(index)
-    }
-
-    /// Refuses a dead-letter topic that does not take the letters of this topic.
-    pub(super) fn check_source_allowed(
-        &self,
-        source: &TopicName,
-        settings: &TopicSettings,
-    ) -> Result<(), Refusal> {
-        let target = settings
-            .dead_letter
-            .as_ref()
-            .and_then(|name| self.topic_by_name(name));
-        let allowed = target.and_then(|target| target.queue.as_ref()?.allowed_sources.as_ref());
-        match allowed.is_none_or(|allowed| allowed.contains(&source.0)) {
-            true => Ok(()),
-            false => Err(bad_settings(format!(
-                "the RedriveAllowPolicy of the dead_letter topic does not allow {source}"
-            ))),
-        }
-    }
-}
-
-impl Command {
-    /// The change inside a [`Self::WithinQuota`], or this one.
-    fn without_quota(&self) -> &Self {
-        match self {
-            Self::WithinQuota { change, .. } => change,
-            other => other,
-        }
     }
 }

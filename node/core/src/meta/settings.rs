@@ -4,8 +4,8 @@ use crate::defaults::{
     ACKED_AHEAD_MAX, DEDUP_WINDOW_MS, LEASES_MAX, RECORD_MAX_BYTES, VISIBILITY_MS,
 };
 use crate::features::Feature;
-use crate::ids::TopicName;
-use crate::leases::{Backoff, Policy};
+use crate::ids::{TopicName, WallMs};
+use core::hash::Hasher;
 use serde::{Deserialize, Serialize};
 
 /// Calls a macro with one row a setting: help, names, stored type and default, type on the wire, unit of the flag.
@@ -121,27 +121,56 @@ impl Setting {
     }
 }
 
-impl super::Topic {
-    /// Whether its records are for its children alone. Without a child they wait, as in any topic.
-    #[must_use]
-    pub fn only_feeds(&self) -> bool {
-        self.settings.feed_only && !self.children.is_empty()
-    }
+/// How long a failed record waits: `min_ms` after its first delivery, and twice as long after each
+/// further one, up to `max_ms`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Backoff {
+    /// The shortest wait.
+    pub min_ms: u64,
+    /// The longest wait.
+    pub max_ms: u64,
+}
 
-    /// The settings that a lease table follows.
+impl Backoff {
+    /// The wait after a number of deliveries. `seed` moves it by up to a quarter within the two
+    /// bounds, so that records that failed together do not return together.
     #[must_use]
-    pub fn policy(&self) -> Policy {
-        let settings = &self.settings;
-        let fifo = self.queue.as_ref().filter(|_| settings.ordered);
-        Policy {
-            max_leases: settings.max_leases,
-            max_deliveries: settings.max_deliveries,
-            backoff: settings.retry_backoff,
-            ordered: settings.ordered,
-            runs: fifo.is_some(),
-            paused: settings.paused,
-            spent_by_receive: self.queue.is_some(),
-            queue_delay_ms: fifo.map(|queue| u64::from(queue.delay_s) * 1_000),
-        }
+    pub fn delay_ms(self, deliveries: u32, seed: u64) -> u64 {
+        let factor = 1_u64 << deliveries.saturating_sub(1).min(63);
+        let middle = self.min_ms.saturating_mul(factor).min(self.max_ms);
+        let low = (middle - middle / 4).max(self.min_ms);
+        let high = middle.saturating_add(middle / 4).min(self.max_ms);
+        // Fibonacci hashing spreads consecutive seeds evenly.
+        let fraction = u128::from(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        low + ((fraction * (u128::from(high.saturating_sub(low)) + 1)) >> 64) as u64
+    }
+}
+
+/// Which records with one dedup id are repeats of each other. By default, those with one key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Scope {
+    /// Their keys may differ.
+    pub across_keys: bool,
+    /// None that is accepted after this time repeats one that was accepted until then.
+    pub cleared: WallMs,
+}
+
+impl Scope {
+    /// Feeds a hasher with what makes a record's fingerprint.
+    pub fn hash_id(
+        self,
+        key: Option<&[u8]>,
+        id: &[u8],
+        accepted: WallMs,
+        hasher: &mut impl Hasher,
+    ) {
+        let key = key.filter(|_| !self.across_keys);
+        hasher.write_usize(
+            2 * key.map_or(0, |key| key.len() + 1) + usize::from(accepted > self.cleared),
+        );
+        hasher.write(key.unwrap_or_default());
+        hasher.write(id);
     }
 }

@@ -4,10 +4,16 @@
 //! change), because every applied version is handed to all shards; a state with parts that this release does not
 //! know is refused as a whole, not read without them (see [`Command`](crate::meta::Command)).
 
-use super::{Child, ChunkedList, ChunkedMap, TopicSettings, heritage::Recovery};
+pub(super) mod loads;
+
+use super::settings::Scope;
+use super::{ChunkedList, ChunkedMap, TopicSettings};
+use crate::defaults::{FREE_KEY_BYTES, LEAP_MS};
+use crate::features::Feature;
 use crate::ids::{
-    ClusterId, DeathGeneration, Epoch, HandoffId, MoveId, NodeId, NodeIncarnation, Offset,
-    PartitionIndex, PartitionKey, RaftIndex, TopicId, TopicName,
+    AttachEpoch, ClusterId, DeathGeneration, Epoch, HandoffId, MoveId, NodeId, NodeIncarnation,
+    Offset, PartitionIndex, PartitionKey, RaftIndex, RaftTerm, RecoveryId, TopicId, TopicName,
+    WallMs,
 };
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -214,8 +220,8 @@ pub struct MetaState {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub recoveries: Vec<Recovery>,
     /// Users and the creators of topics.
-    #[serde(default, skip_serializing_if = "crate::access::Access::is_empty")]
-    pub access: Arc<crate::access::Access>,
+    #[serde(default, skip_serializing_if = "super::users::Access::is_empty")]
+    pub access: Arc<super::users::Access>,
     /// Topics that hold as many bytes as their quota allows.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub at_quota: BTreeSet<TopicId>,
@@ -321,5 +327,120 @@ impl MetaState {
                     )
                 })
         })
+    }
+}
+
+impl MetaState {
+    /// The members that do not know a feature.
+    pub fn holding_back(&self, feature: Feature) -> impl Iterator<Item = &Arc<Member>> {
+        let members = self.members.values();
+        members.filter(move |member| !feature.is_known_to(&member.version))
+    }
+
+    /// Whether every member knows a feature.
+    #[must_use]
+    pub fn all_know(&self, feature: Feature) -> bool {
+        self.holding_back(feature).next().is_none()
+    }
+}
+
+impl Topic {
+    /// Whether its records are for its children alone. Without a child they wait, as in any topic.
+    #[must_use]
+    pub fn only_feeds(&self) -> bool {
+        self.settings.feed_only && !self.children.is_empty()
+    }
+}
+
+/// How a child is to be attached.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Attachment {
+    /// The topic that feeds it.
+    pub parent: TopicId,
+    /// How long each record is held back; 0 for not at all.
+    pub delay_ms: u64,
+    /// When it was asked for.
+    pub at: WallMs,
+    /// Epoch and high-watermark of each partition, where its owner answered. They are asked for before the command is
+    /// proposed, so it does not matter when an owner applies it. Empty: the child gets all that the parent holds.
+    pub tails: Vec<Option<(Epoch, Offset)>>,
+}
+
+/// A topic that is attached to a parent.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Child {
+    /// Which.
+    pub topic: TopicId,
+    /// Identity of this attachment.
+    pub epoch: AttachEpoch,
+    /// How long each record is held back; 0 for not at all.
+    pub delay_ms: u64,
+    /// When it was attached.
+    pub attached: WallMs,
+    /// See [`Self::begin`].
+    pub begins: Vec<Option<Offset>>,
+}
+
+impl Child {
+    /// Where it begins in a partition of the parent, unless that one's owner did not answer.
+    #[must_use]
+    pub fn begin(&self, partition: PartitionIndex) -> Option<Offset> {
+        self.begins
+            .get(partition.0 as usize)
+            .copied()
+            .unwrap_or(Some(Offset(0)))
+    }
+
+    /// It is owed no record that was stored before this time, on any clock that agrees with the cluster's.
+    #[must_use]
+    pub fn owed_since(&self) -> WallMs {
+        if self.begins.is_empty() {
+            WallMs(0)
+        } else {
+            WallMs(self.attached.0.saturating_sub(LEAP_MS))
+        }
+    }
+}
+
+/// Position in the log, in the order in which Raft compares logs.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct LogPoint {
+    /// Term of the entry.
+    pub term: RaftTerm,
+    /// Its index.
+    pub index: RaftIndex,
+}
+
+/// A lost quorum that was replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Recovery {
+    /// Which one.
+    pub id: RecoveryId,
+    /// Last entry of the log that the cluster goes on with.
+    pub kept: LogPoint,
+}
+
+impl Topic {
+    /// Which of its records are repeats of each other.
+    #[must_use]
+    pub fn dedup_scope(&self) -> Scope {
+        self.queue
+            .as_ref()
+            .map(|queue| queue.dedup)
+            .unwrap_or_default()
+    }
+
+    /// The bytes of a record that [`TopicSettings::max_record_bytes`] limits.
+    #[must_use]
+    pub const fn limited_bytes(&self, key_bytes: usize, value_bytes: usize) -> usize {
+        match self.queue.is_some() && key_bytes <= FREE_KEY_BYTES {
+            true => value_bytes,
+            false => key_bytes + value_bytes,
+        }
     }
 }

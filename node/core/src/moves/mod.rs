@@ -12,6 +12,7 @@ pub mod source;
 pub mod steering;
 pub mod target;
 
+pub use crate::routing::Steer;
 pub use convergence::CatchUpLimits;
 pub use lease::MoveLease;
 pub use owner_watch::OwnerWatch;
@@ -19,7 +20,7 @@ pub use source::{
     AckRefusal, AppendRefusal, SourceEffect, SourceInput, SourcePartition, SourceRefusal,
     StopReason,
 };
-pub use steering::{Steer, Steering};
+pub use steering::Steering;
 pub use target::{FoundInstalled, MoveOutcome, TargetEffect, TargetInput, TargetMove};
 
 #[cfg(test)]

@@ -5,16 +5,7 @@
 
 use crate::defaults::{STEER_KEYED_MS, STEER_MS};
 use crate::ids::MonoMs;
-
-/// The records to divert from a partition. Records addressed to that specific partition are never
-/// diverted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Steer {
-    /// Records without a key. Dispatched records wait in their WALs.
-    Unkeyed,
-    /// Records with a key as well.
-    All,
-}
+use crate::routing::Steer;
 
 /// The steering of one catch-up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

@@ -2,7 +2,6 @@
 //!
 //! Invariants: a record that carries nothing has no bytes here; reading any bytes ends without a panic.
 
-use super::rules::OWN_PREFIX;
 use crate::ids::WallMs;
 use alloc::vec::Vec;
 use core::fmt;
@@ -15,6 +14,8 @@ const HAS_ACCEPTED: u8 = 8;
 /// What a header takes in a Cap'n Proto message beside its name and value. Counting it keeps a batch of tiny
 /// headers within the size of a message.
 pub(super) const HEADER_COST_BYTES: usize = 32;
+/// Headers whose names begin with this are written by Narad.
+pub const OWN_PREFIX: &str = "narad.";
 
 /// A header's name and value, before anybody has checked that the name is text.
 type RawHeader<'a> = (&'a [u8], &'a [u8]);

@@ -1,14 +1,11 @@
 //! The bounds of a record's extras, which the accepting node checks.
 
-use super::extras::{ExtrasRef, HEADER_COST_BYTES};
-use crate::fanout::DELAY_MAX_MS;
+use super::extras::{ExtrasRef, HEADER_COST_BYTES, OWN_PREFIX};
+use crate::defaults::{DELAY_MAX_MS, LEAP_MS};
 use crate::ids::WallMs;
-use crate::retention::LEAP_MS;
 use alloc::string::String;
 use core::fmt;
 
-/// Headers whose names begin with this are written by Narad.
-pub const OWN_PREFIX: &str = "narad.";
 /// A producer's headers, and the bytes of their names and values: what other queues allow, or more.
 const HEADERS_MAX: (usize, usize) = (64, 64 << 10);
 /// Narad's own come on top, so that every record can become a dead letter.

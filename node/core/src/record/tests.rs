@@ -1,7 +1,7 @@
 //! Tests of extras: their bytes, their bounds and the story of a dead letter.
 
 use super::*;
-use crate::fanout::DELAY_MAX_MS;
+use crate::defaults::DELAY_MAX_MS;
 use crate::ids::{Offset, PartitionIndex};
 use alloc::string::{String, ToString};
 use alloc::{format, vec};

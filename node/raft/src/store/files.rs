@@ -2,8 +2,9 @@
 
 use super::error::StoreError;
 use crate::limits::{FULL_DISK_PAUSE, FULL_DISK_TRIES};
-use glommio::io::{BufferedFile, Directory};
+use glommio::io::{BufferedFile, Directory, OpenOptions};
 use std::cell::Cell;
+use std::fs;
 use std::io;
 use std::path::Path;
 use std::rc::Rc;
@@ -76,4 +77,22 @@ pub(super) async fn write_all(
         bytes = rest[written..].to_vec();
     }
     Ok(())
+}
+
+/// Syncs the directory that holds `path`.
+pub(super) fn sync_parent(path: &Path) -> Result<(), StoreError> {
+    let dir = path.parent().expect("a file in a directory");
+    fs::File::open(dir)
+        .and_then(|file| file.sync_all())
+        .map_err(StoreError::io(dir, "sync the directory"))
+}
+
+pub(super) async fn open_file(path: &Path) -> Result<BufferedFile, StoreError> {
+    let file = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create(true)
+        .buffered_open(path)
+        .await;
+    file.map_err(StoreError::io(path, "open"))
 }

@@ -5,6 +5,7 @@
 //! durable is an error and changes nothing.
 
 use super::error::StoreError;
+use super::files::sync_parent;
 use super::frame::{self, HeaderError, ScanEnd, SegmentHeader};
 use super::slots;
 use super::snapshot;
@@ -57,14 +58,6 @@ pub struct Recovered {
 /// Path of the segment that starts at `first_index`.
 pub(super) fn segment_path(dir: &Path, first_index: u64) -> PathBuf {
     dir.join(format!("{SEGMENT_PREFIX}{first_index:020}{SEGMENT_SUFFIX}"))
-}
-
-/// Syncs the directory that holds `path`.
-pub(super) fn sync_parent(path: &Path) -> Result<(), StoreError> {
-    let dir = path.parent().expect("a file in a directory");
-    fs::File::open(dir)
-        .and_then(|file| file.sync_all())
-        .map_err(StoreError::io(dir, "sync the directory"))
 }
 
 fn create_dirs(dir: &Path) -> Result<(), StoreError> {

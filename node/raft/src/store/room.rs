@@ -4,7 +4,7 @@
 //! behind the entries before them, so an entry that waited for room would hold them up.
 
 use super::error::StoreError;
-use super::segments::open_file;
+use super::files::open_file;
 use crate::limits::{MAX_ENTRY_BYTES, MAX_MESSAGE_BYTES, SEGMENT_BYTES};
 use std::cell::Cell;
 use std::path::{Path, PathBuf};

@@ -5,14 +5,14 @@
 //! synced, so that a crash never leaves a hole.
 
 use super::error::StoreError;
-use super::files::{Closing, sync_dir, wait_for_room, write_all};
+use super::files::{Closing, open_file, sync_dir, wait_for_room, write_all};
 use super::frame::{self, SegmentHeader};
 use super::memory::{Encoded, Place};
 use super::recover::{FoundSegment, segment_path};
 use super::room::Room;
 use super::writer::{self, Writer};
 use crate::limits::SEGMENT_BYTES;
-use glommio::io::{BufferedFile, OpenOptions};
+use glommio::io::BufferedFile;
 use rand::Rng;
 use std::collections::VecDeque;
 use std::fs::File;
@@ -73,16 +73,6 @@ pub(super) struct Segments {
     closing: Closing,
     writer: Writer,
     pub(super) room: Rc<Room>,
-}
-
-pub(super) async fn open_file(path: &Path) -> Result<BufferedFile, StoreError> {
-    let file = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .buffered_open(path)
-        .await;
-    file.map_err(StoreError::io(path, "open"))
 }
 
 async fn remove(segment: Segment, dir: &Path) -> Result<(), StoreError> {

@@ -81,7 +81,7 @@ pub(super) fn write_blocking<T: Serialize>(
             .map_err(StoreError::io(path, "write"))?;
         file.sync_all().map_err(StoreError::io(path, "sync"))?;
     }
-    super::recover::sync_parent(path)
+    super::files::sync_parent(path)
 }
 
 fn encode<T: Serialize>(path: &Path, sequence: u64, value: &T) -> Result<Vec<u8>, StoreError> {

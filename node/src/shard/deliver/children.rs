@@ -5,36 +5,21 @@
 
 use crate::clock::wall_ms;
 use crate::shard::Shard;
-use crate::shard::deliver::feeder::{self, Progress};
+use crate::shard::deliver::feeder;
 use crate::shard::limits::{FEEDS_MAX, FEEDS_PER_CHILD};
 use crate::shard::partition::Partition;
+use crate::shard::partition::feeders::{FeederHandle, Progress};
 use crate::task;
 use futures::FutureExt;
-use futures::future::{AbortHandle, abortable};
+use futures::future::abortable;
 use narad_core::fanout::{self, Lag};
 use narad_core::ids::{AttachEpoch, TopicId};
 use narad_core::meta::{MetaState, Topic};
 use narad_storage::{Log, Pin, StorageError};
-use narad_wire::error::{ErrorCode, WireFault};
 use std::cell::RefCell;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::rc::{Rc, Weak};
 use tokio::sync::Semaphore;
-
-/// The feeders of one partition.
-pub(in crate::shard) type Feeders = RefCell<BTreeMap<AttachEpoch, FeederHandle>>;
-
-/// Stops its feeder on drop.
-pub(in crate::shard) struct FeederHandle {
-    progress: Rc<Progress>,
-    stop: AbortHandle,
-}
-
-impl Drop for FeederHandle {
-    fn drop(&mut self) {
-        self.stop.abort();
-    }
-}
 
 /// Bounds the batches that a shard has in flight to children.
 pub(in crate::shard) struct FeedPermits {
@@ -62,21 +47,6 @@ impl FeedPermits {
                 by_child.insert(child, Rc::downgrade(&permits));
                 permits
             })
-    }
-}
-
-/// Refuses clients' records for a delay child.
-pub(in crate::shard) fn check_produce(state: &MetaState, topic: &Topic) -> Result<(), WireFault> {
-    match state.feeding(topic) {
-        Some((parent, child)) if child.delay_ms > 0 => {
-            let message = format!(
-                "{} is a delay child: a record produced to it would not be delayed",
-                topic.name
-            );
-            Err(WireFault::new(ErrorCode::Refused, message)
-                .hint(format!("produce to its parent {}", parent.name)))
-        }
-        _ => Ok(()),
     }
 }
 

@@ -6,11 +6,11 @@
 //! this, for which no delivery waits.
 
 use crate::clock::{mono_ms, wall_ms};
-use crate::shard::Shard;
 use crate::shard::limits::{DEAD_LETTER_BATCH, RECONCILE_RETRY_MS, SALVAGE_BYTES};
 use crate::shard::partition::Partition;
-use crate::shard::produce::{Placed, store};
-use crate::shard::upkeep::pause;
+use crate::shard::placed::Placed;
+use crate::shard::produce::store;
+use crate::shard::{Shard, pause};
 use crate::task;
 use futures::future::select;
 use narad_core::features::Feature;
@@ -37,7 +37,11 @@ enum Obstacle {
 
 impl Shard {
     /// Starts the partition's task if spent records are due.
-    pub(super) fn start_dead_letters(self: &Rc<Self>, partition: &Rc<Partition>, now: MonoMs) {
+    pub(in crate::shard) fn start_dead_letters(
+        self: &Rc<Self>,
+        partition: &Rc<Partition>,
+        now: MonoMs,
+    ) {
         let due = partition.leases.borrow().next_spent();
         if due.is_some_and(|due| due <= now) && !partition.moves_spent.replace(true) {
             let work = self.clone().move_all_spent(Rc::downgrade(partition));

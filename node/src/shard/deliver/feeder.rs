@@ -13,6 +13,7 @@ use crate::shard::limits::{
     FEED_SENDS_MAX, RECONCILE_RETRY_MS,
 };
 use crate::shard::partition::Partition;
+use crate::shard::partition::feeders::Progress;
 use futures::{StreamExt, future::select, stream};
 use glommio::timer::sleep;
 use narad_core::fanout::{self, Cursor, Schedule, Spread};
@@ -21,25 +22,12 @@ use narad_core::meta::Child;
 use narad_core::record::Extras;
 use narad_storage::{StorageError, StoredRecord};
 use narad_wire::error::WireError;
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::{Notify, Semaphore};
-
-/// The state that a feeder shares with its partition.
-#[derive(Default)]
-pub(super) struct Progress {
-    /// When the record at the cursor is due, once it has been read.
-    pub(super) due: Cell<Option<WallMs>>,
-    /// With a delay: the end of the records that are due, as last found.
-    pub(super) due_below: Cell<Option<Offset>>,
-    pub(super) dropped: Cell<u64>,
-    /// Notified when retention has deleted segments.
-    pub(super) retained: Notify,
-}
+use tokio::sync::Semaphore;
 
 /// Why a batch is tried again.
 #[derive(Debug, thiserror::Error)]

@@ -9,12 +9,12 @@ use crate::clock::{mono_ms, wall_ms};
 use crate::faults;
 use crate::messages::{Answer, Delivered, LeaseRef, LeaseRequest, Settle};
 use crate::shard::Shard;
-use crate::shard::deliver::read_failures::{is_unreadable, unreadable};
-use crate::shard::deliver::scheduling::due_time;
 use crate::shard::limits::{
     DEAD_LETTER_WAIT_MS, PARK_MIN_MS, PARK_SLICE_MS, RECONCILE_RETRY_MS, SIFT_MS,
 };
 use crate::shard::partition::Partition;
+use crate::shard::partition::read_failures::{is_unreadable, unreadable};
+use crate::shard::partition::scheduling::due_time;
 use futures::FutureExt;
 use narad_core::consumers::Holder;
 use narad_core::ids::{MonoMs, Offset, TopicId, WallMs};

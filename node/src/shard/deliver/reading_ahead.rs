@@ -6,9 +6,9 @@
 //!
 //! Invariants: the partition's lock for deliveries is held for each read, so keys are indexed without a gap.
 
-use super::scheduling::due_time;
 use crate::shard::limits::{INDEX_RECORDS, SALVAGE_BYTES, SENT_SLACK_MS, SIFT_RECORDS};
 use crate::shard::partition::Partition;
+use crate::shard::partition::scheduling::due_time;
 use crate::task;
 use narad_core::ids::{Offset, WallMs};
 use narad_core::routing;

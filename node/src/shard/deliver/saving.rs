@@ -4,10 +4,9 @@
 //! saves run concurrently, so one partition's slow write does not delay the rest of its round; the
 //! log's frontier follows the acks and never runs ahead of them.
 
-use crate::shard::Shard;
 use crate::shard::limits::{FLUSHES_AT_ONCE, FRONTIER_FLUSH_MS, SAVES_PER_ROUND};
 use crate::shard::partition::Partition;
-use crate::shard::upkeep::pause;
+use crate::shard::{Shard, pause};
 use futures::stream::{self, StreamExt};
 use narad_core::leases::Follower;
 use narad_storage::StorageError;

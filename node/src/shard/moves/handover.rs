@@ -7,8 +7,7 @@
 use crate::clock::mono_ms;
 use crate::shard::limits::{FOLLOW_UPDATES_MAX, HANDOVER_PAUSE_MS, PEER_CALL_MS, SETTLE_WAIT_MS};
 use crate::shard::partition::Partition;
-use crate::shard::upkeep::pause;
-use crate::shard::{Shard, peers};
+use crate::shard::{Shard, pause, peers};
 use narad_core::defaults::HANDOVER_WAIT_MS;
 use narad_core::features::Feature;
 use narad_core::ids::{CopyId, NodeId, Offset, PartitionKey};

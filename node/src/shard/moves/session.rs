@@ -8,50 +8,19 @@ use crate::clock::mono_ms;
 use crate::faults;
 use crate::messages::{Answer, CaptureView, Rechecked, SessionView};
 use crate::shard::partition::Partition;
+use crate::shard::partition::sessions::{FreezeCall, OpenSession};
 use narad_core::features::Feature;
 use narad_core::ids::{Epoch, HandoffId, MoveId, NodeId};
 use narad_core::leases::Run;
 use narad_core::manifest::{Manifest, SegmentId, SegmentState};
 use narad_core::meta::{Command, Reply};
 use narad_core::moves::{SourceEffect, SourceInput, SourceRefusal, Steer};
-use narad_storage::Pin;
 use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
 use std::time::Instant;
 
 /// Freeze calls that may wait for one capture. The target repeats its call when an answer is lost.
 const FREEZE_CALLS_MAX: usize = 16;
-
-/// The open session and the calls that wait for a capture.
-#[derive(Default)]
-pub(crate) struct Sessions {
-    open: Option<OpenSession>,
-    freezes: Vec<FreezeCall>,
-    settle_us: u64,
-}
-
-impl Sessions {
-    /// The token of the open session.
-    pub(super) fn token(&self) -> Option<u64> {
-        self.open.as_ref().map(|open| open.token)
-    }
-
-    /// Whether no session is open and no freeze call waits.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.open.is_none() && self.freezes.is_empty()
-    }
-}
-
-struct OpenSession {
-    move_id: MoveId,
-    token: u64,
-    _floor: Pin,
-}
-
-struct FreezeCall {
-    handoff_id: HandoffId,
-    answer: Answer<Result<CaptureView, WireFault>>,
-}
 
 /// The call that waits for the answer to the current input.
 enum Caller {

@@ -4,12 +4,13 @@
 //! under another partition; sends, reads and barriers run in tasks of their own, so one that hangs
 //! delays no other.
 
+mod send;
+
 use crate::clock::mono_ms;
 use crate::shard::Shard;
 use crate::shard::limits::{
     AGES_MAX, DISPATCH_READ_BYTES, DISPATCH_WINDOW_BYTES, PARK_SLICE_MS, WAL_CHECKPOINT_MS,
 };
-use crate::shard::produce::send;
 use crate::task;
 use futures::FutureExt;
 use narad_core::dispatch::{Dispatch, DispatchEffect, DispatchInput, Entry};

@@ -6,9 +6,8 @@
 use crate::clock::{mono_ms, wall_ms};
 use crate::faults::refusal;
 use crate::lookup::{lookup, require};
-use crate::shard::Shard;
 use crate::shard::limits::{CLOCK_WAIT_MS, RECONCILE_RETRY_MS};
-use crate::shard::upkeep::pause;
+use crate::shard::{Shard, pause};
 use narad_core::features::Feature;
 use narad_core::ids::PartitionKey;
 use narad_core::leases::Clock;

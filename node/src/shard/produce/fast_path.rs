@@ -7,7 +7,8 @@ use crate::clock::wall_ms;
 use crate::messages::Appended;
 use crate::shard::Shard;
 use crate::shard::limits::PUT_BYTES;
-use crate::shard::produce::placement::{Placed, record_metrics};
+use crate::shard::placed::Placed;
+use crate::shard::produce::placement::record_metrics;
 use crate::shard::produce::timestamps;
 use narad_core::ids::{PartitionIndex, PartitionKey};
 use narad_core::meta::{MetaState, Topic};
@@ -57,7 +58,7 @@ pub(crate) async fn try_append(
 /// The topic, if it takes each of these batches as it is.
 pub(super) fn taker<'a>(state: &'a MetaState, name: &str, batches: &[Batch]) -> Option<&'a Topic> {
     let topic = state.topics.get(state.names.get(name)?)?;
-    crate::shard::deliver::children::check_produce(state, topic).ok()?;
+    crate::shard::produce::placement::check_produce(state, topic).ok()?;
     let (settings, now) = (&topic.settings, wall_ms());
     let fits = |batch: &Batch| {
         let (earliest, latest) = batch.times();

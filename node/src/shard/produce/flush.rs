@@ -4,11 +4,10 @@
 
 use crate::clock::mono_ms;
 use crate::faults;
-use crate::shard::Shard;
 use crate::shard::limits::{
     ACCEPTED_WAIT_MS, DISPATCH_READ_BYTES, INGRESS_POLL_MS, INGRESS_WAIT_MS,
 };
-use crate::shard::upkeep::pause;
+use crate::shard::{Shard, pause};
 use narad_core::dispatch::READ_MAX;
 use narad_core::ids::{MonoMs, TopicId, WalSeq};
 use narad_storage::{StorageError, Wal};

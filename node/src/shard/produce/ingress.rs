@@ -10,7 +10,7 @@ use crate::messages::ShardSummary;
 use crate::shard::Shard;
 use crate::shard::limits::{FORWARD_HOPS_MAX, FORWARDS_MAX, PEER_APPEND_MS};
 use crate::shard::peers;
-use crate::shard::produce::Placed;
+use crate::shard::placed::Placed;
 use narad_core::ids::{PartitionIndex, WalSeq};
 use narad_core::meta::Member;
 use narad_storage::{AppendError, Record, WalEntry};

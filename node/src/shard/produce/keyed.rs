@@ -4,10 +4,11 @@
 //! this node, nothing is appended and the calls are returned as they came.
 
 use super::fast_path::taker;
-use super::placement::{Placed, append_to, record_metrics, store, stored_bytes};
+use super::placement::{append_to, record_metrics, store, stored_bytes};
 use crate::context::NodeContext;
 use crate::messages::AppendFailure;
 use crate::shard::Shard;
+use crate::shard::placed::Placed;
 use futures::future::join_all;
 use narad_core::ids::{PartitionIndex, PartitionKey};
 use narad_core::meta::{MetaState, Topic};

@@ -4,25 +4,22 @@
 //! meet in `rounds`, which `keyed` appends. Every other batch goes
 //! through `placement`, which appends to this node's partitions and passes the remaining records to
 //! `ingress`. All paths check record times with `timestamps`, and `extras` admits headers and due times.
-//! `ordered` takes the records of an ordered topic to their owners instead, and `dedup` drops repeats there.
+//! `placement::ordered` takes the records of an ordered topic to their owners instead.
 //!
 //! `ingress` writes to the shard's ingress WAL, or forwards to another node while this one is
 //! leaving. `wals` opens and recovers the WALs and runs a `dispatcher` for each, which drains its
-//! WAL to the partitions' owners through `send`.
+//! WAL to the partitions' owners.
 
-pub(super) mod dedup;
 mod dispatcher;
 mod extras;
 pub(crate) mod fast_path;
 mod flush;
 mod ingress;
 pub(crate) mod keyed;
-mod ordered;
 mod placement;
 pub(crate) mod rounds;
-mod send;
 mod timestamps;
 pub(super) mod wals;
 
 pub(super) use placement::store;
-pub(crate) use placement::{Placed, Terms, produce};
+pub(crate) use placement::{Terms, produce};

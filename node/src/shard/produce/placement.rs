@@ -6,6 +6,8 @@
 //! changed owner before the ack; a write with an unknown outcome is reported as unknown. The caller
 //! runs [`produce`] in a task of its own.
 
+mod ordered;
+
 use crate::clock::{mono_ms, wall_ms};
 use crate::faults;
 use crate::lookup::lookup_for;
@@ -13,52 +15,20 @@ use crate::messages::{AppendFailure, Appended, ShardRequest};
 use crate::metrics::{ProduceLabel, ProduceOutcome};
 use crate::shard::Shard;
 use crate::shard::limits::{PUT_BYTES, REROUTES_MAX};
-use crate::shard::produce::{extras, ordered, timestamps};
+use crate::shard::placed::Placed;
+use crate::shard::produce::{extras, timestamps};
 use futures::future::join_all;
-use narad_core::dedup::Slot;
-use narad_core::ids::{Offset, PartitionIndex, PartitionKey, TopicId, WalSeq, WallMs};
+use narad_core::ids::{PartitionIndex, PartitionKey, TopicId, WalSeq, WallMs};
 use narad_core::leases::Clock;
-use narad_core::meta::Topic;
+use narad_core::meta::{MetaState, Topic};
 use narad_core::record::Sender;
 use narad_core::routing::{Affinity, Route, partition_of};
 use narad_storage::{Batch, Record, WalEntry};
-use narad_wire::error::WireFault;
+use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::limits::BATCH_MAX_RECORDS;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Instant;
-
-/// The outcome of producing one record.
-#[derive(Clone, Debug)]
-pub(crate) enum Placed {
-    /// Appended to a partition.
-    Committed {
-        partition: PartitionIndex,
-        offset: Offset,
-        /// It is a repeat of the record there.
-        is_duplicate: bool,
-    },
-    /// Durable in the ingress WAL; delivered to its partition's owner later.
-    Accepted,
-    /// Not stored, or not known to be. Boxed to keep outcomes small: every record has one, and
-    /// refusals are rare.
-    Refused(Box<WireFault>),
-}
-
-impl Placed {
-    /// The outcome of the record at this index in an append.
-    pub(super) fn of(partition: PartitionIndex, appended: &Appended, index: usize) -> Self {
-        let Slot {
-            offset,
-            is_duplicate,
-        } = appended.slot(index);
-        Self::Committed {
-            partition,
-            offset,
-            is_duplicate,
-        }
-    }
-}
 
 /// A record with its index in the call.
 pub(super) type Item = (usize, Record);
@@ -99,7 +69,7 @@ pub(crate) async fn produce(
     let (began, named, hops) = (Instant::now(), terms.named, terms.hops);
     let topic = lookup_for(&shard.ctx, name, named).await?;
     if hops == 0 {
-        crate::shard::deliver::children::check_produce(&shard.ctx.state(), &topic)?;
+        check_produce(&shard.ctx.state(), &topic)?;
     }
     if let Some(index) = named
         && index.0 as usize >= topic.partitions.len()
@@ -502,6 +472,21 @@ impl Shard {
             for_wal.push((index, entry));
         }
         (local.into_values().collect(), for_wal)
+    }
+}
+
+/// Refuses clients' records for a delay child.
+pub(in crate::shard) fn check_produce(state: &MetaState, topic: &Topic) -> Result<(), WireFault> {
+    match state.feeding(topic) {
+        Some((parent, child)) if child.delay_ms > 0 => {
+            let message = format!(
+                "{} is a delay child: a record produced to it would not be delayed",
+                topic.name
+            );
+            Err(WireFault::new(ErrorCode::Refused, message)
+                .hint(format!("produce to its parent {}", parent.name)))
+        }
+        _ => Ok(()),
     }
 }
 

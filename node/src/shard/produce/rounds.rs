@@ -8,10 +8,11 @@
 
 use super::fast_path::taker;
 use super::keyed::{self, Keyed};
-use super::placement::{Placed, Terms, produce};
+use super::placement::{Terms, produce};
 use crate::faults;
 use crate::shard::Shard;
 use crate::shard::limits::{PUT_BYTES, ROUND_WAIT_MS};
+use crate::shard::placed::Placed;
 use crate::task;
 use futures::channel::oneshot;
 use futures::future::{Either, select};

@@ -5,10 +5,9 @@
 //! never open twice.
 
 use crate::context::NodeContext;
-use crate::shard::Shard;
-use crate::shard::lifecycle::ShardError;
 use crate::shard::limits::WAL_REPAIR_MS;
 use crate::shard::produce::dispatcher::Dispatcher;
+use crate::shard::{Shard, ShardError};
 use narad_core::defaults::WAL_CAP_PERCENT;
 use narad_core::ids::{MonoMs, NodeId, ShardIndex, WalSeq};
 use narad_storage::{StorageError, Wal, WalOptions};

@@ -4,8 +4,8 @@
 use crate::clock::wall_ms;
 use crate::metrics::Depth;
 use crate::shard::Shard;
-use crate::shard::deliver::scheduling::due_time;
 use crate::shard::partition::Partition;
+use crate::shard::partition::scheduling::due_time;
 use narad_core::ids::{Offset, TopicId};
 use narad_core::retention::Retention;
 use narad_wire::client::PartitionView;

@@ -5,7 +5,7 @@
 
 use crate::clock::mono_ms;
 use crate::messages::PartitionStat;
-use crate::shard::state::{Shard, Slot, SlotState};
+use crate::shard::{Shard, Slot, SlotState};
 use narad_core::ids::{CopyId, PartitionKey, TopicId};
 use narad_core::reclaim::has_log;
 use narad_core::retention::Retention;

@@ -3,9 +3,8 @@
 //!
 //! Invariants: an idle node does no work once everything is released.
 
-use crate::shard::Shard;
 use crate::shard::limits::{FILES_PAUSE_MS, IDLE_TICK_MS};
-use crate::shard::upkeep::pause;
+use crate::shard::{Shard, pause};
 use narad_core::ids::CopyId;
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -19,9 +19,3 @@ pub(super) mod retention;
 pub(super) mod scrub;
 pub(super) mod timers;
 pub(super) mod trim;
-
-use std::time::Duration;
-
-pub(crate) async fn pause(ms: u64) {
-    glommio::timer::sleep(Duration::from_millis(ms)).await;
-}

@@ -10,27 +10,9 @@ use futures::FutureExt;
 use narad_core::ids::PartitionKey;
 use narad_core::meta::MetaState;
 use narad_storage::layout;
-use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::Notify;
-
-/// Partitions to reconcile because of a local event rather than a metadata change.
-#[derive(Default)]
-pub(crate) struct ReconcileQueue {
-    keys: RefCell<BTreeSet<PartitionKey>>,
-    woken: Notify,
-}
-
-impl ReconcileQueue {
-    /// Queues a partition and wakes the loop.
-    pub(crate) fn add(&self, key: PartitionKey) {
-        self.keys.borrow_mut().insert(key);
-        self.woken.notify_one();
-    }
-}
 
 /// Runs until the node stops.
 pub(crate) async fn run(shard: Rc<Shard>) {

@@ -5,10 +5,9 @@
 
 use crate::barrier::Barrier;
 use crate::lookup::short_barrier;
-use crate::shard::Shard;
 use crate::shard::limits::RETENTION_TICK_MS;
 use crate::shard::partition::Partition;
-use crate::shard::upkeep::pause;
+use crate::shard::{Shard, pause};
 use narad_core::ids::{Offset, WallMs};
 use narad_core::meta::Topic;
 use narad_core::retention::expired_before;

@@ -3,10 +3,9 @@
 //! Invariants: the scrub stays below the configured rate and reads one partition at a time; it
 //! does not keep a closed partition alive.
 
-use crate::shard::Shard;
 use crate::shard::limits::{SCRUB_CHECK_MS, SCRUB_FIRST_MS, SCRUB_PAUSE_MS};
 use crate::shard::partition::Partition;
-use crate::shard::upkeep::pause;
+use crate::shard::{Shard, pause};
 use futures::future::{Either, select};
 use narad_core::ids::CopyId;
 use narad_storage::StorageError;

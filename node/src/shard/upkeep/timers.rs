@@ -1,8 +1,7 @@
 //! A shard's periodic task that expires freezes.
 
-use crate::shard::Shard;
 use crate::shard::limits::SOURCE_TICK_MS;
-use crate::shard::upkeep::pause;
+use crate::shard::{Shard, pause};
 use std::rc::Rc;
 
 /// Ticks the source state machines of moving partitions, and the stall detector.

@@ -1,7 +1,7 @@
 //! Attaching, detaching and growing.
 
 use super::*;
-use crate::fanout::{CHILDREN_MAX, DELAY_MAX_MS, RETENTION_MARGIN_MS};
+use crate::defaults::{CHILDREN_MAX, DELAY_MAX_MS, RETENTION_MARGIN_MS};
 use crate::reclaim::{StagingFate, Standing, staging_fate, standing};
 use alloc::vec;
 

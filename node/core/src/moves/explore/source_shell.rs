@@ -1,23 +1,11 @@
 //! The owner's shell of a walk: appends in flight, settling, answers to Freeze calls.
 
-use super::world::{Copy, World, manifest};
-use crate::ids::{HandoffId, MonoMs};
+use super::world::{Copy, Source, World, manifest};
+use crate::ids::MonoMs;
 use crate::meta::{Command, Reply};
 use crate::moves::source::{SourceEffect, SourceInput, SourcePartition};
 use crate::moves::target::TargetInput;
 use alloc::vec::Vec;
-
-pub(super) struct Source {
-    pub(super) side: SourcePartition,
-    inflight: Vec<u64>,
-    settling: Option<HandoffId>,
-}
-
-impl Source {
-    pub(super) fn busy(&self) -> bool {
-        !self.inflight.is_empty()
-    }
-}
 
 impl World {
     fn copy_mut(&mut self, at: usize) -> Option<&mut Copy> {

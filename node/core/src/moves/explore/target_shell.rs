@@ -1,7 +1,7 @@
 //! The target's shell of a walk, which performs the worker's effects and injects faults.
 
 use super::calls::usize_of;
-use super::world::{Copy, Staging, World, segment};
+use super::world::{Copy, Staging, Worker, World, segment};
 use crate::defaults::FORCE_PROMOTE_AFTER_MS;
 use crate::ids::{CopyId, DeathGeneration, HandoffId, MonoMs, Offset, RaftIndex};
 use crate::meta::{Assignment, MemberStatus, Reply};
@@ -9,13 +9,6 @@ use crate::moves::source::SourceInput;
 use crate::moves::target::{
     Confirmed, FoundInstalled, OwnerLiveness, ProposeOutcome, TargetEffect, TargetInput, TargetMove,
 };
-
-pub(super) struct Worker {
-    pub(super) machine: TargetMove,
-    pending: Option<TargetEffect>,
-    due: MonoMs,
-    interrupted: bool,
-}
 
 impl World {
     /// Passes applied metadata to the running worker, or starts the worker that the metadata calls

@@ -2,22 +2,19 @@
 
 use crate::defaults::{DEAD_AFTER_MS, FORCE_PROMOTE_AFTER_MS, MOVE_LEASE_MS};
 use crate::ids::{
-    CopyId, Epoch, MonoMs, MoveId, NodeId, NodeIncarnation, Offset, PartitionIndex, PartitionKey,
-    RaftIndex, TopicId, TopicName,
+    CopyId, Epoch, HandoffId, MonoMs, MoveId, NodeId, NodeIncarnation, Offset, PartitionIndex,
+    PartitionKey, RaftIndex, TopicId, TopicName,
 };
 use crate::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use crate::meta::{Assignment, Command, EpochEnd, MemberStatus, MetaState, Reply, TopicSettings};
 use crate::moves::lease::MoveLease;
-use crate::moves::source::SourceInput;
-use crate::moves::target::SourceReport;
+use crate::moves::source::{SourceInput, SourcePartition};
+use crate::moves::target::{SourceReport, TargetEffect, TargetMove};
 use crate::testing::Rng;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::vec;
 use alloc::vec::Vec;
-
-use super::source_shell::Source;
-use super::target_shell::Worker;
 
 /// A copy on a disk; all its records are durable.
 #[derive(Clone, Debug, Default)]
@@ -483,4 +480,23 @@ impl World {
             epoch,
         }
     }
+}
+
+pub(super) struct Source {
+    pub(super) side: SourcePartition,
+    pub(super) inflight: Vec<u64>,
+    pub(super) settling: Option<HandoffId>,
+}
+
+impl Source {
+    pub(super) fn busy(&self) -> bool {
+        !self.inflight.is_empty()
+    }
+}
+
+pub(super) struct Worker {
+    pub(super) machine: TargetMove,
+    pub(super) pending: Option<TargetEffect>,
+    pub(super) due: MonoMs,
+    pub(super) interrupted: bool,
 }

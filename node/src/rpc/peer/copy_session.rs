@@ -1,6 +1,6 @@
 //! The owner's side of a copy session on the wire. Each call goes to the shard of its partition.
 
-use super::peer::PeerServer;
+use super::PeerServer;
 use crate::faults::node_id;
 use crate::messages::{SessionView, ShardRequest};
 use crate::methods::Handled;
@@ -13,7 +13,7 @@ use narad_wire::convert::{
     write_ranges,
 };
 
-pub(super) async fn open(
+pub(in crate::rpc) async fn open(
     server: &PeerServer,
     params: peer::OpenCopyParams,
     results: &mut peer::OpenCopyResults,
@@ -34,7 +34,7 @@ pub(super) async fn open(
     Ok(())
 }
 
-pub(super) async fn refresh(
+pub(in crate::rpc) async fn refresh(
     server: &PeerServer,
     params: peer::RefreshCopyParams,
     results: &mut peer::RefreshCopyResults,
@@ -68,7 +68,7 @@ fn fill(builder: manifest::Builder<'_>, view: SessionView) {
     write_copy_manifest(builder, &copy);
 }
 
-pub(super) async fn check_prefix(
+pub(in crate::rpc) async fn check_prefix(
     server: &PeerServer,
     params: peer::CheckPrefixParams,
     results: &mut peer::CheckPrefixResults,
@@ -87,7 +87,7 @@ pub(super) async fn check_prefix(
     Ok(())
 }
 
-pub(super) async fn recheck(
+pub(in crate::rpc) async fn recheck(
     server: &PeerServer,
     params: peer::RecheckParams,
     results: &mut peer::RecheckResults,
@@ -108,7 +108,7 @@ pub(super) async fn recheck(
     Ok(())
 }
 
-pub(super) async fn freeze(
+pub(in crate::rpc) async fn freeze(
     server: &PeerServer,
     params: peer::FreezeParams,
     results: &mut peer::FreezeResults,
@@ -127,7 +127,7 @@ pub(super) async fn freeze(
     Ok(())
 }
 
-pub(super) async fn renew(
+pub(in crate::rpc) async fn renew(
     server: &PeerServer,
     params: peer::RenewFreezeParams,
     _: &mut peer::RenewFreezeResults,
@@ -142,7 +142,7 @@ pub(super) async fn renew(
     server.ctx().shard(key).ask(request).await?
 }
 
-pub(super) async fn close(
+pub(in crate::rpc) async fn close(
     server: &PeerServer,
     params: peer::CloseCopyParams,
     _: &mut peer::CloseCopyResults,
@@ -157,7 +157,7 @@ pub(super) async fn close(
     server.ctx().shard(key).ask(request).await?
 }
 
-pub(super) async fn lease_update(
+pub(in crate::rpc) async fn lease_update(
     server: &PeerServer,
     params: peer::LeaseUpdateParams,
     results: &mut peer::LeaseUpdateResults,

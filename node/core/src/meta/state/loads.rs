@@ -1,8 +1,8 @@
 //! Partitions per node, so that creating a topic need not count all the others.
 
-use super::Topic;
-use super::chunks::ChunkedMap;
 use crate::ids::{NodeId, TopicId};
+use crate::meta::Topic;
+use crate::meta::chunks::ChunkedMap;
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use core::hash::{Hash, Hasher};
@@ -15,7 +15,7 @@ pub struct Loads(Arc<(Topics, BTreeMap<NodeId, usize>)>);
 
 impl Loads {
     /// The partitions of each node, a moving one at its target. Costs what has changed since the last call.
-    pub(super) fn of(&mut self, topics: &Topics) -> &BTreeMap<NodeId, usize> {
+    pub(in crate::meta) fn of(&mut self, topics: &Topics) -> &BTreeMap<NodeId, usize> {
         let (seen, counts) = Arc::make_mut(&mut self.0);
         for node in only_in(topics, seen) {
             *counts.entry(node.clone()).or_default() += 1;

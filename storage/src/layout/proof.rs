@@ -3,15 +3,13 @@
 //! Invariants: the slot with the capture counts only if the list and the tail are there, and is returned only after they
 //! are durable. Nothing is changed, because the mover may still be writing them.
 
-use super::Progress;
 use crate::disk::read_small_blocking;
 use crate::format::list::{ListEntry, SegmentList};
 use crate::format::meta::{Meta, decode_file};
+use crate::format::progress::Progress;
 use crate::format::segment::file_name;
-use crate::layout::STAGED_FILE;
+use crate::layout::{LIST_FILE, META_FILE, STAGED_FILE};
 use crate::limits::{MAX_LIST_BYTES, META_SLOT_BYTES, PROVEN_TAIL_BYTES};
-use crate::store::maintenance::LIST_FILE;
-use crate::store::meta::META_FILE;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use std::fs::File;
 use std::io;
@@ -19,7 +17,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 /// The generation of the slot with the capture. It is the file's first slot; the second has the mark "no capture".
-pub(super) const CAPTURED_GENERATION: u64 = 2;
+pub(crate) const CAPTURED_GENERATION: u64 = 2;
 
 /// The bytes of a log's meta file, without a slot whose capture is not on the disk.
 pub(crate) fn read_meta_blocking(dir: &Path) -> io::Result<Option<Vec<u8>>> {
@@ -61,7 +59,7 @@ fn tails<'a>(
 }
 
 /// Whether readers check the tail. The mark of a longer one is written after it.
-pub(super) fn is_provable(entries: &[ListEntry], saved: &Progress) -> bool {
+pub(crate) fn is_provable(entries: &[ListEntry], saved: &Progress) -> bool {
     let lengths = tails(entries, saved).map(|(entry, from, _)| entry.totals.len - from);
     lengths.sum::<u64>() <= PROVEN_TAIL_BYTES
 }

@@ -3,7 +3,6 @@
 //! Invariants: the file is replaced atomically, after the bytes that it describes are durable. Its digests count only
 //! after they match the source's (rule R4), so a damaged file costs a new copy, never a record.
 
-use super::Staging;
 use crate::error::StorageError;
 use crate::format::list::{ListEntry, Marks, Totals};
 use crate::limits::FORMAT_VERSION;
@@ -82,15 +81,7 @@ impl SegmentProgress {
 }
 
 impl Progress {
-    pub(crate) fn of(staging: &Staging) -> Self {
-        Self::from_parts(
-            staging.segments.iter().map(|s| (s.id(), *s.resume_point())),
-            &staging.marks,
-            staging.source_report.clone(),
-        )
-    }
-
-    fn from_parts(
+    pub(crate) fn from_parts(
         segments: impl Iterator<Item = (SegmentId, Totals)>,
         marks: &Marks,
         source_report: Option<SourceReport>,

@@ -4,9 +4,9 @@
 //! `Finish`. A connection has one waiter at the pool, however many of its calls wait. Without an account nothing is
 //! counted and nothing waits.
 
-use super::Line;
-use super::share::{Account, Charge, Share};
 use crate::limits::{ANSWER_COST_BYTES, OWED_MAX_BYTES};
+use crate::rpc::Line;
+use crate::rpc::share::{Account, Charge, Share};
 use capnp::message::{Builder, HeapAllocator};
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -17,7 +17,7 @@ use tokio::sync::Mutex;
 const SWEPT_ALWAYS: usize = 8;
 
 #[derive(Debug, Default)]
-pub(super) struct Meter {
+pub(in crate::rpc) struct Meter {
     account: RefCell<Option<Rc<Account>>>,
     answers: RefCell<Charge>,
     /// Sent messages that may still be in memory, oldest first, with their sizes.
@@ -94,7 +94,7 @@ impl Line {
     }
 
     /// Whether the peer has left so many answers that nothing more is to be read from it.
-    pub(super) fn is_overdrawn(&self) -> bool {
+    pub(in crate::rpc) fn is_overdrawn(&self) -> bool {
         let account = self.meter().account.borrow();
         account.as_ref().is_some_and(|account| {
             let (pool, share) = (account.pool(), Share::Answers);
@@ -106,7 +106,7 @@ impl Line {
     }
 
     /// Waits while [`Self::is_overdrawn`] holds.
-    pub(super) async fn until_readable(&self) {
+    pub(in crate::rpc) async fn until_readable(&self) {
         self.room(OWED_MAX_BYTES).await;
         let Some(account) = self.account().filter(|_| self.is_overdrawn()) else {
             return;
@@ -140,12 +140,12 @@ impl Line {
         self.meter().progress_bytes.get()
     }
 
-    pub(super) fn progressed(&self, bytes: u64) {
+    pub(in crate::rpc) fn progressed(&self, bytes: u64) {
         self.meter().progress_bytes.update(|sum| sum + bytes);
     }
 
     /// Counts a sent message for as long as it is in memory.
-    pub(super) fn keep(&self, message: &Rc<Builder<HeapAllocator>>, bytes: u64) {
+    pub(in crate::rpc) fn keep(&self, message: &Rc<Builder<HeapAllocator>>, bytes: u64) {
         let (meter, bytes) = (self.meter(), bytes + ANSWER_COST_BYTES);
         if meter.account.borrow().is_some() {
             meter
@@ -179,7 +179,7 @@ impl Line {
         }
     }
 
-    pub(super) fn count_answers(&self) {
+    pub(in crate::rpc) fn count_answers(&self) {
         let bytes = self.held_bytes(Share::Answers);
         self.meter().answers.borrow_mut().resize(bytes);
     }

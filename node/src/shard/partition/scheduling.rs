@@ -57,7 +57,7 @@ impl Partition {
     }
 
     /// Notes the due times of records that were read.
-    pub(super) fn schedule_read(&self, batch: &ReadBatch) {
+    pub(in crate::shard) fn schedule_read(&self, batch: &ReadBatch) {
         let table = self.leases.borrow();
         let records = batch.records.iter();
         let dues = records.filter_map(|(at, record)| Some((*at, due_time(&table, *at, record)?)));
@@ -81,7 +81,7 @@ impl Partition {
     }
 
     /// Schedules the records that follow, so that the next ready one is found with few reads.
-    pub(super) async fn sift(&self) {
+    pub(in crate::shard) async fn sift(&self) {
         let first = self.leases.borrow().first_fresh(self.log.hwm());
         // A read that fails is reported when a consumer meets it.
         if let Some(first) = first
@@ -124,7 +124,7 @@ impl Partition {
     }
 
     /// Stops fresh deliveries while the node has no memory for this table, and reports either limit.
-    pub(super) fn check_room(&self) {
+    pub(in crate::shard) fn check_room(&self) {
         let is_crowded = self.note_crowding();
         let table = self.leases.borrow();
         if is_crowded {

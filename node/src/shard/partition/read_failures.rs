@@ -17,7 +17,7 @@ const UNREADABLE: &str = "unreadable";
 
 /// A failed read or opening, as consumers are told of it. Its code makes clients ask again, so they go on with the topic's
 /// other partitions.
-pub(super) fn unreadable(cause: WireFault) -> WireFault {
+pub(in crate::shard) fn unreadable(cause: WireFault) -> WireFault {
     WireFault::new(ErrorCode::Closed, cause.message)
         .hint(cause.hint)
         .detail(UNREADABLE)
@@ -70,12 +70,12 @@ impl ReadFailures {
     }
 
     /// Keeps the error of a read for consumers that began at `at`.
-    pub(super) fn tell(&mut self, now: MonoMs, at: Offset, fault: WireFault) {
+    pub(in crate::shard) fn tell(&mut self, now: MonoMs, at: Offset, fault: WireFault) {
         self.told = Some((now, at, fault));
     }
 
     /// That offset and error, until the read has had time to be repeated.
-    pub(super) fn told(&self, now: MonoMs) -> Option<(Offset, &WireFault)> {
+    pub(in crate::shard) fn told(&self, now: MonoMs) -> Option<(Offset, &WireFault)> {
         let (failed, at, fault) = self.told.as_ref()?;
         (now.since(*failed) <= RECONCILE_RETRY_MS + PARK_MIN_MS).then_some((*at, fault))
     }

@@ -21,7 +21,7 @@ pub struct InstalledCopy {
 }
 
 impl InstalledCopy {
-    pub(super) fn new(
+    pub(crate) fn new(
         copy: CopyId,
         mut segments: Vec<(SegmentId, u64)>,
         list: Vec<u8>,

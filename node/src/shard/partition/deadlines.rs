@@ -24,7 +24,7 @@ pub(crate) struct Deadlines {
 
 impl Partition {
     /// Enters the partition's next deadline, unless an earlier one is entered.
-    pub(super) fn arm_deadline(&self) {
+    pub(in crate::shard) fn arm_deadline(&self) {
         let table = self.leases.borrow();
         let spent = table.next_spent().filter(|_| !self.moves_spent.get());
         let Some(at) = spent.into_iter().chain(table.next_expiry()).min() else {

@@ -10,7 +10,7 @@ use crate::shard::limits::{
     SALVAGE_RECORDS,
 };
 use crate::shard::partition::Partition;
-use crate::shard::upkeep::pause;
+use crate::shard::pause;
 use crate::task;
 use futures::future::select;
 use narad_core::dedup::{Id, IdTable, Obstacle, SLACK_MS, Scope, Slot, Ticket};

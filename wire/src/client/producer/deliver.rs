@@ -4,11 +4,11 @@
 //! goes to the owner, the second to the owner as told anew, the later ones to any node in turn (whose
 //! ingress WAL takes what it does not own); pauses between attempts grow to a bound.
 
-use super::calls;
-use super::handle::Client;
-use super::locator::Locator;
-use super::model::{Produced, Stored};
-use super::producer::ProducerOptions;
+use super::ProducerOptions;
+use crate::client::calls;
+use crate::client::handle::Client;
+use crate::client::locator::Locator;
+use crate::client::model::{Produced, Stored};
 use crate::convert::FullRecord;
 use crate::error::{ErrorCode, WireError};
 use crate::limits;
@@ -21,21 +21,21 @@ use std::time::{Duration, Instant};
 use tokio::sync::OwnedSemaphorePermit;
 
 /// A record on its way.
-pub(super) struct Pending {
-    pub(super) record: FullRecord,
-    pub(super) done: oneshot::Sender<Result<Stored, WireError>>,
+pub(in crate::client) struct Pending {
+    pub(in crate::client) record: FullRecord,
+    pub(in crate::client) done: oneshot::Sender<Result<Stored, WireError>>,
     /// Room in the producer, given back with the outcome.
-    pub(super) _room: OwnedSemaphorePermit,
+    pub(in crate::client) _room: OwnedSemaphorePermit,
 }
 
-pub(super) struct Batch {
-    pub(super) records: Vec<Pending>,
-    pub(super) owner: Option<Rc<str>>,
-    pub(super) partition: Option<PartitionIndex>,
+pub(in crate::client) struct Batch {
+    pub(in crate::client) records: Vec<Pending>,
+    pub(in crate::client) owner: Option<Rc<str>>,
+    pub(in crate::client) partition: Option<PartitionIndex>,
 }
 
 /// Delivers a batch; `report` gets each record with its outcome, exactly once.
-pub(super) async fn deliver<R: Runtime>(
+pub(in crate::client) async fn deliver<R: Runtime>(
     locator: &Locator<R>,
     options: &ProducerOptions,
     batch: Batch,

@@ -6,12 +6,12 @@
 use crate::clock::mono_ms;
 use crate::faults::{self, refusal};
 use crate::messages::AppendFailure;
-use crate::shard::Shard;
 use crate::shard::limits::{ORDERED_RETRY_MS, ORDERED_WAIT_MS, PEER_APPEND_MS};
 use crate::shard::peers;
+use crate::shard::placed::Placed;
 use crate::shard::produce::ingress::stored_nothing;
-use crate::shard::produce::placement::{Item, Outcomes, Placed, Terms, append_to, split};
-use crate::shard::upkeep::pause;
+use crate::shard::produce::placement::{Item, Outcomes, Terms, append_to, split};
+use crate::shard::{Shard, pause};
 use futures::future::{join_all, select};
 use narad_core::ids::{PartitionIndex, PartitionKey};
 use narad_core::meta::{Member, Refusal, Topic};
@@ -65,7 +65,7 @@ fn home(topic: &Topic, record: &Record, terms: &Terms) -> Result<PartitionIndex,
 }
 
 /// Stores the records of a call that pass `check`, and returns each outcome with its record's index.
-pub(super) async fn place(
+pub(in crate::shard::produce) async fn place(
     shard: &Rc<Shard>,
     topic: &Topic,
     records: Vec<Record>,

@@ -1,0 +1,99 @@
+//! Applies changes of what SQS keeps about a topic.
+
+use super::apply::{Applied, bad_settings};
+use super::queue::Queue;
+use super::{Command, MetaState, Refusal, TopicSettings};
+use crate::features::Feature;
+use crate::ids::{RaftIndex, TopicName};
+use alloc::format;
+use alloc::sync::Arc;
+
+/// Bytes of tags and policies in a cluster, which every snapshot holds: 800 for each of the most topics.
+const TEXTS_MAX_BYTES: usize = 8 << 20;
+
+impl MetaState {
+    pub(super) fn with_queue(
+        &mut self,
+        index: RaftIndex,
+        queue: &Queue,
+        change: &Command,
+    ) -> Applied {
+        if !self.all_know(Feature::Sqs) {
+            return Err(Refusal::WrongStatus);
+        }
+        let (id, old, partitions) = match change.without_quota() {
+            Command::CreateTopic { partitions, .. }
+            | Command::CreateTopicAvoiding { partitions, .. } => {
+                (self.topic_id_at(index), None, *partitions as usize)
+            }
+            Command::AlterWithoutDeadLetter { topic, .. } => {
+                let now = self.topics.get(topic).ok_or(Refusal::UnknownTopic)?;
+                (*topic, now.queue.as_deref(), now.partitions.len())
+            }
+            _ => {
+                return Err(bad_settings(
+                    "this command neither makes nor alters a topic",
+                ));
+            }
+        };
+        let changed = old.map_or(RaftIndex(0), |old| old.changed);
+        if changed != queue.changed {
+            return Err(Refusal::ChangedSince { changed });
+        }
+        if queue.dedup.across_keys && partitions > 1 {
+            return Err(bad_settings(
+                "dedup ids count across keys only in a topic with one partition",
+            ));
+        }
+        if let Some(more @ 1..) = queue
+            .text_bytes()
+            .checked_sub(old.map_or(0, Queue::text_bytes))
+        {
+            let queues = self
+                .topics
+                .values()
+                .filter_map(|topic| topic.queue.as_deref());
+            if queues.map(Queue::text_bytes).sum::<usize>() + more > TEXTS_MAX_BYTES {
+                return Err(bad_settings(format!(
+                    "a cluster's tags and policies have at most {TEXTS_MAX_BYTES} bytes; remove some first"
+                )));
+            }
+        }
+        self.dispatch(index, change)?;
+        let queue = Arc::new(Queue {
+            changed: index,
+            ..queue.clone()
+        });
+        self.change_topic(id, |topic| topic.queue = Some(queue));
+        Ok(index)
+    }
+
+    /// Refuses a dead-letter topic that does not take the letters of this topic.
+    pub(super) fn check_source_allowed(
+        &self,
+        source: &TopicName,
+        settings: &TopicSettings,
+    ) -> Result<(), Refusal> {
+        let target = settings
+            .dead_letter
+            .as_ref()
+            .and_then(|name| self.topic_by_name(name));
+        let allowed = target.and_then(|target| target.queue.as_ref()?.allowed_sources.as_ref());
+        match allowed.is_none_or(|allowed| allowed.contains(&source.0)) {
+            true => Ok(()),
+            false => Err(bad_settings(format!(
+                "the RedriveAllowPolicy of the dead_letter topic does not allow {source}"
+            ))),
+        }
+    }
+}
+
+impl Command {
+    /// The change inside a [`Self::WithinQuota`], or this one.
+    fn without_quota(&self) -> &Self {
+        match self {
+            Self::WithinQuota { change, .. } => change,
+            other => other,
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! Users and grants, as the metadata stores them. `crate::access` has their rules.
+
+use crate::ids::{RaftIndex, TopicId, TopicName};
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use alloc::sync::Arc;
+use core::fmt;
+use serde::{Deserialize, Serialize};
+
+/// Most names of deleted users that are kept. Beyond that, every name counts as one.
+const RETIRED_MAX: usize = 10_000;
+
+/// Text that debug output does not show.
+#[derive(Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Secret(pub String);
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("<secret>")
+    }
+}
+
+/// What a grant allows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Action {
+    /// Store records.
+    Produce,
+    /// Read records and settle leases.
+    Consume,
+    /// Create topics.
+    Create,
+    /// Everything on the matching topics. On `*` also users and the cluster.
+    Admin,
+}
+
+impl Action {
+    /// All of them.
+    pub const ALL: [Self; 4] = [Self::Produce, Self::Consume, Self::Create, Self::Admin];
+
+    /// Its name.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Produce => "produce",
+            Self::Consume => "consume",
+            Self::Create => "create",
+            Self::Admin => "admin",
+        }
+    }
+}
+
+/// An action on some topics, written `produce:orders.*`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Grant {
+    /// What is allowed.
+    pub action: Action,
+    /// A topic's name, or a prefix and `*`.
+    pub pattern: String,
+}
+
+impl fmt::Display for Grant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.action.as_str(), self.pattern)
+    }
+}
+
+impl core::str::FromStr for Grant {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let text = if text == "admin" { "admin:*" } else { text };
+        let (action, pattern) = text
+            .split_once(':')
+            .ok_or("a grant is ACTION:PATTERN, as in produce:orders.*")?;
+        let action = Action::ALL
+            .into_iter()
+            .find(|known| known.as_str() == action)
+            .ok_or("the actions are produce, consume, create and admin")?;
+        if pattern != "*" && TopicName::parse(pattern.strip_suffix('*').unwrap_or(pattern)).is_err()
+        {
+            return Err("a pattern is a topic's name, or a prefix and *".into());
+        }
+        Ok(Self {
+            action,
+            pattern: pattern.into(),
+        })
+    }
+}
+
+/// One user.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct User {
+    /// Hash of the password or token; `None` if only a certificate logs in.
+    pub hash: Option<Secret>,
+    /// When that was set. Older logins have ended.
+    pub secret_changed: RaftIndex,
+    /// What the user may do.
+    pub grants: BTreeSet<Grant>,
+    /// When the user was added.
+    pub created_ms: u64,
+    /// When the user was last changed.
+    pub updated_ms: u64,
+    /// How many partitions the topics that the user creates may have together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quota_partitions: Option<u32>,
+}
+
+impl User {
+    /// Whether a grant covers the action on a topic. Only the pattern `*` covers the name `*`.
+    #[must_use]
+    pub fn may(&self, action: Action, name: &str) -> bool {
+        self.grants
+            .iter()
+            .filter(|grant| grant.action == action || grant.action == Action::Admin)
+            .any(|grant| {
+                grant
+                    .pattern
+                    .strip_suffix('*')
+                    .map_or(grant.pattern == name, |prefix| name.starts_with(prefix))
+            })
+    }
+}
+
+/// Who made a topic.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Creation {
+    /// The user; empty if there was none, or the user is deleted.
+    pub user: String,
+    /// When.
+    pub at_ms: u64,
+}
+
+/// The part of the metadata that access is decided on.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Access {
+    /// Users by name.
+    pub users: BTreeMap<String, Arc<User>>,
+    /// Creators by topic incarnation.
+    pub creations: BTreeMap<TopicId, Creation>,
+    /// Names of deleted users, whose certificates are still about.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub retired: BTreeSet<String>,
+}
+
+impl Access {
+    /// An empty one is not stored, since older releases refuse unknown fields.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.users.is_empty() && self.creations.is_empty() && self.retired.is_empty()
+    }
+
+    /// Whether a certificate of this name may be that of a deleted user.
+    pub(crate) fn is_retired(&self, name: &str) -> bool {
+        self.retired.len() >= RETIRED_MAX || self.retired.contains(name)
+    }
+}
+
+/// A change that concerns one user.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "snake_case", deny_unknown_fields)]
+pub enum AccessChange {
+    /// Adds the user.
+    Add {
+        /// See [`User::hash`].
+        hash: Option<Secret>,
+        /// The first grants.
+        grants: BTreeSet<Grant>,
+    },
+    /// Replaces the password or token.
+    Secret {
+        /// See [`User::hash`].
+        hash: Option<Secret>,
+    },
+    /// Revokes, then grants.
+    Grants {
+        /// Grants that the user has; `None` revokes all.
+        revoke: Option<BTreeSet<Grant>>,
+        /// Grants to add.
+        grant: BTreeSet<Grant>,
+    },
+    /// Sets or lifts the user's quota.
+    Quota {
+        /// See [`User::quota_partitions`].
+        partitions: Option<u32>,
+    },
+    /// Deletes the user, as releases before 0.5.0 do.
+    Delete,
+    /// Deletes the user, and keeps the name in [`Access::retired`].
+    Retire,
+    /// Notes that the user has created a topic.
+    Created {
+        /// Its incarnation.
+        topic: TopicId,
+    },
+}

@@ -1,0 +1,79 @@
+//! A plan of moves, as a table with its notes.
+
+use super::output::{render, table};
+use super::units;
+use narad_wire::client::PlanView;
+
+/// The steps and notes of a plan, for people.
+#[must_use]
+pub(super) fn plan(view: &PlanView) -> String {
+    let mut text = if view.steps.is_empty() && view.later.is_empty() {
+        match view.total_steps {
+            0 => "nothing to move".to_owned(),
+            _ => "no move can be planned yet".to_owned(),
+        }
+    } else {
+        let mut rows = table(&["partition", "from", "to", ">size", "start", "reason"]);
+        let now = view.steps.iter().map(|step| (step, "now"));
+        for (step, start) in now.chain(view.later.iter().map(|step| (step, "later"))) {
+            rows.add_row(vec![
+                format!("{}/{}", step.topic, step.partition),
+                step.from.clone(),
+                step.to.clone(),
+                units::size(step.bytes),
+                start.to_owned(),
+                step.reason.clone(),
+            ]);
+        }
+        let total = view.total_steps.max(view.steps.len() as u64);
+        format!(
+            "{}\n{total} partitions to move, {}",
+            render(&rows),
+            units::size(view.total_bytes)
+        )
+    };
+    for note in &view.notes {
+        text.push_str("\nnote: ");
+        text.push_str(note);
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use narad_wire::client::PlanStepView;
+
+    #[test]
+    fn a_plan_shows_steps_and_notes() {
+        assert_eq!(plan(&PlanView::default()), "nothing to move");
+        let view = PlanView {
+            steps: vec![PlanStepView {
+                topic: "orders".into(),
+                partition: 3,
+                from: "n1".into(),
+                to: "n2".into(),
+                reason: "balance".into(),
+                bytes: 3 << 20,
+            }],
+            later: vec![PlanStepView {
+                topic: "orders".into(),
+                partition: 4,
+                ..PlanStepView::default()
+            }],
+            total_steps: 5_000,
+            total_bytes: 7 << 30,
+            notes: vec!["n3 is dead: 2 partitions wait for it".into()],
+            blocked: Vec::new(),
+        };
+        let text = plan(&view);
+        let row = |part: &str| {
+            let row = text.lines().find(|line| line.contains(part));
+            row.unwrap_or_else(|| panic!("{part}: {text}")).to_owned()
+        };
+        assert!(row("orders/3").contains("3.0 MiB") && row("orders/3").contains("now"));
+        assert!(row("orders/4").contains("later"), "{text}");
+        assert!(text.contains("5000 partitions to move, 7.0 GiB"), "{text}");
+        assert!(text.contains("note: n3 is dead"), "{text}");
+    }
+}

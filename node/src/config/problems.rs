@@ -1,0 +1,49 @@
+//! What is wrong with a configuration, gathered so that all of it is told at once.
+
+use std::fmt;
+
+/// One thing that is wrong with the configuration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConfigProblem {
+    /// The flag (its variable and file key have the same name).
+    pub flag: &'static str,
+    /// What is wrong and what to do.
+    pub message: String,
+}
+
+/// Everything that is wrong with the configuration.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub struct ConfigErrors(pub Vec<ConfigProblem>);
+
+impl fmt::Display for ConfigErrors {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the configuration cannot be used:")?;
+        for problem in &self.0 {
+            write!(f, "\n  {}: {}", problem.flag, problem.message)?;
+        }
+        Ok(())
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Problems(pub(super) Vec<ConfigProblem>);
+
+impl Problems {
+    pub(super) fn add(&mut self, flag: &'static str, message: impl Into<String>) {
+        self.0.push(ConfigProblem {
+            flag,
+            message: message.into(),
+        });
+    }
+
+    pub(super) fn check(
+        &mut self,
+        holds: bool,
+        flag: &'static str,
+        message: impl FnOnce() -> String,
+    ) {
+        if !holds {
+            self.add(flag, message());
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! The state of a partition's copy session, which `moves::session` drives.
+
+use crate::messages::{Answer, CaptureView};
+use narad_core::ids::{HandoffId, MoveId};
+use narad_storage::Pin;
+use narad_wire::error::WireFault;
+
+/// The open session and the calls that wait for a capture.
+#[derive(Default)]
+pub(crate) struct Sessions {
+    pub(in crate::shard) open: Option<OpenSession>,
+    pub(in crate::shard) freezes: Vec<FreezeCall>,
+    pub(in crate::shard) settle_us: u64,
+}
+
+impl Sessions {
+    /// The token of the open session.
+    pub(in crate::shard) fn token(&self) -> Option<u64> {
+        self.open.as_ref().map(|open| open.token)
+    }
+
+    /// Whether no session is open and no freeze call waits.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.open.is_none() && self.freezes.is_empty()
+    }
+}
+
+pub(in crate::shard) struct OpenSession {
+    pub(in crate::shard) move_id: MoveId,
+    pub(in crate::shard) token: u64,
+    pub(in crate::shard) _floor: Pin,
+}
+
+pub(in crate::shard) struct FreezeCall {
+    pub(in crate::shard) handoff_id: HandoffId,
+    pub(in crate::shard) answer: Answer<Result<CaptureView, WireFault>>,
+}

@@ -1,0 +1,75 @@
+//! What the threads of the sending side share.
+
+use super::pacer::Pacer;
+use super::reads::ReadGate;
+use super::sender::{CopyPath, PipePool};
+use super::session::SessionTable;
+use nix::sched::CpuSet;
+use std::collections::HashMap;
+use std::io;
+use std::net::TcpStream;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+/// State shared by the accept thread and the serving threads.
+pub(super) struct Shared {
+    pub(super) sessions: Arc<SessionTable>,
+    pub(super) path: CopyPath,
+    pub(super) idle: Duration,
+    pub(super) pipes: PipePool,
+    pub(super) block_bytes: fn(&std::fs::File) -> io::Result<u64>,
+    pub(super) sent_bytes: AtomicU64,
+    pub(super) ranges: AtomicU64,
+    pub(super) refused: AtomicU64,
+    pub(super) interrupted: AtomicU64,
+    pub(super) stopping: AtomicBool,
+    pub(super) pacer: Pacer,
+    pub(super) reads: ReadGate,
+    pub(super) low_priority: AtomicBool,
+    pub(super) streams: Mutex<Streams>,
+    pub(super) max_streams: usize,
+    pub(super) cpus: CpuSet,
+}
+
+#[derive(Default)]
+pub(super) struct Streams {
+    pub(super) next: u64,
+    pub(super) open: HashMap<u64, TcpStream>,
+    pub(super) threads: HashMap<u64, JoinHandle<()>>,
+}
+
+impl Shared {
+    pub(super) fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::SeqCst)
+    }
+
+    /// Waits until the rate limit admits up to `len` bytes, and returns how many. `mid_range`: the
+    /// bytes continue a range.
+    pub(super) fn pace(&self, len: usize, mid_range: bool) -> usize {
+        let piece = self.pacer.quantum(len);
+        self.pacer.pace(piece, mid_range, &self.stopping);
+        piece
+    }
+
+    /// The size of one disk read, at most `len`.
+    pub(super) fn piece(&self, len: usize) -> usize {
+        self.reads.piece(len)
+    }
+
+    /// The gate for disk reads, and the stop flag that ends a wait there.
+    pub(super) fn read_gate(&self) -> (&ReadGate, &AtomicBool) {
+        (&self.reads, &self.stopping)
+    }
+
+    pub(super) fn low_priority(&self) -> bool {
+        self.low_priority.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn streams(&self) -> MutexGuard<'_, Streams> {
+        self.streams
+            .lock()
+            .expect("no holder of this lock can panic")
+    }
+}
