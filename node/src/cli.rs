@@ -29,6 +29,7 @@ pub mod offline;
 pub mod output;
 mod peek;
 mod pipe;
+mod plan;
 mod precheck;
 pub mod produce;
 pub mod queues;
@@ -50,9 +51,10 @@ pub mod work;
 
 use crate::process::memlock::Budget;
 use crate::units;
-use args::{Cli, Command, GlobalArgs};
+use args::{Cli, Command};
 use clap::{CommandFactory, FromArgMatches};
 use connect::Session;
+use contexts::GlobalArgs;
 pub use error::{CliError, CliResult};
 use interrupt::Interrupt;
 use std::process::ExitCode;
@@ -208,7 +210,7 @@ fn no_executor(why: impl ToString) -> CliError {
 
 async fn dispatch(global: GlobalArgs, command: Command, mut interrupt: Interrupt) -> CliResult {
     let session = interrupt.asking(Session::open(&global)).await?;
-    match command {
+    let result = match command {
         Command::Topic(command) => {
             interrupt
                 .ordering(topic::run(&session, command, &mut interrupt.clone()))
@@ -240,5 +242,7 @@ async fn dispatch(global: GlobalArgs, command: Command, mut interrupt: Interrupt
         | Command::Work(_)
         | Command::RecoverQuorum(_)
         | Command::Salvage(_) => unreachable!("handled before an executor is made"),
-    }
+    };
+    session.close().await;
+    result
 }

@@ -86,7 +86,7 @@ impl Measured {
         let mut dir = temp_dir_in(&args.dir)?;
         dir.disable_cleanup(args.keep);
         let (program, certs) = (
-            crate::freeze::program(args.narad.as_ref()),
+            super::place::program(args.narad.as_ref()),
             dir.path().join("certs"),
         );
         certificates(&program, &certs, &[&["node", "b1"]])?;
@@ -122,7 +122,7 @@ impl Measured {
         if !args.server.is_empty() {
             return Ok(Self::over(args.server.clone(), Cpu::default(), None));
         }
-        let program = crate::freeze::program(args.narad.as_ref());
+        let program = super::place::program(args.narad.as_ref());
         let mut own = Cluster::start_with(&program, &args.dir, count, more)?;
         own.keep = args.keep;
         let measured = Self::over(own.servers(), Cpu::of(own.pids()), Some(own));

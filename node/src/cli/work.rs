@@ -8,8 +8,8 @@ mod command;
 mod environment;
 mod program;
 
-use super::args::GlobalArgs;
 use super::connect::Session;
+use super::contexts::GlobalArgs;
 use super::error::{CliError, CliResult};
 use super::interrupt::{ONE_WISH, until};
 use super::pipe::reader_is_gone;
@@ -176,6 +176,7 @@ impl Run<'_> {
         if result.is_ok() || totals.records > 0 {
             report(as_json, &totals, worked, remaining);
         }
+        session.close().await;
         result
     }
 

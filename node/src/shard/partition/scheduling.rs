@@ -1,0 +1,139 @@
+//! Tells a lease table about the due times in its log.
+//!
+//! Times are noted when their records are appended. After a loss of delivery state they are found again when a consumer
+//! meets the first such record. Either way this only saves reads: `leasing` checks every record before its lease.
+
+use crate::shard::limits::{PRODUCERS_PERCENT, RETENTION_TICK_MS, SALVAGE_BYTES, SIFT_RECORDS};
+use crate::shard::partition::Partition;
+use narad_core::budget::{Shares, Standing};
+use narad_core::defaults::DELAYED_MAX;
+use narad_core::ids::{Offset, WallMs};
+use narad_core::leases::{LeaseTable, Policy};
+use narad_sqs::message::sent_at;
+use narad_storage::{Batch, ReadBatch, StoredRecord};
+use std::rc::Rc;
+
+const _: () = assert!(RETENTION_TICK_MS < crate::delays::NOTE_MS);
+
+/// The time before which a table's record is not delivered.
+pub(in crate::shard) fn due_time(
+    table: &LeaseTable,
+    offset: Offset,
+    record: &StoredRecord,
+) -> Option<WallMs> {
+    match table.policy().queue_delay_ms {
+        None => record.at(),
+        Some(_) => table.due_time(offset, record.at(), sent_at(record.get().extras)),
+    }
+}
+
+/// The due times in a batch that is to be appended, each with its record's index.
+pub(in crate::shard) fn due_times(batch: &Batch, policy: &Policy) -> Vec<(u64, WallMs)> {
+    if batch.last_due() == WallMs(0) && policy.queue_delay_ms.unwrap_or(0) == 0 {
+        return Vec::new();
+    }
+    let dues = batch.iter().map(|record| {
+        let sent = policy.queue_delay_ms.and_then(|_| sent_at(record.extras));
+        policy.due_time(record.extras.at(), sent)
+    });
+    let each = (0..).zip(dues);
+    each.filter_map(|(index, at)| Some((index, at?))).collect()
+}
+
+impl Partition {
+    /// Notes the [`due_times`] of a batch that was appended at `base`, when the queue had this delay.
+    pub(in crate::shard) fn schedule_appended(
+        self: &Rc<Self>,
+        base: Offset,
+        dues: Vec<(u64, WallMs)>,
+        queue_delay_ms: Option<u64>,
+    ) {
+        if self.leases.borrow().policy().queue_delay_ms != queue_delay_ms {
+            self.leases.borrow_mut().review_anew();
+            self.read_ahead();
+        } else if !dues.is_empty() {
+            self.schedule(dues.into_iter().map(|(index, at)| (base.plus(index), at)));
+        }
+    }
+
+    /// Notes the due times of records that were read.
+    pub(in crate::shard) fn schedule_read(&self, batch: &ReadBatch) {
+        let table = self.leases.borrow();
+        let records = batch.records.iter();
+        let dues = records.filter_map(|(at, record)| Some((*at, due_time(&table, *at, record)?)));
+        let dues: Vec<_> = dues.collect();
+        drop(table);
+        if !dues.is_empty() {
+            self.schedule(dues.into_iter());
+        }
+    }
+
+    /// Makes the records wait whose time has not come.
+    fn schedule(&self, dues: impl Iterator<Item = (Offset, WallMs)>) {
+        self.check_room();
+        let (clock, mut table) = (self.ctx.clock.reading(), self.leases.borrow_mut());
+        for (offset, at) in dues {
+            table.schedule(offset, at, clock);
+        }
+        drop(table);
+        self.leases_changed();
+        self.note_room_for_delays();
+    }
+
+    /// Schedules the records that follow, so that the next ready one is found with few reads.
+    pub(in crate::shard) async fn sift(&self) {
+        let first = self.leases.borrow().first_fresh(self.log.hwm());
+        // A read that fails is reported when a consumer meets it.
+        if let Some(first) = first
+            && let Ok(batch) = self.read(first, SIFT_RECORDS, SALVAGE_BYTES).await
+        {
+            self.schedule_read(&batch);
+        }
+    }
+
+    /// Whether the node's share for delivery state, cut to so many percent, has room for more of this table.
+    pub(in crate::shard) fn has_memory(&self, percent: u64) -> bool {
+        let config = &self.ctx.config;
+        let standing = Standing {
+            limit: Shares::of(config.memory_bytes, config.shards).delivery / 100 * percent,
+            used: self.ctx.metrics.memory.delivery_bytes.get() as u64,
+            held: self.counted_bytes.get(),
+            is_privileged: false,
+        };
+        // A partition that holds nothing always gets a batch.
+        standing.held == 0 || standing.admits(0)
+    }
+
+    /// Has delayed records refused well before those that wait would stop the delivery of ready ones.
+    pub(crate) fn note_room_for_delays(&self) {
+        let records = self.leases.borrow().outstanding();
+        let reached = match records >= DELAYED_MAX {
+            true => Some(crate::delays::Bound::Records),
+            false => (!self.has_memory(PRODUCERS_PERCENT)).then_some(crate::delays::Bound::Memory),
+        };
+        if self.ctx.full_of_delays.note(self.key(), reached) {
+            tracing::warn!(copy = %self.copy, records, "so many records wait that new delayed ones are refused");
+        }
+    }
+
+    /// Tells the table whether the node has no memory for more of it, and returns that.
+    pub(in crate::shard) fn note_crowding(&self) -> bool {
+        let is_crowded = !self.has_memory(100);
+        self.leases.borrow_mut().set_crowded(is_crowded);
+        is_crowded
+    }
+
+    /// Stops fresh deliveries while the node has no memory for this table, and reports either limit.
+    pub(in crate::shard) fn check_room(&self) {
+        let is_crowded = self.note_crowding();
+        let table = self.leases.borrow();
+        if is_crowded {
+            let shortages = &self.ctx.metrics.memory.shortages;
+            shortages.get_or_create(&[("share", "delivery")]).inc();
+        }
+        if table.is_full() && !self.was_full.replace(true) {
+            let (records, for_memory) = (table.outstanding(), is_crowded);
+            tracing::warn!(copy = %self.copy, records, for_memory, "too many records wait for a retry, for their time or for the dead-letter topic: fresh ones are kept, and delivered as those become fewer");
+        }
+    }
+}

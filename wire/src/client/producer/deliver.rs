@@ -1,0 +1,221 @@
+//! One batch of a producer, until every record of it is stored or given up.
+//!
+//! What this file keeps true: a record leaves the batch only with an outcome; the first attempt
+//! goes to the owner, the second to the owner as told anew, the later ones to any node in turn (whose
+//! ingress WAL takes what it does not own); pauses between attempts grow to a bound.
+
+use super::ProducerOptions;
+use crate::client::calls;
+use crate::client::handle::Client;
+use crate::client::locator::Locator;
+use crate::client::model::{Produced, Stored};
+use crate::convert::FullRecord;
+use crate::error::{ErrorCode, WireError};
+use crate::limits;
+use crate::runtime::Runtime;
+use futures::channel::oneshot;
+use narad_core::ids::PartitionIndex;
+use std::ops::RangeFrom;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+use tokio::sync::OwnedSemaphorePermit;
+
+/// A record on its way.
+pub(in crate::client) struct Pending {
+    pub(in crate::client) record: FullRecord,
+    pub(in crate::client) done: oneshot::Sender<Result<Stored, WireError>>,
+    /// Room in the producer, given back with the outcome.
+    pub(in crate::client) _room: OwnedSemaphorePermit,
+}
+
+pub(in crate::client) struct Batch {
+    pub(in crate::client) records: Vec<Pending>,
+    pub(in crate::client) owner: Option<Rc<str>>,
+    pub(in crate::client) partition: Option<PartitionIndex>,
+}
+
+/// Delivers a batch; `report` gets each record with its outcome, exactly once.
+pub(in crate::client) async fn deliver<R: Runtime>(
+    locator: &Locator<R>,
+    options: &ProducerOptions,
+    batch: Batch,
+    report: impl Fn(Pending, Result<Stored, WireError>),
+) {
+    let Batch {
+        records: mut left,
+        mut owner,
+        partition,
+    } = batch;
+    let client = locator.client();
+    let until = Instant::now() + options.give_up;
+    let (mut attempt, mut turns, mut failed) = (0usize, 0.., None);
+    let mut doubt = None;
+    loop {
+        let addr = owner
+            .take()
+            .or_else(|| any_node(client, &mut turns, failed.as_ref()));
+        let sent = match &addr {
+            Some(addr) => send(locator, options, addr, &left, partition).await,
+            None => Err(WireError::Connect {
+                addr: String::new(),
+                message: "no node is known".into(),
+                retry_after_ms: 0,
+            }),
+        };
+        let error = match sent {
+            Ok(outcomes) => match sort(&mut left, outcomes, locator, &report) {
+                Some(error) => error,
+                None => {
+                    // Asks only when something did not fit, or the picture is old.
+                    let _ = locator.fresh().await;
+                    return;
+                }
+            },
+            Err(error) => error,
+        };
+        // An older node refuses a whole call for the extras of some records. The others go on.
+        if error.code() == Some(ErrorCode::Unsupported) {
+            let full = left.extract_if(.., |pending| !pending.record.extras.as_ref().is_empty());
+            if full
+                .map(|pending| report(pending, Err(error.clone())))
+                .count()
+                > 0
+                && !left.is_empty()
+            {
+                owner = addr;
+                continue;
+            }
+        }
+        // Within the call's own failure only: a refusal that lasts is the same at every node.
+        let lasting = !error.is_transient() && !matches!(error, WireError::Protocol { .. });
+        if error.outcome_unknown() {
+            doubt = Some(error.clone());
+        }
+        if lasting || Instant::now() >= until {
+            // A closed client's refusal says nothing about an attempt whose answer was lost.
+            let error = doubt.filter(|_| client.pool().is_closed()).unwrap_or(error);
+            for pending in left {
+                report(pending, Err(error.clone()));
+            }
+            return;
+        }
+        tracing::debug!(%error, attempt, records = left.len(), "a batch is sent again");
+        locator.suspect();
+        (attempt, failed) = (attempt + 1, addr);
+        pause(client, &error, attempt).await;
+        if attempt == 1 {
+            owner = relocate(locator, &left, partition).await;
+        }
+    }
+}
+
+async fn send<R: Runtime>(
+    locator: &Locator<R>,
+    options: &ProducerOptions,
+    addr: &Rc<str>,
+    left: &[Pending],
+    partition: Option<PartitionIndex>,
+) -> Result<Vec<Result<Stored, crate::error::WireFault>>, WireError> {
+    let client = locator.client();
+    let node = client.pool().node(addr).await?;
+    let records = left.iter().map(|pending| pending.record.as_ref());
+    let runtime = client.runtime();
+    let topic = locator.topic();
+    let sent = calls::pass_on(
+        runtime,
+        &node,
+        options.attempt,
+        topic,
+        records,
+        partition,
+        0,
+    )
+    .await;
+    if sent.as_ref().is_err_and(WireError::connection_lost) {
+        client.pool().failed(addr);
+    }
+    sent
+}
+
+/// Reports what is decided and keeps what is worth another attempt, with one of its reasons.
+fn sort<R: Runtime>(
+    left: &mut Vec<Pending>,
+    outcomes: Vec<Result<Stored, crate::error::WireFault>>,
+    locator: &Locator<R>,
+    report: impl Fn(Pending, Result<Stored, WireError>),
+) -> Option<WireError> {
+    let mut again = Vec::new();
+    let mut reason = None;
+    for (pending, outcome) in std::mem::take(left).into_iter().zip(outcomes) {
+        match outcome {
+            Ok(produced) => {
+                // A detour through a WAL: the picture of the owners is probably old.
+                if produced.place == Produced::Accepted {
+                    locator.suspect();
+                }
+                report(pending, Ok(produced));
+            }
+            Err(fault) => {
+                let error = WireError::Fault(fault);
+                if error.is_transient() {
+                    reason = Some(error);
+                    again.push(pending);
+                } else {
+                    report(pending, Err(error));
+                }
+            }
+        }
+    }
+    *left = again;
+    reason
+}
+
+/// The owner as told anew, when one node owns what all the records want.
+async fn relocate<R: Runtime>(
+    locator: &Locator<R>,
+    left: &[Pending],
+    partition: Option<PartitionIndex>,
+) -> Option<Rc<str>> {
+    let placement = locator.fresh().await.ok()?;
+    if let Some(partition) = partition {
+        return placement.owner(partition).cloned();
+    }
+    let mut owners = left
+        .iter()
+        .map(|pending| placement.owner_of_key(pending.record.as_ref().routing_key()?));
+    let first = owners.next()??;
+    owners
+        .all(|owner| owner == Some(first))
+        .then(|| first.clone())
+}
+
+/// The next node in turn, beginning with the client's own. The one that has just `failed` is passed over.
+fn any_node<R: Runtime>(
+    client: &Client<R>,
+    turns: &mut RangeFrom<usize>,
+    failed: Option<&Rc<str>>,
+) -> Option<Rc<str>> {
+    let mut next = || client.roster().nth(turns.next()?);
+    next().filter(|addr| Some(addr) != failed).or_else(next)
+}
+
+async fn pause<R: Runtime>(client: &Client<R>, error: &WireError, attempt: usize) {
+    let code = error.code();
+    // Another node takes it at once.
+    let elsewhere = matches!(
+        code,
+        Some(ErrorCode::NotOwner | ErrorCode::Frozen | ErrorCode::ShuttingDown)
+    ) || matches!(
+        error,
+        WireError::Disconnected { .. } | WireError::Connect { .. }
+    );
+    if attempt == 1 && elsewhere {
+        return;
+    }
+    let advised = error.fault().map_or(0, |fault| fault.retry_after_ms);
+    let grown = limits::CLIENT_PAUSE_MS << attempt.min(8);
+    let pause = u64::from(advised)
+        .max(grown)
+        .min(limits::CLIENT_PAUSE_MAX_MS);
+    client.runtime().sleep(Duration::from_millis(pause)).await;
+}
