@@ -1,23 +1,9 @@
-//! The promises, one file each.
-//!
-//! What this file keeps true: a checker only looks; the first promise that is broken ends the run.
+//! The promises by name, and how a broken one is told.
 
 mod ledger;
-mod p1;
-mod p10;
-mod p2;
-mod p3;
-mod p4;
-mod p5;
-mod p6;
-mod p7;
-mod p8;
-mod p9;
 
 pub use ledger::{Lease, Ledger};
 
-use crate::world::World;
-use narad_core::meta::MetaState;
 use std::fmt;
 
 /// A promise.
@@ -81,45 +67,5 @@ pub(crate) fn broken(check: Check, what: String) -> Result<(), Violation> {
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}: {}", self.check, self.what)
-    }
-}
-
-impl World {
-    pub(crate) fn violate(&mut self, check: Check, what: String) {
-        if self.violation.is_none() {
-            self.violation = Some(Violation { check, what });
-        }
-    }
-
-    /// What must hold of every state.
-    pub(crate) fn check_state(&mut self) {
-        self.check_kept();
-        self.check_frontiers();
-        self.check_ways();
-        self.check_cursors();
-    }
-
-    /// What must hold at rest.
-    pub(crate) fn check_rest(&mut self) {
-        self.check_readable();
-        self.check_deliverable();
-        self.check_ended();
-        self.check_plan_rests();
-        self.check_received();
-    }
-
-    /// What must hold between two versions of the metadata.
-    pub(crate) fn check_metadata(&mut self, before: &MetaState) {
-        let checked = self
-            .last()
-            .check_invariants()
-            .and_then(|()| before.check_successor(self.last()));
-        // With a rule switched off it is the promises that are to notice.
-        if let Err(what) = checked
-            && self.setup.mutation.is_none()
-        {
-            self.violate(Check::Metadata, what);
-        }
-        self.check_plan(before);
     }
 }

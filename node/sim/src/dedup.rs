@@ -3,13 +3,12 @@
 //! What this file keeps true: it follows `node/src/shard/produce/dedup.rs`; the checks know only what producers were
 //! told and what the logs hold. A WAL has no marks here, so its ids alone have to catch a second dispatch.
 
-mod models;
-
-pub use models::{Bound, MODELS, Setup, explore};
-
+use crate::bound::{Bound::*, Bounds};
 use crate::check::{Check, Violation, broken};
-use crate::disk::{Copy, Record, Segments};
+use crate::disk::{Record, Segments};
 use crate::mutation::Mutation;
+use crate::partition::{End, Event, Partition, START};
+use crate::search::{Feature, Found, Offers, Suite, search};
 use narad_core::dedup::{Id, IdTable, Obstacle, SLACK_MS, Ticket};
 use narad_core::ids::{Offset, WallMs};
 use std::collections::{BTreeSet, VecDeque};
@@ -22,7 +21,7 @@ const _: () = assert!(TICK_MS < WINDOW_MS && WINDOW_MS + SLACK_MS < 2 * TICK_MS)
 const ID: Record = 100;
 
 fn time(tick: u32) -> WallMs {
-    WallMs(1_800_000_000_000 + u64::from(tick) * TICK_MS)
+    WallMs(START.0 + u64::from(tick) * TICK_MS)
 }
 
 fn id_of(record: Record) -> Id {
@@ -36,9 +35,40 @@ fn is_repeat(one: Record, other: Record) -> bool {
     one / ID == other / ID && u64::from(one.abs_diff(other)) * TICK_MS < WINDOW_MS
 }
 
-/// One step.
+/// The models, and the rules that they need.
+#[rustfmt::skip]
+pub const SUITE: Suite = Suite {
+    name: "dedup ids",
+    models: &[
+        ("failed writes", &[(Produces, 3), (FailedWrites, 2), (Restarts, 1)], explore),
+        ("late arrivals", &[(Produces, 3), (Ticks, 2), (FailedWrites, 1)], explore),
+        ("moves", &[(Produces, 3), (Ticks, 2), (Freezes, 1)], explore),
+        ("trims", &[(Produces, 2), (Ticks, 3), (Trims, 1), (Restarts, 1)], explore),
+        ("promotions", &[(Produces, 3), (Promotions, 1), (Freezes, 1)], explore),
+        ("late salvages", &[(Produces, 2), (Ticks, 2), (Promotions, 1)], explore),
+    ],
+    rules: &[
+        (Mutation::RepeatAnsweredEarly, "failed writes", Check::J5, "zero times"),
+        (Mutation::FailedIdStays, "failed writes", Check::J5, "is answered with"),
+        (Mutation::HiddenIdsCount, "promotions", Check::J5, "is answered with"),
+        (Mutation::IdTakesSibling, "moves", Check::J5, "twice"),
+        (Mutation::WindowEndsAtArrival, "late arrivals", Check::J5, "is stored"),
+        (Mutation::IdsNotReadAgain, "late arrivals", Check::J5, "twice"),
+        (Mutation::IdsNotKept, "trims", Check::J5, "twice"),
+    ],
+};
+
+fn explore(bounds: Bounds, off: Option<Mutation>) -> Found {
+    let mut first = Model::default();
+    first.partition.settings.rules.off = off;
+    search(&[first], bounds)
+}
+
+/// A repeat alone, behind a new record, and within its batch.
+const BATCHES: [&[u32]; 3] = [&[1], &[2, 1], &[2, 2]];
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+enum Action {
     /// A producer sends a batch with these ids to the owner's node.
     Produce(&'static [u32]),
     /// The same while the log has no room.
@@ -83,20 +113,17 @@ struct Call {
 
 #[derive(Clone, Default, Hash)]
 struct Model {
-    off: Option<Mutation>,
     tick: u32,
-    /// Deleted records stay below its start, for the checks.
-    copy: Copy,
+    /// Deleted records stay below the log's start, for the checks.
+    partition: Partition,
     table: Option<IdTable>,
     /// The appends in flight.
     writing: VecDeque<(Call, Slots, Ticket)>,
     /// The calls that wait for those.
     parked: Vec<Call>,
-    is_frozen: bool,
     has_failed: bool,
     wal: Vec<Record>,
     sibling: Vec<Record>,
-    unsalvaged: Vec<Record>,
     /// What producers were told is stored.
     answered: BTreeSet<Record>,
     /// What a promotion has hidden. Only that may be stored twice.
@@ -104,63 +131,6 @@ struct Model {
 }
 
 impl Model {
-    fn is_off(&self, mutation: Mutation) -> bool {
-        self.off == Some(mutation)
-    }
-
-    fn take(&mut self, step: Step) -> Result<(), Violation> {
-        match step {
-            Step::Produce(ids) | Step::ProduceInVain(ids) => {
-                let call = Call {
-                    records: ids.iter().map(|id| id * ID + self.tick).collect(),
-                    is_dispatched: false,
-                };
-                self.append(call, step == Step::Produce(ids))?;
-            }
-            Step::Accept(id) => self.accept(&[id * ID + self.tick]),
-            Step::Dispatch => {
-                let call = Call {
-                    records: self.wal.clone(),
-                    is_dispatched: true,
-                };
-                self.append(call, true)?;
-            }
-            Step::Sync | Step::SyncUnheard => {
-                let (call, slots, ticket) = self.write();
-                self.finish(ticket, true);
-                if step == Step::Sync {
-                    self.answer(&call, &slots)?;
-                }
-                self.wake()?;
-            }
-            Step::Fail(written) => {
-                self.tear(written);
-                self.has_failed = true;
-                self.wake()?;
-            }
-            Step::Crash(written) => {
-                self.tear(written);
-                self.reopen();
-            }
-            Step::Reopen => self.reopen(),
-            Step::Tick => {
-                self.tick += 1;
-                if let Some(table) = &mut self.table {
-                    table.expire(time(self.tick), WINDOW_MS, false, usize::MAX);
-                }
-            }
-            Step::Trim => self.trim(),
-            Step::Freeze => self.is_frozen = true,
-            Step::Flip => {
-                self.is_frozen = false;
-                self.reopen();
-            }
-            Step::Promote(told, staged) => self.promote(told, staged),
-            Step::Salvage => self.wal.append(&mut self.unsalvaged),
-        }
-        Ok(())
-    }
-
     fn accept(&mut self, records: &[Record]) {
         self.wal.extend(records);
         self.answered.extend(records);
@@ -171,10 +141,12 @@ impl Model {
     }
 
     fn append(&mut self, call: Call, has_room: bool) -> Result<(), Violation> {
-        if self.is_frozen || self.has_failed {
+        if self.partition.is_frozen || self.has_failed {
             match call.is_dispatched {
                 true => {}
-                false if self.is_off(Mutation::IdTakesSibling) => self.sibling.extend(call.records),
+                false if self.partition.is_off(Mutation::IdTakesSibling) => {
+                    self.sibling.extend(call.records)
+                }
                 false => self.accept(&call.records),
             }
             return Ok(());
@@ -185,8 +157,10 @@ impl Model {
                 self.answer(&call, &slots)?;
             }
             Some(Ok((slots, ticket))) if has_room => self.writing.push_back((call, slots, ticket)),
-            Some(Ok((_, ticket))) => self.finish(ticket, self.is_off(Mutation::FailedIdStays)),
-            Some(Err(_)) if self.is_off(Mutation::RepeatAnsweredEarly) => {
+            Some(Ok((_, ticket))) => {
+                self.finish(ticket, self.partition.is_off(Mutation::FailedIdStays))
+            }
+            Some(Err(_)) if self.partition.is_off(Mutation::RepeatAnsweredEarly) => {
                 self.answered.extend(call.records.first());
             }
             Some(Err(_)) | None => self.parked.push(call),
@@ -198,18 +172,20 @@ impl Model {
     fn admit(&mut self, call: &Call) -> Option<Result<(Slots, Ticket), Obstacle>> {
         let now = time(self.tick);
         let mut ids: Vec<_> = call.records.iter().map(|one| Some(id_of(*one))).collect();
-        if self.is_off(Mutation::WindowEndsAtArrival) {
+        if self.partition.is_off(Mutation::WindowEndsAtArrival) {
             ids.iter_mut().flatten().for_each(|id| id.accepted = now);
         }
         let oldest = ids.iter().flatten().map(|id| id.accepted).min()?;
         let since = IdTable::needed_since(oldest, WINDOW_MS);
         match &self.table {
-            Some(table) if table.reaches(since) || self.is_off(Mutation::IdsNotReadAgain) => {}
+            Some(table)
+                if table.reaches(since) || self.partition.is_off(Mutation::IdsNotReadAgain) => {}
             Some(table) if !table.is_idle() => return None,
             _ => self.load(WallMs(since.0 - SLACK_MS).min(self.window_start())),
         }
         let queued = self.writing.iter().flat_map(|(_, slots, _)| slots);
-        let base = self.copy.end() + queued.filter(|(_, is_repeat)| !is_repeat).count() as u64;
+        let base = self.partition.owner.copy.end()
+            + queued.filter(|(_, is_repeat)| !is_repeat).count() as u64;
         let table = self.table.as_mut()?;
         let admitted = table.admit(&ids, Offset(base), WINDOW_MS, true);
         if call.is_dispatched {
@@ -223,13 +199,14 @@ impl Model {
     }
 
     fn load(&mut self, since: WallMs) {
-        let end = match self.is_off(Mutation::HiddenIdsCount) {
-            true => self.copy.end(),
-            false => self.copy.hwm,
+        let copy = &self.partition.owner.copy;
+        let end = match self.partition.is_off(Mutation::HiddenIdsCount) {
+            true => copy.end(),
+            false => copy.hwm,
         };
         let table = self.table.insert(IdTable::new(since));
-        for (offset, record) in self.copy.segments.iter() {
-            if (self.copy.start..end).contains(&offset) {
+        for (offset, record) in copy.segments.iter() {
+            if (copy.start..end).contains(&offset) {
                 table.recall(id_of(record), Offset(offset));
             }
         }
@@ -245,7 +222,7 @@ impl Model {
         let (call, slots, ticket) = self.writing.pop_front().expect("there is an append");
         for (record, (_, is_repeat)) in call.records.iter().zip(&slots) {
             if !is_repeat {
-                self.copy.append(*record, u64::MAX);
+                self.partition.append(*record);
             }
         }
         (call, slots, ticket)
@@ -267,7 +244,7 @@ impl Model {
 
     fn answer(&mut self, call: &Call, slots: &Slots) -> Result<(), Violation> {
         for (record, (offset, _)) in call.records.iter().zip(slots) {
-            let there = self.copy.shown_from(offset.0).next();
+            let there = self.partition.owner.copy.shown_from(offset.0).next();
             if there.is_none_or(|there| there / ID != record / ID) {
                 let what = format!("record {record} is answered with offset {offset}: {there:?}");
                 return broken(Check::J5, what);
@@ -280,37 +257,130 @@ impl Model {
         Ok(())
     }
 
-    fn reopen(&mut self) {
-        self.copy.recover();
-        self.parked.clear();
-        self.has_failed = false;
-        self.table = None;
-        self.load(self.window_start());
-    }
-
     fn trim(&mut self) {
         let is_kept = |(_, record): &(u64, Record)| {
-            id_of(*record).accepted >= self.window_start() && !self.is_off(Mutation::IdsNotKept)
+            id_of(*record).accepted >= self.window_start()
+                && !self.partition.is_off(Mutation::IdsNotKept)
         };
-        let first = self.copy.segments.iter().find(is_kept);
+        let first = self.partition.owner.copy.segments.iter().find(is_kept);
         let end = first.map_or(u64::MAX, |(offset, _)| offset);
-        self.copy.start = self.copy.start.max(end.min(self.copy.hwm));
+        let copy = &mut *self.partition.owner.copy;
+        copy.start = copy.start.max(end.min(copy.hwm));
     }
 
     fn promote(&mut self, told: u64, staged: u64) {
         self.tear(0);
-        self.unsalvaged.extend(self.copy.shown_from(told));
-        let records: Vec<_> = self.copy.shown_from(0).take(staged as usize).collect();
+        let (_, copy) = self.partition.session();
+        let records: Vec<_> = copy.shown_from(0).take(staged as usize).collect();
         self.hidden.extend(&records[told as usize..]);
-        self.copy.segments = Segments(vec![(0, records)]);
-        self.copy.fence = (told < staged).then_some((told, staged));
-        self.is_frozen = false;
-        self.reopen();
+        copy.segments = Segments(vec![(0, records)]);
+        (copy.hwm, copy.fence) = (told, (told < staged).then_some((told, staged)));
+        self.undergo(Event::Promote);
+    }
+}
+
+impl Feature for Model {
+    type Action = Action;
+
+    fn partition(&self) -> &Partition {
+        &self.partition
+    }
+
+    /// The actions bring the events about, since each has to say what becomes of the writes in flight.
+    fn allows(&self, _: Event) -> bool {
+        false
+    }
+
+    /// Each of those events opens the log. There are no consumers, so a handover is no step of its own.
+    fn undergo(&mut self, event: Event) {
+        self.partition.undergo(event);
+        self.partition.finish_handover();
+        self.partition.reclaim();
+        self.parked.clear();
+        self.has_failed = false;
+        self.load(self.window_start());
+    }
+
+    fn offer(&self, offers: &mut Offers<Action>) {
+        use Action::*;
+        let (writes, is_frozen) = (self.writing.len(), self.partition.is_frozen);
+        offers.add(Produces, [Accept(1)]);
+        offers.add(Ticks, [Tick]);
+        offers.add(FailedWrites, [ProduceInVain(BATCHES[1])]);
+        offers.add(Produces, BATCHES.map(Produce));
+        offers.add(Restarts, (0..=writes).map(Crash));
+        offers.free(Sync, writes > 0);
+        if writes > 0 {
+            offers.add(FailedWrites, (0..=writes).map(Fail).chain([SyncUnheard]));
+        }
+        let writing = self.writing.iter().map(|(call, ..)| call);
+        let is_sending = writing.chain(&self.parked).any(|call| call.is_dispatched);
+        // Segments stay for the window and no longer, so J5 does not hold for a repeat that waits through a trim.
+        let is_waiting = !self.wal.is_empty() || !self.parked.is_empty();
+        offers.free(Dispatch, !self.wal.is_empty() && !is_sending);
+        offers.add(Trims, (!is_waiting).then_some(Trim));
+        offers.free(Reopen, self.has_failed);
+        offers.add(Freezes, (!is_frozen).then_some(Freeze));
+        offers.free(Flip, is_frozen && writes == 0);
+        offers.free(Salvage, !self.partition.unsalvaged.is_empty());
+        for staged in 0..=self.partition.owner.copy.hwm {
+            offers.add(Promotions, (0..=staged).map(|told| Promote(told, staged)));
+        }
+    }
+
+    fn act(&mut self, action: Action) -> Result<(), Violation> {
+        match action {
+            Action::Produce(ids) | Action::ProduceInVain(ids) => {
+                let call = Call {
+                    records: ids.iter().map(|id| id * ID + self.tick).collect(),
+                    is_dispatched: false,
+                };
+                self.append(call, action == Action::Produce(ids))?;
+            }
+            Action::Accept(id) => self.accept(&[id * ID + self.tick]),
+            Action::Dispatch => {
+                let call = Call {
+                    records: self.wal.clone(),
+                    is_dispatched: true,
+                };
+                self.append(call, true)?;
+            }
+            Action::Sync | Action::SyncUnheard => {
+                let (call, slots, ticket) = self.write();
+                self.finish(ticket, true);
+                if action == Action::Sync {
+                    self.answer(&call, &slots)?;
+                }
+                self.wake()?;
+            }
+            Action::Fail(written) => {
+                self.tear(written);
+                self.has_failed = true;
+                self.wake()?;
+            }
+            Action::Crash(written) => {
+                self.tear(written);
+                self.undergo(Event::Restart(End::Crash));
+            }
+            Action::Reopen => self.undergo(Event::Restart(End::Crash)),
+            Action::Tick => {
+                self.tick += 1;
+                if let Some(table) = &mut self.table {
+                    table.expire(time(self.tick), WINDOW_MS, false, usize::MAX);
+                }
+            }
+            Action::Trim => self.trim(),
+            Action::Freeze => self.partition.is_frozen = true,
+            Action::Flip => self.undergo(Event::Move),
+            Action::Promote(told, staged) => self.promote(told, staged),
+            Action::Salvage => self.wal.append(&mut self.partition.unsalvaged),
+        }
+        Ok(())
     }
 
     /// J5 in this state.
     fn audit(&self) -> Result<(), Violation> {
-        let mut stored: Vec<_> = self.copy.shown_from(0).collect();
+        let mut stored: Vec<_> = self.partition.owner.copy.shown_from(0).collect();
         stored.extend(&self.sibling);
         for (at, &first) in stored.iter().enumerate() {
             let again = stored[at + 1..].iter().find(|one| is_repeat(first, **one));
@@ -319,7 +389,7 @@ impl Model {
                 return broken(Check::J5, what);
             }
         }
-        stored.extend(self.wal.iter().chain(&self.unsalvaged));
+        stored.extend(self.wal.iter().chain(&self.partition.unsalvaged));
         let is_kept = |record: Record| stored.iter().any(|one| is_repeat(record, *one));
         match self.answered.iter().find(|record| !is_kept(**record)) {
             Some(lost) => broken(Check::J5, format!("record {lost} is stored zero times")),

@@ -1,29 +1,52 @@
 //! What a node does around a lease table: its journal, the target's standby, the opening and the
-//! handover. The main world, [`crate::jobs`], [`crate::due`] and [`crate::ordered`] all use it.
+//! handover. The main world and the world of single features both use it.
 //!
 //! What this file keeps true: it follows `node/src/shard/moves/handover.rs` and
 //! `storage/src/log/leases.rs`; every rule of delivery state is switched off here and nowhere else.
 
-use crate::disk::Copy;
+use crate::disk::{Copy, Frame};
 use crate::limits::UPDATE_ENTRIES_MAX;
 use crate::mutation::Mutation;
-use narad_core::ids::{Epoch, MonoMs, NodeId, Nonce, Offset, WallMs};
+use narad_core::ids::{MonoMs, Nonce, Offset, WallMs};
 use narad_core::leases::{
-    Call, Change, Follower, Handover, LeaseTable, Policy, Run, Settle, Stream, Update,
+    Call, Change, Clock, Follower, Handover, LeaseTable, Policy, Run, Settle, Stream, Update,
 };
 
-/// One saved update.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Frame {
-    hwm: u64,
-    time: WallMs,
-    update: Update,
+/// What an owner's table goes by.
+#[derive(Clone, Copy, Debug, Default, Hash)]
+pub struct Rules {
+    /// The topic's settings.
+    pub policy: Policy,
+    /// Only due times depend on the table's reading of the clock. Without them it would tell equal states apart.
+    pub has_due_times: bool,
+    /// The rule that is switched off.
+    pub off: Option<Mutation>,
+}
+
+impl Rules {
+    /// The defaults, without one rule.
+    #[must_use]
+    pub fn without(off: Option<Mutation>) -> Self {
+        let mut rules = Self {
+            off,
+            ..Self::default()
+        };
+        if off == Some(Mutation::WaitingCountsAsLease) {
+            // Only under a low bound does the real table count them.
+            rules.policy.max_leases = 1;
+        }
+        rules
+    }
 }
 
 /// Both clocks of a world in which they never differ.
 #[must_use]
-pub const fn both_clocks(now: MonoMs) -> (MonoMs, WallMs) {
-    (now, WallMs(now.0))
+pub const fn both_clocks(now: MonoMs) -> Clock {
+    Clock {
+        mono: now,
+        wall: WallMs(now.0),
+        is_trusted: true,
+    }
 }
 
 /// A new owner's wait for the handover.
@@ -46,8 +69,7 @@ pub struct Table {
     pub asking: Option<Asking>,
     /// Tells this opening from all others. A session does not outlive it.
     pub opening: u64,
-    /// The topic's bound of leases.
-    pub max_leases: u32,
+    has_due_times: bool,
     off: Option<Mutation>,
 }
 
@@ -64,13 +86,13 @@ pub struct Standby {
 impl Standby {
     /// The standby for a session with `source`, given the one that the target has.
     #[must_use]
-    pub fn of(source: &Table, old: Option<Self>, drawn: u64) -> Self {
+    pub fn of(source: &Table, old: Option<Self>, drawn: u64, rules: Rules) -> Self {
         let session = source.opening;
         match old {
             Some(old) if old.session == session => old,
             Some(old) if source.is_off(Mutation::StandbyOfOtherSession) => Self { session, ..old },
             _ => Self {
-                table: Table::new(Offset(0), drawn, source.off),
+                table: Table::new(Offset(0), drawn, rules),
                 session,
                 stream: Stream::new(drawn),
             },
@@ -87,45 +109,28 @@ impl Standby {
     }
 }
 
-/// How a model of one move opens its table: it asks the source for what lies below `end`, or has none to ask.
-pub(crate) fn handover(end: Option<Offset>) -> Handover {
-    end.map_or(Handover::Promoted, |end| Handover::Ask {
-        from: NodeId(String::new()),
-        epoch: Epoch(1),
-        end,
-    })
-}
-
 impl Table {
-    /// The owner's log, as a manifest describes it.
-    pub(crate) fn capture(&self, copy: &Copy) -> Copy {
-        Copy {
-            frontier: self.leases.frontier().0,
-            journal: Vec::new(),
-            ..copy.clone()
-        }
-    }
-
-    fn new(frontier: Offset, drawn: u64, off: Option<Mutation>) -> Self {
-        let repeats = off == Some(Mutation::NoncesRepeat);
+    pub(crate) fn new(frontier: Offset, drawn: u64, rules: Rules) -> Self {
+        let repeats = rules.off == Some(Mutation::NoncesRepeat);
         let mut leases = LeaseTable::new(frontier, Nonce(if repeats { 0 } else { drawn }));
-        let mut policy = Policy::default();
-        if off == Some(Mutation::WaitingCountsAsLease) {
-            // Only under a low bound does the real table count them.
-            policy.max_leases = 1;
-        }
-        leases.set_policy(policy);
+        leases.set_policy(rules.policy);
         Self {
             leases,
             asking: None,
             opening: drawn,
-            max_leases: policy.max_leases,
-            off,
+            has_due_times: rules.has_due_times,
+            off: rules.off,
         }
     }
 
     fn is_off(&self, mutation: Mutation) -> bool {
         self.off == Some(mutation)
+    }
+
+    pub(crate) fn set_clock(&mut self, clock: Clock) {
+        if self.has_due_times {
+            self.leases.set_clock(clock);
+        }
     }
 
     /// The table of a recovered copy. `drawn` is a random number.
@@ -134,21 +139,23 @@ impl Table {
         copy: &mut Copy,
         (handover, standby): (&Handover, Option<Standby>),
         drawn: u64,
-        (now, time): (MonoMs, WallMs),
-        off: Option<Mutation>,
+        clock: Clock,
+        rules: Rules,
     ) -> Self {
+        let now = clock.mono;
         copy.frontier = copy.frontier.min(copy.hwm);
         let (mut table, stream) = match standby.filter(|_| *handover != Handover::Nothing) {
             Some(standby) => (standby.table, standby.stream),
             None => (
-                Self::new(Offset(copy.frontier), drawn, off),
+                Self::new(Offset(copy.frontier), drawn, rules),
                 Stream::new(drawn),
             ),
         };
         if !table.is_off(Mutation::StandbyNotCut) {
             table.leases.cut(Offset(copy.hwm));
         }
-        let was_whole = table.restore(copy, now, time);
+        table.set_clock(clock);
+        let was_whole = table.restore(copy, now, clock.wall);
         copy.frontier = table.leases.frontier().0;
         match *handover {
             Handover::Ask { end, .. } if !was_whole => {
@@ -165,6 +172,7 @@ impl Table {
             _ if table.is_off(Mutation::NoGrace) => {}
             _ => table.leases.grant_grace(now),
         }
+        table.leases.set_policy(rules.policy);
         table
     }
 
@@ -213,7 +221,9 @@ impl Table {
     }
 
     /// Saves at most so many updates. Returns whether that was all.
-    pub fn save(&mut self, copy: &mut Copy, updates: usize, (now, time): (MonoMs, WallMs)) -> bool {
+    pub fn save(&mut self, copy: &mut Copy, updates: usize, clock: Clock) -> bool {
+        let (now, time) = (clock.mono, clock.wall);
+        self.set_clock(clock);
         (0..updates).any(|_| {
             let update = self.next_update(Follower::Journal, now);
             copy.frontier = copy.frontier.max(update.frontier.0);

@@ -3,10 +3,9 @@
 //! What this file keeps true: what a crash takes is what was not synced; a record is a number that
 //! no other record has.
 
-use crate::delivery::Frame;
 use narad_core::fanout::Cursor;
-use narad_core::ids::{Epoch, MoveId, Offset, Origin, WalId, WalSeq};
-use narad_core::leases::{LeaseTable, Run};
+use narad_core::ids::{Epoch, MoveId, Offset, Origin, WalId, WalSeq, WallMs};
+use narad_core::leases::{LeaseTable, Run, Update};
 use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use std::collections::BTreeMap;
 
@@ -93,6 +92,14 @@ impl Segments {
         let wanted = usize::try_from(state.durable_len / unit).unwrap_or(usize::MAX);
         records.len() >= wanted && (blind || digest(&records[..wanted]) == state.digest)
     }
+}
+
+/// One saved update.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Frame {
+    pub(crate) hwm: u64,
+    pub(crate) time: WallMs,
+    pub(crate) update: Update,
 }
 
 /// A real copy of a partition.

@@ -1,317 +1,238 @@
-//! Records with a due time, in every order: one partition on two nodes whose clocks differ, over the real lease table,
-//! with J4 checked at every delivery and J1 and J3 after every step.
+//! Records with a due time, in every order, on two nodes whose clocks differ. J4 is checked at every delivery, and J1
+//! and J3 after every step.
 //!
-//! What this file keeps true: it follows `node/src/shard/deliver/leasing.rs` and `scheduling.rs`; the node knows a due
-//! time only from its log, and the checks only from the producer.
+//! What this file keeps true: the checks know a due time only from the producer, and look ahead only in a copy of the model.
 
-mod check;
-mod models;
-
-pub use models::{Bound, MODELS, Setup, explore};
-
-use crate::check::Violation;
-use crate::delivery::{self, Standby, Table};
-use crate::disk::{Copy, Record};
+use crate::bound::{Bound, Bound::*, Bounds};
+use crate::check::{Check, Violation, broken};
+use crate::delivery::Rules;
+use crate::disk::Record;
 use crate::mutation::Mutation;
-use narad_core::ids::{MonoMs, Offset, WallMs};
-use narad_core::leases::{Clock, Handover, Policy, Settle};
+use crate::partition::{Event, Partition, START, Settings, Side};
+use crate::search::{Feature, Found, Offers, Suite, search};
+use narad_core::defaults::{LEASE_GRACE_MS, LEASES_MAX};
+use narad_core::ids::WallMs;
+use narad_core::leases::Settle;
 use std::collections::BTreeSet;
 
 /// The time that a tick lets pass, and by which one trusted clock is ahead of the other.
-pub const TICK_MS: u64 = 30_000;
+const TICK_MS: u64 = 30_000;
 /// How wrong a doubted clock may be: more than any delay of the model.
 const LEAP_MS: i64 = 3_600_000;
 const VISIBILITY_MS: u64 = 1_000;
-const START: WallMs = WallMs(1_800_000_000_000);
 /// The tick at which each record is due: the first is the latest, and the second is ready.
 const DUE_TICKS: [Option<u64>; 3] = [Some(3), None, Some(2)];
 /// Set in a record of a log that has lost its due time.
 const STRIPPED: Record = 1 << 8;
 
-/// The due time that a record carries.
+/// The due time that the producer gives a record.
 fn due(record: Record) -> Option<WallMs> {
     let ticks = (*DUE_TICKS.get(record as usize)?)?;
     Some(WallMs(START.0 + ticks * TICK_MS))
 }
 
-/// One step. All but `Follow` happen at the owner.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "`Bound` describes them")]
-pub enum Step {
-    Append,
+/// The models, and the rules that they need.
+#[rustfmt::skip]
+pub const SUITE: Suite = Suite {
+    name: "due times",
+    models: &[
+        ("restarts", &[(Produces, 1), (Consumes, 2), (Ticks, 2), (Saves, 1), (Restarts, 1)], explore),
+        ("there and back", &[(Consumes, 2), (Ticks, 2), (Follows, 1), (Moves, 2)], explore),
+        ("saved moves", &[(Consumes, 2), (Ticks, 2), (Restarts, 1), (Moves, 1)], explore),
+        ("copies", &[(Produces, 1), (Consumes, 2), (Ticks, 2), (Follows, 1), (Promotions, 1), (Children, 1)], explore),
+        ("adjustments", &[(Consumes, 1), (Ticks, 2), (Restarts, 1), (Moves, 1), (Adjustments, 1)], explore),
+        ("doubts", &[(Consumes, 1), (Ticks, 2), (Restarts, 1), (Moves, 1), (Doubts, 1)], explore),
+        ("leaps", &[(Produces, 1), (Consumes, 1), (Restarts, 1), (Moves, 1), (Leaps, 1)], explore),
+        ("setbacks", &[(Produces, 1), (Consumes, 1), (Restarts, 1), (Moves, 1), (Setbacks, 1)], explore),
+    ],
+    rules: &[
+        (Mutation::DueOnlyInTable, "restarts", Check::J4, "early"),
+        (Mutation::ScheduledIsDone, "restarts", Check::J1, "without an ack"),
+        (Mutation::NotDueWaitsAsRetry, "restarts", Check::J3, "held back"),
+        (Mutation::DoubtedClockReleases, "doubts", Check::J4, "a doubted clock"),
+        (Mutation::TableIgnoresClock, "doubts", Check::J3, "has not come"),
+        (Mutation::SalvageLosesDueTime, "copies", Check::J4, "early"),
+        (Mutation::ChildLosesDueTime, "copies", Check::J4, "early"),
+    ],
+};
+
+/// Explores from two records, with one lease and with the usual bound.
+fn explore(bounds: Bounds, off: Option<Mutation>) -> Found {
+    let sets_clock = (bounds.iter()).any(|(one, _)| matches!(one, Adjustments | Leaps | Setbacks));
+    let firsts = [1, LEASES_MAX as u32].map(|max_leases| {
+        let mut settings = Settings {
+            rules: Rules::without(off),
+            due_times: (0..3).filter_map(|one| Some((one, due(one)?))).collect(),
+            reboots: true,
+            ..Settings::default()
+        };
+        settings.rules.policy.max_leases = max_leases;
+        let mut partition = Partition::new(settings, TICK_MS);
+        (0..2).for_each(|record| partition.append(record));
+        Model {
+            partition,
+            late_max_ms: if sets_clock { TICK_MS } else { 0 },
+            next_record: 2,
+            acked: BTreeSet::new(),
+        }
+    });
+    search(&firsts, bounds)
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Action {
+    Produce,
     /// The consumer answers at once, or never.
     Consume(Option<Settle>),
     Tick,
-    Save,
-    Stop,
-    Crash,
-    LoseJournal,
-    Follow,
-    Flip,
-    Ask,
-    GiveUp,
-    Promote,
     Salvage,
+    /// Every record goes to a child on the other node, and the model goes on with the child's partition.
     FeedChild,
     Adjust,
-    /// The clock reads so many ms wrong from now on.
+    /// The owner's clock reads so many ms wrong from now on.
     Doubt(i64),
     SetRight,
 }
 
-#[derive(Clone, Copy, Hash)]
-struct Node {
-    booted: WallMs,
-    ahead_ms: u64,
-    /// While it doubts its clock: how wrong the time is that it goes by.
-    wrong_ms: Option<i64>,
-}
-
 #[derive(Clone, Hash)]
 struct Model {
-    off: Option<Mutation>,
-    max_leases: u32,
-    /// The true time.
-    now: WallMs,
-    /// The owner's node, and the other one.
-    nodes: [Node; 2],
-    copy: Copy,
-    table: Table,
-    /// The table of the owner before, and the end of its capture, if its move was completed.
-    source: Option<(Table, Offset)>,
-    /// The other node's standby, and what it had copied when its session began.
-    target: Option<(Standby, Copy)>,
-    /// What a promotion has left behind.
-    unsalvaged: Vec<Record>,
+    partition: Partition,
+    /// How long after its time a record may come.
+    late_max_ms: u64,
     next_record: Record,
-    draws: u64,
-    delivered: BTreeSet<Record>,
     acked: BTreeSet<Record>,
 }
 
 impl Model {
-    fn new(max_leases: u32, off: Option<Mutation>) -> Self {
-        let node = |ahead_ms| Node {
-            booted: START,
-            ahead_ms,
-            wrong_ms: None,
-        };
-        let (mut copy, none) = (Copy::default(), (&Handover::Nothing, None));
-        let mut model = Self {
-            off,
-            max_leases,
-            now: START,
-            nodes: [node(TICK_MS), node(0)],
-            table: Table::open(&mut copy, none, 0, Default::default(), off),
-            copy,
-            source: None,
-            target: None,
-            unsalvaged: Vec::new(),
-            next_record: 2,
-            draws: 0,
-            delivered: BTreeSet::new(),
-            acked: BTreeSet::new(),
-        };
-        model.open(&Handover::Nothing, None);
-        (0..2).for_each(|record| model.append(record));
-        model
-    }
-
-    fn is_off(&self, mutation: Mutation) -> bool {
-        self.off == Some(mutation)
-    }
-
-    fn draw(&mut self) -> u64 {
-        self.draws += 1 << 32;
-        self.draws
-    }
-
-    fn mono(&self, node: usize) -> MonoMs {
-        MonoMs(1_000 + self.now.0 - self.nodes[node].booted.0)
-    }
-
-    /// What the owner reads.
-    fn clock(&self) -> Clock {
-        let node = self.nodes[0];
-        let wall = (self.now.0 + node.ahead_ms).saturating_add_signed(node.wrong_ms.unwrap_or(0));
-        Clock {
-            mono: self.mono(0),
-            wall: WallMs(wall),
-            is_trusted: node.wrong_ms.is_none() || self.is_off(Mutation::DoubtedClockReleases),
-        }
-    }
-
-    fn take(&mut self, step: Step) -> Result<(), Violation> {
-        match step {
-            Step::Append => {
-                self.append(self.next_record);
-                self.next_record += 1;
-            }
-            Step::Consume(how) => return self.consume(how).map(drop),
-            Step::Tick => self.now.0 += TICK_MS,
-            Step::Save => self.save(1),
-            Step::Stop | Step::Crash | Step::LoseJournal => self.restart(step),
-            Step::Follow => self.follow(),
-            Step::Flip | Step::Promote => self.flip(step == Step::Flip),
-            Step::Ask => self.ask(),
-            Step::GiveUp => self.table.give_up(self.mono(0)),
-            Step::Salvage => {
-                let records = std::mem::take(&mut self.unsalvaged);
-                self.pass_on(records, Mutation::SalvageLosesDueTime);
-            }
-            Step::FeedChild => self.feed_child(),
-            Step::Adjust => self.nodes[0].ahead_ms = TICK_MS - self.nodes[0].ahead_ms,
-            Step::Doubt(wrong_ms) => self.nodes[0].wrong_ms = Some(wrong_ms),
-            Step::SetRight => self.nodes[0].wrong_ms = None,
-        }
-        Ok(())
-    }
-
-    fn open(&mut self, handover: &Handover, standby: Option<Standby>) {
-        let (drawn, clock) = (self.draw(), self.clock());
-        let now = (clock.mono, clock.wall);
-        self.table = Table::open(&mut self.copy, (handover, standby), drawn, now, self.off);
-        self.table.leases.set_clock(clock);
-        self.table.leases.set_policy(Policy {
-            max_leases: self.max_leases,
-            ..Policy::default()
-        });
-    }
-
-    fn append(&mut self, record: Record) {
-        self.copy.append(record, u64::MAX);
-        self.schedule_from(self.copy.hwm - 1);
-    }
-
     fn pass_on(&mut self, records: Vec<Record>, strips: Mutation) {
-        let mark = if self.is_off(strips) { STRIPPED } else { 0 };
-        records.iter().for_each(|record| self.append(record | mark));
-    }
-
-    fn schedule_from(&mut self, first: u64) {
-        let clock = self.clock();
-        for (offset, record) in self.copy.segments.iter() {
-            if let Some(at) = due(record).filter(|_| offset >= first) {
-                self.table.leases.schedule(Offset(offset), at, clock);
-            }
+        let mark = STRIPPED * Record::from(self.partition.is_off(strips));
+        for record in records {
+            self.partition.append(record | mark);
         }
     }
 
     /// Leases the next ready record, and returns whether there was one.
     fn consume(&mut self, how: Option<Settle>) -> Result<bool, Violation> {
-        let (clock, hwm) = (self.clock(), Offset(self.copy.hwm));
-        if !self.is_off(Mutation::TableIgnoresClock) {
-            self.table.leases.set_clock(clock);
-        }
-        // A record that is deferred is not taken again, so this many tries find a ready one.
-        for _ in 0..hwm.0 {
-            let Some(run) = self.table.leases.take(clock.mono, hwm, 1, true).pop() else {
-                break;
-            };
-            let offset = run.from;
-            let record = self.copy.segments.0[0].1[offset.0 as usize];
-            if due(record).is_some_and(|at| self.defer(offset, at, clock)) {
-                let first = self.table.leases.first_fresh(hwm);
-                self.schedule_from(first.unwrap_or(hwm).0);
-                continue;
-            }
-            let grant = self.table.leases.grant(offset, clock.mono, VISIBILITY_MS);
-            let nonce = grant.expect("the record is reserved").nonce;
-            self.check_delivery(record & !STRIPPED)?;
-            self.delivered.insert(record & !STRIPPED);
+        let delivered = self.partition.deliver(Side::Owner, 1, VISIBILITY_MS)?;
+        for &(offset, record, grant) in &delivered {
+            let record = record & !STRIPPED;
+            self.check_delivery(record)?;
             if let Some(how) = how {
-                let is_valid = self.table.settle(offset, nonce, how, clock.mono);
-                assert_eq!(is_valid, Some(true), "the lease is new");
-                self.acked
-                    .extend((how == Settle::Ack).then_some(record & !STRIPPED));
+                assert!(self.partition.settle(offset, grant.nonce, how));
+                self.acked.extend((how == Settle::Ack).then_some(record));
             }
-            return Ok(true);
         }
-        Ok(false)
+        Ok(!delivered.is_empty())
     }
 
-    fn defer(&mut self, offset: Offset, at: WallMs, clock: Clock) -> bool {
-        if self.is_off(Mutation::NotDueWaitsAsRetry) && at > clock.wall {
-            let due = clock.mono.plus_ms(at.0 - clock.wall.0);
-            self.table.leases.give_back(offset, due);
-            return true;
-        }
-        !self.is_off(Mutation::DueOnlyInTable) && self.table.leases.defer(offset, at, clock)
-    }
-
-    fn save(&mut self, updates: usize) {
-        let clock @ Clock { mono, wall, .. } = self.clock();
-        self.table.leases.set_clock(clock);
-        self.table.save(&mut self.copy, updates, (mono, wall));
-    }
-
-    fn handover(&self) -> Handover {
-        delivery::handover(self.source.as_ref().map(|(_, end)| *end))
-    }
-
-    /// Starts the owner's machine again, so its monotonic clock begins anew.
-    fn restart(&mut self, step: Step) {
-        match step {
-            Step::Stop => self.save(usize::MAX),
-            Step::LoseJournal => self.copy.journal.clear(),
-            _ => {}
-        }
-        self.nodes[0].booted = self.now;
-        self.open(&self.handover(), None);
-    }
-
-    /// Takes the other node's standby and copy, in a session with the owner as it runs now.
-    fn session(&mut self) -> (Standby, Copy) {
-        let opening = self.table.opening;
-        let running = self.target.take().filter(|(old, _)| old.session == opening);
-        running.unwrap_or_else(|| {
-            let drawn = self.draw();
-            (
-                Standby::of(&self.table, None, drawn),
-                self.table.capture(&self.copy),
-            )
-        })
-    }
-
-    fn follow(&mut self) {
-        let (mut standby, copy) = self.session();
-        let call = standby.stream.call(false);
-        if let Some(update) = self.table.answer(call, self.mono(0)) {
-            standby.answered(call, &update, self.mono(1));
-        }
-        self.target = Some((standby, copy));
-    }
-
-    fn flip(&mut self, is_completed: bool) {
-        let (standby, copy) = match is_completed {
-            true => (self.session().0, self.table.capture(&self.copy)),
-            false => self.target.take().expect("there is a target"),
+    /// J4. The owner's clock is ahead of the true time by no more than two clocks differ.
+    fn check_delivery(&self, record: Record) -> Result<(), Violation> {
+        let skew = self.partition.skews[0];
+        let now = self.partition.now.0 + skew.ahead_ms;
+        let what = match due(record) {
+            Some(_) if skew.wrong_ms.is_some() => "by a doubted clock".into(),
+            Some(at) if at.0 > now => format!("{} ms early", at.0 - now),
+            _ => return Ok(()),
         };
-        self.unsalvaged.extend(self.copy.shown_from(copy.hwm));
-        self.source = is_completed.then(|| (self.table.clone(), Offset(copy.hwm)));
-        self.copy = copy;
-        self.nodes.swap(0, 1);
-        self.open(&self.handover(), Some(standby));
+        broken(Check::J4, format!("record {record} comes {what}"))
     }
 
-    fn ask(&mut self) {
-        let [here, there] = [0, 1].map(|node| self.mono(node));
-        if let (Some(asking), Some((source, _))) = (&mut self.table.asking, &mut self.source) {
-            let call = asking.stream.call(true);
-            if let Some(update) = source.answer(call, there) {
-                self.table.take_over(call, &update, here);
+    /// The records of the log that nobody has acked, with their offsets.
+    fn unacked(&self) -> impl Iterator<Item = (u64, Record)> {
+        let all = self.partition.owner.copy.segments.iter();
+        all.map(|(offset, record)| (offset, record & !STRIPPED))
+            .filter(|(_, record)| !self.acked.contains(record))
+    }
+
+    /// Consumers get the ready records at once, and each of the others by `late_max_ms` after its time.
+    fn check_progress(mut self) -> Result<(), Violation> {
+        let late_max_ms = self.late_max_ms;
+        self.partition.finish_handover();
+        self.partition.now.0 += LEASE_GRACE_MS;
+        self.work_off()?;
+        if let Some((_, record)) = self.unacked().find(|(_, record)| due(*record).is_none()) {
+            return broken(Check::J3, format!("the ready record {record} is held back"));
+        }
+        self.partition.skews[0].wrong_ms = None;
+        let mut waiting: Vec<_> = self.unacked().map(|(_, one)| (due(one), one)).collect();
+        waiting.sort_unstable();
+        for (at, record) in waiting {
+            let latest = WallMs(at.unwrap_or_default().0 + late_max_ms);
+            self.partition.now = self.partition.now.max(latest);
+            self.work_off()?;
+            if !self.acked.contains(&record) {
+                let what = format!("record {record} has not come {late_max_ms} ms after its time");
+                return broken(Check::J3, what);
             }
         }
+        Ok(())
     }
 
-    /// Sends every record to a child on the other node, and goes on with the child's partition.
-    fn feed_child(&mut self) {
-        let records = std::mem::take(&mut self.copy).shown_from(0).collect();
-        (self.source, self.target) = (None, None);
-        self.delivered.clear();
-        self.acked.clear();
-        self.nodes.swap(0, 1);
-        self.open(&Handover::Nothing, None);
-        self.pass_on(records, Mutation::ChildLosesDueTime);
+    fn work_off(&mut self) -> Result<(), Violation> {
+        while self.consume(Some(Settle::Ack))? {}
+        Ok(())
+    }
+}
+
+impl Feature for Model {
+    type Action = Action;
+    const UNCOUNTED: &[Bound] = &[Failures];
+
+    fn partition(&self) -> &Partition {
+        &self.partition
+    }
+
+    fn undergo(&mut self, event: Event) {
+        self.partition.undergo(event);
+    }
+
+    fn offer(&self, offers: &mut Offers<Action>) {
+        use Action::*;
+        let nack = Settle::Nack { delay_ms: 0 };
+        offers.add(Produces, [Produce]);
+        offers.add(Ticks, [Tick]);
+        offers.add(Children, [FeedChild]);
+        offers.add(Adjustments, [Adjust]);
+        offers.add(Consumes, [Some(Settle::Ack), Some(nack), None].map(Consume));
+        let is_trusted = self.partition.skews[0].wrong_ms.is_none();
+        for (cost, wrong_ms) in [(Doubts, 0), (Leaps, LEAP_MS), (Setbacks, -LEAP_MS)] {
+            offers.add(cost, is_trusted.then_some(Doubt(wrong_ms)));
+        }
+        offers.free(SetRight, !is_trusted);
+        offers.free(Salvage, !self.partition.unsalvaged.is_empty());
+    }
+
+    fn act(&mut self, action: Action) -> Result<(), Violation> {
+        let skew = &mut self.partition.skews[0];
+        match action {
+            Action::Produce => {
+                self.partition.append(self.next_record);
+                self.next_record += 1;
+            }
+            Action::Consume(how) => return self.consume(how).map(drop),
+            Action::Tick => self.partition.now.0 += TICK_MS,
+            Action::Salvage => {
+                let records = std::mem::take(&mut self.partition.unsalvaged);
+                self.pass_on(records, Mutation::SalvageLosesDueTime);
+            }
+            Action::FeedChild => {
+                let records = self.partition.begin_anew();
+                self.acked.clear();
+                self.pass_on(records, Mutation::ChildLosesDueTime);
+            }
+            Action::Adjust => skew.ahead_ms = TICK_MS - skew.ahead_ms,
+            Action::Doubt(wrong_ms) => skew.wrong_ms = Some(wrong_ms),
+            Action::SetRight => skew.wrong_ms = None,
+        }
+        Ok(())
+    }
+
+    /// J1 in this state, and J3 from it on.
+    fn audit(&self) -> Result<(), Violation> {
+        let owner = &self.partition.owner;
+        match self.unacked().find(|(offset, _)| owner.is_done(*offset)) {
+            Some((_, one)) => broken(Check::J1, format!("record {one} is done without an ack")),
+            None => self.clone().check_progress(),
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! The breadth-first explorer: every interleaving within a setup's bounds.
 //!
-//! What this file keeps true: each state is expanded once; the first violation found is one of the
+//! What this file keeps true: each state is checked and expanded once; the first violation found is one of the
 //! shortest, as long as a whole level fits into memory (then the rest goes depth first, over the same
 //! states); a state that cannot go on, and a sample of the others, is continued fairly to its end.
 
@@ -114,7 +114,12 @@ impl Search {
         let mut moved = false;
         for action in world.actions() {
             let mut successor = world.clone();
-            successor.step(action);
+            successor.step_unchecked(action);
+            let fingerprint = successor.fingerprint();
+            let is_new = self.seen.insert(fingerprint);
+            if is_new {
+                successor.check_state();
+            }
             self.found.steps += 1;
             if let Some(fault) = action.fault() {
                 *self.found.faults.entry(fault).or_insert(0) += 1;
@@ -123,9 +128,8 @@ impl Search {
                 self.fail(violation.clone(), at, Some(action));
                 return;
             }
-            let fingerprint = successor.fingerprint();
             moved = true;
-            if !self.seen.insert(fingerprint) {
+            if !is_new {
                 continue;
             }
             if self.seen.len() >= self.limits.states {

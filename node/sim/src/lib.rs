@@ -5,6 +5,7 @@
 //! a run is a setup and a list of actions.
 
 pub mod action;
+pub mod bound;
 pub mod bytes;
 pub mod check;
 pub mod dedup;
@@ -23,11 +24,17 @@ pub mod models;
 pub mod mutation;
 pub mod ordered;
 pub mod orders;
+mod partition;
 pub mod play;
 pub mod report;
 pub mod rng;
 pub mod scenarios;
 pub mod search;
 pub mod setup;
+pub mod shared;
 pub mod walk;
 pub mod world;
+
+// A search copies and drops small collections at every step, which the node's allocator does faster than the system's.
+#[global_allocator]
+static ALLOCATOR: narad_storage::memory::Allocator = narad_storage::memory::Allocator;

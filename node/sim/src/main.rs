@@ -9,6 +9,7 @@ use narad_sim::labs;
 use narad_sim::limits::WALK_STEPS;
 use narad_sim::models;
 use narad_sim::mutation::Mutation;
+use narad_sim::ordered;
 use narad_sim::report;
 use narad_sim::setup::Setup;
 use narad_sim::walk::{Coverage, Faults, Walk, shrink, walk};
@@ -123,7 +124,7 @@ fn told(setup: &Setup, seed: u64, walked: &Walk) -> bool {
     println!("FAILED: {} seed {seed}: {violation}", setup.name);
     let actions = shrink(setup, &walked.actions, violation);
     let name = format!("{}_seed_{seed}", setup.name.replace('-', "_"));
-    println!("as a test of node/sim/tests/found.rs:\n");
+    println!("as a test of node/sim/tests/sim/found.rs:\n");
     print!("{}", report::as_test(setup, &name, &actions, violation));
     false
 }
@@ -182,6 +183,11 @@ fn shown(setup: &Setup, found: &Explored) -> bool {
 
 fn explore_all(name: Option<&str>, wide: bool) -> bool {
     let mut passed = true;
+    for suite in if wide { &[ordered::WIDE] } else { labs::SUITES } {
+        if name.is_none_or(|name| suite.name.contains(name)) {
+            passed &= report::suite(suite);
+        }
+    }
     for (setup, limits) in models::explored(wide) {
         if name.is_some_and(|name| !setup.name.contains(name)) {
             continue;
@@ -197,9 +203,9 @@ fn mutate(name: Option<&str>) -> bool {
         if name.is_some_and(|name| !format!("{mutation:?}").contains(name)) {
             continue;
         }
-        let caught = labs::catch(*mutation);
-        passed &= caught.is_some();
-        println!("{}", labs::line(*mutation, caught.as_ref()));
+        let (is_caught, line) = labs::catch(*mutation);
+        passed &= is_caught;
+        println!("{line}");
     }
     passed
 }

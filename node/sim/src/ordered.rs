@@ -1,39 +1,120 @@
-//! An ordered topic, in every order: two keys in one partition over the real lease table, with J6 checked at every
-//! delivery and J1 and J3 after every step.
+//! An ordered topic with two keys, in every order. J6 is checked at every delivery, and J1 and J3 after every step.
 //!
-//! What this file keeps true: it follows `node/src/shard/produce/ordered.rs` and `deliver/leasing.rs`; the node knows
-//! a key only from its log, and the checks know the order only from the producer.
+//! What this file keeps true: it follows `node/src/shard/produce/ordered.rs`; the checks know the order only from the
+//! producer, and look ahead only in a copy of the model.
 
-mod check;
-mod models;
-
-pub use models::{Bound, MODELS, Setup, explore};
-
+use crate::bound::{Bound, Bound::*, Bounds};
 use crate::check::{Check, Violation, broken};
-use crate::delivery::{self, Standby, Table, both_clocks};
-use crate::disk::{Copy, Record};
+use crate::delivery::Rules;
+use crate::disk::Record;
 use crate::mutation::Mutation;
+use crate::partition::{Delivered, End, Event, Partition, START, Settings, Side};
+use crate::search::{Feature, Found, Offers, Suite, search};
+use narad_core::defaults::LEASES_MAX;
 use narad_core::ids::{MonoMs, Nonce, Offset, WallMs};
-use narad_core::leases::{Clock, Handover, Policy, Settle};
+use narad_core::leases::Settle;
 use std::collections::BTreeSet;
 
 /// Longer than a lease and its grace.
 const TICK_MS: u64 = 30_000;
 const VISIBILITY_MS: u64 = 1_000;
-const START: MonoMs = MonoMs(1_000_000);
 /// The key of each record.
 const KEYS: [u64; 4] = [0, 0, 1, 1];
-/// Added to a record that comes late, and is marked.
+/// Added to a record that comes late, and is marked. The keys repeat, so the record keeps its key.
 const SALVAGED: Record = 100;
 
 const fn key(record: Record) -> u64 {
     KEYS[(record % SALVAGED) as usize]
 }
 
-/// One step. All but `Follow` happen at the owner.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "`Bound` describes them")]
-pub enum Step {
+const RESTARTS: Bounds = &[(Consumes, 3), (Ticks, 1), (Saves, 1), (Restarts, 1)];
+const SAVED_MOVES: Bounds = &[(Consumes, 2), (Ticks, 1), (Restarts, 1), (Moves, 1)];
+const SAVED_FREEZES: Bounds = &[(Consumes, 2), (Ticks, 1), (Restarts, 1), (Freezes, 1)];
+const PROMOTIONS: Bounds = &[(Produces, 2), (Consumes, 2), (Follows, 2), (Promotions, 1)];
+
+/// The models, and the rules that they need.
+#[rustfmt::skip]
+pub const SUITE: Suite = Suite {
+    name: "ordered keys",
+    models: &[
+        ("restarts", RESTARTS, |bounds, off| explore(bounds, off, 2, None)),
+        ("dead letters", RESTARTS, |bounds, off| explore(bounds, off, 1, None)),
+        ("a delayed head", RESTARTS, |bounds, off| explore(bounds, off, 2, Some(2))),
+        ("a delay behind its key", SAVED_MOVES, |bounds, off| explore(bounds, off, 2, Some(3))),
+        ("moved dead letters", SAVED_MOVES, |bounds, off| explore(bounds, off, 1, None)),
+        ("freezes", &[(Produces, 2), (Consumes, 2), (Freezes, 1)], |bounds, off| explore(bounds, off, 2, None)),
+        ("there and back", &[(Consumes, 2), (Follows, 1), (Moves, 2)], |bounds, off| explore(bounds, off, 2, None)),
+        ("promotions", PROMOTIONS, |bounds, off| explore(bounds, off, 2, Some(1))),
+    ],
+    rules: &[
+        (Mutation::OrderedTakesWal, "freezes", Check::J6, "comes before"),
+        (Mutation::OrderedTakesSibling, "freezes", Check::J6, "comes before"),
+        (Mutation::FreshBeforeHandover, "freezes", Check::J6, "comes before"),
+        (Mutation::RestoredJobGoesFirst, "a delay behind its key", Check::J6, "comes before"),
+        (Mutation::DeadLetterKeepsKey, "dead letters", Check::J6, "never comes"),
+        (Mutation::IndexStopsAtWaitingKey, "restarts", Check::J3, "held back"),
+        (Mutation::RunIsSplit, "restarts", Check::J6, "is done"),
+        (Mutation::FollowersStartAnew, "restarts", Check::J2, "in flight"),
+    ],
+};
+
+/// The models of moves with steps between the freeze and the flip, so that the captured frontier may be old.
+#[rustfmt::skip]
+pub const WIDE: Suite = Suite {
+    models: &[
+        ("a delay behind its key", SAVED_FREEZES, |bounds, off| explore(bounds, off, 2, Some(3))),
+        ("moved dead letters", SAVED_FREEZES, |bounds, off| explore(bounds, off, 1, None)),
+        ("there and back", &[(Consumes, 2), (Follows, 1), (Freezes, 2)], |bounds, off| explore(bounds, off, 2, None)),
+    ],
+    rules: &[],
+    ..SUITE
+};
+
+/// Explores with single records, with batches, with runs of a key and with one lease. A record is a dead letter after
+/// so many `tries`, and the `delayed` one is due after a tick. The records that are not produced are there from the start.
+fn explore(bounds: Bounds, off: Option<Mutation>, tries: u32, delayed: Option<Record>) -> Found {
+    let produces = bounds.iter().find(|(bound, _)| *bound == Produces);
+    let stored = KEYS.len() as Record - produces.map_or(0, |(_, times)| Record::from(*times));
+    let first = |(max_leases, batch, runs)| {
+        let mut rules = Rules::without(off);
+        (rules.policy.max_leases, rules.policy.max_deliveries) = (max_leases, Some(tries));
+        (rules.policy.ordered, rules.policy.runs) = (true, runs);
+        let delayed = delayed.into_iter().flat_map(|one| [one, one + SALVAGED]);
+        let due = WallMs(START.0 + TICK_MS);
+        let settings = Settings {
+            rules,
+            due_times: delayed.map(|one| (one, due)).collect(),
+            keys: &KEYS,
+            ..Settings::default()
+        };
+        let mut partition = Partition::new(settings, 0);
+        (0..stored).for_each(|record| partition.append(record));
+        Model {
+            partition,
+            batch,
+            runs,
+            wal: Vec::new(),
+            next_record: stored,
+            answered: (0..stored).collect(),
+            leases: Vec::new(),
+            delivered: BTreeSet::new(),
+            finished: BTreeSet::new(),
+            acked_ahead: BTreeSet::new(),
+            is_exact: true,
+        }
+    };
+    let all = LEASES_MAX as u32;
+    let kinds = [
+        (all, 1, false),
+        (all, 3, false),
+        (all, 2, true),
+        (1, 1, false),
+    ];
+    search(&kinds.map(first), bounds)
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Action {
     Produce,
     /// Only a mutation puts a record into the WAL.
     Dispatch,
@@ -43,16 +124,6 @@ pub enum Step {
     Ack(usize),
     DeadLetters,
     Tick,
-    Save,
-    Stop,
-    Crash,
-    LoseJournal,
-    Follow,
-    Freeze,
-    Flip,
-    Ask,
-    GiveUp,
-    Promote,
     Salvage,
 }
 
@@ -67,25 +138,12 @@ struct Lease {
 
 #[derive(Clone, Hash)]
 struct Model {
-    off: Option<Mutation>,
-    policy: Policy,
+    partition: Partition,
     /// Records that a consumer asks for, and that the owner indexes with one read.
     batch: usize,
-    /// The record that is due after a tick.
-    delayed: Option<Record>,
-    now: MonoMs,
-    copy: Copy,
-    table: Table,
-    /// Nothing has been indexed since the table was opened.
-    is_restored: bool,
-    is_frozen: bool,
-    /// The table of the owner before, and the end of its capture, if its move was completed.
-    source: Option<(Table, Offset)>,
-    /// The other node's standby, and what it had copied when its session began.
-    target: Option<(Standby, Copy)>,
+    /// A consumer may get several records of one key.
+    runs: bool,
     wal: Vec<Record>,
-    unsalvaged: Vec<Record>,
-    draws: u64,
     next_record: Record,
     /// What the producer was told is stored, but for what a promotion has left behind.
     answered: BTreeSet<Record>,
@@ -100,102 +158,14 @@ struct Model {
 }
 
 impl Model {
-    fn new(policy: Policy, batch: usize, delayed: Option<Record>, off: Option<Mutation>) -> Self {
-        let (mut copy, none) = (Copy::default(), (&Handover::Nothing, None));
-        let mut table = Table::open(&mut copy, none, 0, both_clocks(START), off);
-        table.leases.set_policy(policy);
-        Self {
-            off,
-            policy,
-            batch,
-            delayed,
-            now: START,
-            copy,
-            table,
-            is_restored: false,
-            is_frozen: false,
-            source: None,
-            target: None,
-            wal: Vec::new(),
-            unsalvaged: Vec::new(),
-            draws: 0,
-            next_record: 0,
-            answered: BTreeSet::new(),
-            leases: Vec::new(),
-            delivered: BTreeSet::new(),
-            finished: BTreeSet::new(),
-            acked_ahead: BTreeSet::new(),
-            is_exact: true,
-        }
-    }
-
-    fn is_off(&self, mutation: Mutation) -> bool {
-        self.off == Some(mutation)
-    }
-
-    fn draw(&mut self) -> u64 {
-        self.draws += 1 << 32;
-        self.draws
-    }
-
-    fn clock(&self) -> Clock {
-        let (mono, wall) = both_clocks(self.now);
-        Clock {
-            mono,
-            wall,
-            is_trusted: true,
-        }
-    }
-
-    fn due(&self, record: Record) -> Option<WallMs> {
-        (self.delayed == Some(record % SALVAGED)).then_some(WallMs(START.0 + TICK_MS))
-    }
-
-    fn record(&self, offset: Offset) -> Record {
-        self.copy.segments.0[0].1[offset.0 as usize]
-    }
-
-    fn take(&mut self, step: Step) -> Result<(), Violation> {
-        self.is_exact &= !matches!(
-            step,
-            Step::Crash | Step::LoseJournal | Step::GiveUp | Step::Promote
-        );
-        match step {
-            Step::Produce => return self.produce(),
-            Step::Dispatch => {
-                let record = self.wal.remove(0);
-                self.append(record);
-            }
-            Step::Consume(how) => return self.consume(how).map(drop),
-            Step::Ack(index) => {
-                let lease = self.leases.remove(index);
-                self.settle(lease, Settle::Ack);
-            }
-            Step::DeadLetters => self.move_spent(),
-            Step::Tick => self.now.0 += TICK_MS,
-            Step::Save => self.save(1),
-            Step::Stop | Step::Crash | Step::LoseJournal => self.restart(step),
-            Step::Follow => self.follow(),
-            Step::Freeze => self.is_frozen = true,
-            Step::Flip | Step::Promote => self.flip(step == Step::Flip),
-            Step::Ask => self.ask(),
-            Step::GiveUp => self.table.give_up(self.now),
-            Step::Salvage => {
-                let record = self.unsalvaged.remove(0);
-                self.append(record + SALVAGED);
-            }
-        }
-        Ok(())
-    }
-
     /// The producer sends a record once the one before is answered. A freeze is waited out.
     fn produce(&mut self) -> Result<(), Violation> {
         let record = self.next_record;
-        if !self.is_frozen {
-            self.append(record);
-        } else if self.is_off(Mutation::OrderedTakesWal) {
+        if !self.partition.is_frozen {
+            self.partition.append(record);
+        } else if self.partition.is_off(Mutation::OrderedTakesWal) {
             self.wal.push(record);
-        } else if self.is_off(Mutation::OrderedTakesSibling) {
+        } else if self.partition.is_off(Mutation::OrderedTakesSibling) {
             // The sibling has no earlier record of the key, and delivers this one at once.
             self.check_order(record, &[])?;
             self.finished.insert(record);
@@ -207,197 +177,191 @@ impl Model {
         Ok(())
     }
 
-    fn append(&mut self, record: Record) {
-        self.copy.append(record, u64::MAX);
-        self.schedule_from(Offset(self.copy.hwm - 1));
-    }
-
-    fn schedule_from(&mut self, first: Offset) {
-        for offset in (first.0..self.copy.hwm).map(Offset) {
-            if let Some(at) = self.due(self.record(offset)) {
-                let clock = self.clock();
-                self.table.leases.schedule(offset, at, clock);
-            }
-        }
-    }
-
     /// Leases ready records, and returns whether there were any.
     fn consume(&mut self, how: Option<Settle>) -> Result<bool, Violation> {
-        // A round indexes or defers a record, and neither happens twice.
-        for _ in 0..=2 * self.copy.hwm {
-            let (has_indexed, mut has_deferred) = (self.index_keys(), false);
-            let (clock, held) = (self.clock(), self.leases.len());
-            for offset in self.reserve() {
-                let due = self.due(self.record(offset));
-                match due.is_some_and(|at| self.table.leases.defer(offset, at, clock)) {
-                    true => has_deferred = true,
-                    false => self.grant(offset, held)?,
-                }
-            }
-            let has_delivered = self.leases.len() > held;
-            if let Some(how) = how {
-                for lease in self.leases.split_off(held) {
-                    self.settle(lease, how);
-                }
-            }
-            if has_delivered || !(has_deferred || has_indexed) {
-                return Ok(has_delivered);
-            }
-            let first = self.table.leases.first_fresh(Offset(self.copy.hwm));
-            if let Some(first) = first.filter(|_| !has_indexed) {
-                self.schedule_from(first);
-            }
+        let delivered = (self.partition).deliver(Side::Owner, self.batch, VISIBILITY_MS)?;
+        let is_split = self.partition.is_off(Mutation::RunIsSplit) || !self.runs;
+        let held = self.leases.len();
+        for one @ (offset, record, grant) in delivered.iter().copied() {
+            self.check_delivery(one, if is_split { self.leases.len() } else { held })?;
+            self.delivered.insert(record);
+            self.leases.push(Lease {
+                record,
+                offset,
+                nonce: grant.nonce,
+                until: grant.until,
+            });
         }
-        broken(Check::J3, "the search for a record does not end".into()).map(|()| false)
-    }
-
-    fn index_keys(&mut self) -> bool {
-        let hwm = Offset(self.copy.hwm);
-        let Some(first) = self.table.leases.next_to_index(hwm, self.batch) else {
-            return false;
-        };
-        if self.is_off(Mutation::IndexStopsAtWaitingKey) && self.ahead_of(first).is_some() {
-            return false;
+        if let Some(how) = how {
+            (held..self.leases.len()).for_each(|_| self.settle(held, how));
         }
-        let runs = self.policy.runs && !self.is_off(Mutation::FollowersStartAnew);
-        self.table.leases.set_policy(Policy {
-            runs,
-            ..self.policy
-        });
-        for offset in (first.0..hwm.0).take(self.batch).map(Offset) {
-            let key = key(self.record(offset));
-            self.table.leases.index(offset, Some(key));
-        }
-        self.table.leases.set_policy(self.policy);
-        true
+        Ok(!delivered.is_empty())
     }
 
-    fn reserve(&mut self) -> Vec<Offset> {
-        let (clock, hwm) = (self.clock(), Offset(self.copy.hwm));
-        let is_restored = std::mem::take(&mut self.is_restored);
-        // Below this, fresh records go out as in any other topic, and so do all jobs.
-        let unordered = match self.off {
-            Some(Mutation::FreshBeforeHandover) if self.table.asking.is_some() => Some(hwm),
-            Some(Mutation::RestoredJobGoesFirst) if is_restored => Some(Offset(0)),
-            _ => None,
-        };
-        let leases = &mut self.table.leases;
-        leases.set_clock(clock);
-        leases.set_policy(Policy {
-            ordered: unordered.is_none(),
-            runs: self.policy.runs && unordered.is_none(),
-            ..self.policy
-        });
-        let runs = leases.take_runs(self.now, unordered.unwrap_or(hwm), self.batch, true);
-        leases.set_policy(self.policy);
-        let offsets = runs.iter().flat_map(|run| run.from.0..run.to.0);
-        offsets.map(Offset).collect()
-    }
-
-    /// The leases from `answer` on are those of this answer.
-    fn grant(&mut self, offset: Offset, answer: usize) -> Result<(), Violation> {
-        let Some(grant) = self.table.leases.grant(offset, self.now, VISIBILITY_MS) else {
-            assert!(self.policy.runs, "the record is reserved");
-            return Ok(());
-        };
-        let record = self.record(offset);
-        let is_split = self.is_off(Mutation::RunIsSplit) || !self.policy.runs;
-        let answer = if is_split { self.leases.len() } else { answer };
-        self.check_delivery(offset, answer)?;
-        self.delivered.insert(record);
-        self.leases.push(Lease {
-            record,
-            offset,
-            nonce: grant.nonce,
-            until: grant.until,
-        });
-        Ok(())
-    }
-
-    fn settle(&mut self, lease: Lease, how: Settle) {
-        let is_valid = self.table.settle(lease.offset, lease.nonce, how, self.now);
-        if is_valid == Some(true) && how == Settle::Ack {
-            let is_ahead = self.policy.runs && self.ahead_of(lease.offset).is_some();
+    fn settle(&mut self, index: usize, how: Settle) {
+        let lease = self.leases.remove(index);
+        if self.partition.settle(lease.offset, lease.nonce, how) && how == Settle::Ack {
+            let is_ahead = self.runs && self.partition.ahead_of(lease.offset).count() > 0;
             self.acked_ahead.extend(is_ahead.then_some(lease.record));
             self.finished.insert(lease.record);
         }
     }
 
     fn move_spent(&mut self) {
-        for run in self.table.leases.take_spent(self.now, usize::MAX) {
-            for offset in (run.from.0..run.to.0).map(Offset) {
-                self.finished.insert(self.record(offset));
-            }
-            if !self.is_off(Mutation::DeadLetterKeepsKey) {
-                self.table.leases.skip(run);
-            }
-        }
-    }
-
-    fn save(&mut self, updates: usize) {
-        let now = both_clocks(self.now);
-        self.table.save(&mut self.copy, updates, now);
-    }
-
-    fn open(&mut self, standby: Option<Standby>) {
-        let handover = delivery::handover(self.source.as_ref().map(|(_, end)| *end));
-        let (drawn, now) = (self.draw(), both_clocks(self.now));
-        self.table = Table::open(&mut self.copy, (&handover, standby), drawn, now, self.off);
-        self.table.leases.set_policy(self.policy);
-        self.is_restored = self.is_off(Mutation::RestoredJobGoesFirst);
-    }
-
-    fn restart(&mut self, step: Step) {
-        match step {
-            Step::Stop => self.save(usize::MAX),
-            Step::LoseJournal => self.copy.journal.clear(),
-            _ => {}
-        }
-        self.open(None);
-    }
-
-    /// Takes the other node's standby and copy, in a session with the owner as it runs now.
-    fn session(&mut self) -> (Standby, Copy) {
-        let opening = self.table.opening;
-        let running = self.target.take().filter(|(old, _)| old.session == opening);
-        running.unwrap_or_else(|| {
-            let drawn = self.draw();
-            (
-                Standby::of(&self.table, None, drawn),
-                self.table.capture(&self.copy),
-            )
-        })
-    }
-
-    fn follow(&mut self) {
-        let (mut standby, copy) = self.session();
-        let call = standby.stream.call(false);
-        if let Some(update) = self.table.answer(call, self.now) {
-            standby.answered(call, &update, self.now);
-        }
-        self.target = Some((standby, copy));
-    }
-
-    fn flip(&mut self, is_completed: bool) {
-        let (standby, copy) = match is_completed {
-            true => (self.session().0, self.table.capture(&self.copy)),
-            false => self.target.take().expect("there is a target"),
-        };
-        for record in self.copy.shown_from(copy.hwm) {
-            self.answered.remove(&record);
-            self.unsalvaged.push(record);
-        }
-        self.source = is_completed.then(|| (self.table.clone(), Offset(copy.hwm)));
-        (self.copy, self.is_frozen) = (copy, false);
-        self.open(Some(standby));
-    }
-
-    fn ask(&mut self) {
-        if let (Some(asking), Some((source, _))) = (&mut self.table.asking, &mut self.source) {
-            let call = asking.stream.call(true);
-            if let Some(update) = source.answer(call, self.now) {
-                self.table.take_over(call, &update, self.now);
+        let keeps_key = self.partition.is_off(Mutation::DeadLetterKeepsKey);
+        let (now, owner) = (self.partition.mono(Side::Owner), &mut self.partition.owner);
+        for run in owner.table.leases.take_spent(now, usize::MAX) {
+            let records = (run.from.0..run.to.0).map(|at| owner.record(Offset(at)));
+            self.finished.extend(records);
+            if !keeps_key {
+                owner.table.leases.skip(run);
             }
         }
+    }
+
+    fn is_due(&self, record: Record) -> bool {
+        self.partition.due_time(record) <= Some(self.partition.now)
+    }
+
+    /// J6 by what the producer and the consumers were told.
+    fn check_order(&self, record: Record, run: &[Lease]) -> Result<(), Violation> {
+        let earlier = self.answered.range(..record);
+        let mut earlier = earlier.filter(|one| run.iter().all(|lease| lease.record != **one));
+        match earlier.find(|one| key(**one) == key(record) && !self.finished.contains(one)) {
+            Some(first) if record < SALVAGED => {
+                let what = format!("record {record} comes before {first} is done");
+                broken(Check::J6, what)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The leases from `run` on have just gone to the same consumer, in order.
+    fn check_delivery(&self, (offset, record, _): Delivered, run: usize) -> Result<(), Violation> {
+        let (others, run) = self.leases.split_at(run);
+        self.check_order(record, run)?;
+        let is_in_run = |first: &Record| run.iter().any(|lease| lease.record == *first);
+        if let Some(first) = self.partition.ahead_of(offset).find(|one| !is_in_run(one)) {
+            let what = format!("record {record} comes before {first} has come again");
+            return broken(Check::J6, what);
+        }
+        // A head comes again while the rest of its run is held, as in SQS.
+        let counts = |lease: &&Lease| !self.runs || lease.offset <= offset;
+        let mut running = others
+            .iter()
+            .filter(|lease| lease.until > self.partition.mono(Side::Owner))
+            .filter(counts);
+        let is_held = running.any(|lease| key(lease.record) == key(record));
+        if self.is_exact && (is_held || self.finished.contains(&record)) {
+            let what = format!("record {record} is done, or its key is in flight");
+            return broken(Check::J2, what);
+        }
+        match self.is_due(record) {
+            true => Ok(()),
+            false => broken(Check::J4, format!("record {record} comes early")),
+        }
+    }
+
+    /// A key that waits holds no other back, and with time every key comes to its end.
+    fn check_progress(mut self) -> Result<(), Violation> {
+        self.partition.finish_handover();
+        self.work_off()?;
+        let partition = &self.partition;
+        let held_back = partition.owner.copy.segments.iter().find(|(at, record)| {
+            let is_ready = self.is_due(*record) && !self.delivered.contains(record);
+            is_ready
+                && !partition.owner.is_done(*at)
+                && partition.ahead_of(Offset(*at)).count() == 0
+        });
+        // Under a low bound, leases and retries may take all the room.
+        if let Some((_, record)) = held_back
+            && partition.settings.rules.policy.max_leases as usize == LEASES_MAX
+        {
+            return broken(Check::J3, format!("the ready record {record} is held back"));
+        }
+        // Each round ends a wait of each key.
+        for _ in 0..KEYS.len() {
+            self.partition.now.0 += TICK_MS;
+            self.work_off()?;
+        }
+        let mut all = self.partition.owner.copy.shown_from(0);
+        match all.find(|record| !self.finished.contains(record)) {
+            Some(record) => broken(Check::J6, format!("record {record} never comes")),
+            None => Ok(()),
+        }
+    }
+
+    fn work_off(&mut self) -> Result<(), Violation> {
+        self.move_spent();
+        while self.consume(Some(Settle::Ack))? {}
+        Ok(())
+    }
+}
+
+impl Feature for Model {
+    type Action = Action;
+    const UNCOUNTED: &[Bound] = &[Failures];
+
+    fn partition(&self) -> &Partition {
+        &self.partition
+    }
+
+    fn undergo(&mut self, event: Event) {
+        let is_crash = matches!(event, Event::Restart(end) if end != End::Stop);
+        self.is_exact &= !is_crash && !matches!(event, Event::GiveUp | Event::Promote);
+        self.partition.undergo(event);
+        for record in &self.partition.unsalvaged {
+            self.answered.remove(record);
+        }
+    }
+
+    fn offer(&self, offers: &mut Offers<Action>) {
+        use Action::*;
+        let nack = Settle::Nack { delay_ms: TICK_MS };
+        offers.add(Produces, [Produce]);
+        offers.add(Ticks, [Tick]);
+        offers.add(Consumes, [Some(Settle::Ack), Some(nack), None].map(Consume));
+        let table = &self.partition.owner.table.leases;
+        for (index, lease) in self.leases.iter().enumerate() {
+            offers.free(Ack(index), table.may_settle(lease.offset));
+        }
+        offers.free(DeadLetters, table.next_spent().is_some());
+        let is_open = !self.partition.is_frozen;
+        offers.free(Dispatch, is_open && !self.wal.is_empty());
+        offers.free(Salvage, is_open && !self.partition.unsalvaged.is_empty());
+    }
+
+    fn act(&mut self, action: Action) -> Result<(), Violation> {
+        match action {
+            Action::Produce => self.produce()?,
+            Action::Dispatch => self.partition.append(self.wal.remove(0)),
+            Action::Consume(how) => return self.consume(how).map(drop),
+            Action::Ack(index) => self.settle(index, Settle::Ack),
+            Action::DeadLetters => self.move_spent(),
+            Action::Tick => self.partition.now.0 += TICK_MS,
+            Action::Salvage => {
+                let record = self.partition.unsalvaged.remove(0);
+                self.partition.append(record + SALVAGED);
+            }
+        }
+        Ok(())
+    }
+
+    /// J1 in this state, and J3 and J6 from it on.
+    fn audit(&self) -> Result<(), Violation> {
+        let owner = &self.partition.owner;
+        let stored = owner.copy.segments.iter();
+        for (at, record) in stored.filter(|(at, _)| owner.is_done(*at)) {
+            if !self.finished.contains(&record) {
+                return broken(Check::J1, format!("record {record} is done without an ack"));
+            }
+            // Its consumers would be left with the older record's state.
+            let counts = owner.table.asking.is_none() && !self.acked_ahead.contains(&record);
+            if counts && let Some(first) = self.partition.ahead_of(Offset(at)).next() {
+                let what = format!("record {first} comes again, and {record} behind it does not");
+                return broken(Check::J6, what);
+            }
+        }
+        self.clone().check_progress()
     }
 }

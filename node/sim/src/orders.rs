@@ -4,30 +4,68 @@
 //! What this file keeps true: it follows `node/src/api/queues.rs`, `shard/upkeep/orders.rs` and
 //! `shard/produce/flush.rs`; no consumer acks, so only a purge ends a record.
 
-mod models;
-
-pub use models::{Bound, MODELS, Setup, explore};
-
+use crate::bound::{Bound, Bound::*, Bounds};
 use crate::check::{Check, Violation, broken};
-use crate::delivery::{self, Standby, Table, both_clocks};
-use crate::disk::{Copy, Record};
+use crate::disk::Record;
 use crate::mutation::Mutation;
-use narad_core::ids::{MonoMs, Offset};
-use narad_core::leases::{Handover, Policy, Run};
+use crate::partition::{End, Event, Owner, Partition, Side, Way};
+use crate::search::{Feature, Found, Offers, Suite, search};
+use crate::shared::Shared;
+use narad_core::ids::Offset;
+use narad_core::leases::LeaseTable;
 use std::collections::BTreeSet;
 
-/// No time passes, so no lease runs out.
-const NOW: MonoMs = MonoMs(1_000_000);
 /// The owners, which also stand for their epochs. The first two are numbered as their partitions and nodes are.
 const SOURCE: usize = 0;
 const SIBLING: usize = 1;
 /// It has the source's partition, on the sibling's node.
 const HEIR: usize = 2;
 
-/// One step. A number names an owner, but a node in `Obey` and `Learn`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "`Bound` describes the others")]
-pub enum Step {
+/// The models, and the rules that they need.
+#[rustfmt::skip]
+pub const SUITE: Suite = Suite {
+    name: "orders",
+    models: &[
+        ("reroutes", &[(Purges, 1), (Produces, 3), (Reroutes, 2), (Restarts, 1)], explore),
+        ("leases", &[(Purges, 1), (Produces, 1), (Consumes, 2), (GiveBacks, 1), (Restarts, 2)], explore),
+        ("moves", &[(Purges, 1), (Produces, 2), (Reroutes, 1), (Freezes, 1)], explore),
+        ("leases in moves", &[(Purges, 1), (Produces, 1), (Consumes, 1), (Freezes, 1)], explore),
+        ("restarts in moves", &[(Purges, 1), (Produces, 1), (Restarts, 2), (Freezes, 1), (Failures, 1)], explore),
+        ("promotions", &[(Purges, 1), (Produces, 3), (Reroutes, 1), (Follows, 1), (Failures, 1)], explore),
+        ("pauses", &[(Pauses, 1), (Produces, 1), (Consumes, 2), (Restarts, 1), (Freezes, 1)], explore),
+        ("salvages", &[(Purges, 1), (Produces, 2), (Follows, 1), (Failures, 1), (Salvages, 1)], explore),
+        ("crashes of the WAL", &[(Purges, 1), (Produces, 2), (Reroutes, 1), (WalCrashes, 1)], explore),
+    ],
+    rules: &[
+        (Mutation::PurgeSkipsWals, "reroutes", Check::Purge, "outlives"),
+        (Mutation::PurgeMissesReroute, "reroutes", Check::Purge, "outlives"),
+        (Mutation::PurgeToPresentEnd, "reroutes", Check::Purge, "came later"),
+        (Mutation::PurgeNotSaved, "reroutes", Check::Purge, "outlives"),
+        (Mutation::PurgeKeepsOwners, "moves", Check::Purge, "outlives"),
+        (Mutation::PurgeBeforeHandover, "moves", Check::Purge, "outlives"),
+        (Mutation::PurgeAfterHandover, "moves", Check::Purge, "outlives"),
+        (Mutation::PurgeInAnyEpoch, "promotions", Check::Purge, "came later"),
+        (Mutation::PurgeBeforeSalvage, "salvages", Check::Purge, "outlives"),
+        (Mutation::PurgeWithoutCheckpoint, "crashes of the WAL", Check::Purge, "outlives"),
+        (Mutation::PauseBeforeHandover, "pauses", Check::Pause, "is delivered"),
+        (Mutation::PauseSkipsReads, "pauses", Check::Pause, "is delivered"),
+    ],
+};
+
+/// Explores from one record at the source. No time passes, so no lease runs out.
+fn explore(bounds: Bounds, off: Option<Mutation>) -> Found {
+    let mut first = Model::default();
+    for partition in &mut first.partitions {
+        partition.settings.rules.off = off;
+        partition.settings.former_serves = true;
+    }
+    first.act(Action::Produce).expect("nothing is delivered");
+    search(&[first], bounds)
+}
+
+/// A number names an owner, but a node in `Obey` and `Learn`.
+#[derive(Clone, Copy, Debug)]
+enum Action {
     Produce,
     Accept,
     Dispatch,
@@ -36,14 +74,7 @@ pub enum Step {
     Reserve(usize),
     Grant(usize),
     GiveBack(usize),
-    Stop(usize),
-    Crash(usize),
-    CatchUp,
-    Freeze,
-    Flip,
-    Ask,
-    GiveUp,
-    Promote,
+    Restart(usize, End),
     Salvage,
     /// A node applies the latest metadata.
     Learn(usize),
@@ -60,8 +91,9 @@ pub enum Step {
     Paused,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 enum Phase {
+    #[default]
     NotBegun,
     /// With the WAL's end and the count of reroutes at the last look.
     Flushing(usize, u8),
@@ -74,36 +106,13 @@ enum Phase {
 /// For each partition, the owner whose end was read, and that end.
 type Ends = [Option<(usize, u64)>; 2];
 
-#[derive(Clone, Hash)]
-struct Owner {
-    copy: Copy,
-    table: Table,
-    /// It has not learnt that its epoch is over.
-    serves: bool,
-    /// The record that is being read for a consumer.
-    reserved: Option<Offset>,
-}
-
-impl Owner {
-    fn takes_orders(&self) -> bool {
-        self.serves && self.table.leases.takes_orders()
-    }
-
-    fn is_done(&self, offset: u64) -> bool {
-        let run = Run::of(Offset(offset));
-        self.table.leases.unfinished(run, true, NOW).count() == 0
-    }
-}
-
-#[derive(Clone, Hash)]
+#[derive(Clone, Default, Hash)]
 struct Model {
-    off: Option<Mutation>,
-    owners: Vec<Owner>,
-    /// The second node's standby, and what it has copied.
-    target: Option<(Standby, Copy)>,
-    is_frozen: bool,
-    /// The end of the capture, once the move is completed.
-    captured_end: Option<Offset>,
+    partitions: [Shared<Partition>; 2],
+    /// The record that each owner is reading for a consumer.
+    reserved: [Option<Offset>; 3],
+    /// The source has learnt that its epoch is over.
+    has_source_ended: bool,
     /// The source has lost the table that the heir would ask for.
     is_source_gone: bool,
     /// Records with their partitions. The first `dispatched` are done.
@@ -112,7 +121,6 @@ struct Model {
     /// So many are done on the disk too.
     checkpoint: usize,
     reroutes: u8,
-    unsalvaged: Vec<Record>,
     purge: Phase,
     /// The owner of the first partition, as the node that runs the purge knows it.
     known_owner: usize,
@@ -120,7 +128,6 @@ struct Model {
     orders: [Option<Ends>; 2],
     /// Set by a pause: whether it has been answered.
     pause: Option<bool>,
-    draws: u64,
     next_record: Record,
     /// What was acknowledged before the purge began, but for what a failed move may bring back.
     before: BTreeSet<Record>,
@@ -129,75 +136,48 @@ struct Model {
 }
 
 impl Model {
-    /// The source has one record.
-    fn new(off: Option<Mutation>) -> Self {
-        let mut model = Self {
-            off,
-            owners: Vec::new(),
-            target: None,
-            is_frozen: false,
-            captured_end: None,
-            is_source_gone: false,
-            wal: Vec::new(),
-            dispatched: 0,
-            checkpoint: 0,
-            reroutes: 0,
-            unsalvaged: Vec::new(),
-            purge: Phase::NotBegun,
-            known_owner: SOURCE,
-            orders: [None; 2],
-            pause: None,
-            draws: 0,
-            next_record: 0,
-            before: BTreeSet::new(),
-            after: BTreeSet::new(),
-        };
-        model.owners = [SOURCE, SIBLING]
-            .map(|at| model.open(at, Copy::default(), None))
-            .into();
-        let record = model.acknowledge();
-        model.append(SOURCE, record);
-        model
-    }
-
     fn is_off(&self, mutation: Mutation) -> bool {
-        self.off == Some(mutation)
-    }
-
-    fn draw(&mut self) -> u64 {
-        self.draws += 1 << 32;
-        self.draws
-    }
-
-    fn policy(&self) -> Policy {
-        Policy {
-            paused: self.pause.is_some(),
-            ..Policy::default()
-        }
+        self.partition().is_off(mutation)
     }
 
     fn owner_of(&self, partition: usize) -> usize {
         match partition {
-            SOURCE if self.owners.len() > HEIR => HEIR,
+            SOURCE if self.partition().former.is_some() => HEIR,
             _ => partition,
         }
     }
 
-    /// A barrier comes before every opening.
-    fn open(&mut self, at: usize, mut copy: Copy, standby: Option<Standby>) -> Owner {
-        let handover = match at {
-            HEIR => delivery::handover(self.captured_end),
-            _ => Handover::Nothing,
-        };
-        let (from, drawn) = ((&handover, standby), self.draw());
-        let mut table = Table::open(&mut copy, from, drawn, both_clocks(NOW), self.off);
-        table.leases.set_policy(self.policy());
-        Owner {
-            copy,
-            table,
-            serves: at != SOURCE || self.owner_of(SOURCE) == SOURCE,
-            reserved: None,
+    fn owners(&self) -> std::ops::RangeInclusive<usize> {
+        SOURCE..=self.owner_of(SOURCE).max(SIBLING)
+    }
+
+    fn side(&self, at: usize) -> Side {
+        match self.owner_of(at) == at {
+            true => Side::Owner,
+            false => Side::Other,
         }
+    }
+
+    fn owner(&self, at: usize) -> &Owner {
+        let Partition { owner, former, .. } = &*self.partitions[at % HEIR];
+        former.as_ref().filter(|_| at == SOURCE).unwrap_or(owner)
+    }
+
+    fn place(&mut self, at: usize) -> (Side, &mut Partition) {
+        (self.side(at), &mut self.partitions[at % HEIR])
+    }
+
+    fn leases(&mut self, at: usize) -> &mut LeaseTable {
+        let (side, partition) = self.place(at);
+        &mut partition.at(side).table.leases
+    }
+
+    fn serves(&self, at: usize) -> bool {
+        at != SOURCE || !self.has_source_ended
+    }
+
+    fn takes_orders(&self, at: usize) -> bool {
+        self.serves(at) && self.owner(at).table.leases.takes_orders()
     }
 
     fn acknowledge(&mut self) -> Record {
@@ -213,68 +193,37 @@ impl Model {
 
     /// A partition knows a record that the WAL sends again.
     fn append(&mut self, partition: usize, record: Record) {
-        let at = self.owner_of(partition);
-        let copy = &mut self.owners[at].copy;
+        let copy = &self.partitions[partition].owner.copy;
         if copy.shown_from(0).all(|stored| stored != record) {
-            copy.append(record, u64::MAX);
+            self.partitions[partition].append(record);
         }
     }
 
-    fn restart(&mut self, at: usize, is_orderly: bool) {
-        let Owner { copy, table, .. } = &mut self.owners[at];
-        if is_orderly {
-            table.save(copy, usize::MAX, both_clocks(NOW));
+    fn restart(&mut self, at: usize, end: End) {
+        let (side, partition) = self.place(at);
+        partition.restart(side, end);
+        self.reserved[at] = None;
+        if side == Side::Other {
+            (self.has_source_ended, self.is_source_gone) = (true, true);
         }
-        let copy = copy.clone();
-        self.owners[at] = self.open(at, copy, None);
-        self.is_source_gone |= !self.owners[at].serves;
     }
 
     fn learn(&mut self, node: usize) {
-        let (policy, has_moved) = (self.policy(), self.owner_of(SOURCE) == HEIR);
-        for (at, owner) in self.owners.iter_mut().enumerate() {
-            if at.min(SIBLING) == node {
-                owner.table.leases.set_policy(policy);
-                owner.serves &= !(at == SOURCE && has_moved);
+        let policy = self.partition().settings.rules.policy;
+        for at in self.owners().filter(|at| *at.min(&SIBLING) == node) {
+            if self.owner(at).table.leases.policy() != policy {
+                self.leases(at).set_policy(policy);
             }
-        }
-    }
-
-    fn catch_up(&mut self) {
-        let (old, drawn) = (self.target.take().map(|(old, _)| old), self.draw());
-        let Owner { copy, table, .. } = &mut self.owners[SOURCE];
-        let mut standby = Standby::of(table, old, drawn);
-        let call = standby.stream.call(false);
-        if let Some(update) = table.answer(call, NOW) {
-            standby.answered(call, &update, NOW);
-        }
-        self.target = Some((standby, table.capture(copy)));
-    }
-
-    fn flip(&mut self, is_completed: bool) {
-        let (standby, copy) = self.target.take().expect("there is a target");
-        self.captured_end = is_completed.then_some(Offset(copy.hwm));
-        let left_behind = self.owners[SOURCE].copy.shown_from(copy.hwm);
-        self.unsalvaged = left_behind.collect();
-        let heir = self.open(HEIR, copy, Some(standby));
-        self.owners.push(heir);
-        self.is_frozen = false;
-    }
-
-    fn ask(&mut self) {
-        let asking = self.owners[HEIR].table.asking.as_mut();
-        let call = asking.expect("the heir asks").stream.call(true);
-        if let Some(update) = self.owners[SOURCE].table.answer(call, NOW) {
-            self.owners[HEIR].table.take_over(call, &update, NOW);
+            self.has_source_ended |= self.side(at) == Side::Other;
         }
     }
 
     /// What a purge has done at the source is lost with it, as acks are.
     fn lose_source(&mut self) {
-        (self.owners[SOURCE].serves, self.is_source_gone) = (false, true);
-        self.owners[SOURCE].reserved = None;
+        (self.has_source_ended, self.is_source_gone) = (true, true);
+        self.reserved[SOURCE] = None;
         if self.purge != Phase::NotBegun {
-            for record in self.owners[SOURCE].copy.shown_from(0) {
+            for record in self.owner(SOURCE).copy.clone().shown_from(0) {
                 self.before.remove(&record);
             }
         }
@@ -303,12 +252,12 @@ impl Model {
     fn read_ends(&mut self) {
         let mut ends = Ends::default();
         for (partition, at) in [self.known_owner, SIBLING].into_iter().enumerate() {
-            let Owner { copy, serves, .. } = &self.owners[at];
+            let hwm = self.owner(at).copy.hwm;
             match self.purge {
                 Phase::Ordering(done) if done[partition] => {}
-                _ if !serves => self.known_owner = HEIR,
-                _ if copy.hwm == 0 => self.report(partition),
-                _ => ends[partition] = Some((at, copy.hwm)),
+                _ if !self.serves(at) => self.known_owner = HEIR,
+                _ if hwm == 0 => self.report(partition),
+                _ => ends[partition] = Some((at, hwm)),
             }
         }
         for (at, _) in ends.into_iter().flatten() {
@@ -318,19 +267,20 @@ impl Model {
 
     fn obey(&mut self, node: usize) {
         let ends = self.orders[node].take().expect("an order is on its way");
-        let off = self.off;
+        let off = self.partition().settings.rules.off;
         let is_off = |mutation| off == Some(mutation);
-        for at in (0..self.owners.len()).filter(|at| *at.min(&SIBLING) == node) {
-            let (partition, owner) = (at % HEIR, &mut self.owners[at]);
+        for at in self.owners().filter(|at| *at.min(&SIBLING) == node) {
+            let (partition, hwm) = (at % HEIR, self.owner(at).copy.hwm);
             let is_meant = |(of, _): &_| *of == at || is_off(Mutation::PurgeInAnyEpoch);
-            let Some((_, end)) = ends[partition].filter(is_meant).filter(|_| owner.serves) else {
+            let Some((_, end)) = ends[partition].filter(is_meant).filter(|_| self.serves(at))
+            else {
                 continue;
             };
             let end = Offset(match is_off(Mutation::PurgeToPresentEnd) {
-                true => owner.copy.hwm,
-                false => owner.copy.hwm.min(end),
+                true => hwm,
+                false => hwm.min(end),
             });
-            let leases = &mut owner.table.leases;
+            let leases = self.leases(at);
             if is_off(Mutation::PurgeBeforeHandover) && leases.awaits_handover()
                 || is_off(Mutation::PurgeAfterHandover) && leases.is_closed()
             {
@@ -340,8 +290,8 @@ impl Model {
                 continue;
             }
             if !is_off(Mutation::PurgeNotSaved) {
-                let Owner { copy, table, .. } = owner;
-                table.save(copy, usize::MAX, both_clocks(NOW));
+                let (side, partition) = self.place(at);
+                partition.save(side, usize::MAX);
             }
             self.report(partition);
         }
@@ -356,20 +306,12 @@ impl Model {
         }
     }
 
-    fn reserve(&mut self, at: usize) {
-        let owner = &mut self.owners[at];
-        let runs = (owner.table.leases).take(NOW, Offset(owner.copy.hwm), 1, true);
-        owner.reserved = runs.first().map(|run| run.from);
-    }
-
     fn grant(&mut self, at: usize) -> Result<(), Violation> {
-        let owner = &mut self.owners[at];
-        let offset = owner.reserved.take().expect("a record is being read");
-        if owner.table.leases.grant(offset, NOW, 1_000).is_none() {
+        let offset = self.reserved[at].take().expect("a record is being read");
+        let (side, partition) = self.place(at);
+        let Some((_, record, _)) = partition.grant(side, offset, 1_000) else {
             return Ok(());
-        }
-        let record = owner.copy.shown_from(offset.0).next();
-        let record = record.expect("a reserved record is stored");
+        };
         if self.pause == Some(true) {
             return broken(Check::Pause, format!("{record} is delivered in a pause"));
         }
@@ -379,15 +321,157 @@ impl Model {
         Ok(())
     }
 
+    /// The answer waits until the owners have applied the pause, and for the reads of those that take orders.
+    fn may_answer_pause(&self) -> bool {
+        [self.owner_of(SOURCE), SIBLING].into_iter().all(|at| {
+            let table = &self.owner(at).table;
+            let is_reading = self.takes_orders(at) && self.reserved[at].is_some();
+            table.leases.policy().paused
+                && (!is_reading || self.is_off(Mutation::PauseSkipsReads))
+                && (table.asking.is_none() || self.is_off(Mutation::PauseBeforeHandover))
+        })
+    }
+}
+
+impl Feature for Model {
+    type Action = Action;
+    const UNCOUNTED: &[Bound] = &[Promotions];
+
+    fn partition(&self) -> &Partition {
+        &self.partitions[SOURCE]
+    }
+
+    fn allows(&self, event: Event) -> bool {
+        match event {
+            // The action restarts any of the three owners.
+            Event::Restart(_) => false,
+            Event::Ask(_) => !self.is_source_gone,
+            Event::GiveUp => true,
+            _ => self.owner_of(SOURCE) == SOURCE,
+        }
+    }
+
+    fn undergo(&mut self, event: Event) {
+        if event == Event::Freeze {
+            self.undergo(Event::Follow(Way::Ok));
+        }
+        self.partitions[SOURCE].undergo(event);
+        if matches!(event, Event::GiveUp | Event::Promote) {
+            self.lose_source();
+        }
+    }
+
+    fn offer(&self, offers: &mut Offers<Action>) {
+        use Action::*;
+        let next = self.wal.get(self.dispatched).map(|(_, to)| *to);
+        let is_open = |partition: usize| !self.partitions[partition].is_frozen;
+        offers.add(Produces, [Accept]);
+        offers.add(Produces, is_open(SOURCE).then_some(Produce));
+        offers.free(Dispatch, next.is_some_and(is_open));
+        offers.add(Reroutes, (next == Some(SOURCE)).then_some(Reroute));
+        if self.dispatched > self.checkpoint && !matches!(self.purge, Phase::Flushing(..)) {
+            offers.add(WalCrashes, [CrashWal]);
+        }
+        for at in self.owners() {
+            let has_work = self.serves(at) && self.partitions[at % HEIR].has_work(self.side(at));
+            match self.reserved[at] {
+                Some(_) => offers.free(Grant(at), true),
+                None => offers.add(Consumes, has_work.then_some(Reserve(at))),
+            }
+            if self.owner(at).copy.hwm > 0 {
+                offers.add(Restarts, [Restart(at, End::Stop), Restart(at, End::Crash)]);
+                offers.add(GiveBacks, self.takes_orders(at).then_some(GiveBack(at)));
+            }
+        }
+        let has_rest = !self.partition().unsalvaged.is_empty();
+        offers.add(Salvages, has_rest.then_some(Salvage));
+        for node in [SOURCE, SIBLING] {
+            offers.free(Learn(node), true);
+            offers.free(Obey(node), self.orders[node].is_some());
+        }
+        match self.purge {
+            Phase::NotBegun => offers.add(Purges, [Purge]),
+            Phase::Flushing(end, _) => offers.free(Flushed, self.dispatched >= end),
+            Phase::Ordering(_) if self.orders == [None; 2] => offers.free(ReadEnds, true),
+            Phase::Ordering(_) => offers.free(TimeOut, true),
+            Phase::Succeeded | Phase::Failed => {}
+        }
+        offers.add(Pauses, [Pause]);
+        offers.free(Paused, self.pause == Some(false) && self.may_answer_pause());
+    }
+
+    fn act(&mut self, action: Action) -> Result<(), Violation> {
+        match action {
+            Action::Produce => {
+                let record = self.acknowledge();
+                self.append(SOURCE, record);
+            }
+            Action::Accept => {
+                let record = self.acknowledge();
+                self.wal.push((record, SOURCE));
+            }
+            Action::Dispatch => {
+                let (record, partition) = self.wal[self.dispatched];
+                self.append(partition, record);
+                self.dispatched += 1;
+            }
+            Action::Reroute => {
+                self.wal.push((self.wal[self.dispatched].0, SIBLING));
+                self.reroutes += 1;
+                self.dispatched += 1;
+            }
+            Action::CrashWal => self.dispatched = self.checkpoint,
+            Action::Reserve(at) => {
+                let (side, partition) = self.place(at);
+                self.reserved[at] = partition.reserve(side, 1).pop();
+            }
+            Action::Grant(at) => return self.grant(at),
+            Action::GiveBack(at) => {
+                let now = self.partition().mono(Side::Owner);
+                // A refusal changes nothing.
+                let _ = self.leases(at).give_back_by_order(Offset(0), now);
+            }
+            Action::Restart(at, end) => self.restart(at, end),
+            Action::Salvage => {
+                let salvaged = self.partitions[SOURCE].unsalvaged.drain(..);
+                self.wal.extend(salvaged.map(|record| (record, SOURCE)));
+            }
+            Action::Learn(node) => self.learn(node),
+            Action::Purge
+                if !self.partitions[SOURCE].unsalvaged.is_empty()
+                    && !self.is_off(Mutation::PurgeBeforeSalvage) =>
+            {
+                self.purge = Phase::Failed
+            }
+            Action::Purge => {
+                self.known_owner = self.owner_of(SOURCE);
+                self.look_at_wal();
+            }
+            Action::Flushed => self.flushed(),
+            Action::ReadEnds => self.read_ends(),
+            Action::Obey(node) => self.obey(node),
+            Action::TimeOut => self.purge = Phase::Failed,
+            Action::Pause => {
+                self.pause = Some(false);
+                // A barrier comes before every opening, so only open tables learn of the pause late.
+                for partition in &mut self.partitions {
+                    partition.settings.rules.policy.paused = true;
+                }
+            }
+            Action::Paused => self.pause = Some(true),
+        }
+        Ok(())
+    }
+
     fn audit(&self) -> Result<(), Violation> {
-        for owner in &self.owners {
+        for (at, owner) in self.owners().map(|at| (at, self.owner(at))) {
             let leases = &owner.table.leases;
             for (offset, record) in owner.copy.segments.iter() {
                 let is_done = owner.is_done(offset);
                 if is_done && self.after.contains(&record) {
                     return broken(Check::Purge, format!("{record} came later, and is ended"));
                 }
-                let is_alive = !is_done && owner.serves && leases.may_settle(Offset(offset));
+                let is_alive = !is_done && self.serves(at) && leases.may_settle(Offset(offset));
                 if is_alive && self.purge == Phase::Succeeded && self.before.contains(&record) {
                     return broken(Check::Purge, format!("{record} outlives the purge"));
                 }

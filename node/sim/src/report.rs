@@ -1,10 +1,11 @@
 //! What a run shows: tables of models, mutations and coverage.
 //!
-//! What this file keeps true: it only formats.
+//! What this file keeps true: it judges nothing itself.
 
 use crate::action::{Action, FaultKind};
 use crate::check::Violation;
 use crate::explore::Explored;
+use crate::search::Suite;
 use crate::setup::Setup;
 use crate::walk::{Coverage, Faults};
 use std::fmt::Write;
@@ -55,6 +56,22 @@ pub fn explored(setup: &Setup, found: &Explored) -> String {
 pub fn say(text: &str) {
     // A test harness that closes its output wants to hear nothing.
     let _ = writeln!(std::io::stdout().lock(), "{text}");
+}
+
+/// Explores the models of a feature and says how each has ended. Returns whether all keep their promises.
+#[must_use]
+pub fn suite(suite: &Suite) -> bool {
+    let mut is_kept = true;
+    for (name, bounds, explore) in suite.models {
+        let found = explore(bounds, None);
+        is_kept &= found.is_ok();
+        let end = match found {
+            Ok(states) => format!("{states} states"),
+            Err((violation, steps)) => format!("FAILED: {violation} after {}", steps.join(", ")),
+        };
+        say(&format!("{}, {name}: {end}", suite.name));
+    }
+    is_kept
 }
 
 /// Faults by kind, in one line.

@@ -1,49 +1,134 @@
-//! Takes the steps of a small model in every order.
+//! Takes the actions of a feature and the events of its partition in every order.
 //!
 //! What this file keeps true: every state is audited once, and the way to a broken promise is a shortest one.
 
-use crate::check::Violation;
+use crate::bound::{Bound, Bounds};
+use crate::check::{Check, Violation};
 use crate::hash::Hash128;
-use std::collections::{HashSet, VecDeque};
+use crate::mutation::Mutation;
+use crate::partition::{Event, Partition};
+use std::collections::{HashMap, VecDeque};
+use std::fmt::Debug;
 use std::hash::Hash;
 
-/// The number of states, or a broken promise and the way to it.
-pub type Found<Step> = Result<usize, (Violation, Vec<Step>)>;
+/// The number of states, or a broken promise and the steps to it.
+pub type Found = Result<usize, (Violation, Vec<String>)>;
 
-/// A model in which every step uses up a bound, or ends something that a bounded step has begun.
-pub(crate) trait Bounded: Clone + Hash {
-    type Step: Copy;
-    type Bound: PartialEq;
+/// A model's name, its bounds, and the function that explores it.
+pub type Case = (&'static str, Bounds, fn(Bounds, Option<Mutation>) -> Found);
 
-    fn steps(&self) -> Vec<Self::Step>;
-    fn cost(step: Self::Step) -> Option<Self::Bound>;
-    fn step(&mut self, step: Self::Step) -> Result<(), Violation>;
+/// What is explored of one feature.
+pub struct Suite {
+    /// The feature's name.
+    pub name: &'static str,
+    /// Its models.
+    pub models: &'static [Case],
+    /// Its rules, each with a model that needs it, the promise that breaks without it, and words of that verdict.
+    pub rules: &'static [(Mutation, &'static str, Check, &'static str)],
 }
 
-/// Explores breadth first. A bound that is not listed is 0.
-pub(crate) fn search<M: Bounded>(
-    firsts: impl IntoIterator<Item = M>,
-    bounds: &[(M::Bound, u8)],
-    audit: impl Fn(&M) -> Result<(), Violation>,
-) -> Found<M::Step> {
-    let all: Vec<u8> = bounds.iter().map(|(_, times)| *times).collect();
-    let start = |model| (model, all.clone(), Vec::new());
-    let mut open: VecDeque<_> = firsts.into_iter().map(start).collect();
-    let mut known = HashSet::new();
-    while let Some((model, left, way)) = open.pop_front() {
-        for step in model.steps() {
-            let mut left = left.clone();
-            if let Some(cost) = M::cost(step) {
-                match bounds.iter().position(|(bound, _)| *bound == cost) {
-                    Some(at) if left[at] > 0 => left[at] -= 1,
-                    _ => continue,
-                }
+/// What a feature adds to a [`Partition`]. Every action uses up a bound, or ends something that a bounded one has begun.
+pub(crate) trait Feature: Clone + Hash {
+    type Action: Copy + Debug;
+    /// The bounds that are not counted, because the feature's other bounds limit their events.
+    const UNCOUNTED: &[Bound] = &[];
+
+    fn partition(&self) -> &Partition;
+    /// Whether the feature goes through an event that is possible for its partition.
+    fn allows(&self, _: Event) -> bool {
+        true
+    }
+    /// Passes an event to the partition, and notes what it means for the feature.
+    fn undergo(&mut self, event: Event);
+    fn offer(&self, offers: &mut Offers<Self::Action>);
+    fn act(&mut self, action: Self::Action) -> Result<(), Violation>;
+    fn audit(&self) -> Result<(), Violation>;
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Step<Action> {
+    Event(Event),
+    Action(Action),
+}
+
+/// What is left of each bound. A model with more bounds than this would be too large to explore.
+type Left = [u8; 8];
+
+/// The steps that are possible in a state, each with the bounds that it leaves.
+pub(crate) struct Offers<Action> {
+    bounds: Bounds,
+    left: Left,
+    steps: Vec<(Step<Action>, Left)>,
+}
+
+impl<Action> Offers<Action> {
+    /// Offers actions that use up a bound.
+    pub(crate) fn add(&mut self, cost: Bound, actions: impl IntoIterator<Item = Action>) {
+        for action in actions {
+            self.push(Step::Action(action), &[cost], &[]);
+        }
+    }
+
+    /// Offers an action that uses up no bound.
+    pub(crate) fn free(&mut self, action: Action, is_possible: bool) {
+        if is_possible {
+            self.push(Step::Action(action), &[], &[]);
+        }
+    }
+
+    fn push(&mut self, step: Step<Action>, costs: &[Bound], uncounted: &[Bound]) {
+        let mut left = self.left;
+        for cost in costs.iter().filter(|cost| !uncounted.contains(cost)) {
+            match self.bounds.iter().position(|(bound, _)| bound == cost) {
+                Some(at) if left[at] > 0 => left[at] -= 1,
+                _ => return,
             }
-            let (mut next, way) = (model.clone(), || [&way[..], &[step]].concat());
-            next.step(step).map_err(|violation| (violation, way()))?;
-            if known.insert(Hash128::of(&(&next, &left))) {
-                audit(&next).map_err(|violation| (violation, way()))?;
-                open.push_back((next, left, way()));
+        }
+        self.steps.push((step, left));
+    }
+}
+
+/// Explores breadth first.
+pub(crate) fn search<F: Feature>(firsts: &[F], bounds: Bounds) -> Found {
+    let (mut left, steps) = (Left::default(), Vec::new());
+    (0..bounds.len()).for_each(|at| left[at] = bounds[at].1);
+    let mut open: VecDeque<_> = firsts.iter().map(|one| (one.clone(), left, None)).collect();
+    let mut offers = Offers {
+        bounds,
+        left,
+        steps,
+    };
+    let mut known = HashMap::<u128, Vec<Left>>::new();
+    // Each step that has led somewhere new, with the index of the step before it.
+    let mut ways: Vec<(Option<usize>, Step<F::Action>)> = Vec::new();
+    while let Some((model, left, before)) = open.pop_front() {
+        offers.left = left;
+        model.offer(&mut offers);
+        for event in model.partition().events().filter(|one| model.allows(*one)) {
+            offers.push(Step::Event(event), event.costs(), F::UNCOUNTED);
+        }
+        for (step, left) in offers.steps.drain(..) {
+            let with_way = |violation| {
+                let back = std::iter::successors(Some((before, step)), |way| Some(ways[way.0?]));
+                let mut way: Vec<_> = back.map(|(_, step)| format!("{step:?}")).collect();
+                way.reverse();
+                (violation, way)
+            };
+            let mut next = model.clone();
+            match step {
+                Step::Event(event) => next.undergo(event),
+                Step::Action(action) => next.act(action).map_err(with_way)?,
+            }
+            let visits = known.entry(Hash128::of(&next)).or_default();
+            if visits.is_empty() {
+                next.audit().map_err(with_way)?;
+            }
+            // An earlier visit with as much left of every bound reaches all that this one would.
+            let covers = |had: &Left| had.iter().zip(left).all(|(had, has)| *had >= has);
+            if !visits.iter().any(covers) {
+                visits.push(left);
+                open.push_back((next, left, Some(ways.len())));
+                ways.push((before, step));
             }
         }
     }

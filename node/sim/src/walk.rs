@@ -139,10 +139,10 @@ fn pick(rng: &mut Rng, world: &World, actions: &[Action]) -> Action {
     let dead = owners().any(|n| world.marked_dead(n)) && world.has_leader();
     let rare = is_rare(world);
     let weigh = |action: &Action| weight_in(world, (away, dead, rare), *action);
-    let all: usize = actions.iter().map(weigh).sum();
+    let weights: Vec<_> = actions.iter().map(weigh).collect();
+    let all: usize = weights.iter().sum();
     let mut at = rng.below(all.max(1));
-    for action in actions {
-        let weight = weigh(action);
+    for (action, weight) in actions.iter().zip(weights) {
         if at < weight {
             return *action;
         }

@@ -15,6 +15,7 @@ mod enumerate;
 mod fair;
 mod handover;
 mod lifecycle;
+mod promises;
 mod raft;
 mod retire;
 mod source;
@@ -27,6 +28,7 @@ use crate::delivery::{Standby, Table};
 use crate::disk::{Copy, Record, Staging, WalRecord};
 use crate::mutation::Mutation;
 use crate::setup::Setup;
+use crate::shared::Shared;
 use narad_core::dispatch::{Dispatch, DispatchEffect};
 use narad_core::fanout::Cursor;
 use narad_core::ids::{
@@ -38,7 +40,9 @@ use narad_core::manifest::Manifest;
 use narad_core::meta::{Assignment, Command, EpochEnd, MetaState};
 use narad_core::moves::target::{SourceReport, TargetEffect};
 use narad_core::moves::{MoveLease, OwnerWatch, SourceInput, SourcePartition, TargetMove};
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::sync::Arc;
 
 /// The owner's side of an open copy.
@@ -59,7 +63,7 @@ pub struct Source {
     /// A sync failed: nothing is appended before it is recovered.
     pub failed: bool,
     /// The consumers' leases, and the frontier in memory.
-    pub table: Table,
+    pub table: Shared<Table>,
     /// The children's cursors in memory.
     pub cursors: Vec<Cursor>,
     /// The metadata knows that the log exists.
@@ -89,9 +93,9 @@ pub struct Part {
     /// The move into this node.
     pub worker: Option<Worker>,
     /// The copy of a source's table, with that source's epoch.
-    pub standby: Option<(Epoch, Standby)>,
+    pub standby: Option<(Epoch, Box<Standby>)>,
     /// Tables of ended epochs, kept for their handover.
-    pub left: BTreeMap<Epoch, Table>,
+    pub left: BTreeMap<Epoch, Shared<Table>>,
     /// Real copies on the disk.
     pub copies: BTreeMap<Epoch, Copy>,
     /// What is staged.
@@ -136,7 +140,7 @@ pub struct Node {
     /// It believes that it leads.
     pub leads: bool,
     /// By the world's numbers of partitions.
-    pub parts: Vec<Part>,
+    pub parts: Vec<Shared<Part>>,
     /// Its ingress WAL.
     pub wal: Vec<WalRecord>,
     /// Delivered and taken out of it, which a crash may undo: that is not synced yet.
@@ -149,7 +153,14 @@ pub struct Node {
     pub dispatches: Vec<DispatchEffect>,
     /// The dispatcher's clock: it only paces, so it may run ahead.
     pub dispatch_now: MonoMs,
+    /// When its routes were checked, unless it has changed since.
+    checked: Cell<Option<Moment>>,
+    /// Its hash at a time, unless it has changed since.
+    digest: Cell<Option<(MonoMs, u128)>>,
 }
+
+/// The time and the newest metadata: all that the checkers read besides the nodes and the ghost.
+type Moment = (MonoMs, RaftIndex);
 
 /// One version of the metadata.
 #[derive(Debug)]
@@ -255,7 +266,7 @@ pub struct World {
     /// Leases that consumers hold, oldest first.
     pub held: Vec<ConsumerLease>,
     /// The nodes.
-    pub nodes: Vec<Arc<Node>>,
+    pub nodes: Vec<Rc<Node>>,
     /// Partitions by number, those of deleted topics too.
     pub keys: Vec<PartitionKey>,
     /// Who leads, with a quorum or not.
@@ -263,7 +274,7 @@ pub struct World {
     /// Its term.
     pub term: u64,
     /// For the checkers.
-    pub ghost: Arc<Ghost>,
+    pub ghost: Shared<Ghost>,
     /// What consumers were told, by partition.
     pub ledgers: Arc<Vec<Ledger>>,
     /// When each record was first stored. Not in the fingerprint: models feed the delay child only at their end.
@@ -282,6 +293,8 @@ pub struct World {
     pub(crate) late_revival: bool,
     /// How the proposal of the tick that runs goes.
     pub(crate) cancel_how: How,
+    /// When the state was checked, unless a node or the ghost has changed since.
+    checked: Option<Moment>,
 }
 
 impl World {
@@ -330,7 +343,9 @@ impl World {
     }
 
     pub(crate) fn node(&mut self, n: usize) -> &mut Node {
-        Arc::make_mut(&mut self.nodes[n])
+        let node = Rc::make_mut(&mut self.nodes[n]);
+        (self.checked, node.checked, node.digest) = Default::default();
+        node
     }
 
     pub(crate) fn part(&mut self, n: usize, p: usize) -> &mut Part {
@@ -338,7 +353,8 @@ impl World {
     }
 
     pub(crate) fn ghost(&mut self) -> &mut Ghost {
-        Arc::make_mut(&mut self.ghost)
+        self.checked = None;
+        &mut self.ghost
     }
 
     /// Whether the rule is switched off.
@@ -364,7 +380,7 @@ impl World {
         let count = self.keys.len();
         Arc::make_mut(&mut self.ledgers).resize_with(count, Ledger::default);
         for n in 0..self.nodes.len() {
-            self.node(n).parts.resize_with(count, Part::default);
+            self.node(n).parts.resize_with(count, Shared::default);
         }
     }
 }

@@ -352,7 +352,8 @@ impl Ledger {
                 } else if !runs.is_empty() {
                     // The bound of leases may be what keeps it back.
                     next = Some(now);
-                } else if leases.backlog(now, hwm).in_flight < u64::from(table.max_leases) {
+                } else if leases.backlog(now, hwm).in_flight < u64::from(leases.policy().max_leases)
+                {
                     return broken(Check::J3, key, "is due, and is held back");
                 }
             }

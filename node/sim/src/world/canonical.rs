@@ -22,7 +22,10 @@ impl World {
             format!("{:?}", call.input).hash(&mut hash);
         }
         for node in &self.nodes {
-            self.hash_node(node, &mut hash);
+            let known = node.digest.get().filter(|(at, _)| *at == self.now);
+            let digest = known.map_or_else(|| self.hash_node(node), |(_, digest)| digest);
+            node.digest.set(Some((self.now, digest)));
+            hash.write_u128(digest);
         }
         self.held.hash(&mut hash);
         if self.setup.allow.consume {
@@ -34,7 +37,8 @@ impl World {
         hash.finish128()
     }
 
-    fn hash_node(&self, node: &Node, hash: &mut Hash128) {
+    fn hash_node(&self, node: &Node) -> u128 {
+        let hash = &mut Hash128::default();
         let flags = [
             node.up,
             node.cut,
@@ -58,6 +62,7 @@ impl World {
         for part in &node.parts {
             self.hash_part(part, hash);
         }
+        hash.finish128()
     }
 
     fn hash_part(&self, part: &Part, hash: &mut Hash128) {

@@ -7,7 +7,8 @@
 use super::World;
 use crate::action::How;
 use crate::check::Ledger;
-use crate::delivery::{Standby, Table, both_clocks};
+use crate::delivery::{Rules, Standby, Table, both_clocks};
+use crate::shared::Shared;
 use narad_core::defaults::HANDOVER_WAIT_MS;
 use narad_core::ids::Epoch;
 use narad_core::leases::Handover;
@@ -20,7 +21,7 @@ impl World {
     }
 
     /// The table of an epoch, be it open or kept for the handover.
-    fn table(&mut self, n: usize, p: usize, epoch: Epoch) -> Option<&mut Table> {
+    fn table(&mut self, n: usize, p: usize, epoch: Epoch) -> Option<&mut Shared<Table>> {
         let part = self.part(n, p);
         let open = part
             .source
@@ -36,7 +37,7 @@ impl World {
         let found = self.nodes.iter().find_map(|node| {
             let source = node.parts[p].source.as_ref()?;
             let epoch = source.side.copy().epoch;
-            let open = (&source.table, node.parts[p].copies.get(&epoch)?);
+            let open = (&*source.table, node.parts[p].copies.get(&epoch)?);
             self.ledgers[p]
                 .audit(epoch, open, is_deleted, self.now)
                 .err()
@@ -46,8 +47,8 @@ impl World {
         }
     }
 
-    pub(super) fn open_table(&mut self, n: usize, p: usize, view: &Assignment) -> Table {
-        let (drawn, now, off) = (self.draw(), self.now, self.setup.mutation);
+    pub(super) fn open_table(&mut self, n: usize, p: usize, view: &Assignment) -> Shared<Table> {
+        let (drawn, now, rules) = (self.draw(), self.now, Rules::without(self.setup.mutation));
         let handover = match self.setup.allow.consume {
             true => Handover::of(view),
             false => Handover::Nothing,
@@ -57,14 +58,14 @@ impl World {
             .standby
             .take()
             .filter(|(of, _)| of.next() == view.epoch);
-        let standby = standby.map(|(_, standby)| standby);
+        let standby = standby.map(|(_, standby)| *standby);
         let copy = part
             .copies
             .get_mut(&view.epoch)
             .expect("it is being opened");
-        let table = Table::open(copy, (&handover, standby), drawn, both_clocks(now), off);
+        let table = Table::open(copy, (&handover, standby), drawn, both_clocks(now), rules);
         self.ledger(p).opened(view.epoch, &table, now);
-        table
+        table.into()
     }
 
     /// Saves at most so many updates of an open table.
@@ -109,8 +110,9 @@ impl World {
             return;
         };
         let (old, drawn, now) = (self.part(n, p).standby.take(), self.draw(), self.now);
+        let rules = Rules::without(self.setup.mutation);
         let source = self.table(from, p, epoch).expect("it is open");
-        let mut standby = Standby::of(source, old.map(|(_, old)| old), drawn);
+        let mut standby = Standby::of(source, old.map(|(_, old)| *old), drawn, rules);
         loop {
             let call = standby.stream.call(false);
             let update = source.answer(call, now).filter(|_| how != How::NoReply);
@@ -118,7 +120,7 @@ impl World {
                 break;
             }
         }
-        self.part(n, p).standby = Some((epoch, standby));
+        self.part(n, p).standby = Some((epoch, standby.into()));
     }
 
     /// The oldest epoch whose table at `n` awaits its handover. It may have been closed meanwhile.

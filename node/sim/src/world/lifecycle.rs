@@ -10,6 +10,7 @@ use crate::bytes;
 use crate::hash::Hash128;
 use crate::mutation::Mutation;
 use crate::setup::Setup;
+use crate::shared::Shared;
 use narad_core::defaults::{FREEZE_TTL_MS, MOVE_LEASE_MS};
 use narad_core::dispatch::{Dispatch, DispatchInput};
 use narad_core::ids::{
@@ -30,7 +31,7 @@ impl World {
     pub fn new(setup: Setup) -> Self {
         let state = MetaState::default();
         let digest = Hash128::of(&state);
-        let nodes = (0..setup.nodes).map(|n| Arc::new(new_node(n))).collect();
+        let nodes = (0..setup.nodes).map(|n| new_node(n).into()).collect();
         let mut world = Self {
             now: MonoMs(1_000_000),
             versions: vec![Arc::new(Version {
@@ -47,7 +48,7 @@ impl World {
             stored: Arc::default(),
             leader: setup.leader,
             term: 1,
-            ghost: Arc::new(Ghost {
+            ghost: Shared::from(Ghost {
                 next_record: 1,
                 ..Ghost::default()
             }),
@@ -58,6 +59,7 @@ impl World {
             count: Default::default(),
             cancel_how: How::Ok,
             late_revival: false,
+            checked: None,
             setup: Arc::new(setup),
         };
         for n in 0..world.nodes.len() {
@@ -462,6 +464,8 @@ fn new_node(n: usize) -> Node {
         wal: Vec::new(),
         wal_done: Vec::new(),
         wal_next: WalSeq(1),
+        checked: None.into(),
+        digest: None.into(),
         dispatch: Dispatch::new(Arc::new(MetaState::default())),
         dispatches: Vec::new(),
         dispatch_now: MonoMs(0),

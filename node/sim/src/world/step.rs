@@ -14,11 +14,16 @@ impl World {
         if self.violation.is_some() {
             return;
         }
+        self.step_unchecked(action);
+        self.check_state();
+    }
+
+    /// Leaves the check of the new state to a caller that may have seen it before.
+    pub(crate) fn step_unchecked(&mut self, action: Action) {
         self.faults = self.faults.saturating_sub(cost(action));
         self.take(action);
         self.hurry();
         self.prune();
-        self.check_state();
     }
 
     /// What is not a step of its own in this setup.

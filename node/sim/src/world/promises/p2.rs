@@ -3,7 +3,7 @@
 //! What this file keeps true: it is counted at the last check before an ack: whoever acks owns the
 //! partition in the newest version of the metadata, and nobody else has acked under that epoch.
 
-use super::Check;
+use crate::check::Check;
 use crate::disk::Record;
 use crate::world::World;
 use narad_core::ids::Epoch;

@@ -1,6 +1,6 @@
 //! P10: a child gets every record that was acked after its attach, none early, and none twice for a move alone.
 
-use super::Check;
+use crate::check::Check;
 use crate::disk::Record;
 use crate::world::World;
 use narad_core::fanout::Cursor;

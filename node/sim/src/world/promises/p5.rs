@@ -4,7 +4,7 @@
 //! takes appends to it. That a state comes to rest at all is looked at by
 //! [`World::finish`](crate::world::World::finish).
 
-use super::Check;
+use crate::check::Check;
 use crate::limits::FREEZE_ROUNDS;
 use crate::world::World;
 use narad_core::ids::HandoffId;

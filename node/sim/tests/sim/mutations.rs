@@ -1,6 +1,6 @@
-//! Each rule of the move switched off is noticed by a check.
+//! Each rule that is switched off is noticed by a check.
 
-use narad_sim::labs::{catch, line};
+use narad_sim::labs::catch;
 use narad_sim::mutation::Mutation;
 use narad_sim::report;
 
@@ -8,9 +8,9 @@ use narad_sim::report;
 fn every_rule_that_is_switched_off_is_noticed() {
     let mut missed = Vec::new();
     for mutation in Mutation::ALL {
-        let caught = catch(*mutation);
-        report::say(&line(*mutation, caught.as_ref()));
-        if caught.is_none() {
+        let (is_caught, line) = catch(*mutation);
+        report::say(&line);
+        if !is_caught {
             missed.push(mutation);
         }
     }

@@ -3,7 +3,7 @@
 //! What this file keeps true: a flip makes exactly what was captured (or told) the new log; what a
 //! salvage puts into the WAL is not what the new owner keeps hidden behind a fence.
 
-use super::Check;
+use crate::check::Check;
 use crate::disk::Record;
 use crate::world::World;
 use narad_core::ids::{Epoch, HandoffId};

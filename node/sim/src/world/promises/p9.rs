@@ -3,7 +3,7 @@
 //! What this file keeps true: a copy that the newest version of the metadata gives to its node is
 //! never deleted, nor one whose acked records are nowhere else.
 
-use super::Check;
+use crate::check::Check;
 use crate::world::World;
 use narad_core::ids::Epoch;
 

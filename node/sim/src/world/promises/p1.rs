@@ -4,15 +4,15 @@
 //! from: at the owner, in a WAL, in an ended copy at or above its salvage point, or on the disk of a
 //! node that was given up; at rest it is readable at the owner.
 
-use super::Check;
+use crate::check::Check;
 use crate::disk::Record;
 use crate::world::{Node, World};
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::rc::Rc;
 
 impl World {
-    fn held(&self) -> BTreeSet<Record> {
-        let mut held = BTreeSet::new();
+    fn held(&self) -> Vec<Record> {
+        let mut held = Vec::with_capacity(self.ghost.next_record as usize);
         for node in &self.nodes {
             held.extend(node.wal.iter().map(|entry| entry.record));
         }
@@ -39,8 +39,8 @@ impl World {
     }
 
     /// Nodes that were given up: what their disks hold may still come.
-    fn given_up(&self) -> impl Iterator<Item = &Arc<Node>> {
-        let gone = |node: &&Arc<Node>| self.last().forgotten.contains(&node.id);
+    fn given_up(&self) -> impl Iterator<Item = &Rc<Node>> {
+        let gone = |node: &&Rc<Node>| self.last().forgotten.contains(&node.id);
         self.nodes.iter().filter(gone)
     }
 

@@ -3,7 +3,7 @@
 //! What this file keeps true: only a move whose target cannot receive, or whose owner or target is
 //! dead, is touched by a plan; at rest nothing is planned and the counts are within one.
 
-use super::Check;
+use crate::check::Check;
 use crate::world::World;
 use narad_core::meta::{Command, MetaState};
 use narad_core::planner::{PlanLimits, plan};

@@ -4,7 +4,7 @@
 //! (or taken by retention); a new owner starts at the frontier that was captured or told; no lease
 //! has another's proof; at rest every record that nobody acked is delivered again.
 
-use super::Check;
+use crate::check::Check;
 use crate::world::World;
 use std::collections::BTreeSet;
 

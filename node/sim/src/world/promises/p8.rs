@@ -4,7 +4,7 @@
 //! knows, the real routing answers with an open partition or the WAL, and never with one that is
 //! frozen or fenced.
 
-use super::Check;
+use crate::check::Check;
 use crate::world::World;
 use narad_core::ids::{PartitionIndex, ShardIndex};
 use narad_core::routing::{Affinity, Route, RouteContext, Sticky};
@@ -14,7 +14,8 @@ impl World {
     pub(crate) fn check_ways(&mut self) {
         for n in 0..self.nodes.len() {
             let node = &self.nodes[n];
-            if !node.up || !node.confirmed || node.removed {
+            let is_checked = node.checked.replace(self.checked) == self.checked;
+            if is_checked || !node.up || !node.confirmed || node.removed {
                 continue;
             }
             let state = &self.state_of(n).state.clone();
@@ -58,6 +59,8 @@ impl World {
                     };
                     if stuck {
                         let what = format!("{} has no way for {affinity:?}", node.id);
+                        // Other worlds share the node, and have to find this too.
+                        node.checked.set(None);
                         self.violate(Check::P8, what);
                         return;
                     }

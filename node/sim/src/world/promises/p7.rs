@@ -3,7 +3,7 @@
 //! What this file keeps true: at the moment of its removal it owns nothing, nothing moves to it, no
 //! copy and no undelivered record is on its disk, and it does not lead.
 
-use super::Check;
+use crate::check::Check;
 use crate::world::World;
 
 impl World {

@@ -1,0 +1,71 @@
+//! The promises of single features in their models, and in two cases that are too large for a model.
+
+use narad_core::defaults::LEASES_MAX;
+use narad_core::ids::{MonoMs, Nonce, Offset, WallMs};
+use narad_core::leases::{Clock, LeaseTable, Policy, Run};
+use narad_sim::delivery::both_clocks;
+use narad_sim::{dedup, deleting, due, jobs, ordered, orders, report};
+
+#[test]
+fn delivery_state_keeps_its_promises_in_every_order() {
+    assert!(report::suite(&jobs::SUITE));
+}
+
+#[test]
+fn due_times_keep_their_promises_in_every_order() {
+    assert!(report::suite(&due::SUITE));
+}
+
+#[test]
+fn a_record_with_a_dedup_id_is_stored_once_in_every_order() {
+    assert!(report::suite(&dedup::SUITE));
+}
+
+#[test]
+fn keys_keep_their_order_in_every_order_of_steps() {
+    assert!(report::suite(&ordered::SUITE));
+}
+
+#[test]
+fn purge_and_pause_keep_their_promises_in_every_order() {
+    assert!(report::suite(&orders::SUITE));
+}
+
+#[test]
+fn only_what_is_acked_and_fed_is_deleted_in_every_order() {
+    assert!(report::suite(&deleting::SUITE));
+}
+
+#[test]
+fn more_waiting_records_than_leases_hold_nothing_back_through_a_stop_and_two_moves() {
+    jobs::deliver_behind(LEASES_MAX as u32 + 1).unwrap();
+}
+
+/// The models are too small to see this: a record that is scheduled forces the keys of all before it into memory.
+#[test]
+fn a_delayed_record_behind_a_backlog_does_not_make_the_owner_read_it_all() {
+    let clock @ Clock { mono, .. } = both_clocks(MonoMs(1));
+    let hwm = Offset(10_000);
+    let indexed_for_a_retry = |has_delayed: bool| {
+        let mut table = LeaseTable::new(Offset(0), Nonce(1));
+        table.set_policy(Policy {
+            ordered: true,
+            ..Policy::default()
+        });
+        table.index(Offset(0), Some(0));
+        assert_eq!(table.take(mono, hwm, 1, true), [Run::of(Offset(0))]);
+        table.give_back(Offset(0), mono);
+        if has_delayed {
+            table.schedule(Offset(hwm.0 - 1), WallMs(60_000), clock);
+        }
+        table.set_crowded(true);
+        let mut indexed = 0;
+        while table.take(mono, hwm, 1, true).is_empty() {
+            let next = table.next_to_index(hwm, 1).expect("the retry comes");
+            table.index(next, Some(0));
+            indexed += 1;
+        }
+        indexed
+    };
+    assert_eq!(indexed_for_a_retry(true), indexed_for_a_retry(false));
+}

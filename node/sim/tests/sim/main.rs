@@ -1,0 +1,10 @@
+//! The simulator's tests. They are one program, because each program is optimised and linked by itself.
+
+mod features;
+mod found;
+mod mutations;
+mod parts;
+mod phases;
+mod promises;
+mod scenarios;
+mod spent;
