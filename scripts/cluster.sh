@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # A local cluster: narad processes on loopback, data in a temporary directory on a real disk.
+# Every script and Python test starts its nodes through this one.
 #
 # Kept true: only processes that this script started are ever signalled (pid and start time must
 # both match); a founding member's or joiner's arguments are written down once and used again at
@@ -26,125 +27,117 @@ usage: scripts/cluster.sh COMMAND
 
 ARGS go to `narad serve` (and are used again at every restart).
 
+for a test that wants a node as its own child process:
+  new DIR [ADDRESS]  make the directory of a node, named as the node; print its client and HTTP addresses
+  serve DIR [ARGS]   become that node, with DIR/data and DIR/log, and with TLS if there is DIR/certs
+  ready DIR PID      wait until it is ready; fail with its log if it ends or takes too long
+
 environment:
-  NARAD          the program (default: a release build, else a debug build, in target/)
-  NARAD_CLUSTER  directory of the cluster (default: /var/tmp/narad-cluster-UID)
-  NARAD_SHARDS   shards a node (default: 1)
+  NARAD                the program (default: a release build, else a debug build, in target/)
+  NARAD_CLUSTER        directory of the cluster (default: /var/tmp/narad-cluster-UID)
+  NARAD_CLUSTER_OWNER  a process id: the cluster goes down when that process has ended
+  NARAD_SHARDS         shards a node (default: 1)
 USAGE
 }
 
 CLUSTER="${NARAD_CLUSTER:-/var/tmp/narad-cluster-$EUID}"
+NODES="$CLUSTER/nodes"
 SHARDS="${NARAD_SHARDS:-1}"
-CERTS="$(readlink -m "$CLUSTER/nodes/.certs")" # only a secure cluster has it
+CERTS="$(readlink -m "$NODES/.certs")" # only a secure cluster has it
 READY_SECONDS=60
 STOP_SECONDS=20
 
-program() {
-  local candidate
-  for candidate in "${NARAD:-}" "$TARGET_DIR/release/narad" "$TARGET_DIR/debug/narad"; do
-    if [[ -n "$candidate" && -x "$candidate" ]]; then
-      readlink -f "$candidate"
-      return 0
-    fi
-    [[ -z "$candidate" || "$candidate" != "${NARAD:-}" ]] || die "NARAD=$NARAD cannot be run"
-  done
-  die "the narad program is not built" "cargo build --release -p narad, or name one: NARAD=/path $0"
-}
-
 need_cluster() {
-  [[ -d "$CLUSTER/nodes" ]] || die "there is no cluster in $CLUSTER" "scripts/cluster.sh up 3"
+  [[ -d "$NODES" ]] || die "there is no cluster in $CLUSTER" "scripts/cluster.sh up 3"
 }
 
 need_node() {
   [[ -n "${1:-}" ]] || wrong_usage "which node?"
   need_cluster
-  [[ "$1" =~ ^[A-Za-z0-9._-]+$ && -d "$CLUSTER/nodes/$1" ]] ||
+  [[ "$1" =~ ^[A-Za-z0-9._-]+$ && -d "$NODES/$1" ]] ||
     die "there is no node '$1' here" "the nodes are: $(node_ids | tr '\n' ' ')"
 }
 
-node_ids() { ls -1 "$CLUSTER/nodes" 2>/dev/null | sort -V; }
+node_ids() { ls -1 "$NODES" 2>/dev/null | sort -V; }
 
-# address ID WHAT: what = listen | bulk | http
-address() {
-  local line
-  while read -r line; do
-    [[ "$line" == "$2="* ]] && printf '%s\n' "${line#*=}" && return 0
-  done <"$CLUSTER/nodes/$1/ports"
+# address DIR WHAT: what = listen | bulk | http
+address() { sed -n "s/^$2=//p" "$1/ports"; }
+
+new() {
+  local dir="$1" listen
+  have curl || ensure_packages curl=curl
+  mkdir -p "$dir"
+  listen="${2:-127.0.0.1:$("$ROOT/scripts/ports.sh" "$dir")}"
+  local host="${listen%:*}" port="${listen##*:}"
+  printf '%s\n' "listen=$listen" "bulk=$host:$((port + 1))" "http=$host:$((port + 2))" >"$dir/ports"
+  printf '%s\n' "$listen $host:$((port + 2))"
+}
+
+serve() {
+  local dir="${1%/}" narad
+  shift
+  exec >>"$dir/log" 2>&1 </dev/null
+  narad="$(built_program)"
+  unset NARAD_CERTS_DIR # it may be left over from an earlier cluster
+  [[ ! -d "$dir/certs" ]] || set -- --certs-dir "$dir/certs" "$@"
+  NARAD_SHARDS="$SHARDS" exec "$narad" serve --node-id "${dir##*/}" --data-dir "$dir/data" --cpus none \
+    --listen "$(address "$dir" listen)" --http "$(address "$dir" http)" "$@"
+}
+
+ready() {
+  local dir="$1" until=$((SECONDS + READY_SECONDS)) failure="" probe
+  probe=("http://$(address "$dir" http)/readyz")
+  [[ ! -d "$dir/certs" ]] || probe=("${probe/http/https}" --cacert "$dir/certs/ca.crt")
+  until curl --silent --fail --max-time 10 --noproxy '*' "${probe[@]}" >/dev/null; do
+    ((SECONDS < until)) || failure="is not ready after $READY_SECONDS s"
+    [[ -n "$(start_time "$2")" ]] || failure="has ended"
+    if [[ -n "$failure" ]]; then
+      tail -n 15 "$dir/log" >&2
+      die "node ${dir##*/} $failure" "its log: $dir/log"
+    fi
+    sleep 0.2
+  done
 }
 
 is_secure() { [[ -d "$CERTS" ]]; }
 
 # with_certs ARG...: a command with this cluster's certificates, whatever login the caller has exported.
 with_certs() {
-  env -u NARAD_TLS -u NARAD_USER -u NARAD_TOKEN_FILE -u NARAD_PASSWORD_FILE "$(program)" --certs-dir "$CERTS" "$@"
+  env -u NARAD_TLS -u NARAD_USER -u NARAD_TOKEN_FILE -u NARAD_PASSWORD_FILE "$(built_program)" --certs-dir "$CERTS" "$@"
 }
 
 # make_node ID: its directory, ports and certificate.
 make_node() {
-  local base dir="$CLUSTER/nodes/$1"
-  mkdir -p "$dir"
-  base="$("$ROOT/scripts/ports.sh" "$dir")"
-  printf 'listen=127.0.0.1:%s\nbulk=127.0.0.1:%s\nhttp=127.0.0.1:%s\n' \
-    "$base" $((base + 1)) $((base + 2)) >"$dir/ports"
-  if is_secure; then with_certs cert node "$1" >/dev/null; fi
+  new "$NODES/$1" >/dev/null
+  is_secure || return 0
+  with_certs cert node "$1" >/dev/null
+  ln -s "$CERTS" "$NODES/$1/certs"
 }
 
-# write_args ID ARG...: one argument a line.
-write_args() {
-  local id="$1"
-  shift
-  if is_secure; then set -- --certs-dir "$CERTS" "$@"; fi
-  printf '%s\n' serve --node-id "$id" --data-dir "$CLUSTER/nodes/$id/data" \
-    --listen "$(address "$id" listen)" --bulk "$(address "$id" bulk)" \
-    --http "$(address "$id" http)" --shards "$SHARDS" --cpus none "$@" >"$CLUSTER/nodes/$id/args"
-}
-
+# launch ID [ARG...]: without arguments, it takes those of its first start.
 launch() {
-  local id="$1" dir="$CLUSTER/nodes/$1" args narad
-  narad="$(program)"
+  local dir="$NODES/$1" args
+  (($# == 1)) || printf '%s\n' --shards "$SHARDS" "${@:2}" >"$dir/args"
   mapfile -t args <"$dir/args"
   # A session of its own: ctrl-c in the terminal does not reach the nodes.
-  # NARAD_CERTS_DIR may be left over from an earlier cluster.
-  setsid env -u NARAD_CERTS_DIR "$narad" "${args[@]}" >>"$dir/log" 2>&1 </dev/null &
+  setsid "$ROOT/scripts/cluster.sh" serve "$dir" "${args[@]}" &
   remember_process "$dir/pid" $!
   disown $!
 }
 
-last_words() {
-  printf -- '--- the end of %s\n' "$CLUSTER/nodes/$1/log" >&2
-  tail -n 15 "$CLUSTER/nodes/$1/log" >&2 || true
-}
+wait_ready() { ready "$NODES/$1" "$(cut -d ' ' -f 1 "$NODES/$1/pid")"; }
 
-is_ready() {
-  if is_secure; then
-    curl --silent --fail --max-time 3 --noproxy '*' --cacert "$CERTS/ca.crt" \
-      "https://$(address "$1" http)/readyz" >/dev/null
-  else
-    [[ "$(http_get "$(address "$1" http)" /readyz || true)" == 200 ]]
-  fi
-}
-
-# wait_ready ID...: until each answers that it is ready.
-wait_ready() {
-  local id until=$((SECONDS + READY_SECONDS))
-  for id in "$@"; do
-    until is_ready "$id"; do
-      if ! remembered_pid "$CLUSTER/nodes/$id/pid" >/dev/null; then
-        last_words "$id"
-        die "node $id has ended" "its log says why: $CLUSTER/nodes/$id/log"
-      fi
-      if ((SECONDS >= until)); then
-        last_words "$id"
-        die "node $id is not ready after $READY_SECONDS s" "its log: $CLUSTER/nodes/$id/log"
-      fi
-      sleep 0.2
-    done
+# follow_owner START_TIME: an owner that is killed runs no trap, so another process has to end its cluster.
+follow_owner() {
+  while [[ -d "$NODES" ]]; do
+    [[ "$(start_time "$NARAD_CLUSTER_OWNER")" == "${1:-ended}" ]] || down
+    sleep 1
   done
 }
 
 state_of() {
   local pid stat
-  pid="$(remembered_pid "$CLUSTER/nodes/$1/pid")" || { printf 'stopped\n' && return 0; }
+  pid="$(remembered_pid "$NODES/$1/pid")" || { printf 'stopped\n' && return 0; }
   stat="$(cat "/proc/$pid/stat" 2>/dev/null)" || { printf 'stopped\n' && return 0; }
   stat="${stat##*) }"
   case "${stat%% *}" in
@@ -155,7 +148,7 @@ state_of() {
 
 servers() {
   local id out=()
-  for id in $(node_ids); do out+=("$(address "$id" listen)"); done
+  for id in $(node_ids); do out+=("$(address "$NODES/$id" listen)"); done
   (IFS=, && printf '%s\n' "${out[*]}")
 }
 
@@ -176,30 +169,26 @@ up() {
   if [[ "${1:-}" == --secure ]]; then
     secure=1
     shift
-    ensure_packages curl=curl
   fi
   [[ "${1:-}" != -- ]] || shift
-  program >/dev/null
-  [[ ! -e "$CLUSTER/nodes" ]] ||
+  built_program >/dev/null
+  [[ ! -e "$NODES" ]] ||
     die "there is already a cluster in $CLUSTER" "scripts/cluster.sh down, or another NARAD_CLUSTER"
   mkdir -p "$CLUSTER" && chmod 700 "$CLUSTER"
   real_disk "$CLUSTER" ||
     die "$CLUSTER is in memory, not on a disk" "name a directory on a disk: NARAD_CLUSTER=/path"
-  mkdir "$CLUSTER/nodes"
+  mkdir "$NODES"
+  [[ -z "${NARAD_CLUSTER_OWNER:-}" ]] ||
+    setsid --fork "$ROOT/scripts/cluster.sh" follow-owner "$(start_time "$NARAD_CLUSTER_OWNER")" &>/dev/null </dev/null
   if ((secure)); then with_certs cert ca >/dev/null; fi
   local i ids=() peers=()
   for ((i = 1; i <= count; i++)); do
     ids+=("n$i")
     make_node "n$i"
-    peers+=("n$i=$(address "n$i" listen)")
+    peers+=("n$i=$(address "$NODES/n$i" listen)")
   done
-  local list
-  list="$(IFS=, && printf '%s' "${peers[*]}")"
-  for i in "${ids[@]}"; do
-    write_args "$i" --peers "$list" "$@"
-    launch "$i"
-  done
-  wait_ready "${ids[@]}"
+  for i in "${ids[@]}"; do launch "$i" --peers "$(IFS=, && printf '%s' "${peers[*]}")" "$@"; done
+  for i in "${ids[@]}"; do wait_ready "$i"; done
   if ((secure)); then
     (umask 077 && with_certs --server "$(servers)" --as-node n1 user add admin admin --token >"$CERTS/admin.token")
   fi
@@ -214,15 +203,14 @@ add() {
   id="n$((${last#n} + 1))"
   join="$(servers)"
   make_node "$id"
-  write_args "$id" --join "$join" "$@"
-  launch "$id"
+  launch "$id" --join "$join" "$@"
   wait_ready "$id"
   printf '%s\n' "$id"
 }
 
 restart() {
   need_node "${1:-}"
-  local dir="$CLUSTER/nodes/$1"
+  local dir="$NODES/$1"
   if remembered_pid "$dir/pid" >/dev/null; then
     signal_remembered CONT "$dir/pid" || true
     signal_remembered TERM "$dir/pid" || true
@@ -236,13 +224,12 @@ restart() {
 send() {
   local signal="$1"
   need_node "${2:-}"
-  signal_remembered "$signal" "$CLUSTER/nodes/$2/pid" || die "node $2 does not run"
+  signal_remembered "$signal" "$NODES/$2/pid" || die "node $2 does not run"
 }
 
 kill_node() {
-  need_node "${1:-}"
-  signal_remembered KILL "$CLUSTER/nodes/$1/pid" || die "node $1 does not run"
-  wait_gone "$CLUSTER/nodes/$1/pid" "$STOP_SECONDS" || die "node $1 is still there"
+  send KILL "$@"
+  wait_gone "$NODES/$1/pid" "$STOP_SECONDS" || die "node $1 is still there"
 }
 
 status() {
@@ -251,10 +238,10 @@ status() {
   if [[ "${1:-}" == --json ]]; then
     printf '{"directory":"%s","server":"%s","nodes":[' "$CLUSTER" "$(servers)"
     for id in $(node_ids); do
-      pid="$(remembered_pid "$CLUSTER/nodes/$id/pid" || printf null)"
+      pid="$(remembered_pid "$NODES/$id/pid" || printf null)"
       printf '%s{"id":"%s","state":"%s","pid":%s,"listen":"%s","bulk":"%s","http":"%s","data":"%s","log":"%s"}' \
-        "$comma" "$id" "$(state_of "$id")" "$pid" "$(address "$id" listen)" "$(address "$id" bulk)" \
-        "$(address "$id" http)" "$CLUSTER/nodes/$id/data" "$CLUSTER/nodes/$id/log"
+        "$comma" "$id" "$(state_of "$id")" "$pid" "$(address "$NODES/$id" listen)" "$(address "$NODES/$id" bulk)" \
+        "$(address "$NODES/$id" http)" "$NODES/$id/data" "$NODES/$id/log"
       comma=,
     done
     printf ']}\n'
@@ -264,41 +251,41 @@ status() {
   printf '%-6s %-8s %-8s %-21s %-21s\n' node state pid listen http
   for id in $(node_ids); do
     printf '%-6s %-8s %-8s %-21s %-21s\n' "$id" "$(state_of "$id")" \
-      "$(remembered_pid "$CLUSTER/nodes/$id/pid" || printf -- -)" \
-      "$(address "$id" listen)" "$(address "$id" http)"
+      "$(remembered_pid "$NODES/$id/pid" || printf -- -)" \
+      "$(address "$NODES/$id" listen)" "$(address "$NODES/$id" http)"
   done
   printf '\n'
   client_env
 }
 
 down() {
-  [[ -d "$CLUSTER/nodes" ]] || return 0
+  [[ -d "$NODES" ]] || return 0
   local id
   for id in $(node_ids); do
-    signal_remembered CONT "$CLUSTER/nodes/$id/pid" || true
-    signal_remembered TERM "$CLUSTER/nodes/$id/pid" || true
+    signal_remembered CONT "$NODES/$id/pid" || true
+    signal_remembered TERM "$NODES/$id/pid" || true
   done
   for id in $(node_ids); do
-    if ! wait_gone "$CLUSTER/nodes/$id/pid" "$STOP_SECONDS"; then
+    if ! wait_gone "$NODES/$id/pid" "$STOP_SECONDS"; then
       say "node $id did not stop in $STOP_SECONDS s, killing it"
-      signal_remembered KILL "$CLUSTER/nodes/$id/pid" || true
-      wait_gone "$CLUSTER/nodes/$id/pid" 5 || die "node $id is still there"
+      signal_remembered KILL "$NODES/$id/pid" || true
+      wait_gone "$NODES/$id/pid" 5 || die "node $id is still there"
     fi
   done
-  rm -rf -- "$CLUSTER/nodes"
+  rm -rf -- "$NODES"
   rmdir -- "$CLUSTER" 2>/dev/null || true
 }
 
 command="${1:-}"
 shift || true
 case "$command" in
-up) up "$@" ;;
-add) add "$@" ;;
+up | add | restart | status) "$command" "$@" ;;
+new | serve) (($#)) || wrong_usage "$command wants a directory" && "$command" "$@" ;;
+ready) (($# == 2)) || wrong_usage "ready wants a directory and a process id" && ready "$@" ;;
+follow-owner) follow_owner "$@" ;;
 kill) kill_node "$@" ;;
 pause) send STOP "$@" ;;
 resume) send CONT "$@" ;;
-restart) restart "$@" ;;
-status) status "$@" ;;
 server) need_cluster && servers ;;
 env) need_cluster && client_env ;;
 down) down ;;

@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
-# The example clients of schema/examples, Python and C++, against a secure and an open cluster: each
+# The example clients of schema/examples, Python and C++, against a secure cluster: each
 # produces, consumes, acks and replays while partitions move, and checks every record by its
 # content. Installs what is missing, ends and removes what it started; the exit code is 0 only when
 # every example has succeeded.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 
-RECORDS=10000
+RECORDS=1000
+[[ "${NARAD_LONG:-}" != 1 ]] || RECORDS=10000
 EXAMPLE_SECONDS=300
 EXAMPLES="$ROOT/schema/examples"
 MADE="$TARGET_DIR/examples"
@@ -20,6 +21,7 @@ usage: scripts/examples.sh [--records N] [python] [cpp]
 
 Without a language both are run. What is built and installed for them is in target/examples.
   NARAD=FILE    the program to start the nodes with (default: it is built)
+  NARAD_LONG=1  10000 records, and a second pass without TLS
 USAGE
 }
 
@@ -48,14 +50,14 @@ source "$ROOT/scripts/clients-lib.sh"
 python_prepare() { python_environment "$MADE/python" "$EXAMPLES/python/requirements.txt"; }
 
 python_run() {
-  PYTHONDONTWRITEBYTECODE=1 timeout "$EXAMPLE_SECONDS" "$MADE/python/bin/python" \
+  timeout "$EXAMPLE_SECONDS" "$MADE/python/bin/python" \
     "$EXAMPLES/python/example.py" "$1" --records "$RECORDS"
 }
 
 cpp_prepare() {
   ensure_packages c++=build-essential make=make capnp=capnproto
   ensure_libraries capnp-rpc=libcapnp-dev
-  make --silent -C "$EXAMPLES/cpp" BUILD="$MADE/cpp"
+  make --silent -C "$EXAMPLES/cpp" BUILD="$MADE/cpp" CXXFLAGS=-O0
 }
 
 cpp_run() { timeout "$EXAMPLE_SECONDS" "$MADE/cpp/example" "$1" "$RECORDS"; }
@@ -75,10 +77,10 @@ refused() {
 refused_server() {
   local address
   address="127.0.0.1:$(scripts/ports.sh "$RUN")"
-  openssl s_server -www -accept "$address" -cert "$NARAD_CERTS_DIR/$1.crt" -key "$NARAD_CERTS_DIR/$1.key" &>/dev/null &
-  remember_process "$RUN/server.pid" $!
+  setpriv --pdeathsig KILL openssl s_server -www -accept "$address" -cert "$NARAD_CERTS_DIR/$1.crt" -key "$NARAD_CERTS_DIR/$1.key" &>/dev/null &
+  remember_process "$RUN/background.pid" $!
   NARAD_SERVER="$address" refused "$2"
-  signal_remembered TERM "$RUN/server.pid"
+  signal_remembered TERM "$RUN/background.pid"
 }
 
 # Before the examples run, so that the short lifetimes are over afterwards.
@@ -137,10 +139,10 @@ began "trying wrong credentials"
 refusals
 scripts/cluster.sh down
 
-began "starting three nodes without TLS"
-scripts/cluster.sh up 3
-eval "$(scripts/cluster.sh env)"
-run_examples
-began "ending the cluster"
-scripts/cluster.sh down
+if [[ "${NARAD_LONG:-}" == 1 ]]; then
+  began "starting three nodes without TLS"
+  scripts/cluster.sh up 3
+  eval "$(scripts/cluster.sh env)"
+  run_examples
+fi
 say "all examples succeeded"

@@ -135,44 +135,69 @@ scratch_dir() {
   die "no writable directory on a real disk was found" "name one: NARAD_SCRATCH=/path $SCRIPT_NAME"
 }
 
-# new_enough PYTHON: whether it is one that pycapnp runs on and can make environments.
-new_enough() { flock "$APT_LOCK" "$1" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 9))' 2>/dev/null; }
+# built_program: prints NARAD, or else a release build, or else a debug build.
+built_program() {
+  local file="${NARAD:-$TARGET_DIR/release/narad}"
+  [[ -n "${NARAD:-}" || -x "$file" ]] || file="$TARGET_DIR/debug/narad"
+  [[ -x "$file" ]] || die "$file cannot be run" "cargo build --release -p narad, or name a program: NARAD=/path $0"
+  readlink -f "$file"
+}
+
+# program: prints NARAD, or else builds the program and prints that.
+program() {
+  local profile=debug
+  if [[ -z "${NARAD:-}" ]]; then
+    # Whoever has made a release build only does not want to wait for another one.
+    [[ -x "$TARGET_DIR/debug/narad" || ! -x "$TARGET_DIR/release/narad" ]] || profile=release
+    ensure_build_tools
+    cargo build --manifest-path "$ROOT/Cargo.toml" --locked --workspace --bin narad --profile "${profile/debug/dev}" >&2 || exit
+  fi
+  NARAD="${NARAD:-$TARGET_DIR/$profile/narad}" built_program
+}
+
+# new_enough PYTHON: whether it is one that pycapnp runs on, and has pip.
+new_enough() { "$1" -c 'import sys, venv, pip; sys.exit(sys.version_info < (3, 9))' 2>/dev/null; }
+
+# install_python_packages VENV ARG...: with uv, which takes a tenth of pip's processor time.
+install_python_packages() {
+  local version=0.13.15 tools="$TARGET_DIR/uv"
+  mkdir -p "$tools"
+  {
+    flock 8
+    [[ -x "$tools/$version/bin/uv" ]] || PIP_ROOT_USER_ACTION=ignore "$(readlink -f "$1/bin/python")" -m pip install \
+      --quiet --disable-pip-version-check --no-input --upgrade --target "$tools/$version" "uv==$version" >&2
+  } 8<"$tools"
+  "$tools/$version/bin/uv" pip install --quiet --cache-dir "$tools/cache" --python "$1/bin/python" "${@:2}" >&2 ||
+    die "the Python packages could not be installed" "can uv reach its package index? UV_DEFAULT_INDEX names another"
+}
 
 # python_environment DIR REQUIREMENTS: made again only when Python or the file has changed.
 python_environment() {
-  local python venv="$1" wanted
-  python="$(command -v python3 || true)"
-  if [[ -z "$python" ]] || ! new_enough "$python"; then
-    install_packages python3 python3-venv
+  local python=python3 venv="$1" wanted
+  # A module is compiled at its first import and kept, since most of a large package is never imported.
+  unset PYTHONDONTWRITEBYTECODE
+  if ! new_enough "$python"; then
     python=/usr/bin/python3
-    new_enough "$python" || die "no Python 3.9 or newer with venv was found" "install python3 and python3-venv"
+    new_enough "$python" || install_packages python3 python3-pip
+    new_enough "$python" || die "no Python 3.9 or newer with pip was found" "install python3 and python3-pip"
   fi
   wanted="$("$python" --version) $(cksum <"$2")"
   [[ "$(cat "$venv/complete" 2>/dev/null || true)" == "$wanted" ]] && return 0
   say "installing $(grep -c == "$2") Python packages into $venv"
-  rm -rf -- "$venv"
-  "$python" -m venv "$venv" >&2
-  "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --no-input \
-    --requirement "$2" >&2 ||
-    die "the Python packages could not be installed" "can pip reach its package index?"
+  "$python" -m venv --clear --without-pip "$venv" >&2
+  install_python_packages "$venv" --requirement "$2"
   printf '%s\n' "$wanted" >"$venv/complete"
 }
 
 # prepare_pytest NAME: enters node/tests/NAME and lints it. Sets NARAD (built if none was named), VENV with the
 # directory's requirements, and RUN, a scratch directory that goes when the script ends.
 prepare_pytest() {
-  if [[ -z "${NARAD:-}" ]]; then
-    ensure_build_tools
-    cargo build --manifest-path "$ROOT/Cargo.toml" --locked --workspace --bin narad
-    NARAD="$TARGET_DIR/debug/narad"
-  fi
-  [[ -x "$NARAD" ]] || die "NARAD=$NARAD cannot be run"
-  NARAD="$(readlink -f "$NARAD")"
+  NARAD="$(program)"
   VENV="$(realpath -m "$TARGET_DIR/$1-tests")"
   python_environment "$VENV" "$ROOT/node/tests/$1/requirements.txt"
   RUN="$(realpath "$(scratch_dir "narad-$1")")"
   trap 'rm -rf -- "$RUN"' EXIT
-  export NARAD PYTHONDONTWRITEBYTECODE=1
+  export NARAD
   cd "$ROOT/node/tests/$1"
   "$VENV/bin/ruff" check --quiet --no-cache
   "$VENV/bin/ruff" format --quiet --no-cache --diff
@@ -181,7 +206,7 @@ prepare_pytest() {
 # start_time PID: when the kernel started it, in clock ticks; empty when there is no such process.
 start_time() {
   local stat
-  stat="$(cat "/proc/$1/stat" 2>/dev/null)" || return 0
+  read -r stat 2>/dev/null <"/proc/$1/stat" || return 0
   stat="${stat##*) }" # the name before it may hold anything
   # shellcheck disable=SC2086
   set -- $stat
@@ -215,17 +240,6 @@ wait_gone() {
     sleep 0.1
   done
   return 1
-}
-
-# http_get HOST:PORT PATH: prints the status code; the body is dropped.
-http_get() {
-  local host="${1%:*}" port="${1##*:}" line
-  line="$(timeout 3 bash -c '
-    exec 3<>"/dev/tcp/$1/$2" || exit 1
-    printf "GET %s HTTP/1.0\r\nHost: %s\r\n\r\n" "$3" "$1" >&3
-    IFS= read -r answer <&3 && printf "%s" "$answer"' _ "$host" "$port" "$2" 2>/dev/null)" || return 1
-  line="${line#* }"
-  printf '%s\n' "${line%% *}"
 }
 
 has_commit() { git -C "$ROOT" cat-file -e "$1^{commit}" 2>/dev/null; }

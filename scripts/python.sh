@@ -13,6 +13,7 @@ usage: scripts/python.sh [--bench [SECONDS] | -k PATTERN]
 
 The wheel and the sdist are left in target/python/dist.
   NARAD=FILE          the program to start the nodes with (default: it is built)
+  NARAD_LONG=1        install the wheel with pip instead of uv
 USAGE
 }
 
@@ -31,7 +32,8 @@ esac
 exec </dev/null
 cd "$ROOT"
 source "$ROOT/scripts/clients-lib.sh"
-HANG_SECONDS=300
+# Each test has a deadline of its own. This one is for an interpreter that cannot end.
+HANG_SECONDS=1200
 MADE="$(readlink -m "$TARGET_DIR/python")"
 TOOLS="$MADE/tools/bin"
 NARAD="$(program)"
@@ -59,8 +61,9 @@ tar -xzf "$MADE"/dist/narad-*.tar.gz -C "$RUN"
 
 began "installing the wheel"
 "$TOOLS/python" -m venv --without-pip "$RUN/env"
-"$TOOLS/pip" --python "$RUN/env" install --quiet --disable-pip-version-check --no-input --no-compile \
-  --constraint ../examples/python/requirements.txt "$MADE"/dist/narad-*.whl
+INSTALL=(install_python_packages "$RUN/env")
+[[ "${NARAD_LONG:-}" != 1 ]] || INSTALL=("$TOOLS/pip" --python "$RUN/env" install --quiet --disable-pip-version-check --no-input)
+"${INSTALL[@]}" --constraint ../examples/python/requirements.txt "$MADE"/dist/narad-*.whl
 
 began "starting a secure cluster"
 "$ROOT/scripts/cluster.sh" up "$NODES" --secure >/dev/null
@@ -68,5 +71,5 @@ eval "$("$ROOT/scripts/cluster.sh" env)"
 
 began "running the package"
 cd tests
-timeout --foreground --signal=ABRT "$HANG_SECONDS" "$RUN/env/bin/python" -BE "${JOB[@]}"
+timeout --foreground --signal=ABRT "$HANG_SECONDS" "$RUN/env/bin/python" -E "${JOB[@]}"
 say "done in $SECONDS s"

@@ -10,7 +10,7 @@ source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 INPUT=""
 RATE="2MiB/s"
 WARM_UP=15
-KEEP=0
+KEEP_LOGS=0
 CARRIED=()
 SETTINGS=()
 PROFILE=release
@@ -51,7 +51,7 @@ while (($#)); do
     ;;
   --headers | --delays | --dedup) CARRIED+=("$1") ;;
   --ordered) CARRIED+=("$1") && SETTINGS+=("$1") ;;
-  --keep) KEEP=1 ;;
+  --keep) KEEP_LOGS=1 ;;
   --debug) PROFILE=debug ;;
   -h | --help)
     usage
@@ -64,40 +64,7 @@ done
 
 exec </dev/null
 cd "$ROOT"
-RUN=""
-STEP="preparing"
-
-finish() {
-  local code=$?
-  trap - EXIT INT TERM
-  if [[ -n "$RUN" ]]; then
-    signal_remembered KILL "$RUN/load.pid" || true
-    if ((code != 0)); then
-      say "FAILED while $STEP"
-      local log
-      for log in "$RUN"/cluster/nodes/*/log; do
-        [[ -r "$log" ]] || continue
-        printf -- '--- warnings and errors in %s\n' "$log" >&2
-        { grep -aE ' (WARN|ERROR) |panicked' "$log" || true; } | tail -n 12 >&2
-      done
-    fi
-    if ((KEEP)); then
-      mkdir -p "$RUN/logs"
-      local node
-      for node in "$RUN"/cluster/nodes/*/; do
-        [[ -r "$node/log" ]] && cp "$node/log" "$RUN/logs/$(basename "$node").log"
-      done
-      say "the logs are in $RUN/logs"
-    fi
-    NARAD_CLUSTER="$RUN/cluster" "$ROOT/scripts/cluster.sh" down || say "the cluster was not ended cleanly"
-    if ((KEEP)); then rm -rf -- "$RUN/cluster"; else rm -rf -- "$RUN"; fi
-  fi
-  exit "$code"
-}
-trap finish EXIT
-trap 'exit 1' INT TERM
-
-began() { STEP="$1" && say "$1"; }
+source scripts/clients-lib.sh
 
 began "building ($PROFILE)"
 ensure_build_tools
@@ -116,7 +83,6 @@ RUN="$(scratch_dir narad-quickstart)"
 export NARAD_CLUSTER="$RUN/cluster"
 
 began "starting three nodes with TLS and logins"
-unset NARAD_TLS NARAD_USER NARAD_AS_NODE NARAD_PASSWORD NARAD_PASSWORD_FILE
 scripts/cluster.sh up 3 --secure
 eval "$(scripts/cluster.sh env)"
 
@@ -127,10 +93,10 @@ began "producing and consuming: lines of $INPUT at $RATE, $JOB_TIME for each job
 "$BENCH" check --topic quickstart --input "$INPUT" --rate "$RATE" --job-time "$JOB_TIME" "${CARRIED[@]}" \
   </dev/null >"$RUN/report" &
 LOAD=$!
-remember_process "$RUN/load.pid" "$LOAD"
+remember_process "$RUN/background.pid" "$LOAD"
 
 # still_loading: the checker must not have given up meanwhile.
-still_loading() { remembered_pid "$RUN/load.pid" >/dev/null || die "the checker has ended too early"; }
+still_loading() { remembered_pid "$RUN/background.pid" >/dev/null || die "the checker has ended too early"; }
 
 sleep "$WARM_UP"
 still_loading
@@ -148,7 +114,7 @@ timeout 90 "$NARAD" cluster decommission n1 --wait
 still_loading
 
 began "consuming and acknowledging the rest, and checking every record"
-signal_remembered TERM "$RUN/load.pid"
+signal_remembered TERM "$RUN/background.pid"
 if ! wait "$LOAD"; then
   cat "$RUN/report"
   die "records are missing or the check failed" "$0 --keep leaves the nodes' logs"
@@ -159,6 +125,6 @@ if ! grep -qx 'duplicates: 0' "$RUN/report"; then
 fi
 
 began "ending the cluster"
-scripts/cluster.sh down
+end_cluster
 say "done, $((SECONDS - STARTED)) s after the build"
 cat "$RUN/report"

@@ -1,33 +1,14 @@
 #!/usr/bin/env bash
+# usage: [NARAD=PROGRAM] [RECORDS=3000] scripts/session.sh
 # A working day of an operator, on five nodes that are machines of their own as far as the network goes: each
 # in a network namespace, all on one bridge. Two join, two are drained at once, the leader is killed in the middle, one drain
 # is cancelled, one node is cut off and comes back. Ends with the ownership that was wanted and no acknowledged record lost.
+# RECORDS are produced in each part of the day. Exits with 77 without root or namespaces.
 #
 # Kept true: only namespaces, links and processes that this script made are touched, and all of them go at the end.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
-
-usage() {
-  cat <<'USAGE'
-usage: scripts/session.sh
-
-Needs root (network namespaces) and a built narad. Exits 0 when the session ended as planned with 0 lost, 1 when
-not, and 0 with a reason where namespaces are not permitted.
-
-environment:
-  NARAD        the program (default: a release build, else a debug build, in target/)
-  RECORDS      records produced in each part of the session (default: 3000)
-USAGE
-}
-
-case "${1:-}" in
-"") ;;
--h | --help)
-  usage
-  exit 0
-  ;;
-*) wrong_usage "unknown argument '$1'" ;;
-esac
+no_arguments "$@"
 
 RECORDS="${RECORDS:-3000}"
 # Names are short: an interface has 15 letters at most. The network is one that nobody routes.
@@ -46,14 +27,8 @@ have jq || skip "the command jq is missing"
 ip netns add "${TAG}t" 2>/dev/null || skip "network namespaces are not permitted here"
 ip netns del "${TAG}t"
 
-for candidate in "${NARAD:-}" "$TARGET_DIR/release/narad" "$TARGET_DIR/debug/narad"; do
-  if [[ -n "$candidate" && -x "$candidate" ]]; then
-    PROGRAM="$(readlink -f "$candidate")"
-    break
-  fi
-done
-[[ -n "${PROGRAM:-}" ]] || die "the narad program is not built" "cargo build -p narad, or name one: NARAD=/path $0"
-
+PROGRAM="$(built_program)"
+LAUNCHER="$ROOT/scripts/cluster.sh"
 DIR="$TARGET_DIR/tmp/session-$$"
 mkdir -p "$DIR"
 declare -A PID=()
@@ -69,9 +44,7 @@ cleanup() {
   if ((code == 0)); then
     rm -rf "$DIR"
   else
-    for node in 1 2 3 4 5; do
-      [[ -f "$DIR/n$node.log" ]] && printf -- '--- n%s\n' "$node" >&2 && tail -n 20 "$DIR/n$node.log" >&2
-    done
+    tail -n 20 "$DIR"/n?/log >&2 || true
     say "FAILED; logs and data are in $DIR"
   fi
   exit "$code"
@@ -92,21 +65,19 @@ done
 
 addr() { printf '%s.%d:7420' "$NET" $((${1#n} + 1)); }
 SERVERS="$(addr n1),$(addr n2),$(addr n3)"
-# A client command, from the workstation.
-narad() { ip netns exec "${TAG}0" env NARAD_SERVER="$SERVERS" "$PROGRAM" "$@"; }
+# A client command, from the workstation. Only one that hangs meets the timeout.
+narad() { timeout --foreground 600 ip netns exec "${TAG}0" env NARAD_SERVER="$SERVERS" "$PROGRAM" "$@"; }
 event() { printf '\n%(%H:%M:%S)T  == %s\n' -1 "$*"; }
 
 # Short enough for a session of a minute or two, with the order that they need.
 TIMES=(--heartbeat-ms=250 --election-min-ms=800 --election-max-ms=1600 --move-lease-ms=3000 --clock-drift-ms=200
   --dead-after-ms=4000 --force-promote-after-ms=30000 --freeze-ttl-ms=2000 --segment-bytes=16777216
-  --wal-cap-bytes=268435456 --cpus=none --shards=1 --insecure)
+  --wal-cap-bytes=268435456 --shards=1 --insecure)
 
 start() {
-  local node="$1"
-  shift
-  ip netns exec "$TAG${node#n}" "$PROGRAM" serve --node-id "$node" --data-dir "$DIR/$node" --listen "$(addr "$node")" \
-    "${TIMES[@]}" "$@" >>"$DIR/$node.log" 2>&1 </dev/null &
-  PID[$node]=$!
+  "$LAUNCHER" new "$DIR/$1" "$(addr "$1")" >/dev/null
+  setpriv --pdeathsig KILL ip netns exec "$TAG${1#n}" "$LAUNCHER" serve "$DIR/$1" "${TIMES[@]}" "${@:2}" &
+  PID[$1]=$!
 }
 
 # wait_until WHAT COMMAND...: bounded, for a busy machine.
@@ -125,6 +96,7 @@ leader() { members | jq -r .leader; }
 is() { [[ "$(field "$1" "$2" 2>/dev/null)" == "$3" ]]; }
 has_leader() { [[ -n "$(leader 2>/dev/null)" ]]; }
 gone() { members >"$DIR/view" 2>/dev/null && [[ "$(jq -r --arg id "$1" 'any(.members[]; .id == $id)' "$DIR/view")" == false ]]; }
+has_ended() { [[ -z "$(start_time "${PID[$1]}")" ]]; }
 at_rest() { narad cluster moves --wait --for-seconds 120 >/dev/null; }
 
 PARTS=0
@@ -138,7 +110,7 @@ produce() {
 event "three founders"
 FOUNDERS="n1=$(addr n1),n2=$(addr n2),n3=$(addr n3)"
 for node in n1 n2 n3; do start "$node" --peers "$FOUNDERS"; done
-wait_until "a leader" has_leader
+for node in n1 n2 n3; do ip netns exec "${TAG}0" "$LAUNCHER" ready "$DIR/$node" "${PID[$node]}"; done
 for node in n1 n2 n3; do wait_until "$node is alive" is "$node" status alive; done
 narad topic create orders --partitions 12
 for partition in 0 1 2 3 4 5 6 7 8 9 10 11; do
@@ -200,6 +172,7 @@ wait_until "$CUT is alive" is "$CUT" status alive
 event "the drain of $LEAVES ends"
 gone "$LEAVES" || narad cluster decommission "$LEAVES" --wait
 wait_until "$LEAVES is out" gone "$LEAVES"
+wait_until "$LEAVES ends" has_ended "$LEAVES"
 wait "${PID[$LEAVES]}" || die "$LEAVES did not end in order"
 unset "PID[$LEAVES]"
 at_rest

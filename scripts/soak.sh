@@ -44,7 +44,7 @@ BENCH="$TARGET_DIR/release/narad-bench"
 export NARAD
 
 DIR="$(scratch_dir narad-soak)"
-export NARAD_CLUSTER="$DIR/cluster"
+export NARAD_CLUSTER="$DIR/cluster" NARAD_CLUSTER_OWNER=$$
 cluster() { "$ROOT/scripts/cluster.sh" "$@"; }
 
 CHECK=""

@@ -9,6 +9,7 @@ usage: scripts/sqs.sh [PYTEST ARGS]
 
   NARAD=FILE                      the program (default: it is built)
   NARAD_SQS_PROTOCOL=json|query   only with today's boto3, or only with the old one (default: both)
+  NARAD_LONG=1                    10,000 Celery tasks instead of 1,000, the AWS command line, and moves in both protocols
 USAGE
   exit 0
 fi
@@ -25,13 +26,13 @@ old_boto3() {
     ln -s "$DEBIAN"/{boto3,botocore,urllib3,requests,chardet} "$1"
   else
     say "this distribution's boto3 speaks JSON; taking an older one from PyPI for the Query protocol"
-    "$VENV/bin/pip" install --quiet --disable-pip-version-check --no-deps --target "$1" -r requirements-query.txt
+    install_python_packages "$VENV" --no-deps --target "$1" -r requirements-query.txt
   fi
 }
 
 other_clients() {
   # The tests run Debian's command line, whatever other one is on the path.
-  flock "$APT_LOCK" test -x /usr/bin/aws || install_packages awscli
+  [[ "${NARAD_LONG:-}" != 1 ]] || flock "$APT_LOCK" test -x /usr/bin/aws || install_packages awscli
   ensure_packages node=nodejs npm=npm
   export NARAD_NODE_MODULES="$VENV/javascript/node_modules"
   cmp -s javascript/package-lock.json "$VENV/javascript/installed" && return 0
@@ -50,5 +51,5 @@ for protocol in ${NARAD_SQS_PROTOCOL:-json query}; do
   *) wrong_usage "NARAD_SQS_PROTOCOL is json or query" ;;
   esac
   step "$protocol protocol" env NARAD_SQS_PROTOCOL="$protocol" PYTHONPATH="$RUN/$protocol-packages" \
-    "$VENV/bin/pytest" --numprocesses 2 --basetemp "$RUN/$protocol" "$@"
+    "$VENV/bin/pytest" --basetemp "$RUN/$protocol" "$@"
 done

@@ -16,8 +16,13 @@ import httpx
 from contract import CONTRACT, lines
 
 ROOT = Path(__file__).resolve().parents[3]
+LAUNCHER = str(ROOT / "scripts/cluster.sh")
+# Set by scripts/long.sh, for the full counts and second passes.
+IS_LONG = os.environ.get("NARAD_LONG") == "1"
 # Only a failing test waits so long.
 PATIENCE_S = 60
+# For a cluster in which no node fails: busy cores cause no election and no death, and Raft sends fewer heartbeats.
+STEADY = "--election-min-ms", "4s", "--election-max-ms", "5s", "--dead-after-ms", f"{PATIENCE_S}s"
 PASSWORD = "correct hörse: battery"
 T = TypeVar("T")
 
@@ -37,10 +42,8 @@ def ndjson(values: Iterable[Any]) -> str:
 class Node:
     def __init__(self, directory: Path, name: str = "n1", tls: bool = False) -> None:
         self.name, self.directory, self.tls = name, directory / name, tls
-        self.directory.mkdir()
-        port = int(subprocess.check_output([ROOT / "scripts/ports.sh", self.directory]))
-        self.address, self.http_port = f"127.0.0.1:{port}", port + 2
-        self.url = f"{'https' if tls else 'http'}://127.0.0.1:{self.http_port}"
+        self.address, http = subprocess.check_output([LAUNCHER, "new", self.directory], text=True).split()
+        self.url, self.http_port = f"{'https' if tls else 'http'}://{http}", int(http.split(":")[1])
         # The contexts and proxies of whoever runs the tests stay out.
         self.env = {"PATH": os.environ["PATH"], "HOME": str(self.directory), "NARAD_SERVER": self.address}
         self.token = ""
@@ -68,34 +71,23 @@ class Node:
 
     @contextmanager
     def running(self, *args: str) -> Iterator[Self]:
+        args += () if "--join" in args else ("--peers", f"{self.name}={self.address}")
         # With setpriv, a test run that is killed leaves no node behind.
-        command = ["setpriv", "--pdeathsig", "KILL", os.environ["NARAD"], "serve", *args]
-        command += ["--node-id", self.name, "--data-dir", "data", "--cpus", "none"]
-        command += [] if "--shards" in args else ["--shards", "1"]
-        command += ["--listen", self.address, "--http", f"127.0.0.1:{self.http_port}"]
-        command += ["--certs-dir", "certs"] if self.tls else []
-        command += [] if "--join" in args else ["--peers", f"{self.name}={self.address}"]
-        with (self.directory / "log").open("a") as log:
-            self.process = subprocess.Popen(command, cwd=self.directory, env=self.env, stdout=log, stderr=log)
+        command = ["setpriv", "--pdeathsig", "KILL", LAUNCHER, "serve", self.directory, *args]
+        self.process = subprocess.Popen(command, cwd=self.directory, env=self.env | {"NARAD": os.environ["NARAD"]})
         try:
-            with self.client(event_hooks={}) as probe:
-                until(lambda: self.is_ready(probe))
-                CONTRACT.document = CONTRACT.document or probe.get("/v1/openapi.json").raise_for_status().json()
+            subprocess.check_call([LAUNCHER, "ready", self.directory, str(self.process.pid)], env=self.env)
+            if not CONTRACT.document:
+                with self.client(event_hooks={}) as unchecked:
+                    CONTRACT.document = unchecked.get("/v1/openapi.json").raise_for_status().json()
             yield self
         finally:
             self.process.kill()
-            self.process.wait()
+            self.process.wait(PATIENCE_S)
         assert "panicked" not in self.log()
 
     def log(self) -> str:
         return (self.directory / "log").read_text()
-
-    def is_ready(self, probe: httpx.Client) -> bool:
-        assert self.process.poll() is None, self.log()
-        try:
-            return probe.get("/readyz").is_success
-        except httpx.TransportError:
-            return False
 
     def get(self, path: str, **query: Any) -> Any:
         return self.http.get(path, params=query).raise_for_status().json()
@@ -130,6 +122,7 @@ class Node:
 @contextmanager
 def running_pair(directory: Path, *args: str) -> Iterator[tuple[Node, Node]]:
     """A cluster of two in which nothing moves by itself. `args` are for its first node."""
-    with Node(directory).running(*args) as first, Node(directory, "n2").running("--join", first.address) as second:
+    first, second = Node(directory), Node(directory, "n2")
+    with first.running(*STEADY, *args), second.running(*STEADY, "--join", first.address):
         first.http.post("/v1/cluster/pause").raise_for_status()
         yield first, second

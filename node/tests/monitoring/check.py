@@ -68,10 +68,13 @@ def start() -> None:
     prometheus.start(CLUSTER, small)
     for node in CLUSTER:
         node.start(CLUSTER)
-    small.start([small], "--certs-dir certs")
+    (RUN / "small/certs").symlink_to(RUN / "certs")
+    small.start([small])
     small.login = "--certs-dir certs --as-node small"
-    wait_for("a leader", lambda: n1.attempt("cluster pause"))
-    wait_for("TLS", lambda: small.attempt("topic create t --partitions 1"))
+    for node in *CLUSTER, small:
+        node.wait_ready()
+    n1.ask("cluster pause")
+    small.ask("topic create t --partitions 1")
     create("orders", n1, "--max-record-bytes 1KiB")
     create("audit", n3, "--parent orders")
     create("dead", n1)
@@ -226,14 +229,13 @@ def main() -> None:
         quorum_is_lost()
         everything_asked_for_exists()
     except Exception:
-        for log in sorted(RUN.glob("*.log")):
-            print(f"--- {log.name}", *log.read_text().splitlines()[-8:], sep="\n")
+        for log in sorted(RUN.glob("*/log")):
+            print(f"--- {log}", *log.read_text().splitlines()[-8:], sep="\n")
         print("--- alerts", *prometheus.query("ALERTS") or [], sep="\n")
         raise
     finally:
-        for process in Server.started:
-            process.kill()
-            process.wait()
+        for server in Server.started:
+            server.kill()
 
 
 if __name__ == "__main__":

@@ -15,13 +15,15 @@ from urllib.parse import urlencode
 
 NARAD, RUN = sys.argv[1], Path(sys.argv[2])
 ROOT = Path(__file__).resolve().parents[3]
+LAUNCHER = str(ROOT / "scripts/cluster.sh")
 RULES = (ROOT / "node/package/alerts.yml").read_text()
 # Neither the caller's variables nor a saved context apply.
-ENV = {"PATH": os.environ["PATH"], "HOME": str(RUN)}
+ENV = {"PATH": os.environ["PATH"], "HOME": str(RUN), "NARAD": NARAD}
 # Far beyond what a busy machine needs.
 PATIENCE_SECONDS = 90
-SETTINGS = """--shards 1 --cpus none --heartbeat-ms 250 --move-lease-ms 3s
-    --clock-drift-ms 200 --dead-after-ms 4s --segment-bytes 1MiB --scrub-every-ms 1s"""
+# With shorter times, busy cores cause elections and deaths that no step has asked for.
+SETTINGS = """--election-min-ms 3s --election-max-ms 5s --dead-after-ms 8s
+    --segment-bytes 1MiB --scrub-every-ms 1s"""
 
 
 def wait_for(what: str, done: Callable[[], object]) -> None:
@@ -54,36 +56,36 @@ def request(address: str, path: str, body: bytes | None = None) -> tuple[int, by
 
 
 class Server:
-    started: list[subprocess.Popen[bytes]] = []
+    started: list["Server"] = []
 
     def __init__(self, name: str) -> None:
         self.name = name
-        port = int(subprocess.check_output([ROOT / "scripts/ports.sh", RUN]))
-        self.listen, self.http = f"127.0.0.1:{port}", f"127.0.0.1:{port + 2}"
+        made = subprocess.check_output([LAUNCHER, "new", RUN / name], text=True)
+        self.listen, self.http = made.split()
 
     def spawn(self, program: str, args: str, **env: str) -> None:
-        with (RUN / f"{self.name}.log").open("a") as log:
-            self.process = subprocess.Popen(
-                [program, *args.split()], cwd=RUN, env=ENV | env, stdout=log, stderr=log
-            )
-        self.started.append(self.process)
+        # With setpriv, a check that is killed leaves no server behind.
+        command = ["setpriv", "--pdeathsig", "KILL", program, *args.split()]
+        with (RUN / self.name / "log").open("a") as log:
+            self.process = subprocess.Popen(command, cwd=RUN, env=ENV | env, stderr=log)
+        self.started.append(self)
 
     def kill(self) -> None:
         self.process.kill()
-        self.process.wait()
+        self.process.wait(PATIENCE_SECONDS)
 
 
 class Node(Server):
     login = ""
 
-    def start(self, founders: list["Node"], more: str = "") -> None:
+    def start(self, founders: list["Node"]) -> None:
         peers = ",".join(f"{node.name}={node.listen}" for node in founders)
-        self.spawn(
-            NARAD,
-            f"serve --node-id {self.name} --data-dir {self.name}/data --peers {peers} "
-            f"--listen {self.listen} --http {self.http} {SETTINGS} {more}",
-            NARAD_CLOCK_FILE=f"{self.name}.clock",
-        )
+        args = f"serve {self.name} --peers {peers} {SETTINGS}"
+        self.spawn(LAUNCHER, args, NARAD_CLOCK_FILE=f"{self.name}.clock")
+
+    def wait_ready(self) -> None:
+        command = [LAUNCHER, "ready", self.name, str(self.process.pid)]
+        subprocess.check_call(command, cwd=RUN, env=ENV)
 
     def ask(self, command: str) -> str:
         return narad(f"{command} --server {self.listen} {self.login}").stdout
