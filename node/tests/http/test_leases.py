@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from contract import lines, refusal
-from nodes import Node, ndjson, until
+from nodes import PATIENCE_S, Node, ndjson, until
 
 
 @pytest.mark.parametrize("many", ["", "s"])
@@ -104,7 +104,7 @@ def test_an_owner_that_is_away_may_still_hold_the_lease(tmp_path: Path) -> None:
             leased = json.dumps(lines(node.http.post(f"{topic}/leases?wait=30s"))[0])
             # A kill would lose a lease that is so young.
             other.process.terminate()
-            other.process.wait()
+            other.process.wait(PATIENCE_S)
         assert node.http.post(f"{topic}/acks", content=leased).status_code in (503, 504)
         with other.running("--join", node.address, *args):
             until(lambda: node.http.post(f"{topic}/acks", content=leased).status_code == 200)

@@ -1,9 +1,10 @@
 """Users, and Basic and bearer logins over TLS."""
 
 import asyncio
+import base64
+import json
+from contextlib import closing, suppress
 from pathlib import Path
-
-import httpx
 
 from contract import refusal
 from nodes import PASSWORD, PATIENCE_S, Node
@@ -58,29 +59,26 @@ def test_each_request_needs_its_login(secure: Node) -> None:
 
 def test_many_wrong_passwords_are_told_when_to_come_back(tmp_path: Path) -> None:
     """It has a node of its own, because the address is locked out afterwards."""
+    login = base64.b64encode(f"nobody:{PASSWORD}".encode())
+    request = b"GET /v1/topics HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\nAuthorization: Basic %s\r\n\r\n"
 
-    async def attempt(http: httpx.AsyncClient, url: str) -> httpx.Response | None:
-        try:
-            return await http.get(url, auth=("nobody", PASSWORD))
-        except httpx.TransportError:
-            # A slow node cuts off logins that have waited too long, and so does the end of this test.
-            return None
+    async def attempt(node: Node) -> bytes:
+        # A slow node cuts off logins that have waited too long.
+        with suppress(ConnectionError):
+            reader, writer = await asyncio.open_connection("127.0.0.1", node.http_port, ssl=node.trust)
+            with closing(writer):
+                writer.write(request % login)
+                return await reader.read()
+        return b""
 
-    async def first_other_than_401(node: Node) -> httpx.Response:
-        async with httpx.AsyncClient(
-            verify=node.trust, timeout=PATIENCE_S, trust_env=False, limits=httpx.Limits()
-        ) as http:
-            calls: set[asyncio.Task[httpx.Response | None]] = set()
-            for _ in range(400):
-                calls.add(asyncio.create_task(attempt(http, f"{node.url}/v1/topics")))
-                done, calls = await asyncio.wait(calls, timeout=0.01)
-                for call in done:
-                    if (answer := call.result()) and answer.status_code != 401:
-                        for other in calls:
-                            other.cancel()
-                        return answer
+    async def first_other_than_401(node: Node) -> bytes:
+        # A window of 10 s allows 64, and the burst may fall into two. httpx is too slow for a burst on busy cores.
+        for call in asyncio.as_completed([attempt(node) for _ in range(2 * 64 + 1)], timeout=PATIENCE_S):
+            if (answer := await call) and not answer.startswith(b"HTTP/1.1 401"):
+                return answer
         raise AssertionError("no login was held back")
 
     with Node(tmp_path, tls=True).running() as node:
-        answer = asyncio.run(first_other_than_401(node))
-    assert (refusal(answer), answer.headers["retry-after"]) == ((429, "tooManyLogins"), "10")
+        head, body = asyncio.run(first_other_than_401(node)).split(b"\r\n\r\n")
+    assert head.startswith(b"HTTP/1.1 429") and b"retry-after: 10" in head.lower().splitlines()
+    assert json.loads(body)["error"]["code"] == "tooManyLogins"

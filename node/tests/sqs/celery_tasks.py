@@ -1,6 +1,8 @@
 """The worker's module. `configured` holds the manual's lines, and the test writes it."""
 
+import itertools
 import os
+import time
 
 from celery import Task
 from configured import app
@@ -10,10 +12,15 @@ app.conf.task_acks_late = True
 app.conf.worker_prefetch_multiplier = 100
 app.conf.broker_transport_options = {"polling_interval": 0.05}
 ATTEMPTS = os.open("attempts", os.O_WRONLY | os.O_APPEND)
+BEGUN = itertools.count(1)
 
 
 @app.task(bind=True, name="job")
 def job(task: Task, number: int, failures: int) -> None:
+    # The size of this file says how many attempts the test allows. The worker ends with the test.
+    attempt = next(BEGUN)
+    while attempt > os.path.getsize("allowed"):
+        time.sleep(0.02)
     os.write(ATTEMPTS, f"{number} {task.request.retries}\n".encode())
     if task.request.retries < failures:
         raise task.retry(countdown=task.request.retries)

@@ -17,11 +17,13 @@ os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
 
 pytest.register_assert_rewrite("nodes", "queues", "raw")
 
-from nodes import Node, running_pair  # noqa: E402
+from nodes import IS_LONG, Node, running_pair  # noqa: E402
 from queues import PROTOCOL, connect  # noqa: E402
 
 # These bring their own clients, so a second run would show nothing new.
 collect_ignore = ["test_celery.py", "test_cli.py", "test_javascript.py"] if PROTOCOL == "query" else []
+# Moves and restarts happen below the protocol.
+collect_ignore += ["test_cluster.py"] if PROTOCOL == "query" and not IS_LONG else []
 
 
 @pytest.fixture(scope="session")

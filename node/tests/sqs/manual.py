@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from nodes import ROOT, Node
+from nodes import PATIENCE_S, ROOT, Node
 from queues import ANY_KEY, REGION, Key
 
 PAGE = ROOT / "node/docs/sqs.md"
@@ -45,4 +45,4 @@ def started(*command: str, **options: Any) -> Iterator[subprocess.Popen[bytes]]:
         yield process
     finally:
         process.kill()
-        process.wait()
+        process.wait(PATIENCE_S)

@@ -1,7 +1,10 @@
 """boto3 against a node, and what the tests do with it again and again."""
 
 import json
+import math
 import os
+import time
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -29,15 +32,40 @@ OLD = "AWS.SimpleQueueService."
 NO_QUEUE = OLD + "NonExistentQueue"
 COUNTS = [f"ApproximateNumberOfMessages{kind}" for kind in ("", "NotVisible", "Delayed")]
 Message = dict[str, Any]
+# A node that has not run for so long refuses the receives that waited for it (consuming.md).
+STALL_S = 2
+# Each further refusal of one receive takes a new stall.
+STALLS_MAX = 3
 
 
-def wait_if_busy(response: Any, attempts: int, **_: Any) -> int | None:
-    """A node that was short of CPU answers 503. Returns the seconds until the next attempt."""
-    return 1 if response and response[0].status_code == 503 and attempts < PATIENCE_S else None
+class Stalls:
+    """Repeats the one refusal that busy cores may cause: that of a receive by a node which has stood still.
+
+    A node that delivers has no stall behind it. So a refusal less than STALL_S later is false, and fails the test.
+    """
+
+    def __init__(self, client: Any) -> None:
+        self.delivered_at = -math.inf
+        client.meta.events.register("before-call.sqs.ReceiveMessage", self.begin)
+        client.meta.events.register_first("needs-retry.sqs.ReceiveMessage", self.seconds_until_repeat)
+
+    def begin(self, context: dict[str, Any], **_: Any) -> None:
+        context.update(began_at=time.monotonic(), delivered_at=self.delivered_at)
+
+    def seconds_until_repeat(self, response: Any, request_dict: Any, attempts: int, **_: Any) -> int | None:
+        answer, context = response[1] if response else {}, request_dict["context"]
+        if answer.get("Messages"):
+            self.delivered_at = context["began_at"]
+        if "this node stood still" not in answer.get("Error", {}).get("Message", ""):
+            return None
+        assert time.monotonic() - context["delivered_at"] >= STALL_S, "the node has had no time to stand still"
+        assert attempts <= STALLS_MAX, "the node does not get over its stall"
+        warnings.warn("a node stood still, and a receive is repeated", stacklevel=1)
+        return STALL_S
 
 
 def connect(endpoint: str, key: Key = ANY_KEY, verify: str | None = None, **config: Any) -> Any:
-    """A client that leaves every check to the server and repeats a call only after a 503, to hide no fault."""
+    """A client that leaves every check to the server and has the SDK repeat no call, so that no fault is hidden."""
     options = Config(parameter_validation=False, retries={"total_max_attempts": 1}, read_timeout=PATIENCE_S, **config)
     client = boto3.client(
         "sqs",
@@ -49,7 +77,7 @@ def connect(endpoint: str, key: Key = ANY_KEY, verify: str | None = None, **conf
         config=options,
     )
     assert client.meta.service_model.protocol == PROTOCOL
-    client.meta.events.register_first("needs-retry.sqs", wait_if_busy)
+    Stalls(client)
     return client
 
 

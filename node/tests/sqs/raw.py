@@ -35,11 +35,7 @@ def signed(call: AWSRequest, key: Key, signer: Any = SigV4Auth) -> AWSRequest:
 
 
 def send(call: AWSRequest) -> httpx.Response:
-    def unless_busy() -> httpx.Response | None:
-        answer = HTTP.request(call.method, call.url, headers=dict(call.headers), content=call.data or None)
-        return None if answer.status_code == 503 else answer
-
-    return until(unless_busy)
+    return HTTP.request(call.method, call.url, headers=dict(call.headers), content=call.data or None)
 
 
 def outcome(answer: httpx.Response) -> tuple[int, str]:

@@ -6,11 +6,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from manual import blocks, environment
-from nodes import PATIENCE_S, Node, until
+from nodes import IS_LONG, PATIENCE_S, Node, until
 
 # Each call of the command line takes a second of CPU.
 SCRIPT_PATIENCE_S = 10 * PATIENCE_S
+long = pytest.mark.skipif(not IS_LONG, reason="the command line runs with NARAD_LONG=1")
 
 
 def shell(script: str, node: Node, home: Path, **variables: str) -> str:
@@ -22,6 +25,7 @@ def shell(script: str, node: Node, home: Path, **variables: str) -> str:
     return subprocess.check_output(command, cwd=home, env=env, text=True, timeout=SCRIPT_PATIENCE_S)
 
 
+@long
 def test_the_lines_for_the_shell(node: Node, tmp_path: Path) -> None:
     headings = "SQS", "FIFO queues", "Dead letters and move tasks"
     said = shell("".join(block for heading in headings for block in blocks(heading, "sh", node)), node, tmp_path)
@@ -31,6 +35,7 @@ def test_the_lines_for_the_shell(node: Node, tmp_path: Path) -> None:
     until(lambda: sum(one["frontier"] for one in node.get("/v1/topics/mails")["partitions"]) == 1)
 
 
+@long
 def test_the_printed_key_signs_over_tls(secure: Node, tmp_path: Path) -> None:
     (tmp_path / "certs").symlink_to(secure.directory / "certs")
     [define] = [line for line in blocks("SQS", "sh", secure)[0].splitlines() if line.startswith("sqs()")]

@@ -1,12 +1,17 @@
 """Queues as topics of a cluster: other clients, other nodes, moves and restarts."""
 
 import json
+import os
+import signal
+import threading
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from contract import lines
-from nodes import Node, running_pair, until
-from queues import HOUR_S, Queue, bodies, connect, receive_counts, text
+from nodes import PATIENCE_S, Node, running_pair, until
+from queues import HOUR_S, STALL_S, Queue, bodies, connect, receive_counts, text
 from raw import Tasks
 
 
@@ -91,6 +96,19 @@ def test_a_backlog_starves_no_other_partition_shard_or_node(tmp_path: Path, name
         until(has_seen_all)
 
 
+def test_a_node_that_stood_still_refuses_a_receive_and_keeps_the_message(tmp_path: Path, name: str) -> None:
+    with Node(tmp_path).running() as node:
+        queue = Queue.create(connect(node.url), name)
+        queue.send("x")
+        queue.settles_at(1)
+        node.process.send_signal(signal.SIGSTOP)
+        until(lambda: os.waitid(os.P_PID, node.process.pid, os.WSTOPPED | os.WNOHANG))
+        resume = threading.Timer(2 * STALL_S, node.process.send_signal, [signal.SIGCONT])
+        queue.sqs.meta.events.register("before-send", lambda **_: None if resume.ident else resume.start())
+        with pytest.warns(match="stood still"):
+            assert receive_counts(queue.take()) == [1]
+
+
 class InFlight:
     """Messages of both kinds of queue that are being worked on when their partitions close."""
 
@@ -166,7 +184,7 @@ def test_a_restart_keeps_attributes_messages_in_flight_and_tasks(tmp_path: Path)
         target.settles_at(1)
         before = target.attributes()
         node.process.terminate()
-        assert node.process.wait() == 0
+        assert node.process.wait(PATIENCE_S) == 0
     with node.running():
         target.settles_at(1)
         assert (target.attributes(), target.tags(), tasks.listed()) == (before, {"team": "a"}, [task])

@@ -3,6 +3,8 @@
 import json
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -37,11 +39,27 @@ def test_a_new_queue_has_the_defaults_of_sqs(node: Node, sqs: Any, name: str) ->
         assert topic["settings"].items() >= {"delete_acked": True, "ordered": bool(suffix)}.items()
 
 
-def test_deleted_messages_leave_the_disk(node: Node, sqs: Any, name: str) -> None:
-    queue = Queue.create(sqs, name)
-    queue.fill("a", "b", "c")
-    queue.delete(*queue.take(3))
-    until(lambda: sum(one["start"] for one in node.get(queue.topic)["partitions"]) == 3)
+def disk_bytes(node: Node) -> int:
+    total = 0
+    for file in (node.directory / "data").rglob("*"):
+        with suppress(FileNotFoundError):
+            total += file.stat().st_blocks * 512
+    return total
+
+
+def test_deleted_messages_leave_the_disk(tmp_path: Path, name: str) -> None:
+    """It has a node of its own, so that the whole data directory can be measured."""
+    with Node(tmp_path).running() as node:
+        queue = Queue.create(connect(node.url), name)
+        # A group keeps them in one partition, whose owner deletes 8 MiB at its next look.
+        for _ in range(9):
+            queue.send("x" * 1_000_000, "group")
+        # One at a time: on busy cores, a debug build stands still over an answer of megabytes.
+        taken = [queue.take()[0] for _ in range(9)]
+        full_bytes = disk_bytes(node)
+        queue.delete(*taken)
+        until(lambda: sum(one["start"] for one in node.get(queue.topic)["partitions"]) == 9)
+        until(lambda: disk_bytes(node) <= full_bytes - 8 * MIB)
 
 
 def test_attributes_and_tags_are_read_back_through_another_node(pair: tuple[Node, Node], sqs: Any, name: str) -> None:

@@ -20,6 +20,8 @@ NARAD = os.environ["NARAD"]
 CERTS = Path(os.environ["NARAD_CERTS_DIR"])
 #: The environment of a program that imports gunicorn, gevent or eventlet.
 HOSTED = {"PYTHONPATH": os.environ["NARAD_TEST_PACKAGES"]}
+#: Ends every wait of a test that has no shorter deadline.
+DEADLINE_S = 300
 
 
 async def run(*command: str, stdin: bytes = b"") -> str:
@@ -115,6 +117,18 @@ class Case(unittest.IsolatedAsyncioTestCase):
     partitions = 1
     settings = {}
 
+    def run(self, result=None):
+        def give_up(*_):
+            raise AssertionError(f"the test has not ended in {DEADLINE_S} s")
+
+        # A signal also ends a wait that blocks the event loop. It comes again, since a cleanup may hang too.
+        signal.signal(signal.SIGALRM, give_up)
+        signal.setitimer(signal.ITIMER_REAL, DEADLINE_S, 30)
+        try:
+            return super().run(result)
+        finally:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+
     async def asyncSetUp(self) -> None:
         loop, unhandled = asyncio.get_running_loop(), []
         loop.set_debug(False)
@@ -150,7 +164,7 @@ class Case(unittest.IsolatedAsyncioTestCase):
     async def start(self, *arguments, pass_fds=(), **environment):
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), asyncio.subprocess.PIPE)
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-B", *arguments),
+            *(sys.executable, *arguments),
             env={**os.environ, **environment},
             pass_fds=pass_fds,
             start_new_session=True,

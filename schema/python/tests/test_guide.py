@@ -23,6 +23,8 @@ GUIDE = (ROOT / "node/docs/work-queues.md").read_text()
 PARTS = re.compile(r"^```(sh|python)\n(.*?)^```\n|^<!-- test: ([^\n]*) -->$", re.DOTALL | re.MULTILINE)
 PRELUDE = r"""
 set -euo pipefail
+# A test run that is killed leaves no node behind.
+(tail --pid=$PPID -f /dev/null && kill -KILL 0 &)
 cargo() { :; }
 # The conditions wait instead, since no time is long enough on a busy machine.
 sleep() { command sleep 0.1; }
