@@ -3,6 +3,7 @@
 use crate::disk::{list, name};
 use crate::load::{Job, note_frontiers};
 use crate::machine::key_of;
+use crate::upkeep::Action;
 use crate::world::World;
 use crate::{access, setup};
 use narad_core::ids::{Offset, PartitionIndex};
@@ -68,6 +69,8 @@ fn only_known(dir: &Path, parts: &[&str], flipped: bool) -> Result<(), String> {
 impl World {
     /// Notes violations. An error: the history is not whole, so it cannot be checked.
     pub(crate) fn audit(&mut self) -> Result<(), String> {
+        // A key's records come one at a time, so each rest prolongs the end.
+        self.load.pace.rest_ms = 100;
         let consumers = self.load.start(Job::Consume, 0);
         self.until(|world| {
             world.ask(async |client| {
@@ -83,6 +86,14 @@ impl World {
                 client.pause_rebalance(Some(true)).await
             })
         })?;
+        if self
+            .load
+            .topics
+            .iter()
+            .any(|topic| topic.name == setup::PURGED)
+        {
+            self.order(Action::Resume)?;
+        }
         if access::tls().is_some() {
             let recorder = self.load.recorder.clone();
             self.until(|world| {
@@ -160,6 +171,10 @@ impl World {
                     topic.children.iter().all(|one| one.lag_records == 0),
                     || format!("child behind: {:?}", topic.children),
                 )?;
+                let is_empty = topic.partitions.iter().all(|one| one.start == one.hwm);
+                ensure(is_empty || !topic.all_settings.delete_acked, || {
+                    format!("acked and not deleted: {:?}", topic.partitions)
+                })?;
                 let has_expired = topic.partitions.iter().all(|one| one.start > 0);
                 ensure(has_expired || topic.settings.retention_ms == 0, || {
                     format!("nothing expired: {:?}", topic.partitions)

@@ -1,5 +1,6 @@
 //! A round of `scripts/chaos.sh`, the suite's selection, and the proof that the harness notices what it looks for.
 
+use crate::check::TRIMMED;
 use crate::damage::{self, Part};
 use crate::dedup::DUPLICATE;
 use crate::disk::{Health, list};
@@ -12,7 +13,10 @@ use crate::plan::{self, ANY_TIME, Episode};
 use crate::releases::OLD_PROGRAM;
 use crate::report;
 use crate::sandbox::sandboxed;
-use crate::setup::{ORDERED, Options};
+use crate::setup::{ORDERED, Options, PURGED, SQS_QUEUE};
+use crate::sqs;
+use crate::support::wait_for;
+use crate::upkeep::{Action, ENDED, WAITED};
 use crate::world::World;
 use narad_core::ids::PartitionIndex;
 use nix::sys::signal::Signal;
@@ -28,6 +32,9 @@ fn round() {
         let mut world = World::with(dir, number("NARAD_CHAOS_NODES") as usize, seed, &options);
         let played = begin(&mut world, &options).and_then(|()| {
             world.start(&[Job::Operate]);
+            if options.upkeep {
+                world.start(&[Job::PurgeOrPause]);
+            }
             plan::round(seed).iter().try_for_each(|episode| {
                 // The operator or the planner may take the move away.
                 for _ in 0..3 {
@@ -88,11 +95,32 @@ fn pause_planner(mut world: World) -> World {
     world
 }
 
+/// The load draws its records at random, and a busy machine takes few of them.
+fn has_every_kind(world: &World) -> Result<(), String> {
+    let history = world.load.recorder.get();
+    let taken = || history.sent.iter().filter(|one| one.acknowledged.is_some());
+    let counts = [
+        taken().filter(|one| one.extras.headers > 0).count(),
+        taken().filter(|one| one.extras.delay_ms > 0).count(),
+        history
+            .answers
+            .iter()
+            .filter(|one| one.is_duplicate)
+            .count(),
+    ];
+    // Several, since a fault may destroy some.
+    let is_enough = counts.iter().all(|count| *count >= 5);
+    is_enough
+        .then_some(())
+        .ok_or(format!("too few with headers, delays, repeats: {counts:?}"))
+}
+
 pub(crate) fn survives(options: &Options, lines: &[Line]) {
     sandboxed(|dir| {
         let mut world = pause_planner(World::with(dir, 3, 1, options));
         begin(&mut world, options).unwrap();
         play_all(&mut world, lines);
+        world.until(|world| has_every_kind(world)).unwrap();
         let verdict = world.finish();
         eprint!("{}", report::figures(&verdict.counts));
         verdict.assert_clean();
@@ -101,7 +129,9 @@ pub(crate) fn survives(options: &Options, lines: &[Line]) {
             (true, "records: deliveries with headers"),
             (true, "records: deliveries after a delay"),
             (true, "records: deliveries with a dedup id"),
+            (true, DUPLICATE),
             (options.old_program.is_none(), IN_ORDER),
+            (options.old_program.is_none(), IN_TURN),
             (options.child, "records: consumed at the child"),
             (options.retention, "records: expired"),
             (options.users, "users: deleted"),
@@ -118,7 +148,7 @@ pub(crate) fn survives(options: &Options, lines: &[Line]) {
 fn processes_die_stand_still_and_fail() {
     let options = Options {
         child: true,
-        ..Options::default()
+        ..Options::light()
     };
     survives(
         &options,
@@ -136,7 +166,7 @@ fn processes_die_stand_still_and_fail() {
 fn links_are_cut_and_slow() {
     let options = Options {
         retention: true,
-        ..Options::default()
+        ..Options::light()
     };
     survives(
         &options,
@@ -150,26 +180,13 @@ fn links_are_cut_and_slow() {
 }
 
 #[test]
-fn power_is_lost() {
+fn disks_fill_fail_decay_and_lose_power() {
     let options = Options {
         users: true,
-        ..Options::default()
+        ..Options::light()
     };
     survives(
         &options,
-        &[
-            ("flip", 0, &[(Power, Target)]),
-            ("source_report", 0, &[(Blackout, Source)]),
-            ("serve", 0, &[(Power, Leader)]),
-            (ANY_TIME, 0, &[(Blackout, Source)]),
-        ],
-    );
-}
-
-#[test]
-fn disks_fill_fail_and_decay() {
-    survives(
-        &Options::default(),
         &[
             ("pass", 1_500, &[(FullDisk, Target), (SlowDisk, Source)]),
             (
@@ -185,8 +202,55 @@ fn disks_fill_fail_and_decay() {
                 &[(Flip(Part::Active), Source), (Flip(Part::Vote), Target)],
             ),
             (ANY_TIME, 0, &[(Flip(Part::Wal), Other)]),
+            ("flip", 0, &[(Power, Target)]),
         ],
     );
+}
+
+#[test]
+fn purge_pause_deletion_and_sqs_hold_through_moves_and_a_blackout() {
+    sandboxed(|dir| {
+        let options = Options {
+            upkeep: true,
+            sqs: true,
+            ..Options::light()
+        };
+        let mut world = pause_planner(World::with(dir, 3, 1, &options));
+        let append_to_all = |world: &mut World| {
+            for key in world.keys() {
+                world.until(|world| world.append(0, key, 0)).unwrap();
+            }
+        };
+        world.start(&[Job::Produce, Job::Consume, Job::Hold]);
+        world.order(Action::Pause).unwrap();
+        // Nobody can consume these, so the purge has something to end, and the next ones have to outlast it.
+        append_to_all(&mut world);
+        world.order(Action::Purge).unwrap();
+        append_to_all(&mut world);
+        world.aim = Some(PURGED);
+        play_all(&mut world, &[("source_report", 0, &[(Blackout, Source)])]);
+        world.aim = Some(SQS_QUEUE);
+        play_all(&mut world, &[("install", 500, &[(Delay, Target)])]);
+        world.order(Action::Resume).unwrap();
+        for what in [sqs::SENT, sqs::DELETED] {
+            wait_for(what, || {
+                world
+                    .load
+                    .recorder
+                    .get()
+                    .counts
+                    .get(what)
+                    .copied()
+                    .filter(|count| *count >= 20)
+            });
+        }
+        let verdict = world.finish();
+        eprint!("{}", report::figures(&verdict.counts));
+        verdict.assert_clean();
+        for what in [ENDED, WAITED, TRIMMED] {
+            assert!(verdict.counts.contains_key(what), "{what}");
+        }
+    });
 }
 
 /// An order whose answer was lost may be carried out before it is repeated.
@@ -227,13 +291,17 @@ fn move_all(world: &mut World) {
 }
 
 #[test]
-fn moves_and_orderly_restarts_run_no_job_twice() {
+fn moves_and_an_orderly_restart_run_no_job_twice() {
+    runs_no_job_twice(&Options::light(), 1);
+}
+
+fn runs_no_job_twice(options: &Options, restarts: usize) {
     sandboxed(|dir| {
-        let mut world = without_planner(dir, 3);
+        let mut world = pause_planner(World::with(dir, 3, 1, options));
         world.start(&[Job::Hold, Job::Produce, Job::Consume]);
         let mut answered = 0;
-        for host in 0..3 {
-            move_all(&mut world);
+        for host in 0..restarts {
+            world.load.clone().hold_across(|| move_all(&mut world));
             let [yes, no] = world.machines[host].handovers();
             assert_eq!(no, 0, "unanswered handovers");
             answered += yes;
@@ -260,59 +328,6 @@ fn moves_and_orderly_restarts_run_no_job_twice() {
                 "{event}"
             );
         }
-    });
-}
-
-#[test]
-fn ids_and_keys_hold_through_moves_and_a_kill() {
-    sandboxed(|dir| {
-        let mut world = without_planner(dir, 3);
-        world.start(&[Job::Produce, Job::Consume, Job::Hold]);
-        world.aim = Some(ORDERED);
-        play_all(
-            &mut world,
-            &[
-                ("install", 1_000, &[(Delay, Target)]),
-                ("serve", 1_000, &[(Kill, Source)]),
-            ],
-        );
-        move_all(&mut world);
-        let verdict = world.finish();
-        eprint!("{}", report::figures(&verdict.counts));
-        verdict.assert_clean();
-        for what in [DUPLICATE, IN_ORDER, IN_TURN] {
-            assert!(verdict.counts.contains_key(what), "{what}");
-        }
-    });
-}
-
-#[test]
-fn a_node_leaves_and_another_joins_among_orders() {
-    sandboxed(|dir| {
-        let mut world = World::new(dir, 4, 1);
-        let id = world.machines[3].id();
-        world.load.recorder.get().dismissed.insert(id.clone());
-        world.start(&[Job::Produce, Job::Consume, Job::Hold]);
-        world
-            .until(|world| {
-                let ordered =
-                    world.ask(async |client| client.decommission(&id, false, false).await);
-                unless_done(ordered, "has left the cluster already")
-            })
-            .unwrap();
-        play_all(&mut world, &[(ANY_TIME, 0, &[(Kill, Leader)])]);
-        world
-            .until(|world| {
-                if world.machines[3].id() == id {
-                    Err("it has not left".into())
-                } else {
-                    Ok(())
-                }
-            })
-            .unwrap();
-        world.start(&[Job::Operate]);
-        play_all(&mut world, &[(ANY_TIME, 4_000, &[(SlowDisk, Target)])]);
-        world.finish().assert_clean();
     });
 }
 
@@ -368,4 +383,84 @@ fn leftovers_damage_and_deaths_are_found_out() {
             );
         }
     });
+}
+
+/// Faults that the cases above have too, at further steps and under the full load.
+mod long {
+    use super::*;
+
+    #[test]
+    fn moves_and_orderly_restarts_run_no_job_twice() {
+        runs_no_job_twice(&Options::default(), 3);
+    }
+
+    #[test]
+    fn power_is_lost() {
+        let options = Options {
+            users: true,
+            ..Options::default()
+        };
+        survives(
+            &options,
+            &[
+                ("flip", 0, &[(Power, Target)]),
+                ("source_report", 0, &[(Blackout, Source)]),
+                ("serve", 0, &[(Power, Leader)]),
+                (ANY_TIME, 0, &[(Blackout, Source)]),
+            ],
+        );
+    }
+
+    #[test]
+    fn ids_and_keys_hold_through_moves_and_a_kill() {
+        sandboxed(|dir| {
+            let mut world = pause_planner(World::with(dir, 3, 1, &Options::default()));
+            world.start(&[Job::Produce, Job::Consume, Job::Hold]);
+            world.aim = Some(ORDERED);
+            play_all(
+                &mut world,
+                &[
+                    ("install", 1_000, &[(Delay, Target)]),
+                    ("serve", 1_000, &[(Kill, Source)]),
+                ],
+            );
+            move_all(&mut world);
+            let verdict = world.finish();
+            eprint!("{}", report::figures(&verdict.counts));
+            verdict.assert_clean();
+            for what in [DUPLICATE, IN_ORDER, IN_TURN] {
+                assert!(verdict.counts.contains_key(what), "{what}");
+            }
+        });
+    }
+
+    #[test]
+    fn a_node_leaves_and_another_joins_among_orders() {
+        sandboxed(|dir| {
+            let mut world = World::with(dir, 4, 1, &Options::default());
+            let id = world.machines[3].id();
+            world.load.recorder.get().dismissed.insert(id.clone());
+            world.start(&[Job::Produce, Job::Consume, Job::Hold]);
+            world
+                .until(|world| {
+                    let ordered =
+                        world.ask(async |client| client.decommission(&id, false, false).await);
+                    unless_done(ordered, "has left the cluster already")
+                })
+                .unwrap();
+            play_all(&mut world, &[(ANY_TIME, 0, &[(Kill, Leader)])]);
+            world
+                .until(|world| {
+                    if world.machines[3].id() == id {
+                        Err("it has not left".into())
+                    } else {
+                        Ok(())
+                    }
+                })
+                .unwrap();
+            world.start(&[Job::Operate]);
+            play_all(&mut world, &[(ANY_TIME, 4_000, &[(SlowDisk, Target)])]);
+            world.finish().assert_clean();
+        });
+    }
 }

@@ -6,10 +6,13 @@ use crate::history::{History, Id, Key, PROMOTION, Place, Span, Time};
 use crate::order::{marks, one_at_a_time, order};
 use crate::redeliveries::{held_across, redeliveries};
 use crate::retention::{ages, deleted_by, expired};
+use crate::upkeep::{ENDED, may_be_purged, pauses, purges};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A thing to count, or a violation.
 pub(crate) type Finding = Result<String, String>;
+
+pub(crate) const TRIMMED: &str = "records: deleted after their ack";
 
 pub(crate) fn check(history: &mut History) {
     for finding in [
@@ -18,7 +21,10 @@ pub(crate) fn check(history: &mut History) {
         held_across,
         copies,
         places,
-        frontiers,
+        |history: &History| only_past_acks(history, &history.frontiers, "frontier ahead of acks"),
+        |history: &History| only_past_acks(history, &history.trims, "deleted before its ack"),
+        purges,
+        pauses,
         due_times,
         refusals,
         ages,
@@ -90,6 +96,13 @@ fn losses(history: &History) -> Vec<Finding> {
     let stored = history.stored.iter();
     let stored: BTreeSet<_> = stored.map(|(place, id)| (topic_of(*place), *id)).collect();
     let expired = expired(history);
+    let trims: BTreeSet<_> = history.trims.iter().map(|(_, start)| *start).collect();
+    let is_trimmed = |(key, offset): Place| {
+        trims
+            .range((key, offset + 1)..=(key, u64::MAX))
+            .next()
+            .is_some()
+    };
     let acknowledged = history
         .sent
         .iter()
@@ -118,6 +131,12 @@ fn losses(history: &History) -> Vec<Finding> {
                     }
                     (None, false) if expired.contains(&id) => {
                         Ok("records: expired before their ack".into())
+                    }
+                    (Some(acks), false) if acks.iter().any(|ack| is_trimmed(ack.place)) => {
+                        Ok(TRIMMED.into())
+                    }
+                    (None, _) if may_be_purged(history, topic, Some(id), Time::MAX) => {
+                        Ok(ENDED.into())
                     }
                     // An old owner hands over only what nobody has acked.
                     (Some(acks), false)
@@ -187,12 +206,10 @@ fn copies(history: &History) -> Vec<Finding> {
                 .any(|(place, journey)| promoted(history, place.0, *journey))
             {
                 PROMOTION
-            } else if places.iter().any(|(_, journey)| {
-                history
-                    .outages
-                    .iter()
-                    .any(|outage| outage.overlaps(*journey))
-            }) {
+            } else if places
+                .iter()
+                .any(|(_, journey)| journey.overlaps_any(&history.outages))
+            {
                 "on its way during an outage"
             } else {
                 return Err(format!("stored twice: {id} at {places:?}"));
@@ -219,23 +236,24 @@ fn places(history: &History) -> Vec<Finding> {
         .collect()
 }
 
-/// Below every frontier that was shown, an ack had been sent for each offset that retention has not deleted.
-fn frontiers(history: &History) -> Vec<Finding> {
+/// Below each of these places, an ack had been sent for each offset that neither retention nor a purge has ended.
+fn only_past_acks(history: &History, shown: &[(Time, Place)], kind: &str) -> Vec<Finding> {
+    // Of the records that have had one place, the oldest counts.
+    let records: BTreeMap<_, _> = journeys(history).into_keys().rev().collect();
     let acks = grouped(history.acks.iter().map(|ack| (ack.place, ack.call.0)));
     let mut checked = BTreeMap::new();
     let mut found = Vec::new();
-    for &(at, (key, frontier)) in &history.frontiers {
+    for &(at, (key, frontier)) in shown {
         let from = checked.entry(key).or_insert(0);
         for place in (*from..frontier).map(|offset| (key, offset)) {
             if !history.holes.contains(&place)
                 && deleted_by(history, place).is_none()
+                && !may_be_purged(history, key.0, records.get(&place).copied(), at)
                 && !acks
                     .get(&place)
                     .is_some_and(|sent| sent.iter().any(|sent| *sent <= at))
             {
-                found.push(Err(format!(
-                    "frontier ahead of acks: past {place:?} at {at}"
-                )));
+                found.push(Err(format!("{kind}: past {place:?} at {at}")));
             }
         }
         *from = frontier.max(*from);

@@ -23,13 +23,13 @@ pub(crate) struct Extras {
 
 impl Extras {
     /// A quarter have headers and a fifth wait. Call it after the record's time is noted.
-    pub(crate) fn draw(has_id: bool, rng: &mut StdRng) -> Self {
+    pub(crate) fn draw(has_id: bool, delay_max_ms: u64, rng: &mut StdRng) -> Self {
         let headers = match rng.random_range(0..200) {
             0 => 64,
             1..50 => rng.random_range(1..=4),
             _ => 0,
         };
-        let delay_ms = rng.random_range(1..=DELAY_MAX_MS);
+        let delay_ms = rng.random_range(1..=delay_max_ms);
         let wall_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as u64 + 1;
         let (delay_ms, at) = match rng.random_range(0..10) {
             0 => (delay_ms, None),

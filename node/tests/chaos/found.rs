@@ -8,19 +8,16 @@ use crate::network::Link;
 use crate::plan::{Fault, Role};
 use crate::sandbox::{sandboxed, sleep_ms};
 use crate::setup;
-use crate::support::wait_for;
+use crate::support::{PATIENCE, wait_for};
 use crate::world::World;
 use narad_core::ids::PartitionIndex;
-use narad_wire::client::ClientOptions;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::convert::Record;
-use narad_wire::runtime::Tokio;
 use nix::sys::signal::Signal;
 
-/// A client of the first host with the default deadlines, which outlast a slow disk.
+/// A client of the first host that outlasts a slow disk.
 fn patient() -> setup::Client {
-    let options = ClientOptions::new(vec![setup::addr(0)]);
-    setup::Client::secure(Tokio, options, Default::default())
+    setup::with_deadline(&setup::client([setup::addr(0)]), PATIENCE)
 }
 
 #[test]

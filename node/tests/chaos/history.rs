@@ -1,6 +1,7 @@
 //! The recorder: what clients sent and were told, and the events after which the contract allows a duplicate or a loss.
 
 use crate::extras::Extras;
+use crate::upkeep::Order;
 use narad_core::record::header::SALVAGED;
 use narad_wire::client::FullRecord;
 use narad_wire::credentials::Secret;
@@ -30,6 +31,10 @@ pub(crate) struct Span(pub(crate) Time, pub(crate) Time);
 impl Span {
     pub(crate) fn overlaps(self, other: Self) -> bool {
         self.0 <= other.1 && other.0 <= self.1
+    }
+
+    pub(crate) fn overlaps_any(self, others: &[Self]) -> bool {
+        others.iter().any(|other| self.overlaps(*other))
     }
 }
 
@@ -79,6 +84,8 @@ pub(crate) struct Ack {
     pub(crate) place: Place,
     pub(crate) call: Span,
     pub(crate) confirmed: bool,
+    /// For a delete through SQS, the call that brought its handle.
+    pub(crate) sqs_receive: Option<Span>,
 }
 
 /// What was acked in a partition within `acks` may be delivered again after `event`, unless the reason is one of [`NO_EXCUSE`].
@@ -107,6 +114,11 @@ pub(crate) struct History {
     pub(crate) frontiers: Vec<(Time, Place)>,
     /// Where logs with a retention began, and when that was first seen.
     pub(crate) starts: BTreeMap<Place, Time>,
+    /// Where logs with `delete_acked` were seen to begin.
+    pub(crate) trims: Vec<(Time, Place)>,
+    pub(crate) orders: Vec<Order>,
+    /// The topic of the SQS queue. Only the values of its records are compared.
+    pub(crate) sqs_topic: Option<u64>,
     /// The child of a topic.
     pub(crate) children: BTreeMap<u64, u64>,
     /// What the logs hold in the end.
@@ -163,6 +175,7 @@ impl History {
         let sent = &self.sent[id];
         let digits = format!("{id:0ID_DIGITS$}").repeat(1 + sent.bytes / ID_DIGITS);
         let key = sent.order_key.or(id.is_multiple_of(3).then_some(id as u64));
+        let key = key.filter(|_| self.sqs_topic != Some(sent.topic));
         let plain = FullRecord {
             key: key.map(|key| key.to_le_bytes().to_vec()),
             ..FullRecord::new([TAG, digits.as_bytes()].concat())
@@ -226,7 +239,7 @@ impl History {
         }
         if (&got.key, &got.value) != (&wanted.key, &wanted.value) {
             self.violations.push(format!("altered: {id} at {place:?}"));
-        } else if *got != wanted {
+        } else if *got != wanted && self.sqs_topic != Some(topic) {
             self.violations.push(format!(
                 "extras not whole: {id} at {place:?} has {:?} for {:?}",
                 got.extras, self.sent[id].extras

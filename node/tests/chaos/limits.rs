@@ -8,8 +8,8 @@ use crate::support::{Cluster, Node, PATIENCE, wait_for};
 use crate::world::World;
 use futures::future::join_all;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
+use narad_wire::client::Record;
 use narad_wire::client::calls::{ConsumeRequest, ReplayRequest, Settle};
-use narad_wire::client::{ClientOptions, Record};
 use narad_wire::error::ErrorCode;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
@@ -24,15 +24,7 @@ const BULK: u16 = 1;
 const HTTP: u16 = 2;
 
 fn patient(node: &Node) -> Client {
-    let hasty = setup::client([node.addr()]);
-    Client::with(
-        *hasty.runtime(),
-        ClientOptions {
-            deadline: PATIENCE,
-            attempt: PATIENCE,
-            ..hasty.options().clone()
-        },
-    )
+    setup::with_deadline(&setup::client([node.addr()]), PATIENCE)
 }
 
 /// Runs `abuse` on a node, which has to serve afterwards and may never have grown by more than this.
@@ -222,11 +214,12 @@ async fn replay_all(client: Client, topic: &str, partition: PartitionIndex) {
 /// Others are served until the node has stopped growing.
 fn comes_to_rest(node: &Node) {
     let mut peaks = Vec::new();
-    while !peaks.ends_with(&[peak_mib(node); 5]) {
-        sleep_ms(500);
+    wait_for("the node stops growing", || {
+        sleep_ms(450);
         serves(node);
         peaks.push(peak_mib(node));
-    }
+        peaks.ends_with(&[peak_mib(node); 5]).then_some(())
+    });
 }
 
 #[test]
@@ -250,27 +243,6 @@ fn readers_that_ask_for_gigabytes_and_read_nothing() {
 }
 
 #[test]
-fn readers_whose_calls_have_all_begun_before_the_first_answer() {
-    first_bears("far", 2, 512, |nodes| {
-        setup::block_on(async {
-            let (front, owner) = (&nodes[0], &nodes[1]);
-            let client = patient(front);
-            let settings = Default::default();
-            let topic = client.create_topic("far", 2, None, &settings).await;
-            let owners = topic.unwrap().partitions.into_iter();
-            let far = (0..).zip(owners).find(|(_, one)| one.owner == "n2");
-            let far = PartitionIndex(far.unwrap().0);
-            readers(owner, "far", far).await;
-            let clients = readers(front, "loud", PartitionIndex(0)).await;
-            owner.signal(Signal::SIGSTOP);
-            ask(&clients, 800, |client| replay_all(client, "far", far)).await;
-            owner.signal(Signal::SIGCONT);
-            comes_to_rest(front);
-        })
-    });
-}
-
-#[test]
 fn consumers_that_wait_and_then_read_nothing() {
     bears("parked", 512, |node| {
         setup::block_on(async {
@@ -289,23 +261,6 @@ fn consumers_that_wait_and_then_read_nothing() {
                 let produce = async || drop(readers(node, "loud", PartitionIndex(0)).await);
                 scope.spawn(move || setup::block_on(produce()));
             });
-            comes_to_rest(node);
-        })
-    });
-}
-
-#[test]
-fn clients_that_ask_for_lists_and_read_nothing() {
-    bears("lists", 256, |node| {
-        setup::block_on(async {
-            let client = patient(node);
-            let settings = Default::default();
-            let wide = client.create_topic("wide", 1_000, None, &settings).await;
-            wide.unwrap();
-            node.signal(Signal::SIGSTOP);
-            let locate = async |client: Client| client.locate("wide").await;
-            ask(std::slice::from_ref(&client), 4_000, locate).await;
-            node.signal(Signal::SIGCONT);
             comes_to_rest(node);
         })
     });
@@ -457,4 +412,47 @@ fn half_open_connections_are_given_up_on_every_port() {
             (sockets(pid) <= before).then_some(())
         });
     });
+}
+
+/// Further clients that read nothing.
+mod long {
+    use super::*;
+
+    #[test]
+    fn readers_whose_calls_have_all_begun_before_the_first_answer() {
+        first_bears("far", 2, 512, |nodes| {
+            setup::block_on(async {
+                let (front, owner) = (&nodes[0], &nodes[1]);
+                let client = patient(front);
+                let settings = Default::default();
+                let topic = client.create_topic("far", 2, None, &settings).await;
+                let owners = topic.unwrap().partitions.into_iter();
+                let far = (0..).zip(owners).find(|(_, one)| one.owner == "n2");
+                let far = PartitionIndex(far.unwrap().0);
+                readers(owner, "far", far).await;
+                let clients = readers(front, "loud", PartitionIndex(0)).await;
+                owner.signal(Signal::SIGSTOP);
+                ask(&clients, 800, |client| replay_all(client, "far", far)).await;
+                owner.signal(Signal::SIGCONT);
+                comes_to_rest(front);
+            })
+        });
+    }
+
+    #[test]
+    fn clients_that_ask_for_lists_and_read_nothing() {
+        bears("lists", 256, |node| {
+            setup::block_on(async {
+                let client = patient(node);
+                let settings = Default::default();
+                let wide = client.create_topic("wide", 1_000, None, &settings).await;
+                wide.unwrap();
+                node.signal(Signal::SIGSTOP);
+                let locate = async |client: Client| client.locate("wide").await;
+                ask(std::slice::from_ref(&client), 4_000, locate).await;
+                node.signal(Signal::SIGCONT);
+                comes_to_rest(node);
+            })
+        });
+    }
 }

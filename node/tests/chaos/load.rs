@@ -1,9 +1,12 @@
 //! Producers and consumers, who go on whatever happens and tell the recorder everything.
 
-use crate::access;
+use crate::extras::DELAY_MAX_MS;
 use crate::history::{Ack, Delivered, Recorder, Span, Time, now};
 use crate::producer::Producer;
-use crate::setup::{self, Client};
+use crate::redeliveries::ROUNDING_US;
+use crate::setup::{self, Client, SQS_QUEUE};
+use crate::support::{PATIENCE, wait_for};
+use crate::{access, sqs};
 use futures::future::join_all;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{Lease, TopicView};
@@ -16,16 +19,37 @@ use std::time::Duration;
 
 /// The shortest visibility that a topic ever has.
 pub(crate) const VISIBILITY_MIN_MS: u32 = 1_000;
-/// The lease of a slow job: longer than the job and most episodes together.
-const SLOW_LEASE_MS: u32 = 20_000;
 /// Longer than a restart on a busy machine.
 const ACROSS_LEASE_MS: u32 = 90_000;
-/// Tries to get a job past the other consumers, or an ack to an owner that is opening its logs.
-const TRIES_MAX: usize = 20;
 const RAN_OUT: &str = "its lease ran out";
 
-/// A delivery's index in the history, and its lease.
-type Held = (usize, Lease);
+/// How hard the load works, and for how long the end of a test may have to wait for it.
+#[derive(Clone, Copy)]
+pub(crate) struct Pace {
+    /// The longest rest between two calls of a producer or a consumer.
+    pub(crate) rest_ms: u32,
+    /// The same for a consumer of slow jobs.
+    slow_rest_ms: u32,
+    /// The lease of a slow job: longer than the job and most episodes together.
+    slow_lease_ms: u32,
+    delay_max_ms: u64,
+}
+
+pub(crate) const FULL: Pace = Pace {
+    rest_ms: 400,
+    slow_rest_ms: 10,
+    slow_lease_ms: 20_000,
+    delay_max_ms: DELAY_MAX_MS,
+};
+pub(crate) const LIGHT: Pace = Pace {
+    rest_ms: 1_600,
+    slow_rest_ms: 1_600,
+    slow_lease_ms: 10_000,
+    delay_max_ms: 3_000,
+};
+
+/// A delivery's index in the history, its lease, and its receipt handle if SQS gave it.
+type Held = (usize, Lease, String);
 
 fn after_ms(at: Time, ms: u32) -> Time {
     at + Time::from(ms) * 1_000
@@ -33,6 +57,14 @@ fn after_ms(at: Time, ms: u32) -> Time {
 
 pub(crate) async fn pause(ms: u64) {
     tokio::time::sleep(Duration::from_millis(ms)).await;
+}
+
+/// A pause that ends with the job.
+async fn rest(ms: u32, go_on: &AtomicBool) {
+    let end = after_ms(now(), ms);
+    while go_on.load(Relaxed) && now() < end {
+        pause(end.saturating_sub(now()).div_ceil(1_000).min(200)).await;
+    }
 }
 
 /// Whatever else fails, no node may turn the load's user away.
@@ -53,11 +85,12 @@ pub(crate) enum Job {
     Hold,
     Operate,
     ChangeUsers,
+    PurgeOrPause,
 }
 
 impl Job {
     fn is_admin(self) -> bool {
-        matches!(self, Self::Operate | Self::ChangeUsers)
+        matches!(self, Self::Operate | Self::ChangeUsers | Self::PurgeOrPause)
     }
 }
 
@@ -66,6 +99,7 @@ pub(crate) struct Load {
     pub(crate) recorder: Recorder,
     pub(crate) topics: Vec<TopicView>,
     pub(crate) hosts: usize,
+    pub(crate) pace: Pace,
 }
 
 /// A job on its thread, until this is dropped.
@@ -74,10 +108,21 @@ pub(crate) struct Running {
     thread: Option<JoinHandle<()>>,
 }
 
+impl Running {
+    /// Does not wait, so that several jobs can end side by side.
+    pub(crate) fn stop(&self) {
+        self.go_on.store(false, Relaxed);
+    }
+}
+
 impl Drop for Running {
     fn drop(&mut self) {
-        self.go_on.store(false, Relaxed);
-        self.thread.take().unwrap().join().unwrap();
+        self.stop();
+        let thread = self.thread.take().unwrap();
+        wait_for("a job of the load ends", || {
+            thread.is_finished().then_some(())
+        });
+        thread.join().unwrap();
     }
 }
 
@@ -108,7 +153,7 @@ impl Load {
     }
 
     async fn work(&self, job: Job, topic: &TopicView, mut rng: StdRng, go_on: &AtomicBool) {
-        let mut producer = Producer::new(&mut rng);
+        let mut producer = Producer::new(self.pace.delay_max_ms, &mut rng);
         while go_on.load(Relaxed) {
             // A slow job's ack goes through whichever node is there by then.
             let known = if matches!(job, Job::Hold) {
@@ -129,17 +174,24 @@ impl Load {
                         producer
                             .send(&client, &self.recorder, topic, &mut rng)
                             .await,
-                        400,
+                        self.pace.rest_ms,
                     ),
-                    Job::Consume => (self.consume(&client, topic, &mut rng).await, 400),
-                    Job::Hold => (self.hold(&client, topic, &mut rng).await, 10),
+                    Job::Consume => (
+                        self.consume(&client, topic, &mut rng).await,
+                        self.pace.rest_ms,
+                    ),
+                    Job::Hold => (
+                        self.hold(&client, topic, &mut rng, go_on).await,
+                        self.pace.slow_rest_ms,
+                    ),
                     Job::Operate => (self.operate(&client, &mut rng).await.is_ok(), 2_500),
+                    Job::PurgeOrPause => (self.purge_or_pause(&client, &mut rng).await, 10_000),
                     Job::ChangeUsers => (
                         access::change_users(&client, &self.recorder).await.is_ok(),
                         4_000,
                     ),
                 };
-                pause(rng.random_range(0..rest_ms)).await;
+                rest(rng.random_range(0..rest_ms), go_on).await;
                 if !lives || rng.random_ratio(1, 20) {
                     break;
                 }
@@ -163,13 +215,20 @@ impl Load {
             local_only: false,
         };
         let began = now();
-        let got = client.consume_once_full(&topic.name, ask).await;
-        let (call, got) = (Span(began, now()), noted(&self.recorder, got).ok()?);
+        let got = if topic.name == SQS_QUEUE {
+            sqs::receive(client, topic.id, visibility_ms).await?
+        } else {
+            let got = client.consume_once_full(&topic.name, ask).await;
+            let got = noted(&self.recorder, got).ok()?.into_iter();
+            got.map(|one| (one.record, one.lease, String::new()))
+                .collect()
+        };
+        let call = Span(began, now());
         let (mut held, mut history) = (Vec::new(), self.recorder.get());
-        for one in got {
-            let place = ((topic.id, one.lease.partition.0), one.lease.offset.0);
-            if let Some(id) = history.identify(place, &one.record) {
-                held.push((history.deliveries.len(), one.lease));
+        for (record, lease, handle) in got {
+            let place = ((topic.id, lease.partition.0), lease.offset.0);
+            if let Some(id) = history.identify(place, &record) {
+                held.push((history.deliveries.len(), lease, handle));
                 history.deliveries.push(Delivered {
                     id,
                     place,
@@ -184,12 +243,18 @@ impl Load {
         Some(held)
     }
 
-    async fn hold(&self, client: &Client, topic: &TopicView, rng: &mut StdRng) -> bool {
-        let Some(held) = self.take(client, topic, 10, SLOW_LEASE_MS).await else {
+    async fn hold(
+        &self,
+        client: &Client,
+        topic: &TopicView,
+        rng: &mut StdRng,
+        go_on: &AtomicBool,
+    ) -> bool {
+        let Some(held) = self.take(client, topic, 10, self.pace.slow_lease_ms).await else {
             return false;
         };
         if !held.is_empty() {
-            pause(rng.random_range(2_000..6_000)).await;
+            rest(rng.random_range(2_000..6_000), go_on).await;
             self.settle(client, topic, &held, Settle::Ack).await;
         }
         true
@@ -198,46 +263,42 @@ impl Load {
     /// Leases jobs at every node, and acks them after `event`.
     pub(crate) fn hold_across(&self, event: impl FnOnce()) {
         let topic = &self.topics[0];
-        let client = |host| setup::worker([setup::addr(host)]);
+        let client = |host| setup::with_deadline(&setup::client([setup::addr(host)]), PATIENCE);
         let mut held = Vec::new();
         for host in 0..self.hosts {
-            setup::block_on(async {
+            let mut take_one = async || {
                 let client = client(host);
-                for _ in 0..TRIES_MAX {
-                    let before = held.len();
-                    held.extend(
-                        self.take(&client, topic, 10, ACROSS_LEASE_MS)
-                            .await
-                            .into_iter()
-                            .flatten(),
-                    );
-                    // This call also tells the node that the answer has arrived.
-                    let view = client.describe_topic(&topic.name).await.unwrap();
-                    let owner =
-                        |(_, lease): &Held| &view.partitions[lease.partition.0 as usize].owner;
-                    let here = client.info().await.unwrap().id;
-                    if held[before..].iter().any(|one| *owner(one) == here) {
-                        break;
-                    }
-                }
-            });
+                held.extend(self.take(&client, topic, 10, ACROSS_LEASE_MS).await?);
+                // This call also tells the node that the answer has arrived.
+                let view = client.describe_topic(&topic.name).await.unwrap();
+                let here = client.info().await.unwrap().id;
+                let is_here = |(_, lease, _): &Held| {
+                    view.partitions[lease.partition.0 as usize].owner == here
+                };
+                let owns_none = view.partitions.iter().all(|one| one.owner != here);
+                (owns_none || held.iter().any(is_here)).then_some(())
+            };
+            wait_for(
+                "a job is held at each owner",
+                || setup::block_on(take_one()),
+            );
         }
         event();
-        setup::block_on(async {
-            for _ in 0..TRIES_MAX {
-                self.settle(&client(0), topic, &held, Settle::Ack).await;
-                let history = self.recorder.get();
-                held.retain(|(index, _)| {
-                    let place = history.deliveries[*index].place;
-                    !history
+        wait_for("the held jobs are acked", || {
+            setup::block_on(async { self.settle(&client(0), topic, &held, Settle::Ack).await });
+            // An ack whose answer was lost is never confirmed, so the frontiers tell.
+            let view =
+                setup::block_on(async { client(0).describe_topic(&topic.name).await }).ok()?;
+            let history = self.recorder.get();
+            held.retain(|(index, lease, _)| {
+                let place = history.deliveries[*index].place;
+                view.partitions[lease.partition.0 as usize].frontier <= place.1
+                    && !history
                         .acks
                         .iter()
                         .any(|ack| ack.confirmed && ack.place == place)
-                });
-                if held.is_empty() {
-                    break;
-                }
-            }
+            });
+            held.is_empty().then_some(())
         });
     }
 
@@ -253,7 +314,7 @@ impl Load {
                     let mut history = self.recorder.get();
                     history.count("consumers: deaths", 1);
                     // The node may not have heard yet that the answer has arrived.
-                    for (index, _) in &held {
+                    for (index, ..) in &held {
                         let free = &mut history.deliveries[*index].free;
                         *free = (now(), "its consumer died").min(*free);
                     }
@@ -296,27 +357,38 @@ impl Load {
     }
 
     async fn settle(&self, client: &Client, topic: &TopicView, held: &[Held], how: Settle) {
-        let leases: Vec<_> = held.iter().map(|(.., lease)| *lease).collect();
-        let began = now();
-        let results = client.settle_once(&topic.name, &leases, how).await;
-        let results = noted(&self.recorder, results).unwrap_or_default();
+        let (is_sqs, began) = (topic.name == SQS_QUEUE, now());
+        let results = if is_sqs {
+            sqs::settle(client, held.iter().map(|(.., handle)| handle), how).await
+        } else {
+            let leases: Vec<_> = held.iter().map(|(_, lease, _)| *lease).collect();
+            let results = client.settle_once(&topic.name, &leases, how).await;
+            let results = noted(&self.recorder, results).unwrap_or_default();
+            results.iter().map(Result::is_ok).collect()
+        };
         let mut history = self.recorder.get();
-        for (nth, &(index, _)) in held.iter().enumerate() {
-            let confirmed = matches!(results.get(nth), Some(Ok(())));
+        for (nth, &(index, ..)) in held.iter().enumerate() {
             let one = &mut history.deliveries[index];
-            let (id, place) = (one.id, one.place);
+            let (id, place, sqs_receive) = (one.id, one.place, is_sqs.then_some(one.call));
+            // SQS confirms a delete with an outdated handle too, and does nothing.
+            let may_be_outdated = is_sqs && one.free.0 <= now() + ROUNDING_US;
+            let confirmed = results.get(nth) == Some(&true) && !may_be_outdated;
             let free = match how {
                 Settle::Ack => one.free,
                 Settle::Nack { delay_ms } => (after_ms(began, delay_ms), "given back"),
                 Settle::Extend { visibility_ms } => (after_ms(began, visibility_ms), RAN_OUT),
             };
             one.free = if confirmed { free } else { free.min(one.free) };
+            if is_sqs && matches!(how, Settle::Ack) {
+                history.count(sqs::DELETED, confirmed.into());
+            }
             match how {
                 Settle::Ack => history.acks.push(Ack {
                     id,
                     place,
                     call: Span(began, now()),
                     confirmed,
+                    sqs_receive,
                 }),
                 Settle::Nack { .. } => history.count("consumers: nacks", confirmed.into()),
                 Settle::Extend { .. } => history.count("consumers: extensions", confirmed.into()),
@@ -325,12 +397,15 @@ impl Load {
     }
 }
 
-/// Also notes where the logs of a topic with a retention begin.
+/// Also notes where the logs of a topic that deletes records begin.
 pub(crate) fn note_frontiers(recorder: &Recorder, topic: &TopicView) {
     let mut history = recorder.get();
     for one in &topic.partitions {
         let key = (topic.id, one.index);
         history.frontiers.push((now(), (key, one.frontier)));
+        if topic.all_settings.delete_acked {
+            history.trims.push((now(), (key, one.start)));
+        }
         if topic.settings.retention_ms > 0 {
             history.starts.entry((key, one.start)).or_insert_with(now);
         }

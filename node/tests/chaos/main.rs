@@ -29,5 +29,7 @@ mod report;
 mod retention;
 mod sandbox;
 mod setup;
+mod sqs;
 mod steps;
+mod upkeep;
 mod world;

@@ -194,15 +194,22 @@ pub(crate) struct Episode {
     pub(crate) for_ms: u64,
 }
 
-/// Half of the rounds have each option, and a quarter an old node if its program is there.
+/// Half of the rounds have a child, a retention or users, and a quarter an old node if its program is there.
+/// Upkeep and SQS are in every round that allows them.
 pub(crate) fn options(seed: u64, old_program: Option<String>) -> Options {
     // Not the numbers that the episodes get.
     let rng = &mut StdRng::seed_from_u64(!seed);
+    let (child, retention, users): (_, _, bool) = (rng.random(), rng.random(), rng.random());
+    let is_old = rng.random_ratio(1, 4);
+    let old_program = old_program.filter(|_| is_old);
     Options {
-        child: rng.random(),
-        retention: rng.random(),
-        users: rng.random(),
-        old_program: old_program.filter(|_| rng.random_ratio(1, 4)),
+        is_light: false,
+        child,
+        retention,
+        users,
+        upkeep: old_program.is_none(),
+        sqs: old_program.is_none() && !users,
+        old_program,
     }
 }
 

@@ -104,26 +104,9 @@ fn survives(dir: &Path, mkfs: &'static str, options: &'static str) -> [bool; 2] 
 const EXT4: &str = "commit=600";
 
 #[test]
-fn acknowledged_records_outlast_a_cut_on_ext4() {
-    let mkfs = "mkfs.ext4 -q -N 8192 -J size=16 -E lazy_itable_init=0";
-    sandboxed(|dir| assert_eq!(survives(dir, mkfs, EXT4), [false; 2]));
-}
-
-#[test]
 fn acknowledged_records_outlast_a_cut_on_ext4_with_fast_commit() {
     let mkfs = "mkfs.ext4 -q -N 8192 -J size=16 -E lazy_itable_init=0 -O fast_commit";
     sandboxed(|dir| assert_eq!(survives(dir, mkfs, EXT4), [false; 2]));
-}
-
-#[test]
-fn acknowledged_records_outlast_a_cut_on_ext4_without_a_journal_and_it_gets_a_warning() {
-    let mkfs = "mkfs.ext4 -q -N 8192 -E lazy_itable_init=0 -O ^has_journal";
-    sandboxed(|dir| assert_eq!(survives(dir, mkfs, "rw"), [true; 2]));
-}
-
-#[test]
-fn acknowledged_records_outlast_a_cut_on_xfs() {
-    sandboxed(|dir| assert_eq!(survives(dir, "mkfs.xfs -q", "rw"), [false; 2]));
 }
 
 #[test]
@@ -138,4 +121,26 @@ fn a_mount_without_barriers_gets_a_warning_if_its_disk_has_a_cache() {
         });
         assert_eq!(warned.collect::<Vec<_>>(), [true, false]);
     });
+}
+
+/// The same cuts on the other file systems.
+mod long {
+    use super::*;
+
+    #[test]
+    fn acknowledged_records_outlast_a_cut_on_ext4() {
+        let mkfs = "mkfs.ext4 -q -N 8192 -J size=16 -E lazy_itable_init=0";
+        sandboxed(|dir| assert_eq!(survives(dir, mkfs, EXT4), [false; 2]));
+    }
+
+    #[test]
+    fn acknowledged_records_outlast_a_cut_on_ext4_without_a_journal_and_it_gets_a_warning() {
+        let mkfs = "mkfs.ext4 -q -N 8192 -E lazy_itable_init=0 -O ^has_journal";
+        sandboxed(|dir| assert_eq!(survives(dir, mkfs, "rw"), [true; 2]));
+    }
+
+    #[test]
+    fn acknowledged_records_outlast_a_cut_on_xfs() {
+        sandboxed(|dir| assert_eq!(survives(dir, "mkfs.xfs -q", "rw"), [false; 2]));
+    }
 }

@@ -3,7 +3,8 @@
 use crate::extras::Extras;
 use crate::history::{Answer, History, Id, Recorder, Sent, Time, now};
 use crate::load::noted;
-use crate::setup::Client;
+use crate::setup::{Client, SQS_QUEUE};
+use crate::sqs;
 use narad_core::ids::PartitionIndex;
 use narad_core::routing::partition_of;
 use narad_wire::client::{Produced, TopicView};
@@ -21,12 +22,14 @@ pub(crate) struct Producer {
     unanswered: Vec<Id>,
     /// Counts its records, from a number so far from the others' that no two producers share a key.
     made: u64,
+    delay_max_ms: u64,
 }
 
 impl Producer {
-    pub(crate) fn new(rng: &mut StdRng) -> Self {
+    pub(crate) fn new(delay_max_ms: u64, rng: &mut StdRng) -> Self {
         Self {
             unanswered: Vec::new(),
+            delay_max_ms,
             made: rng.random_range(1 << 32..1 << 62),
         }
     }
@@ -53,15 +56,18 @@ impl Producer {
 
     fn make_batch(&mut self, history: &mut History, topic: &TopicView, rng: &mut StdRng) {
         let has_retention = topic.settings.retention_ms > 0;
-        // Segments with ids stay for the window, so retention would delete nothing.
-        let has_ids = !has_retention && rng.random_ratio(1, 3);
+        // Segments with ids stay for the window, so nothing would be deleted.
+        let has_ids = !has_retention && !topic.all_settings.delete_acked && rng.random_ratio(1, 3);
         for _ in 0..rng.random_range(1..8) {
             // Batches of 64 KiB take another way to the disk, and retention needs segments to fill.
             let is_large = rng.random_ratio(1, if has_retention { 15 } else { 100 });
             let most_bytes = if is_large { 150_000 } else { 300 };
             let id = history.new_record(topic.id, rng.random_range(0..most_bytes));
             let sent = &mut history.sent[id];
-            sent.extras = Extras::draw(has_ids && rng.random_ratio(3, 4), rng);
+            sent.extras = Extras::draw(has_ids && rng.random_ratio(3, 4), self.delay_max_ms, rng);
+            if topic.name == SQS_QUEUE {
+                (sent.extras.headers, sent.extras.at) = (0, None);
+            }
             let key = self.made / KEY_RECORDS + rng.random_range(0..KEYS);
             sent.order_key = topic.all_settings.ordered.then_some(key);
             self.made += 1;
@@ -110,29 +116,41 @@ pub(crate) async fn produce(
         .for_each(|id| recorder.get().sent[*id].attempts += 1);
     let has_ids = records.iter().any(|one| one.extras.dedup_id().is_some());
     let (partition, began) = (partition.filter(|_| !has_ids), now());
-    let results = client
-        .produce_once_full(&topic.name, &records, partition.map(PartitionIndex))
-        .await;
-    let results: Vec<_> = match results {
-        Ok(each) => each.into_iter().map(|one| Ok(one?)).collect(),
-        Err(error) => vec![Err(error); ids.len()],
+    // SQS names no partition, and tells no place.
+    let results: Vec<_> = if topic.name == SQS_QUEUE && partition.is_none() {
+        let taken = sqs::send(client, &records).await;
+        recorder
+            .get()
+            .count(sqs::SENT, taken.iter().filter(|one| **one).count() as u64);
+        let outcome = |is_taken: bool| is_taken.then_some((Produced::Accepted, false)).ok_or(None);
+        taken.into_iter().map(outcome).collect()
+    } else {
+        let sending =
+            client.produce_once_full(&topic.name, &records, partition.map(PartitionIndex));
+        let each: Vec<_> = match sending.await {
+            Ok(each) => each.into_iter().map(|one| Ok(one?)).collect(),
+            Err(error) => vec![Err(error); ids.len()],
+        };
+        each.into_iter()
+            .map(|one| noted(recorder, one).map_err(|error| error.code()))
+            .map(|one| one.map(|stored| (stored.place, stored.is_duplicate)))
+            .collect()
     };
     let mut results = results.into_iter();
     ids.retain(|&id| {
-        let result = noted(recorder, results.next().unwrap());
         let (history, at) = (&mut *recorder.get(), now());
         let sent = &mut history.sent[id];
         sent.last_call = at;
-        let stored = match result {
+        let (place, is_duplicate) = match results.next().unwrap() {
             Ok(stored) => stored,
-            Err(error) => {
-                if error.code() == Some(ErrorCode::Unsupported) && !sent.extras.is_plain() {
+            Err(code) => {
+                if code == Some(ErrorCode::Unsupported) && !sent.extras.is_plain() {
                     sent.unsupported = Some(began);
                 }
                 return sent.unsupported.is_none();
             }
         };
-        let place = match stored.place {
+        let place = match place {
             Produced::Committed { partition, offset } => Some(((topic.id, partition.0), offset.0)),
             Produced::Accepted => None,
         };
@@ -143,7 +161,7 @@ pub(crate) async fn produce(
         history.answers.push(Answer {
             id,
             place,
-            is_duplicate: stored.is_duplicate,
+            is_duplicate,
             at,
         });
         false

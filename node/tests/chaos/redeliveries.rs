@@ -5,9 +5,9 @@ use crate::history::{Ack, Delivered, Excuse, History, NO_EXCUSE, Span, Time};
 use std::collections::BTreeSet;
 
 /// Nodes count in ms, and a lease crosses a restart by the wall clock.
-const ROUNDING_US: Time = 50_000;
+pub(crate) const ROUNDING_US: Time = 50_000;
 /// A node learns that its answer has arrived within a round trip; a busy machine gets a second.
-const RECEIPT_US: Time = 1_000_000;
+pub(crate) const RECEIPT_US: Time = 1_000_000;
 
 pub(crate) fn redeliveries(history: &History) -> Vec<Finding> {
     let acks = history.acks.iter().filter(|ack| ack.confirmed);
@@ -48,6 +48,8 @@ fn cause(
 
 fn after_ack(history: &History, ack: &Ack, again: &Delivered) -> Finding {
     cause(history, again, |one| one.acks.overlaps(ack.call))
+        // SQS also confirms a delete whose lease the owner no longer has.
+        .or_else(|blamed| lease_lost(history, ack.sqs_receive.ok_or(blamed)?, again))
         .map(|reason| format!("delivered again: after its ack, {reason}"))
         .map_err(|blamed| format!("delivered after its ack: {blamed}: {again:?} {ack:?}"))
 }
@@ -60,24 +62,28 @@ fn before_ack(history: &History, first: &Delivered, again: &Delivered) -> Findin
     if let Some((one, _)) = in_time {
         return Ok(format!("delivered again: {}", one.free.1));
     }
+    lease_lost(history, first.call, again)
+        .map(|reason| format!("delivered again: before its time, {reason}"))
+        .map_err(|blamed| format!("delivered before its time: {blamed}: {again:?} after {first:?}"))
+}
+
+/// Why the lease that a call has brought may have ended early; else the event to blame.
+fn lease_lost(
+    history: &History,
+    call: Span,
+    again: &Delivered,
+) -> Result<&'static str, &'static str> {
     let (between, receipt) = (
-        Span(first.call.0, again.call.1),
-        Span(first.call.0, first.call.1 + RECEIPT_US),
+        Span(call.0, again.call.1),
+        Span(call.0, call.1 + RECEIPT_US),
     );
-    let within = |spans: &[Span], then| spans.iter().any(|span| span.overlaps(then));
-    let reason = match cause(history, again, |one| {
-        one.event >= between.0 || one.acks.overlaps(first.call)
+    match cause(history, again, |one| {
+        one.event >= call.0 || one.acks.overlaps(call)
     }) {
-        Ok(reason) => reason,
-        Err(_) if within(&history.breaks, receipt) => "leased while connections broke",
-        Err(_) if within(&history.leaps, between) => "a wrong clock",
-        Err(blamed) => {
-            return Err(format!(
-                "delivered before its time: {blamed}: {again:?} after {first:?}"
-            ));
-        }
-    };
-    Ok(format!("delivered again: before its time, {reason}"))
+        Err(_) if receipt.overlaps_any(&history.breaks) => Ok("leased while connections broke"),
+        Err(_) if between.overlaps_any(&history.leaps) => Ok("a wrong clock"),
+        found => found,
+    }
 }
 
 /// Counts the jobs whose lease was given before an event and acked after it.

@@ -2,10 +2,12 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const INSIDE: &str = "NARAD_CHAOS_INSIDE";
 const UNSHARE: &str = "setpriv --pdeathsig KILL unshare --mount --propagation private --net --pid --fork --kill-child --mount-proc";
+/// Bounds the waits that can have no deadline of their own, as for a mount or a killed process. A round takes minutes.
+const DEADLINE: Duration = Duration::from_secs(3_600);
 
 /// A program and its first arguments, with spaces between them.
 pub(crate) fn command(words: &str) -> Command {
@@ -55,13 +57,22 @@ pub(crate) fn sandboxed(test: impl FnOnce(&Path)) {
         .join(name.replace("::", "-"));
     let _ = std::fs::remove_dir_all(&dir);
     std::fs::create_dir_all(&dir).unwrap();
-    let status = command(UNSHARE)
+    let mut inside = command(UNSHARE)
         .arg(std::env::current_exe().unwrap())
         .args(["--exact", &name, "--include-ignored", "--nocapture"])
         .env(INSIDE, &dir)
-        .status();
+        .spawn()
+        .unwrap();
+    let began = Instant::now();
+    while inside.try_wait().unwrap().is_none() {
+        if began.elapsed() > DEADLINE {
+            inside.kill().unwrap();
+            panic!("it hangs; logs and disks are in {}", dir.display());
+        }
+        sleep_ms(50);
+    }
     assert!(
-        status.unwrap().success(),
+        inside.wait().unwrap().success(),
         "logs and disks are in {}",
         dir.display()
     );

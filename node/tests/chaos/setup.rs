@@ -13,11 +13,17 @@ pub(crate) type Client = narad_wire::client::Client<Tokio>;
 /// What a cluster has beside the usual.
 #[derive(Debug, Default)]
 pub(crate) struct Options {
+    /// Fewer topics, calls and seconds of waiting: enough for a case that aims at a few steps.
+    pub(crate) is_light: bool,
     pub(crate) child: bool,
     /// A topic with a retention by age.
     pub(crate) retention: bool,
     /// TLS and logins are required, and users change.
     pub(crate) users: bool,
+    /// A topic that deletes what is acked, and is purged and paused.
+    pub(crate) upkeep: bool,
+    /// A queue that is used through SQS. Its calls are not signed, so it excludes `users`.
+    pub(crate) sqs: bool,
     /// What the first node runs until its upgrade.
     pub(crate) old_program: Option<String>,
 }
@@ -35,16 +41,28 @@ pub(crate) struct Topic {
 
 /// The ordered topic. A cluster with an old member cannot create it.
 pub(crate) const ORDERED: &str = "steps";
+pub(crate) const PURGED: &str = "jobs";
+pub(crate) const SQS_QUEUE: &str = "letters";
 
 impl Options {
+    pub(crate) fn light() -> Self {
+        Self {
+            is_light: true,
+            ..Self::default()
+        }
+    }
+
     /// They live through a round. A child also gets records of its own.
     pub(crate) fn topics(&self) -> impl Iterator<Item = Topic> {
+        let (is_full, has_usual) = (!self.is_light, !(self.is_light && self.upkeep));
         [
-            (true, "orders", 5, None, 0),
-            (true, "mail", 2, None, 0),
-            (self.old_program.is_none(), ORDERED, 2, None, 0),
+            (has_usual, "orders", if is_full { 5 } else { 3 }, None, 0),
+            (is_full || self.child, "mail", 2, None, 0),
+            (has_usual && self.old_program.is_none(), ORDERED, 2, None, 0),
             (self.child, "mail-copy", 2, Some("mail"), 0),
             (self.retention, "brief", 2, None, RETENTION_MS),
+            (self.upkeep, PURGED, 2, None, 0),
+            (self.sqs, SQS_QUEUE, 3, None, 0),
         ]
         .into_iter()
         .filter(|(is_wanted, ..)| *is_wanted)
@@ -149,6 +167,19 @@ pub(crate) fn client_with(
         ..ClientOptions::new(addrs.into_iter().collect())
     };
     Client::secure(Tokio, options, credentials)
+}
+
+/// Outlasts most faults, since an order without an answer excuses much.
+pub(crate) const ORDER_DEADLINE: Duration = Duration::from_secs(20);
+
+/// An administrator at the same nodes who waits for so long.
+pub(crate) fn with_deadline(hasty: &Client, deadline: Duration) -> Client {
+    let options = ClientOptions {
+        deadline,
+        attempt: deadline,
+        ..hasty.options().clone()
+    };
+    Client::secure(Tokio, options, access::credentials(access::ADMIN.get()))
 }
 
 /// Connections of clients last as long as one call of this.

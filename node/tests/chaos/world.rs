@@ -2,14 +2,16 @@
 
 use crate::extras::Extras;
 use crate::history::{Counts, Id, Key, Recorder, say};
-use crate::load::{Job, Load, Running};
+use crate::load::{FULL, Job, LIGHT, Load, Running};
 use crate::machine::{Machine, Trouble};
 use crate::network::Network;
 use crate::sandbox::sleep_ms;
-use crate::setup::{self, Client, ORDERED, Options, SEGMENT_BYTES, Topic};
+use crate::setup::{self, Client, ORDERED, Options, PURGED, SEGMENT_BYTES, SQS_QUEUE, Topic};
 use crate::steps::Steps;
 use crate::support::PATIENCE;
-use crate::{access, check, disk, producer};
+use crate::upkeep::Action;
+use crate::{access, check, disk, producer, sqs};
+use narad_core::meta::Setting;
 use narad_wire::client::{Attach, Settings, TopicSettingsView, TopicView};
 use narad_wire::error::WireError;
 use nix::sys::signal::Signal;
@@ -47,7 +49,7 @@ impl Verdict {
 
 impl World {
     pub(crate) fn new(dir: &Path, hosts: usize, seed: u64) -> Self {
-        Self::with(dir, hosts, seed, &Options::default())
+        Self::with(dir, hosts, seed, &Options::light())
     }
 
     /// Ready, with a sealed segment in each partition. Once in a sandbox.
@@ -80,6 +82,7 @@ impl World {
             load: Load {
                 recorder,
                 topics: Vec::new(),
+                pace: if options.is_light { LIGHT } else { FULL },
                 hosts,
             },
             rng: StdRng::seed_from_u64(seed),
@@ -102,6 +105,9 @@ impl World {
                     .get()
                     .children
                     .insert(parent.id, view.id);
+            }
+            if view.name == SQS_QUEUE {
+                world.load.recorder.get().sqs_topic = Some(view.id);
             }
             world.load.topics.push(view);
         }
@@ -132,9 +138,15 @@ impl World {
                 let _ = client
                     .create_child(name, partitions, &settings, &attach)
                     .await;
+            } else if name == SQS_QUEUE {
+                sqs::create(client).await;
+                // A leap of the clocks would outrun the retention that SQS gives a queue.
+                let changed = [Setting::RetentionMs, Setting::VisibilityMs];
+                client.alter_topic(name, &settings, &changed).await?;
             } else {
                 let mut settings = Settings::from(&settings);
                 settings.ordered = name == ORDERED;
+                settings.delete_acked = name == PURGED;
                 let _ = client
                     .create_topic_with(name, partitions, None, &settings)
                     .await;
@@ -164,6 +176,11 @@ impl World {
     ) -> Result<T, String> {
         setup::block_on(async { call(&setup::client((0..self.load.hosts).map(setup::addr))).await })
             .map_err(|error| format!("no answer: {error}"))
+    }
+
+    /// Repeats an order until every node has done its part.
+    pub(crate) fn order(&mut self, action: Action) -> Result<(), String> {
+        self.until(|world| world.ask(async |client| Ok(world.load.order(client, action).await))?)
     }
 
     /// Sends one new plain record through this host.
@@ -258,6 +275,7 @@ impl World {
     /// Lets the cluster come to rest, consumes what is left, and checks everything.
     pub(crate) fn finish(&mut self) -> Verdict {
         say("coming to rest");
+        self.jobs.iter().for_each(Running::stop);
         self.jobs.clear();
         let audited = self.audit();
         self.machines.iter().for_each(Machine::note_unanswered);

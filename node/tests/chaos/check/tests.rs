@@ -7,6 +7,7 @@ use crate::setup::RETENTION_MS;
 use narad_wire::client::{FullRecord, Record, WallMs};
 
 mod once;
+mod queues;
 
 const KEY: Key = (1, 0);
 
@@ -34,6 +35,7 @@ fn kinds(change: impl FnOnce(&mut History)) -> String {
             place,
             call: Span(30, 31),
             confirmed: true,
+            sqs_receive: None,
         });
         history.stored.insert(place, id);
     }
