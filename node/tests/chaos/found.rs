@@ -296,3 +296,65 @@ fn nothing_is_read_for_consumers_that_gave_up_behind_a_slow_read() {
         assert!(leased <= served as u64 + 2, "{leased} for {served}");
     });
 }
+
+/// The tests of moves show the same with a stopped process.
+mod long {
+    use super::*;
+    use crate::load::pause;
+    use crate::producer::produce;
+
+    /// TCP repeats a lost answer after 0.2, 0.6, 1.4 and 3 s. So the answer to a relayed poll can come well after the cut
+    /// has ended, when its leases are over and another call waits at the relay.
+    #[test]
+    fn an_answer_that_a_cut_has_held_back_brings_no_lease_that_is_over() {
+        sandboxed(|dir| {
+            let mut world = without_planner(dir, 2);
+            let (load, topic) = (&world.load, &world.load.topics[0]);
+            let (relay, owner) = (0, 1);
+            let far = topic
+                .partitions
+                .iter()
+                .find(|one| one.owner == world.machines[owner].id());
+            let take_for = async |client: &setup::Client, ms: u64| {
+                let end = now() + ms * 1_000;
+                while now() < end {
+                    load.take(client, topic, 200, 2_000).await;
+                }
+            };
+            for _ in 0..3 {
+                let consumers = load.start(crate::load::Job::Consume, 0);
+                wait_for("all is consumed", || world.rest().ok());
+                drop(consumers);
+                setup::block_on(async {
+                    let [relayed, direct] =
+                        [relay, owner].map(|host| setup::worker([setup::addr(host)]));
+                    futures::join!(take_for(&relayed, 6_000), async {
+                        take_for(&direct, 1_000).await;
+                        pause(50).await;
+                        let began = now();
+                        world.network.set(owner, relay, Link::Cut);
+                        let mut ids = (0..10)
+                            .map(|_| load.recorder.get().new_record(topic.id, 0))
+                            .collect();
+                        produce(
+                            &direct,
+                            &load.recorder,
+                            topic,
+                            far.map(|one| one.index),
+                            &mut ids,
+                        )
+                        .await;
+                        pause(1_700).await;
+                        world.network.heal();
+                        load.recorder.get().breaks.push(Span(began, now()));
+                        load.recorder.get().outages.push(Span(began, now()));
+                        take_for(&direct, 1_000).await;
+                    });
+                    // These calls tell the nodes that the last answers have arrived.
+                    let _ = futures::join!(relayed.info(), direct.info());
+                });
+            }
+            world.finish().assert_clean();
+        });
+    }
+}

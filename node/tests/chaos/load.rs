@@ -200,7 +200,7 @@ impl Load {
     }
 
     /// Leases records; a visibility of 0 is the topic's.
-    async fn take(
+    pub(crate) async fn take(
         &self,
         client: &Client,
         topic: &TopicView,
