@@ -15,19 +15,23 @@ if [[ ! -x "$PLACE/narad" ]]; then
   mkdir -p "$PLACE/source"
   git -C "$ROOT" archive "$1" | tar -x -C "$PLACE/source"
   cd "$PLACE/source"
-  # Its own sources and lock file. With today's profile and build directory, it reuses the dependencies that are built
-  # already. Its own crates are not optimised, which would take longer than the tests that use them.
+  # Its own sources and lock file. A dependency is taken from today's test build if it has the same build directory,
+  # profile and features. Its own crates are not optimised, which would take longer than the tests that use them.
   sed -i '/^\[profile\.dev\]/,$d' Cargo.toml
   sed -n '/^\[profile\.dev\]/,$ { /^narad/!p }' "$ROOT/Cargo.toml" >>Cargo.toml
-  for crate in narad narad-core narad-storage narad-wire narad-schema; do echo "$crate.debug = false"; done >>Cargo.toml
-  # Today's flags for glommio's C code, without which it does not build with glibc 2.43.
+  sed -n 's/^name = "\(narad.*\)"/\1/p' Cargo.lock | xargs printf \
+    '[profile.dev.package.%s]\nopt-level = 0\ndebug = false\ndebug-assertions = false\noverflow-checks = false\n' >>Cargo.toml
+  # With an example among the targets, Cargo adds the features that dev-dependencies ask for, as in a test build.
+  mkdir -p schema/examples && echo $'//! Empty.\nfn main() {}' >schema/examples/empty.rs
+  # Today's flags for glommio's C code, without which it does not build with glibc 2.43. The copy keeps its relative
+  # path and its times, so Cargo takes it for the crate that it has built.
   mkdir -p node/hooks && cp -a "$ROOT/node/hooks/cflags" node/hooks/
   sed -i "/^\[workspace\.dependencies\]/a $(grep ^published-shlex "$ROOT/Cargo.toml")" Cargo.toml
   sed -i 's|^members = \[|&"node/hooks/cflags", |' Cargo.toml
   grep -A1 '^\[patch\.crates-io\]' "$ROOT/Cargo.toml" >>Cargo.toml
   cargo update --quiet --package shlex
   CARGO_INCREMENTAL=0 CARGO_BUILD_BUILD_DIR="$BUILD" \
-    cargo build --quiet --locked --workspace --bin narad --target-dir "$PLACE/target" >&2
+    cargo build --quiet --locked --workspace --bin narad --example empty --target-dir "$PLACE/target" >&2
   cp "$PLACE/target/debug/narad" "$PLACE/narad.new"
   mv "$PLACE/narad.new" "$PLACE/narad"
   rm -rf -- "$PLACE/target"
