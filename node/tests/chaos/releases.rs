@@ -1,4 +1,4 @@
-//! A cluster with a node of an earlier release, and that node's upgrade. `scripts/releases.sh` runs the test.
+//! A cluster with a node of an earlier release, and that node's upgrade. `scripts/releases.sh --all` runs the test.
 
 use crate::cases::survives;
 use crate::extras::Extras;
@@ -11,7 +11,7 @@ use rand::prelude::*;
 use std::process::Command;
 
 /// It knows neither extras nor handovers.
-const PREVIOUS: &str = "e1ba752";
+const V0_3: &str = "e1ba752";
 pub(crate) const OLD_PROGRAM: &str = "NARAD_CHAOS_OLD_PROGRAM";
 
 impl World {
@@ -87,7 +87,7 @@ impl World {
 fn extras_wait_for_the_upgrade_of_the_last_old_node_as_root() {
     let old_program = std::env::var(OLD_PROGRAM).unwrap_or_else(|_| {
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/release.sh");
-        let built = Command::new(script).arg(PREVIOUS).output().unwrap();
+        let built = Command::new(script).arg(V0_3).output().unwrap();
         assert!(built.status.success(), "{built:?}");
         String::from_utf8(built.stdout).unwrap().trim().to_owned()
     });

@@ -1,4 +1,7 @@
-//! Earlier releases, built from history, beside this one. `scripts/outside.sh` runs these tests.
+//! Earlier releases, built from history, beside this one. `scripts/releases.sh` runs the tests of [`last`], and with
+//! `--all` those of this file too.
+
+mod last;
 
 use crate::support::{Cluster, wait_for};
 use crate::{
@@ -8,25 +11,33 @@ use crate::{
 use std::collections::BTreeSet;
 use std::process::Command;
 
-pub(crate) const FIRST: &str = "93ab33d";
-pub(crate) const PREVIOUS: &str = "e1ba752";
+const FIRST: &str = "93ab33d";
+pub(crate) const V0_3: &str = "e1ba752";
+pub(crate) const V0_9: &str = "2d3ea5f";
+/// `scripts/releases.sh` names it too.
+const LAST: &str = V0_9;
+
+/// Runs a command that must succeed; what it printed.
+pub(crate) fn printed(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {}", text(&output));
+    String::from_utf8(output.stdout).unwrap()
+}
 
 /// The path of a release's program.
 pub(crate) fn program(commit: &str) -> String {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/release.sh");
-    let built = Command::new(script).arg(commit).output().unwrap();
-    assert!(built.status.success(), "{}", text(&built));
-    String::from_utf8(built.stdout).unwrap().trim().to_owned()
+    printed(Command::new(script).arg(commit)).trim().to_owned()
 }
 
 #[test]
 fn nodes_of_the_first_release_are_upgraded_one_by_one_under_load() {
-    upgrade_under_load(FIRST, "stored_times");
+    upgrade_under_load(FIRST, Some("stored_times"));
 }
 
 #[test]
-fn nodes_of_the_previous_release_are_upgraded_one_by_one_under_load() {
-    upgrade_under_load(PREVIOUS, "alter_without_dead_letter");
+fn nodes_of_release_0_3_are_upgraded_one_by_one_under_load() {
+    upgrade_under_load(V0_3, Some("alter_without_dead_letter"));
 }
 
 #[test]
@@ -35,12 +46,12 @@ fn the_first_release_rejects_a_new_cluster() {
 }
 
 #[test]
-fn the_previous_release_rejects_a_new_cluster() {
-    crate::drills::rejects_a_new_cluster(PREVIOUS);
+fn release_0_3_rejects_a_new_cluster() {
+    crate::drills::rejects_a_new_cluster(V0_3);
 }
 
 /// Partitions move both ways meanwhile, and old and new commands consume. The old nodes hold `feature` back.
-fn upgrade_under_load(commit: &str, feature: &str) {
+fn upgrade_under_load(commit: &str, feature: Option<&str>) {
     let old = program(commit);
     let mut cluster = Cluster::founders(&format!("upgrade-{commit}"), 3, &[]);
     for node in &mut cluster.nodes {
@@ -58,10 +69,11 @@ fn upgrade_under_load(commit: &str, feature: &str) {
             ("n2", ["n3", "n2"]),
             ("n3", ["n3", "n1"]),
         ] {
-            says(
-                &ok(&servers, &["cluster", "members"]),
-                &[&format!("{id} holds back"), feature],
-            );
+            let members = ok(&servers, &["cluster", "members"]);
+            match feature {
+                Some(feature) => says(&members, &[&format!("{id} holds back"), feature]),
+                None => assert!(!members.contains("holds back"), "{members}"),
+            }
             cluster.node(id).program = env!("CARGO_BIN_EXE_narad").to_owned();
             restart(cluster.node(id));
             // Led by an old node first, then by new ones.
@@ -72,23 +84,9 @@ fn upgrade_under_load(commit: &str, feature: &str) {
                 .zip([old.as_str(), env!("CARGO_BIN_EXE_narad")])
             {
                 move_to(&servers, to);
-                let got = Command::new(client)
-                    .args([
-                        "consume",
-                        "t",
-                        "--follow",
-                        "--count=500",
-                        "--server",
-                        &servers,
-                    ])
-                    .output()
-                    .unwrap();
-                assert!(got.status.success(), "{}", text(&got));
-                consumed.extend(
-                    String::from_utf8_lossy(&got.stdout)
-                        .lines()
-                        .map(String::from),
-                );
+                let consume = ["consume", "t", "--follow", "--count=500", "--server"];
+                let got = printed(Command::new(client).args(consume).arg(&servers));
+                consumed.extend(got.lines().map(String::from));
             }
             cluster.wait_ready();
         }
@@ -145,11 +143,11 @@ fn a_new_kind_of_entry_waits_for_the_last_old_member_as_root() {
     }
 }
 
-/// Starts a node of the previous release, and checks that it cannot join.
+/// Starts a node of release 0.3.1, and checks that it cannot join.
 fn assert_kept_out(cluster: &mut Cluster, id: &str, server: &str) {
     let late = cluster.add(id, &["--join", server]);
     let node = &mut cluster.nodes[late];
-    node.program = program(PREVIOUS);
+    node.program = program(V0_3);
     node.start();
     wait_for("it is refused", || {
         node.log().contains("upgrade the node").then_some(())
@@ -159,7 +157,7 @@ fn assert_kept_out(cluster: &mut Cluster, id: &str, server: &str) {
 
 #[test]
 fn headers_wait_for_the_last_old_member_and_keep_old_nodes_out_afterwards() {
-    let old = program(PREVIOUS);
+    let old = program(V0_3);
     let mut cluster = Cluster::founders("extras-held-back", 3, &[]);
     let new = std::mem::replace(&mut cluster.node("n3").program, old.clone());
     let server = with_topic(&mut cluster);

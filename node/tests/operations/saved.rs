@@ -1,33 +1,135 @@
-//! A data directory and a backup that release e1ba752 wrote, opened by this one.
+//! Data directories and backups that earlier releases wrote, opened by this one.
 //!
-//! `NARAD_WRITE_FIXTURES=1` writes the archive with that release if it is missing.
+//! With `NARAD_WRITE_FIXTURES=1`, a test whose archive is missing builds its release and has that write it.
 
-use crate::support::{Cluster, wait_for};
+pub(crate) mod jobs;
+pub(crate) mod users;
+
+use crate::releases::{V0_3, V0_9, printed};
+use crate::support::{Cluster, Node, wait_for};
 use crate::{json, numbered, ok, produce, wait_consumed};
+use jobs::Jobs;
+use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::process::Command;
+use users::Users;
 
-const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/e1ba752.tar.gz");
+const NOTES: &str = "notes.json";
+const HOUR_MS: i64 = 3_600_000;
 
-fn tar(action: &str, dir: &Path, names: &[&str]) {
+/// What an archive holds beside the directory and the backup.
+#[derive(Serialize, Deserialize)]
+struct Notes {
+    jobs: Jobs,
+    users: Users,
+    written_ms: i64,
+}
+
+fn now_ms() -> i64 {
+    std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as i64
+}
+
+fn archive(commit: &str) -> String {
+    format!("tests/fixtures/{commit}.tar.gz")
+}
+
+fn tar(action: &str, commit: &str, dir: &Path, names: &[&str]) {
     let mut tar = Command::new("tar");
-    tar.args([
-        action,
-        ARCHIVE,
-        "--sparse",
-        "--numeric-owner",
-        "--no-same-owner",
-        "-C",
-    ]);
+    tar.args([action, &archive(commit)]);
+    tar.args(["--sparse", "--numeric-owner", "--no-same-owner", "-C"]);
     assert!(tar.arg(dir).args(names).status().unwrap().success());
 }
 
-fn write() {
-    let mut cluster = Cluster::founders("saved-writing", 1, &[]);
-    cluster.nodes[0].program = crate::releases::program(crate::releases::PREVIOUS);
-    cluster.start_all();
-    cluster.wait_ready();
-    let server = cluster.nodes[0].addr();
+/// A command of the node's own release against it.
+fn own_command(node: &Node, line: &str) -> Command {
+    let mut command = Command::new(&node.program);
+    command
+        .args(line.split(' '))
+        .env("NARAD_SERVER", node.addr());
+    command
+}
+
+fn write_if_asked(commit: &str, fill: fn(&mut Node)) {
+    if std::env::var_os("NARAD_WRITE_FIXTURES").is_none() || Path::new(&archive(commit)).exists() {
+        return;
+    }
+    let mut cluster = Cluster::founders(&format!("saving-{commit}"), 1, &[]);
+    let node = &mut cluster.nodes[0];
+    node.program = crate::releases::program(commit);
+    node.start();
+    node.wait_ready();
+    fill(node);
+    printed(own_command(node, "backup").arg(cluster.dir.join("backup")));
+    assert!(node.stop().success());
+    tar("-czf", commit, &cluster.dir, &["--exclude=./n1.log", "."]);
+}
+
+/// One node with a release's data, verified and not started yet.
+fn unpack(commit: &str, from_backup: bool) -> Cluster {
+    let mut cluster = Cluster::founders(&format!("saved-{commit}"), 1, &[]);
+    tar("-xzf", commit, &cluster.dir, &[]);
+    let node = &mut cluster.nodes[0];
+    let dir = node.dir.to_str().unwrap().to_owned();
+    if from_backup {
+        std::fs::remove_dir_all(&dir).unwrap();
+        let backup = cluster.dir.join("backup/n1");
+        let backup = backup.to_str().unwrap();
+        ok("", &["restore", backup, "--data-dir", &dir, "--first"]);
+    } else {
+        // As after an upgrade in place.
+        node.set("--restored", "false");
+    }
+    ok("", &["verify", &dir]);
+    cluster
+}
+
+/// Runs the node with its clock at this time, so that the archive's leases, delays and dedup ids never grow old.
+fn run_at(node: &mut Node, time_ms: i64, check: impl FnOnce(&Node)) {
+    let clock = node.dir.with_extension("clock");
+    std::fs::write(&clock, (time_ms - now_ms()).to_string()).unwrap();
+    node.next_env = vec![("NARAD_CLOCK_FILE".into(), clock.display().to_string())];
+    // With its note of the clock, the node would doubt this time or not, depending on when the machine booted.
+    let _ = std::fs::remove_file(node.dir.join("clock.json"));
+    node.start();
+    node.wait_ready();
+    check(node);
+    assert!(node.stop().success());
+}
+
+fn fill_0_9(node: &mut Node) {
+    let users = Users::add(node);
+    jobs::create_topics(node);
+    jobs::gather(node, "n1");
+    let notes = Notes {
+        jobs: Jobs::leave(node),
+        users,
+        written_ms: now_ms(),
+    };
+    let notes = serde_json::to_vec(&notes).unwrap();
+    std::fs::write(node.dir.with_file_name(NOTES), notes).unwrap();
+}
+
+#[test]
+fn jobs_and_users_go_on_from_the_directory_and_the_backup_of_release_0_9() {
+    write_if_asked(V0_9, fill_0_9);
+    for from_backup in [false, true] {
+        let mut cluster = unpack(V0_9, from_backup);
+        let notes = std::fs::read(cluster.dir.join(NOTES)).unwrap();
+        let notes: Notes = serde_json::from_slice(&notes).unwrap();
+        let node = &mut cluster.nodes[0];
+        run_at(node, notes.written_ms + HOUR_MS, |node| {
+            jobs::gather(node, "n1");
+            notes.jobs.go_on(node);
+        });
+        run_at(node, notes.written_ms + 48 * HOUR_MS, jobs::assert_due);
+        // Certificates are made for today.
+        users::check_logins(node, "required");
+        run_at(node, now_ms(), |node| notes.users.log_in(node));
+    }
+}
+
+fn fill_0_3(node: &mut Node) {
+    let server = node.addr();
     for command in [
         "topic create dead --partitions 1",
         "topic create t --partitions 1 --max-deliveries 5 --dead-letter dead --visibility-ms 7s",
@@ -38,40 +140,14 @@ fn write() {
     }
     produce(&server, "t", &numbered("saved", 50));
     ok(&server, &["consume", "t", "--count=20"]);
-    let backup = cluster.dir.join("backup");
-    ok(&server, &["backup", backup.to_str().unwrap()]);
-    assert!(cluster.nodes[0].stop().success());
-    tar("-czf", &cluster.dir, &["n1", "backup"]);
 }
 
 #[test]
-fn the_directory_and_the_backup_of_the_previous_release_open_whole() {
-    if std::env::var_os("NARAD_WRITE_FIXTURES").is_some() && !Path::new(ARCHIVE).exists() {
-        write();
-    }
+fn the_directory_and_the_backup_of_release_0_3_open_whole() {
+    write_if_asked(V0_3, fill_0_3);
     for from_backup in [false, true] {
-        let mut cluster = Cluster::founders("saved", 1, &[]);
+        let mut cluster = unpack(V0_3, from_backup);
         let node = &mut cluster.nodes[0];
-        let dir = node.dir.to_str().unwrap().to_owned();
-        if from_backup {
-            tar("-xzf", &cluster.dir, &["backup"]);
-            let backup = cluster.dir.join("backup/n1");
-            ok(
-                "",
-                &[
-                    "restore",
-                    backup.to_str().unwrap(),
-                    "--data-dir",
-                    &dir,
-                    "--first",
-                ],
-            );
-        } else {
-            tar("-xzf", &cluster.dir, &["n1"]);
-            // As after an upgrade in place.
-            node.set("--restored", "false");
-        }
-        ok("", &["verify", &dir]);
         node.start();
         node.wait_ready();
         let server = node.addr();

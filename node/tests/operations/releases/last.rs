@@ -1,0 +1,45 @@
+//! The last release beside this one. CI builds no other.
+
+use super::{LAST, program, upgrade_under_load};
+use crate::saved::jobs::{self, Jobs};
+use crate::support::Cluster;
+use std::path::Path;
+
+#[test]
+fn its_nodes_are_upgraded_one_by_one_under_load() {
+    upgrade_under_load(LAST, None);
+}
+
+#[test]
+fn running_jobs_move_from_an_old_node_to_a_new_one() {
+    move_jobs("n1");
+}
+
+#[test]
+fn running_jobs_move_from_a_new_node_to_an_old_one() {
+    move_jobs("n2");
+}
+
+/// The clients stay at the source, so that after the move each call passes from one release to the other.
+fn move_jobs(old: &str) {
+    let mut cluster = Cluster::founders(&format!("mixed-jobs-{old}"), 2, &[]);
+    cluster.node(old).program = program(LAST);
+    cluster.start_all();
+    cluster.wait_ready();
+    let source = &cluster.nodes[0];
+    crate::ok(&source.addr(), &["cluster", "pause"]);
+    jobs::create_topics(source);
+    jobs::gather(source, "n1");
+    let left = Jobs::leave(source);
+    jobs::gather(source, "n2");
+    left.go_on(source);
+}
+
+/// So a removal cannot be hidden by taking it off the list.
+#[test]
+fn its_surface_is_listed() {
+    let program = program(LAST);
+    let source = Path::new(&program).with_file_name("source");
+    let surface = crate::surface::of("surface-last", &program, &source);
+    crate::surface::assert_listed(&surface.without_wording());
+}
