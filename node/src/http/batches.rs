@@ -3,47 +3,12 @@
 use super::bodies::{Batch, Lines};
 use super::call::Call;
 use super::line::{Decoded, NewRecord};
+use super::outcomes::{Outcome, Outcomes, answer};
 use super::records::{self, Destination, LeaseParams, Message};
-use super::reply::{Answer, Problem};
+use super::reply::Answer;
 use crate::shard::produce::Placed;
-use futures::future::Either;
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
-
-/// What became of the line at the same place.
-#[derive(Serialize, JsonSchema)]
-#[serde(untagged)]
-pub(super) enum Outcome {
-    Stored {
-        partition: u32,
-        offset: u64,
-        /// True for a repeat of the record there, which was not stored again.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        duplicate: Option<bool>,
-    },
-    /// A settled lease, or a durable record on its way to the partition's owner.
-    Done {
-        ok: bool,
-    },
-    Refused {
-        error: Problem,
-    },
-}
-
-/// 207 if some lines were refused. If all were, the first refusal is the answer.
-pub(super) type Outcomes = Either<Lines<Outcome>, Lines<Outcome, 207>>;
-
-pub(super) fn answer(outcomes: Vec<Outcome>) -> Answer<Outcomes> {
-    let refused = outcomes
-        .iter()
-        .filter(|one| matches!(one, Outcome::Refused { .. }))
-        .count();
-    match outcomes.first() {
-        Some(Outcome::Refused { error }) if refused == outcomes.len() => Err(error.clone()),
-        _ if refused > 0 => Ok(Either::Right(Lines::write(outcomes))),
-        _ => Ok(Either::Left(Lines::write(outcomes))),
-    }
-}
+use serde::Deserialize;
 
 pub(super) async fn produce(
     call: &Call<'_>,

@@ -3,7 +3,7 @@
 use super::fields::{self, Reader};
 use super::limits;
 use super::line::PRINTED;
-use super::options::Names;
+use super::options::{Elsewhere, Names};
 use super::reply::{Answer, JSON, Problem, Reply, empty, json, reply};
 use hyper::body::Bytes;
 use narad_wire::limits::BATCH_MAX_RECORDS;
@@ -19,8 +19,8 @@ pub(super) trait Input: Sized {
     /// `None` if the route takes no body.
     const MAX_BYTES: Option<usize>;
     /// The fields of its JSON.
-    fn names() -> Names {
-        Names::of(&Value::Null, &[])
+    fn names(elsewhere: Elsewhere) -> Names {
+        Names::of(&Value::Null, &[], elsewhere)
     }
     fn read(body: Bytes, names: &'static Names) -> Answer<Self>;
     /// OpenAPI's `content`.
@@ -70,8 +70,8 @@ pub(super) struct Json<T, const STATUS: u16 = 200>(pub(super) T);
 impl<T: DeserializeOwned + JsonSchema> Input for Json<T> {
     const MAX_BYTES: Option<usize> = Some(limits::JSON_MAX_BYTES);
 
-    fn names() -> Names {
-        Names::of(schemars::schema_for!(T).as_value(), &[])
+    fn names(elsewhere: Elsewhere) -> Names {
+        Names::of(schemars::schema_for!(T).as_value(), &[], elsewhere)
     }
 
     fn read(body: Bytes, names: &'static Names) -> Answer<Self> {
@@ -139,8 +139,8 @@ impl<T> Batch<T> {
 impl<T: JsonSchema> Input for Batch<T> {
     const MAX_BYTES: Option<usize> = Some(limits::LINES_MAX_BYTES);
 
-    fn names() -> Names {
-        Names::of(schemars::schema_for!(T).as_value(), PRINTED)
+    fn names(elsewhere: Elsewhere) -> Names {
+        Names::of(schemars::schema_for!(T).as_value(), PRINTED, elsewhere)
     }
 
     fn read(body: Bytes, names: &'static Names) -> Answer<Self> {

@@ -1,44 +1,38 @@
 //! One HTTP connection: its deadlines and its login.
 
-use super::io::Io;
-use super::{limits, routes};
-use crate::accept;
+use super::limits;
 use crate::api::Api;
+use crate::api::keys::KeyHolder;
 use crate::api::records::Consume;
 use crate::caller::Caller;
 use crate::config::AccessMode;
 use crate::consumers::Router;
 use crate::context::NodeContext;
 use crate::faults;
-use crate::memory::{Memory, Seat};
+use crate::memory::Seat;
 use crate::messages::Delivered;
 use crate::metrics::Call;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures::channel::oneshot;
 use futures::future::{Either, Shared, select};
-use futures::stream::{FuturesUnordered, StreamExt};
-use glommio::net::{TcpListener, TcpStream};
 use glommio::timer::sleep;
-use hyper::body::{Body, Bytes, Frame, SizeHint};
 use hyper::header::HeaderValue;
-use hyper::server::conn::http1;
+use narad_core::access::Access;
 use narad_core::ids::TopicId;
+use narad_sqs::signature::DayKey;
 use narad_wire::error::WireFault;
-use narad_wire::rpc::{Line, Watched};
-use narad_wire::runtime::Socket;
-use narad_wire::tls::Stream;
+use narad_wire::rpc::Line;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::cell::{Cell, OnceCell, RefCell};
-use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
-use std::pin::{Pin, pin};
+use std::os::fd::{BorrowedFd, RawFd};
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use subtle::ConstantTimeEq;
 
 /// Resolves when the shard has opened its WALs.
-type Opening = Shared<oneshot::Receiver<Router>>;
+pub(super) type Opening = Shared<oneshot::Receiver<Router>>;
 
 pub(super) struct Connection {
     pub(super) ctx: Arc<NodeContext>,
@@ -52,76 +46,18 @@ pub(super) struct Connection {
     /// The latest login, so that a password is hashed once a connection.
     session: RefCell<Option<(HeaderValue, Rc<Api>)>>,
     /// The access key of the latest call to SQS.
-    pub(super) signer: Cell<Option<super::sqs::Signer>>,
+    pub(super) signer: Cell<Option<Signer>>,
     /// When the client has taken too long. `None` while it waits for us.
     deadline: Cell<Option<Instant>>,
 }
 
-/// An answer's body. The HTTP library copies each piece into a buffer that the connection keeps.
-struct Pieces(Bytes);
-
-impl Body for Pieces {
-    type Data = Bytes;
-    type Error = std::convert::Infallible;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let len = self.0.len().min(limits::BUFFER_MAX_BYTES);
-        Poll::Ready((len > 0).then(|| Ok(Frame::data(self.0.split_to(len)))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.0.len() as u64)
-    }
-}
-
-/// Accepts connections until the future is dropped.
-pub(crate) async fn listen(ctx: Arc<NodeContext>, opening: Opening, listener: TcpListener) {
-    accept::each(listener, |stream| {
-        let (ctx, opening) = (ctx.clone(), opening.clone());
-        async move {
-            let seat = Memory::here(&ctx).seat();
-            if let Ok(from) = stream.peer_addr() {
-                accept::seated(
-                    &ctx,
-                    &seat,
-                    from,
-                    serve(ctx.clone(), opening, stream, seat.clone()),
-                )
-                .await;
-            }
-        }
-    })
-    .await;
-}
-
-async fn serve(ctx: Arc<NodeContext>, opening: Opening, stream: TcpStream, seat: Rc<Seat>) {
-    let socket = stream.as_raw_fd();
-    let Some((stream, caller)) = accept::greet(&ctx, "http", stream).await else {
-        return;
-    };
-    accept::admit_known(&ctx, &seat, &caller);
-    let connection = Connection {
-        ctx,
-        caller,
-        line: seat.line.clone(),
-        seat,
-        socket,
-        opening,
-        anonymous: OnceCell::new(),
-        session: RefCell::default(),
-        signer: Cell::default(),
-        deadline: Cell::new(Some(Instant::now() + limits::FIRST_REQUEST)),
-    };
-    // The set polls its future only when that is woken. Each poll of a timer would enter it anew.
-    let mut overdue = FuturesUnordered::from_iter([connection.overdue()]);
-    select(pin!(connection.serve(stream)), overdue.next()).await;
+/// What a connection knows of the key that it was last called with.
+pub(super) struct Signer {
+    pub(super) key_id: String,
+    /// The users among whom it was looked up.
+    pub(super) access: Arc<Access>,
+    /// `None` if no user has it.
+    pub(super) holder: Option<(KeyHolder, DayKey)>,
 }
 
 /// The user and secret of an `Authorization` header.
@@ -139,6 +75,28 @@ fn credentials(header: &HeaderValue) -> Option<(String, String)> {
 }
 
 impl Connection {
+    /// The `socket` must stay open while requests are answered.
+    pub(super) fn new(
+        ctx: Arc<NodeContext>,
+        caller: Caller,
+        seat: Rc<Seat>,
+        socket: RawFd,
+        opening: Opening,
+    ) -> Self {
+        Self {
+            ctx,
+            caller,
+            line: seat.line.clone(),
+            seat,
+            socket,
+            opening,
+            anonymous: OnceCell::new(),
+            session: RefCell::default(),
+            signer: Cell::default(),
+            deadline: Cell::new(Some(Instant::now() + limits::FIRST_REQUEST)),
+        }
+    }
+
     /// The capability of a request with this `Authorization` header.
     pub(super) async fn api(
         &self,
@@ -183,7 +141,7 @@ impl Connection {
 
     /// Whether the client has closed its side, as one does that gives up a long poll.
     pub(super) fn has_hung_up(&self) -> bool {
-        // SAFETY: requests are answered inside `serve`, which owns the socket.
+        // SAFETY: requests are answered inside the server's `serve`, which owns the socket.
         let socket = unsafe { BorrowedFd::borrow_raw(self.socket) };
         let closed = PollFlags::from_bits_retain(nix::libc::POLLRDHUP);
         poll(&mut [PollFd::new(socket, closed)], PollTimeout::ZERO) == Ok(1)
@@ -225,7 +183,7 @@ impl Connection {
         self.deadline.set(time.map(|time| Instant::now() + time));
     }
 
-    async fn overdue(&self) {
+    pub(super) async fn overdue(&self) {
         loop {
             let left = self.deadline.get().map_or(Duration::MAX, |at| {
                 at.saturating_duration_since(Instant::now())
@@ -236,24 +194,5 @@ impl Connection {
             // The deadline may move closer meanwhile.
             sleep(left.min(limits::FIRST_REQUEST)).await;
         }
-    }
-
-    async fn serve(&self, mut stream: Stream<Socket>) {
-        let service = hyper::service::service_fn(|request| async move {
-            let reply = routes::answer(self, request).await;
-            self.allow(Some(limits::IDLE));
-            self.line.owe(reply.body().len() as u64);
-            Ok::<_, std::convert::Infallible>(reply.map(Pieces))
-        });
-        let served = http1::Builder::new()
-            .half_close(true)
-            .title_case_headers(true)
-            .header_read_timeout(None)
-            .max_buf_size(limits::BUFFER_MAX_BYTES)
-            .serve_connection(Io(Watched::new(&mut stream, self.line.clone())), service);
-        if let Err(error) = served.await {
-            tracing::debug!(%error, "an HTTP connection ended");
-        }
-        accept::close(stream).await;
     }
 }

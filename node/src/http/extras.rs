@@ -1,7 +1,6 @@
 //! Headers and due times in JSON and in queries. The command line reads and prints the same JSON.
 
-use super::line::agreed;
-use super::options::{Misread, quoted};
+use super::misread::{Misread, agreed, quoted};
 use super::payload::{Encoding, decode};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use narad_core::ids::WallMs;

@@ -1,7 +1,8 @@
 //! Reads JSON objects in one pass, and holds each field's name against the [`Names`] of their place.
 
 use super::limits::UNKNOWN_NAMES_MAX;
-use super::options::{Misread, Names, asks_nothing};
+use super::misread::Misread;
+use super::options::{Names, asks_nothing};
 use narad_wire::text::NotUtf8;
 use serde::de::value::{MapAccessDeserializer, StrDeserializer};
 use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};

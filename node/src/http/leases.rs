@@ -1,10 +1,10 @@
 //! Acks, nacks and extensions, of one lease or of many.
 
-use super::batches::{Outcome, Outcomes, answer};
 use super::bodies::{Batch, Empty};
 use super::call::Call;
-use super::options::quoted;
-use super::records::lease_millis;
+use super::misread::quoted;
+use super::outcomes::{Outcome, Outcomes, answer};
+use super::query::lease_millis;
 use super::reply::{Answer, Problem};
 use crate::consumers::owners::Settled;
 use crate::messages::{self, LeaseRef, Settle};

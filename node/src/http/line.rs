@@ -2,7 +2,7 @@
 //! command line's.
 
 use super::extras::{GivenHeaders, timing};
-use super::options::{Misread, Names};
+use super::misread::{Misread, agreed};
 use super::payload::{Encoding, decode};
 use crate::typed::number::whole;
 use narad_core::ids::WallMs;
@@ -11,7 +11,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 use std::borrow::Cow;
-use std::sync::LazyLock;
 
 /// The fields of records that either interface prints. Such lines can be sent back as they are.
 pub(super) const PRINTED: &[&str] = &[
@@ -35,10 +34,6 @@ pub(super) const PRINTED: &[&str] = &[
     "deliveries",
     "alone",
 ];
-
-/// The names of a line outside a request.
-pub(crate) static NAMES: LazyLock<Names> =
-    LazyLock::new(|| Names::of(schemars::schema_for!(NewRecord<'_>).as_value(), PRINTED));
 
 /// It needs `payload`, `value` or `value_hex`. Records that were read can be sent again as they are.
 #[derive(Deserialize, JsonSchema)]
@@ -116,25 +111,6 @@ impl Decoded<'_> {
             value: &self.value,
             extras: self.extras.as_ref(),
         }
-    }
-}
-
-/// The one value of fields that mean the same.
-pub(super) fn agreed<T: PartialEq, const N: usize>(
-    fields: [(&str, Option<T>); N],
-) -> Result<Option<T>, Misread> {
-    let mut given = fields
-        .into_iter()
-        .filter_map(|(name, value)| Some((name, value?)));
-    let Some((name, value)) = given.next() else {
-        return Ok(None);
-    };
-    match given.find(|(_, other)| *other != value) {
-        Some((other, _)) => Err(Misread::new(
-            format!("{name} and {other} mean the same, and differ"),
-            "send only one of them",
-        )),
-        None => Ok(Some(value)),
     }
 }
 

@@ -1,13 +1,20 @@
 //! The OpenAPI 3.1 document, made from the route table and the types of the handlers.
 
-use super::bodies::{Input, Json, NoQuery, Output, content};
+use super::bodies::{Input, Output, content};
 use super::call::Call;
 use super::reply::{Answer, Failure, JSON};
-use super::routes::ROUTES;
 use narad_core::access::{Need, Operation};
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Value, json};
+
+/// What the document says of a route.
+pub(super) struct Entry {
+    pub(super) method: &'static str,
+    pub(super) path: &'static str,
+    pub(super) summary: &'static str,
+    pub(super) describe: fn(&mut SchemaGenerator) -> Value,
+}
 
 pub(super) fn operation<Q: JsonSchema, B: Input, R: Output>(
     schemas: &mut SchemaGenerator,
@@ -51,12 +58,12 @@ fn assemble(query: Value, body: Option<Value>, responses: Vec<(u16, Value)>) -> 
     operation
 }
 
-fn build() -> Value {
+pub(super) fn build(routes: impl Iterator<Item = Entry>) -> Value {
     let mut schemas = SchemaSettings::draft2020_12()
         .with(|settings| settings.definitions_path = "/components/schemas".into())
         .into_generator();
     let mut paths = json!({});
-    for route in ROUTES {
+    for route in routes {
         let mut operation = (route.describe)(&mut schemas);
         let method = route.method.to_lowercase();
         let words: Vec<_> = route
@@ -100,9 +107,4 @@ fn build() -> Value {
             },
         },
     })
-}
-
-pub(super) async fn document(_: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<&'static Value>> {
-    static DOCUMENT: std::sync::OnceLock<Value> = std::sync::OnceLock::new();
-    Ok(Json(DOCUMENT.get_or_init(build)))
 }

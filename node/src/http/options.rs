@@ -3,10 +3,9 @@
 //! A name that its place takes is read. One that is known elsewhere, or a near miss of a known one, is refused, since its
 //! sender expects an effect. Any other is ignored. The names of routes come from the types of their handlers.
 
-use super::routes::ROUTES;
+use super::misread::{Misread, quoted};
 use super::scalar::Scalar;
 use crate::typed::spelling::{Difference, Spelling};
-use std::sync::LazyLock;
 
 /// Options that no route takes, or that need more advice than the routes which do.
 const ADVICE: &[(&[&str], &str)] = &[
@@ -228,35 +227,6 @@ const FAILURES: &[&str] = &[
     "abandon", "err", "extend", "fail", "nack", "nak", "reject", "release", "requeue", "retry",
 ];
 
-/// Characters of a user's text that a message quotes.
-const QUOTED_CHARS: usize = 64;
-
-/// What was not understood, and what to do next.
-#[derive(Clone)]
-pub(crate) struct Misread {
-    pub(crate) message: String,
-    pub(crate) hint: String,
-}
-
-impl Misread {
-    pub(crate) fn new(message: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self {
-            message: message.into(),
-            hint: hint.into(),
-        }
-    }
-
-    /// Says where it is.
-    pub(super) fn at(mut self, place: impl std::fmt::Display) -> Self {
-        self.message = format!("{place}: {}", self.message);
-        self
-    }
-}
-
-pub(super) fn quoted(text: &str) -> String {
-    format!("{:?}", text.chars().take(QUOTED_CHARS).collect::<String>())
-}
-
 /// Whether ignoring an option does what its value asks for. Typed clients send such values for what is not set.
 pub(super) fn asks_nothing(name: &str, value: &str) -> bool {
     match name {
@@ -284,7 +254,7 @@ pub(super) fn is_verdict(name: &str) -> bool {
 }
 
 /// An option that a name can be taken for.
-struct Known {
+pub(super) struct Known {
     name: String,
     spelling: Spelling,
     /// Whether a slip in typing it is recognised.
@@ -303,20 +273,19 @@ impl Known {
     }
 }
 
-/// Every option of the product.
-static ELSEWHERE: LazyLock<Vec<Known>> = LazyLock::new(|| {
+/// Every option of the product. It is a function, because that list is made from the names of all routes.
+pub(super) type Elsewhere = fn() -> &'static [Known];
+
+/// Every option of the product, given the method, the path and the names of each place of a route.
+pub(super) fn all<'a>(places: impl Iterator<Item = (&'a str, &'a str, &'a Names)>) -> Vec<Known> {
     let advised = ADVICE
         .iter()
         .flat_map(|(names, hint)| names.iter().map(|name| Known::new(name, *hint)));
     let mut all: Vec<Known> = advised.collect();
-    for route in ROUTES {
-        let takes = (route.takes)();
-        for name in takes.query.own.iter().chain(&takes.body.own) {
+    for (method, path, names) in places {
+        for name in &names.own {
             if !COMMON.contains(&name.as_str()) && all.iter().all(|known| known.name != *name) {
-                let hint = format!(
-                    "leave it out; it is for routes such as {} {}",
-                    route.method, route.path
-                );
+                let hint = format!("leave it out; it is for routes such as {method} {path}");
                 all.push(Known::new(name, hint));
             }
         }
@@ -325,7 +294,7 @@ static ELSEWHERE: LazyLock<Vec<Known>> = LazyLock::new(|| {
         known.slips = !NO_SLIPS.contains(&known.name.as_str());
     }
     all
-});
+}
 
 /// The names of one place: a route's query, its body, or a line.
 pub(crate) struct Names {
@@ -336,13 +305,18 @@ pub(crate) struct Names {
     passed: &'static [&'static str],
     /// The own names, their synonyms, other queues' options for this place, and the names of the other part of the request.
     near: Vec<Known>,
+    elsewhere: Elsewhere,
     /// Whether every other name is refused.
     closed: bool,
 }
 
 impl Names {
     /// The properties of an object's JSON Schema.
-    pub(super) fn of(schema: &serde_json::Value, passed: &'static [&'static str]) -> Self {
+    pub(super) fn of(
+        schema: &serde_json::Value,
+        passed: &'static [&'static str],
+        elsewhere: Elsewhere,
+    ) -> Self {
         let properties = || schema["properties"].as_object().into_iter().flatten();
         let own: Vec<String> = properties().map(|(name, _)| name.clone()).collect();
         let known = |name: &str| Known::new(name, format!("write {name}"));
@@ -369,6 +343,7 @@ impl Names {
             scalars: properties().filter_map(Scalar::of).collect(),
             passed,
             near,
+            elsewhere,
             closed: schema["additionalProperties"] == false,
         }
     }
@@ -399,7 +374,7 @@ impl Names {
     pub(super) fn refusal(&self, name: &str) -> Option<Misread> {
         let given = Spelling::given(name);
         let common = COMMON.contains(&given.folded());
-        let elsewhere = ELSEWHERE.iter().filter(|_| !common);
+        let elsewhere = (self.elsewhere)().iter().filter(|_| !common);
         let all = self.near.iter().map(|known| (false, known));
         let ranked = all
             .chain(elsewhere.map(|known| (true, known)))

@@ -1,18 +1,20 @@
 //! Reads a route's parameters by their JSON Schema: from the query, and from the body if the route takes no other.
 
 use super::bodies::Input;
-use super::call::Call;
 use super::fields::{self, skip_blanks};
 use super::limits::PARAMETERS_MAX;
 use super::line::PRINTED;
 use super::mend::mended;
-use super::options::{Misread, Names, asks_nothing, is_verdict, quoted};
-use super::reply::Answer;
+use super::misread::{Misread, quoted};
+use super::options::{Elsewhere, Names, asks_nothing, is_verdict};
+use super::reply::{Answer, Problem};
 use super::scalar::text_of;
+use narad_core::defaults::VISIBILITY_MAX_MS;
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use std::borrow::Cow;
+use std::time::Duration;
 
 /// What a route takes.
 pub(super) struct Takes {
@@ -50,6 +52,33 @@ pub(super) fn pairs(text: &str) -> impl Iterator<Item = (Cow<'_, str>, Option<Ve
         })
 }
 
+/// A time as in `500ms` or `1m30s`; absent or empty is 0.
+pub(super) fn millis(name: &str, text: Option<&str>) -> Answer<u32> {
+    let Some(text) = text.filter(|text| !text.is_empty()) else {
+        return Ok(0);
+    };
+    let ms = crate::units::parse_with_unit(text).map_err(|why| {
+        Problem::invalid(
+            format!("{name}: {why}"),
+            "write a time as in 500ms, 10s or 1m30s",
+        )
+    })?;
+    Ok(ms.try_into().unwrap_or(u32::MAX))
+}
+
+/// The length of a lease or of a nack's delay. The API's own refusal would quote the field of the RPC schema.
+pub(super) fn lease_millis(name: &str, text: Option<&str>) -> Answer<u32> {
+    let ms = millis(name, text)?;
+    if u64::from(ms) <= VISIBILITY_MAX_MS {
+        return Ok(ms);
+    }
+    let most = humantime::format_duration(Duration::from_millis(VISIBILITY_MAX_MS));
+    Err(Problem::invalid(
+        format!("{name}={} is too long", quoted(text.unwrap_or_default())),
+        format!("{most} is the most"),
+    ))
+}
+
 impl Parameter {
     fn new((name, schema): (&String, &Value)) -> Self {
         Self {
@@ -77,11 +106,9 @@ impl Parameter {
 }
 
 impl Takes {
-    pub(super) fn of<Q: JsonSchema, B: Input, R>(
-        _handler: impl AsyncFn(&Call<'_>, Q, B) -> Answer<R>,
-    ) -> Self {
+    pub(super) fn of<Q: JsonSchema, B: Input>(elsewhere: Elsewhere) -> Self {
         let schema = schemars::schema_for!(Q).to_value();
-        let (mut query, mut body) = (Names::of(&schema, &[]), B::names());
+        let (mut query, mut body) = (Names::of(&schema, &[], elsewhere), B::names(elsewhere));
         query.beside(&body, "the body");
         body.beside(&query, "the query, where it counts for the whole request");
         let properties = schema["properties"].as_object().into_iter().flatten();

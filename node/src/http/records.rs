@@ -3,8 +3,9 @@
 use super::bodies::{Empty, Json, Output};
 use super::call::Call;
 use super::extras::{self, HeaderValue};
-use super::options::quoted;
+use super::misread::quoted;
 use super::payload::{Encoding, encode};
+use super::query::{lease_millis, millis};
 use super::reply::{Answer, Problem, Reply};
 use crate::api::records::{Consume, Produce};
 use crate::faults;
@@ -13,7 +14,6 @@ use crate::metrics::Call as Counted;
 use crate::shard::produce::Placed;
 use futures::future::Either;
 use hyper::body::Bytes;
-use narad_core::defaults::VISIBILITY_MAX_MS;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_core::record::{Extras, Fields};
 use narad_storage::RecordRef;
@@ -119,33 +119,6 @@ impl Message {
         }
         self
     }
-}
-
-/// A time as in `500ms` or `1m30s`; absent or empty is 0.
-pub(super) fn millis(name: &str, text: Option<&str>) -> Answer<u32> {
-    let Some(text) = text.filter(|text| !text.is_empty()) else {
-        return Ok(0);
-    };
-    let ms = crate::units::parse_with_unit(text).map_err(|why| {
-        Problem::invalid(
-            format!("{name}: {why}"),
-            "write a time as in 500ms, 10s or 1m30s",
-        )
-    })?;
-    Ok(ms.try_into().unwrap_or(u32::MAX))
-}
-
-/// The length of a lease or of a nack's delay. The API's own refusal would quote the field of the RPC schema.
-pub(super) fn lease_millis(name: &str, text: Option<&str>) -> Answer<u32> {
-    let ms = millis(name, text)?;
-    if u64::from(ms) <= VISIBILITY_MAX_MS {
-        return Ok(ms);
-    }
-    let most = humantime::format_duration(Duration::from_millis(VISIBILITY_MAX_MS));
-    Err(Problem::invalid(
-        format!("{name}={} is too long", quoted(text.unwrap_or_default())),
-        format!("{most} is the most"),
-    ))
 }
 
 #[derive(Deserialize, JsonSchema)]

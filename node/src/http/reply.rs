@@ -1,6 +1,6 @@
 //! Answers and errors. Every error is JSON with a stable code, a sentence and what to do next.
 
-use super::options::Misread;
+use super::misread::Misread;
 use hyper::StatusCode;
 use hyper::body::Bytes;
 use hyper::header::{self, HeaderValue};

@@ -1,8 +1,11 @@
 //! Which handler answers which request, and the checks that come before it.
 
+use super::bodies::{Input, Json, NoQuery};
 use super::call::{Call, header, is_cross_origin};
 use super::connection::Connection;
 use super::leases::{self, Ack, Extend, Nack};
+use super::line::{NewRecord, PRINTED};
+use super::options::{self, Known, Names};
 use super::query::Takes;
 use super::reply::{Answer, Problem, Reply};
 use super::{
@@ -15,13 +18,13 @@ use hyper::http::request::Parts;
 use narad_core::access::Operation;
 use std::sync::LazyLock;
 
-pub(super) struct Route {
-    pub(super) method: &'static str,
-    pub(super) path: &'static str,
-    pub(super) summary: &'static str,
+struct Route {
+    method: &'static str,
+    path: &'static str,
+    summary: &'static str,
     operation: Operation,
-    pub(super) describe: fn(&mut schemars::SchemaGenerator) -> serde_json::Value,
-    pub(super) takes: fn() -> &'static Takes,
+    describe: fn(&mut schemars::SchemaGenerator) -> serde_json::Value,
+    takes: fn() -> &'static Takes,
     run: for<'a> fn(&'a Call<'a>, Incoming, &'static Takes) -> LocalBoxFuture<'a, Answer<Reply>>,
 }
 
@@ -34,7 +37,7 @@ macro_rules! routes {
             operation: Operation::of(concat!(stringify!($method), " ", $path)),
             describe: |schemas| openapi::operation(schemas, $handler),
             takes: || {
-                static TAKES: LazyLock<Takes> = LazyLock::new(|| Takes::of($handler));
+                static TAKES: LazyLock<Takes> = LazyLock::new(|| takes($handler));
                 &TAKES
             },
             run: |call, body, takes| Box::pin(call.run(body, takes, $handler)),
@@ -43,7 +46,7 @@ macro_rules! routes {
 }
 
 /// The busiest come first. Each also stands in the table of `narad_core::access`.
-pub(super) static ROUTES: &[Route] = routes! {
+static ROUTES: &[Route] = routes! {
     POST "/v1/topics/{topic}/produce" => records::produce, "Store one record";
     GET "/v1/topics/{topic}/consume" => records::consume, "Lease one record, or read the one at an offset";
     POST "/v1/topics/{topic}/ack" => leases::one::<Ack>, "Ack, extend or give back one lease";
@@ -95,7 +98,7 @@ pub(super) static ROUTES: &[Route] = routes! {
     GET "/healthz" => cluster::health, "Whether the process runs";
     GET "/readyz" => cluster::ready, "Whether the node serves";
     GET "/metrics" => cluster::metrics, "Metrics for Prometheus";
-    GET "/v1/openapi.json" => openapi::document, "This description";
+    GET "/v1/openapi.json" => document, "This description";
     GET "/" => page::file, "The web page";
     GET "/page.js" => page::file, "Its script";
     GET "/figures.js" => page::file, "A part of its script";
@@ -105,6 +108,40 @@ pub(super) static ROUTES: &[Route] = routes! {
     GET "/topic.js" => page::file, "A part of its script";
     GET "/page.css" => page::file, "Its style";
 };
+
+/// The names of a line outside a request.
+pub(crate) static LINE_NAMES: LazyLock<Names> = LazyLock::new(|| {
+    let schema = schemars::schema_for!(NewRecord<'_>);
+    Names::of(schema.as_value(), PRINTED, all_options)
+});
+
+fn takes<Q: schemars::JsonSchema, B: Input, R>(
+    _handler: impl AsyncFn(&Call<'_>, Q, B) -> Answer<R>,
+) -> Takes {
+    Takes::of::<Q, B>(all_options)
+}
+
+fn all_options() -> &'static [Known] {
+    static ALL: LazyLock<Vec<Known>> = LazyLock::new(|| {
+        options::all(ROUTES.iter().flat_map(|route| {
+            let takes = (route.takes)();
+            [&takes.query, &takes.body].map(|names| (route.method, route.path, names))
+        }))
+    });
+    &ALL
+}
+
+async fn document(_: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<&'static serde_json::Value>> {
+    static DOCUMENT: LazyLock<serde_json::Value> = LazyLock::new(|| {
+        openapi::build(ROUTES.iter().map(|route| openapi::Entry {
+            method: route.method,
+            path: route.path,
+            summary: route.summary,
+            describe: route.describe,
+        }))
+    });
+    Ok(Json(&*DOCUMENT))
+}
 
 impl Route {
     /// The values of its parameters, if the path is this route's.

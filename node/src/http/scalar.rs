@@ -1,6 +1,6 @@
 //! Numbers and booleans, which a query, a JSON body and a line take in the same notations.
 
-use super::options::{Misread, quoted};
+use super::misread::{Misread, quoted};
 use serde_json::Value;
 use serde_json::value::RawValue;
 

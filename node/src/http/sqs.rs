@@ -4,11 +4,10 @@
 //! proved; a connection ends with a signature that fails.
 
 use super::call::{read_body, refuse_compression};
-use super::connection::Connection;
+use super::connection::{Connection, Signer};
 use super::limits;
 use super::reply::{Answer, Problem, Reply, reply};
 use crate::api::Api;
-use crate::api::keys::KeyHolder;
 use crate::clock::wall_ms;
 use crate::config::AccessMode;
 use crate::sqs::{Call, Failure};
@@ -16,7 +15,7 @@ use hyper::Method;
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
-use narad_core::access::{Access, Operation};
+use narad_core::access::Operation;
 use narad_sqs::error::{Error, Kind};
 use narad_sqs::handles::uuid;
 use narad_sqs::limits::REQUEST_MAX_BYTES;
@@ -32,15 +31,6 @@ const TARGET: &str = "x-amz-target";
 const DEFAULT_REGION: &str = "us-east-1";
 /// Parameters that are not read are logged so often on one thread, since a client sends them with every call.
 const UNREAD_LOG_MS: u64 = 60_000;
-
-/// What a connection knows of the key that it was last called with.
-pub(super) struct Signer {
-    key_id: String,
-    /// The users among whom it was looked up.
-    access: Arc<Access>,
-    /// `None` if no user has it.
-    holder: Option<(KeyHolder, DayKey)>,
-}
 
 /// Whether a request is for SQS. Our own paths are never those of a queue.
 pub(super) fn is_call(head: &Parts) -> bool {

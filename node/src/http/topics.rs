@@ -2,7 +2,7 @@
 
 use super::bodies::{Empty, Json, NoQuery};
 use super::call::Call;
-use super::line::agreed;
+use super::misread::agreed;
 use super::reply::{Answer, Problem};
 use crate::api::topics::Detail;
 use crate::lookup::topic_name;

@@ -1,0 +1,99 @@
+//! Accepts HTTP connections, and hands their requests to the routes.
+
+use super::connection::{Connection, Opening};
+use super::io::Io;
+use super::{limits, routes};
+use crate::accept;
+use crate::context::NodeContext;
+use crate::memory::{Memory, Seat};
+use futures::future::select;
+use futures::stream::{FuturesUnordered, StreamExt};
+use glommio::net::{TcpListener, TcpStream};
+use hyper::body::{Body, Bytes, Frame, SizeHint};
+use hyper::server::conn::http1;
+use narad_wire::rpc::Watched;
+use narad_wire::runtime::Socket;
+use narad_wire::tls::Stream;
+use std::os::fd::AsRawFd;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+/// An answer's body. The HTTP library copies each piece into a buffer that the connection keeps.
+struct Pieces(Bytes);
+
+impl Body for Pieces {
+    type Data = Bytes;
+    type Error = std::convert::Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        let len = self.0.len().min(limits::BUFFER_MAX_BYTES);
+        Poll::Ready((len > 0).then(|| Ok(Frame::data(self.0.split_to(len)))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.0.len() as u64)
+    }
+}
+
+/// Accepts connections until the future is dropped.
+pub(crate) async fn listen(ctx: Arc<NodeContext>, opening: Opening, listener: TcpListener) {
+    accept::each(listener, |stream| {
+        let (ctx, opening) = (ctx.clone(), opening.clone());
+        async move {
+            let seat = Memory::here(&ctx).seat();
+            if let Ok(from) = stream.peer_addr() {
+                accept::seated(
+                    &ctx,
+                    &seat,
+                    from,
+                    serve(ctx.clone(), opening, stream, seat.clone()),
+                )
+                .await;
+            }
+        }
+    })
+    .await;
+}
+
+async fn serve(ctx: Arc<NodeContext>, opening: Opening, stream: TcpStream, seat: Rc<Seat>) {
+    let socket = stream.as_raw_fd();
+    let Some((stream, caller)) = accept::greet(&ctx, "http", stream).await else {
+        return;
+    };
+    accept::admit_known(&ctx, &seat, &caller);
+    let connection = Connection::new(ctx, caller, seat, socket, opening);
+    // The set polls its future only when that is woken. Each poll of a timer would enter it anew.
+    let mut overdue = FuturesUnordered::from_iter([connection.overdue()]);
+    select(pin!(answer_all(&connection, stream)), overdue.next()).await;
+}
+
+async fn answer_all(connection: &Connection, mut stream: Stream<Socket>) {
+    let service = hyper::service::service_fn(|request| async move {
+        let reply = routes::answer(connection, request).await;
+        connection.allow(Some(limits::IDLE));
+        connection.line.owe(reply.body().len() as u64);
+        Ok::<_, std::convert::Infallible>(reply.map(Pieces))
+    });
+    let served = http1::Builder::new()
+        .half_close(true)
+        .title_case_headers(true)
+        .header_read_timeout(None)
+        .max_buf_size(limits::BUFFER_MAX_BYTES)
+        .serve_connection(
+            Io(Watched::new(&mut stream, connection.line.clone())),
+            service,
+        );
+    if let Err(error) = served.await {
+        tracing::debug!(%error, "an HTTP connection ended");
+    }
+    accept::close(stream).await;
+}
