@@ -24,6 +24,7 @@ pub(crate) mod payload;
 mod query;
 mod queues;
 mod records;
+mod redrive;
 mod reply;
 mod routes;
 mod scalar;

@@ -33,11 +33,13 @@ pub enum Feature {
     QueueOrders,
     /// [`crate::meta::Queue`], and access keys.
     Sqs,
+    /// Redrives with a [`crate::redrive::Report`], also of topics that are no queues of SQS.
+    Redrives,
 }
 
 impl Feature {
     /// Each with the name that operators see and the first version that knows it.
-    const ALL: [(Self, &str, [u32; 3]); 11] = [
+    const ALL: [(Self, &str, [u32; 3]); 12] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
         (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
@@ -53,6 +55,7 @@ impl Feature {
         (Self::Extras, "headers_and_delays", [0, 6, 0]),
         (Self::QueueOrders, "queue_orders", [0, 7, 0]),
         (Self::Sqs, "sqs", [0, 8, 0]),
+        (Self::Redrives, "redrives", [0, 10, 0]),
     ];
 
     /// Those that a version does not know, with their names.

@@ -1,43 +1,82 @@
-//! Starts and cancels the redrives that the cluster runs itself, which SQS calls move tasks.
+//! Starts, lists and cancels the redrives that the cluster runs itself.
+//!
+//! One that HTTP starts passes over the records that cannot go, and reports them. A move task of SQS waits for them or fails.
 
+mod batch;
+mod leftovers;
+mod limits;
 mod runner;
 
 pub(crate) use runner::run_all;
 
 use super::Api;
+use super::attributes::{ATTEMPTS_MAX, edit_command, has_lost};
 use crate::clock::wall_ms;
 use crate::faults;
 use crate::lookup::lookup;
 use narad_core::access::Operation;
-use narad_core::ids::{Offset, TopicName};
-use narad_core::meta::{REDRIVES_MAX, Redrive, RedriveStatus};
-use narad_sqs::attributes::Draft;
+use narad_core::features::Feature;
+use narad_core::ids::{Offset, TopicId, TopicName};
+use narad_core::meta::{Command, Queue, REDRIVES_MAX, Redrive, RedriveStatus, Reply, Topic};
+use narad_core::redrive::Report;
 use narad_wire::error::{ErrorCode, WireFault};
-use std::cell::Cell;
+use narad_wire::view::PartitionView;
+use std::sync::Arc;
+
+fn refused(message: String, hint: &str) -> WireFault {
+    WireFault::new(ErrorCode::Refused, message).hint(hint)
+}
+
+fn away(message: String) -> WireFault {
+    WireFault::new(ErrorCode::Unavailable, message).hint("narad cluster members shows who is away")
+}
 
 impl Api {
-    /// Starts to move a dead-letter topic's records to another topic, or each to where it came from. Returns the redrive's id.
+    /// Starts to send a dead-letter topic's records back to where they came from.
     pub(crate) async fn start_redrive(
+        &self,
+        name: &str,
+        records_per_s: Option<u32>,
+    ) -> Result<Redrive, WireFault> {
+        let from = self.dead_letters(name).await?;
+        let hint = "upgrade them first, or use narad topic redrive";
+        let known = self.require(Feature::Redrives).await;
+        known.map_err(|fault| fault.hint(hint))?;
+        if batch::sources(&self.ctx().state(), &from).is_empty() {
+            let message = format!("no topic sends its dead letters to {name}");
+            let hint = "name the dead-letter topic, or use narad topic redrive --to";
+            return Err(refused(message, hint));
+        } else if from.settings.paused {
+            return Err(refused(format!("{name} is paused"), "resume it first"));
+        }
+        let (mut redrive, left_out) = self.survey(&from, records_per_s).await?;
+        redrive.report = Some(Report {
+            left_out,
+            ..Report::default()
+        });
+        let message = format!("a redrive of {name} runs already");
+        let taken = refused(message, "wait for its end, or cancel it");
+        self.enlist(from.id, &redrive, taken).await?;
+        Ok(redrive)
+    }
+
+    /// Starts to move a dead-letter queue's messages to another queue, or each to where it came from. Returns the task's id.
+    pub(crate) async fn start_move_task(
         &self,
         name: &str,
         to: Option<&str>,
         records_per_s: Option<u32>,
     ) -> Result<[u64; 2], WireFault> {
-        let source = self.queue(Operation::Consume, name).await?;
-        self.catch_up().await?;
-        let state = self.ctx().state();
-        if !state
-            .topics
-            .values()
-            .any(|topic| topic.settings.dead_letter.as_ref() == Some(&source.name))
-        {
+        let from = self.dead_letters(name).await?;
+        self.require(Feature::Sqs).await?;
+        if batch::sources(&self.ctx().state(), &from).is_empty() {
             let message = format!("{name} is the dead-letter queue of no other");
             return Err(faults::invalid(message, "name it in a RedrivePolicy first"));
         }
         if let Some(to) = to {
             self.authorize(Operation::Produce, to).await?;
             let target = lookup(self.ctx(), to).await?;
-            if target.id == source.id || target.settings.ordered != source.settings.ordered {
+            if target.id == from.id || target.settings.ordered != from.settings.ordered {
                 let message = format!("the messages of {name} cannot go to {to}");
                 return Err(faults::invalid(
                     message,
@@ -45,66 +84,119 @@ impl Api {
                 ));
             }
         }
-        self.await_own_records(&source).await;
-        let counts = self.count(&source).await?;
-        if !counts.is_whole {
-            let described = self.described(&[source.id], Default::default()).await;
-            let mut partitions = described.iter().flat_map(|view| &view.partitions);
-            let message = match partitions.find(|one| !one.known) {
-                Some(unknown) => faults::why_unknown(name, unknown),
-                None => format!("an owner of a partition of {name} has not answered in time"),
-            };
-            let fault = WireFault::new(ErrorCode::Unavailable, message);
-            return Err(fault.hint("narad cluster members shows who is away"));
+        let (mut task, left_out) = self.survey(&from, records_per_s).await?;
+        if let Some(why) = left_out.into_iter().next() {
+            return Err(away(why));
+        }
+        task.to = to.map(|to| TopicName(to.into()));
+        let message = format!("a task moves the messages of {name} already");
+        let taken = faults::invalid(message, "wait for its end, or cancel it");
+        self.enlist(from.id, &task, taken).await?;
+        Ok(task.id)
+    }
+
+    /// The redrives out of a topic, the latest first.
+    pub(crate) async fn redrives(&self, name: &str) -> Result<Vec<Redrive>, WireFault> {
+        let queue = self.dead_letters(name).await?.queue.clone();
+        Ok(queue.map_or_else(Vec::new, |queue| queue.redrives.clone()))
+    }
+
+    /// Has the active redrive stop, if it has this `id` or none is given, and returns it.
+    pub(crate) async fn cancel_redrive(
+        &self,
+        name: &str,
+        id: Option<[u64; 2]>,
+    ) -> Result<Option<Redrive>, WireFault> {
+        let from = self.dead_letters(name).await?;
+        let cancel = |queue: &mut Queue| {
+            let active = queue.active_redrive()?.id;
+            id.is_none_or(|id| id == active).then(|| {
+                queue.redrives[0].status = RedriveStatus::Cancelling;
+                queue.redrives[0].clone()
+            })
+        };
+        self.edit_redrives(from.id, cancel, |change| self.propose(change))
+            .await
+    }
+
+    /// A topic as it is now, for a caller who may take its records.
+    async fn dead_letters(&self, name: &str) -> Result<Arc<Topic>, WireFault> {
+        let _permit = self.enter(Operation::Consume, name).await?;
+        self.catch_up().await?;
+        self.caller.check(self.ctx(), Operation::Consume, name)?;
+        lookup(self.ctx(), name).await
+    }
+
+    /// A redrive of the records that the topic has now, and why it lacks those of some partitions.
+    async fn survey(
+        &self,
+        from: &Topic,
+        records_per_s: Option<u32>,
+    ) -> Result<(Redrive, Vec<String>), WireFault> {
+        self.await_own_records(from).await;
+        let counts = self.count(from).await?;
+        let mut ends = vec![Offset(0); counts.partitions.len() + counts.unknown.len()];
+        for one in &counts.partitions {
+            ends[one.index as usize] = Offset(one.hwm);
         }
         let redrive = Redrive {
             id: rand::random(),
             user: self.caller.who.user().map(Into::into),
-            to: to.map(|to| TopicName(to.into())),
+            to: None,
             records_per_s,
             started: wall_ms(),
             wanted: counts.visible + counts.hidden + counts.delayed,
-            ends: counts
-                .partitions
-                .iter()
-                .map(|one| Offset(one.hwm))
-                .collect(),
+            ends,
             moved: 0,
             status: RedriveStatus::Running,
+            report: None,
         };
-        let start = |Draft { queue, .. }: &mut Draft| {
-            if queue.active_redrive().is_some() {
-                let message = format!("a task moves the messages of {name} already");
-                return Err(faults::invalid(message, "wait for its end, or cancel it"));
-            }
-            queue.redrives.insert(0, redrive.clone());
-            queue.redrives.truncate(REDRIVES_MAX);
-            Ok(())
-        };
-        self.edit_queue(Operation::Consume, name, start).await?;
-        Ok(redrive.id)
+        let why = |one: &PartitionView| faults::why_unknown(from.name.as_str(), one);
+        let left_out = counts.unknown.iter().take(limits::REASONS_MAX).map(why);
+        Ok((redrive, left_out.collect()))
     }
 
-    /// Has a redrive stop, and returns how many records it has moved so far. `None` if it does not run.
-    pub(crate) async fn cancel_redrive(
+    /// Puts a redrive into the metadata, where its runner finds it. Fails with `taken` while another is active.
+    async fn enlist(
         &self,
-        name: &str,
-        id: [u64; 2],
-    ) -> Result<Option<u64>, WireFault> {
-        let moved = Cell::new(None);
-        let cancel = |Draft { queue, .. }: &mut Draft| {
-            moved.set(
-                queue
-                    .active_redrive()
-                    .filter(|active| active.id == id)
-                    .map(|active| active.moved),
-            );
-            if moved.get().is_some() {
-                queue.redrives[0].status = RedriveStatus::Cancelling;
-            }
-            Ok::<(), WireFault>(())
+        from: TopicId,
+        redrive: &Redrive,
+        taken: WireFault,
+    ) -> Result<(), WireFault> {
+        let add = |queue: &mut Queue| {
+            queue.active_redrive().is_none().then(|| {
+                queue.only_redrives &= !redrive.is_move_task();
+                // Reports are large, and only the latest is shown.
+                queue.redrives.retain(Redrive::is_move_task);
+                queue.redrives.insert(0, redrive.clone());
+                queue.redrives.truncate(REDRIVES_MAX);
+            })
         };
-        self.edit_queue(Operation::Consume, name, cancel).await?;
-        Ok(moved.get())
+        let added = self.edit_redrives(from, add, |change| self.propose(change));
+        added.await?.ok_or(taken)
+    }
+
+    /// Proposes what `edit` makes of a topic's queue unless it returns `None`, and again if another change has come between.
+    async fn edit_redrives<T, F: Future<Output = Result<Reply, WireFault>>>(
+        &self,
+        id: TopicId,
+        edit: impl Fn(&mut Queue) -> Option<T>,
+        propose: impl Fn(Command) -> F,
+    ) -> Result<Option<T>, WireFault> {
+        for _ in 0..ATTEMPTS_MAX {
+            let topic = self.ctx().state().topics.get(&id).cloned();
+            let topic = topic.ok_or_else(|| faults::topic_id_gone(id))?;
+            let mut queue = topic.queue.as_deref().cloned().unwrap_or_default();
+            queue.only_redrives = topic.sqs().is_none();
+            let edited = edit(&mut queue);
+            if edited.is_none() || topic.queue.as_deref() == Some(&queue) {
+                return Ok(edited);
+            }
+            let reply = propose(edit_command(&topic, queue, &topic.settings)).await?;
+            if !has_lost(&reply) {
+                return self.done(reply).map(|_| edited);
+            }
+        }
+        Err(faults::busy("the number of changes to this queue"))
     }
 }

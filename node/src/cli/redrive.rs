@@ -10,8 +10,9 @@ mod withheld;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::output::answer;
-use narad_core::ids::{PartitionIndex, WallMs};
+use narad_core::ids::PartitionIndex;
 use narad_core::record::{OWN_PREFIX, Record, header};
+use narad_core::redrive::Redriven;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{Delivery, Lease, ProducerOptions};
 use narad_wire::view::{Count, HIDDEN_TOPIC, TopicView};
@@ -85,8 +86,7 @@ async fn sources(session: &Session, name: &str) -> CliResult<Vec<String>> {
     Ok(topics.into_iter().map(|topic| topic.name).collect())
 }
 
-/// The topics that records may go to. A record's header alone names none, because a consumer of the dead-letter
-/// topic can write it.
+/// The topics that records may go to.
 async fn destinations(
     session: &Session,
     args: &RedriveArgs,
@@ -126,27 +126,13 @@ async fn store(
     moved: &mut [u64],
 ) -> CliResult {
     let (mut producers, mut receipts) = (BTreeMap::new(), Vec::new());
-    // A plain produce takes neither a story, nor records for a delay child.
     let mut passed_on: BTreeMap<(&str, Option<PartitionIndex>), Vec<Record>> = BTreeMap::new();
     for (fate, Delivery { record, lease, .. }) in leased {
         let (topic, partition, record, is_plain) = if let Fate::Move(index) = fate {
             moved[index] += 1;
             let to = &plan.to[index];
-            let origin = record.origin().filter(|(name, _)| *name == to.name);
-            let partition = origin
-                .map(|(_, index)| index)
-                .filter(|index| (index.0 as usize) < to.partitions.len());
-            let keeps_origin = origin.is_some();
-            let record = Record {
-                time: WallMs(0),
-                ..if keeps_origin {
-                    record.returned()
-                } else {
-                    record.renewed()
-                }
-            };
-            let is_plain = !plan.skips_delay(to) && record.origin().is_none();
-            (to, partition, record, is_plain)
+            let one = Redriven::new(record, &to.name, to.partitions.len(), plan.skips_delay(to));
+            (to, one.partition, one.record, !one.needs_hand_over)
         } else {
             let is_plain = record.origin().is_none();
             // With its id, the copy would be dropped as a repeat of the record that is acked next.

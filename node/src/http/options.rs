@@ -16,7 +16,7 @@ const ADVICE: &[(&[&str], &str)] = &[
     ),
     (
         &["cancel"],
-        "DELETE of a member's decommission cancels it; leave the option out",
+        "DELETE of a member's decommission, or of a topic's redrive, cancels it; leave the option out",
     ),
     (
         &["if_empty", "if_unused"],
@@ -110,6 +110,10 @@ const SYNONYMS: &[(&str, &[&str])] = &[
             "idempotency_key",
             "message_deduplication_id",
         ],
+    ),
+    (
+        "records_per_s",
+        &["rate", "max_number_of_messages_per_second"],
     ),
     ("ordered", &["fifo", "fifo_queue"]),
     ("fanout_delay_ms", &["delay"]),

@@ -9,7 +9,8 @@ use super::options::{self, Known, Names};
 use super::query::Takes;
 use super::reply::{Answer, Problem, Reply};
 use super::{
-    batches, children, cluster, go, limits, openapi, page, queues, records, sqs, topics, users,
+    batches, children, cluster, go, limits, openapi, page, queues, records, redrive, sqs, topics,
+    users,
 };
 use futures::future::LocalBoxFuture;
 use hyper::body::Incoming;
@@ -72,6 +73,9 @@ static ROUTES: &[Route] = routes! {
     POST "/v1/topics/{topic}/give-back" => queues::give_back, "Make one record due now, whoever holds it";
     POST "/v1/topics/{topic}/dead-letter" => queues::dead_letter, "Move one record to the dead-letter topic";
     POST "/v1/topics/{topic}/discard" => queues::discard, "Ack one record, whoever holds it";
+    POST "/v1/topics/{topic}/redrive" => redrive::start, "Start to send a topic's dead letters back";
+    GET "/v1/topics/{topic}/redrive" => redrive::latest, "How far the latest redrive has come";
+    DELETE "/v1/topics/{topic}/redrive" => redrive::cancel, "Cancel the running redrive";
     GET "/v1/topics/{topic}/children" => children::list, "List a topic's children";
     POST "/v1/topics/{topic}/children" => children::attach, "Attach a child";
     DELETE "/v1/topics/{topic}/children/{child}" => children::detach, "Detach a child";

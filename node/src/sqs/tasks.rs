@@ -40,7 +40,10 @@ impl Call<'_> {
             .filter(|arn| !arn.is_empty());
         let to = to.map(|arn| names::in_arn(DESTINATION, arn)).transpose()?;
         found(SOURCE, self.api.queue(Operation::Consume, source).await)?;
-        let id = found(DESTINATION, self.api.start_redrive(source, to, rate).await)?;
+        let id = found(
+            DESTINATION,
+            self.api.start_move_task(source, to, rate).await,
+        )?;
         answer.text("TaskHandle", &task_handle(id, &self.site.arn(source)));
         Ok(())
     }
@@ -51,13 +54,8 @@ impl Call<'_> {
             self.params()
                 .number("MaxResults", 1..=REDRIVES_MAX as u32)?,
         );
-        found(SOURCE, self.api.queue(Operation::Consume, source).await)?;
-        let topic = found(SOURCE, self.api.current_queue(source).await)?;
-        let latest = topic
-            .queue
-            .iter()
-            .flat_map(|queue| &queue.redrives)
-            .take(max.unwrap_or(1) as usize);
+        let all = found(SOURCE, self.api.redrives(source).await)?;
+        let latest = all.iter().take(max.unwrap_or(1) as usize);
         let (names, source) = (
             ["Results", "ListMessageMoveTasksResultEntry"],
             self.site.arn(source),
@@ -102,11 +100,11 @@ impl Call<'_> {
 
     pub(super) async fn cancel_task(&self, answer: &mut Answer) -> Done {
         let (id, source) = read_task_handle(self.params().required("TaskHandle")?)?;
-        let moved = found(SOURCE, self.api.cancel_redrive(&source, id).await)?;
-        let moved = moved.ok_or_else(|| {
+        let task = found(SOURCE, self.api.cancel_redrive(&source, Some(id)).await)?;
+        let task = task.ok_or_else(|| {
             Kind::ResourceNotFoundException.says("No task with this handle runs.")
         })?;
-        answer.number(MOVED, moved);
+        answer.number(MOVED, task.moved);
         Ok(())
     }
 }

@@ -2,33 +2,18 @@
 
 import json
 import re
-from typing import Any
 
 import pytest
-from playwright.sync_api import Browser, Page, Route, expect
+from playwright.sync_api import Browser, Page, expect
 
 from contract import lines
-from nodes import Node, ndjson, until
+from letters import jobs, kill, source
+from nodes import Node, until
 from pages import MARKUP, answer, cell, look, tab
-
-
-def jobs(node: Node, topic: str, state: str = "waiting") -> list[Any]:
-    found: list[Any] = node.get(f"{topic}/jobs", state=state, max=1_000)["jobs"]
-    return found
 
 
 def press(page: Page, name: str) -> None:
     page.locator("#topic").get_by_role("button", name=name).press("Enter")
-
-
-def kill(node: Node, topic: str, dead: str, count: int, reason: str = "no luck") -> None:
-    """Fails so many records of a topic that allows one delivery, and waits for their dead letters."""
-    before, left = node.stored(dead), count
-    while left:
-        leased = lines(node.http.post(f"{topic}/leases", params={"max": left, "wait": "30s"}))
-        node.http.post(f"{topic}/nacks", params={"reason": reason}, content=ndjson(leased)).raise_for_status()
-        left -= len(leased)
-    until(lambda: node.stored(dead) == before + count)
 
 
 @pytest.fixture
@@ -39,10 +24,6 @@ def node(alone: Node) -> Node:
 @pytest.fixture
 def dead(node: Node, name: str) -> str:
     return node.create(f"{name}-dead")
-
-
-def source(node: Node, name: str, dead: str, partitions: int = 1, **settings: Any) -> str:
-    return node.create(name, partitions, max_deliveries=1, dead_letter=dead.rsplit("/")[-1], **settings)
 
 
 def open_redrive(page: Page, name: str) -> None:
@@ -178,7 +159,7 @@ def test_redrive_returns_what_it_may_and_says_what_stayed(browser: Browser, node
             expect(page.locator("#ask")).to_contain_text(text)
         look(page, "redrive")
         answer(page, "Redrive")
-        report = page.get_by_role("status")
+        report = page.locator("#redriven")
         for text in f"252 records went back to {name}.", f"1 record went back to {name}-small.", "2 stayed. No story":
             expect(report).to_contain_text(text)
         expect(report).to_contain_text(f"1 stayed. Not confirmed by {name}-small")
@@ -191,61 +172,35 @@ def test_redrive_returns_what_it_may_and_says_what_stayed(browser: Browser, node
     assert node.stored(former) == 1
 
 
-def test_redrive_acks_nothing_that_is_not_stored_and_does_not_loop(
+def test_a_redrive_outlives_its_tab_and_is_stopped_in_another(
     browser: Browser, node: Node, name: str, dead: str
 ) -> None:
-    def die_again(route: Route) -> None:
-        stored = route.fetch()
-        kill(node, topic, dead, len(stored.text().splitlines()))
-        route.fulfill(response=stored)
-
     topic = source(node, name, dead)
-    node.fill(topic, [{"payload": "a"}] * 3)
-    kill(node, topic, dead, 3)
+    node.fill(topic, [{"payload": "a"}] * 900)
+    kill(node, topic, dead, 900)
     with tab(browser, node) as page:
         node.http.post(f"{dead}/pause").raise_for_status()
         open_redrive(page, name)
         expect(page.locator("#ask")).to_contain_text("Resume it first")
         answer(page, "Close")
         node.http.delete(f"{dead}/pause").raise_for_status()
-        for meddle, said, offsets in (
-            (lambda route: route.abort(), "No record went back.3 stayed. Not confirmed", [0, 1, 2]),
-            (die_again, f"3 records went back to {name}.", [3, 4, 5]),
-        ):
-            page.route(f"{topic}/records?*", meddle)
-            press(page, "Redrive")
-            answer(page, "Redrive")
-            expect(page.get_by_role("status")).to_contain_text(said)
-            answer(page, "Close")
-            assert [job["offset"] for job in jobs(node, dead)] == offsets
-
-
-def test_redrive_leaves_what_only_the_command_can_move(browser: Browser, node: Node, name: str, dead: str) -> None:
-    middle = source(node, f"{name}-middle", dead)
-    first = source(node, name, middle)
-    late = source(node, f"{name}-late", dead, parent=name, fanout_delay_ms=1_000)
-    node.fill(first, [{"payload": "a"}])
-    for origin, letters in (first, middle), (middle, dead), (late, dead):
-        kill(node, origin, letters, 1)
+        slow = {"POST": f"{node.url}{dead}/redrive?records_per_s=1"}
+        page.route(f"{dead}/redrive", lambda route: route.continue_(url=slow.get(route.request.method)))
+        press(page, "Redrive")
+        answer(page, "Redrive")
+        expect(page.locator("#redriven")).to_contain_text("is running")
+    at_close = node.stored(topic)
+    until(lambda: node.stored(topic) > at_close + 1)
     with tab(browser, node) as page:
         open_redrive(page, name)
-        answer(page, "Redrive")
-        for text in "No record went back", "1 stayed. After a second death", f"1 stayed. {name}-late is a delay child":
-            expect(page.get_by_role("status")).to_contain_text(text)
-    assert len(jobs(node, dead)) == 2
-
-
-def test_redrive_can_be_stopped(browser: Browser, node: Node, name: str, dead: str) -> None:
-    topic = source(node, name, dead)
-    node.fill(topic, [{"payload": "a"}] * 210)
-    kill(node, topic, dead, 210)
-    with tab(browser, node) as page:
-        held: list[Route] = []
-        page.route(f"{dead}/acks", lambda route: held.append(route))
-        open_redrive(page, name)
-        answer(page, "Redrive")
-        until(lambda: page.get_by_role("status").is_visible() and held)
-        answer(page, "Stop")
-        held[0].continue_()
-        expect(page.get_by_role("status")).to_contain_text("10 stayed. The redrive stopped early.")
-    assert (len(jobs(node, dead)), jobs(node, dead, "in_flight")) == (10, [])
+        expect(page.locator("#ask")).to_contain_text("runs already")
+        answer(page, "Close")
+        report = page.locator("#redriven")
+        expect(report).to_contain_text(re.compile(r"is running: \d+ of 900 records moved"))
+        look(page, "redriving")
+        press(page, "Stop")
+        expect(report).to_contain_text("was stopped")
+        left = len(jobs(node, dead))
+        expect(report).to_contain_text(f"{left} stayed. The redrive stopped early.")
+    until(lambda: len(jobs(node, topic)) == 900 - left)
+    assert jobs(node, dead, "in_flight") == []

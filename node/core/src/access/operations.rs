@@ -61,13 +61,14 @@ operations! {
     Locate: Need::Login, ["locate", "farewell"];
     /// Stores records.
     Produce: Need::Grant(Produce), ["produce", "produceFull", "POST /v1/topics/{topic}/produce", "POST /v1/topics/{topic}/records"];
-    /// Reads records, settles leases, and sees who holds them.
+    /// Reads records, settles leases, and sees who holds them. A redrive also needs [`Self::Produce`] for each record that it moves.
     Consume: Need::Grant(Consume), [
         "consume", "ack", "nack", "extend", "replay",
         "GET /v1/topics/{topic}/consume", "POST /v1/topics/{topic}/ack", "GET /v1/topics/{topic}/records",
         "POST /v1/topics/{topic}/leases", "POST /v1/topics/{topic}/acks",
         "POST /v1/topics/{topic}/nack", "POST /v1/topics/{topic}/nacks", "POST /v1/topics/{topic}/extend", "POST /v1/topics/{topic}/extends",
         "listConsumers", "listJobs", "GET /v1/topics/{topic}/consumers", "GET /v1/topics/{topic}/jobs",
+        "POST /v1/topics/{topic}/redrive", "GET /v1/topics/{topic}/redrive", "DELETE /v1/topics/{topic}/redrive",
     ];
     /// Creates a topic.
     CreateTopic: Need::Grant(Create), ["createTopic", "createChild", "POST /v1/topics"];

@@ -1,4 +1,4 @@
-//! What a topic has beside its settings once SQS has made or changed it.
+//! What a topic has beside its settings once SQS has made or changed it, or the cluster has redriven it.
 //!
 //! Invariants: a queue changes in one entry with its topic's creation or settings, and only from the state that its
 //! proposer has seen; no member is of a release that does not know queues.
@@ -9,6 +9,7 @@ use crate::dedup::Scope;
 use crate::defaults::FREE_KEY_BYTES;
 use crate::features::Feature;
 use crate::ids::{Offset, RaftIndex, TopicName, WallMs};
+use crate::redrive::Report;
 use alloc::collections::BTreeMap;
 use alloc::{format, string::String, sync::Arc, vec::Vec};
 use serde::{Deserialize, Serialize};
@@ -44,6 +45,9 @@ pub struct Queue {
     pub tags: BTreeMap<String, String>,
     /// Redrives out of it, the latest first. Only that one may be active.
     pub redrives: Vec<Redrive>,
+    /// SQS has neither made nor changed the topic, which therefore does not behave as a queue.
+    #[serde(skip_serializing_if = "core::ops::Not::not")]
+    pub only_redrives: bool,
 }
 
 /// A task of the cluster that moves the records of a dead-letter topic back, or elsewhere.
@@ -68,6 +72,17 @@ pub struct Redrive {
     pub moved: u64,
     /// Where it stands.
     pub status: RedriveStatus,
+    /// `None` in a move task of SQS.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub report: Option<Report>,
+}
+
+impl Redrive {
+    /// Whether it follows the rules of SQS: it makes new messages, and moves them all or fails.
+    #[must_use]
+    pub const fn is_move_task(&self) -> bool {
+        self.report.is_none()
+    }
 }
 
 /// Where a [`Redrive`] stands.
@@ -98,6 +113,14 @@ impl Queue {
         .then_some(latest)
     }
 
+    /// What a release must know to read it.
+    pub(super) fn feature(&self) -> Feature {
+        match !self.only_redrives && self.redrives.iter().all(Redrive::is_move_task) {
+            true => Feature::Sqs,
+            false => Feature::Redrives,
+        }
+    }
+
     fn text_bytes(&self) -> usize {
         let all = self.texts.iter().chain(&self.tags);
         all.map(|(name, text)| name.len() + text.len()).sum()
@@ -105,6 +128,12 @@ impl Queue {
 }
 
 impl Topic {
+    /// Its queue, if SQS has made or changed it.
+    #[must_use]
+    pub fn sqs(&self) -> Option<&Queue> {
+        self.queue.as_deref().filter(|queue| !queue.only_redrives)
+    }
+
     /// Which of its records are repeats of each other.
     #[must_use]
     pub fn dedup_scope(&self) -> Scope {
@@ -116,8 +145,8 @@ impl Topic {
 
     /// The bytes of a record that [`TopicSettings::max_record_bytes`] limits.
     #[must_use]
-    pub const fn limited_bytes(&self, key_bytes: usize, value_bytes: usize) -> usize {
-        match self.queue.is_some() && key_bytes <= FREE_KEY_BYTES {
+    pub fn limited_bytes(&self, key_bytes: usize, value_bytes: usize) -> usize {
+        match self.sqs().is_some() && key_bytes <= FREE_KEY_BYTES {
             true => value_bytes,
             false => key_bytes + value_bytes,
         }
@@ -131,7 +160,7 @@ impl MetaState {
         queue: &Queue,
         change: &Command,
     ) -> Applied {
-        if !self.all_know(Feature::Sqs) {
+        if !self.all_know(queue.feature()) {
             return Err(Refusal::WrongStatus);
         }
         let (id, old, partitions) = match change.without_quota() {

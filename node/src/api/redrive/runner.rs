@@ -3,50 +3,41 @@
 //! A redrive is a consumer and a producer like any other, with the grants of its user. So it needs no state but its
 //! count and where the partitions ended, and another node can go on with it at any time.
 //!
-//! Invariants: a record is acked only after it is durable in its new place; two nodes that both run a redrive for a
-//! moment lease different records.
+//! Invariants: two nodes that both run a redrive for a moment lease different records.
 
+use super::batch::{self, Sent, Way, may_pass};
+use super::leftovers::Leftovers;
+use super::limits::{
+    BATCH_BYTES, BATCH_RECORDS, DESTINATIONS_MAX, HELD_MAX, IDLE_MS, LEASE_MS, LIFE_MAX_MS,
+    LOOK_MS, REASONS_MAX, REPORT_MS, RETRY_MAX_MS, RUNNING_MAX, SENDING_MAX,
+};
 use crate::api::Api;
-use crate::api::attributes::{ATTEMPTS_MAX, edit_command, has_lost};
-use crate::api::records::{Consume, Produce};
+use crate::api::records::Consume;
 use crate::caller::Caller;
 use crate::clock::{mono_ms, wall_ms};
 use crate::consumers::Router;
 use crate::context::NodeContext;
 use crate::faults;
 use crate::memory::Memory;
-use crate::messages::{Delivered, Settle};
+use crate::messages::Delivered;
+use crate::shard::deliver::read_failures::is_unreadable;
 use crate::shard::limits::RECONCILE_RETRY_MS;
-use crate::shard::produce::Placed;
 use crate::shard::upkeep::pause;
 use futures::StreamExt;
 use futures::future::{Either, select};
 use futures::stream::FuturesUnordered;
 use narad_core::access::Principal;
-use narad_core::ids::{PartitionIndex, TopicId};
-use narad_core::meta::{MetaState, Redrive, RedriveStatus, Topic};
-use narad_core::record::{Record, header};
-use narad_wire::error::{ErrorCode, WireFault, code_is_transient};
+use narad_core::ids::{MonoMs, Offset, PartitionIndex, TopicId};
+use narad_core::meta::{MetaState, Queue, Redrive, RedriveStatus, Topic};
+use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::PartitionView;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
 
-/// Redrives that a node runs at once, each with a batch in memory. Further ones wait.
-const RUNNING_MAX: usize = 16;
-const BATCH_RECORDS: u32 = 100;
-const BATCH_BYTES: usize = 1 << 20;
-/// Longer than a produce takes. After a crash, a batch waits for so long.
-const LEASE_MS: u32 = 30_000;
-/// The pause after a round that has found nothing, and so how long a cancellation may take.
-const IDLE_MS: u64 = 500;
-/// The count goes into the metadata at most so often.
-const REPORT_MS: u64 = 500;
-/// Looking for redrives costs a pass over all topics.
-const LOOK_MS: u64 = 100;
-/// The longest redrive, as in SQS.
-const LIFE_MAX_MS: u64 = 36 * 3_600_000;
+const NO_STORY: &str =
+    "No story names a topic that sends its dead letters here. Use narad topic redrive --to.";
 
 /// The topic's active redrive, if this node is the first living owner of its partitions.
 fn own_redrive<'a>(ctx: &NodeContext, state: &MetaState, topic: &'a Topic) -> Option<&'a Redrive> {
@@ -108,8 +99,16 @@ struct Runner {
     redrive: Redrive,
     /// The partitions that are still to be asked in this round.
     round: Vec<PartitionIndex>,
-    /// The count when the round began.
-    moved_before_round: Option<u64>,
+    /// This round has brought no record so far.
+    is_idle: bool,
+    /// The partitions that had records from before the start when this round began.
+    open: Vec<PartitionView>,
+    leftovers: Leftovers,
+    /// Since when destinations have refused for a cause that may pass.
+    failing: BTreeMap<Way, MonoMs>,
+    waits_for: Option<String>,
+    /// Records moved since the last report, by destination.
+    unreported: BTreeMap<String, u64>,
 }
 
 /// Runs a topic's redrive for as long as it falls to this node, and returns the topic.
@@ -117,13 +116,19 @@ async fn run(router: &Router, id: TopicId) -> TopicId {
     let Some(mut runner) = Runner::new(router, id) else {
         return id;
     };
-    let (mut reported_at, mut told) = (None, runner.redrive.moved);
+    runner.report(None).await;
+    let (mut reported_at, mut end) = (mono_ms(), None);
     while let Some(status) = runner.status() {
         let (began, before) = (mono_ms(), runner.redrive.moved);
-        let end = runner.step(&status).await;
-        let is_due = reported_at.is_none_or(|at| mono_ms().since(at) >= REPORT_MS);
-        if end.is_some() || (is_due && runner.redrive.moved > told) {
-            (reported_at, told) = (Some(mono_ms()), runner.redrive.moved);
+        if end.is_none() {
+            end = runner.step(&status).await;
+            if let Some(end) = &end {
+                runner.finish(end).await;
+            }
+        }
+        let is_first = before == 0 && runner.redrive.moved > 0;
+        if end.is_some() || is_first || mono_ms().since(reported_at) >= REPORT_MS {
+            reported_at = mono_ms();
             runner.report(end.as_ref()).await;
         }
         if let Some(rate) = runner
@@ -135,7 +140,7 @@ async fn run(router: &Router, id: TopicId) -> TopicId {
             pause(share_ms.saturating_sub(mono_ms().since(began))).await;
         }
     }
-    if runner.redrive.moved > told {
+    if !runner.unreported.is_empty() {
         runner.report(None).await;
     }
     id
@@ -163,12 +168,21 @@ impl Runner {
             who,
         };
         let api = Api::new(router.clone(), caller, Memory::here(ctx).seat());
+        let is_resumed = redrive
+            .report
+            .as_ref()
+            .is_some_and(|report| report.has_begun);
         Some(Self {
+            leftovers: Leftovers::new(router.shard.clone(), topic.clone(), is_resumed),
             api,
             topic,
             redrive,
             round: Vec::new(),
-            moved_before_round: None,
+            is_idle: false,
+            open: Vec::new(),
+            failing: BTreeMap::new(),
+            waits_for: None,
+            unreported: BTreeMap::new(),
         })
     }
 
@@ -187,15 +201,22 @@ impl Runner {
             return Some(RedriveStatus::Failed(
                 "it has not ended within 36 hours; start another".into(),
             ));
+        } else if self.leftovers.is_full() {
+            let why = format!("{HELD_MAX} records cannot go; use narad topic redrive");
+            return Some(RedriveStatus::Failed(why));
         }
+        self.leftovers.renew().await;
         let has_more = match self.round.pop() {
             Some(partition) => self.move_batch(partition).await.map(|()| true),
             None => self.begin_round().await,
         };
         match has_more {
             Ok(has_more) => (!has_more).then_some(RedriveStatus::Completed),
-            Err(fault) if code_is_transient(fault.code) || fault.code == ErrorCode::Dead => {
+            Err(fault) if may_pass(&fault) => {
                 tracing::debug!(topic = %self.topic.name, %fault, "a redrive waits");
+                self.waits_for = Some(fault.message);
+                self.leftovers.may_have_lost_leases = true;
+                self.leftovers.wait_anew();
                 pause(RECONCILE_RETRY_MS).await;
                 None
             }
@@ -209,19 +230,25 @@ impl Runner {
     /// Finds the partitions that have records from before the start. Returns whether any may have.
     async fn begin_round(&mut self) -> Result<bool, WireFault> {
         let (counts, ends) = (self.api.count(&self.topic).await?, &self.redrive.ends);
-        let is_open = |one: &&PartitionView| {
-            ends.get(one.index as usize)
-                .is_some_and(|end| one.frontier < end.0)
-        };
-        let open: Vec<_> = counts.partitions.iter().filter(is_open).collect();
-        if open.is_empty() && counts.is_whole {
+        let end = |one: &PartitionView| ends.get(one.index as usize).map_or(0, |end| end.0);
+        self.open = counts.partitions;
+        self.open.retain(|one| one.frontier < end(one));
+        self.round = Vec::from_iter(self.open.iter().map(|one| PartitionIndex(one.index)));
+        let unknown = counts.unknown.iter().find(|one| end(one) > 0);
+        if self.open.is_empty() && unknown.is_none() {
+            return Ok(false);
+        } else if !std::mem::replace(&mut self.is_idle, true) {
+            return Ok(true);
+        }
+        let is_task = self.redrive.is_move_task();
+        self.check_stall(is_task && self.open.iter().any(|one| one.backlog.spent > 0))?;
+        if let Some(one) = unknown {
+            let why = faults::why_unknown(self.topic.name.as_str(), one);
+            return Err(super::away(why));
+        } else if !is_task && !self.leftovers.expects_more(&self.open, ends) {
             return Ok(false);
         }
-        self.round = open.iter().map(|one| PartitionIndex(one.index)).collect();
-        if self.moved_before_round.replace(self.redrive.moved) == Some(self.redrive.moved) {
-            self.check_stall(open.iter().any(|one| one.backlog.spent > 0))?;
-            pause(IDLE_MS).await;
-        }
+        pause(IDLE_MS).await;
         Ok(true)
     }
 
@@ -233,7 +260,7 @@ impl Runner {
         if topic.settings.paused {
             Err(faults::invalid(
                 format!("{name} is paused"),
-                "run narad topic resume, and start another task",
+                "run narad topic resume, and start again",
             ))
         } else if has_spent && next.is_none_or(|next| !state.names.contains_key(next)) {
             Err(faults::invalid(
@@ -248,148 +275,145 @@ impl Runner {
     }
 
     async fn move_batch(&mut self, partition: PartitionIndex) -> Result<(), WireFault> {
-        let (name, rate) = (self.topic.name.0.clone(), self.redrive.records_per_s);
+        let (is_task, rate) = (self.redrive.is_move_task(), self.redrive.records_per_s);
+        let end = self.redrive.ends[partition.0 as usize];
         let request = Consume {
-            topic: name.clone(),
+            topic: self.topic.name.0.clone(),
             max_records: BATCH_RECORDS.min(rate.unwrap_or(u32::MAX)) as usize,
             max_bytes: BATCH_BYTES,
             visibility_ms: LEASE_MS,
             partition: Some(partition),
-            below: Some(self.redrive.ends[partition.0 as usize]),
-            consumer: "SQS move task".into(),
+            below: Some(end),
+            consumer: if is_task { "SQS move task" } else { "redrive" }.into(),
             // With several records of a group in a batch, those after a refused one would overtake it.
             runs: false,
             redrive: true,
             ..Consume::default()
         };
         // Dropping them gives back those that are not acked.
-        let leased = self.api.consume(request).await?;
+        let leased = match (self.api.consume(request).await, &mut self.redrive.report) {
+            (Err(fault), Some(report)) if is_unreadable(&fault) => {
+                report.left_out.push(fault.message);
+                report.left_out.truncate(REASONS_MAX);
+                self.redrive.ends[partition.0 as usize] = Offset(0);
+                return Ok(());
+            }
+            (leased, _) => leased?,
+        };
         if leased.topic != self.topic.id {
             return Err(faults::topic_id_gone(self.topic.id));
-        } else if !leased.records.is_empty() {
-            self.round.push(partition);
+        } else if leased.records.is_empty() {
+            return Ok(());
         }
-        let mut by_target: BTreeMap<&str, Vec<&Delivered>> = BTreeMap::new();
-        let chosen = self.redrive.to.clone();
-        for one in &leased.records {
-            let origin = || str::from_utf8(one.record.get().extras.header(header::TOPIC)?).ok();
-            let target = chosen.as_ref().map(|to| to.as_str()).or_else(origin);
-            by_target
-                .entry(target.unwrap_or_default())
-                .or_default()
-                .push(one);
-        }
-        // Those without a target come last.
-        for (target, records) in by_target.into_iter().rev() {
-            self.send(&name, target, &records).await?;
-        }
+        self.is_idle = false;
+        self.leftovers.wait_anew();
+        // `below` lets a later record through if somebody has had it before.
+        let is_wanted = |one: &&Delivered| is_task || one.lease.offset < end;
+        let (wanted, later): (Vec<_>, Vec<_>) = leased.records.iter().partition(is_wanted);
+        let mut staying = self.send(wanted).await?;
+        staying.extend(later.into_iter().map(|one| (one, None)));
+        self.leftovers.hold(staying);
         leased.guard.disarm();
+        self.round.push(partition);
+        self.waits_for = None;
         Ok(())
     }
 
-    async fn send(
+    /// Sends the records that can go. Returns those that stay, each with the reason.
+    async fn send<'a>(
         &mut self,
-        source: &str,
-        target: &str,
-        leased: &[&Delivered],
-    ) -> Result<(), WireFault> {
-        let hops = self.check_target(target)?;
-        let records: Vec<Record> = leased.iter().map(|one| self.moved(one)).collect();
-        let request = Produce::new(
-            self.api.ctx(),
-            target.into(),
-            records.iter().map(Record::as_ref).collect(),
-            None,
-            hops,
-        )?;
-        drop(records);
-        let (mut stored, mut refusal) = (Vec::new(), None);
-        for (one, placed) in leased.iter().zip(self.api.produce(request).await?) {
-            match placed {
-                Placed::Refused(fault) => drop(refusal.get_or_insert(*fault)),
-                Placed::Committed { .. } | Placed::Accepted => stored.push(one.lease),
+        leased: Vec<&'a Delivered>,
+    ) -> Result<Vec<(&'a Delivered, Option<String>)>, WireFault> {
+        let (state, is_task) = (self.api.ctx().state(), self.redrive.is_move_task());
+        let sorted = batch::sort(&state, &self.topic, &self.redrive, leased);
+        let sending = futures::stream::iter(sorted.going)
+            .map(|going| batch::send(&self.api, &self.topic, going));
+        let sent: Vec<_> = sending.buffer_unordered(SENDING_MAX).collect().await;
+        let (mut staying, mut failure) = (Vec::new(), None);
+        for Sent { way, refused, acks } in sent {
+            if let moved @ 1.. = acks.iter().flatten().count() as u64 {
+                self.redrive.moved += moved;
+                *self.unreported.entry(way.topic.clone()).or_default() += moved;
             }
-        }
-        let acked = self
-            .api
-            .settle(source, Settle::Ack.into(), stored, false, "")
-            .await?;
-        self.redrive.moved += acked.iter().flatten().count() as u64;
-        refusal.map_or(Ok(()), Err)
-    }
-
-    /// Returns the hops to produce with: 1 lets a delay child take its own dead letters, which have had their delay.
-    fn check_target(&self, name: &str) -> Result<u8, WireFault> {
-        let (state, source) = (self.api.ctx().state(), &self.topic.name);
-        let target = state.names.get(name).and_then(|id| state.topics.get(id));
-        let origin = target.filter(|target| target.settings.dead_letter.as_ref() == Some(source));
-        // A consumer of the dead letters could forge a story, to have a record sent with this user's grants.
-        if origin.is_none() && self.redrive.to.is_none() {
-            let message = match target {
-                _ if name.is_empty() => format!("a message was sent to {source} directly"),
-                None => format!(
-                    "a message came from {}, which does not exist any more",
-                    faults::shown(name)
-                ),
-                Some(_) => format!(
-                    "a message came from {name}, whose dead letters no longer go to {source}"
-                ),
-            };
-            return Err(faults::invalid(
-                message,
-                "start a task with a DestinationArn",
-            ));
-        }
-        let feed = origin.and_then(|origin| state.feeding(origin));
-        Ok(feed.is_some_and(|(_, child)| child.delay_ms > 0).into())
-    }
-
-    /// A FIFO queue gets a record once, also if it is moved again after a crash.
-    fn moved(&self, one: &Delivered) -> Record {
-        let record = narad_sqs::message::moved(one.record.to_record());
-        match self.topic.settings.ordered {
-            true => record.dedup_id(format!(
-                "{}-{}-{}",
-                self.topic.id, one.lease.partition, one.lease.offset
-            )),
-            false => record,
-        }
-    }
-
-    /// Puts the count, and the end if there is one, into the metadata. What fails is reported with the next step.
-    async fn report(&self, end: Option<&RedriveStatus>) {
-        let ctx = self.api.ctx();
-        for _ in 0..ATTEMPTS_MAX {
-            let Some(topic) = ctx.state().topics.get(&self.topic.id).cloned() else {
-                return;
-            };
-            let mut queue = topic.queue.as_deref().cloned().unwrap_or_default();
-            if queue
-                .active_redrive()
-                .is_none_or(|active| active.id != self.redrive.id)
-            {
-                return;
+            // A record whose lease has ended comes again, unless somebody else has ended the record.
+            let mut unacked = acks.into_iter().filter_map(Result::err);
+            failure = failure.or(unacked.find(|fault| fault.code != ErrorCode::StaleLease));
+            if refused.is_empty() {
+                self.failing.remove(&way);
             }
-            let stored = &mut queue.redrives[0];
-            stored.moved = stored.moved.max(self.redrive.moved);
-            stored.status = end.unwrap_or(&stored.status).clone();
-            if end.is_some() {
-                stored.ends.clear();
-            }
-            match ctx
-                .propose(edit_command(&topic, queue, &topic.settings))
-                .await
-            {
-                Ok((_, reply)) if has_lost(&reply) => {}
-                Ok((_, narad_core::meta::Reply::Done { .. })) => {
-                    if let Some(end) = end {
-                        tracing::info!(topic = %topic.name, moved = self.redrive.moved, ?end, "a move task of SQS has ended");
-                    }
-                    return;
+            for (one, fault) in refused {
+                if is_task || (may_pass(&fault) && self.may_retry(&way)) {
+                    failure.get_or_insert(fault);
+                } else {
+                    let why = format!("Not confirmed by {}: {}", way.topic, fault.message);
+                    staying.push((one, Some(why)));
                 }
-                _ => break,
             }
         }
-        pause(RECONCILE_RETRY_MS).await;
+        if let Some(one) = sorted.homeless.first().filter(|_| is_task) {
+            failure.get_or_insert(batch::homeless(&state, &self.topic, one));
+        }
+        let homeless = sorted.homeless.into_iter();
+        staying.extend(homeless.map(|one| (one, Some(NO_STORY.into()))));
+        failure.map_or(Ok(staying), Err)
+    }
+
+    fn may_retry(&mut self, way: &Way) -> bool {
+        let since = *self.failing.entry(way.clone()).or_insert_with(mono_ms);
+        mono_ms().since(since) < RETRY_MAX_MS
+    }
+
+    /// Counts the records that stay, and gives them back before the end is told.
+    async fn finish(&mut self, end: &RedriveStatus) {
+        let Redrive { wanted, moved, .. } = self.redrive;
+        let open = (*end == RedriveStatus::Completed).then_some(&self.open[..]);
+        self.leftovers
+            .count_rest(wanted.saturating_sub(moved), open);
+        self.leftovers.give_back().await;
+        self.waits_for = None;
+        tracing::info!(topic = %self.topic.name, moved, ?end, "a redrive has ended");
+    }
+
+    /// Puts what has changed, and the end if there is one, into the metadata.
+    async fn report(&mut self, end: Option<&RedriveStatus>) {
+        let (api, edit) = (&self.api, |queue: &mut Queue| self.write(queue, end));
+        // This is no order of a user, so it stays out of the audit log.
+        let propose =
+            |change| async move { Ok::<_, WireFault>(api.ctx().propose(change).await?.1) };
+        let reported = api.edit_redrives(self.topic.id, edit, propose).await;
+        // A report that seems to have failed may have been applied, and no record is to be counted twice.
+        self.unreported.clear();
+        match reported {
+            Ok(moved) => self.redrive.moved = moved.unwrap_or(self.redrive.moved),
+            Err(_) => pause(RECONCILE_RETRY_MS).await,
+        }
+    }
+
+    /// Returns the count of all runners. Counts are added, since the runner before a move reports after the next has begun.
+    fn write(&self, queue: &mut Queue, end: Option<&RedriveStatus>) -> Option<u64> {
+        let is_own = queue.active_redrive().is_some() && self.status().is_some();
+        let stored = queue.redrives.first_mut();
+        let stored = stored.filter(|stored| stored.id == self.redrive.id)?;
+        let added: u64 = self.unreported.values().sum();
+        stored.moved = self.redrive.moved.max(stored.moved + added);
+        if let (Some(report), Some(own)) = (&mut stored.report, &self.redrive.report) {
+            for (topic, records) in &self.unreported {
+                if report.moved.len() < DESTINATIONS_MAX || report.moved.contains_key(topic) {
+                    *report.moved.entry(topic.clone()).or_default() += records;
+                }
+            }
+            if is_own {
+                report.has_begun = true;
+                report.stayed.clone_from(&self.leftovers.reasons);
+                report.left_out.clone_from(&own.left_out);
+                report.waits_for.clone_from(&self.waits_for);
+                stored.ends.clone_from(&self.redrive.ends);
+            }
+        }
+        if let Some(end) = end.filter(|_| is_own) {
+            stored.status = end.clone();
+            stored.ends.clear();
+        }
+        Some(stored.moved)
     }
 }

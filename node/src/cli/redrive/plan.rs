@@ -6,6 +6,7 @@ use crate::cli::connect::Session;
 use crate::cli::error::{CliError, CliResult};
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_core::record::{Record, header};
+use narad_core::redrive::home;
 use narad_core::routing;
 use narad_wire::client::calls::ReplayRequest;
 use narad_wire::error::{ErrorCode, WireError};
@@ -213,14 +214,11 @@ impl<'a> Plan<'a> {
         to.delay_ms > 0 && to.settings.dead_letter == self.from.name
     }
 
-    /// The index of a record's destination. Dead letters of earlier releases do not say where they came from.
+    /// The index of a record's destination.
     fn destination(&self, record: &Record) -> Option<usize> {
-        match record.origin().filter(|_| self.args.to.is_none()) {
-            Some((name, _)) => self.to.iter().position(|to| to.name == name),
-            None => (self.to.len() == 1
-                && (self.args.to.is_some() || self.from.dead_letter_sources.len() == 1))
-                .then_some(0),
-        }
+        let chosen = self.args.to.as_deref();
+        let name = chosen.or_else(|| home(record, &self.from.dead_letter_sources))?;
+        self.to.iter().position(|to| to.name == name)
     }
 
     /// The destinations that have any of these records, or else all of them.

@@ -131,9 +131,9 @@ export const unreachedNotes = (unreached, consequence) =>
 
 // --- Confirmations
 
-const asking = { act: null, running: null };
+const asking = { act: null, running: false };
 
-// `act` gets a signal that Cancel gives, and returns what there is to report. A failure leaves the form as it was typed.
+// `act` returns what there is to report. A failure leaves the form as it was typed.
 // The document gets the event "changed" afterwards.
 export function ask({ title, body, verb, isGrave, act }) {
   if (asking.running) return;
@@ -160,11 +160,11 @@ export async function askAfter(title, prepare) {
 async function carryOut(event) {
   event.preventDefault();
   if (asking.running || !asking.act) return;
-  asking.running = new AbortController();
+  asking.running = true;
   enable("confirm", false);
   show("ask-outcome", note("Working…"));
-  const [report, failure] = await asking.act(asking.running.signal).then((said) => [present([said])], (error) => [null, error]);
-  asking.running = null;
+  const [report, failure] = await asking.act().then((said) => [present([said])], (error) => [null, error]);
+  asking.running = false;
   enable("confirm", true);
   if (report?.length === 0) {
     $("ask").close();
@@ -173,7 +173,6 @@ async function carryOut(event) {
     show("ask-outcome", report);
   } else {
     $("ask").showModal();
-    show("cancel", "Cancel");
     show("ask-outcome", note(failure.message, "bad"));
   }
   document.dispatchEvent(new Event("changed"));
@@ -182,8 +181,7 @@ async function carryOut(event) {
 // An order that is on its way keeps the dialog open, to say how it has ended.
 export function dismiss(event) {
   event?.preventDefault();
-  if (asking.running) asking.running.abort();
-  else $("ask").close();
+  if (!asking.running) $("ask").close();
 }
 
 $("ask-form").onsubmit = carryOut;

@@ -7,7 +7,7 @@ import {
   $, UNKNOWN, badge, code, count, counted, dismiss, duration, element, enable, getJson, lines, note, pairs, present,
   show, size, small, table, topicPath, unreachedNotes,
 } from "./parts.js";
-import { askRedrive } from "./redrive.js";
+import { askRedrive, redrivePath, redriveReport, stopRedrive } from "./redrive.js";
 
 // Partitions that the dialog shows and reads. Each read may bring 4 MiB.
 const PARTITIONS_MAX = 12;
@@ -143,6 +143,21 @@ async function readConsumers() {
   if (asked === view) show("consumers", shown);
 }
 
+// --- Redrive
+
+async function readRedrive() {
+  const asked = view;
+  if (asked.isAskingRedrive || asked.isRefused || !(asked.redrive || opened()?.dead_letter_sources.length)) return;
+  asked.isAskingRedrive = true;
+  const before = asked.redrive;
+  // The consumers are read with the same grant from the same node, so a failure is shown there.
+  const { redrive } = await getJson(redrivePath(asked.name)).catch(() => ({ redrive: before }));
+  Object.assign(asked, { redrive, isAskingRedrive: false });
+  if (asked !== view) return;
+  show("redriven", redriveReport(redrive));
+  if (before !== undefined && ["status", "started_at_ms"].some((name) => before?.[name] !== redrive?.[name])) readRecords();
+}
+
 // --- Records
 
 const cut = (text, most = TEXT_MAX_CHARS) => (text.length > most ? `${text.slice(0, most)}…` : text);
@@ -275,7 +290,9 @@ export function showTopic(listed) {
   topics = listed;
   if (!view) return;
   showFigures();
-  if (opened()) readConsumers();
+  if (!opened()) return;
+  readConsumers();
+  readRedrive();
 }
 
 export function followAddress() {
@@ -287,6 +304,7 @@ export function followAddress() {
   $("partition").value = "";
   $("records-pager").hidden = true;
   for (const id of ["consumers", "records"]) show(id, note("Reading…"));
+  show("redriven");
   showTopic(topics);
   $("topic").showModal();
   $("topic").scrollTop = 0;
@@ -299,6 +317,7 @@ $("close").onclick = $("topic").oncancel = () => {
 };
 $("topic").onclick = ({ target: { dataset } }) => {
   if (dataset.order in RECORD_ORDERS) askAboutRecord(opened(), dataset);
+  if (dataset.order === "stop-redrive") stopRedrive(view.name);
   if (dataset.order !== "find") return;
   $("partition").value = "";
   choose("one", { ...dataset });

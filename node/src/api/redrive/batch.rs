@@ -1,0 +1,183 @@
+//! Sorts leased dead letters by destination, and sends them there.
+//!
+//! Invariants: a record is acked only after it is durable in its new place.
+
+use super::limits::{ACK_MAX_MS, IDLE_MS};
+use crate::api::Api;
+use crate::api::records::Produce;
+use crate::clock::mono_ms;
+use crate::consumers::owners::Settled;
+use crate::faults;
+use crate::messages::{Delivered, LeaseRef, Settle};
+use crate::shard::produce::Placed;
+use crate::shard::upkeep::pause;
+use narad_core::ids::PartitionIndex;
+use narad_core::meta::{MetaState, Redrive, Topic};
+use narad_core::record::Record;
+use narad_core::redrive::{Redriven, home};
+use narad_wire::error::{ErrorCode, WireFault, code_is_transient};
+use std::collections::BTreeMap;
+
+/// What the records of one produce have in common.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Way {
+    pub(super) topic: String,
+    partition: Option<PartitionIndex>,
+    needs_hand_over: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Sorted<'a> {
+    /// Each dead letter with the record that it becomes.
+    pub(super) going: BTreeMap<Way, Vec<(&'a Delivered, Record)>>,
+    pub(super) homeless: Vec<&'a Delivered>,
+}
+
+/// What has become of the records of one [`Way`].
+pub(super) struct Sent<'a> {
+    pub(super) way: Way,
+    pub(super) refused: Vec<(&'a Delivered, WireFault)>,
+    /// One for each record that is stored.
+    pub(super) acks: Settled,
+}
+
+/// The topics that send their dead letters to this one.
+pub(super) fn sources(state: &MetaState, from: &Topic) -> Vec<String> {
+    let all = state.topics.values();
+    all.filter(|topic| topic.settings.dead_letter.as_ref() == Some(&from.name))
+        .map(|topic| topic.name.0.clone())
+        .collect()
+}
+
+pub(super) fn sort<'a>(
+    state: &MetaState,
+    from: &Topic,
+    redrive: &Redrive,
+    leased: Vec<&'a Delivered>,
+) -> Sorted<'a> {
+    let (sources, mut sorted) = (sources(state, from), Sorted::default());
+    for one in leased {
+        let letter = one.record.to_record();
+        let name = match &redrive.to {
+            Some(to) => Some(to.as_str()),
+            None if redrive.is_move_task() && letter.origin().is_none() => None,
+            None => home(&letter, &sources),
+        };
+        let Some(name) = name else {
+            sorted.homeless.push(one);
+            continue;
+        };
+        let to = state.names.get(name).and_then(|id| state.topics.get(id));
+        let source = to.filter(|to| to.settings.dead_letter.as_ref() == Some(&from.name));
+        let feed = source.and_then(|source| state.feeding(source));
+        let skips_delay = feed.is_some_and(|(_, child)| child.delay_ms > 0);
+        let partitions = to.map_or(0, |to| to.partitions.len());
+        let redriven = match redrive.is_move_task() {
+            true => Redriven {
+                record: new_message(from, one, letter),
+                partition: None,
+                needs_hand_over: skips_delay,
+            },
+            false => Redriven::new(letter, name, partitions, skips_delay),
+        };
+        let way = Way {
+            topic: name.into(),
+            partition: redriven.partition,
+            needs_hand_over: redriven.needs_hand_over,
+        };
+        sorted
+            .going
+            .entry(way)
+            .or_default()
+            .push((one, redriven.record));
+    }
+    sorted
+}
+
+/// A FIFO queue gets a message once, also if it is moved again after a crash.
+fn new_message(from: &Topic, one: &Delivered, letter: Record) -> Record {
+    let (record, lease) = (narad_sqs::message::moved(letter), one.lease);
+    match from.settings.ordered {
+        true => record.dedup_id(format!("{}-{}-{}", from.id, lease.partition, lease.offset)),
+        false => record,
+    }
+}
+
+/// Why a move task fails at a message that has no destination.
+pub(super) fn homeless(state: &MetaState, from: &Topic, one: &Delivered) -> WireFault {
+    let (letter, source) = (one.record.to_record(), &from.name);
+    let message = match letter.origin() {
+        None => format!("a message was sent to {source} directly"),
+        Some((name, _)) if state.names.get(name).is_none() => format!(
+            "a message came from {}, which does not exist any more",
+            faults::shown(name)
+        ),
+        Some((name, _)) => {
+            format!("a message came from {name}, whose dead letters no longer go to {source}")
+        }
+    };
+    faults::invalid(message, "start a task with a DestinationArn")
+}
+
+pub(super) async fn send<'a>(
+    api: &Api,
+    from: &Topic,
+    (way, going): (Way, Vec<(&'a Delivered, Record)>),
+) -> Sent<'a> {
+    let (letters, records): (Vec<_>, Vec<_>) = going.into_iter().unzip();
+    let request = Produce::new(
+        api.ctx(),
+        way.topic.clone(),
+        records.iter().map(Record::as_ref).collect(),
+        way.partition,
+        way.needs_hand_over.into(),
+    );
+    drop(records);
+    let (mut stored, mut refused) = (Vec::new(), Vec::new());
+    match async { api.produce(request?).await }.await {
+        Err(fault) => refused.extend(letters.into_iter().map(|one| (one, fault.clone()))),
+        Ok(placed) => {
+            for (one, placed) in letters.into_iter().zip(placed) {
+                match placed {
+                    Placed::Refused(fault) => refused.push((one, *fault)),
+                    Placed::Committed { .. } | Placed::Accepted => stored.push(one.lease),
+                }
+            }
+        }
+    }
+    let acks = ack(api, from, stored).await;
+    Sent { way, refused, acks }
+}
+
+/// Asks again for a while, because a record that is not acked goes a second time.
+async fn ack(api: &Api, from: &Topic, mut leases: Vec<LeaseRef>) -> Settled {
+    let (until, mut acks) = (mono_ms().plus_ms(ACK_MAX_MS), Vec::new());
+    while !leases.is_empty() {
+        let asked = std::mem::take(&mut leases);
+        let settled = api.settle(
+            from.name.as_str(),
+            Settle::Ack.into(),
+            asked.clone(),
+            false,
+            "",
+        );
+        let settled = settled
+            .await
+            .unwrap_or_else(|fault| vec![Err(fault); asked.len()]);
+        for (lease, outcome) in asked.into_iter().zip(settled) {
+            match outcome {
+                Err(fault) if may_pass(&fault) && mono_ms() < until => leases.push(lease),
+                outcome => acks.push(outcome),
+            }
+        }
+        if !leases.is_empty() {
+            pause(IDLE_MS).await;
+        }
+    }
+    acks
+}
+
+/// Whether the cause of a fault may go away by itself.
+pub(super) fn may_pass(fault: &WireFault) -> bool {
+    code_is_transient(fault.code) || fault.code == ErrorCode::Dead
+}

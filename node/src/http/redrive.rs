@@ -1,0 +1,126 @@
+//! Starts, shows and cancels the redrive of a dead-letter topic, which the cluster runs.
+
+use super::bodies::{Json, NoQuery};
+use super::call::Call;
+use super::reply::{Answer, Problem};
+use crate::api::Api;
+use narad_core::meta::{Redrive, RedriveStatus};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::num::NonZeroU32;
+
+/// An ignored name could have been meant as a filter.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct StartQuery {
+    /// Most records a second; default: no bound.
+    records_per_s: Option<NonZeroU32>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+enum RedriveState {
+    Running,
+    Cancelling,
+    Cancelled,
+    Completed,
+    Failed,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct RedriveView {
+    status: RedriveState,
+    /// When it was started, in ms since 1970.
+    started_at_ms: u64,
+    records_per_s: Option<u32>,
+    /// The records that were unfinished then.
+    wanted: u64,
+    /// Records that have gone. After a crash it can be too low.
+    moved: u64,
+    /// The same for each of the first 100 destinations. Empty for a move task of SQS.
+    moved_by_topic: BTreeMap<String, u64>,
+    /// Records that stay, by a sentence that says why.
+    stayed: BTreeMap<String, u64>,
+    /// Why whole partitions are left out.
+    left_out: Vec<String>,
+    /// What keeps it from going on for now.
+    waits_for: Option<String>,
+    /// Why it has failed.
+    failure: Option<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct LatestRedrive {
+    /// Null if the cluster has run none for this topic.
+    redrive: Option<RedriveView>,
+}
+
+fn view(api: &Api, redrive: Redrive) -> RedriveView {
+    let screened = |text: String| api.screen_text(&text);
+    let counts = |all: BTreeMap<String, u64>| {
+        let mut shown = BTreeMap::<String, u64>::new();
+        for (text, records) in all {
+            *shown.entry(screened(text)).or_default() += records;
+        }
+        shown
+    };
+    let (status, failure) = match redrive.status {
+        RedriveStatus::Running => (RedriveState::Running, None),
+        RedriveStatus::Cancelling => (RedriveState::Cancelling, None),
+        RedriveStatus::Cancelled => (RedriveState::Cancelled, None),
+        RedriveStatus::Completed => (RedriveState::Completed, None),
+        RedriveStatus::Failed(why) => (RedriveState::Failed, Some(screened(why))),
+    };
+    let report = redrive.report.unwrap_or_default();
+    RedriveView {
+        status,
+        started_at_ms: redrive.started.0,
+        records_per_s: redrive.records_per_s,
+        wanted: redrive.wanted,
+        moved: redrive.moved,
+        moved_by_topic: counts(report.moved),
+        stayed: counts(report.stayed),
+        left_out: report.left_out.into_iter().map(screened).collect(),
+        waits_for: report.waits_for.map(screened),
+        failure,
+    }
+}
+
+fn answer<const STATUS: u16>(api: &Api, redrive: Option<Redrive>) -> Json<LatestRedrive, STATUS> {
+    let redrive = redrive.map(|redrive| view(api, redrive));
+    Json(LatestRedrive { redrive })
+}
+
+pub(super) async fn start(
+    call: &Call<'_>,
+    query: StartQuery,
+    (): (),
+) -> Answer<Json<LatestRedrive, 202>> {
+    let (api, rate) = (call.api().await?, query.records_per_s.map(NonZeroU32::get));
+    let started = api.start_redrive(call.args[0], rate).await?;
+    Ok(answer(&api, Some(started)))
+}
+
+pub(super) async fn latest(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<LatestRedrive>> {
+    let api = call.api().await?;
+    let latest = api.redrives(call.args[0]).await?.into_iter().next();
+    Ok(answer(&api, latest))
+}
+
+pub(super) async fn cancel(
+    call: &Call<'_>,
+    _: NoQuery,
+    (): (),
+) -> Answer<Json<LatestRedrive, 202>> {
+    let (api, name) = (call.api().await?, call.args[0]);
+    match api.cancel_redrive(name, None).await? {
+        None => Err(Problem::new(
+            409,
+            "refused",
+            format!("no redrive of {name} runs"),
+            "GET of this path shows how the latest has ended",
+        )),
+        cancelled => Ok(answer(&api, cancelled)),
+    }
+}

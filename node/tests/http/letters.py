@@ -1,0 +1,25 @@
+"""Makes dead letters, and looks where they are."""
+
+from typing import Any
+
+from contract import lines
+from nodes import Node, ndjson, until
+
+
+def jobs(node: Node, topic: str, state: str = "waiting") -> list[Any]:
+    found: list[Any] = node.get(f"{topic}/jobs", state=state, max=1_000)["jobs"]
+    return found
+
+
+def kill(node: Node, topic: str, dead: str, count: int, reason: str = "no luck") -> None:
+    """Fails so many records of a topic that allows one delivery, and waits for their dead letters."""
+    before, left = node.stored(dead), count
+    while left:
+        leased = lines(node.http.post(f"{topic}/leases", params={"max": left, "wait": "30s"}))
+        node.http.post(f"{topic}/nacks", params={"reason": reason}, content=ndjson(leased)).raise_for_status()
+        left -= len(leased)
+    until(lambda: node.stored(dead) == before + count)
+
+
+def source(node: Node, name: str, dead: str, partitions: int = 1, **settings: Any) -> str:
+    return node.create(name, partitions, max_deliveries=1, dead_letter=dead.rsplit("/")[-1], **settings)
