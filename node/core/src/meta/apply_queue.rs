@@ -3,7 +3,6 @@
 use super::apply::{Applied, bad_settings};
 use super::queue::Queue;
 use super::{Command, MetaState, Refusal, TopicSettings};
-use crate::features::Feature;
 use crate::ids::{RaftIndex, TopicName};
 use alloc::format;
 use alloc::sync::Arc;
@@ -18,7 +17,7 @@ impl MetaState {
         queue: &Queue,
         change: &Command,
     ) -> Applied {
-        if !self.all_know(Feature::Sqs) {
+        if !self.all_know(queue.feature()) {
             return Err(Refusal::WrongStatus);
         }
         let (id, old, partitions) = match change.without_quota() {

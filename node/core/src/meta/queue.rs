@@ -1,10 +1,12 @@
-//! What a topic has beside its settings once SQS has made or changed it.
+//! What a topic has beside its settings once SQS has made or changed it, or the cluster has redriven it.
 //!
 //! Invariants: a queue changes in one entry with its topic's creation or settings, and only from the state that its
 //! proposer has seen; no member is of a release that does not know queues.
 
 use super::settings::Scope;
+use crate::features::Feature;
 use crate::ids::{Offset, RaftIndex, TopicName, WallMs};
+use crate::redrive::Report;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -39,6 +41,9 @@ pub struct Queue {
     pub tags: BTreeMap<String, String>,
     /// Redrives out of it, the latest first. Only that one may be active.
     pub redrives: Vec<Redrive>,
+    /// SQS has neither made nor changed the topic, which therefore does not behave as a queue.
+    #[serde(skip_serializing_if = "core::ops::Not::not")]
+    pub only_redrives: bool,
 }
 
 /// A task of the cluster that moves the records of a dead-letter topic back, or elsewhere.
@@ -63,6 +68,17 @@ pub struct Redrive {
     pub moved: u64,
     /// Where it stands.
     pub status: RedriveStatus,
+    /// `None` in a move task of SQS.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub report: Option<Report>,
+}
+
+impl Redrive {
+    /// Whether it follows the rules of SQS: it makes new messages, and moves them all or fails.
+    #[must_use]
+    pub const fn is_move_task(&self) -> bool {
+        self.report.is_none()
+    }
 }
 
 /// Where a [`Redrive`] stands.
@@ -91,6 +107,14 @@ impl Queue {
             RedriveStatus::Running | RedriveStatus::Cancelling
         )
         .then_some(latest)
+    }
+
+    /// What a release must know to read it.
+    pub(super) fn feature(&self) -> Feature {
+        match !self.only_redrives && self.redrives.iter().all(Redrive::is_move_task) {
+            true => Feature::Sqs,
+            false => Feature::Redrives,
+        }
     }
 
     pub(super) fn text_bytes(&self) -> usize {

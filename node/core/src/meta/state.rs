@@ -426,6 +426,12 @@ pub struct Recovery {
 }
 
 impl Topic {
+    /// Its queue, if SQS has made or changed it.
+    #[must_use]
+    pub fn sqs(&self) -> Option<&Queue> {
+        self.queue.as_deref().filter(|queue| !queue.only_redrives)
+    }
+
     /// Which of its records are repeats of each other.
     #[must_use]
     pub fn dedup_scope(&self) -> Scope {
@@ -437,8 +443,8 @@ impl Topic {
 
     /// The bytes of a record that [`TopicSettings::max_record_bytes`] limits.
     #[must_use]
-    pub const fn limited_bytes(&self, key_bytes: usize, value_bytes: usize) -> usize {
-        match self.queue.is_some() && key_bytes <= FREE_KEY_BYTES {
+    pub fn limited_bytes(&self, key_bytes: usize, value_bytes: usize) -> usize {
+        match self.sqs().is_some() && key_bytes <= FREE_KEY_BYTES {
             true => value_bytes,
             false => key_bytes + value_bytes,
         }
