@@ -52,7 +52,7 @@ impl Feature {
         (Self::Extras, "headers_and_delays", [0, 6, 0]),
         (Self::QueueOrders, "queue_orders", [0, 7, 0]),
         (Self::Sqs, "sqs", [0, 8, 0]),
-        (Self::Redrives, "redrives", [0, 10, 0]),
+        (Self::Redrives, "redrives", [0, 11, 0]),
     ];
 
     /// Those that a version does not know, with their names.

@@ -4,7 +4,7 @@ use crate::disk::list;
 use crate::network::{Link, ip};
 use crate::sandbox::{command, run, sandboxed, sleep_ms};
 use crate::setup::{self, Client};
-use crate::support::{Cluster, Node, PATIENCE, wait_for};
+use crate::support::{Node, PATIENCE, started, wait_for};
 use crate::world::World;
 use futures::future::join_all;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
@@ -37,9 +37,7 @@ fn first_bears(name: &str, nodes: usize, growth_mib: u64, abuse: impl FnOnce(&[N
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
     let name = format!("limits-{name}");
-    let mut cluster = Cluster::founders(&name, nodes, &["--snapshot-entries=32"]);
-    cluster.start_all();
-    cluster.wait_ready();
+    let mut cluster = started(&name, nodes, &["--snapshot-entries=32"]);
     let node = &cluster.nodes[0];
     setup::block_on(async {
         for topic in ["quiet", "loud"] {

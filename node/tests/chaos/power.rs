@@ -2,7 +2,7 @@
 
 use crate::disk::{Disk, Health, Kind, mount_kinds};
 use crate::sandbox::{command, run, sandboxed};
-use crate::support::{Cluster, Node, wait_for};
+use crate::support::{Node, founders, wait_for};
 use nix::sys::signal::Signal;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -60,11 +60,10 @@ fn survives(dir: &Path, mkfs: &'static str, options: &'static str) -> [bool; 2] 
     run(&mut command("ip link set lo up"));
     let disks = with_and_without_cache(dir, mkfs, options);
     [&disks[0], &disks[1]].map(|disk| {
-        let mut cluster = Cluster::founders(&format!("{}-node", crate::disk::name(dir)), 1, &[]);
+        let mut cluster = founders(&format!("{}-node", crate::disk::name(dir)), 1, &[]);
         let node = &mut cluster.nodes[0];
         node.set("--data-dir", disk.dir.join("data").to_str().unwrap());
-        node.start();
-        node.wait_ready();
+        node.start_ready();
         wait_for("the topic is made", || {
             ask(node, "topic create t --partitions 2")
         });
@@ -81,8 +80,7 @@ fn survives(dir: &Path, mkfs: &'static str, options: &'static str) -> [bool; 2] 
             disk.set(Health::Dead);
             node.kill();
             disk.cut_power(survival, &mut rng);
-            node.start();
-            node.wait_ready();
+            node.start_ready();
             // A record that was accepted into the ingress WAL comes a little later.
             wait_for(&format!("every record is on {:?}", disk.dir), || {
                 let stored = ask(node, "peek t")?;
@@ -113,7 +111,7 @@ fn acknowledged_records_outlast_a_cut_on_ext4_with_fast_commit() {
 fn a_mount_without_barriers_gets_a_warning_if_its_disk_has_a_cache() {
     sandboxed(|dir| {
         let disks = with_and_without_cache(dir, "mkfs.ext4 -q -N 8192 -J size=16", "barrier=0");
-        let mut cluster = Cluster::founders("no-barriers", 1, &[]);
+        let mut cluster = founders("no-barriers", 1, &[]);
         let warned = disks.iter().map(|disk| {
             cluster.nodes[0].set("--data-dir", disk.dir.join("data").to_str().unwrap());
             let checked = cluster.nodes[0].command().arg("--check").output().unwrap();

@@ -134,7 +134,7 @@ pub(crate) fn node_args(host: usize, generation: u32, hosts: usize) -> Vec<Strin
     let timings = QUICK
         .into_iter()
         .filter(|arg| !arg.starts_with("--segment-bytes"));
-    ["serve", "--cpus=none", "--snapshot-entries=32"]
+    ["--snapshot-entries=32"]
         .into_iter()
         .chain(timings)
         .map(String::from)

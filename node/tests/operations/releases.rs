@@ -3,10 +3,9 @@
 
 mod last;
 
-use crate::support::{Cluster, wait_for};
+use crate::support::{Cluster, founders, wait_for};
 use crate::{
-    load, move_to, numbered, ok, produce, restart, says, text, wait_consumed, wait_metric,
-    with_topic,
+    load, move_to, numbered, ok, produce, says, text, wait_consumed, wait_metric, with_topic,
 };
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -53,12 +52,12 @@ fn release_0_3_rejects_a_new_cluster() {
 /// Partitions move both ways meanwhile, and old and new commands consume. The old nodes hold `feature` back.
 fn upgrade_under_load(commit: &str, feature: Option<&str>) {
     let old = program(commit);
-    let mut cluster = Cluster::founders(&format!("upgrade-{commit}"), 3, &[]);
+    let mut cluster = founders(&format!("upgrade-{commit}"), 3, &[]);
     for node in &mut cluster.nodes {
         node.program.clone_from(&old);
     }
     with_topic(&mut cluster);
-    let servers: Vec<String> = cluster.nodes.iter().map(|node| node.addr()).collect();
+    let servers = cluster.addrs();
     let servers = servers.join(",");
     let mut produced = numbered("before", 5_000);
     produce(&servers, "t", &produced);
@@ -75,7 +74,7 @@ fn upgrade_under_load(commit: &str, feature: Option<&str>) {
                 None => assert!(!members.contains("holds back"), "{members}"),
             }
             cluster.node(id).program = env!("CARGO_BIN_EXE_narad").to_owned();
-            restart(cluster.node(id));
+            cluster.node(id).restart();
             // Led by an old node first, then by new ones.
             cluster.lead(if id == "n1" { "n2" } else { "n1" });
             ok(&servers, &["topic", "create", id, "--partitions", "3"]);
@@ -104,12 +103,11 @@ fn upgrade_under_load(commit: &str, feature: Option<&str>) {
 #[test]
 fn a_new_kind_of_entry_waits_for_the_last_old_member_as_root() {
     let old = program(FIRST);
-    let mut cluster = Cluster::founders("held-back", 3, &[]);
+    let mut cluster = founders("held-back", 3, &[]);
     // Too small for a partition from the start.
     let _mount = crate::disks::on_small_disk(cluster.node("n2"), 400 << 20);
     let new = std::mem::replace(&mut cluster.node("n3").program, old);
-    cluster.start_all();
-    cluster.wait_ready();
+    cluster.start_ready();
     let server = cluster.nodes[0].addr();
     ok(&server, &["cluster", "pause"]);
     for (topic, avoided) in [("mixed", false), ("upgraded", true)] {
@@ -139,7 +137,7 @@ fn a_new_kind_of_entry_waits_for_the_last_old_member_as_root() {
             "{placed}"
         );
         cluster.node("n3").program.clone_from(&new);
-        restart(cluster.node("n3"));
+        cluster.node("n3").restart();
     }
 }
 
@@ -158,7 +156,7 @@ fn assert_kept_out(cluster: &mut Cluster, id: &str, server: &str) {
 #[test]
 fn headers_wait_for_the_last_old_member_and_keep_old_nodes_out_afterwards() {
     let old = program(V0_3);
-    let mut cluster = Cluster::founders("extras-held-back", 3, &[]);
+    let mut cluster = founders("extras-held-back", 3, &[]);
     let new = std::mem::replace(&mut cluster.node("n3").program, old.clone());
     let server = with_topic(&mut cluster);
     let run = |line: &str| ok(&server, &line.split(' ').collect::<Vec<_>>());
@@ -191,7 +189,7 @@ fn headers_wait_for_the_last_old_member_and_keep_old_nodes_out_afterwards() {
     crate::wait_appended(&server, 1);
 
     cluster.node("n3").program = new;
-    restart(cluster.node("n3"));
+    cluster.node("n3").restart();
     wait_for("it is taken", || {
         crate::narad(&server, &with_header)
             .output()
@@ -230,7 +228,7 @@ fn headers_wait_for_the_last_old_member_and_keep_old_nodes_out_afterwards() {
 
 #[test]
 fn an_old_node_cannot_join_while_a_topic_is_paused() {
-    let mut cluster = Cluster::founders("paused-keeps-out", 1, &[]);
+    let mut cluster = founders("paused-keeps-out", 1, &[]);
     let server = with_topic(&mut cluster);
     ok(&server, &["topic", "pause", "t"]);
     assert_kept_out(&mut cluster, "n2", &server);

@@ -6,7 +6,7 @@ pub(crate) mod jobs;
 pub(crate) mod users;
 
 use crate::releases::{V0_3, V0_9, printed};
-use crate::support::{Cluster, Node, wait_for};
+use crate::support::{Cluster, Node, founders, wait_for};
 use crate::{json, numbered, ok, produce, wait_consumed};
 use jobs::Jobs;
 use serde::{Deserialize, Serialize};
@@ -53,11 +53,10 @@ fn write_if_asked(commit: &str, fill: fn(&mut Node)) {
     if std::env::var_os("NARAD_WRITE_FIXTURES").is_none() || Path::new(&archive(commit)).exists() {
         return;
     }
-    let mut cluster = Cluster::founders(&format!("saving-{commit}"), 1, &[]);
+    let mut cluster = founders(&format!("saving-{commit}"), 1, &[]);
     let node = &mut cluster.nodes[0];
     node.program = crate::releases::program(commit);
-    node.start();
-    node.wait_ready();
+    node.start_ready();
     fill(node);
     printed(own_command(node, "backup").arg(cluster.dir.join("backup")));
     assert!(node.stop().success());
@@ -66,7 +65,7 @@ fn write_if_asked(commit: &str, fill: fn(&mut Node)) {
 
 /// One node with a release's data, verified and not started yet.
 fn unpack(commit: &str, from_backup: bool) -> Cluster {
-    let mut cluster = Cluster::founders(&format!("saved-{commit}"), 1, &[]);
+    let mut cluster = founders(&format!("saved-{commit}"), 1, &[]);
     tar("-xzf", commit, &cluster.dir, &[]);
     let node = &mut cluster.nodes[0];
     let dir = node.dir.to_str().unwrap().to_owned();
@@ -90,8 +89,7 @@ fn run_at(node: &mut Node, time_ms: i64, check: impl FnOnce(&Node)) {
     node.next_env = vec![("NARAD_CLOCK_FILE".into(), clock.display().to_string())];
     // With its note of the clock, the node would doubt this time or not, depending on when the machine booted.
     let _ = std::fs::remove_file(node.dir.join("clock.json"));
-    node.start();
-    node.wait_ready();
+    node.start_ready();
     check(node);
     assert!(node.stop().success());
 }
@@ -148,8 +146,7 @@ fn the_directory_and_the_backup_of_release_0_3_open_whole() {
     for from_backup in [false, true] {
         let mut cluster = unpack(V0_3, from_backup);
         let node = &mut cluster.nodes[0];
-        node.start();
-        node.wait_ready();
+        node.start_ready();
         let server = node.addr();
         let topic = json(&server, &["topic", "describe", "t"]);
         assert_eq!(topic["settings"]["visibility_ms"], 7_000);

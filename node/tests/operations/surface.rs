@@ -5,7 +5,7 @@
 mod declared;
 mod observed;
 
-use crate::support::Cluster;
+use crate::support::{Cluster, founders};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
@@ -62,7 +62,7 @@ impl Surface {
 
 /// The surface of a program that was built from `source`.
 pub(crate) fn of(cluster_name: &str, program: &str, source: &Path) -> Surface {
-    let mut cluster = Cluster::founders(cluster_name, 3, &[]);
+    let mut cluster = founders(cluster_name, 3, &[]);
     for node in &mut cluster.nodes {
         node.program = program.into();
     }

@@ -2,7 +2,7 @@
 
 use super::{LAST, program, upgrade_under_load};
 use crate::saved::jobs::{self, Jobs};
-use crate::support::Cluster;
+use crate::support::founders;
 use std::path::Path;
 
 #[test]
@@ -22,10 +22,9 @@ fn running_jobs_move_from_a_new_node_to_an_old_one() {
 
 /// The clients stay at the source, so that after the move each call passes from one release to the other.
 fn move_jobs(old: &str) {
-    let mut cluster = Cluster::founders(&format!("mixed-jobs-{old}"), 2, &[]);
+    let mut cluster = founders(&format!("mixed-jobs-{old}"), 2, &[]);
     cluster.node(old).program = program(LAST);
-    cluster.start_all();
-    cluster.wait_ready();
+    cluster.start_ready();
     let source = &cluster.nodes[0];
     crate::ok(&source.addr(), &["cluster", "pause"]);
     jobs::create_topics(source);

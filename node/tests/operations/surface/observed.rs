@@ -1,7 +1,7 @@
 //! What only a running cluster shows: its metrics, and its answers to an operator's orders.
 
 use super::Surface;
-use crate::extras::run;
+use crate::run;
 use crate::support::{Cluster, Node, wait_for};
 use serde_json::Value;
 use std::io::Write;
