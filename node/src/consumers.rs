@@ -446,7 +446,8 @@ async fn parked_elsewhere(router: &Router, spec: &ConsumeSpec, until: Instant) -
         if left.is_zero() {
             return None;
         }
-        let slice = left.min(Duration::from_millis(u64::from(REMOTE_PARK_MS)));
+        let park_ms = crate::failpoint::poll_park_ms().unwrap_or(REMOTE_PARK_MS);
+        let slice = left.min(Duration::from_millis(park_ms.into()));
         let (mut meta, known) = (
             router.shard.ctx.meta.clone(),
             router.shard.ctx.state().topics.get(&spec.topic).cloned(),

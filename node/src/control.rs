@@ -51,6 +51,7 @@ use narad_wire::rpc::Endpoint;
 use reach::Reach;
 use restore::Entered;
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -335,6 +336,8 @@ struct Core {
     /// Raft messages are taken: it is certain that this data directory is the one that the
     /// cluster knows under this id (or that there is no cluster yet).
     open: Cell<bool>,
+    /// Founders that have said that they end with an empty disk, and have named no other disk since.
+    ended_founders: RefCell<BTreeSet<NodeId>>,
     /// How far this node takes part in Raft: wholly, except after a restore.
     part: Cell<Part>,
     /// The addresses that a restored node asked for the leader.
@@ -382,6 +385,7 @@ impl Core {
             clock,
             beats: RefCell::default(),
             open: Cell::new(false),
+            ended_founders: RefCell::default(),
             part: Cell::new(part),
             remembered,
             registered: watch::Sender::new(false),

@@ -89,3 +89,9 @@ pub(crate) fn clock_leap_ms() -> i64 {
         0
     }
 }
+
+/// How long a test lets polls of other nodes park: `NARAD_POLL_PARK_MS`.
+pub(crate) fn poll_park_ms() -> Option<u32> {
+    let read = || std::env::var("NARAD_POLL_PARK_MS").ok()?.parse().ok();
+    cfg!(debug_assertions).then(read)?
+}

@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 narad_wire::runtime_hooks!();
 
 /// Crate directory, its package name, and what of this workspace it may depend on.
-const ARROWS: [(&str, &str, &[&str]); 13] = [
+const ARROWS: [(&str, &str, &[&str]); 14] = [
+    ("node/launch", "narad-launch", &[]),
     ("storage/tests", "narad-storage-tests", &[]),
     ("wire/client", "narad-client", &["narad-wire"]),
     ("node/hooks", "narad-hooks", &[]),
@@ -43,6 +44,7 @@ const ARROWS: [(&str, &str, &[&str]); 13] = [
         "narad-bench",
         &[
             "narad-core",
+            "narad-launch",
             "narad-schema",
             "narad-sqs",
             "narad-storage",

@@ -6,6 +6,7 @@
 //! was wiped under an old id is recognised by those who remember it, before this node casts a vote.
 
 use super::{ControlError, Core};
+use crate::config::Start;
 use crate::limits;
 use narad_core::founding::{FounderDisk, Verdict, judge};
 use narad_core::ids::NodeId;
@@ -151,6 +152,9 @@ impl Core {
         for _ in 0..limits::FOUNDING_LOST_ROUNDS {
             let mut answers = BTreeMap::new();
             self.ask_founders(founders, &mut answers).await;
+            self.ended_founders.borrow_mut().retain(|id| {
+                *answers.entry(id.clone()).or_insert(FounderDisk::Empty) == FounderDisk::Empty
+            });
             let Verdict::Lost { at, empty, voters } = self.judge_founders(founders, &answers)
             else {
                 return None;
@@ -163,6 +167,10 @@ impl Core {
                 voters,
             });
             glommio::timer::sleep(Duration::from_millis(limits::RETRY_MAX_MS)).await;
+        }
+        // The other empty founders may count later, when this node no longer answers.
+        for (id, addr) in founders.iter().filter(|(id, _)| id != self.id()) {
+            let _ = self.call_founding(id, addr, self.id().0.as_bytes()).await;
         }
         lost
     }
@@ -179,7 +187,7 @@ impl Core {
             tracing::warn!(%id, addr, %answered, "another node answers at a founder's address; check --peers");
             return None;
         }
-        let answer = match self.call_founding(id, addr).await {
+        let answer = match self.call_founding(id, addr, &[]).await {
             Ok(answer) => answer,
             Err(error) => {
                 tracing::info!(%id, addr, %error, "this founder does not tell what it has on its disk");
@@ -198,8 +206,13 @@ impl Core {
         }
     }
 
-    /// What this node tells other founders about its disk.
-    pub(super) fn founding_answer(&self) -> Vec<u8> {
+    /// What this node tells other founders about its disk. A founder that ends with an empty disk sends its id as `body`.
+    pub(super) fn founding_answer(&self, body: &[u8]) -> Vec<u8> {
+        if let Start::Found(founders) = &self.ctx.config.start
+            && let Some((id, _)) = founders.iter().find(|(id, _)| id.0.as_bytes() == body)
+        {
+            self.ended_founders.borrow_mut().insert(id.clone());
+        }
         let answer = match own_disk(&self.raft.status()) {
             FounderDisk::Runs { voters } => Answer::Runs { voters },
             FounderDisk::Voted => Answer::Voted,

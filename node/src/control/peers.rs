@@ -138,9 +138,11 @@ impl Core {
         &self,
         node: &NodeId,
         addr: &str,
+        body: &[u8],
     ) -> Result<Vec<u8>, WireError> {
         let mut call = self.peer(node, addr).await?.raft_request();
         call.get().set_kind(ASK_KIND);
+        call.get().set_body(body);
         let answer = rpc::call(deadline(), call.send(), |results| {
             convert::check(results.has_error(), results.get_error())?;
             Ok(results.get_body()?.to_vec())

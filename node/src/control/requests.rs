@@ -180,7 +180,7 @@ async fn raft_message(
     cluster: Option<ClusterId>,
 ) -> Result<Vec<u8>, WireFault> {
     if kind == super::peers::ASK_KIND {
-        return Ok(core.founding_answer());
+        return Ok(core.founding_answer(&body));
     }
     let Some(kind) = RaftMessageKind::from_number(kind) else {
         return Err(WireFault::new(
