@@ -345,6 +345,7 @@ pub fn explored(wide: bool) -> Vec<(Setup, Limits)> {
             (replan(2, 0), limits(STATES_MAX)),
             (leaders(1, 1), limits(STATES_MAX)),
             (leaders(2, 0), limits(STATES_MAX)),
+            (crossing(1, 0), limits(STATES_MAX)),
             (crossing(2, 0), limits(STATES_MAX)),
             (fed_complete(1, 1), limits(STATES_MAX)),
             (feeding("fed-promote", promote(1, 1)), limits(STATES_MAX)),
@@ -359,7 +360,7 @@ pub fn explored(wide: bool) -> Vec<(Setup, Limits)> {
             (promote(1, 1), limits(2_000_000)),
             (return_trip(1, 0), limits(1_000_000)),
             (replan(1, 0), limits(1_000_000)),
-            (crossing(1, 0), limits(1_000_000)),
+            (crossing(0, 0), limits(1_000_000)),
         ]
     }
 }
