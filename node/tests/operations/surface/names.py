@@ -8,7 +8,7 @@ from unittest.mock import MagicMock
 # No name comes from pycapnp, so it need not be installed.
 sys.modules["capnp"] = MagicMock()
 sys.path.insert(0, sys.argv[1])
-import narad  # noqa: E402
+import narad
 
 
 def parameters(owner, function):
