@@ -27,6 +27,7 @@ pub mod planner;
 pub mod reach;
 pub mod reclaim;
 pub mod record;
+pub mod redrive;
 pub mod restore;
 pub mod retention;
 pub mod routing;

@@ -35,8 +35,8 @@ pub(crate) struct Counts {
     pub(crate) hidden: u64,
     /// They wait for their own due time.
     pub(crate) delayed: u64,
-    /// Every owner has answered.
-    pub(super) is_whole: bool,
+    /// The partitions that are not counted.
+    pub(super) unknown: Vec<PartitionView>,
     /// The partitions whose owners have answered.
     pub(super) partitions: Vec<PartitionView>,
 }
@@ -144,27 +144,18 @@ impl Api {
         name: &str,
         edit: impl Fn(&mut Draft) -> Result<(), E>,
     ) -> Result<(), E> {
-        self.edit_queue(Operation::ChangeTopic, name, edit).await
-    }
-
-    pub(super) async fn edit_queue<E: From<WireFault>>(
-        &self,
-        operation: Operation,
-        name: &str,
-        edit: impl Fn(&mut Draft) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let _permit = self.enter(operation, name).await?;
+        let _permit = self.enter(Operation::ChangeTopic, name).await?;
         self.catch_up().await?;
         self.require(Feature::Sqs).await?;
         for _ in 0..ATTEMPTS_MAX {
             let topic = lookup(self.ctx(), name).await?;
-            // The name may belong to another creator's topic by now.
-            self.caller.check(self.ctx(), operation, name)?;
+            self.may_still_change(name)?;
             let mut draft = Draft::of(&topic);
             edit(&mut draft)?;
             if draft == Draft::of(&topic) {
                 return Ok(());
             }
+            draft.queue.only_redrives = false;
             let mut changed = TopicSettings::default();
             draft
                 .settings
@@ -228,10 +219,7 @@ impl Api {
         let view = self.described(&[topic], Retention::default()).await.pop();
         let all = view.ok_or_else(|| faults::topic_id_gone(topic))?.partitions;
         let (known, unknown): (Vec<_>, Vec<_>) = all.into_iter().partition(|one| one.known);
-        let mut counts = Counts {
-            is_whole: unknown.is_empty(),
-            ..Counts::default()
-        };
+        let mut counts = Counts::default();
         for one in &known {
             let backlog = &one.backlog;
             counts.visible += one
@@ -248,10 +236,11 @@ impl Api {
         }
         let state = self.ctx().state();
         let awaited = unknown
-            .into_iter()
-            .filter(|one| state.is_alive(&NodeId(one.owner.clone())));
-        counts.partitions = known;
-        Ok((counts, awaited.count()))
+            .iter()
+            .filter(|one| state.is_alive(&NodeId(one.owner.clone())))
+            .count();
+        (counts.partitions, counts.unknown) = (known, unknown);
+        Ok((counts, awaited))
     }
 
     /// The message id of the record that a repeat was dropped for. `None` if that has been deleted since.

@@ -4,10 +4,11 @@ use super::error::{CliError, CliResult};
 use super::lines::Batch;
 use super::units::{parse_rate, parse_size};
 use crate::clock::wall_ms;
+use crate::http::LINE_NAMES;
 use crate::http::extras::{merged, one_id_for_many};
 use crate::http::fields::{self, Reader};
-use crate::http::line::{self, NewRecord};
-use crate::http::options::Misread;
+use crate::http::line::NewRecord;
+use crate::http::misread::Misread;
 use crate::typed::path_parser;
 use clap::Args;
 use narad_core::ids::WallMs;
@@ -187,7 +188,7 @@ impl ProduceArgs {
 
     /// Adds the records of a batch with their line numbers, up to the first line that cannot be read.
     pub(super) fn records(&self, batch: Batch, into: &mut Vec<(u64, Record)>) -> CliResult {
-        let (mut reader, extras) = (Reader::new(&line::NAMES), self.extras()?);
+        let (mut reader, extras) = (Reader::new(&LINE_NAMES), self.extras()?);
         for (number, line) in (batch.first..).zip(batch.values) {
             if self.is_plain() {
                 let key = self.key.clone().map(String::into_bytes);

@@ -91,7 +91,7 @@ impl Topic {
     #[must_use]
     pub fn policy(&self) -> Policy {
         let settings = &self.settings;
-        let fifo = self.queue.as_ref().filter(|_| settings.ordered);
+        let fifo = self.sqs().filter(|_| settings.ordered);
         Policy {
             max_leases: settings.max_leases,
             max_deliveries: settings.max_deliveries,
@@ -99,7 +99,7 @@ impl Topic {
             ordered: settings.ordered,
             runs: fifo.is_some(),
             paused: settings.paused,
-            spent_by_receive: self.queue.is_some(),
+            spent_by_receive: self.sqs().is_some(),
             queue_delay_ms: fifo.map(|queue| u64::from(queue.delay_s) * 1_000),
         }
     }

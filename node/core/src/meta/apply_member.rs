@@ -118,11 +118,10 @@ impl MetaState {
                 new.version
             )));
         }
-        if !Feature::Sqs.is_known_to(&new.version)
-            && self.topics.values().any(|topic| topic.queue.is_some())
-        {
+        let mut queues = self.topics.values().flat_map(|topic| &topic.queue);
+        if queues.any(|queue| !queue.feature().is_known_to(&new.version)) {
             return Err(bad_settings(format!(
-                "a topic has attributes of SQS, which release {} does not know; upgrade the node",
+                "a topic has a redrive or attributes of SQS, which release {} does not know; upgrade the node",
                 new.version
             )));
         }

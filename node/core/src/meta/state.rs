@@ -428,7 +428,7 @@ pub struct Recovery {
 impl Topic {
     /// Its queue, if SQS has made or changed it.
     #[must_use]
-    pub fn sqs(&self) -> Option<&Queue> {
+    pub fn sqs(&self) -> Option<&super::Queue> {
         self.queue.as_deref().filter(|queue| !queue.only_redrives)
     }
 

@@ -20,7 +20,7 @@ use crate::context::NodeContext;
 use crate::faults;
 use crate::memory::Memory;
 use crate::messages::Delivered;
-use crate::shard::deliver::read_failures::is_unreadable;
+use crate::shard::partition::read_failures::is_unreadable;
 use crate::shard::limits::RECONCILE_RETRY_MS;
 use crate::shard::pause;
 use futures::StreamExt;

@@ -337,7 +337,7 @@ impl Shard {
         let until = delivered
             .is_empty()
             .then(|| mono_ms().plus_ms(DEAD_LETTER_WAIT_MS));
-        while let Some(until) = until.filter(|_| delivered.is_empty() && topic.queue.is_some())
+        while let Some(until) = until.filter(|_| delivered.is_empty() && topic.sqs().is_some())
             && Box::pin(self.move_dead_letters(&partitions, until)).await
         {
             delivered = Box::pin(Self::deliver_from(&partitions, topic, request, answer)).await;
@@ -389,7 +389,7 @@ impl Shard {
                 runs: request.runs,
                 redrive: request.redrive,
                 below: request.below.unwrap_or(Offset(u64::MAX)),
-                noted_at: topic.queue.is_some().then(wall_ms),
+                noted_at: topic.sqs().is_some().then(wall_ms),
                 is_empty: request.is_empty && delivered.is_empty(),
             };
             let got = partition.deliver(quota).await;

@@ -54,7 +54,7 @@ fn http(node: &crate::support::Node, way: &str, token: &str) -> &'static str {
         (_, "quota") => ("", r#"{"partitions":1}"#),
         (_, "password") => ("", r#"{"new_password":"long enough"}"#),
         (_, "forget") => ("?accept_loss=true", ""),
-        (_, "leases" | "decommission" | "pause" | "purge") => ("", ""),
+        (_, "leases" | "decommission" | "pause" | "purge" | "redrive") => ("", ""),
         (_, "give-back" | "dead-letter" | "discard") => ("?partition=0&offset=0", ""),
         (_, "throttle") => ("", r#"{"adaptive":true}"#),
         _ => ("", r#"{"payload":1,"receipt_handle":"0:0:0"}"#),

@@ -127,3 +127,28 @@ fn what_a_queue_could_not_keep_is_refused() {
         [Reply::Done { .. }, Reply::Refused { .. }]
     ));
 }
+
+#[test]
+fn a_redrive_makes_no_queue_and_never_meets_an_older_member() {
+    let queue = Queue {
+        only_redrives: true,
+        ..Queue::default()
+    };
+    let (mut world, redriven) = (World::new(0), create("q", 1, None, queue));
+    world.done(member(1, "0.11.0"));
+    let id = TopicId(world.done(redriven.clone()));
+    assert!(
+        !world
+            .state
+            .topics
+            .get(&id)
+            .unwrap()
+            .policy()
+            .spent_by_receive
+    );
+    assert!(is_bad(world.refused(&member(2, "0.10.0")), "a redrive"));
+
+    let mut mixed = World::new(0);
+    mixed.done(member(1, "0.10.0"));
+    assert_eq!(mixed.refused(&redriven), Refusal::WrongStatus);
+}
