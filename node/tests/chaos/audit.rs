@@ -1,7 +1,7 @@
 //! The state in which a healed cluster must come to rest: one serving owner a partition, nothing left over, every file known.
 
 use crate::disk::{list, name};
-use crate::load::{Job, note_frontiers};
+use crate::load::{FULL, Job, note_frontiers};
 use crate::machine::key_of;
 use crate::upkeep::Action;
 use crate::world::World;
@@ -70,7 +70,7 @@ impl World {
     /// Notes violations. An error: the history is not whole, so it cannot be checked.
     pub(crate) fn audit(&mut self) -> Result<(), String> {
         // A key's records come one at a time, so each rest prolongs the end.
-        self.load.pace.rest_ms = 100;
+        self.load.pace = FULL;
         let consumers = self.load.start(Job::Consume, 0);
         self.until(|world| {
             world.ask(async |client| {
@@ -142,7 +142,7 @@ impl World {
     /// The topics, if all nodes name the same owners.
     fn agreed(&self) -> Result<Vec<TopicView>, String> {
         let view = |host| {
-            setup::block_on(async { setup::client([setup::addr(host)]).describe_topics().await })
+            setup::block_on(async { setup::patient([host]).describe_topics().await })
                 .map_err(|error| format!("no answer: {error}"))
         };
         let mut views = (0..self.load.hosts)

@@ -5,7 +5,7 @@ use crate::history::{Ack, Delivered, Recorder, Span, Time, now};
 use crate::producer::Producer;
 use crate::redeliveries::ROUNDING_US;
 use crate::setup::{self, Client, SQS_QUEUE};
-use crate::support::{PATIENCE, wait_for};
+use crate::support::wait_for;
 use crate::{access, sqs};
 use futures::future::join_all;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
@@ -27,7 +27,7 @@ const RAN_OUT: &str = "its lease ran out";
 #[derive(Clone, Copy)]
 pub(crate) struct Pace {
     /// The longest rest between two calls of a producer or a consumer.
-    pub(crate) rest_ms: u32,
+    rest_ms: u32,
     /// The same for a consumer of slow jobs.
     slow_rest_ms: u32,
     /// The lease of a slow job: longer than the job and most episodes together.
@@ -263,7 +263,7 @@ impl Load {
     /// Leases jobs at every node, and acks them after `event`.
     pub(crate) fn hold_across(&self, event: impl FnOnce()) {
         let topic = &self.topics[0];
-        let client = |host| setup::with_deadline(&setup::client([setup::addr(host)]), PATIENCE);
+        let client = |host| setup::patient([host]);
         let mut held = Vec::new();
         for host in 0..self.hosts {
             let mut take_one = async || {

@@ -169,8 +169,12 @@ pub(crate) fn client_with(
     Client::secure(Tokio, options, credentials)
 }
 
-/// Outlasts most faults, since an order without an answer excuses much.
+/// For the test's own calls. It outlasts most faults, and a TLS handshake on a busy machine.
 pub(crate) const ORDER_DEADLINE: Duration = Duration::from_secs(20);
+
+pub(crate) fn patient(hosts: impl IntoIterator<Item = usize>) -> Client {
+    with_deadline(&client(hosts.into_iter().map(addr)), ORDER_DEADLINE)
+}
 
 /// An administrator at the same nodes who waits for so long.
 pub(crate) fn with_deadline(hasty: &Client, deadline: Duration) -> Client {

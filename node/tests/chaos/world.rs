@@ -174,7 +174,7 @@ impl World {
         &self,
         call: impl AsyncFnOnce(&Client) -> Result<T, WireError>,
     ) -> Result<T, String> {
-        setup::block_on(async { call(&setup::client((0..self.load.hosts).map(setup::addr))).await })
+        setup::block_on(async { call(&setup::patient(0..self.load.hosts)).await })
             .map_err(|error| format!("no answer: {error}"))
     }
 
