@@ -147,7 +147,7 @@ built_program() {
 program() {
   local profile=debug
   if [[ -z "${NARAD:-}" ]]; then
-    # Whoever has made a release build only does not want to wait for another one.
+    # A tree that has only a release build is spared a second build.
     [[ -x "$TARGET_DIR/debug/narad" || ! -x "$TARGET_DIR/release/narad" ]] || profile=release
     ensure_build_tools
     cargo build --manifest-path "$ROOT/Cargo.toml" --locked --workspace --bin narad --profile "${profile/debug/dev}" >&2 || exit

@@ -10,7 +10,7 @@ cd "$ROOT"
 
 ensure_build_tools
 ensure_packages ip=iproute2 jq=jq losetup=mount mkfs.ext4=e2fsprogs mkfs.xfs=xfsprogs script=bsdutils \
-  capnp=capnproto openssl=openssl systemd-analyze=systemd
+  capnp=capnproto openssl=openssl systemd-analyze=systemd python3=python3 curl=curl
 export PATH="$PATH:$TARGET_DIR/tools/bin"
 if ! cargo nextest --version >/dev/null 2>&1; then
   say "installing cargo-nextest into $TARGET_DIR/tools"

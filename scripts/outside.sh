@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # usage: scripts/outside.sh
-# The slow checks against other software: earlier releases, HTTP and SQS clients, a browser, Prometheus, and the
+# The slow checks against other software: the last release, HTTP and SQS clients, a browser, Prometheus, and the
 # handbook's commands under systemd.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
@@ -12,4 +12,4 @@ export CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}"
 
 ensure_build_tools
 step "program" cargo test --workspace --locked --no-run --quiet
-step "earlier releases, HTTP, SQS, monitoring and handbook" side_by_side releases http handbook sqs monitoring
+step "the last release, HTTP, SQS, monitoring and handbook" side_by_side releases http handbook sqs monitoring

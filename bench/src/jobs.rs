@@ -57,9 +57,9 @@ pub async fn run(args: &JobsArgs, stop: &Stop) -> Result<BarReport, RigError> {
         let bar = |name, bytes| Bar::single(name, "bytes", bytes, Bound::AtMost(64.0));
         let all = Waiting::new(args, args.waiting, &[PUT_OFF], stop).await?;
         bars.push(bar("memory of a waiting record", all.record_bytes));
-        figures["all"] = all.times(args).await?;
+        figures["all"] = all.times().await?;
         let tenth = Waiting::new(args, args.waiting.div_ceil(10), &[PUT_OFF], stop).await?;
-        figures["tenth"] = tenth.times(args).await?;
+        figures["tenth"] = tenth.times().await?;
         let sparse = Waiting::new(args, args.waiting, &[PUT_OFF, Settle::Ack], stop).await?;
         bars.push(bar(
             "the same, every other record acked",
@@ -114,7 +114,7 @@ impl Waiting {
     }
 
     /// Restarts the node, and then moves the partition between it and a second one.
-    async fn times(mut self, args: &JobsArgs) -> Result<Value, RigError> {
+    async fn times(mut self) -> Result<Value, RigError> {
         let (mut restarts_ms, mut moves_ms) = (Vec::new(), Vec::new());
         self.stock.fill(2 * REPEATS as u64, SMALL_BYTES).await?;
         for _ in 0..REPEATS {

@@ -350,8 +350,7 @@ mod long {
                         load.recorder.get().outages.push(Span(began, now()));
                         take_for(&direct, 1_000).await;
                     });
-                    // These calls tell the nodes that the last answers have arrived.
-                    let _ = futures::join!(relayed.info(), direct.info());
+                    futures::join!(relayed.close(), direct.close());
                 });
             }
             world.finish().assert_clean();

@@ -1,6 +1,6 @@
 //! What users hand to a command is understood or named: lines, contexts and settings.
 
-use crate::setup::{fails, founding, produce};
+use crate::setup::{fails, founding};
 use crate::support::commands::{narad, ok};
 use std::io::Write;
 use std::process::{Command, Stdio};

@@ -3,7 +3,7 @@
 //! What this file keeps true: this test speaks as a node would, over the interface between nodes; what
 //! an owner has is recognised by WAL and sequence, wherever the partition has gone.
 
-use crate::client::{eventually, text, three_nodes, topic, with_client};
+use crate::client::{eventually, only_if, text, three_nodes, topic, with_client};
 use crate::support::PATIENCE;
 use narad_core::ids::{PartitionIndex, PartitionKey, TopicId};
 use narad_schema::peer_capnp::peer;
@@ -115,14 +115,11 @@ fn a_dispatch_that_comes_again_is_recognised_also_after_a_move() {
         let to = to.unwrap().id.clone();
         let index = PartitionIndex(0);
         eventually(async || client.move_to("again", index, &to).await).await;
-        let moved = loop {
+        let moved = eventually(async || {
             let (_, now) = partition(&client).await;
-            if now.owner == to && now.target.is_empty() {
-                break now;
-            }
-            assert!(Instant::now() < until, "{now:?}");
-            glommio::timer::sleep(Duration::from_millis(100)).await;
-        };
+            only_if(now, |now| now.owner == to && now.target.is_empty())
+        })
+        .await;
         let (_link, at) = owner(&client, &to).await;
         assert_eq!(dispatched(&at, id, moved.epoch, 1..=100).await, (100, 100));
         assert_eq!(dispatched(&at, id, moved.epoch, 90..=110).await, (110, 11));

@@ -22,7 +22,7 @@ const WAITING: usize = 9_000;
 
 /// A cluster with one partition, whose moves only the test orders.
 fn stage(name: &str, nodes: usize) -> (Cluster, Vec<String>) {
-    let mut cluster = started(name, nodes, &[]);
+    let cluster = started(name, nodes, &[]);
     let addrs = cluster.addrs();
     with_client(addrs.clone(), async |client| {
         let settings = TopicSettingsView {

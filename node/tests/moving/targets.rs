@@ -8,7 +8,6 @@ use crate::support::{founders, wait_for};
 use narad_core::ids::PartitionIndex;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 #[test]
 fn a_target_that_is_drained_off_gives_its_slot_up_and_leaves_with_nothing() {
@@ -66,14 +65,8 @@ fn a_target_that_dies_in_the_middle_gives_its_slot_up_to_another() {
     let target = with_client(addrs.clone(), async move |client| {
         client.throttle(Some(1 << 20)).await.expect("a limit");
         eventually(async || client.decommission(&leaving, false, false).await).await;
-        loop {
-            let part = partitions(&client).await[index].clone();
-            if !part.target.is_empty() {
-                return part.target;
-            }
-            assert!(Instant::now() < until, "nobody is to take it: {part:?}");
-            glommio::timer::sleep(Duration::from_millis(50)).await;
-        }
+        let planned = partition_when(&client, index, |part| !part.target.is_empty());
+        planned.await.target
     });
     cluster.node(&target).kill();
     let alive: Vec<String> = {

@@ -149,7 +149,7 @@ impl Secure {
     fn move_topic(name: &str, id: &str, narad: impl Fn(&str) -> Command) {
         crate::support::wait_for("the move", || {
             let _ = narad(&format!("cluster move {name}/0 --to {id}")).output();
-            wait_for("the move ends", || {
+            crate::support::wait_for("the move ends", || {
                 let topic: serde_json::Value = serde_json::from_str(&done(&mut narad(&format!(
                     "topic describe {name} --json"
                 ))))

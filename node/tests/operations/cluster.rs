@@ -160,7 +160,7 @@ fn three_members_cannot_lose_one_and_the_reason_is_shown() {
 
 #[test]
 fn the_admin_port_answers_with_proper_codes() {
-    let mut cluster = started("admin", 1, &["--min-voters=1"]);
+    let cluster = started("admin", 1, &["--min-voters=1"]);
     let node = &cluster.nodes[0];
     for (method, path, status) in [
         ("GET", "/healthz", 200),

@@ -89,7 +89,7 @@ fn a_join_a_pause_and_a_drain_need_no_tick() {
 
 #[test]
 fn the_limit_on_copies_is_adaptive_until_an_operator_says_otherwise() {
-    let mut cluster = started("throttle", 1, &["--min-voters=1"]);
+    let cluster = started("throttle", 1, &["--min-voters=1"]);
     let server = cluster.nodes[0].addr();
     let told = |args: &[&str]| ok(&server, &[&["cluster", "throttle"], args].concat());
     assert!(told(&[]).contains("adaptive"));

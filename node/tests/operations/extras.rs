@@ -4,7 +4,7 @@ use crate::client::{ask, with_client};
 use crate::clocks::{set_clock, wait_retention, with_clocks};
 use crate::support::{founders, wait_for};
 use crate::{
-    fails, json, move_to, numbered, ok, partition, producing, run, says, text, wait_appended,
+    fails, json, move_to, numbered, partition, producing, run, says, text, wait_appended,
     wait_metric, with_topic, words,
 };
 use narad_core::record::header;

@@ -177,7 +177,7 @@ fn headers_wait_for_the_last_old_member_and_keep_old_nodes_out_afterwards() {
         "topic create u --feed-only",
     ] {
         says(
-            &crate::fails(&server, &crate::extras::words(line)),
+            &crate::fails(&server, &crate::words(line)),
             &["held back by n3"],
         );
     }

@@ -5,7 +5,7 @@
 mod declared;
 mod observed;
 
-use crate::support::{Cluster, founders};
+use crate::support::founders;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 

@@ -171,7 +171,7 @@ fn a_key_goes_on_when_its_hanging_record_is_discarded() {
         options.grace = Duration::ZERO;
         let watching = async {
             assert_eq!(starts.recv().await.unwrap(), "k hangs");
-            crate::extras::run(&server, "topic discard t --partition 0 --offset 0");
+            crate::run(&server, "topic discard t --partition 0 --offset 0");
             while starts.recv().await.unwrap() != "k next" {}
         };
         client.work("t", options, watching, handler).await.unwrap();

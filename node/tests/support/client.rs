@@ -68,7 +68,7 @@ pub fn only_if<T>(state: T, is_so: impl Fn(&T) -> bool) -> Result<T, T> {
 }
 
 pub fn one_node(name: &str, more: &[&str]) -> (Cluster, Vec<String>) {
-    let mut cluster = started(name, 1, more);
+    let cluster = started(name, 1, more);
     let addrs = vec![cluster.nodes[0].addr()];
     (cluster, addrs)
 }

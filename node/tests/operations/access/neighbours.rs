@@ -2,6 +2,7 @@
 
 use super::{Secure, cert, done};
 use crate::support::{founders, wait_for};
+use capnp::traits::HasTypeId;
 use capnp_rpc::rpc_capnp::message;
 use narad_core::access::Principal;
 use narad_schema::client_capnp::node;

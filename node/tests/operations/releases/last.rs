@@ -32,6 +32,11 @@ fn move_jobs(old: &str) {
     let left = Jobs::leave(source);
     jobs::gather(source, "n2");
     left.go_on(source);
+    // The old node could not read a redrive's entry.
+    let new = cluster.node(if old == "n1" { "n2" } else { "n1" });
+    crate::run(&new.addr(), "topic create letters --partitions 1");
+    let (_, refusal) = new.http("POST", "/v1/topics/letters/redrive").unwrap();
+    crate::says(&refusal, &["upgrade them first"]);
 }
 
 /// So a removal cannot be hidden by taking it off the list.

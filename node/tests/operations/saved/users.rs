@@ -34,7 +34,7 @@ impl Users {
     /// Adding takes a login, so the node has a certificate meanwhile. That would expire in the archive.
     pub(super) fn add(node: &mut Node) -> Self {
         check_logins(node, "required");
-        crate::restart(node);
+        node.restart();
         let certs = node.dir.with_file_name("certs");
         std::fs::write(certs.join("password"), PASSWORD).unwrap();
         let [_, token, key] = ["ann", "bob --token", "eve --access-key"].map(|user| {
@@ -46,7 +46,7 @@ impl Users {
         for flag in ["--certs-dir", "--tls", "--access"] {
             node.unset(flag);
         }
-        crate::restart(node);
+        node.restart();
         std::fs::remove_dir_all(certs).unwrap();
         let variable = |name| {
             key.lines()
