@@ -1,6 +1,6 @@
-#!/bin/sh
+#!/usr/bin/env bash
 # Cargo compiles this workspace's crates through this script (.cargo/config.toml), for two settings of debug builds that a
-# profile cannot express. Release builds pass unchanged.
+# profile cannot express. Release builds pass unchanged. Dash would drop Cargo's variables that have a hyphen.
 case " $* " in
 *" opt-level=3 "*) exec "$@" ;;
 # Each unit compiles its own copy of inlined functions. Only an incremental build gains from many units.
