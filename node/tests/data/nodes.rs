@@ -128,7 +128,7 @@ fn nobody_is_asked_for_what_is_here() {
         }
     });
     // A call is counted when it ends, and a deleted topic ends the polls that are parked.
-    ok(&addrs[0], &["topic", "delete", "near", "--yes"]);
+    ok(&addrs[0], &["topic", "delete", "near"]);
     for node in &cluster.nodes[1..] {
         let ended = r#"narad_calls_total{call="Consume",outcome="unknownTopic""#;
         wait_for("the parked polls end", || node.metric(ended));
