@@ -12,7 +12,7 @@ const ADVICE: &[(&[&str], &str)] = &[
     (&["deliver_at"], "a new record takes at, or a delay"),
     (
         &["dry_run"],
-        "only purge has a dry run; GET of a member's decommission or forget shows what it would do",
+        "only purge and the command narad topic redrive have a dry run; GET of a member's decommission or forget shows what it would do",
     ),
     (
         &["cancel"],

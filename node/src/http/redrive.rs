@@ -36,7 +36,7 @@ struct RedriveView {
     records_per_s: Option<u32>,
     /// The records that were unfinished then.
     wanted: u64,
-    /// Records that have gone. After a crash it can be too low.
+    /// Records that have gone. After a crash it can be too low or too high.
     moved: u64,
     /// The same for each of the first 100 destinations. Empty for a move task of SQS.
     moved_by_topic: BTreeMap<String, u64>,

@@ -160,10 +160,10 @@ def test_redrive_returns_what_it_may_and_says_what_stayed(browser: Browser, node
         look(page, "redrive")
         answer(page, "Redrive")
         report = page.locator("#redriven")
-        for text in f"252 records went back to {name}.", f"1 record went back to {name}-small.", "2 stayed. No story":
+        for text in f"252 records went back to {name}.", f"1 record went back to {name}-small.", "2 stayed. Their":
             expect(report).to_contain_text(text)
         expect(report).to_contain_text(f"1 stayed. Not confirmed by {name}-small")
-        expect(report).to_contain_text("1 stayed. Of these: 1 delayed.")
+        expect(report).to_contain_text("1 stayed. Not available: 1 delayed.")
         look(page, "redriven")
     until(lambda: len(jobs(node, topic)) == 252)
     [back] = [job for job in jobs(node, topic) if job["partition"] == 1]

@@ -78,6 +78,21 @@ def test_a_record_that_dies_again_does_not_circle(alone: Node, name: str) -> Non
     assert [job["offset"] for job in jobs(alone, dead)] == [4, 5, 6]
 
 
+def test_records_that_a_filtered_command_puts_back_are_reported(alone: Node, name: str) -> None:
+    _, dead = with_letters(alone, name, 200)
+    start(alone, dead, records_per_s=1)
+    until(lambda: latest(alone, dead)["moved"])
+    alone.narad("topic", "redrive", f"{name}-dead", "--contains", "199")
+    assert sum(ended(alone, dead)["stayed"].values()) == len(jobs(alone, dead)) > 0
+
+
+def test_records_of_many_sizes_stay_for_one_reason(alone: Node, name: str) -> None:
+    topic, dead = with_letters(alone, name, 101)
+    alone.http.patch(topic, json={"max_record_bytes": 1}).raise_for_status()
+    start(alone, dead)
+    assert list(ended(alone, dead)["stayed"].values()) == [91]
+
+
 def test_a_delay_child_and_a_second_death(alone: Node, name: str) -> None:
     dead = alone.create(f"{name}-dead")
     middle = source(alone, f"{name}-middle", dead)

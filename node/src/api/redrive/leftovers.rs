@@ -17,6 +17,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
+const PUT_BACK: &str = "Another consumer took them, and may have put them at the end, as a filtered narad topic redrive does. Start again.";
+
 pub(super) struct Leftovers {
     shard: Rc<Shard>,
     topic: Arc<Topic>,
@@ -28,6 +30,8 @@ pub(super) struct Leftovers {
     pub(super) reasons: BTreeMap<String, u64>,
     /// An earlier runner or a failed call may have left leases, which only their timeout ends.
     pub(super) may_have_lost_leases: bool,
+    /// Waiting records that have come after the start.
+    pub(super) later: u64,
     /// Rounds since the last record came.
     idle_rounds: u32,
     /// The latest of them that have left no doubt.
@@ -44,6 +48,7 @@ impl Leftovers {
             renewed_at: mono_ms(),
             reasons: BTreeMap::new(),
             may_have_lost_leases: is_resumed,
+            later: 0,
             idle_rounds: 0,
             quiet_rounds: 0,
         }
@@ -134,7 +139,11 @@ impl Leftovers {
             let sum = |figure: &dyn Fn(&PartitionView) -> u64| open.iter().map(figure).sum::<u64>();
             let leased = sum(&|one| self.with_others(one));
             // Consumers and purges may have ended some.
-            rest = rest.min(leased + sum(&PartitionView::waiting));
+            let gone = rest.saturating_sub(leased + sum(&PartitionView::waiting));
+            rest -= gone;
+            if let records @ 1.. = gone.min(self.later) {
+                self.reasons.insert(PUT_BACK.into(), records);
+            }
             let (mut unexplained, mut causes) = (rest, Vec::new());
             for (records, cause) in [
                 (leased, "with consumers"),
@@ -148,7 +157,7 @@ impl Leftovers {
                 }
             }
             let causes = causes.join(", ");
-            why = format!("Of these: {causes}. Try later, or use narad topic redrive.");
+            why = format!("Not available: {causes}. Start again later.");
         }
         if rest > 0 {
             self.reasons.insert(why, rest);

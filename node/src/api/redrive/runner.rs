@@ -36,8 +36,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
 
-const NO_STORY: &str =
-    "No story names a topic that sends its dead letters here. Use narad topic redrive --to.";
+const NO_STORY: &str = "Their topic is unknown, deleted, or no longer sends its dead letters here. Use narad topic redrive --to.";
 
 /// The topic's active redrive, if this node is the first living owner of its partitions.
 fn own_redrive<'a>(ctx: &NodeContext, state: &MetaState, topic: &'a Topic) -> Option<&'a Redrive> {
@@ -231,6 +230,8 @@ impl Runner {
     async fn begin_round(&mut self) -> Result<bool, WireFault> {
         let (counts, ends) = (self.api.count(&self.topic).await?, &self.redrive.ends);
         let end = |one: &PartitionView| ends.get(one.index as usize).map_or(0, |end| end.0);
+        let later = |one: &PartitionView| one.hwm.saturating_sub(end(one)).min(one.waiting());
+        self.leftovers.later = counts.partitions.iter().map(later).sum();
         self.open = counts.partitions;
         self.open.retain(|one| one.frontier < end(one));
         self.round = Vec::from_iter(self.open.iter().map(|one| PartitionIndex(one.index)));
@@ -342,11 +343,20 @@ impl Runner {
                 self.failing.remove(&way);
             }
             for (one, fault) in refused {
-                if is_task || (may_pass(&fault) && self.may_retry(&way)) {
+                if is_task {
                     failure.get_or_insert(fault);
+                    continue;
+                }
+                let cause = match fault.code {
+                    // Its message has the size, which would make a reason of each record.
+                    ErrorCode::TooLarge => "the records are larger than it allows",
+                    _ => &fault.message,
+                };
+                let message = format!("Not confirmed by {}: {cause}", way.topic);
+                if may_pass(&fault) && self.may_retry(&way) {
+                    failure.get_or_insert(WireFault { message, ..fault });
                 } else {
-                    let why = format!("Not confirmed by {}: {}", way.topic, fault.message);
-                    staying.push((one, Some(why)));
+                    staying.push((one, Some(message)));
                 }
             }
         }
