@@ -262,11 +262,11 @@ step() {
 # The exit code of a check that this machine does not allow, as automake's.
 SKIPPED=77
 
-# side_by_side SCRIPT...: runs these scripts, three at a time, with the program that the tests have built. They mostly
-# wait for nodes and downloads. Each one's output comes when it has ended.
+# side_by_side SCRIPT...: runs these scripts, three at a time, with NARAD or the program that the tests have built. They
+# mostly wait for nodes and downloads. Each one's output comes when it has ended.
 side_by_side() {
   # shellcheck disable=SC2016
-  printf '%s\n' "$@" | NARAD="$TARGET_DIR/debug/narad" xargs -n 1 -P 3 bash -c '
+  printf '%s\n' "$@" | NARAD="${NARAD:-$TARGET_DIR/debug/narad}" xargs -n 1 -P 3 bash -c '
     output="$("$0/scripts/$2.sh" 2>&1)" && result=ok || { (($? == $1)) && result=SKIPPED || result=FAILED; }
     printf "%s\n--- scripts/%s.sh: %s, %d s\n" "$output" "$2" "$result" "$SECONDS"
     [[ "$result" != FAILED ]]' "$ROOT" "$SKIPPED"

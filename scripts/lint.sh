@@ -6,6 +6,8 @@ source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 no_arguments "$@"
 cd "$ROOT"
 exec </dev/null
+# CI runs tests beside it, whose nodes must not wait for a compiler.
+renice -n 10 -p $$ >/dev/null || true
 
 scripts_parse() {
   local file

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# usage: scripts/outside.sh
+# usage: [NARAD=PROGRAM] scripts/outside.sh
 # The slow checks against other software: the last release, HTTP and SQS clients, a browser, Prometheus, and the
 # handbook's commands under systemd.
 set -Eeuo pipefail
@@ -11,5 +11,5 @@ exec </dev/null
 export CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}"
 
 ensure_build_tools
-step "program" cargo test --workspace --locked --no-run --quiet
+[[ -n "${NARAD:-}" ]] || step "program" cargo test --workspace --locked --no-run --quiet
 step "the last release, HTTP, SQS, monitoring and handbook" side_by_side releases http handbook sqs monitoring

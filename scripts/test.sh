@@ -7,6 +7,7 @@ source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 no_arguments "$@"
 cd "$ROOT"
 exec </dev/null
+unset NARAD
 # It slows a whole build down. scripts/check.sh is for small changes.
 export CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}"
 

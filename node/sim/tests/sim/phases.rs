@@ -196,25 +196,6 @@ fn every_disturbance_at_every_phase() {
 }
 
 #[test]
-fn every_pair_of_disturbances() {
-    let mut played = 0;
-    let setup = setup(1, 1_000);
-    for at in PHASES {
-        for one in disturbances() {
-            for two in disturbances() {
-                for steps in [0, 2, 5] {
-                    if let Some(why) = disturbed(&setup, at, &one, steps, &two) {
-                        panic!("{at:?}, {one:?}, {steps} steps, {two:?}: {why}");
-                    }
-                    played += 1;
-                }
-            }
-        }
-    }
-    println!("{played} moves disturbed twice");
-}
-
-#[test]
 fn a_partition_that_was_never_opened_moves() {
     let setup = setup(0, 1_000);
     let mut play = Play::new(setup);
@@ -465,4 +446,27 @@ fn a_partition_written_as_fast_as_it_is_copied_ends_bounded() {
     let (violation, world, _) = play.end();
     assert_eq!(violation, None);
     assert_eq!(world.count.flips, 1);
+}
+
+mod long {
+    use super::{PHASES, disturbances, disturbed, setup};
+
+    #[test]
+    fn every_pair_of_disturbances() {
+        let mut played = 0;
+        let setup = setup(1, 1_000);
+        for at in PHASES {
+            for one in disturbances() {
+                for two in disturbances() {
+                    for steps in [0, 2, 5] {
+                        if let Some(why) = disturbed(&setup, at, &one, steps, &two) {
+                            panic!("{at:?}, {one:?}, {steps} steps, {two:?}: {why}");
+                        }
+                        played += 1;
+                    }
+                }
+            }
+        }
+        println!("{played} moves disturbed twice");
+    }
 }
