@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Cargo compiles this workspace's crates through this script (.cargo/config.toml), for two settings of debug builds that a
+# Cargo compiles this workspace's crates through this script (.cargo/config.toml), for settings of debug builds that a
 # profile cannot express. Release builds pass unchanged. Dash would drop Cargo's variables that have a hyphen.
 [[ " $* " == *" opt-level="[12]" "* ]] || exec "$@"
 units=4
@@ -12,4 +12,5 @@ narad-core:* | narad-sim:*) units=1 ;;
 esac
 # Each unit compiles its own copy of inlined functions. Only an incremental build gains from many units.
 [[ " $* " == *" incremental="* ]] || set -- "$@" -C "codegen-units=$units"
-exec "$@"
+# This saves a second pass of the optimiser. Set in the profile, it makes Cargo rebuild dependencies for each choice of targets.
+exec "$@" -C lto=off
