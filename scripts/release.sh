@@ -19,8 +19,6 @@ if [[ ! -x "$PLACE/narad" ]]; then
   # profile and features. Its own crates are not optimised, which would take longer than the tests that use them.
   sed -i '/^\[profile\.dev\]/,$d' Cargo.toml
   sed -n '/^\[profile\.dev\]/,$ { /^narad/!p }' "$ROOT/Cargo.toml" >>Cargo.toml
-  sed -n 's/^name = "\(narad.*\)"/\1/p' Cargo.lock | xargs printf \
-    '[profile.dev.package.%s]\nopt-level = 0\ndebug = false\ndebug-assertions = false\noverflow-checks = false\n' >>Cargo.toml
   # With an example among the targets, Cargo adds the features that dev-dependencies ask for, as in a test build.
   mkdir -p schema/examples && echo $'//! Empty.\nfn main() {}' >schema/examples/empty.rs
   # Today's flags for glommio's C code, without which it does not build with glibc 2.43. The copy keeps its relative
