@@ -7,7 +7,7 @@ use std::path::Path;
 
 #[test]
 fn its_nodes_are_upgraded_one_by_one_under_load() {
-    upgrade_under_load(LAST, None);
+    upgrade_under_load(LAST, "redrives");
 }
 
 #[test]
