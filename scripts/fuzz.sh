@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs cargo-fuzz on the readers of disk bytes and of SQS: scripts/fuzz.sh [SECONDS] [TARGET...]
+# Runs cargo-fuzz on the readers of disk bytes, SQS and RPC: scripts/fuzz.sh [SECONDS] [TARGET...]
 # Each target runs for SECONDS (default: 60) from the corpus in the tree; what it finds on the way is kept
 # below the build directory, so that the next run goes on from there. scripts/fuzz.sh --keep [TARGET...] adds
 # to the tree what covers more of a reader than the files that are there. Installs cargo-fuzz where it is
@@ -10,9 +10,9 @@ source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 # Targets, each with the directory of its crate.
 declare -A CRATES=(
   [frame]=storage [segment]=storage [meta]=storage [list]=storage [footer]=storage [wal]=storage
-  [staged]=storage [journal]=storage [raft]=node [sqs_request]=node [sqs_signature]=node
+  [staged]=storage [journal]=storage [raft]=node [sqs_request]=node [sqs_signature]=node [rpc]=node
 )
-ALL=(frame segment meta list footer wal staged journal raft sqs_request sqs_signature)
+ALL=(frame segment meta list footer wal staged journal raft sqs_request sqs_signature rpc)
 
 keep=0
 seconds=60

@@ -6,9 +6,10 @@ source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 
 usage() {
   cat <<'USAGE'
-usage: scripts/python.sh [--bench [SECONDS] | -k PATTERN]
+usage: scripts/python.sh [--bench [SECONDS] | --jobs | -k PATTERN]
 
   --bench [SECONDS]   instead of the tests, compare with the bare schema (default: 20 s); fails below 0.8
+  --jobs              instead of the tests, compare whole jobs with redis-py on Redis, in clear text
   -k PATTERN          only the tests whose names contain this
 
 The wheel and the sdist are left in target/python/dist.
@@ -18,6 +19,7 @@ USAGE
 }
 
 NODES=3
+SECURE=(--secure)
 case "$#:${1:-}" in
 0: | 2:-k) JOB=(-X faulthandler -m unittest -v "$@") ;;
 [12]:--bench)
@@ -25,6 +27,7 @@ case "$#:${1:-}" in
   JOB=(bench.py "${2:-20}")
   NODES=1 # forwarding would hide the client's cost
   ;;
+1:--jobs) JOB=(bench_jobs.py) NODES=1 SECURE=() ;;
 1:-h | 1:--help) usage && exit 0 ;;
 *) wrong_usage "unknown arguments '$*'" ;;
 esac
@@ -64,9 +67,13 @@ began "installing the wheel"
 INSTALL=(install_python_packages "$RUN/env")
 [[ "${NARAD_LONG:-}" != 1 ]] || INSTALL=("$TOOLS/pip" --python "$RUN/env" install --quiet --disable-pip-version-check --no-input)
 "${INSTALL[@]}" --constraint ../examples/python/requirements.txt "$MADE"/dist/narad-*.whl
+if [[ "${1:-}" == --jobs ]]; then
+  ensure_packages redis-server=redis-server
+  "${INSTALL[@]}" redis==6.4.0 hiredis==3.2.1
+fi
 
-began "starting a secure cluster"
-"$ROOT/scripts/cluster.sh" up "$NODES" --secure >/dev/null
+began "starting a cluster"
+"$ROOT/scripts/cluster.sh" up "$NODES" "${SECURE[@]}" >/dev/null
 eval "$("$ROOT/scripts/cluster.sh" env)"
 
 began "running the package"

@@ -6,6 +6,7 @@
 pub mod check;
 pub mod children;
 pub mod copy;
+pub mod costs;
 mod cpu;
 pub mod drain;
 pub mod extras;

@@ -56,3 +56,8 @@ const _: () = assert!(
     3 * (BATCH_BYTES + LINE_MAX_BYTES + 64) <= 4 << 20,
     "a batch fits one call, with both kinds of repeats"
 );
+
+/// The topic of the runs that produce.
+pub const TOPIC: &str = "narad-bench-produce";
+/// Its partitions, for each node.
+pub const PARTITIONS: u32 = 4;

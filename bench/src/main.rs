@@ -6,6 +6,7 @@
 use clap::{Parser, Subcommand};
 use narad_bench::check::{self, CheckArgs};
 use narad_bench::copy::{self, CopyArgs};
+use narad_bench::costs::{self, CostsArgs};
 use narad_bench::drain::{self, DrainArgs};
 use narad_bench::extras::{self, ExtrasArgs};
 use narad_bench::flow::{self, FlowArgs};
@@ -33,6 +34,7 @@ static ALLOCATOR: narad_storage::memory::Allocator = narad_storage::memory::Allo
 
 // The node's, for the clients that load it; as `build.rs` asks the linker to.
 narad_wire::runtime_hooks!();
+narad_wire::runtime::counting_hooks!();
 
 /// Measures and checks a Narad cluster from outside.
 #[derive(Debug, Parser)]
@@ -81,6 +83,8 @@ enum Command {
     Extras(ExtrasArgs),
     /// What dedup ids and ordered keys cost, with bars
     Once(OnceArgs),
+    /// Allocations, system calls, clock reads and processor time a job, with 1, 2 and 4 shards
+    Costs(CostsArgs),
     /// A quiet user's p99 beside a user who sends all it can
     Neighbours(NeighboursArgs),
     /// The same work on Narad and on other queues, with bars
@@ -182,11 +186,12 @@ fn main() -> ExitCode {
             ),
             Command::Neighbours(args) => judge(
                 cli.json,
-                false,
+                args.check,
                 neighbours::run(&args, &stop)
                     .await
                     .map(|r| (flow::text(&r), r)),
             ),
+            Command::Costs(args) => judge(cli.json, args.check, costs::run(&args, &stop).await),
             Command::Peers(args) => judge(cli.json, args.check, peers::run(&args, &stop).await),
             Command::Echo { bare } => match echo::serve(EchoKind::of(bare)).await {
                 Ok(()) => ExitCode::SUCCESS,

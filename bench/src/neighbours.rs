@@ -5,12 +5,13 @@
 
 use crate::limits::PAIRS_MIN;
 use crate::node::{Cluster, certificates};
-use crate::report::bars::{BarReport, Pairs};
+use crate::report::bars::{Bar, BarReport, Bound, Pairs};
 use crate::report::machine::Machine;
 use crate::rig::bench_cluster::ClusterArgs;
 use crate::rig::callers::{Caller, value};
 use crate::rig::cpu::Cpu;
 use crate::rig::drive::{self, Slot, Until};
+use crate::rig::turns::{compare, in_turns};
 use crate::rig::{RigError, call};
 use crate::stop::Stop;
 use narad_core::access::Principal;
@@ -19,7 +20,7 @@ use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::runtime::Glommio;
 use narad_wire::tls::{Tls, TlsMode};
 use serde_json::json;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -28,6 +29,9 @@ const QUIET_RATE: f64 = 200.0;
 const RECORD_BYTES: usize = 1 << 10;
 /// The loud user's connections, its calls at a time, and the records of a call.
 const LOUD: (usize, usize, usize) = (16, 256, 1_000);
+
+/// The quiet user's p99 may be this long, or so many times its p99 alone.
+const P99_MAX: (f64, f64) = (50_000.0, 10.0);
 
 /// Arguments.
 #[derive(Clone, Debug, clap::Args)]
@@ -41,6 +45,12 @@ pub struct NeighboursArgs {
     /// Length of each measurement, in ms
     #[arg(long, default_value_t = 2_000, value_name = "MS")]
     pub slot_ms: u64,
+    /// Another narad program, for the loud user's rate when it is alone
+    #[arg(long, value_name = "PATH")]
+    pub baseline: Option<PathBuf>,
+    /// Exit with 1 when a bar falls short
+    #[arg(long)]
+    pub check: bool,
 }
 
 /// Produces to the topic of the user's own name.
@@ -135,8 +145,68 @@ pub async fn run(args: &NeighboursArgs, stop: &Stop) -> Result<BarReport, RigErr
         "--memory",
         &args.memory,
     ];
-    let mut cluster = Cluster::start_with(&narad, place.dir(), 1, &flags)?;
+    let start = |program: &Path| Cluster::start_with(program, place.dir(), 1, &flags);
+    let mut bars = Vec::new();
+    if let Some(baseline) = &args.baseline {
+        let rates = in_turns("the loud user alone", async |side| {
+            loud_alone(&start([&narad, baseline][side])?, &certs, args, stop).await
+        });
+        compare(
+            &mut bars,
+            "the loud user alone / at the baseline",
+            rates.await?,
+            Bound::AtLeast(0.95),
+        );
+    }
+    let mut cluster = start(&narad)?;
     cluster.keep = args.cluster.keep;
+    let turns = side_by_side(&cluster, certs.clone(), args, stop).await?;
+    let over_bound = |[alone, beside, ..]: &[f64; 4]| beside / P99_MAX.0.max(P99_MAX.1 * alone);
+    let shares: Vec<_> = turns[1..].iter().map(over_bound).collect();
+    bars.push(Bar::paired(
+        "the quiet user's p99 / 50 ms, or 10 times alone",
+        &shares,
+        Bound::AtMost(1.0),
+    ));
+    let of = |at: usize| Pairs::of(&turns[1..].iter().map(|turn| turn[at]).collect::<Vec<_>>());
+    let figures = json!({"p99_alone_us": of(0), "p99_beside_us": of(1), "beside_over_alone": of(2), "loud_bytes_per_s": of(3)});
+    Ok(BarReport {
+        command: "neighbours",
+        machine,
+        bars,
+        figures,
+    })
+}
+
+/// Bytes a second.
+async fn loud_alone(
+    cluster: &Cluster,
+    certs: &Path,
+    args: &NeighboursArgs,
+    stop: &Stop,
+) -> Result<f64, RigError> {
+    let (connections, calls, records) = LOUD;
+    let loud = User::new("loud", (&cluster.servers()[0], certs), connections, records)?;
+    let settings = TopicSettingsView::default();
+    call(
+        "creating a topic",
+        loud.clients[0]
+            .create_topic("loud", 1, None, &settings)
+            .await,
+    )?;
+    let until = Until::Time(Duration::from_millis(args.slot_ms));
+    Ok(drive::closed(&loud, calls, until, &Cpu::default(), stop)
+        .await?
+        .bytes_per_s())
+}
+
+/// For each turn: the quiet user's p99 alone and beside the loud one, their ratio, and the loud user's bytes a second.
+async fn side_by_side(
+    cluster: &Cluster,
+    certs: PathBuf,
+    args: &NeighboursArgs,
+    stop: &Stop,
+) -> Result<Vec<[f64; 4]>, RigError> {
     let (server, time) = (
         cluster.servers().remove(0),
         Duration::from_millis(args.slot_ms),
@@ -174,12 +244,5 @@ pub async fn run(args: &NeighboursArgs, stop: &Stop) -> Result<BarReport, RigErr
         // Its space is freed in steps.
         glommio::timer::sleep(time).await;
     }
-    let of = |at: usize| Pairs::of(&turns[1..].iter().map(|turn| turn[at]).collect::<Vec<_>>());
-    let figures = json!({"p99_alone_us": of(0), "p99_beside_us": of(1), "beside_over_alone": of(2), "loud_bytes_per_s": of(3)});
-    Ok(BarReport {
-        command: "neighbours",
-        machine,
-        bars: Vec::new(),
-        figures,
-    })
+    Ok(turns)
 }

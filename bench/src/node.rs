@@ -112,6 +112,14 @@ impl Cluster {
         self.ids().into_iter().zip(self.pids())
     }
 
+    /// The metrics of the first node; empty if it does not answer.
+    pub(crate) fn metrics(&self) -> String {
+        self.launched.nodes[0]
+            .http("GET", "/metrics")
+            .unwrap_or_default()
+            .1
+    }
+
     /// Ids in order.
     pub fn ids(&self) -> Vec<String> {
         self.launched.ids()

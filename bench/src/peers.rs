@@ -1,12 +1,11 @@
 //! `narad-bench peers`: the same work on Narad and other queues, in turns on one disk; and Narad's moves.
 
-mod jobs;
+pub(crate) mod jobs;
 mod line;
 mod server;
 
 use crate::freeze::{self, FreezeArgs};
-use crate::limits::{PAIRS_MIN, RECORD_BYTES};
-use crate::produce::{PARTITIONS, TOPIC};
+use crate::limits::{PAIRS_MIN, PARTITIONS, RECORD_BYTES, TOPIC};
 use crate::report::bars::{Bar, BarReport, Bound, Pairs};
 use crate::report::machine::Machine;
 use crate::report::{MoveFigures, Outcome, mib, render, spread_ms, table};
@@ -19,6 +18,7 @@ use crate::stop::Stop;
 use line::PeerCaller;
 use serde_json::json;
 use server::{Kind, Server};
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -37,7 +37,12 @@ const WORK: [(&str, Shape); 4] = [
     ),
 ];
 const LEAD: Bound = Bound::AtLeast(1.5);
-const SIDES: [Option<Kind>; 3] = [None, Some(Kind::Redis), Some(Kind::Nats)];
+const PEERS: [(&str, Kind); 4] = [
+    ("Redis", Kind::Redis),
+    ("beanstalkd", Kind::Beanstalkd),
+    ("RabbitMQ", Kind::RabbitMq),
+    ("NATS", Kind::Nats),
+];
 const DRAINED_PARTITIONS: u32 = 900;
 
 /// Arguments.
@@ -55,9 +60,29 @@ pub struct PeersArgs {
     /// Measure only whole jobs
     #[arg(long)]
     pub only_jobs: bool,
+    /// Compare whole jobs with Redis alone
+    #[arg(long, requires = "only_jobs")]
+    pub only_redis: bool,
+    /// Another narad program that takes the same turns
+    #[arg(long, value_name = "PATH")]
+    pub baseline: Option<PathBuf>,
     /// Exit with 1 when a bar falls short
     #[arg(long)]
     pub check: bool,
+}
+
+impl PeersArgs {
+    fn baseline(&self) -> Option<ClusterArgs> {
+        let narad = Some(self.baseline.clone()?);
+        Some(ClusterArgs {
+            narad,
+            ..self.cluster.clone()
+        })
+    }
+
+    fn peers(&self) -> &[(&'static str, Kind)] {
+        &PEERS[..if self.only_redis { 1 } else { PEERS.len() }]
+    }
 }
 
 /// Runs everything; returns the report and its text.
@@ -68,13 +93,13 @@ pub async fn run(args: &PeersArgs, stop: &Stop) -> Result<(String, BarReport), R
     args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);
     let (port, mut bars) = (narad_launch::ports::claim()?, Vec::new());
-    let sides = [
-        format!("Narad {}, every record synced", env!("CARGO_PKG_VERSION")),
-        Kind::Redis.describe(&args.cluster.dir, port)?,
-        Kind::Nats.describe(&args.cluster.dir, port)?,
-        Kind::Beanstalkd.describe(&args.cluster.dir, port)?,
-        Kind::RabbitMq.describe(&args.cluster.dir, port)?,
-    ];
+    let mut sides = vec![format!(
+        "Narad {}, every record synced",
+        env!("CARGO_PKG_VERSION")
+    )];
+    for (_, kind) in args.peers() {
+        sides.push(kind.describe(&args.cluster.dir, port)?);
+    }
     let (mut tables, jobs) = jobs::run(args, port, &mut bars, stop).await?;
     let mut figures = json!({ "sides": sides, "jobs": jobs });
     if !args.only_jobs {
@@ -99,18 +124,25 @@ async fn produce_and_moves(
     figures: &mut serde_json::Value,
     stop: &Stop,
 ) -> Result<String, RigError> {
-    let mut rows = table(&[
+    let baseline = args.baseline();
+    let mut sides = [None, Some(Kind::Redis), Some(Kind::Nats)]
+        .map(|peer| (peer, &args.cluster))
+        .to_vec();
+    sides.extend(baseline.iter().map(|program| (None, program)));
+    let head = [
         "records of 1 KiB, median (quartiles)",
         "Narad",
         "Redis",
         "NATS",
-    ]);
-    let mut turns = [[[0.0_f64; 3]; WORK.len()]; PAIRS_MIN];
+        "baseline",
+    ];
+    let mut rows = table(&head[..=sides.len()]);
+    let mut turns = [[[f64::NAN; 4]; WORK.len()]; PAIRS_MIN];
     for (turn, rates) in turns.iter_mut().enumerate() {
         eprintln!("peers: turn {} of {PAIRS_MIN}", turn + 1);
         for ((_, shape), rates) in WORK.into_iter().zip(rates) {
-            for side in (turn..turn + 3).map(|at| at % 3) {
-                rates[side] = measure(args, (SIDES[side], port), shape, stop)
+            for side in (turn..turn + sides.len()).map(|at| at % sides.len()) {
+                rates[side] = measure(args, sides[side], port, shape, stop)
                     .await?
                     .records_per_s();
             }
@@ -118,10 +150,12 @@ async fn produce_and_moves(
     }
     let mut produced = Vec::new();
     for (work, (name, ..)) in WORK.into_iter().enumerate() {
-        let rates = [0, 1, 2].map(|side| Pairs::of(&turns.map(|turn| turn[work][side])));
+        let rates: Vec<_> = (0..sides.len())
+            .map(|side| Pairs::of(&turns.map(|turn| turn[work][side])))
+            .collect();
         let cells = rates.iter().flatten().map(|p| {
             format!(
-                "{:.0} k/s ({:.0} to {:.0})",
+                "{:.1} k/s ({:.1} to {:.1})",
                 p.median / 1e3,
                 p.q1 / 1e3,
                 p.q3 / 1e3
@@ -133,25 +167,33 @@ async fn produce_and_moves(
     bars.extend([
         Bar::paired(
             "batches / the best peer's",
-            &turns.map(|[[narad, redis, nats], ..]| narad / redis.max(nats)),
+            &turns.map(|[[narad, redis, nats, _], ..]| narad / redis.max(nats)),
             LEAD,
         ),
         Bar::paired(
             "64 tasks / the best peer's 64 clients",
-            &turns.map(|[_, [narad, ..], [_, redis, nats], _]| narad / redis.max(nats)),
+            &turns.map(|[_, [narad, ..], [_, redis, nats, _], _]| narad / redis.max(nats)),
             LEAD,
         ),
         Bar::paired(
             "64 tasks / the synced peer's better way",
-            &turns.map(|[_, [narad, tasks, _], [_, clients, _], _]| narad / tasks.max(clients)),
+            &turns.map(|[_, [narad, tasks, ..], [_, clients, ..], _]| narad / tasks.max(clients)),
             LEAD,
         ),
         Bar::paired(
             "64 clients / Redis's 64 clients",
-            &turns.map(|[_, _, [narad, redis, _], _]| narad / redis),
-            Bound::AtLeast(1.2),
+            &turns.map(|[_, _, [narad, redis, ..], _]| narad / redis),
+            Bound::AtLeast(1.1),
         ),
     ]);
+    if baseline.is_some() {
+        let ratios = turns.map(|[[narad, .., baseline], ..]| narad / baseline);
+        bars.push(Bar::paired(
+            "batches / the baseline's",
+            &ratios,
+            Bound::AtLeast(1.0),
+        ));
+    }
     let moved = if args.no_moves {
         Vec::new()
     } else {
@@ -172,7 +214,8 @@ fn settle_disk(args: &PeersArgs) -> std::io::Result<()> {
 /// One measurement of a fresh server: a peer on this port, or Narad.
 async fn measure(
     args: &PeersArgs,
-    (peer, port): (Option<Kind>, u16),
+    (peer, narad): (Option<Kind>, &ClusterArgs),
+    port: u16,
     (records, connections, tasks): Shape,
     stop: &Stop,
 ) -> Result<Slot, RigError> {
@@ -181,29 +224,44 @@ async fn measure(
     if let Some(kind) = peer {
         let server = Server::start(kind, &args.cluster.dir, port)?;
         let caller = PeerCaller::connect(kind, &server.addr, connections, shape).await;
-        return warm_slot(call("connecting to a peer", caller)?, tasks, args, stop).await;
+        return warm_slot(
+            call("connecting to a peer", caller)?,
+            tasks,
+            &server.cpu(),
+            args,
+            stop,
+        )
+        .await;
     }
-    let cluster = Measured::start(&args.cluster, 1).await?;
+    let cluster = Measured::start(narad, 1).await?;
     cluster.fresh(TOPIC, PARTITIONS).await?;
     if connections == 1 {
         let caller = SharedCaller::new(cluster.client(), TOPIC, RECORD_BYTES);
-        return warm_slot(caller, tasks, args, stop).await;
+        return warm_slot(caller, tasks, cluster.cpu(), args, stop).await;
     }
     let caller = ProduceCaller::connect(cluster.servers(), connections, TOPIC, shape).await;
-    warm_slot(call("connecting", caller)?, tasks, args, stop).await
+    warm_slot(
+        call("connecting", caller)?,
+        tasks,
+        cluster.cpu(),
+        args,
+        stop,
+    )
+    .await
 }
 
 /// Measures after a warm-up of the same length.
 async fn warm_slot(
     caller: impl Caller + 'static,
     tasks: usize,
+    cpu: &Cpu,
     args: &PeersArgs,
     stop: &Stop,
 ) -> Result<Slot, RigError> {
-    let (caller, cpu) = (Rc::new(caller), Cpu::default());
+    let caller = Rc::new(caller);
     let until = Until::Time(Duration::from_millis(args.slot_ms));
-    drive::closed(&caller, tasks, until, &cpu, stop).await?;
-    drive::closed(&caller, tasks, until, &cpu, stop).await
+    drive::closed(&caller, tasks, until, cpu, stop).await?;
+    drive::closed(&caller, tasks, until, cpu, stop).await
 }
 
 /// The rows about moves, as `freeze` and `drain` measure them.

@@ -9,7 +9,7 @@ mod http;
 pub mod matrix;
 mod placement;
 
-use crate::limits::PAIRS_MIN;
+use crate::limits::{PAIRS_MIN, PARTITIONS, TOPIC};
 use crate::report::bars::{Bar, BarReport};
 use crate::report::machine::Machine;
 use crate::rig::RigError;
@@ -22,11 +22,6 @@ use crate::units::parse_bytes;
 use matrix::Row;
 use serde_json::{Map, Value, json};
 use std::time::Duration;
-
-/// The topic of a run.
-pub const TOPIC: &str = "narad-bench-produce";
-/// Its partitions, for each node.
-pub const PARTITIONS: u32 = 4;
 
 /// Arguments.
 #[derive(Clone, Debug, clap::Args)]

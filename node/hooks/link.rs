@@ -15,3 +15,19 @@ pub(crate) fn replace_functions(instruction: &str) {
         println!("cargo:{instruction}=-Wl,--wrap={name}");
     }
 }
+
+/// The same for the functions that `src/counts.rs` counts, in the package's programs.
+pub(crate) fn count_functions() {
+    for name in [
+        "clock_gettime",
+        "recv",
+        "send",
+        "sendmsg",
+        "read",
+        "write",
+        "poll",
+        "getppid",
+    ] {
+        println!("cargo:rustc-link-arg-bins=-Wl,--wrap={name}");
+    }
+}

@@ -9,18 +9,20 @@ use crate::context::NodeContext;
 use crate::memory::{Memory, Seat};
 use crate::security::audit;
 use crate::task;
+use crate::turns::{Credit, InTurns, handshake};
 use futures::future::select;
 use futures::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use glommio::net::{TcpListener, TcpStream};
 use glommio::timer::sleep;
 use narad_core::access::Principal;
-use narad_wire::rpc::Line;
+use narad_wire::rpc::{Endpoint, Line, serve_over, serve_over_library};
 use narad_wire::runtime::Socket;
 use narad_wire::tls::{Stream, starts_handshake};
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::pin::pin;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -124,11 +126,12 @@ pub(crate) async fn greet(
     ctx: &NodeContext,
     port: &'static str,
     stream: TcpStream,
-) -> Option<(Stream<Socket>, Caller)> {
+    credit: Rc<Credit>,
+) -> Option<(Stream<InTurns<Socket>>, Caller)> {
     let from = stream.peer_addr().ok()?;
     let tls = ctx.security.tls.as_deref();
     let hello = tls.is_some() && starts_handshake(&stream).await.ok()?;
-    let socket = Socket::tuned(stream).ok()?;
+    let socket = InTurns(Socket::tuned(stream).ok()?, credit);
     let stream = match tls {
         None => Stream::Clear(socket),
         Some(_) if !hello => {
@@ -136,7 +139,7 @@ pub(crate) async fn greet(
             Stream::Clear(socket)
         }
         // Boxed, so that connections in clear text do not pay for its state.
-        Some(tls) => match Box::pin(Stream::accept(tls, socket)).await {
+        Some(tls) => match handshake(Box::pin(Stream::accept(tls, socket))).await {
             Ok(stream) => stream,
             Err((why, socket)) => {
                 audit::unproven(&ctx.metrics.access, port, from, Some(why));
@@ -187,9 +190,9 @@ pub(crate) async fn until_goodbye(
 /// Serves Cap'n Proto after [`greet`].
 pub(crate) async fn rpc(
     ctx: &NodeContext,
-    port: &'static str,
+    endpoint: Endpoint,
     stream: TcpStream,
-    line: &Line,
+    seat: &Seat,
     bootstrap: impl FnOnce(Caller) -> narad_schema::client_capnp::node::Client,
 ) {
     struct Counted<'a>(&'a NodeContext);
@@ -198,12 +201,23 @@ pub(crate) async fn rpc(
             self.0.metrics.connections.dec();
         }
     }
-    let Some((stream, caller)) = greet(ctx, port, stream).await else {
+    let port = if endpoint == Endpoint::Shard {
+        "rpc"
+    } else {
+        "control"
+    };
+    let Some((stream, caller)) = greet(ctx, port, stream, seat.credit.clone()).await else {
         return;
     };
     ctx.metrics.connections.inc();
     let _counted = Counted(ctx);
-    if let Err(error) = narad_wire::rpc::serve_over(stream, bootstrap(caller), line.clone()).await {
+    let (bootstrap, line) = (bootstrap(caller), seat.line.clone());
+    // In a task of its own, a call does not poll the connection's deadlines. Dropping the task ends it.
+    let served = match endpoint {
+        Endpoint::Shard => glommio::spawn_local(serve_over(stream, bootstrap, line)),
+        Endpoint::Control => glommio::spawn_local(serve_over_library(stream, bootstrap, line)),
+    };
+    if let Err(error) = served.await {
         tracing::debug!(port, %error, "a connection ended");
     }
 }

@@ -85,6 +85,7 @@ impl Api {
 
     /// Waits for the call's permits and authorises the caller. `name` is the call's topic or user.
     async fn enter(&self, operation: Operation, name: &str) -> Result<CallPermits, WireFault> {
+        self.seat.credit.pay_call();
         let call = self.gate.enter().await?;
         if self.line.is_closing() {
             return Err(faults::shutting_down());

@@ -74,18 +74,19 @@ impl TrustedClock {
     /// the believed setting gives.
     #[must_use]
     pub fn believed(&self) -> (MonoMs, WallMs) {
-        let (now, mono, trusted) = (wall_ms(), mono_ms(), self.trusted());
-        if trusted == BootTime::UNKNOWN || trusted.agrees(BootTime::of(now, mono)) {
-            (mono, now)
-        } else {
-            (mono, WallMs(mono.0.saturating_add_signed(trusted.0)))
-        }
+        let Clock { mono, wall, .. } = self.reading();
+        (mono, wall)
     }
 
     /// The believed time, as a lease table takes it.
     #[must_use]
     pub fn reading(&self) -> Clock {
-        let ((mono, wall), is_trusted) = (self.believed(), self.now().is_some());
+        let (now, mono, trusted) = (wall_ms(), mono_ms(), self.trusted());
+        let is_trusted = trusted.agrees(BootTime::of(now, mono));
+        let wall = match is_trusted || trusted == BootTime::UNKNOWN {
+            true => now,
+            false => WallMs(mono.0.saturating_add_signed(trusted.0)),
+        };
         Clock {
             mono,
             wall,

@@ -16,21 +16,20 @@ use crate::clock::mono_ms;
 use crate::consumers::guard::LeaseGuard;
 use crate::consumers::hedge::first_of;
 use crate::consumers::polls::{Polls, Waiter};
-use crate::consumers::turns::Turns;
+use crate::consumers::turns::{TURN_CALLS, Turns};
 use crate::consumers::unreadable::Unreadable;
-use crate::messages::{Delivered, LeaseRequest, Settle, ShardRequest};
+use crate::messages::{Answer, DeliverRequest, Delivered, LeaseRequest, Settle};
 use crate::shard::Shard;
 use crate::shard::limits::{
     PEER_CALL_MS, POLL_HEAD_START_MS, REMOTE_HEDGE_MS, REMOTE_NOW_MS, REMOTE_PARK_MS,
     REMOTE_POLLS_MAX,
 };
 use crate::shard::partition::read_failures::is_unreadable;
-use crate::shard::peers::{self, RemoteConsume};
+use crate::shard::{deliver, peers};
 use crate::task;
 use futures::future::Either;
 use futures::stream::{FuturesUnordered, StreamExt};
-use narad_core::consumers::Holder;
-use narad_core::ids::{NodeId, Offset, PartitionIndex, TopicId};
+use narad_core::ids::{NodeId, ShardIndex, TopicId};
 use narad_core::meta::{Member, MemberStatus};
 use narad_wire::error::WireFault;
 use narad_wire::rpc::deliveries_room;
@@ -71,13 +70,17 @@ pub(crate) struct Leased {
 }
 
 impl Leased {
-    fn nothing(shard: &Rc<Shard>, topic: TopicId) -> Self {
+    fn guarded(shard: &Rc<Shard>, topic: TopicId, records: Vec<Delivered>) -> Self {
         Self {
             topic,
-            records: Vec::new(),
-            guard: LeaseGuard::new(shard, topic, &[], None),
+            guard: LeaseGuard::new(shard, topic, &records, None),
+            records,
             polled_at: None,
         }
+    }
+
+    fn nothing(shard: &Rc<Shard>, topic: TopicId) -> Self {
+        Self::guarded(shard, topic, Vec::new())
     }
 
     /// Makes the leases last `visibility_ms` from the call that `began`. A poll that an earlier call has left
@@ -109,6 +112,9 @@ impl Leased {
     }
 
     fn join(&mut self, other: Self) {
+        if self.records.is_empty() {
+            return *self = other;
+        }
         self.records.extend(other.records);
         self.guard.join(other.guard);
     }
@@ -124,21 +130,6 @@ impl Leased {
     }
 }
 
-/// The parameters of a consume call, with its topic resolved.
-#[derive(Clone, PartialEq)]
-pub(crate) struct ConsumeSpec {
-    pub(crate) name: String,
-    pub(crate) topic: TopicId,
-    pub(crate) max_records: usize,
-    pub(crate) max_bytes: usize,
-    pub(crate) visibility_ms: u32,
-    pub(crate) partition: Option<PartitionIndex>,
-    pub(crate) holder: Holder,
-    pub(crate) runs: bool,
-    pub(crate) redrive: bool,
-    pub(crate) below: Option<Offset>,
-}
-
 /// A pending consume at one shard of this node. Dropping it gives back any records that have
 /// arrived.
 struct ShardConsume {
@@ -150,59 +141,27 @@ struct ShardConsume {
 impl ShardConsume {
     async fn ask(
         shard: &Rc<Shard>,
-        spec: &ConsumeSpec,
-        at: usize,
-        (wait_ms, local_only): (u64, bool),
-        is_empty: bool,
-        caller: Option<Weak<()>>,
+        at: ShardIndex,
+        topic: TopicId,
+        request: impl FnOnce(Answer<Result<Vec<Delivered>, WireFault>>) -> DeliverRequest,
     ) -> Result<Self, WireFault> {
         let (answer, receiver) = oneshot::channel();
-        let request = LeaseRequest {
-            topic: spec.topic,
-            max_records: spec.max_records,
-            partition: spec.partition,
-            holder: spec.holder,
-            runs: spec.runs,
-            redrive: spec.redrive,
-            below: spec.below,
-            max_bytes: spec.max_bytes,
-            visibility_ms: (spec.visibility_ms != 0).then_some(u64::from(spec.visibility_ms)),
-            local_only,
-            is_empty,
-            caller,
-        };
-        if wait_ms == 0 && at == shard.index.0 as usize {
-            // This saves the channel and a task. The caller runs to its end, as that task would.
-            shard.consume(request, wait_ms, answer).await;
-        } else {
-            let request = ShardRequest::Consume {
-                request,
-                wait_ms,
-                answer,
-            };
-            Box::pin(shard.ctx.shards[at].send(request)).await?;
+        match at == shard.index {
+            true => task::spawn("a consume", deliver::serve(shard.clone(), request(answer))),
+            false => shard.mail(at).send(request(answer).into()).await?,
         }
         Ok(Self {
             shard: shard.clone(),
-            topic: spec.topic,
+            topic,
             receiver,
         })
     }
 
     async fn wait(mut self) -> Result<Leased, WireFault> {
         match (&mut self.receiver).await {
-            Ok(Ok(records)) => Ok(self.guarded(records)),
+            Ok(Ok(records)) => Ok(Leased::guarded(&self.shard, self.topic, records)),
             Ok(Err(fault)) => Err(fault),
             Err(_) => Err(crate::faults::shutting_down()),
-        }
-    }
-
-    fn guarded(&self, records: Vec<Delivered>) -> Leased {
-        Leased {
-            topic: self.topic,
-            guard: LeaseGuard::new(&self.shard, self.topic, &records, None),
-            records,
-            polled_at: None,
         }
     }
 }
@@ -212,39 +171,47 @@ impl Drop for ShardConsume {
         self.receiver.close();
         if let Ok(Ok(records)) = self.receiver.try_recv() {
             // Dropping the result gives its leases back.
-            self.guarded(records);
+            Leased::guarded(&self.shard, self.topic, records);
         }
     }
 }
 
-/// Asks this node's shards in rotating order. The future must not be dropped, but it begins no read once `caller` has gone.
+/// Asks this node's shards one after the other. The future must not be dropped, but it begins no read once `caller` has gone.
 pub(crate) async fn local_now(
     shard: &Rc<Shard>,
-    spec: &ConsumeSpec,
+    mut request: LeaseRequest,
     caller: Weak<()>,
 ) -> Result<Leased, WireFault> {
-    let count = shard.ctx.shards.len();
-    let first = shard.next_rotation(count);
-    let mut all = Leased::nothing(shard, spec.topic);
-    let (mut bytes, mut fault) = (0usize, None);
-    for step in 0..count {
-        let mut part = spec.clone();
-        part.max_records = spec.max_records - all.records.len();
-        part.max_bytes = spec.max_bytes.saturating_sub(bytes);
-        let is_alone = all.records.first().is_some_and(|one| one.alone);
-        if is_alone || part.max_records == 0 || part.max_bytes == 0 {
-            break;
-        }
-        let at = (first + step) % count;
-        let (is_empty, caller) = (all.records.is_empty(), Some(caller.clone()));
-        match ShardConsume::ask(shard, &part, at, (0, true), is_empty, caller)
-            .await?
-            .wait()
-            .await
-        {
+    let (count, topic) = (shard.ctx.config.shards, request.topic);
+    // The own shard costs no message, but its backlog must not starve the others.
+    let skipped = match count > 1 && rand::random_ratio(1, TURN_CALLS) {
+        true => rand::random_range(1..count),
+        false => 0,
+    };
+    let (mut all, mut fault) = (Leased::nothing(shard, topic), None);
+    for at in (0..count).map(|step| ShardIndex((shard.index.0 + skipped + step) % count)) {
+        let got = if at == shard.index {
+            let records = shard.lease(request, &|| caller.strong_count() == 0).await;
+            records.map(|records| Leased::guarded(shard, topic, records))
+        } else {
+            let caller = caller.clone();
+            let lease = |answer| DeliverRequest::Lease {
+                request,
+                caller,
+                answer,
+            };
+            Box::pin(ShardConsume::ask(shard, at, topic, lease))
+                .await?
+                .wait()
+                .await
+        };
+        match got {
             Ok(got) => {
-                bytes += got.bytes();
+                let wants_more = request.deduct(&got.records);
                 all.join(got);
+                if !wants_more {
+                    break;
+                }
             }
             Err(error) => fault = Some(error),
         }
@@ -256,8 +223,8 @@ pub(crate) async fn local_now(
 }
 
 /// The other living owners of the topic's partitions, in rotating order.
-fn remote_owners(shard: &Rc<Shard>, spec: &ConsumeSpec) -> Vec<Arc<Member>> {
-    let state = shard.ctx.state();
+fn remote_owners(shard: &Rc<Shard>, spec: &LeaseRequest) -> Vec<Arc<Member>> {
+    let state = shard.state();
     let Some(topic) = state.topics.get(&spec.topic) else {
         return Vec::new();
     };
@@ -278,35 +245,20 @@ fn remote_owners(shard: &Rc<Shard>, spec: &ConsumeSpec) -> Vec<Arc<Member>> {
     members
 }
 
-fn remote(spec: &ConsumeSpec, wait_ms: u32) -> RemoteConsume {
-    RemoteConsume {
-        topic: spec.name.clone(),
-        max_records: spec.max_records,
-        partition: spec.partition,
-        holder: spec.holder,
-        runs: spec.runs,
-        redrive: spec.redrive,
-        below: spec.below,
-        max_bytes: spec.max_bytes,
-        wait_ms,
-        visibility_ms: spec.visibility_ms,
-    }
-}
-
 /// Identifies interchangeable polls: the same request to the same node.
 #[derive(Clone, PartialEq)]
 pub(crate) struct PollKey {
     member: NodeId,
-    spec: ConsumeSpec,
+    spec: LeaseRequest,
 }
 
 /// One shard's polls of other nodes.
 pub(crate) type RemotePolls = Polls<PollKey, Leased>;
 
-fn key(member: &Member, spec: &ConsumeSpec) -> PollKey {
+fn key(member: &Member, spec: &LeaseRequest) -> PollKey {
     PollKey {
         member: member.id.clone(),
-        spec: spec.clone(),
+        spec: *spec,
     }
 }
 
@@ -314,18 +266,28 @@ fn key(member: &Member, spec: &ConsumeSpec) -> PollKey {
 fn poll(
     router: &Router,
     member: Arc<Member>,
-    spec: &ConsumeSpec,
+    spec: &LeaseRequest,
     wait_ms: u32,
 ) -> Waiter<PollKey, Leased> {
     let began = Instant::now();
     let deadline = began + Duration::from_millis(u64::from(wait_ms));
     let (poll, completer) = router.polls.begin(key(&member, spec), deadline);
-    let (shard, spec) = (router.shard.clone(), spec.clone());
+    let (shard, spec) = (router.shard.clone(), *spec);
     let unreadable = router.unreadable.clone();
     task::spawn("a poll of another node", async move {
         let timeout = Duration::from_millis(u64::from(wait_ms) + PEER_CALL_MS);
-        let asked = remote(&spec, wait_ms);
-        match peers::consume(&shard.pool, &member, &asked, timeout).await {
+        let Some(topic) = shard.state().topics.get(&spec.topic).cloned() else {
+            return;
+        };
+        match peers::consume(
+            &shard.pool,
+            &member,
+            (topic.name.as_str(), &spec),
+            wait_ms,
+            timeout,
+        )
+        .await
+        {
             Ok((records, receipt)) if !records.is_empty() => {
                 completer.complete(Leased {
                     topic: spec.topic,
@@ -348,7 +310,7 @@ fn poll(
 /// Turns an empty answer into the error of another owner that cannot read its records.
 pub(crate) fn unless_unreadable(
     router: &Router,
-    spec: &ConsumeSpec,
+    spec: &LeaseRequest,
     leased: Leased,
 ) -> Result<Leased, WireFault> {
     let unreadable = router.unreadable.borrow();
@@ -361,7 +323,7 @@ pub(crate) fn unless_unreadable(
 }
 
 /// Asks the other owners first, if it is their turn.
-pub(crate) async fn remote_turn(router: &Router, spec: &ConsumeSpec) -> Option<Leased> {
+pub(crate) async fn remote_turn(router: &Router, spec: &LeaseRequest) -> Option<Leased> {
     if spec.partition.is_some() || !router.turns.borrow_mut().is_due(spec.topic, mono_ms) {
         return None;
     }
@@ -374,7 +336,11 @@ pub(crate) async fn remote_turn(router: &Router, spec: &ConsumeSpec) -> Option<L
 
 /// Polls the other owners without parking there. A caller that parks next (`waits`) waits only
 /// briefly, and skips owners that have a standby poll. Any other hears from every owner before it is told that nothing waits.
-pub(crate) async fn remote_now(router: &Router, spec: &ConsumeSpec, waits: bool) -> Option<Leased> {
+pub(crate) async fn remote_now(
+    router: &Router,
+    spec: &LeaseRequest,
+    waits: bool,
+) -> Option<Leased> {
     router.turns.borrow_mut().forget(spec.topic);
     let owners = remote_owners(&router.shard, spec);
     let mut cached = owners
@@ -400,16 +366,21 @@ pub(crate) async fn remote_now(router: &Router, spec: &ConsumeSpec, waits: bool)
 /// records arrive.
 pub(crate) async fn parked(
     router: &Router,
-    spec: &ConsumeSpec,
+    spec: &LeaseRequest,
     until: Instant,
-    local_only: bool,
 ) -> Result<Leased, WireFault> {
     let shard = &router.shard;
     let left = until.saturating_duration_since(Instant::now());
     let wait_ms = u64::try_from(left.as_millis()).unwrap_or(0).max(1);
     let mut consumes = FuturesUnordered::new();
-    for at in 0..shard.ctx.shards.len() {
-        let consume = ShardConsume::ask(shard, spec, at, (wait_ms, local_only), true, None).await?;
+    for at in (0..shard.ctx.config.shards).map(ShardIndex) {
+        let (request, until) = (*spec, mono_ms().plus_ms(wait_ms));
+        let park = |answer| DeliverRequest::Park {
+            request,
+            until,
+            answer,
+        };
+        let consume = ShardConsume::ask(shard, at, request.topic, park).await?;
         consumes.push(consume.wait());
     }
     let local = async {
@@ -423,7 +394,7 @@ pub(crate) async fn parked(
         }
         fault.map_or_else(|| Ok(Leased::nothing(shard, spec.topic)), Err)
     };
-    if local_only {
+    if spec.local_only {
         return local.await;
     }
     let elsewhere = parked_elsewhere(router, spec, until);
@@ -438,7 +409,7 @@ pub(crate) async fn parked(
 /// Polls the other owners repeatedly. Polls are short and the owners are looked up each time,
 /// because partitions move. Each owner is polled again as soon as its own poll ends, independently
 /// of the others.
-async fn parked_elsewhere(router: &Router, spec: &ConsumeSpec, until: Instant) -> Option<Leased> {
+async fn parked_elsewhere(router: &Router, spec: &LeaseRequest, until: Instant) -> Option<Leased> {
     let mut polls = FuturesUnordered::new();
     let mut asked = BTreeSet::new();
     loop {
@@ -488,7 +459,7 @@ async fn parked_elsewhere(router: &Router, spec: &ConsumeSpec, until: Instant) -
 async fn parked_poll(
     router: &Router,
     member: Arc<Member>,
-    spec: &ConsumeSpec,
+    spec: &LeaseRequest,
     slice: Duration,
 ) -> (NodeId, Option<Leased>) {
     let (id, key) = (member.id.clone(), key(&member, spec));

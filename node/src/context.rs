@@ -4,7 +4,9 @@
 //! What this file keeps true: everything here is `Send + Sync` and none of it decides anything.
 
 use crate::config::Config;
-use crate::messages::{Answer, ControlRequest, MoverRequest, ProposeError, Proposed, ShardRequest};
+use crate::messages::{
+    Answer, ControlRequest, MoverRequest, ProposeError, Proposed, ShardRequest, UpkeepRequest,
+};
 use narad_core::ids::{
     ClusterId, MonoMs, NodeId, NodeIncarnation, PartitionKey, ShardIndex, TopicId,
 };
@@ -57,10 +59,13 @@ impl<R> Handle<R> {
     ///
     /// # Errors
     /// [`Stopping`] when the executor is gone.
-    pub async fn ask<T>(&self, request: impl FnOnce(Answer<T>) -> R) -> Result<T, Stopping> {
+    pub async fn ask<T, Q: Into<R>>(
+        &self,
+        request: impl FnOnce(Answer<T>) -> Q,
+    ) -> Result<T, Stopping> {
         let (answer, receiver) = oneshot::channel();
         self.sender
-            .send(request(answer))
+            .send(request(answer).into())
             .await
             .map_err(|_| Stopping)?;
         receiver.await.map_err(|_| Stopping)
@@ -261,7 +266,7 @@ impl NodeContext {
         let asked = futures::future::try_join_all(
             self.shards
                 .iter()
-                .map(|shard| shard.ask(|answer| ShardRequest::Depths { answer })),
+                .map(|shard| shard.ask(|answer| UpkeepRequest::Depths { answer })),
         );
         if let Ok(Ok(depths)) =
             glommio::timer::timeout(Duration::from_millis(crate::limits::VIEW_CALL_MS), async {

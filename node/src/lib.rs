@@ -42,6 +42,7 @@ pub mod serve;
 pub mod shard;
 mod sqs;
 mod task;
+mod turns;
 pub mod typed;
 pub mod units;
 pub mod when;

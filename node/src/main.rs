@@ -7,6 +7,7 @@ static ALLOCATOR: narad_storage::memory::Allocator = narad_storage::memory::Allo
 
 // As `build.rs` asks the linker to.
 narad_wire::runtime_hooks!();
+narad_wire::runtime::counting_hooks!();
 
 fn main() -> std::process::ExitCode {
     narad_storage::memory::keep_freed();

@@ -6,6 +6,7 @@
 //! others wait for and does not move, or if its user is deleted.
 
 use crate::context::NodeContext;
+use crate::turns::{Credit, UserTurns};
 use crate::{caller::Caller, faults};
 use glommio::timer::sleep;
 use narad_core::access::{Operation, Principal};
@@ -43,6 +44,7 @@ const DELETED_GRACE: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub(crate) struct Seat {
     pub(crate) line: Line,
+    pub(crate) credit: Rc<Credit>,
     /// Its caller and its part of the connections' share, once it is admitted.
     admitted: RefCell<Option<(Principal, SocketAddr, Charge)>>,
     /// Its progress when it was last looked at, if it held memory then.
@@ -51,10 +53,13 @@ pub(crate) struct Seat {
     pub(crate) closing: Notify,
 }
 
+/// What a user's connections share, while it has any.
+type User = (Weak<Account>, Rc<UserTurns>);
+
 /// The shares of one shard, and who draws on them.
 pub(crate) struct Memory {
     pool: Rc<Pool>,
-    users: RefCell<HashMap<String, Weak<Account>>>,
+    users: RefCell<HashMap<String, User>>,
     seats: RefCell<Vec<Weak<Seat>>>,
     /// What this shard has added to the gauges: the shares of the pool, and the caches.
     published: [Cell<u64>; Share::ALL.len() + 1],
@@ -131,17 +136,20 @@ impl Memory {
 
     /// A user's connections share an account. Any other connection has its own, so that a node's
     /// moves do not wait for the calls that it forwards.
-    fn account_of(&self, who: &Principal) -> Rc<Account> {
-        let Some(name) = who.user() else {
-            return Account::new(&self.pool);
-        };
+    fn account_of(&self, who: &Principal) -> (Rc<Account>, Rc<UserTurns>) {
         let mut users = self.users.borrow_mut();
-        users.get(name).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let account = Account::new(&self.pool);
-            users.retain(|_, account| account.strong_count() > 0);
-            users.insert(name.to_owned(), Rc::downgrade(&account));
-            account
-        })
+        if let Some((account, turns)) = who.user().and_then(|name| users.get(name))
+            && let Some(account) = account.upgrade()
+        {
+            return (account, turns.clone());
+        }
+        let account = Account::new(&self.pool);
+        let turns = UserTurns::new(matches!(who, Principal::Node(_)));
+        if let Some(name) = who.user() {
+            users.retain(|_, (account, _)| account.strong_count() > 0);
+            users.insert(name.to_owned(), (Rc::downgrade(&account), turns.clone()));
+        }
+        (account, turns)
     }
 
     /// Charges a connection to its caller, which lifts the bounds for strangers.
@@ -154,7 +162,7 @@ impl Memory {
         seat: &Seat,
         caller: &Caller,
     ) -> Result<(), WireFault> {
-        let account = self.account_of(&caller.who);
+        let (account, turns) = self.account_of(&caller.who);
         let is_operator = ctx
             .state()
             .authorize(&caller.who, Operation::Order, "")
@@ -171,13 +179,13 @@ impl Memory {
         seat.admitted
             .replace(Some((caller.who.clone(), caller.from, charge)));
         seat.line.charge_to(account);
+        seat.credit.draw_on(turns);
         seat.line.allow(None);
         Ok(())
     }
 
     /// Brings this shard's part of the gauges up to date.
     pub(crate) fn publish(&self, ctx: &NodeContext) {
-        self.seats().iter().for_each(|seat| seat.line.sweep(true));
         let gauges = &ctx.metrics.memory;
         let of_pool = Share::ALL.map(|(share, name)| (name, self.pool.used(share)));
         let all = of_pool
@@ -263,10 +271,10 @@ impl Memory {
         const HELD: [Share; 2] = [Share::Requests, Share::Answers];
         let mut stalled = self.seats();
         stalled.retain(|seat| {
-            seat.line.sweep(true);
-            let holds = HELD
-                .iter()
-                .any(|share| seat.line.held_bytes(*share) > CONNECTION_BYTES);
+            let holds = !seat.credit.is_waiting()
+                && HELD
+                    .iter()
+                    .any(|share| seat.line.held_bytes(*share) > CONNECTION_BYTES);
             let now = seat.line.progress_bytes();
             let before = seat.progress_bytes.replace(holds.then_some(now));
             was_watched && holds && before.is_some_and(|before| now - before < PROGRESS_BYTES)

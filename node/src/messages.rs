@@ -12,12 +12,14 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 pub mod orders;
+mod requests;
 mod shard;
 
+pub use requests::{DeliverRequest, MoveRequest, ProduceRequest, ShardRequest, UpkeepRequest};
 pub use shard::{
     AppendFailure, Appended, BackupHold, CaptureView, Delivered, Figures, Files, LeaseRef,
     LeaseRequest, LocalCopies, PartitionStat, Rechecked, ReplayBatch, ReplayRange, Sequenced,
-    SessionView, Settle, ShardRequest, ShardSummary, Verdict,
+    SessionView, Settle, ShardSummary, Verdict,
 };
 
 /// Where an answer goes.

@@ -9,7 +9,9 @@ mod children;
 mod data;
 mod labels;
 mod memory;
+mod per_thread;
 mod topics;
+mod work;
 
 pub use access::AccessMetrics;
 pub use children::{ChildLabel, ChildMetrics};
@@ -20,25 +22,29 @@ pub use labels::{
 pub use topics::{Depth, Flow, TopicMetrics};
 
 use narad_wire::error::{ErrorCode, WireFault, code_name};
+use per_thread::{CallCounter, CallDurations};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
+use std::sync::OnceLock;
 
 /// Everything that one node counts. Clones of the parts share their values.
 pub struct Metrics {
     registry: Registry,
+    resolved: Resolved,
+    pub(crate) work: work::WorkMetrics,
     /// Answered calls of the data plane.
-    pub calls: Family<CallLabel, Counter>,
+    pub calls: Family<CallLabel, CallCounter>,
     /// Answered calls to SQS, by action and outcome.
     pub sqs_calls: Family<[(&'static str, &'static str); 2], Counter>,
     /// Records produced through this node.
-    pub produced_records: Family<ProduceLabel, Counter>,
+    pub produced_records: Family<ProduceLabel, CallCounter>,
     /// Bytes of keys and values produced through this node, without what was refused.
-    pub produced_bytes: Counter,
+    pub produced_bytes: CallCounter,
     /// Time until a produce call is answered.
-    pub produce_seconds: Histogram,
+    pub produce_seconds: CallDurations,
     /// Bytes of sealed segments that were read again.
     pub scrubbed_bytes: Counter,
     /// Sealed segments found to be not what was written.
@@ -46,13 +52,13 @@ pub struct Metrics {
     /// Records that another partition or the WAL took because the first choice was frozen.
     pub rerouted_records: Counter,
     /// Records delivered to consumers.
-    pub delivered_records: Counter,
+    pub delivered_records: CallCounter,
     /// Time until a consume call is answered.
-    pub consume_seconds: Family<ConsumeLabel, Histogram>,
+    pub consume_seconds: Family<ConsumeLabel, CallDurations>,
     /// Records given back because they did not reach their consumer.
     pub returned_records: Counter,
     /// Records acked.
-    pub acked_records: Counter,
+    pub acked_records: CallCounter,
     /// Age of a record when it is delivered again.
     pub redelivery_age_seconds: Histogram,
     /// Deliveries of a record after the first.
@@ -88,7 +94,7 @@ pub struct Metrics {
     /// Group commits.
     pub commits: Counter,
     /// Time until an append is durable.
-    pub commit_seconds: Histogram,
+    pub commit_seconds: CallDurations,
     /// Partitions that this node owns, as applied here.
     pub owned_partitions: Gauge,
     /// Partitions open for appending.
@@ -155,9 +161,24 @@ pub struct Metrics {
     pub topics: TopicMetrics,
 }
 
+/// The series that every call adds to, by their labels. A family would lock and hash for each call.
+#[derive(Default)]
+struct Resolved {
+    calls: [OnceLock<CallCounter>; Call::Append as usize + 1],
+    produced: [OnceLock<CallCounter>; ProduceOutcome::Refused as usize + 1],
+    consumed: [OnceLock<CallDurations>; ConsumeOutcome::Refused as usize + 1],
+}
+
+fn duration_bounds() -> impl Iterator<Item = f64> {
+    exponential_buckets(
+        per_thread::FIRST_BOUND.as_secs_f64(),
+        2.0,
+        per_thread::BOUNDS as u16,
+    )
+}
+
 fn durations() -> Histogram {
-    // 100 µs to about 105 s, doubling: a sync and a long move fall into the same scale.
-    Histogram::new(exponential_buckets(0.000_1, 2.0, 21))
+    Histogram::new(duration_bounds())
 }
 
 fn sizes() -> Histogram {
@@ -176,18 +197,20 @@ impl Metrics {
     pub fn new() -> Self {
         let mut made = Self {
             registry: Registry::with_prefix("narad"),
+            resolved: Resolved::default(),
+            work: work::WorkMetrics::default(),
             calls: Family::default(),
             sqs_calls: Family::default(),
             produced_records: Family::default(),
-            produced_bytes: Counter::default(),
-            produce_seconds: durations(),
+            produced_bytes: CallCounter::default(),
+            produce_seconds: CallDurations::default(),
             scrubbed_bytes: Counter::default(),
             decayed_segments: Counter::default(),
             rerouted_records: Counter::default(),
-            delivered_records: Counter::default(),
-            consume_seconds: Family::new_with_constructor(durations),
+            delivered_records: CallCounter::default(),
+            consume_seconds: Family::default(),
             returned_records: Counter::default(),
-            acked_records: Counter::default(),
+            acked_records: CallCounter::default(),
             redelivery_age_seconds: long_durations(),
             redelivered_records: Counter::default(),
             skipped_records: Counter::default(),
@@ -204,7 +227,7 @@ impl Metrics {
             dispatch_lag_seconds: long_durations(),
             undispatched_records: Gauge::default(),
             commits: Counter::default(),
-            commit_seconds: durations(),
+            commit_seconds: CallDurations::default(),
             owned_partitions: Gauge::default(),
             open_partitions: Gauge::default(),
             failed_partitions: Gauge::default(),
@@ -244,6 +267,7 @@ impl Metrics {
         made.children.register(&mut made.registry);
         made.memory.register(&mut made.registry);
         made.access.register(&mut made.registry);
+        made.work.register(&mut made.registry);
         made.register_moves();
         made.register_cluster();
         made
@@ -324,12 +348,36 @@ impl Metrics {
 
     /// Notes that a call was answered, or is about to be.
     pub fn called<T>(&self, call: Call, answer: &Result<T, WireFault>) {
-        let outcome = match answer {
-            Ok(_) => code_name(ErrorCode::Ok),
-            Err(fault) => code_name(fault.code),
+        let series = |code| {
+            let outcome = code_name(code);
+            self.calls.get_or_create_owned(&CallLabel { call, outcome })
         };
-        let label = CallLabel { call, outcome };
-        self.calls.get_or_create(&label).inc();
+        match answer {
+            Ok(_) => self.resolved.calls[call as usize]
+                .get_or_init(|| series(ErrorCode::Ok))
+                .inc_by(1),
+            Err(fault) => series(fault.code).inc_by(1),
+        }
+    }
+
+    pub(crate) fn produced(&self, outcome: ProduceOutcome, records: u64) {
+        let series = || {
+            self.produced_records
+                .get_or_create_owned(&ProduceLabel { outcome })
+        };
+        self.resolved.produced[outcome as usize]
+            .get_or_init(series)
+            .inc_by(records);
+    }
+
+    pub(crate) fn consumed(&self, outcome: ConsumeOutcome, time: std::time::Duration) {
+        let series = || {
+            self.consume_seconds
+                .get_or_create_owned(&ConsumeLabel { outcome })
+        };
+        self.resolved.consumed[outcome as usize]
+            .get_or_init(series)
+            .observe(time);
     }
 
     /// Notes the way in which this node sends segments.

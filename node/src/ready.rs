@@ -5,7 +5,7 @@
 
 use crate::context::NodeContext;
 use crate::control::plans::topic_name;
-use crate::messages::ShardRequest;
+use crate::messages::UpkeepRequest;
 use narad_core::ids::PartitionKey;
 
 /// Failed partitions that are named; a bad disk has thousands.
@@ -47,7 +47,7 @@ pub(crate) async fn started(ctx: &NodeContext) -> Result<Vec<(PartitionKey, Stri
     let mut failures = Vec::new();
     for (index, shard) in ctx.shards.iter().enumerate() {
         let summary = shard
-            .ask(|answer| ShardRequest::Summary { answer })
+            .ask(|answer| UpkeepRequest::Summary { answer })
             .await
             .map_err(|_| format!("shard {index} does not answer"))?;
         if !summary.started {

@@ -11,11 +11,11 @@ use std::panic::AssertUnwindSafe;
 
 /// Runs `work` on its own. A caller that goes away does not cut it in half.
 pub(crate) fn spawn(what: &'static str, work: impl Future<Output = ()> + 'static) {
-    glommio::spawn_local(async move {
-        if let Err(panic) = AssertUnwindSafe(work).catch_unwind().await {
+    glommio::spawn_local(AssertUnwindSafe(work).catch_unwind().map(move |ended| {
+        if let Err(panic) = ended {
             tracing::error!(what, reason = %text(&*panic), "a task panicked; this is a bug");
         }
-    })
+    }))
     .detach();
 }
 
@@ -32,10 +32,10 @@ pub(crate) async fn run<T: 'static>(
 }
 
 /// As [`run`] for the hot path: `work` gets a task of its own only if its caller goes away.
-pub(crate) async fn to_the_end<T: 'static>(
+pub(crate) fn to_the_end<T: 'static>(
     what: &'static str,
     work: impl Future<Output = T> + 'static,
-) -> T {
+) -> impl Future<Output = T> {
     struct Rest<T: 'static>(&'static str, Option<LocalBoxFuture<'static, T>>);
     impl<T> Drop for Rest<T> {
         fn drop(&mut self) {
@@ -44,10 +44,14 @@ pub(crate) async fn to_the_end<T: 'static>(
             }
         }
     }
-    let mut rest = Rest(what, None);
-    let done = rest.1.insert(work.boxed_local()).await;
-    rest.1 = None;
-    done
+    // Boxed here, so that the caller's future does not have the size of the work.
+    let work = work.boxed_local();
+    async move {
+        let mut rest = Rest(what, None);
+        let done = rest.1.insert(work).await;
+        rest.1 = None;
+        done
+    }
 }
 
 fn text(panic: &(dyn std::any::Any + Send)) -> String {

@@ -19,8 +19,13 @@ pub struct Allocator;
 // SAFETY: all memory is that of `MiMalloc`, which keeps the contract; advice on pages changes no content.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        narad_hooks::counts::add(|counts| &mut counts.allocations);
         if layout.size() >= HUGE_PAGES_FROM_BYTES {
             return on_huge_pages(layout);
+        }
+        if layout.align() <= size_of::<usize>() {
+            // SAFETY: every block of mimalloc is aligned to a word. Asking for an alignment takes a longer way.
+            return unsafe { libmimalloc_sys::mi_malloc(layout.size()) }.cast();
         }
         // SAFETY: the caller keeps the same contract.
         unsafe { MiMalloc.alloc(layout) }
@@ -32,11 +37,13 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        narad_hooks::counts::add(|counts| &mut counts.allocations);
         // SAFETY: as above.
         unsafe { MiMalloc.alloc_zeroed(layout) }
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        narad_hooks::counts::add(|counts| &mut counts.allocations);
         // SAFETY: as above.
         unsafe { MiMalloc.realloc(block, layout, size) }
     }

@@ -23,9 +23,15 @@ pub const UNFINISHED_MAX_BYTES: usize = 512 << 20;
 pub const UNFINISHED_AHEAD_BYTES: usize = 64 << 20;
 /// Unwritten answers at which a connection is not read further, in bytes. Its calls with large answers wait long before.
 pub const OWED_MAX_BYTES: u64 = 96 << 20;
-/// The memory of a call that waits, beside its message, in bytes: the state of the library and of its handler.
+/// The memory of a call that waits, beside its message, in bytes: the state of its handler.
 pub const CALL_COST_BYTES: usize = 6 << 10;
-/// What the RPC library keeps of a call beside its answer, until the caller finishes it, in bytes.
+/// The first segment of a message whose size is not known, in words. A consume with its ack fits.
+pub const MESSAGE_FIRST_WORDS: u32 = 64;
+/// Largest message of an unknown kind that is echoed, in words. Pointers that overlap make a copy far larger than its source.
+pub const UNKNOWN_MESSAGE_MAX_WORDS: u64 = 128;
+/// The memory of a capability that a client holds, in bytes.
+pub const EXPORT_COST_BYTES: u64 = 256;
+/// What a connection keeps of a call beside its answer, in bytes.
 pub const ANSWER_COST_BYTES: u64 = 1 << 10;
 /// Most segments of a message; the RPC library allows as many.
 pub const MESSAGE_MAX_SEGMENTS: usize = 511;

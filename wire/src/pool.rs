@@ -71,7 +71,7 @@ impl<R: Runtime> PeerPool<R> {
         my_incarnation: NodeIncarnation,
     ) -> Self {
         Self {
-            nodes: NodePool::new(runtime, options),
+            nodes: NodePool::new(runtime, options).between_nodes(),
             me: Rc::new((my_id, my_incarnation)),
             cluster: Rc::new(|| None),
         }
@@ -86,7 +86,8 @@ impl<R: Runtime> PeerPool<R> {
                 self.nodes.runtime().clone(),
                 *self.nodes.options(),
                 credentials,
-            ),
+            )
+            .between_nodes(),
             ..self
         }
     }

@@ -7,23 +7,30 @@
 //! Cancellation: dropping the future of a call cancels the handler at the server at an unknown
 //! point. Handlers whose work must not be cut in half run it in a task of their own.
 
+mod caller;
 mod caught;
 mod endpoint;
 mod incoming;
 mod line;
 mod link;
 mod memory;
+mod messages;
 mod network;
+mod outbox;
 mod outgoing;
 mod room;
+mod server;
 mod share;
 
 pub use crate::error::GOODBYE;
 pub use caught::{OwnDispatch, new_client, panic_is_caught};
 pub use endpoint::Endpoint;
+pub use incoming::reader_options;
 pub use line::{Line, Watched};
-pub use link::{Link, reader_options, serve_over};
+pub use link::Link;
+pub use network::serve_over_library;
 pub use room::{deliveries_room, outcomes_room, records_room, with_room};
+pub use server::serve_over;
 pub use share::{Account, Charge, Pool, Share};
 
 // Programs written against earlier releases use these names.
@@ -33,12 +40,22 @@ pub use self::{Endpoint as Door, connect_endpoint as connect_door};
 use crate::error::WireError;
 use crate::runtime::{Runtime, within};
 use crate::tls::Stream;
+use futures::FutureExt;
 use std::time::Duration;
 #[cfg(feature = "glommio")]
 use {
     crate::runtime::{Glommio, Socket, tune},
     narad_schema::client_capnp::node,
 };
+
+/// Whose code runs a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MessageLoop {
+    /// This crate's, for applications and for the shards that serve them.
+    Own,
+    /// capnp-rpc's, for the calls of nodes and for the control core.
+    Library,
+}
 
 /// Connects and returns the connection; it ends when the [`Link`] is dropped.
 ///
@@ -62,7 +79,11 @@ pub async fn connect_endpoint<R: Runtime>(
     deadline: Duration,
     endpoint: Endpoint,
 ) -> Result<Link, WireError> {
-    Ok(dial(runtime, addr, deadline, endpoint, None).await?.0)
+    Ok(
+        dial(runtime, addr, deadline, endpoint, None, MessageLoop::Own)
+            .await?
+            .0,
+    )
 }
 
 /// As [`connect_endpoint`], and also returns the principal of the node's certificate.
@@ -73,6 +94,7 @@ pub(crate) async fn dial<R: Runtime>(
     deadline: Duration,
     endpoint: Endpoint,
     tls: Option<&crate::tls::Tls>,
+    message_loop: MessageLoop,
 ) -> Result<(Link, Option<narad_core::access::Principal>), WireError> {
     let failed = |message: String| WireError::Connect {
         addr: addr.to_owned(),
@@ -100,8 +122,17 @@ pub(crate) async fn dial<R: Runtime>(
         other => other,
     })?;
     let peer = stream.peer();
-    let (link, driver) = Link::over(runtime.clone(), stream);
-    runtime.spawn(Box::pin(driver));
+    let (link, driver) = match message_loop {
+        MessageLoop::Own => {
+            let (link, driver) = Link::over(runtime.clone(), stream);
+            (link, driver.boxed_local())
+        }
+        MessageLoop::Library => {
+            let (link, driver) = Link::over_library(runtime.clone(), stream);
+            (link, driver.boxed_local())
+        }
+    };
+    runtime.spawn(driver);
     Ok((link, peer))
 }
 

@@ -24,7 +24,7 @@ pub use tokio_runtime::Tokio;
 #[cfg(feature = "glommio")]
 pub use {
     glommio_runtime::Glommio,
-    narad_hooks::{barrier, devices, parking, rings, wakers},
+    narad_hooks::{barrier, counting_hooks, counts, devices, parking, rings, wakers},
     slices::{Behind, SHORT_SLICE_US, short_slices, stand},
     socket::Socket,
 };

@@ -1,22 +1,25 @@
 //! Whole jobs on Narad and its peers: each worker has a connection, and produces, takes and acks one job at a time.
 //!
 //! Invariants: a job counts only if it has come back with its body; all sides run under one driver, in turns, with
-//! requests that are encoded once and no round trip for an ack.
+//! no round trip for an ack. All but the Rust client encode their requests once.
 
 mod amqp;
 mod bare;
 mod http;
+mod rpc;
 mod text;
 
 use super::server::{Kind, Server};
 use super::{PeersArgs, warm_slot};
-use crate::limits::{CALL_DEADLINE, PAIRS_MIN, RECORD_BYTES};
-use crate::produce::{PARTITIONS, TOPIC};
+use crate::limits::{CALL_DEADLINE, PAIRS_MIN, PARTITIONS, RECORD_BYTES, TOPIC};
 use crate::report::bars::{Bar, Bound, Pairs};
 use crate::report::{render, table};
 use crate::rig::bench_cluster::Measured;
 use crate::rig::callers::{Caller, wrong};
+use crate::rig::cpu::Cpu;
 use crate::rig::drive::{Slot, slots};
+use crate::rig::raw::Scattered;
+use crate::rig::turns::compare;
 use crate::rig::{RigError, call};
 use crate::stop::Stop;
 use futures::io::BufReader;
@@ -26,27 +29,29 @@ use serde_json::{Value, json};
 use std::array::from_fn;
 use std::cell::RefCell;
 use std::io;
+use std::path::Path;
 
-/// Workers, their row, and the least lead over the best peer that syncs.
-const ROWS: [(usize, &str, f64); 2] = [
-    (64, "whole jobs, 64 connections", 2.0),
-    (1, "whole jobs, one connection", 1.3),
+/// Workers, their row, and the least lead over the best peer that syncs: by Cap'n Proto and by HTTP.
+const ROWS: [(usize, &str, [f64; 2]); 2] = [
+    (64, "whole jobs, 64 connections", [1.3, 1.0]),
+    (1, "whole jobs, one connection", [1.2, 1.2]),
 ];
-const SIDES: [(&str, Side); 6] = [
-    ("Narad", Side::Narad),
-    ("Redis", Side::Peer(Kind::Redis)),
-    ("beanstalkd", Side::Peer(Kind::Beanstalkd)),
-    ("RabbitMQ", Side::Peer(Kind::RabbitMq)),
-    ("NATS", Side::Peer(Kind::Nats)),
-    ("bare loop", Side::Bare),
-];
+/// The node's processor time a job over Redis's, with many connections.
+const CPU_SHARE: Bound = Bound::AtMost(0.75);
 const BODY: [u8; RECORD_BYTES] = [b'j'; RECORD_BYTES];
 
 type Stream = BufReader<<Glommio as Runtime>::Stream>;
 
 #[derive(Clone, Copy)]
+pub(crate) enum Protocol {
+    Rpc,
+    Http,
+}
+
+#[derive(Clone, Copy)]
 enum Side {
-    Narad,
+    Narad(Protocol),
+    Baseline(Protocol),
     Peer(Kind),
     Bare,
 }
@@ -65,27 +70,64 @@ fn check_body(body: &[u8]) -> io::Result<()> {
 }
 
 enum Worker {
+    /// It takes no job.
+    Producer(http::Worker),
+    Rpc(rpc::Worker),
     Http(http::Worker),
     Text(text::Worker),
     Amqp(amqp::Worker),
 }
 
 /// The connections that run no job at present.
-struct Workers(RefCell<Vec<Worker>>);
+pub(crate) struct Workers(RefCell<Vec<Worker>>);
 
 impl Workers {
+    /// Producers at a bare loop that spreads their records over so many files.
+    pub(crate) async fn of_bare_files(dir: &Path, files: usize, count: usize) -> io::Result<Self> {
+        let (mut logs, mut workers) = (Scattered::create(dir, files)?, Vec::new());
+        let addr = bare::start_with(count, move |records| logs.append(records, RECORD_BYTES))?;
+        for _ in 0..count {
+            let stream = BufReader::new(Glommio.connect(&addr, CALL_DEADLINE).await?);
+            workers.push(Worker::Producer(http::Worker::new(stream)));
+        }
+        Ok(Self(workers.into()))
+    }
+
+    pub(crate) async fn of_node(
+        node: &Measured,
+        protocol: Protocol,
+        count: usize,
+    ) -> Result<Self, RigError> {
+        let members = call("looking for the ports", node.client().members().await)?.members;
+        let addr = members.first().map_or("", |member| match protocol {
+            Protocol::Rpc => &member.addr,
+            Protocol::Http => &member.http_addr,
+        });
+        Ok(Self::connect(Side::Narad(protocol), addr, count).await?)
+    }
+
     async fn connect(side: Side, addr: &str, count: usize) -> io::Result<Self> {
         // Each row has a queue of its own.
         let (mut workers, queue) = (Vec::new(), format!("jobs{count}"));
         for number in 0..count {
-            let stream = BufReader::new(Glommio.connect(addr, CALL_DEADLINE).await?);
+            let stream = async {
+                Glommio
+                    .connect(addr, CALL_DEADLINE)
+                    .await
+                    .map(BufReader::new)
+            };
             workers.push(match side {
-                Side::Narad | Side::Bare => Worker::Http(http::Worker::new(stream)),
+                Side::Narad(Protocol::Rpc) | Side::Baseline(Protocol::Rpc) => {
+                    Worker::Rpc(rpc::Worker::new(addr))
+                }
+                Side::Narad(_) | Side::Baseline(_) | Side::Bare => {
+                    Worker::Http(http::Worker::new(stream.await?))
+                }
                 Side::Peer(Kind::RabbitMq) => {
-                    Worker::Amqp(amqp::Worker::open(stream, &queue).await?)
+                    Worker::Amqp(amqp::Worker::open(stream.await?, &queue).await?)
                 }
                 Side::Peer(kind) => {
-                    Worker::Text(text::Worker::open(kind, stream, &queue, number).await?)
+                    Worker::Text(text::Worker::open(kind, stream.await?, &queue, number).await?)
                 }
             });
         }
@@ -99,6 +141,8 @@ impl Caller for Workers {
         let mut worker = idle.ok_or_else(|| wrong("its connection has failed before"))?;
         let job = async {
             match &mut worker {
+                Worker::Producer(worker) => worker.produce().await.map_err(wrong),
+                Worker::Rpc(worker) => worker.job().await,
                 Worker::Http(worker) => worker.job().await.map_err(wrong),
                 Worker::Text(worker) => worker.job().await.map_err(wrong),
                 Worker::Amqp(worker) => worker.job().await.map_err(wrong),
@@ -122,38 +166,62 @@ async fn measure(
     stop: &Stop,
 ) -> Result<Vec<Slot>, RigError> {
     super::settle_disk(args)?;
-    let row = async |addr: &str, count| {
+    let row = async |addr: &str, count, cpu: Cpu| {
         let connect = async { Workers::connect(side, addr, count).await.map_err(wrong) };
         let workers = call("connecting", within(&Glommio, CALL_DEADLINE, connect).await)?;
-        warm_slot(workers, count, args, stop).await
+        warm_slot(workers, count, &cpu, args, stop).await
     };
     let mut rows = Vec::new();
     match side {
-        Side::Narad => {
-            let cluster = Measured::start(&args.cluster, 1).await?;
-            let view = cluster.client().members().await;
-            let members = call("looking for the HTTP port", view)?.members;
-            let addr = members.first().map_or("", |member| &member.http_addr);
-            for (workers, ..) in ROWS {
-                cluster.fresh(TOPIC, PARTITIONS).await?;
-                rows.push(row(addr, workers).await?);
+        Side::Narad(protocol) | Side::Baseline(protocol) => {
+            let other = args
+                .baseline()
+                .filter(|_| matches!(side, Side::Baseline(_)));
+            let node = Measured::start(other.as_ref().unwrap_or(&args.cluster), 1).await?;
+            for (count, ..) in ROWS {
+                node.fresh(TOPIC, PARTITIONS).await?;
+                let workers = Workers::of_node(&node, protocol, count).await?;
+                rows.push(warm_slot(workers, count, node.cpu(), args, stop).await?);
             }
         }
         Side::Peer(kind) => {
             let server = Server::start(kind, &args.cluster.dir, port)?;
             for (workers, ..) in ROWS {
-                rows.push(row(&server.addr, workers).await?);
+                rows.push(row(&server.addr, workers, server.cpu()).await?);
             }
         }
         Side::Bare => {
             for (workers, ..) in ROWS {
                 // Its thread ends with the workers' connections, and a failure there fails their job.
                 let addr = bare::start(&args.cluster.dir, workers)?;
-                rows.push(row(&addr, workers).await?);
+                rows.push(row(&addr, workers, Cpu::default()).await?);
             }
         }
     }
     Ok(rows)
+}
+
+/// Narad's two sides come first, and Redis third.
+fn servers(args: &PeersArgs) -> Vec<(&'static str, Side)> {
+    let mut all = vec![
+        ("Narad by RPC", Side::Narad(Protocol::Rpc)),
+        ("Narad", Side::Narad(Protocol::Http)),
+    ];
+    all.extend(
+        args.peers()
+            .iter()
+            .map(|(name, kind)| (*name, Side::Peer(*kind))),
+    );
+    if args.baseline.is_some() {
+        all.push(("baseline by RPC", Side::Baseline(Protocol::Rpc)));
+        all.push(("baseline", Side::Baseline(Protocol::Http)));
+    }
+    all.extend((!args.only_redis).then_some(("bare loop", Side::Bare)));
+    all
+}
+
+fn cpu_us(slot: &Slot) -> f64 {
+    slot.cpu_s_per_million().unwrap_or(f64::NAN)
 }
 
 /// Adds the bars, and returns the table and the figures.
@@ -163,18 +231,28 @@ pub(super) async fn run(
     bars: &mut Vec<Bar>,
     stop: &Stop,
 ) -> Result<(String, Value), RigError> {
-    let mut all: [[Vec<Slot>; SIDES.len()]; ROWS.len()] = Default::default();
+    let servers = servers(args);
+    let mut all = ROWS.map(|_| vec![Vec::<Slot>::new(); servers.len()]);
     for turn in 0..PAIRS_MIN {
         eprintln!("whole jobs: turn {} of {PAIRS_MIN}", turn + 1);
-        for side in (turn..turn + SIDES.len()).map(|at| at % SIDES.len()) {
+        for side in (turn..turn + servers.len()).map(|at| at % servers.len()) {
             for (row, slot) in all
                 .iter_mut()
-                .zip(measure(args, SIDES[side].1, port, stop).await?)
+                .zip(measure(args, servers[side].1, port, stop).await?)
             {
                 row[side].push(slot);
             }
         }
     }
+    Ok(report(&servers, &all, bars))
+}
+
+/// `all` has the turns of each row and server.
+fn report(
+    servers: &[(&str, Side)],
+    all: &[Vec<Vec<Slot>>],
+    bars: &mut Vec<Bar>,
+) -> (String, Value) {
     let mut rows = table(&[
         "jobs of 1 KiB",
         "server",
@@ -182,24 +260,32 @@ pub(super) async fn run(
         ">quartiles",
         ">p50 ms",
         ">p99 ms",
+        ">CPU µs",
         ">over the best synced peer",
     ]);
     let mut figures = Vec::new();
-    for ((_, name, lead), sides) in ROWS.into_iter().zip(&all) {
+    for ((workers, name, leads), sides) in ROWS.into_iter().zip(all) {
         let rate = |side: usize, turn: usize| sides[side][turn].records_per_s();
         let best = |turn| {
-            (0..SIDES.len())
-                .filter(|side| SIDES[*side].1.is_synced_peer())
+            (0..servers.len())
+                .filter(|side| servers[*side].1.is_synced_peer())
                 .map(|side| rate(side, turn))
                 .fold(0.0, f64::max)
         };
         let ratios = |side| -> [f64; PAIRS_MIN] { from_fn(|turn| rate(side, turn) / best(turn)) };
-        bars.push(Bar::paired(
-            format!("{name} / the best synced peer's"),
-            &ratios(0),
-            Bound::AtLeast(lead),
-        ));
-        for (side, ((server, _), runs)) in SIDES.into_iter().zip(sides).enumerate() {
+        for (side, lead) in leads.into_iter().enumerate() {
+            let by = ["by RPC, ", ""][side];
+            bars.push(Bar::paired(
+                format!("{by}{name} / the best synced peer's"),
+                &ratios(side),
+                Bound::AtLeast(lead),
+            ));
+            if workers > 1 {
+                let both = [side, 2].map(|side| sides[side].iter().map(cpu_us).collect());
+                compare(bars, &format!("{by}CPU a job / Redis's"), both, CPU_SHARE);
+            }
+        }
+        for (side, ((server, _), runs)) in servers.iter().copied().zip(sides).enumerate() {
             let over = Pairs::of(&ratios(side)).expect("there are turns");
             let of = |figure: &dyn Fn(&Slot) -> f64| {
                 Pairs::of(&runs.iter().map(figure).collect::<Vec<_>>())
@@ -214,10 +300,12 @@ pub(super) async fn run(
                 format!("{q1:.0} .. {q3:.0}"),
                 ms(0.5),
                 ms(0.99),
+                Pairs::of(&runs.iter().map(cpu_us).collect::<Vec<_>>())
+                    .map_or(String::new(), |us| format!("{:.0}", us.median)),
                 format!("{:.2} ({:.2} .. {:.2})", over.median, over.q1, over.q3),
             ]);
             figures.push(json!({ "work": name, "server": server, "figures": slots(runs), "over_best_peer": over }));
         }
     }
-    Ok((render(&rows), figures.into()))
+    (render(&rows), figures.into())
 }

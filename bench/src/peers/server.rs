@@ -1,6 +1,7 @@
 //! The peers as processes on loopback, each for one measurement.
 
 use crate::rig::RigError;
+use crate::rig::cpu::Cpu;
 use crate::rig::place::temp_dir_in;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
@@ -162,6 +163,14 @@ pub(super) struct Server {
 }
 
 impl Server {
+    /// Its processor time. RabbitMQ's is not known, since a script starts it.
+    pub(super) fn cpu(&self) -> Cpu {
+        match &self.children[..] {
+            [only] => Cpu::of(vec![only.id()]),
+            _ => Cpu::default(),
+        }
+    }
+
     pub(super) fn start(kind: Kind, dir: &Path, port: u16) -> Result<Self, RigError> {
         let mut server = Self {
             children: Vec::new(),

@@ -2,13 +2,16 @@
 
 use super::{Bench, TOPIC};
 use crate::limits::{PAIRS_MIN, RECORD_BYTES};
+use crate::peers::jobs::Workers;
 use crate::report::bars::{Bar, Bound, Pairs};
 use crate::rig::callers::{Marks, ProduceCaller, SharedCaller};
+use crate::rig::cpu::Cpu;
 use crate::rig::disk::scattered_seconds;
 use crate::rig::drive::{self, Slot, Until, slots};
 use crate::rig::turns::{compare, in_turns};
 use crate::rig::{RigError, call};
 use serde_json::{Map, Value, json};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -18,7 +21,7 @@ const KEYED_PARTITIONS: u32 = 64;
 const KEYED: [(usize, &str); 2] = [
     (
         1,
-        "keys over 64 partitions, one record a call: share of no keys",
+        "keys over 64 partitions, one record a call: share of a bare loop with as many files",
     ),
     (
         100,
@@ -30,14 +33,21 @@ const SPREAD_RECORDS: u64 = 200_000;
 /// How far a partition's records may be from the mean, as a share of it.
 const SPREAD_DEVIATION: Bound = Bound::AtMost(0.2);
 
-/// Records that all have different keys, against records without.
+/// Records that all have different keys, against records without. Single ones need a write each, so their bar is a bare loop.
 pub(super) async fn keyed(
     bench: &Bench<'_>,
     figures: &mut Map<String, Value>,
 ) -> Result<Vec<Bar>, RigError> {
     let (mut bars, cluster) = (Vec::new(), bench.cluster);
     for (records, name) in KEYED.into_iter().filter(|row| bench.args.wants(row.1)) {
+        // This machine's disk says nothing about that of other nodes.
+        let has_bare = records == 1 && bench.args.cluster.server.is_empty();
+        let bare = RefCell::new(Vec::new());
         let sides = in_turns(name, async |side| {
+            if has_bare && side == 0 {
+                let slot = bare_files(bench).await?;
+                bare.borrow_mut().push(slot);
+            }
             cluster.fresh(TOPIC, KEYED_PARTITIONS).await?;
             let caller =
                 ProduceCaller::connect(cluster.servers(), CLIENTS, TOPIC, (records, RECORD_BYTES));
@@ -57,11 +67,14 @@ pub(super) async fn keyed(
             drive(bench.args.slot()).await
         })
         .await?;
-        let rates = sides
-            .each_ref()
-            .map(|side| side.iter().map(Slot::records_per_s).collect());
-        compare(&mut bars, name, rates, KEYED_SHARE);
-        let told = json!({ "keyed": slots(&sides[0]), "unkeyed": slots(&sides[1]) });
+        let bare: Vec<_> = bare.take().into_iter().skip(1).collect();
+        let other = if records == 1 { &bare } else { &sides[1] };
+        if !other.is_empty() {
+            let rates =
+                [&sides[0], other].map(|side| side.iter().map(Slot::records_per_s).collect());
+            compare(&mut bars, name, rates, KEYED_SHARE);
+        }
+        let told = json!({ "keyed": slots(&sides[0]), "unkeyed": slots(&sides[1]), "bare": has_bare.then(|| slots(&bare)) });
         figures.insert(format!("keys_{records}"), told);
         if records > 1 && bench.args.cluster.server.is_empty() {
             let share = bare_share(bench, CLIENTS * records * RECORD_BYTES).await?;
@@ -69,6 +82,20 @@ pub(super) async fn keyed(
         }
     }
     Ok(bars)
+}
+
+async fn bare_files(bench: &Bench<'_>) -> Result<Slot, RigError> {
+    let producers =
+        Workers::of_bare_files(&bench.args.cluster.dir, KEYED_PARTITIONS as usize, CLIENTS).await?;
+    let until = Until::Time(bench.args.slot());
+    drive::closed(
+        &Rc::new(producers),
+        CLIENTS,
+        until,
+        &Cpu::default(),
+        bench.stop,
+    )
+    .await
 }
 
 /// What the disk alone keeps of its speed when the bytes of all clients go to a file for each partition, and not to one.

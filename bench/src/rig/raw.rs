@@ -183,6 +183,58 @@ impl RawFile {
     }
 }
 
+/// Logs in space that was written before. Each record goes to one of them by chance, as a key would lead it.
+pub(crate) struct Scattered {
+    ring: IoUring,
+    files: Vec<File>,
+    buffer: Aligned,
+    rounds: usize,
+}
+
+impl Scattered {
+    /// The room of each log for one round, and the rounds after which it begins anew.
+    const ROUND_BYTES: usize = 64 << 10;
+    const ROUNDS: usize = 4;
+
+    pub(crate) fn create(dir: &Path, files: usize) -> io::Result<Self> {
+        let (dir, len) = (
+            tempfile::tempdir_in(dir)?,
+            (Self::ROUNDS * Self::ROUND_BYTES) as u64,
+        );
+        let create = |n: usize| {
+            Ok(RawFile::create(&dir.path().join(n.to_string()), Space::Written, len)?.file)
+        };
+        Ok(Self {
+            ring: IoUring::new(files as u32)?,
+            files: (0..files).map(create).collect::<io::Result<_>>()?,
+            buffer: Aligned::new(Self::ROUND_BYTES),
+            rounds: 0,
+        })
+    }
+
+    /// Writes all logs at once. They share one flush, as a node's do where the disk allows it.
+    pub(crate) fn append(&mut self, records: usize, record_bytes: usize) -> io::Result<()> {
+        let mut lengths = vec![0; self.files.len()];
+        (0..records).for_each(|_| lengths[rand::random_range(0..self.files.len())] += record_bytes);
+        self.rounds += 1;
+        let at = (self.rounds % Self::ROUNDS * Self::ROUND_BYTES) as u64;
+        let touched = self.files.iter().zip(lengths).filter(|(_, len)| *len > 0);
+        let writes = touched.map(|(file, len)| {
+            let bytes = &self.buffer.get()[..len.next_multiple_of(ALIGN)];
+            let entry = opcode::Write::new(
+                types::Fd(file.as_raw_fd()),
+                bytes.as_ptr(),
+                bytes.len() as u32,
+            );
+            (entry.offset(at).build(), bytes.len() as i32)
+        });
+        let writes: Vec<_> = writes.collect();
+        // SAFETY: the buffer outlives this call, and `submit` waits for every request.
+        unsafe { submit(&mut self.ring, &writes) }?;
+        self.files[0].sync_data()
+    }
+}
+
 /// Submits requests and waits for all of them; each has to return its number.
 ///
 /// # Safety

@@ -293,6 +293,16 @@ impl LeaseTable {
         expiry.filter(|_| self.is_in_charge())
     }
 
+    /// Whether every record below `hwm` is done, spent or under a running lease, so that no way of taking gives one.
+    #[must_use]
+    pub fn is_drained(&self, now: MonoMs, hwm: Offset) -> bool {
+        self.unseen.first().is_none_or(|run| run.from >= hwm)
+            && self.waiting.len() + self.scheduled.len() + self.behind.len() == 0
+            // A reserved record may be given back.
+            && self.held.len() == self.expiry.len()
+            && self.next_expiry().is_none_or(|at| at > now)
+    }
+
     /// Whether [`Self::take`] would reserve a record, perhaps after more keys are [indexed](Self::index).
     #[must_use]
     pub fn has_work(&self, now: MonoMs, hwm: Offset) -> bool {

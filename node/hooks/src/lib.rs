@@ -13,10 +13,11 @@
 //! A program calls [`runtime_hooks!`] once and passes `-Wl,--wrap=` for each name (see `link.rs`). With those arguments it
 //! needs the macro even if it does not use glommio, because the standard library calls `syscall`.
 //!
-//! [`wakers`] is a fix that callers apply themselves, and the crate in `cflags` is one for glommio's build.
+//! [`wakers`] is a fix that callers apply themselves, and the crate in `cflags` is one for glommio's build. [`counts`] only measures.
 
 pub mod barrier;
 pub mod chores;
+pub mod counts;
 pub mod devices;
 pub mod liburing;
 pub mod parking;
@@ -162,6 +163,7 @@ macro_rules! runtime_hooks {
             if $crate::barrier::instead_of(number, first) {
                 return 0;
             }
+            $crate::counts::add(|counts| &mut counts.system_calls);
             // SAFETY: the caller's call, with its arguments.
             unsafe { __real_syscall(number, first, second, third, fourth, fifth, sixth) }
         }

@@ -8,7 +8,7 @@ use super::Api;
 use crate::data_dir::Volatile;
 use crate::data_dir::copying::Copying;
 use crate::faults;
-use crate::messages::ShardRequest;
+use crate::messages::UpkeepRequest;
 use crate::messages::{BackupHold, Files};
 use futures::future::try_join_all;
 use narad_core::access::Operation;
@@ -87,7 +87,7 @@ impl Api {
         let held = try_join_all(
             ctx.shards
                 .iter()
-                .map(async |shard| shard.ask(|answer| ShardRequest::Hold { answer }).await?),
+                .map(async |shard| shard.ask(|answer| UpkeepRequest::Hold { answer }).await?),
         )
         .await?;
         // A move may have opened its session before the hold.

@@ -59,6 +59,7 @@ impl Api {
                 address: ip.to_string(),
             };
             self.shard()
+                .deliver
                 .consumers
                 .borrow_mut()
                 .called(topic, holder, mono_ms(), identity);

@@ -1,27 +1,24 @@
 //! Produce, consume, settle and replay.
 //!
-//! A waiting call is charged to its caller, in place of the message that it came in. A
-//! batch goes into one log in one piece, or is placed in a task of its own, so a client that
-//! disconnects never splits it.
+//! A waiting call is charged to its caller, in place of the message that it came in.
 
 use super::Api;
 use super::gate::LargeAnswer;
-use crate::clock::{mono_ms, wall_ms};
+use crate::clock::mono_ms;
 use crate::consumers::{
-    self, ConsumeSpec, Leased,
+    self, Leased,
     owners::{self, Settled},
 };
-use crate::context::NodeContext;
-use crate::faults::{self, bounded};
+use crate::faults::{self};
 use crate::lookup::lookup;
-use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle, Verdict};
-use crate::metrics::{ConsumeLabel, ConsumeOutcome};
+use crate::messages::{LeaseRef, LeaseRequest, ReplayBatch, ReplayRange, Settle, Verdict};
+use crate::metrics::ConsumeOutcome;
 use crate::shard::deliver::stall::STALE_WINDOW_MS;
-use crate::shard::limits::{LEASES_OWED_MAX, RECORD_COST_BYTES, SETTLED_COST_BYTES};
+use crate::shard::limits::{LEASES_OWED_MAX, SETTLED_COST_BYTES};
 use crate::shard::partition::read_failures::is_unreadable;
 use crate::shard::placed::Placed;
-use crate::shard::produce::{Terms, produce};
-use crate::shard::produce::{fast_path, keyed, rounds};
+pub(crate) use crate::shard::produce::Produce;
+use crate::shard::produce::produce;
 use crate::task;
 use futures::future::{Either, select};
 use narad_core::access::Operation;
@@ -29,115 +26,25 @@ use narad_core::budget::poll_bytes;
 use narad_core::consumers::Holder;
 use narad_core::defaults::VISIBILITY_MAX_MS;
 use narad_core::features::Feature;
-use narad_core::ids::{MonoMs, Offset, PartitionIndex, WallMs};
+use narad_core::ids::MonoMs;
 use narad_core::meta::{MetaState, Refusal, TopicSettings};
-use narad_core::record::{Fields, Sender};
-use narad_storage::{Batch, Record, RecordRef};
+use narad_core::record::Sender;
 use narad_wire::error::{ErrorCode, WireFault};
-use narad_wire::limits::{
-    BATCH_MAX_BYTES, BATCH_MAX_RECORDS, CALL_COST_BYTES, READ_MAX_BYTES, WAIT_MAX_MS,
-};
+use narad_wire::limits::{BATCH_MAX_RECORDS, CALL_COST_BYTES, READ_MAX_BYTES, WAIT_MAX_MS};
 use narad_wire::rpc::{Charge, Share};
 use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-enum Records {
-    /// All records go into one partition, and need no check of their own.
-    OnePartition(Batch),
-    /// All records have keys, and need no check of their own.
-    Keyed(Batch),
-    /// The records' keys may lead to several partitions, or some may be refused or delayed.
-    Each(Vec<Record>),
-}
-
-/// The part of a produce that runs in a task of its own.
-enum Rest {
-    Round(rounds::Joined),
-    General(Vec<Record>),
-}
-
-/// A produce call, copied out of its message.
-pub(crate) struct Produce {
-    topic: String,
-    records: Records,
-    partition: Option<PartitionIndex>,
-    /// The number of nodes that have forwarded the records.
-    hops: u8,
-    has_extras: bool,
-    has_keys: bool,
-    cost_bytes: usize,
-}
-
-impl Produce {
-    /// Checks the bytes of a batch, and gives a time to records without one. The caller has bounded their number.
-    pub(crate) fn new(
-        ctx: &NodeContext,
-        topic: String,
-        mut records: Vec<RecordRef<'_>>,
-        partition: Option<PartitionIndex>,
-        hops: u8,
-    ) -> Result<Self, WireFault> {
-        let (count, now) = (records.len(), wall_ms());
-        let (mut bytes, mut has_keys, mut has_extras, mut is_simple) = (0usize, false, false, true);
-        for record in &mut records {
-            bytes = bytes.saturating_add(record.bytes());
-            bounded("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
-            has_keys |= record.key.is_some();
-            if record.time == WallMs(0) {
-                record.time = now;
-            }
-            if !record.extras.is_empty() {
-                has_extras = true;
-                is_simple &= record.extras.fields() == Fields::default()
-                    && record.extras.check(Sender::Producer).is_ok();
-            }
-        }
-        let filled = |mut batch: Batch| {
-            records.iter().for_each(|record| batch.push(*record));
-            batch
-        };
-        let records = if is_simple && (partition.is_some() || !has_keys || count == 1) {
-            Records::OnePartition(filled(Batch::with_capacity(count, bytes)))
-        } else if is_simple && hops == 0 && keyed::are_local(ctx, &topic, &records) {
-            Records::Keyed(filled(Batch::unaligned(count, bytes)))
-        } else {
-            Records::Each(records.iter().map(RecordRef::to_record).collect())
-        };
-        Ok(Self {
-            topic,
-            records,
-            partition,
-            hops,
-            has_extras,
-            has_keys,
-            cost_bytes: bytes + (count + 1) * RECORD_COST_BYTES,
-        })
-    }
-}
-
 /// A consume call. Its sizes and its wait are clamped to their limits.
 #[derive(Default)]
 pub(crate) struct Consume {
     pub(crate) topic: String,
-    pub(crate) max_records: usize,
-    pub(crate) max_bytes: usize,
-    /// 0 uses the topic's setting.
-    pub(crate) visibility_ms: u32,
-    pub(crate) wait_ms: u32,
-    /// Restricts the call to one partition.
-    pub(crate) partition: Option<PartitionIndex>,
-    pub(crate) local_only: bool,
     /// What the caller calls itself.
     pub(crate) consumer: String,
-    /// The consumer for which a node relays this call.
-    pub(crate) holder: Option<Holder>,
-    /// A key of a FIFO queue may give several records, which the caller runs in order.
-    pub(crate) runs: bool,
-    /// The caller only moves the records, so a low `max_leases` does not bound it.
-    pub(crate) redrive: bool,
-    /// Records from this offset on get no first delivery.
-    pub(crate) below: Option<Offset>,
+    pub(crate) wait_ms: u32,
+    /// The topic's id is filled in here, and so is the holder, unless a node relays the call.
+    pub(crate) options: LeaseRequest,
 }
 
 fn check_lease_time(name: &str, ms: u64, least_ms: u64) -> Result<(), WireFault> {
@@ -184,96 +91,51 @@ impl Api {
         Ok(placed)
     }
 
-    async fn place(&self, request: Produce) -> Result<Vec<Placed>, WireFault> {
-        let Produce {
-            topic,
-            records,
-            partition,
-            hops,
-            has_extras,
-            has_keys,
-            cost_bytes,
-        } = request;
+    async fn place(&self, mut request: Produce) -> Result<Vec<Placed>, WireFault> {
+        let (topic, terms) = (&request.topic, &mut request.terms);
         // A delay child accepts forwarded records, so `hops` counts only from nodes and from users
         // who could detach the child anyway.
         let may_forward = || {
             self.caller.who.user().is_none()
                 || self
                     .caller
-                    .is_granted(self.ctx(), Operation::ChangeTopic, &topic)
+                    .is_granted(self.ctx(), Operation::ChangeTopic, topic)
         };
         // A redrive puts dead letters back at the end of their own topic, with their stories.
         let may_requeue = || {
             self.caller
-                .is_granted(self.ctx(), Operation::Consume, &topic)
+                .is_granted(self.ctx(), Operation::Consume, topic)
         };
-        let sender = match hops > 0 && (may_forward() || may_requeue()) {
-            true => Sender::Forwarder,
-            false => Sender::Producer,
-        };
-        let hops = if hops > 0 && may_forward() { hops } else { 0 };
-        let shard = self.shard().clone();
+        if terms.hops > 0 && (may_forward() || may_requeue()) {
+            terms.sender = Sender::Forwarder;
+        }
+        if terms.hops > 0 && !may_forward() {
+            terms.hops = 0;
+        }
+        let shard = self.shard();
         if shard.ctx.closing.load(Ordering::Relaxed) {
             return Err(faults::shutting_down());
         }
-        let reservation = (
-            self.line.charge(Share::Requests, cost_bytes as u64),
-            shard.producing.clone(),
-        );
-        let _permit = self.enter(Operation::Produce, &topic).await?;
-        if partition.is_none() && self.gate.is_new_to(&topic) {
-            shard.end_turn(&topic);
+        let charge = self.line.charge(Share::Requests, request.cost_bytes);
+        let producing = shard.produce.producing.clone();
+        let _permit = self.enter(Operation::Produce, topic).await?;
+        if terms.named.is_none() && self.gate.is_new_to(topic) {
+            shard.end_turn(topic);
         }
         // What another node forwards was accepted there.
-        if hops == 0 || self.caller.who.user().is_some() {
-            check_quota(&shard.ctx.state(), &topic)?;
+        if terms.hops == 0 || self.caller.who.user().is_some() {
+            check_quota(&shard.state(), topic)?;
         }
-        let no_extras = match has_extras {
-            true => Box::pin(shard.allow_extras_in(&topic)).await?,
-            false => None,
-        };
-        let is_allowed = no_extras.is_none();
-        if has_keys && !(is_allowed && matches!(records, Records::Keyed(_))) {
-            rounds::start(&shard, &topic);
-        }
-        let rest = match records {
-            Records::Keyed(batch) if is_allowed => Rest::Round(rounds::join(&shard, &topic, batch)),
-            Records::OnePartition(batch) if is_allowed => {
-                match fast_path::try_append(&shard, &topic, batch, partition).await {
-                    Ok(placed) => return Ok(placed),
-                    Err(records) => Rest::General(records),
-                }
-            }
-            Records::OnePartition(batch) | Records::Keyed(batch) => {
-                Rest::General(batch.to_records())
-            }
-            Records::Each(records) => Rest::General(records),
-        };
-        let terms = Terms {
-            named: partition,
-            hops,
-            sender,
-            no_extras,
-        };
-        let placed = task::run("a produce", async move {
-            let _reservation = reservation;
-            match rest {
-                Rest::Round(joined) => joined.outcome(&shard, &topic).await,
-                Rest::General(records) => produce(&shard, &topic, records, terms).await,
-            }
-        });
-        // Boxed, so that the future of a call on the fast path stays small.
-        Box::pin(placed)
-            .await
-            .unwrap_or_else(|| Err(faults::internal("produce", "its task ended early")))
+        let unsynced = self.seat.credit.count_unsynced(request.cost_bytes);
+        produce(shard, request, (charge, unsynced, producing)).await
     }
 
     /// Leases records. They are given back if the answer is dropped before the caller has it.
     pub(crate) async fn consume(&self, request: Consume) -> Result<Leased, WireFault> {
         let (began, arrived_at) = (Instant::now(), mono_ms());
         let leasing = async {
-            let visibility_ms = request.visibility_ms;
-            let leased = self.lease(request).await?;
+            let visibility_ms = request.options.visibility_ms;
+            let leased = self.lease(request, began).await?;
             Ok(leased.renewed(self.shard(), began, visibility_ms).await)
         };
         // A parked poll would keep a stopping node from saying goodbye.
@@ -287,10 +149,7 @@ impl Api {
             Ok(_) => ConsumeOutcome::Delivered,
             Err(_) => ConsumeOutcome::Refused,
         };
-        let seconds = &self.ctx().metrics.consume_seconds;
-        seconds
-            .get_or_create(&ConsumeLabel { outcome })
-            .observe(began.elapsed().as_secs_f64());
+        self.ctx().metrics.consumed(outcome, began.elapsed());
         answer
     }
 
@@ -299,7 +158,7 @@ impl Api {
         if leased.records.is_empty() {
             return Ok(leased);
         }
-        if arrived_at < self.shard().stall_detector.observe(mono_ms()) {
+        if arrived_at < self.shard().deliver.stall_detector.observe(mono_ms()) {
             let fault = WireFault::new(
                 ErrorCode::Busy,
                 "this node stood still, and the call may be old",
@@ -313,16 +172,16 @@ impl Api {
         Ok(leased)
     }
 
-    async fn lease(&self, request: Consume) -> Result<Leased, WireFault> {
-        check_lease_time("visibilityMs", request.visibility_ms.into(), 0)?;
+    async fn lease(&self, request: Consume, began: Instant) -> Result<Leased, WireFault> {
+        check_lease_time("visibilityMs", request.options.visibility_ms.into(), 0)?;
         if self.ctx().closing.load(Ordering::Relaxed) {
             return Err(faults::shutting_down());
         }
         let reservation = self.charge_call(request.topic.len() + request.consumer.len());
         let permit = self.enter(Operation::Consume, &request.topic).await?;
-        let topic = lookup(self.ctx(), &request.topic).await?;
-        if let Some(partition) = request.partition {
-            self.require(Feature::Access).await?;
+        let topic = self.shard().topic(&request.topic, None).await?;
+        if let Some(partition) = request.options.partition {
+            Box::pin(self.require(Feature::Access)).await?;
             let assignment = topic.partitions.get(partition.0 as usize).ok_or_else(|| {
                 faults::unknown_partition(&request.topic, partition, topic.partitions.len())
             })?;
@@ -339,29 +198,20 @@ impl Api {
                 .hint("consume a child, or alter the topic with --feed-only=false"));
         }
         // A parked poll would be woken for records that it does not take.
-        if request.below.is_some() && request.wait_ms > 0 {
+        if request.options.below.is_some() && request.wait_ms > 0 {
             return Err(faults::invalid(
                 "a consume with `below` cannot wait",
                 "set waitMs to 0",
             ));
         }
-        let relayed = request
-            .holder
-            .filter(|_| !self.caller.is_denied(self.ctx(), Operation::Peer, ""));
-        let spec = ConsumeSpec {
-            holder: relayed
-                .map_or_else(|| self.note_consumer(topic.id, &request.consumer, None), Ok)?,
-            topic: topic.id,
-            partition: request.partition,
-            runs: request.runs,
-            redrive: request.redrive,
-            below: request.below,
-            name: request.topic,
-            max_records: request.max_records.clamp(1, BATCH_MAX_RECORDS),
-            max_bytes: request.max_bytes.clamp(1, READ_MAX_BYTES),
-            visibility_ms: request.visibility_ms,
-        };
-        if !request.local_only
+        let mut spec = request.options;
+        if spec.holder == Holder(0) || self.caller.is_denied(self.ctx(), Operation::Peer, "") {
+            spec.holder = self.note_consumer(topic.id, &request.consumer, None)?;
+        }
+        spec.topic = topic.id;
+        spec.max_records = spec.max_records.clamp(1, BATCH_MAX_RECORDS);
+        spec.max_bytes = spec.max_bytes.clamp(1, READ_MAX_BYTES);
+        if !spec.local_only
             && let Some(leased) = consumers::remote_turn(&self.router, &spec).await
         {
             return Ok(leased);
@@ -372,23 +222,22 @@ impl Api {
             .reserve_answer(LargeAnswer::Leases { max_bytes }, &self.line)
             .await?;
         drop(reservation);
-        let until = Instant::now() + Duration::from_millis(request.wait_ms.min(WAIT_MAX_MS).into());
+        let until = began + Duration::from_millis(request.wait_ms.min(WAIT_MAX_MS).into());
         let waits = request.wait_ms > 0;
         // The permit ends with the read, which goes on when its caller has gone. Other nodes may be
         // slow, and they bound their own answers.
         let (shard, is_waiting) = (self.shard().clone(), std::sync::Arc::new(()));
         let caller = std::sync::Arc::downgrade(&is_waiting);
-        let (spec, mut leased) = task::to_the_end("a consume", async move {
+        let mut leased = task::to_the_end("a consume", async move {
             let _permit = answer_permit;
-            let leased = consumers::local_now(&shard, &spec, caller).await;
-            (spec, leased)
+            consumers::local_now(&shard, spec, caller).await
         })
         .await;
         // Records that cannot be read are an error only where no others come.
         if !(leased.as_ref()).map_or_else(is_unreadable, |got| got.records.is_empty()) {
             return leased;
         }
-        if !request.local_only
+        if !spec.local_only
             && let Some(got) = Box::pin(consumers::remote_now(&self.router, &spec, waits)).await
         {
             return Ok(got);
@@ -398,10 +247,10 @@ impl Api {
             let _parked = self
                 .gate
                 .park(&self.line, poll_bytes(self.ctx().config.shards))?;
-            let parked = consumers::parked(&self.router, &spec, until, request.local_only);
-            leased = Box::pin(self.while_allowed(&spec.name, parked)).await;
+            let parked = consumers::parked(&self.router, &spec, until);
+            leased = Box::pin(self.while_allowed(&request.topic, parked)).await;
         }
-        match request.local_only {
+        match spec.local_only {
             true => leased,
             false => consumers::unless_unreadable(&self.router, &spec, leased?),
         }

@@ -2,7 +2,7 @@
 
 use super::Api;
 use crate::lookup::{barrier_to_delete, lookup};
-use crate::messages::ShardRequest;
+use crate::messages::UpkeepRequest;
 use crate::shard::placed::Placed;
 use crate::shard::upkeep::describe::local_stats;
 use narad_core::access::Operation;
@@ -26,7 +26,7 @@ impl Api {
         let mut sum = (0, 0);
         for shard in &self.ctx().shards {
             let (records, bytes) = shard
-                .ask(|answer| ShardRequest::Trim { topic, answer })
+                .ask(|answer| UpkeepRequest::Trim { topic, answer })
                 .await??;
             sum = (sum.0 + records, sum.1 + bytes);
         }

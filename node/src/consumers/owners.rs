@@ -6,7 +6,7 @@
 
 use crate::faults;
 use crate::lookup::{lookup_for, short_barrier};
-use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, ShardRequest, Verdict};
+use crate::messages::{DeliverRequest, LeaseRef, ReplayBatch, ReplayRange, Verdict};
 use crate::shard::Shard;
 use crate::shard::limits::{PEER_APPEND_MS, PEER_CALL_MS, SETTLE_HOPS_MAX};
 use crate::shard::peers::{self};
@@ -38,12 +38,9 @@ pub(crate) async fn settle(
     leases: &[LeaseRef],
     local_only: bool,
 ) -> Result<Settled, WireFault> {
-    let topic = lookup_for(
-        &shard.ctx,
-        name,
-        leases.iter().map(|lease| lease.partition).max(),
-    )
-    .await?;
+    let topic = shard
+        .topic(name, leases.iter().map(|lease| lease.partition).max())
+        .await?;
     if local_only {
         return Ok(at_owners(shard, &topic, settle, leases, true).await);
     }
@@ -131,7 +128,7 @@ async fn at_several(
     leases: &[LeaseRef],
     local_only: bool,
 ) -> Settled {
-    let (name, state) = (topic.name.0.as_str(), shard.ctx.state());
+    let (name, state) = (topic.name.0.as_str(), shard.state());
     let mut results: Vec<Option<Result<(), WireFault>>> = vec![None; leases.len()];
     let mut groups: BTreeMap<Owner, Vec<usize>> = BTreeMap::new();
     let mut members: Vec<Arc<Member>> = Vec::new();
@@ -170,7 +167,9 @@ async fn at_several(
         async move {
             let settled = match place {
                 Owner::Shard(to) => settle_local(shard, to, topic, settle, part).await,
-                Owner::Node(to) => settle_remote(shard, &members[to], topic, settle, part).await,
+                Owner::Node(to) => {
+                    Box::pin(settle_remote(shard, &members[to], topic, settle, part)).await
+                }
             };
             (indexes, settled)
         }
@@ -198,8 +197,9 @@ async fn settle_local(
     if to == shard.index {
         shard.settle_leases(topic.id, settle, &leases).await
     } else {
-        shard.ctx.shards[to.0 as usize]
-            .ask(|answer| ShardRequest::Settle {
+        shard
+            .mail(to)
+            .ask(|answer| DeliverRequest::Settle {
                 topic: topic.id,
                 settle: settle.clone(),
                 leases: leases.clone(),
@@ -256,7 +256,7 @@ pub(crate) async fn replay(
         .ok_or_else(|| faults::unknown_partition(name, range.partition, topic.partitions.len()))?;
     let state = shard.ctx.state();
     if assignment.owner == shard.ctx.id {
-        let request = |answer| ShardRequest::Replay { key, range, answer };
+        let request = |answer| DeliverRequest::Replay { key, range, answer };
         return shard.ctx.shard(key).ask(request).await?;
     }
     let owner = state.members.get(&assignment.owner).filter(|_| !local_only);

@@ -3,8 +3,8 @@
 use narad_core::ids::{MonoMs, TopicId};
 use std::collections::BTreeMap;
 
-/// One in so many consumes begins at the other owners. It costs a hop, and so do the acks of its records.
-const TURN_CALLS: u32 = 8;
+/// One in so many consumes begins at the other owners, and as many at another shard. It costs a hop, and so do the acks of its records.
+pub(super) const TURN_CALLS: u32 = 8;
 /// The rest after a turn that has found nothing, which bounds what an empty or hanging owner costs.
 const REST_MS: u64 = 1_000;
 /// Topics that a shard keeps count of. Beyond them it starts anew, which forgets deleted ones.

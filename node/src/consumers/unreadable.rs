@@ -2,8 +2,8 @@
 //!
 //! Polls are shared and may outlive their consumers, so their errors are kept here for whoever ends with no record.
 
-use super::ConsumeSpec;
 use crate::clock::mono_ms;
+use crate::messages::LeaseRequest;
 use crate::shard::limits::REMOTE_FAULT_MS;
 use narad_core::ids::{MonoMs, NodeId, PartitionIndex, TopicId};
 use narad_wire::error::WireFault;
@@ -16,7 +16,7 @@ type Asked = (TopicId, Option<PartitionIndex>, NodeId);
 #[derive(Default)]
 pub(super) struct Unreadable(BTreeMap<Asked, (MonoMs, WireFault)>);
 
-fn asked(node: &NodeId, spec: &ConsumeSpec) -> Asked {
+fn asked(node: &NodeId, spec: &LeaseRequest) -> Asked {
     (spec.topic, spec.partition, node.clone())
 }
 
@@ -26,7 +26,7 @@ impl Unreadable {
     }
 
     /// Notes the error of a poll, or that it has had none.
-    pub(super) fn note(&mut self, node: &NodeId, spec: &ConsumeSpec, fault: Option<&WireFault>) {
+    pub(super) fn note(&mut self, node: &NodeId, spec: &LeaseRequest, fault: Option<&WireFault>) {
         let now = mono_ms();
         self.0.retain(|_, (at, _)| now.since(*at) < REMOTE_FAULT_MS);
         match fault {
@@ -35,7 +35,7 @@ impl Unreadable {
         };
     }
 
-    pub(super) fn get(&self, node: &NodeId, spec: &ConsumeSpec) -> Option<WireFault> {
+    pub(super) fn get(&self, node: &NodeId, spec: &LeaseRequest) -> Option<WireFault> {
         let (at, fault) = self.0.get(&asked(node, spec))?;
         (mono_ms().since(*at) < REMOTE_FAULT_MS).then(|| fault.clone())
     }

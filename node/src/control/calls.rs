@@ -17,7 +17,7 @@ use narad_schema::peer_capnp::peer;
 use narad_wire::convert::{read_partition_key, write_node};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::limits::RAFT_BODY_MAX_BYTES;
-use narad_wire::rpc::Line;
+use narad_wire::rpc::Endpoint;
 use narad_wire::view::NodeView;
 use std::os::fd::{FromRawFd as _, IntoRawFd as _, OwnedFd};
 use std::rc::Rc;
@@ -384,11 +384,11 @@ pub(crate) fn serve(ctx: Arc<NodeContext>, socket: OwnedFd) {
     task::spawn("a connection to the control core", async move {
         // SAFETY: the descriptor is a connected socket that nobody else owns from here on.
         let stream = unsafe { glommio::net::TcpStream::from_raw_fd(socket.into_raw_fd()) };
-        let line = Line::default();
+        let seat = crate::memory::Seat::default();
         let bootstrap = |caller: Caller| {
             // Only nodes have business here.
             if caller.is_granted(&ctx, Operation::Peer, "") {
-                line.allow(None);
+                seat.line.allow(None);
             }
             narad_wire::rpc::new_client(ControlBootstrap {
                 caller,
@@ -397,8 +397,8 @@ pub(crate) fn serve(ctx: Arc<NodeContext>, socket: OwnedFd) {
         };
         crate::accept::bounded(
             ctx.security.tls.is_some(),
-            &line,
-            crate::accept::rpc(&ctx, "control", stream, &line, bootstrap),
+            &seat.line,
+            crate::accept::rpc(&ctx, Endpoint::Control, stream, &seat, bootstrap),
         )
         .await;
     });

@@ -8,7 +8,7 @@
 use super::Core;
 use crate::clock::{mono_ms, wall_ms};
 use crate::limits;
-use crate::messages::{Beat, BeatAnswer, ShardRequest, ShardSummary};
+use crate::messages::{Beat, BeatAnswer, ShardSummary, UpkeepRequest};
 use narad_core::defaults::MEMBERS_MAX;
 use narad_core::ids::{MonoMs, NodeId, RaftIndex};
 use narad_core::moves::MoveLease;
@@ -87,7 +87,7 @@ fn follow_shard(core: Rc<Core>, shard: usize, summaries: Summaries) {
     glommio::spawn_local(async move {
         let every = Duration::from_millis(core.ctx.config.timings.heartbeat_ms);
         loop {
-            let asked = core.ctx.shards[shard].ask(|answer| ShardRequest::Summary { answer });
+            let asked = core.ctx.shards[shard].ask(|answer| UpkeepRequest::Summary { answer });
             let Ok(summary) = asked.await else { return };
             let beats = summary
                 .partition_bytes

@@ -141,7 +141,7 @@ impl Connection {
 
     /// Whether the client has closed its side, as one does that gives up a long poll.
     pub(super) fn has_hung_up(&self) -> bool {
-        // SAFETY: requests are answered inside the server's `serve`, which owns the socket.
+        // SAFETY: requests are answered inside the server's `answer_all`, which owns the socket.
         let socket = unsafe { BorrowedFd::borrow_raw(self.socket) };
         let closed = PollFlags::from_bits_retain(nix::libc::POLLRDHUP);
         poll(&mut [PollFd::new(socket, closed)], PollTimeout::ZERO) == Ok(1)
@@ -153,15 +153,20 @@ impl Connection {
         api: &Api,
         request: Consume,
     ) -> Result<(TopicId, Vec<Delivered>), WireFault> {
-        let Either::Left((leased, _)) =
-            select(pin!(api.consume(request)), pin!(self.until_hung_up())).await
+        // Only a call that has waited pays for a timer and for a look at the socket.
+        let has_waited = Cell::new(false);
+        let hung_up = async {
+            has_waited.set(true);
+            self.until_hung_up().await;
+        };
+        let Either::Left((leased, _)) = select(pin!(api.consume(request)), pin!(hung_up)).await
         else {
             return Ok(Default::default());
         };
         self.ctx.metrics.called(Call::Consume, &leased);
         let leased = leased?;
         // Dropping them gives them back.
-        if leased.records.is_empty() || self.has_hung_up() {
+        if leased.records.is_empty() || (has_waited.get() && self.has_hung_up()) {
             return Ok(Default::default());
         }
         leased.guard.disarm();

@@ -14,6 +14,7 @@ use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use std::borrow::Cow;
+use std::cell::RefCell;
 use std::time::Duration;
 
 /// What a route takes.
@@ -35,8 +36,9 @@ struct Parameter {
 
 /// The names and values of a query or form. A name without `=` has no value.
 pub(super) fn pairs(text: &str) -> impl Iterator<Item = (Cow<'_, str>, Option<Vec<u8>>)> {
-    let decode = |text: &str| {
-        percent_encoding::percent_decode_str(&text.replace('+', " ")).collect::<Vec<u8>>()
+    let decode = |text: &str| match text.bytes().any(|byte| matches!(byte, b'%' | b'+')) {
+        true => percent_encoding::percent_decode_str(&text.replace('+', " ")).collect(),
+        false => text.as_bytes().to_vec(),
     };
     text.split('&')
         .filter(|pair| !pair.is_empty())
@@ -57,13 +59,20 @@ pub(super) fn millis(name: &str, text: Option<&str>) -> Answer<u32> {
     let Some(text) = text.filter(|text| !text.is_empty()) else {
         return Ok(0);
     };
+    // A worker sends the same wait with every call, and the parser tries many notations.
+    thread_local!(static LAST: RefCell<(String, u32)> = RefCell::default());
+    if let Some(ms) = LAST.with_borrow(|(last, ms)| (last == text).then_some(*ms)) {
+        return Ok(ms);
+    }
     let ms = crate::units::parse_with_unit(text).map_err(|why| {
         Problem::invalid(
             format!("{name}: {why}"),
             "write a time as in 500ms, 10s or 1m30s",
         )
     })?;
-    Ok(ms.try_into().unwrap_or(u32::MAX))
+    let ms = ms.try_into().unwrap_or(u32::MAX);
+    LAST.set((text.into(), ms));
+    Ok(ms)
 }
 
 /// The length of a lease or of a nack's delay. The API's own refusal would quote the field of the RPC schema.

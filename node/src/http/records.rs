@@ -9,7 +9,7 @@ use super::query::{lease_millis, millis};
 use super::reply::{Answer, Problem, Reply};
 use crate::api::records::{Consume, Produce};
 use crate::faults;
-use crate::messages::{Delivered, LeaseRef, ReplayBatch, ReplayRange};
+use crate::messages::{Delivered, LeaseRef, LeaseRequest, ReplayBatch, ReplayRange};
 use crate::metrics::Call as Counted;
 use crate::shard::placed::Placed;
 use futures::future::Either;
@@ -175,7 +175,6 @@ impl Destination {
             });
         let partition = self.partition.map(PartitionIndex);
         Ok(Produce::new(
-            &call.connection.ctx,
             call.args[0].into(),
             records.collect(),
             partition,
@@ -295,14 +294,16 @@ impl LeaseParams {
     ) -> Answer<Vec<Delivered>> {
         let request = Consume {
             topic: call.args[0].into(),
-            max_records,
-            max_bytes: READ_MAX_BYTES,
-            visibility_ms: lease_millis("visibility", self.visibility.as_deref())?,
             wait_ms: millis("wait", self.wait.as_deref())?,
-            partition: self.partition.map(PartitionIndex),
             consumer: self.consumer.clone().unwrap_or_default(),
-            redrive: self.redrive.unwrap_or_default(),
-            ..Consume::default()
+            options: LeaseRequest {
+                max_records,
+                max_bytes: READ_MAX_BYTES,
+                visibility_ms: lease_millis("visibility", self.visibility.as_deref())?,
+                partition: self.partition.map(PartitionIndex),
+                redrive: self.redrive.unwrap_or_default(),
+                ..LeaseRequest::default()
+            },
         };
         let api = call.api().await?;
         if let Some(receipt_handle) = self.ack() {

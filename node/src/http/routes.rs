@@ -243,17 +243,21 @@ fn check(connection: &Connection, head: &Parts, is_safe: bool) -> Answer<()> {
     if head.headers.len() > limits::HEADERS_MAX {
         return too_large("too many headers");
     }
-    // A long reason is cut, and must not fail its nack. The connection's buffer bounds it.
-    let mut pairs = head.uri.query().unwrap_or_default().split('&');
-    let reason = pairs.find(|pair| pair.starts_with("reason="));
     let url = head.uri.path_and_query().map_or("", |url| url.as_str());
-    let url_bytes = url.len() - reason.map_or(0, str::len);
     let header_bytes: usize = head
         .headers
         .iter()
         .map(|(name, value)| name.as_str().len() + value.len())
         .sum();
-    if url_bytes + header_bytes > limits::HEAD_MAX_BYTES {
+    let excess = (url.len() + header_bytes).saturating_sub(limits::HEAD_MAX_BYTES);
+    // A long reason is cut, and must not fail its nack. The connection's buffer bounds it.
+    let mut pairs = head.uri.query().unwrap_or_default().split('&');
+    if excess > 0
+        && excess
+            > pairs
+                .find(|pair| pair.starts_with("reason="))
+                .map_or(0, str::len)
+    {
         return too_large("the head of the request is too large");
     }
     if !is_safe && is_cross_origin(&head.headers) {

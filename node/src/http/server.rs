@@ -6,8 +6,8 @@ use super::{limits, routes};
 use crate::accept;
 use crate::context::NodeContext;
 use crate::memory::{Memory, Seat};
+use crate::turns::InTurns;
 use futures::future::select;
-use futures::stream::{FuturesUnordered, StreamExt};
 use glommio::net::{TcpListener, TcpStream};
 use hyper::body::{Body, Bytes, Frame, SizeHint};
 use hyper::server::conn::http1;
@@ -66,17 +66,19 @@ pub(crate) async fn listen(ctx: Arc<NodeContext>, opening: Opening, listener: Tc
 
 async fn serve(ctx: Arc<NodeContext>, opening: Opening, stream: TcpStream, seat: Rc<Seat>) {
     let socket = stream.as_raw_fd();
-    let Some((stream, caller)) = accept::greet(&ctx, "http", stream).await else {
+    let Some((stream, caller)) = accept::greet(&ctx, "http", stream, seat.credit.clone()).await
+    else {
         return;
     };
     accept::admit_known(&ctx, &seat, &caller);
-    let connection = Connection::new(ctx, caller, seat, socket, opening);
-    // The set polls its future only when that is woken. Each poll of a timer would enter it anew.
-    let mut overdue = FuturesUnordered::from_iter([connection.overdue()]);
-    select(pin!(answer_all(&connection, stream)), overdue.next()).await;
+    let connection = Rc::new(Connection::new(ctx, caller, seat, socket, opening));
+    // In a task of its own, a request does not poll the connection's deadlines. Dropping the task ends it.
+    let answering = glommio::spawn_local(answer_all(connection.clone(), stream));
+    select(answering, pin!(connection.overdue())).await;
 }
 
-async fn answer_all(connection: &Connection, mut stream: Stream<Socket>) {
+async fn answer_all(connection: Rc<Connection>, mut stream: Stream<InTurns<Socket>>) {
+    let connection = &*connection;
     let service = hyper::service::service_fn(|request| async move {
         let reply = routes::answer(connection, request).await;
         connection.allow(Some(limits::IDLE));

@@ -1,29 +1,24 @@
-//! The requests that a shard serves, and their answers.
-//!
-//! Invariants: only its own shard touches a partition, so other executors must send these requests.
+//! The parameters and answers of a shard's requests.
 
 use super::Answer;
-use super::orders::{Outcome, QueueOrder};
 use narad_core::consumers::Holder;
 use narad_core::dedup::Slot;
 use narad_core::defaults::REASON_MAX_BYTES;
 use narad_core::fanout::Lag;
 use narad_core::ids::{
-    CopyId, Epoch, HandoffId, MoveId, NodeId, Nonce, Offset, PartitionIndex, PartitionKey,
-    RaftIndex, TopicId, WalId, WalSeq, WallMs,
+    CopyId, NodeId, Nonce, Offset, PartitionIndex, PartitionKey, RaftIndex, TopicId, WalSeq, WallMs,
 };
 pub use narad_core::leases::Settle;
-use narad_core::leases::{Backlog, Call, Run};
-use narad_core::manifest::{Manifest, SegmentId, SegmentState};
-use narad_core::retention::{Expiring, Retention};
-use narad_storage::{Batch, InstalledCopy, Record, RecordRef, StoredRecord};
+use narad_core::leases::{Backlog, Run};
+use narad_core::manifest::{Manifest, SegmentId};
+use narad_core::retention::Expiring;
+use narad_storage::{Batch, Record, RecordRef, StoredRecord};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
 
-/// A consumer's request to one shard.
-#[derive(Clone, Debug, Default)]
+/// The options of a consume, from its call to the lease table or to another node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaseRequest {
     /// The topic.
     pub topic: TopicId,
@@ -35,21 +30,32 @@ pub struct LeaseRequest {
     pub partition: Option<PartitionIndex>,
     /// Who gets the leases.
     pub holder: Holder,
-    /// A key of a FIFO queue may give several records.
+    /// A key of a FIFO queue may give several records, which the caller runs in order.
     pub runs: bool,
     /// The caller only moves the records, so a low `max_leases` does not bound it.
     pub redrive: bool,
     /// Records from this offset on get no first delivery.
     pub below: Option<Offset>,
-    /// `None` uses the topic's setting.
-    pub visibility_ms: Option<u64>,
+    /// 0 uses the topic's setting.
+    pub visibility_ms: u32,
     /// The caller polls each owner itself. When a record arrives, such a request yields to
     /// consumers parked at this node, which can take the record without another hop.
     pub local_only: bool,
-    /// The caller has no records for its answer yet.
-    pub is_empty: bool,
-    /// It lives while the consumer waits, where the answer's channel outlives the consumer.
-    pub caller: Option<std::sync::Weak<()>>,
+    /// The caller has records for its answer already.
+    pub has_records: bool,
+}
+
+impl LeaseRequest {
+    /// Takes delivered records off the request. Returns whether more are wanted.
+    pub fn deduct(&mut self, delivered: &[Delivered]) -> bool {
+        let bytes = delivered.iter().map(|one| one.record.bytes()).sum();
+        self.max_records = self.max_records.saturating_sub(delivered.len());
+        self.max_bytes = self.max_bytes.saturating_sub(bytes);
+        self.has_records |= !delivered.is_empty();
+        self.max_records > 0
+            && self.max_bytes > 0
+            && !delivered.first().is_some_and(|one| one.alone)
+    }
 }
 
 /// A lease that a consumer names.
@@ -357,233 +363,6 @@ pub struct BackupHold {
     pub list_files: tokio::sync::mpsc::Sender<Answer<Result<[Files; 2], WireFault>>>,
     /// Dropping this lets the WALs delete segments again.
     pub wal_guard: Answer<()>,
-}
-
-/// A request to a shard.
-pub enum ShardRequest {
-    /// Delete a topic's acknowledged records.
-    Trim {
-        /// The topic.
-        topic: TopicId,
-        /// The number of records and of bytes deleted.
-        answer: Answer<Result<(u64, u64), WireFault>>,
-    },
-    /// Carry out an operator's order.
-    Order {
-        /// The order.
-        order: QueueOrder,
-        /// This shard's part of the answer.
-        answer: Answer<Result<Outcome, WireFault>>,
-    },
-    /// Pin every log for a backup.
-    Hold {
-        /// The guard that keeps the logs pinned.
-        answer: Answer<Result<BackupHold, WireFault>>,
-    },
-    /// Update the topics' counters and report their depths.
-    Depths {
-        /// One for each open partition.
-        answer: Answer<Vec<(TopicId, crate::metrics::Depth)>>,
-    },
-    /// Append records to one partition that this node owns.
-    Append {
-        /// The partition.
-        key: PartitionKey,
-        /// The records.
-        records: Batch,
-        /// Where they are.
-        answer: Answer<Result<Appended, AppendFailure>>,
-    },
-    /// Append dispatched records; those at or below the mark of their WAL are duplicates.
-    Dispatched {
-        /// The partition.
-        key: PartitionKey,
-        /// The epoch that the sender knows.
-        epoch: Epoch,
-        /// The WAL that the records come from.
-        wal: WalId,
-        /// Records by sequence, ascending.
-        records: Sequenced,
-        /// The log's end and the number of duplicates.
-        answer: Answer<Result<(Offset, u32), WireFault>>,
-    },
-    /// Lease records of this shard's partitions of a topic, parking for up to `wait_ms`. A caller
-    /// that stops waiting closes the receiver and gives back any records it finds there.
-    Consume {
-        /// What is wanted.
-        request: LeaseRequest,
-        /// How long to park.
-        wait_ms: u64,
-        /// The leased records.
-        answer: Answer<Result<Vec<Delivered>, WireFault>>,
-    },
-    /// Ack, nack or extend leases.
-    Settle {
-        /// The topic.
-        topic: TopicId,
-        /// The operation.
-        settle: Verdict,
-        /// The leases to apply it to.
-        leases: Vec<LeaseRef>,
-        /// One result for each lease, in order.
-        answer: Answer<Vec<Result<(), WireFault>>>,
-    },
-    /// Read without leases.
-    Replay {
-        /// The partition.
-        key: PartitionKey,
-        /// The records to read.
-        range: ReplayRange,
-        /// The batch.
-        answer: Answer<Result<ReplayBatch, WireFault>>,
-    },
-    /// Report on this shard's partitions.
-    Stats {
-        /// The topic, or all.
-        topic: Option<TopicId>,
-        /// A retention whose effect is to be previewed.
-        retention: Retention,
-        /// One report for each open or failed partition.
-        answer: Answer<Vec<PartitionStat>>,
-    },
-    /// Report this shard's totals.
-    Summary {
-        /// The totals.
-        answer: Answer<ShardSummary>,
-    },
-    /// Open a copy session.
-    OpenCopy {
-        /// The partition.
-        key: PartitionKey,
-        /// The epoch that the target knows.
-        epoch: Epoch,
-        /// The move.
-        move_id: MoveId,
-        /// The node that makes the copy.
-        target: NodeId,
-        /// The session's first manifest.
-        answer: Answer<Result<SessionView, WireFault>>,
-    },
-    /// Get the current manifest, for the next pass.
-    RefreshCopy {
-        /// The partition.
-        key: PartitionKey,
-        /// The move.
-        move_id: MoveId,
-        /// The records that the target asks to have steered away.
-        steer: Option<narad_core::moves::Steer>,
-        /// The current manifest.
-        answer: Answer<Result<SessionView, WireFault>>,
-    },
-    /// Compare the target's prefix of a segment with the source's.
-    CheckPrefix {
-        /// The partition.
-        key: PartitionKey,
-        /// The move.
-        move_id: MoveId,
-        /// Segment, length and digest at the target.
-        segment: SegmentState,
-        /// Whether they match.
-        answer: Answer<Result<bool, WireFault>>,
-    },
-    /// Reread a segment from the disk, because the target has found it damaged.
-    Recheck {
-        /// The partition.
-        key: PartitionKey,
-        /// The move.
-        move_id: MoveId,
-        /// The segment to reread.
-        segment: SegmentId,
-        /// The damage on the source's disk.
-        answer: Answer<Result<Rechecked, WireFault>>,
-    },
-    /// Freeze, settle and capture.
-    Freeze {
-        /// The partition.
-        key: PartitionKey,
-        /// The move.
-        move_id: MoveId,
-        /// The handoff that permits the freeze.
-        handoff_id: HandoffId,
-        /// The capture.
-        answer: Answer<Result<CaptureView, WireFault>>,
-    },
-    /// Renew a freeze, because the target is making progress on the tail.
-    RenewFreeze {
-        /// The partition.
-        key: PartitionKey,
-        /// The handoff that permitted the freeze.
-        handoff_id: HandoffId,
-        /// Succeeds if the freeze still holds.
-        answer: Answer<Result<(), WireFault>>,
-    },
-    /// End the copy session.
-    CloseCopy {
-        /// The partition.
-        key: PartitionKey,
-        /// The move.
-        move_id: MoveId,
-        /// Succeeds once the session is closed.
-        answer: Answer<Result<(), WireFault>>,
-    },
-    /// Bring this node's copy of a moving partition's lease table up to date.
-    FollowLeases {
-        /// The source's copy.
-        copy: CopyId,
-        /// Identifies the source's session.
-        bulk_token: u64,
-        /// Sent when the table has caught up, or the source has not answered.
-        answer: Answer<()>,
-    },
-    /// Tell the target of a move the next changes of a lease table.
-    LeaseUpdate {
-        /// This node's copy.
-        copy: CopyId,
-        /// Identifies the session.
-        bulk_token: u64,
-        /// The target's place in the changes.
-        call: Call,
-        /// The encoded update.
-        answer: Answer<Result<Vec<u8>, WireFault>>,
-    },
-    /// Ask whether this epoch's log is open here.
-    Serves {
-        /// The copy.
-        copy: CopyId,
-        /// True if the copy is open, serves consumers and needs nothing more of the previous owner.
-        answer: Answer<bool>,
-    },
-    /// Find this node's copies of a partition. The mover asks before staging and before an install.
-    CheckLocal {
-        /// The partition.
-        key: PartitionKey,
-        /// The copies found.
-        answer: Answer<LocalCopies>,
-    },
-    /// Describes a copy that the mover has installed, before it asks for the flip, so that opening
-    /// the copy needs no scan of the disk.
-    Installed {
-        /// The copy.
-        copy: CopyId,
-        /// The state of its files.
-        installed: InstalledCopy,
-    },
-    /// Roll an installed copy back to a staging, unless it is served.
-    RollBack {
-        /// The copy.
-        copy: CopyId,
-        /// The move that installed it.
-        move_id: MoveId,
-        /// Succeeds if the copy is a staging again.
-        answer: Answer<Result<(), WireFault>>,
-    },
-    /// The mover has installed this copy and its flip is applied: open it and serve.
-    Serve {
-        /// The copy.
-        copy: CopyId,
-        /// When the copy was opened.
-        answer: Answer<Result<Instant, WireFault>>,
-    },
 }
 
 impl Rechecked {

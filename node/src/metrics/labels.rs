@@ -1,6 +1,7 @@
 //! Labels of the metrics.
 //!
-//! What this file keeps true: every label is out of a closed list, so the number of series is fixed.
+//! What this file keeps true: every label is out of a closed list, so the number of series is fixed. A new
+//! last value of a call or an outcome needs room in `Resolved`.
 
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue};
 

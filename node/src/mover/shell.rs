@@ -13,7 +13,7 @@ use super::permit::HandoffPermit;
 use super::priority::PriorityBoost;
 use super::report_file::SavedReport;
 use super::source::Source;
-use crate::messages::{LocalCopies, ProposeError, ShardRequest};
+use crate::messages::{LocalCopies, MoveRequest, ProposeError};
 use futures::future::join;
 use narad_core::ids::{CopyId, Epoch, HandoffId, MoveId, NodeId, PartitionKey};
 use narad_core::manifest::SegmentState;
@@ -168,7 +168,7 @@ impl MoveShell {
             .mover
             .ctx
             .shard(key)
-            .ask(|answer| ShardRequest::CheckLocal { key, answer })
+            .ask(|answer| MoveRequest::CheckLocal { key, answer })
             .await;
         match asked {
             Ok(LocalCopies::Clear) => TargetInput::LocalClear,
@@ -205,7 +205,7 @@ impl MoveShell {
     /// Has the shard copy the changes of the source's lease table, which leaves few for the handover.
     async fn follow_leases(&self, bulk_token: u64) {
         let (key, epoch) = (self.key, self.epoch);
-        let request = |answer| ShardRequest::FollowLeases {
+        let request = |answer| MoveRequest::FollowLeases {
             copy: CopyId { key, epoch },
             bulk_token,
             answer,
@@ -299,7 +299,7 @@ impl MoveShell {
     fn announce_installed(&self) {
         if let Some((copy, installed)) = self.installed.take() {
             let shard = self.mover.ctx.shard(self.key);
-            let _ = shard.try_send(ShardRequest::Installed { copy, installed });
+            let _ = shard.try_send(MoveRequest::Installed { copy, installed }.into());
         }
     }
 
@@ -346,7 +346,7 @@ impl MoveShell {
             .mover
             .ctx
             .shard(copy.key)
-            .ask(|answer| ShardRequest::Serve { copy, answer })
+            .ask(|answer| MoveRequest::Serve { copy, answer })
             .await;
         match asked {
             Ok(Ok(since)) => {

@@ -147,7 +147,7 @@ mod tests {
     async fn child(way: &str) {
         let bootstrap: node::Client = rpc::new_client(Broken);
         if way == "library" {
-            let served = rpc::serve_over(Impossible, bootstrap, Line::default()).await;
+            let served = rpc::serve_over_library(Impossible, bootstrap, Line::default()).await;
             served.expect_err("the connection is ended");
             return;
         }
@@ -155,7 +155,7 @@ mod tests {
         let addr = listener.local_addr().expect("an address").to_string();
         glommio::spawn_local(async move {
             let stream = listener.accept().await.expect("a connection");
-            let _ = rpc::serve(stream, bootstrap, Line::default()).await;
+            let _ = rpc::serve_over_library(stream, bootstrap, Line::default()).await;
         })
         .detach();
         let wait = Duration::from_secs(60);

@@ -45,7 +45,7 @@ async fn serve(router: Router, mut stream: TcpStream) {
     crate::accept::seated(ctx, &seat, from, async {
         match Endpoint::read_preamble(&mut stream).await {
             Ok(Endpoint::Shard) => {
-                let served = crate::accept::rpc(ctx, "rpc", stream, line, api);
+                let served = crate::accept::rpc(ctx, Endpoint::Shard, stream, &seat, api);
                 crate::accept::until_goodbye(ctx, line, served).await;
             }
             Ok(Endpoint::Control) => hand_on(&router.shard, &stream).await,

@@ -9,7 +9,7 @@ use crate::api::gate::Gate;
 use crate::api::moves;
 use crate::control::calls::{ControlCalls, control_methods};
 use crate::faults::bounded;
-use crate::messages::{PartitionStat, Sender, Sequenced, ShardRequest};
+use crate::messages::{MoveRequest, PartitionStat, ProduceRequest, Sender, Sequenced};
 use crate::methods::{Handled, methods};
 use crate::shard::Shard;
 use crate::shard::limits::RECORD_COST_BYTES;
@@ -64,7 +64,7 @@ impl PeerServer {
         let appended = task::run("a dispatched append", async move {
             let _room = room;
             ctx.shard(key)
-                .ask(|answer| ShardRequest::Dispatched {
+                .ask(|answer| ProduceRequest::Dispatched {
                     key,
                     epoch,
                     wal,
@@ -167,7 +167,7 @@ async fn serves(
         key: read_partition_key(params.get_partition()?),
         epoch: Epoch(params.get_epoch()),
     };
-    let request = |answer| ShardRequest::Serves { copy, answer };
+    let request = |answer| MoveRequest::Serves { copy, answer };
     let serves = server.ctx().shard(copy.key).ask(request).await?;
     results.get().set_serves(serves);
     Ok(())

@@ -6,7 +6,7 @@ use crate::api::Api;
 use crate::api::records::{Consume, Produce};
 use crate::consumers::{Leased, guard::Receipt, owners::Settled};
 use crate::faults;
-use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, Settle, Verdict};
+use crate::messages::{LeaseRef, LeaseRequest, ReplayBatch, ReplayRange, Settle, Verdict};
 use crate::methods::Handled;
 use crate::shard::placed::Placed;
 use narad_core::consumers::Holder;
@@ -23,7 +23,7 @@ pub(super) async fn produce(
     params: node::ProduceParams,
     results: &mut node::ProduceResults,
 ) -> Handled {
-    let request = read_produce(api, params)?;
+    let request = read_produce(params)?;
     let placed = api.produce(request).await?;
     fill_placed(
         with_room(outcomes_room(placed.len()), || results.get()),
@@ -38,14 +38,14 @@ pub(super) async fn produce_full(
     params: node::ProduceFullParams,
     results: &mut node::ProduceFullResults,
 ) -> Handled {
-    let request = read_produce(api, node::ProduceParams::new(params.hook))?;
+    let request = read_produce(node::ProduceParams::new(params.hook))?;
     let placed = api.produce(request).await?;
     let answer = with_room(outcomes_room(placed.len()), || results.hook.get());
     fill_placed(answer?.get_as()?, &placed);
     Ok(())
 }
 
-fn read_produce(api: &Api, params: node::ProduceParams) -> Result<Produce, WireFault> {
+fn read_produce(params: node::ProduceParams) -> Result<Produce, WireFault> {
     let params = params.get()?;
     let partition = match params.get_partition() {
         -1 => None,
@@ -60,7 +60,6 @@ fn read_produce(api: &Api, params: node::ProduceParams) -> Result<Produce, WireF
     faults::bounded("records in a batch", list.len() as usize, BATCH_MAX_RECORDS)?;
     let records = full_record_refs(list, &mut extras).map_err(WireFault::malformed)?;
     Produce::new(
-        api.ctx(),
         params.get_topic()?.to_string()?,
         records,
         partition,
@@ -76,19 +75,22 @@ pub(super) async fn consume(
     let params = message.get()?;
     let request = Consume {
         topic: params.get_topic()?.to_string()?,
-        max_records: params.get_max_records() as usize,
-        max_bytes: params.get_max_bytes() as usize,
-        visibility_ms: params.get_visibility_ms(),
         wait_ms: params.get_wait_ms(),
-        partition: u32::try_from(params.get_partition())
-            .ok()
-            .map(PartitionIndex),
-        local_only: params.get_local_only(),
         consumer: params.get_consumer()?.to_string()?,
-        holder: Some(Holder(params.get_holder())).filter(|holder| holder.0 != 0),
-        runs: params.get_runs(),
-        redrive: params.get_redrive(),
-        below: Some(Offset(params.get_below())).filter(|below| below.0 != 0),
+        options: LeaseRequest {
+            max_records: params.get_max_records() as usize,
+            max_bytes: params.get_max_bytes() as usize,
+            visibility_ms: params.get_visibility_ms(),
+            partition: u32::try_from(params.get_partition())
+                .ok()
+                .map(PartitionIndex),
+            local_only: params.get_local_only(),
+            holder: Holder(params.get_holder()),
+            runs: params.get_runs(),
+            redrive: params.get_redrive(),
+            below: Some(Offset(params.get_below())).filter(|below| below.0 != 0),
+            ..LeaseRequest::default()
+        },
     };
     let acks = read_leases(params.get_acks()?)?;
     drop(message);

@@ -9,7 +9,7 @@ use crate::context::{ClusterCell, Farewell, Handle, LeaseCell, NodeContext};
 use crate::control::{self, ControlSetup};
 use crate::data_dir::{DataDir, Listeners};
 use crate::limits;
-use crate::messages::{ControlRequest, MoverRequest, ShardRequest};
+use crate::messages::{ControlRequest, MoverRequest, ShardRequest, UpkeepRequest};
 use crate::metrics::Metrics;
 use crate::pace::Pace;
 use crate::process::cpus::Placements;
@@ -236,7 +236,7 @@ impl Parts {
             tokio::time::sleep(Duration::from_millis(limits::CLOSING_MS)).await;
             for shard in &self.ctx.shards {
                 while shard
-                    .ask(|answer| ShardRequest::Summary { answer })
+                    .ask(|answer| UpkeepRequest::Summary { answer })
                     .await
                     .is_ok_and(|now| now.producing)
                 {

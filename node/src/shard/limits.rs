@@ -21,9 +21,11 @@ pub(crate) const CALLS_WAITING_PER_CONNECTION: usize = 4_096;
 /// Content bytes at which a batch is split before it goes into a log. A part and its overhead fit
 /// one frame and one group commit.
 pub(crate) const PUT_BYTES: usize = 2 << 20;
-/// The longest that a call with keys waits for the round before it: a few syncs of a slow disk. A partition that is
+/// Content bytes from which a frame takes no further call. A frame of this size is written without a copy.
+pub(crate) const MERGED_BYTES: usize = narad_storage::limits::DIRECT_MIN_BYTES;
+/// The longest that a call with keys waits for the step before it: a few syncs of a slow disk. A partition that is
 /// being opened then delays no other.
-pub(crate) const ROUND_WAIT_MS: u64 = 50;
+pub(crate) const STEP_WAIT_MS: u64 = 50;
 /// The most that a log or the ingress WAL adds to one record's content in a frame.
 pub(crate) const RECORD_OVERHEAD_BYTES: usize = 64;
 /// Nodes that a leaving node offers a batch to before it refuses the batch.

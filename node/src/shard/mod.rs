@@ -4,8 +4,8 @@
 //! `produce` takes records in, `deliver` hands them to consumers and child topics, `moves` hands
 //! partitions to other nodes, and `upkeep` runs the background work and reports on the partitions.
 //!
-//! The files at this level are shared by all four. `Shard` and `Partition` are the two types
-//! that the groups add methods to. `lifecycle` starts and stops the shard, `open` opens and closes
+//! Each of the four has its own state and its own type of request. The files at this level are shared by
+//! all of them. `lifecycle` starts and stops the shard, `open` opens and closes
 //! logs, `requests` serves the other executors, and `peers` calls other nodes. `limits` holds the bounds.
 //!
 //! Invariants: only its own shard touches a partition, so freeze, append and capture exclude each
@@ -16,6 +16,8 @@
 pub(crate) mod deliver;
 pub(crate) mod lifecycle;
 pub(crate) mod limits;
+mod mail;
+mod metadata;
 mod moves;
 mod open;
 pub(crate) mod partition;
@@ -26,29 +28,22 @@ mod reconcile_queue;
 mod requests;
 pub(crate) mod upkeep;
 
-use crate::context::NodeContext;
+use crate::context::{Handle, NodeContext};
 use crate::faults;
 use crate::memory::Memory;
-use deliver::children::FeedPermits;
+use crate::messages::ShardRequest;
 use limits::{OPENS_AT_ONCE, REPORT_EVERY_MS};
-use moves::handover::Tables;
-use narad_core::consumers::Consumers;
-use narad_core::ids::{
-    CopyId, MonoMs, Nonce, Offset, PartitionIndex, PartitionKey, ShardIndex, TopicId, WalSeq,
-};
+use metadata::{Applied, Metadata};
+use narad_core::ids::{CopyId, MonoMs, Nonce, PartitionIndex, PartitionKey, ShardIndex, TopicId};
 use narad_core::manifest::InstallMark;
-use narad_core::meta::{Assignment, EpochEnd};
-use narad_core::routing::Sticky;
+use narad_core::meta::{Assignment, MetaState, Topic};
 use narad_storage::{InstalledCopy, Options, StorageError, Wal};
 use narad_wire::error::WireFault;
 use narad_wire::pool::PeerPool;
-use partition::deadlines::Deadlines;
 use partition::{Partition, Signals};
-use produce::rounds::Rounds;
 use produce::wals::Dispatchers;
-use reconcile_queue::ReconcileQueue;
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -111,6 +106,19 @@ impl Slot {
     }
 }
 
+/// A shard's copies of partitions, which all its parts use.
+struct Logs {
+    /// This shard's copies on the disk, stagings excluded: scanned at the start and updated since.
+    copies: RefCell<BTreeMap<CopyId, Option<InstallMark>>>,
+    /// Copies that the mover has installed and that are not opened yet.
+    installed: RefCell<BTreeMap<CopyId, InstalledCopy>>,
+    /// Copies whose background task is running or waiting to retry.
+    busy: RefCell<HashSet<CopyId>>,
+    /// Bounds the logs that are opened, or read ahead of their consumers, at once.
+    opens: Rc<Semaphore>,
+    slots: RefCell<BTreeMap<PartitionKey, Rc<Slot>>>,
+}
+
 /// One shard executor's data plane.
 pub(crate) struct Shard {
     pub(crate) ctx: Arc<NodeContext>,
@@ -120,58 +128,16 @@ pub(crate) struct Shard {
     options: Options,
     pub(crate) pool: PeerPool,
     dispatchers: Dispatchers,
-    /// This shard's copies on the disk, stagings excluded: scanned at the start and updated since.
-    copies: RefCell<BTreeMap<CopyId, Option<InstallMark>>>,
-    /// Copies that the mover has installed and that are not opened yet.
-    installed: RefCell<BTreeMap<CopyId, InstalledCopy>>,
-    /// Ended copies whose salvage is complete, with the epoch end that the salvage used.
-    salvaged: RefCell<HashMap<CopyId, EpochEnd>>,
-    /// Ended copies that stayed open until their flip and hold nothing beyond its capture, so they
-    /// need no salvage under this epoch end.
-    handed_over: RefCell<HashMap<CopyId, EpochEnd>>,
-    /// Where an interrupted salvage resumes. The offset is valid only under the same epoch end.
-    salvage_at: RefCell<BTreeMap<CopyId, (EpochEnd, Offset)>>,
-    /// Ended copies with damaged records that could not be salvaged.
-    damaged: RefCell<HashSet<CopyId>>,
-    /// Copies that the metadata does not account for, kept here so that each is logged once.
-    strays: RefCell<HashSet<CopyId>>,
-    /// The number of backups that pin this shard's logs.
-    backups: Cell<u32>,
-    /// How many of them are copying the journals.
-    journal_pins: Cell<u32>,
-    /// Lease tables of partitions that are arriving or have left.
-    tables: Tables,
-    deadlines: Rc<Deadlines>,
-    /// Each topic's counts since the metrics were last read.
-    flows: RefCell<HashMap<TopicId, Rc<crate::metrics::Flow>>>,
-    /// Every owned log has been tried since the start.
-    started: Cell<bool>,
-    pub(crate) stall_detector: crate::shard::deliver::stall::StallDetector,
-    /// Each topic's current partition for records without a key.
-    sticky: RefCell<HashMap<TopicId, Sticky>>,
-    rounds: Rounds,
-    /// Each topic's latest record in this shard's WAL, and when it was accepted.
-    accepted: RefCell<HashMap<TopicId, (WalSeq, MonoMs)>>,
-    /// Copies whose background task is running or waiting to retry.
-    busy: RefCell<HashSet<CopyId>>,
-    /// Bounds the logs that are opened, or read ahead of their consumers, at once.
-    opens: Rc<Semaphore>,
-    reconcile_queue: Rc<ReconcileQueue>,
-    /// Wakes the task that flushes frontiers.
-    flush: Rc<Notify>,
+    metadata: Rc<Metadata>,
+    mail: Vec<Handle<ShardRequest>>,
     /// Rotates starting points, so that no partition is always served first.
     rotation: Cell<u32>,
-    /// Records being appended to the WAL, which does not count them yet.
-    wal_in_flight: Cell<u64>,
     pub(crate) memory: Rc<Memory>,
-    /// Each produce call holds a clone until it is answered.
-    pub(crate) producing: Rc<()>,
-    /// Held to ask Raft for the first use of extras, so that the calls which wait for it make one entry.
-    allowing_extras: tokio::sync::Mutex<()>,
-    feed_permits: FeedPermits,
-    pub(crate) consumers: RefCell<Consumers>,
-    slots: RefCell<BTreeMap<PartitionKey, Rc<Slot>>>,
-    arrivals: RefCell<HashMap<TopicId, Rc<Notify>>>,
+    logs: Logs,
+    pub(crate) produce: produce::ProduceState,
+    pub(crate) deliver: deliver::DeliverState,
+    moves: moves::MoveState,
+    upkeep: upkeep::UpkeepState,
 }
 
 impl Shard {
@@ -188,38 +154,60 @@ impl Shard {
             options,
             pool,
             dispatchers,
-            copies: RefCell::default(),
-            installed: RefCell::default(),
-            salvaged: RefCell::default(),
-            handed_over: RefCell::default(),
-            salvage_at: RefCell::default(),
-            damaged: RefCell::default(),
-            strays: RefCell::default(),
-            started: Cell::new(false),
-            backups: Cell::new(0),
-            journal_pins: Cell::new(0),
-            tables: Tables::default(),
-            deadlines: Rc::default(),
-            flows: RefCell::default(),
-            stall_detector: Default::default(),
-            sticky: RefCell::default(),
-            rounds: Rounds::default(),
-            accepted: RefCell::default(),
-            busy: RefCell::default(),
-            opens: Rc::new(Semaphore::new(OPENS_AT_ONCE)),
-            reconcile_queue: Rc::default(),
-            flush: Rc::new(Notify::new()),
+            metadata: Metadata::new(ctx.meta.clone()),
+            mail: mail::start(&ctx),
             rotation: Cell::new(0),
-            wal_in_flight: Cell::new(0),
             memory: Memory::here(&ctx),
-            producing: Rc::default(),
-            allowing_extras: Default::default(),
-            feed_permits: FeedPermits::new(),
-            consumers: RefCell::default(),
-            slots: RefCell::default(),
-            arrivals: RefCell::default(),
+            logs: Logs {
+                copies: RefCell::default(),
+                installed: RefCell::default(),
+                busy: RefCell::default(),
+                opens: Rc::new(Semaphore::new(OPENS_AT_ONCE)),
+                slots: RefCell::default(),
+            },
+            produce: Default::default(),
+            deliver: Default::default(),
+            moves: Default::default(),
+            upkeep: Default::default(),
             ctx,
         }
+    }
+
+    /// The metadata as applied now.
+    pub(crate) fn state(&self) -> Applied {
+        self.metadata.get()
+    }
+
+    /// The topic of this name, after a barrier if it or its `partition` is not known here yet.
+    pub(crate) async fn topic(
+        &self,
+        name: &str,
+        partition: Option<PartitionIndex>,
+    ) -> Result<Arc<Topic>, WireFault> {
+        let state = self.state();
+        let known = state.names.get(name).and_then(|id| state.topics.get(id));
+        match known
+            .filter(|topic| partition.is_none_or(|at| (at.0 as usize) < topic.partitions.len()))
+        {
+            Some(topic) => Ok(topic.clone()),
+            None => Box::pin(crate::lookup::lookup_for(&self.ctx, name, partition)).await,
+        }
+    }
+
+    /// Waits up to `ms` for the applied metadata to satisfy `shows`, and returns whether it did.
+    async fn applied_within(&self, ms: u64, shows: impl Fn(&MetaState) -> bool) -> bool {
+        let mut meta = self.ctx.meta.clone();
+        let applied = async {
+            Ok::<_, glommio::GlommioError<()>>(meta.wait_for(|state| shows(state)).await.is_ok())
+        };
+        glommio::timer::timeout(Duration::from_millis(ms), applied)
+            .await
+            .is_ok()
+    }
+
+    /// The handle for a call's request to another shard.
+    pub(crate) fn mail(&self, to: ShardIndex) -> &Handle<ShardRequest> {
+        &self.mail[to.0 as usize]
     }
 
     /// This shard's ingress WAL. Recovery from a disk error replaces it, so callers must not cache
@@ -240,7 +228,8 @@ impl Shard {
 
     /// The partition's slot, created on first use.
     pub(crate) fn slot(&self, key: PartitionKey) -> Rc<Slot> {
-        self.slots
+        self.logs
+            .slots
             .borrow_mut()
             .entry(key)
             .or_insert_with(|| {
@@ -260,32 +249,38 @@ impl Shard {
 
     /// The partition's slot, without creating one.
     pub(crate) fn known_slot(&self, key: PartitionKey) -> Option<Rc<Slot>> {
-        self.slots.borrow().get(&key).cloned()
+        self.logs.slots.borrow().get(&key).cloned()
     }
 
     /// Drops the slot of a deleted partition.
     pub(crate) fn forget_slot(&self, key: PartitionKey) {
-        self.slots.borrow_mut().remove(&key);
+        self.logs.slots.borrow_mut().remove(&key);
     }
 
     /// Open partitions of a topic, in partition order.
     pub(crate) fn open_of_topic(&self, topic: TopicId) -> Vec<Rc<Partition>> {
-        self.slots_of(Some(topic))
-            .iter()
-            .filter_map(|slot| slot.open())
-            .collect()
+        self.map_slots(Some(topic), |slot| slot.open())
     }
 
     /// The slots of one topic, or of all topics.
     fn slots_of(&self, topic: Option<TopicId>) -> Vec<Rc<Slot>> {
+        self.map_slots(topic, |slot| Some(slot.clone()))
+    }
+
+    fn map_slots<T>(
+        &self,
+        topic: Option<TopicId>,
+        pick: impl Fn(&Rc<Slot>) -> Option<T>,
+    ) -> Vec<T> {
         let key = |or, index| PartitionKey {
             topic: topic.unwrap_or(TopicId(or)),
             partition: PartitionIndex(index),
         };
-        self.slots
+        self.logs
+            .slots
             .borrow()
             .range(key(0, 0)..=key(u64::MAX, u32::MAX))
-            .map(|(_, slot)| slot.clone())
+            .filter_map(|(_, slot)| pick(slot))
             .collect()
     }
 
@@ -296,7 +291,8 @@ impl Shard {
         wanted: impl Fn(&Rc<Partition>) -> bool,
     ) -> Option<Rc<Partition>> {
         use std::ops::Bound::{Excluded, Unbounded};
-        self.slots
+        self.logs
+            .slots
             .borrow()
             .range((after.map_or(Unbounded, Excluded), Unbounded))
             .filter_map(|(_, slot)| slot.open())
@@ -304,40 +300,43 @@ impl Shard {
     }
 
     pub(crate) fn open_partitions(&self) -> Vec<Rc<Partition>> {
-        self.slots
+        self.logs
+            .slots
             .borrow()
             .values()
             .filter_map(|slot| slot.open())
             .collect()
     }
 
-    /// The signal that wakes the topic's parked consumers.
-    pub(crate) fn arrivals(&self, topic: TopicId) -> Rc<Notify> {
-        self.arrivals.borrow_mut().entry(topic).or_default().clone()
-    }
-
     /// Drops the state of deleted topics, except for entries that are still in use.
     pub(crate) fn forget_topics(&self, keep: impl Fn(TopicId) -> bool) {
-        self.arrivals
+        self.produce.forget_topics(&keep);
+        self.deliver.forget_topics(&keep);
+        self.upkeep
+            .flows
             .borrow_mut()
-            .retain(|topic, notify| keep(*topic) || Rc::strong_count(notify) > 1);
-        self.flows.borrow_mut().retain(|topic, _| keep(*topic));
-        self.sticky.borrow_mut().retain(|topic, _| keep(*topic));
+            .retain(|topic, _| keep(*topic));
         self.ctx.unkeyed_turns().retain(|topic, _| keep(*topic));
-        self.accepted.borrow_mut().retain(|topic, _| keep(*topic));
-        self.slots.borrow_mut().retain(|key, slot| {
+        self.logs.slots.borrow_mut().retain(|key, slot| {
             keep(key.topic) || slot.open().is_some() || Rc::strong_count(slot) > 1
         });
     }
 
     pub(crate) fn signals(&self, topic: TopicId) -> Signals {
         Signals {
-            arrivals: self.arrivals(topic),
-            reconcile_queue: self.reconcile_queue.clone(),
-            flow: self.flows.borrow_mut().entry(topic).or_default().clone(),
-            flush: self.flush.clone(),
-            deadlines: self.deadlines.clone(),
-            opens: self.opens.clone(),
+            arrivals: self.deliver.arrivals(topic),
+            reconcile_queue: self.upkeep.reconcile_queue.clone(),
+            flow: self
+                .upkeep
+                .flows
+                .borrow_mut()
+                .entry(topic)
+                .or_default()
+                .clone(),
+            flush: self.deliver.flush.clone(),
+            deadlines: self.deliver.deadlines.clone(),
+            opens: self.logs.opens.clone(),
+            metadata: self.metadata.clone(),
         }
     }
 

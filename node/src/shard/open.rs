@@ -97,7 +97,7 @@ impl Shard {
                 return Ok(partition);
             }
             // The copy of an ended epoch is still in the slot and must be retired first.
-            self.reconcile_queue.add(slot.key);
+            self.upkeep.reconcile_queue.add(slot.key);
             return Err(faults::opening(slot.key));
         }
         let failed_at = slot.failed_at.get().plus_ms(RECONCILE_RETRY_MS);
@@ -106,7 +106,7 @@ impl Shard {
         {
             return Err(fault);
         }
-        let exists = self.installed.borrow().contains_key(&copy)
+        let exists = self.logs.installed.borrow().contains_key(&copy)
             || layout::partition_dir(&self.root, copy).exists();
         if exists {
             self.check_captured(copy, assignment).await?;
@@ -114,9 +114,9 @@ impl Shard {
         match self.open_log(copy, assignment, exists).await {
             Ok(partition) => {
                 slot.state.replace(SlotState::Open(partition.clone()));
-                self.copies.borrow_mut().insert(copy, None);
+                self.logs.copies.borrow_mut().insert(copy, None);
                 // The mover's note may have come during the opening, and is outdated from now on.
-                self.installed.borrow_mut().remove(&copy);
+                self.logs.installed.borrow_mut().remove(&copy);
                 self.ctx.metrics.open_partitions.inc();
                 partition.signals.arrivals.notify_waiters();
                 self.dispatchers.metadata_changed();
@@ -160,7 +160,7 @@ impl Shard {
     pub(super) async fn roll_back(&self, copy: CopyId, move_id: MoveId) -> Result<(), WireFault> {
         let slot = self.slot(copy.key);
         let _guard = slot.mutex.lock().await;
-        self.installed.borrow_mut().remove(&copy);
+        self.logs.installed.borrow_mut().remove(&copy);
         if slot.open().is_some_and(|open| open.copy == copy) {
             return Err(faults::opening(copy.key));
         }
@@ -176,7 +176,7 @@ impl Shard {
         exists: bool,
     ) -> Result<Rc<Partition>, WireFault> {
         let began = Instant::now();
-        let known = self.installed.borrow_mut().remove(&copy);
+        let known = self.logs.installed.borrow_mut().remove(&copy);
         let log = if exists {
             let opening = match known {
                 Some(known) => Either::Left(Log::open_installed(&self.root, known, &self.options)),
@@ -232,7 +232,9 @@ impl Shard {
 
     /// Whether a missing log was created after the restored backup was taken, and is given up.
     fn is_lost_to_a_restore(&self, assignment: &Assignment) -> bool {
-        self.ctx.restored && !self.started.get() && narad_core::restore::begins_anew(assignment)
+        self.ctx.restored
+            && !self.upkeep.started.get()
+            && narad_core::restore::begins_anew(assignment)
     }
 
     /// Clears the install mark, which a known flip makes unnecessary (R3). The write is not
@@ -266,7 +268,7 @@ impl Shard {
             }
             Ok((_, Reply::Refused { refusal })) => {
                 tracing::warn!(%copy, ?refusal, "a new log is not wanted any more");
-                self.reconcile_queue.add(copy.key);
+                self.upkeep.reconcile_queue.add(copy.key);
                 let state = self.ctx.state();
                 Err(match state.assignment(slot.key) {
                     None => faults::topic_gone(slot.key),
@@ -314,7 +316,7 @@ impl Shard {
             }
             // The older copy is retired first, which queues the partition for reconciling again.
             Some(_) => return,
-            None if has_log(assignment) || self.copies.borrow().contains_key(&copy) => {}
+            None if has_log(assignment) || self.logs.copies.borrow().contains_key(&copy) => {}
             None => return,
         }
         self.spawn_once(copy, async move |shard| shard.open_or_repair(copy).await);
@@ -328,7 +330,7 @@ impl Shard {
     }
 
     async fn repair_and_open(self: &Rc<Self>, copy: CopyId) -> Result<Rc<Partition>, WireFault> {
-        let permit = self.opens.acquire().await;
+        let permit = self.logs.opens.acquire().await;
         let slot = self.slot(copy.key);
         if let Some(partition) = slot.open()
             && let Some(reason) = partition.log.failed()
@@ -367,7 +369,7 @@ impl Shard {
         let ended =
             standing(&self.ctx.id, &self.ctx.state(), copy, None).handed_over(partition.log.end());
         if let (Some(end), None) = (ended, partition.log.failed()) {
-            self.handed_over.borrow_mut().insert(copy, end);
+            self.moves.handed_over.borrow_mut().insert(copy, end);
             return partition.log.clone().abandon().await;
         }
         drop(partition.dead_lettering.lock().await);
@@ -387,7 +389,7 @@ impl Shard {
     where
         W: AsyncFnOnce(Rc<Shard>) + 'static,
     {
-        if !self.busy.borrow_mut().insert(copy) {
+        if !self.logs.busy.borrow_mut().insert(copy) {
             return;
         }
         let shard = self.clone();
@@ -419,7 +421,7 @@ struct BusyGuard {
 
 impl Drop for BusyGuard {
     fn drop(&mut self) {
-        self.shard.busy.borrow_mut().remove(&self.copy);
-        self.shard.reconcile_queue.add(self.copy.key);
+        self.shard.logs.busy.borrow_mut().remove(&self.copy);
+        self.shard.upkeep.reconcile_queue.add(self.copy.key);
     }
 }

@@ -51,6 +51,7 @@ pub(crate) struct Signals {
     pub(crate) flush: Rc<Notify>,
     pub(crate) deadlines: Rc<Deadlines>,
     pub(crate) opens: Rc<Semaphore>,
+    pub(crate) metadata: Rc<super::metadata::Metadata>,
 }
 
 /// An open partition of this shard.
@@ -196,7 +197,7 @@ impl Partition {
 
     /// Feeds the applied metadata to the lease table and the source state machine, if it has changed.
     pub(crate) fn follow_metadata(self: &Rc<Self>) {
-        let state = self.ctx.state();
+        let state = self.signals.metadata.get();
         if state.applied == self.applied_index.get() {
             return;
         }
@@ -314,10 +315,8 @@ impl Partition {
             .flow
             .appended
             .update(|sum| sum + (appended.end.0 - appended.base.0));
-        self.ctx
-            .metrics
-            .commit_seconds
-            .observe(began.elapsed().as_secs_f64());
+        self.ctx.metrics.commit_seconds.observe(began.elapsed());
+        self.ctx.metrics.work.frames.inc_by(1);
         if let Err(fault) = self.check_ack() {
             // Only appends that were under way come here, so these lines are few.
             tracing::warn!(copy = %self.copy, from = %appended.base, to = %appended.end, "the lease or the partition was lost before these records were acknowledged; they may be stored twice");
@@ -495,6 +494,9 @@ impl Partition {
     /// Removes deleted records from the lease table, and counts the unacked ones as expired.
     pub(crate) fn apply_log_start(&self) {
         let start = self.log.start();
+        if start <= self.leases.borrow().frontier() {
+            return;
+        }
         let not_due = self.leases.borrow().not_due_below(start, mono_ms());
         if not_due > 0 {
             self.ctx.metrics.expired_delayed_records.inc_by(not_due);

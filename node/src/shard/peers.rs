@@ -5,10 +5,10 @@
 
 use crate::messages::orders::{Outcome, QueueOrder};
 use crate::messages::{
-    Delivered, Figures, LeaseRef, PartitionStat, ReplayBatch, ReplayRange, Settle, Verdict,
+    Delivered, Figures, LeaseRef, LeaseRequest, PartitionStat, ReplayBatch, ReplayRange, Settle,
+    Verdict,
 };
 use crate::shard::placed::Placed;
-use narad_core::consumers::Holder;
 use narad_core::ids::{
     CopyId, Epoch, Nonce, Offset, PartitionIndex, PartitionKey, TopicId, WalId, WalSeq, WallMs,
 };
@@ -27,24 +27,6 @@ use narad_wire::error::{WireError, WireFault};
 use narad_wire::pool::PeerPool;
 use narad_wire::rpc::{call, records_room, with_room};
 use std::time::Duration;
-
-/// A consume request to another node.
-#[derive(Clone, Debug)]
-pub(crate) struct RemoteConsume {
-    pub(crate) topic: String,
-    pub(crate) max_records: usize,
-    pub(crate) max_bytes: usize,
-    /// Restricts the request to one partition.
-    pub(crate) partition: Option<PartitionIndex>,
-    pub(crate) holder: Holder,
-    pub(crate) runs: bool,
-    pub(crate) redrive: bool,
-    pub(crate) below: Option<Offset>,
-    /// How long to park at the other node.
-    pub(crate) wait_ms: u32,
-    /// 0 uses the topic's setting.
-    pub(crate) visibility_ms: u32,
-}
 
 fn evict_if_lost<T>(
     pool: &PeerPool,
@@ -315,16 +297,17 @@ pub(crate) async fn queue_order(
 pub(crate) async fn consume(
     pool: &PeerPool,
     member: &Member,
-    wanted: &RemoteConsume,
+    (topic, wanted): (&str, &LeaseRequest),
+    wait_ms: u32,
     deadline: Duration,
 ) -> Result<(Vec<Delivered>, Option<receipt::Client>), WireError> {
     let mut request = node_of(pool, member).await?.consume_request();
     {
         let mut params = request.get();
-        params.set_topic(&wanted.topic);
+        params.set_topic(topic);
         params.set_max_records(u32::try_from(wanted.max_records).unwrap_or(u32::MAX));
         params.set_max_bytes(u32::try_from(wanted.max_bytes).unwrap_or(u32::MAX));
-        params.set_wait_ms(wanted.wait_ms);
+        params.set_wait_ms(wait_ms);
         params.set_partition(wanted.partition.map_or(-1, |only| only.0.cast_signed()));
         params.set_visibility_ms(wanted.visibility_ms);
         params.set_holder(wanted.holder.0);

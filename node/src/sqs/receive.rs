@@ -3,7 +3,7 @@
 use super::{Call, Done, Lease, attempts};
 use crate::api::records::Consume;
 use crate::clock::wall_ms;
-use crate::messages::{Delivered, ReplayRange, Settle};
+use crate::messages::{Delivered, LeaseRequest, ReplayRange, Settle};
 use crate::shard::pause;
 use narad_core::access::Operation;
 use narad_core::meta::Topic;
@@ -40,24 +40,26 @@ impl Call<'_> {
         let wait_s = params.number("WaitTimeSeconds", WAIT_S)?;
         let request = Consume {
             topic: topic.name.0.clone(),
-            max_records: params
-                .number("MaxNumberOfMessages", 1..=BATCH_MAX as u32)?
-                .unwrap_or(1) as usize,
-            max_bytes: READ_MAX_BYTES,
-            visibility_ms: visibility_s.map_or(topic.settings.visibility_ms as u32, lease_ms),
             wait_ms: wait_s
                 .or(topic.queue.as_ref().map(|queue| queue.wait_s))
                 .unwrap_or(0)
                 * 1_000,
             consumer: CONSUMER.into(),
-            runs: true,
-            ..Consume::default()
+            options: LeaseRequest {
+                max_records: params
+                    .number("MaxNumberOfMessages", 1..=BATCH_MAX as u32)?
+                    .unwrap_or(1) as usize,
+                max_bytes: READ_MAX_BYTES,
+                visibility_ms: visibility_s.map_or(topic.settings.visibility_ms as u32, lease_ms),
+                runs: true,
+                ..LeaseRequest::default()
+            },
         };
         let attempt =
             read_id(params, "ReceiveRequestAttemptId")?.filter(|_| topic.settings.ordered);
         let attempt =
             attempt.map(|id| attempts::Key::new(topic.id, self.api.caller.who.user(), id));
-        let visibility_ms = request.visibility_ms;
+        let visibility_ms = request.options.visibility_ms;
         let repeated = match attempt.as_ref().and_then(attempts::find) {
             Some(earlier) => Box::pin(self.repeat(&topic, earlier, visibility_ms)).await?,
             None => None,

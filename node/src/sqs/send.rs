@@ -108,13 +108,7 @@ impl Call<'_> {
             .map(|(one, extras)| one.message.record(extras));
         let placed = self
             .api
-            .produce(Produce::new(
-                self.api.ctx(),
-                name.into(),
-                records.collect(),
-                None,
-                0,
-            )?)
+            .produce(Produce::new(name.into(), records.collect(), None, 0)?)
             .await;
         self.api.ctx().metrics.called(Counted::Produce, &placed);
         for (outcome, placed) in all.iter_mut().filter(|one| one.is_ok()).zip(placed?) {

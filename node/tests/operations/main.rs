@@ -19,6 +19,7 @@ mod clocks;
 mod cluster;
 mod containers;
 mod controller;
+mod costs;
 mod daily;
 mod damage;
 mod dependents;

@@ -29,6 +29,7 @@ pub struct Batch {
     /// The latest due time of any record; 0 if none has one.
     last_due: WallMs,
     has_ids: bool,
+    has_keys: bool,
     earliest: WallMs,
     stored: Option<WallMs>,
     last_time: WallMs,
@@ -194,6 +195,7 @@ impl Batch {
         self.last_time = self.last_time.max(record.time);
         self.content += record.bytes();
         self.largest = self.largest.max(record.content_bytes());
+        self.has_keys |= record.key.is_some();
         self.has_ids |= record.extras.has_dedup_id();
         self.last_due = self.last_due.max(record.extras.at().unwrap_or_default());
     }
@@ -285,6 +287,12 @@ impl Batch {
     #[must_use]
     pub const fn last_due(&self) -> WallMs {
         self.last_due
+    }
+
+    /// Whether a record has a key.
+    #[must_use]
+    pub const fn has_keys(&self) -> bool {
+        self.has_keys
     }
 
     /// Whether a record has a dedup id.

@@ -97,7 +97,8 @@ impl Store {
             if self.serve_cached(&mut batch, &mut limits) {
                 break;
             }
-            self.serve_stored(&mut batch, &mut limits).await?;
+            // Boxed, so that the future of a read from the cache stays small.
+            Box::pin(self.serve_stored(&mut batch, &mut limits)).await?;
         }
         compact_sparse_batches(&mut batch.records);
         Ok(batch)

@@ -156,6 +156,24 @@ pub async fn consume<R: Runtime>(
     Ok(model::plain(leased.records))
 }
 
+/// As [`consume`], and acks the jobs before in the same call, as workers do. Returns one result for each ack, and the records.
+/// An ack still has to be [settled](settle) if its result is `notOwner`, or if there are no results, as from a node before 0.9.0.
+///
+/// # Errors
+/// As [`consume`].
+pub async fn ack_and_consume<R: Runtime>(
+    runtime: &R,
+    node: &node::Client,
+    addr: &Rc<str>,
+    deadline: Duration,
+    topic: &str,
+    acks: &[Lease],
+    ask: ConsumeRequest,
+) -> Result<(Vec<Result<(), WireFault>>, Vec<Delivery<FullRecord>>), WireError> {
+    let leased = lease(runtime, node, addr, deadline, topic, (ask, acks)).await?;
+    Ok((leased.acked, leased.records))
+}
+
 /// The answer to a consume call.
 pub(super) struct Leased {
     pub(super) records: Vec<Delivery<FullRecord>>,

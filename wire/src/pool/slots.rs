@@ -5,7 +5,7 @@ use crate::convert::read_node;
 use crate::credentials::Credentials;
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::limits;
-use crate::rpc::{Endpoint, Link, call_on, dial};
+use crate::rpc::{Endpoint, Link, MessageLoop, call_on, dial};
 use crate::runtime::{Runtime, within};
 use crate::tls::{Tls, TlsMode};
 use crate::view::NodeView;
@@ -94,6 +94,7 @@ struct Inner<R: Runtime> {
     runtime: R,
     options: PoolOptions,
     credentials: Credentials,
+    message_loop: Cell<MessageLoop>,
     /// A client's. It judges each node before the login is sent.
     roster: Option<Rc<RefCell<Roster>>>,
     slots: RefCell<HashMap<String, Slot>>,
@@ -151,12 +152,19 @@ impl<R: Runtime> NodePool<R> {
                 options,
                 credentials,
                 roster,
+                message_loop: Cell::new(MessageLoop::Own),
                 slots: RefCell::default(),
                 hasher: RandomState::new(),
                 draws: Cell::new(0),
                 is_closed: Cell::new(false),
             }),
         }
+    }
+
+    /// Makes this the pool of a node.
+    pub(super) fn between_nodes(self) -> Self {
+        self.inner.message_loop.set(MessageLoop::Library);
+        self
     }
 
     /// The executor.
@@ -465,7 +473,15 @@ async fn establish_at<R: Runtime>(
     tls: Option<&Tls>,
 ) -> Outcome {
     let (runtime, deadline) = (&pool.runtime, pool.options.connect_deadline);
-    let (link, certified) = dial(runtime, addr, deadline, endpoint, tls).await?;
+    let (link, certified) = dial(
+        runtime,
+        addr,
+        deadline,
+        endpoint,
+        tls,
+        pool.message_loop.get(),
+    )
+    .await?;
     let asked = within(runtime, deadline, link.node().info_request().send().promise);
     let (info, cluster) = match asked.await {
         Ok(response) => {

@@ -124,9 +124,13 @@ impl<D: Server> Server for OwnDispatch<D> {
         params: Params<any_pointer::Owned>,
         results: Results<any_pointer::Owned>,
     ) -> DispatchCallResult {
-        let _running = Running::library(false);
+        let running = Running::library(false);
         let dispatch = self.0.take().expect("called once");
         let called = dispatch.dispatch_call(interface_id, method_id, params, results);
+        // Our own message loop catches nothing, so there is nothing to set apart.
+        if !running.before {
+            return called;
+        }
         DispatchCallResult {
             promise: Promise::from_future(Own(Some(called.promise))),
             is_streaming: called.is_streaming,

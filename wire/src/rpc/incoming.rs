@@ -18,12 +18,27 @@ use super::{Charge, Share, memory};
 use crate::limits;
 use capnp::message::{Reader, ReaderOptions, ReaderSegments};
 use capnp::{Error, Result, Word};
+use capnp_rpc::rpc_twoparty_capnp::Side;
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use futures::io::AsyncRead;
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+
+/// The reader limits of every connection: for calls on the server's side, for answers on the
+/// client's.
+#[must_use]
+pub fn reader_options(side: Side) -> ReaderOptions {
+    let limit = match side {
+        Side::Server => limits::CALL_LIMIT_WORDS,
+        Side::Client => limits::ANSWER_LIMIT_WORDS,
+    };
+    ReaderOptions {
+        traversal_limit_in_words: Some(limit),
+        nesting_limit: limits::NESTING_LIMIT,
+    }
+}
 
 /// The segments of one message, in a buffer that returns to the pool on drop.
 pub(super) struct MessageBuffer {

@@ -2,17 +2,19 @@
 //!
 //! Invariants: a capability that the peer releases is dropped while the line is open, and one that
 //! is dropped because the connection ended sees the line as ended, so its owner can tell a finished
-//! peer from a lost one; a message counts as owed from its creation until it is written or dropped,
+//! peer from a lost one; a message counts as owed from when it is queued until it is written,
 //! so a peer that calls without reading is noticed.
 
 mod meter;
 
+pub(super) use meter::Kept;
+
 use futures::io::{AsyncRead, AsyncWrite};
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 use tokio::sync::Notify;
 
 #[derive(Debug, Default)]
@@ -22,8 +24,6 @@ struct Standing {
     written: Cell<u64>,
     /// The value that `written` will have once all sent messages are written.
     owed_to: Cell<u64>,
-    /// Bytes of messages that are created and not sent yet.
-    drafted: Cell<u64>,
     moved: Notify,
     /// Bytes of messages that an unauthenticated caller may still send; `None` for a trusted
     /// caller.
@@ -36,6 +36,8 @@ struct Standing {
     goodbye: Cell<bool>,
     /// Wakes waiters after each change of these four fields, once `closing` is set.
     closing_changed: Notify,
+    /// The message loop, which says the goodbye.
+    server: RefCell<Option<Waker>>,
     /// Whether new messages are discarded instead of sent.
     muted: Cell<bool>,
     meter: meter::Meter,
@@ -76,19 +78,10 @@ impl Line {
         self.count_answers();
     }
 
-    /// Bytes of messages that are created or queued and not written yet.
+    /// Bytes of messages that are queued and not written yet.
     #[must_use]
     pub fn owed(&self) -> u64 {
-        self.0.owed_to.get().saturating_sub(self.0.written.get()) + self.0.drafted.get()
-    }
-
-    /// Counts a message under construction, at its estimated size.
-    pub(super) fn draft(&self, bytes: u64) -> Draft {
-        self.0.drafted.set(self.0.drafted.get() + bytes);
-        Draft {
-            line: self.clone(),
-            bytes,
-        }
+        self.0.owed_to.get().saturating_sub(self.0.written.get())
     }
 
     /// Waits until fewer than `bytes` are owed, or the connection has ended.
@@ -139,14 +132,18 @@ impl Line {
     pub fn say_goodbye(&self) {
         self.0.goodbye.set(true);
         self.begin_closing();
+        self.0.server.take().into_iter().for_each(Waker::wake);
     }
 
-    /// Waits for that moment, and marks the line as ended.
-    pub(super) async fn goodbye(&self) {
-        while !self.0.goodbye.get() || self.0.unanswered.get() > 0 {
-            self.0.closing_changed.notified().await;
-        }
-        self.end();
+    pub(super) fn wake_for_goodbye(&self, server: &Waker) {
+        let mut known = self.0.server.borrow_mut();
+        known
+            .get_or_insert_with(|| server.clone())
+            .clone_from(server);
+    }
+
+    pub(super) fn is_goodbye_due(&self) -> bool {
+        self.0.goodbye.get() && self.0.unanswered.get() == 0
     }
 
     /// Counts a receipt that is sent to the peer.
@@ -182,7 +179,8 @@ impl Line {
         }
     }
 
-    fn end(&self) {
+    pub(super) fn end(&self) {
+        self.0.server.take();
         self.0.ended.set(true);
         self.0.moved.notify_waiters();
     }
@@ -192,40 +190,6 @@ impl Line {
         self.progressed(bytes as u64);
         self.count_answers();
         self.0.moved.notify_waiters();
-    }
-}
-
-/// Counts an unsent message as owed until this is dropped.
-pub(super) struct Draft {
-    line: Line,
-    bytes: u64,
-}
-
-impl Draft {
-    /// Replaces the estimate with the length of the sent message.
-    /// Returns the memory that the message takes.
-    pub(super) fn sent(self, bytes: u64) -> u64 {
-        let (line, drafted) = (self.line.clone(), self.bytes);
-        drop(self);
-        line.owe(bytes);
-        bytes.max(drafted)
-    }
-}
-
-impl Drop for Draft {
-    fn drop(&mut self) {
-        let standing = &self.line.0;
-        standing.drafted.set(standing.drafted.get() - self.bytes);
-        standing.moved.notify_waiters();
-    }
-}
-
-/// Ends the line when it is dropped.
-pub(super) struct EndGuard(pub(super) Line);
-
-impl Drop for EndGuard {
-    fn drop(&mut self) {
-        self.0.end();
     }
 }
 

@@ -1,19 +1,20 @@
-//! Runs the client's or the server's side of one connection, and tracks when it has ended.
+//! Runs the client's side of one connection, and tracks when it has ended.
 
+use super::caller::Caller;
 use super::caught::Caught;
-use super::line::{EndGuard, Line, Watched};
+use super::line::Line;
 use super::network::Network;
-use crate::error::WireError;
 use crate::limits;
 use crate::runtime::Runtime;
-use capnp::message::ReaderOptions;
 use capnp_rpc::RpcSystem;
 use capnp_rpc::rpc_twoparty_capnp::Side;
+use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::{Either, select};
-use futures::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+use futures::io::{AsyncRead, AsyncWrite};
 use narad_schema::client_capnp::node;
 use std::cell::Cell;
+use std::fmt::Debug;
 use std::future::Future;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -21,23 +22,19 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-/// The reader limits of every connection: for calls on the server's side, for answers on the
-/// client's.
-#[must_use]
-pub fn reader_options(side: Side) -> ReaderOptions {
-    let limit = match side {
-        Side::Server => limits::CALL_LIMIT_WORDS,
-        Side::Client => limits::ANSWER_LIMIT_WORDS,
-    };
-    ReaderOptions {
-        traversal_limit_in_words: Some(limit),
-        nesting_limit: limits::NESTING_LIMIT,
-    }
-}
-
-/// The client's writing half. A failed write is left for the reader to report: a node's goodbye may be waiting there,
+/// The client's stream. A failed write is left for the reader to report: a node's goodbye may be waiting there,
 /// and otherwise the read fails too.
 struct ReaderReports<W>(W);
+
+impl<W: AsyncRead + Unpin> AsyncRead for ReaderReports<W> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_read(cx, into)
+    }
+}
 
 impl<W: AsyncWrite + Unpin> AsyncWrite for ReaderReports<W> {
     fn poll_write(
@@ -85,7 +82,7 @@ impl Drop for ClosedFlag {
 }
 
 /// The client's side of a connection. Dropping it ends the connection: calls in flight fail with
-/// [`WireError::Disconnected`].
+/// [`WireError::Disconnected`](crate::error::WireError::Disconnected).
 pub struct Link {
     node: node::Client,
     line: Line,
@@ -107,46 +104,52 @@ impl Link {
         R: Runtime,
         S: AsyncRead + AsyncWrite + Unpin + 'static,
     {
-        let (read, write) = stream.split();
-        let options = reader_options(Side::Client);
         let line = Line::default();
-        let network = Network::new(
-            read,
-            ReaderReports(write),
-            Side::Client,
-            options,
-            line.clone(),
-        );
+        let (caller, node) = Caller::new(ReaderReports(stream), line.clone());
+        Self::driven(runtime, (node, line), caller, Caller::close)
+    }
+
+    /// As [`Self::over`], with capnp-rpc's message loop. Nodes call each other this way.
+    pub fn over_library<R, S>(runtime: R, stream: S) -> (Self, impl Future<Output = ()> + 'static)
+    where
+        R: Runtime,
+        S: AsyncRead + AsyncWrite + Unpin + 'static,
+    {
+        let network = Network::new(ReaderReports(stream), Side::Client, Line::default());
         let mut system = RpcSystem::new(Box::new(network), None);
         let node: node::Client = system.bootstrap(Side::Server);
         let disconnector = system.get_disconnector();
+        let system = Caught::new(system).map(|ended| {
+            ended.map_err(|_| {
+                tracing::error!("a connection was ended because its peer's answer panicked")
+            })
+        });
+        Self::driven(runtime, (node, Line::default()), system, |system| {
+            select(Box::pin(disconnector), system)
+        })
+    }
+
+    /// The driver runs the message loop until it ends, or passes it to `end` when the link is dropped.
+    fn driven<L: Future<Output: Debug> + Unpin + 'static, F: Future + 'static>(
+        runtime: impl Runtime,
+        (node, line): (node::Client, Line),
+        message_loop: L,
+        end: impl FnOnce(L) -> F + 'static,
+    ) -> (Self, impl Future<Output = ()> + 'static) {
         let closed = Rc::new(Cell::new(false));
         let (close, closing) = oneshot::channel();
         let flag = ClosedFlag(closed.clone());
         let driver = async move {
             let _flag = flag;
-            let system = Caught::new(system);
-            let mut system = match select(system, closing).await {
-                Either::Left((Err(_), _)) => {
-                    tracing::error!("a connection was ended because its peer's answer panicked");
-                    return;
+            match select(message_loop, closing).await {
+                Either::Left((reason, _)) => tracing::debug!(?reason, "connection ended"),
+                Either::Right((Ok(Closing::Detached), message_loop)) => drop(message_loop.await),
+                Either::Right((Err(oneshot::Canceled), message_loop)) => {
+                    // A peer that has stopped reading must not keep this task alive for ever.
+                    let grace = runtime.sleep(Duration::from_millis(limits::CLOSE_GRACE_MS));
+                    select(Box::pin(end(message_loop)), grace).await;
                 }
-                Either::Left((Ok(result), _)) => {
-                    if let Err(error) = result {
-                        tracing::debug!(%error, "connection ended");
-                    }
-                    return;
-                }
-                Either::Right((Ok(Closing::Detached), system)) => {
-                    let _ = system.await;
-                    return;
-                }
-                Either::Right((Err(oneshot::Canceled), system)) => system,
-            };
-            // A peer that has stopped reading must not keep this task alive for ever.
-            let mut goodbye = select(Box::pin(disconnector), &mut system);
-            let grace = runtime.sleep(Duration::from_millis(limits::CLOSE_GRACE_MS));
-            let _ = select(&mut goodbye, grace).await;
+            }
         };
         let link = Self {
             node,
@@ -182,54 +185,5 @@ impl Link {
             let _ = close.send(Closing::Detached);
         }
         self.node.clone()
-    }
-}
-
-/// Disconnects when it is dropped. Running calls and the library's state hold each other, so dropping the system
-/// alone would free neither.
-struct DisconnectGuard(Caught<capnp_rpc::Disconnector<Side>>);
-
-impl Drop for DisconnectGuard {
-    fn drop(&mut self) {
-        let _ = futures::FutureExt::now_or_never(&mut self.0);
-    }
-}
-
-/// Serves one connection over any stream until the peer goes away or the future is dropped. `line`
-/// is marked as ended before the peer's remaining capabilities are dropped.
-///
-/// # Errors
-/// [`WireError`] when the connection broke or the peer broke the protocol.
-pub async fn serve_over<S>(stream: S, bootstrap: node::Client, line: Line) -> Result<(), WireError>
-where
-    S: AsyncRead + AsyncWrite + Unpin + 'static,
-{
-    let (read, write) = Watched::new(stream, line.clone()).split();
-    let options = reader_options(Side::Server);
-    let network = Network::new(read, write, Side::Server, options, line.clone());
-    let drain = network.drain();
-    let system = RpcSystem::new(Box::new(network), Some(bootstrap.client));
-    let disconnector = system.get_disconnector();
-    let mut system = Caught::new(system);
-    let _disconnect = DisconnectGuard(Caught::new(disconnector));
-    // Declared after `system` so that it is dropped first, even if this future is cancelled.
-    let _ended = EndGuard(line.clone());
-    // The RPC library panics on some impossible messages, which would take the whole executor down.
-    // `Caught` confines the damage to this peer's connection.
-    let ended = (&mut system).await;
-    if line.is_closing() {
-        // Closing a socket with unread input resets it, which could destroy the goodbye.
-        drain.await;
-    }
-    match ended {
-        Ok(Ok(())) => Ok(()),
-        Ok(Err(error)) if error.kind == capnp::ErrorKind::Disconnected => Ok(()),
-        Ok(Err(error)) => Err(error.into()),
-        Err(_) => {
-            tracing::error!("a connection was ended because serving it panicked");
-            Err(WireError::Protocol {
-                message: "serving the connection panicked".into(),
-            })
-        }
     }
 }

@@ -6,7 +6,7 @@
 //! bytes alone; a connection that has nothing to say holds little memory.
 
 use crate::limits;
-use futures::io::AsyncWrite;
+use futures::io::{AsyncRead, AsyncWrite};
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -81,6 +81,17 @@ impl<W: AsyncWrite + Unpin> Outgoing<W> {
             self.one_by_one |= wrote == ahead;
             self.written += wrote;
         }
+    }
+}
+
+/// Reads pass through, so that a loop which does both needs no lock for the two halves.
+impl<W: AsyncRead + Unpin> AsyncRead for Outgoing<W> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.write).poll_read(cx, into)
     }
 }
 

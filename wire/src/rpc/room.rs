@@ -1,6 +1,5 @@
-//! How much room a message begins with. The RPC library begins every call with a segment of 8 KiB and
-//! every answer with less, and takes further segments as it grows: a batch of 100 KiB is then four
-//! segments, which are found by far pointers on both sides. Who knows what is coming says so here.
+//! How much room a message begins with. A message takes further segments as it grows, which both sides then find by far
+//! pointers. Code that knows the size of a batch avoids that here.
 //!
 //! What this file keeps true: room that was asked for serves the one message that is made inside of
 //! [`with_room`], and no other; more is never set aside than the longest message has.

@@ -10,6 +10,7 @@ mod common;
 mod consumer;
 mod convert;
 mod other_executor;
+mod protocol;
 mod rpc;
 
 // As `build.rs` asks the linker to.

@@ -15,21 +15,29 @@ const STORED: &[u8] = b"HTTP/1.1 202 Accepted\r\n\r\n";
 /// Starts a thread that serves so many workers until one of them leaves, and returns its address.
 pub(super) fn start(dir: &Path, workers: usize) -> io::Result<String> {
     let path = dir.join(format!("bare-jobs-{}", std::process::id()));
-    let log = Circle::create(&path, Circle::PAGES_MAX)?;
+    let mut log = Circle::create(&path, Circle::PAGES_MAX)?;
     std::fs::remove_file(path)?;
+    start_with(workers, move |records| log.append(records * BODY.len()))
+}
+
+/// As [`start`]. `store` makes so many records durable.
+pub(super) fn start_with(
+    workers: usize,
+    store: impl FnMut(usize) -> io::Result<()> + Send + 'static,
+) -> io::Result<String> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let addr = listener.local_addr()?.to_string();
     let thread = std::thread::Builder::new().name("bare-server".into());
     thread.spawn(move || {
         let streams: io::Result<Vec<_>> = listener.incoming().take(workers).collect();
-        if let Err(error) = streams.and_then(|streams| serve(&streams, log)) {
+        if let Err(error) = streams.and_then(|streams| serve(&streams, store)) {
             eprintln!("narad-bench: the bare loop has failed: {error}");
         }
     })?;
     Ok(addr)
 }
 
-fn serve(streams: &[TcpStream], mut log: Circle) -> io::Result<()> {
+fn serve(streams: &[TcpStream], mut store: impl FnMut(usize) -> io::Result<()>) -> io::Result<()> {
     let job = format!(
         r#"{{"payload":"{}","receipt_handle":"0"}}"#,
         BODY.escape_ascii()
@@ -58,7 +66,7 @@ fn serve(streams: &[TcpStream], mut log: Circle) -> io::Result<()> {
             }
         }
         if !producers.is_empty() {
-            log.append(producers.len() * BODY.len())?;
+            store(producers.len())?;
         }
         for mut stream in producers.drain(..) {
             stream.write_all(STORED)?;

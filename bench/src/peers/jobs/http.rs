@@ -1,7 +1,7 @@
 //! Narad's worker: HTTP without a library, as lean as the workers of the peers.
 
 use super::{BODY, Stream, check_body};
-use crate::produce::TOPIC;
+use crate::limits::TOPIC;
 use futures::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt};
 use std::io::{self, Write as _};
 
@@ -63,9 +63,13 @@ impl Worker {
         self.stream.read_exact(&mut self.body).await
     }
 
-    pub(super) async fn job(&mut self) -> io::Result<()> {
+    pub(super) async fn produce(&mut self) -> io::Result<()> {
         self.stream.write_all(&self.produce).await?;
-        self.expect("HTTP/1.1 202").await?;
+        self.expect("HTTP/1.1 202").await
+    }
+
+    pub(super) async fn job(&mut self) -> io::Result<()> {
+        self.produce().await?;
         self.stream.write_all(&self.take).await?;
         self.expect("HTTP/1.1 200").await?;
         let leased: Leased<'_> = serde_json::from_slice(&self.body)?;

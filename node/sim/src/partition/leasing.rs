@@ -61,8 +61,11 @@ impl Partition {
     }
 
     pub(crate) fn has_work(&self, side: Side) -> bool {
-        let has_work =
-            |at: &Owner| (at.table.leases).has_work(self.mono(side), Offset(at.copy.hwm));
+        let has_work = |at: &Owner| {
+            let (leases, now, hwm) = (&at.table.leases, self.mono(side), Offset(at.copy.hwm));
+            // A shard does not ask a drained table.
+            !leases.is_drained(now, hwm) && leases.has_work(now, hwm)
+        };
         self.owners().any(|(of, at)| of == side && has_work(at))
     }
 

@@ -126,7 +126,6 @@ pub(super) async fn send<'a>(
 ) -> Sent<'a> {
     let (letters, records): (Vec<_>, Vec<_>) = going.into_iter().unzip();
     let request = Produce::new(
-        api.ctx(),
         way.topic.clone(),
         records.iter().map(Record::as_ref).collect(),
         way.partition,

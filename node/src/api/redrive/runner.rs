@@ -19,7 +19,7 @@ use crate::consumers::Router;
 use crate::context::NodeContext;
 use crate::faults;
 use crate::memory::Memory;
-use crate::messages::Delivered;
+use crate::messages::{Delivered, LeaseRequest};
 use crate::shard::limits::RECONCILE_RETRY_MS;
 use crate::shard::partition::read_failures::is_unreadable;
 use crate::shard::pause;
@@ -280,16 +280,19 @@ impl Runner {
         let end = self.redrive.ends[partition.0 as usize];
         let request = Consume {
             topic: self.topic.name.0.clone(),
-            max_records: BATCH_RECORDS.min(rate.unwrap_or(u32::MAX)) as usize,
-            max_bytes: BATCH_BYTES,
-            visibility_ms: LEASE_MS,
-            partition: Some(partition),
-            below: Some(end),
             consumer: if is_task { "SQS move task" } else { "redrive" }.into(),
-            // With several records of a group in a batch, those after a refused one would overtake it.
-            runs: false,
-            redrive: true,
-            ..Consume::default()
+            wait_ms: 0,
+            options: LeaseRequest {
+                max_records: BATCH_RECORDS.min(rate.unwrap_or(u32::MAX)) as usize,
+                max_bytes: BATCH_BYTES,
+                visibility_ms: LEASE_MS,
+                partition: Some(partition),
+                below: Some(end),
+                // With several records of a group in a batch, those after a refused one would overtake it.
+                runs: false,
+                redrive: true,
+                ..LeaseRequest::default()
+            },
         };
         // Dropping them gives back those that are not acked.
         let leased = match (self.api.consume(request).await, &mut self.redrive.report) {

@@ -5,7 +5,7 @@
 //! a freeze or a promotion.
 
 use super::{MoveShell, failed};
-use crate::messages::ShardRequest;
+use crate::messages::MoveRequest;
 use crate::mover::history::us_since;
 use crate::mover::limits::{REPORT_SAVE_MS, SMALL_PASS_BYTES};
 use crate::mover::receive::{CopyError, RangeCopy};
@@ -449,7 +449,7 @@ impl MoveShell {
         if let Err(why) = self.save_installed_report(copy).await {
             return failed(why);
         }
-        let request = |answer| ShardRequest::RollBack {
+        let request = |answer| MoveRequest::RollBack {
             copy,
             move_id: self.move_id,
             answer,

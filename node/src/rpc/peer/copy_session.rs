@@ -2,7 +2,7 @@
 
 use super::PeerServer;
 use crate::faults::node_id;
-use crate::messages::{SessionView, ShardRequest};
+use crate::messages::{MoveRequest, SessionView};
 use crate::methods::Handled;
 use narad_core::ids::{CopyId, Epoch, HandoffId, MoveId};
 use narad_core::leases::Call;
@@ -22,7 +22,7 @@ pub(in crate::rpc) async fn open(
     let key = read_partition_key(params.get_partition()?);
     let target = node_id(params.get_target()?.to_str()?)?;
     server.sender.may_speak_as(target.as_str())?;
-    let request = |answer| ShardRequest::OpenCopy {
+    let request = |answer| MoveRequest::OpenCopy {
         key,
         epoch: Epoch(params.get_epoch()),
         move_id: MoveId(params.get_move_id()),
@@ -41,7 +41,7 @@ pub(in crate::rpc) async fn refresh(
 ) -> Handled {
     let params = params.get()?;
     let key = read_partition_key(params.get_partition()?);
-    let request = |answer| ShardRequest::RefreshCopy {
+    let request = |answer| MoveRequest::RefreshCopy {
         key,
         move_id: MoveId(params.get_move_id()),
         steer: params.get_steer().then_some(if params.get_steer_keyed() {
@@ -76,7 +76,7 @@ pub(in crate::rpc) async fn check_prefix(
     let params = params.get()?;
     let key = read_partition_key(params.get_partition()?);
     let segment = read_segment(params.get_segment()?);
-    let request = |answer| ShardRequest::CheckPrefix {
+    let request = |answer| MoveRequest::CheckPrefix {
         key,
         move_id: MoveId(params.get_move_id()),
         segment,
@@ -95,7 +95,7 @@ pub(in crate::rpc) async fn recheck(
     let params = params.get()?;
     let key = read_partition_key(params.get_partition()?);
     let segment = read_segment(params.get_segment()?).id;
-    let request = |answer| ShardRequest::Recheck {
+    let request = |answer| MoveRequest::Recheck {
         key,
         move_id: MoveId(params.get_move_id()),
         segment,
@@ -115,7 +115,7 @@ pub(in crate::rpc) async fn freeze(
 ) -> Handled {
     let params = params.get()?;
     let key = read_partition_key(params.get_partition()?);
-    let request = |answer| ShardRequest::Freeze {
+    let request = |answer| MoveRequest::Freeze {
         key,
         move_id: MoveId(params.get_move_id()),
         handoff_id: HandoffId(params.get_handoff_id()),
@@ -134,7 +134,7 @@ pub(in crate::rpc) async fn renew(
 ) -> Handled {
     let params = params.get()?;
     let key = read_partition_key(params.get_partition()?);
-    let request = |answer| ShardRequest::RenewFreeze {
+    let request = |answer| MoveRequest::RenewFreeze {
         key,
         handoff_id: HandoffId(params.get_handoff_id()),
         answer,
@@ -149,7 +149,7 @@ pub(in crate::rpc) async fn close(
 ) -> Handled {
     let params = params.get()?;
     let key = read_partition_key(params.get_partition()?);
-    let request = |answer| ShardRequest::CloseCopy {
+    let request = |answer| MoveRequest::CloseCopy {
         key,
         move_id: MoveId(params.get_move_id()),
         answer,
@@ -167,7 +167,7 @@ pub(in crate::rpc) async fn lease_update(
         key: read_partition_key(params.get_partition()?),
         epoch: Epoch(params.get_epoch()),
     };
-    let request = |answer| ShardRequest::LeaseUpdate {
+    let request = |answer| MoveRequest::LeaseUpdate {
         copy,
         bulk_token: params.get_bulk_token(),
         call: Call {

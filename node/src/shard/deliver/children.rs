@@ -27,14 +27,16 @@ pub(in crate::shard) struct FeedPermits {
     by_child: RefCell<HashMap<TopicId, Weak<Semaphore>>>,
 }
 
-impl FeedPermits {
-    pub(in crate::shard) fn new() -> Self {
+impl Default for FeedPermits {
+    fn default() -> Self {
         Self {
             all: Semaphore::new(FEEDS_MAX),
             by_child: RefCell::default(),
         }
     }
+}
 
+impl FeedPermits {
     /// The permits that the feeders of one child share.
     pub(in crate::shard) fn for_child(&self, child: TopicId) -> Rc<Semaphore> {
         let mut by_child = self.by_child.borrow_mut();

@@ -223,7 +223,7 @@ impl Shard {
         });
         let (read, records): (Vec<Offset>, Vec<Record>) = letters.unzip();
         let mut offsets = Vec::with_capacity(read.len());
-        for (index, placed) in store(self, topic, records).await {
+        for (index, placed) in store(self, topic, records).await.into_iter().enumerate() {
             match placed {
                 Placed::Refused(fault) => result = Err(Obstacle::Other(fault.message)),
                 Placed::Committed { .. } | Placed::Accepted => offsets.push(read[index]),

@@ -68,7 +68,7 @@ pub(super) async fn run(
     progress: Rc<Progress>,
 ) {
     let mut feeder = Feeder {
-        child_permits: shard.feed_permits.for_child(child.topic),
+        child_permits: shard.deliver.feed_permits.for_child(child.topic),
         shard,
         partition,
         child,
@@ -144,7 +144,7 @@ impl Feeder {
         let cursor = self.pending().await?;
         let _permits = (
             self.child_permits.acquire().await,
-            self.shard.feed_permits.all.acquire().await,
+            self.shard.deliver.feed_permits.all.acquire().await,
         );
         let (partition, delayed) = (&self.partition, self.child.delay_ms > 0);
         partition.check_append().map_err(WireError::Fault)?;

@@ -1,6 +1,6 @@
 //! Hands stored records out: to consumers, to the dead-letter topic and to child topics.
 //!
-//! `leasing` reads records and leases them, and `settling` applies acks. `dead_letter` takes records that have used up
+//! `leasing` reads records and leases them, `parking` waits for them, and `settling` applies acks. `dead_letter` takes records that have used up
 //! their deliveries, `reading_ahead` learns keys and due times from the log, and `saving` writes lease tables. `stall`
 //! detects a pause of the shard, after which a consume call may have lost its caller.
 //!
@@ -11,7 +11,45 @@ pub(super) mod children;
 mod dead_letter;
 mod feeder;
 pub(super) mod leasing;
+mod parking;
 mod reading_ahead;
+mod requests;
 pub(super) mod saving;
 mod settling;
 pub(crate) mod stall;
+
+pub(crate) use requests::serve;
+
+use crate::shard::partition::deadlines::Deadlines;
+use children::FeedPermits;
+use narad_core::consumers::Consumers;
+use narad_core::ids::TopicId;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use tokio::sync::Notify;
+
+/// A shard's state for consumers and child topics.
+#[derive(Default)]
+pub(crate) struct DeliverState {
+    pub(super) deadlines: Rc<Deadlines>,
+    pub(crate) stall_detector: stall::StallDetector,
+    /// Wakes the task that flushes frontiers.
+    pub(super) flush: Rc<Notify>,
+    feed_permits: FeedPermits,
+    pub(crate) consumers: RefCell<Consumers>,
+    arrivals: RefCell<BTreeMap<TopicId, Rc<Notify>>>,
+    parked: parking::Queues,
+}
+
+impl DeliverState {
+    /// The signal that wakes the topic's parked consumers.
+    pub(super) fn arrivals(&self, topic: TopicId) -> Rc<Notify> {
+        self.arrivals.borrow_mut().entry(topic).or_default().clone()
+    }
+
+    pub(super) fn forget_topics(&self, keep: impl Fn(TopicId) -> bool) {
+        let mut arrivals = self.arrivals.borrow_mut();
+        arrivals.retain(|topic, notify| keep(*topic) || Rc::strong_count(notify) > 1);
+    }
+}

@@ -45,7 +45,7 @@ impl Shard {
         let Partition { log, leases, .. } = partition;
         for _ in 0..updates {
             leases.borrow_mut().set_clock(self.ctx.clock.reading());
-            let pinned = self.journal_pins.get() > 0;
+            let pinned = self.upkeep.journal_pins.get() > 0;
             let saved = log.save_leases(leases, pinned, || self.ctx.clock.believed());
             let saved = saved.await;
             // A disk that takes no state must not keep the previous owner from leaving.
@@ -64,7 +64,7 @@ impl Shard {
         let flushing = partition.dirty_frontier.begin_flush();
         match self.save_leases(&partition, SAVES_PER_ROUND).await {
             Ok(false) => flushing.durable(),
-            Ok(true) => self.flush.notify_one(),
+            Ok(true) => self.deliver.flush.notify_one(),
             // Closing a log writes its state, if the disk allows.
             Err(StorageError::Closed { reason, .. }) => {
                 tracing::debug!(copy = %partition.copy, reason, "the delivery state of a closed log");
@@ -73,7 +73,7 @@ impl Shard {
                 if !partition.save_failed.replace(true) {
                     tracing::warn!(copy = %partition.copy, %error, "the delivery state is not written; tried again");
                 }
-                return self.flush.notify_one();
+                return self.deliver.flush.notify_one();
             }
         }
         partition.save_failed.set(false);
@@ -83,7 +83,7 @@ impl Shard {
 /// Saves the partitions that have changed.
 pub(crate) async fn run(shard: Rc<Shard>) {
     loop {
-        shard.flush.notified().await;
+        shard.deliver.flush.notified().await;
         pause(FRONTIER_FLUSH_MS).await;
         let mut dirty = shard.open_partitions();
         dirty.retain(|one| one.log.meta_dirty() || one.dirty_frontier.is_dirty());

@@ -13,7 +13,7 @@ use crate::shard::partition::Partition;
 use futures::future::{join_all, select};
 use narad_core::consumers::Holder;
 use narad_core::features::Feature;
-use narad_core::ids::{PartitionKey, TopicId};
+use narad_core::ids::{MonoMs, PartitionKey, TopicId};
 use narad_core::meta::MetaState;
 use narad_core::reclaim::has_log;
 use narad_wire::error::{ErrorCode, WireFault};
@@ -53,7 +53,7 @@ impl Shard {
         }
         // A parked consumer may be waiting for these records, or for the room of their leases.
         if taken > 0 {
-            self.arrivals(topic).notify_waiters();
+            self.deliver.arrivals(topic).notify_waiters();
         }
         results
     }
@@ -63,7 +63,7 @@ impl Shard {
         let holder = |lease: &LeaseRef| Holder::of(lease.nonce);
         for run in leases.chunk_by(|one, next| holder(one) == holder(next)) {
             if let acks @ 1.. = results.by_ref().take(run.len()).flatten().count() {
-                let mut consumers = self.consumers.borrow_mut();
+                let mut consumers = self.deliver.consumers.borrow_mut();
                 consumers.acked(topic, holder(&run[0]), now, acks as u64);
             }
         }
@@ -79,18 +79,19 @@ impl Shard {
             topic,
             partition: leases[0].partition,
         };
-        let until = mono_ms().plus_ms(SETTLE_WAIT_MS);
+        let mut until = None;
         loop {
             let now = mono_ms();
             let fault = match self.judge_of(key, leases) {
-                Ok(partition) => return partition.settle(verdict, leases),
+                Ok(partition) => return partition.settle(verdict, leases, now),
                 Err(fault) => fault,
             };
+            let until = *until.get_or_insert(now.plus_ms(SETTLE_WAIT_MS));
             let is_stopping = self.ctx.closing.load(Ordering::Relaxed);
             if fault.code != ErrorCode::Unavailable || now >= until || is_stopping {
                 return vec![Err(fault); leases.len()];
             }
-            let arrivals = self.arrivals(topic);
+            let arrivals = self.deliver.arrivals(topic);
             let timeout = glommio::timer::sleep(Duration::from_millis(until.since(now)));
             select(pin!(arrivals.notified()), pin!(timeout)).await;
         }
@@ -98,7 +99,7 @@ impl Shard {
 
     /// The partition whose table can judge these leases now. `unavailable` means that it soon may.
     fn judge_of(&self, key: PartitionKey, leases: &[LeaseRef]) -> Result<Rc<Partition>, WireFault> {
-        let state = self.ctx.state();
+        let state = self.state();
         let partition = match self.opened(key) {
             Ok(partition) => partition,
             Err(_) if self.is_receiving(&state, key) => return Err(faults::opening(key)),
@@ -136,11 +137,16 @@ impl Shard {
 }
 
 impl Partition {
-    fn settle(&self, verdict: &Verdict, leases: &[LeaseRef]) -> Vec<Result<(), WireFault>> {
+    fn settle(
+        &self,
+        verdict: &Verdict,
+        leases: &[LeaseRef],
+        now: MonoMs,
+    ) -> Vec<Result<(), WireFault>> {
         // An older member could not read the table's updates.
         let is_known = |_: &&str| self.ctx.state().all_know(Feature::Extras);
         let (how, reason) = (verdict.how, verdict.reason.as_deref().filter(is_known));
-        let (now, mut table) = (mono_ms(), self.leases.borrow_mut());
+        let mut table = self.leases.borrow_mut();
         let settled = leases.iter().map(|lease| {
             let result = table.settle(lease.offset, lease.nonce, how, now);
             if let (Ok(()), Some(reason)) = (result, reason) {

@@ -82,7 +82,7 @@ impl Shard {
     /// Brings the standby table of an inbound move up to date. A failure only leaves more for the
     /// handover.
     pub(crate) async fn follow_leases(&self, source: CopyId, bulk_token: u64) {
-        let (state, standbys) = (self.ctx.state(), &self.tables.standbys);
+        let (state, standbys) = (self.ctx.state(), &self.moves.tables.standbys);
         let is_ours =
             |standby: &Standby| (standby.source, standby.bulk_token) == (source, bulk_token);
         if !standbys.borrow().get(&source.key).is_some_and(is_ours) {
@@ -131,12 +131,16 @@ impl Shard {
     /// Drops the standby tables of moves that have ended elsewhere.
     pub(crate) fn drop_unwanted_standbys(&self) {
         let state = self.ctx.state();
-        self.tables.standbys.borrow_mut().retain(|key, standby| {
-            state.assignment(*key).is_some_and(|now| {
-                let is_target = now.target.as_ref().is_some_and(|t| t.node == self.ctx.id);
-                is_target || (self.owns(now) && now.epoch == standby.source.epoch.next())
-            })
-        });
+        self.moves
+            .tables
+            .standbys
+            .borrow_mut()
+            .retain(|key, standby| {
+                state.assignment(*key).is_some_and(|now| {
+                    let is_target = now.target.as_ref().is_some_and(|t| t.node == self.ctx.id);
+                    is_target || (self.owns(now) && now.epoch == standby.source.epoch.next())
+                })
+            });
     }
 
     fn new_table(&self, key: PartitionKey, frontier: Offset) -> LeaseTable {
@@ -155,7 +159,7 @@ impl Shard {
         assignment: &Assignment,
     ) -> (LeaseTable, Option<Asking>) {
         let (copy, handover) = (log.copy(), Handover::of(assignment));
-        let standby = self.tables.standbys.borrow_mut().remove(&copy.key);
+        let standby = self.moves.tables.standbys.borrow_mut().remove(&copy.key);
         let standby = standby
             .filter(|one| handover != Handover::Nothing && one.source.epoch.next() == copy.epoch);
         let (mut table, stream) = match standby {
@@ -241,7 +245,8 @@ impl Shard {
         let now = state.assignment(partition.key());
         if now.is_some_and(|now| now.epoch > partition.copy.epoch) {
             let leaving = (partition.leases.clone(), partition.dead_lettering.clone());
-            self.tables
+            self.moves
+                .tables
                 .left
                 .borrow_mut()
                 .insert(partition.copy, leaving);
@@ -267,7 +272,7 @@ impl Shard {
         };
         let found = match open {
             Some(open) => Some((open.leases.clone(), open.dead_lettering.clone())),
-            None => self.tables.left.borrow().get(&copy).cloned(),
+            None => self.moves.tables.left.borrow().get(&copy).cloned(),
         };
         let (table, dead_lettering) = found.filter(|_| may_ask).ok_or_else(|| no_table(copy))?;
         // Dead letters that are on their way would otherwise be sent again by the next owner.

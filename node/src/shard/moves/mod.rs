@@ -6,6 +6,33 @@
 //! the lease table, on both sides. After the flip, `retire` salvages and deletes the old copy.
 
 pub(super) mod handover;
+mod requests;
 mod retire;
 pub(super) mod session;
 mod steering;
+
+pub(super) use requests::{dropped_by_test, serve};
+
+use handover::Tables;
+use narad_core::ids::{CopyId, Offset};
+use narad_core::meta::EpochEnd;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+/// A shard's state for partitions that arrive or have left.
+#[derive(Default)]
+pub(super) struct MoveState {
+    /// Ended copies whose salvage is complete, with the epoch end that the salvage used.
+    salvaged: RefCell<HashMap<CopyId, EpochEnd>>,
+    /// Ended copies that stayed open until their flip and hold nothing beyond its capture, so they
+    /// need no salvage under this epoch end.
+    pub(super) handed_over: RefCell<HashMap<CopyId, EpochEnd>>,
+    /// Where an interrupted salvage resumes. The offset is valid only under the same epoch end.
+    salvage_at: RefCell<BTreeMap<CopyId, (EpochEnd, Offset)>>,
+    /// Ended copies with damaged records that could not be salvaged.
+    damaged: RefCell<HashSet<CopyId>>,
+    /// Copies that the metadata does not account for, kept here so that each is logged once.
+    strays: RefCell<HashSet<CopyId>>,
+    /// Lease tables of partitions that are arriving or have left.
+    tables: Tables,
+}

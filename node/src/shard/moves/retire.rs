@@ -47,7 +47,7 @@ enum RetireError {
 impl Shard {
     /// Starts retiring every copy on this shard whose epoch has ended or whose topic is deleted.
     pub(crate) fn retire_copies(self: &Rc<Self>) {
-        let copies = self.copies.borrow().clone();
+        let copies = self.logs.copies.borrow().clone();
         self.retire_these(copies.into_iter());
     }
 
@@ -58,7 +58,7 @@ impl Shard {
             epoch: Epoch(epoch),
         };
         let all = copy(0)..=copy(u64::MAX);
-        let known = self.copies.borrow();
+        let known = self.logs.copies.borrow();
         let copies: Vec<_> = known.range(all).map(|(c, i)| (*c, *i)).collect();
         drop(known);
         self.retire_these(copies.into_iter());
@@ -74,7 +74,7 @@ impl Shard {
                 }
                 Standing::Unknown => self.forget_moved_away(copy),
                 Standing::Stray => {
-                    if self.strays.borrow_mut().insert(copy) {
+                    if self.moves.strays.borrow_mut().insert(copy) {
                         tracing::error!(%copy, "this copy is not accounted for by the metadata; it is kept and not served");
                     }
                 }
@@ -86,7 +86,7 @@ impl Shard {
     /// They would block every move to this node, and its drain.
     pub(crate) async fn set_moved_aside(&self) {
         let state = self.ctx.state();
-        let copies: Vec<CopyId> = self.copies.borrow().keys().copied().collect();
+        let copies: Vec<CopyId> = self.logs.copies.borrow().keys().copied().collect();
         for copy in copies
             .into_iter()
             // The newest copy of a partition comes first.
@@ -95,7 +95,7 @@ impl Shard {
         {
             let back = narad_core::restore::moved_back(&self.ctx.id, &state, copy);
             let is_free = |epoch: &_| {
-                !self.copies.borrow().contains_key(&CopyId {
+                !self.logs.copies.borrow().contains_key(&CopyId {
                     epoch: *epoch,
                     ..copy
                 })
@@ -105,7 +105,7 @@ impl Shard {
                     Ok(adopted) => {
                         tracing::warn!(%adopted, "this partition has moved away and back since the restored copy was made; it is served as it was then");
                         self.forget_copy(copy);
-                        self.copies.borrow_mut().insert(adopted, None);
+                        self.logs.copies.borrow_mut().insert(adopted, None);
                         continue;
                     }
                     Err(error) => {
@@ -128,13 +128,18 @@ impl Shard {
     /// Forgets a copy whose directory is gone, as after the mover has rolled an install back.
     fn forget_moved_away(&self, copy: CopyId) {
         if !layout::partition_dir(&self.root, copy).exists() {
-            self.copies.borrow_mut().remove(&copy);
+            self.logs.copies.borrow_mut().remove(&copy);
         }
     }
 
     /// Reports to Raft this node's ended epochs that have no copy here, or never had one.
     pub(crate) fn report_reclaimed(self: &Rc<Self>, key: PartitionKey, assignment: &Assignment) {
-        let here = |epoch| self.copies.borrow().contains_key(&CopyId { key, epoch });
+        let here = |epoch| {
+            self.logs
+                .copies
+                .borrow()
+                .contains_key(&CopyId { key, epoch })
+        };
         for epoch in unreported(&self.ctx.id, assignment, here) {
             let copy = CopyId { key, epoch };
             self.spawn_once(copy, async move |shard| {
@@ -153,7 +158,7 @@ impl Shard {
             self.close_locked(&slot, copy).await;
         }
         if layout::partition_dir(&self.root, copy).exists() {
-            self.copies.borrow_mut().entry(copy).or_insert(None);
+            self.logs.copies.borrow_mut().entry(copy).or_insert(None);
             return Ok(());
         }
         self.ctx.barrier().await?;
@@ -176,7 +181,7 @@ impl Shard {
                 owner: self.ctx.id.clone(),
             })
             .await?;
-        self.salvaged.borrow_mut().remove(&copy);
+        self.moves.salvaged.borrow_mut().remove(&copy);
         match reply {
             Reply::Done { .. } => tracing::info!(%copy, "copy reclaimed"),
             Reply::Refused { refusal } => {
@@ -197,14 +202,14 @@ impl Shard {
         let slot = self.slot(copy.key);
         let _guard = slot.mutex.lock().await;
         self.close_locked(&slot, copy).await;
-        let install = self.copies.borrow().get(&copy).copied().flatten();
+        let install = self.logs.copies.borrow().get(&copy).copied().flatten();
         let mut done = Retiring {
-            salvaged: self.salvaged.borrow().get(&copy).copied(),
+            salvaged: self.moves.salvaged.borrow().get(&copy).copied(),
             ..Retiring::default()
         };
         let mut barrier = None;
         loop {
-            done.damaged = self.damaged.borrow().contains(&copy);
+            done.damaged = self.moves.damaged.borrow().contains(&copy);
             let state = self.ctx.state();
             let now = standing(&self.ctx.id, &state, copy, install);
             let step = retire(&now, done);
@@ -215,7 +220,7 @@ impl Shard {
                 RetireStep::Stay => return Err(RetireError::Changed(now)),
                 RetireStep::Salvage { end } => {
                     self.salvage(copy, end).await?;
-                    self.salvaged.borrow_mut().insert(copy, end);
+                    self.moves.salvaged.borrow_mut().insert(copy, end);
                     done = Retiring {
                         salvaged: Some(end),
                         ..Retiring::default()
@@ -276,18 +281,18 @@ impl Shard {
     }
 
     fn forget_copy(&self, copy: CopyId) {
-        self.copies.borrow_mut().remove(&copy);
-        self.salvage_at.borrow_mut().remove(&copy);
-        self.handed_over.borrow_mut().remove(&copy);
-        self.damaged.borrow_mut().remove(&copy);
-        self.tables.forget(copy);
+        self.logs.copies.borrow_mut().remove(&copy);
+        self.moves.salvage_at.borrow_mut().remove(&copy);
+        self.moves.handed_over.borrow_mut().remove(&copy);
+        self.moves.damaged.borrow_mut().remove(&copy);
+        self.moves.tables.forget(copy);
     }
 
     /// Puts the copy's unacked records above the salvage point into the ingress WAL, durably and
     /// without gaps. After an interruption, such as a full WAL, the next attempt resumes where this
     /// one stopped. Only a restart of the node can put records there twice.
     async fn salvage(&self, copy: CopyId, end: EpochEnd) -> Result<(), RetireError> {
-        if self.handed_over.borrow().get(&copy) == Some(&end) {
+        if self.moves.handed_over.borrow().get(&copy) == Some(&end) {
             return Ok(());
         }
         let (log, report) = Log::open(&self.root, copy, &self.options).await?;
@@ -319,7 +324,7 @@ impl Shard {
         from: Offset,
     ) -> Result<(u64, u64), RetireError> {
         let copy = log.copy();
-        let reached = self.salvage_at.borrow().get(&copy).copied();
+        let reached = self.moves.salvage_at.borrow().get(&copy).copied();
         let reached = reached.filter(|(under, _)| *under == end).map(|(_, at)| at);
         let mut at = reached.unwrap_or(from).max(from).max(log.start());
         let (mut saved, mut skipped) = (0, 0);
@@ -329,7 +334,7 @@ impl Shard {
             let batch = log.read(at, SALVAGE_RECORDS, SALVAGE_BYTES).await?;
             skipped += batch.skipped;
             if batch.skipped > 0 {
-                self.damaged.borrow_mut().insert(copy);
+                self.moves.damaged.borrow_mut().insert(copy);
             }
             let entries: Vec<WalEntry> = batch
                 .records
@@ -353,7 +358,7 @@ impl Shard {
                 )));
             }
             at = batch.next;
-            self.salvage_at.borrow_mut().insert(copy, (end, at));
+            self.moves.salvage_at.borrow_mut().insert(copy, (end, at));
         }
         Ok((saved, skipped))
     }

@@ -1,14 +1,11 @@
-//! Steers new records away from a partition whose move does not converge, and routes records around
-//! such partitions.
+//! Steers new records away from a partition whose move does not converge.
 
 use crate::clock::mono_ms;
 use crate::faults;
-use crate::shard::Shard;
 use crate::shard::partition::Partition;
-use narad_core::ids::{MoveId, PartitionIndex, PartitionKey};
-use narad_core::meta::{MetaState, Topic};
+use narad_core::ids::MoveId;
 use narad_core::moves::Steer;
-use narad_core::routing::{Affinity, Route, RouteContext, stable_partitions};
+use narad_core::routing::stable_partitions;
 use narad_wire::error::WireFault;
 
 impl Partition {
@@ -60,58 +57,5 @@ impl Partition {
         steered.map_or(Ok(()), |_| {
             Err(faults::busy("the tail of a moving partition"))
         })
-    }
-}
-
-impl Shard {
-    /// Routes one record, or a batch of `bytes` without keys. Only `usable` partitions are appended
-    /// to.
-    pub(in crate::shard) fn route_one(
-        &self,
-        state: &MetaState,
-        topic: &Topic,
-        affinity: Affinity<'_>,
-        bytes: u64,
-        usable: impl Fn(PartitionIndex) -> bool,
-    ) -> Route {
-        let target = |index: PartitionIndex| topic.partitions[index.0 as usize].target.as_ref();
-        let shards = u32::try_from(self.ctx.shards.len()).expect("shards fit u32");
-        let context = RouteContext {
-            state,
-            topic,
-            node: &self.ctx.id,
-            shard: self.index,
-            shards,
-            take_turn: &|open| {
-                let mut turns = self.ctx.unkeyed_turns();
-                turns
-                    .entry(topic.id)
-                    .or_default()
-                    .take(self.index, shards, open)
-            },
-            open: &|index| {
-                usable(index) && target(index).is_none_or(|target| target.handoff.is_none())
-            },
-        };
-        // The lock of the steering table is taken only for a moving partition.
-        let steered = |partition| {
-            target(partition).and_then(|_| {
-                let key = PartitionKey {
-                    topic: topic.id,
-                    partition,
-                };
-                match affinity {
-                    Affinity::Any => self.ctx.steered.for_steerable(key),
-                    Affinity::Keyed(_) | Affinity::Pinned(_) => self.ctx.steered.now(key),
-                }
-            })
-        };
-        context.route_around(
-            steered,
-            || self.wal().has_spare_room(bytes),
-            affinity,
-            bytes,
-            self.sticky.borrow_mut().entry(topic.id).or_default(),
-        )
     }
 }

@@ -54,7 +54,7 @@ impl Partition {
 
 /// Looks at each partition when its deadline has come.
 pub(crate) async fn run(shard: Rc<Shard>) {
-    let deadlines = &shard.deadlines;
+    let deadlines = &shard.deliver.deadlines;
     loop {
         let (first, now) = (deadlines.entries.borrow().first().copied(), mono_ms());
         let Some((at, key)) = first else {

@@ -5,14 +5,14 @@
 
 use crate::clock::{mono_ms, wall_ms};
 use crate::faults::refusal;
-use crate::lookup::{lookup, require};
+use crate::lookup::require;
 use crate::shard::limits::{CLOCK_WAIT_MS, RECONCILE_RETRY_MS};
 use crate::shard::{Shard, pause};
 use narad_core::features::Feature;
 use narad_core::ids::PartitionKey;
 use narad_core::leases::Clock;
 use narad_core::meta::{Command, TopicSettings};
-use narad_core::record::{Breach, Record, Sender};
+use narad_core::record::{Breach, Record, RecordRef, Sender};
 use narad_core::retention::BootTime;
 use narad_wire::error::{ErrorCode, WireFault};
 
@@ -20,14 +20,17 @@ use narad_wire::error::{ErrorCode, WireFault};
 const CLOCK_POLL_MS: u64 = 20;
 
 impl Shard {
-    /// Whether extras are allowed, and no earlier call still waits for that and could be overtaken.
-    fn allows_extras(&self) -> bool {
-        self.ctx.state().allows_extras && self.allowing_extras.try_lock().is_ok()
-    }
-
     /// Makes sure that records may have extras. The first use in a cluster is an entry in Raft.
     pub(crate) async fn allow_extras(&self) -> Result<(), WireFault> {
-        let _alone = self.allowing_extras.lock().await;
+        // A call that still waits for the entry must not be overtaken.
+        if self.state().allows_extras && self.produce.allowing_extras.try_lock().is_ok() {
+            return Ok(());
+        }
+        Box::pin(self.propose_extras()).await
+    }
+
+    async fn propose_extras(&self) -> Result<(), WireFault> {
+        let _alone = self.produce.allowing_extras.lock().await;
         let require = || require(&self.ctx, Feature::Extras, "headers, delays and dedup ids");
         if self.ctx.state().allows_extras {
             return Ok(());
@@ -53,24 +56,11 @@ impl Shard {
         Ok(())
     }
 
-    /// Why a produce to this topic cannot have extras now. A mistyped topic does not use up the way back to an older
-    /// release.
-    pub(crate) async fn allow_extras_in(
-        &self,
-        topic: &str,
-    ) -> Result<Option<WireFault>, WireFault> {
-        if self.allows_extras() {
-            return Ok(None);
-        }
-        lookup(&self.ctx, topic).await?;
-        Ok(self.allow_extras().await.err())
-    }
-
     /// Refuses a delayed record that is new, while its partition is known to be full of them.
     pub(super) fn check_room_for_delay(
         &self,
         key: PartitionKey,
-        record: &Record,
+        record: RecordRef<'_>,
         hops: u8,
     ) -> Result<(), WireFault> {
         let is_delayed = hops == 0 && record.extras.at().is_some_and(|at| at > wall_ms());

@@ -43,7 +43,7 @@ async fn undelivered(
 impl Shard {
     /// Waits for the topic's record that this shard has just accepted. It may have to go to another node.
     pub(crate) async fn await_accepted(&self, topic: TopicId) {
-        let latest = self.accepted.borrow().get(&topic).copied();
+        let latest = self.produce.accepted.borrow().get(&topic).copied();
         while latest.is_some_and(|(seq, at)| {
             mono_ms().since(at) < ACCEPTED_WAIT_MS && !self.wal().is_done(seq)
         }) {

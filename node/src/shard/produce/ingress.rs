@@ -4,6 +4,9 @@
 //! it, so no summary misses it; a node that knows it is leaving accepts no more records into its
 //! WAL; records that one node may have stored are never offered to a second node.
 
+use super::append::split;
+use super::call::Call;
+use super::request::Terms;
 use crate::clock::mono_ms;
 use crate::faults;
 use crate::messages::ShardSummary;
@@ -12,7 +15,7 @@ use crate::shard::limits::{FORWARD_HOPS_MAX, FORWARDS_MAX, PEER_APPEND_MS};
 use crate::shard::peers;
 use crate::shard::placed::Placed;
 use narad_core::ids::{PartitionIndex, WalSeq};
-use narad_core::meta::Member;
+use narad_core::meta::{Member, Topic};
 use narad_storage::{AppendError, Record, WalEntry};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use std::cell::Cell;
@@ -49,7 +52,7 @@ impl Shard {
 
     /// Puts records into this shard's WAL, durably.
     pub(crate) async fn put_into_wal(&self, entries: Vec<WalEntry>) -> Result<WalSeq, AppendError> {
-        let _in_flight = WalAppendGuard::begin(&self.wal_in_flight, entries.len());
+        let _in_flight = WalAppendGuard::begin(&self.produce.wal_in_flight, entries.len());
         let at = mono_ms();
         let first = self.wal().append(entries).await?;
         self.dispatchers.arrived(first, at);
@@ -60,6 +63,7 @@ impl Shard {
     pub(crate) fn summary(&self) -> ShardSummary {
         let state = self.ctx.state();
         let held = self
+            .logs
             .copies
             .borrow()
             .keys()
@@ -72,14 +76,14 @@ impl Shard {
         ShardSummary {
             applied: state.applied,
             started: self.has_started(),
-            producing: Rc::strong_count(&self.producing) > 1,
+            producing: Rc::strong_count(&self.produce.producing) > 1,
             failures: self.failures(),
             lags: self
                 .open_partitions()
                 .iter()
                 .flat_map(|open| open.lags())
                 .collect(),
-            undispatched: self.dispatchers.pending_records() + self.wal_in_flight.get(),
+            undispatched: self.dispatchers.pending_records() + self.produce.wal_in_flight.get(),
             waiting_for: self.dispatchers.waiting_for_dead(),
             held_copies: u32::try_from(held).unwrap_or(u32::MAX),
             partition_bytes: self
@@ -163,6 +167,47 @@ impl Shard {
         nodes.truncate(FORWARDS_MAX);
         nodes
     }
+}
+
+/// Puts records into the ingress WAL, or forwards them to another node if this one is leaving. Each has its index in the call.
+pub(super) async fn accept(shard: Rc<Shard>, call: Rc<Call>, entries: Vec<(usize, WalEntry)>) {
+    for part in split(entries, |(_, entry)| entry.record.bytes()) {
+        let (indexes, entries): (Vec<usize>, Vec<WalEntry>) = part.into_iter().unzip();
+        let placed = accept_part(&shard, &call.topic, call.terms, entries).await;
+        std::iter::zip(indexes, placed).for_each(|(index, one)| call.set(index, one));
+    }
+}
+
+async fn accept_part(
+    shard: &Rc<Shard>,
+    topic: &Topic,
+    terms: Terms,
+    entries: Vec<WalEntry>,
+) -> Vec<Placed> {
+    let count = entries.len();
+    if shard.is_leaving() {
+        let records: Vec<Record> = entries.into_iter().map(|entry| entry.record).collect();
+        return Box::pin(shard.forward(topic.name.as_str(), terms.named, &records, terms.hops))
+            .await;
+    }
+    if let Some(reason) = shard.wal().failed() {
+        return vec![Placed::Refused(faults::wal_recovering(&reason).into()); count];
+    }
+    let outcome = match shard.put_into_wal(entries).await {
+        Ok(first) => {
+            let last = WalSeq(first.0 + count as u64 - 1);
+            shard
+                .produce
+                .accepted
+                .borrow_mut()
+                .insert(topic.id, (last, mono_ms()));
+            Placed::Accepted
+        }
+        Err(error) => {
+            Placed::Refused(faults::wal_failed(&error, &shard.ctx.config.data_dir).into())
+        }
+    };
+    vec![outcome; count]
 }
 
 fn refused(fault: &WireFault, records: usize) -> Vec<Placed> {

@@ -1,25 +1,59 @@
 //! Takes records in: from a produce call to a durable place in a partition.
 //!
-//! `fast_path` appends a batch that fits one open partition of this shard. Batches whose keys all belong to this node
-//! meet in `rounds`, which `keyed` appends. Every other batch goes
-//! through `placement`, which appends to this node's partitions and passes the remaining records to
-//! `ingress`. All paths check record times with `timestamps`, and `extras` admits headers and due times.
-//! `placement::ordered` takes the records of an ordered topic to their owners instead.
+//! `placement` is the one path. A `request` passes the checks of `admission` and becomes a `call`. The calls of a turn meet
+//! in `steps`, are sorted into `frames`, and reach their logs through `append`. Records of an `ordered` topic wait for their
+//! owner instead of being rerouted.
 //!
 //! `ingress` writes to the shard's ingress WAL, or forwards to another node while this one is
 //! leaving. `wals` opens and recovers the WALs and runs a `dispatcher` for each, which drains its
 //! WAL to the partitions' owners.
 
+mod admission;
+pub(super) mod append;
+mod call;
 mod dispatcher;
 mod extras;
-pub(crate) mod fast_path;
 mod flush;
+mod frames;
 mod ingress;
-pub(crate) mod keyed;
+mod ordered;
 mod placement;
-pub(crate) mod rounds;
+mod request;
+mod routing;
+mod steps;
 mod timestamps;
 pub(super) mod wals;
 
+pub(crate) use placement::produce;
 pub(super) use placement::store;
-pub(crate) use placement::{Terms, produce};
+pub(crate) use request::Produce;
+
+use narad_core::ids::{MonoMs, TopicId, WalSeq};
+use narad_core::routing::Sticky;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+/// A shard's state for producers.
+#[derive(Default)]
+pub(crate) struct ProduceState {
+    /// Each topic's current partition for records without a key.
+    sticky: RefCell<BTreeMap<TopicId, Sticky>>,
+    steps: RefCell<BTreeMap<TopicId, Rc<steps::Steps>>>,
+    /// Each topic's latest record in this shard's WAL, and when it was accepted.
+    accepted: RefCell<BTreeMap<TopicId, (WalSeq, MonoMs)>>,
+    /// Records being appended to the WAL, which does not count them yet.
+    wal_in_flight: Cell<u64>,
+    /// Each produce call holds a clone until it is answered.
+    pub(crate) producing: Rc<()>,
+    /// Held to ask Raft for the first use of extras, so that the calls which wait for it make one entry.
+    allowing_extras: tokio::sync::Mutex<()>,
+}
+
+impl ProduceState {
+    pub(super) fn forget_topics(&self, keep: impl Fn(TopicId) -> bool) {
+        self.sticky.borrow_mut().retain(|topic, _| keep(*topic));
+        self.steps.borrow_mut().retain(|topic, _| keep(*topic));
+        self.accepted.borrow_mut().retain(|topic, _| keep(*topic));
+    }
+}

@@ -22,23 +22,23 @@ struct JournalPin<'a>(&'a Shard);
 
 impl<'a> JournalPin<'a> {
     fn new(shard: &'a Shard) -> Self {
-        shard.journal_pins.update(|count| count + 1);
+        shard.upkeep.journal_pins.update(|count| count + 1);
         Self(shard)
     }
 }
 
 impl Drop for JournalPin<'_> {
     fn drop(&mut self) {
-        self.0.journal_pins.update(|count| count - 1);
+        self.0.upkeep.journal_pins.update(|count| count - 1);
     }
 }
 
 impl Shard {
     /// Answers with a [`BackupHold`], and keeps the logs pinned until that is dropped.
     pub(in crate::shard) async fn hold(&self, answer: Answer<Result<BackupHold, WireFault>>) {
-        self.backups.update(|count| count + 1);
+        self.upkeep.backups.update(|count| count + 1);
         self.run_hold(answer).await;
-        self.backups.update(|count| count - 1);
+        self.upkeep.backups.update(|count| count - 1);
     }
 
     /// Every partition with a log that this shard owns. Fails if one of them is not open.

@@ -61,10 +61,11 @@ pub(in crate::shard) async fn read_ages(partitions: &[Rc<Partition>]) {
 
 impl Shard {
     pub(in crate::shard) async fn depths(&self) -> Vec<(TopicId, Depth)> {
-        for (topic, flow) in self.flows.borrow().iter() {
+        for (topic, flow) in self.upkeep.flows.borrow().iter() {
             self.ctx.metrics.topics.count(*topic, flow);
         }
         self.memory.publish(&self.ctx);
+        self.ctx.metrics.work.publish();
         let (partitions, mut depths) = (self.open_partitions(), Vec::new());
         read_ages(&partitions).await;
         for partition in partitions.iter().filter(|one| one.may_consume()) {

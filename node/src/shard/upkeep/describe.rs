@@ -4,7 +4,7 @@
 //! report are marked as unknown.
 
 use crate::context::NodeContext;
-use crate::messages::{PartitionStat, ShardRequest};
+use crate::messages::{PartitionStat, UpkeepRequest};
 use crate::shard::Shard;
 use crate::shard::limits::PEER_STATS_MS;
 use crate::shard::peers;
@@ -214,7 +214,7 @@ pub(crate) async fn local_stats(
     retention: Retention,
 ) -> Vec<PartitionStat> {
     let asked = ctx.shards.iter().map(|shard| {
-        shard.ask(|answer| ShardRequest::Stats {
+        shard.ask(|answer| UpkeepRequest::Stats {
             topic,
             retention,
             answer,

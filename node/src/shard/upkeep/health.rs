@@ -67,7 +67,7 @@ impl Shard {
     /// Whether every owned log has been tried since the start, and has been read as far as a first delivery
     /// needs. Once true it stays true, even when more partitions arrive.
     pub(crate) fn has_started(&self) -> bool {
-        if !self.started.get() && *self.ctx.confirmed.borrow() {
+        if !self.upkeep.started.get() && *self.ctx.confirmed.borrow() {
             let state = self.ctx.state();
             let tried = |slot: Rc<Slot>| match &*slot.state.borrow() {
                 SlotState::Idle => false,
@@ -77,9 +77,10 @@ impl Shard {
             let mut logs = state
                 .owned_by(&self.ctx.id)
                 .filter(|(key, now)| self.is_mine(*key) && has_log(now));
-            self.started
+            self.upkeep
+                .started
                 .set(logs.all(|(key, _)| self.known_slot(key).is_some_and(tried)));
         }
-        self.started.get()
+        self.upkeep.started.get()
     }
 }

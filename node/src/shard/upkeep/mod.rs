@@ -19,3 +19,52 @@ pub(super) mod retention;
 pub(super) mod scrub;
 pub(super) mod timers;
 pub(super) mod trim;
+
+use crate::messages::UpkeepRequest;
+use crate::shard::Shard;
+use crate::shard::reconcile_queue::ReconcileQueue;
+use narad_core::ids::TopicId;
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::rc::Rc;
+
+/// A shard's state for background work and reports.
+#[derive(Default)]
+pub(super) struct UpkeepState {
+    /// The number of backups that pin this shard's logs.
+    backups: Cell<u32>,
+    /// How many of them are copying the journals.
+    pub(super) journal_pins: Cell<u32>,
+    /// Each topic's counts since the metrics were last read.
+    pub(super) flows: RefCell<HashMap<TopicId, Rc<crate::metrics::Flow>>>,
+    /// Every owned log has been tried since the start.
+    pub(super) started: Cell<bool>,
+    pub(super) reconcile_queue: Rc<ReconcileQueue>,
+}
+
+impl UpkeepState {
+    pub(super) fn is_backing_up(&self) -> bool {
+        self.backups.get() > 0
+    }
+}
+
+/// Answers another executor.
+pub(super) async fn serve(shard: Rc<Shard>, request: UpkeepRequest) {
+    match request {
+        UpkeepRequest::Stats {
+            topic,
+            retention,
+            answer,
+        } => {
+            if let Some(topic) = topic {
+                depth::read_ages(&shard.open_of_topic(topic)).await;
+            }
+            let _ = answer.send(shard.stats(topic, retention));
+        }
+        UpkeepRequest::Summary { answer } => drop(answer.send(shard.summary())),
+        UpkeepRequest::Trim { topic, answer } => drop(answer.send(shard.trim(topic).await)),
+        UpkeepRequest::Order { order, answer } => drop(answer.send(shard.obey(order).await)),
+        UpkeepRequest::Hold { answer } => shard.hold(answer).await,
+        UpkeepRequest::Depths { answer } => drop(answer.send(shard.depths().await)),
+    }
+}

@@ -6,7 +6,7 @@
 
 use crate::clock::mono_ms;
 use crate::context::NodeContext;
-use crate::messages::ShardRequest;
+use crate::messages::UpkeepRequest;
 use crate::messages::orders::{Holding, JOBS_MAX, Order, Outcome, Place, QueueOrder};
 use crate::shard::Shard;
 use crate::shard::limits::{FLUSHES_AT_ONCE, ORDER_APPLY_MS};
@@ -31,7 +31,7 @@ pub(crate) async fn on_all_shards(
 ) -> Result<Outcome, WireFault> {
     let asked = ctx.shards.iter().map(|shard| {
         let order = order.clone();
-        shard.ask(|answer| ShardRequest::Order { order, answer })
+        shard.ask(|answer| UpkeepRequest::Order { order, answer })
     });
     let mut all = Outcome::default();
     for outcome in join_all(asked).await {
@@ -141,7 +141,12 @@ impl Shard {
 
     async fn holdings(&self, topic: TopicId, partitions: &[Rc<Partition>]) -> Outcome {
         let mut outcome = Outcome {
-            seen: self.consumers.borrow().of(topic, mono_ms()).collect(),
+            seen: self
+                .deliver
+                .consumers
+                .borrow()
+                .of(topic, mono_ms())
+                .collect(),
             ..Outcome::default()
         };
         for partition in partitions {

@@ -30,9 +30,9 @@ pub(crate) async fn run(shard: Rc<Shard>) {
     let mut seen: Option<Arc<MetaState>> = None;
     let mut full_pass_at = Instant::now();
     loop {
-        let woken = shard.reconcile_queue.woken.notified();
+        let woken = shard.upkeep.reconcile_queue.woken.notified();
         let state = meta.borrow_and_update().clone();
-        let mut keys = shard.reconcile_queue.keys.take();
+        let mut keys = shard.upkeep.reconcile_queue.keys.take();
         let changed = seen.as_ref().and_then(|seen| state.changed_since(seen));
         match changed.filter(|_| Instant::now() < full_pass_at) {
             Some(changed) => {
@@ -71,7 +71,7 @@ async fn find_copies(shard: &Rc<Shard>) {
                         tracing::warn!(path = %path.display(), "not a partition of this program; left alone");
                     }
                 }
-                let mut copies = shard.copies.borrow_mut();
+                let mut copies = shard.logs.copies.borrow_mut();
                 for found in found.copies {
                     if shard.is_mine(found.copy.key) {
                         copies.insert(found.copy, found.install);
@@ -122,7 +122,7 @@ fn reconcile_all(shard: &Rc<Shard>) {
         }
     }
     shard.dispatchers.metadata_changed();
-    shard.installed.borrow_mut().retain(|copy, _| {
+    shard.logs.installed.borrow_mut().retain(|copy, _| {
         let now = state.assignment(copy.key);
         now.is_some_and(|now| now.epoch <= copy.epoch)
     });

@@ -8,7 +8,10 @@ use std::rc::Rc;
 pub(crate) async fn tick_sources(shard: Rc<Shard>) {
     let mut share = narad_core::meta::Share::default();
     loop {
-        shard.stall_detector.observe(crate::clock::mono_ms());
+        shard
+            .deliver
+            .stall_detector
+            .observe(crate::clock::mono_ms());
         pause(SOURCE_TICK_MS).await;
         shard.drop_unwanted_standbys();
         // Only a moving partition has deadlines.

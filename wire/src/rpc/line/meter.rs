@@ -1,30 +1,22 @@
 //! Charges a connection's requests and answers to its account.
 //!
-//! Invariants: an answer counts until it is written and the RPC library has let go of it, which waits for the peer's
+//! Invariants: an answer counts until it is written, and one with a capability until the peer's
 //! `Finish`. A connection has one waiter at the pool, however many of its calls wait. Without an account nothing is
 //! counted and nothing waits.
 
-use crate::limits::{ANSWER_COST_BYTES, OWED_MAX_BYTES};
+use crate::limits::OWED_MAX_BYTES;
 use crate::rpc::Line;
 use crate::rpc::share::{Account, Charge, Share};
-use capnp::message::{Builder, HeapAllocator};
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
 use tokio::sync::Mutex;
-
-/// So few kept answers are all looked at after each message.
-const SWEPT_ALWAYS: usize = 8;
 
 #[derive(Debug, Default)]
 pub(in crate::rpc) struct Meter {
     account: RefCell<Option<Rc<Account>>>,
     answers: RefCell<Charge>,
-    /// Sent messages that may still be in memory, oldest first, with their sizes.
-    kept: RefCell<VecDeque<(Weak<Builder<HeapAllocator>>, u64)>>,
+    /// The sum of all [`Kept`].
     kept_bytes: Cell<u64>,
-    /// The length of `kept` after it was last looked at as a whole.
-    swept_len: Cell<usize>,
     /// The size of the request that the peer is sending.
     arriving_bytes: Cell<u64>,
     progress_bytes: Cell<u64>,
@@ -86,7 +78,6 @@ impl Line {
             };
             while let Some(account) = self.account().filter(|_| !self.admits(share, bytes)) {
                 account.until_retry().await;
-                self.sweep(true);
             }
             self.charge(share, bytes)
         })
@@ -114,7 +105,6 @@ impl Line {
         account.note_shortage(Share::Answers);
         while self.is_overdrawn() && !self.has_ended() {
             account.until_retry().await;
-            self.sweep(true);
         }
     }
 
@@ -144,43 +134,31 @@ impl Line {
         self.meter().progress_bytes.update(|sum| sum + bytes);
     }
 
-    /// Counts a sent message for as long as it is in memory.
-    pub(in crate::rpc) fn keep(&self, message: &Rc<Builder<HeapAllocator>>, bytes: u64) {
-        let (meter, bytes) = (self.meter(), bytes + ANSWER_COST_BYTES);
-        if meter.account.borrow().is_some() {
-            meter
-                .kept
-                .borrow_mut()
-                .push_back((Rc::downgrade(message), bytes));
-            meter.kept_bytes.update(|sum| sum + bytes);
-            self.count_answers();
-        }
+    /// Counts memory that only the peer can release.
+    pub(in crate::rpc) fn keep(&self, bytes: u64) -> Kept {
+        self.meter().kept_bytes.update(|sum| sum + bytes);
+        self.count_answers();
+        Kept(self.clone(), bytes)
     }
 
-    /// Stops counting the answers that have left the memory. Unless it is to be `thorough`, it may miss those behind
-    /// one that has not.
-    pub fn sweep(&self, thorough: bool) {
-        let (meter, mut released) = (self.meter(), 0);
-        let mut is_gone = |(message, bytes): &(Weak<_>, u64)| {
-            let is_gone = message.strong_count() == 0;
-            released += if is_gone { *bytes } else { 0 };
-            is_gone
-        };
-        let mut kept = meter.kept.borrow_mut();
-        while kept.pop_front_if(|first| is_gone(first)).is_some() {}
-        if thorough || kept.len() <= SWEPT_ALWAYS || kept.len() > 2 * meter.swept_len.get() {
-            kept.retain(|one| !is_gone(one));
-            meter.swept_len.set(kept.len());
-        }
-        if released > 0 {
-            meter.kept_bytes.update(|sum| sum - released);
-            self.progressed(released);
-            self.count_answers();
-        }
-    }
+    /// Does nothing, since the counts are always exact. Programs written against earlier releases may call it.
+    #[doc(hidden)]
+    pub const fn sweep(&self, _thorough: bool) {}
 
     pub(in crate::rpc) fn count_answers(&self) {
         let bytes = self.held_bytes(Share::Answers);
         self.meter().answers.borrow_mut().resize(bytes);
+    }
+}
+
+/// Bytes that count as a line's answers until this is dropped.
+pub(in crate::rpc) struct Kept(Line, u64);
+
+impl Drop for Kept {
+    fn drop(&mut self) {
+        let Self(line, bytes) = &*self;
+        line.meter().kept_bytes.update(|sum| sum - bytes);
+        line.progressed(*bytes);
+        line.count_answers();
     }
 }

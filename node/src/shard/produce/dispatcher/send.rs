@@ -5,7 +5,7 @@
 //! WAL and sequence.
 
 use crate::faults;
-use crate::messages::{Sequenced, ShardRequest};
+use crate::messages::{ProduceRequest, Sequenced};
 use crate::shard::Shard;
 use crate::shard::limits::PEER_APPEND_MS;
 use crate::shard::peers;
@@ -84,7 +84,7 @@ impl Shard {
     ) -> Result<(Offset, u32), WireError> {
         let CopyId { key, epoch } = copy;
         if *owner == self.ctx.id {
-            let request = |answer| ShardRequest::Dispatched {
+            let request = |answer| ProduceRequest::Dispatched {
                 key,
                 epoch,
                 wal,

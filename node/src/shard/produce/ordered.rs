@@ -3,6 +3,10 @@
 //! Invariants: such a record is answered once its partition has it, and never takes the ingress WAL or a sibling; it is
 //! sent again only where it is known not to be stored; after a failure, no later record of the call goes to that partition.
 
+use super::admission::Checks;
+use super::append::{append_to, split};
+use super::call::Call;
+use super::request::Terms;
 use crate::clock::mono_ms;
 use crate::faults::{self, refusal};
 use crate::messages::AppendFailure;
@@ -10,7 +14,6 @@ use crate::shard::limits::{ORDERED_RETRY_MS, ORDERED_WAIT_MS, PEER_APPEND_MS};
 use crate::shard::peers;
 use crate::shard::placed::Placed;
 use crate::shard::produce::ingress::stored_nothing;
-use crate::shard::produce::placement::{Item, Outcomes, Terms, append_to, split};
 use crate::shard::{Shard, pause};
 use futures::future::{join_all, select};
 use narad_core::ids::{PartitionIndex, PartitionKey};
@@ -64,25 +67,19 @@ fn home(topic: &Topic, record: &Record, terms: &Terms) -> Result<PartitionIndex,
     }
 }
 
-/// Stores the records of a call that pass `check`, and returns each outcome with its record's index.
-pub(in crate::shard::produce) async fn place(
-    shard: &Rc<Shard>,
-    topic: &Topic,
-    records: Vec<Record>,
-    terms: &Terms,
-    check: impl Fn(Record) -> Result<Record, WireFault>,
-) -> Outcomes {
+/// Stores the records of a call that pass the checks.
+pub(super) async fn place(shard: Rc<Shard>, call: Rc<Call>, records: Vec<Record>, checks: Checks) {
+    let (shard, topic, terms) = (&shard, &*call.topic, &call.terms);
     let admit = |record| {
-        let record = check(record)?;
+        let record = checks.check(&call, record)?;
         let key = PartitionKey {
             topic: topic.id,
             partition: home(topic, &record, terms)?,
         };
-        shard.check_room_for_delay(key, &record, terms.hops)?;
+        shard.check_room_for_delay(key, record.as_ref(), terms.hops)?;
         Ok::<_, WireFault>((key, record))
     };
-    let mut groups: BTreeMap<PartitionKey, Vec<Item>> = BTreeMap::new();
-    let mut outcomes = Vec::with_capacity(records.len());
+    let mut groups: BTreeMap<PartitionKey, Vec<(usize, Record)>> = BTreeMap::new();
     // A record that can be produced later must not be overtaken by the next ones of its key.
     let mut put_off: BTreeMap<Option<u64>, WireFault> = BTreeMap::new();
     for (index, record) in records.into_iter().enumerate() {
@@ -103,12 +100,12 @@ pub(in crate::shard::produce) async fn place(
                         ..fault.clone()
                     });
                 }
-                outcomes.push((index, Placed::Refused(fault.into())));
+                call.refuse(index, fault);
             }
         }
     }
     let each = groups.into_iter().map(async |(key, items)| {
-        let (mut outcomes, mut failure) = (Outcomes::new(), None);
+        let mut failure = None;
         for part in split(items, |(_, record)| record.bytes()) {
             let (indexes, records): (Vec<usize>, Vec<Record>) = part.into_iter().unzip();
             let placed = match failure.clone() {
@@ -119,12 +116,10 @@ pub(in crate::shard::produce) async fn place(
                 .iter()
                 .find(|one| matches!(one, Placed::Refused(_)))
                 .cloned();
-            outcomes.extend(indexes.into_iter().zip(placed));
+            std::iter::zip(indexes, placed).for_each(|(index, one)| call.set(index, one));
         }
-        outcomes
     });
-    outcomes.extend(join_all(each).await.into_iter().flatten());
-    outcomes
+    join_all(each).await;
 }
 
 /// Tries until the owner has the records, through a freeze and a flip.

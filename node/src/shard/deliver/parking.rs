@@ -1,0 +1,94 @@
+//! Consumers that wait for records.
+//!
+//! Consumers that would get the same records form a queue, and only the first watches the partitions. When it leaves, the
+//! next one looks. So a record wakes two consumers, however many wait.
+//!
+//! Invariants: the first of a queue wakes for a new record, an expired lease and a newly opened partition.
+
+use crate::clock::mono_ms;
+use crate::messages::{Answer, Delivered, LeaseRequest};
+use crate::shard::limits::{PARK_MIN_MS, PARK_SLICE_MS};
+use crate::shard::partition::read_failures::is_unreadable;
+use crate::shard::{Shard, pause};
+use futures::FutureExt;
+use narad_core::ids::{MonoMs, PartitionIndex, TopicId};
+use narad_wire::error::WireFault;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use tokio::sync::Mutex;
+
+type Outcome = Result<Vec<Delivered>, WireFault>;
+/// The options that decide whether a consumer gets a record.
+type Kind = (TopicId, Option<PartitionIndex>, [bool; 3]);
+
+/// The first of a queue holds its lock, which is fair. An empty queue has no entry.
+#[derive(Default)]
+pub(super) struct Queues(RefCell<BTreeMap<Kind, Rc<Mutex<()>>>>);
+
+/// Leases records, and waits for them until the time is over or the consumer has left.
+pub(super) async fn park(
+    shard: &Rc<Shard>,
+    request: LeaseRequest,
+    until: MonoMs,
+    answer: &mut Answer<Outcome>,
+) -> Outcome {
+    let flags = [request.runs, request.redrive, request.local_only];
+    let (kind, queues) = (
+        (request.topic, request.partition, flags),
+        &shard.deliver.parked.0,
+    );
+    let queue = queues.borrow_mut().entry(kind).or_default().clone();
+    let _first = futures::select_biased! {
+        first = queue.lock().fuse() => Some(first),
+        () = answer.closed().fuse() => None,
+        // A last look finds the error that an empty answer must not hide.
+        () = pause(until.since(mono_ms())).fuse() => None,
+    };
+    let outcome = watch(shard, request, until, answer).await;
+    if Rc::strong_count(&queue) == 2 {
+        queues.borrow_mut().remove(&kind);
+    }
+    outcome
+}
+
+async fn watch(
+    shard: &Rc<Shard>,
+    request: LeaseRequest,
+    until: MonoMs,
+    answer: &mut Answer<Outcome>,
+) -> Outcome {
+    let arrivals = shard.deliver.arrivals(request.topic);
+    while !answer.is_closed() {
+        let arrived = arrivals.notified();
+        let got = shard.lease(request, &|| answer.is_closed()).await;
+        let now = mono_ms();
+        if now >= until || !got.as_ref().map_or_else(is_unreadable, Vec::is_empty) {
+            return got;
+        }
+        let pause_ms = park_timeout_ms(shard, request.topic, now).min(until.since(now));
+        futures::select_biased! {
+            () = answer.closed().fuse() => {}
+            () = arrived.fuse() => {
+                if request.local_only {
+                    glommio::executor().yield_now().await;
+                }
+            }
+            () = pause(pause_ms).fuse() => {}
+        }
+    }
+    Ok(Vec::new())
+}
+
+/// How long a parked consumer sleeps unless it is woken: until the next record is due, within
+/// bounds.
+fn park_timeout_ms(shard: &Shard, topic: TopicId, now: MonoMs) -> u64 {
+    shard
+        .open_of_topic(topic)
+        .iter()
+        .filter_map(|partition| partition.leases.borrow().next_due())
+        .map(|due| due.since(now))
+        .min()
+        .unwrap_or(PARK_SLICE_MS)
+        .clamp(PARK_MIN_MS, PARK_SLICE_MS)
+}

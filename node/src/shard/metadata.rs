@@ -1,0 +1,31 @@
+//! A shard's own pointer to the applied metadata. Reading it takes no lock and writes nothing that other threads read.
+//!
+//! Invariants: it is as new as [`NodeContext::state`](crate::context::NodeContext::state), which the checks before an
+//! append and before its ack need (R10).
+
+use narad_core::meta::MetaState;
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// The outer count is the shard's own.
+pub(crate) type Applied = Rc<Arc<MetaState>>;
+
+pub(crate) struct Metadata(RefCell<(watch::Receiver<Arc<MetaState>>, Applied)>);
+
+impl Metadata {
+    pub(super) fn new(mut published: watch::Receiver<Arc<MetaState>>) -> Rc<Self> {
+        let newest = published.borrow_and_update().clone();
+        Rc::new(Self(RefCell::new((published, Rc::new(newest)))))
+    }
+
+    pub(super) fn get(&self) -> Applied {
+        let (published, applied) = &mut *self.0.borrow_mut();
+        if published.has_changed().unwrap_or(true) {
+            let newest = published.borrow_and_update().clone();
+            *applied = Rc::new(newest);
+        }
+        applied.clone()
+    }
+}

@@ -1,0 +1,117 @@
+//! The checks of a produce. A refused record leaves nothing behind and fails no other.
+
+use super::call::{Admitted, Call};
+use super::request::{Produce, Records, Terms};
+use super::{extras, timestamps};
+use crate::faults;
+use crate::shard::Shard;
+use narad_core::ids::WallMs;
+use narad_core::leases::Clock;
+use narad_core::meta::{MetaState, Topic};
+use narad_storage::{Batch, Record};
+use narad_wire::error::{ErrorCode, WireFault};
+use std::rc::Rc;
+
+/// Refuses a partition that the topic lacks, and clients' records for a delay child.
+pub(super) fn check_topic(state: &MetaState, topic: &Topic, terms: Terms) -> Result<(), WireFault> {
+    if let Some((parent, child)) = state.feeding(topic)
+        && child.delay_ms > 0
+        && terms.hops == 0
+    {
+        let message = format!(
+            "{} is a delay child: a record produced to it would not be delayed",
+            topic.name
+        );
+        return Err(WireFault::new(ErrorCode::Refused, message)
+            .hint(format!("produce to its parent {}", parent.name)));
+    }
+    let count = topic.partitions.len();
+    match terms.named.filter(|index| index.0 as usize >= count) {
+        Some(index) => Err(faults::unknown_partition(topic.name.as_str(), index, count)),
+        None => Ok(()),
+    }
+}
+
+/// What the records of a call are judged by.
+pub(super) struct Checks {
+    now: WallMs,
+    /// If a record has extras: the clock for them, or why they are refused.
+    extras: Option<Result<Clock, Box<WireFault>>>,
+}
+
+impl Checks {
+    pub(super) async fn prepare(shard: &Shard, request: &Produce) -> Self {
+        let mut extras = None;
+        if request.has_extras {
+            let allowed = shard.allow_extras().await.map_err(Box::new);
+            let clock = match &request.records {
+                Records::Encoded(_) => shard.ctx.clock.reading(),
+                Records::Unchecked(records) => shard.clock_for(records).await,
+            };
+            extras = Some(allowed.map(|()| clock));
+        }
+        let now = request.arrived;
+        Self { now, extras }
+    }
+
+    /// Returns the records that pass, and refuses the others in their call.
+    pub(super) fn admit(&self, call: Rc<Call>, records: Records) -> Admitted {
+        let (batch, indexes) = match records {
+            Records::Encoded(batch) if self.passes_whole(&call.topic, &batch) => (batch, None),
+            records => {
+                let (records, mut indexes) = (records.into_vec(), Vec::new());
+                let count = records.len();
+                let passed = records
+                    .into_iter()
+                    .enumerate()
+                    .filter_map(|(index, record)| {
+                        let checked = self.check(&call, record).inspect(|_| indexes.push(index));
+                        checked.map_err(|fault| call.refuse(index, fault)).ok()
+                    });
+                let batch = Batch::from(passed.collect::<Vec<_>>());
+                (batch, Some(indexes).filter(|passed| passed.len() < count))
+            }
+        };
+        Admitted {
+            call,
+            batch,
+            indexes,
+        }
+    }
+
+    /// A batch knows its extremes, which saves decoding its records.
+    fn passes_whole(&self, topic: &Topic, batch: &Batch) -> bool {
+        let (settings, (earliest, latest)) = (&topic.settings, batch.times());
+        batch.largest() <= settings.max_record_bytes as usize
+            && timestamps::is_valid(earliest, settings, self.now)
+            && timestamps::is_valid(latest, settings, self.now)
+            && self.extras.as_ref().is_none_or(Result::is_ok)
+    }
+
+    /// Refuses a record that exceeds the topic's size limit, has an implausible time, or extras that are not allowed.
+    pub(super) fn check(&self, call: &Call, record: Record) -> Result<Record, WireFault> {
+        let (topic, now) = (&call.topic, self.now);
+        let (size, limit) = (
+            topic.limited_bytes(record.key.as_ref().map_or(0, Vec::len), record.value.len()),
+            topic.settings.max_record_bytes as usize,
+        );
+        if size > limit {
+            return Err(faults::too_large("bytes of a record", size, limit).hint(
+                "split it, or keep it elsewhere and send its name; narad topic alter \
+             --max-record-bytes raises a topic's limit, up to 1MiB",
+            ));
+        }
+        if !timestamps::is_valid(record.time, &topic.settings, now) {
+            return Err(timestamps::refusal(record.time, &topic.settings, now));
+        }
+        match self
+            .extras
+            .as_ref()
+            .filter(|_| !record.extras.as_ref().is_empty())
+        {
+            None => Ok(record),
+            Some(Err(fault)) => Err(WireFault::clone(fault)),
+            Some(Ok(clock)) => extras::admit(record, call.terms.sender, &topic.settings, *clock),
+        }
+    }
+}

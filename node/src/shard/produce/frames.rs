@@ -1,0 +1,122 @@
+//! Sorts the records of a step into frames.
+//!
+//! Invariants: the frames of a partition keep the order of calls and records. A frame is the unit of damage, so it takes
+//! no further call once it has [`MERGED_BYTES`]. A call with dedup ids shares no frame, because the ids may be refused or
+//! have to wait.
+
+use super::call::{Admitted, Call};
+use crate::shard::limits::{MERGED_BYTES, PUT_BYTES};
+use narad_core::ids::PartitionIndex;
+use narad_storage::{Batch, Record, RecordRef};
+use narad_wire::limits::BATCH_MAX_RECORDS;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::rc::Rc;
+
+/// The call of each record of a frame, and the record's index in that call.
+#[derive(Default)]
+pub(super) struct Callers(Vec<(Rc<Call>, Range<usize>)>);
+
+impl Callers {
+    fn ends_with(&self, call: &Rc<Call>) -> bool {
+        self.0
+            .last()
+            .is_some_and(|(last, _)| Rc::ptr_eq(last, call))
+    }
+
+    fn push(&mut self, call: &Rc<Call>, index: usize) {
+        match self.0.last_mut() {
+            Some((last, run)) if Rc::ptr_eq(last, call) && run.end == index => run.end += 1,
+            _ => self.0.push((call.clone(), index..index + 1)),
+        }
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&Call, usize)> {
+        let runs = self.0.iter();
+        runs.flat_map(|(call, run)| run.clone().map(|index| (&**call, index)))
+    }
+
+    /// Gives the records of a refused frame back to their calls.
+    pub(super) fn divide(self, records: &[Record]) -> Vec<Admitted> {
+        let mut records = records.iter().map(Record::as_ref);
+        let calls = self.0.chunk_by(|one, next| Rc::ptr_eq(&one.0, &next.0));
+        let divided = calls.map(|runs| {
+            let indexes: Vec<_> = runs.iter().flat_map(|(_, run)| run.clone()).collect();
+            Admitted {
+                call: runs[0].0.clone(),
+                batch: records.by_ref().take(indexes.len()).collect(),
+                indexes: Some(indexes),
+            }
+        });
+        divided.collect()
+    }
+}
+
+#[derive(Default)]
+struct Draft<'a> {
+    partition: PartitionIndex,
+    callers: Callers,
+    /// A call's own batch, in place of `records`.
+    whole: Option<Batch>,
+    records: Vec<RecordRef<'a>>,
+    bytes: usize,
+    has_ids: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Frames<'a> {
+    drafts: Vec<Draft<'a>>,
+    /// The draft that takes a partition's next record.
+    open: BTreeMap<PartitionIndex, usize>,
+}
+
+impl<'a> Frames<'a> {
+    /// Makes a batch a frame of its own, without a copy.
+    pub(super) fn add_whole(&mut self, partition: PartitionIndex, call: &Rc<Call>, batch: Batch) {
+        self.open.remove(&partition);
+        self.drafts.push(Draft {
+            partition,
+            callers: Callers(vec![(call.clone(), 0..batch.len())]),
+            whole: Some(batch),
+            ..Draft::default()
+        });
+    }
+
+    /// `has_ids` is true if any record of the call has a dedup id.
+    pub(super) fn add(
+        &mut self,
+        partition: PartitionIndex,
+        (call, index): (&Rc<Call>, usize),
+        record: RecordRef<'a>,
+        has_ids: bool,
+    ) {
+        let fits = |draft: &Draft<'_>| {
+            let is_shared = draft.bytes < MERGED_BYTES && !draft.has_ids && !has_ids;
+            (is_shared || draft.callers.ends_with(call))
+                && draft.bytes + record.bytes() <= PUT_BYTES
+                && draft.records.len() < BATCH_MAX_RECORDS
+        };
+        let open = self.open.entry(partition).or_insert(self.drafts.len());
+        if !self.drafts.get(*open).is_some_and(fits) {
+            *open = self.drafts.len();
+            self.drafts.push(Draft {
+                partition,
+                has_ids,
+                ..Draft::default()
+            });
+        }
+        let draft = &mut self.drafts[*open];
+        draft.callers.push(call, index);
+        draft.bytes += record.bytes();
+        draft.records.push(record);
+    }
+
+    pub(super) fn finish(self) -> impl Iterator<Item = (PartitionIndex, Batch, Callers)> {
+        self.drafts.into_iter().map(|draft| {
+            let batch = draft
+                .whole
+                .unwrap_or_else(|| Batch::from_iter(draft.records));
+            (draft.partition, batch, draft.callers)
+        })
+    }
+}

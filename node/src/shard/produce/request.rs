@@ -1,0 +1,99 @@
+//! A produce call, copied out of its message.
+
+use crate::clock::wall_ms;
+use crate::faults::bounded;
+use crate::shard::limits::RECORD_COST_BYTES;
+use narad_core::ids::{PartitionIndex, WallMs};
+use narad_core::record::{Fields, Sender};
+use narad_storage::{Batch, Record, RecordRef};
+use narad_wire::error::WireFault;
+use narad_wire::limits::BATCH_MAX_BYTES;
+
+pub(super) enum Records {
+    /// They are stored as they are, unless they break a limit of their topic.
+    Encoded(Batch),
+    /// The extras of some have to be completed or refused.
+    Unchecked(Vec<Record>),
+}
+
+impl Records {
+    pub(super) fn into_vec(self) -> Vec<Record> {
+        match self {
+            Self::Encoded(batch) => batch.to_records(),
+            Self::Unchecked(records) => records,
+        }
+    }
+}
+
+/// What a call says about all its records.
+#[derive(Clone, Copy)]
+pub(crate) struct Terms {
+    /// The partition that the client named.
+    pub(crate) named: Option<PartitionIndex>,
+    /// The number of nodes that have forwarded the records.
+    pub(crate) hops: u8,
+    pub(crate) sender: Sender,
+}
+
+/// The records of a produce call, and where they are to go.
+pub(crate) struct Produce {
+    pub(crate) topic: String,
+    pub(crate) terms: Terms,
+    /// The memory of the call until it is answered.
+    pub(crate) cost_bytes: u64,
+    pub(super) records: Records,
+    pub(super) sizes: Vec<usize>,
+    pub(super) has_extras: bool,
+    /// Keys may lead the records to many partitions.
+    pub(super) scatters: bool,
+    pub(super) arrived: WallMs,
+}
+
+impl Produce {
+    /// Checks the bytes of a batch, and gives a time to records without one. The caller has bounded their number.
+    pub(crate) fn new(
+        topic: String,
+        mut records: Vec<RecordRef<'_>>,
+        named: Option<PartitionIndex>,
+        hops: u8,
+    ) -> Result<Self, WireFault> {
+        let (count, arrived, sender) = (records.len(), wall_ms(), Sender::Producer);
+        let (mut bytes, mut has_keys, mut has_extras, mut is_simple) = (0usize, false, false, true);
+        for record in &mut records {
+            bytes = bytes.saturating_add(record.bytes());
+            bounded("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
+            has_keys |= record.key.is_some();
+            if record.time == WallMs(0) {
+                record.time = arrived;
+            }
+            if !record.extras.is_empty() {
+                has_extras = true;
+                is_simple &= record.extras.fields() == Fields::default()
+                    && record.extras.check(sender).is_ok();
+            }
+        }
+        let scatters = is_simple && has_keys && count > 1 && named.is_none();
+        let filled = |mut batch: Batch| {
+            records.iter().for_each(|record| batch.push(*record));
+            Records::Encoded(batch)
+        };
+        Ok(Self {
+            topic,
+            terms: Terms {
+                named,
+                hops,
+                sender,
+            },
+            cost_bytes: (bytes + (count + 1) * RECORD_COST_BYTES) as u64,
+            records: match is_simple {
+                true if scatters => filled(Batch::unaligned(count, bytes)),
+                true => filled(Batch::with_capacity(count, bytes)),
+                false => Records::Unchecked(records.iter().map(RecordRef::to_record).collect()),
+            },
+            sizes: records.iter().map(RecordRef::bytes).collect(),
+            has_extras,
+            scatters,
+            arrived,
+        })
+    }
+}

@@ -1,0 +1,137 @@
+//! Chooses a partition or the ingress WAL for each record: the shell around [`narad_core::routing`].
+
+use super::call::Admitted;
+use crate::shard::Shard;
+use crate::shard::limits::REROUTES_MAX;
+use narad_core::ids::{PartitionIndex, PartitionKey, WallMs};
+use narad_core::meta::{MetaState, Topic};
+use narad_core::routing::{Affinity, Route, RouteContext, partition_of};
+use narad_storage::RecordRef;
+
+/// Fills `routes` with one route for each record, around the partitions in `closed`. A record that is refused gets none.
+pub(super) fn route(
+    shard: &Shard,
+    state: &MetaState,
+    Admitted {
+        call,
+        batch,
+        indexes,
+    }: &Admitted,
+    closed: &[PartitionIndex],
+    routes: &mut Vec<Option<Route>>,
+) {
+    // An assignment may have changed since the call began.
+    let topic = state.topics.get(&call.topic.id).unwrap_or(&call.topic);
+    let is_usable = |index| closed.len() < REROUTES_MAX && !closed.contains(&index);
+    let route = |affinity: Affinity<'_>, bytes| {
+        shard.route_one(state, topic, affinity, bytes as u64, is_usable)
+    };
+    let unkeyed_bytes = || {
+        let unkeyed = batch.iter().filter(|record| record.key.is_none());
+        unkeyed.map(|record| record.bytes()).sum::<usize>()
+    };
+    let mut any = None;
+    let route_record = |record: RecordRef<'_>| {
+        // A sibling would know neither the id nor the key's earlier records.
+        let is_bound = topic.settings.ordered || record.extras.has_dedup_id();
+        let bound = is_bound.then(|| record.routing_key()).flatten();
+        match (
+            bound.map(|key| partition_of(key, topic.partitions.len() as u32)),
+            record.key,
+        ) {
+            (Some(home), _) => route(Affinity::Pinned(home), 0),
+            (None, Some(key)) => route(Affinity::Keyed(key), 0),
+            (None, None) => *any.get_or_insert_with(|| route(Affinity::Any, unkeyed_bytes())),
+        }
+    };
+    routes.clear();
+    match call.terms.named {
+        Some(named) => routes.resize(batch.len(), Some(route(Affinity::Pinned(named), 0))),
+        None if batch.has_keys() || batch.has_ids() => {
+            routes.extend(batch.iter().map(route_record).map(Some))
+        }
+        None => routes.resize(batch.len(), Some(route(Affinity::Any, batch.bytes()))),
+    }
+    if batch.last_due() == WallMs(0) {
+        return;
+    }
+    for (nth, (record, route)) in batch.iter().zip(routes).enumerate() {
+        if let Some(Route::Append(partition) | Route::Wal { partition, .. }) = *route
+            && let key = (PartitionKey {
+                topic: topic.id,
+                partition,
+            })
+            && let Err(fault) = shard.check_room_for_delay(key, record, call.terms.hops)
+        {
+            call.refuse(indexes.as_ref().map_or(nth, |indexes| indexes[nth]), fault);
+            *route = None;
+        }
+    }
+}
+
+impl Shard {
+    /// Has a topic's next records without a key go to its next partition. A new producer does that, since producers
+    /// that send little would fill one partition for a long time.
+    pub(crate) fn end_turn(&self, name: &str) {
+        if let Some(topic) = self.ctx.state().names.get(name)
+            && let Some(sticky) = self.produce.sticky.borrow_mut().get_mut(topic)
+        {
+            sticky.end_turn();
+        }
+    }
+
+    /// Routes one record, or a batch of `bytes` without keys. Only `usable` partitions are appended
+    /// to.
+    fn route_one(
+        &self,
+        state: &MetaState,
+        topic: &Topic,
+        affinity: Affinity<'_>,
+        bytes: u64,
+        usable: impl Fn(PartitionIndex) -> bool,
+    ) -> Route {
+        let target = |index: PartitionIndex| topic.partitions[index.0 as usize].target.as_ref();
+        let shards = u32::try_from(self.ctx.shards.len()).expect("shards fit u32");
+        let context = RouteContext {
+            state,
+            topic,
+            node: &self.ctx.id,
+            shard: self.index,
+            shards,
+            take_turn: &|open| {
+                let mut turns = self.ctx.unkeyed_turns();
+                turns
+                    .entry(topic.id)
+                    .or_default()
+                    .take(self.index, shards, open)
+            },
+            open: &|index| {
+                usable(index) && target(index).is_none_or(|target| target.handoff.is_none())
+            },
+        };
+        // The lock of the steering table is taken only for a moving partition.
+        let steered = |partition| {
+            target(partition).and_then(|_| {
+                let key = PartitionKey {
+                    topic: topic.id,
+                    partition,
+                };
+                match affinity {
+                    Affinity::Any => self.ctx.steered.for_steerable(key),
+                    Affinity::Keyed(_) | Affinity::Pinned(_) => self.ctx.steered.now(key),
+                }
+            })
+        };
+        context.route_around(
+            steered,
+            || self.wal().has_spare_room(bytes),
+            affinity,
+            bytes,
+            self.produce
+                .sticky
+                .borrow_mut()
+                .entry(topic.id)
+                .or_default(),
+        )
+    }
+}

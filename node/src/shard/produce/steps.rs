@@ -1,0 +1,93 @@
+//! Gathers a topic's calls, so that those of one turn share their frames.
+//!
+//! A call of 100 keys has one or two records for each partition, and each log would write a few KiB at a time. So such
+//! calls also wait for the frames in flight, but no longer than [`STEP_WAIT_MS`].
+//!
+//! Invariants: calls keep their order; a step has at most one call beyond [`PUT_BYTES`] or [`BATCH_MAX_RECORDS`].
+
+use super::call::Admitted;
+use crate::shard::limits::{PUT_BYTES, STEP_WAIT_MS};
+use crate::shard::pause;
+use futures::future::select;
+use narad_wire::limits::BATCH_MAX_RECORDS;
+use std::cell::{Cell, RefCell};
+use std::pin::pin;
+use std::rc::Rc;
+use tokio::sync::Notify;
+
+/// When a step begins, the soonest last.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Start {
+    AfterFramesInFlight,
+    AfterTurn,
+    Now,
+}
+
+#[derive(Default)]
+struct Step {
+    calls: Vec<Admitted>,
+    records: usize,
+    bytes: usize,
+    start: Option<Start>,
+}
+
+/// The steps of one topic on one shard.
+#[derive(Default)]
+pub(super) struct Steps {
+    next: RefCell<Step>,
+    started: Cell<u64>,
+    in_flight: Cell<usize>,
+    landed: Notify,
+}
+
+impl Steps {
+    /// Adds a call to the next step. If that brings the step forward, returns the wait for its calls, which gives none
+    /// when a later wait has taken them.
+    pub(super) fn join(
+        self: &Rc<Self>,
+        call: Admitted,
+        scatters: bool,
+    ) -> Option<impl Future<Output = Vec<Admitted>> + use<>> {
+        let mut next = self.next.borrow_mut();
+        next.records += call.batch.len();
+        next.bytes += call.batch.bytes();
+        next.calls.push(call);
+        let start = if next.bytes >= PUT_BYTES || next.records >= BATCH_MAX_RECORDS {
+            Start::Now
+        } else if scatters && self.in_flight.get() > 0 {
+            Start::AfterFramesInFlight
+        } else {
+            Start::AfterTurn
+        };
+        (next.start < Some(start)).then(|| {
+            next.start = Some(start);
+            self.clone().take(start, self.started.get())
+        })
+    }
+
+    async fn take(self: Rc<Self>, start: Start, number: u64) -> Vec<Admitted> {
+        match start {
+            Start::Now => {}
+            Start::AfterTurn => glommio::executor().yield_now().await,
+            Start::AfterFramesInFlight => {
+                select(pin!(self.landed.notified()), pin!(pause(STEP_WAIT_MS))).await;
+            }
+        }
+        if self.started.get() != number {
+            return Vec::new();
+        }
+        self.started.set(number + 1);
+        self.next.take().calls
+    }
+
+    /// Counts a frame as in flight while it is appended.
+    pub(super) async fn counting<T>(&self, append: impl Future<Output = T>) -> T {
+        self.in_flight.update(|frames| frames + 1);
+        let appended = append.await;
+        self.in_flight.update(|frames| frames - 1);
+        if self.in_flight.get() == 0 {
+            self.landed.notify_waiters();
+        }
+        appended
+    }
+}

@@ -1,0 +1,134 @@
+//! Bounds for the work of a job. They are counts, so a busy machine does not change them.
+
+use crate::client::{ask, one_node, text, topic, with_client};
+use crate::support::{Cluster, PATIENCE};
+use futures::future::join_all;
+use narad_core::ids::PartitionIndex;
+use narad_wire::client::{Client, calls};
+use narad_wire::runtime::Glommio;
+
+fn check_counts(case: &str, bounds: &[(&str, f64)]) {
+    // On one processor, node and client run in turns, so other load does not change how many calls share a step.
+    let mut one = nix::sched::CpuSet::new();
+    one.set(nix::sched::sched_getcpu().unwrap()).unwrap();
+    nix::sched::sched_setaffinity(nix::unistd::Pid::from_raw(0), &one).unwrap();
+    let mut bench = crate::bench();
+    bench.args([
+        "--json",
+        "costs",
+        "--jobs=3000",
+        "--turns=1",
+        "--only",
+        case,
+    ]);
+    let output = bench
+        .args(["--dir", env!("CARGO_TARGET_TMPDIR")])
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    for (name, most) in bounds {
+        let count = report["figures"][name][case]["median"].as_f64().unwrap();
+        assert!(
+            (1.0..=*most).contains(&count),
+            "{name}: {count}, and {most} are allowed"
+        );
+    }
+}
+
+#[test]
+fn a_job_by_rpc_keeps_its_counts() {
+    let node = [
+        ("node_allocations", 76.0),
+        ("node_system_calls", 6.0),
+        ("node_clock_reads", 60.0),
+    ];
+    let client = [
+        ("client_allocations", 54.0),
+        ("client_system_calls", 6.0),
+        ("client_clock_reads", 60.0),
+    ];
+    check_counts("RPC, 1 shard", &[node, client].concat());
+}
+
+#[test]
+fn a_job_by_http_keeps_its_counts() {
+    let node = [
+        ("node_allocations", 70.0),
+        ("node_system_calls", 6.0),
+        ("node_clock_reads", 65.0),
+    ];
+    check_counts("HTTP, 1 shard", &node);
+}
+
+fn counter(cluster: &Cluster, name: &str) -> u64 {
+    cluster.nodes[0]
+        .metric(&format!("narad_shard_{name}_total"))
+        .unwrap()
+}
+
+async fn produce(client: &Client, partition: u32) {
+    let (records, named) = ([text("a job")], Some(PartitionIndex(partition)));
+    client
+        .produce_once("t", &records, named)
+        .await
+        .unwrap()
+        .remove(0)
+        .unwrap();
+}
+
+#[test]
+fn the_calls_of_a_turn_share_a_frame_for_each_partition_and_a_message_for_each_shard() {
+    const PARTITIONS: u32 = 16;
+    let (cluster, addrs) = one_node("costs-steps", &["--shards=2"]);
+    with_client(addrs, async move |client| {
+        topic(&client, "t", PARTITIONS, Default::default()).await;
+        // The client sends them in one write.
+        let together = || join_all((0..3 * PARTITIONS).map(|n| produce(&client, n % PARTITIONS)));
+        together().await;
+        let counts = || ["frames", "messages"].map(|name| counter(&cluster, name));
+        let [frames, messages] = counts();
+        together().await;
+        assert_eq!(counts(), [frames + u64::from(PARTITIONS), messages + 1]);
+    });
+}
+
+#[test]
+fn a_record_costs_the_same_however_many_consumers_wait() {
+    const RECORDS: usize = 100;
+    let (cluster, addrs) = one_node("costs-parked", &[]);
+    with_client(addrs.clone(), async move |client| {
+        topic(&client, "t", 1, Default::default()).await;
+        let (node, addr) = (
+            client.connect(&addrs[0], PATIENCE).await.unwrap(),
+            addrs[0].as_str().into(),
+        );
+        // Other polls also wake by time, to look for new owners.
+        let wanted = calls::ConsumeRequest {
+            local_only: true,
+            ..ask(1, 60_000)
+        };
+        let mut allocations = Vec::new();
+        for waiting in [RECORDS, 9 * RECORDS] {
+            let poll = |_| {
+                Box::pin(calls::consume(
+                    &Glommio, &node, &addr, PATIENCE, "t", wanted,
+                ))
+            };
+            let mut polls: Vec<_> = (0..waiting).map(poll).collect();
+            for poll in &mut polls {
+                assert!(futures::poll!(poll).is_pending());
+            }
+            client.info().await.unwrap();
+            let before = counter(&cluster, "allocations");
+            for _ in 0..RECORDS {
+                produce(&client, 0).await;
+                let (got, _, rest) = futures::future::select_all(polls).await;
+                assert_eq!(got.unwrap().len(), 1);
+                polls = rest;
+            }
+            allocations.push(counter(&cluster, "allocations") - before);
+        }
+        assert!(allocations[1] < 2 * allocations[0], "{allocations:?}");
+    });
+}

@@ -1,0 +1,81 @@
+//! The message loop of an application's connection. It only asks, so it needs no answer table.
+//!
+//! Invariants: the messages of one turn leave in one write, and none waits for a later call: the end of the connection
+//! would give back jobs whose receipt was held. When the loop ends or is dropped, every waiting call fails.
+
+mod capability;
+mod questions;
+
+use super::incoming::{Incoming, reader_options};
+use super::line::Line;
+use super::outgoing::Outgoing;
+use capnp::Error;
+use capnp::capability::FromClientHook;
+use capnp_rpc::rpc_twoparty_capnp::Side;
+use futures::{AsyncRead, AsyncWrite};
+use narad_schema::client_capnp::node;
+use questions::Questions;
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+
+/// Runs a connection. As a future, it gives the reason for the connection's end.
+pub(super) struct Caller<S> {
+    incoming: Incoming<Outgoing<S>>,
+    questions: Rc<RefCell<Questions>>,
+}
+
+fn closed_here() -> Error {
+    Error::disconnected("the client has closed the connection".into())
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Caller<S> {
+    /// Also returns the bootstrap capability, which can be called at once.
+    pub(super) fn new(stream: S, line: Line) -> (Self, node::Client) {
+        let caller = Self {
+            incoming: Incoming::new(Outgoing::new(stream), reader_options(Side::Client)),
+            questions: Rc::new(RefCell::new(Questions::new(line))),
+        };
+        let node = node::Client::new(capability::bootstrap(&caller.questions));
+        (caller, node)
+    }
+
+    /// Fails the calls in flight, and writes what is queued.
+    pub(super) async fn close(mut self) {
+        self.questions.borrow_mut().abort(closed_here());
+        let _ = poll_fn(|cx| self.poll_flush(cx)).await;
+    }
+
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        (self.questions.borrow_mut()).poll_flush(cx, self.incoming.stream())
+    }
+
+    fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<capnp::Result<()>> {
+        let _ = self.poll_flush(cx)?;
+        while let Some(message) = ready!(self.incoming.poll_next(cx))? {
+            self.questions.borrow_mut().receive(message)?;
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Future for Caller<S> {
+    type Output = Error;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Error> {
+        let failure = ready!(self.poll_turn(cx)).err();
+        let reason = failure.unwrap_or_else(|| Error::disconnected("Peer disconnected.".into()));
+        self.questions.borrow_mut().end(reason.clone());
+        Poll::Ready(reason)
+    }
+}
+
+impl<S> Drop for Caller<S> {
+    fn drop(&mut self) {
+        let mut questions = self.questions.borrow_mut();
+        questions.end(closed_here());
+        questions.discard_unsent();
+    }
+}

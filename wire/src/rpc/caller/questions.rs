@@ -1,0 +1,171 @@
+//! The question table of one connection.
+//!
+//! Invariants: an id is used again only after its Return has come and its [`Question`] is dropped. The capabilities of an
+//! answer hold its question, so one Finish releases them all and no import table is needed.
+
+use crate::rpc::line::Line;
+use crate::rpc::messages::{self, Built, Received, violation};
+use crate::rpc::outbox::Outbox;
+use capnp::{Error, Result};
+use capnp_rpc::rpc_capnp::message;
+use futures::AsyncWrite;
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+/// The root pointer, the message and the Finish.
+const FINISH_WORDS: u32 = 4;
+
+enum Slot {
+    Free,
+    Asked(Option<Waker>),
+    /// The Finish is sent, and the Return has not come.
+    Cancelled,
+    Returned {
+        /// `None` once the caller has taken it.
+        message: Option<Received>,
+        needs_finish: bool,
+    },
+}
+
+pub(super) struct Questions {
+    slots: Vec<Slot>,
+    free: Vec<u32>,
+    outbox: Outbox<Built>,
+    writer: Option<Waker>,
+    ended: Option<Error>,
+    line: Line,
+}
+
+impl Questions {
+    pub(super) fn new(line: Line) -> Self {
+        Self {
+            slots: Vec::new(),
+            free: Vec::new(),
+            outbox: Outbox::default(),
+            writer: None,
+            ended: None,
+            line,
+        }
+    }
+
+    fn send(&mut self, message: Built) {
+        if self.ended.is_none() && !self.line.is_muted() {
+            self.outbox.push(message);
+            self.writer.take().into_iter().for_each(Waker::wake);
+        }
+    }
+
+    pub(super) fn poll_flush(
+        &mut self,
+        cx: &mut Context<'_>,
+        stream: &mut (impl AsyncWrite + Unpin),
+    ) -> Poll<std::io::Result<()>> {
+        self.writer = Some(cx.waker().clone());
+        self.outbox.poll_flush(cx, stream, |built| built)
+    }
+
+    /// Acts on one message. An error ends the connection.
+    pub(super) fn receive(&mut self, message: Received) -> Result<()> {
+        let root = message.get_root::<message::Reader<'_>>()?;
+        let answer = match root.which() {
+            Ok(message::Return(answer)) => answer?,
+            Ok(message::Abort(reason)) => return Err(messages::read_exception(reason?)),
+            Ok(message::Unimplemented(_)) => return Err(violation("a refusal of a Call")),
+            _ => return messages::unimplemented(root).map(|echo| self.send(echo)),
+        };
+        let (id, needs_finish) = (answer.get_answer_id(), !answer.get_no_finish_needed());
+        match self.slots.get_mut(id as usize) {
+            Some(Slot::Asked(caller)) => {
+                caller.take().into_iter().for_each(Waker::wake);
+                self.slots[id as usize] = Slot::Returned {
+                    message: Some(message),
+                    needs_finish,
+                };
+            }
+            Some(Slot::Cancelled) => self.free(id),
+            _ => return Err(violation("a Return without a question")),
+        }
+        Ok(())
+    }
+
+    fn free(&mut self, id: u32) {
+        self.slots[id as usize] = Slot::Free;
+        self.free.push(id);
+    }
+
+    /// Tells the node that the connection ends in order.
+    pub(super) fn abort(&mut self, reason: Error) {
+        self.send(messages::abort(&reason));
+        self.end(reason);
+    }
+
+    /// Fails the waiting calls and all later ones. Answers that have come can still be read.
+    pub(super) fn end(&mut self, reason: Error) {
+        self.ended.get_or_insert(reason);
+        for slot in &mut self.slots {
+            if let Slot::Asked(caller) = slot {
+                caller.take().into_iter().for_each(Waker::wake);
+            }
+        }
+    }
+
+    pub(super) fn discard_unsent(&mut self) {
+        (self.outbox, self.writer) = (Outbox::default(), None);
+    }
+}
+
+/// A question's id. Dropping it cancels the call, or releases its answer.
+pub(super) struct Question {
+    pub(super) table: Rc<RefCell<Questions>>,
+    pub(super) id: u32,
+}
+
+impl Question {
+    /// Sends the message that `with_id` makes.
+    pub(super) fn ask(
+        table: &Rc<RefCell<Questions>>,
+        with_id: impl FnOnce(u32) -> Built,
+    ) -> Rc<Self> {
+        let mut questions = table.borrow_mut();
+        let id = questions.free.pop().unwrap_or_else(|| {
+            questions.slots.push(Slot::Free);
+            u32::try_from(questions.slots.len() - 1).expect("memory ends before the ids do")
+        });
+        questions.slots[id as usize] = Slot::Asked(None);
+        questions.send(with_id(id));
+        let table = table.clone();
+        Rc::new(Self { table, id })
+    }
+
+    pub(super) fn poll_return(&self, cx: &Context<'_>) -> Poll<Result<Received>> {
+        let questions = &mut *self.table.borrow_mut();
+        match (&mut questions.slots[self.id as usize], &questions.ended) {
+            (Slot::Returned { message, .. }, _) => {
+                Poll::Ready(Ok(message.take().expect("an answer is taken once")))
+            }
+            (_, Some(reason)) => Poll::Ready(Err(reason.clone())),
+            (slot, None) => {
+                *slot = Slot::Asked(Some(cx.waker().clone()));
+                Poll::Pending
+            }
+        }
+    }
+}
+
+impl Drop for Question {
+    fn drop(&mut self) {
+        let mut questions = self.table.borrow_mut();
+        let slot = std::mem::replace(&mut questions.slots[self.id as usize], Slot::Cancelled);
+        if matches!(slot, Slot::Returned { .. }) || questions.ended.is_some() {
+            questions.free(self.id);
+        }
+        if !matches!(slot, Slot::Returned { needs_finish, .. } if !needs_finish) {
+            questions.send(messages::build(FINISH_WORDS, |root| {
+                let mut finish = root.init_finish();
+                finish.set_question_id(self.id);
+                finish.set_release_result_caps(true);
+            }));
+        }
+    }
+}

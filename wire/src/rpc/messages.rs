@@ -1,0 +1,75 @@
+//! The parts of the RPC protocol (`rpc.capnp`) that the server's loop and the client's share.
+
+use super::incoming::MessageBuffer;
+use crate::limits::{MESSAGE_FIRST_WORDS, UNKNOWN_MESSAGE_MAX_WORDS};
+use capnp::message::{Builder, HeapAllocator, Reader};
+use capnp::private::capability::ClientHook;
+use capnp::{Error, ErrorKind, Result};
+use capnp_rpc::rpc_capnp::{exception, message};
+
+/// A message that was read.
+pub(super) type Received = Reader<MessageBuffer>;
+/// A message that is being built, or waits to be written.
+pub(super) type Built = Builder<HeapAllocator>;
+/// The capabilities of a message, by the index that its pointers hold.
+pub(super) type CapTable = Vec<Option<Box<dyn ClientHook>>>;
+
+/// The size of the first segment of a call or an answer: what [`with_room`](super::with_room) has asked for.
+pub(super) fn first_words() -> u32 {
+    super::room::take_words().max(MESSAGE_FIRST_WORDS)
+}
+
+pub(super) fn build(first_words: u32, fill: impl FnOnce(message::Builder<'_>)) -> Built {
+    let mut built = Builder::new(HeapAllocator::new().first_segment_words(first_words));
+    fill(built.init_root());
+    built
+}
+
+pub(super) fn abort(error: &Error) -> Built {
+    build(MESSAGE_FIRST_WORDS, |root| {
+        write_exception(root.init_abort(), error);
+    })
+}
+
+/// The echo that the protocol prescribes for a kind of message that is not served.
+pub(super) fn unimplemented(unknown: message::Reader<'_>) -> Result<Built> {
+    if unknown.total_size()?.word_count > UNKNOWN_MESSAGE_MAX_WORDS {
+        return Err(violation("a large message of a kind that is not served"));
+    }
+    let mut copied = Ok(());
+    let echo = build(MESSAGE_FIRST_WORDS, |mut root| {
+        copied = root.set_unimplemented(unknown);
+    });
+    copied.map(|()| echo)
+}
+
+/// The error for a message that the protocol forbids.
+pub(super) fn violation(what: &str) -> Error {
+    Error::failed(format!("the RPC protocol is broken by {what}"))
+}
+
+pub(super) fn write_exception(mut exception: exception::Builder<'_>, error: &Error) {
+    exception.set_type(match error.kind {
+        ErrorKind::Failed => exception::Type::Failed,
+        ErrorKind::Overloaded => exception::Type::Overloaded,
+        ErrorKind::Disconnected => exception::Type::Disconnected,
+        ErrorKind::Unimplemented => exception::Type::Unimplemented,
+        // The other kinds are errors of decoding, which only their text describes.
+        _ => return exception.set_reason(error.to_string()),
+    });
+    exception.set_reason(&error.extra);
+}
+
+/// The text begins as capnp-rpc's does, because `WireError` tells the peer's errors from local ones by that.
+pub(super) fn read_exception(exception: exception::Reader<'_>) -> Error {
+    let reason = exception.get_reason().map_or(&[][..], |text| text.0);
+    Error {
+        extra: format!("remote exception: {}", String::from_utf8_lossy(reason)),
+        kind: match exception.get_type() {
+            Ok(exception::Type::Overloaded) => ErrorKind::Overloaded,
+            Ok(exception::Type::Disconnected) => ErrorKind::Disconnected,
+            Ok(exception::Type::Unimplemented) => ErrorKind::Unimplemented,
+            Ok(exception::Type::Failed) | Err(_) => ErrorKind::Failed,
+        },
+    }
+}

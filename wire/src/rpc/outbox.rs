@@ -1,0 +1,81 @@
+//! The messages that wait to be written. All of one turn share a flush, and so a system call.
+
+use super::messages::Built;
+use futures::io::AsyncWrite;
+use std::collections::VecDeque;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+/// An idle connection keeps room for so many messages.
+const KEPT_MESSAGES: usize = 64;
+
+pub(super) struct Outbox<M> {
+    queue: VecDeque<M>,
+    /// The segment table of the first message, and how much of that message the stream has taken.
+    table: Vec<u8>,
+    written_bytes: usize,
+    needs_flush: bool,
+}
+
+impl<M> Default for Outbox<M> {
+    fn default() -> Self {
+        Self {
+            queue: VecDeque::new(),
+            table: Vec::new(),
+            written_bytes: 0,
+            needs_flush: false,
+        }
+    }
+}
+
+impl<M> Outbox<M> {
+    pub(super) fn push(&mut self, message: M) {
+        self.queue.push_back(message);
+        self.needs_flush = true;
+    }
+
+    /// Writes every message, in order. `built` finds the bytes in an entry.
+    pub(super) fn poll_flush(
+        &mut self,
+        cx: &mut Context<'_>,
+        stream: &mut (impl AsyncWrite + Unpin),
+        built: impl Fn(&M) -> &Built,
+    ) -> Poll<io::Result<()>> {
+        while let Some(first) = self.queue.front() {
+            let segments = built(first).get_segments_for_output();
+            write_table(&mut self.table, &segments);
+            let mut skip = self.written_bytes;
+            for piece in std::iter::once(&self.table[..]).chain(segments.iter().copied()) {
+                let mut rest = piece.get(skip..).unwrap_or_default();
+                skip = skip.saturating_sub(piece.len());
+                while !rest.is_empty() {
+                    let taken = ready!(Pin::new(&mut *stream).poll_write(cx, rest))?;
+                    if taken == 0 {
+                        return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+                    }
+                    self.written_bytes += taken;
+                    rest = &rest[taken..];
+                }
+            }
+            self.written_bytes = 0;
+            self.queue.pop_front();
+        }
+        if self.needs_flush {
+            ready!(Pin::new(stream).poll_flush(cx))?;
+            self.needs_flush = false;
+            self.queue.shrink_to(KEPT_MESSAGES);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// `incoming` describes the format.
+fn write_table(table: &mut Vec<u8>, segments: &[&[u8]]) {
+    table.clear();
+    table.extend((segments.len() as u32 - 1).to_le_bytes());
+    for segment in segments {
+        table.extend(((segment.len() / 8) as u32).to_le_bytes());
+    }
+    table.resize(table.len().next_multiple_of(8), 0);
+}

@@ -1,0 +1,97 @@
+//! The message loop that serves clients. No method takes a capability and a node never calls its client, so the loop
+//! needs only the answering half of the protocol.
+//!
+//! Invariants: a turn writes once; the goodbye follows the last Return; unless the peer has aborted in order, the line
+//! ends before the peer's capabilities are dropped, so a receipt tells a lost answer from a received one.
+
+mod answers;
+mod handler;
+
+use super::incoming::Incoming;
+use super::line::{Line, Watched};
+use super::outgoing::Outgoing;
+use crate::error::{GOODBYE, WireError};
+use answers::Answers;
+use capnp::{Error, ErrorKind};
+use capnp_rpc::rpc_twoparty_capnp::Side;
+use futures::future::LocalBoxFuture;
+use futures::{AsyncRead, AsyncWrite, FutureExt};
+use narad_schema::client_capnp::node;
+use std::future::poll_fn;
+use std::task::{Context, Poll, ready};
+
+struct Server<S> {
+    incoming: Incoming<Outgoing<Watched<S>>>,
+    answers: Answers,
+    line: Line,
+    /// The wait for a peer that has left too many answers unread.
+    pause: Option<LocalBoxFuture<'static, ()>>,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
+    /// One turn. Ready with the reason for the connection's end.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Error> {
+        self.line.wake_for_goodbye(cx.waker());
+        // Calls that have waited go on before new ones can overtake them.
+        self.answers.poll_woken(cx);
+        while let Poll::Ready(received) = self.poll_receive(cx) {
+            if let Err(error) = received {
+                return Poll::Ready(error);
+            }
+        }
+        match self.answers.poll_flush(cx, self.incoming.stream()) {
+            Poll::Ready(Err(error)) => Poll::Ready(error.into()),
+            _ => Poll::Pending,
+        }
+    }
+
+    fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<capnp::Result<()>> {
+        if self.line.is_goodbye_due() {
+            return Poll::Ready(Err(Error::disconnected(GOODBYE.into())));
+        }
+        if self.pause.is_none() && self.line.is_overdrawn() {
+            let line = self.line.clone();
+            self.pause = Some(async move { line.until_readable().await }.boxed_local());
+        }
+        if let Some(pause) = &mut self.pause {
+            ready!(pause.poll_unpin(cx));
+            self.pause = None;
+        }
+        Poll::Ready(match ready!(self.incoming.poll_next(cx))? {
+            Some(message) => self.answers.receive(message),
+            None => Err(Error::disconnected("the peer has closed".into())),
+        })
+    }
+}
+
+/// Serves one connection over any stream until the peer goes away or the future is dropped. `line`
+/// is marked as ended before the peer's remaining capabilities are dropped.
+///
+/// # Errors
+/// [`WireError`] when the connection broke or the peer broke the protocol.
+pub async fn serve_over<S>(stream: S, bootstrap: node::Client, line: Line) -> Result<(), WireError>
+where
+    S: AsyncRead + AsyncWrite + Unpin + 'static,
+{
+    let stream = Outgoing::new(Watched::new(stream, line.clone()));
+    let mut server = Server {
+        incoming: Incoming::new(stream, super::incoming::reader_options(Side::Server)),
+        answers: Answers::new(bootstrap.client.hook, line.clone()),
+        line: line.clone(),
+        pause: None,
+    };
+    server.incoming.line = line;
+    let reason = poll_fn(|cx| server.poll(cx)).await;
+    server.answers.abort(&reason);
+    let stream = server.incoming.stream();
+    // The peer may be gone already.
+    let _ = poll_fn(|cx| server.answers.poll_flush(cx, stream)).await;
+    if server.line.is_closing() {
+        // Closing a socket with unread input resets it, which could destroy the goodbye.
+        let _ = futures::io::copy(stream, &mut futures::io::sink()).await;
+    }
+    match reason.kind {
+        ErrorKind::Disconnected => Ok(()),
+        _ => Err(reason.into()),
+    }
+}

@@ -1,0 +1,365 @@
+//! The answer table and the export table of one connection.
+//!
+//! Invariants: calls start in the order of their arrival, and those pipelined on an answer start before the next message
+//! is read. Every question gets one Return, and `canceled` only after its Finish. A capability lives until both its
+//! answer's Finish and its release. Whatever the peer can make a table hold is charged to its line.
+
+use super::handler::{Handler, Reply, Request, Woken, payload_of, return_of};
+use crate::limits::{ANSWER_COST_BYTES, EXPORT_COST_BYTES, MESSAGE_FIRST_WORDS, NESTING_LIMIT};
+use crate::rpc::line::{Kept, Line};
+use crate::rpc::messages::{self, Built, CapTable, Received, violation};
+use crate::rpc::outbox::Outbox;
+use capnp::private::capability::{ClientHook, PipelineOp};
+use capnp::serialize::compute_serialized_size_in_words;
+use capnp::traits::Imbue;
+use capnp::{Error, Result};
+use capnp_rpc::rpc_capnp::{call, message, message_target, promised_answer, return_};
+use futures::AsyncWrite;
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+type Target = Result<Box<dyn ClientHook>>;
+
+/// A message that counts until it is written and no pipelined call can refer to it.
+struct Sent {
+    built: Built,
+    _kept: Kept,
+}
+
+/// What a Call is addressed to.
+enum Address {
+    Export(u32),
+    /// A path in the answer to a question.
+    Answer(u32, Vec<PipelineOp>),
+}
+
+/// A question without a Return.
+#[derive(Default)]
+struct Pending {
+    /// `None` while the call waits for its target.
+    handler: Option<Handler>,
+    /// The calls on capabilities in its answer, with their paths.
+    pipelined: Vec<(Vec<PipelineOp>, Request)>,
+    is_finished: bool,
+}
+
+impl Pending {
+    fn is_cancelled(&self) -> bool {
+        self.is_finished && self.pipelined.is_empty()
+    }
+}
+
+/// A Return with capabilities, until its Finish.
+struct Returned {
+    sent: Rc<Sent>,
+    caps: CapTable,
+    exports: Vec<u32>,
+}
+
+pub(super) struct Answers {
+    line: Line,
+    bootstrap: Box<dyn ClientHook>,
+    pending: BTreeMap<u32, Pending>,
+    returned: BTreeMap<u32, Returned>,
+    /// A capability gets a new id each time it is sent, so an export has one reference.
+    exports: BTreeMap<u32, (Box<dyn ClientHook>, Kept)>,
+    next_export: u32,
+    /// Pipelined calls whose target is known. A queue, because a peer chooses the length of a chain.
+    resolved: VecDeque<(Target, Request)>,
+    woken: Arc<Woken>,
+    /// The emptied list of woken questions, which saves an allocation a turn.
+    spare: Vec<u32>,
+    outbox: Outbox<Rc<Sent>>,
+}
+
+impl Drop for Answers {
+    fn drop(&mut self) {
+        self.line.end();
+    }
+}
+
+impl Answers {
+    pub(super) fn new(bootstrap: Box<dyn ClientHook>, line: Line) -> Self {
+        Self {
+            line,
+            bootstrap,
+            pending: BTreeMap::new(),
+            returned: BTreeMap::new(),
+            exports: BTreeMap::new(),
+            next_export: 0,
+            resolved: VecDeque::new(),
+            woken: Arc::default(),
+            spare: Vec::new(),
+            outbox: Outbox::default(),
+        }
+    }
+
+    /// Polls the handlers that were woken.
+    pub(super) fn poll_woken(&mut self, cx: &Context<'_>) {
+        self.woken.task.register(cx.waker());
+        let mut questions = std::mem::take(&mut self.spare);
+        std::mem::swap(&mut questions, &mut self.woken.questions());
+        for question in questions.drain(..) {
+            let pending = self.pending.get_mut(&question);
+            let handler = pending.and_then(|one| one.handler.as_mut());
+            if let Some(Poll::Ready(outcome)) = handler.map(Handler::poll) {
+                let pending = self.pending.remove(&question).unwrap_or_default();
+                self.complete(question, pending, outcome);
+            }
+            while let Some((target, request)) = self.resolved.pop_front() {
+                let pending = self.pending.remove(&request.question).unwrap_or_default();
+                self.start(pending, target, request);
+            }
+        }
+        self.spare = questions;
+    }
+
+    pub(super) fn poll_flush(
+        &mut self,
+        cx: &mut Context<'_>,
+        stream: &mut (impl AsyncWrite + Unpin),
+    ) -> Poll<std::io::Result<()>> {
+        self.outbox.poll_flush(cx, stream, |sent| &sent.built)
+    }
+
+    /// Acts on one message. An error ends the connection.
+    pub(super) fn receive(&mut self, message: Received) -> Result<()> {
+        let root = message.get_root::<message::Reader<'_>>()?;
+        match root.which() {
+            Ok(message::Call(call)) => {
+                let call = call?;
+                let (address, question) = (read_address(call)?, self.open(call.get_question_id())?);
+                let method = (call.get_interface_id(), call.get_method_id());
+                self.call(
+                    address,
+                    Request {
+                        question,
+                        method,
+                        message,
+                    },
+                )?;
+            }
+            Ok(message::Bootstrap(bootstrap)) => {
+                let question = self.open(bootstrap?.get_question_id())?;
+                let mut reply = Reply::default();
+                reply.content().set_as_capability(self.bootstrap.add_ref());
+                self.complete(question, Pending::default(), Ok(reply));
+            }
+            Ok(message::Finish(finish)) => {
+                let finish = finish?;
+                self.finish(finish.get_question_id(), finish.get_release_result_caps())?;
+            }
+            Ok(message::Release(release)) => {
+                let release = release?;
+                (0..release.get_reference_count())
+                    .try_for_each(|_| self.release(release.get_id()))?;
+            }
+            Ok(message::Abort(reason)) => {
+                // A client that ends in order releases its receipts this way.
+                self.clear();
+                let kind = messages::read_exception(reason?).kind;
+                let extra = "the peer has aborted".into();
+                return Err(Error { kind, extra });
+            }
+            Ok(message::Unimplemented(_)) => return Err(violation("a refusal of a Return")),
+            _ => drop(self.send(messages::unimplemented(root)?, 0)),
+        }
+        Ok(())
+    }
+
+    /// Ends all calls and capabilities, and tells the peer why.
+    pub(super) fn abort(&mut self, reason: &Error) {
+        self.line.end();
+        self.clear();
+        self.send(messages::abort(reason), 0);
+    }
+
+    fn clear(&mut self) {
+        self.pending.clear();
+        self.returned.clear();
+        self.exports.clear();
+    }
+
+    fn open(&self, question: u32) -> Result<u32> {
+        if self.pending.contains_key(&question) || self.returned.contains_key(&question) {
+            return Err(violation("a question id that is in use"));
+        }
+        self.line.call_read();
+        Ok(question)
+    }
+
+    fn call(&mut self, address: Address, request: Request) -> Result<()> {
+        let target = match address {
+            Address::Export(id) => match self.exports.get(&id) {
+                Some((cap, _)) => Ok(cap.add_ref()),
+                None => return Err(violation("a call on an unknown export")),
+            },
+            Address::Answer(base, path) => {
+                match (self.returned.get(&base), self.pending.get_mut(&base)) {
+                    (Some(base), _) => capability(&base.sent.built, &base.caps, &path),
+                    (None, Some(base)) if !base.is_finished => {
+                        let question = request.question;
+                        base.pipelined.push((path, request));
+                        self.pending.insert(question, Pending::default());
+                        return Ok(());
+                    }
+                    (None, _) => Err(no_capability()),
+                }
+            }
+        };
+        self.start(Pending::default(), target, request);
+        Ok(())
+    }
+
+    /// The first poll is here, which keeps the order of calls.
+    fn start(&mut self, mut pending: Pending, target: Target, request: Request) {
+        let question = request.question;
+        if pending.is_cancelled() {
+            return self.send_failure(question, None);
+        }
+        let polled = match target.map(|cap| Handler::new(&*cap, request, &self.woken)) {
+            Ok(handler) => pending.handler.insert(handler).poll(),
+            Err(error) => Poll::Ready(Err(error)),
+        };
+        match polled {
+            Poll::Ready(outcome) => self.complete(question, pending, outcome),
+            Poll::Pending => drop(self.pending.insert(question, pending)),
+        }
+    }
+
+    fn complete(&mut self, question: u32, pending: Pending, outcome: Result<Reply>) {
+        for (path, request) in pending.pipelined {
+            let reply = outcome.as_ref().map_err(Error::clone);
+            let target = reply.and_then(|reply| capability(&reply.built, &reply.caps, &path));
+            self.resolved.push_back((target, request));
+        }
+        match outcome {
+            _ if pending.is_finished => self.send_failure(question, None),
+            Ok(reply) => self.send_results(question, reply),
+            Err(error) => self.send_failure(question, Some(&error)),
+        }
+    }
+
+    /// An unknown id is no error: some libraries finish a question despite `noFinishNeeded`.
+    fn finish(&mut self, question: u32, releases: bool) -> Result<()> {
+        if let Some(pending) = self.pending.get_mut(&question) {
+            pending.is_finished = true;
+            if pending.is_cancelled() && pending.handler.is_some() {
+                self.pending.remove(&question);
+                self.send_failure(question, None);
+            }
+        } else if let Some(returned) = self.returned.remove(&question).filter(|_| releases) {
+            returned
+                .exports
+                .iter()
+                .try_for_each(|id| self.release(*id))?;
+        }
+        Ok(())
+    }
+
+    fn release(&mut self, id: u32) -> Result<()> {
+        let released = self.exports.remove(&id).map(drop);
+        released.ok_or_else(|| violation("a release of an unknown export"))
+    }
+
+    fn export(&mut self, cap: Box<dyn ClientHook>) -> u32 {
+        loop {
+            let id = self.next_export;
+            self.next_export = id.wrapping_add(1);
+            if let std::collections::btree_map::Entry::Vacant(free) = self.exports.entry(id) {
+                free.insert((cap, self.line.keep(EXPORT_COST_BYTES)));
+                return id;
+            }
+        }
+    }
+
+    fn send_results(&mut self, question: u32, mut reply: Reply) {
+        let (mut answer, caps) = (return_of(&mut reply.built), reply.caps);
+        answer.set_answer_id(question);
+        answer.set_no_finish_needed(caps.is_empty());
+        let mut exports = Vec::new();
+        if !caps.is_empty() {
+            let mut table = payload_of(answer).init_cap_table(caps.len() as u32);
+            for (index, cap) in (0..).zip(&caps) {
+                if let Some(id) = cap.clone().map(|cap| self.export(cap)) {
+                    table.reborrow().get(index).set_sender_hosted(id);
+                    exports.push(id);
+                }
+            }
+        }
+        let sent = self.send(reply.built, reply.first_words);
+        if !caps.is_empty() {
+            self.returned.insert(
+                question,
+                Returned {
+                    sent,
+                    caps,
+                    exports,
+                },
+            );
+        }
+        self.line.call_answered();
+    }
+
+    /// Returns an exception, or `canceled` without one.
+    fn send_failure(&mut self, question: u32, error: Option<&Error>) {
+        let built = messages::build(MESSAGE_FIRST_WORDS, |root| {
+            let mut answer = root.init_return();
+            answer.set_answer_id(question);
+            match error {
+                Some(error) => messages::write_exception(answer.init_exception(), error),
+                None => answer.set_canceled(()),
+            }
+        });
+        self.send(built, 0);
+        self.line.call_answered();
+    }
+
+    fn send(&mut self, built: Built, first_words: u32) -> Rc<Sent> {
+        let bytes = compute_serialized_size_in_words(&built) as u64 * 8;
+        self.line.owe(bytes);
+        let memory_bytes = bytes.max(u64::from(first_words) * 8) + ANSWER_COST_BYTES;
+        let _kept = self.line.keep(memory_bytes);
+        let sent = Rc::new(Sent { built, _kept });
+        self.outbox.push(sent.clone());
+        sent
+    }
+}
+
+fn no_capability() -> Error {
+    Error::failed("the answer that this call is pipelined on has no such capability".into())
+}
+
+fn read_address(call: call::Reader<'_>) -> Result<Address> {
+    let call::send_results_to::Caller(()) = call.get_send_results_to().which()? else {
+        return Err(violation("results that are not for the caller"));
+    };
+    let promised = match call.get_target()?.which()? {
+        message_target::ImportedCap(id) => return Ok(Address::Export(id)),
+        message_target::PromisedAnswer(promised) => promised?,
+    };
+    let (steps, mut path) = (promised.get_transform()?, Vec::new());
+    if steps.len() > NESTING_LIMIT.unsigned_abs() {
+        return Err(violation("a path that is deeper than any answer"));
+    }
+    for step in steps {
+        if let promised_answer::op::GetPointerField(index) = step.which()? {
+            path.push(PipelineOp::GetPointerField(index));
+        }
+    }
+    Ok(Address::Answer(promised.get_question_id(), path))
+}
+
+/// The capability at a path in the results of a Return.
+fn capability(reply: &Built, caps: &CapTable, path: &[PipelineOp]) -> Target {
+    if let message::Return(answer) = reply.get_root_as_reader::<message::Reader<'_>>()?.which()?
+        && let return_::Results(payload) = answer?.which()?
+    {
+        let mut content = payload?.get_content();
+        content.imbue(caps);
+        return content.get_pipelined_cap(path).map_err(|_| no_capability());
+    }
+    Err(no_capability())
+}

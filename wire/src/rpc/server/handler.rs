@@ -1,0 +1,184 @@
+//! One running call: its parameters and results as the generated code takes them, and its waker.
+
+use crate::rpc::messages::{self, Built, CapTable, Received};
+use capnp::capability::Promise;
+use capnp::private::capability::{ClientHook, ParamsHook, PipelineHook, RequestHook, ResultsHook};
+use capnp::traits::ImbueMut;
+use capnp::{Error, Result, any_pointer};
+use capnp_rpc::rpc_capnp::{call, message, payload, return_};
+use futures::FutureExt;
+use futures::task::AtomicWaker;
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Wake, Waker, ready};
+
+/// The questions of a connection whose handlers can go on. Other shards wake them too.
+#[derive(Default)]
+pub(super) struct Woken {
+    questions: Mutex<Vec<u32>>,
+    pub(super) task: AtomicWaker,
+}
+
+impl Woken {
+    pub(super) fn questions(&self) -> MutexGuard<'_, Vec<u32>> {
+        (self.questions.lock()).unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+struct CallWaker {
+    question: u32,
+    is_listed: AtomicBool,
+    woken: Arc<Woken>,
+}
+
+impl Wake for CallWaker {
+    fn wake(self: Arc<Self>) {
+        if !self.is_listed.swap(true, Ordering::AcqRel) {
+            self.woken.questions().push(self.question);
+            self.woken.task.wake();
+        }
+    }
+}
+
+/// A Return with results, before its capabilities are exported.
+pub(super) struct Reply {
+    pub(super) built: Built,
+    pub(super) caps: CapTable,
+    pub(super) first_words: u32,
+}
+
+impl Default for Reply {
+    fn default() -> Self {
+        let first_words = messages::first_words();
+        Self {
+            built: messages::build(first_words, |root| {
+                root.init_return().init_results();
+            }),
+            caps: Vec::new(),
+            first_words,
+        }
+    }
+}
+
+impl Reply {
+    pub(super) fn content(&mut self) -> any_pointer::Builder<'_> {
+        let mut content = payload_of(return_of(&mut self.built)).get_content();
+        content.imbue_mut(&mut self.caps);
+        content
+    }
+}
+
+pub(super) fn return_of(reply: &mut Built) -> return_::Builder<'_> {
+    match reply.get_root().map(message::Builder::which) {
+        Ok(Ok(message::Return(Ok(answer)))) => answer,
+        _ => unreachable!("a reply is built as a Return"),
+    }
+}
+
+pub(super) fn payload_of(reply: return_::Builder<'_>) -> payload::Builder<'_> {
+    match reply.which() {
+        Ok(return_::Results(Ok(payload))) => payload,
+        _ => unreachable!("a reply is built with results"),
+    }
+}
+
+/// Each reading counts towards the message's traversal limit, so a later one may fail.
+fn call_of(message: &Received) -> Result<call::Reader<'_>> {
+    match message.get_root::<message::Reader<'_>>()?.which()? {
+        message::Call(call) => call,
+        _ => unreachable!("only a Call is started"),
+    }
+}
+
+/// A Call that has not started.
+pub(super) struct Request {
+    pub(super) question: u32,
+    /// The ids of the interface and of its method.
+    pub(super) method: (u64, u16),
+    pub(super) message: Received,
+}
+
+struct Params(Received);
+
+impl ParamsHook for Params {
+    fn get(&self) -> Result<any_pointer::Reader<'_>> {
+        Ok(call_of(&self.0)?.get_params()?.get_content())
+    }
+}
+
+/// The generated code owns the results, so they come back when it drops them.
+struct Results {
+    reply: Option<Reply>,
+    dropped: Rc<Cell<Option<Reply>>>,
+}
+
+impl Drop for Results {
+    fn drop(&mut self) {
+        self.dropped.set(self.reply.take());
+    }
+}
+
+impl ResultsHook for Results {
+    fn get(&mut self) -> Result<any_pointer::Builder<'_>> {
+        Ok(self.reply.get_or_insert_default().content())
+    }
+
+    /// Pipelined calls wait for the Return.
+    fn set_pipeline(&mut self) -> Result<()> {
+        Ok(())
+    }
+
+    fn allow_cancellation(&self) {}
+
+    fn tail_call(self: Box<Self>, request: Box<dyn RequestHook>) -> Promise<(), Error> {
+        self.direct_tail_call(request).0
+    }
+
+    fn direct_tail_call(
+        mut self: Box<Self>,
+        request: Box<dyn RequestHook>,
+    ) -> (Promise<(), Error>, Box<dyn PipelineHook>) {
+        let sent = request.send();
+        let copied = async move {
+            let response = sent.promise.await?;
+            self.get()?.set_as(response.get()?)
+        };
+        (Promise::from_future(copied), sent.pipeline.hook)
+    }
+}
+
+/// A call's handler. Dropping it cancels the call.
+pub(super) struct Handler {
+    work: Promise<(), Error>,
+    reply: Rc<Cell<Option<Reply>>>,
+    waker: Arc<CallWaker>,
+}
+
+impl Handler {
+    pub(super) fn new(target: &dyn ClientHook, request: Request, woken: &Arc<Woken>) -> Self {
+        let ((interface, method), message) = (request.method, request.message);
+        let waker = Arc::new(CallWaker {
+            question: request.question,
+            is_listed: AtomicBool::new(false),
+            woken: woken.clone(),
+        });
+        let reply = Rc::default();
+        let results = Box::new(Results {
+            reply: None,
+            dropped: Rc::clone(&reply),
+        });
+        let work = target.call(interface, method, Box::new(Params(message)), results);
+        Self { work, reply, waker }
+    }
+
+    pub(super) fn poll(&mut self) -> Poll<Result<Reply>> {
+        self.waker.is_listed.swap(false, Ordering::AcqRel);
+        let waker = Waker::from(self.waker.clone());
+        ready!(self.work.poll_unpin(&mut Context::from_waker(&waker)))?;
+        // A finished future may still own the results.
+        self.work = Promise::ok(());
+        Poll::Ready(Ok(self.reply.take().unwrap_or_default()))
+    }
+}
