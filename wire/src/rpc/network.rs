@@ -155,3 +155,29 @@ where
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{Line, Network, room};
+    use capnp_rpc::VatNetwork;
+    use capnp_rpc::rpc_twoparty_capnp::Side;
+
+    #[test]
+    fn a_message_that_room_was_asked_for_is_one_segment() {
+        let stream = futures::io::Cursor::new(Vec::new());
+        let mut network = Network::new(stream, Side::Client, Line::default());
+        let mut line = network.connect(Side::Server).expect("the other side");
+        let records = room::records_room(100, 100 << 10);
+        let mut segments = |bytes| {
+            let mut message = room::with_room(bytes, || line.new_outgoing_message(1_024));
+            for _ in 0..10 {
+                let body = message.get_body().unwrap();
+                body.initn_as::<capnp::data::Builder<'_>>(10 << 10);
+            }
+            message.take().get_segments_for_output().len()
+        };
+        assert_eq!(segments(records), 1);
+        assert!(segments(0) > 1, "what the library takes by itself");
+        assert_eq!(segments(records), 1);
+    }
+}
