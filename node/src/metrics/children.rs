@@ -2,12 +2,12 @@
 //!
 //! What this file keeps true: a child has series only while it is attached.
 
+use super::declare::declare;
 use narad_core::fanout::Lag;
 use narad_core::ids::AttachEpoch;
 use narad_core::meta::MetaState;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
-use prometheus_client::registry::{Registry, Unit};
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Mutex, PoisonError};
@@ -34,57 +34,27 @@ impl ChildLabel {
     }
 }
 
-/// The metrics of fan-out.
-#[derive(Default)]
-pub struct ChildMetrics {
-    lag_records: Family<ChildLabel, Gauge>,
-    not_due_records: Family<ChildLabel, Gauge>,
-    lag_bytes: Family<ChildLabel, Gauge>,
-    lag_seconds: Family<ChildLabel, Seconds>,
-    /// Records that retention or damage took before a child had them.
-    pub dropped_records: Family<ChildLabel, Counter>,
-    /// How far the leader's clock is ahead.
-    pub clock_skew_seconds: Seconds,
-    shown: Mutex<HashSet<ChildLabel>>,
+declare! {
+    /// The metrics of fan-out.
+    pub struct ChildMetrics {
+        /// Records that a child has not received, due or not
+        lag_records: Family<ChildLabel, Gauge> = "fanout_lag_records";
+        /// Records whose delay for a child is not over
+        not_due_records: Family<ChildLabel, Gauge> = "fanout_not_due_records";
+        /// About how much of the parent's logs a child has not received
+        lag_bytes: Family<ChildLabel, Gauge> = "fanout_lag" in Bytes;
+        /// How long the oldest record that a child lacks has been due
+        lag_seconds: Family<ChildLabel, Seconds> = "fanout_lag" in Seconds;
+        /// Records that retention or damage took before a child had them
+        pub dropped_records: Family<ChildLabel, Counter> = "fanout_dropped_records";
+        /// By how much at least the leader's clock is ahead of this node's
+        pub clock_skew_seconds: Seconds = "clock_skew" in Seconds;
+    } and {
+        shown: Mutex<HashSet<ChildLabel>>,
+    }
 }
 
 impl ChildMetrics {
-    pub(super) fn register(&self, r: &mut Registry) {
-        r.register(
-            "fanout_lag_records",
-            "Records that a child has not received, due or not",
-            self.lag_records.clone(),
-        );
-        r.register(
-            "fanout_not_due_records",
-            "Records whose delay for a child is not over",
-            self.not_due_records.clone(),
-        );
-        r.register_with_unit(
-            "fanout_lag",
-            "About how much of the parent's logs a child has not received",
-            Unit::Bytes,
-            self.lag_bytes.clone(),
-        );
-        r.register_with_unit(
-            "fanout_lag",
-            "How long the oldest record that a child lacks has been due",
-            Unit::Seconds,
-            self.lag_seconds.clone(),
-        );
-        r.register(
-            "fanout_dropped_records",
-            "Records that retention or damage took before a child had them",
-            self.dropped_records.clone(),
-        );
-        r.register_with_unit(
-            "clock_skew",
-            "By how much at least the leader's clock is ahead of this node's",
-            Unit::Seconds,
-            self.clock_skew_seconds.clone(),
-        );
-    }
-
     /// Shows the lag behind this node's partitions.
     pub fn publish<'a>(&self, state: &MetaState, named: bool, lags: impl Iterator<Item = &'a Lag>) {
         let mut sums: HashMap<AttachEpoch, Lag> = HashMap::new();

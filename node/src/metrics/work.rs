@@ -1,49 +1,27 @@
 //! What the shards do for their calls, in counts that a busy machine does not change.
 
+use super::declare::declare;
 use super::per_thread::CallCounter;
 use narad_wire::runtime::counts::{self, Counts};
-use prometheus_client::registry::Registry;
 use std::cell::Cell;
 
-/// Sums over all shards.
-#[derive(Default)]
-pub(crate) struct WorkMetrics {
-    allocations: CallCounter,
-    system_calls: CallCounter,
-    clock_reads: CallCounter,
-    pub(crate) messages: CallCounter,
-    pub(crate) frames: CallCounter,
+declare! {
+    /// Sums over all shards.
+    pub(crate) struct WorkMetrics {
+        /// Allocations of memory by shards
+        allocations: CallCounter = "shard_allocations";
+        /// System calls of shards for sockets and io_uring
+        system_calls: CallCounter = "shard_system_calls";
+        /// Times that shards read a clock
+        clock_reads: CallCounter = "shard_clock_reads";
+        /// Messages between shards
+        pub(crate) messages: CallCounter = "shard_messages";
+        /// Frames that shards appended to partitions
+        pub(crate) frames: CallCounter = "shard_frames";
+    }
 }
 
 impl WorkMetrics {
-    pub(super) fn register(&self, registry: &mut Registry) {
-        for (name, help, counter) in [
-            (
-                "shard_allocations",
-                "Allocations of memory by shards",
-                &self.allocations,
-            ),
-            (
-                "shard_system_calls",
-                "System calls of shards for sockets and io_uring",
-                &self.system_calls,
-            ),
-            (
-                "shard_clock_reads",
-                "Times that shards read a clock",
-                &self.clock_reads,
-            ),
-            ("shard_messages", "Messages between shards", &self.messages),
-            (
-                "shard_frames",
-                "Frames that shards appended to partitions",
-                &self.frames,
-            ),
-        ] {
-            registry.register(name, help, counter.clone());
-        }
-    }
-
     /// Adds what the calling shard has done since its last call.
     pub(crate) fn publish(&self) {
         thread_local!(static PUBLISHED: Cell<Counts> = Cell::default());
