@@ -93,6 +93,23 @@ fn a_repeat_is_stored_once_through_a_wal_a_move_a_restart_and_a_dead_owner() {
 }
 
 #[test]
+fn a_large_call_keeps_its_order_while_a_repeat_in_it_waits() {
+    let (_cluster, addrs) = crate::client::one_node("once-large", &[]);
+    with_client(addrs, async |client| {
+        crate::client::topic(&client, "t", 1, Default::default()).await;
+        // Two of these fill a frame, and the second frame waits for the first one's id.
+        let batch =
+            ["a", "b", "a", "c", "d"].map(|id| Record::new(vec![0; 700 << 10]).dedup_id(id));
+        let results = client.produce_once_full("t", &batch, None).await.unwrap();
+        let offsets = results.into_iter().map(|one| match one.unwrap().place {
+            Produced::Committed { offset, .. } => offset.0,
+            Produced::Accepted => panic!("the owner was asked"),
+        });
+        assert_eq!(offsets.collect::<Vec<_>>(), [0, 1, 0, 2, 3]);
+    });
+}
+
+#[test]
 fn an_id_counts_for_its_window_and_its_segment_stays_so_long() {
     let (mut cluster, server) = crate::clocks::with_clocks("once-window", 1);
     run(&server, "topic alter t --dedup-window 1h --retention-ms 1s");

@@ -2,7 +2,7 @@
 //!
 //! Invariants: the frames of a partition keep the order of calls and records. A frame is the unit of damage, so it takes
 //! no further call once it has [`MERGED_BYTES`]. A call with dedup ids shares no frame, because the ids may be refused or
-//! have to wait.
+//! have to wait. For the same reason its frames for one partition are appended in turn.
 
 use super::call::{Admitted, Call};
 use crate::shard::limits::{MERGED_BYTES, PUT_BYTES};
@@ -12,6 +12,7 @@ use narad_wire::limits::BATCH_MAX_RECORDS;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
+use tokio::sync::Mutex;
 
 /// The call of each record of a frame, and the record's index in that call.
 #[derive(Default)]
@@ -52,6 +53,15 @@ impl Callers {
     }
 }
 
+/// The records of one append.
+pub(super) struct Frame {
+    pub(super) partition: PartitionIndex,
+    pub(super) batch: Batch,
+    pub(super) callers: Callers,
+    /// A fair lock that is held during the append, and shared with the frames that must not overtake it.
+    pub(super) turn: Option<Rc<Mutex<()>>>,
+}
+
 #[derive(Default)]
 struct Draft<'a> {
     partition: PartitionIndex,
@@ -61,6 +71,7 @@ struct Draft<'a> {
     records: Vec<RecordRef<'a>>,
     bytes: usize,
     has_ids: bool,
+    turn: Option<Rc<Mutex<()>>>,
 }
 
 #[derive(Default)]
@@ -98,9 +109,13 @@ impl<'a> Frames<'a> {
         };
         let open = self.open.entry(partition).or_insert(self.drafts.len());
         if !self.drafts.get(*open).is_some_and(fits) {
+            let before = self.drafts.get_mut(*open);
+            let before = before.filter(|draft| has_ids && draft.callers.ends_with(call));
+            let turn = before.map(|draft| draft.turn.get_or_insert_default().clone());
             *open = self.drafts.len();
             self.drafts.push(Draft {
                 partition,
+                turn,
                 has_ids,
                 ..Draft::default()
             });
@@ -111,12 +126,12 @@ impl<'a> Frames<'a> {
         draft.records.push(record);
     }
 
-    pub(super) fn finish(self) -> impl Iterator<Item = (PartitionIndex, Batch, Callers)> {
-        self.drafts.into_iter().map(|draft| {
-            let batch = draft
-                .whole
-                .unwrap_or_else(|| Batch::from_iter(draft.records));
-            (draft.partition, batch, draft.callers)
+    pub(super) fn finish(self) -> impl Iterator<Item = Frame> {
+        self.drafts.into_iter().map(|draft| Frame {
+            partition: draft.partition,
+            batch: (draft.whole).unwrap_or_else(|| Batch::from_iter(draft.records)),
+            callers: draft.callers,
+            turn: draft.turn,
         })
     }
 }

@@ -10,7 +10,7 @@
 use super::admission::{Checks, check_topic};
 use super::append::append_to;
 use super::call::{Admitted, Call, Metered, Reservation};
-use super::frames::{Callers, Frames};
+use super::frames::{Frame, Frames};
 use super::request::{Produce, Terms};
 use super::steps::Steps;
 use super::{ingress, ordered, routing};
@@ -19,11 +19,12 @@ use crate::shard::Shard;
 use crate::shard::limits::{MERGED_BYTES, PUT_BYTES};
 use crate::shard::placed::Placed;
 use crate::task;
+use futures::future::OptionFuture;
 use narad_core::ids::{PartitionIndex, PartitionKey, TopicId};
 use narad_core::meta::Topic;
 use narad_core::record::Sender;
 use narad_core::routing::Route;
-use narad_storage::{Batch, Record, WalEntry};
+use narad_storage::{Record, WalEntry};
 use narad_wire::error::WireFault;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -142,24 +143,20 @@ fn place(shard: &Rc<Shard>, topic: TopicId, mut calls: Vec<Admitted>, closed: &[
             );
         }
     }
-    for (partition, batch, callers) in frames.finish() {
-        let key = PartitionKey { topic, partition };
+    for frame in frames.finish() {
         task::spawn(
             "an append",
-            push(shard.clone(), key, batch, callers, closed.to_vec()),
+            push(shard.clone(), topic, frame, closed.to_vec()),
         );
     }
 }
 
 /// Appends a frame and tells its calls, or reroutes its records.
-async fn push(
-    shard: Rc<Shard>,
-    key: PartitionKey,
-    batch: Batch,
-    callers: Callers,
-    mut closed: Vec<PartitionIndex>,
-) {
-    let append = std::pin::pin!(append_to(&shard, key, batch));
+async fn push(shard: Rc<Shard>, topic: TopicId, frame: Frame, mut closed: Vec<PartitionIndex>) {
+    let (partition, callers) = (frame.partition, frame.callers);
+    let key = PartitionKey { topic, partition };
+    let _turn = OptionFuture::from(frame.turn.as_ref().map(|turn| turn.lock())).await;
+    let append = std::pin::pin!(append_to(&shard, key, frame.batch));
     match steps(&shard, key.topic).counting(append).await {
         Ok(appended) => {
             for (nth, (call, index)) in callers.iter().enumerate() {
