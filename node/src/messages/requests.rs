@@ -27,7 +27,7 @@ pub enum ShardRequest {
     Upkeep(UpkeepRequest),
     Move(MoveRequest),
     /// The requests of one turn of another shard.
-    Several(Vec<Self>),
+    Several(Vec<Self>, tokio::sync::OwnedSemaphorePermit),
 }
 
 /// Records for a log.

@@ -1,11 +1,13 @@
 //! Requests to other shards. Those of one turn leave as one message for each shard, so its thread is woken once.
 //!
-//! Invariants: requests to one shard keep their order, and a full queue there makes their senders wait.
+//! Invariants: requests to one shard keep their order, and a full queue there makes their senders wait. That queue counts
+//! messages, so permits bound the requests in them.
 
 use crate::context::{Handle, NodeContext};
 use crate::limits::SHARD_QUEUE;
 use crate::messages::ShardRequest;
 use std::sync::Arc;
+use tokio::sync::Semaphore;
 
 /// A handle for each shard, to be used on the calling one.
 pub(super) fn start(ctx: &Arc<NodeContext>) -> Vec<Handle<ShardRequest>> {
@@ -13,10 +15,12 @@ pub(super) fn start(ctx: &Arc<NodeContext>) -> Vec<Handle<ShardRequest>> {
         let ((handle, mut queue), ctx) = (Handle::channel(SHARD_QUEUE), ctx.clone());
         // The first request wakes this task, which runs after the tasks that are ready by then.
         crate::task::spawn("sending to a shard", async move {
-            let mut requests = Vec::new();
+            let (mut requests, room) = (Vec::new(), Arc::new(Semaphore::new(SHARD_QUEUE)));
             while queue.recv_many(&mut requests, REQUESTS_MAX).await > 0 {
                 ctx.metrics.work.messages.inc_by(1);
-                let message = ShardRequest::Several(std::mem::take(&mut requests));
+                let permit = room.clone().acquire_many_owned(requests.len() as u32).await;
+                let permit = permit.expect("the semaphore is never closed");
+                let message = ShardRequest::Several(std::mem::take(&mut requests), permit);
                 if ctx.shards[index].send(message).await.is_err() {
                     return;
                 }
@@ -27,5 +31,5 @@ pub(super) fn start(ctx: &Arc<NodeContext>) -> Vec<Handle<ShardRequest>> {
     (0..ctx.shards.len()).map(for_shard).collect()
 }
 
-/// Requests of one message. With the length of a shard's queue, it bounds what cancelled calls can leave there.
+/// Requests of one message: the calls of one user's round.
 const REQUESTS_MAX: usize = 64;

@@ -29,7 +29,7 @@ async fn serve_all(shard: Rc<Shard>, mut requests: mpsc::Receiver<ShardRequest>)
         while let Some(request) = queue.pop_front() {
             let (permit, shard) = (permit_for(&permits, &request).await, shard.clone());
             match request {
-                ShardRequest::Several(several) => queue.extend(several),
+                ShardRequest::Several(several, _room) => queue.extend(several),
                 ShardRequest::Produce(one) => start(permit, || produce::append::serve(shard, one)),
                 ShardRequest::Deliver(one) => start(permit, || deliver::serve(shard, one)),
                 ShardRequest::Upkeep(one) => start(permit, || upkeep::serve(shard, one)),
@@ -58,7 +58,7 @@ async fn permit_for(
 ) -> Option<OwnedSemaphorePermit> {
     use MoveRequest::{CloseCopy, Freeze, Installed, RefreshCopy, RenewFreeze};
     match request {
-        ShardRequest::Several(_)
+        ShardRequest::Several(..)
         | ShardRequest::Deliver(DeliverRequest::Park { .. })
         | ShardRequest::Upkeep(UpkeepRequest::Summary { .. })
         | ShardRequest::Move(RefreshCopy { .. } | Freeze { .. } | RenewFreeze { .. })
