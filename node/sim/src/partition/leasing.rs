@@ -63,8 +63,12 @@ impl Partition {
     pub(crate) fn has_work(&self, side: Side) -> bool {
         let has_work = |at: &Owner| {
             let (leases, now, hwm) = (&at.table.leases, self.mono(side), Offset(at.copy.hwm));
-            // A shard does not ask a drained table.
-            !leases.is_drained(now, hwm) && leases.has_work(now, hwm)
+            let has_work = leases.has_work(now, hwm);
+            assert!(
+                !has_work || !leases.is_drained(now, hwm),
+                "a shard would not ask this table"
+            );
+            has_work
         };
         self.owners().any(|(of, at)| of == side && has_work(at))
     }
