@@ -98,10 +98,7 @@ impl Leased {
         let Some(topic) = shard.ctx.state().topics.get(&self.topic).cloned() else {
             return self;
         };
-        let visibility_ms = match visibility_ms {
-            0 => topic.settings.visibility_ms,
-            named => named.into(),
-        };
+        let visibility_ms = topic.lease_ms(visibility_ms);
         let leases: Vec<_> = self.records.iter().map(|one| one.lease).collect();
         let verdict = Settle::Extend { visibility_ms }.into();
         let results = Box::pin(owners::settle_following(shard, &topic, &verdict, &leases)).await;

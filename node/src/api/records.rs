@@ -37,7 +37,6 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// A consume call. Its sizes and its wait are clamped to their limits.
-#[derive(Default)]
 pub(crate) struct Consume {
     pub(crate) topic: String,
     /// What the caller calls itself.

@@ -28,17 +28,19 @@ use narad_wire::pool::PeerPool;
 use narad_wire::rpc::{call, records_room, with_room};
 use std::time::Duration;
 
-fn evict_if_lost<T>(
-    pool: &PeerPool,
-    member: &Member,
-    result: Result<T, WireError>,
-) -> Result<T, WireError> {
-    if let Err(error) = &result
-        && error.connection_lost()
-    {
-        pool.failed(&member.addr);
-    }
-    result
+/// Sends a request and reads its answer, unless that has an error. A lost connection leaves the pool.
+macro_rules! ask {
+    ($pool:ident, $member:ident, $deadline:ident, $request:ident, |$answer:ident| $read:expr) => {{
+        let asked = call($deadline, $request.send(), |$answer| {
+            check($answer.has_error(), $answer.get_error())?;
+            $read
+        });
+        asked.await.inspect_err(|error| {
+            if error.connection_lost() {
+                $pool.failed(&$member.addr);
+            }
+        })
+    }};
 }
 
 async fn peer_of(pool: &PeerPool, member: &Member) -> Result<peer::Client, WireError> {
@@ -59,12 +61,9 @@ pub(crate) async fn serves(
     let mut request = peer_of(pool, member).await?.serves_request();
     write_partition_key(request.get().init_partition(), copy.key);
     request.get().set_epoch(copy.epoch.0);
-    let result = call(deadline, request.send(), |answer| {
-        check(answer.has_error(), answer.get_error())?;
+    ask!(pool, member, deadline, request, |answer| {
         Ok(answer.get_serves())
     })
-    .await;
-    evict_if_lost(pool, member, result)
 }
 
 /// The next changes of a moving partition's lease table, from its source.
@@ -82,14 +81,11 @@ pub(crate) async fn lease_update(
     params.set_epoch(copy.epoch.0);
     params.set_bulk_token(bulk_token);
     narad_wire::write_fields!(params, at; stream, seq, applied, handover);
-    let result = call(deadline, request.send(), |answer| {
-        check(answer.has_error(), answer.get_error())?;
+    ask!(pool, member, deadline, request, |answer| {
         decode_update(answer.get_update()?).map_err(|error| WireError::Protocol {
             message: error.to_string(),
         })
     })
-    .await;
-    evict_if_lost(pool, member, result)
 }
 
 /// Appends dispatched records at their owner. Returns the log's end and the number of duplicates, and whether the
@@ -121,13 +117,10 @@ pub(crate) async fn append(
             write_record(list.reborrow().get(index), *record);
         }
     }
-    let result = call(deadline, request.send(), |answer| {
-        check(answer.has_error(), answer.get_error())?;
+    ask!(pool, member, deadline, request, |answer| {
         let appended = (Offset(answer.get_end()), answer.get_duplicates());
         Ok((appended, answer.get_full_of_delays()))
     })
-    .await;
-    evict_if_lost(pool, member, result)
 }
 
 /// Records forwarded to another node, which stores them as if they had been produced there.
@@ -169,12 +162,9 @@ pub(crate) async fn produce(
             write_record(list.reborrow().get(index), record.as_ref());
         }
     }
-    let result = call(deadline, request.send(), |answer| {
-        check(answer.has_error(), answer.get_error())?;
+    ask!(pool, member, deadline, request, |answer| {
         answer.get_results()?.iter().map(read_placed).collect()
     })
-    .await;
-    evict_if_lost(pool, member, result)
 }
 
 fn read_placed(
@@ -239,8 +229,7 @@ pub(crate) async fn local_partitions(
     request.get().set_topic(topic.map_or(0, |topic| topic.0));
     request.get().set_retention_ms(retention.ms);
     request.get().set_retention_bytes(retention.bytes);
-    let result = call(deadline, request.send(), |answer| {
-        check(answer.has_error(), answer.get_error())?;
+    ask!(pool, member, deadline, request, |answer| {
         let open = answer
             .get_partitions()?
             .iter()
@@ -251,8 +240,6 @@ pub(crate) async fn local_partitions(
             .map(|stat| read_stat(stat, topic, false));
         open.chain(unopened).collect()
     })
-    .await;
-    evict_if_lost(pool, member, result)
 }
 
 /// The moves into a node.
@@ -262,14 +249,11 @@ pub(crate) async fn local_moves(
     deadline: Duration,
 ) -> Result<MovesView, WireError> {
     let request = peer_of(pool, member).await?.local_moves_request();
-    let result = call(deadline, request.send(), |answer| {
-        check(answer.has_error(), answer.get_error())?;
+    ask!(pool, member, deadline, request, |answer| {
         serde_json::from_slice(answer.get_moves()?).map_err(|error| WireError::Protocol {
             message: format!("moves that cannot be read: {error}"),
         })
     })
-    .await;
-    evict_if_lost(pool, member, result)
 }
 
 /// Has every shard of a node carry out an operator's order.
@@ -282,14 +266,11 @@ pub(crate) async fn queue_order(
     let mut request = peer_of(pool, member).await?.queue_order_request();
     let json = serde_json::to_vec(order).expect("an order is JSON");
     request.get().set_order(&json);
-    let result = call(deadline, request.send(), |answer| {
-        check(answer.has_error(), answer.get_error())?;
+    ask!(pool, member, deadline, request, |answer| {
         serde_json::from_slice(answer.get_outcome()?).map_err(|error| WireError::Protocol {
             message: format!("an outcome that cannot be read: {error}"),
         })
     })
-    .await;
-    evict_if_lost(pool, member, result)
 }
 
 /// Leases records of a node's own partitions. If the connection ends while the receipt is still
@@ -316,16 +297,13 @@ pub(crate) async fn consume(
         params.set_below(wanted.below.map_or(0, |below| below.0));
         params.set_local_only(true);
     }
-    let result = call(deadline, request.send(), |answer| {
-        check(answer.has_error(), answer.get_error())?;
+    ask!(pool, member, deadline, request, |answer| {
         let records = answer.get_records()?.iter().map(read_delivery);
         let records = records.collect::<Result<_, WireError>>()?;
         // Nodes of earlier releases send no receipt.
         let receipt = answer.has_receipt().then(|| answer.get_receipt());
         Ok((records, receipt.transpose()?))
     })
-    .await;
-    evict_if_lost(pool, member, result)
 }
 
 fn read_delivery(
@@ -383,7 +361,7 @@ pub(crate) async fn settle(
     let count = list_len(leases.len());
     let narrow = |ms: u64| u32::try_from(ms).unwrap_or(u32::MAX);
     let settle = verdict.how;
-    let result = match settle {
+    match settle {
         Settle::Ack | Settle::AckInTime => {
             let mut request = node.ack_request();
             let mut params = request.get();
@@ -391,11 +369,9 @@ pub(crate) async fn settle(
             params.set_topic(topic);
             params.set_local_only(true);
             write_leases(params.init_leases(count), leases);
-            call(deadline, request.send(), |answer| {
-                check(answer.has_error(), answer.get_error())?;
+            ask!(pool, member, deadline, request, |answer| {
                 read_results(answer.get_results()?)
             })
-            .await
         }
         Settle::Nack { .. } | Settle::Undeliver | Settle::Abandon => {
             let delay_ms = match settle {
@@ -411,11 +387,9 @@ pub(crate) async fn settle(
             params.set_reason(verdict.reason.as_deref().unwrap_or_default());
             params.set_unconfirmed(settle == Settle::Abandon);
             write_leases(params.init_leases(count), leases);
-            call(deadline, request.send(), |answer| {
-                check(answer.has_error(), answer.get_error())?;
+            ask!(pool, member, deadline, request, |answer| {
                 read_results(answer.get_results()?)
             })
-            .await
         }
         Settle::Extend { visibility_ms } => {
             let mut request = node.extend_request();
@@ -424,14 +398,11 @@ pub(crate) async fn settle(
             params.set_local_only(true);
             params.set_visibility_ms(narrow(visibility_ms));
             write_leases(params.init_leases(count), leases);
-            call(deadline, request.send(), |answer| {
-                check(answer.has_error(), answer.get_error())?;
+            ask!(pool, member, deadline, request, |answer| {
                 read_results(answer.get_results()?)
             })
-            .await
         }
-    };
-    evict_if_lost(pool, member, result)
+    }
 }
 
 /// Reads from a node's own partition.
@@ -455,8 +426,7 @@ pub(crate) async fn replay(
         params.set_max_bytes(u32::try_from(range.max_bytes).unwrap_or(u32::MAX));
         params.set_local_only(true);
     }
-    let result = call(deadline, request.send(), |answer| {
-        check(answer.has_error(), answer.get_error())?;
+    ask!(pool, member, deadline, request, |answer| {
         let records = answer
             .get_records()?
             .iter()
@@ -473,6 +443,4 @@ pub(crate) async fn replay(
             skipped: answer.get_skipped(),
         })
     })
-    .await;
-    evict_if_lost(pool, member, result)
 }

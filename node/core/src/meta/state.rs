@@ -345,6 +345,15 @@ impl MetaState {
 }
 
 impl Topic {
+    /// The length of a lease for which a consumer has asked; 0 asks for the topic's.
+    #[must_use]
+    pub fn lease_ms(&self, asked_ms: u32) -> u64 {
+        match asked_ms {
+            0 => self.settings.visibility_ms,
+            named => named.into(),
+        }
+    }
+
     /// Whether its records are for its children alone. Without a child they wait, as in any topic.
     #[must_use]
     pub fn only_feeds(&self) -> bool {

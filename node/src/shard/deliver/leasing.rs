@@ -147,10 +147,7 @@ impl Partition {
         taken: &mut Taken,
     ) -> usize {
         let (now, mut bytes, mut clock) = (mono_ms(), 0, None);
-        let visibility_ms = match request.visibility_ms {
-            0 => topic.settings.visibility_ms,
-            named => named.into(),
-        };
+        let visibility_ms = topic.lease_ms(request.visibility_ms);
         // A queue of SQS notes first deliveries.
         let noted_at = topic.sqs().is_some().then(wall_ms);
         taken.delivered.reserve(batch.records.len());

@@ -191,7 +191,7 @@ async fn accept_part(
             .await;
     }
     if let Some(reason) = shard.wal().failed() {
-        return vec![Placed::Refused(faults::wal_recovering(&reason).into()); count];
+        return refused(&faults::wal_recovering(&reason), count);
     }
     let outcome = match shard.put_into_wal(entries).await {
         Ok(first) => {
