@@ -1,7 +1,7 @@
 //! Several movers on one node.
 
 use crate::client::{drain, topic, with_client};
-use crate::stage::{TOPIC, names, order, partitions, produce};
+use crate::stage::{TOPIC, names, order, partitions, produce, wait_appended};
 use crate::support::{started, wait_for};
 use narad_wire::client::TopicSettingsView;
 use std::collections::BTreeSet;
@@ -33,6 +33,7 @@ fn moves_at_the_same_time_get_a_mover_each_and_resume_after_a_crash() {
                 &mut acked,
             )
             .await;
+            wait_appended(&client, one.index, 600).await;
             order(&client, one.index, &target).await;
         }
         acked

@@ -261,6 +261,7 @@ fn a_partition_that_is_written_faster_than_it_is_copied_moves_all_the_same() {
         topic(&client, TOPIC, 1, TopicSettingsView::default()).await;
         let mut acked = BTreeSet::new();
         produce(&client, 0, names("first", 500), &mut acked).await;
+        crate::stage::wait_appended(&client, 0, 500).await;
         (partitions(&client).await.remove(0), acked)
     });
     let plan = plan_single(part);

@@ -67,6 +67,16 @@ pub(crate) async fn produce(
     acked.extend(names);
 }
 
+/// Waits until a partition's log has so many records. Acknowledged ones may still be in an ingress WAL, and a move that
+/// begins before they arrive has nothing to copy.
+pub(crate) async fn wait_appended(client: &Client, partition: u32, records: u64) {
+    eventually(async || {
+        let hwm = partitions(client).await[partition as usize].hwm;
+        only_if(hwm, |hwm| *hwm >= records)
+    })
+    .await;
+}
+
 pub(crate) fn names(tag: &str, count: usize) -> Vec<String> {
     (0..count)
         .map(|n| {
@@ -162,6 +172,7 @@ pub(crate) fn filled(
                 let tag = format!("first-{partition}-{batch}");
                 produce(&client, partition, names(&tag, 100), &mut acked).await;
             }
+            wait_appended(&client, partition, 100 * count as u64).await;
         }
         (partitions(&client).await, acked)
     });
