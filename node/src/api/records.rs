@@ -13,9 +13,9 @@ use crate::faults::{self};
 use crate::lookup::lookup;
 use crate::messages::{LeaseRef, LeaseRequest, ReplayBatch, ReplayRange, Settle, Verdict};
 use crate::metrics::ConsumeOutcome;
-use crate::shard::deliver::stall::STALE_WINDOW_MS;
 use crate::shard::limits::{LEASES_OWED_MAX, SETTLED_COST_BYTES};
 use crate::shard::partition::read_failures::is_unreadable;
+use crate::shard::partition::stall::STALE_WINDOW_MS;
 use crate::shard::placed::Placed;
 pub(crate) use crate::shard::produce::Produce;
 use crate::shard::produce::produce;
@@ -157,7 +157,7 @@ impl Api {
         if leased.records.is_empty() {
             return Ok(leased);
         }
-        if arrived_at < self.shard().deliver.stall_detector.observe(mono_ms()) {
+        if arrived_at < self.shard().deliver.deadlines.stalls.observe(mono_ms()) {
             let fault = WireFault::new(
                 ErrorCode::Busy,
                 "this node stood still, and the call may be old",

@@ -12,6 +12,7 @@ pub(super) mod feeders;
 pub(crate) mod read_failures;
 pub(super) mod scheduling;
 pub(super) mod sessions;
+pub(crate) mod stall;
 pub(super) mod write_rate;
 
 use crate::clock::{mono_ms, wall_ms};
@@ -75,6 +76,8 @@ pub(crate) struct Partition {
     pub(crate) dirty_frontier: DirtyFrontier,
     /// The partition's entry in the shard's [`Deadlines`].
     pub(super) deadline: Cell<Option<MonoMs>>,
+    /// The end of the latest stall for which the leases were prolonged.
+    resumed_at: Cell<MonoMs>,
     /// A task moves the spent records to the dead-letter topic.
     pub(super) moves_spent: Cell<bool>,
     /// A task reads what the lease table has to know before it can deliver.
@@ -173,6 +176,7 @@ impl Partition {
             dirty_frontier: DirtyFrontier::new(ctx.clone()),
             signals,
             deadline: Cell::default(),
+            resumed_at: Cell::new(mono_ms()),
             moves_spent: Cell::default(),
             reads_ahead: Cell::default(),
             save_failed: Cell::default(),

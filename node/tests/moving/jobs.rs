@@ -326,3 +326,23 @@ fn a_poll_that_an_earlier_call_has_left_brings_no_lease_that_is_over() {
         }
     });
 }
+
+#[test]
+fn a_stalled_owner_gives_no_running_job_to_a_parked_consumer() {
+    let (mut cluster, addrs) = stage("jobs-stall", 1);
+    let pid = Pid::from_raw(cluster.node("n1").pid());
+    with_client(addrs, async move |client| {
+        fill(&client, 1).await;
+        let (running, _) = take(&client, 1).await;
+        let (rival, ()) = join(client.consume_once(TOPIC, ask(1, 3_000)), async {
+            let visibility_ms = 3_000;
+            settle(&client, &running, Settle::Extend { visibility_ms }).await;
+            kill(pid, Signal::SIGSTOP).unwrap();
+            glommio::timer::sleep(Duration::from_millis(3_100)).await;
+            kill(pid, Signal::SIGCONT).unwrap();
+        })
+        .await;
+        assert_eq!(rival.unwrap_or_default(), []);
+        settle(&client, &running, Settle::Ack).await;
+    });
+}

@@ -113,10 +113,12 @@ impl Shard {
         }
         let topics = self.dead_letter_route(partition)?;
         partition.apply_log_start();
+        let now = mono_ms();
+        partition.expire_leases(now);
         let runs = partition
             .leases
             .borrow_mut()
-            .take_spent(mono_ms(), DEAD_LETTER_BATCH);
+            .take_spent(now, DEAD_LETTER_BATCH);
         if runs.is_empty() {
             return Ok(false);
         }

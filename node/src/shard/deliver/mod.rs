@@ -1,8 +1,7 @@
 //! Hands stored records out: to consumers, to the dead-letter topic and to child topics.
 //!
 //! `leasing` reads records and leases them, `parking` waits for them, and `settling` applies acks. `dead_letter` takes records that have used up
-//! their deliveries, `reading_ahead` learns keys and due times from the log, and `saving` writes lease tables. `stall`
-//! detects a pause of the shard, after which a consume call may have lost its caller.
+//! their deliveries, `reading_ahead` learns keys and due times from the log, and `saving` writes lease tables.
 //!
 //! `children` runs one `feeder` for each child of an open partition's topic. A feeder reads through
 //! the same path as a consumer, but follows a cursor and takes no leases.
@@ -16,7 +15,6 @@ mod reading_ahead;
 mod requests;
 pub(super) mod saving;
 mod settling;
-pub(crate) mod stall;
 
 pub(crate) use requests::serve;
 
@@ -32,8 +30,7 @@ use tokio::sync::Notify;
 /// A shard's state for consumers and child topics.
 #[derive(Default)]
 pub(crate) struct DeliverState {
-    pub(super) deadlines: Rc<Deadlines>,
-    pub(crate) stall_detector: stall::StallDetector,
+    pub(crate) deadlines: Rc<Deadlines>,
     /// Wakes the task that flushes frontiers.
     pub(super) flush: Rc<Notify>,
     feed_permits: FeedPermits,

@@ -6,6 +6,7 @@
 use crate::clock::mono_ms;
 use crate::shard::Shard;
 use crate::shard::partition::Partition;
+use crate::shard::partition::stall::StallDetector;
 use futures::future::select;
 use narad_core::ids::{MonoMs, PartitionKey};
 use std::cell::RefCell;
@@ -20,6 +21,7 @@ use tokio::sync::Notify;
 pub(crate) struct Deadlines {
     entries: RefCell<BTreeSet<(MonoMs, PartitionKey)>>,
     added: Notify,
+    pub(crate) stalls: StallDetector,
 }
 
 impl Partition {
@@ -42,8 +44,15 @@ impl Partition {
         deadlines.added.notify_one();
     }
 
-    /// Ends the leases whose time is over.
+    /// Ends the leases whose time is over. After a stall they get a grace first, since their extensions are still unread.
     pub(crate) fn expire_leases(&self, now: MonoMs) {
+        let stalls = &self.signals.deadlines.stalls;
+        stalls.observe(now);
+        let resumed_at = stalls.resumed_at.get();
+        if self.resumed_at.replace(resumed_at) < resumed_at {
+            self.leases.borrow_mut().grant_grace(resumed_at);
+            self.leases_changed();
+        }
         let expired = self.leases.borrow_mut().expire(now);
         if expired > 0 {
             self.ctx.metrics.expired_leases.inc_by(expired as u64);

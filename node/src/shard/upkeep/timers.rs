@@ -10,7 +10,8 @@ pub(crate) async fn tick_sources(shard: Rc<Shard>) {
     loop {
         shard
             .deliver
-            .stall_detector
+            .deadlines
+            .stalls
             .observe(crate::clock::mono_ms());
         pause(SOURCE_TICK_MS).await;
         shard.drop_unwanted_standbys();

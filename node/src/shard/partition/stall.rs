@@ -1,7 +1,8 @@
 //! Detects that this shard has stalled, as in a stopped process or a paused machine.
 //!
 //! Callers may have cancelled their calls during the stall, but the shard reads each call before
-//! its cancellation. Records leased to such a call would be stuck until their leases expire.
+//! its cancellation. Records leased to such a call would be stuck until their leases expire. And nobody could extend a
+//! lease during the stall.
 //!
 //! Invariants: the first observation after a stall detects it.
 
@@ -21,15 +22,19 @@ const _: () = assert!(4 * SOURCE_TICK_MS <= GAP_MS);
 pub(crate) struct StallDetector {
     last_observed: Cell<Option<MonoMs>>,
     stale_before: Cell<MonoMs>,
+    /// The end of the latest stall.
+    pub(super) resumed_at: Cell<MonoMs>,
 }
 
 impl StallDetector {
     /// Records that the shard is running at `now`. Calls that began before the returned time may
     /// have lost their callers.
     pub(crate) fn observe(&self, now: MonoMs) -> MonoMs {
-        let last = self.last_observed.replace(Some(now)).unwrap_or(now);
+        let last = self.last_observed.get().unwrap_or(now);
+        self.last_observed.set(Some(now.max(last)));
         let gap_ms = now.since(last);
         if gap_ms >= GAP_MS {
+            self.resumed_at.set(now);
             self.stale_before.set(now.plus_ms(STALE_WINDOW_MS.into()));
         } else if last < self.stale_before.get() {
             // The shard was delayed again and has not read its sockets meanwhile.
