@@ -168,7 +168,6 @@ mod tests {
             seen: RaftIndex(1),
             target: NodeId("n2".into()),
             reason: MoveReason::Drain,
-            bytes: 10,
         };
         (first..first + count).map(step).collect()
     }

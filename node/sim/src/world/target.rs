@@ -57,7 +57,6 @@ impl World {
             pending: None,
             interrupted: false,
             asked: false,
-            tail: None,
         });
         self.watch_owner(n, p);
         self.feed_worker(n, p, TargetInput::Start);

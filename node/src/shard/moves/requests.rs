@@ -28,10 +28,9 @@ pub(in crate::shard) async fn serve(shard: Rc<Shard>, request: MoveRequest) {
             key,
             move_id,
             handoff_id,
-            staged,
             answer,
         } => match shard.opened(key) {
-            Ok(partition) => partition.freeze(move_id, handoff_id, staged, answer),
+            Ok(partition) => partition.freeze(move_id, handoff_id, answer),
             Err(fault) => drop(answer.send(Err(fault))),
         },
         MoveRequest::RenewFreeze {
