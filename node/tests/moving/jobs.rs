@@ -329,7 +329,7 @@ fn a_poll_that_an_earlier_call_has_left_brings_no_lease_that_is_over() {
 
 #[test]
 fn a_stalled_owner_gives_no_running_job_to_a_parked_consumer() {
-    let (mut cluster, addrs) = stage("jobs-stall", 1);
+    let (mut cluster, addrs) = stage("jobs-stalled-owner", 1);
     let pid = Pid::from_raw(cluster.node("n1").pid());
     with_client(addrs, async move |client| {
         fill(&client, 1).await;
