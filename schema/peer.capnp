@@ -44,10 +44,11 @@ interface Peer {
   checkPrefix @8 (partition :Common.Partition, moveId :UInt64, segment :Segment)
       -> (match :Bool, error :Common.Error);
   # Whether the bytes 0..durableLen of this segment have this digest at the owner.
-  freeze @9 (partition :Common.Partition, moveId :UInt64, handoffId :UInt64)
-      -> (capture :Manifest, settleUs :UInt64, error :Common.Error);
+  freeze @9 (partition :Common.Partition, moveId :UInt64, handoffId :UInt64, staged :Segment)
+      -> (capture :Manifest, settleUs :UInt64, error :Common.Error, tail :Data);
   # Stops accepting and appending, waits for appends in flight, answers with the final capture.
   # Repeatable: asked again it answers with the capture of the same freeze.
+  # `staged` is the caller's last segment. `tail` is all that it lacks of the capture's last one, or empty.
   renewFreeze @10 (partition :Common.Partition, handoffId :UInt64) -> (error :Common.Error);
   # Progress of the drain: starts the freeze's time-to-live anew.
   closeCopy @11 (partition :Common.Partition, moveId :UInt64) -> (error :Common.Error);

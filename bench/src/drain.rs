@@ -51,6 +51,9 @@ pub struct DrainArgs {
     /// Topics that are created one after the other, for each run
     #[arg(long, default_value = "100,1000,10000", value_delimiter = ',', num_args = 0.., value_name = "N,…", value_parser = clap::value_parser!(u32).range(1..=TOPICS_MAX as i64))]
     pub topics: Vec<u32>,
+    /// The program of release 0.9.0, which drains the first number of partitions in turns with ours
+    #[arg(long, value_name = "PATH")]
+    pub baseline: Option<std::path::PathBuf>,
     /// Exit with 1 when a bar falls short
     #[arg(long)]
     pub check: bool,
@@ -81,6 +84,20 @@ pub async fn run(args: &DrainArgs, stop: &Stop) -> Result<BarReport, RigError> {
             .collect(),
         PARTITION_MAX_MS,
     );
+    all.extend(drains.iter().map(|one| {
+        Bar::single(
+            format!(
+                "others' p99 while {} partitions drain / before",
+                one.partitions
+            ),
+            "ratio",
+            one.p99_beside_ms / one.p99_before_ms,
+            Bound::AtMost(2.0),
+        )
+    }));
+    if args.baseline.is_some() {
+        all.push(against_baseline(args, stop).await?);
+    }
     all.extend(bars("topics created", created.clone(), TOPIC_MAX_MS));
     Ok(BarReport {
         command: "drain",
@@ -88,6 +105,33 @@ pub async fn run(args: &DrainArgs, stop: &Stop) -> Result<BarReport, RigError> {
         bars: all,
         figures: json!({"drains": drains, "topics_and_seconds": created}),
     })
+}
+
+async fn against_baseline(args: &DrainArgs, stop: &Stop) -> Result<Bar, RigError> {
+    let Some(&count) = args.partitions.first() else {
+        return Err(RigError::Usage(
+            "--baseline needs a number of --partitions".into(),
+        ));
+    };
+    let baseline = ClusterArgs {
+        narad: args.baseline.clone(),
+        ..args.cluster.clone()
+    };
+    let (sides, mut ratios) = ([&args.cluster, &baseline], Vec::new());
+    for pair in 0..crate::limits::PAIRS_MIN {
+        let mut seconds = [0.0; 2];
+        for side in [pair % 2, 1 - pair % 2] {
+            seconds[side] = once(sides[side], count, args.per_topic, stop)
+                .await?
+                .seconds;
+        }
+        ratios.push(seconds[1] / seconds[0]);
+    }
+    Ok(Bar::paired(
+        "partitions drained a second / at the baseline",
+        &ratios,
+        Bound::AtLeast(3.0),
+    ))
 }
 
 fn bars(what: &str, runs: Vec<(u32, f64)>, each_max_ms: f64) -> Vec<Bar> {

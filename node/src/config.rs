@@ -92,6 +92,8 @@ pub struct MoveSettings {
     pub max_in: usize,
     /// Moves in flight out of one node.
     pub max_out: usize,
+    /// Small partitions that count as one move.
+    pub small_per_slot: usize,
     /// How segments are sent; `None`: found out at the start.
     pub copy_path: Option<CopyPath>,
 }

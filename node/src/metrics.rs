@@ -116,6 +116,8 @@ declare! {
         pub moves_not_converged: Counter = "moves_not_converged";
         /// Catch-ups for which this node sent a partition's fresh records to its siblings
         pub moves_steered: Counter = "moves_steered";
+        /// Freezes whose tail this node has sent from its memory
+        pub tails_from_memory: Counter = "tails_from_memory";
         /// Handoffs cancelled by this node because the freeze made no progress
         pub freezes_cancelled: Counter = "freezes_cancelled";
         /// Duration of a move, from Open until the new owner serves

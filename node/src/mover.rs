@@ -15,6 +15,7 @@ mod receive;
 mod report_file;
 mod shell;
 mod source;
+mod streams;
 mod task;
 mod throttle;
 
@@ -54,6 +55,7 @@ pub(crate) struct Mover {
     root: PathBuf,
     options: Options,
     pool: PeerPool,
+    idle_streams: streams::IdleStreams,
     throttle: Throttle,
     priority: Rc<CopyPriority>,
     inbound: Arc<Inbound>,
@@ -100,6 +102,7 @@ impl Unstarted {
         let mover = Rc::new(Mover {
             index: self.index,
             pool: ctx.peer_pool(Endpoint::Shard),
+            idle_streams: Default::default(),
             root,
             options: Options {
                 segment_bytes: ctx.config.storage.segment_bytes,
@@ -219,12 +222,13 @@ impl Mover {
         unresolved: Vec<FoundInstalled>,
         inbound: &BTreeSet<PartitionKey>,
     ) {
+        let per_slot = self.ctx.config.moves.small_per_slot;
         for found in unresolved {
             let assignment = state.assignment(found.copy.key);
             let id = self.ctx.id.clone();
             let worker = TargetMove::found_installed(id, found, state.applied, assignment)
                 .with_limits(self.limits());
-            self.inbound.hand_out(worker);
+            self.inbound.hand_out(worker, per_slot);
         }
         for (key, assignment) in inbound
             .iter()
@@ -236,14 +240,17 @@ impl Mover {
             if self.inbound.lock().running.contains_key(&key) {
                 continue;
             }
-            if self.inbound.lock().running.len() >= self.ctx.config.moves.max_in {
+            // The leader has fitted a planned move into the slots by its size, which only the source can tell here.
+            let parts = if target.manual { per_slot } else { 1 };
+            if self.inbound.taken_parts(per_slot) + parts > self.ctx.config.moves.max_in * per_slot
+            {
                 // Reconciliation runs again when a running move ends.
                 break;
             }
             let id = self.ctx.id.clone();
             let worker = TargetMove::new(id, key, target.move_id, state.applied, assignment)
                 .with_limits(self.limits());
-            self.inbound.hand_out(worker);
+            self.inbound.hand_out(worker, parts);
         }
     }
 

@@ -29,6 +29,7 @@ mod dirs;
 mod flush;
 mod gather;
 mod low_priority;
+mod names;
 mod open;
 mod priority;
 mod shared;
@@ -39,6 +40,7 @@ pub(crate) use dirs::{
 };
 pub(crate) use flush::sync_together;
 pub(crate) use low_priority::{LowPriority, flush_file};
+pub use names::change_names;
 use open::open_direct;
 pub(crate) use priority::PriorityWrite;
 pub use priority::{wait_for_priority_writes, wake_copies, with_low_priority, with_write_priority};

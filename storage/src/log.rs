@@ -20,6 +20,7 @@ use futures::channel::oneshot;
 use narad_core::ids::{CopyId, Offset, Origin, PartitionKey, WalId, WalSeq, WallMs};
 use narad_core::leases::Run;
 use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
+use narad_core::moves::tail::Tail;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -431,6 +432,22 @@ impl Log {
             store: self.0.clone(),
             from,
         }
+    }
+
+    /// Sets whether the last durable bytes stay in memory, for [`Self::tail_after`].
+    pub fn keep_tail(&self, keeps: bool) {
+        let mut state = self.0.state.borrow_mut();
+        (state.keeps_tail, state.tail) = (keeps, None);
+    }
+
+    /// What a copy that ends with this segment and length lacks of the last segment, if that is in memory.
+    #[must_use]
+    pub fn tail_after(&self, staged: (SegmentId, u64)) -> Option<Tail> {
+        let state = self.0.state.borrow();
+        let (last, tail) = (state.segments.last()?, state.tail.as_ref()?);
+        let is_current =
+            state.active && (last.id, last.totals.len) == (tail.segment, tail.range().to);
+        tail.after(staged).filter(|_| is_current)
     }
 
     /// Sizes and counts of work.

@@ -166,7 +166,7 @@ const _: () = {
 /// Smallest pipe that is asked for when the user's limit is reached, in bytes.
 pub const PIPE_MIN_BYTES: usize = 64 << 10;
 /// Bulk streams that a node serves at once, a thread each: every move out with several streams.
-pub const BULK_MAX_STREAMS: usize = 32;
+pub const BULK_MAX_STREAMS: usize = 64;
 /// Ranges that a receiver may ask for ahead of reading them.
 pub const BULK_PIPELINE: usize = 16;
 /// Silence that ends a bulk stream, at both sides, in ms: shorter than a freeze's time to live would

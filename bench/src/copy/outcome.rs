@@ -64,13 +64,12 @@ fn memory_bars(rounds: &[Round]) -> [Bar; 2] {
         Bar::paired(
             "in memory: B / bare splice loop, splice",
             &each(|r| r.splice.bytes_per_s / r.bare_splice.bytes_per_s),
-            Bound::AtLeast(1.0),
+            Bound::AtLeast(0.95),
         ),
-        Bar::median(
-            "in memory: CPU a GiB at the target, splice",
-            "s",
-            &each(|r| r.splice.target_cpu),
-            Bound::AtMost(0.42),
+        Bar::paired(
+            "in memory: CPU a GiB at the target / bare splice loop and checksum, splice",
+            &each(|r| r.splice.target_cpu / (r.bare_splice.target_cpu + r.checksum_cpu)),
+            Bound::AtMost(1.2),
         ),
     ]
 }

@@ -75,6 +75,10 @@ pub const MAX_IN_FLIGHT_MOVES: usize = 8;
 pub const MAX_MOVES_IN: usize = 4;
 /// Moves in flight out of one node.
 pub const MAX_MOVES_OUT: usize = 4;
+/// A partition below this size moves in the time of its syncs, whatever the bandwidth.
+pub const SMALL_PARTITION_BYTES: u64 = 1 << 20;
+/// Small partitions that count as one move, unless the operator has set a limit. So 32 leave a node at a time.
+pub const SMALL_MOVES_PER_SLOT: usize = 8;
 /// Bytes after which a segment is sealed.
 pub const SEGMENT_BYTES: u64 = 256 << 20;
 /// Free bytes that the appends of logs and ingress WALs leave on a disk: what closing files in order,

@@ -183,6 +183,10 @@ mutations! {
     DeletionIgnoresChildren = "acked records are deleted that a child lacks",
     /// The frontier does not bound a deletion.
     DeletionIgnoresAcks = "records are deleted that nobody has acked",
+    /// Neither its frames nor its digest are checked.
+    TailNotVerified = "the tail that comes with a capture is not verified",
+    /// The flip is proposed while the tail may still be lost.
+    FlipBeforeSync = "the target's sync overlaps the flip",
     /// R1.
     R1 = "R1: a session and an install beside an old copy",
     /// R2.

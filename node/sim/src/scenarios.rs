@@ -222,6 +222,25 @@ pub const ALL: &[Scenario] = &[
         },
     },
     Scenario {
+        name: "the tail that comes with the capture is damaged",
+        about: &[Mutation::TailNotVerified],
+        script: |play| {
+            play.until(1, At::Freeze).append(0);
+            play.until(1, At::Drain)
+                .act(Action::Work(1, 0, How::Corrupt));
+            play.until(1, At::Flip).act(Action::Work(1, 0, How::Ok));
+        },
+    },
+    Scenario {
+        name: "the sync of the tail fails",
+        about: &[Mutation::FlipBeforeSync],
+        script: |play| {
+            play.until(1, At::Freeze).append(0);
+            play.until(1, At::Finish).act(Action::Work(1, 0, How::Half));
+            play.until(1, At::Flip).act(Action::Work(1, 0, How::Ok));
+        },
+    },
+    Scenario {
         name: "the power fails when the mark is on the disk and the tail is not",
         about: &[Mutation::R16],
         script: |play| {

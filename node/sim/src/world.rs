@@ -83,6 +83,8 @@ pub struct Worker {
     pub interrupted: bool,
     /// A Freeze call is under way.
     pub asked: bool,
+    /// The source's last segment as it came with the capture, by its first offset.
+    pub tail: Option<(u64, Vec<crate::disk::Record>)>,
 }
 
 /// One partition on one node.

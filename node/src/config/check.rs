@@ -289,6 +289,12 @@ fn moves(args: &ServeArgs, timings: &Timings, problems: &mut Problems) -> MoveSe
             .unwrap_or(defaults::MAX_IN_FLIGHT_MOVES),
         max_in: args.max_moves_in.unwrap_or(defaults::MAX_MOVES_IN),
         max_out: args.max_moves_out.unwrap_or(defaults::MAX_MOVES_OUT),
+        small_per_slot: match (args.max_in_flight_moves.or(args.max_moves_in))
+            .or(args.max_moves_out)
+        {
+            Some(_) => 1,
+            None => defaults::SMALL_MOVES_PER_SLOT,
+        },
         copy_path: copy_path(args, problems),
     };
     problems.check(

@@ -48,10 +48,7 @@ pub(super) async fn run(core: &Rc<Core>, term: u64) {
                 _ => break,
             }
             let state = core.state();
-            let Some(steps) = queue
-                .as_mut()
-                .and_then(|queue| queue.next(state.clone(), core.plan_limits()))
-            else {
+            let Some(steps) = queue.as_mut().and_then(|queue| queue.next(state.clone())) else {
                 break;
             };
             core.beats.borrow_mut().keep(state.applied, &plan);
@@ -203,6 +200,7 @@ impl Core {
             max_in_flight: moves.max_in_flight,
             max_in: moves.max_in,
             max_out: moves.max_out,
+            small_per_slot: moves.small_per_slot,
         }
     }
 

@@ -168,6 +168,7 @@ mod tests {
             seen: RaftIndex(1),
             target: NodeId("n2".into()),
             reason: MoveReason::Drain,
+            bytes: 10,
         };
         (first..first + count).map(step).collect()
     }

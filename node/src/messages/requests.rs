@@ -215,6 +215,8 @@ pub enum MoveRequest {
         move_id: MoveId,
         /// The handoff that permits the freeze.
         handoff_id: HandoffId,
+        /// The target's last segment. An older target names none, and gets no tail.
+        staged: Option<SegmentState>,
         /// The capture.
         answer: Answer<Result<CaptureView, WireFault>>,
     },

@@ -236,6 +236,8 @@ pub struct CaptureView {
     pub manifest: Manifest,
     /// Time from the freeze until appends in flight had settled, in µs.
     pub settle_us: u64,
+    /// What the target lacks of the last segment, if the source has that in memory.
+    pub tail: Option<narad_core::moves::tail::Tail>,
 }
 
 /// The copies of a partition on this node, which the mover checks before it opens a session (rule

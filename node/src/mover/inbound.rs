@@ -4,11 +4,12 @@
 //! mover with the fewest, so that moves share a core only when each core has one.
 
 use super::history::History;
-use super::limits::HANDOFF_PERMITS;
+use super::limits::{HANDOFF_PERMITS, SMALL_PER_PERMIT};
 use super::throttle::Bucket;
 use crate::pace::Pace;
 use narad_core::ids::PartitionKey;
 use narad_core::moves::target::TargetMove;
+use narad_core::planner::slot_parts;
 use narad_wire::view::MoveView;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,6 +17,8 @@ use tokio::sync::{Notify, Semaphore, mpsc};
 
 pub(super) struct RunningMove {
     mover: usize,
+    /// The least parts of a slot that it takes.
+    parts: usize,
     /// `None` until its task has begun.
     pub(super) view: Option<MoveView>,
 }
@@ -47,7 +50,7 @@ impl Inbound {
         let inbound = Self {
             moves: Mutex::default(),
             queues,
-            handoff_permits: Arc::new(Semaphore::new(HANDOFF_PERMITS)),
+            handoff_permits: Arc::new(Semaphore::new(HANDOFF_PERMITS * SMALL_PER_PERMIT)),
             bucket: Bucket::new(pace),
             ended: Notify::new(),
         };
@@ -59,7 +62,7 @@ impl Inbound {
         self.moves.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn hand_out(&self, worker: TargetMove) {
+    pub(super) fn hand_out(&self, worker: TargetMove, parts: usize) {
         let mut moves = self.lock();
         let load = |mover: &usize| {
             moves
@@ -71,12 +74,29 @@ impl Inbound {
         let mover = (0..self.queues.len())
             .min_by_key(load)
             .expect("a node has a mover");
-        moves
-            .running
-            .insert(worker.key(), RunningMove { mover, view: None });
+        moves.running.insert(
+            worker.key(),
+            RunningMove {
+                mover,
+                parts,
+                view: None,
+            },
+        );
         self.count_busy(&moves);
         // A mover ends only with its node.
         let _ = self.queues[mover].send(worker);
+    }
+
+    /// The parts of slots that the running moves take.
+    pub(super) fn taken_parts(&self, per_slot: usize) -> usize {
+        let parts = |one: &RunningMove| {
+            let bytes = one
+                .view
+                .as_ref()
+                .map_or(0, |view| view.bytes_done.saturating_add(view.bytes_left));
+            slot_parts(bytes, per_slot).max(one.parts)
+        };
+        self.lock().running.values().map(parts).sum()
     }
 
     pub(super) fn end(&self, key: PartitionKey) {

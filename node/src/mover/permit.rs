@@ -4,7 +4,7 @@
 //! it starts any other effect that may take long; no move waits for a permit longer than
 //! [`PERMIT_WAIT_MS`]. Permits affect only latency: a handoff without one is still correct.
 
-use super::limits::{PERMIT_WAIT_MS, SMALL_PASS_BYTES};
+use super::limits::{PERMIT_WAIT_MS, SMALL_PASS_BYTES, SMALL_PER_PERMIT};
 use futures::future::{Either, select};
 use narad_core::moves::target::TargetEffect;
 use std::cell::RefCell;
@@ -34,17 +34,18 @@ impl HandoffPermit {
         }
     }
 
-    /// Acquires a permit, unless the move has one or has timed out. Returns whether it had to wait,
+    /// Acquires a permit or a small partition's part of one, unless the move has one or has timed out. Returns whether it had to wait,
     /// in which case the source's tail may have grown. Dropping the future leaves the queue.
-    pub(super) async fn acquire(&self) -> bool {
+    pub(super) async fn acquire(&self, partition_bytes: u64) -> bool {
+        let parts = narad_core::planner::slot_parts(partition_bytes, SMALL_PER_PERMIT) as u32;
         if !matches!(*self.state.borrow(), PermitState::Released) {
             return false;
         }
-        if let Ok(permit) = self.semaphore.clone().try_acquire_owned() {
+        if let Ok(permit) = self.semaphore.clone().try_acquire_many_owned(parts) {
             self.state.replace(PermitState::Acquired(permit));
             return false;
         }
-        let permit = pin!(self.semaphore.clone().acquire_owned());
+        let permit = pin!(self.semaphore.clone().acquire_many_owned(parts));
         let timeout = pin!(glommio::timer::sleep(Duration::from_millis(PERMIT_WAIT_MS)));
         let state = match select(permit, timeout).await {
             Either::Left((Ok(permit), _)) => PermitState::Acquired(permit),
@@ -133,9 +134,9 @@ mod tests {
                 HandoffPermit::new(semaphore.clone()),
                 HandoffPermit::new(semaphore.clone()),
             );
-            assert!(!first.acquire().await);
-            assert!(!first.acquire().await, "it has it already");
-            let mut waits = Box::pin(second.acquire());
+            assert!(!first.acquire(0).await);
+            assert!(!first.acquire(0).await, "it has it already");
+            let mut waits = Box::pin(second.acquire(0));
             assert!(waits.as_mut().now_or_never().is_none());
             for kept in [
                 TargetEffect::RefreshSource,
@@ -156,7 +157,7 @@ mod tests {
             }
             first.before(&nonsense);
             assert!(waits.await, "the tail has grown");
-            assert!(!second.acquire().await);
+            assert!(!second.acquire(0).await);
             drop(second);
             assert_eq!(semaphore.available_permits(), 1);
         });
@@ -170,12 +171,12 @@ mod tests {
                 HandoffPermit::new(semaphore.clone()),
                 HandoffPermit::new(semaphore.clone()),
             );
-            assert!(!first.acquire().await);
-            assert!(second.acquire().await);
-            assert!(!second.acquire().await, "it goes on without");
+            assert!(!first.acquire(0).await);
+            assert!(second.acquire(0).await);
+            assert!(!second.acquire(0).await, "it goes on without");
             second.before(&TargetEffect::CloseSource);
             drop(first);
-            assert!(!second.acquire().await);
+            assert!(!second.acquire(0).await);
         });
     }
 }

@@ -11,9 +11,10 @@ use super::source::{NotMember, Source};
 use super::throttle::Throttle;
 use crate::metrics::{Direction, DirectionLabel, Metrics};
 use narad_core::ids::{HandoffId, MoveId, PartitionKey};
+use narad_core::moves::tail::Tail;
 use narad_core::moves::target::CopyRange;
 use narad_storage::limits::PAGE_BYTES;
-use narad_storage::{StageError, Staging};
+use narad_storage::{StageBuf, StageError, Staging};
 use narad_wire::bulk::{BulkError, BulkStream, RangeRequest};
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -199,15 +200,32 @@ impl RangeCopy<'_> {
                 // Each source paces its own output, so this limit binds only with several sources.
                 self.interrupt.race(throttle.take(got as u64)).await?;
             }
-            self.live_bytes.set(self.live_bytes.get() + got as u64);
-            self.metrics
-                .copied_bytes
-                .get_or_create(&DirectionLabel {
-                    direction: Direction::In,
-                })
-                .inc_by(got as u64);
+            self.count(got);
         }
         Ok(())
+    }
+
+    /// Stages the bytes that came with the capture. Returns the bytes of the whole drain.
+    pub(super) async fn stage_tail(
+        &self,
+        staging: &mut Staging,
+        tail: &Tail,
+    ) -> Result<u64, CopyError> {
+        staging.set_gate(None);
+        staging
+            .write(tail.segment, tail.from, StageBuf::copy_of(&tail.bytes))
+            .await?;
+        self.count(tail.bytes.len());
+        Ok(self.live_bytes.get())
+    }
+
+    fn count(&self, bytes: usize) {
+        self.live_bytes.update(|sum| sum + bytes as u64);
+        let direction = Direction::In;
+        self.metrics
+            .copied_bytes
+            .get_or_create(&DirectionLabel { direction })
+            .inc_by(bytes as u64);
     }
 
     /// Renews the source's freeze while the drain makes progress, without waiting for the answer.

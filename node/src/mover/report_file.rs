@@ -113,7 +113,7 @@ pub(super) async fn save(
     let path = path(root, key, report.move_id, generation % 2);
     let bytes = encode(generation, &report)?;
     let dir = dir(root);
-    blocking(move || {
+    let unsynced_dir = blocking(move || {
         let existed = path.exists();
         if !existed {
             crate::data_dir::private::create_dirs(&dir)?;
@@ -125,13 +125,17 @@ pub(super) async fn save(
             .open(&path)?;
         file.write_all(&bytes)?;
         file.sync_data()?;
-        if !existed {
-            File::open(&dir)?.sync_all()?;
-        }
-        Ok(())
-    })
-    .await
-    .map(|()| SavedReport {
+        // The first two saves each begin a slot, also when they are repeated after a failure.
+        io::Result::Ok((!existed || generation <= 2).then_some(dir))
+    });
+    if let Some(dir) = unsynced_dir.await? {
+        narad_storage::change_names(|dirs| {
+            dirs.push(dir);
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(SavedReport {
         generation,
         report: Some(report),
     })

@@ -19,11 +19,13 @@ use narad_core::ids::{CopyId, Epoch, HandoffId, MoveId, NodeId, PartitionKey};
 use narad_core::manifest::SegmentState;
 use narad_core::meta::{Command, Reply};
 use narad_core::moves::Steer;
+use narad_core::moves::tail::Tail;
 use narad_core::moves::target::{
     Confirmed, OwnerLiveness, ProposeOutcome, SourceReport, TargetEffect, TargetInput,
 };
 use narad_storage::{InstalledCopy, Staging};
 use narad_wire::bulk::BulkStream;
+use narad_wire::convert::CopyManifest;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -39,6 +41,11 @@ pub(super) struct MoveShell {
     staging: RefCell<Option<Staging>>,
     streams: RefCell<Vec<BulkStream>>,
     token: Cell<u64>,
+    /// The partition's size and write rate, as the source last told them.
+    source_bytes: Cell<u64>,
+    write_bytes_per_s: Cell<u64>,
+    /// The bytes that came with the latest capture, until the drain stages them.
+    tail: Cell<Option<Tail>>,
     pub(super) damage: RefCell<damage::Damage>,
     saved: RefCell<SavedReport>,
     /// The report that came with the most recent copy, saved or not.
@@ -67,6 +74,14 @@ fn failed(why: impl std::fmt::Display) -> TargetInput {
     }
 }
 
+/// The lengths may come from a peer, so the sum may overflow.
+fn total_bytes(segments: &[SegmentState]) -> u64 {
+    segments
+        .iter()
+        .map(|one| one.durable_len)
+        .fold(0, u64::saturating_add)
+}
+
 impl MoveShell {
     pub(super) fn new(
         mover: Rc<Mover>,
@@ -93,6 +108,9 @@ impl MoveShell {
             staging: RefCell::new(None),
             streams: RefCell::new(Vec::new()),
             token: Cell::new(0),
+            source_bytes: Cell::new(0),
+            write_bytes_per_s: Cell::new(0),
+            tail: Cell::new(None),
             damage: RefCell::default(),
             saved: RefCell::default(),
             latest_report: RefCell::new(None),
@@ -190,8 +208,7 @@ impl MoveShell {
         };
         match self.interrupt.race(opening).await {
             Ok(Ok(copy)) => {
-                self.token.set(copy.bulk_token);
-                self.damage.borrow_mut().set_manifest(&copy.manifest);
+                self.note_source(&copy);
                 TargetInput::SourceOpened {
                     manifest: copy.manifest,
                     write_bytes_per_s: copy.write_bytes_per_s,
@@ -200,6 +217,13 @@ impl MoveShell {
             Ok(Err(error)) => error.into(),
             Err(_) => TargetInput::Interrupted,
         }
+    }
+
+    fn note_source(&self, copy: &CopyManifest) {
+        self.token.set(copy.bulk_token);
+        self.source_bytes.set(total_bytes(&copy.manifest.segments));
+        self.write_bytes_per_s.set(copy.write_bytes_per_s);
+        self.damage.borrow_mut().set_manifest(&copy.manifest);
     }
 
     /// Has the shard copy the changes of the source's lease table, which leaves few for the handover.
@@ -222,8 +246,7 @@ impl MoveShell {
         };
         match self.interrupt.race(refreshing).await {
             Ok(Ok((copy, steering))) => {
-                self.token.set(copy.bulk_token);
-                self.damage.borrow_mut().set_manifest(&copy.manifest);
+                self.note_source(&copy);
                 let (manifest, write_bytes_per_s) = (copy.manifest, copy.write_bytes_per_s);
                 if steering {
                     TargetInput::Steered {
@@ -308,8 +331,18 @@ impl MoveShell {
             requested_at: Some(Instant::now()),
             ..FreezeTimings::default()
         });
-        match self.interrupt.race(self.source.freeze(handoff_id)).await {
+        let staged = self
+            .staging
+            .borrow()
+            .as_ref()
+            .and_then(|staging| staging.progress().pop());
+        match self
+            .interrupt
+            .race(self.source.freeze(handoff_id, staged))
+            .await
+        {
             Ok(Ok(capture)) => {
+                self.tail.set(capture.tail);
                 let mut freeze = self.freeze.get();
                 freeze.split.settle_us = capture.settle_us;
                 self.freeze.set(freeze);

@@ -7,9 +7,10 @@ use super::limits::{
     CHECK_CALL_MS, FREEZE_CALL_MS, RECHECK_CALL_MS, SESSION_CALL_MS, SMALL_CALL_MS,
 };
 use crate::context::NodeContext;
-use crate::messages::Rechecked;
+use crate::messages::{CaptureView, Rechecked};
 use narad_core::ids::{Epoch, HandoffId, MoveId, NodeId, PartitionKey, RaftIndex};
-use narad_core::manifest::{Manifest, SegmentId, SegmentState};
+use narad_core::manifest::{SegmentId, SegmentState};
+use narad_core::moves::tail::{TAIL_MAX_BYTES, Tail};
 use narad_core::moves::target::TargetInput;
 use narad_core::moves::{SourceRefusal, Steer};
 use narad_schema::peer_capnp::peer;
@@ -50,14 +51,6 @@ impl From<CallError> for TargetInput {
             CallError::Refused(refusal) => Self::SourceRefused(refusal),
         }
     }
-}
-
-/// A frozen source's answer.
-pub(super) struct Capture {
-    /// The source's final manifest.
-    pub(super) manifest: Manifest,
-    /// How long the source waited for appends in flight.
-    pub(super) settle_us: u64,
 }
 
 /// A client for the owner of one moving partition.
@@ -194,19 +187,38 @@ impl Source {
         self.classify(&addr, result)
     }
 
-    /// Freezes the source and takes its final capture.
-    pub(super) async fn freeze(&self, handoff_id: HandoffId) -> Result<Capture, CallError> {
+    /// Freezes the source and takes its final capture, with the bytes after the last `staged` segment if they are few.
+    pub(super) async fn freeze(
+        &self,
+        handoff_id: HandoffId,
+        staged: Option<SegmentState>,
+    ) -> Result<CaptureView, CallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.freeze_request();
         write_partition_key(request.get().init_partition(), self.key);
         request.get().set_move_id(self.move_id.0);
         request.get().set_handoff_id(handoff_id.0);
+        let last = request.get().init_staged();
+        if let Some(staged) = &staged {
+            write_segment(last, staged);
+        }
         let ttl_ms = self.ctx.config.moves.freeze_ttl_ms;
         let deadline = Duration::from_millis(FREEZE_CALL_MS.min(ttl_ms / 5 * 4));
         let result = call(deadline, request.send(), |answer| {
             check(answer.has_error(), answer.get_error())?;
-            Ok(Capture {
-                manifest: read_manifest(answer.get_capture()?)?,
+            let (manifest, bytes) = (read_manifest(answer.get_capture()?)?, answer.get_tail()?);
+            let last = manifest
+                .segments
+                .last()
+                .filter(|_| (1..=TAIL_MAX_BYTES).contains(&bytes.len()));
+            let tail = last.map(|last| Tail {
+                segment: last.id,
+                from: last.durable_len.saturating_sub(bytes.len() as u64),
+                bytes: bytes.to_vec(),
+            });
+            Ok(CaptureView {
+                manifest,
+                tail,
                 settle_us: answer.get_settle_us(),
             })
         })

@@ -20,7 +20,7 @@ narad_wire::runtime_hooks!();
 pub const HANG: Duration = Duration::from_secs(4 * PATIENCE.as_secs());
 
 /// Short enough that a death shows in a test, long enough for a busy machine.
-pub const QUICK: [&str; 16] = [
+pub const QUICK: [&str; 13] = [
     "--heartbeat-ms=250",
     "--election-min-ms=800",
     "--election-max-ms=1600",
@@ -34,9 +34,6 @@ pub const QUICK: [&str; 16] = [
     "--segment-bytes=16777216",
     "--wal-cap-bytes=268435456",
     "--freeze-budget-ms=5",
-    "--max-moves-in=4",
-    "--max-moves-out=4",
-    "--max-in-flight-moves=8",
 ];
 
 /// An empty directory for nodes with [`QUICK`] timings. `name` is unique among the tests.

@@ -3,12 +3,13 @@
 //! Invariants: a durable operation also syncs the directory entry. A small file is replaced atomically.
 
 use super::blocking;
+use super::names::change_names;
 use crate::error::StorageError;
 use crate::fault::{self, Op};
 use std::cell::Cell;
 use std::fs;
 use std::io::{self, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 type Result<T> = std::result::Result<T, StorageError>;
 
@@ -91,23 +92,26 @@ pub(crate) async fn create_dir(path: &Path) -> Result<()> {
     fault::before(&Op::CreateDir { path })
         .map_err(|e| StorageError::io("make directory", path, e))?;
     let dir = path.to_path_buf();
-    blocking("make directory", path, move || create_dir_blocking(&dir)).await?;
+    change_names(move |dirs| create_dir_blocking(&dir, dirs))
+        .await
+        .map_err(|e| StorageError::io("make directory", path, e))?;
     fault::after(&Op::CreateDir { path });
     Ok(())
 }
 
-fn create_dir_blocking(dir: &Path) -> io::Result<()> {
+fn create_dir_blocking(dir: &Path, changed: &mut Vec<PathBuf>) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
     }
     if let Some(parent) = dir.parent() {
-        create_dir_blocking(parent)?;
+        create_dir_blocking(parent, changed)?;
     }
     match fs::create_dir(dir) {
         Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
         _ => {}
     }
-    sync_parent(dir)
+    changed.extend(dir.parent().map(Path::to_owned));
+    Ok(())
 }
 
 /// Renames a file or directory and makes that durable on both sides.
@@ -125,18 +129,21 @@ pub(crate) async fn rename_if<T: Send + 'static>(
     let op = Op::Rename { from, to };
     fault::before(&op).map_err(|e| StorageError::io("rename", from, e))?;
     let (source, target) = (from.to_path_buf(), to.to_path_buf());
-    let found = blocking("rename", from, move || {
+    let found = change_names(move |dirs| {
         if let Some(found) = find_conflict()? {
             return Ok(Some(found));
         }
         fs::rename(&source, &target)?;
-        sync_parent(&target)?;
-        if source.parent() != target.parent() {
-            sync_parent(&source)?;
-        }
+        dirs.extend(
+            [&target, &source]
+                .into_iter()
+                .filter_map(|name| name.parent())
+                .map(Path::to_owned),
+        );
         Ok(None)
     })
-    .await?;
+    .await
+    .map_err(|e| StorageError::io("rename", from, e))?;
     if found.is_none() {
         fault::after(&op);
     }

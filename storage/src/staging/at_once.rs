@@ -6,11 +6,12 @@
 use super::Staging;
 use super::segment::StagedSegment;
 use crate::disk::{self, DiskFile};
-use crate::error::StorageError;
+use crate::error::{StageError, StorageError};
 use crate::format::acked::{self, Acked};
 use crate::format::meta::{self, Meta};
 use crate::limits::IO_CHUNK_BYTES;
 use futures::future::{join, join_all, join3};
+use narad_core::moves::tail::TAIL_MAX_BYTES;
 use std::rc::Rc;
 
 /// Bytes for a position at which the file was written and synced before the freeze.
@@ -21,6 +22,18 @@ pub(super) struct Overwrite {
 }
 
 impl Staging {
+    /// Has [`Self::prepare_install`] write space for a tail of this size, so that the freeze allocates none.
+    pub fn expect_tail(&mut self, bytes: u64) {
+        self.tail_room_bytes = bytes.min(TAIL_MAX_BYTES as u64);
+    }
+
+    pub(super) async fn prepare_tail(&mut self) -> Result<(), StageError> {
+        match (self.segments.last_mut(), self.tail_room_bytes) {
+            (Some(last), bytes @ 1..) => last.zero_fill(&self.dir, bytes, &self.options).await,
+            _ => Ok(()),
+        }
+    }
+
     /// The small files' part of the end state; `None` if it needs more room than was prepared.
     pub(super) fn overwrites(
         &self,

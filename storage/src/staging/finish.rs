@@ -57,7 +57,11 @@ impl Staging {
         self.drain().await?;
         self.join_checkpoint().await?;
         self.check_usable()?;
-        let result = self.prepare_files(next, reported).await;
+        let result = async {
+            self.prepare_tail().await?;
+            Ok::<_, StageError>(self.prepare_files(next, reported).await?)
+        }
+        .await;
         self.failed |= result.is_err();
         let end = result?;
         self.sync().await?;

@@ -65,6 +65,8 @@ pub struct Staging {
     prepared: Option<Prepared>,
     /// `dir` is the real directory of the prepared copy.
     installed: bool,
+    /// The space that the next preparation writes behind the last segment.
+    tail_room_bytes: u64,
     failed: bool,
     dir_dirty: bool,
 }
@@ -106,6 +108,7 @@ impl Staging {
             written_list: Vec::new(),
             prepared: None,
             installed: false,
+            tail_room_bytes: 0,
             failed: false,
             dir_dirty: false,
         };

@@ -328,6 +328,29 @@ impl StagedSegment {
         Ok(())
     }
 
+    /// Completes the segment, and writes zeros behind its footer if the disk has room. They read as reserved space does.
+    pub(super) async fn zero_fill(
+        &mut self,
+        dir: &Path,
+        bytes: u64,
+        options: &Options,
+    ) -> Result<(), StageError> {
+        if self.footer || self.len() == 0 {
+            return Ok(());
+        }
+        self.complete().await?;
+        let (from, bytes) = (
+            self.stale_to,
+            bytes.next_multiple_of(PAGE_BYTES) + PAGE_BYTES,
+        );
+        match self.reserve(dir, from + bytes, options).await {
+            Err(StageError::Full { .. }) => return Ok(()),
+            reserved => reserved?,
+        }
+        self.dirty = true;
+        Ok(self.file.write(disk::buffer_of(&[0], bytes), from).await?)
+    }
+
     /// Records that all writes up to number `upto` are durable.
     pub(super) const fn synced(&mut self, upto: u64) {
         if self.last_write <= upto {

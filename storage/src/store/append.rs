@@ -19,6 +19,7 @@ use crate::limits::{
 use futures::channel::oneshot;
 use narad_core::ids::{Offset, Origin};
 use narad_core::manifest::SegmentId;
+use narad_core::moves::tail::Tail;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -107,7 +108,7 @@ impl Store {
             let written = self.write_group(&mut group).await;
             self.state.borrow_mut().trial.record(began.elapsed());
             match written {
-                Ok((place, written)) => self.complete(group, &place, &written),
+                Ok((place, written)) => self.complete(group, &place, written),
                 Err(GroupError::Full { needed, available }) => {
                     self.refuse(group, needed, available);
                 }
@@ -236,7 +237,7 @@ impl Store {
         self: &Rc<Self>,
         group: Vec<QueuedAppend>,
         place: &GroupPosition,
-        written: &WrittenGroup,
+        written: WrittenGroup,
     ) {
         let mut borrow = self.state.borrow_mut();
         let state = &mut *borrow;
@@ -262,6 +263,15 @@ impl Store {
         state.work.written_bytes += written.bytes;
         state.work.padding_bytes += written.padding as u64;
         segment.totals.len = len;
+        let before = state.tail.take();
+        state.tail = written.image.and_then(|bytes| {
+            let group = Tail {
+                segment: segment.id,
+                from: place.pos,
+                bytes,
+            };
+            before.into_iter().chain([group]).reduce(Tail::followed_by)
+        });
         let mut finished = Vec::with_capacity(group.len());
         let mut content = 0;
         for (pending, pos) in group.into_iter().zip(&written.positions) {

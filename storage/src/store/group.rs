@@ -21,6 +21,7 @@ use futures::future::join_all;
 use glommio::io::DmaBuffer;
 use narad_core::ids::Offset;
 use narad_core::manifest::SegmentId;
+use narad_core::moves::tail::TAIL_MAX_BYTES;
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -186,6 +187,8 @@ pub(crate) struct WrittenGroup {
     pub(crate) padding: usize,
     /// Digest of the segment with the group.
     pub(crate) digest: u32,
+    /// The bytes by which the segment grows, if the log keeps its tail.
+    pub(crate) image: Option<Vec<u8>>,
 }
 
 impl Store {
@@ -203,7 +206,9 @@ impl Store {
             let state = self.state.borrow();
             state.segments[state.segments.len() - 1].id
         });
+        let is_kept = self.state.borrow().keeps_tail && layout.len <= TAIL_MAX_BYTES;
         let mut writer = GroupWriter {
+            image: is_kept.then(|| vec![0; layout.len]),
             file: place.file.clone(),
             pos: place.pos,
             ident: self.ident(id),
@@ -232,6 +237,7 @@ impl Store {
                 }
             }
         }
+        let image = writer.image.take();
         let (durable, digest, positions) = writer.finish(group, durably).await?;
         Ok(WrittenGroup {
             durable,
@@ -241,6 +247,7 @@ impl Store {
             positions,
             padding: layout.padding,
             digest,
+            image,
         })
     }
 }
@@ -296,6 +303,7 @@ struct GroupWriter {
     /// The group's length; padding beyond it is not part of the digest.
     len: usize,
     digest: u32,
+    image: Option<Vec<u8>>,
     positions: Vec<u64>,
     /// Consecutive buffers that are not submitted yet, and their position and length. They share one request.
     queued: Vec<Piece>,
@@ -331,6 +339,18 @@ impl GroupWriter {
         self.digest = crc::reseed(payload_crc, self.ident.seed(), self.digest, len);
     }
 
+    fn add_to_image(&mut self, piece: &Piece, pos: u64) {
+        if let Some(rest) = self
+            .image
+            .as_mut()
+            .and_then(|image| image.get_mut((pos - self.pos) as usize..))
+        {
+            let buffer = piece.buffer();
+            let len = rest.len().min(buffer.len());
+            rest[..len].copy_from_slice(&buffer.as_bytes()[..len]);
+        }
+    }
+
     fn send(&mut self, pieces: Vec<Piece>, pos: u64) {
         let write = write(self.file.clone(), pieces, pos, false);
         self.writes.push(glommio::spawn_local(write));
@@ -360,7 +380,9 @@ impl GroupWriter {
         self.digest_payload(payload_crc, pending.batch.payload_len());
         self.digest = crc32c::crc32c_append(self.digest, &ZEROS[..padding_len]);
         let aligned = pending.batch.take_frame(&header, len);
-        self.enqueue(Piece::Frame(frame, aligned.share()), pos);
+        let piece = Piece::Frame(frame, aligned.share());
+        self.add_to_image(&piece, pos);
+        self.enqueue(piece, pos);
     }
 
     /// Copies frames into chunks. Full chunks are written while the rest is copied.
@@ -409,6 +431,7 @@ impl GroupWriter {
         while out.sent < out.chunks.len() && out.end_of(out.sent) <= out.at {
             let at = pos + (out.sent * out.chunk_len) as u64;
             let piece = Piece::Chunk(out.chunks[out.sent].clone());
+            self.add_to_image(&piece, at);
             match out.chunks.len() {
                 1 => self.enqueue(piece, at),
                 _ => self.send(vec![piece], at),

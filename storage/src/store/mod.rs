@@ -152,6 +152,9 @@ pub(crate) struct State {
     pub(crate) writer_running: bool,
     pub(crate) closed: Option<String>,
     pub(crate) cache: Cache,
+    /// The last groups as they are on the disk, while a move wants them.
+    pub(crate) tail: Option<narad_core::moves::tail::Tail>,
+    pub(crate) keeps_tail: bool,
     pub(crate) read_aheads: Vec<ReadAhead>,
     pub(crate) meta_generation: u64,
     pub(crate) meta_dirty: bool,
@@ -231,6 +234,8 @@ impl State {
             writer_running: false,
             closed: None,
             cache: Cache::new(cache_bytes),
+            tail: None,
+            keeps_tail: false,
             read_aheads: Vec::new(),
             meta_generation: 0,
             meta_dirty: false,

@@ -270,3 +270,55 @@ fn a_copy_leaves_the_page_cache_alone() {
     assert!(pages > 4_000, "{pages} pages");
     assert_eq!(cached, 0, "of {pages} pages");
 }
+
+#[test]
+fn a_tail_from_memory_equals_the_disk_and_lands_in_written_space() {
+    run("freeze-memory", |root| async move {
+        let (a, b, options) = (root.join("a"), root.join("b"), one_segment());
+        let log = Log::create(&a, copy(1), &options).await.unwrap();
+        log.append(records(0, 1, 10), None).await.unwrap();
+        log.keep_tail(true);
+        let mut staging = Staging::open_or_create(&b, key(), MOVE, &options)
+            .await
+            .unwrap();
+        pass(&log, &mut staging, &log.manifest()).await;
+        staging.expect_tail(500 << 10);
+        let ((), before) =
+            cost_of(crate::common::install(&mut staging, &b, 2, &log.manifest())).await;
+        assert!(before.written > 500 << 10, "{before:?}");
+        let staged = (staging.progress()[0].id, staging.progress()[0].durable_len);
+        // Groups that are padded to sectors and to pages, copied in one chunk and in several, and written in place.
+        for counts in [&[1][..], &[20], &[1, 80, 1], &[1], &[30; 10]] {
+            let known = log.tail_after(staged);
+            let group: Vec<_> = counts
+                .iter()
+                .map(|count| log.submit(records(0, *count, 1_000), None).unwrap())
+                .collect();
+            assert!(log.tail_after(staged) == known, "only durable bytes");
+            for one in group {
+                one.durable().await.unwrap();
+            }
+        }
+        let mark = InstallMark {
+            move_id: MOVE,
+            handoff_id: Some(HandoffId(3)),
+        };
+        let (_, cost) = cost_of(async {
+            let tail = log.tail_after(staged).unwrap();
+            staging
+                .write(tail.segment, tail.from, StageBuf::copy_of(&tail.bytes))
+                .await
+                .unwrap();
+            staging
+                .finish(&log.manifest(), mark, copy(2))
+                .await
+                .unwrap()
+        })
+        .await;
+        assert_eq!((cost.read, cost.reserved, cost.dir_syncs), (0, 0, 0));
+        let (new, report) = Log::open(&b, copy(2), &options).await.unwrap();
+        assert_eq!((new.hwm(), report.damage), (log.hwm(), vec![]));
+        log.append(records(0, 600, 1_000), None).await.unwrap();
+        assert!(log.tail_after(staged).is_none());
+    });
+}

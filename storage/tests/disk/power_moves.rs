@@ -97,6 +97,8 @@ async fn move_into(
     staging.sync().await.unwrap();
     recorder.acked(STAGED);
     let synced = staging.progress();
+    // A short tail lands in these zeros, and a long one goes beyond them.
+    staging.expect_tail(1);
     install(&mut staging, live, 2, early).await;
     recorder.acked(INSTALLED);
     pass(log, &mut staging, capture).await;

@@ -10,6 +10,7 @@ pub mod lease;
 pub mod owner_watch;
 pub mod source;
 pub mod steering;
+pub mod tail;
 pub mod target;
 
 pub use crate::routing::Steer;

@@ -16,6 +16,7 @@ mod choose;
 mod drain;
 mod notes;
 mod queue;
+mod slots;
 mod view;
 
 #[cfg(test)]
@@ -24,51 +25,16 @@ mod tests;
 pub use drain::{DrainBlock, DrainHold, DrainReport, RaftView, drain_blocks, drain_status};
 pub use notes::{PlanNote, Size, manual_target_dead};
 pub use queue::Queue;
+pub use slots::{PlanLimits, Slots, slot_parts};
 
-use crate::defaults::{MAX_IN_FLIGHT_MOVES, MAX_MOVES_IN, MAX_MOVES_OUT};
 use crate::ids::{Epoch, HandoffId, MoveId, NodeId, PartitionKey, RaftIndex};
 use crate::meta::{Command, MetaState, Refusal};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::fmt;
+use slots::Holder;
 use view::View;
-
-/// How many moves may run at once.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PlanLimits {
-    /// Most moves in the whole cluster.
-    pub max_in_flight: usize,
-    /// Most moves into one node.
-    pub max_in: usize,
-    /// Most moves out of one node.
-    pub max_out: usize,
-}
-
-impl Default for PlanLimits {
-    fn default() -> Self {
-        Self {
-            max_in_flight: MAX_IN_FLIGHT_MOVES,
-            max_in: MAX_MOVES_IN,
-            max_out: MAX_MOVES_OUT,
-        }
-    }
-}
-
-impl PlanLimits {
-    /// Whether a move may begin, given the moves in the cluster, into its target and out of its
-    /// owner.
-    const fn has_slot(self, active: usize, inbound: usize, outbound: usize) -> bool {
-        active < self.max_in_flight && inbound < self.max_in && outbound < self.max_out
-    }
-
-    /// No limits, for displaying a whole plan. Not for execution.
-    pub const NONE: Self = Self {
-        max_in_flight: usize::MAX,
-        max_in: usize::MAX,
-        max_out: usize::MAX,
-    };
-}
 
 /// Most steps that one pass computes, however large the imbalance, because the pass runs on the
 /// control core between heartbeats. Further steps are planned once these have moved.
@@ -112,9 +78,28 @@ pub struct PlannedMove {
     pub target: NodeId,
     /// The reason shown to operators; it also orders the steps.
     pub reason: MoveReason,
+    /// The partition's reported size.
+    pub bytes: u64,
 }
 
 impl PlannedMove {
+    /// Takes this step's part of a slot, if that is free.
+    fn take_slot(&self, slots: &mut Slots) -> bool {
+        let is_free = slots.has_room(&self.owner, &self.target, self.bytes);
+        if is_free {
+            let (owner, target, bytes) = (self.owner.clone(), self.target.clone(), self.bytes);
+            slots.add(
+                self.key,
+                Holder {
+                    owner,
+                    target,
+                    bytes,
+                },
+            );
+        }
+        is_free
+    }
+
     /// The command that carries the step out.
     #[must_use]
     pub fn command(&self) -> Command {
@@ -202,6 +187,8 @@ pub struct Plan {
     pub more_bytes: u64,
     /// Explanations of delays, or of an empty plan.
     pub notes: Vec<PlanNote>,
+    /// The slots that are taken once the steps have begun.
+    pub slots: Slots,
 }
 
 impl Plan {
@@ -240,7 +227,7 @@ pub fn plan(state: &MetaState, disks: Option<Disks<'_>>, limits: PlanLimits) -> 
         .sum();
     let max_steps = limits
         .max_in_flight
-        .saturating_mul(8)
+        .saturating_mul(8 * limits.small_per_slot)
         .max(partitions / 64)
         .clamp(64, PLAN_STEPS_MAX);
     plan_up_to(state, disks, limits, max_steps)
@@ -272,7 +259,7 @@ pub fn plan_up_to(
         chosen.steps
     };
     view.cancels(&chosen, &mut plan.cancels);
-    let moving = view.slots.active;
+    let moving = view.holders.len();
     emit(&mut view, chosen, limits, &mut plan);
     if !plan.later.is_empty() {
         view.note(PlanNote::Waiting {
@@ -328,25 +315,12 @@ pub fn plan_drained(state: &MetaState, node: &NodeId, disks: Option<Disks<'_>>) 
 /// Retargets go first, then drains, then balance.
 fn emit(view: &mut View<'_>, mut chosen: Vec<view::Step>, limits: PlanLimits, plan: &mut Plan) {
     chosen.sort_by_key(|step| step.reason);
+    plan.slots = Slots::new(limits);
+    for (key, holder) in view.holders.drain(..) {
+        plan.slots.add(key, holder);
+    }
     for step in chosen {
-        let slots = &mut view.slots;
-        let free = !step.item.withheld
-            && limits.has_slot(
-                slots.active,
-                slots.inbound[step.target],
-                slots.outbound[step.item.owner],
-            );
-        if free {
-            slots.active += 1;
-            slots.inbound[step.target] += 1;
-            slots.outbound[step.item.owner] += 1;
-        }
-        let steps = if free {
-            &mut plan.steps
-        } else {
-            &mut plan.later
-        };
-        steps.push(PlannedMove {
+        let planned = PlannedMove {
             key: step.item.key,
             owner: view.nodes[step.item.owner].clone(),
             epoch: step.item.epoch,
@@ -354,6 +328,11 @@ fn emit(view: &mut View<'_>, mut chosen: Vec<view::Step>, limits: PlanLimits, pl
             seen: view.applied,
             target: view.nodes[step.target].clone(),
             reason: step.reason,
-        });
+            bytes: step.item.bytes,
+        };
+        match !step.item.withheld && planned.take_slot(&mut plan.slots) {
+            true => plan.steps.push(planned),
+            false => plan.later.push(planned),
+        }
     }
 }

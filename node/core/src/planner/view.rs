@@ -5,6 +5,7 @@
 //! nowhere; a node's room is its reported free space, less the staging reserve and all inbound
 //! partitions; a partition of unreported size fits nowhere.
 
+use super::slots::Holder;
 use super::{CancelReason, CancelScope, Disks, MoveReason, PlanNote, PlannedCancel};
 use crate::defaults::STAGING_RESERVE_BYTES;
 use crate::ids::{Epoch, MoveId, NodeId, PartitionIndex, PartitionKey, RaftIndex, TopicId};
@@ -44,14 +45,6 @@ pub(super) struct Step {
     pub(super) reason: MoveReason,
 }
 
-/// Counts of running moves, in total and by node.
-#[derive(Debug)]
-pub(super) struct Slots {
-    pub(super) active: usize,
-    pub(super) inbound: Vec<usize>,
-    pub(super) outbound: Vec<usize>,
-}
-
 /// Why a partition cannot be placed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Obstacle {
@@ -70,7 +63,7 @@ pub(super) struct View<'a> {
     pub(super) receives: Vec<bool>,
     pub(super) load: Vec<usize>,
     pub(super) movable: Vec<VecDeque<Item>>,
-    pub(super) slots: Slots,
+    pub(super) holders: Vec<(PartitionKey, Holder)>,
     /// Bytes available to copies; `None` until the node has reported.
     room: Vec<Option<u64>>,
     disks: Option<Disks<'a>>,
@@ -102,11 +95,7 @@ impl<'a> View<'a> {
             nodes,
             load: vec![0; count],
             movable: vec![VecDeque::new(); count],
-            slots: Slots {
-                active: 0,
-                inbound: vec![0; count],
-                outbound: vec![0; count],
-            },
+            holders: Vec::new(),
             home: BTreeMap::new(),
             of_topic: BTreeMap::new(),
             parent: BTreeMap::new(),
@@ -223,9 +212,12 @@ impl<'a> View<'a> {
         let owner = self.index(&assignment.owner);
         let to = self.index(&target.node);
         if self.receives[to] {
-            self.slots.active += 1;
-            self.slots.inbound[to] += 1;
-            self.slots.outbound[owner] += 1;
+            let holder = Holder {
+                owner: assignment.owner.clone(),
+                target: target.node.clone(),
+                bytes: self.bytes(key, assignment).unwrap_or(u64::MAX),
+            };
+            self.holders.push((key, holder));
             self.count_at(key, to, bytes, true);
             return;
         }

@@ -85,7 +85,7 @@ impl World {
                 if let Some(pending) = &worker.pending {
                     std::mem::discriminant(pending).hash(hash);
                 }
-                (worker.interrupted, worker.asked).hash(hash);
+                (worker.interrupted, worker.asked, &worker.tail).hash(hash);
             }
         }
         (&part.standby, &part.left).hash(hash);

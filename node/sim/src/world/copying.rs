@@ -12,7 +12,7 @@ use crate::mutation::Mutation;
 use crate::world::LateCall;
 use narad_core::ids::{Epoch, HandoffId, MoveId};
 use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
-use narad_core::moves::target::{CopyRange, SourceReport, TargetInput};
+use narad_core::moves::target::{CopyRange, SourceReport, TargetEffect, TargetInput};
 use narad_core::moves::{SourceEffect, SourceInput};
 
 fn unreachable() -> TargetInput {
@@ -201,6 +201,23 @@ impl World {
         part.copies.get(&side.copy().epoch)
     }
 
+    /// Gives the tail to a worker that has got its capture, so that its drain needs the source no more.
+    pub(super) fn carry_tail(&mut self, source: usize, n: usize, p: usize) {
+        let pending = self.nodes[n].parts[p]
+            .worker
+            .as_ref()
+            .and_then(|worker| worker.pending.as_ref());
+        if matches!(
+            pending,
+            Some(TargetEffect::CopyRanges { renew: Some(_), .. })
+        ) {
+            let tail = self
+                .served_to(source, n, p)
+                .and_then(|copy| copy.segments.0.last().cloned());
+            self.part(n, p).worker.as_mut().expect("it drains").tail = tail;
+        }
+    }
+
     pub(crate) fn check_prefixes(
         &mut self,
         n: usize,
@@ -229,9 +246,21 @@ impl World {
         ranges: &[CopyRange],
         renew: Option<HandoffId>,
         told: SourceReport,
-        how: How,
+        mut how: How,
     ) -> TargetInput {
         self.part(n, p).told = Some(told);
+        let worker = self.part(n, p).worker.as_mut();
+        // `Lost` stands for a tail that was too long to come with the capture.
+        let mut tail = worker
+            .and_then(|worker| worker.tail.take())
+            .filter(|_| renew.is_some() && how != How::Lost);
+        if let Some((_, records)) = &mut tail
+            && how == How::Corrupt
+            && self.off(Mutation::TailNotVerified)
+        {
+            records.fill(0xbad);
+            how = How::Ok;
+        }
         let source = self.source_of(n, p, how);
         if let (Some(handoff_id), Some(source)) = (renew, source) {
             self.feed_source(source, p, SourceInput::RenewFreeze { handoff_id });
@@ -239,9 +268,11 @@ impl World {
         let from = source.and_then(|source| self.served_to(source, n, p));
         let unit = self.setup.record_bytes;
         let mut copied = Vec::new();
-        let mut whole = from.is_some() && matches!(how, How::Ok | How::Twice);
+        let mut whole = (from.is_some() || tail.is_some()) && matches!(how, How::Ok | How::Twice);
         for (count, range) in ranges.iter().enumerate() {
             let held = from.and_then(|copy| copy.segments.segment(range.segment.base.0));
+            let carried = tail.as_ref().filter(|tail| tail.0 == range.segment.base.0);
+            let held = carried.map(|tail| &tail.1).or(held);
             let Some(held) = held.filter(|held| at(range.to / unit) <= held.len()) else {
                 whole = false;
                 break;
@@ -335,6 +366,10 @@ impl World {
         how: How,
     ) -> TargetInput {
         let (unit, blind) = (self.setup.record_bytes, self.off(Mutation::R4));
+        let (is_trusting, is_early) = (
+            self.off(Mutation::TailNotVerified),
+            self.off(Mutation::FlipBeforeSync),
+        );
         let Some(staging) = &mut self.part(n, p).staging else {
             return failed("no staging");
         };
@@ -349,7 +384,7 @@ impl World {
             .collect();
         let equal =
             staged.len() == wanted.len() && staged.iter().zip(wanted).all(|(a, b)| same(a, b));
-        if !equal || how == How::Corrupt {
+        if !(equal || is_trusting) || how == How::Corrupt {
             return TargetInput::Mismatch {
                 why: "the digest".into(),
             };
@@ -371,6 +406,7 @@ impl World {
             installed.mark = copy.mark;
         }
         match how {
+            How::Half if is_early => TargetInput::Finished,
             How::Half | How::FailDone => failed("the disk"),
             _ => TargetInput::Finished,
         }

@@ -259,6 +259,7 @@ impl World {
                 .is_some_and(|w| w.asked && w.pending == wanted);
             if waits && self.reach(from, n) {
                 self.answer(n, p, input.clone());
+                self.carry_tail(from, n, p);
             }
         }
     }

@@ -57,6 +57,7 @@ impl World {
             pending: None,
             interrupted: false,
             asked: false,
+            tail: None,
         });
         self.watch_owner(n, p);
         self.feed_worker(n, p, TargetInput::Start);

@@ -4,15 +4,17 @@
 //! restart would find count as staged; the source's report and all staged bytes are durable before
 //! a freeze or a promotion.
 
-use super::{MoveShell, failed};
+use super::{MoveShell, failed, total_bytes};
 use crate::messages::MoveRequest;
 use crate::mover::history::us_since;
 use crate::mover::limits::{REPORT_SAVE_MS, SMALL_PASS_BYTES};
 use crate::mover::receive::{CopyError, RangeCopy};
 use crate::mover::{Mover, report_file};
 use futures::future::{Either, join, select};
+use narad_core::defaults::SMALL_PARTITION_BYTES;
 use narad_core::ids::{CopyId, HandoffId};
 use narad_core::manifest::{InstallMark, Manifest, SegmentId};
+use narad_core::moves::tail;
 use narad_core::moves::target::{CopyRange, SourceReport, TargetInput};
 use narad_storage::{StageError, Staging};
 use std::time::{Duration, Instant};
@@ -303,6 +305,10 @@ impl MoveShell {
     ) -> Result<u64, CopyError> {
         let addr = self.source.bulk_addr()?;
         let mut streams = self.streams.take();
+        let is_small = self.source_bytes.get() < SMALL_PARTITION_BYTES;
+        if is_small && streams.is_empty() {
+            streams.extend(self.mover.idle_streams.take(&addr));
+        }
         let receive = RangeCopy {
             addr: &addr,
             tls: self.source.ctx.security.bulk.as_ref(),
@@ -318,7 +324,16 @@ impl MoveShell {
             report_is_saved: &|| self.report_is_saved(),
         };
         self.damage.borrow().declare_to(staging);
-        let result = receive.run(&mut streams, staging, ranges).await;
+        let tail = (self.tail.take())
+            .filter(|tail| renew.is_some() && ranges.last() == Some(&tail.range()));
+        let by_stream = &ranges[..ranges.len() - usize::from(tail.is_some())];
+        let mut result = receive.run(&mut streams, staging, by_stream).await;
+        if let (Ok(_), Some(tail)) = (&result, tail) {
+            result = receive.stage_tail(staging, &tail).await;
+        }
+        if is_small {
+            self.mover.idle_streams.put(addr, &mut streams);
+        }
         self.streams.replace(streams);
         let mut damage = self.damage.borrow_mut();
         if let Err(error) = &result {
@@ -331,13 +346,21 @@ impl MoveShell {
     }
 
     pub(super) async fn prepare(&self, next: CopyId, report: SourceReport) -> TargetInput {
-        if self.permit.acquire().await {
+        if self.permit.acquire(self.source_bytes.get()).await {
             return TargetInput::WaitedForPermit;
         }
         let result = async {
             self.latest_report.replace(Some(report.clone()));
             self.save_latest_report().await.map_err(|e| e.to_string())?;
             let mut staging = self.staging().await.map_err(|e| e.to_string())?;
+            let lag_bytes = self
+                .source_bytes
+                .get()
+                .saturating_sub(total_bytes(&staging.progress()));
+            staging.expect_tail(tail::expected_bytes(
+                lag_bytes,
+                self.write_bytes_per_s.get(),
+            ));
             match staging
                 .prepare_install(next, &self.mover.root, &report.manifest)
                 .await

@@ -4,6 +4,7 @@ use super::PeerServer;
 use crate::faults::node_id;
 use crate::messages::{MoveRequest, SessionView};
 use crate::methods::Handled;
+use crate::metrics::{Direction, DirectionLabel};
 use narad_core::ids::{CopyId, Epoch, HandoffId, MoveId};
 use narad_core::leases::Call;
 use narad_core::moves::Steer;
@@ -115,7 +116,11 @@ pub(in crate::rpc) async fn freeze(
 ) -> Handled {
     let params = params.get()?;
     let key = read_partition_key(params.get_partition()?);
+    let staged = params
+        .has_staged()
+        .then_some(read_segment(params.get_staged()?));
     let request = |answer| MoveRequest::Freeze {
+        staged,
         key,
         move_id: MoveId(params.get_move_id()),
         handoff_id: HandoffId(params.get_handoff_id()),
@@ -124,6 +129,15 @@ pub(in crate::rpc) async fn freeze(
     let capture = server.ctx().shard(key).ask(request).await??;
     results.get().set_settle_us(capture.settle_us);
     write_manifest(results.get().init_capture(), &capture.manifest);
+    if let Some(tail) = capture.tail {
+        results.get().set_tail(&tail.bytes);
+        let (metrics, direction) = (&server.ctx().metrics, Direction::Out);
+        metrics
+            .copied_bytes
+            .get_or_create(&DirectionLabel { direction })
+            .inc_by(tail.bytes.len() as u64);
+        metrics.tails_from_memory.inc();
+    }
     Ok(())
 }
 

@@ -28,9 +28,10 @@ pub(in crate::shard) async fn serve(shard: Rc<Shard>, request: MoveRequest) {
             key,
             move_id,
             handoff_id,
+            staged,
             answer,
         } => match shard.opened(key) {
-            Ok(partition) => partition.freeze(move_id, handoff_id, answer),
+            Ok(partition) => partition.freeze(move_id, handoff_id, staged, answer),
             Err(fault) => drop(answer.send(Err(fault))),
         },
         MoveRequest::RenewFreeze {

@@ -97,6 +97,7 @@ impl Partition {
     }
 
     fn pin(&self, move_id: MoveId) {
+        self.log.keep_tail(true);
         let floor = self.log.pin(self.log.start());
         self.sessions.borrow_mut().open = Some(OpenSession {
             move_id,
@@ -109,10 +110,9 @@ impl Partition {
     fn unpin(&self, move_id: MoveId) {
         self.end_steering();
         self.ctx.sessions.close(self.key(), move_id);
-        self.sessions
-            .borrow_mut()
-            .open
-            .take_if(|open| open.move_id == move_id);
+        let open = &mut self.sessions.borrow_mut().open;
+        open.take_if(|open| open.move_id == move_id);
+        self.log.keep_tail(open.is_some());
         tracing::info!(copy = %self.copy, %move_id, "copy session closed");
     }
 
@@ -216,9 +216,14 @@ impl Partition {
         };
         let published = move_id.map_or(Ok(0), |move_id| self.publish(move_id, &manifest));
         for call in calls {
-            let _ = call.answer.send(published.clone().map(|_| CaptureView {
-                manifest: manifest.clone(),
-                settle_us,
+            let _ = call.answer.send(published.clone().map(|_| {
+                CaptureView {
+                    manifest: manifest.clone(),
+                    tail: call
+                        .staged
+                        .and_then(|last| self.log.tail_after((last.id, last.durable_len))),
+                    settle_us,
+                }
             }));
         }
     }
@@ -381,6 +386,7 @@ impl Partition {
         self: &Rc<Self>,
         move_id: MoveId,
         handoff_id: HandoffId,
+        staged: Option<SegmentState>,
         answer: Answer<Result<CaptureView, WireFault>>,
     ) {
         self.follow_metadata();
@@ -390,7 +396,11 @@ impl Partition {
                 let _ = answer.send(Err(faults::busy("the queue of freeze calls")));
                 return;
             }
-            sessions.freezes.push(FreezeCall { handoff_id, answer });
+            sessions.freezes.push(FreezeCall {
+                handoff_id,
+                staged,
+                answer,
+            });
         }
         self.step(SourceInput::Freeze {
             move_id,

@@ -2,6 +2,7 @@
 
 use crate::messages::{Answer, CaptureView};
 use narad_core::ids::{HandoffId, MoveId};
+use narad_core::manifest::SegmentState;
 use narad_storage::Pin;
 use narad_wire::error::WireFault;
 
@@ -33,5 +34,6 @@ pub(in crate::shard) struct OpenSession {
 
 pub(in crate::shard) struct FreezeCall {
     pub(in crate::shard) handoff_id: HandoffId,
+    pub(in crate::shard) staged: Option<SegmentState>,
     pub(in crate::shard) answer: Answer<Result<CaptureView, WireFault>>,
 }

@@ -1,6 +1,7 @@
 //! The planner's rules, one case each.
 
 use super::*;
+use crate::defaults::MAX_MOVES_OUT;
 use crate::ids::TopicId;
 
 fn targets(plan: &Plan) -> Vec<(PartitionKey, NodeId)> {
@@ -71,6 +72,7 @@ fn limits_hold_per_node_and_in_all() {
         max_in_flight: 5,
         max_in: 2,
         max_out: 4,
+        small_per_slot: 1,
     };
     let plan = super::plan(&world.state, None, limits);
     assert_eq!(plan.steps.len(), 4, "out of n1");
@@ -161,6 +163,7 @@ fn moves_of_a_dead_source_hold_no_slot() {
         max_in_flight: 1,
         max_in: 1,
         max_out: 1,
+        small_per_slot: 1,
     };
     let plan = super::plan(&world.state, None, limits);
     assert_eq!(plan.steps.len(), 1);

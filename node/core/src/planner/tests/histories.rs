@@ -28,6 +28,7 @@ fn a_rebalance_needs_each_planned_move_once_whatever_the_order_of_completion() {
             max_in_flight: 1 + rng.below(6),
             max_in: 1 + rng.below(3),
             max_out: 1 + rng.below(3),
+            small_per_slot: 1,
         };
         let needed = distance(&world);
         let mut started = BTreeMap::new();

@@ -1,6 +1,7 @@
 //! One plan serves many moves, until something unexpected happens.
 
 use super::*;
+use crate::defaults::MAX_MOVES_OUT;
 
 fn begin(world: &mut World) -> Option<Queue> {
     let state = Arc::new(world.state.clone());
@@ -10,9 +11,7 @@ fn begin(world: &mut World) -> Option<Queue> {
 }
 
 fn next(queue: &mut Option<Queue>, world: &World) -> Option<Vec<PlannedMove>> {
-    queue
-        .as_mut()?
-        .next(Arc::new(world.state.clone()), PlanLimits::default())
+    queue.as_mut()?.next(Arc::new(world.state.clone()))
 }
 
 #[test]
@@ -69,5 +68,42 @@ fn an_unexpected_change_ends_the_queue() {
         assert_eq!(next(&mut queue, &world), Some(vec![]));
         surprise(&mut world);
         assert_eq!(next(&mut queue, &world), None);
+    }
+}
+
+#[test]
+fn small_partitions_share_slots_and_one_that_stalls_keeps_only_its_part() {
+    use crate::defaults::SMALL_PARTITION_BYTES as LARGE;
+    for (bytes, small_per_slot, at_once) in [(LARGE - 1, 8, 32), (LARGE, 8, 4), (0, 1, 4)] {
+        let mut world = owned_by(4, &[1; 200]);
+        let state = Arc::new(world.state.clone());
+        let disks = Disks {
+            sizes: &state.assignments().map(|(key, _)| (key, bytes)).collect(),
+            free: &(1..=4).map(|n| (node(n), 1 << 40)).collect(),
+            full: &BTreeSet::new(),
+        };
+        for (key, now) in state.assignments() {
+            world.done(Command::MarkOpened {
+                key,
+                owner: now.owner.clone(),
+                epoch: now.epoch,
+            });
+        }
+        let state = Arc::new(world.state.clone());
+        let limits = PlanLimits {
+            small_per_slot,
+            ..PlanLimits::default()
+        };
+        let first = plan(&state, Some(disks), limits);
+        assert_eq!(first.steps.len(), at_once);
+        carry_out(&mut world, &first);
+        assert_eq!(plan(&world.state, Some(disks), limits).steps, []);
+        for step in &first.steps[1..] {
+            finish(&mut world, step.key);
+        }
+        assert_eq!(
+            next(&mut Queue::new(state, &first), &world).unwrap().len(),
+            at_once - 1
+        );
     }
 }

@@ -1,0 +1,128 @@
+//! The last bytes of a moving partition. The source keeps them in memory and sends them with its capture, so that the
+//! freeze waits for no disk read and no further round trip.
+//!
+//! Invariants: a tail holds durable bytes only, as they are on the disk (P3). It stands for a range only if it is exactly
+//! that range, and is verified like any other bytes.
+
+use super::target::CopyRange;
+use crate::manifest::SegmentId;
+use alloc::vec::Vec;
+
+/// The longest tail that goes with a capture. A longer one would hold up the other calls on its connection.
+pub const TAIL_MAX_BYTES: usize = 512 << 10;
+/// The time from the last report to the freeze, with room for a slow disk: three rounds of syncs and a Raft entry.
+const HANDOFF_MS: u64 = 50;
+/// Room for the padding of a slow writer's groups.
+const TAIL_MIN_BYTES: u64 = 16 << 10;
+
+/// Consecutive bytes at the end of a segment.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Tail {
+    /// The segment.
+    pub segment: SegmentId,
+    /// The position of the first byte.
+    pub from: u64,
+    /// The bytes.
+    pub bytes: Vec<u8>,
+}
+
+impl Tail {
+    /// The range that these bytes are.
+    #[must_use]
+    pub fn range(&self) -> CopyRange {
+        CopyRange {
+            segment: self.segment,
+            from: self.from,
+            to: self.from.saturating_add(self.bytes.len() as u64),
+        }
+    }
+
+    /// The tail after one more durable group. It has at most twice [`TAIL_MAX_BYTES`], so old bytes are seldom moved.
+    #[must_use]
+    pub fn followed_by(mut self, group: Self) -> Self {
+        if (group.segment, group.from) != (self.segment, self.range().to) {
+            return group;
+        }
+        if self.bytes.len() + group.bytes.len() > 2 * TAIL_MAX_BYTES {
+            let old = self.bytes.len().saturating_sub(TAIL_MAX_BYTES);
+            self.bytes.drain(..old);
+            self.from += old as u64;
+        }
+        self.bytes.extend(group.bytes);
+        self
+    }
+
+    /// What a target lacks of this segment, if all of that is here. `staged` is its last segment with its length.
+    #[must_use]
+    pub fn after(&self, staged: (SegmentId, u64)) -> Option<Self> {
+        let from = if staged.0 == self.segment {
+            staged.1
+        } else {
+            0
+        };
+        let skipped = usize::try_from(from.checked_sub(self.from)?).ok()?;
+        let bytes = self.bytes.get(skipped..)?;
+        (1..=TAIL_MAX_BYTES).contains(&bytes.len()).then(|| Self {
+            segment: self.segment,
+            from,
+            bytes: bytes.to_vec(),
+        })
+    }
+}
+
+/// The space that a target prepares for the tail. A partition at rest gets none, which saves a write.
+#[must_use]
+pub fn expected_bytes(lag_bytes: u64, write_bytes_per_s: u64) -> u64 {
+    let written = write_bytes_per_s.saturating_mul(HANDOFF_MS).div_ceil(1_000);
+    match lag_bytes.saturating_add(written) {
+        0 => 0,
+        bytes => bytes
+            .saturating_add(TAIL_MIN_BYTES)
+            .min(TAIL_MAX_BYTES as u64),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::{Epoch, Offset};
+
+    fn piece(base: u64, from: u64, to: u64) -> Tail {
+        let segment = SegmentId {
+            base: Offset(base),
+            epoch: Epoch(1),
+        };
+        Tail {
+            segment,
+            from,
+            bytes: (from..to).map(|at| (at % 251) as u8).collect(),
+        }
+    }
+
+    #[test]
+    fn a_tail_is_bounded_and_is_given_whole_or_not_at_all() {
+        let mut tail = piece(0, 0, 0);
+        for end in (1..30).map(|groups| groups * 100_000) {
+            tail = tail.followed_by(piece(0, end - 100_000, end));
+            assert!(tail.bytes.len() <= 2 * TAIL_MAX_BYTES);
+            let from = end.saturating_sub(TAIL_MAX_BYTES as u64);
+            assert!(tail.after((tail.segment, from)) == Some(piece(0, from, end)));
+            for beyond in [from.wrapping_sub(1), end, end + 1] {
+                assert!(tail.after((tail.segment, beyond)).is_none());
+            }
+        }
+    }
+
+    #[test]
+    fn a_gap_or_a_new_segment_begins_a_new_tail() {
+        let (old, staged) = (piece(0, 0, 9), (piece(0, 0, 0).segment, 5));
+        assert_eq!(
+            old.clone().followed_by(piece(0, 10, 20)).after(staged),
+            None
+        );
+        assert_eq!(
+            old.followed_by(piece(7, 0, 20)).after(staged),
+            Some(piece(7, 0, 20))
+        );
+    }
+}

@@ -1,0 +1,110 @@
+//! The limits on moves at once, and the count against them.
+//!
+//! A large partition takes a whole slot, since its copy uses disk and wire. A small one mostly waits for syncs and Raft
+//! writes, which moves can share, so it takes a part of a slot.
+
+use crate::defaults::{MAX_IN_FLIGHT_MOVES, MAX_MOVES_IN, MAX_MOVES_OUT, SMALL_PARTITION_BYTES};
+use crate::ids::{NodeId, PartitionKey};
+use alloc::collections::BTreeMap;
+
+/// How many moves may run at once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PlanLimits {
+    /// Slots of the whole cluster.
+    pub max_in_flight: usize,
+    /// Slots for moves into one node.
+    pub max_in: usize,
+    /// Slots for moves out of one node.
+    pub max_out: usize,
+    /// The small partitions that share a slot.
+    pub small_per_slot: usize,
+}
+
+impl Default for PlanLimits {
+    fn default() -> Self {
+        Self {
+            max_in_flight: MAX_IN_FLIGHT_MOVES,
+            max_in: MAX_MOVES_IN,
+            max_out: MAX_MOVES_OUT,
+            small_per_slot: 1,
+        }
+    }
+}
+
+impl PlanLimits {
+    /// No limits, for displaying a whole plan. Not for execution.
+    pub const NONE: Self = Self {
+        max_in_flight: usize::MAX,
+        max_in: usize::MAX,
+        max_out: usize::MAX,
+        small_per_slot: 1,
+    };
+}
+
+/// The parts of a slot that the move of a partition of this size takes.
+#[must_use]
+pub const fn slot_parts(bytes: u64, small_per_slot: usize) -> usize {
+    if bytes < SMALL_PARTITION_BYTES {
+        1
+    } else {
+        small_per_slot
+    }
+}
+
+/// A move that takes a slot, or a part of one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Holder {
+    pub(super) owner: NodeId,
+    pub(super) target: NodeId,
+    pub(super) bytes: u64,
+}
+
+/// The running moves, and the parts of slots that they take.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Slots {
+    limits: PlanLimits,
+    pub(super) running: BTreeMap<PartitionKey, Holder>,
+    all: usize,
+    inbound: BTreeMap<NodeId, usize>,
+    outbound: BTreeMap<NodeId, usize>,
+}
+
+impl Slots {
+    pub(super) fn new(limits: PlanLimits) -> Self {
+        Self {
+            limits,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn has_room(&self, owner: &NodeId, target: &NodeId, bytes: u64) -> bool {
+        let limits = self.limits;
+        let fits = |taken: Option<&usize>, slots: usize| {
+            taken.unwrap_or(&0) + slot_parts(bytes, limits.small_per_slot)
+                <= slots.saturating_mul(limits.small_per_slot)
+        };
+        fits(Some(&self.all), limits.max_in_flight)
+            && fits(self.outbound.get(owner), limits.max_out)
+            && fits(self.inbound.get(target), limits.max_in)
+    }
+
+    pub(super) fn add(&mut self, key: PartitionKey, holder: Holder) {
+        self.count(&holder, usize::saturating_add);
+        self.running.insert(key, holder);
+    }
+
+    pub(super) fn remove(&mut self, key: PartitionKey) {
+        if let Some(holder) = self.running.remove(&key) {
+            self.count(&holder, usize::saturating_sub);
+        }
+    }
+
+    fn count(&mut self, holder: &Holder, change: fn(usize, usize) -> usize) {
+        let parts = slot_parts(holder.bytes, self.limits.small_per_slot);
+        let inbound = self.inbound.entry(holder.target.clone()).or_default();
+        let outbound = self.outbound.entry(holder.owner.clone()).or_default();
+        for taken in [&mut self.all, inbound, outbound] {
+            *taken = change(*taken, parts);
+        }
+    }
+}
