@@ -258,7 +258,10 @@ fn the_sample_file_names_every_knob_with_its_default_and_is_valid() {
     file.join = None;
     // Its certificates are not on this machine.
     (file.certs_dir, file.tls, file.access, file.bulk_tls) = (None, None, None, None);
-    let shown = Config::resolve(file).expect("the sample file is valid");
+    let mut shown = Config::resolve(file).expect("the sample file is valid");
+    // A limit that is set counts partitions, as the sample says.
+    assert_eq!(shown.moves.small_per_slot, 1);
+    shown.moves.small_per_slot = narad_core::defaults::SMALL_MOVES_PER_SLOT;
     let bare = ServeArgs {
         node_id: Some("n1".into()),
         data_dir: Some("/var/lib/narad".into()),

@@ -11,6 +11,7 @@ mod handoffs;
 mod jobs;
 mod movers;
 mod rust_client;
+mod small;
 mod sources;
 mod stage;
 mod steering;

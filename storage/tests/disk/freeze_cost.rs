@@ -16,6 +16,7 @@ use std::path::Path;
 use std::rc::Rc;
 
 const MOVE: MoveId = MoveId(9);
+const SOURCE_DIR: &str = "freeze-source";
 
 /// Counts of disk operations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,6 +56,8 @@ impl Probe for CostProbe {
                 }
             }
             Op::Read { len, .. } => cost.read += *len as u64,
+            // The source's log shares this thread, and reserves for its appends in the background.
+            Op::Allocate { path, .. } if path.iter().any(|name| name == SOURCE_DIR) => {}
             Op::Allocate { .. } | Op::Truncate { .. } => cost.reserved += 1,
             Op::Open { .. } | Op::Remove { .. } | Op::Flush { .. } => {}
         }
@@ -274,7 +277,7 @@ fn a_copy_leaves_the_page_cache_alone() {
 #[test]
 fn a_tail_from_memory_equals_the_disk_and_lands_in_written_space() {
     run("freeze-memory", |root| async move {
-        let (a, b, options) = (root.join("a"), root.join("b"), one_segment());
+        let (a, b, options) = (root.join(SOURCE_DIR), root.join("b"), one_segment());
         let log = Log::create(&a, copy(1), &options).await.unwrap();
         log.append(records(0, 1, 10), None).await.unwrap();
         log.keep_tail(true);
