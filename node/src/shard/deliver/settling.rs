@@ -146,6 +146,7 @@ impl Partition {
         // An older member could not read the table's updates.
         let is_known = |_: &&str| self.ctx.state().all_know(Feature::Extras);
         let (how, reason) = (verdict.how, verdict.reason.as_deref().filter(is_known));
+        self.prolong_after_stall(now);
         let mut table = self.leases.borrow_mut();
         let settled = leases.iter().map(|lease| {
             let result = table.settle(lease.offset, lease.nonce, how, now);

@@ -44,8 +44,8 @@ impl Partition {
         deadlines.added.notify_one();
     }
 
-    /// Ends the leases whose time is over. After a stall they get a grace first, since their extensions are still unread.
-    pub(crate) fn expire_leases(&self, now: MonoMs) {
+    /// Gives the leases a grace after a stall, since their extensions and acks are still unread.
+    pub(crate) fn prolong_after_stall(&self, now: MonoMs) {
         let stalls = &self.signals.deadlines.stalls;
         stalls.observe(now);
         let resumed_at = stalls.resumed_at.get();
@@ -53,6 +53,11 @@ impl Partition {
             self.leases.borrow_mut().grant_grace(resumed_at);
             self.leases_changed();
         }
+    }
+
+    /// Ends the leases whose time is over.
+    pub(crate) fn expire_leases(&self, now: MonoMs) {
+        self.prolong_after_stall(now);
         let expired = self.leases.borrow_mut().expire(now);
         if expired > 0 {
             self.ctx.metrics.expired_leases.inc_by(expired as u64);
