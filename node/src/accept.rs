@@ -4,6 +4,8 @@
 //! share of the connections stays one. Strangers get few bytes and little
 //! time, and the oldest is closed when there are too many.
 
+mod sends;
+
 use crate::caller::Caller;
 use crate::context::NodeContext;
 use crate::memory::{Memory, Seat};
@@ -18,6 +20,7 @@ use narad_core::access::Principal;
 use narad_wire::rpc::{Endpoint, Line, serve_over, serve_over_library};
 use narad_wire::runtime::Socket;
 use narad_wire::tls::{Stream, starts_handshake};
+use sends::Batched;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -37,6 +40,9 @@ const STRANGER_TIME: Duration = Duration::from_secs(10);
 const STRANGER_BYTES: usize = 64 << 10;
 /// How long input is discarded before a close. Unread input would reset the connection and could lose the answer.
 const LINGER: Duration = Duration::from_millis(500);
+
+/// The stream of a connection that was greeted.
+pub(crate) type Accepted = Stream<InTurns<Batched<Socket>>>;
 
 thread_local! {
     /// Oldest first. Dropping an entry ends the stranger's time.
@@ -127,11 +133,12 @@ pub(crate) async fn greet(
     port: &'static str,
     stream: TcpStream,
     credit: Rc<Credit>,
-) -> Option<(Stream<InTurns<Socket>>, Caller)> {
+) -> Option<(Accepted, Caller)> {
     let from = stream.peer_addr().ok()?;
     let tls = ctx.security.tls.as_deref();
     let hello = tls.is_some() && starts_handshake(&stream).await.ok()?;
-    let socket = InTurns(Socket::tuned(stream).ok()?, credit);
+    let (socket, begin_batching) = Batched::new(Socket::tuned(stream).ok()?);
+    let socket = InTurns(socket, credit);
     let stream = match tls {
         None => Stream::Clear(socket),
         Some(_) if !hello => {
@@ -148,6 +155,7 @@ pub(crate) async fn greet(
             }
         },
     };
+    begin_batching();
     let caller = Caller {
         from,
         encrypted: hello,

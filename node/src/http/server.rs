@@ -6,14 +6,11 @@ use super::{limits, routes};
 use crate::accept;
 use crate::context::NodeContext;
 use crate::memory::{Memory, Seat};
-use crate::turns::InTurns;
 use futures::future::select;
 use glommio::net::{TcpListener, TcpStream};
 use hyper::body::{Body, Bytes, Frame, SizeHint};
 use hyper::server::conn::http1;
 use narad_wire::rpc::Watched;
-use narad_wire::runtime::Socket;
-use narad_wire::tls::Stream;
 use std::os::fd::AsRawFd;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -77,7 +74,7 @@ async fn serve(ctx: Arc<NodeContext>, opening: Opening, stream: TcpStream, seat:
     select(answering, pin!(connection.overdue())).await;
 }
 
-async fn answer_all(connection: Rc<Connection>, mut stream: Stream<InTurns<Socket>>) {
+async fn answer_all(connection: Rc<Connection>, mut stream: accept::Accepted) {
     let connection = &*connection;
     let service = hyper::service::service_fn(|request| async move {
         let reply = routes::answer(connection, request).await;
