@@ -162,6 +162,9 @@ pub async fn scan_staged(root: &Path) -> Result<Inventory, StorageError> {
 /// # Errors
 /// As [`scan`].
 pub async fn copies_of(root: &Path, key: PartitionKey) -> Result<Vec<FoundCopy>, StorageError> {
+    if copy_index::lacks(root, key) {
+        return Ok(Vec::new());
+    }
     let base = root.to_path_buf();
     disk::blocking("list", root, move || -> io::Result<Scan<Vec<FoundCopy>>> {
         let mut copies = Vec::new();
@@ -271,6 +274,9 @@ pub(crate) async fn real_copy(
     root: &Path,
     key: PartitionKey,
 ) -> Result<Option<CopyId>, StorageError> {
+    if copy_index::lacks(root, key) {
+        return Ok(None);
+    }
     let base = root.to_path_buf();
     disk::blocking("list", root, move || {
         Ok(copy_index::copies_blocking(&base, key)?.pop())

@@ -38,6 +38,22 @@ pub(super) fn remove(root: &Path, copy: CopyId) {
     with_index(root, |index| index.copies.remove(&copy));
 }
 
+/// Whether the partition surely has no copy, which saves a trip to the blocking thread.
+pub(super) fn lacks(root: &Path, key: PartitionKey) -> bool {
+    let first = CopyId {
+        key,
+        epoch: Epoch(0),
+    };
+    with_index(root, |index| {
+        index.listed
+            && index
+                .copies
+                .range(first..)
+                .next()
+                .is_none_or(|copy| copy.key != key)
+    })
+}
+
 /// The real copies of a partition, by epoch. Blocks.
 pub(crate) fn copies_blocking(root: &Path, key: PartitionKey) -> io::Result<Vec<CopyId>> {
     let copy = |(key, epoch)| CopyId {

@@ -221,7 +221,7 @@ impl StagedSegment {
         let max_step = options.extent_bytes;
         // Many partitions are tiny, and space reserved here stays with the sealed segment.
         let step = match self.allocated {
-            0 => end + 2 * PAGE_BYTES,
+            0 => footer_at(end) + PAGE_BYTES,
             allocated => allocated.max(FIRST_EXTENT_BYTES),
         }
         .min(max_step);

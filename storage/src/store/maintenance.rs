@@ -10,6 +10,7 @@ use crate::error::StorageError;
 use crate::format::list::{ListEntry, SegmentList};
 use crate::format::segment::file_name;
 use crate::layout::LIST_FILE;
+use crate::limits::PAGE_BYTES;
 use crate::removal::{self, Tombstone};
 use glommio::sync::Permit;
 use narad_core::ids::{Offset, WallMs};
@@ -115,9 +116,17 @@ impl Store {
         let last = {
             let state = self.state.borrow();
             let sealed = state.segments.len() - usize::from(state.active);
-            state.segments[..sealed].last().map(|s| s.id)
+            state.segments[..sealed]
+                .last()
+                .map(|s| (s.id, s.totals.len))
         };
-        let Some(id) = last else { return Ok(()) };
+        let Some((id, len)) = last else { return Ok(()) };
+        // A small copy ends with its footer already.
+        let (path, whole) = (self.path_of(id), footer_at(len) + PAGE_BYTES);
+        let is_trimmed = move || Ok(path.metadata().is_ok_and(|file| file.len() == whole));
+        if disk::blocking("look at", &self.dir, is_trimmed).await? {
+            return Ok(());
+        }
         self.ensure_index(id).await?;
         let index = {
             let state = self.state.borrow();
