@@ -18,6 +18,7 @@ mod source;
 mod streams;
 mod task;
 mod throttle;
+mod watchers;
 
 use crate::context::NodeContext;
 use crate::messages::MoverRequest;
@@ -56,6 +57,7 @@ pub(crate) struct Mover {
     options: Options,
     pool: PeerPool,
     idle_streams: streams::IdleStreams,
+    watchers: watchers::Watchers,
     throttle: Throttle,
     priority: Rc<CopyPriority>,
     inbound: Arc<Inbound>,
@@ -103,6 +105,7 @@ impl Unstarted {
             index: self.index,
             pool: ctx.peer_pool(Endpoint::Shard),
             idle_streams: Default::default(),
+            watchers: Default::default(),
             root,
             options: Options {
                 segment_bytes: ctx.config.storage.segment_bytes,
@@ -113,6 +116,11 @@ impl Unstarted {
             inbound: self.inbound,
             ctx,
         });
+        let shared = mover.clone();
+        let _forwarding =
+            glommio::spawn_local(
+                async move { shared.watchers.forward(shared.ctx.meta.clone()).await },
+            );
         let working = async {
             while let Some(worker) = self.moves.recv().await {
                 mover.begin(worker);
@@ -267,6 +275,7 @@ impl Mover {
         let (key, mover) = (worker.key(), self.clone());
         glommio::spawn_local(async move {
             task::run(mover.clone(), worker).await;
+            mover.watchers.forget(key);
             mover.inbound.end(key);
         })
         .detach();

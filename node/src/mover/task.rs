@@ -35,7 +35,7 @@ pub(super) async fn run(mover: Rc<Mover>, mut machine: TargetMove) {
     tracing::info!(%key, %move_id, from = %machine.from(), mover = mover.index, "move into this node");
     let owner = machine.from().clone();
     let shell = MoveShell::new(mover.clone(), key, move_id, machine.epoch(), owner.clone());
-    let mut meta = mover.ctx.meta.clone();
+    let mut meta = mover.watchers.watch(key, mover.ctx.state());
     let mut owner_watch = OwnerWatch::new(mover.ctx.config.timings.force_promote_after_ms);
     let mut events = EventLog::default();
     let mut operation: Option<LocalBoxFuture<'_, TargetInput>> = None;

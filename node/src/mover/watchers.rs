@@ -1,0 +1,50 @@
+//! Gives each move the versions of the metadata that concern it. Otherwise every step of one move would wake all others.
+
+use narad_core::ids::PartitionKey;
+use narad_core::meta::MetaState;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::sync::watch::{Receiver, Sender, channel};
+
+/// The moves of one mover.
+#[derive(Default)]
+pub(super) struct Watchers(RefCell<BTreeMap<PartitionKey, Sender<Arc<MetaState>>>>);
+
+impl Watchers {
+    /// The receiver begins with `now` as a change, since the move was made from an earlier version.
+    pub(super) fn watch(&self, key: PartitionKey, now: Arc<MetaState>) -> Receiver<Arc<MetaState>> {
+        let (sender, mut receiver) = channel(now);
+        receiver.mark_changed();
+        self.0.borrow_mut().insert(key, sender);
+        receiver
+    }
+
+    pub(super) fn forget(&self, key: PartitionKey) {
+        self.0.borrow_mut().remove(&key);
+    }
+
+    /// Runs until the control core has stopped, and then closes the receivers.
+    pub(super) async fn forward(&self, mut meta: Receiver<Arc<MetaState>>) {
+        while meta.changed().await.is_ok() {
+            let now = meta.borrow_and_update().clone();
+            for (key, sender) in self.0.borrow().iter() {
+                sender.send_if_modified(|seen| {
+                    let before = std::mem::replace(seen, now.clone());
+                    differs(*key, &before, &now)
+                });
+            }
+        }
+        self.0.take();
+    }
+}
+
+/// A move reads its assignment and its owner's liveness.
+fn differs(key: PartitionKey, seen: &MetaState, now: &MetaState) -> bool {
+    let assignment = now.assignment(key);
+    let liveness = |state: &MetaState| {
+        let owner = state.members.get(&assignment?.owner)?;
+        Some((owner.status, owner.deaths))
+    };
+    seen.assignment(key) != assignment || liveness(seen) != liveness(now)
+}
