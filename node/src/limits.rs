@@ -52,6 +52,8 @@ pub const READY_POLL_MS: u64 = 50;
 /// Heartbeats of this node that may wait for their answers at once: one slow answer must not
 /// delay the next beat, and more than a few mean that there is no leader.
 pub const BEATS_IN_FLIGHT: usize = 4;
+/// How often between two heartbeats a draining node checks whether it is empty. A check may read every assignment.
+pub const DRAINED_LOOKS_PER_BEAT: u32 = 10;
 /// Raft messages of peers that are worked on at once; each peer sends a few at a time.
 pub const RAFT_IN_FLIGHT: usize = 512;
 /// How long a view waits for the leader or the own node, in ms; then it shows what is known here.

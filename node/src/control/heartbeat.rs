@@ -9,16 +9,18 @@ use super::Core;
 use crate::clock::{mono_ms, wall_ms};
 use crate::limits;
 use crate::messages::{Beat, BeatAnswer, ShardSummary, UpkeepRequest};
+use futures::future::{Either, select};
 use narad_core::defaults::MEMBERS_MAX;
 use narad_core::ids::{MonoMs, NodeId, RaftIndex};
 use narad_core::moves::MoveLease;
 use narad_wire::error::{ErrorCode, WireError};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 
 /// What the shards said last.
 type Summaries = Rc<RefCell<Vec<ShardSummary>>>;
@@ -32,14 +34,16 @@ pub(super) fn start(core: Rc<Core>) {
         ShardSummary::default();
         core.ctx.shards.len()
     ]));
+    let urgent = Rc::new(Notify::new());
     for shard in 0..core.ctx.shards.len() {
-        follow_shard(core.clone(), shard, summaries.clone());
+        follow_shard(core.clone(), shard, summaries.clone(), urgent.clone());
     }
     glommio::spawn_local(async move {
         let every = Duration::from_millis(core.ctx.config.timings.heartbeat_ms);
         let in_flight = Arc::new(Semaphore::new(limits::BEATS_IN_FLIGHT));
         // Nobody waits for what a process that is not registered has to say.
         let mut registered = core.registered.subscribe();
+        let mut is_due = true;
         loop {
             if registered.wait_for(|is| *is).await.is_err() {
                 return;
@@ -51,10 +55,11 @@ pub(super) fn start(core: Rc<Core>) {
                     drop(permit);
                 })
                 .detach();
-            } else {
+            } else if is_due {
                 core.ctx.metrics.heartbeats_failed.inc();
             }
-            glommio::timer::sleep(every).await;
+            let (due, asked) = (pin!(glommio::timer::sleep(every)), pin!(urgent.notified()));
+            is_due = matches!(select(due, asked).await, Either::Left(_));
         }
     })
     .detach();
@@ -83,10 +88,12 @@ fn apply_to(core: &Core, lease: &Lease) {
 }
 
 /// Keeps the latest summary of one shard; a shard that does not answer keeps its last one.
-fn follow_shard(core: Rc<Core>, shard: usize, summaries: Summaries) {
+fn follow_shard(core: Rc<Core>, shard: usize, summaries: Summaries, urgent: Rc<Notify>) {
     glommio::spawn_local(async move {
         let every = Duration::from_millis(core.ctx.config.timings.heartbeat_ms);
+        let mut is_urgent = false;
         loop {
+            let seen = (core.state().applied, core.leader());
             let asked = core.ctx.shards[shard].ask(|answer| UpkeepRequest::Summary { answer });
             let Ok(summary) = asked.await else { return };
             let beats = summary
@@ -96,10 +103,33 @@ fn follow_shard(core: Rc<Core>, shard: usize, summaries: Summaries) {
                 .max(1);
             summaries.borrow_mut()[shard] = summary;
             publish(&core, &summaries.borrow());
-            glommio::timer::sleep(every * beats as u32).await;
+            // A heartbeat is only as fresh as its oldest summary.
+            if is_urgent && summaries.borrow().iter().all(|one| one.applied >= seen.0) {
+                urgent.notify_one();
+            }
+            is_urgent = pause(&core, every * beats as u32, seen).await;
         }
     })
     .detach();
+}
+
+/// Waits for `time`, or returns `true` sooner if this node is drained and the metadata or the leader is not as `seen`.
+/// Its removal then waits for a fresh heartbeat.
+async fn pause(core: &Core, time: Duration, seen: (RaftIndex, Option<(NodeId, String)>)) -> bool {
+    let is_draining = (core.state().members.get(core.id())).is_some_and(|me| me.draining);
+    let looks = if is_draining {
+        limits::DRAINED_LOOKS_PER_BEAT
+    } else {
+        1
+    };
+    for _ in 0..looks {
+        glommio::timer::sleep(time / looks).await;
+        let state = core.state();
+        if is_draining && (state.applied, core.leader()) != seen && state.is_leaving(core.id()) {
+            return true;
+        }
+    }
+    false
 }
 
 fn publish(core: &Core, summaries: &[ShardSummary]) {
