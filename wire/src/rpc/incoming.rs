@@ -177,9 +177,20 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<Reader<MessageBuffer>>>> {
-        if self.unfinished.take().is_some_and(|one| one.is_evicted()) {
+        let next = ready!(self.poll_message(cx));
+        if next.is_err() {
+            // Nothing counts the buffer any more, and the connection may still wait to send its last words.
             self.at = self.filled;
             self.rest();
+        }
+        Poll::Ready(next)
+    }
+
+    fn poll_message(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<Reader<MessageBuffer>>>> {
+        if self.unfinished.take().is_some_and(|one| one.is_evicted()) {
             let why = "too many large messages are unfinished, and this one has stalled for longest; send it again";
             return Poll::Ready(Err(Error::disconnected(why.into())));
         }
@@ -458,6 +469,11 @@ mod tests {
             let mut incoming = reader(encoded[..len].to_vec(), usize::MAX);
             let error = next(&mut incoming).unwrap_err();
             assert!(error.extra.contains("end of file"), "{error}");
+            assert_eq!(
+                incoming.words.capacity(),
+                0,
+                "a broken message keeps no memory"
+            );
         }
         let mut incoming = reader(vec![0xff; 4_096], usize::MAX);
         next(&mut incoming).unwrap_err();
