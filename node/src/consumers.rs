@@ -416,10 +416,9 @@ async fn parked_elsewhere(router: &Router, spec: &LeaseRequest, until: Instant) 
         }
         let park_ms = crate::failpoint::poll_park_ms().unwrap_or(REMOTE_PARK_MS);
         let slice = left.min(Duration::from_millis(park_ms.into()));
-        let (mut meta, known) = (
-            router.shard.ctx.meta.clone(),
-            router.shard.ctx.state().topics.get(&spec.topic).cloned(),
-        );
+        let mut meta = router.shard.ctx.meta.clone();
+        // This node's shards report a deleted topic.
+        let known = router.shard.ctx.state().topics.get(&spec.topic)?.clone();
         for member in remote_owners(&router.shard, spec) {
             if asked.len() < REMOTE_POLLS_MAX && asked.insert(member.id.clone()) {
                 polls.push(parked_poll(router, member, spec, slice));
@@ -427,7 +426,7 @@ async fn parked_elsewhere(router: &Router, spec: &LeaseRequest, until: Instant) 
         }
         // A new owner is asked at once.
         let changed = meta.wait_for(|state| {
-            state.topics.get(&spec.topic).map(Arc::as_ptr) != known.as_ref().map(Arc::as_ptr)
+            state.topics.get(&spec.topic).map(Arc::as_ptr) != Some(Arc::as_ptr(&known))
         });
         let sleep = Box::pin(async {
             let changed = async {

@@ -188,6 +188,17 @@ impl Connection {
         self.deadline.set(time.map(|time| Instant::now() + time));
     }
 
+    /// Holds a stopping node back until the running request has its answer, which a long poll gets at once.
+    pub(super) async fn answer_before_stop(&self) {
+        // The stop waits for as long as this receiver lives.
+        let mut goodbye = self.ctx.goodbye.subscribe();
+        let _ = goodbye.wait_for(|now| *now).await;
+        while self.deadline.get().is_none() {
+            self.line.begin_closing();
+            sleep(Duration::from_millis(crate::limits::READY_POLL_MS)).await;
+        }
+    }
+
     pub(super) async fn overdue(&self) {
         loop {
             let left = self.deadline.get().map_or(Duration::MAX, |at| {

@@ -71,7 +71,16 @@ async fn serve(ctx: Arc<NodeContext>, opening: Opening, stream: TcpStream, seat:
     let connection = Rc::new(Connection::new(ctx, caller, seat, socket, opening));
     // In a task of its own, a request does not poll the connection's deadlines. Dropping the task ends it.
     let answering = glommio::spawn_local(answer_all(connection.clone(), stream));
-    select(answering, pin!(connection.overdue())).await;
+    let stopping = async {
+        connection.answer_before_stop().await;
+        // Health probes still get answers.
+        std::future::pending::<()>().await;
+    };
+    select(
+        answering,
+        select(pin!(connection.overdue()), pin!(stopping)),
+    )
+    .await;
 }
 
 async fn answer_all(connection: Rc<Connection>, mut stream: accept::Accepted) {

@@ -248,7 +248,7 @@ impl Parts {
         let _ = block_on(async { tokio::time::timeout(most, finished).await });
     }
 
-    /// Lets every Cap'n Proto connection answer its calls and tell its client that no other one was started.
+    /// Lets every connection answer its calls. A Cap'n Proto client is then told that no other one was started.
     fn say_goodbye(&self, timeout: Duration) {
         self.ctx.goodbye.send_replace(true);
         let most = Duration::from_millis(limits::CLOSING_MAX_MS).min(timeout / 4);

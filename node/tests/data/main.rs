@@ -13,6 +13,7 @@ mod dispatch;
 mod idle_partitions;
 mod keys;
 mod nodes;
+mod polls;
 mod receipts;
 mod records;
 mod retries;
