@@ -135,7 +135,9 @@ fn may_begin(named: &Named, topic: &str, target: &NodeId) -> Result<(), WireFaul
         return refuse(Refusal::MemberRemoved);
     }
     if !state.members.contains_key(target) {
-        return refuse(Refusal::UnknownMember);
+        let mut fault = refusal::fault(&Refusal::UnknownMember);
+        fault.message = format!("{}: {:?}", fault.message, target.as_str());
+        return Err(fault);
     }
     if *target == assignment.owner {
         let fault = refusal::fault(&Refusal::TargetIsOwner);
