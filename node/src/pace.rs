@@ -81,6 +81,8 @@ pub struct Pace {
     pub foreground: LatencyHistogram,
     /// Bytes received by throttled inbound copies.
     pub received_bytes: AtomicU64,
+    /// The longest range that they have read from in this window.
+    pub longest_range_bytes: AtomicU64,
     /// The rate limit, for inbound and for outbound copies each; 0 means unlimited.
     pub limit_bytes_per_s: AtomicU64,
     /// The limit on bytes that inbound copies have in flight to the disk; 0 until first decided.

@@ -116,6 +116,8 @@ pub struct Adaptive {
     probing: Option<(u32, u64)>,
     /// The peak has been measured at least once.
     peak_known: bool,
+    /// The previous window had a range of a large partition.
+    had_long_range: bool,
     /// Throttled windows since the last probe.
     since_probe: u32,
     /// Windows left at the minimum rate to measure a baseline.
@@ -168,6 +170,7 @@ impl Adaptive {
         } else {
             self.peak.learn(window, constraint);
         }
+        self.doubt_low_peak(window);
         let bytes_per_s = self.rate(window);
         self.low_priority = self.decide_priority(window);
         self.limits(bytes_per_s)
@@ -446,6 +449,17 @@ impl Adaptive {
             (None, _) => None,
         };
         self.last_limit.map(|(limit, _)| limit)
+    }
+
+    /// Probes again when a large copy begins under a low peak. That may stem from small partitions or short tails, which
+    /// wait for syncs and round trips. Source and target see the same beginning, and their probes are long enough to overlap.
+    fn doubt_low_peak(&mut self, window: Window) {
+        let is_long = window.longest_range_bytes >= crate::defaults::SMALL_PARTITION_BYTES;
+        let begins = !core::mem::replace(&mut self.had_long_range, is_long) && is_long;
+        let is_low = self.peak.bytes_per_s() / 1_000 * WINDOW_MS < PROBE_MIN_BYTES;
+        if begins && is_low && self.peak_known {
+            self.probing = Some((PROBE_WINDOWS + 1, 0));
+        }
     }
 
     /// Advances the probe of the peak rate, and returns whether copies run unlimited in the next

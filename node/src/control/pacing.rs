@@ -122,6 +122,9 @@ impl Windows {
             samples,
             p99_us,
             copied_bytes: self.copied_bytes(now),
+            longest_range_bytes: bulk
+                .take_longest_range_bytes()
+                .max(pace.longest_range_bytes.swap(0, Ordering::Relaxed)),
             removing: removed_bytes != self.removed_before,
         };
         self.began = Instant::now();

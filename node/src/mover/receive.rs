@@ -198,7 +198,9 @@ impl RangeCopy<'_> {
             at += got as u64;
             if let Some(throttle) = self.throttle {
                 // Each source paces its own output, so this limit binds only with several sources.
-                self.interrupt.race(throttle.take(got as u64)).await?;
+                self.interrupt
+                    .race(throttle.take(got as u64, piece.len))
+                    .await?;
             }
             self.count(got);
         }

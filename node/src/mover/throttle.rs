@@ -128,16 +128,16 @@ impl Throttle {
         ))
     }
 
-    /// Charges for `bytes` that have arrived, after waiting for earlier debt to be repaid. Dropping
+    /// Charges for `bytes` of a range that have arrived, after waiting for earlier debt to be repaid. Dropping
     /// the future charges nothing.
-    pub(super) async fn take(&self, bytes: u64) {
+    pub(super) async fn take(&self, bytes: u64, range_bytes: u64) {
         while let Some(wait) = self.wait_at(Instant::now(), bytes) {
             glommio::timer::sleep(wait).await;
         }
-        self.bucket
-            .pace
-            .received_bytes
-            .fetch_add(bytes, Ordering::Relaxed);
+        let pace = &self.bucket.pace;
+        pace.received_bytes.fetch_add(bytes, Ordering::Relaxed);
+        pace.longest_range_bytes
+            .fetch_max(range_bytes, Ordering::Relaxed);
     }
 
     #[cfg(test)]

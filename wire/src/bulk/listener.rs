@@ -121,6 +121,7 @@ impl BulkServer {
             pipes,
             block_bytes: options.block_bytes,
             sent_bytes: AtomicU64::new(0),
+            longest_range_bytes: AtomicU64::new(0),
             ranges: AtomicU64::new(0),
             refused: AtomicU64::new(0),
             interrupted: AtomicU64::new(0),
@@ -150,6 +151,11 @@ impl BulkServer {
     #[must_use]
     pub fn path(&self) -> CopyPath {
         self.shared.path
+    }
+
+    /// The longest range of which bytes were sent since the last call.
+    pub fn take_longest_range_bytes(&self) -> u64 {
+        self.shared.longest_range_bytes.swap(0, Ordering::Relaxed)
     }
 
     /// A snapshot of the counters.

@@ -264,6 +264,7 @@ fn send_range(
         })? as u64;
         sent += n;
         shared.sent_bytes.fetch_add(n, Ordering::Relaxed);
+        shared.longest_range_bytes.fetch_max(len, Ordering::Relaxed);
     }
     Ok(())
 }

@@ -21,6 +21,7 @@ pub(super) struct Shared {
     pub(super) pipes: PipePool,
     pub(super) block_bytes: fn(&std::fs::File) -> io::Result<u64>,
     pub(super) sent_bytes: AtomicU64,
+    pub(super) longest_range_bytes: AtomicU64,
     pub(super) ranges: AtomicU64,
     pub(super) refused: AtomicU64,
     pub(super) interrupted: AtomicU64,

@@ -45,6 +45,8 @@ pub struct Window {
     pub p99_us: u64,
     /// Bytes copied in the busier direction, since each direction has its own limit.
     pub copied_bytes: u64,
+    /// The longest range of a segment that was being copied.
+    pub longest_range_bytes: u64,
     /// Old copies were being deleted, which raises p99 even without a copy.
     pub removing: bool,
 }

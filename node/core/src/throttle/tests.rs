@@ -14,6 +14,7 @@ fn window(p99_us: u64, copied_per_s: u64) -> Window {
         samples: 200,
         p99_us,
         copied_bytes: copied_per_s * WINDOW_MS / 1_000,
+        longest_range_bytes: 0,
         removing: false,
     }
 }
@@ -511,4 +512,23 @@ fn a_short_queue_without_a_rate_limit_does_not_hold_copies_below_the_floor() {
     }
     let peak = machine.peak.bytes_per_s();
     assert!(speed * 2 >= peak, "{} of {} MB/s", speed / MB, peak / MB);
+}
+
+#[test]
+fn a_large_copy_does_not_inherit_the_rate_of_small_ones() {
+    for (before, probes) in [(2 * MB, PROBE_WINDOWS), (400 * MB, 0)] {
+        let mut machine = with_baseline();
+        play(&mut machine, before, 20, 5_000);
+        let (mut limit, mut unlimited) = (machine.limit, 0);
+        for _ in 0..20 {
+            let long = Window {
+                longest_range_bytes: 4 * MB,
+                ..window(5_000, limit.unwrap_or(400 * MB))
+            };
+            limit = machine.step(long).bytes_per_s;
+            unlimited += u32::from(limit.is_none());
+        }
+        assert!(limit >= Some(200 * MB), "{limit:?}");
+        assert_eq!(unlimited, probes);
+    }
 }

@@ -49,6 +49,7 @@ fn unlimited_copies_are_throttled_as_soon_as_a_foreground_starts() {
         samples: SAMPLES_MIN,
         p99_us: 90_000,
         copied_bytes: 40 * MB,
+        longest_range_bytes: 0,
         removing: false,
     });
     assert!(!machine.ends_window_early(SAMPLES_MIN, 1), "once");
