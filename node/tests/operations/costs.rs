@@ -40,7 +40,7 @@ fn check_counts(case: &str, bounds: &[(&str, f64)]) {
 fn a_job_by_rpc_keeps_its_counts() {
     let node = [
         ("node_allocations", 76.0),
-        ("node_system_calls", 6.0),
+        ("node_system_calls", 3.8),
         ("node_clock_reads", 60.0),
     ];
     let client = [
@@ -55,7 +55,7 @@ fn a_job_by_rpc_keeps_its_counts() {
 fn a_job_by_http_keeps_its_counts() {
     let node = [
         ("node_allocations", 70.0),
-        ("node_system_calls", 6.0),
+        ("node_system_calls", 3.8),
         ("node_clock_reads", 65.0),
     ];
     check_counts("HTTP, 1 shard", &node);
