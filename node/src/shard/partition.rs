@@ -82,6 +82,8 @@ pub(crate) struct Partition {
     pub(super) moves_spent: Cell<bool>,
     /// A task reads what the lease table has to know before it can deliver.
     pub(super) reads_ahead: Cell<bool>,
+    /// Due times were reviewed without a trusted clock, as just after a start, so their records count as due.
+    pub(super) was_reviewed_in_doubt: Cell<bool>,
     /// The handover is not over, or not saved yet, so the previous owner has to keep its table.
     pub(super) needs_source: Cell<bool>,
     /// These keep a warning from being logged again.
@@ -179,6 +181,7 @@ impl Partition {
             resumed_at: Cell::new(mono_ms()),
             moves_spent: Cell::default(),
             reads_ahead: Cell::default(),
+            was_reviewed_in_doubt: Cell::default(),
             save_failed: Cell::default(),
             was_full: Cell::default(),
             counted_bytes: Cell::default(),

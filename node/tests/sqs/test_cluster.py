@@ -109,6 +109,19 @@ def test_a_node_that_stood_still_refuses_a_receive_and_keeps_the_message(tmp_pat
             assert receive_counts(queue.take()) == [1]
 
 
+def test_delayed_messages_are_counted_once_the_clock_is_trusted(tmp_path: Path) -> None:
+    node, leap_ms = Node(tmp_path), tmp_path / "leap"
+    node.env["NARAD_CLOCK_FILE"] = str(leap_ms)
+    with node.running():
+        queue = Queue.create(connect(node.url), "doubt.fifo")
+        queue.fill("a1", "a2", "b1")
+        leap_ms.write_text("120000")
+        queue.set(DelaySeconds=900)
+        assert queue.attributes()["DelaySeconds"] == "900"
+        leap_ms.unlink()
+        queue.settles_at(0, delayed=3)
+
+
 class InFlight:
     """Messages of both kinds of queue that are being worked on when their partitions close."""
 

@@ -51,6 +51,10 @@ impl Partition {
 
     /// Finishes a review of the due times, so that the counts are those of the queue's present delay.
     pub(in crate::shard) async fn finish_review(self: &Rc<Self>) {
+        if self.was_reviewed_in_doubt.get() && self.ctx.clock.reading().is_trusted {
+            self.was_reviewed_in_doubt.set(false);
+            self.leases.borrow_mut().review_anew();
+        }
         while self.may_consume() && self.leases.borrow().review().is_some() {
             let _guard = self.delivery.lock().await;
             if !self.review_due_times().await {
@@ -105,6 +109,8 @@ impl Partition {
         if standing() == Some(began) {
             self.check_room();
             let (clock, mut table) = (self.ctx.clock.reading(), self.leases.borrow_mut());
+            self.was_reviewed_in_doubt
+                .update(|was| was || !clock.is_trusted);
             for (offset, record) in batch.iter().flat_map(|batch| &batch.records) {
                 let at = due_time(&table, *offset, record);
                 table.reschedule(*offset, at, clock);
