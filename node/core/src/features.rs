@@ -32,11 +32,15 @@ pub enum Feature {
     Sqs,
     /// Redrives with a [`crate::redrive::Report`], also of topics that are no queues of SQS.
     Redrives,
+    /// Postpone, reject and cancel; ids that count until their job is done; a purge that forgets ids.
+    JobControl,
+    /// Segments of format 3, which hold only the unfinished records of a log's front.
+    Compaction,
 }
 
 impl Feature {
     /// Each with the name that operators see and the first version that knows it.
-    const ALL: [(Self, &str, [u32; 3]); 12] = [
+    const ALL: [(Self, &str, [u32; 3]); 14] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
         (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
@@ -53,6 +57,8 @@ impl Feature {
         (Self::QueueOrders, "queue_orders", [0, 7, 0]),
         (Self::Sqs, "sqs", [0, 8, 0]),
         (Self::Redrives, "redrives", [0, 11, 0]),
+        (Self::JobControl, "job_control", [0, 12, 0]),
+        (Self::Compaction, "compaction", [0, 12, 0]),
     ];
 
     /// Those that a version does not know, with their names.
