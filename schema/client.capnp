@@ -182,6 +182,7 @@ interface Node {
   purgeTopic @41 (name :Text, dryRun :Bool = false) -> (records :UInt64, unreached :List(Unreached), error :Common.Error);
   # Acks every record that was acknowledged before the call, also leased ones and those in ingress WALs, and none that is
   # acknowledged after the answer. It has failed in part unless unreached is empty. Children keep and get what they would have.
+  # Dedup ids go on counting for their window; see purgeTopicAndIds.
 
   pauseTopic @42 (name :Text, paused :Bool = true) -> (unreached :List(Unreached), error :Common.Error);
   # Sets the setting `paused`, and waits until the owners follow it. The unreached ones do once they hear of it.
@@ -202,6 +203,30 @@ interface Node {
   setAccessKey @46 (name :Text, add :Bool, grants :List(Text)) -> (user :User, id :Text, secret :Text, error :Common.Error);
   # Makes a key for signed calls to SQS, and answers it this once. It replaces the user's password, token or key.
   # add: the user is new, and has these grants.
+
+  postpone @47 (topic :Text, leases :List(Lease), delayMs :UInt32, localOnly :Bool = false)
+      -> (results :List(LeaseResult), error :Common.Error);
+  # As nack, but the delivery does not count. delayMs: 0 (at once) to 43200000 (12 h); the retry backoff does not apply.
+  # This method and the next three are unsupported until every member is of release 0.12.0.
+
+  reject @48 (topic :Text, leases :List(Lease), reason :Text, localOnly :Bool = false)
+      -> (results :List(LeaseResult), error :Common.Error);
+  # Makes dead letters of the records at once, with reason (cut to 512 bytes) as narad.reason. Where the topic has no
+  # dead-letter topic, each lease is refused (detail "no_dead_letter") and goes on.
+
+  cancel @49 (topic :Text, dedupId :Data, key :Data, partition :Int32 = -1) -> (outcome :CancelOutcome, error :Common.Error);
+  # Ends the unfinished record with this id and key (null: none), and frees the id. partition: the one that its produce has
+  # named, or -1. It needs the grant to produce, and a topic with dedupUntilDone; others refuse (detail "not_until_done").
+  # A record that was answered `accepted` may not be there yet. Children keep their copies.
+
+  purgeTopicAndIds @50 (name :Text, dryRun :Bool = false) -> (records :UInt64, unreached :List(Unreached), error :Common.Error);
+  # As purgeTopic, and the dedup ids of all earlier records stop counting.
+}
+
+enum CancelOutcome {
+  notFound @0;             # no unfinished record has the id
+  waiting @1;              # cancelled while it waited
+  running @2;              # cancelled while a consumer held it: the lease is lost, the consumer is not stopped
 }
 
 struct Unreached {
@@ -340,6 +365,7 @@ struct TopicSettings {
   deleteAcked @12 :Bool;         # records are deleted once they are acked and every child has them
   feedOnly @13 :Bool;            # consume is refused, and a record counts as acked once every child has it
   paused @14 :Bool;              # nothing is delivered; see pauseTopic
+  dedupUntilDone @15 :Bool;      # a dedup id counts while its record is unfinished, whatever the window; see cancel. The topic cannot grow
 }
 
 enum Setting {
@@ -359,6 +385,7 @@ enum Setting {
   deleteAcked @12;
   feedOnly @13;
   paused @14;
+  dedupUntilDone @15;
 }
 
 struct Topic {

@@ -48,8 +48,8 @@ mod users;
 pub use crate::convert::{FullRecord, Record};
 pub use crate::credentials::Credentials;
 pub use crate::view::{
-    Attach, AttachedView, ChildView, ConsumerView, ConsumersView, FreezeSplitView, JobAction,
-    JobState, JobView, JobsQuery, JobsView, LocationView, LossView, LostCopyView,
+    Attach, AttachedView, CancelOutcome, ChildView, ConsumerView, ConsumersView, FreezeSplitView,
+    JobAction, JobState, JobView, JobsQuery, JobsView, LocationView, LossView, LostCopyView,
     LostPartitionView, MemberView, MembersView, MoveView, MovesView, NodeView, PartitionView,
     PauseView, PlanStepView, PlanView, PurgeView, Settings, TopicSettingsView, TopicView,
     TouchView, Unreached,

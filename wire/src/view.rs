@@ -14,8 +14,8 @@ mod touches;
 
 pub use holds::{HoldKind, HoldView};
 pub use queues::{
-    ConsumerView, ConsumersView, JobAction, JobView, JobsQuery, JobsView, PauseView, PurgeView,
-    Unreached,
+    CancelOutcome, ConsumerView, ConsumersView, JobAction, JobView, JobsQuery, JobsView, PauseView,
+    PurgeView, Unreached,
 };
 pub use settings::{Settings, TopicSettingsView};
 pub use touches::{Count, Relation, TouchView};

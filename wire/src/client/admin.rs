@@ -34,9 +34,17 @@ pub(super) fn check_adopted(wanted: &Settings, created: &TopicView) -> Result<()
             .hint("delete the topic, upgrade every member, and create it again")
             .into());
     }
-    let later = |one: &Settings| (one.quota_bytes, one.delete_acked, one.feed_only, one.paused);
+    let later = |one: &Settings| {
+        (
+            one.quota_bytes,
+            one.delete_acked,
+            one.feed_only,
+            one.paused,
+            one.dedup_until_done,
+        )
+    };
     if (has_backoff(wanted) && !has_backoff(got)) || later(wanted) != later(got) {
-        let message = "the topic is created, but without its retry backoff or quota, delete_acked, feed_only or paused: the node's release does not know those";
+        let message = "the topic is created, but without its retry backoff or quota, delete_acked, feed_only, paused or dedup_until_done: the node's release does not know those";
         let fault = WireFault::new(ErrorCode::Unsupported, message);
         return Err(fault
             .hint("upgrade every member, then alter the topic")

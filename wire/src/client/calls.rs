@@ -286,6 +286,19 @@ fn read_settled(
         .collect()
 }
 
+/// Completes and sends a request that settles leases. These requests have the same fields in different types.
+macro_rules! send_leases {
+    ($runtime:ident, $deadline:ident, $request:ident, $topic:ident, $leases:ident) => {{
+        $request.get().set_topic($topic);
+        write_leases($request.get().init_leases(list_len($leases.len())), $leases);
+        call_on($runtime, $deadline, $request.send(), |r| {
+            check(r.has_error(), r.get_error())?;
+            read_settled(r.get_results()?, $leases.len())
+        })
+        .await
+    }};
+}
+
 /// Acks, gives back or extends leases at one node. One result a lease, in order.
 ///
 /// # Errors
@@ -298,34 +311,19 @@ pub async fn settle<R: Runtime>(
     leases: &[Lease],
     how: Settle,
 ) -> Result<Vec<Result<(), WireFault>>, WireError> {
-    let count = leases.len();
     match how {
         Settle::Ack => {
             let mut request = node.ack_request();
-            let mut params = request.get();
-            params.set_topic(topic);
-            write_leases(params.init_leases(list_len(count)), leases);
-            call_on(runtime, deadline, request.send(), |r| {
-                check(r.has_error(), r.get_error())?;
-                read_settled(r.get_results()?, count)
-            })
-            .await
+            send_leases!(runtime, deadline, request, topic, leases)
         }
         Settle::Nack { delay_ms } => {
             nack(runtime, node, deadline, topic, leases, Some((delay_ms, ""))).await
         }
         Settle::Extend { visibility_ms } => {
             let mut request = node.extend_request();
-            let mut params = request.get();
-            params.set_topic(topic);
-            params.set_visibility_ms(visibility_ms);
-            params.set_consumer(super::name::consumer_name());
-            write_leases(params.init_leases(list_len(count)), leases);
-            call_on(runtime, deadline, request.send(), |r| {
-                check(r.has_error(), r.get_error())?;
-                read_settled(r.get_results()?, count)
-            })
-            .await
+            request.get().set_visibility_ms(visibility_ms);
+            request.get().set_consumer(super::name::consumer_name());
+            send_leases!(runtime, deadline, request, topic, leases)
         }
     }
 }
@@ -341,18 +339,42 @@ pub(super) async fn nack<R: Runtime>(
 ) -> Result<Vec<Result<(), WireFault>>, WireError> {
     let mut request = node.nack_request();
     let mut params = request.get();
-    params.set_topic(topic);
     params.set_unread(failure.is_none());
     if let Some((delay_ms, reason)) = failure {
         params.set_delay_ms(delay_ms);
         params.set_reason(&reason[..reason.floor_char_boundary(REASON_MAX_BYTES)]);
     }
-    write_leases(params.init_leases(list_len(leases.len())), leases);
-    call_on(runtime, deadline, request.send(), |r| {
-        check(r.has_error(), r.get_error())?;
-        read_settled(r.get_results()?, leases.len())
-    })
-    .await
+    send_leases!(runtime, deadline, request, topic, leases)
+}
+
+/// Gives records back for later, without counting their delivery.
+pub(super) async fn postpone<R: Runtime>(
+    runtime: &R,
+    node: &node::Client,
+    deadline: Duration,
+    topic: &str,
+    leases: &[Lease],
+    delay_ms: u32,
+) -> Result<Vec<Result<(), WireFault>>, WireError> {
+    let mut request = node.postpone_request();
+    request.get().set_delay_ms(delay_ms);
+    send_leases!(runtime, deadline, request, topic, leases)
+}
+
+/// Makes dead letters of records.
+pub(super) async fn reject<R: Runtime>(
+    runtime: &R,
+    node: &node::Client,
+    deadline: Duration,
+    topic: &str,
+    leases: &[Lease],
+    reason: &str,
+) -> Result<Vec<Result<(), WireFault>>, WireError> {
+    let mut request = node.reject_request();
+    request
+        .get()
+        .set_reason(&reason[..reason.floor_char_boundary(REASON_MAX_BYTES)]);
+    send_leases!(runtime, deadline, request, topic, leases)
 }
 
 /// What to replay.

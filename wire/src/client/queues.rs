@@ -1,11 +1,14 @@
-//! An operator's calls about a queue: purge, pause, consumers and single records.
+//! Calls about a queue: purge, cancel, pause, consumers and single records.
 
 use super::handle::{Client, answer};
 use crate::convert::{FullRecord, job_action_to_wire, job_state_to_wire, read_full_record};
 use crate::error::WireError;
 use crate::read_fields;
 use crate::runtime::Runtime;
-use crate::view::{ConsumersView, JobAction, JobView, JobsQuery, JobsView, PauseView, PurgeView};
+use crate::view::{
+    CancelOutcome, ConsumersView, JobAction, JobView, JobsQuery, JobsView, PauseView, PurgeView,
+};
+use narad_schema::client_capnp::CancelOutcome as WireOutcome;
 
 impl<R: Runtime> Client<R> {
     /// Acks every record that was acknowledged before; a dry run counts them. Look at [`PurgeView::unreached`].
@@ -20,6 +23,69 @@ impl<R: Runtime> Client<R> {
             answer!(self, time, request, |r| Ok(
                 read_fields!(r, PurgeView; records, unreached[unreached])
             ))
+        })
+        .await
+    }
+
+    /// As [`Self::purge_topic`], and the dedup ids of all earlier records stop counting.
+    ///
+    /// # Errors
+    /// As [`Self::purge_topic`]; `unsupported` while a member is of a release before 0.12.0.
+    pub async fn purge_topic_and_ids(
+        &self,
+        name: &str,
+        dry_run: bool,
+    ) -> Result<PurgeView, WireError> {
+        self.change(async |node, _, time| {
+            let mut request = node.purge_topic_and_ids_request();
+            request.get().set_name(name);
+            request.get().set_dry_run(dry_run);
+            answer!(self, time, request, |r| Ok(
+                read_fields!(r, PurgeView; records, unreached[unreached])
+            ))
+        })
+        .await
+    }
+
+    /// Ends the unfinished job with this dedup id and key, and frees the id. The topic needs `dedup_until_done`.
+    ///
+    /// # Errors
+    /// [`WireError`]. After an unknown outcome it is not repeated, since that could end a later job with the id.
+    pub async fn cancel(
+        &self,
+        topic: &str,
+        dedup_id: &[u8],
+        key: Option<&[u8]>,
+    ) -> Result<CancelOutcome, WireError> {
+        self.cancel_in(topic, None, dedup_id, key).await
+    }
+
+    /// As [`Self::cancel`], with the partition that the job's producer has named.
+    ///
+    /// # Errors
+    /// As [`Self::cancel`].
+    pub async fn cancel_in(
+        &self,
+        topic: &str,
+        partition: Option<u32>,
+        dedup_id: &[u8],
+        key: Option<&[u8]>,
+    ) -> Result<CancelOutcome, WireError> {
+        self.change(async |node, _, time| {
+            let mut request = node.cancel_request();
+            let mut params = request.get();
+            params.set_topic(topic);
+            params.set_dedup_id(dedup_id);
+            params
+                .set_partition(partition.map_or(-1, |index| index.try_into().unwrap_or(i32::MAX)));
+            if let Some(key) = key {
+                params.set_key(key);
+            }
+            answer!(self, time, request, |r| Ok(match r.get_outcome()? {
+                WireOutcome::NotFound => CancelOutcome::NotFound,
+                WireOutcome::Waiting => CancelOutcome::Waiting,
+                WireOutcome::Running => CancelOutcome::Running,
+            }))
         })
         .await
     }

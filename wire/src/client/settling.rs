@@ -25,6 +25,10 @@ pub(super) enum Verdict {
     Failed(u32, Rc<str>),
     /// Nobody has looked at the records.
     Unread,
+    /// A postpone with its delay in ms.
+    Postponed(u32),
+    /// A reject with its reason.
+    Rejected(Rc<str>),
 }
 
 impl Verdict {
@@ -50,6 +54,12 @@ impl Verdict {
                 .await
             }
             Self::Unread => calls::nack(runtime, node, time, topic, leases, None).await,
+            Self::Postponed(delay_ms) => {
+                calls::postpone(runtime, node, time, topic, leases, *delay_ms).await
+            }
+            Self::Rejected(reason) => {
+                calls::reject(runtime, node, time, topic, leases, reason).await
+            }
         }
     }
 }
@@ -100,6 +110,36 @@ impl<R: Runtime> Client<R> {
     /// As [`Self::settle_once`].
     pub async fn return_unread(&self, topic: &str, leases: &[Lease]) -> Result<Results, WireError> {
         self.settle_patiently(topic, leases, Verdict::Unread, self.options().deadline)
+            .await
+    }
+
+    /// Gives records back for delivery after `delay_ms`, at most 12 h. Unlike a nack, it uses up no delivery.
+    ///
+    /// # Errors
+    /// As [`Self::settle_once`]; `unsupported` while a member is of a release before 0.12.0.
+    pub async fn postpone(
+        &self,
+        topic: &str,
+        leases: &[Lease],
+        delay_ms: u32,
+    ) -> Result<Results, WireError> {
+        let verdict = Verdict::Postponed(delay_ms);
+        self.settle_patiently(topic, leases, verdict, self.options().deadline)
+            .await
+    }
+
+    /// Makes dead letters of records at once. Where the topic has no dead-letter topic, each lease is `refused` and goes on.
+    ///
+    /// # Errors
+    /// As [`Self::postpone`].
+    pub async fn reject(
+        &self,
+        topic: &str,
+        leases: &[Lease],
+        reason: &str,
+    ) -> Result<Results, WireError> {
+        let verdict = Verdict::Rejected(reason.into());
+        self.settle_patiently(topic, leases, verdict, self.options().deadline)
             .await
     }
 

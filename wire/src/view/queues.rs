@@ -143,3 +143,18 @@ pub enum JobAction {
     /// It is acked.
     Discard,
 }
+
+/// What a cancel has found.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum CancelOutcome {
+    /// No unfinished job has the id.
+    #[default]
+    NotFound,
+    /// The job was cancelled while it waited.
+    Waiting,
+    /// The job was cancelled while a worker ran it. Its lease is lost; the worker is not stopped.
+    Running,
+}

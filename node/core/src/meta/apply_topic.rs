@@ -160,6 +160,11 @@ impl MetaState {
                 "an ordered topic cannot grow: its keys would change their partitions",
             ));
         }
+        if topic.settings.dedup_until_done {
+            return Err(bad_settings(
+                "a topic with dedup_until_done cannot grow: its ids would change their partitions",
+            ));
+        }
         self.check_partitions(topic.partitions.len(), partitions)?;
         self.store_grown(index, topic, partitions, full)
     }
@@ -237,6 +242,7 @@ impl MetaState {
             delete_acked: _,
             feed_only: _,
             paused: _,
+            dedup_until_done: _,
         } = settings;
         if !(1_000..=DEDUP_WINDOW_MAX_MS).contains(dedup_window_ms) {
             return Err(bad_settings(format!(

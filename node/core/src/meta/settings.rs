@@ -43,6 +43,8 @@ macro_rules! topic_settings {
             FeedOnly feed_only: bool = false, bool, BOOL;
             /// Deliver nothing; produce and acks go on
             Paused paused: bool = false, bool, BOOL;
+            /// A dedup id counts for as long as its job is unfinished, whatever the window, and producers may cancel jobs by id. Such a topic cannot grow
+            DedupUntilDone dedup_until_done: bool = false, bool, BOOL;
         }
     };
 }
@@ -117,6 +119,7 @@ impl Setting {
             Self::QuotaBytes => Some(Feature::Quotas),
             Self::DedupWindowMs | Self::Ordered => Some(Feature::Extras),
             Self::DeleteAcked | Self::FeedOnly | Self::Paused => Some(Feature::QueueOrders),
+            Self::DedupUntilDone => Some(Feature::JobControl),
         }
     }
 }
