@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Chaos on real processes, for as long as it is told. node/docs/chaos.md has the method.
+# Chaos on real processes, for as long as it is told. node/docs/internals/chaos.md has the method.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 

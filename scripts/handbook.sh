@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # usage: NARAD=PROGRAM scripts/handbook.sh
-# Runs the `sh` blocks of the handbook as they stand there, in one script, against five machines.
+# Runs the `sh` blocks of the cluster guide, the drain guide and the handbook, in one script, against five machines.
 #
-# A machine is a set of namespaces with a systemd of its own, which knows no unit but narad.service. It sees
+# A machine is a set of namespaces with a systemd of its own, which knows only the guides' units. It sees
 # this machine's /usr through an overlay, and /proc/sys and /sys read-only. The network between them has no
 # way out. `ssh` and `scp` enter the namespaces. Everything ends with the outermost one. Needs root.
 set -Eeuo pipefail
@@ -34,7 +34,7 @@ outside() {
     die "a command of the handbook failed"
   fi
   local part
-  for part in "n4 is out of the cluster" "the move of orders/0 is cancelled" "no more moves are started" \
+  for part in "n4 is out of the cluster" "orders/0 stays where it is" "no more moves are started" \
     "restored into the new cluster drill" "nothing was changed" "n5 is given up" "records handed to the cluster" "n3 is the only voter now" "n2 is given up"; do
     grep -qF "$part" "$RUN/output" || die "no command has said: $part"
   done
@@ -62,22 +62,18 @@ machine() {
   for dir in sysinit basic multi-user network-online; do echo '[Unit]' >"etc/systemd/system/$dir.target"; done
   # There is no journal.
   printf '[Manager]\nDefaultStandardOutput=null\n' >etc/systemd/system.conf
-  mkdir etc/systemd/system/narad.service.d
+  mkdir etc/systemd/system/{narad,mail-worker}.service.d
+  printf '[Service]\nStandardOutput=append:/var/log/worker\n' >etc/systemd/system/mail-worker.service.d/log.conf
   printf '[Service]\nStandardError=append:/var/log/narad\n' >etc/systemd/system/narad.service.d/log.conf
+  # Small nodes with short waits.
+  printf 'Environment=NARAD_%s\n' CPUS=none SHARDS=1 HEARTBEAT_MS=250 MOVE_LEASE_MS=3s CLOCK_DRIFT_MS=200 \
+    DEAD_AFTER_MS=4s PLANNER_TICK_MS=1s SEGMENT_BYTES=16MiB >>etc/systemd/system/narad.service.d/log.conf
   pivot_root . old
   umount --lazy old
+  # As on a real machine. systemd passes a service's credentials through a mount there.
+  mount --make-shared /run
   exec env -i container=narad SYSTEMD_UNIT_PATH=/etc/systemd/system SYSTEMD_GENERATOR_PATH=/none \
     /lib/systemd/systemd --unit=multi-user.target
-}
-
-# settings N: the sample, changed as the handbook says, and with short waits.
-settings() {
-  local edits="s/^node_id = .*/node_id = \"n$1\"/; /^\(listen\|http\) /s/10.0.0.1/10.0.0.$1/"
-  edits+='; /^certs_dir /d; s/^#= insecure/insecure/'
-  (($1 <= 3)) || edits+='; /^peers /d; s/^#= join/join/'
-  sed "$edits" "$DOCS/narad.toml"
-  printf '%s\n' 'cpus = "none"' 'shards = 1' 'heartbeat_ms = 250' 'move_lease_ms = "3s"' 'clock_drift_ms = 200' \
-    'dead_after_ms = "4s"' 'planner_tick_ms = "1s"' 'segment_bytes = "16MiB"'
 }
 
 boot() {
@@ -94,7 +90,6 @@ boot() {
   ip link add "$node" type veth peer eth0 netns "$init"
   ip link set "$node" master switch up
   ssh "$node" "ip link set lo up && ip addr add 10.0.0.$1/24 dev eth0 && ip link set eth0 up"
-  settings "$1" >"$node.toml"
 }
 
 ssh() { nsenter --all --target "$(<"$RUN/$1.pid")" env -i PATH=/usr/sbin:/usr/bin sh -c "${*:2}"; }
@@ -105,7 +100,7 @@ narad() {
   if [[ "$*" == *--watch* ]]; then timeout --preserve-status -s INT 3 ./narad "$@"; else ./narad "$@"; fi
 }
 
-# What the handbook's `<!-- test: … -->` lines ask for: what happens to machines, and what is promised of them.
+# What the pages' `<!-- test: … -->` lines ask for: what happens to machines, and what is promised of them.
 lose() {
   local node
   for node in "$@"; do
@@ -113,6 +108,15 @@ lose() {
   done
 }
 find_disk() { ssh "$1" mv /var/lib/lost /var/lib/narad; }
+owned() { [[ "$(narad cluster members --json | jq '.members[].owned' | xargs)" == "$*" ]]; }
+# mailed N: the worker has run so many jobs, each of them once.
+mailed() {
+  until (($(sort -u n3/var/log/worker | grep -c '^mail to') >= $1)); do
+    sleep 0.5
+    [[ "$(ssh n3 systemctl show mail-worker -p NRestarts)" == NRestarts=0 ]]
+  done
+  (($(grep -c '^mail to' n3/var/log/worker) == $1))
+}
 stays_down() {
   local state
   for _ in ended started-again; do
@@ -125,15 +129,16 @@ stays_down() {
 
 workstation() {
   cd "$RUN"
-  unset NARAD_SERVER http_proxy HTTP_PROXY all_proxy ALL_PROXY
+  unset NARAD_SERVER http_proxy HTTP_PROXY all_proxy ALL_PROXY XDG_CONFIG_HOME
+  export HOME="$RUN" # the guide saves a context
   ip link set lo up
   ip link add switch type bridge
   ip addr add 10.0.0.100/24 dev switch
   ip link set switch up
   local n
   for n in 1 2 3 4 5; do boot "$n"; done
-  cp "$DOCS/narad.service" .
-  sed -n 's/^<!-- test: \(.*\) -->$/\1/p; /^ *```sh$/,/^ *```$/{/```/!p}' "$DOCS/handbook.md" >commands
+  cp "$DOCS"/narad{,-worker}.service .
+  sed -n 's/^<!-- test: \(.*\) -->$/\1/p; /^ *```sh$/,/^ *```$/{/```/!p}' "$DOCS"/guides/{cluster,drain,handbook}.md >commands
   set -x
   source commands
 }

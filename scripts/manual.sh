@@ -22,7 +22,9 @@ declare -A NAMES=(
   [storage/FORMAT.md]=storage-format.md
   [wire/client/README.md]=rust.md
 )
-for file in README.md LICENSE node/docs/* schema/*.capnp; do NAMES[$file]="${file##*/}"; done
+for file in README.md LICENSE node/docs/{,*/}*.* node/package/alerts.yml schema/*.capnp; do
+  NAMES[$file]="${file##*/}"
+done
 
 # page FILE: prints it with its links changed to the names in the manual.
 page() {

@@ -2,7 +2,7 @@
 //!
 //! Keeps true: what Raft was told is durable survives power loss; what was never durable may vanish at
 //! start-up; and bytes that were durable and cannot be read are an error that stops the node, never a silent cut.
-//! The formats are described in `node/docs/raft-log.md`.
+//! The formats are described in `node/docs/internals/raft-log.md`.
 
 mod adaptor;
 pub mod error;

@@ -1,4 +1,4 @@
-//! The manual has no dead link, in the repository and as the packages lay it out.
+//! The manual has no dead link, in the repository and as the packages lay it out, and it stays short.
 
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 use std::path::{Path, PathBuf};
@@ -80,7 +80,7 @@ fn repository_pages() -> Vec<PathBuf> {
 #[test]
 fn the_pages_of_the_repository_have_no_dead_link() {
     let pages = repository_pages();
-    assert!(pages.contains(&repository().join("node/docs/handbook.md")));
+    assert!(pages.contains(&repository().join("node/docs/guides/handbook.md")));
     assert_eq!(dead_links(repository(), &pages), [""; 0]);
 }
 
@@ -102,10 +102,43 @@ fn the_packaged_manual_has_every_page_and_no_dead_link() {
         (pages.len(), links(&pages)),
         (sources.len(), links(&sources))
     );
-    // The unit, the package's settings and its scripts name these.
-    for name in ["handbook.md", "install.md", "narad.toml", "CHANGELOG.md"] {
-        assert!(dir.path().join(name).is_file(), "{name}");
+    // Units, settings, package scripts, alerts and error hints name these.
+    for link in [
+        "CHANGELOG.md",
+        "cli.md#notations",
+        "cluster.md",
+        "handbook.md#a-lost-quorum",
+        "handbook.md#leaving-a-bad-disk",
+        "handbook.md#restoring",
+        "install.md#going-back",
+        "machines.md",
+        "narad.toml",
+        "security.md",
+    ] {
+        assert!(is_alive(dir.path(), &pages[0], link), "{link}");
     }
+}
+
+#[test]
+fn the_pages_for_users_stay_short() {
+    let words = |page: &PathBuf| {
+        let text = std::fs::read_to_string(page).unwrap();
+        text.split_whitespace().count()
+    };
+    let others = [
+        "bench",
+        "node/docs/ARCHITECTURE.md",
+        "node/docs/CONTRIBUTING.md",
+        "node/docs/internals",
+        "storage",
+    ]
+    .map(|name| repository().join(name));
+    let mut pages = repository_pages();
+    pages.retain(|page| !others.iter().any(|other| page.starts_with(other)));
+    let manual: usize = pages.iter().map(words).sum();
+    assert!(manual <= 22_000, "{manual}");
+    let benchmarks = words(&repository().join("bench/README.md"));
+    assert!(benchmarks <= 2_500, "{benchmarks}");
 }
 
 #[test]

@@ -23,7 +23,7 @@ def test_every_route_has_succeeded() -> None:
 
 
 def test_the_examples_of_the_manual(node: Node) -> None:
-    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "node/docs/http.md").read_text(), re.DOTALL)
+    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "node/docs/reference/http.md").read_text(), re.DOTALL)
     node.run("bash", "-euo", "pipefail", "-c", "".join(blocks).replace("http://127.0.0.1:7422", node.url))
     assert node.stored("/v1/topics/orders") == 3
     assert node.get("/v1/topics/orders")["partitions"][0]["frontier"] >= 2

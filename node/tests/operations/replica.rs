@@ -1,4 +1,4 @@
-//! Runs the commands of `docs/replica.md`, loses a disk under load, and prints what that cost.
+//! Runs the commands of `docs/guides/replica.md`, loses a disk under load, and prints what that cost.
 
 use crate::client::{text, with_client};
 use crate::support::{started, wait_for};
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 fn a_child_keeps_the_records_of_a_lost_disk() {
     let mut cluster = started("replica", 3, &[]);
     let server = cluster.nodes[0].addr();
-    let mut blocks = include_str!("../../docs/replica.md")
+    let mut blocks = include_str!("../../docs/guides/replica.md")
         .split("```sh\n")
         .skip(1);
     let mut next_block = || -> String {

@@ -11,7 +11,7 @@ from typing import Any
 from nodes import PATIENCE_S, ROOT, Node
 from queues import ANY_KEY, REGION, Key
 
-PAGE = ROOT / "node/docs/sqs.md"
+PAGE = ROOT / "node/docs/guides/sqs.md"
 PAGE_ADDRESS = "127.0.0.1:7422"
 
 

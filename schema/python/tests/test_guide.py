@@ -1,4 +1,4 @@
-"""Runs the blocks of the README and of the guide as they stand there, each page in one shell with a node of its own.
+"""Runs the blocks of the README and of the guides to queues as they stand there, in shells with nodes of their own.
 
 A `<!-- test: … -->` line is a condition that must come true before the next block begins.
 """
@@ -19,17 +19,24 @@ from support import NARAD, Case, run
 import narad
 
 ROOT = Path(__file__).resolve().parents[3]
-GUIDE = (ROOT / "node/docs/work-queues.md").read_text()
+DOCS = ROOT / "node/docs"
+GUIDE = (DOCS / "guides/work-queues.md").read_text() + (DOCS / "guides/running.md").read_text()
 PARTS = re.compile(r"^```(sh|python)\n(.*?)^```\n|^<!-- test: ([^\n]*) -->$", re.DOTALL | re.MULTILINE)
 PRELUDE = r"""
 set -euo pipefail
 # A test run that is killed leaves no node behind.
 (tail --pid=$PPID -f /dev/null && kill -KILL 0 &)
+# The program and the package are installed already.
 cargo() { :; }
+python3() {
+  mkdir -p "$3/bin"
+  printf '#!/bin/sh\ntest -f "$2/pyproject.toml"\n' >"$3/bin/pip"
+  printf '#!/bin/sh\nexec "$PYTHON" -Bu "$@"\n' >"$3/bin/python"
+  chmod +x "$3"/bin/*
+}
+export NARAD_CLUSTER="$HOME/cluster" NARAD_CLUSTER_OWNER=$$
 # The conditions wait instead, since no time is long enough on a busy machine.
 sleep() { command sleep 0.1; }
-# A file may go while it counts.
-du() { command du "$@" || true; }
 said() { grep -qPz -- "$1" "$output"; }
 # has TOPIC FIGURE SUM
 has() {
@@ -70,9 +77,11 @@ class Guide(Case):
     async def follow(self, script: str) -> None:
         home = Path(tempfile.mkdtemp(dir=Path(os.environ["NARAD_CLUSTER"]).parent))
         (home / "narad").symlink_to(NARAD)
+        for name in "scripts", "schema":
+            (home / name).symlink_to(ROOT / name)
         address = f"127.0.0.1:{int(await run(str(ROOT / 'scripts/ports.sh'), str(home)))}"
         environment = {"HOME": str(home), "PATH": f"{home}:{os.defpath}"}
-        environment |= {"NARAD_LISTEN": address, "NARAD_SERVER": address}
+        environment |= {"NARAD_LISTEN": address, "NARAD_SERVER": address, "NARAD": NARAD, "PYTHON": sys.executable}
         with (home / "shell").open("w") as output:
             shell = await asyncio.create_subprocess_exec(
                 *("bash", "-c", PRELUDE + script),
@@ -92,25 +101,27 @@ class Guide(Case):
             await shell.wait()
 
     async def test_the_readme_and_the_guide_in_both_languages(self):
-        readme = (ROOT / "README.md").read_text().partition("\n## A cluster")[0]
-        self.assertIn("narad work", readme)
+        readme = (ROOT / "README.md").read_text().partition("\n## The quickstart")[0]
+        self.assertIn("narad cluster decommission", readme)
+        [program] = [block for language, block, _ in PARTS.findall(readme) if language == "python"]
+        save = f"echo {shlex.quote(program)} >mails.py\n"
         imports = PARTS.search(GUIDE)
         steps, node = GUIDE[imports.end() :], "narad dev &>block &\ncomes_true 'narad ping'\n"
-        scripts = script_of(readme), node + script_of(steps), node + script_of(steps, imports[2])
+        # An empty block for the package's example to take the place of.
+        package = "```sh\n```\n" + (ROOT / "schema/python/README.md").read_text()
+        scripts = save + script_of(readme), node + script_of(steps), node + script_of(steps + package, imports[2])
         # Side by side, since they mostly wait for retries.
         for error in await asyncio.gather(*map(self.follow, scripts), return_exceptions=True):
             if error:
                 raise error
 
     async def test_the_table_has_every_setting_with_its_flag_and_default(self):
-        rows = re.findall(
-            r"^\| `(.*?)`.*? \| `(\w+)` \| `(.*?)`", GUIDE.partition("## Topic settings")[2], re.MULTILINE
-        )
+        rows = re.findall(r"^\| `(\w+)` \| `(.*?)`", (DOCS / "reference/topics.md").read_text(), re.MULTILINE)
         described = json.loads(await run(NARAD, "topic", "describe", self.topic, "--json"))
-        self.assertEqual({name: json.loads(default) for _, name, default in rows}, described["settings"])
+        self.assertEqual({name: json.loads(default) for name, default in rows}, described["settings"])
         self.assertEqual(len(rows), len(narad.schema.TopicSettings.schema.fieldnames))
         usage = await run(NARAD, "topic", "create", "--help")
-        for flag, name, _ in rows:
+        for name, _ in rows:
             if name != "paused":
-                self.assertEqual(flag, "--" + name.replace("_", "-"))
+                flag = "--" + name.replace("_", "-")
                 self.assertRegex(usage, rf"{flag}[ \[]")
