@@ -6,7 +6,8 @@
 use crate::context::NodeContext;
 use crate::messages::{ControlRequest, ProposeError};
 use narad_core::ids::{CopyId, MoveId, Offset, PartitionKey, WallMs};
-use narad_storage::{Log, StorageError, layout};
+use narad_core::leases::Run;
+use narad_storage::{Compacted, Log, StorageError, layout};
 use std::path::Path;
 
 /// A leader has just confirmed this node's metadata. Only [`NodeContext::barrier`] makes one.
@@ -33,6 +34,16 @@ impl Barrier {
     /// See [`Log::delete_before`].
     pub(crate) async fn delete_before(self, log: &Log, end: Offset) -> Result<u64, StorageError> {
         log.delete_before(end).await
+    }
+
+    /// See [`Log::compact`].
+    pub(crate) async fn compact(
+        self,
+        log: &Log,
+        offsets: Run,
+        kept: &[Run],
+    ) -> Result<Option<Compacted>, StorageError> {
+        log.compact(offsets, kept).await
     }
 
     /// See [`Log::retain`].

@@ -80,6 +80,10 @@ declare! {
         pub expired_records: Counter = "expired_records";
         /// Delayed records that a limit of bytes deleted before they were due
         pub expired_delayed_records: Counter = "expired_delayed_records";
+        /// Bytes of compacted segments that were written
+        pub compaction_written_bytes: Counter = "compaction_written_bytes";
+        /// Bytes of acked records that compaction freed behind unfinished ones
+        pub compaction_freed_bytes: Counter = "compaction_freed_bytes";
         /// Records that came late from an ingress WAL, when memory was too short for the ids of their window
         pub unchecked_ids: Counter = "unchecked_dedup_ids";
         /// Records dispatched from the ingress WALs to their owners

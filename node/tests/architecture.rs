@@ -339,7 +339,12 @@ fn modules_of_the_node_import_only_earlier_ones() {
 
 #[test]
 fn records_are_deleted_only_with_a_barrier_and_threads_are_awaited_with_bounded_wakers() {
-    let deletions = ["layout::delete_", "log.delete_before(", "log.retain("];
+    let deletions = [
+        "layout::delete_",
+        "log.delete_before(",
+        "log.retain(",
+        "log.compact(",
+    ];
     for dir in ["node/src", "node/raft/src", "storage/src", "wire/src"] {
         each_source(&root().join(dir), &mut |path, text| {
             let text: String = text

@@ -89,6 +89,12 @@ fn one_frame(bytes: &[u8], seed: u32) {
     assert!(header.total_len() >= FRAME_HEADER_BYTES as u64);
     let payload = &bytes[FRAME_HEADER_BYTES..];
     let payload = &payload[..payload.len().min(header.payload_len as usize)];
+    if let Some(kept) = narad_storage::format::sparse::decode(&header, payload) {
+        assert!(
+            kept.iter()
+                .all(|(offset, _)| (header.base..header.end()).contains(offset))
+        );
+    }
     let records: Vec<_> = Records::new(payload, header.encoding(), header.record_count).collect();
     let mut content = 0;
     for record in &records {

@@ -55,6 +55,7 @@ pub use scan::{FrameScanner, ScanEvent};
 pub use staging::{StageBuf, Staging, WriteGate, installed_manifest, roll_back_install};
 pub use store::LogStats;
 pub use store::cache::{cached_bytes, limit_caches};
+pub use store::compact::Compacted;
 pub use store::installed::InstalledCopy;
 pub use store::queued::AppendedRange;
 pub use store::read::ReadBatch;

@@ -6,7 +6,9 @@
 use std::time::Duration;
 
 /// Newest on-disk format that this build reads and writes.
-pub const FORMAT_VERSION: u32 = 2;
+pub const FORMAT_VERSION: u32 = 3;
+/// The format of files that hold or list records with extras, but no compacted segment.
+pub const EXTRAS_VERSION: u32 = 2;
 
 /// The format of every file that holds or lists no record with extras, so that every release reads it.
 pub const PLAIN_VERSION: u32 = 1;
@@ -127,6 +129,10 @@ pub const IO_DEPTH: usize = 4;
 /// Distance between entries of the sparse offset and time index, in bytes of the segment.
 pub const INDEX_STEP_BYTES: u64 = 64 << 10;
 
+/// The payload at which a frame of a compacted segment ends: its header hardly counts, and damage costs few records.
+pub const SPARSE_FRAME_BYTES: usize = 16 << 10;
+/// Records that a compaction reads before it lets other tasks run.
+pub const COMPACT_READ_RECORDS: u64 = 1024;
 /// Bytes of one slot of the partition meta file.
 pub const META_SLOT_BYTES: usize = 4096;
 
@@ -243,6 +249,10 @@ pub const REMOVE_LOCK_POLLS: u32 = 12_000;
 pub const STAGE_DEPTH: usize = 8;
 
 const _: () = {
+    assert!(
+        SPARSE_FRAME_BYTES < MAX_FRAME_RECORDS
+            && 2 * (SPARSE_FRAME_BYTES + MAX_RECORD_BYTES) < MAX_FRAME_PAYLOAD_BYTES
+    );
     assert!(MAX_RECORD_BYTES + 64 <= MAX_FRAME_PAYLOAD_BYTES);
     assert!(RECORD_HEAD_BYTES <= RECORD_HEAD_MAX_BYTES && CRC_STEP_BYTES <= COMBINE_MIN_BYTES);
     assert!(FRAME_HEADER_BYTES.is_multiple_of(FRAME_ALIGN_BYTES));

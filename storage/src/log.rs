@@ -24,6 +24,7 @@ use narad_core::moves::tail::Tail;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+mod compaction;
 mod cursors;
 mod leases;
 mod upkeep;
@@ -278,7 +279,7 @@ impl Log {
 
     /// Reads visible records from `from`: at most `max_records`, and at most `max_bytes` of keys and values, but at
     /// least one record. An empty batch with `next == from` means that nothing is visible there yet. Damaged and
-    /// deleted records are skipped and counted.
+    /// deleted records are skipped and counted; those that compaction has removed are listed apart.
     ///
     /// # Errors
     /// The disk's error.
@@ -423,7 +424,7 @@ impl Log {
         Some(self.0.path_of(segment))
     }
 
-    /// Keeps retention from deleting records at or above `from` while the pin lives.
+    /// Keeps retention and compaction from deleting records at or above `from` while the pin lives.
     #[must_use]
     pub fn pin(&self, from: Offset) -> Pin {
         let mut state = self.0.state.borrow_mut();

@@ -10,6 +10,7 @@ extern crate alloc;
 
 pub mod access;
 pub mod budget;
+pub mod compaction;
 pub mod consumers;
 pub mod dedup;
 pub mod defaults;

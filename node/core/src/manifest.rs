@@ -16,8 +16,52 @@ use serde::{Deserialize, Serialize};
 pub struct SegmentId {
     /// Offset of the first record that it holds or would hold.
     pub base: Offset,
-    /// Epoch under which it was made.
+    /// Epoch under which it was made. A compacted segment has the top bit set, and its generation in the others.
     pub epoch: Epoch,
+}
+
+impl SegmentId {
+    /// No epoch reaches this bit, so a compacted segment sorts after the one with its base that it replaces.
+    const COMPACTED: u64 = 1 << 63;
+
+    /// The identity of a compacted segment.
+    #[must_use]
+    pub const fn compacted(base: Offset, generation: u64) -> Self {
+        Self {
+            base,
+            epoch: Epoch(Self::COMPACTED | generation),
+        }
+    }
+
+    /// How often the records from this base were compacted; `None` for a segment that appends have written.
+    #[must_use]
+    pub const fn generation(self) -> Option<u64> {
+        self.epoch.0.checked_sub(Self::COMPACTED)
+    }
+
+    /// Whether compaction wrote the segment.
+    #[must_use]
+    pub const fn is_compacted(self) -> bool {
+        self.generation().is_some()
+    }
+
+    /// The identity of a compaction that begins with this segment; `None` if no generation is left.
+    #[must_use]
+    pub fn next_generation(self) -> Option<Self> {
+        let next = self.generation().unwrap_or(0) + 1;
+        (next < Self::COMPACTED).then(|| Self::compacted(self.base, next))
+    }
+
+    /// Whether this segment, which ends at `end`, has taken the place of `other`. Compaction never splits a segment, so one
+    /// that begins inside another is the older.
+    #[must_use]
+    pub fn replaces(self, end: Offset, other: Self) -> bool {
+        self.is_compacted()
+            && match other.base == self.base {
+                true => other < self,
+                false => (self.base..end).contains(&other.base),
+            }
+    }
 }
 
 /// One segment as its owner describes it.

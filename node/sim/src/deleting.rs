@@ -1,7 +1,7 @@
 //! Deleting what is acked, in every order: one partition whose owner learns of children and settings late, or only by
 //! a barrier. Each record has a segment of its own.
 //!
-//! What this file keeps true: it follows `node/src/shard/upkeep/trim.rs`; the owner goes by the metadata that it has
+//! What this file keeps true: it follows `node/src/shard/upkeep/trim.rs` and `compaction.rs`; the owner goes by the metadata that it has
 //! applied, and the checks go by what is committed.
 
 use crate::bound::{Bound::*, Bounds};
@@ -100,6 +100,8 @@ struct Model {
     owed: Vec<(u64, u64)>,
     /// By a consumer or a purge, or because the children had them when the topic only fed those.
     acked: BTreeSet<u64>,
+    /// The records that compaction has removed from behind the frontier.
+    compacted: BTreeSet<u64>,
     /// The ends of the records that have been in the log under each of the two settings.
     under_delete_acked: u64,
     under_feed_only: u64,
@@ -182,6 +184,12 @@ impl Model {
                 copy.start = end.0;
                 self.save();
             }
+            let behind =
+                (end.0..self.deletable_end(hwm).0).filter(|at| self.partition.owner.is_done(*at));
+            for offset in behind.collect::<Vec<_>>() {
+                self.save();
+                self.compacted.insert(offset);
+            }
         }
     }
 }
@@ -263,7 +271,8 @@ impl Feature for Model {
 
     fn audit(&self) -> Result<(), Violation> {
         for offset in 0..self.hwm() {
-            let is_deleted = offset < self.partition.owner.copy.start;
+            let is_deleted =
+                offset < self.partition.owner.copy.start || self.compacted.contains(&offset);
             let is_done = self.partition.owner.is_done(offset);
             let what = if is_deleted && self.owed.iter().any(|(_, lacks)| *lacks <= offset) {
                 "is deleted, and a child lacks it"

@@ -16,6 +16,7 @@ pub const SUITES: &[Suite] = &[
     ordered::SUITE,
     orders::SUITE,
     deleting::SUITE,
+    crate::compacting::SUITE,
 ];
 
 /// The broken promise, where it was found, and the number of actions that lead there.

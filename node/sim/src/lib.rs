@@ -8,6 +8,7 @@ pub mod action;
 pub mod bound;
 pub mod bytes;
 pub mod check;
+pub mod compacting;
 pub mod dedup;
 pub mod deleting;
 pub mod delivery;

@@ -183,6 +183,20 @@ mutations! {
     DeletionIgnoresChildren = "acked records are deleted that a child lacks",
     /// The frontier does not bound a deletion.
     DeletionIgnoresAcks = "records are deleted that nobody has acked",
+    /// A crash then brings back some acked records, and not others.
+    CompactionBeforeSave = "compaction goes by acks that are not saved",
+    /// The record's segment does not stay.
+    CompactionSkipsUnreadable = "compaction leaves out a record that it cannot read",
+    /// A power cut leaves the name without the records.
+    CompactedNamedBeforeSync = "a compacted segment gets its name before its sync",
+    /// A power cut leaves neither.
+    ReplacedDeletedBeforeRename = "segments are deleted before their replacement has its name",
+    /// Segments overlap.
+    RecoveryKeepsReplaced = "recovery keeps the segments that a compacted one replaces",
+    /// As retention does.
+    CompactionRaisesFrontier = "compaction raises the frontier to its end",
+    /// The target gets only the segments that appends wrote.
+    CopyWithoutCompacted = "a copy leaves out compacted segments",
     /// Neither its frames nor its digest are checked.
     TailNotVerified = "the tail that comes with a capture is not verified",
     /// The flip is proposed while the tail may still be lost.

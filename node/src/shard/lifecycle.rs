@@ -58,6 +58,7 @@ pub(crate) async fn run(shard: Rc<Shard>, requests: mpsc::Receiver<ShardRequest>
         glommio::spawn_local(timers::tick_sources(shard.clone())),
         glommio::spawn_local(retention::retain(shard.clone())),
         glommio::spawn_local(trim::delete_acked(shard.clone())),
+        glommio::spawn_local(super::upkeep::compaction::run(shard.clone())),
         glommio::spawn_local(idle_logs::trim_idle(shard.clone())),
         glommio::spawn_local(idle_logs::bound_files(shard.clone())),
         glommio::spawn_local(scrub::scrub(shard.clone())),

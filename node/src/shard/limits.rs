@@ -113,6 +113,10 @@ pub(crate) const DELETE_ACKED_TICK_MS: u64 = 5_000;
 /// Deletions of acked records that a shard runs at once. Each takes a fifth of the disk's time, and together they must
 /// keep up with any producer.
 pub(crate) const DELETIONS_AT_ONCE: usize = 5;
+/// Updates of a lease table that a compaction saves first. A table that has more is left to the next round.
+pub(crate) const COMPACTION_SAVES_MAX: usize = 64;
+/// The pause after a failed compaction, which keeps a damaged segment from filling the node's log.
+pub(crate) const COMPACTION_RETRY_MS: u64 = 20_000;
 /// How long an operator's order waits for its metadata to be applied.
 pub(crate) const ORDER_APPLY_MS: u64 = 2_000;
 /// How long after its produce a short poll of SQS waits for a record in the ingress WAL: enough to open a log at its owner.

@@ -455,6 +455,12 @@ impl Partition {
                 .log
                 .expiring(before, (asked.bytes > 0).then_some(asked.bytes));
             let end = self.log.start().plus(expiring.records);
+            expiring.records = expiring
+                .records
+                .saturating_sub(self.log.removed_within(Run {
+                    from: self.log.start(),
+                    to: end,
+                }));
             expiring.unread = self.leases.borrow().unfinished_below(end);
             // By age, a record is deleted only after it is due.
             let end = if asked.bytes > 0 { end } else { Offset(0) };
@@ -483,7 +489,13 @@ impl Partition {
                     self.log.bytes_from(frontier),
                     hwm.0.saturating_sub(frontier.0),
                 );
-                backlog.pinned_bytes = pinned_bytes(bytes, backlog.acked_ahead, records);
+                let removed = self.log.removed_within(Run {
+                    from: frontier,
+                    to: hwm,
+                });
+                let [acked, records] =
+                    [backlog.acked_ahead, records].map(|count| count.saturating_sub(removed));
+                backlog.pinned_bytes = pinned_bytes(bytes, acked, records);
             }
             _ => {}
         }

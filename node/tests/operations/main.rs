@@ -17,6 +17,7 @@ mod cancelled;
 mod children;
 mod clocks;
 mod cluster;
+mod compaction;
 mod containers;
 mod controller;
 mod costs;

@@ -153,12 +153,16 @@ fn retention_waits_for_a_leader() {
 }
 
 #[test]
-fn the_record_that_keeps_a_disk_full_is_named_and_ending_it_frees_the_disk_as_root() {
+fn the_record_that_keeps_a_disk_full_is_named_and_compaction_frees_the_disk_as_root() {
     let mut cluster = founders("space-pinned", 1, &[]);
     let disk = on_small_disk(cluster.node("n1"), 512 << 20);
     let server = with_topic(&mut cluster);
     run(&server, "topic alter t --delete-acked");
-    run(&server, "produce t --count 1 --size 1 --delay 1d");
+    // The id keeps the segment from being compacted while its window lasts.
+    run(
+        &server,
+        "produce t --count 1 --size 1 --delay 1d --dedup-id held",
+    );
     run(&server, "produce t --count 70 --size 1000KiB");
     run(&server, "consume t --follow --count 70 --buffered");
     let filler = Command::new("fallocate")
@@ -181,6 +185,11 @@ fn the_record_that_keeps_a_disk_full_is_named_and_ending_it_frees_the_disk_as_ro
         &metrics,
         &[r#"narad_topic_pinned_bytes{topic="t",partition="0",offset="0"}"#],
     );
+    run(&server, "topic alter t --dedup-window 1s");
+    wait_for("the delayed record is alone", || {
+        run(&server, "consume t --buffered");
+        (partition(&server)["bytes"].as_u64()? < 16 << 20).then_some(())
+    });
     run(&server, "topic discard t --partition 0 --offset 0");
     wait_for("the space is back", || {
         run(&server, "consume t --buffered");

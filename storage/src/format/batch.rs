@@ -424,6 +424,8 @@ pub struct StoredRecord {
     index: u32,
     /// Cached, because every step towards a consumer needs it and would decode the record.
     content_len: u32,
+    /// The store time of a record of a compacted segment, whose batch has none.
+    stored_ms: Option<std::num::NonZeroU64>,
 }
 
 impl StoredRecord {
@@ -434,7 +436,15 @@ impl StoredRecord {
             content_len: u32::try_from(batch.get(index)?.bytes()).ok()?,
             batch: batch.clone(),
             index: u32::try_from(index).ok()?,
+            stored_ms: None,
         })
+    }
+
+    pub(super) fn with_store_time(self, stored: WallMs) -> Self {
+        Self {
+            stored_ms: stored.0.try_into().ok(),
+            ..self
+        }
     }
 
     /// The record.
@@ -458,7 +468,9 @@ impl StoredRecord {
     /// When the partition stored the record; `None` in frames of releases before 0.3.0.
     #[must_use]
     pub fn stored(&self) -> Option<WallMs> {
-        self.batch.stored
+        self.stored_ms
+            .map(|ms| WallMs(ms.get()))
+            .or(self.batch.stored)
     }
 
     /// An owned copy.

@@ -17,7 +17,8 @@ const FLAG_ORIGIN: u16 = 1;
 const FLAG_EXTRAS: u16 = 2;
 const FLAG_DUE_STAMP: u16 = 4;
 const FLAG_IDS: u16 = 8;
-const KNOWN_FLAGS: u16 = FLAG_ORIGIN | FLAG_EXTRAS | FLAG_DUE_STAMP | FLAG_IDS;
+const FLAG_SPARSE: u16 = 16;
+const KNOWN_FLAGS: u16 = FLAG_ORIGIN | FLAG_EXTRAS | FLAG_DUE_STAMP | FLAG_IDS | FLAG_SPARSE;
 
 /// Header of a frame.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,7 +27,7 @@ pub struct FrameHeader {
     pub payload_len: u32,
     /// CRC32C of the payload, seeded with the segment's identity.
     pub payload_crc: u32,
-    /// Records in the payload, at least one.
+    /// Records in the payload, at least one unless the frame is sparse.
     pub record_count: u32,
     /// Offset of the first record.
     pub base: Offset,
@@ -44,6 +45,8 @@ pub struct FrameHeader {
     pub has_due_stamp: bool,
     /// A record has a dedup id.
     pub has_ids: bool,
+    /// In a [sparse](super::sparse) frame, the offset after the last one that it covers.
+    pub sparse_end: Option<Offset>,
 }
 
 impl FrameHeader {
@@ -59,7 +62,10 @@ impl FrameHeader {
     /// Offset after the last record.
     #[must_use]
     pub const fn end(&self) -> Offset {
-        Offset(self.base.0 + self.record_count as u64)
+        match self.sparse_end {
+            Some(end) => end,
+            None => Offset(self.base.0 + self.record_count as u64),
+        }
     }
 
     /// Bytes that the frame takes in the file, with its padding to the frame alignment.
@@ -83,9 +89,12 @@ impl FrameHeader {
         let flags = u16::from(self.origin.is_some()) * FLAG_ORIGIN
             + u16::from(self.has_extras) * FLAG_EXTRAS
             + u16::from(self.has_due_stamp) * FLAG_DUE_STAMP
-            + u16::from(self.has_ids) * FLAG_IDS;
+            + u16::from(self.has_ids) * FLAG_IDS
+            + u16::from(self.sparse_end.is_some()) * FLAG_SPARSE;
         put(&mut bytes, 20, &flags.to_le_bytes());
-        if let Some(origin) = self.origin {
+        if let Some(end) = self.sparse_end {
+            put(&mut bytes, 56, &end.0.to_le_bytes());
+        } else if let Some(origin) = self.origin {
             put(&mut bytes, 56, &origin.wal.0.to_le_bytes());
             put(&mut bytes, 64, &origin.seq.0.to_le_bytes());
         }
@@ -121,13 +130,22 @@ impl FrameHeader {
             last_time: WallMs(u64_at(bytes, 48)),
             has_extras: flags & FLAG_EXTRAS != 0,
             has_ids: flags & FLAG_IDS != 0,
+            sparse_end: (flags & FLAG_SPARSE != 0).then(|| Offset(u64_at(bytes, 56))),
             has_due_stamp: flags & FLAG_DUE_STAMP != 0,
             origin: (flags & FLAG_ORIGIN != 0).then(|| Origin {
                 wal: WalId(u64_at(bytes, 56)),
                 seq: WalSeq(u64_at(bytes, 64)),
             }),
         };
-        let sane = (1..=MAX_FRAME_RECORDS as u32).contains(&header.record_count)
+        let covers_its_records = header.sparse_end.map_or(header.record_count > 0, |end| {
+            let least = header
+                .base
+                .0
+                .saturating_add(header.record_count.max(1).into());
+            header.origin.is_none() && (least..=MAX_OFFSET).contains(&end.0)
+        });
+        let sane = covers_its_records
+            && header.record_count as usize <= MAX_FRAME_RECORDS
             && header.payload_len as usize <= MAX_FRAME_PAYLOAD_BYTES
             && header.base.0 <= MAX_OFFSET
             && header.durable_end <= header.base;

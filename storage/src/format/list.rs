@@ -131,8 +131,11 @@ impl SegmentList {
         let mut bytes = vec![0; len];
         put(&mut bytes, 0, LIST_MAGIC);
         // Recovery trusts a list without opening its segments, so an older release has to stop here.
-        let has_extras = self.entries.iter().any(|entry| entry.totals.has_extras);
-        put(&mut bytes, 8, &super::version(has_extras).to_le_bytes());
+        let segments = self
+            .entries
+            .iter()
+            .map(|entry| (entry.id, entry.totals.has_extras));
+        put(&mut bytes, 8, &super::version(segments).to_le_bytes());
         put(&mut bytes, 12, &(self.entries.len() as u32).to_le_bytes());
         self.owner.encode(&mut bytes, 16);
         put(&mut bytes, 32, &self.epoch.0.to_le_bytes());

@@ -13,7 +13,11 @@ pub(crate) mod progress;
 pub mod record;
 pub mod segment;
 pub mod slots;
+pub mod sparse;
 pub mod update;
+
+use crate::limits::{EXTRAS_VERSION, FORMAT_VERSION, PLAIN_VERSION};
+use narad_core::manifest::SegmentId;
 
 pub(crate) fn u16_at(bytes: &[u8], at: usize) -> u16 {
     u16::from_le_bytes(array(bytes, at))
@@ -37,18 +41,25 @@ pub(crate) fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
     bytes[at..at + value.len()].copy_from_slice(value);
 }
 
-/// The version of a segment or a list.
-pub(crate) const fn version(has_extras: bool) -> u32 {
-    if has_extras {
-        crate::limits::FORMAT_VERSION
-    } else {
-        crate::limits::PLAIN_VERSION
-    }
+/// The version of a file that holds or lists these segments, each given with whether it has extras.
+pub(crate) fn version(segments: impl IntoIterator<Item = (SegmentId, bool)>) -> u32 {
+    let versions = segments
+        .into_iter()
+        .map(|(id, has_extras)| match has_extras {
+            _ if id.is_compacted() => FORMAT_VERSION,
+            true => EXTRAS_VERSION,
+            false => PLAIN_VERSION,
+        });
+    versions.fold(PLAIN_VERSION, u32::max)
 }
 
-/// The newest known version of a file that was refused as `found`. Only segments and lists have a version 2.
+/// The newest known version of a file that was refused as `found`. Only segments and lists have more than one.
 pub(crate) const fn known_below(found: u32) -> u32 {
-    version(found > crate::limits::FORMAT_VERSION)
+    if found > FORMAT_VERSION {
+        FORMAT_VERSION
+    } else {
+        PLAIN_VERSION
+    }
 }
 
 /// Why a structure on the disk is not usable.

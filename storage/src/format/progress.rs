@@ -90,7 +90,11 @@ impl Progress {
             .map(|(id, t)| SegmentProgress::of(id, &t))
             .collect();
         Self {
-            version: crate::format::version(segments.iter().any(|one| one.last_due_ms.is_some())),
+            version: crate::format::version(
+                segments
+                    .iter()
+                    .map(|one| (one.id(), one.last_due_ms.is_some())),
+            ),
             segments,
             marks: marks.iter().map(|(w, (s, e))| (w.0, s.0, e.0)).collect(),
             source_report,

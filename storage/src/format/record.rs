@@ -121,15 +121,15 @@ impl<'a> Iterator for Records<'a> {
     }
 }
 
-const fn zigzag(delta: u64) -> u64 {
+pub(super) const fn zigzag(delta: u64) -> u64 {
     (delta << 1) ^ (((delta as i64) >> 63) as u64)
 }
 
-const fn unzigzag(coded: u64) -> u64 {
+pub(super) const fn unzigzag(coded: u64) -> u64 {
     (coded >> 1) ^ (coded & 1).wrapping_neg()
 }
 
-fn put_varint(out: &mut [u8], mut at: usize, mut value: u64) -> usize {
+pub(super) fn put_varint(out: &mut [u8], mut at: usize, mut value: u64) -> usize {
     while value >= 0x80 {
         out[at] = value as u8 | 0x80;
         value >>= 7;
@@ -144,7 +144,7 @@ const fn varint_len(value: u64) -> usize {
     (u64::BITS - (value | 1).leading_zeros()).div_ceil(7) as usize
 }
 
-fn varint(bytes: &mut &[u8]) -> Option<u64> {
+pub(super) fn varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut value = 0u64;
     for (i, byte) in bytes.iter().enumerate().take(10) {
         value |= u64::from(byte & 0x7f) << (7 * i);

@@ -91,8 +91,10 @@ impl fmt::Display for SegmentIdent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "segment {} of epoch {} of {}",
-            self.id.base, self.id.epoch, self.owner
+            "segment {} of {} of {}",
+            self.id.base,
+            made_in(self.id),
+            self.owner
         )
     }
 }
@@ -106,7 +108,7 @@ pub struct SegmentHeader {
     pub block: u32,
     /// Creation time, in milliseconds since the Unix epoch. Informational only.
     pub created_ms: u64,
-    /// Its frames may have extras, which makes it a segment of version 2.
+    /// Its frames may have extras, which makes it a segment of version 2 or later.
     pub has_extras: bool,
 }
 
@@ -119,7 +121,7 @@ impl SegmentHeader {
         put(
             &mut bytes,
             8,
-            &super::version(self.has_extras).to_le_bytes(),
+            &super::version([(self.ident.id, self.has_extras)]).to_le_bytes(),
         );
         put(&mut bytes, 12, &self.block.to_le_bytes());
         self.ident.owner.encode(&mut bytes, 16);
@@ -158,24 +160,39 @@ impl SegmentHeader {
             },
             block: u32_at(bytes, 12),
             created_ms: u64_at(bytes, 48),
-            has_extras: version == super::version(true),
+            has_extras: version >= crate::limits::EXTRAS_VERSION,
         })
     }
+}
+
+/// The epoch or the compaction that made a segment, for people.
+pub(crate) fn made_in(id: SegmentId) -> String {
+    id.generation().map_or_else(
+        || format!("epoch {}", id.epoch),
+        |generation| format!("compaction {generation}"),
+    )
 }
 
 /// Name of a segment's file.
 #[must_use]
 pub fn file_name(id: SegmentId) -> String {
-    format!("{:020}-{}.seg", id.base.0, id.epoch.0)
+    match id.generation() {
+        Some(generation) => format!("{:020}-c{generation}.seg", id.base.0),
+        None => format!("{:020}-{}.seg", id.base.0, id.epoch.0),
+    }
 }
 
 /// Parses a segment's file name; `None` for any other name.
 #[must_use]
 pub fn parse_file_name(name: &str) -> Option<SegmentId> {
     let (base, epoch) = name.strip_suffix(".seg")?.split_once('-')?;
-    let id = SegmentId {
-        base: Offset(base.parse().ok()?),
-        epoch: Epoch(epoch.parse().ok()?),
+    let base = Offset(base.parse().ok()?);
+    let id = match epoch.strip_prefix('c') {
+        Some(generation) => SegmentId::compacted(base, generation.parse().ok()?),
+        None => SegmentId {
+            base,
+            epoch: Epoch(epoch.parse().ok()?),
+        },
     };
     (file_name(id) == name && id.base.0 <= MAX_OFFSET).then_some(id)
 }

@@ -9,17 +9,16 @@ use narad_core::manifest::SegmentId;
 use narad_core::retention::Expiring;
 
 impl Log {
-    /// Deletes the segments that lie wholly below `end`, including the active one. Returns the number of offsets
+    /// Deletes the segments that lie wholly below `end`, including the active one. Returns the number of records
     /// deleted.
     ///
     /// # Errors
     /// The disk's error.
     pub async fn delete_before(&self, end: narad_core::ids::Offset) -> Result<u64, StorageError> {
-        let _pin = self.pin(end);
         self.0
             .seal_if(|_, active| active.id.base < end && active.totals.end <= end)
             .await;
-        self.0.retain(None, Some(0)).await
+        self.0.retain(None, Some(0), end).await
     }
 
     /// Seals the active segment if it has a record below `end`, so that it can go although appends never stop.
@@ -55,7 +54,7 @@ impl Log {
     }
 
     /// Deletes whole segments from the front: those stored and due before `stored_before`, and the oldest sealed ones while the
-    /// log exceeds `max_bytes`. Pinned and hidden records stay. Returns the number of offsets deleted.
+    /// log exceeds `max_bytes`. Pinned and hidden records stay. Returns the number of records deleted.
     ///
     /// # Errors
     /// The disk's error; the next open removes leftover files. [`StorageError::Closed`]: the log has stopped or was
@@ -65,7 +64,9 @@ impl Log {
         stored_before: Option<WallMs>,
         max_bytes: Option<u64>,
     ) -> Result<u64, StorageError> {
-        self.0.retain(stored_before, max_bytes).await
+        self.0
+            .retain(stored_before, max_bytes, narad_core::ids::Offset(u64::MAX))
+            .await
     }
 
     /// The records that [`Self::retain`] would delete if nothing were pinned. All above the frontier count as unread.

@@ -108,9 +108,9 @@ fn dump_list(path: &Path, out: &mut dyn Write) -> io::Result<()> {
                 let state = if e.active { "active" } else { "sealed" };
                 writeln!(
                     out,
-                    "{} epoch {} {state}: offsets {}..{}, {} records, {} missing, {} bytes, digest {:08x}, times {}..{}",
+                    "{} {} {state}: offsets {}..{}, {} records, {} missing, {} bytes, digest {:08x}, times {}..{}",
                     e.id.base,
-                    e.id.epoch,
+                    crate::format::segment::made_in(e.id),
                     e.id.base,
                     t.end,
                     t.records,
@@ -143,7 +143,7 @@ fn identity(path: &Path, out: &mut dyn Write) -> Result<SegmentIdent, StorageErr
             header.ident,
             header.block,
             header.created_ms,
-            crate::format::version(header.has_extras)
+            crate::format::version([(header.ident.id, header.has_extras)])
         )
         .map_err(fail)?;
         return Ok(header.ident);
@@ -202,13 +202,27 @@ fn dump_event(file: &File, event: &ScanEvent, out: &mut dyn Write) -> io::Result
             writeln!(out, ")")?;
             let mut payload = vec![0; header.payload_len as usize];
             file.read_exact_at(&mut payload, pos + FRAME_HEADER_BYTES as u64)?;
-            let records = Records::new(&payload, header.encoding(), header.record_count);
-            for (i, record) in records.enumerate() {
+            let sparse = header
+                .sparse_end
+                .map(|_| crate::format::sparse::decode(header, &payload).unwrap_or_default());
+            let records: Vec<_> = match &sparse {
+                Some(kept) => kept
+                    .iter()
+                    .map(|(offset, record)| (offset.0, record.get()))
+                    .collect(),
+                None => (header.base.0..)
+                    .zip(Records::new(
+                        &payload,
+                        header.encoding(),
+                        header.record_count,
+                    ))
+                    .collect(),
+            };
+            for (offset, record) in records {
                 let key = record.key.map_or(String::from("-"), abbreviate);
                 writeln!(
                     out,
-                    "  {} time {} key {key} value {} ({} bytes)",
-                    header.base.plus(i as u64),
+                    "  {offset} time {} key {key} value {} ({} bytes)",
                     record.time,
                     abbreviate(record.value),
                     record.value.len()

@@ -194,18 +194,8 @@ fn verify_log(dir: &Path) -> Result<LogReport, StorageError> {
     out.start = meta.map_or(ids.first().map_or(0, |id| id.base.0), |m| m.start.0);
     out.frontier = meta.map_or(out.start, |m| m.frontier.0);
     out.end = out.start;
-    for entry in &list {
-        if !ids.contains(&entry.id) && entry.totals.end.0 > out.start {
-            out.problems
-                .push(format!("{}: the file is gone", file_name(entry.id)));
-        }
-    }
     let known = meta.map_or(Offset(0), |m| m.durable_end);
-    for (i, id) in ids.iter().enumerate() {
-        let entry = list.iter().find(|e| e.id == *id);
-        let next = ids.get(i + 1).map(|n| n.base);
-        verify_segment(dir, owner, *id, entry, next, known, &mut out)?;
-    }
+    verify_segments(dir, owner, &ids, &list, known, &mut out)?;
     if matches!(owner, Owner::Wal(_)) {
         // Delivered entries are deleted with their segments.
         out.end = out.end.max(out.frontier);
@@ -228,6 +218,52 @@ fn verify_log(dir: &Path) -> Result<LogReport, StorageError> {
     Ok(out)
 }
 
+/// Checks the segment files but those that a compacted one has replaced, and that none of the list is missing.
+fn verify_segments(
+    dir: &Path,
+    owner: Owner,
+    ids: &[SegmentId],
+    list: &[ListEntry],
+    known: Offset,
+    out: &mut LogReport,
+) -> Result<(), StorageError> {
+    let mut compacted: Vec<(SegmentId, Offset)> = Vec::new();
+    let is_replaced =
+        |id, by: &[(SegmentId, Offset)]| by.iter().any(|(by, end)| by.replaces(*end, id));
+    for (i, id) in ids.iter().enumerate() {
+        let next = ids.get(i + 1);
+        if next.is_some_and(|next| next.replaces(next.base, *id)) || is_replaced(*id, &compacted) {
+            out.notes.push(format!(
+                "{}: replaced by a compacted segment; the next start deletes it",
+                file_name(*id)
+            ));
+            continue;
+        }
+        let entry = list.iter().find(|e| e.id == *id);
+        let end = verify_segment(
+            dir,
+            owner,
+            *id,
+            entry,
+            next.map(|next| next.base),
+            known,
+            out,
+        )?;
+        compacted.extend(id.is_compacted().then_some((*id, end)));
+    }
+    for entry in list {
+        if !ids.contains(&entry.id)
+            && entry.totals.end.0 > out.start
+            && !is_replaced(entry.id, &compacted)
+        {
+            out.problems
+                .push(format!("{}: the file is gone", file_name(entry.id)));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the segment's end.
 fn verify_segment(
     dir: &Path,
     owner: Owner,
@@ -236,7 +272,7 @@ fn verify_segment(
     next: Option<Offset>,
     known: Offset,
     out: &mut LogReport,
-) -> Result<(), StorageError> {
+) -> Result<Offset, StorageError> {
     let name = file_name(id);
     let path = dir.join(&name);
     let len = std::fs::metadata(&path)
@@ -265,14 +301,14 @@ fn verify_segment(
         out.problems
             .push(format!("{name}: {repeated} frame(s) repeat offsets"));
     }
-    let newest = next.is_none() && sealed.is_none();
+    let newest = next.is_none() && sealed.is_none() && !id.is_compacted();
     let torn = holes
         .iter()
         .find(|h| newest && h.from >= durable && h.until != Some(h.from));
     let (mut totals, cut) = torn.map_or((edge, u64::MAX), |h| (h.before, h.before.len));
     out.torn_bytes += torn.map_or(0, |h| h.to.max(edge.len) - h.before.len);
     for hole in holes.iter().filter(|h| h.before.len < cut) {
-        if hole.until.is_none() && hole.from >= durable {
+        if hole.until.is_none() && (hole.from >= durable || id.is_compacted()) {
             // The footer follows the last frame of a sealed segment.
             continue;
         }
@@ -319,5 +355,5 @@ fn verify_segment(
     out.missing = out.missing.saturating_add(totals.missing);
     out.bytes += totals.len;
     out.end = out.end.max(totals.end.0);
-    Ok(())
+    Ok(totals.end)
 }

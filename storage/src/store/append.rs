@@ -330,7 +330,7 @@ impl Store {
     }
 
     /// Stops the log until it is reopened.
-    fn stop(&self, reason: String, group: Vec<QueuedAppend>) {
+    pub(super) fn stop(&self, reason: String, group: Vec<QueuedAppend>) {
         tracing::error!(dir = %self.dir.display(), %reason, "log stopped");
         let mut state = self.state.borrow_mut();
         let waiting = std::mem::take(&mut state.queue);

@@ -319,6 +319,7 @@ impl GroupWriter {
         let seed = self.ident.seed();
         let batch = &pending.batch;
         FrameHeader {
+            sparse_end: None,
             payload_len: batch.payload_len() as u32,
             payload_crc,
             record_count: batch.len() as u32,

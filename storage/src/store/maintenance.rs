@@ -297,7 +297,7 @@ impl Store {
         .await;
     }
 
-    async fn lock_retention(&self) -> Permit<'_> {
+    pub(super) async fn lock_retention(&self) -> Permit<'_> {
         let Ok(permit) = self.retention_lock.acquire_permit(1).await else {
             unreachable!("the locks of a log are never closed");
         };
@@ -309,16 +309,14 @@ impl Store {
         self: &Rc<Self>,
         stored_before: Option<WallMs>,
         max_bytes: Option<u64>,
+        below: Offset,
     ) -> Result<u64, StorageError> {
         let retention_permit = self.lock_retention().await;
         self.ensure_open()?;
         self.seal_if_old(stored_before).await;
-        let (start, gone, before) = {
+        let (gone, records) = {
             let mut state = self.state.borrow_mut();
-            let floor = state
-                .pins
-                .first_key_value()
-                .map_or(state.hwm(), |(pin, _)| (*pin).min(state.hwm()));
+            let floor = state.pinned_from().min(below);
             let sealed = state.segments.len() - usize::from(state.active);
             let expired = state
                 .expiring(stored_before, max_bytes, floor)
@@ -327,13 +325,14 @@ impl Store {
             let start = expired
                 .clone()
                 .fold(state.start, |start, s| start.max(s.totals.end));
+            let removed: u64 = expired.clone().map(Segment::removed).sum();
             let gone: Vec<SegmentId> = expired.map(|s| s.id).collect();
-            let before = state.start;
+            let records = (start.0 - state.start.0).saturating_sub(removed);
             if !gone.is_empty() {
                 state.start = start;
                 state.frontier = state.frontier.max(start);
             }
-            (start, gone, before)
+            (gone, records)
         };
         if gone.is_empty() {
             return Ok(0);
@@ -350,7 +349,7 @@ impl Store {
         // Only tombstones remain, which no other task uses.
         drop(retention_permit);
         remove_tombstones(tombstones).await?;
-        listed.map(|()| start.0 - before.0)
+        listed.map(|()| records)
     }
 
     /// Seals an expired active segment, so that retention can empty an idle log.
@@ -381,7 +380,7 @@ impl Store {
         }
     }
 
-    fn detach(&self, gone: &[SegmentId]) -> Vec<DetachedSegment> {
+    pub(super) fn detach(&self, gone: &[SegmentId]) -> Vec<DetachedSegment> {
         let mut state = self.state.borrow_mut();
         state.stored.retain(|id, _| !gone.contains(id));
         let detached = state.segments.extract_if(.., |s| gone.contains(&s.id));
@@ -394,7 +393,7 @@ impl Store {
 
     /// Durably unlinks these segments and returns their tombstones. A file that is being read gets none: its space is
     /// freed at once when the reader closes it.
-    async fn unlink_segments(
+    pub(super) async fn unlink_segments(
         &self,
         gone: Vec<DetachedSegment>,
     ) -> Result<Vec<Tombstone>, StorageError> {
@@ -455,9 +454,9 @@ impl Store {
 }
 
 /// A segment dropped from the state, and its file handle, which a reader may still hold.
-type DetachedSegment = (SegmentId, Option<Weak<DiskFile>>);
+pub(super) type DetachedSegment = (SegmentId, Option<Weak<DiskFile>>);
 
-async fn remove_tombstones(tombstones: Vec<Tombstone>) -> Result<(), StorageError> {
+pub(super) async fn remove_tombstones(tombstones: Vec<Tombstone>) -> Result<(), StorageError> {
     for tombstone in tombstones {
         tombstone.remove().await?;
     }

@@ -10,6 +10,7 @@ pub(crate) mod append;
 pub(crate) mod bad_blocks;
 pub(crate) mod cache;
 mod chunks;
+pub(crate) mod compact;
 pub(crate) mod fill;
 mod fill_trial;
 pub(crate) mod group;
@@ -65,6 +66,19 @@ pub(crate) struct Segment {
     pub(crate) unindexed: u64,
     pub(crate) has_footer: bool,
     pub(crate) file: Option<Rc<DiskFile>>,
+}
+
+impl Segment {
+    /// The offsets whose records compaction has removed.
+    pub(crate) fn removed(&self) -> u64 {
+        let offsets = self.totals.end.0.saturating_sub(self.id.base.0);
+        let held = self.totals.records.saturating_add(self.totals.missing);
+        if self.id.is_compacted() {
+            offsets.saturating_sub(held)
+        } else {
+            0
+        }
+    }
 }
 
 /// Counts of work done by one open log.
@@ -182,7 +196,7 @@ pub(crate) struct Store {
     pub(crate) meta_lock: Semaphore,
     /// Held to write the list.
     pub(crate) list_lock: Semaphore,
-    /// Held by retention from choosing segments until the list omits them.
+    /// Held by retention and compaction from choosing segments until the list omits them.
     pub(crate) retention_lock: Semaphore,
     pub(crate) meta_file: RefCell<Option<Rc<DiskFile>>>,
     /// Called after each durable group.
@@ -249,6 +263,14 @@ impl State {
 
     pub(crate) fn hwm(&self) -> Offset {
         self.fence.map_or(self.durable, |(from, _)| from)
+    }
+
+    /// The first offset that is pinned or not visible.
+    pub(crate) fn pinned_from(&self) -> Offset {
+        self.pins
+            .keys()
+            .next()
+            .map_or(self.hwm(), |pin| self.hwm().min(*pin))
     }
 
     /// Moves the durable end to `end`, and lifts a fence that it passes.
@@ -326,6 +348,11 @@ impl Store {
         self.dir.join(file_name(id))
     }
 
+    /// Whether a segment has left the log. Its file may be cut short then, so that no read of it counts.
+    pub(crate) fn is_gone(&self, id: SegmentId) -> bool {
+        self.state.borrow().position_of(id).is_none()
+    }
+
     pub(crate) fn stats(&self) -> LogStats {
         let state = self.state.borrow();
         // Damage may add more missing offsets to segments than there can be records.
@@ -356,12 +383,12 @@ impl Store {
                 Some(_) => {}
             }
         }
-        let file = DiskFile::open(&self.path_of(id)).await?;
+        let file = DiskFile::open(&self.path_of(id)).await;
         let mut state = self.state.borrow_mut();
         let Some(i) = state.position_of(id) else {
             return Ok(None);
         };
-        let file = state.segments[i].file.get_or_insert(file).clone();
+        let file = state.segments[i].file.get_or_insert(file?).clone();
         state.close_others(id);
         Ok(Some(file))
     }

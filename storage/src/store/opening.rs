@@ -117,16 +117,23 @@ impl Recovery<'_> {
         let start = meta.map_or(Offset(0), |m| m.start);
         let (entries, marks) = list.map_or_else(Default::default, |l| (l.entries, l.marks));
         self.marks = marks;
-        self.report_missing_files(&entries, files, start);
+        let mut replaced = Vec::new();
+
         for (i, (id, len)) in files.iter().enumerate() {
             let entry = entries.iter().find(|e| e.id == *id);
-            if id.epoch > epoch {
+            let next = files.get(i + 1).map(|(next, _)| *next);
+            if next.is_some_and(|next| next.replaces(next.base, *id)) || self.is_replaced(*id) {
+                replaced.push(*id);
+                continue;
+            }
+            if id.epoch > epoch && !id.is_compacted() {
                 return Err(StorageError::damaged(
                     &self.dir.join(file_name(*id)),
                     format!("is of epoch {}, this copy is of epoch {epoch}", id.epoch),
                 ));
             }
-            let newest = i + 1 == files.len();
+            // A compacted segment was whole before it got its name, so it has no torn tail.
+            let newest = next.is_none() && !id.is_compacted();
             match entry {
                 Some(e) if !e.active && e.totals.len <= *len => {
                     if e.totals.end <= start && self.owner_is_partition() {
@@ -140,12 +147,26 @@ impl Recovery<'_> {
                     self.recover_newest(*id, *len, entry, known, epoch).await?;
                 }
                 _ => {
-                    self.recover_inner(*id, *len, entry, files[i + 1].0.base)
+                    self.recover_inner(*id, *len, entry, next.map(|next| next.base))
                         .await?
                 }
             }
         }
+        self.report_missing_files(&entries, files, start);
+        for id in replaced {
+            // The name of its replacement may not be durable yet.
+            disk::sync_dir(self.dir).await?;
+            self.drop_file(id).await?;
+        }
         Ok(())
+    }
+
+    /// Whether a compacted segment that was recovered has taken this one's place.
+    fn is_replaced(&self, id: SegmentId) -> bool {
+        let before = &self.segments[..self.segments.partition_point(|one| one.id.base <= id.base)];
+        before
+            .last()
+            .is_some_and(|one| one.id.replaces(one.totals.end, id))
     }
 
     const fn owner_is_partition(&self) -> bool {
@@ -162,6 +183,7 @@ impl Recovery<'_> {
             if entry.totals.end > start
                 && self.owner_is_partition()
                 && !files.iter().any(|(id, _)| *id == entry.id)
+                && !self.is_replaced(entry.id)
             {
                 self.report.damage.push(Damage {
                     segment: entry.id,
@@ -260,18 +282,18 @@ impl Recovery<'_> {
             .map_or_else(|| Totals::empty(id.base), |e| e.totals)
     }
 
-    /// Recovers a segment that has a successor but is not listed as sealed. All its records were acked.
+    /// Recovers a segment that is compacted or has a successor, but is not listed as sealed. All its records were acked.
     async fn recover_inner(
         &mut self,
         id: SegmentId,
         len: u64,
         entry: Option<&ListEntry>,
-        next_base: Offset,
+        next_base: Option<Offset>,
     ) -> Result<(), StorageError> {
         let file = DiskFile::open(&self.dir.join(file_name(id))).await?;
         let from = Self::start_of(id, len, entry);
         let scanned = self.scan(&file, id, from, len).await?;
-        if scanned.totals.end == id.base && next_base == id.base {
+        if scanned.totals.end == id.base && next_base == Some(id.base) {
             return self.drop_file(id).await;
         }
         self.add_scanned(id, from, scanned, file.sector(), |h| {

@@ -9,6 +9,7 @@ use crate::error::StorageError;
 use crate::format::batch::{StoredRecord, compact_sparse_batches};
 use crate::limits::{OPEN_SEGMENTS, READ_AHEAD_BYTES};
 use narad_core::ids::{Offset, WallMs};
+use narad_core::leases::Run;
 use narad_core::manifest::SegmentId;
 
 /// The result of a read.
@@ -20,6 +21,8 @@ pub struct ReadBatch {
     pub next: Offset,
     /// Offsets below `next` whose records are damaged, missing or deleted.
     pub skipped: u64,
+    /// Offsets below `next` whose records were acked and then removed by compaction, ascending.
+    pub removed: Vec<Run>,
 }
 
 /// The handling of read errors.
@@ -41,6 +44,29 @@ struct ReadLimits {
 }
 
 impl ReadBatch {
+    /// The number of offsets in a range that are not [removed](Self::removed).
+    #[must_use]
+    pub fn not_removed(&self, Run { from, to }: Run) -> u64 {
+        let later = &self.removed[self.removed.partition_point(|run| run.to <= from)..];
+        let within = later.iter().take_while(|run| run.from < to);
+        let removed: u64 = within
+            .map(|run| run.to.min(to).0.saturating_sub(run.from.max(from).0))
+            .sum();
+        to.0.saturating_sub(from.0) - removed
+    }
+
+    /// Passes the offsets before `until` that lie in intact sparse frames. The caller has no record for them.
+    fn pass_removed(&mut self, compacted: &[Run], until: Offset) {
+        for frames in compacted {
+            let (from, to) = (frames.from.max(self.next), frames.to.min(until));
+            if from < to {
+                skip_to(self, from);
+                self.removed.push(Run { from, to });
+                self.next = to;
+            }
+        }
+    }
+
     fn full(&self, limits: &ReadLimits) -> bool {
         self.records.len() >= limits.records || (limits.bytes == 0 && !self.records.is_empty())
     }
@@ -164,6 +190,7 @@ impl Store {
         };
         loop {
             while let Some((offset, record)) = reader.records.front() {
+                batch.pass_removed(&reader.compacted, bound.min(*offset));
                 if *offset >= bound {
                     break;
                 }
@@ -178,16 +205,21 @@ impl Store {
                 break;
             }
             if reader.pos >= len || reader.next >= end {
+                batch.pass_removed(&reader.compacted, bound);
                 skip_to(batch, bound);
                 break;
             }
+            // A compacted segment may have taken this one's place, so the caller looks the offset up again.
             let Some(file) = self.segment_file(id).await? else {
-                skip_to(batch, bound);
                 return Ok(());
             };
             let largest = self.options.io_chunk_bytes as u64;
             let advance = reader.advance(&file, (len, end), largest, skip_bad_blocks);
-            let read = advance.await?;
+            let read = advance.await;
+            if self.is_gone(id) {
+                return Ok(());
+            }
+            let read = read?;
             let mut state = self.state.borrow_mut();
             state.work.reads += 1;
             state.work.read_bytes += read as u64;

@@ -10,12 +10,13 @@ use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
 use crate::format::batch::{Batch, StoredRecord};
 use crate::format::frame::{FRAME_MAGIC, FrameHeader};
-use crate::format::{u32_at, u64_at};
+use crate::format::{sparse, u32_at, u64_at};
 use crate::limits::{
     FRAME_ALIGN_BYTES, FRAME_HEADER_BYTES, IO_DEPTH, PAGE_BYTES, READ_WINDOW_BYTES,
 };
 use glommio::io::ReadResult;
 use narad_core::ids::Offset;
+use narad_core::leases::Run;
 use narad_core::manifest::SegmentId;
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -63,6 +64,8 @@ pub(crate) struct ReadAhead {
     pub(crate) bytes: usize,
     /// Unreadable blocks were skipped, so records may be missing.
     pub(crate) skipped_bad_blocks: bool,
+    /// The offsets that intact sparse frames cover. Those of them without a record were acked.
+    pub(crate) compacted: Vec<Run>,
     partial: Vec<u8>,
     /// The length that `partial` must reach before it can be parsed.
     need: usize,
@@ -84,6 +87,7 @@ impl ReadAhead {
             pos,
             bytes: 0,
             skipped_bad_blocks: false,
+            compacted: Vec::new(),
             partial: Vec::new(),
             need: 0,
             chunks: VecDeque::new(),
@@ -238,6 +242,8 @@ impl ReadAhead {
     fn push_frame(&mut self, header: &FrameHeader, payload: &[u8], end: Offset) {
         if header.end() <= self.next {
             return;
+        } else if header.sparse_end.is_some() {
+            return self.push_sparse_frame(header, payload, end);
         }
         let batch = Batch::decode(payload, header.encoding(), header.record_count);
         let batch = Arc::new(batch);
@@ -252,6 +258,24 @@ impl ReadAhead {
             }
         }
         self.next = header.end().min(end);
+    }
+
+    fn push_sparse_frame(&mut self, header: &FrameHeader, payload: &[u8], end: Offset) {
+        let Some(mut records) = sparse::decode(header, payload) else {
+            return;
+        };
+        let (from, to) = (header.base.max(self.next), header.end().min(end));
+        records.retain(|(offset, _)| (from..to).contains(offset));
+        self.bytes += records
+            .iter()
+            .map(|(_, record)| record.bytes())
+            .sum::<usize>();
+        self.records.extend(records);
+        match self.compacted.last_mut() {
+            Some(last) if last.to == from => last.to = to,
+            _ => self.compacted.push(Run { from, to }),
+        }
+        self.next = to;
     }
 }
 

@@ -177,6 +177,9 @@ impl Store {
         }
         scanner.finish(&mut sink);
         self.ensure_open()?;
+        if self.is_gone(id) {
+            return Ok(());
+        }
         report.segments += 1;
         // Records missing at the end are reported once, whether garbage or zeros replaced them.
         let edge = scanner.edge();

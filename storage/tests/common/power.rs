@@ -251,10 +251,12 @@ pub fn apply(files: &mut Files, event: &Event) {
     }
 }
 
-/// The path after directory `from` is renamed to `to`.
+/// The path after the file or directory `from` is renamed to `to`.
 fn renamed(path: &Path, from: &Path, to: &Path) -> PathBuf {
-    path.strip_prefix(from)
-        .map_or_else(|_| path.to_path_buf(), |rest| to.join(rest))
+    path.strip_prefix(from).map_or_else(
+        |_| path.to_path_buf(),
+        |rest| to.components().chain(rest.components()).collect(),
+    )
 }
 
 pub fn write(files: &mut Files, path: &Path, pos: u64, bytes: &[u8]) {

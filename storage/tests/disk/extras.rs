@@ -278,8 +278,8 @@ fn is_newer(error: StorageError) -> bool {
     matches!(
         error,
         StorageError::NewerVersion {
-            found: 3,
-            supported: 2,
+            found: 4,
+            supported: 3,
             ..
         }
     )
@@ -294,7 +294,7 @@ fn a_plain_staging_is_of_version_1_and_one_of_version_3_is_refused() {
         let (json, file) = (staged_json(&staging), staging.dir().join("staged.json"));
         assert!(json.contains("\"version\":1") && !json.contains("last_due_ms"));
         drop(staging);
-        fs::write(file, json.replace("\"version\":1", "\"version\":3")).unwrap();
+        fs::write(file, json.replace("\"version\":1", "\"version\":4")).unwrap();
         let Err(StageError::Storage(error)) = open_staging(&root).await else {
             panic!("the staging is not refused");
         };
@@ -324,7 +324,7 @@ fn a_list_of_version_3_is_refused() {
     run("extras-list", |root| async move {
         filled(&root, 16).await.close().await.unwrap();
         let file = dir(&root).join(LIST);
-        patch(&file, 8, &[3]);
+        patch(&file, 8, &[4]);
         let bytes = fs::read(&file).unwrap();
         let crc_at = bytes.len() - 4;
         let crc = crc32c::crc32c(&bytes[..crc_at]);
@@ -337,7 +337,7 @@ fn a_list_of_version_3_is_refused() {
 fn a_last_frame_with_an_unknown_flag_is_refused_and_not_cut() {
     run("extras-flag", |root| async move {
         let log = filled(&root.join("live"), 8).await;
-        for flag in [16_u16, 1 << 15] {
+        for flag in [32_u16, 1 << 15] {
             let root = root.join(flag.to_string());
             copy_tree(log.dir(), &dir(&root));
             let file = &segment_files(&dir(&root))[0];

@@ -181,6 +181,7 @@ fn frame_of(batch: &Batch, base: u64, durable: u64, origin: Option<Origin>) -> V
     let seed = readers::ident().seed();
     let (payload, encoding) = (batch.payload(), batch.encoding());
     let header = FrameHeader {
+        sparse_end: None,
         payload_len: payload.len() as u32,
         payload_crc: crc32c::crc32c_append(seed, payload),
         record_count: batch.len() as u32,

@@ -6,6 +6,7 @@ mod common;
 mod small_disk;
 
 mod acked;
+mod compaction;
 mod cursors;
 mod extras;
 mod faults;

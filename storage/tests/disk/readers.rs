@@ -43,6 +43,7 @@ fn segment(frames: &[(u8, u16, bool)]) -> Vec<u8> {
         let batch = stamped(base..base + u64::from(*count), (*len).into());
         let (payload, encoding) = (batch.payload(), batch.encoding());
         let header = FrameHeader {
+            sparse_end: None,
             payload_len: payload.len() as u32,
             payload_crc: crc32c::crc32c_append(seed, payload),
             record_count: u32::from(*count),

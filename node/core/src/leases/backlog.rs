@@ -138,12 +138,25 @@ impl LeaseTable {
         END.0 - self.frontier().0 - self.unseen.offsets() - self.outstanding() as u64
     }
 
+    /// The records of a range that are not done, in offset order.
+    pub fn unfinished_runs(&self, within: Run) -> impl Iterator<Item = Run> {
+        let runs = self.entries(within.from).map(Entry::run);
+        let runs = runs.take_while(move |run| run.from < within.to);
+        runs.map(move |run| Run {
+            to: run.to.min(within.to),
+            ..run
+        })
+    }
+
     /// The number of records below `end` that are not done.
     #[must_use]
     pub fn unfinished_below(&self, end: Offset) -> u64 {
-        let runs = self.entries(Offset(0)).map(Entry::run);
-        let below = runs.take_while(|run| run.from < end);
-        below.map(|run| run.to.min(end).0 - run.from.0).sum()
+        self.unfinished_runs(Run {
+            from: Offset(0),
+            to: end,
+        })
+        .map(Run::records)
+        .sum()
     }
 
     /// Why records below `hwm` are not delivered now. Call [`Self::expire`] first. The age leaves out

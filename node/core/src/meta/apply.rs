@@ -96,6 +96,13 @@ impl MetaState {
                 self.allows_extras = true;
                 Ok(index)
             }
+            Command::AllowCompaction if !self.all_know(Feature::Compaction) => {
+                Err(Refusal::WrongStatus)
+            }
+            Command::AllowCompaction => {
+                self.allows_compaction = true;
+                Ok(index)
+            }
             Command::SetRebalancePaused { paused } => {
                 self.rebalance_paused = *paused;
                 Ok(index)

@@ -118,6 +118,12 @@ impl MetaState {
                 new.version
             )));
         }
+        if self.allows_compaction && !Feature::Compaction.is_known_to(&new.version) {
+            return Err(bad_settings(format!(
+                "this cluster has compacted segments, which release {} cannot read; upgrade the node",
+                new.version
+            )));
+        }
         let mut queues = self.topics.values().flat_map(|topic| &topic.queue);
         if queues.any(|queue| !queue.feature().is_known_to(&new.version)) {
             return Err(bad_settings(format!(

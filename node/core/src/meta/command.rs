@@ -308,6 +308,8 @@ pub enum Command {
     },
     /// Allow records with extras, for good. An older release stops at this entry, so it cannot strip them.
     AllowExtras,
+    /// Allow compacted segments, for good. An older release stops at this entry, so it never owns one.
+    AllowCompaction,
     /// Pause or resume the planner.
     SetRebalancePaused {
         /// New value.

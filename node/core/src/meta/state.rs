@@ -228,6 +228,9 @@ pub struct MetaState {
     /// Records may have extras, so every member must know them.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub allows_extras: bool,
+    /// Segments may be compacted, so every member must know them.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub allows_compaction: bool,
     /// For placement.
     #[serde(skip)]
     pub loads: super::Loads,

@@ -37,6 +37,11 @@ fn only_what_is_acked_and_fed_is_deleted_in_every_order() {
 }
 
 #[test]
+fn compaction_keeps_unfinished_records_whenever_it_is_interrupted() {
+    assert!(report::suite(&narad_sim::compacting::SUITE));
+}
+
+#[test]
 fn more_waiting_records_than_leases_hold_nothing_back_through_a_stop_and_two_moves() {
     jobs::deliver_behind(LEASES_MAX as u32 + 1).unwrap();
 }

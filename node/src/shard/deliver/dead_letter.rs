@@ -265,13 +265,13 @@ impl Partition {
                     }
                 };
                 for (offset, record) in batch.records.iter().filter(|(at, _)| *at < to) {
-                    self.skip(from, *offset);
+                    self.skip(&batch, from, *offset);
                     from = offset.plus(1);
                     bytes += record.bytes();
                     letters.push((*offset, record.to_record()));
                 }
                 let next = batch.next.min(to);
-                self.skip(from, next);
+                self.skip(&batch, from, next);
                 from = from.max(next);
             }
         }

@@ -132,7 +132,11 @@ impl Feeder {
         if child.begins.is_empty() && cursor.stream_end == Offset(0) {
             cursor.next = cursor.next.max(log.start());
         }
-        let cursor = self.advance(cursor, cursor.next.max(log.start()), 0);
+        let cursor = self.advance(
+            cursor,
+            cursor.next.max(log.start()),
+            log.start().0.saturating_sub(cursor.next.0),
+        );
         if cursor.next >= log.hwm() {
             self.progress.due.set(None);
         }
@@ -188,7 +192,12 @@ impl Feeder {
             }
         };
         self.send(&cursor, &read.records[..count]).await?;
-        self.advance(cursor, next, count as u64);
+        // A child that begins in a compacted segment was never owed the removed records.
+        let owed = read.not_removed(narad_core::leases::Run {
+            from: cursor.next,
+            to: next,
+        });
+        self.advance(cursor, next, owed - count as u64);
         self.read_records = if delayed {
             (4 * count).clamp(FEED_RECORDS_MIN, FEED_RECORDS)
         } else {
@@ -254,9 +263,8 @@ impl Feeder {
             .await
     }
 
-    /// Moves the cursor to `next`. Of the records that it passes, all but `sent` count as dropped.
-    fn advance(&self, cursor: Cursor, next: Offset, sent: u64) -> Cursor {
-        let dropped = next.0 - cursor.next.0 - sent;
+    /// Moves the cursor to `next`. The child never gets `dropped` of the records that it passes.
+    fn advance(&self, cursor: Cursor, next: Offset, dropped: u64) -> Cursor {
         let ctx = &self.shard.ctx;
         if dropped > 0
             && let Some(child) =

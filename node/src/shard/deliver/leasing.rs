@@ -28,7 +28,7 @@ struct Taken {
     delivered: Vec<Delivered>,
     /// The time of some has not come.
     has_deferred: bool,
-    /// Some cannot be read.
+    /// Some are damaged, or were removed by compaction.
     has_skipped: bool,
 }
 
@@ -49,13 +49,16 @@ impl Drop for ReservedRuns<'_> {
 }
 
 impl Partition {
-    /// Skips records that cannot be read.
-    pub(super) fn skip(&self, from: Offset, to: Offset) {
+    /// Skips offsets for which a read has found no record.
+    pub(super) fn skip(&self, read: &ReadBatch, from: Offset, to: Offset) {
         if from >= to {
             return;
         }
-        // Records that retention has deleted do not count as damaged.
-        let damaged = to.0 - from.max(self.log.start()).min(to).0;
+        // Records that retention or compaction has deleted do not count as damaged.
+        let damaged = read.not_removed(Run {
+            from: from.max(self.log.start()),
+            to,
+        });
         if damaged > 0 {
             tracing::error!(copy = %self.copy, %from, %to, "corrupt records are passed over; narad verify lists them");
             self.ctx.metrics.skipped_records.inc_by(damaged);
@@ -141,7 +144,7 @@ impl Partition {
     fn grant(
         &self,
         run: &mut Run,
-        batch: ReadBatch,
+        mut batch: ReadBatch,
         request: &LeaseRequest,
         topic: &Topic,
         taken: &mut Taken,
@@ -151,14 +154,14 @@ impl Partition {
         // A queue of SQS notes first deliveries.
         let noted_at = topic.sqs().is_some().then(wall_ms);
         taken.delivered.reserve(batch.records.len());
-        taken.has_skipped |= batch.skipped > 0;
+        taken.has_skipped |= batch.skipped > 0 || !batch.removed.is_empty();
         let mut hole_end = batch.next;
-        for (offset, record) in batch.records {
+        for (offset, record) in std::mem::take(&mut batch.records) {
             if offset >= run.to {
                 hole_end = offset;
                 break;
             }
-            self.skip(run.from, offset);
+            self.skip(&batch, run.from, offset);
             run.from = offset.plus(1);
             let mut leases = self.leases.borrow_mut();
             if let Some(at) = due_time(&leases, offset, &record)
@@ -189,12 +192,12 @@ impl Partition {
             });
         }
         let next = batch.next.min(run.to);
-        self.skip(run.from, next);
+        self.skip(&batch, run.from, next);
         run.from = run.from.max(next);
         // The rest of a hole goes too, or a consumer of single records would need a read for each lost one.
         if hole_end > run.to {
             let rest = self.leases.borrow().unseen_from(run.to);
-            self.skip(run.to, rest.to.min(hole_end));
+            self.skip(&batch, run.to, rest.to.min(hole_end));
         }
         bytes
     }

@@ -77,13 +77,13 @@ impl Partition {
         self.apply_log_start();
         let mut at = first;
         for (offset, record) in &batch.records {
-            self.skip(at, *offset);
+            self.skip(&batch, at, *offset);
             self.leases
                 .borrow_mut()
                 .index(*offset, record.get().key.map(routing::hash));
             at = offset.plus(1);
         }
-        self.skip(at, batch.next);
+        self.skip(&batch, at, batch.next);
         self.schedule_read(&batch);
         batch.next > first
     }

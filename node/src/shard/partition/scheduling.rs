@@ -87,6 +87,9 @@ impl Partition {
         if let Some(first) = first
             && let Ok(batch) = self.read(first, SIFT_RECORDS, SALVAGE_BYTES).await
         {
+            for run in &batch.removed {
+                self.leases.borrow_mut().skip(*run);
+            }
             self.schedule_read(&batch);
         }
     }

@@ -9,6 +9,7 @@
 //! owners into topic views, and `depth` computes the queue depths for the metrics.
 
 pub(super) mod backup;
+pub(super) mod compaction;
 pub(super) mod depth;
 pub(crate) mod describe;
 mod health;

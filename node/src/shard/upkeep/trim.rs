@@ -22,7 +22,7 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 impl Partition {
-    fn deletable_end(&self, topic: &Topic, acked_end: Offset) -> Offset {
+    pub(super) fn deletable_end(&self, topic: &Topic, acked_end: Offset) -> Offset {
         deletable_end(acked_end, &self.log.cursors(), &topic.children)
     }
 

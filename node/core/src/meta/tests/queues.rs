@@ -152,3 +152,14 @@ fn a_redrive_makes_no_queue_and_never_meets_an_older_member() {
     mixed.done(member(1, "0.10.0"));
     assert_eq!(mixed.refused(&redriven), Refusal::WrongStatus);
 }
+
+#[test]
+fn compaction_never_meets_an_older_member() {
+    let mut world = World::new(0);
+    world.done(member(1, "0.11.0"));
+    world.refused(&Command::AllowCompaction);
+    let mut world = World::new(0);
+    world.done(member(1, "0.12.0"));
+    world.done(Command::AllowCompaction);
+    world.refused(&member(2, "0.11.0"));
+}

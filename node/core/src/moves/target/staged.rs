@@ -18,7 +18,7 @@ pub(super) enum Comparison {
         /// The number of shorter prefixes.
         ask: usize,
     },
-    /// The source no longer keeps the first of the staged segments.
+    /// The source has deleted or compacted some of the staged segments.
     Stale,
     /// The bytes are not the source's.
     Diverged,
@@ -29,12 +29,14 @@ fn find(manifest: &Manifest, id: SegmentId) -> Option<&SegmentState> {
 }
 
 fn is_stale(manifest: &Manifest, segment: &SegmentState) -> bool {
-    find(manifest, segment.id).is_none()
-        && segment.end <= manifest.start
+    let is_deleted = segment.end <= manifest.start
         && manifest
             .segments
             .first()
-            .is_none_or(|first| segment.id < first.id)
+            .is_none_or(|first| segment.id < first.id);
+    let replaces =
+        |own: &SegmentState| own.id.replaces(own.end, segment.id) && segment.end <= own.end;
+    find(manifest, segment.id).is_none() && (is_deleted || manifest.segments.iter().any(replaces))
 }
 
 pub(super) fn compare(manifest: &Manifest, staged: &[SegmentState]) -> Comparison {
@@ -195,6 +197,27 @@ mod tests {
                 to: 80
             }]
         );
+    }
+
+    #[test]
+    fn segments_that_were_compacted_since_are_copied_again_and_leave_a_hole_until_then() {
+        let staged = [0, 10, 20, 30].map(|base| segment(base, 100, 7, base + 10));
+        let compacted = SegmentState {
+            id: SegmentId::compacted(Offset(10), 1),
+            ..segment(10, 8, 9, 30)
+        };
+        let m = manifest(0, vec![staged[0], compacted, staged[3]]);
+        assert_eq!(
+            (compare(&m, &staged), decayed(&m, &staged)),
+            (Comparison::Stale, vec![])
+        );
+        let left = [staged[0], staged[3]];
+        assert_eq!(kept(&m, &staged), left.map(|one| one.id));
+        assert_eq!(
+            (tail_bytes(&m, &left), covered_end(m.start, &left)),
+            (8, None)
+        );
+        assert_eq!(covered_end(m.start, &m.segments), Some(Offset(40)));
     }
 
     #[test]

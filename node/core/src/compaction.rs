@@ -1,0 +1,272 @@
+//! Decides which segments are rewritten without their acked records.
+//!
+//! Deleting from a log's front stops at the first unfinished record. Compaction frees the space behind that record.
+//!
+//! Invariants: once the acks stop, a log shrinks to twice its unfinished records plus [`SLACK_BYTES`]; a log whose records
+//! finish in order and at speed is never compacted; a segment whose unfinished records could not be measured stays.
+
+use crate::ids::{MonoMs, Offset, WallMs};
+use crate::leases::Run;
+use crate::manifest::SegmentId;
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+
+/// What a log may take beyond twice its unfinished records. The rest of the promised 64 MiB is for reserved space and the
+/// journal.
+pub const SLACK_BYTES: u64 = 32 << 20;
+/// The least space that is worth a compaction, which costs a barrier and ends the way back to older releases.
+const GAIN_MIN_BYTES: u64 = 16 << 20;
+/// The same while producers are refused for lack of space, or soon will be.
+const URGENT_GAIN_MIN_BYTES: u64 = 64 << 10;
+/// A segment of which at most one part in this many is unfinished is copied early. That adds 6 % to the bytes written.
+const CHEAP_SHARE: u64 = 16;
+/// How long a half-acked segment is left to its consumers, who may finish it and save the copy.
+const PATIENCE_MS: u64 = 20_000;
+/// Neighbours are merged up to this size, so that the files are few and a nearly full disk has room for the result.
+const MERGED_MAX_BYTES: u64 = 4 << 20;
+/// A neighbour of this size is always merged; a larger one only with half its size, so that a record is copied few times.
+const TINY_BYTES: u64 = 64 << 10;
+/// A merged segment expires with its youngest record, so only segments of the same part of the retention are merged.
+const RETENTION_PARTS: u64 = 32;
+
+/// A segment, and how much of it is unfinished.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SegmentUsage {
+    /// The segment.
+    pub id: SegmentId,
+    /// The offset after the last one that it covers.
+    pub end: Offset,
+    /// Its length.
+    pub bytes: u64,
+    /// The records that it holds, damaged ones included.
+    pub records: u64,
+    /// Those of them that are not done.
+    pub unfinished: u64,
+    /// When its last record was stored, at the latest.
+    pub stored: WallMs,
+}
+
+impl SegmentUsage {
+    /// The offsets that the segment covers.
+    #[must_use]
+    pub const fn offsets(&self) -> Run {
+        Run {
+            from: self.id.base,
+            to: self.end,
+        }
+    }
+
+    /// The bytes of the done records, if all records were of one size.
+    #[must_use]
+    pub fn done_bytes(&self) -> u64 {
+        crate::retention::pinned_bytes(
+            self.bytes,
+            self.records.saturating_sub(self.unfinished),
+            self.records,
+        )
+    }
+
+    const fn is_mergeable(&self) -> bool {
+        self.id.is_compacted() && self.bytes < MERGED_MAX_BYTES
+    }
+}
+
+/// The sizes of a segment's unfinished records, which only a read can tell.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RecordSizes {
+    /// Their number.
+    pub records: u64,
+    /// The space that they would take in a compacted segment.
+    pub bytes: u64,
+    /// The space of the largest.
+    pub largest_bytes: u64,
+}
+
+/// What decides about compaction besides the segments.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Conditions {
+    /// The time.
+    pub now: MonoMs,
+    /// Children, dedup windows, moves or backups need the records from this offset on.
+    pub held_from: Offset,
+    /// The topic is near a limit of bytes, or the disk is nearly full.
+    pub is_short_of_space: bool,
+    /// The topic's retention by age.
+    pub retention_ms: Option<u64>,
+}
+
+/// Plans the compactions of one open log.
+#[derive(Debug, Default)]
+pub struct CompactionPlanner {
+    sizes: BTreeMap<SegmentId, RecordSizes>,
+    /// Since when half of a segment's bytes may have been done.
+    sparse_since: BTreeMap<SegmentId, MonoMs>,
+    /// The number of done offsets at the last look.
+    done: u64,
+    /// A record that later ones had overtaken at the last look is still unfinished.
+    has_old_records: bool,
+}
+
+/// Adjacent segments that become one.
+struct Group {
+    offsets: Run,
+    bytes: u64,
+    /// The part of the retention in which its records were stored; `None` without records or retention.
+    period: Option<u64>,
+    is_rewritten: bool,
+}
+
+impl Group {
+    fn merges_with(&self, next: &Self) -> bool {
+        self.offsets.to == next.offsets.from
+            && self
+                .period
+                .zip(next.period)
+                .is_none_or(|(own, other)| own == other)
+            && self.bytes + next.bytes <= MERGED_MAX_BYTES
+            && (self.is_rewritten || self.bytes <= TINY_BYTES.max(2 * next.bytes))
+            && (next.is_rewritten || next.bytes <= TINY_BYTES.max(2 * self.bytes))
+    }
+}
+
+impl CompactionPlanner {
+    /// Whether a log of this size can be worth a look.
+    #[must_use]
+    pub const fn concerns(log_bytes: u64) -> bool {
+        log_bytes >= URGENT_GAIN_MIN_BYTES
+    }
+
+    /// Notes the state of the log. Call it every few seconds.
+    pub fn look(
+        &mut self,
+        segments: &[SegmentUsage],
+        frontier: Offset,
+        acked_ahead: u64,
+        now: MonoMs,
+    ) {
+        self.has_old_records =
+            frontier.0 < core::mem::replace(&mut self.done, frontier.0 + acked_ahead);
+        self.sizes
+            .retain(|id, _| segments.binary_search_by_key(id, |one| one.id).is_ok());
+        let sparse = segments
+            .iter()
+            .filter(|one| 2 * self.least_bytes(one) <= one.bytes);
+        let since = |id| self.sparse_since.get(&id).copied().unwrap_or(now);
+        self.sparse_since = sparse.map(|one| (one.id, since(one.id))).collect();
+    }
+
+    /// Whether the active segment is sealed now, so that consumers can finish it before it is compacted.
+    #[must_use]
+    pub fn should_seal(&self, active: &SegmentUsage) -> bool {
+        self.has_old_records && active.done_bytes() >= GAIN_MIN_BYTES / 2
+    }
+
+    /// The least that a segment's unfinished records can take.
+    fn least_bytes(&self, segment: &SegmentUsage) -> u64 {
+        if segment.records > 0 && segment.unfinished >= segment.records {
+            return segment.bytes;
+        }
+        let sizes = self.sizes.get(&segment.id).copied().unwrap_or_default();
+        let finished = sizes.records.saturating_sub(segment.unfinished);
+        sizes
+            .bytes
+            .saturating_sub(finished.saturating_mul(sizes.largest_bytes))
+    }
+
+    /// The segments that may be worth a rewrite, in offset order.
+    #[must_use]
+    pub fn candidates(&self, segments: &[SegmentUsage], conditions: Conditions) -> Vec<SegmentId> {
+        let bytes: u64 = segments.iter().map(|one| one.bytes).sum();
+        let least: u64 = segments.iter().map(|one| self.least_bytes(one)).sum();
+        let is_urgent = conditions.is_short_of_space && self.has_old_records;
+        let is_due = |one: &&SegmentUsage| {
+            let since = self.sparse_since.get(&one.id);
+            let waited_ms = since.map_or(0, |since| conditions.now.since(*since));
+            let is_cheap = self.has_old_records
+                && one.unfinished.saturating_mul(CHEAP_SHARE) <= one.records
+                && self.least_bytes(one) * CHEAP_SHARE <= one.bytes;
+            let is_overdue = waited_ms >= PATIENCE_MS && bytes > 2 * least + SLACK_BYTES;
+            one.end <= conditions.held_from
+                && one.unfinished < one.records
+                && 2 * self.least_bytes(one) <= one.bytes
+                && waited_ms > 0
+                && (is_cheap || is_overdue || is_urgent)
+        };
+        let due = segments.iter().filter(is_due);
+        let gain: u64 = due
+            .clone()
+            .map(|one| one.bytes - self.least_bytes(one))
+            .sum();
+        let pays = gain
+            >= if is_urgent {
+                URGENT_GAIN_MIN_BYTES
+            } else {
+                GAIN_MIN_BYTES
+            };
+        due.filter(|_| pays).map(|one| one.id).collect()
+    }
+
+    /// Whether [`Self::plan`] needs the sizes of a segment's records, given the [candidates](Self::candidates).
+    #[must_use]
+    pub fn needs_sizes(&self, segment: &SegmentUsage, candidates: &[SegmentId]) -> bool {
+        let is_candidate = candidates.binary_search(&segment.id).is_ok();
+        match self.sizes.get(&segment.id) {
+            Some(sizes) => is_candidate && sizes.records != segment.unfinished,
+            None => is_candidate || segment.is_mergeable(),
+        }
+    }
+
+    /// Notes the sizes of a sealed segment's unfinished records.
+    pub fn set_sizes(&mut self, segment: SegmentId, sizes: RecordSizes) {
+        self.sizes.insert(segment, sizes);
+    }
+
+    /// Forgets the sizes of the segments in a range after a failed read, so that the damaged one is left out.
+    pub fn forget_sizes(&mut self, offsets: Run) {
+        self.sizes
+            .retain(|id, _| !(offsets.from..offsets.to).contains(&id.base));
+    }
+
+    /// The ranges that become one compacted segment each. The smallest come first, and make room for the others.
+    #[must_use]
+    pub fn plan(&self, segments: &[SegmentUsage], conditions: Conditions) -> Vec<Run> {
+        let candidates = self.candidates(segments, conditions);
+        let period_ms = conditions
+            .retention_ms
+            .map(|ms| (ms / RETENTION_PARTS).max(1));
+        let mut groups: Vec<Group> = Vec::new();
+        for segment in segments
+            .iter()
+            .filter(|one| one.end <= conditions.held_from)
+        {
+            let is_rewritten = candidates.binary_search(&segment.id).is_ok();
+            let sizes = self.sizes.get(&segment.id);
+            let Some(sizes) = sizes.filter(|_| is_rewritten || segment.is_mergeable()) else {
+                continue;
+            };
+            let mut group = Group {
+                offsets: segment.offsets(),
+                bytes: sizes
+                    .bytes
+                    .min(segment.unfinished.saturating_mul(sizes.largest_bytes)),
+                period: period_ms
+                    .filter(|_| segment.unfinished > 0)
+                    .map(|ms| segment.stored.0 / ms),
+                is_rewritten,
+            };
+            while let Some(before) = groups.pop_if(|before| before.merges_with(&group)) {
+                group.offsets.from = before.offsets.from;
+                group.bytes += before.bytes;
+                group.period = group.period.or(before.period);
+                group.is_rewritten = true;
+            }
+            groups.push(group);
+        }
+        groups.retain(|group| group.is_rewritten);
+        groups.sort_by_key(|group| group.bytes);
+        groups.iter().map(|group| group.offsets).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,242 @@
+//! Frees the space of acked records that lie behind unfinished ones, for topics with `delete_acked`.
+//!
+//! Invariants: a removed record was stored before a barrier, the children and settings that allow its removal were read
+//! after that barrier, and its ack is saved. A cluster's first compaction follows an entry in Raft.
+
+use crate::barrier::Barrier;
+use crate::clock::mono_ms;
+use crate::lookup::short_barrier;
+use crate::shard::limits::{
+    COMPACTION_RETRY_MS, COMPACTION_SAVES_MAX, DELETE_ACKED_TICK_MS, DELETIONS_AT_ONCE,
+};
+use crate::shard::partition::Partition;
+use crate::shard::{Shard, pause};
+use crate::task;
+use narad_core::compaction::{CompactionPlanner, Conditions, SegmentUsage};
+use narad_core::features::Feature;
+use narad_core::ids::{CopyId, MonoMs, Offset};
+use narad_core::leases::Run;
+use narad_core::meta::Command;
+use narad_storage::StorageError;
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Instant;
+use tokio::sync::{Mutex, Semaphore};
+
+/// The state of one open partition's compactions.
+#[derive(Default)]
+struct Compactor {
+    planner: CompactionPlanner,
+    /// A failure is likely to last, so the next attempt waits until then.
+    retry_at: MonoMs,
+}
+
+impl Partition {
+    /// The segments with the numbers of their unfinished records.
+    async fn usage(&self) -> Vec<SegmentUsage> {
+        let mut segments = self.log.usage();
+        for segment in &mut segments {
+            segment.unfinished = self
+                .leases
+                .borrow()
+                .unfinished_runs(segment.offsets())
+                .map(|run| run.to.0 - run.from.0)
+                .sum();
+            glommio::yield_if_needed().await;
+        }
+        segments
+    }
+
+    fn unfinished_runs(&self, within: Run) -> Vec<Run> {
+        self.leases.borrow().unfinished_runs(within).collect()
+    }
+
+    /// The conditions for the records below `end`; `None` if the partition may not be compacted now.
+    fn conditions(
+        self: &Rc<Self>,
+        end: Offset,
+        now: MonoMs,
+        is_disk_full: bool,
+    ) -> Option<Conditions> {
+        let state = self.ctx.state();
+        let topic = state.topics.get(&self.key().topic)?;
+        // A move's target would have to copy the rewritten segments again.
+        let is_moving = state.assignment(self.key())?.target.is_some() || self.needs_source.get();
+        let is_near_retention = topic
+            .settings
+            .retention_bytes
+            .is_some_and(|max| self.log.stats().bytes > max / 2);
+        let _pin = self.hold_for_ids();
+        (topic.settings.delete_acked && !is_moving && self.may_consume()).then(|| Conditions {
+            now,
+            held_from: self.deletable_end(topic, end).min(self.log.pinned_from()),
+            is_short_of_space: is_disk_full
+                || is_near_retention
+                || state.at_quota.contains(&topic.id),
+            retention_ms: topic.settings.retention_ms,
+        })
+    }
+
+    /// Shows the planner the log, and seals what it wants to rewrite. Returns the conditions if there is work.
+    async fn look_for_compaction(
+        self: &Rc<Self>,
+        planner: &mut CompactionPlanner,
+        is_disk_full: bool,
+    ) -> Option<Conditions> {
+        let (segments, now) = (self.usage().await, mono_ms());
+        let (frontier, acked_ahead) = {
+            let table = self.leases.borrow();
+            (table.frontier(), table.acked_ahead())
+        };
+        planner.look(&segments, frontier, acked_ahead, now);
+        let conditions = self.conditions(self.log.hwm(), now, is_disk_full)?;
+        let (last, candidates) = (segments.last()?, planner.candidates(&segments, conditions));
+        if planner.should_seal(last) || candidates.last() == Some(&last.id) {
+            self.log.seal_below(last.end).await;
+        }
+        let held_from = self
+            .log
+            .usage()
+            .get(self.log.stats().sealed)
+            .map_or(self.log.hwm(), |active| active.id.base);
+        (!candidates.is_empty()).then_some(Conditions {
+            held_from,
+            ..conditions
+        })
+    }
+}
+
+impl Shard {
+    /// Passes a barrier after which segments may be compacted. An older release stops at the entry that allows that.
+    async fn barrier_to_compact(&self) -> Option<Barrier> {
+        if !self.ctx.state().allows_compaction
+            && matches!(self.ctx.propose(Command::AllowCompaction).await, Ok((_, reply)) if crate::faults::refusal::done(reply.clone()).is_ok())
+        {
+            tracing::info!(
+                "segments may be compacted from now on; releases before 0.12.0 cannot join any more"
+            );
+        }
+        let barrier = short_barrier(&self.ctx).await.ok();
+        barrier.filter(|_| self.ctx.state().allows_compaction)
+    }
+
+    /// Compacts what the planner wants below `seen.held_from`. A range that fails does not stop the others.
+    async fn compact(
+        &self,
+        partition: &Rc<Partition>,
+        planner: &mut CompactionPlanner,
+        seen: Conditions,
+    ) -> Result<(), StorageError> {
+        let conditions = || partition.conditions(seen.held_from, seen.now, seen.is_short_of_space);
+        self.ctx
+            .clock
+            .now()
+            .inspect(|now| partition.log.stamp(*now));
+        let (segments, mut outcome) = (partition.usage().await, Ok(()));
+        let Some(planned_under) = conditions() else {
+            return outcome;
+        };
+        let candidates = planner.candidates(&segments, planned_under);
+        for segment in &segments {
+            if planner.needs_sizes(segment, &candidates) {
+                planner.forget_sizes(segment.offsets());
+                let sizes = partition
+                    .log
+                    .record_sizes(&partition.unfinished_runs(segment.offsets()))
+                    .await;
+                // Retention may have deleted the segment during the read.
+                if segment.end > partition.log.start() {
+                    outcome = outcome.and(sizes.map(|sizes| planner.set_sizes(segment.id, sizes)));
+                }
+            }
+        }
+        let plan = planner.plan(&segments, planned_under);
+        if !plan.is_empty()
+            && let Some(barrier) = self.barrier_to_compact().await
+        {
+            for offsets in plan {
+                if conditions().is_some_and(|now| offsets.to <= now.held_from) {
+                    let compacted = self.compact_range(partition, barrier, offsets).await;
+                    outcome = outcome.and(compacted.inspect_err(|_| planner.forget_sizes(offsets)));
+                }
+            }
+        }
+        outcome
+    }
+
+    async fn compact_range(
+        &self,
+        partition: &Partition,
+        barrier: Barrier,
+        offsets: Run,
+    ) -> Result<(), StorageError> {
+        let kept = partition.unfinished_runs(offsets);
+        // After a crash, a key's later record must not be gone while an earlier one comes again.
+        let has_unsaved = self.save_leases(partition, COMPACTION_SAVES_MAX).await?;
+        if !has_unsaved
+            && let Some(compacted) = barrier.compact(&partition.log, offsets, &kept).await?
+        {
+            self.ctx
+                .metrics
+                .compaction_written_bytes
+                .inc_by(compacted.written_bytes);
+            self.ctx
+                .metrics
+                .compaction_freed_bytes
+                .inc_by(compacted.freed_bytes);
+        }
+        Ok(())
+    }
+}
+
+/// Compacts the shard's partitions as their planners ask.
+pub(crate) async fn run(shard: Rc<Shard>) {
+    let mut compactors: HashMap<(CopyId, Instant), Arc<Mutex<Compactor>>> = HashMap::new();
+    let permits = Arc::new(Semaphore::new(DELETIONS_AT_ONCE));
+    loop {
+        pause(DELETE_ACKED_TICK_MS).await;
+        let (state, mut before) = (shard.ctx.state(), std::mem::take(&mut compactors));
+        if !state.all_know(Feature::Compaction) {
+            continue;
+        }
+        let topics = state
+            .topics
+            .values()
+            .filter(|topic| topic.settings.delete_acked);
+        let partitions = topics.flat_map(|topic| shard.open_of_topic(topic.id));
+        let partitions: Vec<_> = partitions
+            .filter(|one| CompactionPlanner::concerns(one.log.stats().bytes))
+            .collect();
+        let Some(any) = partitions.first() else {
+            continue;
+        };
+        let is_disk_full = any.log.is_near_reserve().await.unwrap_or(false);
+        for partition in partitions {
+            let opening = (partition.copy, partition.opened_at);
+            let compactor = before.remove(&opening).unwrap_or_default();
+            compactors.insert(opening, compactor.clone());
+            if let Ok(mut compactor) = compactor.try_lock_owned()
+                && compactor.retry_at <= mono_ms()
+                && let Some(seen) = partition
+                    .look_for_compaction(&mut compactor.planner, is_disk_full)
+                    .await
+            {
+                let (shard, permits) = (shard.clone(), permits.clone());
+                task::spawn("compacting a log", async move {
+                    let _permit = permits.acquire().await;
+                    match shard
+                        .compact(&partition, &mut compactor.planner, seen)
+                        .await
+                    {
+                        Ok(()) | Err(StorageError::Closed { .. }) => {}
+                        Err(error) => {
+                            compactor.retry_at = mono_ms().plus_ms(COMPACTION_RETRY_MS);
+                            tracing::warn!(copy = %partition.copy, %error, "a segment is not compacted; tried again");
+                        }
+                    }
+                });
+            }
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! Unfinished records keep only their own space, and their state.
+
+use crate::disks::segments;
+use crate::support::{Node, copy_dir, founders, wait_for};
+use crate::{
+    fails, move_to, ok, partition, produce, producing, run, says, wait_appended, with_topic, words,
+};
+use serde_json::Value;
+
+/// Produces records and acks them.
+fn churn(server: &str, count: u64, size: &str) {
+    run(
+        server,
+        &format!("produce t --count {count} --size {size} --key churn"),
+    );
+    run(server, &format!("consume t --follow --count {count}"));
+}
+
+fn put(server: &str, value: &str, options: &str) {
+    let child = producing(
+        server,
+        &words(&format!("produce t {options}")),
+        &[value.into()],
+    );
+    assert!(child.wait_with_output().unwrap().status.success());
+}
+
+fn wait_compacted(node: &Node) {
+    wait_for("the acked records are gone", || {
+        let sizes = segments(node)
+            .1
+            .into_iter()
+            .flat_map(|file| file.metadata());
+        (sizes.map(|file| file.len()).sum::<u64>() < 64 << 10).then_some(())
+    });
+}
+
+fn lease(node: &Node) -> Value {
+    wait_for("a delivery", || node.get("/v1/topics/t/consume?wait=1s"))
+}
+
+fn settle(node: &Node, how: &str, job: &Value, more: &str) {
+    let handle = job["receipt_handle"].as_str().unwrap();
+    let answer = node.http(
+        "POST",
+        &format!("/v1/topics/t/{how}?receipt_handle={handle}{more}"),
+    );
+    assert_eq!(answer.unwrap(), (204, String::new()));
+}
+
+/// The value, offset and deliveries of each job in a state.
+fn jobs(node: &Node, state: &str) -> Vec<String> {
+    let listed = wait_for("the jobs", || {
+        node.get(&format!("/v1/topics/t/jobs?state={state}"))
+    });
+    let text = |job: &Value| {
+        format!(
+            "{}@{}x{}",
+            job["payload"].as_str().unwrap(),
+            job["offset"],
+            job["deliveries"]
+        )
+    };
+    listed["jobs"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(text)
+        .collect()
+}
+
+#[test]
+fn old_jobs_keep_their_state_through_compaction_a_crash_and_a_move() {
+    let mut cluster = founders("compaction-state", 2, &[]);
+    cluster.start_ready();
+    let server = cluster.nodes[0].addr();
+    run(&server, "cluster pause");
+    run(
+        &server,
+        "topic create t --partitions 1 --ordered --delete-acked --visibility-ms 1h",
+    );
+    move_to(&server, "n1");
+    churn(&server, 3, "1KiB");
+    put(&server, "tomorrow", "--delay 1d --key late");
+    put(&server, "running", "--key k");
+    let running = lease(&cluster.nodes[0]);
+    churn(&server, 5, "1KiB");
+    put(&server, "failed", "--key other");
+    settle(
+        &cluster.nodes[0],
+        "nack",
+        &lease(&cluster.nodes[0]),
+        "&delay=1h",
+    );
+    put(&server, "next", "--key k");
+    churn(&server, 100, "180KiB");
+    wait_compacted(&cluster.nodes[0]);
+    let written = wait_for("it is counted", || {
+        cluster.nodes[0]
+            .metric("narad_compaction_written_bytes_total")
+            .filter(|bytes| *bytes > 0)
+    });
+    assert!(written < 1 << 20 && partition(&server)["pinned_bytes"] == 0);
+    cluster.nodes[0].kill();
+    cluster.nodes[0].start_ready();
+    move_to(&server, "n2");
+    let owner = &cluster.nodes[1];
+    assert_eq!(jobs(owner, "delayed"), ["tomorrow@3x0", "failed@10x1"]);
+    assert_eq!(
+        run(&server, "replay t"),
+        "tomorrow\nrunning\nfailed\nnext\n"
+    );
+    assert_eq!(run(&server, "consume t"), "");
+    settle(owner, "ack", &running, "");
+    assert_eq!(lease(owner)["offset"], 11);
+    run(&server, "topic purge t");
+    wait_for("no file is left", || {
+        segments(owner).1.is_empty().then_some(())
+    });
+}
+
+#[test]
+fn a_topic_at_its_quota_is_compacted_and_its_backup_needs_no_delivery_state() {
+    let mut cluster = founders("compaction-quota", 1, &[]);
+    let server = with_topic(&mut cluster);
+    put(&server, "tomorrow", "--delay 1d --key late");
+    churn(&server, 2_000, "1KiB");
+    produce(&server, "t", &["running".into()]);
+    wait_appended(&server, 2_002);
+    run(&server, "topic alter t --delete-acked --quota-bytes 1MiB");
+    lease(&cluster.nodes[0]);
+    wait_for("the quota is reached", || {
+        (crate::json(&server, &words("topic describe t"))["at_quota"] == true).then_some(())
+    });
+    says(
+        &fails(&server, &words("produce t --count 1 --size 1")),
+        &["quota"],
+    );
+    wait_compacted(&cluster.nodes[0]);
+    let backup = cluster.dir.join("backup");
+    run(&server, &format!("backup {}", backup.display()));
+    ok("", &["verify", backup.join("n1").to_str().unwrap()]);
+
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    let dir = segments(node).1[0].parent().unwrap().to_owned();
+    std::fs::remove_dir_all(&dir).unwrap();
+    copy_dir(
+        &backup.join("n1/partitions").join(dir.file_name().unwrap()),
+        &dir,
+    );
+    for lost in ["deliveries.0", "deliveries.1", "segments.list"] {
+        let _ = std::fs::remove_file(dir.join(lost));
+    }
+    node.start_ready();
+    assert_eq!(lease(node)["offset"], 2_001);
+    assert_eq!(jobs(node, "delayed"), ["tomorrow@0x0"]);
+    assert_eq!(partition(&server)["acked_ahead"], 2_000);
+    assert_eq!(node.metric("narad_skipped_records_total"), Some(0));
+    run(&server, "topic create child --parent t --from start");
+    crate::wait_consumed(&server, "child", &["running".into()]);
+    assert!(!node.log().contains("loses records"));
+}

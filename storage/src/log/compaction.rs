@@ -1,0 +1,71 @@
+//! Compaction of a log, and what its planner has to know.
+
+use super::Log;
+use crate::error::StorageError;
+use crate::store::compact::Compacted;
+use narad_core::compaction::{RecordSizes, SegmentUsage};
+use narad_core::ids::Offset;
+use narad_core::leases::Run;
+
+impl Log {
+    /// The segments, with all their records counted as unfinished.
+    #[must_use]
+    pub fn usage(&self) -> Vec<SegmentUsage> {
+        let state = self.0.state.borrow();
+        let segments = state
+            .segments
+            .iter()
+            .filter(|one| one.totals.end > state.start);
+        let usage = segments.map(|one| {
+            let records = one.totals.records.saturating_add(one.totals.missing);
+            SegmentUsage {
+                id: one.id,
+                end: one.totals.end,
+                bytes: one.totals.len,
+                records,
+                unfinished: records,
+                stored: state.stored_at(one),
+            }
+        });
+        usage.collect()
+    }
+
+    /// The number of records that compaction has removed from the segments that overlap a range.
+    #[must_use]
+    pub fn removed_within(&self, range: Run) -> u64 {
+        let state = self.0.state.borrow();
+        let within = state
+            .segments
+            .iter()
+            .filter(|one| one.id.base < range.to && range.from < one.totals.end);
+        within.map(crate::store::Segment::removed).sum()
+    }
+
+    /// The first offset that is pinned or not visible.
+    #[must_use]
+    pub fn pinned_from(&self) -> Offset {
+        self.0.state.borrow().pinned_from()
+    }
+
+    /// Reads the records of ascending runs to learn their sizes.
+    ///
+    /// # Errors
+    /// The disk's error, or [`StorageError::Damaged`] if one of them cannot be read.
+    pub async fn record_sizes(&self, runs: &[Run]) -> Result<RecordSizes, StorageError> {
+        self.0.record_sizes(runs).await
+    }
+
+    /// Replaces the sealed segments that cover exactly `offsets` by one with the records of `kept`, which ascend within
+    /// those offsets. The caller has saved the acks of all other records. Returns `None` if the segments are pinned or gone.
+    /// The future must not be dropped while the log stays open.
+    ///
+    /// # Errors
+    /// As [`Self::record_sizes`]. If the rename fails, the log stops.
+    pub async fn compact(
+        &self,
+        offsets: Run,
+        kept: &[Run],
+    ) -> Result<Option<Compacted>, StorageError> {
+        self.0.compact(offsets, kept).await
+    }
+}

@@ -1,0 +1,293 @@
+//! Compaction: replaces adjacent sealed segments by one that holds only their unfinished records.
+//!
+//! Invariants: the new file is synced before it gets its name, and the name before an old file is deleted. From the rename
+//! on, recovery completes the replacement. A wanted record that cannot be read, or a pin, leaves all segments as they are.
+
+use super::append::push_point;
+use super::index::write_footer;
+use super::maintenance::remove_tombstones;
+use super::{Segment, State, Store};
+use crate::disk::{self, DiskFile};
+use crate::error::StorageError;
+use crate::format::batch::StoredRecord;
+use crate::format::list::IndexPoint;
+use crate::format::segment::{SegmentHeader, SegmentIdent};
+use crate::format::sparse::SparseFrame;
+use crate::limits::{COMPACT_READ_RECORDS, IO_CHUNK_BYTES, RECORD_HEAD_BYTES, SPARSE_FRAME_BYTES};
+use crate::scan::{FrameScanner, ScanEvent};
+use narad_core::compaction::RecordSizes;
+use narad_core::ids::{Offset, WallMs};
+use narad_core::leases::Run;
+use narad_core::manifest::SegmentId;
+use std::ops::Range;
+use std::path::Path;
+use std::rc::Rc;
+
+/// The outcome of one [`crate::Log::compact`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Compacted {
+    /// The length of the new segment.
+    pub written_bytes: u64,
+    /// How much shorter the log is.
+    pub freed_bytes: u64,
+}
+
+/// A compacted segment that is being written.
+struct SegmentWriter {
+    ident: SegmentIdent,
+    file: Rc<DiskFile>,
+    frame: SparseFrame,
+    unwritten: Vec<u8>,
+    /// Sees every written byte, so that the totals are those that a recovery would find.
+    scanner: FrameScanner,
+    index: Vec<IndexPoint>,
+}
+
+impl SegmentWriter {
+    async fn create(path: &Path, ident: SegmentIdent) -> Result<Self, StorageError> {
+        let file = DiskFile::create(path).await?;
+        let since_epoch = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let header = SegmentHeader {
+            ident,
+            block: file.block() as u32,
+            created_ms: since_epoch.as_millis() as u64,
+            has_extras: true,
+        };
+        let mut unwritten = header.encode().to_vec();
+        unwritten.resize(file.block() as usize, 0);
+        Ok(Self {
+            ident,
+            file,
+            frame: SparseFrame::new(ident.id.base),
+            unwritten,
+            scanner: FrameScanner::new(ident),
+            index: Vec::new(),
+        })
+    }
+
+    async fn push(&mut self, offset: Offset, record: &StoredRecord) -> Result<(), StorageError> {
+        if self.frame.payload_bytes() >= SPARSE_FRAME_BYTES {
+            self.frame
+                .finish(offset, self.ident.seed(), &mut self.unwritten);
+        }
+        self.frame.push(offset, record);
+        match self.unwritten.len() >= IO_CHUNK_BYTES / 2 {
+            true => self.write().await,
+            false => Ok(()),
+        }
+    }
+
+    /// Writes the finished frames. They end with a sector, where a move can resume.
+    async fn write(&mut self) -> Result<(), StorageError> {
+        let (mut bytes, sector) = (std::mem::take(&mut self.unwritten), self.file.sector());
+        bytes.resize(bytes.len().next_multiple_of(sector as usize), 0);
+        // Compaction may use the disk's reserve, but leaves half of the free space to Raft and the journals.
+        if disk::available_bytes(self.file.dir()).await?
+            < self.scanner.fed() + 2 * bytes.len() as u64
+        {
+            let full = std::io::Error::from_raw_os_error(nix::libc::ENOSPC);
+            return Err(StorageError::io("write", self.file.path(), full));
+        }
+        for chunk in bytes.chunks(IO_CHUNK_BYTES) {
+            self.file
+                .write(disk::buffer_of(chunk, sector), self.scanner.fed())
+                .await?;
+            let scanned = self.scanner.feed(chunk, &mut |event| {
+                let ScanEvent::Frame {
+                    pos,
+                    header,
+                    before,
+                } = event
+                else {
+                    panic!("a compaction has written {event:?}");
+                };
+                push_point(
+                    &mut self.index,
+                    IndexPoint {
+                        base: header.base,
+                        pos,
+                        time_before: before.last_time,
+                    },
+                );
+            });
+            scanned.expect("the header is this segment's");
+        }
+        Ok(())
+    }
+
+    /// Makes the file durable.
+    async fn finish(mut self, end: Offset) -> Result<Segment, StorageError> {
+        self.frame
+            .finish(end, self.ident.seed(), &mut self.unwritten);
+        self.write().await?;
+        let totals = self.scanner.totals();
+        assert_eq!(totals.end, end, "a compacted segment covers its offsets");
+        write_footer(&self.file, self.ident.seed(), totals.len, &self.index).await?;
+        Ok(Segment {
+            id: self.ident.id,
+            totals,
+            index: Vec::new(),
+            unindexed: totals.len,
+            has_footer: true,
+            file: None,
+        })
+    }
+}
+
+impl State {
+    /// The positions of the segments that cover exactly these offsets, if they are sealed, visible and not pinned.
+    fn replaceable(&self, offsets: Run) -> Option<Range<usize>> {
+        let sealed = &self.segments[..self.segments.len() - usize::from(self.active)];
+        let [from, to] =
+            [offsets.from, offsets.to].map(|at| sealed.partition_point(|one| one.id.base < at));
+        let found = sealed.get(from..to)?;
+        let is_exact =
+            found.first()?.id.base == offsets.from && found.last()?.totals.end == offsets.to;
+        (is_exact && self.start <= offsets.from && offsets.to <= self.pinned_from())
+            .then_some(from..to)
+    }
+
+    /// The latest store time of those segments that hold a kept record. A segment without records may expire at once.
+    fn stored_of(&self, old: &[Segment], kept: &[Run]) -> WallMs {
+        let holds_kept = |one: &&Segment| {
+            let next = kept.get(kept.partition_point(|run| run.to <= one.id.base));
+            next.is_some_and(|run| run.from < one.totals.end)
+        };
+        old.iter()
+            .filter(holds_kept)
+            .map(|one| self.stored_at(one))
+            .fold(WallMs(1), WallMs::max)
+    }
+}
+
+impl Store {
+    /// Visits the records of ascending runs. Damage to any of them is an error.
+    async fn visit(
+        &self,
+        runs: &[Run],
+        mut visit: impl AsyncFnMut(Offset, &StoredRecord) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        for &Run { mut from, to } in runs {
+            while from < to {
+                self.ensure_open()?;
+                let count = (to.0 - from.0).min(COMPACT_READ_RECORDS) as usize;
+                let batch = self.read(from, count, IO_CHUNK_BYTES).await?;
+                let wanted = &batch.records[..batch.records.partition_point(|(at, _)| *at < to)];
+                let read = Run {
+                    from,
+                    to: batch.next.min(to),
+                };
+                if read.to <= from || batch.not_removed(read) != wanted.len() as u64 {
+                    let what = format!("an unfinished record from offset {from} on cannot be read");
+                    return Err(StorageError::damaged(&self.dir, what));
+                }
+                for (offset, record) in wanted {
+                    visit(*offset, record).await?;
+                }
+                from = read.to;
+                glommio::yield_if_needed().await;
+            }
+        }
+        Ok(())
+    }
+
+    /// See [`crate::Log::record_sizes`].
+    pub(crate) async fn record_sizes(&self, runs: &[Run]) -> Result<RecordSizes, StorageError> {
+        let mut sizes = RecordSizes::default();
+        let counted = self.visit(runs, async |_, record| {
+            let bytes = (record.bytes() + RECORD_HEAD_BYTES) as u64;
+            sizes.records += 1;
+            sizes.bytes += bytes;
+            sizes.largest_bytes = sizes.largest_bytes.max(bytes);
+            Ok(())
+        });
+        counted.await.map(|()| sizes)
+    }
+
+    /// See [`crate::Log::compact`].
+    pub(crate) async fn compact(
+        self: &Rc<Self>,
+        offsets: Run,
+        kept: &[Run],
+    ) -> Result<Option<Compacted>, StorageError> {
+        let retention_permit = self.lock_retention().await;
+        self.ensure_open()?;
+        let old = self.state.borrow().replaceable(offsets);
+        let Some(id) =
+            old.and_then(|old| self.state.borrow().segments[old.start].id.next_generation())
+        else {
+            return Ok(None);
+        };
+        // The old frames are the only other place of the dispatch marks and the durable end.
+        self.persist_list().await?;
+        self.persist_meta().await?;
+        let temporary = self.path_of(id).with_extension("seg.tmp");
+        let written = async {
+            let mut writer = SegmentWriter::create(&temporary, self.ident(id)).await?;
+            self.visit(kept, async |offset, record| {
+                writer.push(offset, record).await
+            })
+            .await?;
+            writer.finish(offsets.to).await
+        };
+        let segment = match written.await {
+            Ok(segment) => segment,
+            Err(error) => {
+                // The next open removes the file if this fails too.
+                let _ = disk::remove_file(&temporary).await;
+                return Err(error);
+            }
+        };
+        // A file that the state does not know would replace later compactions at the next open, so the log has to recover.
+        let replaced = self.replace(&temporary, segment, kept).await;
+        let replaced = replaced.inspect_err(|error| self.stop(error.to_string(), Vec::new()))?;
+        let Some((gone, compacted)) = replaced else {
+            return Ok(None);
+        };
+        // With the list's version, the offline commands of an older release refuse the log before anything is missing.
+        let listed = self.persist_list().await;
+        let tombstones = self.unlink_segments(gone).await?;
+        drop(retention_permit);
+        remove_tombstones(tombstones).await?;
+        listed.map(|()| Some(compacted))
+    }
+
+    /// Gives a written segment its name and its place, unless a pin has come meanwhile. Returns the replaced segments.
+    async fn replace(
+        &self,
+        temporary: &Path,
+        segment: Segment,
+        kept: &[Run],
+    ) -> Result<Option<(Vec<super::maintenance::DetachedSegment>, Compacted)>, StorageError> {
+        let (path, end) = (self.path_of(segment.id), segment.totals.end);
+        disk::rename(temporary, &path).await?;
+        let old = self.state.borrow().replaceable(Run {
+            from: segment.id.base,
+            to: end,
+        });
+        let Some(old) = old else {
+            disk::remove_file(&path).await?;
+            return disk::sync_dir(&self.dir).await.map(|()| None);
+        };
+        let mut state = self.state.borrow_mut();
+        let replaced = &state.segments[old.clone()];
+        let ids: Vec<SegmentId> = replaced.iter().map(|one| one.id).collect();
+        let old_bytes: u64 = replaced.iter().map(|one| one.totals.len).sum();
+        let written_bytes = segment.totals.len;
+        let stored = state.stored_of(replaced, kept);
+        state.stored.insert(segment.id, (end, stored));
+        state.segments.insert(old.end, segment);
+        if state.cache.from(Offset(end.0 - 1)).is_some() {
+            state.cache.clear();
+        }
+        drop(state);
+        let freed_bytes = old_bytes.saturating_sub(written_bytes);
+        Ok(Some((
+            self.detach(&ids),
+            Compacted {
+                written_bytes,
+                freed_bytes,
+            },
+        )))
+    }
+}
